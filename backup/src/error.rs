@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn the_status_says_whether_it_is_worth_asking_again() {
+    fn http_status_determines_whether_an_error_is_retryable() {
         let says = |status: &str| of(&format!("Server returned non-2xx status code: {status}: ")).kind;
         assert_eq!(says("503 Service Unavailable"), Kind::Busy);
         assert_eq!(says("429 Too Many Requests"), Kind::Busy);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_told_apart() {
+    fn full_disk_has_its_own_error_kind() {
         let source = io::Error::from(io::ErrorKind::StorageFull).into();
         let error = object_store::Error::Generic {
             store: "LocalFileSystem",

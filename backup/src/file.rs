@@ -399,7 +399,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_and_any_flipped_bit_is_found(
+        fn file_round_trips_and_any_bit_flip_is_detected(
             records in records(),
             gone in prop::collection::vec((any::<u64>(), any::<u64>()), 0..5),
             place in any::<prop::sample::Index>(),
@@ -423,7 +423,7 @@ mod tests {
 
     /// A corrupt byte loses at most the records of its block, regardless of the file's size.
     #[test]
-    fn what_is_right_in_a_damaged_file_is_read() {
+    fn salvage_recovers_the_intact_blocks_of_a_corrupt_file() {
         let record = |byte: u8| {
             let mut seed = u64::from(byte);
             let noise = std::iter::repeat_with(|| {
@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn large_records_have_blocks_of_their_own() {
+    fn large_records_are_stored_in_separate_blocks() {
         let large = |byte: u8| Record {
             position: vec![byte; 20].into(),
             state: vec![byte; BLOCK_BYTES + 1].into(),
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_no_damage() {
+    fn newer_format_is_not_reported_as_corruption() {
         let (mut entry, bytes) = written(&[], &[]);
         let mut newer = bytes.to_vec();
         newer[7] = 2;

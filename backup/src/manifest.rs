@@ -262,7 +262,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn any_flipped_bit_of_a_manifest_is_found() {
+    fn any_bit_flip_in_a_manifest_is_detected() {
         let backup = backup(3, "ab", &["files/ab/0", "files/aa/0"]);
         let bytes = backup.encode().unwrap();
         assert_eq!(Backup::decode("m", &bytes).unwrap(), backup);
@@ -279,7 +279,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_newer_manifest_is_refused_as_such() {
+    fn newer_manifest_is_rejected_as_a_newer_format() {
         let newer = Backup {
             format: FORMAT + 1,
             ..backup(3, "ab", &[])

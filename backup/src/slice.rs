@@ -265,7 +265,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
         /// Keys are added, changed, deleted and re-added with earlier values.
         #[test]
-        fn whatever_changed_between_backups_the_last_state_is_read(
+        fn reader_returns_the_latest_state_after_any_incremental_changes(
             states in prop::collection::vec(prop::collection::btree_map(0..6_u8, 0..2_u8, 0..6), 1..6),
         ) {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_that_is_gone_takes_only_its_own_records_along() {
+    async fn missing_file_loses_only_its_own_records() {
         let dir = tempfile::tempdir().unwrap();
         let place = Place::unsynced(dir.path());
         let mut slice = Slice::default();

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_those_of_the_reference() {
+    fn output_matches_the_splitmix64_reference() {
         // Output of the public-domain splitmix64.c with seed 1234567.
         let mut chance = Chance::new(1_234_567);
         let first: Vec<u64> = (0..3).map(|_| chance.next()).collect();
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_hold_and_are_reached() {
+    fn values_stay_in_range_and_cover_it() {
         let mut chance = Chance::new(1);
         let mut hits = [0; 5];
         for _ in 0..1000 {

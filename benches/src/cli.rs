@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn a_load_is_closed_or_open() {
+    fn load_is_either_closed_loop_or_open_loop() {
         let pace = |line| match parse(line).map(|cli| cli.command) {
             Ok(Command::Run(run)) => Some(run.pacing.pace()),
             _ => None,
@@ -492,14 +492,14 @@ mod tests {
     }
 
     #[test]
-    fn a_concurrency_is_a_number_or_the_best() {
+    fn concurrency_parses_as_a_positive_number_or_best() {
         assert_eq!("best".parse(), Ok(Concurrency::Best));
         assert_eq!("256".parse(), Ok(Concurrency::Tasks(256)));
         assert!("0".parse::<Concurrency>().is_err() && "x".parse::<Concurrency>().is_err());
     }
 
     #[test]
-    fn the_last_of_a_repeated_flag_counts() {
+    fn last_value_of_a_repeated_flag_wins() {
         let line = "kvbench run --target echo --secs 120 --records 1 --secs 5";
         let Ok(Command::Run(run)) = parse(line).map(|cli| cli.command) else {
             panic!("this is how .ci/bench calls it");
@@ -508,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn several_metrics_are_of_one_kind() {
+    fn latency_and_cpu_metrics_cannot_be_mixed() {
         let pair = |metrics: &str| match parse(&format!("kvbench pair --a ours --b ours --metric {metrics}"))
             .map(|cli| cli.command)
         {
@@ -526,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn siblings_are_kept_where_they_are_measured() {
+    fn siblings_workload_uses_the_siblings_conflict_policy() {
         let Ok(Command::Run(run)) = parse("kvbench run --target ours").map(|cli| cli.command) else {
             panic!("this is how it is called");
         };

@@ -92,14 +92,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_syncs_and_nothing_is_left() {
+    fn sync_benchmark_reports_a_rate_and_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
         assert!(syncs_per_s(dir.path(), 1024, Duration::from_millis(20)).unwrap() > 0.0);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
     #[test]
-    fn tables_are_copied_wherever_they_are_and_nothing_else() {
+    fn copy_benchmark_finds_nested_sst_files_and_ignores_other_files() {
         let (store, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         assert_eq!(copy_bytes_per_s(store.path(), dir.path()).unwrap(), None);
         fs::create_dir(store.path().join("data")).unwrap();

@@ -307,7 +307,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_store_keeps_what_it_is_given() {
+    fn in_process_store_reads_back_a_written_value() {
         let dir = tempfile::tempdir().unwrap();
         let store = InProcess::open(dir.path(), false).unwrap();
         let key = Bytes::from_static(b"user1");

@@ -97,14 +97,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn medians() {
+    fn median_handles_odd_even_and_empty_samples() {
         assert_eq!(median(&[3.0, 1.0, 2.0]), Some(2.0));
         assert_eq!(median(&[4.0, 1.0, 2.0, 3.0]), Some(2.5));
         assert_eq!(median(&[]), None);
     }
 
     #[test]
-    fn an_interval_lies_around_its_median_and_repeats() {
+    fn bootstrap_interval_contains_the_median_and_is_deterministic() {
         let ratios = [3.9, 4.1, 4.0, 4.3, 3.7];
         let interval = bootstrap(&ratios).unwrap();
         assert_eq!(Some(interval), bootstrap(&ratios));
@@ -121,7 +121,7 @@ mod tests {
     /// Checks the interval's coverage against a known median, with 15 draws from a uniform distribution
     /// around 10.
     #[test]
-    fn an_interval_holds_the_truth_as_often_as_it_says() {
+    fn bootstrap_interval_has_its_nominal_coverage() {
         let mut chance = Chance::new(5);
         let held = (0..200).filter(|_| {
             let drawn: Vec<f64> = (0..15).map(|_| 9.0 + 2.0 * chance.unit()).collect();
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_verdict_looks_at_the_bad_end() {
+    fn verdict_uses_the_worse_bound_of_the_interval() {
         let interval = Interval {
             low: 2.9,
             median: 4.0,

@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mean_is_that_of_the_time_between() {
+    fn mean_covers_only_the_interval_between_two_tallies() {
         let tally = |parts, wholes| Tally { parts, wholes };
         assert_eq!(tally(90, 10).mean_until(tally(120, 30)), Some(1.5));
         assert_eq!(tally(90, 10).mean_until(tally(90, 10)), None);

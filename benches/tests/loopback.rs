@@ -19,7 +19,7 @@ fn kvbench(arguments: &[&str]) {
 }
 
 #[test]
-fn a_run_of_echoes_is_reported_whole() {
+fn echo_run_produces_a_complete_report() {
     let dir = tempfile::tempdir().unwrap();
     let (json, svg) = (dir.path().join("run.json"), dir.path().join("run.svg"));
     kvbench(&[
@@ -84,7 +84,7 @@ fn a_run_of_echoes_is_reported_whole() {
 }
 
 #[test]
-fn a_pair_is_compared_in_all_metrics_of_the_same_runs() {
+fn pair_command_compares_all_metrics_from_the_same_runs() {
     let dir = tempfile::tempdir().unwrap();
     let (json, svg) = (dir.path().join("pair.json"), dir.path().join("pair.svg"));
     let line = "pair --a echo --b echo-link --metric put-per-cpu,cpu-per-put --pairs 2 --secs 0.5 --nodes 1 --closed 8 --floor 0 \

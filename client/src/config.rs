@@ -429,7 +429,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses() {
+    fn endpoint_addresses_are_validated() {
         for good in [
             "127.0.0.1:7700",
             "http://n1.example:7700/",

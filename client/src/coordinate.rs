@@ -512,7 +512,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn d11_local_zone_primaries_come_first_and_all_are_candidates() {
+    async fn local_zone_primaries_come_first_and_all_are_candidates() {
         let ((_a, anywhere), (_b, in_b)) = (routes(None), routes(Some("b")));
         for hash in (0..64u64).map(|index| KeyHash(index << 58)) {
             let usual = candidates(&anywhere, hash, 3);

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_address_is_reached_though_there_are_fifty_and_the_first_is_silent() {
+    async fn slow_address_is_reached_among_many_unresponsive_addresses() {
         let slow = pods().nth(1).unwrap();
         let connecting = first(pods(), move |address: SocketAddr| async move {
             if address != slow {

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn d11_fastest_replica_cache_keeps_recent_keys_and_is_bounded() {
+    fn fastest_replica_cache_keeps_recent_keys_and_is_bounded() {
         let memory = Memory::default();
         memory.set_fastest(KeyHash(0), member("n1"));
         memory.set_fastest(KeyHash(0), member("n2"));

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn d53_d54_values_are_read_by_type_and_unknown_ones_are_left_out() {
+    fn values_are_decoded_by_type_and_unknown_types_are_skipped() {
         let field = |name: &'static str, value| v1::MapField {
             name: name.into(),
             value,

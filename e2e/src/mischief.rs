@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_chooses_the_same_faults_again_and_never_the_safe_zone() {
+    fn fault_choice_is_deterministic_per_seed_and_spares_safe_zone() {
         let members: BTreeMap<String, String> = ["a-0", "a-1", "b-0", "b-1", "c-0", "c-1"]
             .map(|name| (name.to_owned(), name[..1].to_owned()))
             .into();

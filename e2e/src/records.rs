@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_package_index_becomes_records_that_survive_a_file() {
+    fn package_index_parses_into_records_that_round_trip() {
         let text = "Package: zsh\nVersion: 5.9-4\nDescription-en: shell with lots of features\n more\n\n\
                     Package: bash\nVersion: 5.2\nDescription: GNU Bourne\tAgain\n\n\n";
         let records = thin(packages(text));
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn any_number_above_the_wanted_one_is_thinned_to_it() {
+    fn records_are_sampled_down_to_target_count() {
         for count in [COUNT_MIN, COUNT, COUNT + 1, 2 * COUNT - 1, 5 * COUNT + 7] {
             let all = (0..count).map(|n| (format!("{n:07}"), n.to_string())).collect();
             assert_eq!(thin(all).len(), count.min(COUNT), "of {count}");

@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_survive_a_log_with_other_text() {
+    fn report_lines_are_parsed_from_log_with_unrelated_text() {
         let line = Line::Done {
             ops: 3,
             acknowledged: 2,

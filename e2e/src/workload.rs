@@ -309,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_found_if_every_sibling_is_it_and_a_cart_if_its_items_are_in_any() {
+    fn value_must_match_all_siblings_and_cart_items_any_sibling() {
         let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         assert!(is_value(&words("a a"), &words("a")));
         assert!(!is_value(&words("a b"), &words("a")));

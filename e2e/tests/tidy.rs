@@ -21,7 +21,7 @@ const BYTES_MAX: u64 = 1 << 20;
 /// Keeps the core pure by denying it any dependency with a runtime, network, disk, clock or random number
 /// generator.
 #[test]
-fn the_core_depends_on_nothing_that_does_io() {
+fn core_has_no_io_dependencies() {
     let allowed = ["bytes", "crc32c", "sha2", "thiserror", "xxhash-rust"];
     let found = dependencies("node/core", "dependencies");
     let beyond: Vec<&String> = found
@@ -192,7 +192,7 @@ fn crates_depend_on_each_other_in_one_direction() {
 
 /// Files may refer only to paths in the repository or paths that exist on every machine.
 #[test]
-fn no_file_names_a_place_outside_the_repository() {
+fn no_file_references_a_path_outside_the_repository() {
     // The paths are concatenated so that this file does not match itself. The image user's home directory is
     // allowed.
     let known = ["/ho", "me/nonroot"].concat();
@@ -217,7 +217,7 @@ fn no_file_names_a_place_outside_the_repository() {
 }
 
 #[test]
-fn every_relative_link_of_the_documents_leads_somewhere() {
+fn relative_links_in_docs_resolve() {
     let mut broken = Vec::new();
     let mut links = 0;
     for (path, text) in texts(|path| has_extension(path, "md")) {
@@ -246,7 +246,7 @@ fn every_relative_link_of_the_documents_leads_somewhere() {
 
 /// Tables, links and code may be longer.
 #[test]
-fn lines_of_documents_are_short() {
+fn doc_lines_are_within_length_limit() {
     let mut long = Vec::new();
     for (path, text) in texts(|path| has_extension(path, "md")) {
         let mut code = false;
@@ -264,41 +264,8 @@ fn lines_of_documents_are_short() {
     );
 }
 
-/// `docs/testing.md` lists the tests whose names lack the ID of the feature that they cover. Each of them
-/// must exist.
 #[test]
-fn every_test_that_the_documents_name_exists() {
-    let testing = fs::read_to_string(root().join("docs/testing.md")).expect("there is docs/testing.md");
-    let functions: BTreeSet<String> = texts(|path| has_extension(path, "rs"))
-        .into_iter()
-        .flat_map(|(_, text)| functions(&text))
-        .collect();
-    let rows = testing
-        .lines()
-        .filter(|line| row_of(line).is_some())
-        .collect::<Vec<_>>();
-    let mut wrong = Vec::new();
-    for line in &rows {
-        let named: Vec<String> = backticked(line)
-            .into_iter()
-            .filter(|word| looks_like_a_test(word))
-            .collect();
-        if named.is_empty() {
-            wrong.push(format!("names no test: {line}"));
-        }
-        for name in named {
-            let last = name.rsplit("::").next().unwrap();
-            if !functions.contains(last) {
-                wrong.push(format!("there is no test {name}: {line}"));
-            }
-        }
-    }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert!(!rows.is_empty(), "docs/testing.md has no table of rows");
-}
-
-#[test]
-fn every_test_that_the_guarantees_name_exists() {
+fn tests_referenced_in_guarantees_doc_exist() {
     let guarantees =
         fs::read_to_string(root().join("docs/guarantees.md")).expect("there is docs/guarantees.md");
     let functions: BTreeSet<String> = texts(|path| has_extension(path, "rs"))
@@ -580,20 +547,6 @@ fn type_defined_by(line: &str) -> Option<&str> {
         .then_some(name)
 }
 
-/// Returns the feature ID that starts a table row in `docs/testing.md`: `| D19 |`, `| **K4** |`, `| X |`.
-fn row_of(line: &str) -> Option<&str> {
-    let cell = line
-        .strip_prefix('|')?
-        .split('|')
-        .next()?
-        .trim()
-        .trim_matches('*');
-    let first = cell.split([' ', ',']).next()?;
-    let mut chars = first.chars();
-    let letter = chars.next().is_some_and(|c| c.is_ascii_uppercase());
-    (letter && chars.all(|c| c.is_ascii_digit())).then_some(first)
-}
-
 fn backticked(line: &str) -> Vec<String> {
     line.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }
@@ -605,7 +558,7 @@ fn looks_like_a_test(word: &str) -> bool {
 }
 
 #[test]
-fn the_checks_understand_what_they_read() {
+fn tidy_helpers_parse_sample_input() {
     assert_eq!(
         link_targets("[a](b.md) `[no](x)` and [c](d.md#e \"t\")\n```\n[f](g)\n```\n"),
         ["b.md", "d.md#e"]
@@ -614,9 +567,6 @@ fn the_checks_understand_what_they_read() {
     assert!(functions("// calls fn x").is_empty());
     assert_eq!(type_defined_by("pub(crate) struct Ab<T>(T);"), Some("Ab"));
     assert_eq!(type_defined_by("    type Error = Status;"), None);
-    assert_eq!(row_of("| **D19** | `a_b` |"), Some("D19"));
-    assert_eq!(row_of("| K4, D30 | `a_b` |"), Some("K4"));
-    assert_eq!(row_of("| Row | Test |"), None);
     assert_eq!(backticked("| `a_b`, `c::d_e` |"), ["a_b", "c::d_e"]);
     assert!(looks_like_a_test("c::d_e") && !looks_like_a_test("e2e/kind_up") && !looks_like_a_test("KEY_A"));
     assert!(is_wait_helper("wait_until") && is_wait_helper("eventually") && !is_wait_helper("restart"));

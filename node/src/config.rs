@@ -597,7 +597,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_wins_over_the_file_and_the_file_over_the_default() {
+    fn flag_overrides_file_and_file_overrides_default() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("node.yaml");
         std::fs::write(
@@ -614,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn every_fault_is_named() {
+    fn validation_reports_every_invalid_setting() {
         let config = Config {
             durability: DurabilityConfig {
                 interval_ms: 0,
@@ -635,7 +635,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_key_is_refused_with_the_known_ones() {
+    fn unknown_key_error_lists_the_valid_keys() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("node.yaml");
         std::fs::write(&path, "dataDri: /tmp\n").unwrap();
@@ -670,7 +670,7 @@ mod tests {
     }
 
     #[test]
-    fn the_documents_have_every_setting_and_its_default() {
+    fn every_setting_is_documented_with_its_default() {
         let page = include_str!("../../docs/configuration.md");
         let mut settings = Vec::new();
         leaves(

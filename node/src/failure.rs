@@ -485,7 +485,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn details_survive_the_wire() {
+    fn error_details_round_trip_through_grpc_status() {
         let outcome = v1::WriteOutcome {
             acks: 1,
             ..v1::WriteOutcome::default()

@@ -208,7 +208,7 @@ mod tests {
     use crate::config::ListenConfig;
 
     #[tokio::test]
-    async fn a_node_can_be_reached_by_ipv4_and_where_there_is_by_ipv6() {
+    async fn default_listener_accepts_ipv4_and_ipv6_when_available() {
         let mut address = ListenConfig::default().client;
         address.set_port(0);
         let listener = Machine.listen(address).await.unwrap();
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_that_was_configured_stays_as_it_is() {
+    async fn configured_listen_address_is_used_unchanged() {
         for configured in ["127.0.0.1:0", "0.0.0.0:0"] {
             let address: SocketAddr = configured.parse().unwrap();
             let listener = Machine.listen(address).await.unwrap();

@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_account_without_a_namespace_is_one_of_the_cluster_s() {
+    fn service_account_without_namespace_defaults_to_the_cluster_namespace() {
         let access = access(&policy(
             r#"[{"serviceAccount": "cart", "read": ["a"]}, {"serviceAccount": "ops/cart", "read": ["b"]}]"#,
         ));
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_to_nobody_or_to_two_is_refused() {
+    fn grant_must_have_exactly_one_subject() {
         for grant in [r"{}", r#"{"everyone": true, "certificate": "a"}"#] {
             let refused = access(&policy(&format!("[{{\"everyone\": true}}, {grant}]"))).unwrap_err();
             assert!(refused.to_string().starts_with("grant 2 must have"), "{refused}");

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_survives_the_wire_and_a_wrong_hash_does_not() {
+    fn ring_round_trips_and_wrong_hash_is_rejected() {
         let ring = ring(&[("a-0", "a"), ("b-0", "b"), ("c-0", "c")], 3);
         assert_eq!(read(write(&ring)).unwrap().ring().as_ref(), &ring);
         let mut message = write(&ring);

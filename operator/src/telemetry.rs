@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deleted_backup_is_late_no_more() {
+    fn missed_runs_metric_of_deleted_backup_is_removed() {
         let metrics = Metrics::new().unwrap();
         metrics.backup_turns_missed(["shop", "demo", "nightly"], 2);
         metrics.forget(Duration::ZERO);

@@ -81,7 +81,7 @@ fn of_kind<'a>(objects: &'a [Value], kind: &str) -> Vec<&'a Value> {
 }
 
 #[test]
-fn lint_finds_nothing() {
+fn helm_lint_reports_no_warnings() {
     for values in ci_values() {
         let output = helm(&[
             "lint",
@@ -123,7 +123,7 @@ fn the_chart_installs_the_committed_crd_and_keeps_it() {
 }
 
 #[test]
-fn operator_and_chart_have_one_release() {
+fn chart_version_matches_operator_version() {
     let text = std::fs::read_to_string(chart().join("Chart.yaml")).unwrap();
     let chart: Value = serde_yaml::from_str(&text).unwrap();
     assert_eq!(chart["appVersion"], env!("CARGO_PKG_VERSION"));
@@ -188,7 +188,7 @@ fn rules(role: &Value) -> Value {
 }
 
 #[test]
-fn k32_rights_are_exactly_these_and_hold_no_wildcard() {
+fn rbac_rules_match_expected_list_and_have_no_wildcards() {
     for values in ci_values() {
         for role in rendered(&values)
             .iter()
@@ -222,7 +222,7 @@ fn k32_rights_are_exactly_these_and_hold_no_wildcard() {
 }
 
 #[test]
-fn k32_with_named_namespaces_no_right_reaches_beyond_them() {
+fn namespaced_install_creates_only_namespaced_roles() {
     let objects = rendered(&chart().join("ci/namespaced-values.yaml"));
     assert!(
         of_kind(&objects, "ClusterRole").is_empty() && of_kind(&objects, "ClusterRoleBinding").is_empty()
@@ -240,7 +240,7 @@ fn k32_with_named_namespaces_no_right_reaches_beyond_them() {
 }
 
 #[test]
-fn k32_the_operators_pod_is_restricted() {
+fn operator_pod_has_restricted_security_context() {
     for values in ci_values() {
         let objects = rendered(&values);
         let pod = &of_kind(&objects, "Deployment")[0]["spec"]["template"]["spec"];
@@ -272,7 +272,7 @@ fn k32_the_operators_pod_is_restricted() {
 }
 
 #[test]
-fn every_flag_of_the_deployment_is_one_that_the_operator_knows() {
+fn operator_accepts_every_deployment_flag() {
     use clap::Parser as _;
     #[derive(clap::Parser)]
     struct Cli {
@@ -297,7 +297,7 @@ fn every_flag_of_the_deployment_is_one_that_the_operator_knows() {
 }
 
 #[test]
-fn bad_values_are_refused_with_the_name_of_the_field() {
+fn invalid_values_are_rejected_with_field_name() {
     for (value, field) in [
         ("replicaCont=2", "replicaCont"),
         ("replicaCount=two", "replicaCount"),
@@ -319,7 +319,7 @@ fn bad_values_are_refused_with_the_name_of_the_field() {
 }
 
 #[test]
-fn clusters_of_the_values_are_valid_dynamo_clusters() {
+fn clusters_in_values_render_as_valid_dynamo_clusters() {
     let objects = rendered(&chart().join("ci/full-values.yaml"));
     let clusters = of_kind(&objects, "DynamoCluster");
     assert_eq!(clusters.len(), 2);
@@ -329,7 +329,7 @@ fn clusters_of_the_values_are_valid_dynamo_clusters() {
 }
 
 #[test]
-fn every_kubernetes_release_that_is_supported_renders() {
+fn chart_renders_only_for_supported_kubernetes_versions() {
     for version in ["1.30.0", "1.34.4", "1.36.0"] {
         template(&["--kube-version", version]).unwrap();
     }
@@ -338,7 +338,7 @@ fn every_kubernetes_release_that_is_supported_renders() {
 }
 
 #[test]
-fn the_notes_hold_the_sample() {
+fn chart_notes_contain_sample_manifest() {
     let chart = chart();
     let notes = std::fs::read_to_string(chart.join("templates/NOTES.txt")).unwrap();
     let sample = std::fs::read_to_string(chart.join("../../operator/samples/dynamocluster.yaml")).unwrap();
@@ -368,7 +368,7 @@ fn alert_names() -> Vec<String> {
 }
 
 #[test]
-fn monitoring_is_there_only_if_it_is_wanted() {
+fn monitoring_objects_are_rendered_only_when_enabled() {
     let known = BTreeSet::from(["PodMonitor", "PrometheusRule", "ServiceMonitor", "ConfigMap"]);
     let kinds = |values: &str| -> Vec<String> {
         let objects = template(&["--set", values]).unwrap();
@@ -391,7 +391,7 @@ fn monitoring_is_there_only_if_it_is_wanted() {
 }
 
 #[test]
-fn pod_monitors_find_nodes_and_operator() {
+fn pod_monitors_select_node_and_operator_pods() {
     let objects = rendered(&chart().join("ci/full-values.yaml"));
     let monitors = of_kind(&objects, "PodMonitor");
     let operator = &of_kind(&objects, "Deployment")[0]["spec"]["template"];
@@ -413,7 +413,7 @@ fn pod_monitors_find_nodes_and_operator() {
 }
 
 #[test]
-fn alerts_and_dashboard_arrive_as_they_are_in_their_files() {
+fn rendered_alerts_and_dashboard_match_source_files() {
     let objects = rendered(&chart().join("ci/full-values.yaml"));
     let mut wanted = alerts();
     wanted.retain(|alert| alert["alert"] != "ComparedLate");
@@ -428,7 +428,7 @@ fn alerts_and_dashboard_arrive_as_they_are_in_their_files() {
 }
 
 #[test]
-fn every_alert_has_its_paragraph_and_can_be_left_out() {
+fn every_alert_is_documented_and_can_be_disabled() {
     let page = file("../../docs/alerts.md");
     let headings: Vec<&str> = page.lines().filter_map(|line| line.strip_prefix("## ")).collect();
     assert_eq!(headings, alert_names());
@@ -529,7 +529,7 @@ fn every_metric_and_label_of_alerts_and_dashboard_is_exported() {
 
 /// A reference to a label that the alert lacks would render as an empty string.
 #[test]
-fn texts_of_alerts_name_only_labels_that_the_alerts_have() {
+fn alert_annotations_reference_only_existing_labels() {
     let exported = exported();
     for alert in alerts() {
         let query = alert["expr"].as_str().unwrap();

@@ -36,7 +36,7 @@ fn walk(path: &str, schema: &Value, visit: &mut impl FnMut(&str, &Value)) {
 }
 
 #[test]
-fn committed_copies_are_what_the_types_generate() {
+fn committed_crds_match_generated_crds() {
     for (file, definition) in definitions().unwrap() {
         let generated = yaml(&definition).unwrap();
         for folder in ["crds", "charts/dynamo-operator/files/crds"] {
@@ -67,7 +67,7 @@ fn every_field_is_described() {
 /// Argo CD and Flux compare lists as a whole, so a defaulted field in a list item would show as permanent
 /// drift.
 #[test]
-fn k41_no_default_stands_in_a_list_that_users_write() {
+fn list_items_in_spec_have_no_defaults() {
     for (file, schema) in schemas() {
         walk(".spec", &schema["properties"]["spec"], &mut |path, schema| {
             let defaulted = !schema["default"].is_null();
@@ -107,7 +107,7 @@ fn every_list_map_string_and_number_of_the_spec_is_bounded() {
 }
 
 #[test]
-fn every_rule_has_a_message_that_says_more_than_the_rule() {
+fn every_validation_rule_has_descriptive_message() {
     let mut rules = 0;
     walk(
         ".spec",
@@ -182,7 +182,7 @@ fn no_name_or_value_is_a_boolean_to_yaml_1_1() {
 }
 
 #[test]
-fn names_scale_and_columns_are_what_users_type() {
+fn crd_has_expected_names_scale_subresource_and_columns() {
     let definition = definition().unwrap();
     let version = &definition["spec"]["versions"][0];
     assert_eq!(definition["metadata"]["name"], "dynamoclusters.dynamo.rs");

@@ -70,7 +70,7 @@ fn surface() -> BTreeSet<String> {
 }
 
 #[test]
-fn what_a_release_spoke_is_still_spoken() {
+fn protocol_is_backward_compatible_with_all_releases() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden");
     let now = surface();
     let this_release = folder.join(format!("{}.txt", env!("CARGO_PKG_VERSION")));

@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_tools_addresses_are_refused_with_the_right_one() {
+    fn address_syntax_of_other_tools_is_rejected_with_a_correction() {
         for (written, right) in [
             ("s3:acme/demo", "write s3://acme/demo"),
             ("s3:/acme/demo", "write s3://acme/demo"),
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_right_stays_so() {
+    fn valid_directory_and_bucket_addresses_are_accepted() {
         for written in [
             "backups",
             "/mnt/backups",

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_written_below_a_disk_that_is_not_mounted() {
+    fn path_below_an_unmounted_disk_is_detected() {
         let wanted = "# disks\n/dev/sda1 / ext4\nnas:/x /srv/nas nfs noauto\n/dev/sdb /srv/my\\040disk ext4\n/dev/sdc none swap\n";
         let find = |path: &str, mounted: &str| unmounted(FilePath::new(path), wanted, mounted);
         assert_eq!(find("/srv/nas/demo", "").as_deref(), Some("/srv/nas"));
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn folders_are_made_on_disks_that_are_mounted() {
+    fn path_below_a_mounted_disk_is_accepted() {
         let mounted = "/dev/sdb /srv/disk ext4 rw 0 0\n/dev/sdc /media/stick vfat rw 0 0\n";
         let find = |path: &str| unmounted(FilePath::new(path), "/dev/sdb /srv/disk/ ext4\n", mounted);
         assert_eq!(find("/srv/disk/a/b"), None);

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_are_taken_as_meant() {
+    fn environment_variables_are_normalized() {
         let meant = |name: &str, value: &str| one::<S3>(name, value).unwrap();
         for name in [
             "AWS_ACCESS_KEY_ID",
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_meant_is_named() {
+    fn invalid_variable_is_rejected_by_name_without_leaking_secrets() {
         for (name, value) in [
             ("AWS_ACCESS_KEY_ID", "a\nb"),
             ("AWS_SECRET_ACCESS_KEY", "a\tb"),

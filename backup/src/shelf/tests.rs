@@ -65,7 +65,7 @@ async fn all_is_there(shelf: &Shelf, backup: &Backup) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn whoever_creates_deletes_and_reads_at_once_no_file_goes_that_is_named() {
+async fn concurrent_create_delete_and_read_never_remove_referenced_files() {
     let dir = tempfile::tempdir().unwrap();
     let shelf = Shelf {
         place: Place::unsynced(dir.path()),
@@ -109,7 +109,7 @@ fn age(dir: &std::path::Path, mark: &str, age: Duration) {
 
 /// Checks which files each kind of lease protects, before and after it expires.
 #[tokio::test]
-async fn a_mark_keeps_what_it_names_while_its_owner_is_there() {
+async fn lease_protects_referenced_files_until_it_expires() {
     let minute = Duration::from_mins(1);
     let making = |shares: Option<&str>, stopped| {
         let begun = Backup {
@@ -166,7 +166,7 @@ async fn first_look() {
 
 /// Large leases are rarely rewritten, so the separate heartbeat must keep them alive.
 #[tokio::test(start_paused = true)]
-async fn an_old_mark_counts_while_its_owner_shows_that_it_is_there() {
+async fn old_lease_stays_valid_while_its_owner_sends_heartbeats() {
     let dir = tempfile::tempdir().unwrap();
     let shelf = Shelf {
         place: Place::unsynced(dir.path()),
@@ -193,7 +193,7 @@ async fn an_old_mark_counts_while_its_owner_shows_that_it_is_there() {
 
 /// On a store with retention, a lease is renewed only every ten minutes, under a new name each time.
 #[tokio::test]
-async fn a_mark_that_the_place_keeps_counts_until_the_next_one() {
+async fn immutable_lease_stays_valid_for_its_renewal_interval() {
     let dir = tempfile::tempdir().unwrap();
     let shelf = Shelf {
         place: Place::unsynced(dir.path()),
@@ -206,7 +206,7 @@ async fn a_mark_that_the_place_keeps_counts_until_the_next_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_writes_its_mark_again_is_there() {
+async fn rewriting_a_lease_counts_as_a_heartbeat() {
     let dir = tempfile::tempdir().unwrap();
     let shelf = Shelf {
         place: Place::unsynced(dir.path()),
@@ -227,7 +227,7 @@ async fn who_writes_its_mark_again_is_there() {
 }
 
 #[tokio::test]
-async fn files_that_are_missing_short_or_known_as_damaged_are_not_built_on() {
+async fn missing_truncated_and_corrupt_files_are_not_reused() {
     let dir = tempfile::tempdir().unwrap();
     let shelf = Shelf {
         place: Place::unsynced(dir.path()),
@@ -255,7 +255,7 @@ async fn files_that_are_missing_short_or_known_as_damaged_are_not_built_on() {
 }
 
 #[tokio::test]
-async fn an_unfinished_backup_is_named_by_its_mark_whoever_began_it() {
+async fn unfinished_backup_is_listed_under_its_lease_id() {
     let dir = tempfile::tempdir().unwrap();
     let shelf = Shelf {
         place: Place::unsynced(dir.path()),
@@ -272,7 +272,7 @@ async fn an_unfinished_backup_is_named_by_its_mark_whoever_began_it() {
 
 /// Discards an abandoned backup whose files later backups reuse.
 #[tokio::test]
-async fn what_is_discarded_leaves_others_their_files() {
+async fn discarding_a_backup_keeps_files_shared_with_other_backups() {
     let dir = tempfile::tempdir().unwrap();
     let shelf = Shelf {
         place: Place::unsynced(dir.path()),

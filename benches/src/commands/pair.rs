@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ratio_is_that_of_work_for_processor_time() {
+    fn ratio_compares_operations_per_cpu_time_above_idle() {
         let metrics = [Metric::PutPerCpu, Metric::CpuPerPut];
         let pair = Pair::of(figures(0.2, 0.0), figures(0.5, 0.1), &metrics, 0.3);
         // 0.1 versus 0.4 cores above idle, for the same number of operations.
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_that_were_disturbed_do_not_count() {
+    fn disturbed_and_invalid_pairs_are_dropped() {
         let disturbed = Pair::of(figures(0.2, 0.0), figures(0.5, 0.31), &[Metric::PutPerCpu], 0.3);
         assert_eq!(disturbed.dropped.as_deref(), Some("others used 0.31 processors"));
         let mut void = figures(0.2, 0.0);

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn bars_are_made_of_their_parts() {
+    fn benchmark_ratios_are_computed_from_component_costs() {
         let rounds = [round()];
         let found: Vec<(f64, Verdict)> = BARS
             .iter()

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bar_is_judged_by_the_rounds_that_count() {
+    fn verdict_ignores_dropped_rounds() {
         let mut disturbed = round(90.0, 1.0);
         disturbed.dropped = Some("a: others used 0.50 processors".to_owned());
         let judged = BAR.judge(&[round(3.0, 2.0), disturbed, round(3.0, 2.0)]);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_measured_is_not_judged() {
+    fn missing_measurements_yield_no_verdict() {
         for rounds in [vec![], vec![Round::default()], vec![round(1.0, 0.0)]] {
             let judged = BAR.judge(&rounds);
             assert_eq!((judged.ratio, judged.verdict), (None, Verdict::None));

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_ratio_is_that_of_puts_with_and_without() {
+    fn ratio_compares_put_cost_with_and_without_merkle_trees() {
         let mut round = Round::default();
         round.set(PUT, 102.0);
         round.set(OF_TREES, 2.0);

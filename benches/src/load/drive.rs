@@ -286,7 +286,7 @@ mod tests {
     /// An open loop avoids coordinated omission: latency includes the time that an operation waits for a busy
     /// server.
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_open_loop_counts_what_waits() {
+    async fn open_loop_latency_includes_queueing_delay() {
         let (target, load) = slow(Duration::from_millis(10));
         let until = Until::Elapsed(Duration::from_millis(200));
         let recorder = drive(&target, &load, Pace::Rate(200.0), until).await.unwrap();
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_open_loop_ends_when_it_is_told() {
+    async fn open_loop_ends_on_the_stop_signal() {
         let (_, load) = slow(Duration::ZERO);
         let (serve, mut served) = mpsc::unbounded_channel();
         let target: Arc<dyn Target> = Arc::new(Noted(serve));
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn two_runs_ask_for_different_keys_and_two_systems_for_the_same() {
+    async fn key_sequence_differs_between_runs_and_matches_between_systems() {
         let mut asked = Vec::new();
         for _ in 0..2 {
             let (_, load) = slow(Duration::ZERO);

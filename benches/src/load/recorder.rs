@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_with_a_large_slip_is_void() {
+    fn run_with_large_scheduling_lag_is_invalid() {
         let slipped = |late_of_a_thousand: u64, late: Duration| {
             let mut recorder = recorded([100]);
             for number in 0..1000 {
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_with_failures_is_void() {
+    fn run_with_too_many_failures_is_invalid() {
         let mut recorder = recorded(std::iter::repeat_n(100, 5000));
         for _ in 0..5 {
             recorder.fail("refused".to_owned());
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_of_many_kinds_are_told_together() {
+    fn excess_failure_kinds_are_grouped_as_others() {
         let mut recorder = Recorder::default();
         for number in 0..100 {
             recorder.fail(format!("failure {number}"));
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_add_up() {
+    fn merging_recorders_sums_their_samples() {
         let mut all = recorded([10, 20]);
         let mut other = recorded([30]);
         other.record(Operation::Write(0), Duration::from_micros(40), &Ok(Outcome::Done));

@@ -86,14 +86,14 @@ mod tests {
     }
 
     #[test]
-    fn what_costs_the_same_is_warm_after_the_least() {
+    fn steady_cost_ends_warm_up_after_the_minimum_number_of_windows() {
         assert_eq!(settled_after(|_| 100.0), Some(WINDOWS_MIN));
         let noisy = |window: usize| 100.0 + [0.0, 30.0, 7.0][window % 3];
         assert_eq!(settled_after(noisy), Some(WINDOWS_MIN));
     }
 
     #[test]
-    fn what_still_becomes_cheaper_is_not_warm_however_slowly() {
+    fn warm_up_continues_while_cost_is_slowly_falling() {
         // The cost falls by 3 % per window until the 30th, so adjacent windows never differ by 5 %.
         let falling = |window: usize| 400.0 * 0.97_f64.powf(window.min(30) as f64);
         let windows = settled_after(falling).unwrap();
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_was_disturbed_is_not_taken_for_a_gain() {
+    fn outlier_window_does_not_extend_warm_up() {
         let disturbed = |window: usize| if window == 8 { 500.0 } else { 100.0 };
         assert_eq!(settled_after(disturbed), Some(WINDOWS_MIN));
     }

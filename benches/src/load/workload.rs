@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn mixes_are_those_of_ycsb() {
+    fn operation_mixes_match_ycsb() {
         let expected = [
             (Workload::A, [50, 50, 0, 0]),
             (Workload::B, [95, 5, 0, 0]),
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn uniform_records_are_asked_for_alike() {
+    fn uniform_distribution_reads_all_records_evenly() {
         let mut source = load(Workload::C, Distribution::Uniform).source(0);
         let mut hits: HashMap<u64, u32> = HashMap::new();
         for _ in 0..100_000 {
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn sources_of_one_seed_repeat_and_tasks_differ() {
+    fn operation_sequence_is_deterministic_and_differs_between_tasks() {
         let load = load(Workload::A, Distribution::Zipf);
         let first = |number| -> Vec<_> {
             let mut source = load.source(number);
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_and_values_have_their_sizes() {
+    fn keys_and_values_have_the_configured_sizes() {
         let mut plan = load(Workload::Put, Distribution::Zipf).plan.clone();
         for key_bytes in [24, 40] {
             plan.key_bytes = key_bytes;
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_last_was_inserted_and_the_last_is_the_most_popular() {
+    fn workload_d_reads_only_inserted_records_and_favors_the_newest() {
         let load = load(Workload::D, Distribution::Zipf);
         let mut source = load.source(0);
         let mut newest = 0;
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_see_no_gap() {
+    fn frontier_advances_only_over_contiguous_completed_inserts() {
         let frontier = Frontier::new(10);
         let claimed: Vec<u64> = (0..3).map(|_| frontier.claim()).collect();
         assert_eq!(claimed, [10, 11, 12]);

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn ranks_have_the_probabilities_of_the_law() {
+    fn rank_frequencies_follow_zipfs_law() {
         let items = 1000;
         let zipf = Zipf::new(items);
         let hits = hits(items, 400_000, |chance| zipf.rank(chance));
@@ -127,7 +127,7 @@ mod tests {
     /// By the Euler-Maclaurin formula, zeta(n) = n^(1-theta) / (1-theta) + the Riemann zeta function of theta
     /// + ...
     #[test]
-    fn the_constant_of_ten_billion_items_is_right() {
+    fn zeta_constant_for_ten_billion_items_is_correct() {
         let riemann =
             zeta(0, 1_000_000, 0.0) - 1e6_f64.powf(1.0 - THETA) / (1.0 - THETA) - 0.5 / 1e6_f64.powf(THETA);
         let expected = 1e10_f64.powf(1.0 - THETA) / (1.0 - THETA) + riemann;
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn growing_is_the_same_as_beginning_larger() {
+    fn grown_distribution_equals_one_created_at_that_size() {
         let mut grown = Zipf::new(10);
         grown.grow(500);
         grown.grow(400);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn ranks_stay_inside() {
+    fn ranks_stay_in_range() {
         for items in [1, 2, 3, 1000] {
             let zipf = Zipf::new(items);
             assert_eq!(zipf.rank_at(0.0), 0);
@@ -156,13 +156,13 @@ mod tests {
     }
 
     #[test]
-    fn fnv_is_ycsbs() {
+    fn fnv_hash_matches_ycsb() {
         // FNV-1a of eight zero bytes is a8c7f832281a39c5, which is negative in Java.
         assert_eq!(fnv(0), 0xa8c7_f832_281a_39c5_u64.cast_signed().unsigned_abs());
     }
 
     #[test]
-    fn scrambling_moves_the_popular_and_keeps_their_share() {
+    fn scrambling_moves_the_hottest_record_and_preserves_its_frequency() {
         let scrambled = Scrambled::new(1000);
         let hits = hits(1000, 200_000, |chance| scrambled.record(chance));
         let hottest = fnv(0) % 1000;

@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn ticks_of_all_processors_are_read() {
+    fn total_cpu_ticks_are_parsed_from_proc_stat() {
         let text = "cpu  100 20 30 4000 500 6 7 8 90 10\ncpu0 50 10 15 2000 250 3 3 4 45 5\n";
         assert_eq!(parse_stat(text), Some(ticks(150, 13, 8)));
         assert_eq!(parse_stat("intr 5\n"), None);
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn ticks_become_seconds() {
+    fn ticks_are_converted_to_seconds() {
         let expected = Spent {
             busy: 2.5,
             interrupts: 0.1,
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn this_machine_is_described() {
+    fn machine_description_has_cpus_memory_and_kernel() {
         let machine = Machine::describe();
         assert!(machine.processors > 0 && machine.memory_bytes > 0 && !machine.kernel.is_empty());
         assert!(load_average().unwrap() >= 0.0);

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_load_is_what_nobody_known_did() {
+    fn foreign_load_excludes_server_and_client_cpu_time() {
         let began = Instant::now();
         // Over 10 s, the servers use 8 s, `kvbench` 5 s, and the whole machine 1,600 ticks of 10 ms.
         let cores = clocks(began, 0, 1000, 0, 100).until(&clocks(began, 10, 9000, 5000, 1700));
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_time_is_taken_off() {
+    fn idle_cpu_usage_is_subtracted_from_cost_per_operation() {
         let began = Instant::now();
         let cores = clocks(began, 0, 0, 0, 0).until(&clocks(began, 10, 2000, 0, 0));
         assert!((cores.us_per_operation(0.05, 10_000) - 150.0).abs() < 1e-6);

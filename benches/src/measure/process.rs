@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn the_clock_of_a_process_counts_its_work() {
+    fn process_cpu_clock_advances_under_load() {
         let pid = std::process::id();
         let before = servers_cpu(&[pid]).unwrap();
         let mut chance = crate::chance::Chance::new(1);
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_are_told_apart_by_their_names() {
+    fn thread_cpu_time_is_filtered_by_thread_name() {
         assert_eq!(on_processor("1500 20 3\n"), Duration::from_nanos(1500));
         assert_eq!(on_processor(""), Duration::ZERO);
         let spin = || {
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_is_not_there_is_named() {
+    fn error_for_a_missing_process_includes_its_pid() {
         // Above the kernel's highest process id.
         let error = servers_cpu(&[1 << 23]).unwrap_err().to_string();
         assert!(error.contains("server 8388608"), "{error}");

@@ -303,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_verdict_is_told_with_its_bars() {
+    fn verdict_line_shows_interval_and_thresholds() {
         let interval = Some(Interval {
             low: 2.9,
             median: 4.0,
@@ -327,13 +327,13 @@ mod tests {
     }
 
     #[test]
-    fn figures_keep_the_digits_that_say_something() {
+    fn numbers_keep_at_least_three_significant_digits() {
         let told = [12_345.6, 12.345, 1.234_5, 0.012_34, f64::NAN].map(significant);
         assert_eq!(told, ["12346", "12.3", "1.23", "0.0123", "NaN"]);
     }
 
     #[test]
-    fn a_table_of_rounds_names_what_was_dropped() {
+    fn rounds_table_lists_dropped_rounds_with_the_reason() {
         let mut rounds = [1.0, 3.0, 80.0].map(|value| {
             let mut round = Round::default();
             round.set("us", value);
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_says_what_it_was_measured_on() {
+    fn report_includes_format_target_and_machine() {
         let report = complete("run", json!({ "target": Kind::EchoLink }));
         assert_eq!(report["format"], FORMAT);
         assert_eq!(report["target"], "echo-link");
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_those_of_the_command_line() {
+    fn names_match_command_line_values() {
         assert_eq!(name(cli::Metric::PutPerCpu), "put-per-cpu");
         assert_eq!(name(crate::system::Route::Owner), "owner");
     }

@@ -198,14 +198,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nines_are_the_axis_of_percentiles() {
+    fn percentile_axis_is_scaled_in_nines() {
         for (percentile, expected) in [(0.0, 0.0), (90.0, 1.0), (99.9, 3.0), (100.0, NINES_MAX)] {
             assert!((nines(percentile) - expected).abs() < 1e-9, "{percentile}");
         }
     }
 
     #[test]
-    fn a_higher_latency_is_higher_up() {
+    fn higher_latency_is_plotted_higher() {
         let series = [("a<b".to_owned(), vec![(0.0, 100.0), (99.0, 1000.0)])];
         let svg = latencies(&series);
         // 100 us is the lowest line of the plot, 1 ms the highest; 99 % is two fifths from the left.
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_can_be_plotted_too() {
+    fn empty_data_produces_a_valid_plot() {
         for svg in [latencies(&[]), ratios("nothing", &[], None, Bars::default())] {
             assert!(
                 svg.ends_with("</svg>\n") && !svg.contains("NaN") && !svg.contains("inf"),

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_listens_on_its_own_address_and_knows_the_first() {
+    fn node_listens_on_its_own_address_and_uses_the_first_node_as_seed() {
         let yaml = parsed(Durability::Written);
         assert_eq!(yaml["listen_address"], "127.0.0.2");
         assert_eq!(yaml["rpc_address"], "127.0.0.2");
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn the_commit_log_is_synced_as_often_as_the_comparison_wants() {
+    fn commit_log_sync_mode_follows_the_durability_setting() {
         assert_eq!(parsed(Durability::Written)["commitlog_sync"], "periodic");
         assert_eq!(parsed(Durability::Written)["commitlog_sync_period"], "10s");
         let synced = parsed(Durability::Synced);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn the_jvm_is_given_modules_and_heap_before_the_class_that_it_runs() {
+    fn jvm_options_precede_the_main_class() {
         let arguments = arguments(Path::new("/peers/cassandra"), Path::new("/data/1"));
         assert_eq!(arguments[0], "-javaagent:/peers/cassandra/lib/jamm-0.4.0.jar");
         assert!(arguments.contains(&"-Xmx1g".to_owned()));

@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_is_dropped_ends_and_so_does_its_watchdog() {
+    fn drop_terminates_the_server_and_its_watchdog() {
         let folder = tempfile::tempdir().unwrap();
         let child = sleeper(folder.path());
         let pids = [child.pid(), child.watchdog.shell.id()];
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn without_us_the_watchdog_kills() {
+    fn watchdog_kills_the_server_when_the_parent_pipe_closes() {
         let folder = tempfile::tempdir().unwrap();
         let mut child = sleeper(folder.path());
         // Close the pipe, as the kernel does when `kvbench` is killed.
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_was_killed_starts_again_and_goes_on_with_its_log() {
+    fn killed_server_restarts_and_appends_to_its_log() {
         let folder = tempfile::tempdir().unwrap();
         let mut command = Command::new("sh");
         command.args(["-c", "echo began; exec sleep 600"]);
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_that_ends_instead_of_serving_is_told_with_its_log() {
+    async fn early_server_exit_is_reported_with_status_and_log() {
         let folder = tempfile::tempdir().unwrap();
         let mut command = Command::new("sh");
         command.args(["-c", "echo no such port; exit 3"]);

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn members_know_each_other_and_listen_on_their_own_addresses() {
+    fn members_share_the_initial_cluster_and_listen_on_their_own_addresses() {
         let second = arguments_of(1, Durability::Written);
         for expected in [
             "--name=n1",
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn only_synced_writes_are_synced() {
+    fn fsync_is_enabled_only_for_synced_durability() {
         let unsynced = |durability| arguments_of(0, durability).contains(&"--unsafe-no-fsync".to_owned());
         assert!(unsynced(Durability::Written));
         assert!(!unsynced(Durability::Synced));

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_has_addresses_and_folders_of_its_own_and_three_copies() {
+    fn node_config_has_own_addresses_and_directories_and_three_replicas() {
         let toml = toml_of(Durability::Written);
         for line in [
             "replication_factor = 3",
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn only_synced_writes_are_synced() {
+    fn fsync_is_enabled_only_for_synced_durability() {
         assert!(toml_of(Durability::Written).contains("metadata_fsync = false\n"));
         assert!(toml_of(Durability::Synced).contains("metadata_fsync = true\n"));
     }

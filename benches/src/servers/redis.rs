@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_is_the_primary_and_the_others_follow_it() {
+    fn first_node_is_the_primary_and_the_others_are_its_replicas() {
         assert!(!line(0, Durability::Written).contains("--replicaof"));
         for i in [1, 2] {
             assert!(line(i, Durability::Written).ends_with("--replicaof 127.0.0.1 7777"));
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_is_synced_as_often_as_the_comparison_wants() {
+    fn appendfsync_follows_the_durability_setting() {
         assert!(line(0, Durability::Written).contains("--appendonly yes --appendfsync everysec "));
         assert!(line(0, Durability::Synced).contains("--appendonly yes --appendfsync always "));
     }

@@ -216,7 +216,7 @@ mod tests {
 
     /// The expected bytes are derived from the field numbers in etcd's `rpc.proto`.
     #[test]
-    fn a_replacement_is_encoded_as_etcd_defines_it() {
+    fn compare_and_swap_encoding_matches_the_etcd_protocol() {
         let request = replace(&Bytes::from_static(b"k"), &Bytes::from_static(b"v"), None);
         let compare = [0x10, 2, 0x1a, 1, b'k', 0x30, 0];
         let put = [0x0a, 1, b'k', 0x12, 1, b'v'];

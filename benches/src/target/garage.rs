@@ -256,7 +256,7 @@ mod tests {
 
     /// Uses the "GET Bucket Lifecycle" example from Amazon's documentation of header signatures.
     #[test]
-    fn a_signature_is_the_one_of_the_published_example() {
+    fn signature_matches_the_aws_sigv4_example() {
         let key = Key {
             id: "AKIAIOSFODNN7EXAMPLE".to_owned(),
             secret: "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY".to_owned(),
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn of_siblings_the_first_value_counts() {
+    fn first_non_null_sibling_is_returned() {
         assert_eq!(first(br#"[null, "YWI=", "Yw=="]"#).unwrap(), "ab");
         assert!(first(b"ab").is_err());
     }

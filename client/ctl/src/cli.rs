@@ -534,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn k31_the_plugin_is_named_after_kubectl() {
+    fn binary_is_named_kubectl_dynamo_when_run_as_a_plugin() {
         let plugin = named(Cli::command(), OsStr::new("/usr/local/bin/kubectl-dynamo"));
         assert_eq!(plugin.get_bin_name(), Some("kubectl dynamo"));
         assert_eq!(
@@ -544,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn options() {
+    fn valid_options_parse_and_invalid_options_are_rejected() {
         let parse = |line: &str| Cli::try_parse_from(line.split(' '));
         for good in [
             "dynamoctl get k",

@@ -342,7 +342,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn words_stay_whole_and_lines_fit(
+        fn wrapping_never_splits_words_and_fits_the_terminal_width(
             rows in prop::collection::vec(prop::collection::vec("([a-z0-9.-]{1,30}|[a-z]{1,9}|雪{1,9}|é{1,5})?( [a-z雪]{1,9}){0,4}", 5), 0..6),
             room in 40..200_usize,
         ) {
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_person_gets_lines_and_no_color_is_heeded() {
+    fn terminal_tables_have_borders_and_respect_no_color() {
         let mut columns = Columns::new(&["A"], &[]);
         columns.row(["b"]);
         let colored = Output {

@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations() {
+    fn durations_are_parsed_and_validated() {
         assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
         assert_eq!(duration("5s"), Ok(Duration::from_secs(5)));
         assert_eq!(duration("2m"), Ok(Duration::from_mins(2)));
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn times_to_live() {
+    fn ttls_are_parsed_and_formatted() {
         for (text, ms) in [
             ("30s", 30_000),
             ("1h", 3_600_000),
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_for_people_and_unknown_ones_are_empty() {
+    fn timestamps_are_formatted_as_rfc3339_or_empty_if_unknown() {
         assert_eq!(show_time(1_700_000_000_123), "2023-11-14T22:13:20.123Z");
         assert_eq!(
             (show_time(0), show_time(u64::MAX)),
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes() {
+    fn sizes_are_formatted_in_binary_units() {
         let sizes = [
             (0, "0B"),
             (1023, "1023B"),
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn members() {
+    fn member_specs_are_parsed_and_validated() {
         let full = member("n1,zone=eu-1a,weight=2,peer=n1.example:7701").unwrap();
         let expected = Member {
             id: "n1".to_owned(),
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_contexts_and_cluster_ids() {
+    fn keys_contexts_and_cluster_ids_are_parsed_and_validated() {
         let key = |key: &str, hex| Key {
             key: key.to_owned(),
             hex,

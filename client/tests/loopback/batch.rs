@@ -27,7 +27,7 @@ fn entries(count: usize) -> Vec<PutEntry> {
 }
 
 #[tokio::test]
-async fn d13_each_key_has_its_own_result_in_order_and_fails_alone() {
+async fn batch_results_are_in_order_and_keys_fail_independently() {
     let cluster = Cluster::start(6).await;
     let client = patient(&cluster).connect().await.unwrap();
     let mut batch = entries(900);
@@ -137,7 +137,7 @@ async fn oversized_batch_response_is_fetched_key_by_key() {
 }
 
 #[tokio::test]
-async fn d14_listing_resumes_at_another_node_without_gaps_or_duplicates() {
+async fn listing_resumes_at_another_node_without_gaps_or_duplicates() {
     let cluster = Cluster::start(3).await;
     let client = patient(&cluster).connect().await.unwrap();
     client.batch_put(entries(250), &WriteOptions::default()).await;
@@ -214,7 +214,7 @@ async fn delete_with_a_listed_context_keeps_later_writes() {
 }
 
 #[tokio::test]
-async fn a_listing_that_fails_before_its_first_key_is_not_an_empty_one() {
+async fn listing_failure_before_the_first_key_is_not_an_empty_result() {
     let cluster = Cluster::start(1).await;
     let client = patient(&cluster).connect().await.unwrap();
     client.put("key", "value", &Context::none()).await.unwrap();

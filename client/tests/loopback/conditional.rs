@@ -75,7 +75,7 @@ async fn touch_rewrites_the_value_only_if_it_is_unchanged() {
 }
 
 #[tokio::test]
-async fn a_node_of_an_older_release_refuses_at_once_and_nothing_is_written() {
+async fn older_node_rejects_a_conditional_put_and_nothing_is_written() {
     let cluster = Cluster::start(3).await;
     cluster.nodes.iter().for_each(support::FakeNode::older);
     let client = client(&cluster).await;

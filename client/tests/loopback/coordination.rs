@@ -92,7 +92,7 @@ fn handed_over(cluster: &Cluster, key: &str) -> usize {
 }
 
 #[tokio::test]
-async fn d6_d8_client_merges_replicas_and_returns_the_same_context_as_a_node() {
+async fn client_merges_replicas_and_returns_the_same_context_as_a_node() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     let (first, second) = (write(1, "potato"), write(2, "onion"));
@@ -125,7 +125,7 @@ async fn d6_d8_client_merges_replicas_and_returns_the_same_context_as_a_node() {
 }
 
 #[tokio::test]
-async fn d8_no_request_is_forwarded_while_the_ring_is_current() {
+async fn no_request_is_forwarded_while_the_ring_is_current() {
     let cluster = Cluster::start(6).await;
     let client = client(&cluster).await;
     for index in 0..200 {
@@ -141,7 +141,7 @@ async fn d8_no_request_is_forwarded_while_the_ring_is_current() {
 }
 
 #[tokio::test]
-async fn d11_the_next_write_goes_to_the_replica_that_answered_first() {
+async fn write_after_a_read_goes_to_the_fastest_replica() {
     let cluster = Cluster::start(6).await;
     *cluster.state.rules.lock().unwrap() = Some(rules(3, 1, 3));
     let client = client(&cluster).await;
@@ -179,7 +179,7 @@ async fn d11_the_next_write_goes_to_the_replica_that_answered_first() {
 }
 
 #[tokio::test]
-async fn d11_coordinator_reports_the_fastest_replica() {
+async fn coordinator_reports_the_fastest_replica() {
     let cluster = Cluster::start(6).await;
     let builder = builder(&cluster).coordination(Coordination::Server);
     let client = builder.connect().await.unwrap();
@@ -233,7 +233,7 @@ async fn a_suspect_replica_is_merged_but_does_not_count() {
 }
 
 #[tokio::test]
-async fn d32_a_fallback_is_read_for_a_primary_that_is_gone() {
+async fn read_uses_a_fallback_for_an_unreachable_primary() {
     let cluster = Cluster::start(4).await;
     let key = cluster.key_at(0);
     let primaries = cluster.primaries(&key);
@@ -266,7 +266,7 @@ async fn stale_client(cluster: &Cluster) -> Client {
 }
 
 #[tokio::test]
-async fn d8_a_stale_client_still_succeeds_and_refreshes_its_ring() {
+async fn stale_client_still_succeeds_and_refreshes_its_ring() {
     let cluster = Cluster::start(4).await;
     cluster.set_ring(&Cluster::ring_of(3), &cluster.addresses()[..3]);
     let client = stale_client(&cluster).await;
@@ -353,7 +353,7 @@ async fn absent_keys_deletes_and_expired_values_are_not_found() {
 }
 
 #[tokio::test]
-async fn d48_the_rules_of_a_bucket_are_followed_and_changes_noticed() {
+async fn client_applies_bucket_read_rules_and_detects_changes() {
     let cluster = Cluster::start(3).await;
     let lww = v1::ReadRules {
         last_write_wins: true,
@@ -406,7 +406,7 @@ async fn reads_are_handed_over_if_nodes_report_no_rules() {
 }
 
 #[tokio::test]
-async fn silent_replicas_end_a_read_at_its_deadline() {
+async fn read_times_out_when_replicas_are_unresponsive() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     for node in &cluster.nodes[..2] {
@@ -425,7 +425,7 @@ async fn silent_replicas_end_a_read_at_its_deadline() {
 }
 
 #[tokio::test]
-async fn an_impossible_quorum_is_left_to_a_node_to_refuse() {
+async fn read_with_an_impossible_quorum_is_rejected_by_a_node() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     let options = ReadOptions {
@@ -446,7 +446,7 @@ async fn an_impossible_quorum_is_left_to_a_node_to_refuse() {
 /// Once latencies are known, a read goes to R replicas, and to another one only if a replica is late or
 /// fails.
 #[tokio::test]
-async fn d71_read_contacts_only_r_replicas_unless_one_is_late_or_fails() {
+async fn read_contacts_only_r_replicas_unless_one_is_late_or_fails() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     hold_everywhere(&cluster, "cart", &write(1, "potato"));
@@ -469,7 +469,7 @@ async fn d71_read_contacts_only_r_replicas_unless_one_is_late_or_fails() {
 
 /// A replica that delays reads is soon ranked last, although no read waited for its response.
 #[tokio::test]
-async fn d71_repeatedly_slow_replica_is_ranked_last() {
+async fn repeatedly_slow_replica_is_ranked_last() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     hold_everywhere(&cluster, "cart", &write(1, "potato"));

@@ -33,7 +33,7 @@ async fn client_that_knows_n0(cluster: &Cluster, hedge_percent: u32) -> (Client,
 
 /// Simulates a process pause. The accumulated hedge budget covers all reads.
 #[tokio::test]
-async fn d71_concurrent_reads_of_a_stalled_node_are_all_hedged() {
+async fn concurrent_reads_of_a_stalled_node_are_all_hedged() {
     const TOGETHER: usize = 40;
     let cluster = Cluster::start(3).await;
     let (client, key) = client_after(400, &cluster, 25).await;
@@ -45,7 +45,7 @@ async fn d71_concurrent_reads_of_a_stalled_node_are_all_hedged() {
 }
 
 #[tokio::test]
-async fn d71_slow_read_is_hedged_and_its_node_is_not_marked_down() {
+async fn slow_read_is_hedged_and_its_node_is_not_marked_down() {
     let cluster = Cluster::start(3).await;
     let (client, key) = client_that_knows_n0(&cluster, 100).await;
     let second = cluster.primaries(&key)[1];

@@ -119,7 +119,7 @@ async fn burst_is_retried_beyond_the_retry_budget() {
 }
 
 #[tokio::test]
-async fn the_deadline_holds_and_a_silent_write_is_unknown() {
+async fn deadline_is_enforced_and_a_timed_out_write_has_an_unknown_outcome() {
     let cluster = Cluster::start(3).await;
     let client = builder(&cluster)
         .deadline(Duration::from_millis(700))
@@ -238,7 +238,7 @@ async fn write_to_unreachable_nodes_is_not_applied() {
 }
 
 #[tokio::test]
-async fn d1_siblings_and_their_context() {
+async fn put_with_the_read_context_supersedes_siblings_and_tombstones() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     client.put("k", "v1", &Context::none()).await.unwrap();
@@ -248,7 +248,7 @@ async fn d1_siblings_and_their_context() {
     client.put("k", "v3", &found.context).await.unwrap();
     let found = client.get("k").await.unwrap();
     assert_eq!(found.single().map(|value| &value[..]), Some(&b"v3"[..]));
-    // D3: a delete with the context; the absent key's context goes with the next put.
+    // A delete with the context; the absent key's context goes with the next put.
     client.delete("k", &found.context).await.unwrap();
     let error = client.get("k").await.unwrap_err();
     let Error::NotFound { context } = error else {
@@ -268,7 +268,7 @@ async fn d1_siblings_and_their_context() {
 }
 
 #[tokio::test]
-async fn d2_a_damaged_context_is_refused_and_changes_nothing() {
+async fn corrupt_context_is_rejected_and_changes_nothing() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     client.put("k", "v", &Context::none()).await.unwrap();
@@ -285,7 +285,7 @@ async fn d2_a_damaged_context_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn d47_resolve_merges_siblings_and_begins_with_none() {
+async fn resolve_creates_an_absent_key_and_merges_siblings() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     client
@@ -309,7 +309,7 @@ async fn d47_resolve_merges_siblings_and_begins_with_none() {
 }
 
 #[tokio::test]
-async fn d16_oversized_request_is_rejected_locally() {
+async fn oversized_request_is_rejected_locally() {
     let cluster = Cluster::start(3).await;
     let client = builder(&cluster)
         .message_bytes_max(1000, 1 << 20)

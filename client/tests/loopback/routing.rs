@@ -32,7 +32,7 @@ fn builder(cluster: &Cluster) -> Builder {
 }
 
 #[tokio::test]
-async fn d8_requests_go_to_the_first_primary_without_a_hop() {
+async fn requests_go_to_the_first_primary_without_a_hop() {
     let cluster = Cluster::start(6).await;
     let client = patient(&cluster).connect().await.unwrap();
     for index in 0..100 {
@@ -50,7 +50,7 @@ async fn d8_requests_go_to_the_first_primary_without_a_hop() {
 }
 
 #[tokio::test]
-async fn d32_without_primaries_a_write_goes_to_the_first_fallback() {
+async fn write_goes_to_the_first_fallback_when_all_primaries_are_down() {
     let cluster = Cluster::start(6).await;
     let key = cluster.key_at(0);
     let ring = Cluster::ring_of(6);
@@ -77,7 +77,7 @@ async fn d32_without_primaries_a_write_goes_to_the_first_fallback() {
 }
 
 #[tokio::test]
-async fn the_own_zone_is_preferred() {
+async fn local_zone_is_preferred() {
     let cluster = Cluster::start(6).await;
     let client = patient(&cluster).zone("b").connect().await.unwrap();
     for index in 0..50 {
@@ -105,7 +105,7 @@ async fn without_a_ring_only_endpoints_are_used() {
 }
 
 #[tokio::test]
-async fn d8_response_with_a_newer_epoch_triggers_a_ring_refresh() {
+async fn response_with_a_newer_epoch_triggers_a_ring_refresh() {
     let cluster = Cluster::start(4).await;
     let three = Cluster::ring_of(3);
     cluster.set_ring(&three, &cluster.addresses()[..3]);
@@ -154,7 +154,7 @@ async fn older_and_foreign_rings_are_rejected() {
 
 /// Another cluster has taken over a member's address, and must not receive its data.
 #[tokio::test]
-async fn a_node_of_another_cluster_gets_nothing() {
+async fn node_of_another_cluster_receives_no_data_requests() {
     let cluster = Cluster::start(3).await;
     let client = patient(&cluster).connect().await.unwrap();
     cluster.nodes[1].foreign(true);

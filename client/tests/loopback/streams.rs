@@ -34,7 +34,7 @@ async fn many_requests_to_a_node_share_one_stream() {
 }
 
 #[tokio::test]
-async fn a_large_value_has_a_call_of_its_own() {
+async fn large_put_uses_a_unary_call() {
     let cluster = Cluster::start(1).await;
     let client = client(&cluster).await;
     let value = vec![7; 100_000];
@@ -49,7 +49,7 @@ async fn a_large_value_has_a_call_of_its_own() {
 }
 
 #[tokio::test]
-async fn a_node_of_a_release_without_streams_is_called() {
+async fn client_falls_back_to_unary_calls_for_a_node_without_streams() {
     let cluster = Cluster::start(1).await;
     cluster.nodes[0].older();
     let client = client(&cluster).await;

@@ -25,7 +25,7 @@ fn siblings(cluster: &Cluster) -> usize {
 }
 
 #[tokio::test]
-async fn d53_increment_with_a_lost_response_is_retried_with_its_op_id_and_applied_once() {
+async fn increment_with_lost_response_is_retried_with_its_op_id_and_applied_once() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     for node in &cluster.nodes {
@@ -73,7 +73,7 @@ async fn update_reads_the_new_value_if_the_node_omits_it() {
 }
 
 #[tokio::test]
-async fn d54_sets_flags_registers_and_maps() {
+async fn sets_flags_registers_and_maps_are_updated_and_read() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     client.update("tags", "k").add(["new", "hot"]).await.unwrap();
@@ -117,7 +117,7 @@ async fn d54_sets_flags_registers_and_maps() {
 }
 
 #[tokio::test]
-async fn d17_d35_a_put_carries_its_time_to_live_and_zones() {
+async fn put_carries_its_ttl_and_zones() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     let options = WriteOptions {
@@ -163,7 +163,7 @@ fn union(siblings: &[bytes::Bytes]) -> String {
 }
 
 #[tokio::test]
-async fn d47_concurrent_write_is_merged_in_the_next_round() {
+async fn concurrent_write_is_merged_in_the_next_round() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     let key = cluster.key_at(0);
@@ -190,7 +190,7 @@ async fn d47_concurrent_write_is_merged_in_the_next_round() {
 }
 
 #[tokio::test]
-async fn d47_concurrent_resolvers_terminate_and_lose_nothing() {
+async fn concurrent_resolvers_terminate_and_lose_nothing() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     let all = (0..6).map(|index| {
@@ -214,7 +214,7 @@ async fn d47_concurrent_resolvers_terminate_and_lose_nothing() {
 }
 
 #[tokio::test]
-async fn d52_key_at_the_sibling_limit_is_read_again_and_resolved() {
+async fn key_at_the_sibling_limit_is_read_again_and_resolved() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     let key = cluster.key_at(1);

@@ -18,7 +18,7 @@ async fn client(cluster: &Cluster) -> Client {
 }
 
 #[tokio::test]
-async fn d15_watch_fails_over_between_primaries_until_it_is_dropped() {
+async fn watch_fails_over_between_primaries_until_it_is_dropped() {
     let cluster = Cluster::start(5).await;
     let key = cluster.key_at(3);
     let mut watch = client(&cluster).await.watch(&key);
@@ -40,7 +40,7 @@ async fn d15_watch_fails_over_between_primaries_until_it_is_dropped() {
 }
 
 #[tokio::test]
-async fn d15_watch_skips_older_nodes_and_ends_after_a_permanent_error() {
+async fn watch_skips_older_nodes_and_ends_after_a_permanent_error() {
     let cluster = Cluster::start(3).await;
     let key = cluster.key_at(0);
     let primaries = cluster.primaries(&key);
@@ -57,7 +57,7 @@ async fn d15_watch_skips_older_nodes_and_ends_after_a_permanent_error() {
 }
 
 #[tokio::test]
-async fn d15_slow_consumer_applies_backpressure_only_to_its_own_watch() {
+async fn slow_consumer_applies_backpressure_only_to_its_own_watch() {
     const CHANGES: u64 = 200;
     let cluster = Cluster::start(1).await;
     let client = client(&cluster).await;

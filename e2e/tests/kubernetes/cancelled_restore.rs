@@ -21,9 +21,7 @@ const NAME: &str = "cancelled";
 const KEY: &str = "written-during-the-restore";
 
 /// The members delete the restored records, keep client writes, and serve reads again.
-pub(crate) async fn k20_d70_a_cancelled_restore_keeps_only_client_writes(
-    suite: &Suite,
-) -> anyhow::Result<()> {
+pub(crate) async fn cancelled_restore_keeps_only_client_writes(suite: &Suite) -> anyhow::Result<()> {
     let cluster = suite.cluster.named(NAME);
     disaster::create_claim(&cluster, NAME).await?;
     disaster::back_up(suite, NAME, &format!("to: 'claim://{NAME}/demo'")).await?;

@@ -119,7 +119,9 @@ impl<'a> Clients<'a> {
 }
 
 /// Prints a table of client impact per kind of change. Calls may fail only during injected failures.
-pub(crate) async fn k12_k16_k25_k35_k37_what_plain_clients_see(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn plain_grpc_clients_see_no_errors_during_planned_changes(
+    suite: &Suite,
+) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let (lost, other) = zone_loss::choose_zones(suite).await?;
     let clients = Clients::start(suite, cluster, "plain", &other).await?;

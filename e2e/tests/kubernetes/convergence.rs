@@ -25,7 +25,9 @@ const DROPPED: usize = 100;
 
 /// Both pods of a zone are killed under load and stay down. No operation fails. After the pods return, hints
 /// are delivered and all replicas converge.
-pub(crate) async fn x_all_pods_of_a_zone_gone_cost_nothing(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn losing_all_pods_of_a_zone_fails_no_request_and_replicas_converge(
+    suite: &Suite,
+) -> anyhow::Result<()> {
     let lab = Lab::of(&suite.cluster);
     let members = lab.members().await?;
     let zones: Vec<&String> = members.values().collect();
@@ -85,7 +87,9 @@ pub(crate) async fn x_all_pods_of_a_zone_gone_cost_nothing(suite: &Suite) -> any
 
 /// Some of 10,000 keys silently lose a replica. Anti-entropy restores those replicas and transfers almost
 /// nothing else.
-pub(crate) async fn a_lost_copies_are_found_among_ten_thousand_keys(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn anti_entropy_repairs_lost_replicas_among_ten_thousand_keys(
+    suite: &Suite,
+) -> anyhow::Result<()> {
     let lab = Lab::of(&suite.cluster);
     let first = LOADED.to_string();
     let args = ["load", "--file", RECORDS, "--bucket", "trees", "--first", &first];

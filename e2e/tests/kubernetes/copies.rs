@@ -25,7 +25,7 @@ const REPLACED_S: u64 = 420;
 
 /// All PVCs are deleted while the pods run, and then a user stops the cluster. The cluster stops only after
 /// every member has a new volume.
-pub(crate) async fn k10_k22_claims_deleted_by_mistake_cost_nothing(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn accidental_pvc_deletion_loses_no_data(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let before = claims(cluster).await?;
     let selector = format!(
@@ -63,7 +63,7 @@ pub(crate) async fn k10_k22_claims_deleted_by_mistake_cost_nothing(suite: &Suite
 
 /// Two of three members lose their volumes before either has recovered. The status reports the possible data
 /// loss and the remedy, and recovery continues once the spec allows it.
-pub(crate) async fn k1_k10_two_volumes_lost_at_once_say_what_they_need(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn loss_of_two_volumes_is_reported_with_remedy(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let pods = outages::identities(&cluster.members().await?);
     let lost: Vec<&str> = pods.keys().take(2).map(String::as_str).collect();
@@ -99,9 +99,7 @@ pub(crate) async fn k1_k10_two_volumes_lost_at_once_say_what_they_need(suite: &S
 
 /// One Kubernetes node is replaced together with its disk. Another is down and its Node object is deleted,
 /// but its disk is intact. The second node's PVC must be kept while the first member lacks data.
-pub(crate) async fn k10_a_whole_disk_outlives_the_object_of_its_k8s_node(
-    suite: &Suite,
-) -> anyhow::Result<()> {
+pub(crate) async fn intact_volume_survives_deletion_of_k8s_node_object(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     cluster.kind()?;
     cluster

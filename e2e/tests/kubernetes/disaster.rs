@@ -38,7 +38,7 @@ api_bind_addr = "0.0.0.0:3900"
 "#;
 
 /// Restores a backup from a PVC into a cluster with a different size and replication factor.
-pub(crate) async fn k20_d70_a_lost_cluster_comes_back_in_another_shape(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn lost_cluster_is_restored_with_different_topology(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     create_claim(cluster, "backups").await?;
     back_up(suite, "once", "to: 'claim://backups/demo'").await?;
@@ -47,7 +47,9 @@ pub(crate) async fn k20_d70_a_lost_cluster_comes_back_in_another_shape(suite: &S
 }
 
 /// Restores a backup from Garage after the operator, the CRDs and the namespaces are also deleted.
-pub(crate) async fn k20_d70_everything_comes_back_from_a_bucket(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn cluster_is_restored_from_object_store_after_total_loss(
+    suite: &Suite,
+) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let secret = garage(cluster).await?;
     cluster.apply(cluster.namespace, &secret).await?;

@@ -9,7 +9,7 @@ use crate::{Suite, seconds, told};
 
 /// Drains the lab's two members from one zone, where their volumes pin them. Draining a second zone must be
 /// blocked while they are down.
-pub(crate) async fn k16_one_zone_is_drained_and_another_is_not(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn draining_one_zone_blocks_drain_of_another(suite: &Suite) -> anyhow::Result<()> {
     let lab = Lab::of(&suite.cluster);
     lab.all_serve().await?;
     let members = lab.members().await?;

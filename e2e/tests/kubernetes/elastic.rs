@@ -13,7 +13,7 @@ const DEADLINE_S: u64 = 5;
 
 /// Scales from six members to three and back with `kubectl scale`, while a client writes and reads. No
 /// operation fails and no acknowledged write is lost.
-pub(crate) async fn s_d24_k25_members_go_and_come_under_load(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn scale_in_and_scale_out_under_load_fail_no_request(suite: &Suite) -> anyhow::Result<()> {
     let lab = Lab::of(&suite.cluster);
     lab.all_serve().await?;
     let zones: Vec<String> = lab.members().await?.into_values().collect();

@@ -38,7 +38,7 @@ pub(crate) async fn helm_installs_the_operator(suite: &Suite) -> anyhow::Result<
     Ok(())
 }
 
-pub(crate) async fn k1_ten_lines_become_a_ready_cluster(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn sample_manifest_creates_ready_cluster(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let lines = sample()?.lines().count();
     ensure!(lines <= 10, "the sample has {lines} lines");
@@ -103,7 +103,7 @@ pub(crate) async fn k1_ten_lines_become_a_ready_cluster(suite: &Suite) -> anyhow
 }
 
 /// The volumes carry the cluster ID, so the nodes return with their old identities.
-pub(crate) async fn k15_a_deleted_cluster_returns_with_its_volumes(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn recreated_cluster_adopts_retained_volumes(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let id = cluster
         .dynamo_cluster()
@@ -130,7 +130,7 @@ pub(crate) async fn k15_a_deleted_cluster_returns_with_its_volumes(suite: &Suite
 }
 
 /// `storage.whenDeleted: Retain` is the default.
-pub(crate) async fn k15_uninstall_leaves_the_volumes(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn uninstall_retains_volumes(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let volumes = delete_cluster(suite).await?;
     // The volumes of removed members are retained too.

@@ -9,7 +9,7 @@ use dynamo_e2e::{
 use crate::{ANTI_ENTROPY_S, GRACE_S, Suite, seconds};
 
 /// Also checks that each zone has two members, and that the status reports hints and suspect partitions.
-pub(crate) async fn a_lab_of_six_members_with_fault_hooks(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn lab_cluster_starts_with_six_members_and_fault_hooks(suite: &Suite) -> anyhow::Result<()> {
     let lab = Lab::of(&suite.cluster);
     let pace = Pace {
         anti_entropy: ANTI_ENTROPY_S,
@@ -37,7 +37,7 @@ pub(crate) async fn a_lab_of_six_members_with_fault_hooks(suite: &Suite) -> anyh
 }
 
 /// With `storage.whenDeleted: Delete`, the volumes are deleted with the cluster.
-pub(crate) async fn the_lab_goes_with_its_volumes(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn deleting_lab_cluster_deletes_its_volumes(suite: &Suite) -> anyhow::Result<()> {
     let lab = Lab::of(&suite.cluster);
     lab.delete().await?;
     wait::until("the volumes of the lab are gone", seconds(60), || async {

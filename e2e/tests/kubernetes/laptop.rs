@@ -10,7 +10,7 @@ use crate::{Suite, install, outages, seconds, told};
 const RECORDS: usize = 10_000;
 
 /// Runs against a cluster with TLS and grants, including during a pod restart.
-pub(crate) async fn k31_d69_a_kubeconfig_is_enough(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn dynamoctl_needs_only_a_kubeconfig(suite: &Suite) -> anyhow::Result<()> {
     let cluster = suite.cluster.named("laptop");
     let sample = install::sample()?.replace("name: demo", "name: laptop");
     cluster.apply(cluster.namespace, &sample).await?;

@@ -81,53 +81,62 @@ macro_rules! scenario {
 }
 
 const SCENARIOS: [Scenario; 35] = [
-    scenario!(upgrade::k13_k39_an_older_release_is_upgraded_under_load, Named),
+    scenario!(upgrade::older_release_is_upgraded_under_load, Named),
     scenario!(install::helm_installs_the_operator, Needed),
-    scenario!(install::k1_ten_lines_become_a_ready_cluster, Needed),
-    scenario!(placement::k4_d30_members_and_replicas_are_spread_over_zones),
-    scenario!(placement::k17_k32_nodes_are_restricted_and_have_no_token),
+    scenario!(install::sample_manifest_creates_ready_cluster, Needed),
+    scenario!(placement::members_and_replicas_are_spread_across_zones),
+    scenario!(placement::node_pods_are_restricted_and_have_no_api_token),
     scenario!(data::a_job_loads_real_records_and_reads_them_back, Needed),
-    scenario!(specs::k29_bad_specs_are_refused_with_help, Whole),
+    scenario!(specs::kubectl_reports_helpful_errors_for_invalid_specs, Whole),
+    scenario!(outages::killed_pod_restarts_with_same_data_and_ring, Whole),
+    scenario!(zone_loss::zone_outage_keeps_cluster_available_and_loses_no_write),
+    scenario!(outages::cluster_serves_requests_without_operator),
+    scenario!(outages::data_survives_deletion_of_all_pods_at_once, Whole),
+    scenario!(outages::rolling_restart_under_load_fails_no_request),
+    scenario!(copies::accidental_pvc_deletion_loses_no_data, Whole),
+    scenario!(copies::loss_of_two_volumes_is_reported_with_remedy, Whole),
+    scenario!(copies::intact_volume_survives_deletion_of_k8s_node_object, Whole),
     scenario!(
-        outages::k11_a_killed_pod_returns_with_its_data_and_the_same_ring,
+        clients::plain_grpc_clients_see_no_errors_during_planned_changes,
         Whole
     ),
-    scenario!(zone_loss::x_zone_loss_costs_no_operation_and_no_write),
-    scenario!(outages::k35_data_are_served_without_the_operator),
-    scenario!(outages::k19_all_pods_deleted_at_once_return_with_the_data, Whole),
-    scenario!(outages::k12_all_pods_restart_under_load_and_nothing_fails),
-    scenario!(copies::k10_k22_claims_deleted_by_mistake_cost_nothing, Whole),
-    scenario!(copies::k1_k10_two_volumes_lost_at_once_say_what_they_need, Whole),
+    scenario!(security::client_pod_is_authorized_by_service_account),
+    scenario!(laptop::dynamoctl_needs_only_a_kubeconfig),
     scenario!(
-        copies::k10_a_whole_disk_outlives_the_object_of_its_k8s_node,
+        security::tls_is_enabled_and_certificates_are_renewed_under_load,
         Whole
     ),
-    scenario!(clients::k12_k16_k25_k35_k37_what_plain_clients_see, Whole),
-    scenario!(security::k21_d69_a_pod_is_known_by_its_service_account),
-    scenario!(laptop::k31_d69_a_kubeconfig_is_enough),
-    scenario!(security::d69_tls_comes_and_is_renewed_under_load, Whole),
-    scenario!(laboratory::a_lab_of_six_members_with_fault_hooks, Needed),
+    scenario!(
+        laboratory::lab_cluster_starts_with_six_members_and_fault_hooks,
+        Needed
+    ),
     scenario!(hooks::the_release_image_has_no_fault_hooks),
-    scenario!(sloppy::h_hints_outlive_their_holder_and_reach_their_owner, Whole),
-    scenario!(sloppy::q_two_primaries_down_leave_writes_and_truth, Whole),
-    scenario!(sloppy::f_a_one_way_cut_is_the_senders_business, Whole),
+    scenario!(sloppy::hints_survive_fallback_restart_and_reach_primary, Whole),
+    scenario!(sloppy::writes_with_two_primaries_down_report_sloppy_quorum, Whole),
+    scenario!(sloppy::one_way_network_partition_affects_only_the_sender, Whole),
     scenario!(
-        sloppy::z1_deleted_keys_stay_deleted_and_their_tombstones_go,
+        sloppy::deleted_keys_stay_deleted_and_tombstones_are_collected,
         Whole
     ),
-    scenario!(convergence::x_all_pods_of_a_zone_gone_cost_nothing, Whole),
     scenario!(
-        convergence::a_lost_copies_are_found_among_ten_thousand_keys,
+        convergence::losing_all_pods_of_a_zone_fails_no_request_and_replicas_converge,
         Whole
     ),
-    scenario!(elastic::s_d24_k25_members_go_and_come_under_load),
-    scenario!(drains::k16_one_zone_is_drained_and_another_is_not),
-    scenario!(laboratory::the_lab_goes_with_its_volumes),
-    scenario!(install::k15_a_deleted_cluster_returns_with_its_volumes),
-    scenario!(cancelled_restore::k20_d70_a_cancelled_restore_keeps_only_client_writes),
-    scenario!(disaster::k20_d70_everything_comes_back_from_a_bucket, Named),
-    scenario!(disaster::k20_d70_a_lost_cluster_comes_back_in_another_shape),
-    scenario!(install::k15_uninstall_leaves_the_volumes),
+    scenario!(
+        convergence::anti_entropy_repairs_lost_replicas_among_ten_thousand_keys,
+        Whole
+    ),
+    scenario!(elastic::scale_in_and_scale_out_under_load_fail_no_request),
+    scenario!(drains::draining_one_zone_blocks_drain_of_another),
+    scenario!(laboratory::deleting_lab_cluster_deletes_its_volumes),
+    scenario!(install::recreated_cluster_adopts_retained_volumes),
+    scenario!(cancelled_restore::cancelled_restore_keeps_only_client_writes),
+    scenario!(
+        disaster::cluster_is_restored_from_object_store_after_total_loss,
+        Named
+    ),
+    scenario!(disaster::lost_cluster_is_restored_with_different_topology),
+    scenario!(install::uninstall_retains_volumes),
 ];
 
 #[tokio::main]

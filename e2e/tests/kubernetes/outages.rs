@@ -21,9 +21,7 @@ use crate::{Suite, data, placement, seconds, told};
 const COMPARED: usize = 100;
 
 /// The pod returns with the same records and the same ring. Only its incarnation may change.
-pub(crate) async fn k11_a_killed_pod_returns_with_its_data_and_the_same_ring(
-    suite: &Suite,
-) -> anyhow::Result<()> {
+pub(crate) async fn killed_pod_restarts_with_same_data_and_ring(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let before = identities(&cluster.members().await?);
     let victim = before.keys().next().context("there are no pods")?.clone();
@@ -51,7 +49,7 @@ pub(crate) async fn k11_a_killed_pod_returns_with_its_data_and_the_same_ring(
 }
 
 /// Nodes start in any order and discover each other without intervention.
-pub(crate) async fn k19_all_pods_deleted_at_once_return_with_the_data(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn data_survives_deletion_of_all_pods_at_once(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let before = identities(&cluster.members().await?);
     let all: Vec<&str> = before.keys().map(String::as_str).collect();
@@ -72,7 +70,7 @@ pub(crate) async fn k19_all_pods_deleted_at_once_return_with_the_data(suite: &Su
 }
 
 /// A rolling restart, requested with `kubectl rollout restart`, fails no operation.
-pub(crate) async fn k12_all_pods_restart_under_load_and_nothing_fails(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn rolling_restart_under_load_fails_no_request(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let before = identities(&cluster.members().await?);
     let all: Vec<&str> = before.keys().map(String::as_str).collect();
@@ -104,7 +102,7 @@ pub(crate) async fn k12_all_pods_restart_under_load_and_nothing_fails(suite: &Su
 }
 
 /// Requests are served without the operator, even while a pod is lost and returns with a new address.
-pub(crate) async fn k35_data_are_served_without_the_operator(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn cluster_serves_requests_without_operator(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     operators(cluster, "0").await?;
     let result = served(suite).await;

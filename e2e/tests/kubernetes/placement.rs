@@ -16,7 +16,7 @@ use crate::{Suite, told};
 
 /// Each member's zone in the ring is the zone of its Kubernetes node, and every partition's primaries are in
 /// three zones. Both are checked against every member's `admin.Ring` response.
-pub(crate) async fn k4_d30_members_and_replicas_are_spread_over_zones(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn members_and_replicas_are_spread_across_zones(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let mut zones = BTreeMap::new();
     let pods = cluster.members().await?;
@@ -63,7 +63,7 @@ pub(crate) async fn k4_d30_members_and_replicas_are_spread_over_zones(suite: &Su
 }
 
 /// The pods run under the `restricted` Pod Security Standard and have no access to the API server.
-pub(crate) async fn k17_k32_nodes_are_restricted_and_have_no_token(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn node_pods_are_restricted_and_have_no_api_token(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let enforced = "jsonpath={.metadata.labels.pod-security\\.kubernetes\\.io/enforce}";
     for namespace in [cluster.system, cluster.namespace] {

@@ -19,7 +19,7 @@ use crate::{
 const STRANGER: &str = "{apiVersion: v1, kind: ServiceAccount, metadata: {name: web}}";
 
 /// Pods are authenticated and authorized by their service account tokens.
-pub(crate) async fn k21_d69_a_pod_is_known_by_its_service_account(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn client_pod_is_authorized_by_service_account(suite: &Suite) -> anyhow::Result<()> {
     let cluster = suite.cluster.named("safe");
     let sample = install::sample()?.replace("name: demo", "name: safe");
     let manifest = format!("{STRANGER}\n---\n{sample}");
@@ -57,7 +57,9 @@ pub(crate) async fn k21_d69_a_pod_is_known_by_its_service_account(suite: &Suite)
 
 /// A serving cluster migrates to TLS and renews its certificates while the operator is killed. No client
 /// request fails.
-pub(crate) async fn d69_tls_comes_and_is_renewed_under_load(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn tls_is_enabled_and_certificates_are_renewed_under_load(
+    suite: &Suite,
+) -> anyhow::Result<()> {
     let cluster = suite.cluster.named("turns");
     let sample = install::plain_sample()?.replace("name: demo", "name: turns");
     cluster.apply(cluster.namespace, &sample).await?;

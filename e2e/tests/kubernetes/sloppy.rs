@@ -110,7 +110,7 @@ impl Cast {
 /// While a primary is down, its neighbour stores a hint for every write, and the hints survive the
 /// neighbour's restart. Within 30 s of its return the primary has the values, and the neighbour has neither
 /// hints nor replicas.
-pub(crate) async fn h_hints_outlive_their_holder_and_reach_their_owner(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn hints_survive_fallback_restart_and_reach_primary(suite: &Suite) -> anyhow::Result<()> {
     let cast = Cast::of(suite, "hints").await?;
     let Cast {
         lab,
@@ -179,7 +179,7 @@ async fn copies(admin: &Admin, keys: &[String]) -> anyhow::Result<usize> {
 
 /// With two of three primaries down, a write with W=2 succeeds and reports a sloppy quorum. A write with PW=2
 /// fails and reports its outcome.
-pub(crate) async fn q_two_primaries_down_leave_writes_and_truth(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn writes_with_two_primaries_down_report_sloppy_quorum(suite: &Suite) -> anyhow::Result<()> {
     let lab = Lab::of(&suite.cluster);
     let members = lab.members().await?;
     let any = members.keys().next().context("no members")?;
@@ -238,7 +238,7 @@ async fn with_one_primary(lab: &Lab, up: &str) -> anyhow::Result<()> {
 
 /// Messages from A to B are dropped, but not the reverse. A sends B's writes to a fallback node as hints, C
 /// still writes to B, and the ring does not change. After healing, all replicas converge.
-pub(crate) async fn f_a_one_way_cut_is_the_senders_business(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn one_way_network_partition_affects_only_the_sender(suite: &Suite) -> anyhow::Result<()> {
     let lab = Lab::of(&suite.cluster);
     let members: Vec<String> = lab.members().await?.into_keys().collect();
     let admins = lab.admins(&members).await?;
@@ -332,7 +332,7 @@ async fn epochs(admins: &BTreeMap<String, Admin>) -> anyhow::Result<BTreeMap<&St
 
 /// Keys deleted while a primary is down stay deleted when it returns after ten grace periods. The tombstones
 /// are then garbage-collected on all nodes.
-pub(crate) async fn z1_deleted_keys_stay_deleted_and_their_tombstones_go(
+pub(crate) async fn deleted_keys_stay_deleted_and_tombstones_are_collected(
     suite: &Suite,
 ) -> anyhow::Result<()> {
     let cast = Cast::of(suite, "deletes").await?;

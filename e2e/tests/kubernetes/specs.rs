@@ -37,7 +37,7 @@ const BAD: [(&str, &str, &str); 7] = [
 ];
 
 /// Invalid specs and invalid changes are rejected with an explanatory message.
-pub(crate) async fn k29_bad_specs_are_refused_with_help(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn kubectl_reports_helpful_errors_for_invalid_specs(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     for (name, spec, expected) in BAD {
         let manifest = format!(

@@ -33,7 +33,7 @@ const OLDER: &str = "dynamo-node:released";
 /// Time to watch for unwanted restarts by the newer operator, which checks the cluster every 10 s.
 const QUIET_S: u64 = 25;
 
-pub(crate) async fn k13_k39_an_older_release_is_upgraded_under_load(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn older_release_is_upgraded_under_load(suite: &Suite) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     images(cluster).await?;
     let tags = ["--set", "image.tag=released", "--set", "nodeImage.tag=released"];

@@ -21,7 +21,9 @@ fn away_s() -> u64 {
 
 /// With N=3 and R=W=2, no operation fails after the first 5 s, and no acknowledged write is missing during or
 /// after the outage. The status reports the outage, and that requests are still served.
-pub(crate) async fn x_zone_loss_costs_no_operation_and_no_write(suite: &Suite) -> anyhow::Result<()> {
+pub(crate) async fn zone_outage_keeps_cluster_available_and_loses_no_write(
+    suite: &Suite,
+) -> anyhow::Result<()> {
     let cluster = &suite.cluster;
     let kind = cluster.kind()?;
     let (lost, load_zone) = choose_zones(suite).await?;

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn grants_add_up_and_allow_nothing_else() {
+    fn grants_are_additive_and_deny_by_default() {
         let cart = account("cart");
         let access = access(&[
             (Some(cart.clone()), Right::Read, &["carts", "team-*"]),
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_any_grant_may_know_the_ring_and_who_administers_all_may_administer() {
+    fn any_grant_allows_ring_reads_and_wildcard_admin_allows_administration() {
         let (some, all) = (account("some"), account("all"));
         let access = access(&[
             (Some(some.clone()), Right::Admin, &["carts", "c*"]),
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_denial_says_who_wanted_what_and_how_to_allow_it() {
+    fn denial_message_names_caller_action_and_required_grant() {
         let wish = Action::Bucket(Right::Write, "carts");
         assert_eq!(
             denial(Some(&account("web")), wish),

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_written_that_a_release_before_cannot_read_until_the_upgrade_is_finished() {
+    fn new_formats_are_written_only_after_the_upgrade_is_finished() {
         let before = Formats::default();
         assert!(before.may_write(FORMATS_FIRST) && !before.may_write(FORMATS));
         assert!(before.admits(0) && before.admits(FORMATS));

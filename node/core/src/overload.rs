@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_served_under_overload_is_served_in_time() {
+    fn load_shedding_bounds_latency_of_admitted_requests() {
         let mut overload = Overload::new(1024, 500, 0);
         // Without the adaptive limit, a queue of 1024 requests would take two seconds.
         let (longest_ms, served) = serve(&mut overload, (0, 60), 1500, 500);
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_faster_node_gets_more_room_again() {
+    fn concurrency_limit_grows_when_throughput_recovers() {
         let mut overload = Overload::new(1024, 500, 0);
         serve(&mut overload, (0, 30), 1000, 200);
         let slow = overload.bound();
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn few_slow_requests_are_never_refused() {
+    fn slow_requests_below_the_minimum_limit_are_never_rejected() {
         let mut overload = Overload::new(1024, 500, 0);
         // 60 clients wait for a disk with a latency of two seconds.
         for now_ms in (0..60_000).step_by(2000) {
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_its_client_draws_out_says_nothing() {
+    fn client_paced_requests_do_not_affect_the_concurrency_limit() {
         let mut overload = Overload::new(100, 500, 0);
         for now_ms in (0..60_000).step_by(1000) {
             assert!(overload.begin());

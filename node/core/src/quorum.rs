@@ -184,7 +184,7 @@ mod tests {
 
     /// Checks every combination of small values. The error names the invalid field.
     #[test]
-    fn exactly_the_numbers_in_range_are_accepted() {
+    fn only_n_r_w_in_range_are_accepted() {
         for n in 0..=5 {
             for r in 0..=6 {
                 for w in 0..=6 {
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_s_numbers_replace_the_configured_ones() {
+    fn request_overrides_replace_the_configured_quorum() {
         for n in 1..=5 {
             let configured = Quorum::new(n, n, 1).unwrap();
             assert_eq!(configured.with(&QuorumOverrides::default()), Ok(configured));
@@ -234,7 +234,7 @@ mod tests {
 
     /// Any `absence` primaries overlap any W primaries, and so does a read quorum with `r + w > n`.
     #[test]
-    fn sets_that_must_meet_do() {
+    fn absence_and_strict_read_quorums_intersect_every_write_quorum() {
         for n in 1..=5u32 {
             for (r, w) in (1..=n).flat_map(|r| (1..=n).map(move |w| (r, w))) {
                 let quorum = Quorum::new(n, r, w).unwrap();
@@ -256,7 +256,7 @@ mod tests {
     /// overlap, or if it has synchronized with enough other primaries to cover the old quorum. The read then
     /// finds every earlier write, whichever nodes stored the write and whichever nodes respond.
     #[test]
-    fn a_read_by_new_numbers_finds_what_was_written_by_earlier_ones() {
+    fn read_after_quorum_change_finds_writes_made_under_the_old_quorum() {
         const PRIMARIES: u32 = 4;
         let numbers = || {
             let all = (1..=PRIMARIES).flat_map(|n| (1..=n).map(move |w| (n, w)));
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_say_what_is_allowed() {
+    fn error_message_states_the_allowed_range() {
         let error = Quorum::new(3, 2, 4).unwrap_err();
         assert_eq!(error.to_string(), "w is 4, it must be in 1..=3");
     }

@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_life_goes_on_only_after_a_clean_stop_and_at_home() {
+    fn incarnation_is_kept_only_after_clean_stop_at_the_same_address() {
         let first = Start::after(None, true, 9);
         assert_eq!(
             (first.incarnation, first.life),
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_peers_know_waits_for_one_of_them_or_until_nobody_seems_to_be_there() {
+    fn known_store_awaits_peer_confirmation_until_timeout() {
         let mut trust = Trust::new(LifeOrigin::Kept, true, 1000);
         assert!(trust.waits(1000) && !trust.may_coordinate(true, false, 1000));
         assert!(trust.waits(60_000), "it has not asked");
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_store_serves_at_once_and_vouches_for_nobody() {
+    fn empty_store_serves_immediately_but_cannot_confirm_peers() {
         let mut trust = Trust::new(LifeOrigin::First, false, 0);
         assert!(!trust.waits(0) && !trust.is_doubtful(false));
         assert!(trust.may_coordinate(false, false, 0));
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_store_that_was_never_known_can_have_been_emptied() {
+    fn only_a_fresh_store_is_classified_as_emptied() {
         let other = Incarnation { generation: 9, id: 8 };
         let more = Incarnation { generation: 3, id: 7 };
         let exposed = |life, compared, remembered| Trust::new(life, compared, 0).exposed(OWN, remembered);

@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_lags_takes_nothing_back() {
+    fn lagging_replica_does_not_regress_watched_state() {
         let none = KeyState::new();
         let first = write(&none, 1, "first", None);
         let second = write(&first, 2, "second", None);
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_was_removed_and_written_anew_shows_no_delete() {
+    fn key_recreated_after_tombstone_gc_shows_no_tombstone() {
         let deleted = write(&write(&KeyState::new(), 1, "old", None), 2, "", None);
         let anew = write(&KeyState::new(), 3, "new", None);
         assert_eq!(advance(&deleted, anew.clone(), 0), anew);

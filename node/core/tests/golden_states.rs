@@ -170,7 +170,7 @@ fn from_hex(text: &str) -> Bytes {
 }
 
 #[test]
-fn key_states() {
+fn key_states_match_golden_files() {
     for (name, state) in states() {
         let bytes = golden(&format!("state-v1-{name}"), &state.encode());
         assert_eq!(KeyState::decode(bytes), Ok(state), "{name}");
@@ -178,7 +178,7 @@ fn key_states() {
 }
 
 #[test]
-fn contexts() {
+fn contexts_match_golden_files() {
     for (name, seen) in sets() {
         let key = KeyHash::of("carts", name.as_bytes());
         let context = Context { seen };
@@ -188,7 +188,7 @@ fn contexts() {
 }
 
 #[test]
-fn epoch_entries() {
+fn epoch_entries_match_golden_files() {
     let entries = [
         ("first", dot(1, 0, 1)),
         ("usual", dot(0x1122_3344_5566_7788, 70_000, 42)),
@@ -202,7 +202,7 @@ fn epoch_entries() {
 }
 
 #[test]
-fn positions() {
+fn positions_match_golden_files() {
     for (name, bucket, key) in [
         ("text", "default", b"cart/1".as_slice()),
         ("bytes", "a-b", &[0, 0xff, 0]),
@@ -214,7 +214,7 @@ fn positions() {
 }
 
 #[test]
-fn bucket_policies() {
+fn bucket_policies_match_golden_files() {
     let sparse = BucketPolicy {
         version: 1,
         ..BucketPolicy::unset("a")
@@ -266,7 +266,7 @@ fn typed(data_type: DataType, first: TypedOperation, second: TypedOperation) -> 
 }
 
 #[test]
-fn typed_values() {
+fn typed_values_match_golden_files() {
     let text = |text: &'static str| Bytes::from_static(text.as_bytes());
     let field = |name, operation| {
         let name = text(name);
@@ -325,7 +325,7 @@ fn typed_values() {
 }
 
 #[test]
-fn digests_compare_replicas_of_different_releases() {
+fn state_digests_match_golden_file() {
     let digest = |wanted| {
         states()
             .into_iter()
@@ -340,7 +340,7 @@ fn digests_compare_replicas_of_different_releases() {
 
 /// Detects golden files that are no longer checked because their case was removed.
 #[test]
-fn every_file_has_its_case() {
+fn every_state_and_context_golden_file_has_a_test_case() {
     let states = states()
         .into_iter()
         .map(|(name, _)| format!("state-v1-{name}.hex"));
@@ -357,7 +357,7 @@ fn every_file_has_its_case() {
 }
 
 #[test]
-fn a_later_format_is_named_not_guessed() {
+fn unknown_format_version_is_rejected() {
     let (_, state) = states().swap_remove(1);
     let mut later = state.encode().to_vec();
     later[0] = 2;

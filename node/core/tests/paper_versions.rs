@@ -103,7 +103,7 @@ fn clock(seen: &Seen) -> BTreeMap<u64, u64> {
 
 /// Reproduces Figure 3 of the paper. Each write creates a new immutable version with its node's next counter.
 #[test]
-fn the_lecture_example() {
+fn vector_clocks_match_figure_3_of_the_dynamo_paper() {
     let (mut sx, mut sy, mut sz) = (Node::new(0x58), Node::new(0x59), Node::new(0x5a));
     let d1 = sx.put(&Seen::new(), "D1");
     assert_eq!(clock(&d1.context), BTreeMap::from([(0x58, 1)]));
@@ -147,7 +147,7 @@ fn the_lecture_example() {
 }
 
 #[test]
-fn two_blind_puts_are_siblings_and_a_reply_s_context_replaces_its_own_value_alone() {
+fn blind_puts_are_siblings_and_reply_context_replaces_only_its_own_value() {
     let mut node = Node::new(1);
     let v1 = node.put(&Seen::new(), "v1");
     node.put(&Seen::new(), "v2");
@@ -203,7 +203,7 @@ fn interleaved_puts_at_two_nodes_leave_two_siblings_as_well() {
 
 /// A stale replica's version never becomes a sibling of its descendant, whichever arrives first.
 #[test]
-fn an_ancestor_never_stands_beside_its_descendant() {
+fn ancestor_is_never_a_sibling_of_its_descendant() {
     let mut writer = Node::new(1);
     let mut records = vec![writer.record()];
     let mut context = Seen::new();
@@ -227,7 +227,7 @@ fn an_ancestor_never_stands_beside_its_descendant() {
 
 /// A delete is a version. A concurrent put survives, and the record shows that there was a concurrent delete.
 #[test]
-fn a_delete_supersedes_what_it_saw() {
+fn delete_supersedes_only_versions_in_its_context() {
     let (mut x, mut y) = (Node::new(1), Node::new(2));
     let v1 = x.put(&Seen::new(), "v1");
     y.take_in(&v1.delta);
@@ -257,7 +257,7 @@ fn a_delete_supersedes_what_it_saw() {
 /// A node keeps writing after losing its record, its counter or its whole disk. The new value is never
 /// mistaken for an old one, and no acknowledged value is lost.
 #[test]
-fn a_node_that_forgot_its_counter_loses_nobody_s_value() {
+fn losing_the_dot_counter_loses_no_acknowledged_value() {
     type Loss = fn(&mut Node);
     let losses: [(&str, Loss); 4] = [
         ("the record", |node| node.record = None),
@@ -279,7 +279,7 @@ fn a_node_that_forgot_its_counter_loses_nobody_s_value() {
 /// A node whose record and epoch entry were both rolled back does not reuse dots once it sees its own later
 /// writes, in a client's context or in another node's record.
 #[test]
-fn an_old_copy_of_a_node_s_disk_does_not_count_again() {
+fn rolled_back_node_does_not_reuse_dots_after_seeing_its_later_writes() {
     for by_context in [true, false] {
         let (mut a, mut b) = (Node::new(1), Node::new(2));
         let v1 = a.put(&Seen::new(), "v1");

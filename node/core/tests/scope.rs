@@ -508,7 +508,7 @@ impl World {
 }
 
 #[test]
-fn every_schedule_of_a_small_scope_holds() {
+fn invariants_hold_in_every_interleaving_of_a_small_cluster() {
     // Each scope has both clients' scripts, the maximum message losses and the maximum crashes.
     let scopes: [([Script; 2], u32, u32); 4] = [
         ([(&[Get, Put], 0), (&[Blind, Put], 1)], 1, 1),

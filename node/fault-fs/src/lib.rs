@@ -211,7 +211,7 @@ mod tests {
 
     /// A nonstandard checksum would make stores unreadable for binaries with another RocksDB build.
     #[test]
-    fn checksums_are_those_of_the_standard() {
+    fn crc32c_matches_the_rfc_3720_test_vectors() {
         let crc = |crc: u32, data: &[u8]| {
             // SAFETY: the function reads `data.len()` bytes and does not retain the pointer.
             unsafe { extend(crc, data.as_ptr().cast(), data.len()) }

@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledged_value_is_there_or_lost() {
+    fn missing_acknowledged_value_is_reported_as_lost() {
         let two = history(&[(Some(1), &[], Acknowledged), (Some(2), &[], Acknowledged)]);
         assert_eq!(judged(&two, &[1, 2]), (0, 0, 0));
         assert_eq!(judged(&two, &[2]), (1, 0, 0));
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_covered_through_any_number_of_writes_whatever_their_outcome() {
+    fn value_is_superseded_transitively_through_writes_of_unknown_outcome() {
         let chain = history(&[
             (Some(1), &[], Acknowledged),
             (Some(2), &[1], Unknown),
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ancestor_beside_its_descendant_is_found() {
+    fn ancestor_returned_with_its_descendant_is_reported() {
         let pair = history(&[(Some(1), &[], Acknowledged), (Some(2), &[1], Acknowledged)]);
         assert_eq!(judged(&pair, &[1, 2]), (0, 0, 1));
         let mut findings = Findings::default();
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn deletes_excuse_what_they_have_seen_and_nothing_else() {
+    fn delete_supersedes_only_the_values_it_observed() {
         let seen = |outcome| {
             history(&[
                 (Some(1), &[], Acknowledged),
@@ -316,14 +316,14 @@ mod tests {
     }
 
     #[test]
-    fn values_of_nobody_are_invented() {
+    fn unwritten_and_rejected_values_are_reported_as_phantoms() {
         let refused = history(&[(Some(1), &[], NotApplied), (Some(2), &[], Unknown)]);
         assert_eq!(judged(&refused, &[2]), (0, 0, 0));
         assert_eq!(judged(&refused, &[1, 9]), (0, 2, 0));
     }
 
     #[test]
-    fn counters_are_between_what_was_acknowledged_and_what_was_tried() {
+    fn counter_must_lie_between_acknowledged_and_possibly_applied_totals() {
         let mut history = History::default();
         for (by, outcome) in [
             (5, Acknowledged),
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn findings_of_nothing_are_not_clean() {
+    fn findings_without_checked_keys_are_not_clean() {
         assert!(!Findings::default().is_clean());
         let mut findings = Findings::default();
         let one = history(&[(Some(1), &[], Acknowledged)]);

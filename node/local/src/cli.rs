@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn every_shape_has_a_directory_of_its_own() {
+    fn each_layout_has_its_own_data_directory() {
         let place = |args: &[&str]| {
             let cli = Cli::try_parse_from([&["dynamo-local"], args].concat()).unwrap();
             cli.place().map(|place| place.dir().display().to_string())
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_follows_two_dashes() {
+    fn arguments_after_double_dash_are_parsed_as_command() {
         let cli = Cli::try_parse_from([
             "dynamo-local",
             "--temporary",

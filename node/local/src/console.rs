@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_understood() {
+    fn console_commands_are_parsed() {
         let cases = [
             ("", Command::Nothing),
             ("  kill   zone-a ", Command::Kill("zone-a".to_owned())),

@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_shrink_with_the_nodes() {
+    fn default_zones_and_factor_are_capped_by_node_count() {
         let layout = |nodes| wanted(nodes, None, None, None).to_layout().unwrap();
         assert_eq!(
             layout(None),
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn zones_are_taken_in_turn() {
+    fn zones_are_assigned_round_robin() {
         let members = wanted(Some(4), Some(3), None, None)
             .to_layout()
             .unwrap()
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_combinations_name_what_would_work() {
+    fn invalid_layout_errors_suggest_valid_values() {
         let cases = [
             (wanted(Some(0), None, None, None), "0 nodes: expected 1 to 64"),
             (wanted(Some(65), None, None, None), "65 nodes"),
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_asked_for_can_differ() {
+    fn only_explicit_options_are_compared_with_stored_layout() {
         let stored = Wanted::default().to_layout().unwrap();
         assert!(Wanted::default().differences(stored).is_empty());
         assert!(
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn the_loss_of_a_zone_needs_a_spread() {
+    fn surviving_zone_loss_requires_quorum_in_other_zones() {
         let survives = |nodes, zones, factor, quorum| {
             wanted(Some(nodes), Some(zones), Some(factor), None)
                 .to_layout()

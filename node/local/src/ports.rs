@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_that_was_given_back_can_be_had_again() {
+    fn released_port_block_can_be_reserved_again() {
         undisturbed(|block| {
             let base = block.base();
             drop(block);
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taken_port_is_named() {
+    fn error_names_the_port_in_use() {
         undisturbed(|block| {
             let base = block.base();
             let taken = base + PORTS_PER_NODE + 2;

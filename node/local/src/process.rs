@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tail_of_a_log() {
+    fn log_tail_returns_last_lines() {
         let dir = tempfile::tempdir().unwrap();
         let path = log_path(dir.path());
         assert!(log_tail(&path).contains("cannot be read"));

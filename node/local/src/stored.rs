@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_start_finds_the_first() {
+    fn second_start_loads_stored_layout_and_rejects_mismatch() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::open(&dir.path().join("new/ring")).unwrap();
         let (mut first, new) = directory.load_or_create(nodes(4)).unwrap();
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn one_process_at_a_time() {
+    fn directory_lock_is_exclusive() {
         let dir = tempfile::tempdir().unwrap();
         let first = Directory::open(dir.path()).unwrap();
         assert!(matches!(Directory::open(dir.path()), Err(Error::Running { .. })));
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_or_damaged_directory_is_left_alone() {
+    fn foreign_or_corrupt_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("thesis.txt"), "precious").unwrap();
         let directory = Directory::open(dir.path()).unwrap();

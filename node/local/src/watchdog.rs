@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_removed_lives_and_the_rest_ends() {
+    fn watchdog_kills_only_processes_still_registered() {
         let (mut kept, mut stopped) = (sleeper(), sleeper());
         let mut watchdog = Watchdog::start().unwrap();
         for child in [&kept, &stopped] {

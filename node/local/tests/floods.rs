@@ -181,7 +181,7 @@ async fn serves(client: &Client, what: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn g26_floods_of_frames_neither_stop_nor_bloat_a_node() {
+async fn node_keeps_serving_with_bounded_memory_during_frame_floods() {
     let _alone = alone().await;
     let dir = folder();
     let mut ring = LocalRing::start(settings(dir.path(), 1, 1)).await.unwrap();
@@ -300,7 +300,7 @@ impl Storm {
 
 /// With `DYNAMO_TEST_WHOLE`, uses 5,000 connections and one minute per storm.
 #[tokio::test(flavor = "multi_thread")]
-async fn d69_d16_storms_of_connections_keep_nobody_out() {
+async fn connection_storms_do_not_lock_out_clients() {
     let _alone = alone().await;
     let (silent, time) = if is_whole() { (5000, 60) } else { (500, 1) };
     let time = Duration::from_secs(time);

@@ -64,7 +64,7 @@ fn metric(ring: &LocalRing, name: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d55_disk_use_levels_off_when_expiring_keys_are_written_at_full_speed() {
+async fn disk_usage_levels_off_under_sustained_writes_of_expiring_keys() {
     let (dir, config) = (folder(), tempfile::NamedTempFile::new().unwrap());
     std::fs::write(&config, CONFIG).unwrap();
     let mut settings = settings(dir.path(), 3, 3);

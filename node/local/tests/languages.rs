@@ -50,7 +50,7 @@ fn shell(place: &Path, lines: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_programs_of_the_page_read_merge_and_write() {
+async fn client_examples_in_docs_read_merge_and_write() {
     let page =
         fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/clients.md")).unwrap();
     let dir = folder();

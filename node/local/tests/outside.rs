@@ -231,7 +231,7 @@ async fn dynamoctl_installs_from_packed_crates() {
 
 /// Builds the example and the dependencies shown in the README of `dynamo-client`.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_program_depends_on_the_client_by_git() {
+async fn readme_example_runs_with_client_as_git_dependency() {
     let _alone = alone().await;
     let outside = Outside::new();
     let readme = fs::read_to_string(root().join("client/README.md")).unwrap();

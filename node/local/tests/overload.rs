@@ -97,7 +97,7 @@ fn puts(ring: &LocalRing, result: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn g18_overload_is_refused_early_and_leaves_nothing_behind() {
+async fn overload_is_shed_early_and_cluster_recovers() {
     let _alone = alone().await;
     let dir = folder();
     let mut ring = LocalRing::start(settings(dir.path(), NODES, 3)).await.unwrap();

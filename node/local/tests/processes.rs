@@ -64,7 +64,7 @@ fn pids(ring: &LocalRing) -> Vec<u32> {
 /// Acknowledged writes survive both a clean stop and a crash of all nodes. Only the crash starts new
 /// incarnations.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_start_finds_the_data_of_the_first() {
+async fn data_survives_clean_restart_and_crash_of_all_nodes() {
     let _alone = alone().await;
     let dir = folder();
     let mut ring = LocalRing::start(settings(dir.path(), 4, 2)).await.unwrap();
@@ -111,7 +111,7 @@ async fn a_second_start_finds_the_data_of_the_first() {
 
 /// Keys, values and tokens never appear in logs or metrics, even when nodes fail or reject requests.
 #[tokio::test(flavor = "multi_thread")]
-async fn d69_keys_values_and_tokens_are_in_no_log_and_no_metric() {
+async fn keys_values_and_tokens_never_appear_in_logs_or_metrics() {
     const SECRETS: [&str; 3] = ["a-secret-key", "a-secret-value", "a.secret.token"];
     let [key, value, token] = SECRETS;
     let _alone = alone().await;
@@ -179,7 +179,7 @@ async fn a_node_is_ready_once_it_coordinates_reads() {
 /// Kills a whole zone under load. Quorum reads and writes continue, no acknowledged write is missing during
 /// or after the outage, and the ring does not change.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_loss_of_a_zone_stops_nothing() {
+async fn zone_crash_under_load_fails_no_write_and_loses_no_data() {
     let _alone = alone().await;
     let dir = folder();
     let mut ring = LocalRing::start(settings(dir.path(), 6, 3)).await.unwrap();
@@ -213,7 +213,7 @@ async fn the_loss_of_a_zone_stops_nothing() {
 
 /// A paused node keeps its connections open but does not respond. The other two nodes still form a quorum.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_paused_node_is_done_without() {
+async fn requests_succeed_while_one_node_is_paused() {
     let _alone = alone().await;
     let dir = folder();
     let mut ring = LocalRing::start(settings(dir.path(), 3, 3)).await.unwrap();
@@ -231,7 +231,7 @@ async fn a_paused_node_is_done_without() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mistakes_are_told() {
+async fn usage_and_startup_errors_are_reported() {
     let _alone = alone().await;
     let dir = folder();
     let mut ring = LocalRing::start(settings(dir.path(), 1, 1)).await.unwrap();
@@ -260,7 +260,7 @@ async fn mistakes_are_told() {
 
 /// Dropping a ring kills its processes.
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_outlives_a_ring() {
+async fn dropping_ring_kills_its_processes() {
     let _alone = alone().await;
     let dir = folder();
     let ring = LocalRing::start(settings(dir.path(), 3, 3)).await.unwrap();
@@ -329,7 +329,7 @@ impl Program {
 
 /// SIGINT (Ctrl-C) and SIGTERM both stop the nodes cleanly, and a second start needs no layout arguments.
 #[tokio::test(flavor = "multi_thread")]
-async fn signals_stop_the_program_cleanly() {
+async fn sigint_and_sigterm_stop_launcher_and_nodes_cleanly() {
     let _alone = alone().await;
     let dir = folder();
     for (signal, args) in [("-INT", &["--nodes", "4", "--zones", "2"][..]), ("-TERM", &[])] {
@@ -345,7 +345,7 @@ async fn signals_stop_the_program_cleanly() {
 
 /// Killing `dynamo-local` with SIGKILL leaves no nodes running.
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_end_when_their_program_is_killed() {
+async fn nodes_exit_when_launcher_is_killed() {
     let _alone = alone().await;
     let dir = folder();
     let mut program = Program::start(dir.path(), &["--nodes", "3"]);
@@ -359,7 +359,7 @@ async fn nodes_end_when_their_program_is_killed() {
 
 /// The prompt's commands also work through a pipe.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_prompt_takes_zones_away_and_back() {
+async fn console_kills_and_restarts_a_zone() {
     let _alone = alone().await;
     let dir = folder();
     let mut program = Program::start(dir.path(), &["--nodes", "3"]);
@@ -378,7 +378,7 @@ async fn the_prompt_takes_zones_away_and_back() {
 
 /// Simulates the first `make run`, which compiles `dynamoctl` while the ring is running.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_ring_runs_before_dynamoctl_is_there() {
+async fn ring_starts_before_dynamoctl_is_built() {
     let _alone = alone().await;
     let (dir, programs) = (folder(), folder());
     let bring = |name| {
@@ -399,7 +399,7 @@ async fn a_ring_runs_before_dynamoctl_is_there() {
 
 /// Runs the self-checking tour on rings that tolerate a zone failure, only a node failure, and no failure.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_tour_goes_as_it_says() {
+async fn guided_tour_completes_on_different_layouts() {
     let _alone = alone().await;
     for (args, said) in [
         (&["--nodes", "6", "--zones", "3"][..], "All of zone-c crashes"),
@@ -424,7 +424,7 @@ async fn the_tour_goes_as_it_says() {
 
 /// A command after `--` receives the ring's addresses, and `dynamo-local` exits with the command's exit code.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_is_run_against_the_ring() {
+async fn command_receives_ring_addresses_and_sets_exit_code() {
     let _alone = alone().await;
     let script = "test -n \"$DYNAMO_ENDPOINT\" -a -n \"$DYNAMO_ADMIN\" && exit 7";
     let status = dynamo_local(&["--temporary", "--nodes", "1", "--", "sh", "-c", script])
@@ -435,7 +435,7 @@ async fn a_command_is_run_against_the_ring() {
 
 /// On Linux all of 127.0.0.0/8 is local, but a socket bound to 127.0.0.1 is not reachable at 127.0.0.2.
 #[tokio::test]
-async fn only_an_exposed_ring_listens_at_other_addresses_and_never_for_peers() {
+async fn expose_opens_all_ports_to_other_addresses_except_peer_port() {
     let _alone = alone().await;
     for expose in [false, true] {
         let dir = folder();

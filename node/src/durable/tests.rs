@@ -50,7 +50,7 @@ fn stop_after(store: &dyn Store, started: &Started, epochs: u64) {
 
 /// These layouts are on users' disks. Add assertions if needed, but never change existing ones.
 #[test]
-fn the_layouts_never_change() {
+fn metadata_record_layouts_are_stable() {
     let store = MemoryStore::new();
     let started = start(&store, 0x0102_0304_0506_0708, "").unwrap();
     write(&store, identity(&who()));
@@ -104,19 +104,19 @@ macro_rules! on_both {
 }
 
 on_both! {
-    an_empty_directory_begins_the_first_life
-    a_clean_restart_keeps_the_life
-    a_kill_begins_another_life
-    a_start_is_on_disk_before_it_returns
-    who_the_node_is_survives
-    a_start_reports_what_it_recovered
+    empty_directory_starts_the_first_incarnation
+    clean_restart_keeps_the_incarnation
+    kill_starts_a_new_incarnation
+    start_removes_the_clean_stop_marker
+    node_identity_survives_a_restart
+    start_reports_previous_incarnation_and_recovered_sequence
     an_empty_store_stays_fresh_until_a_peer_confirms_it
     a_suspect_store_stays_suspect_until_it_is_trusted
-    an_index_is_made_anew_after_a_time_without_it
+    index_is_rebuilt_after_running_a_release_without_it
 }
 
 /// A release that does not maintain the index still increments the start count.
-fn an_index_is_made_anew_after_a_time_without_it(subject: &mut impl Subject) {
+fn index_is_rebuilt_after_running_a_release_without_it(subject: &mut impl Subject) {
     let none = IndexCoverage::UpTo(Bytes::new());
     let first = start(subject.store(), 7, "").unwrap();
     assert_eq!(first.listed, none);
@@ -140,7 +140,7 @@ fn an_index_is_made_anew_after_a_time_without_it(subject: &mut impl Subject) {
 }
 
 /// A start reports the history that peers check for a rollback.
-fn a_start_reports_what_it_recovered(subject: &mut impl Subject) {
+fn start_reports_previous_incarnation_and_recovered_sequence(subject: &mut impl Subject) {
     let first = start(subject.store(), 7, "").unwrap();
     write(subject.store(), view(b"1"));
     write(subject.store(), view(b"2"));
@@ -199,7 +199,7 @@ fn a_suspect_store_stays_suspect_until_it_is_trusted(subject: &mut impl Subject)
     assert_eq!(suspicion(subject.store()), None);
 }
 
-fn an_empty_directory_begins_the_first_life(subject: &mut impl Subject) {
+fn empty_directory_starts_the_first_incarnation(subject: &mut impl Subject) {
     let found = subject.store().sequence();
     let started = start(subject.store(), 7, "").unwrap();
     let expected = Started {
@@ -229,7 +229,7 @@ fn an_empty_directory_begins_the_first_life(subject: &mut impl Subject) {
     );
 }
 
-fn a_clean_restart_keeps_the_life(subject: &mut impl Subject) {
+fn clean_restart_keeps_the_incarnation(subject: &mut impl Subject) {
     let first = start(subject.store(), 7, "").unwrap();
     stop_after(subject.store(), &first, 41);
     subject.kill();
@@ -247,7 +247,7 @@ fn a_clean_restart_keeps_the_life(subject: &mut impl Subject) {
     );
 }
 
-fn a_kill_begins_another_life(subject: &mut impl Subject) {
+fn kill_starts_a_new_incarnation(subject: &mut impl Subject) {
     write(subject.store(), identity(&who()));
     start(subject.store(), 7, "").unwrap();
     subject.kill();
@@ -273,7 +273,7 @@ fn a_kill_begins_another_life(subject: &mut impl Subject) {
     );
 }
 
-fn a_start_is_on_disk_before_it_returns(subject: &mut impl Subject) {
+fn start_removes_the_clean_stop_marker(subject: &mut impl Subject) {
     let first = start(subject.store(), 7, "").unwrap();
     stop_after(subject.store(), &first, 0);
     assert!(stored(subject.store(), meta::CLEAN_STOP).is_some());
@@ -281,7 +281,7 @@ fn a_start_is_on_disk_before_it_returns(subject: &mut impl Subject) {
     assert_eq!(stored(subject.store(), meta::CLEAN_STOP), None);
 }
 
-fn who_the_node_is_survives(subject: &mut impl Subject) {
+fn node_identity_survives_a_restart(subject: &mut impl Subject) {
     start(subject.store(), 7, "").unwrap();
     write(subject.store(), identity(&who()));
     write(subject.store(), view(b"whom it knew"));
@@ -294,7 +294,7 @@ fn who_the_node_is_survives(subject: &mut impl Subject) {
 }
 
 #[test]
-fn a_crash_begins_a_later_generation_only_once_the_node_knows_who_it_is() {
+fn crash_increments_generation_only_after_identity_is_assigned() {
     let store = MemoryStore::new();
     let generation = |id| start(&store, id, "").unwrap().incarnation.generation;
     assert_eq!([generation(7), generation(8)], [1, 1]);
@@ -303,7 +303,7 @@ fn a_crash_begins_a_later_generation_only_once_the_node_knows_who_it_is() {
 }
 
 #[test]
-fn the_loss_of_power_after_a_start_cannot_bring_the_marker_back() {
+fn power_loss_after_start_does_not_restore_the_clean_stop_marker() {
     let store = assigned();
     stop_after(&store, &start(&store, 7, "").unwrap(), 0);
     start(&store, 8, "").unwrap();
@@ -316,7 +316,7 @@ fn the_loss_of_power_after_a_start_cannot_bring_the_marker_back() {
 
 /// Covers manual changes that an administrator might make to a data directory.
 #[test]
-fn a_marker_that_proves_nothing_begins_another_life() {
+fn invalid_clean_stop_marker_starts_a_new_incarnation() {
     let renewed = |alter: &dyn Fn(&MemoryStore), expected| {
         let store = assigned();
         stop_after(&store, &start(&store, 7, "").unwrap(), 5);
@@ -402,7 +402,7 @@ fn damaged_or_missing_records_keep_the_node_from_starting() {
 }
 
 #[test]
-fn a_stop_needs_the_stored_life() {
+fn clean_stop_requires_the_stored_incarnation() {
     let store = MemoryStore::new();
     let minter = |id| Minter::new(Incarnation { generation: 1, id }, 1);
     assert!(matches!(
@@ -418,7 +418,7 @@ fn a_stop_needs_the_stored_life() {
 }
 
 #[test]
-fn a_superseded_life_is_followed_by_one_newer_than_any_that_peers_remember() {
+fn superseding_generation_exceeds_local_and_peer_generations() {
     let current = Incarnation { generation: 3, id: 1 };
     let generation = |remembered| supersede(current, remembered, 9).incarnation.generation;
     assert_eq!((generation(2), generation(3), generation(8)), (4, 4, 9));
@@ -452,7 +452,7 @@ proptest! {
     /// No dot is issued twice, regardless of how processes end and what they had synced. Generations and
     /// start counts never decrease.
     #[test]
-    fn no_dot_is_ever_given_twice(lives in prop::collection::vec((ending(), 0u64..4), 1..12)) {
+    fn dots_are_unique_across_restarts_and_crashes(lives in prop::collection::vec((ending(), 0u64..4), 1..12)) {
         let store = assigned();
         let mut dots = BTreeSet::new();
         let mut last: Option<Started> = None;
@@ -496,7 +496,7 @@ fn coordinated(minter: &mut Minter) -> Dot {
 
 /// Another copy of the store may still be running the old incarnation at the old address.
 #[test]
-fn a_start_with_another_address_is_another_life_and_a_copy_stays_one_until_it_is_at_home() {
+fn new_address_renews_incarnation_and_clone_flag_clears_at_home_address() {
     let store = &MemoryStore::new();
     let here = "10.0.0.1:7701";
     let started = start(store, 7, here).unwrap();

@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deadlines_are_read_as_grpc_spells_them() {
+    fn parses_grpc_timeout_header() {
         assert_eq!(timeout("2S"), Some(Duration::from_secs(2)));
         assert_eq!(timeout("1500m"), Some(Duration::from_millis(1500)));
         assert_eq!(timeout("99999999H"), Some(Duration::from_hours(99_999_999)));
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_call_without_an_answer_ends_as_late_and_not_as_cancelled() {
+    async fn unanswered_call_ends_with_deadline_exceeded_not_cancelled() {
         let request = http::Request::builder().header("grpc-timeout", "100m");
         let request = request.body(Body::empty()).unwrap();
         let began = tokio::time::Instant::now();

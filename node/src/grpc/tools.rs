@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_watch_tells_every_change_and_stays_open_for_a_service_that_is_not_known() {
+    async fn health_watch_reports_changes_and_stays_open_for_unknown_service() {
         let (ready, told) = watch::channel(false);
         let health = HealthService(told);
         let watched = async |service: &str| {

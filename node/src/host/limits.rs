@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_process_may_open_as_many_files_as_the_hard_limit_allows() {
+    fn open_file_limit_is_raised_to_the_hard_limit() {
         let limit = getrlimit(Resource::Nofile);
         let lowered = Rlimit {
             current: limit.maximum.map(|most| most - 1),
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_takes_no_more_connections_than_files_can_be_open() {
+    fn connection_limit_is_capped_by_the_open_file_limit() {
         let share = files_each();
         for (wanted, taken) in [(share + 1, share), (1, 1)] {
             let mut limits = LimitsConfig {

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_values_are_shown_in_their_order_and_the_others_counted() {
+    fn size_limited_reply_keeps_smallest_values_in_order_and_counts_the_rest() {
         let shown = |sizes: &[usize], room| {
             let (kept, left_out) = fit(values(sizes), room).unwrap();
             let kept: Vec<usize> = kept.iter().map(|version| version.value.len()).collect();
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_is_filled_in_order_and_its_first_key_is_always_answered() {
+    fn batch_reply_fills_in_order_and_always_includes_the_first_key() {
         let answer = |bytes: usize| {
             Ok(v1::GetResponse {
                 context: Bytes::from(vec![0; bytes]),

@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_newest_goes_first_and_who_gives_up_holds_up_nobody() {
+    async fn handshake_queue_is_lifo_and_skips_cancelled_waiters() {
         let pace = HandshakeLimiter::new();
         let turn = pace.turn().await;
         let mut waiting: Vec<_> = (0..4).map(|_| Box::pin(pace.turn())).collect();
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn handshakes_get_their_part_and_what_they_have_saved() {
+    async fn handshakes_are_delayed_only_after_exceeding_their_cpu_budget() {
         let pace = HandshakeLimiter::new();
         let began = Instant::now();
         // Waiting for I/O is not charged and does not hold the permit.

@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_older_release_is_judged_by_what_it_does_say() {
+    fn availability_of_older_release_is_derived_from_legacy_status_fields() {
         let says = |status: StatusResponse| said(&status, 7, 16);
         let whole = says(StatusResponse::default());
         assert!(whole.unreadable.is_empty() && !whole.full);
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_member_says_of_its_data_is_taken_as_it_is() {
+    fn reported_data_status_is_used_only_if_the_ring_matches() {
         let data = DataStatus {
             unreadable: vec![0b110].into(),
             stuck: vec![0b100].into(),
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moment_is_written_for_people() {
+    fn timestamp_is_formatted_as_rfc_3339() {
         assert_eq!(for_people(1_798_898_590_123), "2027-01-02T14:03:10Z");
     }
 }

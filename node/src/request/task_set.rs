@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn looking_at_all_of_them_wakes_nobody() {
+    fn polling_pending_tasks_does_not_wake_the_caller() {
         let woken = Arc::new(Woken::default());
         let waker = Waker::from(Arc::clone(&woken));
         let mut few = SmallTaskSet::new();
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn each_is_given_once_and_then_none() {
+    fn yields_each_result_once_and_then_none() {
         let mut context = Context::from_waker(Waker::noop());
         let mut few = SmallTaskSet::new();
         for value in 0..3 {

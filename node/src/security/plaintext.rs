@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_is_told_until_a_minute_after_its_last_connection() {
+    async fn plaintext_client_is_listed_until_a_minute_after_its_last_connection() {
         let clients = Arc::new(PlaintextClients::default());
         let visit = || clients.visit(IpAddr::from([10, 0, 0, 7]));
         let told = || clients.list().len();

@@ -329,7 +329,7 @@ mod tests {
 
     /// A get sees writes that are not yet in the log. A process crash loses only those writes.
     #[test]
-    fn unsynced_writes_wait_in_memory_and_are_read_from_there() {
+    fn unsynced_writes_are_buffered_and_readable() {
         let inner = MemoryStore::new();
         let store = BufferedStore::new(inner.clone(), 1000);
         put(&store, "a", false);
@@ -351,7 +351,7 @@ mod tests {
 
     /// A synced write also syncs all earlier buffered writes.
     #[test]
-    fn a_synced_write_takes_the_buffer_along() {
+    fn synced_write_also_persists_earlier_buffered_writes() {
         let inner = MemoryStore::new();
         let store = BufferedStore::new(inner.clone(), 1000);
         put(&store, "a", false);

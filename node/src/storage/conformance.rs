@@ -130,18 +130,18 @@ macro_rules! suite {
             }
 
             #[test]
-            fn spaces_are_apart() {
-                super::spaces_are_apart(&<$subject>::create());
+            fn key_spaces_are_isolated() {
+                super::key_spaces_are_isolated(&<$subject>::create());
             }
 
             #[test]
-            fn a_batch_takes_effect_in_its_order() {
-                super::a_batch_takes_effect_in_its_order(&<$subject>::create());
+            fn batch_operations_apply_in_order() {
+                super::batch_operations_apply_in_order(&<$subject>::create());
             }
 
             #[test]
-            fn a_page_ends_at_its_limits_and_its_range() {
-                super::a_page_ends_at_its_limits_and_its_range(&<$subject>::create());
+            fn scan_page_respects_its_limits_and_range() {
+                super::scan_page_respects_its_limits_and_range(&<$subject>::create());
             }
 
             #[test]
@@ -150,13 +150,13 @@ macro_rules! suite {
             }
 
             #[test]
-            fn a_reader_sees_all_of_a_batch_or_nothing() {
-                super::a_reader_sees_all_of_a_batch_or_nothing(&<$subject>::create());
+            fn batch_is_atomic_for_readers() {
+                super::batch_is_atomic_for_readers(&<$subject>::create());
             }
 
             #[test]
-            fn recent_writes_are_known_without_the_disk() {
-                super::recent_writes_are_known_without_the_disk(&<$subject>::create());
+            fn recent_writes_are_read_without_disk_access() {
+                super::recent_writes_are_read_without_disk_access(&<$subject>::create());
             }
 
             #[test]
@@ -165,8 +165,8 @@ macro_rules! suite {
             }
 
             #[test]
-            fn it_behaves_like_a_map() {
-                super::it_behaves_like_a_map(&<$subject>::create());
+            fn store_matches_an_ordered_map_model() {
+                super::store_matches_an_ordered_map_model(&<$subject>::create());
             }
         }
     };
@@ -178,7 +178,7 @@ suite!(buffered_memory, BufferedSubject<MemoryStore>);
 suite!(buffered_rocks, BufferedSubject<RocksStore>);
 
 #[test]
-fn a_killed_process_loses_nothing_of_the_stores_without_a_buffer() {
+fn unbuffered_stores_lose_nothing_when_the_process_is_killed() {
     a_killed_process_loses_nothing(&mut MemorySubject::create());
     a_killed_process_loses_nothing(&mut RocksSubject::create());
 }
@@ -241,7 +241,7 @@ fn puts_and_deletes(subject: &impl Subject) {
     store.sync().unwrap();
 }
 
-fn spaces_are_apart(subject: &impl Subject) {
+fn key_spaces_are_isolated(subject: &impl Subject) {
     let store = subject.store();
     for space in Space::ALL {
         put(store, space, "k", space.name());
@@ -253,7 +253,7 @@ fn spaces_are_apart(subject: &impl Subject) {
     }
 }
 
-fn a_batch_takes_effect_in_its_order(subject: &impl Subject) {
+fn batch_operations_apply_in_order(subject: &impl Subject) {
     let store = subject.store();
     let mut batch = Batch::new();
     batch.put(Space::Data, &b"a"[..], &b"1"[..]);
@@ -269,7 +269,7 @@ fn a_batch_takes_effect_in_its_order(subject: &impl Subject) {
     assert_eq!(get(store, Space::Data, "b").as_deref(), Some("2"));
 }
 
-fn a_page_ends_at_its_limits_and_its_range(subject: &impl Subject) {
+fn scan_page_respects_its_limits_and_range(subject: &impl Subject) {
     let store = subject.store();
     for key in ["d", "b", "a", "c", "e"] {
         put(store, Space::Data, key, "12345");
@@ -350,7 +350,7 @@ fn a_killed_process_loses_nothing(subject: &mut impl Subject) {
     );
 }
 
-fn a_reader_sees_all_of_a_batch_or_nothing(subject: &impl Subject) {
+fn batch_is_atomic_for_readers(subject: &impl Subject) {
     let store = subject.store();
     let write = |number: u32| {
         let mut batch = Batch::new();
@@ -369,7 +369,7 @@ fn a_reader_sees_all_of_a_batch_or_nothing(subject: &impl Subject) {
     });
 }
 
-fn recent_writes_are_known_without_the_disk(subject: &impl Subject) {
+fn recent_writes_are_read_without_disk_access(subject: &impl Subject) {
     let store = subject.store();
     put(store, Space::Data, "k", "1");
     assert_eq!(
@@ -430,7 +430,7 @@ fn bound() -> impl Strategy<Value = Bound<Vec<u8>>> {
 
 /// Compares random batches and scans with a map as the model. All cases share one store, so the model
 /// persists across cases too.
-fn it_behaves_like_a_map(subject: &impl Subject) {
+fn store_matches_an_ordered_map_model(subject: &impl Subject) {
     let store = subject.store();
     let model = std::cell::RefCell::new(Model::new());
     for space in Space::ALL {

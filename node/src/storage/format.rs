@@ -171,7 +171,7 @@ mod tests {
 
     /// This layout is on users' disks. Add assertions if needed, but never change existing ones.
     #[test]
-    fn the_layout_of_an_envelope_never_changes() {
+    fn envelope_layout_is_stable() {
         assert_eq!(
             seal(1, b"key", b"payload").as_ref(),
             b"\x01\xbd\xdf\xf2\x71payload"
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_wrong_place_is_noticed() {
+    fn checksum_detects_bit_flips_truncation_and_wrong_key() {
         let value = seal(1, b"key", b"payload");
         assert_eq!(check(1, b"key", &value).unwrap().payload.as_ref(), b"payload");
         for bit in 0..value.len() * 8 {
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_record_is_named_not_called_damaged() {
+    fn newer_record_format_is_reported_as_newer_not_corrupt() {
         let error = check(1, b"key", &seal(2, b"key", b"")).unwrap_err();
         assert_eq!(
             error.to_string(),
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_store_is_marked_durably_and_known_again() {
+    fn empty_store_gets_a_durable_format_marker() {
         let store = MemoryStore::new();
         claim(&store).unwrap();
         store.crash();
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_store_is_marked_anew() {
+    fn older_format_marker_is_upgraded_durably() {
         let store = MemoryStore::new();
         let mut batch = Batch::new();
         batch.put(Space::Meta, meta::FORMAT, marker(1));
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_or_foreign_store_stays_shut() {
+    fn newer_or_foreign_store_is_rejected() {
         let store = MemoryStore::new();
         let mut batch = Batch::new();
         batch.put(Space::Meta, meta::FORMAT, marker(STORE_FORMAT + 1));

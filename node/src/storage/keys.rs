@@ -453,7 +453,7 @@ mod tests {
 
     /// This layout is on users' disks. Add assertions if needed, but never change existing ones.
     #[test]
-    fn the_layout_of_a_data_key_never_changes() {
+    fn data_key_layout_is_stable() {
         let key = DataKey::new("cart", b"user-7").unwrap();
         let mut expected = KeyHash::of("cart", b"user-7").0.to_be_bytes().to_vec();
         expected.extend_from_slice(b"\x04cartuser-7");
@@ -464,7 +464,7 @@ mod tests {
 
     /// This layout is on users' disks. Add assertions if needed, but never change existing ones.
     #[test]
-    fn the_layout_of_an_entry_never_changes() {
+    fn index_entry_layout_is_stable() {
         let key = DataKey::new("cart", b"user-7").unwrap();
         let entry = entry_of(key.as_bytes());
         assert_eq!(
@@ -479,7 +479,7 @@ mod tests {
     const GOLDEN: &str = "ff59b4fc5dda53730463617274757365722d37";
 
     #[test]
-    fn the_names_of_meta_keys_never_change() {
+    fn meta_key_names_are_stable() {
         let names = [
             meta::FORMAT,
             meta::IDENTITY,
@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_data_key_are_refused() {
+    fn malformed_data_keys_are_rejected() {
         let good = DataKey::new("b", b"k").unwrap();
         for length in 0..HASH_BYTES + 2 {
             let cut = good.as_bytes().slice(..length);
@@ -525,7 +525,7 @@ mod tests {
 
     /// This layout is on users' disks. Add assertions if needed, but never change existing ones.
     #[test]
-    fn the_layout_of_a_hint_key_never_changes() {
+    fn hint_key_layout_is_stable() {
         let (owner, key) = (
             MemberId::new("node-1").unwrap(),
             DataKey::new("cart", b"user-7").unwrap(),
@@ -545,7 +545,7 @@ mod tests {
 
     /// Hint ranges do not overlap, even if owner ids share a prefix or differ in length.
     #[test]
-    fn one_owners_hints_are_one_range_and_nobody_elses() {
+    fn hint_range_contains_exactly_one_owners_hints() {
         use std::ops::RangeBounds as _;
         let owners = ["a", "a-", "aa", "b", "node-1", "node-10", "z"].map(|id| MemberId::new(id).unwrap());
         let keys: Vec<DataKey> = (0..200u32)
@@ -573,7 +573,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_range_ends_with_the_hash_space() {
+    fn last_hash_range_has_no_upper_bound() {
         let range = HashRange::all(&(1 << 63..=u64::MAX));
         assert_eq!(range.as_range().1, Bound::Unbounded);
         let range = HashRange::all(&(0..=u64::MAX >> 1));
@@ -590,7 +590,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_data_key_reads_back(bucket in "[a-z.-]{0,255}", key in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn data_key_round_trips(bucket in "[a-z.-]{0,255}", key in prop::collection::vec(any::<u8>(), 0..64)) {
             let built = DataKey::new(&bucket, &key).unwrap();
             let parsed = DataKey::parse(built.as_bytes().clone()).unwrap();
             prop_assert_eq!(parsed.bucket(), &bucket);
@@ -600,7 +600,7 @@ mod tests {
 
         /// An index range yields the same keys of a bucket as a full scan of the records, in the same order.
         #[test]
-        fn entries_are_in_the_order_of_their_records(
+        fn index_entries_sort_in_record_order(
             keys in prop::collection::btree_set(("[ab]{0,2}", prop::collection::vec(any::<u8>(), 0..3)), 0..40),
             bucket in "[ab]{0,2}",
             ends in any::<[u64; 2]>(),
@@ -628,7 +628,7 @@ mod tests {
         /// For every partition count Q, a partition is the contiguous range of keys that share its top hash
         /// bits.
         #[test]
-        fn a_partition_is_one_range(key in prop::collection::vec(any::<u8>(), 1..8), bits in 0u32..=16) {
+        fn partition_is_one_contiguous_key_range(key in prop::collection::vec(any::<u8>(), 1..8), bits in 0u32..=16) {
             let built = DataKey::new("b", &key).unwrap();
             let size = (u64::MAX >> bits.min(63)).max(1);
             let first = built.hash().0 & !size;

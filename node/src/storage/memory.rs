@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_loses_what_was_not_synced_and_leaves_a_prefix() {
+    fn crash_keeps_synced_writes_and_a_prefix_of_unsynced_writes() {
         let store = MemoryStore::new();
         store.write(batch(b"a"), true).unwrap();
         store.write(batch(b"b"), false).unwrap();

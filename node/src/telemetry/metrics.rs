@@ -464,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_have_left_are_forgotten() {
+    fn peer_series_are_removed_when_members_leave() {
         let store: Arc<dyn Store> = Arc::new(MemoryStore::immediate());
         let metrics = metrics(&store);
         let shown = |peers: &[(&str, bool)]| {
@@ -486,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_grows_is_a_counter_and_still_has_its_first_name() {
+    fn monotonic_metric_is_a_counter_and_keeps_its_legacy_name() {
         let store: Arc<dyn Store> = Arc::new(MemoryStore::immediate());
         let metrics = metrics(&store);
         for hints_declined in [0, 3, 3, 5] {
@@ -506,7 +506,7 @@ mod tests {
     /// Users' dashboards and alerts live on these names and labels, so that lines are only added to `metrics.txt`. The
     /// chart's tests look there, too.
     #[test]
-    fn names_and_labels_stay() {
+    fn metric_names_and_labels_match_the_golden_file() {
         let folder = tempfile::tempdir().unwrap();
         let store: Arc<dyn Store> =
             Arc::new(RocksStore::open(folder.path(), RocksOptions::default()).unwrap());

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn colours_are_for_terminals_whose_users_want_them() {
+    fn log_colours_require_a_terminal_and_respect_no_color() {
         assert!(has_colours(true, None) && has_colours(true, Some(OsStr::new(""))));
         assert!(!has_colours(true, Some(OsStr::new("1"))) && !has_colours(false, None));
     }

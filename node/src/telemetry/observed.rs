@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_of_the_ring_stands_still_until_a_step_that_is_new() {
+    fn ring_transition_idle_time_resets_only_on_new_progress() {
         let change = ChangeProgress::new(&SdkMeterProvider::default().meter("test"));
         let idle_ms = |seen, now_ms| {
             change.see(seen, now_ms);

@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn empty_variables_say_nothing_and_traces_can_be_forbidden() {
+    fn empty_otel_variables_are_ignored_and_tracing_can_be_disabled() {
         let wanted = |set: &[(&str, &str)]| {
             is_wanted(|name| {
                 let (_, value) = set.iter().find(|(variable, _)| *variable == name)?;

@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_bucket_has_gaps_that_are_told_and_a_quiet_one_has_none() {
+    fn busy_bucket_reports_journal_gaps_without_affecting_a_quiet_bucket() {
         let journal = Journal::new(BYTES_MAX);
         let (mut busy, mut quiet) = (Bytes::new(), Bytes::new());
         assert_eq!(ask(&journal, "busy", &mut busy), None);
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn writes_are_noted_no_more_once_nobody_asks() {
+    async fn journaling_stops_when_the_lease_expires() {
         let journal = Journal::new(BYTES_MAX);
         let mut cursor = Bytes::new();
         ask(&journal, "flags", &mut cursor);

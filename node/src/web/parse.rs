@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_have_a_unit_or_are_seconds() {
+    fn durations_parse_with_units_and_default_to_seconds() {
         let read = ["30", "30s", "5ms", "2h", "7d"].map(milliseconds);
         assert_eq!(read, [30_000, 30_000, 5, 7_200_000, 604_800_000].map(Some));
         // The duration formats of Go and Java.

@@ -92,7 +92,7 @@ fn slow_to_recover(config: &mut Config) {
 const WELL: &str = "every key can be read and written now";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_status_knows_of_full_disks_of_others() {
+async fn status_reports_full_disks_of_peers() {
     let mut cluster = Cluster::start(Shape::quick(3, 0)).await;
     let keys = written(&cluster, "").await;
     assert_eq!(all_say(&cluster, (0, 0), WELL).await.sentence, WELL);
@@ -118,7 +118,7 @@ async fn a_status_knows_of_full_disks_of_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_status_knows_of_lost_disks_of_others() {
+async fn status_reports_lost_disks_of_peers() {
     let shape = Shape {
         configure: slow_to_recover,
         ..Shape::new(3, 0)
@@ -198,7 +198,7 @@ async fn a_status_counts_the_partitions_that_lose_their_quorum() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_status_knows_of_a_restore_under_way() {
+async fn status_reports_a_restore_in_progress() {
     let cluster = Cluster::start(Shape::quick(3, 0)).await;
     let keys = keys(&cluster).await;
     for node in 0..3 {

@@ -55,7 +55,7 @@ async fn cost_of_a_backup(cluster: &Cluster, silent: usize) -> u64 {
 /// Each of two members must send 1.5 times as much as each of three would, so a record must cost two thirds
 /// as much.
 #[tokio::test(flavor = "multi_thread")]
-async fn members_that_stand_in_for_an_absent_or_emptied_one_give_a_backup_faster() {
+async fn backup_throttle_relaxes_when_a_member_is_down_or_wiped() {
     let mut cluster = Cluster::start(Shape {
         configure: |config| {
             apart(config);

@@ -101,7 +101,7 @@ async fn policies_spread_and_survive_a_full_restart() {
 
 /// As in the README's quick start: right after a policy is set, any node applies it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_policy_holds_at_every_node_when_it_is_set() {
+async fn policy_applies_on_every_node_once_set_bucket_returns() {
     let cluster = Cluster::start(Shape::quick(4, 0)).await;
     for round in 0..40 {
         let (name, at) = (format!("counters-{round}"), round % 4);
@@ -117,7 +117,7 @@ async fn a_policy_holds_at_every_node_when_it_is_set() {
 
 /// Applications that start concurrently can each ensure their bucket, and none changes an existing policy.
 #[tokio::test(flavor = "multi_thread")]
-async fn k27_programs_make_the_bucket_that_they_need() {
+async fn ensure_bucket_is_idempotent_and_rejects_a_conflicting_policy() {
     use v1::ensure_bucket_request::Conflict::{Counter, Set, Siblings};
     let cluster = Cluster::start(Shape::quick(3, 0)).await;
     let ensure = |at: usize, bucket: &str, conflict: v1::ensure_bucket_request::Conflict, ttl_ms| {
@@ -154,7 +154,7 @@ async fn k27_programs_make_the_bucket_that_they_need() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_missed_a_policy_hears_of_it_from_requests_that_name_it() {
+async fn stale_node_fetches_bucket_policy_when_request_has_newer_version() {
     let mut cluster = Cluster::start(Shape::quick(3, 0)).await;
     cluster.stop_node(2).await;
     let unreached = cluster.set_bucket_at(0, bucket("sessions", Conflict::Lww)).await;
@@ -191,7 +191,7 @@ async fn who_missed_a_policy_hears_of_it_from_requests_that_name_it() {
 
 /// An administrator mistakenly changes a bucket that holds plain values to a CRDT type.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_policy_makes_no_stored_value_unreadable_and_can_be_changed_back() {
+async fn policy_change_keeps_stored_values_readable_and_is_reversible() {
     let cluster = Cluster::start(Shape::quick(3, 0)).await;
     let key = |index: usize, conflict: Conflict| format!("{index}-{}", conflict.as_str_name());
     let get_at = |index: usize, name: String| {
@@ -253,7 +253,7 @@ async fn a_policy_makes_no_stored_value_unreadable_and_can_be_changed_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bucket_with_fewer_replicas_than_the_ring_is_written_by_its_own_primaries() {
+async fn bucket_with_lower_replication_factor_writes_only_to_its_primaries() {
     let mut cluster = Cluster::start(Shape::quick(4, 0)).await;
     cluster
         .set_bucket(admin::Bucket {
@@ -302,7 +302,7 @@ async fn a_bucket_with_fewer_replicas_than_the_ring_is_written_by_its_own_primar
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d48_the_last_write_wins_on_all_replicas_also_if_it_is_a_delete() {
+async fn last_write_wins_on_all_replicas_including_deletes() {
     let cluster = Cluster::start(Shape::quick(3, 0)).await;
     cluster.set_bucket(bucket("passwords", Conflict::Lww)).await;
     let password = |value: &str, context: &Bytes| v1::PutRequest {
@@ -346,7 +346,7 @@ async fn d48_the_last_write_wins_on_all_replicas_also_if_it_is_a_delete() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn c_d53_each_increment_counts_once_at_whichever_coordinators_it_is_tried() {
+async fn increment_retried_at_different_coordinators_counts_once() {
     let mut cluster = Cluster::start(Shape::quick(3, 0)).await;
     cluster.set_bucket(bucket("counters", Conflict::Counter)).await;
     let add = |amount: i64, op: u8| v1::UpdateRequest {
@@ -403,7 +403,7 @@ async fn c_d53_each_increment_counts_once_at_whichever_coordinators_it_is_tried(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn c_d53_sets_and_maps_merge_what_was_added_and_lose_what_was_seen_and_removed() {
+async fn sets_and_maps_merge_additions_and_apply_observed_removals() {
     use v1::field_update::Operation as Field;
     let mut cluster = Cluster::start(Shape::quick(3, 0)).await;
     cluster.set_bucket(bucket("sets", Conflict::Set)).await;
@@ -516,7 +516,7 @@ async fn c_d53_sets_and_maps_merge_what_was_added_and_lose_what_was_seen_and_rem
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d52_the_101st_blind_put_is_refused_and_one_that_resolves_is_not() {
+async fn sibling_cap_rejects_blind_puts_but_not_recovery_or_resolving_puts() {
     let mut cluster = Cluster::start(Shape::quick(3, 0)).await;
     for number in 0..100 {
         let all = v1::PutRequest {

@@ -314,7 +314,7 @@ async fn all_there(cluster: &Cluster, members: &[usize], expected: &BTreeMap<Str
 
 /// Scales from three members to six and back to the original three, as fast as possible.
 #[tokio::test(flavor = "multi_thread")]
-async fn s_d24_members_come_and_go_under_load_and_nothing_is_lost() {
+async fn scale_out_and_scale_in_under_load_lose_no_write() {
     let mut cluster = Cluster::start(Shape::quick(6, 3).with_first(3)).await;
     let clients: Vec<_> = (0..3).map(|index| cluster.kv(index)).collect();
     let load = Load::start(&clients);
@@ -337,7 +337,7 @@ async fn s_d24_members_come_and_go_under_load_and_nothing_is_lost() {
 
 /// A new member ingests partitions as files, without affecting concurrent writes or deleted keys.
 #[tokio::test(flavor = "multi_thread")]
-async fn d25_whole_partitions_move_as_files_under_load() {
+async fn partitions_transfer_as_files_under_load() {
     let shape = Shape {
         partitions: 8,
         ..Shape::quick(4, 0).with_first(3)
@@ -395,7 +395,7 @@ async fn d25_whole_partitions_move_as_files_under_load() {
 
 /// A remaining member erases the partitions that it no longer holds, once their owners have the data.
 #[tokio::test(flavor = "multi_thread")]
-async fn d25_freed_partitions_are_erased_and_only_those() {
+async fn only_partitions_no_longer_owned_are_erased() {
     let mut cluster = Cluster::start(Shape::quick(4, 0).with_first(3)).await;
     let keys: Vec<String> = (0..60).map(|number| format!("key-{number}")).collect();
     for key in &keys {
@@ -423,7 +423,7 @@ async fn d25_freed_partitions_are_erased_and_only_those() {
 
 /// An administrator keeps replacing the target ring mid-change, each time through a different node.
 #[tokio::test(flavor = "multi_thread")]
-async fn k8_a_change_of_mind_at_any_moment_ends_in_the_last_word() {
+async fn superseded_ring_transitions_converge_on_the_last_target() {
     let mut cluster = Cluster::start(Shape::quick(5, 0).with_first(3)).await;
     let clients: Vec<_> = (0..3).map(|index| cluster.kv(index)).collect();
     let load = Load::start(&clients);
@@ -445,7 +445,7 @@ async fn k8_a_change_of_mind_at_any_moment_ends_in_the_last_word() {
 
 /// Doubling the partition count Q keeps every key on its nodes and transfers no data.
 #[tokio::test(flavor = "multi_thread")]
-async fn d26_q_doubles_online_and_moves_nothing() {
+async fn doubling_the_partition_count_online_moves_no_data() {
     let mut cluster = Cluster::start(Shape::quick(4, 2)).await;
     let clients: Vec<_> = (0..4).map(|index| cluster.kv(index)).collect();
     let keys: Vec<String> = (0..40).map(|number| format!("key-{number}")).collect();
@@ -475,7 +475,7 @@ async fn d26_q_doubles_online_and_moves_nothing() {
 /// A client without retries uses the leaving member, and switches to another node once that member is not
 /// ready.
 #[tokio::test(flavor = "multi_thread")]
-async fn k12_a_member_that_leaves_first_parts_from_its_clients() {
+async fn leaving_member_reports_not_ready_before_it_stops_serving() {
     let shape = Shape {
         configure_node: |_, config| config.leave_s = 3,
         ..Shape::quick(4, 2)
@@ -497,7 +497,7 @@ async fn k12_a_member_that_leaves_first_parts_from_its_clients() {
 
 /// Members restart during a ring change, one of them with a wiped disk.
 #[tokio::test(flavor = "multi_thread")]
-async fn d25_a_change_goes_on_after_restarts_and_a_lost_disk() {
+async fn ring_transition_resumes_after_restarts_and_disk_loss() {
     let mut cluster = Cluster::start(Shape::quick(6, 3).with_first(4)).await;
     let mut expected = BTreeMap::new();
     for number in 0..200 {
@@ -520,7 +520,7 @@ async fn d25_a_change_goes_on_after_restarts_and_a_lost_disk() {
 
 /// A member that left and rejoins starts with an empty store.
 #[tokio::test(flavor = "multi_thread")]
-async fn k8_a_member_that_left_comes_back_with_nothing_of_then() {
+async fn decommissioned_member_rejoins_without_its_old_data() {
     let mut cluster = Cluster::start(Shape::quick(4, 0)).await;
     let key = cluster.key_with(|primaries, _| primaries.contains(&3)).await;
     let done = cluster.accepted(0, put(&key, "old", &Bytes::new())).await;
@@ -538,7 +538,7 @@ async fn k8_a_member_that_left_comes_back_with_nothing_of_then() {
 
 /// A reviewed plan can be committed only if the ring that it is based on has not changed.
 #[tokio::test(flavor = "multi_thread")]
-async fn d63_a_stale_plan_or_an_unknown_member_is_refused_and_nothing_changes() {
+async fn commit_rejects_a_stale_plan_or_unknown_member() {
     let mut cluster = Cluster::start(Shape::quick(4, 0).with_first(3)).await;
     let target = cluster.target(&[0, 1, 2, 3]);
     let plan = cluster.plan(0, &target).await;
@@ -590,7 +590,7 @@ async fn d63_a_stale_plan_or_an_unknown_member_is_refused_and_nothing_changes() 
 
 /// A permanently lost member is replaced by a new one, which inherits its tokens unchanged.
 #[tokio::test(flavor = "multi_thread")]
-async fn d64_a_dead_member_is_replaced_and_only_its_partitions_move() {
+async fn replacing_a_dead_member_moves_only_its_partitions() {
     let mut cluster = Cluster::start(Shape::quick(5, 0).with_first(4)).await;
     let mut expected = BTreeMap::new();
     for number in 0..100 {
@@ -623,7 +623,7 @@ async fn d64_a_dead_member_is_replaced_and_only_its_partitions_move() {
 
 /// The member never gossiped with any peer, so no peer knows which rings it had seen.
 #[tokio::test(flavor = "multi_thread")]
-async fn d64_a_member_that_dies_before_anybody_has_heard_from_it_is_replaced() {
+async fn member_that_dies_before_its_first_gossip_can_be_replaced() {
     let mut cluster = Cluster::unassigned(Shape::quick(5, 0).with_first(4)).await;
     let bootstrap = cluster.bootstrap_request();
     cluster.stop_node(3).await;
@@ -642,7 +642,7 @@ async fn d64_a_member_that_dies_before_anybody_has_heard_from_it_is_replaced() {
 /// One member moves to another zone, and then a whole zone is evacuated. Replicas are spread over the
 /// remaining zones.
 #[tokio::test(flavor = "multi_thread")]
-async fn d30_members_change_their_zones_and_a_zone_is_evacuated_under_load() {
+async fn zone_change_and_zone_evacuation_under_load_lose_no_write() {
     let mut cluster = Cluster::start(Shape::quick(6, 3)).await;
     let clients: Vec<_> = [1, 4, 5].map(|index| cluster.kv(index)).into();
     let load = Load::start(&clients);
@@ -675,7 +675,7 @@ async fn d30_members_change_their_zones_and_a_zone_is_evacuated_under_load() {
 /// Records marked by a garbage collection round are excluded from anti-entropy, including live values whose
 /// version vector is being truncated. A round may abort between steps and leave its marks behind.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_record_with_a_forgotten_mark_is_given_to_its_new_holders() {
+async fn record_with_a_leftover_gc_mark_is_transferred_to_new_owners() {
     let mut cluster = Cluster::start(Shape::quick(6, 3).with_first(3)).await;
     let keys: Vec<String> = (0..20).map(|number| format!("key-{number}")).collect();
     for key in &keys {

@@ -38,7 +38,7 @@ async fn until_its_end(address: SocketAddr) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_end_in_time_and_no_call_and_no_stream_with_them() {
+async fn connection_age_limit_does_not_interrupt_calls_or_streams() {
     let cluster = Cluster::start(Shape {
         configure: |config| config.limits.connection_age_s = 1,
         ..Shape::quick(1, 1).with_factor(1)
@@ -70,7 +70,7 @@ async fn connections_end_in_time_and_no_call_and_no_stream_with_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_update_tells_the_new_value_wherever_it_is_sent_and_when_it_is_repeated() {
+async fn update_returns_the_new_value_from_any_node_and_on_retry() {
     let cluster = Cluster::start(Shape::quick(4, 0)).await;
     cluster
         .set_bucket(admin::Bucket {
@@ -155,7 +155,7 @@ async fn an_update_tells_the_new_value_wherever_it_is_sent_and_when_it_is_repeat
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_logs_out_while_a_session_is_renewed_stays_logged_out() {
+async fn logout_wins_over_a_concurrent_session_renewal() {
     let cluster = Cluster::start(Shape::quick(3, 0)).await;
     let client = Client::builder().endpoint(cluster.node(0).client.to_string());
     let client = client.deadline(Duration::from_secs(20)).connect().await.unwrap();

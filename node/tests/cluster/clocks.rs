@@ -145,9 +145,9 @@ async fn shown(cluster: &Cluster, key: &str, value: &'static str) {
 }
 
 #[test]
-fn d48_clocks_that_were_wrong_cost_no_write_once_they_are_right() {
+fn lww_writes_take_effect_after_skewed_clocks_are_corrected() {
     alone(
-        "clocks::d48_clocks_that_were_wrong_cost_no_write_once_they_are_right",
+        "clocks::lww_writes_take_effect_after_skewed_clocks_are_corrected",
         async {
             let cluster = with_buckets().await;
             for wrong in [
@@ -188,9 +188,9 @@ fn d48_clocks_that_were_wrong_cost_no_write_once_they_are_right() {
 }
 
 #[test]
-fn a_node_tells_that_its_clock_differs_from_those_of_most_others() {
+fn node_reports_its_clock_skew_relative_to_most_peers() {
     alone(
-        "clocks::a_node_tells_that_its_clock_differs_from_those_of_most_others",
+        "clocks::node_reports_its_clock_skew_relative_to_most_peers",
         async {
             let cluster = with_buckets().await;
             for (wrong, told_s) in [

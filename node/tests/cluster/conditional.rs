@@ -72,7 +72,7 @@ async fn read(cluster: &Cluster, bucket: &str, key: &str) -> v1::GetResponse {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_a_hundred_creates_at_once_one_succeeds_and_its_retries_do() {
+async fn exactly_one_concurrent_create_succeeds_and_its_retries_are_idempotent() {
     let cluster = Cluster::start(Shape::quick(4, 0)).await;
     set(&cluster, "lww", Conflict::Lww).await;
     for bucket in ["", "lww"] {
@@ -108,7 +108,7 @@ async fn of_a_hundred_creates_at_once_one_succeeds_and_its_retries_do() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_value_is_replaced_only_as_it_was_seen_and_a_deletion_in_between_wins() {
+async fn conditional_put_fails_after_an_intervening_write_or_delete() {
     let cluster = Cluster::start(Shape::quick(3, 0)).await;
     set(&cluster, "lww", Conflict::Lww).await;
     for bucket in ["", "lww"] {
@@ -206,7 +206,7 @@ async fn conditional_write_does_not_revive_an_expired_or_collected_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d3_lww_delete_with_a_context_keeps_newer_writes_and_a_forced_delete_does_not() {
+async fn lww_delete_with_context_keeps_newer_writes_unless_forced() {
     let cluster = Cluster::start(Shape::quick(4, 0)).await;
     set(&cluster, "lww", Conflict::Lww).await;
     for node in 0..4 {
@@ -255,7 +255,7 @@ async fn d3_lww_delete_with_a_context_keeps_newer_writes_and_a_forced_delete_doe
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d3_counter_delete_keeps_only_the_unseen_increment_and_is_collected() {
+async fn counter_delete_keeps_only_the_unseen_increment_and_is_collected() {
     let cluster = Cluster::start(Shape::quick(4, 0)).await;
     set(&cluster, "quota", Conflict::Counter).await;
     for node in 0..4 {
@@ -295,7 +295,7 @@ async fn d3_counter_delete_keeps_only_the_unseen_increment_and_is_collected() {
 
 /// Models a restore of old values that races with clients writing new ones, in any order and on any node.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_clients_put_while_old_values_are_brought_back_is_never_lost() {
+async fn conditional_import_of_old_values_never_overwrites_concurrent_puts() {
     const KEYS: usize = 300;
     const AT_ONCE: usize = 32;
     let cluster = Cluster::start(Shape::quick(3, 0)).await;
@@ -337,7 +337,7 @@ async fn what_clients_put_while_old_values_are_brought_back_is_never_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_update_of_a_data_type_is_carried_out_only_if_nothing_else_is_there() {
+async fn conditional_crdt_update_applies_only_if_its_context_is_current() {
     let cluster = Cluster::start(Shape::quick(3, 0)).await;
     set(&cluster, "likes", Conflict::Counter).await;
     let increment = |op_id: u8, context: &Bytes| v1::UpdateRequest {
@@ -373,7 +373,7 @@ async fn an_update_of_a_data_type_is_carried_out_only_if_nothing_else_is_there()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_next_primary_decides_when_the_first_is_gone_and_a_single_one_never_does() {
+async fn conditional_write_fails_over_to_next_primary_but_needs_a_quorum() {
     let mut cluster = Cluster::start(Shape::quick(4, 0)).await;
     let (primaries, others) = cluster.placed("name").await;
     let create = |value: &str| named("", "name", value, &Bytes::new());
@@ -412,7 +412,7 @@ async fn the_next_primary_decides_when_the_first_is_gone_and_a_single_one_never_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_conditional_write_that_says_nothing_or_too_much_is_refused() {
+async fn invalid_conditional_writes_are_rejected() {
     let cluster = Cluster::start(Shape::quick(3, 0)).await;
     set(&cluster, "likes", Conflict::Counter).await;
     let empty = cluster

@@ -60,7 +60,7 @@ async fn unharmed(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn copies_beside_the_original_wait_until_they_are_made_a_cluster_of_their_own() {
+async fn cloned_volumes_wait_until_promoted_to_a_new_cluster() {
     let (mut cluster, volumes) = copied().await;
     cluster.accepted(0, put("after", "original", &Bytes::new())).await;
     let shape = Shape {
@@ -113,7 +113,7 @@ async fn copies_beside_the_original_wait_until_they_are_made_a_cluster_of_their_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_cluster_of_copies_that_lie_far_apart_warns_and_counts_the_deleted_keys_that_come_back() {
+async fn cluster_cloned_from_distant_snapshots_warns_and_counts_resurrected_keys() {
     let (mut cluster, oldest) = copied_before_a_removal().await;
     let mut volumes = stopped(&mut cluster).await;
     volumes[0] = oldest;
@@ -137,7 +137,7 @@ async fn a_new_cluster_of_copies_that_lie_far_apart_warns_and_counts_the_deleted
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_of_one_volume_waits_and_takes_the_place_of_its_original_only_by_a_word() {
+async fn cloned_volume_replaces_its_original_only_after_admin_confirmation() {
     let (mut cluster, mut volumes) = copied().await;
     cluster.accepted(0, put("after", "original", &Bytes::new())).await;
     let mut copies = Cluster::on(Shape::quick(1, 3), volumes.drain(..1).collect()).await;
@@ -163,7 +163,7 @@ async fn a_copy_of_one_volume_waits_and_takes_the_place_of_its_original_only_by_
 
 /// The copies start before the original. Both clusters keep running, isolated from each other.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_starts_after_its_copies_goes_on_as_well() {
+async fn original_cluster_started_after_its_clones_runs_independently() {
     let mut cluster = Cluster::start(Shape::quick(3, 3)).await;
     for (key, value) in [("before", "copied"), ("after", "original")] {
         cluster.accepted(0, put(key, value, &Bytes::new())).await;

@@ -45,7 +45,7 @@ fn size(directory: &Path) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_leaves_and_returns_ten_times_has_its_data_once() {
+async fn repeated_leave_and_rejoin_does_not_accumulate_disk_usage() {
     let mut cluster = Cluster::start(Shape::quick(4, 0)).await;
     let value = "x".repeat(50_000);
     for number in 0..40 {
@@ -70,7 +70,7 @@ async fn a_member_that_leaves_and_returns_ten_times_has_its_data_once() {
 /// The member's disk may hold the only copy of writes that it alone acknowledged, so the data is kept for an
 /// administrator to inspect.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_was_declared_dead_and_is_back_keeps_its_old_data_for_people() {
+async fn returning_dead_member_quarantines_its_data_until_an_admin_deletes_it() {
     let mut cluster = Cluster::start(Shape::quick(4, 0)).await;
     let key = cluster.key_with(|primaries, _| primaries.contains(&3)).await;
     cluster.accepted(0, put(&key, "value", &Bytes::new())).await;
@@ -119,7 +119,7 @@ async fn a_member_that_was_declared_dead_and_is_back_keeps_its_old_data_for_peop
 static LEAST: AtomicU64 = AtomicU64::new(0);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d67_on_full_disks_keys_can_be_deleted_and_nothing_else_be_written() {
+async fn full_disks_accept_deletes_and_reject_other_writes() {
     let mut cluster = Cluster::start(Shape {
         configure_node: |_, config| config.storage.free_bytes_min = Some(LEAST.load(Relaxed)),
         ..Shape::quick(3, 0)
@@ -188,7 +188,7 @@ async fn d67_on_full_disks_keys_can_be_deleted_and_nothing_else_be_written() {
 static LEAST_THERE: AtomicU64 = AtomicU64::new(u64::MAX / 2);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_without_room_for_its_part_says_so_and_joins_once_it_has() {
+async fn joining_member_reports_low_disk_space_and_joins_once_space_is_free() {
     let mut cluster = Cluster::start(
         Shape {
             configure_node: |index, config| {

@@ -8,7 +8,7 @@ use tonic::Code;
 use crate::harness::{Cluster, Shape, count, detail, get, put, until, values, why};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn h_d36_a_hint_survives_its_holder_and_goes_to_the_primary_as_soon_as_that_is_back() {
+async fn hint_survives_holder_restart_and_is_delivered_when_primary_returns() {
     let mut cluster = Cluster::start(Shape::quick(5, 0)).await;
     let key = cluster.key_with(|primaries, _| primaries[0] != 0).await;
     let (primaries, fallbacks) = cluster.placed(&key).await;
@@ -53,7 +53,7 @@ async fn h_d36_a_hint_survives_its_holder_and_goes_to_the_primary_as_soon_as_tha
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn h_a_fallback_whose_budget_is_spent_declines_and_the_next_takes_over() {
+async fn fallback_with_exhausted_hint_budget_declines_and_next_fallback_is_used() {
     let mut cluster = Cluster::start(Shape {
         configure_node: |index, config| {
             if index == 4 {
@@ -96,7 +96,7 @@ async fn h_a_fallback_whose_budget_is_spent_declines_and_the_next_takes_over() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q_d32_d33_with_two_of_three_primaries_down_w_2_succeeds_and_pw_2_does_not() {
+async fn w_2_succeeds_and_pw_2_fails_with_two_of_three_primaries_down() {
     let mut cluster = Cluster::start(Shape::quick(5, 0)).await;
     let key = cluster
         .key_with(|primaries, _| !primaries[..2].contains(&0))
@@ -161,7 +161,7 @@ async fn q_d32_d33_with_two_of_three_primaries_down_w_2_succeeds_and_pw_2_does_n
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d32_without_any_primary_fallbacks_coordinate_and_keep_the_write() {
+async fn fallbacks_coordinate_and_store_writes_when_all_primaries_are_down() {
     let mut cluster = Cluster::start(Shape::quick(6, 0)).await;
     let key = cluster.key_with(|primaries, _| !primaries.contains(&0)).await;
     let (primaries, fallbacks) = cluster.placed(&key).await;
@@ -204,7 +204,7 @@ async fn d32_without_any_primary_fallbacks_coordinate_and_keep_the_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d35_zones_that_must_have_accepted_a_write_include_those_of_fallbacks() {
+async fn zone_quorum_counts_the_zones_of_fallbacks() {
     let mut cluster = Cluster::start(Shape::quick(6, 3)).await;
     let key = cluster
         .key_with(|primaries, _| !primaries[1..].contains(&0))
@@ -247,7 +247,7 @@ async fn d35_zones_that_must_have_accepted_a_write_include_those_of_fallbacks() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q_d40_with_one_live_node_w_1_succeeds_and_survives_a_full_restart() {
+async fn w_1_write_on_the_only_live_node_survives_a_full_restart() {
     let mut cluster = Cluster::start(Shape::quick(3, 3)).await;
     for gone in [1, 2] {
         cluster.stop_node(gone).await;
@@ -277,7 +277,7 @@ async fn q_d40_with_one_live_node_w_1_succeeds_and_survives_a_full_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn x_a_zone_goes_and_comes_back_under_load() {
+async fn writes_continue_during_zone_outage_and_replicas_converge_afterwards() {
     let mut cluster = Cluster::start(Shape::quick(6, 3)).await;
     let write = async |cluster: &Cluster, at: usize, round: usize| {
         for number in 0..30 {

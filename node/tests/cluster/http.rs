@@ -90,7 +90,7 @@ async fn alone() -> (Cluster, SocketAddr) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_is_made_renewed_and_ended_and_a_logout_wins() {
+async fn conditional_session_renewal_fails_after_logout_or_expiry() {
     let cluster = Cluster::start(Shape::quick(3, 0)).await;
     let [a, b] = [0, 1].map(|index| cluster.node(index).client);
     let path = "/v1/sessions/alice";
@@ -156,7 +156,7 @@ async fn a_session_is_made_renewed_and_ended_and_a_logout_wins() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn values_are_replaced_or_stay_side_by_side_under_any_key() {
+async fn put_get_and_list_handle_siblings_and_arbitrary_keys() {
     let (cluster, at) = alone().await;
     for value in ["old", "<script>"] {
         assert_eq!(ask(at, "PUT /v1/default/a/b%20c+d", value).await.status, 204);
@@ -243,7 +243,7 @@ async fn values_are_replaced_or_stay_side_by_side_under_any_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn k27_policy_of_a_bucket_with_keys_is_neither_created_nor_deleted_without_force() {
+async fn policy_of_nonempty_bucket_is_not_created_or_deleted_without_force() {
     let (_cluster, at) = alone().await;
     for (request, body, status) in [
         ("PUT /v1/orders/1", "paid", 204),
@@ -265,7 +265,7 @@ async fn k27_policy_of_a_bucket_with_keys_is_neither_created_nor_deleted_without
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn carts_counters_and_flags_merge_by_themselves() {
+async fn crdt_buckets_support_updates_reads_and_deletes() {
     let (_cluster, at) = alone().await;
     let wrong = ask(at, "POST /v1/counter/home?add=1", "").await;
     assert_eq!(wrong.why(), (409, "WRONG_KIND"));
@@ -317,7 +317,7 @@ async fn carts_counters_and_flags_merge_by_themselves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d16_bodies_come_in_chunks_and_have_bounds_in_size_and_time() {
+async fn request_bodies_may_be_chunked_and_have_size_and_time_limits() {
     let (_cluster, at) = alone().await;
     let chunked = "PUT /v1/default/a\ntransfer-encoding: chunked";
     assert_eq!(
@@ -352,7 +352,7 @@ async fn d16_bodies_come_in_chunks_and_have_bounds_in_size_and_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_foreign_website_would_send_is_refused() {
+async fn cross_site_requests_are_rejected() {
     let (_cluster, at) = alone().await;
     ask(at, "PUT /v1/visits?conflict=counter", "").await;
     let add = async |headers: &str| ask(at, &format!("POST /v1/visits/home?add=1\n{headers}"), "").await;
@@ -389,7 +389,7 @@ async fn what_a_foreign_website_would_send_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d15_a_watch_is_a_stream_of_server_sent_events() {
+async fn watch_streams_server_sent_events() {
     let (mut cluster, at) = alone().await;
     ask(at, "PUT /v1/flags/a", "on").await;
     let mut stream = TcpStream::connect(at).await.unwrap();
@@ -421,7 +421,7 @@ async fn d15_a_watch_is_a_stream_of_server_sent_events() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d32_sloppy_quorum_is_reported_in_a_header() {
+async fn sloppy_quorum_is_reported_in_a_header() {
     let mut cluster = Cluster::start(Shape::quick(5, 0)).await;
     let (primaries, _) = cluster.placed("k").await;
     let at = cluster.node(primaries[0]).client;
@@ -447,7 +447,7 @@ async fn d32_sloppy_quorum_is_reported_in_a_header() {
 
 /// A backdated tombstone would lose against a concurrent renewal of the session.
 #[tokio::test(flavor = "multi_thread")]
-async fn lww_delete_keeps_newer_writes_with_a_context_and_is_the_last_write_without_one() {
+async fn lww_delete_keeps_newer_writes_only_if_it_has_a_context() {
     let cluster = Cluster::start(Shape::new(3, 0)).await;
     let at = cluster.node(0).client;
     assert_eq!(ask(at, "PUT /v1/leases?conflict=lww", "").await.status, 204);

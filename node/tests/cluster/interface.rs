@@ -15,7 +15,7 @@ use tonic_reflection::pb::v1::{
 use crate::harness::{Cluster, Shape, detail, get, put, until, values, why};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d1_two_blind_puts_are_siblings_and_a_put_with_their_context_replaces_both() {
+async fn blind_puts_create_siblings_and_put_with_their_context_replaces_them() {
     let cluster = Cluster::start(Shape::new(3, 3)).await;
     let mut kv = cluster.kv(0);
     let none = Bytes::new();
@@ -63,7 +63,7 @@ async fn a_request_for_another_cluster_or_member_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d2_a_damaged_or_foreign_context_is_refused_and_changes_nothing() {
+async fn corrupt_or_foreign_context_is_rejected_and_changes_nothing() {
     let cluster = Cluster::start(Shape::new(3, 0)).await;
     let mut kv = cluster.kv(0);
     let context = kv
@@ -101,7 +101,7 @@ async fn d2_a_damaged_or_foreign_context_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d3_a_delete_needs_a_context_and_leaves_what_it_has_not_seen() {
+async fn delete_requires_a_context_and_keeps_concurrent_writes() {
     let cluster = Cluster::start(Shape::new(3, 0)).await;
     let mut kv = cluster.kv(1);
     let seen = kv
@@ -139,7 +139,7 @@ async fn d3_a_delete_needs_a_context_and_leaves_what_it_has_not_seen() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_that_never_was_is_not_found_without_a_context() {
+async fn never_written_key_is_not_found_with_an_empty_context() {
     let cluster = Cluster::start(Shape::new(3, 0)).await;
     let status = cluster.kv(0).get(get("nothing")).await.unwrap_err();
     assert_eq!(status.code(), Code::NotFound);
@@ -157,7 +157,7 @@ async fn a_key_that_never_was_is_not_found_without_a_context() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d4_d13_values_are_opaque_bytes_and_batches_fail_key_by_key() {
+async fn values_are_opaque_bytes_and_batches_report_errors_per_key() {
     let cluster = Cluster::start(Shape::new(3, 3)).await;
     let mut kv = cluster.kv(0);
     let all_bytes: Vec<u8> = (0..=255).collect();
@@ -209,7 +209,7 @@ async fn d4_d13_values_are_opaque_bytes_and_batches_fail_key_by_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d5_d6_d7_every_node_serves_every_key_with_one_hop_at_most() {
+async fn every_node_serves_every_key_with_at_most_one_hop() {
     let cluster = Cluster::start(Shape::new(6, 3)).await;
     for number in 0..60 {
         let key = format!("key-{number}");
@@ -238,7 +238,7 @@ async fn d5_d6_d7_every_node_serves_every_key_with_one_hop_at_most() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_client_port_tells_its_health() {
+async fn client_port_serves_grpc_health_checks() {
     let cluster = Cluster::unassigned(Shape::new(3, 0)).await;
     let channel = tonic::transport::Channel::from_shared(format!("http://{}", cluster.node(0).client))
         .unwrap()
@@ -283,7 +283,7 @@ async fn the_client_port_tells_its_health() {
 
 /// Of the services whose names start with `dynamo`, each port lists only its own.
 #[tokio::test(flavor = "multi_thread")]
-async fn each_port_lists_what_it_serves() {
+async fn reflection_lists_only_the_services_of_each_port() {
     let cluster = Cluster::unassigned(Shape::new(1, 0)).await;
     let node = cluster.node(0);
     for (port, service) in [
@@ -309,7 +309,7 @@ async fn each_port_lists_what_it_serves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_status_says_whether_every_key_can_be_read_and_written() {
+async fn status_reports_unreadable_and_unwritable_partitions() {
     let mut cluster = Cluster::start(Shape::quick(3, 0)).await;
     // A node that has just started counts towards quorums only after a peer has confirmed its store.
     let says = async |cluster: &Cluster, unreadable: u32, unwritable: u32| {
@@ -338,7 +338,7 @@ async fn a_status_says_whether_every_key_can_be_read_and_written() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_value_can_be_given_the_end_that_a_get_told() {
+async fn put_and_update_accept_an_absolute_expiry_time() {
     let cluster = Cluster::start(Shape::new(3, 0)).await;
     let expires_at_ms = 4_000_000_000_123;
     let put = v1::PutRequest {

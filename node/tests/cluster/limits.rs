@@ -9,7 +9,7 @@ mod page;
 use crate::harness::{Cluster, Shape, count, get, put, until, values, why};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d16_keys_and_values_have_bounds_and_ten_thousand_oversize_puts_cost_nothing() {
+async fn oversized_keys_and_values_and_malformed_fields_are_rejected() {
     let cluster = Cluster::start(Shape {
         configure: |config| config.limits.value_bytes_max = 1000,
         ..Shape::new(3, 0)
@@ -60,7 +60,7 @@ async fn d16_keys_and_values_have_bounds_and_ten_thousand_oversize_puts_cost_not
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d31_quorums_out_of_range_are_refused_and_the_reply_echoes_those_in_effect() {
+async fn out_of_range_quorums_are_rejected_and_reply_reports_effective_quorum() {
     let cluster = Cluster::start(Shape::new(3, 0)).await;
     let mut kv = cluster.kv(0);
     for bad in [0, 4] {
@@ -100,7 +100,7 @@ async fn d31_quorums_out_of_range_are_refused_and_the_reply_echoes_those_in_effe
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hundred_and_first_sibling_is_refused_and_a_resolving_put_is_not() {
+async fn sibling_cap_rejects_a_blind_put_but_accepts_a_resolving_put() {
     let cluster = Cluster::start(Shape::new(3, 0)).await;
     let mut kv = cluster.kv(0);
     for number in 0..100 {
@@ -121,7 +121,7 @@ async fn a_hundred_and_first_sibling_is_refused_and_a_resolving_put_is_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_beyond_the_bound_are_closed_and_room_is_given_back() {
+async fn connections_over_the_limit_are_closed_until_slots_are_released() {
     let cluster = Cluster::start(
         Shape {
             configure: |config| config.limits.connections_max = 16,
@@ -154,7 +154,7 @@ fn modest(request: v1::GetRequest) -> v1::GetRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn siblings_beyond_what_a_client_takes_are_read_and_resolved_in_rounds() {
+async fn siblings_exceeding_the_reply_size_limit_are_resolved_in_rounds() {
     let cluster = Cluster::start(Shape::new(3, 3)).await;
     let large = |number: u8| Bytes::from(vec![b'0' + number; 1 << 20]);
     for number in 0..5 {
@@ -186,7 +186,7 @@ async fn siblings_beyond_what_a_client_takes_are_read_and_resolved_in_rounds() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_answers_as_many_keys_as_the_client_takes() {
+async fn batch_get_returns_as_many_keys_as_fit_the_reply_size_limit() {
     let cluster = Cluster::start(Shape::new(3, 3)).await;
     let keys: Vec<String> = (0..100).map(|number| format!("key-{number}")).collect();
     for key in &keys {
@@ -214,7 +214,7 @@ async fn a_batch_answers_as_many_keys_as_the_client_takes() {
 
 /// Tests share the process-wide counters, so this test can check only that they grow.
 #[tokio::test(flavor = "multi_thread")]
-async fn d16_refusals_are_counted_under_the_label_of_their_limit() {
+async fn rejections_are_counted_under_the_label_of_their_limit() {
     let cluster = Cluster::start(Shape::new(1, 0).with_factor(1)).await;
     let reached = async |label: &str| {
         let label = format!("limit=\"{label}\"");

@@ -31,7 +31,7 @@ fn keys(pages: &[v1::ListKeysResponse]) -> Vec<Bytes> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d14_every_live_key_once_no_tombstone_by_prefix_and_bucket_and_page() {
+async fn listing_returns_each_live_key_once_by_bucket_prefix_and_page() {
     let mut cluster = Cluster::start(Shape::new(4, 2)).await;
     let mut kv = cluster.kv(0);
     let mut wanted = BTreeSet::new();
@@ -132,7 +132,7 @@ async fn d14_every_live_key_once_no_tombstone_by_prefix_and_bucket_and_page() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_listing_that_cannot_be_complete_says_so() {
+async fn listing_fails_without_a_quorum_or_with_an_invalid_page_token() {
     let mut cluster = Cluster::start(Shape::new(3, 0)).await;
     cluster
         .kv(0)
@@ -157,7 +157,7 @@ async fn a_listing_that_cannot_be_complete_says_so() {
 /// Bucket counts include each key once, regardless of the replica count. A delete with a context from a
 /// listing preserves later writes.
 #[tokio::test(flavor = "multi_thread")]
-async fn buckets_are_counted_and_emptied_by_what_was_listed() {
+async fn bucket_counts_are_exact_and_listed_contexts_delete_only_listed_values() {
     let cluster = Cluster::start(Shape::new(3, 0)).await;
     let mut kv = cluster.kv(0);
     for number in 0..300 {
@@ -244,7 +244,7 @@ async fn listing_a_small_bucket_takes_one_scan_per_replica() {
 
 /// Large values make every replica return many short pages, which end at different keys.
 #[tokio::test(flavor = "multi_thread")]
-async fn d14_scans_of_many_pages_return_each_key_once() {
+async fn multi_page_scans_return_each_key_once() {
     let cluster = Cluster::start(Shape::new(4, 0)).await;
     let value = "x".repeat(500_000);
     let wanted: BTreeSet<String> = (0..50).map(|number| format!("key-{number}")).collect();
@@ -260,7 +260,7 @@ async fn d14_scans_of_many_pages_return_each_key_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d14_a_replica_that_lost_its_disk_does_not_count_for_a_listing() {
+async fn replica_that_lost_its_disk_does_not_count_toward_listing_quorum() {
     let shape = Shape {
         configure: |config| {
             apart(config);

@@ -18,7 +18,7 @@ use tonic::Code;
 use crate::harness::{CLUSTER, Cluster, Shape, get, put, until, values, why};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d9_d56_d57_all_nodes_come_to_one_ring_without_a_master() {
+async fn all_nodes_converge_on_one_ring_without_a_leader() {
     let mut cluster = Cluster::start(Shape::new(5, 3)).await;
     // The bootstrap node has no special role afterwards.
     cluster.stop_node(0).await;
@@ -66,7 +66,7 @@ async fn d9_d56_d57_all_nodes_come_to_one_ring_without_a_master() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn k2_bootstrap_happens_once_and_is_idempotent() {
+async fn bootstrap_happens_once_and_is_idempotent() {
     let cluster = Cluster::unassigned(Shape::new(3, 3)).await;
     let request = cluster.bootstrap_request();
     let first = cluster
@@ -127,7 +127,7 @@ async fn k2_bootstrap_happens_once_and_is_idempotent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn k2_two_first_nodes_bootstrapped_at_once_are_one_ring() {
+async fn concurrent_bootstraps_on_two_nodes_produce_the_same_ring() {
     let cluster = Cluster::unassigned(Shape::new(3, 3)).await;
     let request = cluster.bootstrap_request();
     let second = BootstrapRequest {
@@ -251,7 +251,7 @@ async fn asked(peer: SocketAddr, messages: &[peer::ReplicaRequests]) -> Vec<peer
 /// The write arrives late, for a ring that the node has left. If the node kept it, no delete would ever reach
 /// that copy.
 #[tokio::test(flavor = "multi_thread")]
-async fn d55_a_write_is_given_up_when_the_newer_ring_of_its_sender_does_not_list_the_node() {
+async fn early_write_is_discarded_when_the_next_ring_omits_the_receiver() {
     let mut cluster = Cluster::start(Shape::quick(5, 0).with_first(3)).await;
     cluster.accepted(0, put("key", "value", &Bytes::new())).await;
     let header = |to, newest| {
@@ -297,7 +297,7 @@ async fn d55_a_write_is_given_up_when_the_newer_ring_of_its_sender_does_not_list
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn m_a_node_of_another_cluster_is_refused() {
+async fn node_of_another_cluster_is_rejected() {
     let mut shape = Shape::new(1, 0).with_factor(1);
     let first = Cluster::start(shape.clone()).await;
     shape.nodes = 1;
@@ -363,7 +363,7 @@ async fn m_a_node_of_another_cluster_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn versions_of_protocol_are_settled_by_handshake() {
+async fn handshake_negotiates_the_protocol_version() {
     let cluster = Cluster::start(Shape::new(1, 0).with_factor(1)).await;
     let (mut peer, header) = cluster.peer(0, 7);
     let hello = |min, max| peer::HandshakeRequest {

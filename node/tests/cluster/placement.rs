@@ -50,7 +50,7 @@ fn primaries(ring: &dynamo_proto::v1::Ring, key: &[u8]) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d19_d28_an_independent_script_reproduces_ten_thousand_preference_lists() {
+async fn independent_implementation_reproduces_preference_lists() {
     let cluster = Cluster::start(Shape {
         partitions: 256,
         ..Shape::new(6, 3)
@@ -92,7 +92,7 @@ async fn d19_d28_an_independent_script_reproduces_ten_thousand_preference_lists(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d21_d22_d23_d29_d30_the_ring_is_whole_weighted_and_spread() {
+async fn ring_assigns_all_partitions_by_weight_and_spreads_replicas_over_zones() {
     let cluster = Cluster::start(Shape {
         partitions: 256,
         ..Shape::new(6, 3)

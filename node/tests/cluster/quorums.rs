@@ -11,7 +11,7 @@ use tonic::Code;
 use crate::harness::{Cluster, Shape, apart, count, detail, get, index_of, put, values, why};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d30_d31_with_a_zone_gone_quorums_are_met_and_a_write_to_all_says_what_it_did() {
+async fn quorums_are_met_during_zone_outage_and_write_to_all_reports_outcome() {
     let mut cluster = Cluster::start(Shape::new(6, 3)).await;
     let none = Bytes::new();
     for number in 0..30 {
@@ -69,7 +69,7 @@ async fn d30_d31_with_a_zone_gone_quorums_are_met_and_a_write_to_all_says_what_i
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn not_found_needs_enough_primaries_to_say_so() {
+async fn not_found_requires_confirmation_from_enough_primaries() {
     let mut cluster = Cluster::start(Shape::new(3, 3)).await;
     for gone in [1, 2] {
         cluster.stop_node(gone).await;
@@ -125,7 +125,7 @@ async fn not_found_needs_enough_primaries_to_say_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d33_d34_pw_and_dw_are_counted_on_who_answered() {
+async fn write_outcome_counts_primary_and_durable_acks_for_pw_and_dw() {
     let cluster = Cluster::start(Shape::new(3, 0)).await;
     let request = v1::PutRequest {
         pw: count(3),
@@ -140,7 +140,7 @@ async fn d33_d34_pw_and_dw_are_counted_on_who_answered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_durability_interval_an_ack_is_not_called_durable_unless_dw_asks_for_it() {
+async fn interval_mode_reports_durable_acks_only_when_dw_is_requested() {
     let cluster = Cluster::start(Shape {
         configure: |config| {
             config.durability.mode = dynamo_node::config::DurabilityMode::Interval;
@@ -164,7 +164,7 @@ async fn with_durability_interval_an_ack_is_not_called_durable_unless_dw_asks_fo
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_forwarder_goes_past_a_dead_primary() {
+async fn forwarding_skips_a_primary_that_is_down() {
     let mut cluster = Cluster::start(Shape::new(6, 3)).await;
     let key = (0..).map(|number| format!("key-{number}")).next().unwrap();
     let (primaries, fallbacks) = cluster.preference_list(key.as_bytes()).await;
@@ -221,7 +221,7 @@ const KEYS: usize = 24;
 
 /// Hints and anti-entropy are disabled, so only requests repair replicas.
 #[tokio::test(flavor = "multi_thread")]
-async fn d31_r_and_w_overlap_from_the_first_get_on_after_a_buckets_numbers_have_changed() {
+async fn read_and_write_quorums_overlap_immediately_after_n_r_w_change() {
     let mut cluster = Cluster::start(Shape {
         configure: apart,
         ..Shape::new(4, 0)
@@ -256,7 +256,7 @@ async fn d31_r_and_w_overlap_from_the_first_get_on_after_a_buckets_numbers_have_
 
 /// W primaries accepted the write, but the one replica that remains after N is lowered was down at the time.
 #[tokio::test(flavor = "multi_thread")]
-async fn d31_who_is_the_only_replica_now_has_what_the_others_took() {
+async fn lowering_n_to_one_keeps_writes_that_the_remaining_replica_missed() {
     let mut cluster = Cluster::start(Shape {
         configure: apart,
         ..Shape::new(4, 0)

@@ -46,7 +46,7 @@ async fn goes_unseen(cluster: &Cluster, key: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn z1_d55_a_replica_that_was_away_while_its_key_was_deleted_does_not_bring_it_back() {
+async fn replica_that_missed_a_delete_does_not_resurrect_the_key() {
     let mut cluster = Cluster::start(Shape::quick(3, 3)).await;
     cluster
         .kv(0)
@@ -81,7 +81,7 @@ async fn z1_d55_a_replica_that_was_away_while_its_key_was_deleted_does_not_bring
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn z2_nothing_is_reaped_while_a_fallback_keeps_a_hint() {
+async fn tombstone_is_not_collected_while_a_fallback_holds_a_hint() {
     let mut cluster = Cluster::start(Shape::quick(5, 0)).await;
     let key = cluster.key_with(|primaries, _| primaries[0] != 0).await;
     let (primaries, fallbacks) = cluster.placed(&key).await;
@@ -115,7 +115,7 @@ async fn z2_nothing_is_reaped_while_a_fallback_keeps_a_hint() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d17_an_expired_value_is_gone_everywhere_without_a_repair_and_its_record_is_reaped() {
+async fn expired_value_disappears_without_repair_and_is_garbage_collected() {
     let cluster = Cluster::start(Shape::quick(3, 0)).await;
     let request = v1::PutRequest {
         ttl_ms: 2000,
@@ -144,7 +144,7 @@ async fn d17_an_expired_value_is_gone_everywhere_without_a_repair_and_its_record
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d51_a_history_of_many_lives_is_shortened_and_no_value_is_lost() {
+async fn version_vector_is_pruned_without_losing_values() {
     let mut cluster = Cluster::start(Shape {
         configure: |config| {
             crate::harness::quick(config);
@@ -188,7 +188,7 @@ async fn d51_a_history_of_many_lives_is_shortened_and_no_value_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_delete_and_a_concurrent_put_leave_the_value() {
+async fn put_survives_a_concurrent_delete() {
     let cluster = Cluster::start(Shape::quick(3, 0)).await;
     let old = cluster.accepted(0, to_all("key", "old", &Bytes::new())).await;
     cluster
@@ -232,7 +232,7 @@ async fn put_expiring(cluster: &Cluster, bucket: &str, keys: std::ops::Range<u64
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d55_expiring_writes_pay_for_their_collection_when_background_work_is_throttled() {
+async fn expired_keys_are_collected_under_load_despite_background_throttling() {
     let cluster = Cluster::start(Shape {
         configure: |config| {
             crate::harness::quick(config);
@@ -253,7 +253,7 @@ async fn d55_expiring_writes_pay_for_their_collection_when_background_work_is_th
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d55_backlog_metric_counts_records_that_a_stopped_member_blocks() {
+async fn backlog_metric_counts_records_blocked_by_a_stopped_member() {
     let mut cluster = Cluster::start(Shape::quick(3, 0)).await;
     cluster.stop_node(2).await;
     put_expiring(&cluster, "sessions", 0..60).await;
@@ -284,7 +284,7 @@ async fn d55_backlog_metric_counts_records_that_a_stopped_member_blocks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d55_bucket_with_one_replica_is_collected_without_anti_entropy() {
+async fn bucket_with_one_replica_is_collected_without_anti_entropy() {
     let cluster = Cluster::start(Shape {
         configure: crate::harness::apart,
         ..Shape::new(3, 0)
@@ -304,7 +304,7 @@ async fn d55_bucket_with_one_replica_is_collected_without_anti_entropy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d55_disk_space_of_deleted_values_returns_without_a_restart() {
+async fn disk_space_of_deleted_values_is_reclaimed_without_a_restart() {
     let cluster = Cluster::start(Shape::quick(1, 0).with_factor(1)).await;
     let disk_use = || -> u64 {
         let files = std::fs::read_dir(cluster.dir(0).join("data")).unwrap();
@@ -330,7 +330,7 @@ async fn d55_disk_space_of_deleted_values_returns_without_a_restart() {
 
 /// A stale delete in an `lww` bucket writes a tombstone with the lowest timestamp.
 #[tokio::test(flavor = "multi_thread")]
-async fn d55_backdated_tombstones_are_collected_while_more_are_written() {
+async fn backdated_tombstones_are_collected_while_more_are_written() {
     let cluster = Cluster::start(Shape::quick(3, 0)).await;
     let bucket = admin::Bucket {
         name: "sessions".to_owned(),

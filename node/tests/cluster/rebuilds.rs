@@ -48,7 +48,7 @@ async fn all_ready(cluster: &Cluster) {
 /// blocked. Accepting the loss on any one member recovers all keys, including writes that only the wiped
 /// nodes have accepted since.
 #[tokio::test(flavor = "multi_thread")]
-async fn two_lost_volumes_are_told_and_one_word_at_any_member_brings_every_key_back() {
+async fn loss_of_two_volumes_is_reported_and_accept_loss_recovers_every_key() {
     for told in [0, 2] {
         let mut cluster = Cluster::start(Shape::quick(3, 3)).await;
         for number in 0..60 {
@@ -123,7 +123,7 @@ fn wall_ms() -> u64 {
 
 /// A permanently lost member cannot be notified of the accepted loss, and recovery does not wait for it.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_accepted_loss_names_who_was_not_told_and_does_not_wait_for_it() {
+async fn accept_loss_reports_unreachable_members_without_waiting_for_them() {
     let mut cluster = Cluster::start(Shape {
         configure: |config| {
             quick(config);
@@ -174,7 +174,7 @@ async fn known_starts(cluster: &Cluster, at: usize, of: usize) -> u64 {
 /// An incarnation that began while another member was down continues after a clean stop, although that member
 /// has not yet checked it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_that_one_member_has_not_compared_yet_is_not_taken_for_an_old_one() {
+async fn store_not_yet_confirmed_by_every_peer_is_not_treated_as_rolled_back() {
     let mut cluster = Cluster::start(Shape::quick(3, 3)).await;
     cluster.stop_node(2).await;
     // Restarting at a different address starts a new incarnation.
@@ -263,7 +263,7 @@ async fn copied_one_after_the_other() -> (Cluster, Vec<TempDir>) {
 /// All volumes are rolled back, each to a different time. The cluster recovers without an administrator, in
 /// any start order.
 #[tokio::test(flavor = "multi_thread")]
-async fn volumes_that_were_copied_one_after_the_other_serve_again_without_a_hand() {
+async fn cluster_restored_from_staggered_snapshots_recovers_unattended() {
     for (order, at_home) in [([0, 1, 2], true), ([2, 1, 0], true), ([1, 0, 2], false)] {
         let (mut cluster, copies) = copied_one_after_the_other().await;
         for (index, copy) in copies.into_iter().enumerate() {
@@ -293,7 +293,7 @@ async fn volumes_that_were_copied_one_after_the_other_serve_again_without_a_hand
 /// Only the oldest copy is detected as stale, because the other two are too close in time. One write exists
 /// only on the oldest copy.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_older_copy_is_merged_where_no_deleted_key_can_come_back_with_it() {
+async fn older_snapshot_is_merged_when_it_cannot_resurrect_deleted_keys() {
     let shape = Shape {
         configure: |config| {
             apart(config);
@@ -373,7 +373,7 @@ pub(crate) async fn copied_before_a_removal() -> (Cluster, TempDir) {
 
 /// The other nodes detect the rollback from their persisted state alone.
 #[tokio::test(flavor = "multi_thread")]
-async fn one_volume_that_is_put_back_while_all_are_stopped_brings_no_deleted_key_back() {
+async fn volume_rolled_back_during_full_shutdown_resurrects_no_key() {
     let (mut cluster, copy) = copied_before_a_removal().await;
     for index in 0..3 {
         cluster.stop_node(index).await;
@@ -390,7 +390,7 @@ async fn one_volume_that_is_put_back_while_all_are_stopped_brings_no_deleted_key
 
 /// Merging the oldest copy with the others resurrects a deleted key, and the node status reports this.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deleted_key_that_an_older_copy_brings_back_is_counted() {
+async fn key_resurrected_by_an_older_snapshot_is_counted() {
     let (mut cluster, copy) = copied_before_a_removal().await;
     let mut copies = vec![copy];
     for index in [1, 2] {

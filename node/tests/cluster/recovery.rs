@@ -19,7 +19,7 @@ fn to_all(key: &str, value: &str, context: &Bytes) -> v1::PutRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_with_an_emptied_volume_fills_no_quorum_until_it_is_whole() {
+async fn wiped_node_does_not_count_toward_read_quorum_until_recovered() {
     let mut cluster = Cluster::start(Shape {
         configure: |config| {
             quick(config);
@@ -108,7 +108,7 @@ async fn a_node_with_an_emptied_volume_fills_no_quorum_until_it_is_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_recovery_goes_on_after_a_restart() {
+async fn recovery_resumes_after_a_restart() {
     let mut cluster = Cluster::start(Shape::quick(3, 0)).await;
     for number in 0..50 {
         cluster
@@ -140,7 +140,7 @@ async fn a_recovery_goes_on_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn v_two_blind_puts_through_a_node_that_lost_its_copy_between_them_both_stay() {
+async fn blind_puts_before_and_after_coordinator_disk_loss_both_survive() {
     let mut cluster = Cluster::start(Shape::quick(3, 0)).await;
     cluster
         .kv(2)
@@ -169,12 +169,12 @@ async fn v_two_blind_puts_through_a_node_that_lost_its_copy_between_them_both_st
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn z3_an_old_copy_of_a_volume_is_set_aside_and_no_deleted_value_comes_back() {
+async fn rolled_back_volume_is_quarantined_and_resurrects_no_key() {
     an_old_copy_is_set_aside(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn z3_an_old_copy_of_a_volume_is_set_aside_at_another_address_too() {
+async fn rolled_back_volume_is_quarantined_at_a_new_address() {
     an_old_copy_is_set_aside(false).await;
 }
 
@@ -286,7 +286,7 @@ async fn starts_of_node_2(cluster: &Cluster, peer: usize) -> u64 {
 /// A write accepted before any peer has detected the rollback survives the store's quarantine, even if only
 /// this node acknowledged it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_that_only_an_old_copy_of_a_volume_took_is_not_set_aside_with_it() {
+async fn write_accepted_only_by_a_rolled_back_node_survives_quarantine() {
     let mut cluster = Cluster::start(Shape::quick(3, 3)).await;
     cluster.stop_node(2).await;
     let old = cluster.snapshot(2);

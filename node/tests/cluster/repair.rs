@@ -23,7 +23,7 @@ fn apart_shape(nodes: usize) -> Shape {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r_d37_one_quorum_read_brings_a_stale_primary_up_to_date_and_writes_to_nobody_else() {
+async fn read_repair_updates_only_the_stale_primary() {
     let mut cluster = Cluster::start(apart_shape(5)).await;
     let key = cluster.key_with(|primaries, _| primaries[0] != 0).await;
     let (primaries, fallbacks) = cluster.placed(&key).await;
@@ -76,7 +76,7 @@ async fn r_d37_one_quorum_read_brings_a_stale_primary_up_to_date_and_writes_to_n
 /// A coordinator that has the record in memory queries only as many primaries as the quorum needs. The others
 /// are checked soon afterwards.
 #[tokio::test(flavor = "multi_thread")]
-async fn r_d37_a_primary_that_a_get_did_not_ask_is_brought_up_to_date_as_well() {
+async fn read_repair_also_updates_a_primary_that_the_get_skipped() {
     let mut cluster = Cluster::start(apart_shape(3)).await;
     let mut keys = Vec::new();
     for number in 0..200 {
@@ -117,7 +117,7 @@ async fn r_d37_a_primary_that_a_get_did_not_ask_is_brought_up_to_date_as_well() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r_with_blocking_read_repair_a_value_that_was_returned_once_is_returned_ever_after() {
+async fn blocking_read_repair_gives_monotonic_reads() {
     let mut cluster = Cluster::start(apart_shape(3)).await;
     let policy = |name: &str, read_repair: bucket::ReadRepair| admin::Bucket {
         name: name.into(),
@@ -228,7 +228,7 @@ async fn rounds(cluster: &Cluster, rounds: u64) {
 
 /// For a full-scale measurement, run with `A_KEYS=1000000 A_DIVERGED=1000 DYNAMO_TEST_DEADLINE_S=600`.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_d38_d39_d54_diverged_replicas_become_equal_by_what_differs_and_equal_ones_ship_nothing() {
+async fn anti_entropy_converges_replicas_and_transfers_only_differences() {
     let number = |name, default| env::var(name).map_or(default, |text| text.parse().unwrap());
     let (keys, diverged) = (number("A_KEYS", 3000), number("A_DIVERGED", 300));
     // Only anti-entropy repairs replicas here: there are no gets and no hints.
@@ -298,7 +298,7 @@ async fn a_d38_d39_d54_diverged_replicas_become_equal_by_what_differs_and_equal_
 
 /// Another exchange may have made two records equal after their hashes were compared.
 #[tokio::test(flavor = "multi_thread")]
-async fn d38_a_record_that_has_become_the_same_meanwhile_is_not_sent() {
+async fn anti_entropy_fetch_skips_a_record_that_is_already_identical() {
     let cluster = Cluster::start(apart_shape(3)).await;
     cluster.accepted(0, put("key", "value", &Bytes::new())).await;
     until("both have the value", || async {
@@ -333,7 +333,7 @@ async fn d38_a_record_that_has_become_the_same_meanwhile_is_not_sent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_administrator_has_a_partition_repaired_at_once() {
+async fn admin_repair_synchronizes_a_partition_immediately() {
     let mut cluster = Cluster::start(apart_shape(3)).await;
     cluster.stop_node(2).await;
     cluster

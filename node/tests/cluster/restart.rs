@@ -7,7 +7,7 @@ use dynamo_proto::admin::{LocalGetRequest, MembershipLogRequest};
 use crate::harness::{Cluster, Shape, count, get, put, values};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn k11_k19_all_nodes_stop_and_come_back_at_other_addresses_with_data_and_ring() {
+async fn data_and_ring_survive_full_restart_at_new_addresses() {
     let mut cluster = Cluster::start(Shape::new(4, 2)).await;
     cluster.at_home = false;
     let mut contexts = Vec::new();
@@ -82,7 +82,7 @@ async fn k11_k19_all_nodes_stop_and_come_back_at_other_addresses_with_data_and_r
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_was_away_keeps_what_it_had() {
+async fn restarted_node_keeps_its_data() {
     let mut cluster = Cluster::start(Shape::new(3, 3)).await;
     let mut all = put("key", "value", &Bytes::new());
     all.w = count(3);

@@ -106,7 +106,7 @@ async fn write(cluster: &Cluster, key: &str) {
 
 /// A member loses its disk between two runs of the restore command.
 #[tokio::test(flavor = "multi_thread")]
-async fn d70_a_member_that_was_emptied_takes_part_in_the_restore_again_and_gets_back_what_clients_wrote() {
+async fn member_wiped_during_restore_rejoins_it_and_recovers_client_writes() {
     let mut cluster = Cluster::start(Shape::quick(3, 3)).await;
     for index in 0..3 {
         begin(&cluster, index, false).await.unwrap();
@@ -160,7 +160,7 @@ async fn d70_a_member_that_was_emptied_takes_part_in_the_restore_again_and_gets_
 
 /// One node is restarted during the cancellation.
 #[tokio::test(flavor = "multi_thread")]
-async fn d70_a_restore_that_is_called_off_leaves_what_clients_wrote_and_nothing_else() {
+async fn cancelled_restore_leaves_only_client_writes() {
     let mut cluster = Cluster::start(Shape::quick(3, 3)).await;
     for index in 0..3 {
         begin(&cluster, index, false).await.unwrap();

@@ -236,7 +236,7 @@ async fn restart_all(cluster: &mut Cluster, load: &Load) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d69_a_cluster_changes_to_tls_and_its_authority_and_back_without_a_failed_request() {
+async fn enabling_tls_rotating_the_ca_and_disabling_tls_fail_no_request() {
     let (old, new) = (Authority::new("peers").unwrap(), Authority::new("peers").unwrap());
     let everyone = json!({"everyone": true, "read": ["*"], "write": ["*"]});
     let cart = json!({"serviceAccount": "cart", "read": ["*"], "write": ["*"]});
@@ -367,7 +367,7 @@ fn refusal(code: Code, reason: &str) -> (Code, String) {
 
 /// An application ensures its bucket at every start, but may lack the permission to create it.
 #[tokio::test(flavor = "multi_thread")]
-async fn d69_who_uses_a_bucket_may_ask_for_it_as_it_is() {
+async fn ensure_bucket_without_admin_grant_succeeds_only_for_existing_policy() {
     use v1::ensure_bucket_request::Conflict;
     let peers = Authority::new("peers").unwrap();
     let operator = Operator::new(
@@ -402,7 +402,7 @@ async fn d69_who_uses_a_bucket_may_ask_for_it_as_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d69_an_update_returns_its_value_only_to_a_reader() {
+async fn update_returns_its_value_only_with_a_read_grant() {
     let peers = Authority::new("peers").unwrap();
     let operator = Operator::new(
         &[&peers],
@@ -451,7 +451,7 @@ async fn d69_an_update_returns_its_value_only_to_a_reader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d69_each_request_is_judged_by_whose_it_is_and_what_is_granted_now() {
+async fn each_request_is_authorized_by_caller_identity_and_current_grants() {
     let peers = Authority::new("peers").unwrap();
     let mut operator = Operator::new(
         &[&peers],
@@ -594,7 +594,7 @@ async fn is_answered(address: SocketAddr, folder: &Path) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d69_only_nodes_reach_the_port_of_nodes_and_bad_certificates_reach_none() {
+async fn peer_port_accepts_only_nodes_and_all_ports_reject_bad_certificates() {
     let (peers, others) = (Authority::new("peers").unwrap(), Authority::new("peers").unwrap());
     let operator = Operator::new(&[&peers], &[]);
     let cluster = alone(&operator, &peers).await;
@@ -627,7 +627,7 @@ async fn d69_only_nodes_reach_the_port_of_nodes_and_bad_certificates_reach_none(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d69_d16_connections_that_never_begin_keep_nobody_out() {
+async fn stalled_tls_handshakes_do_not_block_other_clients() {
     let peers = Authority::new("peers").unwrap();
     let operator = Operator::new(&[&peers], &[]);
     operator.writes("require", &node_of(&peers), &[&peers]);

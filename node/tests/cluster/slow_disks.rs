@@ -30,7 +30,7 @@ const SLOW: disk::Disk = disk::Disk {
 
 /// The test runs on one thread, like a node with one CPU core.
 #[tokio::test]
-async fn gets_that_wait_for_the_disk_hold_up_no_other_request() {
+async fn gets_blocked_on_disk_do_not_block_other_requests() {
     const READERS: usize = 20;
     let cluster = Cluster::start(Shape {
         configure: |config| config.limits.request_timeout_ms = 30_000,

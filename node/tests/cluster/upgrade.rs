@@ -37,7 +37,7 @@ async fn older(cluster: &Cluster, index: usize) -> [Result<(), String>; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn k39_an_upgrade_is_finished_when_all_members_run_it_and_older_nodes_are_refused_from_then_on() {
+async fn finish_upgrade_requires_all_members_and_then_rejects_older_nodes() {
     let mut cluster = Cluster::start(Shape::quick(3, 0)).await;
     cluster.stop_node(2).await;
     let status = finish(&cluster, 0, false).await.unwrap_err();
@@ -68,7 +68,7 @@ async fn k39_an_upgrade_is_finished_when_all_members_run_it_and_older_nodes_are_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn k39_a_new_cluster_begins_finished_only_by_its_administrators_word() {
+async fn new_cluster_starts_with_upgrade_finished_only_if_requested() {
     let cluster = Cluster::start(Shape::new(1, 0).with_factor(1)).await;
     assert!(!finish(&cluster, 0, true).await.unwrap().was_finished);
     let cluster = Cluster::unassigned(Shape::new(1, 0).with_factor(1)).await;

@@ -15,7 +15,7 @@ use tonic::Code;
 use crate::harness::{Cluster, Shape, count, put, quick, until};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d10_a_search_finds_every_copy_and_asks_nobody_twice() {
+async fn locate_finds_every_copy_and_queries_each_node_once() {
     let mut cluster = Cluster::start(Shape::quick(6, 0)).await;
     let key = cluster.key_with(|primaries, _| primaries[0] != 0).await;
     let (primaries, fallbacks) = cluster.placed(&key).await;
@@ -68,7 +68,7 @@ async fn d10_a_search_finds_every_copy_and_asks_nobody_twice() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d66_a_task_that_is_paused_does_nothing_until_it_goes_on() {
+async fn paused_background_task_does_no_work_until_resumed() {
     let cluster = Cluster::start(Shape::quick(3, 0)).await;
     let exchanges = async || {
         let tasks = cluster
@@ -112,7 +112,7 @@ async fn d66_a_task_that_is_paused_does_nothing_until_it_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d59_every_node_tells_the_same_history_of_rings_also_after_a_full_restart() {
+async fn membership_log_is_identical_on_all_nodes_and_survives_full_restart() {
     let mut cluster = Cluster::start(Shape::quick(4, 2)).await;
     let mut histories = Vec::new();
     for _ in 0..2 {
@@ -146,7 +146,7 @@ async fn in_mode(configure: fn(&mut dynamo_node::Config)) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d42_buffered_writes_are_read_before_they_are_on_a_disk_and_dw_puts_them_there() {
+async fn buffered_writes_are_readable_before_sync_and_dw_forces_a_sync() {
     let mut cluster = in_mode(|config| {
         quick(config);
         config.durability.mode = DurabilityMode::Buffered;
@@ -183,7 +183,7 @@ async fn d42_buffered_writes_are_read_before_they_are_on_a_disk_and_dw_puts_them
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d42_with_one_of_n_each_write_is_soon_on_one_disk() {
+async fn one_of_n_mode_syncs_each_write_on_at_least_one_node() {
     let cluster = in_mode(|config| {
         quick(config);
         config.durability.mode = DurabilityMode::OneOfN;

@@ -7,7 +7,7 @@ use dynamo_proto::{admin::InspectRequest, v1};
 use crate::harness::{Cluster, Shape, get, put, values};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn v_a_put_with_the_first_puts_context_leaves_the_second_alone() {
+async fn put_with_context_supersedes_only_the_version_it_observed() {
     let cluster = Cluster::start(Shape::new(3, 3)).await;
     let mut kv = cluster.kv(0);
     let none = Bytes::new();
@@ -26,7 +26,7 @@ async fn v_a_put_with_the_first_puts_context_leaves_the_second_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn v_d45_a_thousand_interleaved_pairs_leave_two_siblings() {
+async fn two_interleaved_writers_leave_two_siblings_and_a_bounded_context() {
     let cluster = Cluster::start(Shape::new(3, 3)).await;
     let mut writers = [(cluster.kv(0), Bytes::new()), (cluster.kv(1), Bytes::new())];
     for round in 0..1000 {
@@ -45,7 +45,7 @@ async fn v_d45_a_thousand_interleaved_pairs_leave_two_siblings() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d44_d46_replicas_hold_the_same_actors_and_no_ancestor() {
+async fn replicas_store_identical_state_without_superseded_versions() {
     let cluster = Cluster::start(Shape::new(3, 3)).await;
     let mut kv = cluster.kv(0);
     let mut all = put("key", "first", &Bytes::new());

@@ -129,7 +129,7 @@ async fn write(cluster: &Cluster, at: usize, key: &str, value: &str, context: &m
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d15_a_watch_tells_what_is_there_then_changes_deletes_and_expiry() {
+async fn watch_delivers_initial_values_then_changes_deletes_and_expiry() {
     let cluster = Cluster::start(Shape::new(4, 0)).await;
     let mut context = cluster.accepted(0, put("flag/a", "1", &NONE)).await.context;
     cluster.accepted(0, put("other", "x", &NONE)).await;
@@ -189,7 +189,7 @@ async fn d15_a_watch_tells_what_is_there_then_changes_deletes_and_expiry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d15_a_watch_goes_on_while_nodes_restart_and_the_ring_changes() {
+async fn watch_continues_across_node_restarts_and_ring_transitions() {
     let mut cluster = Cluster::start(Shape::quick(5, 0).with_first(3)).await;
     let mut watch = Watch::at(&cluster, 0, Prefix(Bytes::new())).await;
     let mut context = Bytes::new();
@@ -274,7 +274,7 @@ fn split(cluster: &Cluster, side: &[usize]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d15_in_a_split_each_side_hears_its_own_changes_and_the_others_after_healing() {
+async fn partitioned_watches_see_local_changes_and_converge_after_healing() {
     let shape = Shape {
         start: |config| {
             dynamo_node::start_on(
@@ -320,7 +320,7 @@ async fn d15_in_a_split_each_side_hears_its_own_changes_and_the_others_after_hea
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_that_is_lost_with_its_only_disk_is_taken_back() {
+async fn watch_retracts_a_write_lost_with_its_only_replica() {
     let shape = Shape {
         configure: apart,
         ..Shape::new(3, 0)
@@ -342,7 +342,7 @@ async fn a_write_that_is_lost_with_its_only_disk_is_taken_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d15_a_thousand_watchers_share_the_reads_and_take_no_place_of_a_request() {
+async fn watchers_share_reads_and_do_not_use_request_slots() {
     let shape = Shape {
         configure: |config| {
             quick(config);
@@ -376,7 +376,7 @@ async fn d15_a_thousand_watchers_share_the_reads_and_take_no_place_of_a_request(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watcher_that_does_not_read_misses_only_old_values_and_keeps_no_node_from_stopping() {
+async fn stalled_watcher_skips_intermediate_values_and_does_not_block_shutdown() {
     let shape = Shape {
         configure: |config| config.shutdown_grace_s = 60,
         ..Shape::new(1, 0).with_factor(1)
@@ -406,7 +406,7 @@ async fn a_watcher_that_does_not_read_misses_only_old_values_and_keeps_no_node_f
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_ends_at_the_age_of_connections_and_where_its_keys_take_too_much_room() {
+async fn watches_are_limited_by_connection_age_and_memory_budget() {
     let shape = Shape {
         configure: |config| config.limits.connection_age_s = 1,
         ..Shape::new(1, 0).with_factor(1)

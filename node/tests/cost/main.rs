@@ -71,7 +71,7 @@ fn quiet(config: &mut Config) {
 }
 
 #[test]
-fn a_put_and_a_get_cost_what_the_table_says() {
+fn put_and_get_costs_match_the_expected_table() {
     still::simulate();
     let servers = runtime::Builder::new_current_thread()
         .enable_all()

@@ -29,7 +29,7 @@ fn unreadable() -> SetRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d67_full_disks_refuse_writes_while_reads_go_on_and_recover_by_themselves() {
+async fn full_disks_reject_writes_serve_reads_and_recover_automatically() {
     let cluster = Cluster::start(Shape::quick(3, 0)).await;
     let all = v1::PutRequest {
         w: count(3),
@@ -83,7 +83,7 @@ async fn d67_full_disks_refuse_writes_while_reads_go_on_and_recover_by_themselve
 /// A node that is not a replica forwards a write to a primary with free disk space, not just to the first
 /// reachable one.
 #[tokio::test(flavor = "multi_thread")]
-async fn d67_a_write_is_passed_on_past_a_primary_whose_disk_is_full() {
+async fn forwarding_skips_a_primary_whose_disk_is_full() {
     let cluster = Cluster::start(Shape::quick(4, 0)).await;
     let key = cluster.key_with(|primaries, _| !primaries.contains(&3)).await;
     let (primaries, _) = cluster.placed(&key).await;
@@ -105,7 +105,7 @@ async fn d67_a_write_is_passed_on_past_a_primary_whose_disk_is_full() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_that_cannot_be_read_is_never_taken_for_none() {
+async fn replica_read_error_is_never_reported_as_not_found() {
     let cluster = Cluster::start(Shape::quick(3, 0)).await;
     let all = v1::PutRequest {
         w: count(3),
@@ -136,7 +136,7 @@ async fn a_copy_that_cannot_be_read_is_never_taken_for_none() {
 /// The sender of a ring may disconnect before the receiver has persisted it. The receiver must still apply
 /// the ring, because resending it changes nothing.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_ring_is_taken_up_whose_teller_did_not_wait_for_the_disk() {
+async fn gossiped_ring_is_adopted_even_if_sender_times_out_during_the_sync() {
     let cluster = Cluster::start(Shape::quick(4, 0)).await;
     // After a first ring change, all members have gossiped with each other.
     commits(&cluster, 1).await;

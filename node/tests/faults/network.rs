@@ -12,7 +12,7 @@ use crate::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f_d62_a_cut_in_one_direction_concerns_only_the_node_that_cannot_send() {
+async fn one_way_link_failure_affects_only_the_node_that_cannot_send() {
     let cluster = Cluster::start(Shape {
         configure: |config| {
             crate::harness::quick(config);
@@ -70,7 +70,7 @@ async fn f_d62_a_cut_in_one_direction_concerns_only_the_node_that_cannot_send() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f_d71_a_slow_node_is_neither_waited_for_nor_taken_for_dead() {
+async fn slow_node_is_neither_waited_for_nor_marked_down() {
     let cluster = Cluster::start(Shape {
         configure: |config| {
             crate::harness::quick(config);
@@ -115,7 +115,7 @@ async fn f_d71_a_slow_node_is_neither_waited_for_nor_taken_for_dead() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d41_both_halves_of_a_split_cluster_take_writes_and_all_of_them_are_there_afterwards() {
+async fn both_sides_of_a_network_partition_accept_writes_and_converge() {
     let cluster = Cluster::start(Shape {
         configure: |config| {
             crate::harness::quick(config);

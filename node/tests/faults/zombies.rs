@@ -10,7 +10,7 @@ use crate::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_d38_copies_that_vanished_without_a_trace_come_back_and_nothing_else_is_shipped() {
+async fn anti_entropy_restores_silently_dropped_records_with_minimal_transfer() {
     let cluster = Cluster::start(Shape {
         configure: |config| {
             crate::harness::quick(config);
@@ -42,7 +42,7 @@ async fn a_d38_copies_that_vanished_without_a_trace_come_back_and_nothing_else_i
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn z2_a_key_that_was_reaped_by_force_and_created_anew_survives_the_late_hint() {
+async fn key_recreated_after_forced_tombstone_removal_survives_a_late_hint() {
     let mut cluster = Cluster::start(Shape::quick(5, 0)).await;
     let key = cluster.key_with(|primaries, _| primaries[0] != 0).await;
     let (primaries, fallbacks) = cluster.placed(&key).await;

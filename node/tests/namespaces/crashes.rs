@@ -16,7 +16,7 @@ use crate::{
 /// Both other primaries apply a write and are killed before they acknowledge it. The client's retry creates
 /// no second value, and a later put replaces every attempt.
 #[test]
-fn c05_a_retry_after_replicas_were_killed_between_apply_and_answer_counts_once() {
+fn retry_after_replicas_are_killed_between_apply_and_ack_counts_once() {
     scenario(Shape::FIVE, async |mut world: World| {
         let (primaries, _) = world.placed("", "key").await;
         let [coordinator, others @ ..] = &primaries[..] else {
@@ -65,10 +65,10 @@ fn c05_a_retry_after_replicas_were_killed_between_apply_and_answer_counts_once()
     });
 }
 
-/// Guarantee 9: acknowledged writes survive when all nodes are repeatedly killed at once under load and
+/// Acknowledged writes survive when all nodes are repeatedly killed at once under load and
 /// restarted in any order.
 #[test]
-fn c06_nothing_acknowledged_is_lost_when_all_are_killed_at_once() {
+fn no_acknowledged_write_is_lost_when_all_nodes_are_killed_at_once() {
     scenario(Shape::FIVE, async |mut world: World| {
         let kills = explored(50, 20);
         let mut random = SmallRng::seed_from_u64(6);
@@ -113,7 +113,7 @@ fn c06_nothing_acknowledged_is_lost_when_all_are_killed_at_once() {
 /// All nodes lose power at once. Durable writes survive. With durability `interval`, writes after the last
 /// sync are lost, and every node starts a new incarnation.
 #[test]
-fn c07_a_loss_of_power_takes_what_was_not_synced_and_nothing_else() {
+fn power_loss_loses_only_unsynced_writes() {
     const KEYS: u64 = 30;
     let shape = Shape {
         configure: |config| {
@@ -180,7 +180,7 @@ async fn generations(world: &World) -> Vec<u32> {
 /// A process is paused for longer than every timeout and then resumed. Its pending responses arrive too late,
 /// and it catches up.
 #[test]
-fn c14_a_process_that_stood_still_catches_up() {
+fn paused_process_catches_up_after_resuming() {
     scenario(Shape::FIVE, async |mut world: World| {
         let client = world.client().await;
         let rings = world.rings().await;

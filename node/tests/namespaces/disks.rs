@@ -39,7 +39,7 @@ fn flip(path: &Path, place: u64, bit: u8) {
 /// A node restarts with an old copy of its volume. The copy is quarantined, the node starts a new
 /// incarnation, no newer data is overwritten, and the node recovers the missing writes.
 #[test]
-fn c08_an_old_copy_of_a_volume_overwrites_nothing() {
+fn rolled_back_volume_overwrites_no_newer_data() {
     scenario(Shape::FIVE, async |mut world: World| {
         let client = world.client().await;
         let keys = world.keys_of(2, 30).await;
@@ -72,7 +72,7 @@ fn c08_an_old_copy_of_a_volume_overwrites_nothing() {
 /// A key's record is corrupted on one replica, and the key is then written through that node. Reads never
 /// return NOT_FOUND or a wrong value, and both values eventually reach every replica.
 #[test]
-fn c09_a_write_through_a_damaged_record_survives_beside_what_it_could_not_read() {
+fn write_to_a_corrupt_record_becomes_a_sibling_of_the_original_value() {
     scenario(Shape::FIVE, async |mut world: World| {
         // A random value is not compressed, so it can be found in the SST file.
         let first: String = SmallRng::seed_from_u64(9)
@@ -124,10 +124,10 @@ fn c09_a_write_through_a_damaged_record_survives_beside_what_it_could_not_read()
     });
 }
 
-/// Guarantee 11: a bit flips in an SST file, a write-ahead log or a manifest while a node is down. No wrong
+/// A bit flips in an SST file, a write-ahead log or a manifest while a node is down. No wrong
 /// value is ever served, and the node eventually recovers all its data.
 #[test]
-fn c16_flipped_bits_are_never_served_and_repaired() {
+fn flipped_bits_are_repaired_and_never_served() {
     scenario(Shape::FIVE, async |mut world: World| {
         let mut random = SmallRng::seed_from_u64(16);
         let client = world.client().await;
@@ -194,11 +194,11 @@ async fn readable(world: &World, keys: &[String]) -> bool {
     true
 }
 
-/// Guarantee 13: one of five disks fills up, first past the free space reserve and then completely. Other
+/// One of five disks fills up, first past the free space reserve and then completely. Other
 /// nodes accept all writes, and the node still serves reads. Once space is freed, it accepts writes again and
 /// catches up.
 #[test]
-fn c15_one_full_disk_stops_one_node_only() {
+fn full_disk_affects_only_its_own_node() {
     scenario(Shape::FIVE, async |mut world: World| {
         let client = world.client().await;
         let keys = world.keys_of(2, 10).await;
@@ -256,10 +256,10 @@ fn c15_one_full_disk_stops_one_node_only() {
     });
 }
 
-/// Guarantee 12: when a sync fails, the node does not acknowledge the write, exits, and restarts as a new
+/// When a sync fails, the node does not acknowledge the write, exits, and restarts as a new
 /// incarnation.
 #[test]
-fn c17_a_failed_sync_ends_the_process_and_its_life() {
+fn failed_sync_exits_the_process_and_starts_a_new_incarnation() {
     scenario(Shape::FIVE, async |mut world: World| {
         let client = world.client().await;
         let writers = Writers::start(&client, 4, 20, 17);

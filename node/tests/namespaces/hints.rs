@@ -10,7 +10,7 @@ use crate::world::{Shape, World, name, scenario, until, w};
 /// when the tombstone becomes due for garbage collection. The key is then recreated, and the late hint must
 /// not delete the new value.
 #[test]
-fn c10_a_late_tombstone_does_not_take_what_was_created_since() {
+fn late_tombstone_hint_does_not_delete_a_recreated_key() {
     scenario(Shape::FIVE, async |mut world: World| {
         let client = world.client().await;
         let (primaries, fallbacks) = world.placed("", "key").await;
@@ -76,7 +76,7 @@ fn c10_a_late_tombstone_does_not_take_what_was_created_since() {
 
 /// If the target of hints loses its volume, the hints are delivered to its next incarnation.
 #[test]
-fn c12_hints_reach_the_next_life_of_a_target_that_lost_its_volume() {
+fn hints_are_delivered_to_a_target_that_lost_its_volume() {
     scenario(Shape::FIVE, async |mut world: World| {
         let client = world.client().await;
         let keys = world.keys_of(2, 40).await;
@@ -107,7 +107,7 @@ fn c12_hints_reach_the_next_life_of_a_target_that_lost_its_volume() {
 /// An exhausted hint budget does not fail writes. Fallbacks decline the hints, and anti-entropy repairs the
 /// replica instead.
 #[test]
-fn c13_a_spent_budget_of_hints_fails_no_write() {
+fn exhausted_hint_budget_fails_no_write() {
     let shape = Shape {
         configure: |config| config.hints.bytes_max = 4 << 10,
         ..Shape::FIVE

@@ -104,10 +104,10 @@ async fn play(client: &Client, key: &str) -> Vec<Vec<Bytes>> {
     seen
 }
 
-/// Guarantee 16: one clock is an hour ahead, one is ten years behind, and one jumps. Clients get the same
+/// One clock is an hour ahead, one is ten years behind, and one jumps. Clients get the same
 /// results as with correct clocks.
 #[test]
-fn c22_wrong_clocks_change_nothing() {
+fn clock_skew_does_not_change_client_results() {
     const HOUR: i64 = 3_600_000;
     scenario(Shape::FIVE, async |mut world: World| {
         let client = world.client().await;
@@ -140,7 +140,7 @@ fn c22_wrong_clocks_change_nothing() {
 /// member is running at the original address, reports that, and waits. The ring is unchanged, and no
 /// overwritten or deleted value reappears.
 #[test]
-fn c23_the_ghost_of_an_earlier_life_changes_nothing() {
+fn node_started_from_a_replaced_volume_waits_and_changes_nothing() {
     let shape = Shape {
         spare: 1,
         ..Shape::FIVE
@@ -176,7 +176,7 @@ fn c23_the_ghost_of_an_earlier_life_changes_nothing() {
 /// Two nodes restart at each other's addresses, and a node of another cluster takes the address of a third.
 /// No node is mistaken for another, and no data crosses between the clusters.
 #[test]
-fn c24_an_address_is_nobodys_identity() {
+fn swapped_or_reused_addresses_do_not_confuse_node_identity() {
     scenario(Shape::FIVE, async |mut world: World| {
         let client = world.client().await;
         let rings = world.rings().await;

@@ -18,7 +18,7 @@ const RSS_KIB_MAX: u64 = 256 << 10;
 /// 500 writers concurrently put a value under one key without a context. The sibling limits reject the
 /// excess, and other keys are unaffected.
 #[test]
-fn c25_a_hot_key_hurts_itself_only() {
+fn hot_key_hits_its_caps_without_affecting_other_keys() {
     scenario(Shape::FIVE, async |mut world: World| {
         const WRITERS: usize = 500;
         let client = world.client().await;
@@ -78,10 +78,10 @@ async fn put_numbers(client: &Client, range: std::ops::Range<u64>) -> Vec<String
         .collect()
 }
 
-/// Guarantee 6: every put is accepted within its deadline during a zone outage, a full disk on a fallback,
+/// Every put is accepted within its deadline during a zone outage, a full disk on a fallback,
 /// and rolling kills. Set `PUTS=200000` for the long version.
 #[test]
-fn g6_every_put_is_accepted_while_nodes_and_zones_come_and_go() {
+fn every_put_is_accepted_during_node_and_zone_outages() {
     let shape = Shape {
         nodes: 6,
         ..Shape::FIVE

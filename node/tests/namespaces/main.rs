@@ -2,8 +2,8 @@
 //! partitioned, and lose their disks. Fault injection hooks (feature `faults`) cover faults that the
 //! operating system cannot produce.
 //!
-//! Test names start with a scenario number. `node/sim/tests/runs/scenarios.rs` lists the scenarios and runs
-//! them in the simulator. The tests require root and the `ip`, `iptables`, `nsenter` and `unshare` binaries.
+//! `node/sim/tests/runs/scenarios.rs` runs many of the same scenarios in the simulator. These tests require
+//! root and the `ip`, `iptables`, `nsenter` and `unshare` binaries.
 #![allow(missing_docs, clippy::unwrap_used, clippy::panic, reason = "tests")]
 
 mod network;

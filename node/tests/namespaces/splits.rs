@@ -42,7 +42,7 @@ async fn put_twice(client: &Client, key: &str, first: u64, history: &mut History
 /// Both sides of a 2 | 3 network partition accept writes to the same keys immediately. After healing, every
 /// primary has the siblings from both sides.
 #[test]
-fn c01_both_sides_of_a_split_take_writes_and_all_are_there_afterwards() {
+fn both_sides_of_a_network_partition_accept_writes_and_none_is_lost() {
     scenario(Shape::FIVE, async |mut world: World| {
         let sides = [vec![1, 2], vec![3, 4, 5]];
         let clients = [world.client_of(&sides[0]).await, world.client_of(&sides[1]).await];
@@ -89,7 +89,7 @@ fn c01_both_sides_of_a_split_take_writes_and_all_are_there_afterwards() {
 /// repair, once one read has returned the value, every later read does. The value eventually reaches all
 /// replicas.
 #[test]
-fn c02_the_write_of_a_coordinator_that_is_cut_off_never_comes_and_goes() {
+fn isolated_coordinator_write_stays_visible_with_blocking_read_repair() {
     scenario(Shape::FIVE, async |mut world: World| {
         let policy = Bucket {
             name: "blocking".into(),
@@ -142,7 +142,7 @@ fn c02_the_write_of_a_coordinator_that_is_cut_off_never_comes_and_goes() {
 /// A node can send but not receive. The others consider it down, accept all writes and keep gossiping, and
 /// the ring is unchanged. Once the node can receive again, it catches up.
 #[test]
-fn c03_a_node_that_hears_nobody_stops_nothing() {
+fn node_that_drops_all_inbound_messages_fails_no_write() {
     scenario(Shape::FIVE, async |mut world: World| {
         let client = world.client().await;
         let rings = world.rings().await;
@@ -192,7 +192,7 @@ fn c03_a_node_that_hears_nobody_stops_nothing() {
 
 /// While a node's connectivity flaps, no write fails, hints do not accumulate and the ring is unchanged.
 #[test]
-fn c04_a_flapping_node_piles_up_no_hints() {
+fn flapping_node_does_not_accumulate_hints() {
     scenario(Shape::FIVE, async |mut world: World| {
         const FLAPS: usize = 12;
         const KEYS: u32 = 20;
@@ -225,7 +225,7 @@ fn c04_a_flapping_node_piles_up_no_hints() {
 
 /// The web page of any node shows which nodes cannot reach each other.
 #[test]
-fn two_nodes_cut_apart_are_told_to_the_page_of_a_third() {
+fn ui_of_a_third_node_shows_a_partition_between_two_nodes() {
     scenario(Shape::FIVE, async |world: World| {
         let page = world.ring.nodes()[2].addresses().http;
         // Returns the (observer, unreachable member) pairs, as member indices.

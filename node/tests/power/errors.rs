@@ -96,7 +96,7 @@ fn after_a_failed_write_or_sync_the_writer_never_acknowledges_again() {
 
 /// With durability `interval`, writes are acknowledged without a sync, until a periodic sync fails.
 #[test]
-fn in_interval_mode_a_failed_sync_of_the_timer_ends_the_writer() {
+fn failed_interval_sync_stops_the_writer() {
     let machine = Machine::new();
     let store: Arc<dyn Store> = Arc::new(machine.open().unwrap());
     let started = durable::start(&*store, 7, "").unwrap();
@@ -116,10 +116,10 @@ fn in_interval_mode_a_failed_sync_of_the_timer_ends_the_writer() {
     assert_eq!(numbers(&machine.open().unwrap()), BTreeMap::new());
 }
 
-/// Guarantee 13: on a full disk the writer stops instead of continuing in a degraded state. Once space is
+/// On a full disk the writer stops instead of continuing in a degraded state. Once space is
 /// freed, it restarts and accepts writes again.
 #[test]
-fn a_full_disk_ends_the_writer_and_room_lets_it_start_again() {
+fn full_disk_stops_the_writer_and_restart_succeeds_once_space_is_free() {
     let machine = Machine::new();
     let mut life = 0;
     let mut begin = || {

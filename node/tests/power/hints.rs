@@ -25,7 +25,7 @@ const ROOM: u64 = 64 << 20;
 /// A hint acknowledged as durable survives a power loss unless it was removed, and a durably removed hint
 /// stays removed. The hint count matches the stored hints.
 #[test]
-fn a_loss_of_power_takes_no_durable_hint_and_brings_none_back() {
+fn power_loss_neither_loses_durable_hints_nor_resurrects_removed_hints() {
     let seed = setting("DYNAMO_TEST_SEED", 1);
     let mut random = StdRng::seed_from_u64(seed);
     let machine = Machine::new();

@@ -118,7 +118,7 @@ impl<P: Ord + Clone + Debug> History<P> {
 }
 
 #[test]
-fn a_history_admits_prefixes_and_nothing_else() {
+fn history_checker_accepts_only_prefixes_with_all_acknowledged_writes() {
     let mut history = History::new();
     for (place, number) in [("a", Some(1)), ("b", Some(2)), ("a", None), ("c", Some(4))] {
         history.submitted(place, number);

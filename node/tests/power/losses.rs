@@ -48,7 +48,7 @@ struct Totals {
 /// prefix of the writes. This also holds in the interval modes, which lose only the unsynced tail. A start
 /// after a power loss is a new incarnation (§4.8.1), and no dot is issued twice.
 #[test]
-fn the_loss_of_power_takes_nothing_durable_and_leaves_no_hole() {
+fn power_loss_keeps_a_prefix_that_includes_all_durable_writes() {
     let wanted = losses();
     let seed = setting("DYNAMO_TEST_SEED", 1);
     let mut totals = Totals::default();

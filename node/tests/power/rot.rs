@@ -55,7 +55,7 @@ impl Totals {
     }
 }
 
-/// Guarantee 11: a flipped bit is never served. A corrupt store returns correct data or an error, is
+/// A flipped bit is never served. A corrupt store returns correct data or an error, is
 /// quarantined, or recovers less than peers know it had synced. In the last two cases the node detects, or
 /// learns from a peer, that the store is suspect.
 #[test]

@@ -333,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_status_goes_without_what_an_older_crd_lacks() {
+    fn status_patch_drops_fields_unknown_to_older_crd() {
         let patched = |refusal: &str| {
             let mut patch =
                 json!({"status": {"members": 3, "image": "x", "security": {"step": "dial", "asked": {}}}});

@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn k27_what_is_left_out_stays_and_what_somebody_sets_later_stands() {
+    fn omitted_fields_and_later_manual_policy_changes_are_preserved() {
         let present = pb::Bucket {
             name: "likes".into(),
             conflict: wire::Conflict::Lww.into(),

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn k37_a_resize_is_incomplete_until_the_kubelet_has_applied_it() {
+    fn resize_is_incomplete_until_kubelet_applies_it() {
         let stage = |observed: Option<i64>, actual: &str, conditions: Value| {
             let container =
                 |cpu| json!([{"name": names::CONTAINER, "resources": {"requests": {"cpu": cpu}}}]);

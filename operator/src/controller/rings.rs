@@ -257,7 +257,7 @@ mod tests {
     const FOUR: &[&str] = &["a", "b", "c", "d"];
 
     #[test]
-    fn k6_a_member_is_released_by_a_majority_that_agrees_and_by_nothing_less() {
+    fn member_is_released_only_when_majority_agrees() {
         let left = || says((2, THREE), None);
         assert!(rings(&[("a", left()), ("b", left())]).released("d"));
         assert!(!rings(&[("a", left()), ("b", left())]).released("c"));
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_what_is_known_by_all_together() {
+    fn transition_progress_is_aggregated_across_members() {
         let at = |step: &str, waits: &[&str], pulls: u32, pulled: u32| pb::TransitionResponse {
             step: step.into(),
             waits_for: names(waits),

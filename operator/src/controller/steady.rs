@@ -167,7 +167,7 @@ mod tests {
 
     /// If a countdown counted as a change, the cluster would get a full pass every few seconds.
     #[test]
-    fn a_countdown_is_no_news_and_a_lost_partition_is() {
+    fn change_detection_ignores_countdown_but_not_unreadable_partitions() {
         let report = |unreadable, remaining_ms| {
             let word = pb::Availability {
                 unreadable,

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn k10_a_volume_is_lost_only_with_every_k8s_node_that_could_use_it() {
+    fn volume_is_lost_only_if_no_k8s_node_matches_its_affinity() {
         let node = |name: &str| K8sNode {
             name: name.into(),
             labels: [names::HOSTNAME, "topology.topolvm.io/node"]

@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amounts_are_compared_and_not_spellings() {
+    fn quantities_are_compared_by_value_not_notation() {
         let compare = |a: &str, b: &str| Quantity::from(a).compare(&Quantity::from(b));
         assert_eq!(compare("1024Mi", "1Gi"), Some(Ordering::Equal));
         assert_eq!(compare("1G", "1Gi"), Some(Ordering::Less));

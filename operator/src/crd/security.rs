@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_overlap_is_a_duration_within_its_bounds() {
+    fn ca_overlap_parses_as_bounded_duration() {
         let seconds = |text: &str| {
             let ca = Ca {
                 overlap: text.into(),

@@ -22,7 +22,7 @@ fn epoch(status: &DynamoClusterStatus) -> i64 {
 const FIVE: [&str; 5] = ["demo-a-0", "demo-a-1", "demo-b-0", "demo-b-1", "demo-c-0"];
 
 #[tokio::test]
-async fn k5_k25_scaled_out_by_kubectl_members_join_and_one_change_takes_them_in() {
+async fn kubectl_scale_out_adds_members_in_one_ring_change() {
     let (world, operator) = world::serving("out", json!({})).await;
     world.nodes.hold(true);
     let scale = ["-n", &world.namespace, "scale", "dync/demo", "--replicas", "5"];
@@ -87,7 +87,7 @@ async fn k5_k25_scaled_out_by_kubectl_members_join_and_one_change_takes_them_in(
 }
 
 #[tokio::test]
-async fn k6_scaled_in_pods_stay_until_their_members_have_left() {
+async fn scale_in_keeps_pods_until_members_have_left_ring() {
     let (world, operator) = world::serving("in", json!({"members": 5})).await;
     let before = world.claims().await;
     world.nodes.hold(true);
@@ -144,7 +144,7 @@ async fn k6_scaled_in_pods_stay_until_their_members_have_left() {
 }
 
 #[tokio::test]
-async fn k6_while_too_few_answer_no_pod_goes() {
+async fn no_pod_is_removed_while_majority_is_unreachable() {
     let (world, operator) = world::serving("quiet", json!({"members": 5})).await;
     world.nodes.hold(true);
     world.members(3).await;
@@ -163,7 +163,7 @@ async fn k6_while_too_few_answer_no_pod_goes() {
 }
 
 #[tokio::test]
-async fn k7_k25_what_would_not_fit_is_refused_with_numbers_and_nothing_moves() {
+async fn scale_in_is_blocked_until_data_fits_remaining_members() {
     let (world, operator) = world::serving("full", json!({"members": 5})).await;
     world.nodes.on_volumes(|_, volume| volume.data_bytes = 600 << 20);
     world.members(3).await;
@@ -198,7 +198,7 @@ async fn k7_k25_what_would_not_fit_is_refused_with_numbers_and_nothing_moves() {
 }
 
 #[tokio::test]
-async fn k8_a_change_of_mind_in_the_middle_keeps_every_pod() {
+async fn reverting_scale_in_during_transition_keeps_every_pod() {
     let (world, operator) = world::serving("mind", json!({"members": 5})).await;
     let uids = |pods: Vec<Pod>| pods.into_iter().map(|pod| pod.uid()).collect::<Vec<_>>();
     let before = uids(world.pods().await);
@@ -220,7 +220,7 @@ async fn k8_a_change_of_mind_in_the_middle_keeps_every_pod() {
 
 /// One member after another rejects the proposal. The operator keeps retrying and never reports `Stalled`.
 #[tokio::test]
-async fn k8_a_proposal_that_is_refused_is_asked_again_and_is_no_persons_matter() {
+async fn rejected_ring_proposal_is_retried_without_stalling() {
     let (world, operator) = world::serving("refused", json!({})).await;
     world.members(4).await;
     world.nodes.refuse(7);
@@ -238,7 +238,7 @@ async fn k8_a_proposal_that_is_refused_is_asked_again_and_is_no_persons_matter()
 }
 
 #[tokio::test]
-async fn k9_an_evacuated_pod_is_made_anew_with_an_empty_volume() {
+async fn evacuated_pod_is_recreated_with_empty_volume() {
     let (world, operator) = world::serving("evacuate", json!({"members": 4})).await;
     let (before, pod) = (world.claims().await, world.pod("demo-b-0").await.uid());
     world.evacuate("demo-b-0").await;
@@ -254,7 +254,7 @@ async fn k9_an_evacuated_pod_is_made_anew_with_an_empty_volume() {
 }
 
 #[tokio::test]
-async fn k9_an_evacuation_that_leaves_too_few_is_refused() {
+async fn evacuation_is_blocked_until_enough_members_remain() {
     let (world, operator) = world::serving("few", json!({})).await;
     world.evacuate("demo-b-0").await;
     world.drive(&operator, "demo", "EvacuationBlocked").await;
@@ -283,7 +283,7 @@ fn zones(names: &[&str]) -> Value {
 }
 
 #[tokio::test]
-async fn k9_a_zone_goes_after_its_members() {
+async fn zone_is_removed_after_its_members_leave_ring() {
     let (world, operator) =
         world::serving("zone", json!({"members": 6, "zones": zones(&["a", "b", "c"])})).await;
     world.nodes.hold(true);
@@ -336,7 +336,7 @@ async fn strand(world: &World, pod: &str) {
 }
 
 #[tokio::test]
-async fn k10_a_member_whose_volume_is_lost_begins_empty_under_the_same_ring() {
+async fn lost_volume_is_replaced_without_ring_change() {
     let (world, operator) = world::serving("lost", json!({})).await;
     let ring = world.status("demo").await.ring;
     let volumes = Api::<PersistentVolume>::all(world.client.clone());
@@ -402,7 +402,7 @@ async fn k10_a_member_whose_volume_is_lost_begins_empty_under_the_same_ring() {
 }
 
 #[tokio::test]
-async fn k11_a_pod_that_stays_away_changes_no_ring_whatever_else_is_asked() {
+async fn ring_is_unchanged_while_pod_is_unreachable_despite_scale_in() {
     let (world, operator) = world::serving("away", json!({"members": 4})).await;
     world.nodes.cut_off(world.ip("demo-c-0").await);
     world.members(3).await;
@@ -419,7 +419,7 @@ async fn k11_a_pod_that_stays_away_changes_no_ring_whatever_else_is_asked() {
 }
 
 #[tokio::test]
-async fn k26_nothing_moves_until_the_plan_is_approved() {
+async fn manual_rebalance_waits_for_plan_approval() {
     let (world, operator) = world::serving("manual", json!({"rebalance": "Manual"})).await;
     world.members(5).await;
     world.drive(&operator, "demo", "WaitingForApproval").await;
@@ -453,7 +453,7 @@ async fn k26_nothing_moves_until_the_plan_is_approved() {
 }
 
 #[tokio::test]
-async fn d22_d26_weights_and_partitions_reach_the_ring() {
+async fn weight_and_partition_count_changes_are_applied_to_ring() {
     let weighted = |weight: u32| json!([{"name": "a", "weight": weight}, {"name": "b"}, {"name": "c"}]);
     let (world, operator) = world::serving("weights", json!({"members": 6, "zones": weighted(1)})).await;
     world
@@ -469,7 +469,7 @@ async fn d22_d26_weights_and_partitions_reach_the_ring() {
 
 /// Two operators that both act as the leader converge on the same state, and remove no pod that a ring lists.
 #[tokio::test]
-async fn s_two_operators_at_once_change_the_ring_once() {
+async fn concurrent_operators_change_ring_once() {
     for (from, to) in [(3, 5), (5, 3)] {
         let (world, one) = world::serving("pair", json!({"members": from})).await;
         let two = world.operator();
@@ -489,7 +489,7 @@ async fn s_two_operators_at_once_change_the_ring_once() {
 
 /// A scale-in is planned on one version of a StatefulSet, which another operator then scales out.
 #[tokio::test]
-async fn s_a_shrink_decided_upon_an_older_stateful_set_is_refused() {
+async fn scale_in_based_on_stale_stateful_set_is_rejected() {
     use dynamo_operator::controller::{
         apply, budget::Budget, build, observe, plan, roster::Roster, validate,
     };

@@ -42,7 +42,7 @@ async fn pods(world: &World) -> BTreeSet<(String, String)> {
 }
 
 #[tokio::test]
-async fn s_killed_at_every_write_of_a_scale_out_and_of_a_scale_in_the_end_is_the_same() {
+async fn scale_out_and_scale_in_converge_after_crash_at_any_write() {
     let (world, _) = world::serving("crash", json!({})).await;
     let (_, grown) = change(&world, 5, Faults::default()).await;
     let (_, shrunk) = change(&world, 3, Faults::default()).await;

@@ -21,7 +21,7 @@ use super::world;
 /// The sample becomes Ready under the chart's RBAC, in a namespace that enforces the restricted profile. A
 /// real API server accepts every object.
 #[tokio::test]
-async fn k1_k2_k4_k32_the_sample_comes_to_ready() {
+async fn cluster_becomes_ready_under_chart_rbac_in_restricted_namespace() {
     let world = world::new("install").await;
     world.create("demo", json!({"members": 6})).await.unwrap();
     let operator = world.operator();
@@ -95,7 +95,7 @@ async fn k1_k2_k4_k32_the_sample_comes_to_ready() {
 
 /// A cluster in steady state causes no write requests and no new resource versions.
 #[tokio::test]
-async fn a_steady_cluster_costs_no_writes() {
+async fn steady_state_reconcile_makes_no_writes() {
     let (world, operator) = world::serving(
         "steady",
         json!({"resources": {"limits": {"cpu": "1000m", "memory": "1024Mi"}}}),
@@ -120,7 +120,7 @@ async fn a_steady_cluster_costs_no_writes() {
 
 /// Manual changes to managed fields are reverted, and added fields are preserved.
 #[tokio::test]
-async fn drift_is_put_right_and_additions_are_left() {
+async fn drift_is_corrected_and_user_additions_are_preserved() {
     let (world, operator) = world::serving("drift", json!({})).await;
     let sets = world.api::<StatefulSet>();
     let drift = json!({"metadata": {"annotations": {"example.net/mine": "x"}}, "spec": {"replicas": 5}});
@@ -143,7 +143,7 @@ async fn drift_is_put_right_and_additions_are_left() {
 /// Two operators that both act as the leader and reconcile concurrently create one cluster ID, one layout and
 /// one ring.
 #[tokio::test]
-async fn k2_two_operators_at_once_make_one_ring() {
+async fn concurrent_operators_bootstrap_one_ring() {
     for round in 0..5 {
         let world = world::new("race").await;
         world.create("demo", json!({})).await.unwrap();
@@ -168,7 +168,7 @@ async fn k2_two_operators_at_once_make_one_ring() {
 
 /// A volume from another cluster stops the installation before a ring is created, and is left untouched.
 #[tokio::test]
-async fn k2_a_volume_of_another_cluster_is_refused() {
+async fn volume_of_another_cluster_blocks_bootstrap_and_is_untouched() {
     let world = world::new("foreign").await;
     let (other, other_operator) = world::serving("owner", json!({})).await;
     let volume = other
@@ -214,7 +214,7 @@ async fn k2_a_volume_of_another_cluster_is_refused() {
 
 /// The operator does not take over another owner's object, even if the cluster needs its name.
 #[tokio::test]
-async fn objects_of_others_are_not_taken() {
+async fn objects_with_another_owner_are_not_adopted() {
     let world = world::new("taken").await;
     world
         .create("demo", json!({"zones": [{"name": "a"}]}))
@@ -259,7 +259,7 @@ async fn objects_of_others_are_not_taken() {
 
 /// Decisions based on stale objects, by a slow operator or one with an outdated cache, have no effect.
 #[tokio::test]
-async fn k34_decisions_upon_old_versions_change_nothing() {
+async fn reconciling_stale_cluster_object_changes_nothing() {
     let (world, operator) = world::serving("stale", json!({})).await;
     let old = world.get("demo").await;
     world
@@ -278,7 +278,7 @@ async fn k34_decisions_upon_old_versions_change_nothing() {
 /// Two operators decide to restart the same pod. The pod is recreated in between, so the slower operator's
 /// delete is rejected.
 #[tokio::test]
-async fn k34_a_restart_decided_upon_an_older_pod_is_refused() {
+async fn restart_based_on_stale_pod_is_rejected() {
     let (world, fast) = world::serving("preconditions", json!({})).await;
     world.change("demo", json!({"logLevel": "debug"})).await.unwrap();
     // This pass writes the new pod template, which the kubelet then observes.

@@ -29,7 +29,7 @@ async fn pass(world: &World, operator: &Operator) {
 /// Pods fail, stay down and return with new addresses. The members and the ring stay the same, and no node
 /// receives a join or bootstrap request.
 #[tokio::test]
-async fn k11_k18_pods_fail_and_return_and_the_ring_stays() {
+async fn ring_is_unchanged_when_pods_fail_and_return_with_new_addresses() {
     let (world, operator) = world::serving("fail", json!({})).await;
     let ring = world.status("demo").await.ring;
     let asked = |operator: &Operator| {
@@ -61,7 +61,7 @@ async fn k11_k18_pods_fail_and_return_and_the_ring_stays() {
 }
 
 #[tokio::test]
-async fn k19_all_pods_deleted_at_once_come_back_without_the_operator_doing_anything() {
+async fn cluster_recovers_from_deletion_of_all_pods_without_operator_action() {
     let (world, operator) = world::serving("all", json!({})).await;
     let ring = world.status("demo").await.ring;
     for pod in world.pods().await {
@@ -85,7 +85,7 @@ async fn k19_all_pods_deleted_at_once_come_back_without_the_operator_doing_anyth
 
 /// Quorums survive one unreachable zone but not two. The status names the zones in both cases.
 #[tokio::test]
-async fn k1_quorum_lost_and_restored_are_told_with_names() {
+async fn quorum_loss_is_reported_with_zones_and_recovery_emits_event() {
     let (world, operator) = world::serving("quorum", json!({})).await;
     world.nodes.cut_off(world.ip("demo-b-0").await);
     pass(&world, &operator).await;
@@ -121,7 +121,7 @@ async fn k1_quorum_lost_and_restored_are_told_with_names() {
 
 /// A pod that returns with an empty volume rejoins under its old name. No new ring is created.
 #[tokio::test]
-async fn a_lost_volume_joins_again() {
+async fn member_with_empty_volume_rejoins_without_new_bootstrap() {
     let (world, operator) = world::serving("lost", json!({})).await;
     let ring = world.status("demo").await.ring;
     world
@@ -141,7 +141,7 @@ async fn a_lost_volume_joins_again() {
 
 /// If all volumes are lost at once, the operator does not hide the loss by bootstrapping a new ring.
 #[tokio::test]
-async fn k2_when_every_volume_is_lost_no_new_ring_hides_it() {
+async fn loss_of_all_volumes_stalls_instead_of_bootstrapping_again() {
     let (world, operator) = world::serving("gone", json!({})).await;
     for zone in ["a", "b", "c"] {
         world.nodes.set_volume(
@@ -156,7 +156,7 @@ async fn k2_when_every_volume_is_lost_no_new_ring_hides_it() {
 
 /// A configuration change restarts every pod, one at a time, and only while the others are serving.
 #[tokio::test]
-async fn k12_a_change_restarts_pods_one_by_one() {
+async fn config_change_restarts_pods_one_at_a_time() {
     let (world, operator) = world::serving("roll", json!({})).await;
     let uids = |pods: Vec<Pod>| pods.into_iter().map(|pod| pod.uid().unwrap()).collect::<Vec<_>>();
     let before = uids(world.pods().await);
@@ -199,7 +199,7 @@ async fn k12_a_change_restarts_pods_one_by_one() {
 /// The rollout of a bad image stops at the first pod, with all quorums intact. Correcting the image is enough
 /// to recover.
 #[tokio::test]
-async fn k12_a_bad_image_stops_at_one_pod_and_is_taken_back() {
+async fn bad_image_rollout_stops_at_first_pod_and_can_be_reverted() {
     let (world, operator) = world::serving("image", json!({"image": "good:1"})).await;
     world.change("demo", json!({"image": "bad:2"})).await.unwrap();
     for _ in 0..8 {
@@ -230,7 +230,7 @@ async fn k12_a_bad_image_stops_at_one_pod_and_is_taken_back() {
 
 /// The operator keeps reporting a paused cluster's status, but writes none of its objects.
 #[tokio::test]
-async fn k23_paused_means_hands_off() {
+async fn paused_cluster_gets_only_status_and_event_writes() {
     let (world, operator) = world::serving("paused", json!({})).await;
     world
         .change("demo", json!({"paused": true, "logLevel": "trace"}))
@@ -263,7 +263,7 @@ async fn k23_paused_means_hands_off() {
 
 /// Volumes outlive a deleted cluster. A new cluster with the same name adopts them with their ring.
 #[tokio::test]
-async fn k15_volumes_outlive_the_cluster_and_are_taken_over() {
+async fn volumes_survive_cluster_deletion_and_are_adopted() {
     let (world, operator) = world::serving("retain", json!({})).await;
     let first = world.get("demo").await;
     let ring = world.status("demo").await.ring;
@@ -295,7 +295,7 @@ async fn k15_volumes_outlive_the_cluster_and_are_taken_over() {
 /// With `storage.whenDeleted: Delete`, the PVCs are deleted with the cluster. Changing the setting updates
 /// existing PVCs.
 #[tokio::test]
-async fn k15_claims_follow_when_deleted() {
+async fn pvc_ownership_follows_when_deleted_policy() {
     let (world, operator) = world::serving("delete", json!({"storage": {"whenDeleted": "Delete"}})).await;
     pass(&world, &operator).await;
     let owners = || async {
@@ -333,7 +333,7 @@ async fn k15_claims_follow_when_deleted() {
 
 /// A larger size is applied to the PVCs, or the status reports the rejection.
 #[tokio::test]
-async fn k14_k42_a_volume_that_cannot_grow_is_told_and_its_size_is_taken_back() {
+async fn rejected_volume_expansion_is_reported_and_can_be_reverted() {
     let (world, operator) = world::serving("grow", json!({})).await;
     world
         .change("demo", json!({"storage": {"size": "2Gi"}}))
@@ -359,7 +359,7 @@ async fn k14_k42_a_volume_that_cannot_grow_is_told_and_its_size_is_taken_back() 
 
 /// The cluster's zones do not change when a Kubernetes node's zone label is removed or changed.
 #[tokio::test]
-async fn k4_zones_are_remembered() {
+async fn lost_layout_annotation_is_recovered_from_stateful_sets() {
     let (world, operator) = world::serving("zones", json!({})).await;
     let layout = world.get("demo").await.annotations()[names::LAYOUT].clone();
     let cluster = world.get("demo").await;

@@ -42,7 +42,7 @@ fn tried(folder: &Path, args: &[&str]) -> Result<String, String> {
 }
 
 #[tokio::test]
-async fn the_packed_chart_installs_from_an_empty_folder() {
+async fn packaged_chart_installs_from_empty_directory() {
     // The shared server already has the CRD, so start a new one.
     let server = Server::start();
     let (packed, empty) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());

@@ -130,7 +130,7 @@ impl Drop for Process {
 }
 
 #[tokio::test]
-async fn the_process_waits_for_its_crd_leads_hands_over_and_stops() {
+async fn operator_waits_for_crd_acquires_lease_and_releases_it_on_sigterm() {
     let server = Server::start();
     server.wait().await;
     server.install_rbac().await;

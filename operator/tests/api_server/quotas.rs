@@ -93,7 +93,7 @@ fn assert_blocked_by(outcome: Result<(), String>, quota: &str) {
 }
 
 #[tokio::test]
-async fn k42_a_full_pod_quota_does_not_hide_an_exceeded_memory_quota() {
+async fn full_pod_quota_does_not_hide_exceeded_memory_quota() {
     // The other two pods use 256Mi of the 1Gi.
     for (memory, fits) in [("769Mi", false), ("768Mi", true)] {
         let (world, operator) = world::serving("quota-hidden", json!({})).await;
@@ -111,7 +111,7 @@ async fn k42_a_full_pod_quota_does_not_hide_an_exceeded_memory_quota() {
 }
 
 #[tokio::test]
-async fn k42_an_evicted_pod_frees_nothing_in_the_quota_of_another_priority_class() {
+async fn evicted_pod_frees_no_quota_in_another_priority_class() {
     for (class, pods) in [("unused", "0"), ("occupied", "2")] {
         let (world, operator) = world::serving("quota-scope", json!({})).await;
         add_full_class_quota(&world, class, pods).await;
@@ -121,7 +121,7 @@ async fn k42_an_evicted_pod_frees_nothing_in_the_quota_of_another_priority_class
 }
 
 #[tokio::test]
-async fn k42_full_quotas_do_not_block_a_replacement_of_the_same_size() {
+async fn full_quotas_do_not_block_same_size_replacement() {
     let (world, operator) = world::serving("quota-full", json!({})).await;
     add_full_pod_quotas(&world).await;
     add_full_class_quota(&world, "unrelated", "0").await;
@@ -133,7 +133,7 @@ async fn k42_full_quotas_do_not_block_a_replacement_of_the_same_size() {
 }
 
 #[tokio::test]
-async fn k42_limit_range_defaults_count_towards_a_hidden_quota() {
+async fn limit_range_defaults_count_towards_hidden_quota() {
     let (world, operator) = world::serving("quota-defaults", json!({})).await;
     let limits = json!([{"type": "Container", "default": {"memory": "2Gi"}}]);
     let range = json!({"metadata": {"name": "defaults"}, "spec": {"limits": limits}});
@@ -149,7 +149,7 @@ async fn k42_limit_range_defaults_count_towards_a_hidden_quota() {
 
 /// The roles of earlier releases do not allow listing quotas.
 #[tokio::test]
-async fn k42_without_access_to_quotas_the_reported_quota_decides() {
+async fn quota_in_rejection_is_used_when_listing_quotas_is_forbidden() {
     let forbid = |call: &Call| {
         if call.what.contains("resourcequotas") || call.what.contains("limitranges") {
             Fate::Refused(403)

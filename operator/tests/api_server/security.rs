@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::world;
 
 #[tokio::test]
-async fn a_cluster_goes_to_tls_and_back_and_its_nodes_know_the_keys_of_tokens() {
+async fn tls_can_be_enabled_and_disabled_and_nodes_receive_token_keys() {
     let (world, operator) = world::serving("tls", json!({"ring": {"partitions": 16}})).await;
     let security = json!({"tls": "Required", "grants": [{"certificate": "billing", "read": ["*"]}]});
     world.change("demo", json!({"security": security})).await.unwrap();
@@ -40,7 +40,7 @@ async fn a_cluster_goes_to_tls_and_back_and_its_nodes_know_the_keys_of_tokens() 
 
 /// Each spec is rejected with a message that names the field and the remedy.
 #[tokio::test]
-async fn k29_bad_grants_and_cas_are_refused_with_messages_that_help() {
+async fn invalid_grants_and_cas_are_rejected_with_helpful_messages() {
     let world = world::new("bad-security").await;
     let grant = |grant: Value| json!({"grants": [grant]});
     for (security, expected) in [

@@ -52,7 +52,7 @@ async fn the_client_service_changes_its_type_and_keeps_its_address() {
 
 /// Also covers existing single-stack Services, which older releases created.
 #[tokio::test]
-async fn both_services_have_both_families() {
+async fn client_and_headless_services_are_dual_stack() {
     let (world, operator) = world::serving("families", json!({})).await;
     let address = service(&world, "demo-client").await.cluster_ips.unwrap();
     assert_eq!(address.len(), 2, "{address:?}");

@@ -510,7 +510,7 @@ async fn asked(client: Client, namespace: String) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn the_simulated_api_server_answers_as_the_real_one() {
+async fn simulated_api_server_responses_match_real_api_server() {
     let world = world::new("simulated").await;
     let simulated = Client::new(ApiServer::default(), "default");
     let real = asked(world.client.clone(), world.namespace.clone()).await;

@@ -17,7 +17,7 @@ use super::{
 
 /// Each spec is rejected with a message that names the field and the remedy.
 #[tokio::test]
-async fn k29_bad_specs_are_refused_with_messages_that_help() {
+async fn invalid_specs_are_rejected_with_helpful_messages() {
     let world = world::new("bad").await;
     let zones = |names: &[&str]| names.iter().map(|name| json!({"name": name})).collect::<Vec<_>>();
     let many: Vec<String> = (0..17).map(|n| format!("zone{n}")).collect();
@@ -113,7 +113,7 @@ async fn k29_bad_specs_are_refused_with_messages_that_help() {
 
 /// Invalid `DynamoBackup` specs and `spec.restore` values are rejected with the field and the remedy.
 #[tokio::test]
-async fn k29_bad_backups_are_refused_with_messages_that_help() {
+async fn invalid_backup_specs_are_rejected_with_helpful_messages() {
     let world = world::new("backups").await;
     let api = world.api::<DynamoBackup>();
     let create = async |name: &str, change: Value| {
@@ -166,7 +166,7 @@ async fn k29_bad_backups_are_refused_with_messages_that_help() {
 
 /// Checks which fields are immutable and which can be changed.
 #[tokio::test]
-async fn k29_changes_are_refused_or_taken() {
+async fn spec_updates_are_validated_against_transition_rules() {
     let world = world::new("change").await;
     let named = json!([{"name": "a"}, {"name": "b"}, {"name": "c", "weight": 2}]);
     world
@@ -232,7 +232,7 @@ async fn k29_changes_are_refused_or_taken() {
 
 /// Quantities may be unquoted YAML numbers, with client-side and server-side apply.
 #[tokio::test]
-async fn k29_unquoted_quantities_reach_the_pods() {
+async fn unquoted_quantities_are_applied_to_pods() {
     const MANIFEST: &str = "
 apiVersion: dynamo.rs/v1alpha1
 kind: DynamoCluster
@@ -275,7 +275,7 @@ spec:
 /// Quantities may be unquoted in the chart's values too, for the operator and for the clusters that the chart
 /// creates.
 #[tokio::test]
-async fn k29_chart_values_accept_unquoted_quantities() {
+async fn chart_values_accept_unquoted_quantities() {
     const VALUES: &str = "
 resources: {requests: {cpu: 0.5}, limits: {cpu: 1.5, memory: 268435456}}
 clusters: [{name: demo, spec: {resources: {requests: {cpu: 0.5, memory: 1073741824}}}}]
@@ -306,7 +306,7 @@ clusters: [{name: demo, spec: {resources: {requests: {cpu: 0.5, memory: 10737418
 }
 
 #[tokio::test]
-async fn defaults_of_the_api_server_are_those_of_the_types() {
+async fn api_server_defaults_match_rust_type_defaults() {
     let world = world::new("defaults").await;
     let stored = world.create("demo", json!({})).await.unwrap();
     let ours: DynamoCluster = serde_json::from_value(json!({
@@ -342,7 +342,7 @@ pub fn kubectl(server: &Server, args: &[&str]) -> (bool, String) {
 
 /// The scale subresource has the fields that `kubectl scale`, HPA and KEDA read.
 #[tokio::test]
-async fn k25_the_scale_subresource_has_its_shape_and_obeys_the_rules() {
+async fn scale_subresource_reports_replicas_and_enforces_validation() {
     let (world, _) = world::serving("scale", json!({})).await;
     let scale = world.api::<DynamoCluster>().get_scale("demo").await.unwrap();
     assert_eq!(scale.spec.unwrap().replicas, Some(3));
@@ -367,7 +367,7 @@ async fn k25_the_scale_subresource_has_its_shape_and_obeys_the_rules() {
 
 /// A user who may edit a namespace may scale its clusters.
 #[tokio::test]
-async fn k25_edit_and_admin_may_scale_and_view_may_not() {
+async fn edit_and_admin_roles_can_scale_but_view_cannot() {
     let world = world::new("rights").await;
     world.create("demo", json!({})).await.unwrap();
     let server = server::shared().await;
@@ -408,7 +408,7 @@ async fn k25_edit_and_admin_may_scale_and_view_may_not() {
 }
 
 #[tokio::test]
-async fn kubectl_shows_what_users_look_for() {
+async fn kubectl_get_explain_and_wait_work_on_clusters() {
     let (world, _) = world::serving("columns", json!({})).await;
     let (_, text) = kubectl(server::shared().await, &["-n", &world.namespace, "get", "dync"]);
     let lines: Vec<Vec<&str>> = text
@@ -456,7 +456,7 @@ async fn kubectl_shows_what_users_look_for() {
 
 /// kubectl reads YAML 1.1, but the generator writes YAML 1.2. Both must see the same definition.
 #[tokio::test]
-async fn kubectl_reads_the_generated_crd_as_it_was_meant() {
+async fn kubectl_parses_generated_crd_to_same_definition() {
     let server = server::shared().await;
     let crd = repository().join("crds/dynamoclusters.yaml");
     let args = [
@@ -485,7 +485,7 @@ async fn kubectl_reads_the_generated_crd_as_it_was_meant() {
 }
 
 #[tokio::test]
-async fn a_deleted_cluster_is_gone_at_once_for_nothing_holds_it() {
+async fn cluster_deletion_is_immediate_and_causes_no_further_writes() {
     let (world, operator) = world::serving("deleted", json!({})).await;
     let cached = world.get("demo").await;
     world

@@ -139,7 +139,7 @@ async fn end(world: &World, job: &str, printed: Result<&str, &str>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_backup_without_a_schedule_is_made_once_and_told() {
+async fn unscheduled_backup_runs_once_and_is_reported_in_status() {
     let world = serving().await.world;
     let operator = world.operator();
     create(&world, "now", None).await;
@@ -168,7 +168,7 @@ async fn a_backup_without_a_schedule_is_made_once_and_told() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_scheduled_backup_that_fails_goes_on_where_it_stopped() {
+async fn failed_scheduled_backup_resumes_where_it_stopped() {
     let world = serving().await.world;
     let operator = world.operator();
     create(&world, "nightly", Some("15 2 * * *")).await;
@@ -195,7 +195,7 @@ async fn a_scheduled_backup_that_fails_goes_on_where_it_stopped() {
 
 /// A successor finds the Job that the crashed operator created.
 #[tokio::test(start_paused = true)]
-async fn k33_killed_at_every_call_there_is_one_job_for_one_backup() {
+async fn backup_creates_one_job_despite_operator_crash_at_any_call() {
     let begun = serving().await;
     create(&begun.world, "now", None).await;
     for number in 0.. {
@@ -220,7 +220,7 @@ async fn k33_killed_at_every_call_there_is_one_job_for_one_backup() {
 
 /// A missing Secret keeps the pod waiting, which blocks all later scheduled runs.
 #[tokio::test(start_paused = true)]
-async fn k42_a_backup_that_cannot_begin_gives_way_to_the_corrected_one() {
+async fn stuck_backup_job_is_replaced_after_spec_is_corrected() {
     let world = serving().await.world;
     let operator = world.operator();
     create(&world, "nightly", Some("15 2 * * *")).await;
@@ -246,7 +246,7 @@ async fn k42_a_backup_that_cannot_begin_gives_way_to_the_corrected_one() {
 
 /// For example, a quota requires limits. Only the Job's events report the rejection.
 #[tokio::test(start_paused = true)]
-async fn k42_a_backup_whose_pod_is_refused_quotes_the_refusal() {
+async fn backup_status_includes_reason_for_pod_rejection() {
     let world = serving().await.world;
     let operator = world.operator();
     create(&world, "now", None).await;
@@ -269,7 +269,7 @@ async fn k42_a_backup_whose_pod_is_refused_quotes_the_refusal() {
 
 /// `kubectl create job --from=cronjob/nightly` creates such a manual Job.
 #[tokio::test(start_paused = true)]
-async fn a_schedule_can_rest_and_a_backup_by_hand_counts() {
+async fn schedule_can_be_suspended_and_manual_backup_is_recorded() {
     let world = serving().await.world;
     let operator = world.operator();
     create(&world, "nightly", Some("15 2 * * *")).await;
@@ -302,7 +302,7 @@ async fn a_schedule_can_rest_and_a_backup_by_hand_counts() {
 
 /// This happens with custom roles that were written for an earlier release.
 #[tokio::test(start_paused = true)]
-async fn k42_an_operator_that_may_not_make_jobs_says_so_and_does_all_else() {
+async fn missing_job_permission_is_reported_and_does_not_block_scaling() {
     let world = serving().await.world;
     let forbids = |call: &Call| {
         if call.what.contains("/apis/batch/") || call.what.ends_with("/log") {
@@ -319,7 +319,7 @@ async fn k42_an_operator_that_may_not_make_jobs_says_so_and_does_all_else() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_tls_the_nodes_know_who_makes_backups() {
+async fn backup_service_account_is_registered_with_nodes_under_tls() {
     let security = json!({"tls": "Required", "grants": [{"serviceAccount": "cart", "read": ["*"]}]});
     let world = Simulated::serving(json!({"ring": {"partitions": 16}, "security": security})).await;
     let world = world.world;
@@ -382,7 +382,7 @@ async fn founded() -> (Simulated, Operator) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_cluster_lets_clients_in_once_it_has_its_backup_and_restores_nothing_again() {
+async fn new_cluster_admits_clients_after_restore_and_restores_only_once() {
     let (simulated, operator) = founded().await;
     let world = &simulated.world;
     assert_eq!(
@@ -444,7 +444,7 @@ async fn a_new_cluster_lets_clients_in_once_it_has_its_backup_and_restores_nothi
 }
 
 #[tokio::test(start_paused = true)]
-async fn k33_killed_at_every_write_a_restore_comes_to_its_end_once() {
+async fn restore_completes_once_despite_operator_crash_at_any_write() {
     let (begun, _) = founded().await;
     end(&begun.world, "demo-restore", Ok(r#"{"number":42,"records":7}"#)).await;
     for write in 0.. {
@@ -474,7 +474,7 @@ async fn k33_killed_at_every_write_a_restore_comes_to_its_end_once() {
 
 /// A status written before the cluster is initialized does not make it count as an existing cluster.
 #[tokio::test(start_paused = true)]
-async fn k42_a_cluster_that_was_created_paused_gets_its_backup() {
+async fn cluster_created_paused_starts_restore_when_unpaused() {
     let world = Simulated::new().await.world;
     let operator = world.operator();
     let mut spec = restoring();
@@ -501,7 +501,7 @@ fn called_off(operator: &Operator) -> usize {
 /// A new backup location starts a new Job, and removing the location leaves the cluster empty. In both cases
 /// the members first cancel the restore in progress.
 #[tokio::test(start_paused = true)]
-async fn k42_a_restore_can_be_corrected_and_given_up() {
+async fn restore_can_be_corrected_or_cancelled() {
     let (begun, _) = founded().await;
     let world = begun.fork().world;
     let operator = world.operator();
@@ -536,7 +536,7 @@ async fn k42_a_restore_can_be_corrected_and_given_up() {
 
 /// Clients are admitted only after all members have cancelled the restore.
 #[tokio::test(start_paused = true)]
-async fn k42_clients_wait_for_a_member_that_cannot_be_told_that_the_restore_is_given_up() {
+async fn clients_are_blocked_until_all_members_acknowledge_cancelled_restore() {
     let (simulated, operator) = founded().await;
     let world = &simulated.world;
     let running = json!({"running": {}});
@@ -565,7 +565,7 @@ async fn k42_clients_wait_for_a_member_that_cannot_be_told_that_the_restore_is_g
 
 /// `kubectl replace` removes the annotations, as does Argo CD with `Replace=true`.
 #[tokio::test(start_paused = true)]
-async fn k15_a_restore_goes_on_when_tools_take_the_annotations_away() {
+async fn restore_continues_when_annotations_are_removed() {
     let (begun, _) = founded().await;
     for given_up in [false, true] {
         let world = begun.fork().world;
@@ -599,7 +599,7 @@ async fn k15_a_restore_goes_on_when_tools_take_the_annotations_away() {
 
 /// Existing data is kept until the user chooses between it and the backup.
 #[tokio::test(start_paused = true)]
-async fn k15_volumes_of_an_earlier_cluster_are_not_restored_over() {
+async fn restore_does_not_overwrite_volumes_of_previous_cluster() {
     let world = serving().await.world;
     let operator = world.operator();
     let old = world.get("demo").await;

@@ -296,7 +296,7 @@ fn news(renewal: &Renewal) -> Vec<&'static str> {
 }
 
 #[test]
-fn a_running_cluster_goes_to_tls_step_by_step_and_back() {
+fn running_cluster_enables_and_disables_tls_step_by_step() {
     let mut town = Town::new(&json!({"tls": "Required"}));
     let renewal = town.pass(usize::MAX);
     assert_eq!(news(&renewal), ["TlsStep"]);
@@ -335,7 +335,7 @@ fn a_running_cluster_goes_to_tls_step_by_step_and_back() {
 }
 
 #[test]
-fn a_step_that_some_members_cannot_take_can_be_taken_back() {
+fn tls_step_can_be_reverted_while_a_member_is_unreachable() {
     let mut town = Town::settled(&json!({"tls": "Optional"}));
     town.ask(json!({"tls": "Required"}));
     town.pass(usize::MAX);
@@ -347,7 +347,7 @@ fn a_step_that_some_members_cannot_take_can_be_taken_back() {
 }
 
 #[test]
-fn clients_without_tls_are_shut_out_when_none_comes_any_more_or_somebody_says_so() {
+fn tls_is_enforced_once_plaintext_clients_are_gone_or_by_annotation() {
     for by_hand in [false, true] {
         let mut town = Town::settled(&json!({"tls": "Optional"}));
         let client = PlaintextClient {
@@ -375,7 +375,7 @@ fn clients_without_tls_are_shut_out_when_none_comes_any_more_or_somebody_says_so
 
 /// Plaintext clients need a moment to reconnect after an outage.
 #[test]
-fn clients_without_tls_are_not_shut_out_after_an_outage_of_all_nodes() {
+fn tls_enforcement_is_delayed_after_outage_of_all_nodes() {
     let mut town = Town::settled(&json!({"tls": "Optional"}));
     for pod in town.observed.pods.values_mut() {
         pod.ready_since = Timestamp::from_second(town.now_s).ok();
@@ -390,7 +390,7 @@ fn clients_without_tls_are_not_shut_out_after_an_outage_of_all_nodes() {
 
 /// This also holds for a Secret written by an earlier operator, which is the only record of the settings.
 #[test]
-fn what_security_leaves_out_stays_as_it_was() {
+fn omitted_security_fields_keep_previous_values() {
     let grants = json!([{"certificate": "billing", "read": ["*"]}]);
     let begun = json!({"tls": "Required", "grants": grants});
     for left in [
@@ -414,7 +414,7 @@ fn what_security_leaves_out_stays_as_it_was() {
 /// This also holds when grants are changed and then reverted, because members may still load the intermediate
 /// grants.
 #[test]
-fn grants_hold_when_all_members_have_taken_them_over() {
+fn grants_take_effect_once_all_members_have_loaded_them() {
     let strict = json!({"tls": "Required", "grants": [{"certificate": "billing", "read": ["*"]}]});
     let mut town = Town::settled(&strict);
     assert!(town.pass(usize::MAX).grants_hold);
@@ -429,7 +429,7 @@ fn grants_hold_when_all_members_have_taken_them_over() {
 }
 
 #[test]
-fn the_nodes_certificate_is_renewed_monthly_and_when_signer_or_names_do_not_fit() {
+fn node_certificate_is_renewed_monthly_or_on_issuer_or_name_mismatch() {
     let mut town = Town::settled(&json!({"tls": "Required"}));
     let certificate = text(town.folder(), CERTIFICATE);
     let facts = Facts::of(&certificate).unwrap();
@@ -478,7 +478,7 @@ fn ca(town: &Town) -> Pair {
 }
 
 #[test]
-fn a_ca_gives_way_to_the_next_after_two_overlaps() {
+fn ca_rotation_completes_after_two_overlap_periods() {
     let mut town = Town::settled(&json!({"tls": "Required"}));
     let (first, begun) = (ca(&town), text(town.folder(), CERTIFICATE));
     town.ask(json!({"tls": "Required", "ca": {"generation": 2, "overlap": "48h"}}));
@@ -510,7 +510,7 @@ fn a_ca_gives_way_to_the_next_after_two_overlaps() {
 }
 
 #[test]
-fn what_is_deleted_is_made_again_and_members_go_on_understanding_each_other() {
+fn deleted_secrets_are_recreated_without_breaking_peer_tls() {
     for deleted in [
         "demo-ca",
         "demo-clients-ca",
@@ -533,7 +533,7 @@ fn what_is_deleted_is_made_again_and_members_go_on_understanding_each_other() {
 
 /// Without its own certificate, the operator cannot query the members' rollout steps.
 #[test]
-fn whom_nodes_refuse_they_still_refuse_when_all_secrets_are_gone() {
+fn tls_step_is_recovered_from_status_when_all_secrets_are_deleted() {
     for (tls, told, waits_for, step) in [
         ("Required", "require", json!(["demo-0"]), TlsStep::Require),
         ("Optional", "dial", json!([]), TlsStep::Guard),
@@ -551,7 +551,7 @@ fn whom_nodes_refuse_they_still_refuse_when_all_secrets_are_gone() {
 
 /// No interleaving of crashes, restarts and delayed Secret updates leaves two members unable to connect.
 #[test]
-fn members_always_understand_each_other() {
+fn members_stay_tls_compatible_under_random_events() {
     for seed in 0..explored(2000, 15) {
         println!("seed {seed}");
         let mut random = Random::new(seed);
@@ -593,7 +593,7 @@ fn members_always_understand_each_other() {
 }
 
 #[test]
-fn a_certificate_of_the_users_is_taken_if_it_fits_its_key() {
+fn user_certificate_is_accepted_only_if_it_matches_its_key() {
     let security = json!({"tls": "Required", "publicCertificate": "given"});
     let mut town = Town::settled(&security);
     assert!(
@@ -645,7 +645,7 @@ fn a_certificate_of_the_users_is_taken_if_it_fits_its_key() {
 }
 
 #[test]
-fn a_ca_of_the_users_signs_what_clients_see_once_they_could_learn_of_it() {
+fn user_ca_signs_public_certificate_after_overlap_period() {
     let mut town = Town::settled(&json!({"tls": "Required"}));
     let authority = issue::authority("users", town.now_s).unwrap();
     let files = [("tls.crt", &authority.certificate), ("tls.key", &authority.key)];
@@ -675,7 +675,7 @@ fn a_ca_of_the_users_signs_what_clients_see_once_they_could_learn_of_it() {
 }
 
 #[test]
-fn without_spec_security_nothing_is_decided() {
+fn certificates_are_not_managed_without_spec_security() {
     let mut town = Town::new(&Value::Null);
     assert!(town.decide().is_none());
 }

@@ -43,7 +43,7 @@ pub(crate) const ALL: [&str; 3] = ["demo-a-0", "demo-b-0", "demo-c-0"];
 
 /// The cluster stops only after every member has a new volume with all its data.
 #[tokio::test(start_paused = true)]
-async fn k10_k22_claims_deleted_by_mistake_are_replaced_before_the_cluster_stops() {
+async fn deleted_pvcs_are_replaced_before_cluster_stops() {
     let (world, operator) = serving(json!({})).await;
     let before = uids(&world).await;
     for member in ALL {
@@ -72,7 +72,7 @@ async fn k10_k22_claims_deleted_by_mistake_are_replaced_before_the_cluster_stops
 
 /// A drain evicts one pod whose PVC is deleted, and evicts the next only after the first has fully recovered.
 #[tokio::test(start_paused = true)]
-async fn k16_a_drain_takes_no_second_volume_within_a_rebuild() {
+async fn drain_cannot_remove_second_volume_during_rebuild() {
     let (world, operator) = serving(json!({"members": 6})).await;
     world.change("demo", json!({"paused": true})).await.unwrap();
     world.rounds(&operator, 2).await;
@@ -112,7 +112,7 @@ async fn k16_a_drain_takes_no_second_volume_within_a_rebuild() {
 /// Two members lose all their data within one rebuild. The status reports the possible data loss, and the
 /// user decides.
 #[tokio::test(start_paused = true)]
-async fn k1_k10_two_volumes_lost_at_once_wait_for_a_person() {
+async fn loss_of_two_volumes_stalls_until_data_loss_is_accepted() {
     let (world, operator) = serving(json!({})).await;
     lose_two(&world, &operator).await;
     let status = world.status("demo").await;
@@ -139,7 +139,7 @@ async fn k1_k10_two_volumes_lost_at_once_wait_for_a_person() {
 
 /// Older nodes do not report cluster-wide availability, so the operator counts the intact members itself.
 #[tokio::test(start_paused = true)]
-async fn k1_older_nodes_are_no_reason_to_call_a_cluster_ready() {
+async fn cluster_of_older_nodes_is_not_ready_after_losing_two_volumes() {
     let (world, operator) = serving(json!({})).await;
     world.nodes.are_older();
     lose_two(&world, &operator).await;
@@ -161,7 +161,7 @@ async fn lose_two(world: &World, operator: &Operator) {
 /// Node object is deleted, but its disk is intact. That disk is kept for as long as necessary, and the first
 /// member recovers from it.
 #[tokio::test(start_paused = true)]
-async fn k10_a_disk_that_is_whole_outlives_its_k8s_node_s_object() {
+async fn intact_volume_is_kept_while_its_k8s_node_object_is_missing() {
     let (world, operator) = serving(json!({"storage": {"lostAfterSeconds": 10}})).await;
     on_local_disks(&world).await;
     let nodes = Api::<Node>::all(world.client.clone());
@@ -226,7 +226,7 @@ pub(crate) async fn on_local_disks(world: &World) {
 
 /// A member is taken down for repair only while the other members have all their data.
 #[tokio::test(start_paused = true)]
-async fn k24_a_repair_waits_for_a_rebuild() {
+async fn repair_waits_for_rebuild_of_another_member() {
     let (world, operator) = serving(json!({"members": 4})).await;
     world.nodes.rebuild_takes(12);
     world.delete_claim("demo-c-0").await;

@@ -29,50 +29,50 @@ async fn killed_at_every_call(story: Story) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn k33_killed_at_every_call_of_an_install_the_end_is_the_same() {
+async fn install_converges_after_crash_at_any_call() {
     killed_at_every_call(Story::install().await).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn s_killed_at_every_call_of_a_scale_out_the_end_is_the_same() {
+async fn scale_out_converges_after_crash_at_any_call() {
     killed_at_every_call(Story::scale_out().await).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn s_killed_at_every_call_of_a_scale_in_the_end_is_the_same() {
+async fn scale_in_converges_after_crash_at_any_call() {
     killed_at_every_call(Story::scale_in().await).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn s_killed_at_every_call_of_an_evacuation_the_end_is_the_same() {
+async fn evacuation_converges_after_crash_at_any_call() {
     killed_at_every_call(Story::evacuation().await).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn s_killed_at_every_call_of_a_zones_removal_the_end_is_the_same() {
+async fn zone_removal_converges_after_crash_at_any_call() {
     killed_at_every_call(Story::zone_removal().await).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn s_killed_at_every_call_of_a_restart_of_all_pods_the_end_is_the_same() {
+async fn rolling_restart_converges_after_crash_at_any_call() {
     killed_at_every_call(Story::restart().await).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn k14_killed_at_every_call_of_a_growth_of_volumes_the_end_is_the_same() {
+async fn volume_expansion_converges_after_crash_at_any_call() {
     killed_at_every_call(Story::growth().await).await;
 }
 
 /// In addition, no PVC or pod with the last intact replica of a partition is deleted. The simulated kubelet
 /// asserts that in every run.
 #[tokio::test(start_paused = true)]
-async fn k10_killed_at_every_call_while_deleted_claims_are_replaced_the_end_is_the_same() {
+async fn pvc_replacement_converges_after_crash_at_any_call() {
     killed_at_every_call(Story::deleted_claims().await).await;
 }
 
 /// Two successive operators are killed, each at any of its writes.
 #[tokio::test(start_paused = true)]
-async fn s_two_operators_killed_one_after_the_other_at_any_two_writes() {
+async fn scaling_converges_after_two_successive_crashes_at_any_writes() {
     for story in [Story::scale_out().await, Story::scale_in().await] {
         let whole = story.told([Faults::default()]).await;
         let writes = |calls: &[Call]| calls.iter().filter(|call| call.write.is_some()).count();

@@ -29,7 +29,7 @@ fn memory() -> String {
 /// There are ten Kubernetes nodes per cluster. Afterwards a member's state changes, which the operator must
 /// notice promptly.
 #[tokio::test(start_paused = true)]
-async fn many_idle_clusters_ask_little_of_the_api_server() {
+async fn many_idle_clusters_cause_few_api_requests() {
     let clusters = dynamo_history::explored(CLUSTERS.0, CLUSTERS.1);
     let simulated = Simulated::new().await;
     let world = &simulated.world;

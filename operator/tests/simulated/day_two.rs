@@ -39,7 +39,7 @@ async fn evicted(world: &World, pod: &str) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn k16_a_whole_zone_is_drained_and_never_members_of_two() {
+async fn drain_can_evict_entire_zone_but_never_members_of_two_zones() {
     let world = serving(6).await;
     let operator = world.operator();
     world.rounds(&operator, 2).await;
@@ -69,7 +69,7 @@ async fn k16_a_whole_zone_is_drained_and_never_members_of_two() {
 
 /// The new member is unschedulable, so it serves no data.
 #[tokio::test(start_paused = true)]
-async fn k16_a_newcomer_that_does_not_come_holds_up_no_drain() {
+async fn unschedulable_new_member_does_not_block_drain() {
     let world = serving(3).await;
     let operator = world.operator();
     world
@@ -85,7 +85,7 @@ async fn k16_a_newcomer_that_does_not_come_holds_up_no_drain() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn k13_another_release_of_the_operator_restarts_nobody_until_the_spec_says_so() {
+async fn operator_upgrade_restarts_no_pod_until_spec_image_changes() {
     let world = serving(3).await;
     world.rounds(&world.operator(), 3).await;
     let (pods, newer) = (uids(&world).await, world.operator_with_image("dynamo-node:newer"));
@@ -112,7 +112,7 @@ async fn k13_another_release_of_the_operator_restarts_nobody_until_the_spec_says
 }
 
 #[tokio::test(start_paused = true)]
-async fn k22_a_stopped_cluster_starts_again_with_its_data_and_its_ring() {
+async fn stopped_cluster_restarts_with_same_volumes_and_ring() {
     let world = serving(4).await;
     let operator = world.operator();
     world.rounds(&operator, 2).await;
@@ -132,7 +132,7 @@ async fn k22_a_stopped_cluster_starts_again_with_its_data_and_its_ring() {
 
 /// The ring does not change, and the PVC is free for an administrator's pod to mount.
 #[tokio::test(start_paused = true)]
-async fn k24_a_member_is_out_for_repair_until_its_claim_says_no_more() {
+async fn member_stays_in_repair_until_pvc_annotation_is_removed() {
     let world = serving(4).await;
     let operator = world.operator();
     let ring = world.status("demo").await.ring;
@@ -171,7 +171,7 @@ async fn k24_a_member_is_out_for_repair_until_its_claim_says_no_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn k37_raising_the_memory_limit_restarts_no_pod_and_removing_it_restarts_all() {
+async fn raising_memory_limit_restarts_no_pod_and_removing_it_restarts_all() {
     let spec = json!({"ring": {"partitions": 16}, "resources": {"limits": {"memory": "1Gi"}}});
     let world = Simulated::serving(spec).await.world;
     let operator = world.operator();
@@ -201,7 +201,7 @@ async fn k37_raising_the_memory_limit_restarts_no_pod_and_removing_it_restarts_a
 /// A manifest sets the policy once. A later manual change is kept and reported in the object's status.
 /// Deleting the object does not change the policy.
 #[tokio::test(start_paused = true)]
-async fn k27_a_bucket_s_policy_follows_its_manifest_when_that_changes() {
+async fn bucket_policy_is_applied_when_manifest_changes() {
     let world = serving(3).await;
     let operator = world.operator();
     let objects = world.api::<DynamoBucket>();
@@ -256,7 +256,7 @@ fn passes(operator: &Operator) -> usize {
 
 /// The status changes on every pass, because the number of hints fluctuates.
 #[tokio::test(start_paused = true)]
-async fn a_pass_is_no_reason_for_another_and_k8s_nodes_are_listed_once() {
+async fn status_writes_trigger_no_reconcile_and_k8s_nodes_are_listed_once() {
     let world = serving(3).await;
     let operator = world.operator();
     world.nodes.cut_off(world.ip("demo-b-0").await);

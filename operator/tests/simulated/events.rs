@@ -83,7 +83,7 @@ async fn told(
 
 /// Reconciliation is level-triggered, so it does not depend on any single event.
 #[tokio::test(start_paused = true)]
-async fn k34_any_watch_event_may_be_missed() {
+async fn scaling_converges_despite_missed_watch_events() {
     for story in [Story::scale_out().await, Story::scale_in().await] {
         let (whole, due) = told(&story, |_| false).await;
         println!("{}: {due} events", story.name);
@@ -123,7 +123,7 @@ async fn reconciliation_resumes_soon_after_an_api_server_outage() {
 /// For ten minutes, 30 % of all calls fail, including watches. The operator does not busy-loop, converges
 /// soon afterwards, and then stops writing.
 #[tokio::test(start_paused = true)]
-async fn s_an_api_server_that_fails_for_ten_minutes_sees_no_hot_loop_and_no_stop() {
+async fn flaky_api_server_causes_no_hot_loop_and_scaling_completes() {
     for (seed, story) in (0..).zip([Story::scale_out().await, Story::scale_in().await]) {
         let world = story.begun.fork().world;
         let mut random = Random::new(seed);

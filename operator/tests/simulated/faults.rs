@@ -34,12 +34,12 @@ fn reads(call: &Call) -> bool {
 
 /// A write's response is lost, and the next pass observes the write's effect.
 #[tokio::test(start_paused = true)]
-async fn s_the_answer_of_any_write_may_be_lost() {
+async fn reconcile_converges_when_any_write_response_is_lost() {
     at_every_call(Story::all().await, |call| call.write.map(|_| Fate::AnswerLost)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn s_any_call_may_be_refused() {
+async fn scaling_converges_when_any_call_is_rejected() {
     at_every_call(vec![Story::scale_out().await, Story::scale_in().await], |call| {
         Some(Fate::Refused(if call.write.is_some() { 409 } else { 429 }))
     })
@@ -48,7 +48,7 @@ async fn s_any_call_may_be_refused() {
 
 /// Any read from the API server may be stale by up to five versions.
 #[tokio::test(start_paused = true)]
-async fn k34_any_read_may_be_old() {
+async fn reconcile_converges_when_any_read_is_stale() {
     at_every_call(Story::all().await, |call| {
         reads(call).then_some(Fate::Old(1 + (call.number % 5) as u8))
     })
@@ -57,7 +57,7 @@ async fn k34_any_read_may_be_old() {
 
 /// Pods and PVCs are listed separately, but the decision to delete a PVC depends on both.
 #[tokio::test(start_paused = true)]
-async fn k34_pods_and_claims_may_be_listed_as_they_were_at_different_times() {
+async fn reconcile_converges_when_pod_and_pvc_lists_are_inconsistent() {
     let stories = vec![Story::evacuation().await, Story::deleted_claims().await];
     at_every_call(stories, |call| {
         let lists = reads(call)
@@ -71,7 +71,7 @@ async fn k34_pods_and_claims_may_be_listed_as_they_were_at_different_times() {
 
 /// Random calls are rejected, lose their responses or return stale data, and operators crash at random.
 #[tokio::test(start_paused = true)]
-async fn k34_calls_that_fail_at_random_change_nothing() {
+async fn random_call_failures_do_not_change_final_state() {
     for (story, told) in Story::all().await.into_iter().zip(0..) {
         let whole = story.told([Faults::default()]).await;
         for seed in 0..explored(25, 2) {

@@ -35,7 +35,7 @@ async fn kill(world: &World, pod: &str) {
 /// The annotations are left over from an earlier incarnation, or are on an object other than the pod that
 /// they refer to.
 #[tokio::test(start_paused = true)]
-async fn s_marks_of_an_earlier_life_remove_nobody() {
+async fn stale_or_misplaced_annotations_remove_no_member() {
     let world = serving(4).await;
     let (pods, claims) = (uids(&world).await, world.claims().await);
     let params = PatchParams::default();
@@ -122,7 +122,7 @@ async fn old_pods_cost_no_claim(world: &World) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn k9_the_new_claim_of_an_evacuated_member_is_not_taken_for_its_old_one() {
+async fn stale_pod_list_does_not_delete_new_pvc_of_evacuated_member() {
     let world = evacuated().await;
     let old = world.claim_uid("data-demo-b-0").await;
     world.operator().pass(&world.get("demo").await).await.unwrap();
@@ -134,7 +134,7 @@ async fn k9_the_new_claim_of_an_evacuated_member_is_not_taken_for_its_old_one() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn k9_an_evacuation_that_is_called_off_at_the_last_moment_costs_no_claim() {
+async fn evacuation_cancelled_at_last_moment_deletes_no_pvc() {
     let world = evacuated().await;
     let off = Patch::Merge(json!({"metadata": {"annotations": {names::EVACUATE: null}}}));
     world
@@ -147,7 +147,7 @@ async fn k9_an_evacuation_that_is_called_off_at_the_last_moment_costs_no_claim()
 
 /// A member to be removed is down before the transition, which then waits, and again during it.
 #[tokio::test(start_paused = true)]
-async fn s_a_member_that_is_to_leave_and_does_not_answer_is_waited_for() {
+async fn scale_in_waits_for_unreachable_leaving_member() {
     let world = serving(5).await;
     let operator = world.operator();
     world.nodes.cut_off(world.ip("demo-a-1").await);
@@ -177,7 +177,7 @@ async fn s_a_member_that_is_to_leave_and_does_not_answer_is_waited_for() {
 /// A pod and its PVC disappear unobserved. The member returns with an empty volume, and other members are
 /// unaffected.
 #[tokio::test(start_paused = true)]
-async fn s_a_pod_and_its_claim_that_nobody_saw_go_come_back_empty() {
+async fn member_rejoins_empty_after_unobserved_pod_and_pvc_deletion() {
     let world = serving(3).await;
     let (operator, claims) = (world.operator(), world.claims().await);
     let ring = world.status("demo").await.ring;
@@ -209,7 +209,7 @@ async fn s_a_pod_and_its_claim_that_nobody_saw_go_come_back_empty() {
 /// force-delete the pod, because the Dynamo node may still be running. The pod is recreated once Kubernetes
 /// has removed it.
 #[tokio::test(start_paused = true)]
-async fn s_a_pod_that_ends_never_is_not_ended_by_force() {
+async fn pod_stuck_terminating_is_not_force_deleted() {
     let world = serving(4).await;
     let operator = world.operator();
     let pod = world.pod("demo-b-0").await;
@@ -249,7 +249,7 @@ async fn s_a_pod_that_ends_never_is_not_ended_by_force() {
 /// The DynamoCluster is deleted and recreated between the observation and the status write. The old cluster's
 /// status must not be written to the new one, which would wait forever for the old ring.
 #[tokio::test(start_paused = true)]
-async fn k34_a_status_is_not_written_on_another_cluster_of_the_same_name() {
+async fn status_is_not_written_to_recreated_cluster_with_same_name() {
     let world = serving(3).await;
     let old = world.get("demo").await;
     world

@@ -1,5 +1,5 @@
 //! Tests the operator against an in-memory API server, kubelet and nodes (`operator/sim`), for tests that
-//! need thousands of runs. `the_simulated_api_server_answers_as_the_real_one` compares the simulated API
+//! need thousands of runs. `simulated_api_server_responses_match_real_api_server` compares the simulated API
 //! server with a real one.
 //!
 //! The scenarios (`stories`) are an install, a scale-out, a scale-in, an evacuation, the removal of a zone, a

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::random::Random;
 
 #[tokio::test(start_paused = true)]
-async fn k8_s_changes_of_mind_at_random_moments_always_converge() {
+async fn spec_changes_at_random_times_always_converge() {
     let spec = json!({"members": 4, "ring": {"partitions": 16}});
     let begun = Simulated::serving(spec).await;
     for seed in 0..explored(60, 5) {

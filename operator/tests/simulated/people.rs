@@ -26,7 +26,7 @@ fn spec() -> Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn k1_k10_mistakes_of_people_cost_no_last_copy_and_the_status_is_true() {
+async fn random_user_errors_lose_no_last_replica_and_status_stays_accurate() {
     let begun = Simulated::serving(spec()).await;
     on_local_disks(&begun.world).await;
     let mut rounds_lacking = 0;

@@ -31,7 +31,7 @@ async fn claims(world: &World) -> Vec<(String, String, Option<String>)> {
 
 /// A member that lost its volume rejoins even while all writes to one kind of object are rejected.
 #[tokio::test(start_paused = true)]
-async fn k42_members_join_whatever_the_api_server_refuses() {
+async fn member_rejoins_while_api_server_rejects_object_writes() {
     let begun = serving(3).await;
     for (kind, reason) in [
         ("configmaps", "ObjectRefused"),
@@ -79,7 +79,7 @@ async fn k42_members_join_whatever_the_api_server_refuses() {
 
 /// New pods use the previous template until the pod template is valid.
 #[tokio::test(start_paused = true)]
-async fn k36_k42_a_pod_template_that_cannot_be_does_not_stop_a_scale_out() {
+async fn invalid_pod_template_does_not_block_scale_out() {
     let world = serving(3).await.world;
     let operator = world.operator();
     let wrong = json!({"spec": {"priorityClasName": "high"}});
@@ -106,7 +106,7 @@ async fn k36_k42_a_pod_template_that_cannot_be_does_not_stop_a_scale_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn k42_a_pod_that_a_quota_refuses_says_so_and_comes_when_it_may() {
+async fn pod_rejected_by_quota_is_reported_and_created_once_allowed() {
     let world = serving(3).await.world;
     let operator = world.operator();
     world.kubelet.refused.lock().unwrap().insert("demo-a-1".into());
@@ -125,7 +125,7 @@ async fn k42_a_pod_that_a_quota_refuses_says_so_and_comes_when_it_may() {
 /// Simulates a quota, `LimitRange`, webhook or policy that rejects the replacement pod, and a webhook that
 /// blocks evictions.
 #[tokio::test(start_paused = true)]
-async fn k42_no_pod_ends_for_a_successor_that_is_refused_or_against_a_policy_for_evictions() {
+async fn pod_keeps_running_if_replacement_or_eviction_is_rejected() {
     let begun = serving(3).await;
     for (call, reason) in [("/pods", "PodRefused"), ("/eviction", "ObjectRefused")] {
         let world = begun.fork().world;
@@ -159,7 +159,7 @@ async fn k42_no_pod_ends_for_a_successor_that_is_refused_or_against_a_policy_for
 }
 
 #[tokio::test(start_paused = true)]
-async fn k42_a_mistyped_storage_class_is_taken_back_by_the_right_one() {
+async fn correcting_mistyped_storage_class_recreates_pvcs() {
     let world = Simulated::new().await.world;
     world
         .kubelet
@@ -197,7 +197,7 @@ async fn k42_a_mistyped_storage_class_is_taken_back_by_the_right_one() {
 
 /// Changing one field expands the volumes without recreating any pod. Members added later get the new size.
 #[tokio::test(start_paused = true)]
-async fn k14_volumes_grow_under_running_pods_and_new_ones_are_as_large() {
+async fn volumes_expand_online_and_new_volumes_get_new_size() {
     let world = serving(4).await.world;
     let operator = world.operator();
     let uids = async |world: &World| {
@@ -228,7 +228,7 @@ async fn k14_volumes_grow_under_running_pods_and_new_ones_are_as_large() {
 /// Argo CD claims every object that has an application's name in its labels, and prunes those that are in no
 /// manifest.
 #[tokio::test(start_paused = true)]
-async fn k41_claims_say_that_nobody_may_prune_them() {
+async fn pvcs_are_annotated_against_gitops_pruning() {
     let world = serving(3).await.world;
     world.rounds(&world.operator(), 2).await;
     let claims = world.api::<PersistentVolumeClaim>();

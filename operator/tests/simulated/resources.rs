@@ -36,7 +36,7 @@ async fn in_effect(world: &World, kind: &str, name: &str) -> Vec<Value> {
 
 /// A node sizes its caches at startup, so it must restart even if the kubelet could apply the new limit.
 #[tokio::test(start_paused = true)]
-async fn k37_a_lower_or_first_memory_limit_restarts_each_pod() {
+async fn lowering_or_adding_memory_limit_restarts_each_pod() {
     for before in [json!({"limits": {"memory": "2Gi"}}), json!({})] {
         let world = serving(before.clone()).await;
         let old = uids(&world).await;
@@ -49,7 +49,7 @@ async fn k37_a_lower_or_first_memory_limit_restarts_each_pod() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn k37_equal_amounts_in_another_notation_restart_no_pod() {
+async fn equal_quantities_in_another_notation_restart_no_pod() {
     let world = serving(json!({"requests": {"cpu": "500m"}, "limits": {"memory": "1Gi"}})).await;
     let old = uids(&world).await;
     let same = json!({"requests": {"cpu": 0.5}, "limits": {"memory": "1024Mi"}});
@@ -60,7 +60,7 @@ async fn k37_equal_amounts_in_another_notation_restart_no_pod() {
 
 /// A replacement pod would be created from the old template, and be evicted again in an endless loop.
 #[tokio::test(start_paused = true)]
-async fn k37_no_pod_restarts_before_its_stateful_set_has_the_new_resources() {
+async fn no_pod_restarts_before_its_stateful_set_has_new_resources() {
     let world = serving(json!({"limits": {"memory": "2Gi"}})).await;
     let old = uids(&world).await;
     let operator = world.operator_with(Faults::new(|call: &Call| {
@@ -84,7 +84,7 @@ async fn k37_no_pod_restarts_before_its_stateful_set_has_the_new_resources() {
 
 /// The pod keeps running: a replacement that is bound to a local volume could not be scheduled.
 #[tokio::test(start_paused = true)]
-async fn k37_a_deferred_resize_is_reported_until_it_applies_or_is_reverted() {
+async fn deferred_resize_is_reported_until_applied_or_reverted() {
     for is_reverted in [false, true] {
         let world = serving(json!({"limits": {"memory": "1Gi"}})).await;
         let (operator, old) = (world.operator(), uids(&world).await);
@@ -130,7 +130,7 @@ async fn k37_a_deferred_resize_is_reported_until_it_applies_or_is_reverted() {
 
 /// Earlier operators lowered memory limits in place. An operator upgrade restarts no pod.
 #[tokio::test(start_paused = true)]
-async fn k13_k37_a_resize_that_stays_in_progress_is_reported() {
+async fn resize_stuck_in_progress_is_reported() {
     let world = serving(json!({"limits": {"memory": "2Gi"}})).await;
     let (operator, old) = (world.operator(), uids(&world).await);
     let container = json!({"name": names::CONTAINER, "resources": {"limits": {"memory": "512Mi"}}});
@@ -155,7 +155,7 @@ async fn k13_k37_a_resize_that_stays_in_progress_is_reported() {
 
 /// The CRD cannot compare CPU amounts, because its validation rules cannot read a field of two types.
 #[tokio::test(start_paused = true)]
-async fn k29_k37_a_cpu_limit_below_the_request_changes_no_pod() {
+async fn cpu_limit_below_request_is_rejected_and_changes_no_pod() {
     let world = serving(json!({})).await;
     let (operator, old) = (world.operator(), uids(&world).await);
     set_resources(&world, json!({"limits": {"cpu": 0.05}})).await;

@@ -49,7 +49,7 @@ async fn file(world: &World, secret: &str, file: &str) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cluster_in_plaintext_goes_to_tls_and_back() {
+async fn plaintext_cluster_migrates_to_tls_and_back() {
     let world = Simulated::serving(spec(&Value::Null)).await.world;
     let operator = world.operator();
     assert_eq!(
@@ -104,7 +104,7 @@ async fn a_cluster_in_plaintext_goes_to_tls_and_back() {
 
 /// An old manifest, without `security`, is applied again.
 #[tokio::test(start_paused = true)]
-async fn security_that_is_left_out_stays_even_if_the_nodes_secret_goes() {
+async fn omitted_security_settings_survive_deletion_of_node_secret() {
     let grants = json!([{"certificate": "billing", "read": ["*"]}]);
     let security = json!({"tls": "Required", "grants": grants});
     let world = Simulated::serving(spec(&security)).await.world;
@@ -145,7 +145,7 @@ async fn tightened_grants_are_in_force_when_all_nodes_have_them() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn clients_without_tls_are_named_while_the_last_step_waits_for_them() {
+async fn plaintext_clients_blocking_tls_enforcement_are_listed_in_status() {
     let world = Simulated::serving(spec(&json!({"tls": "Optional"}))).await.world;
     let operator = world.operator();
     world.reach(&operator, Some(TlsStep::Guard)).await;
@@ -174,7 +174,7 @@ async fn clients_without_tls_are_named_while_the_last_step_waits_for_them() {
 /// The NetworkPolicy is deleted once the nodes protect their peer port themselves. If the user's own policies
 /// select the same pods, deleting it would close ports, so the user decides.
 #[tokio::test(start_paused = true)]
-async fn the_network_policy_of_an_earlier_operator_goes_when_that_closes_and_opens_nothing() {
+async fn legacy_network_policy_is_deleted_only_if_access_is_unaffected() {
     let begun = Simulated::serving(spec(&Value::Null)).await;
     for limited in [false, true] {
         let world = begun.fork().world;
@@ -233,7 +233,7 @@ async fn app_protocol(world: &World) -> Option<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_cluster_begins_where_it_is_to_be_and_costs_no_writes_later() {
+async fn new_tls_cluster_needs_no_rolling_restart_and_no_further_writes() {
     let world = Simulated::serving(spec(&json!({"tls": "Required"}))).await.world;
     let operator = world.operator();
     world.reach(&operator, Some(TlsStep::Require)).await;
@@ -254,7 +254,7 @@ async fn a_new_cluster_begins_where_it_is_to_be_and_costs_no_writes_later() {
 
 /// The successor also reaches the same final state.
 #[tokio::test(start_paused = true)]
-async fn an_operator_that_is_killed_at_any_write_of_the_way_leaves_no_node_alone() {
+async fn tls_migration_isolates_no_node_after_operator_crash_at_any_write() {
     let begun = Simulated::serving(spec(&Value::Null)).await;
     begun
         .world
@@ -278,7 +278,7 @@ async fn an_operator_that_is_killed_at_any_write_of_the_way_leaves_no_node_alone
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_secret_that_is_deleted_is_written_again_and_no_pod_restarts() {
+async fn deleted_secret_is_recreated_without_pod_restart() {
     let begun = Simulated::serving(spec(&json!({"tls": "Required"}))).await;
     begun
         .world
@@ -306,7 +306,7 @@ async fn uids(world: &World) -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_ca_is_rolled_without_a_restart() {
+async fn ca_is_rotated_without_pod_restart() {
     let world = Simulated::serving(spec(&json!({"tls": "Required"}))).await.world;
     let (operator, pods) = (world.operator(), uids(&world).await);
     let first = file(&world, "demo-ca", "tls.crt").await;
@@ -350,7 +350,7 @@ async fn a_copied_secret_is_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_certificate_that_does_not_fit_its_key_changes_nothing_and_is_told() {
+async fn certificate_with_mismatched_key_is_rejected_and_reported() {
     let world = Simulated::new().await.world;
     let authority = issue::authority("users", now().as_second()).unwrap();
     let purpose = Purpose {
@@ -384,7 +384,7 @@ async fn a_certificate_that_does_not_fit_its_key_changes_nothing_and_is_told() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_of_an_older_image_stay_in_plaintext_and_are_named() {
+async fn nodes_too_old_for_tls_stay_in_plaintext_and_are_reported() {
     let mut old = spec(&Value::Null);
     old["image"] = json!("dynamo-node:old");
     let world = Simulated::serving(old).await.world;
@@ -404,7 +404,7 @@ async fn nodes_of_an_older_image_stay_in_plaintext_and_are_named() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_key_of_the_api_server_reaches_the_nodes_within_a_minute() {
+async fn new_token_signing_key_reaches_nodes_within_a_minute() {
     let simulated = Simulated::new().await;
     simulated.server.sign_with(&["old"]);
     let world = &simulated.world;
@@ -429,7 +429,7 @@ async fn a_new_key_of_the_api_server_reaches_the_nodes_within_a_minute() {
 /// A paused cluster keeps its grants and its TLS rollout step, and its certificates are still renewed in
 /// time.
 #[tokio::test(start_paused = true)]
-async fn k23_certificates_of_a_paused_cluster_are_renewed_and_nothing_else_changes() {
+async fn paused_cluster_renews_certificates_but_keeps_security_policy() {
     let grants = json!([{"everyone": true, "admin": ["*"]}, {"certificate": "billing", "read": ["*"]}]);
     let security = json!({"tls": "Optional", "grants": grants});
     let world = Simulated::serving(spec(&security)).await.world;

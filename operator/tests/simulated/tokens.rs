@@ -4,7 +4,7 @@ use dynamo_operator::controller::certificates::tokens::{self, Tokens};
 use serde_json::json;
 
 #[test]
-fn keys_of_tokens_come_at_once_and_go_after_an_hour() {
+fn token_keys_are_added_immediately_and_removed_after_an_hour() {
     let said = |keys: &[&str], read_s: u64| Tokens {
         issuer: "https://kubernetes.default.svc".into(),
         keys: json!({"keys": keys.iter().map(|kid| json!({"kid": kid})).collect::<Vec<_>>()}),

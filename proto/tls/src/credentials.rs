@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_says_who_a_client_is_and_where_the_nodes_are() {
+    fn credentials_directory_provides_token_and_endpoints() {
         let read = folder(&[("token", "a.b.c\n"), ("endpoint", "https://n1:7700, n2:7700\n")]).unwrap();
         assert_eq!(read.authorization().as_deref(), Some("Bearer a.b.c"));
         assert_eq!(read.endpoints(), ["https://n1:7700", "n2:7700"]);
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_folder_is_said_without_its_secrets() {
+    fn invalid_credentials_are_reported_without_leaking_secrets() {
         let refused = |files: &[(&str, &str)]| folder(files).unwrap_err().to_string();
         assert_eq!(refused(&[(CA, "secret")]), "ca.crt: no PEM certificate found");
         assert_eq!(refused(&[(KEY, "secret")]), "tls.crt: the file is missing");

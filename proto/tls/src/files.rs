@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_is_read_as_it_was_saved() {
+    fn text_is_decoded_from_utf8_or_utf16() {
         let text = "token \u{e9}\r\n";
         let units = || text.encode_utf16();
         let little: Vec<u8> = units().flat_map(u16::to_le_bytes).collect();
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn pem_is_read_between_whatever_else_a_file_holds() {
+    fn pem_parsing_skips_unrelated_content() {
         let signed = rcgen::generate_simple_self_signed(vec!["test".to_owned()]).unwrap();
         let plain = rcgen::KeyPair::generate().unwrap().serialize_pem();
         let locked = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nc2VjcmV0\n-----END ENCRYPTED PRIVATE KEY-----\n";
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_read_through_its_link_and_a_plain_folder_as_it_is() {
+    fn volume_is_read_through_its_symlink_and_plain_directory_directly() {
         let volume = tempfile::tempdir().unwrap();
         for (number, token) in ["old", "new"].into_iter().enumerate() {
             let version = format!("..{number}");

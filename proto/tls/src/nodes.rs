@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_policy_as_the_operator_writes_it() {
+    fn operator_policy_json_parses_and_round_trips() {
         let text = r#"{"step": "dial", "audience": "dynamo.rs/shop/demo", "namespace": "shop",
             "grants": [{"serviceAccount": "cart", "read": ["carts"]}, {"everyone": true, "admin": ["*"]}]}"#;
         let policy: Policy = serde_json::from_str(text).unwrap();
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_that_older_releases_do_not_know_is_another_one_to_them() {
+    fn guard_step_is_written_as_dial_for_older_releases() {
         let text = r#"{"step": "accept", "audience": "a", "namespace": "shop", "grants": []}"#;
         let mut written: Policy = serde_json::from_str(text).unwrap();
         for (step, told) in [

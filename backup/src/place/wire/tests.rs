@@ -100,7 +100,7 @@ fn xml(code: &str, more: &str) -> String {
 }
 
 #[tokio::test]
-async fn refusals_come_at_once_each_with_its_own_advice() {
+async fn permanent_errors_fail_immediately_with_specific_hints() {
     let page = "<!DOCTYPE html><html><title>Log in</title></html>";
     let html = "Content-Type: text/html\r\n";
     // <https://github.com/jsoma/flatware/issues/10>
@@ -188,7 +188,7 @@ async fn refusals_come_at_once_each_with_its_own_advice() {
 }
 
 #[tokio::test]
-async fn a_server_that_has_answered_is_asked_again() {
+async fn html_response_is_retried_after_an_earlier_valid_response() {
     let requests = AtomicU32::new(0);
     let address = start(move |line| {
         let text = match requests.fetch_add(1, Relaxed) {
@@ -234,7 +234,7 @@ async fn with_tls(is_ca: bool) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn tls_that_does_not_come_about_is_told_at_once() {
+async fn tls_handshake_failure_is_reported_immediately_with_a_hint() {
     let unknown = with_tls(false).await;
     let own = with_tls(true).await;
     let plain = saying(response("400 Bad Request", "", "what?")).await;

@@ -68,7 +68,7 @@ mod tests {
                         pulled_more{by=\"run\"} 7\nhints 3\n";
 
     #[test]
-    fn series_of_a_name_and_label_add_up() {
+    fn series_are_summed_by_name_and_label() {
         assert_eq!(sum(PAGE, "pulled", "by=\"run\"").to_bits(), 100_f64.to_bits());
         assert_eq!(sum(PAGE, "pulled", "").to_bits(), 120_f64.to_bits());
         assert_eq!(sum(PAGE, "hints", "").to_bits(), 3_f64.to_bits());
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_grows_on_all_nodes_together() {
+    fn counter_increase_is_summed_across_nodes() {
         let earlier = Metrics(vec![PAGE.to_owned(), "hints 1\n".to_owned()]);
         let later = Metrics(vec![PAGE.to_owned(), "hints 9\n".to_owned()]);
         assert_eq!(earlier.growth(&later, "hints", "").to_bits(), 8_f64.to_bits());

@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn new_members_with_and_without_zone_and_weight() {
+    fn add_flag_parses_optional_zone_and_weight() {
         let added = |id: &str, zone: &str, weight| Added {
             id: id.to_owned(),
             zone: zone.to_owned(),
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_can_be_said_again() {
+    fn change_arguments_round_trip() {
         for line in [
             "--add n4 --add n5:b --add n6:b:2 --add n7::3 --remove n1 --dead n2 --replace n3=n8 --weight n9=100",
             "--dead n2 --weight n1=2 --zone n3=b --members n1,n3",
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_options() {
+    fn invalid_change_options_are_rejected() {
         for bad in [
             "",
             "--add",

@@ -439,7 +439,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_backup_is_a_place_and_a_number() {
+    fn backup_argument_parses_into_destination_and_number() {
         let (place, which) = wanted("s3://acme/demo/42").unwrap();
         assert_eq!((place, which), ("s3://acme/demo", Wanted::Named(42, None)));
         assert_eq!(wanted("/mnt/latest/").unwrap(), ("/mnt", Wanted::Latest));

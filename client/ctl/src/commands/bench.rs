@@ -364,7 +364,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_and_errors() {
+    fn measurements_track_percentiles_and_error_counts() {
         let mut measured = Measured::new().unwrap();
         for ms in 1..=1000 {
             measured.count(true, Duration::from_millis(ms));
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counted_bench_begins_exactly_so_many_operations() {
+    fn operation_limit_and_deadline_stop_new_operations() {
         let until = Instant::now() + Duration::from_mins(1);
         let counted = limits(until, None, Some(3));
         assert_eq!((0..10).filter(|_| counted.begin().is_some()).count(), 3);
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_loop_has_times_of_its_own() {
+    fn open_loop_schedules_operations_at_a_fixed_rate() {
         let open = limits(Instant::now() + Duration::from_mins(1), Some(10), None);
         let times = [(); 3].map(|()| open.begin().unwrap() - open.began);
         assert_eq!(times, [0, 100, 200].map(Duration::from_millis));

@@ -388,7 +388,7 @@ mod tests {
     use crate::values::Ttl;
 
     #[test]
-    fn what_is_not_given_stays() {
+    fn unspecified_policy_fields_are_unchanged() {
         let before = Policy {
             name: "b".to_owned(),
             conflict: WireConflict::Lww.into(),
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn what_differs_is_said_as_it_is_typed() {
+    fn policy_differences_are_formatted_as_command_line_flags() {
         let now = Policy {
             ttl_ms: 60_000,
             write_quorum: 1,

@@ -334,7 +334,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn formats_by_name() {
+    fn format_is_inferred_from_the_file_extension() {
         let of = |name: &str| format_of(Path::new(name), None);
         assert_eq!(of("a.ndjson").unwrap(), RecordFormat::Ndjson);
         assert_eq!(of("dir.csv/a.JSONL").unwrap(), RecordFormat::Ndjson);

@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn an_absent_key_with_tombstones_tells_its_context() {
+    fn not_found_error_includes_the_tombstone_context() {
         let context = Context::from_bytes("seen");
         let failure = get_failure(
             b"k",

@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_token_that_has_ended_is_waited_for_once() {
+    async fn renewal_of_an_expired_token_is_awaited_only_once() {
         let pace = Pace::new(1, Duration::from_mins(1));
         let refusals = AtomicU32::new(1);
         let ask = async |_: Vec<()>| {

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn people_see_size_time_and_reason_of_each_store() {
+    fn table_shows_size_time_and_reason_of_each_quarantined_store() {
         let stores = vec![
             SetAsideStore {
                 name: "set-aside-1".to_owned(),

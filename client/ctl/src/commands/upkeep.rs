@@ -360,7 +360,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ages_are_short() {
+    fn ages_are_formatted_with_a_single_unit() {
         let ages = [
             (5, "5ms"),
             (119_000, "119s"),

@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn redis() {
+    fn redis_dump_is_parsed() {
         let dump = r#"{"db":0,"key":"greeting","ttl":-1,"type":"string","value":"hello","size":5}
 {"db":0,"key":"tags","ttl":-1,"type":"set","value":["new","red"],"size":6}
 {"db":0,"key":"h","ttl":-1,"type":"hash","value":{"b":"1","a":"2"},"size":4}
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn consul_and_etcd() {
+    fn consul_and_etcd_exports_are_parsed() {
         let consul = "[\n\t{\n\t\t\"key\": \"shop/limit\",\n\t\t\"flags\": 0,\n\t\t\"value\": \"NQ==\"\n\t},\n\t{\n\t\t\"key\": \
                       \"shop/empty\",\n\t\t\"flags\": 7,\n\t\t\"value\": \"\"\n\t}\n]\n";
         let expected = pairs([("shop/limit", "5"), ("shop/empty", "")]);
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn documents() {
+    fn couchdb_and_mongodb_documents_are_parsed() {
         let couchdb = "{\"total_rows\":3,\"offset\":0,\"rows\":[\r\n\
                        {\"id\":\"a\",\"key\":\"a\",\"value\":{\"rev\":\"1-x\"},\"doc\":{\"_id\":\"a\",\"_rev\":\"1-x\",\"n\":1.50}},\r\n\
                        {\"id\":\"b\",\"key\":\"b\",\"value\":{\"rev\":\"2-x\",\"deleted\":true},\"doc\":null}\r\n]}\n";
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn dynamodb() {
+    fn dynamodb_export_is_parsed() {
         let item = r#"{"id":{"S":"sku-1"},"price":{"N":"0.250"},"raw":{"B":"AP8="},"on":{"BOOL":true},"none":{"NULL":true},"all":{"L":[{"N":"1"},{"M":{"a":{"SS":["x"]}}}]},"sizes":{"NS":["1","2"]}}"#;
         let exported = format!("{{\"Item\":{item}}}\n");
         let rest =
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn any_table() {
+    fn arbitrary_table_is_parsed_with_selected_columns() {
         let csv = "id;name;price\nsku-1;Potato;5\nsku-2;\"=On;ion\";\n";
         let read = |chosen| {
             let (all, _) = read_as(RecordFormat::Csv, csv, chosen);
@@ -547,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn values_that_are_no_text() {
+    fn non_string_json_values_are_imported_verbatim() {
         let text = "{\"key\":\"a\",\"value\":5}\n{\"key\":7,\"value\":0.250}\n{\"key\":\"c\",\"value\":null}\n\
                     {\"key\":\"d\",\"value\":{\"b\": [1, true]}}\n{\"key\":\"e\",\"value\":null,\"value_b64\":\"NQ==\"}\n";
         let expected = pairs([

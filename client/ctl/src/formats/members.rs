@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_stay_as_they_are_written() {
+    fn member_values_are_preserved_verbatim() {
         let object =
             r#" { "a" : 0.250 ,"b":{"z":1, "a":[ ]}, "c":"x\"}\n","d":null ,"e":12345678901234567890123 } "#;
         let members = Members::of(object).unwrap();
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_begin_with_a_list_or_go_on() {
+    fn list_start_is_found_in_a_response_or_more_input_is_requested() {
         let of = |text: &str| list(text.as_bytes(), &["kvs"], &["header", "count"]);
         let answer = "{\n  \"header\": {\n    \"revision\": 4\n  },\n  \"count\": 2,\n  \"kvs\": [\n";
         assert_eq!(of(answer), answer.find('['));
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn elements_of_lists() {
+    fn array_is_split_into_top_level_elements() {
         assert_eq!(elements("[]"), [""; 0]);
         assert_eq!(elements("[ ]"), [""; 0]);
         assert_eq!(
@@ -288,7 +288,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn members_are_what_a_whole_parser_finds(
+        fn members_match_those_of_a_full_json_parser(
             object in prop::collection::btree_map("[a-c\"\\\\{}:, ]{0,4}", value(), 0..6),
             pretty in any::<bool>(),
         ) {
@@ -305,7 +305,7 @@ mod tests {
 
         /// The search must handle arbitrary text that is truncated anywhere.
         #[test]
-        fn lists_are_looked_for_in_any_text(text in "\\{?[\"a{}\\[\\]:,\\\\ 1]{0,40}") {
+        fn list_search_handles_arbitrary_input(text in "\\{?[\"a{}\\[\\]:,\\\\ 1]{0,40}") {
             let found = list(text.as_bytes(), &["a"], &["1", ""]);
             if let Some(at) = found.filter(|at| *at < text.len()) {
                 prop_assert_eq!(text.as_bytes()[at], b'[');

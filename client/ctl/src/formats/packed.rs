@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_packed_is_unpacked_and_damage_is_named() {
+    fn compression_round_trips_and_corruption_is_reported() {
         let text: Vec<u8> = (0..100_000u32).flat_map(u32::to_le_bytes).collect();
         for packing in [Packing::None, Packing::Gzip, Packing::Zstd] {
             let bytes = packed(packing, &text);
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn other_files_are_named_with_the_way_out() {
+    fn unsupported_file_types_are_rejected_with_a_hint() {
         let why = unpacked(b"\xfd7zXZ\0\0\x04\xe6".to_vec()).unwrap_err();
         assert!(why.contains("xz -dc"), "{why}");
         assert!(unpacked(b"BZh91AY&SY".to_vec()).unwrap_err().contains("bzip2"));
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn names_say_what_is_in_the_file() {
+    fn compression_is_inferred_from_the_file_extension() {
         for (name, expected, inner) in [
             ("a.ndjson", Packing::None, "a.ndjson"),
             ("dir.gz/a.csv.GZ", Packing::Gzip, "a.csv"),

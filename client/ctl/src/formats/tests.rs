@@ -98,7 +98,7 @@ fn awkward() -> Vec<Record> {
 }
 
 #[test]
-fn what_is_written_is_read_back_byte_for_byte() {
+fn records_round_trip_and_output_is_deterministic() {
     for format in BOTH {
         let bytes = write(format, &awkward());
         assert_eq!(good(format, bytes.clone()), awkward());
@@ -111,7 +111,7 @@ fn what_is_written_is_read_back_byte_for_byte() {
 }
 
 #[test]
-fn json_says_all_that_a_record_is() {
+fn ndjson_represents_expiry_siblings_and_typed_values() {
     let text = "{\"key\":\"a\",\"value\":\"1\",\"expires_at_ms\":1800000000000,\"sibling\":true}\n\
                 {\"key\":\"c\",\"typed\":{\"type\":\"counter\",\"value\":9007199254740993,\"value_text\":\"9007199254740993\"}}\n\
                 {\"key\":\"s\",\"typed\":{\"members\":[{\"value\":\"a\"},{\"value_b64\":\"/w==\"}],\"type\":\"set\"}}\n\
@@ -156,7 +156,7 @@ fn json_says_all_that_a_record_is() {
 }
 
 #[test]
-fn spreadsheets_get_no_formulas_and_people_their_numbers() {
+fn csv_export_encodes_formulas_as_base64_but_not_numbers() {
     for (text, formula) in [
         ("=1+1", true),
         ("@sum(a1)", true),
@@ -190,7 +190,7 @@ fn nasty() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn any_records_are_read_back(pairs in prop::collection::vec((nasty(), nasty()), 1..20)) {
+    fn arbitrary_records_round_trip(pairs in prop::collection::vec((nasty(), nasty()), 1..20)) {
         let all: Vec<Record> = pairs
             .into_iter()
             .map(|(mut key, value)| {
@@ -205,7 +205,7 @@ proptest! {
 
     /// Reading terminates for any input, and yields nothing after a fatal error.
     #[test]
-    fn any_text_is_read_to_an_end(text in nasty(), head in prop::sample::select(vec!["", "key,value\n", "[", "{"])) {
+    fn reader_terminates_on_arbitrary_input(text in nasty(), head in prop::sample::select(vec!["", "key,value\n", "[", "{"])) {
         for format in BOTH {
             let all = read_all(format, [head.as_bytes(), &text].concat());
             prop_assert!(all.len() <= text.len() + 2);
@@ -216,7 +216,7 @@ proptest! {
 
     /// The separator, line endings, encoding, quoting and titles do not affect the parsed records.
     #[test]
-    fn files_are_read_as_they_are_saved(
+    fn csv_is_read_with_any_common_separator_line_ending_and_encoding(
         pairs in prop::collection::vec(("[a-z:]{1,8}", "[a-zäß0-9 .\"]{0,12}"), 1..8),
         separator in prop::sample::select(vec![b',', b';', b'\t', b'|']),
         line_end in prop::sample::select(vec!["\n", "\r\n", "\r"]),
@@ -249,7 +249,7 @@ proptest! {
 }
 
 #[test]
-fn ndjson_by_hand() {
+fn handwritten_ndjson_is_parsed() {
     let text = "{\"key\":\"a\",\"value\":\"1\"}\n\n  {\"value_b64\":\"3q2+7w==\", \"key_b64\":\"AP8=\"}  \r\n{\"key\":\"b\",\"value\":\"\"}";
     let expected = [
         record("a", "1"),
@@ -272,7 +272,7 @@ fn ndjson_by_hand() {
 }
 
 #[test]
-fn arrays_and_objects_over_several_lines() {
+fn multiline_json_arrays_and_objects_are_parsed() {
     let array = "\n[\n  {\n    \"key\": \"a\",\n    \"value\": \"}, {\\\"\"\n  },\n  { \"key\": \"b\", \"value\": \"2\" }\n]\n";
     let expected = [record("a", "}, {\""), record("b", "2")];
     assert_eq!(good(RecordFormat::Ndjson, array), expected);
@@ -304,7 +304,7 @@ fn arrays_and_objects_over_several_lines() {
 }
 
 #[test]
-fn csv_by_hand() {
+fn handwritten_csv_is_parsed() {
     assert_eq!(
         good(RecordFormat::Csv, "key,value\na,1\n\"b\n\",\"x\"\"y\"\n"),
         [record("a", "1"), record("b\n", "x\"y")]
@@ -325,7 +325,7 @@ fn csv_by_hand() {
 }
 
 #[test]
-fn csv_as_people_type_it() {
+fn csv_tolerates_padding_titles_and_repeated_headers() {
     let expected = [record("a", "1"), record("b", "x, y"), record("c", "")];
     for text in [
         "key, value\na, 1\nb, \"x, y\"\nc, \n",
@@ -344,7 +344,7 @@ fn csv_as_people_type_it() {
 }
 
 #[test]
-fn quotes_are_understood_or_refused_with_their_line() {
+fn stray_quotes_are_accepted_or_rejected_with_the_line_number() {
     // A quote inside an unquoted value is literal.
     assert_eq!(
         good(RecordFormat::Csv, "key,value\na,5\" disk\n"),
@@ -367,7 +367,7 @@ fn quotes_are_understood_or_refused_with_their_line() {
 }
 
 #[test]
-fn backslashes_before_quotes() {
+fn backslash_escapes_are_detected_or_require_a_flag_if_ambiguous() {
     let text = "key,value\na,\"a \\\"quoted\\\" word\"\nb,plain\nc,\"C:\\dir\"\n";
     let expected = [
         record("a", "a \"quoted\" word"),
@@ -402,7 +402,7 @@ fn backslashes_before_quotes() {
 }
 
 #[test]
-fn old_code_pages_are_told_and_never_guessed() {
+fn legacy_encodings_must_be_specified_and_are_never_guessed() {
     let text = b"key,value\na,M\xfcller\nb,2\n";
     let all = read_all(RecordFormat::Csv, text);
     let why = all[0].record.as_ref().unwrap_err();
@@ -439,7 +439,7 @@ fn old_code_pages_are_told_and_never_guessed() {
 }
 
 #[test]
-fn malformed_lines_are_told_with_their_number_and_do_not_stop_the_reading() {
+fn malformed_lines_are_reported_by_number_and_reading_continues() {
     let ndjson = "{\"key\":\"a\",\"value\":\"1\"}\nnot json\n{\"key\":\"b\"}\n{\"key\":\"c\",\"value\":\"1\",\"value_b64\":\"\"}\n{\"key\":\"\",\"value\":\"1\"}\n{\"key\":[\n{\"kye\":\"d\",\"value\":\"1\"}\n{\"key\":\"e\",\"value_b64\":\"?\"}\n{\"key\":\"z\",\"value\":\"1\"}\n";
     let csv = "key,value\na,1\nonly one\nx,y,z\n,1\nkey,value\nz,1\n";
     for (format, text, bad) in [
@@ -459,7 +459,7 @@ fn malformed_lines_are_told_with_their_number_and_do_not_stop_the_reading() {
 }
 
 #[test]
-fn a_header_that_is_not_understood_is_refused() {
+fn invalid_csv_header_is_rejected() {
     for (text, line, why) in [
         ("a,b\n1,2\n", 1, "\"a\""),
         ("key\n1\n", 1, "\"value\""),

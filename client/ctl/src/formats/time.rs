@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn units_are_seen_or_asked_for() {
+    fn timestamp_unit_is_inferred_and_ambiguous_values_are_rejected() {
         let at = Ok(Some(1_800_000_000_000));
         for text in [
             "1800000000",
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn redis_counts_seconds_or_says_when() {
+    fn redis_ttl_is_relative_seconds_or_an_absolute_timestamp() {
         for (text, expected) in [
             ("-1", None),
             ("0", None),
@@ -123,7 +123,7 @@ mod tests {
     proptest! {
         /// Times written by `export` parse back unchanged.
         #[test]
-        fn milliseconds_stay_as_they_are(ms in END_S..END_S * 1000) {
+        fn millisecond_timestamps_are_unchanged_and_seconds_are_converted(ms in END_S..END_S * 1000) {
             prop_assert_eq!(ends(&ms.to_string()), Ok(Some(ms)));
             prop_assert_eq!(ends(&(ms / 1000).max(FIRST_S).to_string()), Ok(Some((ms / 1000).max(FIRST_S) * 1000)));
         }

@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_can_do_the_least_comes_first() {
+    fn least_privileged_sufficient_identity_is_tried_first() {
         let account = |name: &str| Caller::ServiceAccount {
             namespace: "shop".to_owned(),
             name: name.to_owned(),

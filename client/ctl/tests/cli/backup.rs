@@ -22,7 +22,7 @@ use crate::{
 const KEYS: u32 = 2000;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_made_while_a_node_dies_restores_into_a_cluster_of_another_shape() {
+async fn backup_taken_during_a_node_crash_restores_into_a_different_topology() {
     let (mut old, _old_dir) = ring(5, 3, 3, 32).await;
     let writer = client(&old).await;
     let lines: Vec<String> = (0..KEYS)
@@ -126,7 +126,7 @@ async fn a_backup_made_while_a_node_dies_restores_into_a_cluster_of_another_shap
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn single_buckets_come_back_into_a_running_cluster_without_overwriting_anything() {
+async fn bucket_restore_into_a_running_cluster_overwrites_nothing() {
     let (ring, _dir) = ring(3, 3, 3, 16).await;
     let client = client(&ring).await;
     for key in ["user-1", "user-2", "user-3", "other"] {
@@ -234,7 +234,7 @@ async fn single_buckets_come_back_into_a_running_cluster_without_overwriting_any
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_that_is_killed_is_not_listed_and_goes_on_where_it_was() {
+async fn killed_backup_is_not_listed_and_can_be_resumed() {
     let (ring, _dir) = ring(3, 3, 3, 16).await;
     let client = client(&ring).await;
     for key in 0..300 {
@@ -275,7 +275,7 @@ async fn a_backup_that_is_killed_is_not_listed_and_goes_on_where_it_was() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bucket_that_refuses_every_third_request_gets_the_whole_backup() {
+async fn backup_completes_when_s3_throttles_every_third_request() {
     let (ring, _dir) = ring(3, 3, 3, 16).await;
     let client = client(&ring).await;
     for key in 0..20 {
@@ -340,7 +340,7 @@ async fn half_restored(ring: &LocalRing, backup: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d70_a_restore_goes_on_with_the_same_backup_or_is_cancelled_for_another() {
+async fn restore_resumes_with_the_same_backup_or_is_cancelled_for_another() {
     let (old, _old_dir) = ring(3, 3, 3, 16).await;
     let lines: Vec<String> = (0..5_000)
         .map(|key| format!("{{\"key\":\"k{key}\",\"value\":\"v{key}\"}}\n"))
@@ -403,7 +403,7 @@ async fn d70_a_restore_goes_on_with_the_same_backup_or_is_cancelled_for_another(
 
 /// One file is missing, and another has a corrupt byte.
 #[tokio::test(flavor = "multi_thread")]
-async fn d70_damaged_files_are_named_and_cost_only_what_is_in_them() {
+async fn restore_reports_corrupt_files_and_loses_only_their_records() {
     let (old, _old_dir) = ring(3, 3, 3, 16).await;
     let writer = client(&old).await;
     for key in 0..400 {
@@ -450,7 +450,7 @@ async fn d70_damaged_files_are_named_and_cost_only_what_is_in_them() {
 
 /// This happens when the backup's pod is OOM-killed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_backup_keeps_no_older_one_and_the_next_one_uses_what_it_had_done() {
+async fn killed_backup_does_not_block_deletion_and_its_progress_is_reused() {
     let (ring, _dir) = ring(3, 3, 3, 16).await;
     let client = client(&ring).await;
     for key in 0..300 {
@@ -496,7 +496,7 @@ async fn a_killed_backup_keeps_no_older_one_and_the_next_one_uses_what_it_had_do
 
 /// Without credentials, the command contacts neither the bucket nor the instance metadata service.
 #[tokio::test]
-async fn a_bucket_without_credentials_is_refused_at_once() {
+async fn missing_cloud_credentials_fail_before_any_request() {
     let bucket = s3::start(|_| None).await;
     for place in ["s3://acme/demo", "gs://acme/demo", "az://acme/demo"] {
         let mut command = command(&[]);

@@ -4,7 +4,7 @@ use crate::admin;
 use crate::runner::{ask, has};
 
 #[tokio::test]
-async fn a_plan_names_the_command_that_commits_it_and_that_can_be_repeated() {
+async fn plan_prints_an_idempotent_commit_command() {
     let admin = admin::start().await;
     let shown = ask(&admin, &["change", "plan", "--add", "n3:c", "--dead", "n2"])
         .await
@@ -44,7 +44,7 @@ async fn a_plan_names_the_command_that_commits_it_and_that_can_be_repeated() {
 }
 
 #[tokio::test]
-async fn a_commit_wants_a_yes_or_a_plan() {
+async fn commit_requires_confirmation_or_a_current_plan() {
     let admin = admin::start().await;
     let refused = ask(&admin, &["change", "commit", "--add", "n3"]).await;
     assert!(
@@ -108,7 +108,7 @@ async fn a_commit_waits_until_all_members_read_from_the_ring() {
 }
 
 #[tokio::test]
-async fn a_watch_ends_when_no_change_is_under_way() {
+async fn status_watch_ends_when_no_transition_is_in_progress() {
     let admin = admin::start().await;
     let none = ask(&admin, &["change", "status", "--watch"]).await.good().text();
     assert!(
@@ -134,7 +134,7 @@ async fn a_watch_ends_when_no_change_is_under_way() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_planned_says_why_and_what_to_do() {
+async fn failed_plan_reports_the_cause_and_a_remedy() {
     let admin = admin::start().await;
     let unknown = ask(&admin, &["change", "plan", "--remove", "n7"]).await;
     assert!(

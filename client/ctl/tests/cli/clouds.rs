@@ -58,7 +58,7 @@ async fn with_bucket(ring: &LocalRing, bucket: &s3::Bucket, arguments: &[&str]) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn variables_with_quotes_and_line_ends_are_taken_as_meant() {
+async fn quotes_and_newlines_around_variables_are_stripped() {
     let bucket = s3::start(|asked| {
         let said = |name| asked.headers.get(name).and_then(|value| value.to_str().ok());
         let signed = said("authorization").unwrap_or_default();
@@ -105,7 +105,7 @@ async fn variables_with_quotes_and_line_ends_are_taken_as_meant() {
 
 /// A Secret's variables configure the destination, and the pod's workload identity provides the credentials.
 #[tokio::test(flavor = "multi_thread")]
-async fn identities_go_with_the_variables_that_they_need() {
+async fn workload_identity_combines_with_endpoint_and_account_variables() {
     let soon = jiff::Timestamp::now() + Duration::from_hours(1);
     let credentials = format!(
         "{{\"AccessKeyId\":\"pod\",\"SecretAccessKey\":\"s\",\"Token\":\"t\",\"Expiration\":\"{soon}\"}}"
@@ -207,7 +207,7 @@ async fn with_tls(bucket: &s3::Bucket, authority: &Authority) -> String {
 
 /// The request is that of `web_identity` in <https://github.com/apache/arrow-rs-object-store/blob/v0.14.2/src/aws/credential.rs>.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_web_identity_gets_its_role_and_its_token_is_shown_to_nobody() {
+async fn web_identity_assumes_its_role_and_errors_do_not_leak_the_token() {
     let role = "<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResult><Credentials><AccessKeyId>role</AccessKeyId>\
                 <SecretAccessKey>s</SecretAccessKey><SessionToken>t</SessionToken><Expiration>2100-01-01T00:00:00Z</Expiration>\
                 </Credentials></AssumeRoleWithWebIdentityResult></AssumeRoleWithWebIdentityResponse>";
@@ -268,7 +268,7 @@ async fn a_web_identity_gets_its_role_and_its_token_is_shown_to_nobody() {
 /// Simulates a bucket with ransomware protection: objects cannot be overwritten or deleted, and uploads need
 /// a checksum.
 #[tokio::test(flavor = "multi_thread")]
-async fn buckets_with_a_retention_take_every_backup() {
+async fn backups_succeed_in_a_bucket_with_a_retention_lock() {
     let (ring, _dir) = ring(3, 3, 3, 16).await;
     let client = client(&ring).await;
     let bucket = s3::start(|asked| {
@@ -316,7 +316,7 @@ async fn buckets_with_a_retention_take_every_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn under_way_a_stall_passes_and_a_refusal_ends_the_backup() {
+async fn upload_timeout_is_retried_and_permanent_error_aborts_the_backup() {
     let (ring, _dir) = ring(3, 3, 3, 16).await;
     put(&client(&ring).await, "k", "v", &Context::none()).await;
     // <https://github.com/aws/aws-sdk-js/issues/4573>
@@ -348,7 +348,7 @@ async fn under_way_a_stall_passes_and_a_refusal_ends_the_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_that_a_backup_does_not_have_are_errors_that_tell_those_that_it_has() {
+async fn restore_of_an_unknown_bucket_or_prefix_fails_with_existing_names() {
     let (ring, _dir) = ring(3, 3, 3, 16).await;
     let orders = client(&ring).await.with_bucket("orders");
     put(&orders, "User-1", "v", &Context::none()).await;

@@ -11,7 +11,7 @@ use tokio::process::Command;
 use tonic::{Code, Status};
 
 #[tokio::test]
-async fn d1_put_get_siblings_resolve_delete() {
+async fn key_is_put_read_with_siblings_resolved_and_deleted() {
     let cluster = Cluster::start(3).await;
     run(&cluster, &["put", "cart", "potato"]).await.good();
     run(&cluster, &["put", "cart", "onion"]).await.good();
@@ -104,7 +104,7 @@ async fn binary_keys_and_values_from_files_and_standard_input() {
 }
 
 #[tokio::test]
-async fn errors_say_what_was_attempted_and_what_to_do() {
+async fn errors_report_the_failed_operation_and_a_remedy() {
     let cluster = Cluster::start(1).await;
     let node = &cluster.nodes[0];
     let failures = [
@@ -174,7 +174,7 @@ async fn usage_errors_help_and_version() {
 }
 
 #[tokio::test]
-async fn k31_as_a_kubectl_plugin() {
+async fn help_shows_kubectl_usage_when_run_as_a_plugin() {
     let directory = tempfile::tempdir().unwrap();
     let plugin = directory.path().join("kubectl-dynamo");
     std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_dynamoctl"), &plugin).unwrap();
@@ -197,7 +197,7 @@ async fn import(cluster: &Cluster, file: &Path, text: &str, more: &[&str]) -> Ra
 }
 
 #[tokio::test]
-async fn import_and_export_give_back_what_was_put() {
+async fn import_and_export_round_trip() {
     let cluster = Cluster::start(3).await;
     let directory = tempfile::tempdir().unwrap();
     let file = |name: &str| directory.path().join(name);
@@ -252,7 +252,7 @@ async fn import_and_export_give_back_what_was_put() {
 }
 
 #[tokio::test]
-async fn import_tells_the_lines_that_it_cannot_use() {
+async fn import_reports_invalid_and_rejected_lines() {
     let cluster = Cluster::start(3).await;
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("in.ndjson");
@@ -318,7 +318,7 @@ async fn import_overwrite_supersedes_and_standard_input_is_read() {
 }
 
 #[tokio::test]
-async fn a_reader_that_goes_away_is_no_failure() {
+async fn export_exits_successfully_on_a_broken_pipe() {
     let cluster = Cluster::start(3).await;
     let directory = tempfile::tempdir().unwrap();
     import(&cluster, &directory.path().join("in.ndjson"), &ndjson(5000), &[])
@@ -336,7 +336,7 @@ async fn a_reader_that_goes_away_is_no_failure() {
 }
 
 #[tokio::test]
-async fn bench_lite_counts_what_it_did() {
+async fn bench_lite_reports_operation_counts() {
     let cluster = Cluster::start(3).await;
     let arguments = [
         "bench-lite",
@@ -378,7 +378,7 @@ async fn bench_lite_counts_what_it_did() {
 }
 
 #[tokio::test]
-async fn k31_ring_members_preference_list_status_inspect() {
+async fn ring_members_preference_list_status_and_inspect_show_cluster_state() {
     let admin = admin::start().await;
     let run = |arguments: &'static [&'static str]| {
         let mut command = command(&["127.0.0.1:1".to_owned()]);
@@ -455,7 +455,7 @@ async fn k31_ring_members_preference_list_status_inspect() {
 
 /// Templates set a variable to the empty string when they have no value for it.
 #[tokio::test]
-async fn an_empty_variable_says_nothing() {
+async fn empty_environment_variables_are_ignored() {
     let admin = admin::start().await;
     let mut command = command(&["127.0.0.1:1".to_owned()]);
     for name in ["DYNAMO_BUCKET", "DYNAMO_CLUSTER", "DYNAMO_CREDENTIALS"] {
@@ -467,7 +467,7 @@ async fn an_empty_variable_says_nothing() {
 
 /// Scripts that wait for a cluster rely on the exit code.
 #[tokio::test]
-async fn k31_a_status_begins_with_what_is_true_for_keys() {
+async fn status_reports_key_availability_first_and_in_its_exit_code() {
     let waits = Availability {
         partitions: 8,
         unreadable: 8,

@@ -136,7 +136,7 @@ async fn a_failed_export_leaves_the_file_as_it_was() {
 }
 
 #[tokio::test]
-async fn what_could_be_read_of_a_bucket_takes_no_whole_file_s_place() {
+async fn partial_export_does_not_overwrite_an_existing_file() {
     let cluster = Cluster::start(1).await;
     let folder = Folder::new();
     load(&cluster, "ndjson", &lines(&[("a", "1")]), &[]).await.good();
@@ -184,7 +184,7 @@ async fn an_interrupted_export_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn standard_output_is_written_on_by_all_its_names() {
+async fn export_writes_to_stdout_for_dash_and_device_paths() {
     let cluster = Cluster::start(3).await;
     load(&cluster, "ndjson", GOOD, &[]).await.good();
     for name in ["-", "/dev/stdout", "/dev/fd/1"] {
@@ -198,7 +198,7 @@ async fn standard_output_is_written_on_by_all_its_names() {
 }
 
 #[tokio::test]
-async fn expiry_and_siblings_come_back_as_they_were_also_twice() {
+async fn expiry_and_siblings_round_trip_and_reimport_is_idempotent() {
     let cluster = Cluster::start(3).await;
     let text = format!(
         "{{\"key\":\"a\",\"value\":\"1\",\"expires_at_ms\":{EXPIRY_MS}}}\n\
@@ -227,7 +227,7 @@ async fn expiry_and_siblings_come_back_as_they_were_also_twice() {
 }
 
 #[tokio::test]
-async fn to_import_again_renews_what_the_bucket_lets_expire() {
+async fn reimport_renews_the_bucket_ttl() {
     let cluster = Cluster::start(3).await;
     cluster.state.expiring.store(true, Ordering::SeqCst);
     let text = lines(&[("a", "1"), ("b", "2")]);
@@ -256,7 +256,7 @@ async fn to_import_again_renews_what_the_bucket_lets_expire() {
 }
 
 #[tokio::test]
-async fn values_of_data_types_end_as_the_file_says_or_as_the_bucket_does_anew() {
+async fn imported_crdts_use_the_file_expiry_or_a_renewed_bucket_ttl() {
     let cluster = Cluster::start(3).await;
     cluster.state.expiring.store(true, Ordering::SeqCst);
     let typed = [
@@ -307,7 +307,7 @@ async fn values_of_data_types_end_as_the_file_says_or_as_the_bucket_does_anew() 
 }
 
 #[tokio::test]
-async fn values_of_data_types_come_back_as_they_were_also_twice() {
+async fn crdts_round_trip_and_reimport_is_idempotent() {
     let cluster = Cluster::start(3).await;
     let update = |line: &'static str| {
         let cluster = &cluster;
@@ -343,7 +343,7 @@ async fn values_of_data_types_come_back_as_they_were_also_twice() {
 }
 
 #[tokio::test]
-async fn of_a_key_that_comes_again_the_last_line_holds() {
+async fn last_line_of_a_duplicate_key_wins_with_overwrite() {
     let cluster = Cluster::start(3).await;
     // Repeat keys both on adjacent lines and far apart, in different batches.
     let numbers: Vec<_> = (0..900)
@@ -367,7 +367,7 @@ async fn of_a_key_that_comes_again_the_last_line_holds() {
 }
 
 #[tokio::test]
-async fn standard_error_is_json_where_json_is_asked_for() {
+async fn stderr_is_json_when_json_output_is_selected() {
     let cluster = Cluster::start(1).await;
     let text = format!(
         "{}not json\n{}",
@@ -396,7 +396,7 @@ async fn standard_error_is_json_where_json_is_asked_for() {
 }
 
 #[tokio::test]
-async fn an_import_outlasts_an_outage_and_gives_up_when_nothing_moves() {
+async fn import_survives_an_outage_and_aborts_without_progress() {
     let cluster = Cluster::start(1).await;
     let text: String = (0..500)
         .map(|number| lines(&[(&format!("k{number}"), "v")]))
@@ -435,7 +435,7 @@ async fn an_import_outlasts_an_outage_and_gives_up_when_nothing_moves() {
 }
 
 #[tokio::test]
-async fn a_file_is_read_by_its_name_and_content() {
+async fn import_detects_the_format_from_file_name_and_content() {
     let cluster = Cluster::start(3).await;
     let folder = Folder::new();
     let import = |name: &'static str, bytes: Vec<u8>, more: &'static [&'static str]| {

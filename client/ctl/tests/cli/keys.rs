@@ -20,7 +20,7 @@ async fn filled(keys: &[&[u8]]) -> Cluster {
 }
 
 #[tokio::test]
-async fn names_are_listed_a_line_each_and_exactly_for_programs() {
+async fn keys_are_escaped_in_text_and_exact_in_machine_readable_output() {
     let cluster = filled(&[b"a\x1b[31m", b"cart:1", b"cart:2", b"\xff"]).await;
     let listed = run(&cluster, &["keys"]).await.good();
     assert_eq!(listed.text(), "a\\u{1b}[31m\ncart:1\ncart:2\nbase64:/w==\n");
@@ -46,7 +46,7 @@ async fn names_are_listed_a_line_each_and_exactly_for_programs() {
 }
 
 #[tokio::test]
-async fn many_keys_are_shown_before_they_are_deleted() {
+async fn bulk_delete_previews_keys_and_requires_confirmation() {
     let cluster = filled(&[b"cart:1", b"cart:2", b"other"]).await;
     let keys = || async { run(&cluster, &["keys"]).await.good().text() };
     // Without a terminal to confirm on, nothing is deleted.

@@ -21,7 +21,7 @@ async fn value(cluster: &Cluster, key: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_dump_of_redis_is_piped_in_also_twice() {
+async fn redis_dump_is_imported_from_stdin_idempotently() {
     let cluster = Cluster::start(3).await;
     let dump = b"{\"db\":0,\"key\":\"greeting\",\"ttl\":-1,\"type\":\"string\",\"value\":\"hello\",\"size\":5}\n\
                  {\"db\":0,\"key\":\"session:1\",\"ttl\":3600,\"type\":\"string\",\"value\":\"alice\",\"size\":5}\n\
@@ -37,7 +37,7 @@ async fn a_dump_of_redis_is_piped_in_also_twice() {
 }
 
 #[tokio::test]
-async fn files_are_compressed_as_their_names_say_and_damage_is_an_error() {
+async fn export_compresses_by_extension_and_import_rejects_truncated_files() {
     let cluster = Cluster::start(3).await;
     let folder = tempfile::tempdir().unwrap();
     load(
@@ -67,7 +67,7 @@ async fn files_are_compressed_as_their_names_say_and_damage_is_an_error() {
 }
 
 #[tokio::test]
-async fn numbers_become_what_the_bucket_holds_and_leave_it_as_numbers() {
+async fn csv_numbers_round_trip_through_a_counter_bucket() {
     let cluster = Cluster::start(1).await;
     let refused = |reason| Act::Fail(not_applied(Code::InvalidArgument, reason));
     // The bucket rejects plain values. The import then probes its type: a counter update fails only on its
@@ -87,7 +87,7 @@ async fn numbers_become_what_the_bucket_holds_and_leave_it_as_numbers() {
 }
 
 #[tokio::test]
-async fn times_in_seconds_are_taken_and_unclear_ones_refused() {
+async fn expiry_in_seconds_is_accepted_and_ambiguous_values_are_rejected() {
     let cluster = Cluster::start(1).await;
     let csv = b"key,value,expires_at_ms\ns,1,4000000000\nnever,1,0\n";
     load(&cluster, csv, &["--format", "csv"]).await.good();
@@ -100,7 +100,7 @@ async fn times_in_seconds_are_taken_and_unclear_ones_refused() {
 }
 
 #[tokio::test]
-async fn a_prefix_that_nobody_has_is_an_error_and_a_listing_says_that_it_is_empty() {
+async fn unmatched_prefix_fails_an_export_and_is_noted_by_a_listing() {
     let cluster = Cluster::start(1).await;
     load(&cluster, b"{\"key\":\"a\",\"value\":\"1\"}\n", &[])
         .await

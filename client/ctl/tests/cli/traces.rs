@@ -56,7 +56,7 @@ async fn collector() -> (Collector, String) {
 }
 
 #[tokio::test]
-async fn a_traced_put_shows_its_coordinator_and_replicas_and_others_are_not_traced() {
+async fn only_traced_puts_emit_coordinator_and_replica_spans() {
     let (collector, address) = collector().await;
     let dir = tempfile::tempdir().unwrap();
     let mut settings = Settings::new(dir.path(), program("dynamo-node", None).unwrap());

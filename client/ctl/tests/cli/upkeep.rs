@@ -5,7 +5,7 @@ use crate::runner::{ask, command, has, run, run_with};
 use crate::support::{self, Act, Cluster, FakeNode, Seen};
 
 #[tokio::test]
-async fn d53_d54_data_types_are_updated_and_shown() {
+async fn data_types_are_updated_and_shown() {
     let cluster = Cluster::start(3).await;
     run(&cluster, &["update", "counter", "page", "+2"]).await.good();
     run(&cluster, &["update", "counter", "page", "-5"]).await.good();
@@ -104,7 +104,7 @@ async fn d53_d54_data_types_are_updated_and_shown() {
 }
 
 #[tokio::test]
-async fn d53_an_update_is_repeated_with_its_op_id() {
+async fn update_retried_with_the_same_op_id_is_applied_once() {
     let cluster = Cluster::start(3).await;
     // Retries within one run reuse the op ID, and a script can reuse it in another run.
     cluster.nodes[0].script([Act::ServeThen(support::partial(1))]);
@@ -123,7 +123,7 @@ async fn d53_an_update_is_repeated_with_its_op_id() {
 }
 
 #[tokio::test]
-async fn d17_d35_put_takes_a_time_to_live_and_zones() {
+async fn put_sends_ttl_and_zones() {
     let cluster = Cluster::start(1).await;
     let arguments = [
         "put", "k", "v", "--ttl", "30s", "--zones", "2", "--pw", "1", "--dw", "1",
@@ -140,7 +140,7 @@ async fn d17_d35_put_takes_a_time_to_live_and_zones() {
 }
 
 #[tokio::test]
-async fn d36_hints_of_one_node_and_of_all() {
+async fn hints_are_shown_for_one_node_or_all_nodes() {
     let admin = admin::start().await;
     let shown = ask(&admin, &["hints"]).await.good().text();
     assert!(
@@ -175,7 +175,7 @@ async fn d36_hints_of_one_node_and_of_all() {
 }
 
 #[tokio::test]
-async fn d38_exchanges_and_repair() {
+async fn exchanges_and_repair_commands_report_anti_entropy_results() {
     let admin = admin::start().await;
     let shown = ask(&admin, &["exchanges"]).await.good().text();
     assert!(has(&shown, "n2 3 1 3m"), "{shown}");
@@ -217,7 +217,7 @@ async fn d38_exchanges_and_repair() {
 }
 
 #[tokio::test]
-async fn d66_tasks_are_paused_and_resumed() {
+async fn background_tasks_are_paused_and_resumed() {
     let admin = admin::start().await;
     let shown = ask(&admin, &["tasks"]).await.good().text();
     assert!(
@@ -243,7 +243,7 @@ async fn d66_tasks_are_paused_and_resumed() {
 }
 
 #[tokio::test]
-async fn d48_buckets_are_set_piece_by_piece_and_listed() {
+async fn bucket_policies_are_updated_incrementally_and_listed() {
     let admin = admin::start().await;
     let arguments = [
         "bucket",
@@ -314,7 +314,7 @@ async fn d48_buckets_are_set_piece_by_piece_and_listed() {
 }
 
 #[tokio::test]
-async fn a_bucket_is_dropped_after_a_look_at_it() {
+async fn bucket_drop_shows_the_size_and_requires_confirmation() {
     let admin = admin::start().await;
     let cluster = Cluster::start(3).await;
     let put = ["put", "k", "v", "--bucket", "sessions"];
@@ -363,7 +363,7 @@ async fn delete_policy_reports_unreached_members_and_older_releases() {
 }
 
 #[tokio::test]
-async fn k39_an_upgrade_is_finished_only_with_a_yes() {
+async fn finish_upgrade_requires_confirmation() {
     let admin = admin::start().await;
     for _ in 0..2 {
         let looked = ask(&admin, &["finish-upgrade"]).await.good().text();
@@ -382,7 +382,7 @@ async fn k39_an_upgrade_is_finished_only_with_a_yes() {
 }
 
 #[tokio::test]
-async fn d10_locate_lists_primaries_and_hints() {
+async fn locate_lists_primaries_and_hints() {
     let admin = admin::start().await;
     let shown = ask(&admin, &["locate", "cart", "--ttl", "5"]).await.good().text();
     assert!(has(&shown, "n3 hint n2 00000000000000ab 1 no"), "{shown}");
@@ -395,7 +395,7 @@ async fn d10_locate_lists_primaries_and_hints() {
 }
 
 #[tokio::test]
-async fn completions_know_the_nested_commands() {
+async fn shell_completions_include_nested_commands() {
     let cluster = Cluster::start(1).await;
     let bash = run(&cluster, &["completion", "bash"]).await.good().text();
     for word in [
@@ -413,7 +413,7 @@ async fn completions_know_the_nested_commands() {
 }
 
 #[tokio::test]
-async fn a_loss_is_accepted_only_with_a_yes() {
+async fn accept_loss_requires_confirmation() {
     let admin = admin::start().await;
     let refused = ask(&admin, &["accept-loss"]).await;
     assert!(
@@ -433,7 +433,7 @@ async fn a_loss_is_accepted_only_with_a_yes() {
 }
 
 #[tokio::test]
-async fn a_store_is_salvaged_only_with_a_yes_and_what_was_not_merged_is_told() {
+async fn salvage_requires_confirmation_and_reports_unmerged_records() {
     let admin = admin::start().await;
     let counted = ask(&admin, &["salvage", "set-aside-1"]).await.good().text();
     assert!(
@@ -458,7 +458,7 @@ async fn a_store_is_salvaged_only_with_a_yes_and_what_was_not_merged_is_told() {
 }
 
 #[tokio::test]
-async fn copies_become_a_cluster_of_their_own_by_one_word() {
+async fn new_cluster_and_moved_commands_activate_cloned_nodes() {
     let (one, other) = (admin::start().await, admin::start().await);
     let told = ask(&one, &["new-cluster"]).await.good().text();
     assert!(told.contains("now belongs to cluster 09090909-"), "{told}");

@@ -38,7 +38,7 @@ async fn end(child: Child) -> (Option<i32>, String) {
 }
 
 #[tokio::test]
-async fn d15_each_event_is_one_harmless_line_at_once_until_nobody_reads() {
+async fn watch_flushes_one_escaped_line_per_event_until_stdout_closes() {
     let cluster = Cluster::start(1).await;
     let (child, mut lines) = start(
         command(&cluster.addresses()),
@@ -61,7 +61,7 @@ async fn d15_each_event_is_one_harmless_line_at_once_until_nobody_reads() {
 }
 
 #[tokio::test]
-async fn d15_a_watch_says_when_it_hears_less_and_ends_quietly_at_ctrl_c() {
+async fn watch_reports_missing_replicas_and_exits_quietly_on_sigint() {
     let cluster = Cluster::start(1).await;
     let (mut child, mut lines) = start(command(&cluster.addresses()), &["watch", "flag", "-o", "json"]);
     let mut notes = BufReader::new(child.stderr.take().unwrap()).lines();
@@ -81,7 +81,7 @@ async fn d15_a_watch_says_when_it_hears_less_and_ends_quietly_at_ctrl_c() {
 }
 
 #[tokio::test]
-async fn d15_a_watch_that_is_refused_fails() {
+async fn rejected_watch_exits_with_an_error() {
     let cluster = Cluster::start(1).await;
     let (child, _lines) = start(command(&cluster.addresses()), &["watch", "flag"]);
     let refusal = status(Code::PermissionDenied, "NOT_GRANTED", Vec::new());
@@ -94,7 +94,7 @@ async fn d15_a_watch_that_is_refused_fails() {
 }
 
 #[tokio::test]
-async fn d15_a_watch_of_real_nodes_goes_on_after_their_restart_and_tells_expiry() {
+async fn watch_resumes_after_a_cluster_restart_and_reports_expiry() {
     let (mut ring, _dir) = ring(3, 3, 3, 8).await;
     ctl(&ring, &["put", "flag:a", "on", "-w", "all"]).await.good();
     let (_child, mut lines) = start(against(&ring), &["watch", "--prefix", "flag:"]);
@@ -121,7 +121,7 @@ async fn d15_a_watch_of_real_nodes_goes_on_after_their_restart_and_tells_expiry(
 }
 
 #[tokio::test]
-async fn d12_a_script_makes_its_bucket_creates_a_key_once_and_touches_it() {
+async fn script_can_ensure_a_bucket_put_conditionally_and_touch_a_key() {
     let (ring, _dir) = ring(1, 1, 1, 8).await;
     let run = async |line: &str| ctl(&ring, &line.split(' ').collect::<Vec<_>>()).await;
     for _ in 0..2 {

@@ -50,7 +50,7 @@ async fn changed(ring: &LocalRing, how: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d70_a_member_dies_and_one_joins_and_no_write_is_missing() {
+async fn backup_misses_no_write_when_one_member_crashes_and_another_joins() {
     const KEYS: u64 = 200_000;
     let garage = Garage::start().await;
     let (mut old, _dir) = ring(6, 3, 3, 64).await;
@@ -80,7 +80,7 @@ async fn d70_a_member_dies_and_one_joins_and_no_write_is_missing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d70_a_zone_that_was_cut_off_and_died_is_named_and_takes_only_its_own_writes_along() {
+async fn backup_reports_a_lost_zone_and_misses_only_its_unreplicated_writes() {
     let garage = Garage::start().await;
     let (mut old, _dir) = ring(6, 3, 3, 64).await;
     import(&old, 0..10_000, "a", &[]).await;
@@ -143,7 +143,7 @@ async fn d70_a_zone_that_was_cut_off_and_died_is_named_and_takes_only_its_own_wr
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d70_what_was_deleted_and_reaped_between_backups_does_not_return() {
+async fn keys_garbage_collected_between_backups_are_not_resurrected() {
     let garage = Garage::start().await;
     let folder = tempfile::tempdir().unwrap();
     let settings = folder.path().join("node.yaml");
@@ -203,7 +203,7 @@ async fn listed(garage: &Garage, ring: &LocalRing) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d70_two_hundred_races_leave_only_backups_that_are_whole() {
+async fn concurrent_backup_commands_leave_only_intact_backups() {
     let garage = Garage::start().await;
     let (ring, _dir) = ring(3, 3, 3, 16).await;
     let client = client(&ring).await;
@@ -249,7 +249,7 @@ async fn d70_two_hundred_races_leave_only_backups_that_are_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d70_a_partial_restore_takes_no_write_of_others() {
+async fn partial_restore_loses_no_concurrent_write() {
     let garage = Garage::start().await;
     let (ring, _dir) = ring(3, 3, 3, 16).await;
     import(&ring, 0..2_000, "old", &[]).await;
@@ -324,7 +324,7 @@ fn all_files(folder: &Path) -> Vec<PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d70_a_thousand_flipped_bytes_are_found() {
+async fn verify_detects_a_thousand_random_byte_corruptions() {
     let (ring, _dir) = ring(3, 3, 3, 16).await;
     import(&ring, 0..2_000, "a", &[]).await;
     let place = tempfile::tempdir().unwrap();

@@ -60,7 +60,7 @@ async fn p99(ring: &LocalRing) -> [u64; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d70_a_million_records() {
+async fn million_records_are_backed_up_incrementally_and_restored() {
     let garage = Garage::start().await;
     let (old, _dir) = ring(6, 3, 3, 64).await;
     let records = records();
@@ -99,7 +99,7 @@ async fn d70_a_million_records() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d70_clients_hardly_notice_a_backup() {
+async fn backup_raises_client_p99_latency_by_less_than_half() {
     let garage = Garage::start().await;
     let (old, _dir) = ring(3, 3, 3, 64).await;
     import(&old, 0..records(), "a", &[]).await;

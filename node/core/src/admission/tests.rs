@@ -25,7 +25,7 @@ fn load(admission: &mut Admission, latency_us: u64, from_ms: u64) {
 }
 
 #[test]
-fn an_idle_foreground_leaves_all_the_room() {
+fn background_work_runs_at_full_rate_when_foreground_is_idle() {
     let mut admission = Admission::new(LIMITS);
     for second in 1..5 {
         let done = done_in_a_second(&mut admission, Task::Hints, second * 1000);
@@ -34,7 +34,7 @@ fn an_idle_foreground_leaves_all_the_room() {
 }
 
 #[test]
-fn a_backup_goes_slower_while_clients_ask() {
+fn backup_is_throttled_under_client_load() {
     let mut admission = Admission::new(LIMITS);
     let idle = done_in_a_second(&mut admission, Task::Backup, 1000);
     assert!((900..=1110).contains(&idle), "{idle}");
@@ -53,7 +53,7 @@ fn a_backup_goes_slower_while_clients_ask() {
 
 /// Background work backs off within seconds, ramps up slowly, and never stops entirely.
 #[test]
-fn d66_background_work_yields_to_a_slow_foreground_and_comes_back() {
+fn background_work_backs_off_under_high_latency_and_recovers() {
     let mut admission = Admission::new(LIMITS);
     let mut rates = Vec::new();
     for second in 1..=8 {
@@ -92,7 +92,7 @@ fn one_slow_request_in_a_thousand_is_not_the_99th_percentile() {
 }
 
 #[test]
-fn bytes_cost_as_operations_do() {
+fn bytes_count_against_the_operation_budget() {
     let mut admission = Admission::new(LIMITS);
     assert_eq!(admission.take(Task::Hints, 0, 4 << 20, 1000), Ok(()));
     // 4 MiB cost 1024 operations. At 1000 per second, the next grant takes about a second.
@@ -105,7 +105,7 @@ fn bytes_cost_as_operations_do() {
 }
 
 #[test]
-fn a_paused_task_waits_and_the_others_go_on() {
+fn pausing_a_task_does_not_block_other_tasks() {
     let mut admission = Admission::new(LIMITS);
     admission.pause(Task::Exchange, true);
     assert!(admission.is_paused(Task::Exchange));
@@ -145,7 +145,7 @@ fn tasks_share_the_budget() {
 }
 
 #[test]
-fn every_latency_lies_in_its_bucket() {
+fn histogram_bucket_bounds_latency_within_25_percent() {
     for latency_us in [1, 2, 3, 4, 5, 7, 8, 9, 1000, 50_000, 1_000_000, 3_000_000_000] {
         let bucket = bucket(latency_us);
         assert!(upper_us(bucket) >= latency_us, "{latency_us}");

@@ -91,7 +91,7 @@ type Situation = (
 );
 
 #[test]
-fn each_situation_is_told_as_it_is() {
+fn availability_summary_matches_each_failure_scenario() {
     let usual = || vec![needs(&[], 3, 2, 2)];
     let and = |special: QuorumNeeds| vec![needs(&[], 3, 2, 2), special];
     let recovers = MemberReport {
@@ -302,7 +302,7 @@ fn each_situation_is_told_as_it_is() {
 }
 
 #[test]
-fn what_people_have_to_type_comes_with_what_only_they_can_decide() {
+fn command_is_suggested_only_when_manual_intervention_is_needed() {
     let usual = [needs(&[], 3, 2, 2)];
     let told = |except| judged(&ring(3, 16, 3), &usual, except);
     assert_eq!(told(vec![(1, None), (2, None)]).command, None);
@@ -354,7 +354,7 @@ fn only_the_partitions_that_miss_a_quorum_are_counted() {
 
 /// When no member accepts hints, a write needs a quorum of primaries.
 #[test]
-fn a_spent_budget_of_hints_is_missed_as_soon_as_two_are_away() {
+fn exhausted_hint_budget_fails_writes_when_two_primaries_are_down() {
     let declines = Some(MemberReport {
         declines_hints: true,
         ..MemberReport::default()
@@ -370,7 +370,7 @@ fn a_spent_budget_of_hints_is_missed_as_soon_as_two_are_away() {
 }
 
 #[test]
-fn while_the_ring_changes_writes_need_the_new_holders_too() {
+fn write_availability_includes_new_replicas_during_ring_transition() {
     let mut transition = ring(3, 16, 3);
     let target = DesiredRing {
         members: (0..4).map(member).collect(),
@@ -393,7 +393,7 @@ fn while_the_ring_changes_writes_need_the_new_holders_too() {
 }
 
 #[test]
-fn a_set_of_partitions_is_what_the_message_has() {
+fn partition_set_round_trips_as_a_bitmap() {
     let set: PartitionSet = [PartitionId(0), PartitionId(9)].into_iter().collect();
     assert_eq!(set.as_bytes(), [1, 2]);
     let again = PartitionSet::from_bytes(set.as_bytes());

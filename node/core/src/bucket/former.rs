@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn only_numbers_that_concern_writes_are_remembered_and_each_once() {
+    fn policy_history_records_each_former_write_quorum_once() {
         let mut former = FormerPolicies::default();
         let [usual, one] = [numbers("a", None, None), numbers("a", Some(1), None)];
         let short_lived = BucketPolicy {

@@ -21,14 +21,14 @@ fn full() -> BucketPolicy {
 }
 
 #[test]
-fn policies_are_read_as_they_were_written() {
+fn policy_encoding_round_trips() {
     for policy in [policy("a", 1), full()] {
         assert_eq!(BucketPolicy::decode(policy.encode()), Ok(policy));
     }
 }
 
 #[test]
-fn what_no_encoder_writes_is_refused() {
+fn decode_rejects_invalid_policy_fields() {
     let framed = |body: &[u8]| {
         let mut out = Vec::new();
         seal_frame(&mut out, FORMAT_VERSION, |out| out.extend_from_slice(body));
@@ -51,7 +51,7 @@ fn what_no_encoder_writes_is_refused() {
 }
 
 #[test]
-fn each_field_has_its_rule() {
+fn policy_check_validates_name_version_ttl_and_quorum() {
     assert_eq!(full().check(), Ok(()));
     for (name, good) in [("", false), ("a-0", true), ("A", false), ("a.b", false)] {
         assert_eq!(policy(name, 1).check().is_ok(), good, "{name}");
@@ -70,7 +70,7 @@ fn each_field_has_its_rule() {
 }
 
 #[test]
-fn a_bucket_s_numbers_replace_the_cluster_s() {
+fn bucket_quorum_overrides_cluster_quorum() {
     let configured = Quorum::new(3, 1, 3).unwrap();
     let numbers = |policy: BucketPolicy| {
         policy
@@ -95,7 +95,7 @@ fn a_bucket_s_numbers_replace_the_cluster_s() {
 }
 
 #[test]
-fn a_change_is_one_version_ahead() {
+fn policy_update_requires_the_next_version() {
     let mut all = Buckets::new();
     assert_eq!(all.policy("a"), BucketPolicy::unset("a"));
     assert!(matches!(
@@ -125,7 +125,7 @@ fn a_change_is_one_version_ahead() {
 }
 
 #[test]
-fn there_are_a_thousand_buckets_at_most() {
+fn new_policy_is_rejected_at_the_bucket_limit() {
     let mut all = Buckets::new();
     for index in 0..BUCKETS_MAX {
         all.put(policy(&format!("b{index}"), 1)).unwrap();

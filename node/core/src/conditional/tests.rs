@@ -76,7 +76,7 @@ fn asked(context: &Seen) -> ConditionalWrite<'_> {
 }
 
 #[test]
-fn a_write_needs_that_nothing_else_is_there() {
+fn conditional_write_requires_context_to_match_current_state() {
     let nothing = Seen::new();
     let mut node = Node::new(1);
     let judged = |node: &Node, context: &Seen, now_ms: u64| {
@@ -173,7 +173,7 @@ fn lww_value(deltas: &[&KeyState]) -> Option<Bytes> {
 }
 
 #[test]
-fn d3_lww_delete_keeps_newer_puts_and_conditional_puts_whatever_its_coordinator_holds() {
+fn lww_delete_keeps_newer_plain_and_conditional_puts_at_any_coordinator() {
     for (is_conditional, held) in [false, true]
         .into_iter()
         .flat_map(|kind| [(kind, 0), (kind, 1), (kind, 2)])
@@ -208,7 +208,7 @@ fn d3_lww_delete_keeps_newer_puts_and_conditional_puts_whatever_its_coordinator_
 }
 
 #[test]
-fn d3_lww_delete_does_not_uncover_an_overwritten_value() {
+fn lww_delete_does_not_resurrect_an_overwritten_value() {
     let late_hint = lww_put(&mut Node::new(1), "late hint", NOW_MS - 60_000);
     let overwritten = lww_put(&mut Node::new(2), "overwritten", NOW_MS - 1);
     let mut node = Node::new(3);
@@ -219,7 +219,7 @@ fn d3_lww_delete_does_not_uncover_an_overwritten_value() {
 }
 
 #[test]
-fn a_retry_finds_the_first_attempt_beside_whatever_else_is_there() {
+fn conditional_retry_finds_its_first_attempt_among_siblings() {
     let nothing = Seen::new();
     let mut node = Node::new(1);
     let mut first = update("mine", &nothing);
@@ -248,7 +248,7 @@ fn a_retry_finds_the_first_attempt_beside_whatever_else_is_there() {
 }
 
 #[test]
-fn looks_and_writes_have_a_primary_in_common() {
+fn conditional_read_and_write_quorums_share_a_primary() {
     for n in 1..=6 {
         for r in 1..=n {
             for w in 1..=n {
@@ -268,7 +268,7 @@ fn looks_and_writes_have_a_primary_in_common() {
 }
 
 #[test]
-fn the_first_primary_in_reach_coordinates_and_never_a_fallback() {
+fn coordinator_is_first_reachable_primary_and_never_a_fallback() {
     let candidate = |name: &str, reachable| Candidate {
         member: MemberId::new(name).unwrap(),
         zone: Zone::default(),
@@ -288,7 +288,7 @@ fn the_first_primary_in_reach_coordinates_and_never_a_fallback() {
 
 /// The concurrent put wins on any coordinator, for any clock skew within the tolerated limit.
 #[test]
-fn where_the_last_write_wins_a_put_that_came_meanwhile_does() {
+fn concurrent_lww_put_wins_over_conditional_write() {
     for behind_ms in [0, 1, STAMP_AHEAD_MS_MAX - 1] {
         let (mut one, mut other) = (Node::new(1), Node::new(2));
         let conflict = Conflict::Lww;
@@ -438,7 +438,7 @@ impl History {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
     #[test]
-    fn one_create_wins_at_most_and_nothing_acknowledged_is_lost(
+    fn at_most_one_create_wins_and_no_acknowledged_write_is_lost(
         steps in prop::collection::vec(step(), 1..40),
     ) {
         let mut history = History::new();

@@ -111,7 +111,7 @@ impl XorShift {
 /// Each put and delete reaches at least W = 2 of 3 replicas, page sizes are random, and one replica may fail
 /// at any time. The listing must return exactly the live keys, in order and without duplicates.
 #[test]
-fn any_two_of_three_replicas_list_what_two_of_three_acknowledged() {
+fn quorum_listing_reflects_all_acknowledged_puts_and_deletes() {
     let mut random = XorShift(0x5eed_1157);
     for round in 0..500 {
         let mut replicas = [Replica::new(), Replica::new(), Replica::new()];
@@ -152,7 +152,7 @@ fn any_two_of_three_replicas_list_what_two_of_three_acknowledged() {
 }
 
 #[test]
-fn a_listing_goes_on_after_the_last_key_of_an_earlier_one() {
+fn listing_resumes_after_the_given_position() {
     let replica: Replica = (0..20).map(|key| (position(key), value())).collect();
     let all: Vec<Position> = replica.keys().cloned().collect();
     for after in [0, 7, 19] {
@@ -165,7 +165,7 @@ fn a_listing_goes_on_after_the_last_key_of_an_earlier_one() {
 }
 
 #[test]
-fn a_source_that_is_ahead_waits() {
+fn next_page_is_requested_only_from_the_lagging_replica() {
     let long: Replica = (0..100).map(|key| (position(key), value())).collect();
     let mut listing = RangeListing::new(candidates([true; NODES]), 2, None, 0);
     let requests = listing.next_requests();
@@ -188,7 +188,7 @@ fn a_source_that_is_ahead_waits() {
 }
 
 #[test]
-fn too_few_replicas_are_said_so() {
+fn listing_reports_unavailable_with_too_few_replicas() {
     let mut listing = RangeListing::new(candidates([true, false, false]), 2, None, 0);
     assert_eq!(listing.next_requests(), []);
     let unreachable = |index| FailedReplica {
@@ -207,7 +207,7 @@ fn too_few_replicas_are_said_so() {
 }
 
 #[test]
-fn a_page_that_leads_nowhere_is_a_failure() {
+fn page_that_does_not_advance_counts_as_replica_failure() {
     let replica: Replica = (0..9).map(|key| (position(key), value())).collect();
     let good = page(&replica, None, 5);
     let stuck = ScanPage {
@@ -248,7 +248,7 @@ fn a_page_that_leads_nowhere_is_a_failure() {
 }
 
 #[test]
-fn what_one_replica_alone_says_is_not_decided() {
+fn listing_yields_no_keys_without_a_quorum_of_pages() {
     let replica: Replica = (0..9).map(|key| (position(key), value())).collect();
     let mut listing = RangeListing::new(candidates([true, true, false]), 2, None, 0);
     assert_eq!(listing.next_requests().len(), 2);
@@ -281,7 +281,7 @@ fn late_and_unknown_pages_are_ignored() {
 }
 
 #[test]
-fn positions_are_ordered_as_their_parts_and_read_back() {
+fn positions_round_trip_and_sort_by_hash_bucket_and_key() {
     let keys = [b"".as_slice(), b"a", b"a\0", b"ab", b"\0", b"\xff\xff"];
     let buckets = ["a", "a-b", "ab", "default"];
     let mut all: Vec<Position> = buckets

@@ -73,7 +73,7 @@ fn dot(incarnation: u64, epoch: u64, counter: u64) -> Dot {
 }
 
 #[test]
-fn a_record_s_dots_count_on_within_its_epoch() {
+fn dot_counter_increments_within_a_record_epoch() {
     let mut node = Node::new(1);
     let dots: Vec<Dot> = (0..3).map(|_| node.write(put("x")).dot).collect();
     assert_eq!(dots, [dot(1, 0, 1), dot(1, 0, 2), dot(1, 0, 3)]);
@@ -88,7 +88,7 @@ fn a_record_s_dots_count_on_within_its_epoch() {
 }
 
 #[test]
-fn two_records_of_a_node_have_two_epochs() {
+fn each_record_gets_its_own_epoch() {
     let mut node = Node::new(1);
     node.write(put("x"));
     (node.state, node.entry) = (None, None);
@@ -96,7 +96,7 @@ fn two_records_of_a_node_have_two_epochs() {
 }
 
 #[test]
-fn another_life_of_the_node_begins_an_epoch() {
+fn new_incarnation_starts_a_new_epoch() {
     let mut node = Node::new(1);
     node.write(put("x"));
     node.minter = Minter::new(Incarnation { generation: 2, id: 2 }, 0);
@@ -106,7 +106,7 @@ fn another_life_of_the_node_begins_an_epoch() {
 /// The epoch entry was rolled back: the record, the context, or both contain a later write of this node's
 /// actor.
 #[test]
-fn meeting_its_own_actor_beyond_its_counter_begins_an_epoch() {
+fn own_dot_beyond_the_stored_counter_starts_a_new_epoch() {
     let own = |counter| Seen::from_iter([dot(1, 0, counter)]);
     for (in_record, in_context) in [(true, false), (false, true), (true, true)] {
         let mut node = Node::new(1);
@@ -124,7 +124,7 @@ fn meeting_its_own_actor_beyond_its_counter_begins_an_epoch() {
 }
 
 #[test]
-fn knowing_its_own_writes_is_no_reason_to_begin_an_epoch() {
+fn context_with_known_own_dots_keeps_the_epoch() {
     let mut node = Node::new(1);
     let first = node.write(put("x"));
     let context = first.state.context_seen();
@@ -132,7 +132,7 @@ fn knowing_its_own_writes_is_no_reason_to_begin_an_epoch() {
 }
 
 #[test]
-fn a_forged_context_cannot_make_a_dot_that_it_covers() {
+fn new_dot_is_never_covered_by_a_forged_context() {
     let mut node = Node::new(1);
     let context: Seen = (0..5).map(|epoch| dot(1, epoch, COUNTER_MAX)).collect();
     let done = node.write(Update { context, ..put("x") });
@@ -141,7 +141,7 @@ fn a_forged_context_cannot_make_a_dot_that_it_covers() {
 }
 
 #[test]
-fn an_epoch_ends_with_its_last_counter() {
+fn counter_exhaustion_starts_a_new_epoch() {
     let mut node = Node::new(1);
     node.entry = Some(EpochEntry {
         actor: node.minter.mint(),
@@ -153,7 +153,7 @@ fn an_epoch_ends_with_its_last_counter() {
 }
 
 #[test]
-fn a_delta_is_the_write_alone() {
+fn delta_contains_only_the_new_write_and_its_context() {
     let mut node = Node::new(1);
     let seen_by_client = node.write(put("old")).dot;
     node.write(put("not seen"));
@@ -199,7 +199,7 @@ fn a_delete_is_a_write_of_a_tombstone() {
 }
 
 #[test]
-fn a_retry_gets_the_first_dot_and_sends_its_delta_again() {
+fn retry_reuses_the_original_dot_and_resends_its_delta() {
     let operation = Update {
         op_id: Some([7; 16]),
         ..put("x")
@@ -232,7 +232,7 @@ fn a_retry_gets_the_first_dot_and_sends_its_delta_again() {
 }
 
 #[test]
-fn what_only_looks_like_a_retry_is_a_write() {
+fn reused_op_id_with_different_value_or_context_is_a_new_write() {
     let operation = Update {
         op_id: Some([7; 16]),
         ..put("x")
@@ -262,7 +262,7 @@ fn what_only_looks_like_a_retry_is_a_write() {
 }
 
 #[test]
-fn only_a_write_that_adds_a_sibling_meets_the_limit() {
+fn sibling_count_limit_applies_only_to_writes_that_add_a_sibling() {
     let mut node = Node::new(1);
     let first = node.write(Update {
         op_id: Some([7; 16]),
@@ -308,7 +308,7 @@ fn only_a_write_that_adds_a_sibling_meets_the_limit() {
 }
 
 #[test]
-fn entries_are_read_as_they_were_written() {
+fn epoch_entry_round_trips_and_rejects_invalid_counters() {
     for (incarnation, epoch, counter) in [
         (0, 0, 1),
         (u64::MAX, u64::MAX, COUNTER_MAX),
@@ -441,7 +441,7 @@ impl Primary {
 /// A past clock error never hides a later write. This holds for puts and deletes, on the same or another
 /// node, for the same or a new key, with or without a context.
 #[test]
-fn a_clock_that_was_wrong_hides_no_later_write() {
+fn past_clock_skew_does_not_hide_later_lww_writes() {
     let later = Content::Value(Bytes::from_static(b"later"));
     for off_ms in [
         -50 * YEAR_MS,
@@ -498,7 +498,7 @@ fn a_clock_that_was_wrong_hides_no_later_write() {
 /// A node that missed the overwrite of a far-future timestamp still has that timestamp. The node's next write
 /// must win nevertheless.
 #[test]
-fn a_wrong_stamp_ends_with_the_first_write_that_replaces_it() {
+fn future_timestamp_does_not_propagate_to_later_lww_writes() {
     let value = |value: &'static str| Content::Value(Bytes::from_static(value.as_bytes()));
     let [mut a, mut b, mut c] = [1, 2, 3].map(Primary::new);
     a.off_ms = 3_600_000;
@@ -521,7 +521,7 @@ proptest! {
     /// Clocks jump in both directions, by seconds and by years. Ten seconds after they are corrected, the
     /// last write wins, regardless of its coordinator and of replication delays.
     #[test]
-    fn once_clocks_are_right_the_last_write_wins(
+    fn last_write_wins_after_clocks_are_corrected(
         wrong in prop::collection::vec((0..3_usize, prop_oneof![-9_000..9_000_i64, -YEAR_MS..YEAR_MS]), 0..10),
         right in prop::collection::vec((0..3_usize, 1..3_000_u64, any::<[bool; 3]>()), 1..10),
     ) {
@@ -560,7 +560,7 @@ proptest! {
 
 /// A delete competes like any other write, and a retry resolves to its original write.
 #[test]
-fn a_later_tombstone_wins_and_a_retry_is_found() {
+fn lww_later_tombstone_wins_and_retry_is_deduplicated() {
     let mut node = Node::new(1);
     let attempt = |stamp| Update {
         op_id: Some([7; 16]),
@@ -631,7 +631,7 @@ fn sibling(value: &'static str) -> Sibling {
 
 /// The purpose of the sibling limit is to bound the record's size.
 #[test]
-fn only_a_write_that_adds_a_sibling_meets_the_limit_in_bytes() {
+fn sibling_byte_limit_applies_only_to_writes_that_add_a_sibling() {
     let mut node = Node::new(1);
     let caps = SiblingCaps { bytes: 10, ..CAPS };
     node.try_write(put("more than all of it"), caps).unwrap();

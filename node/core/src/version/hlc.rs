@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stamps_grow_while_the_wall_clock_is_corrected_by_seconds() {
+    fn timestamps_stay_monotonic_across_small_clock_corrections() {
         let mut clock = Hlc::default();
         let mut last = Stamp(0);
         for now_ms in [1_000, 1_000, 999, 5, 2_000, 2_000, 0] {
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn stamps_go_back_with_a_clock_that_is_put_right() {
+    fn timestamps_follow_the_wall_clock_after_a_large_correction() {
         let (now_ms, hour_ms) = (1_800_000_000_000, 3_600_000);
         let mut clock = Hlc::default();
         for wrong_ms in [
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn more_stamps_than_a_millisecond_holds_run_into_the_next_one() {
+    fn logical_counter_overflow_carries_into_the_next_millisecond() {
         let mut clock = Hlc::default();
         let first = clock.tick(7);
         for _ in 0..1 << LOGICAL_BITS {
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_time_is_not_an_overflow() {
+    fn tick_saturates_at_the_maximum_timestamp() {
         let mut clock = Hlc::new(Stamp(u64::MAX));
         assert_eq!(clock.tick(u64::MAX), Stamp(u64::MAX));
     }

@@ -88,7 +88,7 @@ mod tests {
 
     /// The threshold is 10, with 12 retired actors plus the actor of the live value.
     #[test]
-    fn as_many_retired_actors_are_dropped_as_exceed_the_threshold() {
+    fn truncation_drops_retired_actors_down_to_the_threshold() {
         let state = chain(13);
         let short = truncated(&state, 10, &|_| true).unwrap();
         assert_eq!(actors(&short), (4..=13).collect::<Vec<_>>());
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_may_write_again_or_has_a_sibling_is_kept() {
+    fn truncation_keeps_active_actors_and_actors_with_siblings() {
         let state = chain(13);
         assert_eq!(truncated(&state, 10, &|_| false), None);
         let some = truncated(&state, 10, &|actor| actor.incarnation == 7).unwrap();
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_epoch_of_the_same_incarnation_is_retired_by_itself() {
+    fn earlier_epoch_of_the_same_incarnation_is_implicitly_retired() {
         let mut state = KeyState::new();
         for epoch in [3, 5, 9] {
             let seen: Seen = state.seen().clone();
@@ -123,7 +123,7 @@ mod tests {
     /// Truncation cannot be part of a merge, because an untruncated replica restores the dots. It is still
     /// safe: a returning ancestor is only an extra sibling, and the live value is kept.
     #[test]
-    fn what_was_forgotten_comes_back_beside_the_live_value() {
+    fn truncated_ancestor_reappears_as_sibling_of_the_live_value() {
         let state = chain(3);
         let mut short = truncated(&state, 1, &|_| true).unwrap();
         short.merge(&KeyState::from_write(

@@ -31,7 +31,7 @@ fn remove_counter(name: &str) -> TypedOperation {
 }
 
 #[test]
-fn d3_delete_keeps_only_the_concurrent_update_at_any_coordinator_in_any_order() {
+fn delete_keeps_only_the_concurrent_update_at_any_coordinator_in_any_order() {
     let leaf = TypedOperation::Leaf;
     let assign = |value| leaf(LeafOperation::Assign(bytes(value)));
     let count = |name, amount| in_field(name, LeafOperation::Increment(amount));
@@ -97,7 +97,7 @@ fn d3_delete_keeps_only_the_concurrent_update_at_any_coordinator_in_any_order() 
 }
 
 #[test]
-fn d3_counter_delete_is_exact_within_the_fold_window_and_loses_nothing_beyond_it() {
+fn counter_delete_is_exact_within_fold_window_and_loses_nothing_beyond_it() {
     for with_op_ids in [false, true] {
         let mut nodes = cluster::<2>(COUNTER);
         let mut sent = 0;
@@ -177,7 +177,7 @@ fn wide_map_updates_without_op_ids_do_not_grow_the_value() {
 }
 
 #[test]
-fn d55_deleted_value_is_collectable_once_the_concurrent_update_expires_or_is_deleted() {
+fn deleted_value_is_collectable_once_concurrent_update_is_gone() {
     let mut nodes = cluster::<2>(COUNTER);
     nodes[0].write(increment(1_000), None);
     heal(&mut nodes);
@@ -201,7 +201,7 @@ fn d55_deleted_value_is_collectable_once_the_concurrent_update_expires_or_is_del
 }
 
 #[test]
-fn d17_folded_total_of_an_expired_counter_does_not_return() {
+fn folded_total_of_an_expired_counter_does_not_reappear() {
     let mut nodes = cluster::<2>(COUNTER);
     for _ in 0..300 {
         let expiring = TypedUpdate {
@@ -378,7 +378,7 @@ proptest! {
 
     /// After every step, each replica shows exactly the updates that it knows of and that no known delete saw.
     #[test]
-    fn d3_random_histories_show_exactly_the_updates_that_no_delete_saw(
+    fn random_histories_show_exactly_the_updates_that_no_delete_observed(
         is_busy in any::<bool>(),
         steps in prop::collection::vec(step(), 1..30),
     ) {

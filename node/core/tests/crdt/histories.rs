@@ -385,7 +385,7 @@ proptest! {
     /// After every step, each replica's value matches the writes it has received, with every increment
     /// counted once. All replicas eventually converge.
     #[test]
-    fn c_random_histories_count_every_acknowledged_operation_once(
+    fn random_histories_count_every_acknowledged_operation_once(
         steps in prop::collection::vec(step(), 1..50),
     ) {
         let mut world = World::new();
@@ -399,7 +399,7 @@ proptest! {
 /// Runs enough increments that op ids are constantly evicted, while deltas are lost and clients retry recent
 /// operations on other nodes.
 #[test]
-fn c_long_histories_count_every_increment_once() {
+fn long_histories_count_every_increment_once() {
     let mut random = 0x1234_5678_9abc_def1_u64;
     let mut below = move |bound: u64| {
         random ^= random << 13;

@@ -66,7 +66,7 @@ fn context(state: &KeyState, conflict: Conflict) -> Seen {
 }
 
 #[test]
-fn every_value_is_read_as_what_it_was_written_as_under_every_policy() {
+fn values_keep_their_written_type_under_every_policy() {
     let written: [(DataType, TypedOperation, ValueView); 5] = [
         (COUNTER, increment(3), ValueView::Counter(3)),
         (SET, add("potato"), set_of(&["potato"])),
@@ -112,7 +112,7 @@ fn every_value_is_read_as_what_it_was_written_as_under_every_policy() {
 
 /// Plain bytes that look like an encoded CRDT value are neither interpreted as one nor lost.
 #[test]
-fn plain_bytes_stay_plain_whatever_they_look_like() {
+fn plain_bytes_are_never_interpreted_as_a_crdt() {
     let mut counter = Replica::new(COUNTER, 1);
     counter.write(increment(3), None);
     let state = counter.state();
@@ -134,7 +134,7 @@ fn plain_bytes_stay_plain_whatever_they_look_like() {
 }
 
 #[test]
-fn an_operation_leaves_other_kinds_unless_its_client_has_seen_them() {
+fn crdt_update_keeps_plain_values_outside_its_context() {
     let mut nodes = cluster::<2>(SET);
     put(&mut nodes[0], value("milk"), &Seen::new());
     heal(&mut nodes);
@@ -165,7 +165,7 @@ fn an_operation_leaves_other_kinds_unless_its_client_has_seen_them() {
 
 /// Models two administrators who set different types for the bucket on either side of a network partition.
 #[test]
-fn values_of_two_types_are_both_kept_and_shown_one_after_the_other() {
+fn values_of_two_types_coexist_and_the_policy_selects_one() {
     let mut nodes = cluster::<2>(SET);
     apply(&mut nodes[0], SET, add("onion"), None);
     apply(&mut nodes[1], COUNTER, increment(3), None);
@@ -260,7 +260,7 @@ proptest! {
     /// For any mix of write kinds, a value disappears only if a client that had read it replaced or deleted
     /// it.
     #[test]
-    fn nothing_is_lost_unseen(steps in steps()) {
+    fn mixed_type_writes_never_lose_an_unobserved_value(steps in steps()) {
         let mut nodes = cluster::<3>(SET);
         let mut clients = [Got::default(), Got::default()];
         let (mut written, mut replaced) = (BTreeSet::new(), BTreeSet::new());

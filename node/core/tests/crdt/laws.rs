@@ -143,7 +143,7 @@ proptest! {
     }
 
     #[test]
-    fn values_are_read_as_they_were_written(
+    fn value_encoding_round_trips(
         choice in 0..TYPES.len(), writes in prop::collection::vec(written(), 1..24),
     ) {
         for value in values(TYPES[choice], &writes) {

@@ -16,7 +16,7 @@ use dynamo_core::crdt::DataType;
 
 /// Concurrent increments of a counter field by 2 and by 1 merge to 3.
 #[test]
-fn c_concurrent_increments_of_a_field_add_up() {
+fn concurrent_increments_of_a_field_add_up() {
     let mut nodes = cluster::<2>(DataType::Map);
     nodes[0].write(in_field("potato", LeafOperation::Increment(2)), None);
     nodes[1].write(in_field("potato", LeafOperation::Increment(1)), None);
@@ -39,7 +39,7 @@ fn c_concurrent_increments_of_a_field_add_up() {
 
 /// Concurrent adds to a set merge to their union.
 #[test]
-fn c_concurrent_adds_are_united() {
+fn concurrent_set_adds_merge_to_their_union() {
     let mut nodes = cluster::<2>(SET);
     nodes[0].write(add("potato"), None);
     nodes[1].write(add("onion"), None);
@@ -49,7 +49,7 @@ fn c_concurrent_adds_are_united() {
 }
 
 #[test]
-fn an_add_beats_a_removal_that_did_not_know_it() {
+fn add_wins_over_concurrent_remove() {
     let mut nodes = cluster::<2>(SET);
     nodes[0].write(add("x"), None);
     heal(&mut nodes);
@@ -67,7 +67,7 @@ fn an_add_beats_a_removal_that_did_not_know_it() {
 }
 
 #[test]
-fn a_removal_removes_what_its_context_saw_also_where_that_comes_later() {
+fn remove_applies_to_observed_adds_that_arrive_later() {
     let mut nodes = cluster::<3>(SET);
     nodes[0].write(add("x"), None);
     nodes[0].write(add("y"), None);
@@ -88,7 +88,7 @@ fn a_removal_removes_what_its_context_saw_also_where_that_comes_later() {
 /// A client that adds without a context has not seen earlier adds. The new sibling includes those adds, so
 /// the reply's context must not cover it.
 #[test]
-fn a_blind_write_gives_no_right_to_remove_what_was_there() {
+fn reply_context_of_blind_add_cannot_remove_existing_elements() {
     let mut nodes = cluster::<1>(SET);
     let first = nodes[0].write(add("x"), None);
     assert!(
@@ -125,7 +125,7 @@ fn a_removal_without_a_context_is_refused() {
 }
 
 #[test]
-fn an_enable_beats_a_disable_that_did_not_know_it() {
+fn enable_wins_over_concurrent_disable() {
     let (enable, disable) = (
         TypedOperation::Leaf(LeafOperation::Enable),
         TypedOperation::Leaf(LeafOperation::Disable),
@@ -146,7 +146,7 @@ fn an_enable_beats_a_disable_that_did_not_know_it() {
 }
 
 #[test]
-fn of_concurrent_assignments_the_last_one_shows_and_both_are_replaced_by_the_next() {
+fn register_shows_latest_concurrent_assignment_until_overwritten() {
     let assign = |value: &str, stamp| TypedUpdate {
         stamp: Stamp(stamp),
         ..update(TypedOperation::Leaf(LeafOperation::Assign(bytes(value))))
@@ -193,7 +193,7 @@ fn a_retried_increment_counts_once() {
 /// A context can cover dots of this node that the node has lost. The node must not reissue those dots, or a
 /// removal with that context would also remove later adds.
 #[test]
-fn a_dot_that_a_removal_claims_is_never_given() {
+fn dot_covered_by_a_remove_context_is_never_reused() {
     let mut node = Replica::new(SET, 1);
     let older = (node.write(add("y"), None).state, node.entry);
     node.write(add("x"), None);
@@ -209,7 +209,7 @@ fn a_dot_that_a_removal_claims_is_never_given() {
 /// The op id window is bounded, which bounds the value's size. Evicting op ids neither loses nor duplicates
 /// increments.
 #[test]
-fn forgetting_op_ids_forgets_no_increment() {
+fn op_id_eviction_loses_no_increment() {
     let mut nodes = cluster::<2>(COUNTER);
     let mut largest = 0;
     let writes = i64::try_from(3 * OP_IDS_MAX).unwrap();
@@ -233,7 +233,7 @@ fn forgetting_op_ids_forgets_no_increment() {
 
 /// The state left behind by past incarnations is bounded, and their increments still count.
 #[test]
-fn many_actors_share_the_op_ids_that_are_remembered() {
+fn op_id_history_stays_bounded_across_many_actors() {
     let mut node = Replica::new(COUNTER, 1);
     let mut number = 0;
     for life in 0..20 {
@@ -255,7 +255,7 @@ fn many_actors_share_the_op_ids_that_are_remembered() {
 
 /// A node that lost the record, or whose record was rolled back, never reduces its own total.
 #[test]
-fn a_lost_record_takes_no_increment_with_it() {
+fn lost_or_rolled_back_record_loses_no_replicated_increment() {
     let mut nodes = cluster::<2>(COUNTER);
     nodes[0].write(increment(1), None);
     let old = nodes[0].state();
@@ -279,7 +279,7 @@ fn a_lost_record_takes_no_increment_with_it() {
 }
 
 #[test]
-fn a_map_changes_all_its_fields_at_once_and_loses_one_as_it_was_seen() {
+fn map_updates_fields_atomically_and_removes_only_observed_state() {
     let mut nodes = cluster::<2>(DataType::Map);
     let part = |name, operation| FieldOperation::Update {
         name: bytes(name),
@@ -311,7 +311,7 @@ fn a_map_changes_all_its_fields_at_once_and_loses_one_as_it_was_seen() {
 }
 
 #[test]
-fn a_deleted_key_begins_anew_and_an_update_beats_a_delete_that_did_not_know_it() {
+fn deleted_counter_restarts_from_zero_despite_stale_replica() {
     let mut nodes = cluster::<2>(COUNTER);
     nodes[0].write(increment(5), None);
     heal(&mut nodes);
@@ -343,7 +343,7 @@ fn a_deleted_key_begins_anew_and_an_update_beats_a_delete_that_did_not_know_it()
 
 /// An expired value is ignored by reads and by the next write.
 #[test]
-fn an_expired_value_is_not_built_upon() {
+fn update_of_expired_counter_starts_from_zero() {
     let mut node = Replica::new(COUNTER, 1);
     let expiring = TypedUpdate {
         expires_at_ms: Some(1_000),
@@ -367,7 +367,7 @@ fn an_expired_value_is_not_built_upon() {
 }
 
 #[test]
-fn what_breaks_a_limit_changes_nothing() {
+fn invalid_or_oversized_operations_are_rejected() {
     let check = |data_type, operation: TypedOperation| operation.check(data_type).unwrap_err();
     assert_eq!(check(SET, increment(1)), OperationError::WrongType(SET));
     assert_eq!(

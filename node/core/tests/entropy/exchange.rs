@@ -57,7 +57,7 @@ fn merged(states: [Option<&KeyState>; 2]) -> KeyState {
 
 /// Comparing equal trees takes one small message.
 #[test]
-fn test_a_an_exchange_of_equal_trees_is_one_message() {
+fn exchange_of_equal_trees_takes_one_message() {
     for count in [0, 1, 20_000] {
         let (mut a, mut b) = equal_pair(&keys(count));
         let traffic = exchange(&mut a, &mut b, Mode::Both);
@@ -71,7 +71,7 @@ fn test_a_an_exchange_of_equal_trees_is_one_message() {
 /// An exchange repairs both sides to the merge of their states. Each differing key is transferred once, or
 /// twice if both sides have new writes.
 #[test]
-fn d38_replicas_that_differ_become_equal_in_one_exchange() {
+fn divergent_replicas_converge_in_one_exchange() {
     let all = keys(3000);
     for seed in 0..30 {
         let mut random = Random::new(seed);
@@ -112,7 +112,7 @@ fn d38_replicas_that_differ_become_equal_in_one_exchange() {
 
 /// When one replica has missed updates, only those keys are transferred, whichever side starts the exchange.
 #[test]
-fn test_a_keys_shipped_are_the_keys_that_diverged() {
+fn transfer_volume_is_proportional_to_divergent_keys() {
     let all = keys(20_000);
     for behind_begins in [true, false] {
         let (mut behind, mut ahead) = equal_pair(&all);
@@ -142,7 +142,7 @@ fn test_a_keys_shipped_are_the_keys_that_diverged() {
 
 /// A small difference costs only the descent to the affected leaves.
 #[test]
-fn one_key_is_found_among_many_by_a_few_messages() {
+fn single_divergent_key_is_repaired_in_six_messages() {
     let all = keys(20_000);
     let (mut a, mut b) = equal_pair(&all);
     b.put(&all[77], "newer");
@@ -215,7 +215,7 @@ fn pull_only_never_pushes() {
 /// Both replicas accept writes and garbage-collect records during the exchange. All of the peer's initial
 /// data still arrives, and collected records do not reappear.
 #[test]
-fn an_exchange_over_a_moving_target_is_complete() {
+fn exchange_completes_under_concurrent_writes_and_tombstone_gc() {
     let all = keys(2000);
     for seed in 0..40 {
         let mut random = Random::new(seed);
@@ -268,7 +268,7 @@ fn an_exchange_over_a_moving_target_is_complete() {
 
 /// Both replicas garbage-collect the keys between the key listing and the transfer.
 #[test]
-fn a_key_that_is_gone_meanwhile_is_no_error() {
+fn key_removed_during_exchange_is_not_an_error() {
     let all = keys(40);
     let (mut a, mut b) = (Replica::new(1), Replica::new(2));
     for key in &all[..20] {
@@ -299,7 +299,7 @@ fn a_key_that_is_gone_meanwhile_is_no_error() {
 
 /// The peer is ahead in garbage-collecting a record and must not receive the record again.
 #[test]
-fn a_key_that_the_peer_has_reaped_is_not_sent_back_to_it() {
+fn key_garbage_collected_by_the_peer_is_not_pushed_back() {
     let all = keys(30);
     let (mut a, mut b) = equal_pair(&all);
     for key in &all {
@@ -325,7 +325,7 @@ fn a_key_that_the_peer_has_reaped_is_not_sent_back_to_it() {
 
 /// Records that both replicas have marked for garbage collection are excluded from trees and key lists.
 #[test]
-fn what_is_marked_for_reaping_is_not_exchanged() {
+fn records_marked_for_gc_are_not_exchanged() {
     let all = keys(50);
     let (mut a, mut b) = equal_pair(&all);
     for key in &all[..10] {
@@ -346,7 +346,7 @@ fn what_is_marked_for_reaping_is_not_exchanged() {
 /// For all pairs of states in a random history, `has_news_for` is true exactly if a merge would change the
 /// receiver.
 #[test]
-fn has_news_for_is_what_a_merge_would_change() {
+fn has_news_for_predicts_whether_merge_changes_state() {
     let key = &keys(1)[0];
     for seed in 0..50 {
         let mut random = Random::new(seed);

@@ -28,7 +28,7 @@ fn differing_pair(all: &[Position], common: usize) -> (Replica, Replica) {
 
 /// A peer that is rebuilding its Merkle tree reports that it is not ready, and no spurious repairs occur.
 #[test]
-fn test_a_a_tree_that_is_rebuilt_causes_no_false_repairs() {
+fn tree_rebuild_causes_no_spurious_repairs() {
     let all = keys(600);
     let (mut a, mut b) = equal_pair(&all);
     b.trees.rebuild(PARTITION);
@@ -63,7 +63,7 @@ fn test_a_a_tree_that_is_rebuilt_causes_no_false_repairs() {
 /// A suspect peer may lack any write and may hold garbage-collected records, so nothing is pulled from it.
 /// Records are still pushed to it.
 #[test]
-fn a_suspect_peer_is_no_source() {
+fn exchange_pushes_to_but_never_pulls_from_a_suspect_peer() {
     let all = keys(900);
     let (mut a, mut b) = differing_pair(&all, 300);
     b.suspect = true;
@@ -82,7 +82,7 @@ fn a_suspect_peer_is_no_source() {
 }
 
 #[test]
-fn two_suspect_stores_have_nothing_to_say_to_each_other() {
+fn two_suspect_stores_exchange_no_records() {
     let all = keys(90);
     let (mut a, mut b) = differing_pair(&all, 30);
     (a.suspect, b.suspect) = (true, true);
@@ -111,7 +111,7 @@ fn two_suspect_stores_have_nothing_to_say_to_each_other() {
 
 /// A peer that loses its disk mid-exchange reports every key as gone. That must not count as a complete pull.
 #[test]
-fn a_peer_that_becomes_suspect_meanwhile_makes_no_exchange_complete() {
+fn exchange_is_incomplete_if_peer_becomes_suspect_midway() {
     let all = keys(900);
     let mut incomplete = 0;
     for moment in 1.. {
@@ -194,7 +194,7 @@ fn a_failure_at_any_moment_leaves_an_exchange_unfinished() {
 
 /// A key that cannot be pulled or pushed does not block other keys, and the report includes the failure.
 #[test]
-fn a_key_that_fails_is_reported_and_the_others_go_on() {
+fn failed_key_is_reported_and_does_not_block_other_keys() {
     let all = keys(300);
     for (fail_pull, fail_push) in [(true, false), (false, true)] {
         let (mut a, mut b) = differing_pair(&all, 0);
@@ -227,7 +227,7 @@ fn a_key_that_fails_is_reported_and_the_others_go_on() {
 
 /// If the caller's budget allows only part of a transfer, the exchange requests the remaining records again.
 #[test]
-fn transfers_may_be_answered_in_part() {
+fn exchange_completes_with_partial_transfer_batches() {
     let all = keys(800);
     let mut random = Random::new(5);
     let (mut a, mut b) = differing_pair(&all, 0);
@@ -319,7 +319,7 @@ fn page(event: &mut ExchangeEvent) -> Option<&mut KeyPage> {
 }
 
 #[test]
-fn an_answer_that_breaks_the_rules_ends_the_exchange() {
+fn invalid_response_aborts_the_exchange() {
     let all = keys(400);
     // This key's leaf is equal on both sides, so the exchange never requests it.
     let elsewhere = &all[0];
@@ -341,7 +341,7 @@ fn an_answer_that_breaks_the_rules_ends_the_exchange() {
 
 /// Covers a key list that exceeds the message limit, and a response that does not match the request.
 #[test]
-fn answers_out_of_bounds_or_out_of_turn_end_the_exchange() {
+fn oversized_or_unexpected_response_aborts_the_exchange() {
     let all = keys(40_000);
     let (a, mut b) = (Replica::new(1), Replica::new(2));
     for key in &all {

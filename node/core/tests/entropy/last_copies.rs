@@ -67,7 +67,7 @@ const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2,
 
 /// Two stores were wiped and have since accepted writes that no other replica has.
 #[test]
-fn an_accepted_loss_keeps_all_that_any_copy_has_in_whatever_order_members_hear_it() {
+fn accept_loss_keeps_all_surviving_records_in_any_member_order() {
     let all = keys(60);
     for order in ORDERS {
         let mut three = Three {
@@ -135,7 +135,7 @@ fn an_accepted_loss_keeps_all_that_any_copy_has_in_whatever_order_members_hear_i
 /// Once the loss is accepted, recovery does not wait for a member that is unreachable or whose store is
 /// unreadable.
 #[test]
-fn an_accepted_loss_ends_though_a_member_is_gone_or_its_copy_cannot_be_read() {
+fn accept_loss_completes_despite_missing_or_unreadable_replica() {
     let failed = dynamo_core::entropy::ExchangeReport::default();
     for gone in [false, true] {
         let mut recovery = placed(0, Recovery::begin(0, EARLIEST_MS));
@@ -159,7 +159,7 @@ fn an_accepted_loss_ends_though_a_member_is_gone_or_its_copy_cannot_be_read() {
 
 /// A member that responded earlier and is now unreachable may hold the only copy of some data.
 #[test]
-fn an_accepted_loss_waits_for_a_member_that_may_only_be_starting_again() {
+fn accept_loss_waits_ten_minutes_for_a_possibly_restarting_member() {
     let answered = dynamo_core::entropy::ExchangeReport {
         finished: true,
         peer_suspect: true,
@@ -183,7 +183,7 @@ fn an_accepted_loss_waits_for_a_member_that_may_only_be_starting_again() {
 
 /// All volumes were rolled back, each to a different time. Recovery needs no administrator.
 #[test]
-fn older_copies_are_merged_until_each_has_what_any_of_them_had() {
+fn rolled_back_replicas_recover_by_merging_with_each_other() {
     let all = keys(60);
     for order in ORDERS {
         let mut three = Three {
@@ -236,7 +236,7 @@ fn older_copies_are_merged_until_each_has_what_any_of_them_had() {
 
 /// The third replica never returns. Once its member is declared dead, the other two hold all surviving data.
 #[test]
-fn older_copies_that_are_merged_do_not_wait_for_a_dead_member() {
+fn merge_of_rolled_back_replicas_does_not_wait_for_a_dead_member() {
     let merged = dynamo_core::entropy::ExchangeReport {
         finished: true,
         peer_suspect: true,
@@ -254,7 +254,7 @@ fn older_copies_that_are_merged_do_not_wait_for_a_dead_member() {
 
 /// If one store was rolled back and another was wiped, a write may be missing from every remaining replica.
 #[test]
-fn an_older_copy_beside_an_emptied_one_waits_for_a_person() {
+fn recovery_is_stuck_with_one_rolled_back_and_one_emptied_replica() {
     let mut three = Three {
         replicas: (0..3).map(|id| Replica::new(id + 1)).collect(),
         recoveries: vec![
@@ -273,7 +273,7 @@ fn an_older_copy_beside_an_emptied_one_waits_for_a_person() {
 }
 
 #[test]
-fn an_older_store_gives_way_only_to_copies_that_are_whole_for_certain_and_may_have_removed_keys() {
+fn rolled_back_store_is_quarantined_if_intact_peers_may_have_run_gc() {
     let recovery = placed(0, Recovery::of_older(5, false, 0, EARLIEST_MS));
     let of = |as_of_ms, compared| CopyCondition::Whole { compared, as_of_ms };
     let whole = |compared| of(0, compared);

@@ -55,7 +55,7 @@ fn heal(recovery: &mut Recovery, random: u64) -> u32 {
 
 /// Checks a precomputed table of (N, W, required sources).
 #[test]
-fn a_partition_is_whole_after_min_n_minus_1_n_minus_w_plus_1_sources() {
+fn partition_recovers_after_min_n_minus_1_n_minus_w_plus_1_sources() {
     let table = [
         (1, 1, 0),
         (2, 1, 1),
@@ -87,7 +87,7 @@ fn a_partition_is_whole_after_min_n_minus_1_n_minus_w_plus_1_sources() {
 /// The required sources intersect every set of W replicas that acknowledged a write, even a set that includes
 /// this node's lost disk. The exception is a write that only this node acknowledged.
 #[test]
-fn the_sources_meet_every_acknowledged_write() {
+fn recovery_sources_intersect_every_write_quorum() {
     for n in 1..=5u32 {
         for w in 1..=n {
             let needed = recovery(n, w).progress().exchanges_left as u32;
@@ -112,7 +112,7 @@ fn the_sources_meet_every_acknowledged_write() {
 /// Until the longest request deadline has passed, a request that counted the lost disk's acknowledgement may
 /// still be in flight.
 #[test]
-fn nothing_counts_that_began_before_the_longest_deadline_is_over() {
+fn exchange_started_before_the_longest_deadline_expires_does_not_count() {
     let mut recovery = recovery(3, 2);
     assert_eq!(recovery.earliest_ms(), EARLIEST_MS);
     assert_eq!(recovery.next(EARLIEST_MS - 1, &|_| true, 7), None);
@@ -124,7 +124,7 @@ fn nothing_counts_that_began_before_the_longest_deadline_is_over() {
 }
 
 #[test]
-fn a_suspect_or_unreachable_member_is_no_source() {
+fn suspect_or_unreachable_member_is_not_a_recovery_source() {
     let mut recovery = recovery(3, 2);
     let (good, suspect) = (member("m1"), member("m2"));
     for random in 0..20 {
@@ -156,7 +156,7 @@ fn a_suspect_or_unreachable_member_is_no_source() {
 }
 
 #[test]
-fn exchanges_are_chosen_at_random_one_of_a_partition_at_a_time() {
+fn exchanges_are_chosen_randomly_and_serialized_per_partition() {
     let partitions = || (0..4).map(|id| (PartitionId(id), others(3))).collect();
     let mut firsts = BTreeSet::new();
     for random in 0..200 {
@@ -174,7 +174,7 @@ fn exchanges_are_chosen_at_random_one_of_a_partition_at_a_time() {
 }
 
 #[test]
-fn partitions_become_whole_one_by_one() {
+fn partitions_recover_independently() {
     let mut recovery = Recovery::begin(START_MS, DEADLINE_MS);
     assert!(
         !recovery.is_whole() && !recovery.answers_reads(PARTITION),
@@ -211,7 +211,7 @@ fn partitions_become_whole_one_by_one() {
 /// an unreachable source does not count as stuck. Uses real exchange reports, with the two sources in either
 /// order.
 #[test]
-fn a_partition_is_stuck_when_too_few_of_its_sources_are_whole() {
+fn partition_is_stuck_with_too_few_intact_sources() {
     for suspect_first in [false, true] {
         let (mut a, mut whole) = equal_pair(&keys(3));
         let mut emptied = Replica::new(9);
@@ -242,7 +242,7 @@ fn a_partition_is_stuck_when_too_few_of_its_sources_are_whole() {
 
 /// A store has nothing to recover while no ring lists it, but must recover as soon as a ring does.
 #[test]
-fn a_ring_that_lists_it_only_later_is_recovered_too() {
+fn partitions_assigned_by_a_later_ring_are_also_recovered() {
     let mut recovery = Recovery::begin(START_MS, DEADLINE_MS);
     recovery.set_partitions(BTreeMap::new(), 2);
     assert!(recovery.is_whole() && !recovery.answers_reads(PARTITION));
@@ -253,7 +253,7 @@ fn a_ring_that_lists_it_only_later_is_recovered_too() {
 }
 
 #[test]
-fn a_ring_that_changes_keeps_what_still_counts() {
+fn ring_change_keeps_progress_only_from_remaining_primaries() {
     let set = |names: &[&str]| names.iter().map(|name| member(name)).collect::<BTreeSet<_>>();
     let (one, two, three) = (PartitionId(1), PartitionId(2), PartitionId(3));
     let mut recovery = Recovery::begin(START_MS, DEADLINE_MS);
@@ -277,7 +277,7 @@ fn a_ring_that_changes_keeps_what_still_counts() {
 }
 
 #[test]
-fn it_takes_its_partitions_from_the_ring() {
+fn recovery_derives_partitions_and_sources_from_the_ring() {
     let zone = Zone::new("").unwrap();
     let members = ["a", "b", "c", "d"].map(|name| Member {
         id: member(name),
@@ -309,7 +309,7 @@ fn it_takes_its_partitions_from_the_ring() {
 
 /// Doubling the partition count renumbers the partitions, so the same id refers to a different key range.
 #[test]
-fn what_was_pulled_counts_only_for_the_partitions_that_it_was_of() {
+fn partition_count_change_resets_recovery_progress() {
     let members = ["a", "b", "c"].map(|name| Member {
         id: member(name),
         zone: Zone::new("").unwrap(),
@@ -374,7 +374,7 @@ fn a_recovery_survives_a_restart() {
 }
 
 #[test]
-fn damaged_bytes_are_no_recovery() {
+fn decode_rejects_corrupt_or_truncated_recovery_state() {
     let mut recovery = recovery(3, 2);
     recovery.ended(PARTITION, &member("m1"), EARLIEST_MS, &COMPLETE);
     let bytes = recovery.encode();
@@ -394,7 +394,7 @@ fn damaged_bytes_are_no_recovery() {
 /// With real exchanges: a write acknowledged by the lost disk and one other replica is recovered before reads
 /// resume.
 #[test]
-fn an_emptied_replica_gets_back_what_it_acknowledged() {
+fn emptied_replica_recovers_all_acknowledged_writes() {
     let all = keys(400);
     // With W = 2, some writes were acknowledged by {A, B} and the others by {A, C}. A then loses its disk.
     let (mut b, mut c) = equal_pair(&all[..200]);
@@ -423,7 +423,7 @@ fn an_emptied_replica_gets_back_what_it_acknowledged() {
 /// Data held only by dead members is lost. Recovery must not miss data that live members hold, so dead
 /// members do not count towards the required sources.
 #[test]
-fn nobody_waits_for_the_dead() {
+fn recovery_does_not_wait_for_dead_members() {
     let zone = Zone::new("").unwrap();
     let members = ["a", "b", "c", "d", "e"].map(|name| Member {
         id: member(name),
@@ -447,7 +447,7 @@ fn nobody_waits_for_the_dead() {
 /// A store stays suspect until its restore is reported finished, even with no other primaries and across a
 /// restart.
 #[test]
-fn a_store_that_a_restore_fills_waits_for_its_word() {
+fn restoring_store_serves_no_reads_until_the_restore_finishes() {
     for n in [1, 3] {
         let mut recovery = Recovery::restoring(7);
         recovery.set_partitions(BTreeMap::from([(PARTITION, others(n))]), 1);

@@ -73,7 +73,7 @@ impl Run {
 
 /// Each (peer, partition) pair is exchanged at least once per interval × (N - 1), for any random seed.
 #[test]
-fn d39_each_pair_is_exchanged_once_per_interval_times_n_minus_1() {
+fn each_pair_is_exchanged_once_per_interval_times_n_minus_1() {
     for n in 1..=5u32 {
         let placement = placement(6, n);
         let me = member("m2");
@@ -114,7 +114,7 @@ fn d39_each_pair_is_exchanged_once_per_interval_times_n_minus_1() {
 /// Anti-entropy runs in the background (§4.7) in random order, so nodes that start together do not act in
 /// lockstep.
 #[test]
-fn d39_exchanges_are_spread_and_in_random_order() {
+fn exchanges_are_staggered_and_randomly_ordered() {
     let placement = placement(6, 3);
     let order = |seed| {
         let mut schedule = Schedule::new(INTERVAL_MS);
@@ -142,7 +142,7 @@ fn d39_exchanges_are_spread_and_in_random_order() {
 }
 
 #[test]
-fn d39_an_unreachable_peer_holds_nobody_up_and_comes_first_when_it_is_back() {
+fn unreachable_peer_blocks_no_other_exchanges_and_catches_up_on_return() {
     let placement = placement(4, 3);
     let mut schedule = Schedule::new(INTERVAL_MS);
     schedule.place(&placement, &member("m0"), 0, 9);
@@ -161,7 +161,7 @@ fn d39_an_unreachable_peer_holds_nobody_up_and_comes_first_when_it_is_back() {
 }
 
 #[test]
-fn pausing_stops_exchanges_and_resuming_makes_up_for_them() {
+fn pause_stops_exchanges_and_resume_catches_up() {
     let mut schedule = Schedule::new(INTERVAL_MS);
     schedule.place(&placement(3, 3), &member("m0"), 0, 4);
     let period_ms = schedule.period_ms();
@@ -212,7 +212,7 @@ fn an_unfinished_exchange_is_tried_again_soon() {
 /// A suspect peer is contacted no more often than a healthy one, and the time of its last comparison is
 /// retained.
 #[test]
-fn a_suspect_peer_is_asked_seldom_and_counts_as_compared_before() {
+fn suspect_peer_is_polled_at_normal_rate_and_keeps_last_compared_time() {
     let (peer, other) = (member("m1"), member("m2"));
     let (one, two) = (PartitionId(3), PartitionId(4));
     let pairs = [(peer.clone(), one), (peer.clone(), two), (other.clone(), one)].into();
@@ -241,7 +241,7 @@ fn a_suspect_peer_is_asked_seldom_and_counts_as_compared_before() {
 }
 
 #[test]
-fn a_new_ring_keeps_the_times_of_the_pairs_that_stay() {
+fn ring_change_keeps_the_schedule_of_remaining_pairs() {
     let (stays, goes, comes) = (member("m1"), member("m2"), member("m3"));
     let partition = PartitionId(3);
     let pairs = |peers: [&MemberId; 2]| peers.map(|peer| (peer.clone(), partition)).into();
@@ -270,7 +270,7 @@ fn a_new_ring_keeps_the_times_of_the_pairs_that_stay() {
 }
 
 #[test]
-fn an_administrator_may_hurry_a_partition() {
+fn expedited_partition_is_exchanged_first_with_each_peer() {
     let mut schedule = Schedule::new(INTERVAL_MS);
     schedule.place(&placement(3, 3), &member("m0"), 0, 4);
     schedule.hurry(PartitionId(6));
@@ -289,7 +289,7 @@ fn an_administrator_may_hurry_a_partition() {
 
 /// Two concurrent exchanges that found a difference in the same partition would compare the same keys.
 #[test]
-fn one_exchange_at_a_time_may_send_keys_of_a_partition() {
+fn key_transfers_are_serialized_per_partition() {
     let mut schedule = Schedule::new(INTERVAL_MS);
     let (a, b) = (member("m1"), member("m2"));
     let (this, other) = (PartitionId(3), PartitionId(4));

@@ -20,7 +20,7 @@ const SHAPES: [(u32, u32, u32); 6] = [
 ];
 
 #[test]
-fn d38_a_tree_s_shape_follows_from_q_alone() {
+fn tree_shape_depends_only_on_partition_count() {
     for (q, leaves, leaf_level) in SHAPES {
         let shape = TreeShape::for_partitions(q);
         assert_eq!(
@@ -47,7 +47,7 @@ fn d38_a_tree_s_shape_follows_from_q_alone() {
 
 /// The ring, the tree leaf and the store range scanned for that leaf all agree on a key's location.
 #[test]
-fn a_leaf_is_one_range_of_its_partition() {
+fn leaves_tile_the_hash_range_of_their_partition() {
     let zone = Zone::new("").unwrap();
     for (q, leaves, _) in SHAPES {
         let shape = TreeShape::for_partitions(q);
@@ -80,7 +80,7 @@ fn a_leaf_is_one_range_of_its_partition() {
 }
 
 #[test]
-fn a_node_is_the_sum_of_its_children() {
+fn inner_node_hash_is_the_sum_of_its_children() {
     let mut random = Random::new(3);
     for (q, leaves, leaf_level) in SHAPES {
         let shape = TreeShape::for_partitions(q);
@@ -105,7 +105,7 @@ fn a_node_is_the_sum_of_its_children() {
 /// These hashes must never change, because nodes of different releases compare them. The expected values come
 /// from Python's xxhash: `xxh3_64_intdigest(state, seed=xxh3_64_intdigest(position))`.
 #[test]
-fn a_record_s_hash_covers_its_place_and_its_state() {
+fn record_hash_is_stable_and_covers_position_and_state() {
     assert_eq!(record_hash(b"ab", b"cd"), 0xf35b_d447_d624_e60a);
     let long: Vec<u8> = (0..1280).map(|number| number as u8).collect();
     assert_eq!(record_hash(b"ab", &long), 0x2ee3_4edd_2786_07f7);
@@ -132,7 +132,7 @@ fn change(replica: &mut Replica, other: &mut Replica, key: &Position, random: &m
 
 /// An incrementally updated tree always equals a tree built from scratch.
 #[test]
-fn d38_a_kept_tree_is_the_fold_of_the_data() {
+fn incrementally_updated_tree_matches_full_rebuild() {
     let keys = keys(60);
     for seed in 0..40 {
         let mut random = Random::new(seed);
@@ -156,7 +156,7 @@ fn d38_a_kept_tree_is_the_fold_of_the_data() {
 
 /// A lost tree is rebuilt while writes continue, and is not exposed until it is complete.
 #[test]
-fn test_a_a_lost_tree_is_rebuilt_while_records_change() {
+fn lost_tree_is_rebuilt_under_concurrent_writes() {
     let keys = keys(80);
     for seed in 0..60 {
         let mut random = Random::new(seed);
@@ -195,7 +195,7 @@ fn test_a_a_lost_tree_is_rebuilt_while_records_change() {
 }
 
 #[test]
-fn a_page_that_is_folded_again_changes_nothing() {
+fn folding_a_rebuild_page_is_idempotent() {
     let keys = keys(20);
     let (mut replica, _) = equal_pair(&keys);
     let expected = replica.fold();
@@ -227,7 +227,7 @@ fn a_page_that_is_folded_again_changes_nothing() {
 }
 
 #[test]
-fn trees_are_kept_for_the_partitions_that_are_held() {
+fn trees_are_maintained_only_for_local_partitions() {
     let key = &keys(1)[0];
     let mut trees = Trees::new(Q);
     trees.changed(key, None, Some(b"state"));
@@ -246,7 +246,7 @@ fn trees_are_kept_for_the_partitions_that_are_held() {
 /// The hash depends on a value's expiry time, not on whether the value has expired. Replicas whose clocks are
 /// on either side of that time therefore have nothing to repair.
 #[test]
-fn d17_expiry_changes_no_hash_and_repairs_nothing() {
+fn expiry_changes_no_hash_and_triggers_no_repair() {
     let key = &keys(1)[0];
     let value = || Content::Value(Bytes::from_static(b"soon gone"));
     let (mut a, mut b) = (Replica::new(1), Replica::new(2));

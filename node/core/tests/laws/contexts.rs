@@ -15,7 +15,7 @@ proptest! {
     #![proptest_config(config(10_000))]
 
     #[test]
-    fn contexts_are_read_as_they_were_written(seen in wide_seen(), cluster: [u8; 16], key: u64) {
+    fn context_round_trips_only_for_its_own_cluster_and_key(seen in wide_seen(), cluster: [u8; 16], key: u64) {
         let context = Context { seen };
         let bytes = context.encode(ClusterId(cluster), KeyHash(key));
         prop_assert_eq!(Context::decode(&bytes, ClusterId(cluster), KeyHash(key)), Ok(context));
@@ -38,7 +38,7 @@ proptest! {
 
     /// Covers every bit flip, every truncation and an appended byte.
     #[test]
-    fn a_context_that_was_touched_is_refused(seen in seen(), extra: u8) {
+    fn corrupt_context_is_rejected(seen in seen(), extra: u8) {
         let bytes = Context { seen }.encode(CLUSTER, KEY);
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.to_vec();
@@ -55,7 +55,7 @@ proptest! {
 
     /// A corrupt stored record is a decode error. It is neither served nor treated as absent.
     #[test]
-    fn a_record_that_was_touched_is_refused(state in any_state(), bit: prop::sample::Index, cut: prop::sample::Index) {
+    fn corrupt_record_is_rejected(state in any_state(), bit: prop::sample::Index, cut: prop::sample::Index) {
         let bytes = state.encode();
         let (bit, cut) = (bit.index(bytes.len() * 8), cut.index(bytes.len()));
         let mut flipped = bytes.to_vec();
@@ -67,7 +67,7 @@ proptest! {
     /// The context in a put's reply covers the request's context plus the new dot. It never covers a sibling
     /// that the client has not seen, even if the coordinator has that sibling.
     #[test]
-    fn a_reply_s_context_covers_nothing_unseen(request in seen(), dot in dot(), other in dot()) {
+    fn reply_context_covers_only_request_context_and_new_dot(request in seen(), dot in dot(), other in dot()) {
         let reply = Context::of_reply(&request, dot);
         prop_assert_eq!(reply.seen.contains(&other), request.contains(&other) || other == dot);
     }
@@ -78,7 +78,7 @@ fn decode(bytes: Vec<u8>) -> Result<Context, ContextError> {
 }
 
 #[test]
-fn contexts_have_a_limit() {
+fn oversized_context_is_rejected() {
     let actor = |epoch| dynamo_core::version::Actor {
         incarnation: 1,
         epoch,

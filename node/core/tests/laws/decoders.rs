@@ -331,7 +331,7 @@ fn framed(body: &[u8]) -> Bytes {
 
 /// Covers non-canonical and invalid encodings of a state, each one or two bytes away from a valid encoding.
 #[test]
-fn what_no_encoder_writes_is_refused() {
+fn non_canonical_or_invalid_state_encodings_are_rejected() {
     let x = [0, 0, 0, 0, 0, 0, 0, 1, 5].as_slice();
     let y = [0, 0, 0, 0, 0, 0, 0, 2, 5].as_slice();
     let stamp = [0; 8].as_slice();

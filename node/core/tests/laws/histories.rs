@@ -307,7 +307,7 @@ proptest! {
     #![proptest_config(config(10_000))]
 
     #[test]
-    fn records_are_what_true_causality_says(steps in prop::collection::vec(step(), 1..40)) {
+    fn records_match_the_causal_history_model_and_converge(steps in prop::collection::vec(step(), 1..40)) {
         let mut history = History::new();
         for step in &steps {
             history.step(step);

@@ -15,7 +15,7 @@ proptest! {
     #![proptest_config(config(20_000))]
 
     #[test]
-    fn a_seen_is_the_set_of_its_dots(dots in dots(), probe in dot()) {
+    fn seen_behaves_like_a_set_of_dots(dots in dots(), probe in dot()) {
         let (mut seen, mut oracle) = (Seen::new(), BTreeSet::new());
         for dot in dots {
             prop_assert_eq!(seen.insert(dot), oracle.insert(dot));
@@ -28,7 +28,7 @@ proptest! {
     }
 
     #[test]
-    fn equal_sets_are_equal_values_in_whatever_order_they_grew(dots in dots(), rotation in 0..16usize) {
+    fn equality_is_independent_of_insertion_order(dots in dots(), rotation in 0..16usize) {
         let mut other = dots.clone();
         other.rotate_left(rotation.min(dots.len()));
         other.reverse();
@@ -36,7 +36,7 @@ proptest! {
     }
 
     #[test]
-    fn union_and_comparison_are_those_of_sets(a in dots(), b in dots(), c in dots()) {
+    fn union_and_comparison_match_set_semantics(a in dots(), b in dots(), c in dots()) {
         let (left, right) = (Seen::from_iter(a.clone()), Seen::from_iter(b.clone()));
         let (a, b) = (naive(&a), naive(&b));
         let mut union = left.clone();
@@ -86,7 +86,7 @@ fn dots_beyond_a_gap_join_the_vector_when_it_closes() {
 }
 
 #[test]
-fn counters_out_of_bounds_are_no_dots() {
+fn insert_rejects_out_of_range_counters() {
     let dot = |counter| Dot {
         actor: dynamo_core::version::Actor {
             incarnation: 1,

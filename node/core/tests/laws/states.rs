@@ -54,7 +54,7 @@ proptest! {
     /// Uses states from a healthy cluster, where each dot identifies one write. A merge reports a change
     /// exactly if there is one, and merging the same state again is a no-op.
     #[test]
-    fn merge_only_climbs(a in state(), b in state(), c in state()) {
+    fn merge_is_monotonic(a in state(), b in state(), c in state()) {
         let mut both = a.clone();
         prop_assert_eq!(both.merge(&b), both != a);
         prop_assert_eq!(merged(&both, &c), merged(&a, &merged(&b, &c)));
@@ -63,7 +63,7 @@ proptest! {
         for dot in both.siblings().keys() {
             prop_assert!(both.seen().contains(dot));
             let known_dead = |state: &KeyState| state.seen().contains(dot) && !state.siblings().contains_key(dot);
-            prop_assert!(!known_dead(&a) && !known_dead(&b), "D46: {} was superseded", dot);
+            prop_assert!(!known_dead(&a) && !known_dead(&b), "{} was superseded", dot);
         }
     }
 
@@ -94,7 +94,7 @@ proptest! {
     /// A read returns every unexpired value, with retries deduplicated, and a context that covers them all.
     /// Neither the encoding nor the digest depends on the current time.
     #[test]
-    fn a_reader_gets_every_value_once_and_a_context_for_all(state in any_state(), wall_ms in any::<u64>()) {
+    fn read_returns_each_live_value_once_with_a_context_covering_all(state in any_state(), wall_ms in any::<u64>()) {
         let live = state.live(wall_ms);
         let shown = |sibling| live.iter().any(|(_, other)| *other == sibling || other.same_operation(sibling));
         for sibling in state.siblings().values() {
@@ -114,7 +114,7 @@ proptest! {
     /// Replicas that have received the same writes, in any order, pick the same last-write-wins winner. No
     /// sibling is newer than the winner.
     #[test]
-    fn the_last_write_is_the_same_on_all_replicas(a in any_state(), b in any_state(), wall_ms in any::<u64>()) {
+    fn lww_winner_is_independent_of_merge_order(a in any_state(), b in any_state(), wall_ms in any::<u64>()) {
         let (left, right) = (merged(&a, &b), merged(&b, &a));
         let winner = left.lww_winner(wall_ms);
         prop_assert_eq!(winner, right.lww_winner(wall_ms));
@@ -129,7 +129,7 @@ proptest! {
     }
 
     #[test]
-    fn records_are_read_as_they_were_written(state in any_state(), other in any_state()) {
+    fn record_encoding_round_trips_and_is_canonical(state in any_state(), other in any_state()) {
         let bytes = state.encode();
         let decoded = KeyState::decode(bytes.clone());
         prop_assert_eq!(decoded.as_ref(), Ok(&state));

@@ -124,7 +124,7 @@ fn purge_keeps_a_policy_created_after_the_last_tombstone_was_replaced() {
 }
 
 #[test]
-fn policies_created_concurrently_beyond_the_limit_are_kept_in_a_way_that_older_releases_can_load() {
+fn concurrent_policies_over_the_limit_are_stored_backward_compatibly() {
     let (mut first, mut second) = (full_view(), view(1));
     second.set_bucket(counter("a"), false).unwrap();
     exchange(&mut first, &mut second);
@@ -146,7 +146,7 @@ fn policies_created_concurrently_beyond_the_limit_are_kept_in_a_way_that_older_r
 /// Each bucket is changed on one node only, so its last change is the expected outcome. Changes, gossip,
 /// delayed messages and purge steps on all nodes interleave at random.
 #[test]
-fn random_changes_and_purges_converge_on_the_last_change_and_versions_never_decrease() {
+fn random_changes_and_purges_converge_with_monotonic_versions() {
     const NODES: usize = 4;
     let mut purges = 0;
     for seed in 0..100 {

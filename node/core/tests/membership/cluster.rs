@@ -143,7 +143,7 @@ fn over_seeds(what: &str, run: impl Fn(u64) -> u64) -> u64 {
 }
 
 #[test]
-fn d57_a_new_ring_reaches_32_nodes_in_less_than_15_rounds() {
+fn new_ring_reaches_32_nodes_in_under_15_rounds() {
     for loss_percent in [0, 10] {
         let run = |seed| {
             let mut cluster = Cluster::settled(32, loss_percent, seed);
@@ -160,7 +160,7 @@ fn d57_a_new_ring_reaches_32_nodes_in_less_than_15_rounds() {
 }
 
 #[test]
-fn d57_entries_of_32_strangers_reach_everybody() {
+fn seeds_let_32_nodes_discover_each_other_in_under_15_rounds() {
     for loss_percent in [0, 10] {
         let run = |seed| {
             let mut cluster = Cluster::new((0..32).map(view).collect(), vec![0, 1], loss_percent, seed);
@@ -172,7 +172,7 @@ fn d57_entries_of_32_strangers_reach_everybody() {
 }
 
 #[test]
-fn d56_any_node_may_be_gone() {
+fn gossip_converges_without_the_ring_author_and_seeds() {
     let run = |seed| {
         let mut cluster = Cluster::settled(32, 10, seed);
         let minter = seed as usize % 32;
@@ -201,7 +201,7 @@ fn d56_any_node_may_be_gone() {
 }
 
 #[test]
-fn d9_concurrent_rings_end_as_one() {
+fn concurrent_rings_converge_to_the_highest_version() {
     let run = |seed| {
         let mut cluster = Cluster::settled(32, 10, seed);
         let minted: Vec<_> = [30, 31, 32].map(|members| ring(members, 2)).into();
@@ -218,7 +218,7 @@ fn d9_concurrent_rings_end_as_one() {
 }
 
 #[test]
-fn m_seeds_lead_two_isolated_groups_together() {
+fn seeds_merge_two_isolated_groups() {
     for (count, bound) in [(2, 10), (16, 15)] {
         let run = |seed| {
             // Each half knows only its own nodes. The seed list has one node from each half.
@@ -242,7 +242,7 @@ fn m_seeds_lead_two_isolated_groups_together() {
 }
 
 #[test]
-fn m_a_cold_start_with_other_addresses_converges() {
+fn cold_start_with_new_addresses_converges() {
     let run = |seed| {
         let mut cluster = Cluster::settled(9, 10, seed);
         // Every node restarts from its persisted view, with a new address.
@@ -268,7 +268,7 @@ fn m_a_cold_start_with_other_addresses_converges() {
 }
 
 #[test]
-fn k11_crashes_change_no_ring() {
+fn node_crash_does_not_change_the_ring() {
     let mut cluster = Cluster::settled(6, 10, 5);
     cluster.up[3] = false;
     // Simulate one hour.

@@ -16,7 +16,7 @@ fn due(detector: &mut Detector, now_ms: u64) -> Vec<MemberId> {
 }
 
 #[test]
-fn d62_unknown_peers_are_reachable_until_a_request_fails() {
+fn unknown_peers_are_reachable_until_a_request_fails() {
     let mut detector = detector();
     assert!(detector.reachable(&id(1)));
     assert_eq!(detector.last_error(&id(1)), None);
@@ -31,7 +31,7 @@ fn d62_unknown_peers_are_reachable_until_a_request_fails() {
 }
 
 #[test]
-fn d62_who_is_doubted_is_probed_at_once_when_it_shows_life() {
+fn inbound_traffic_from_unreachable_peer_triggers_immediate_probe() {
     let mut detector = detector();
     detector.sign_of_life(&id(1), 5);
     assert_eq!(due(&mut detector, 5), []);
@@ -46,7 +46,7 @@ fn d62_who_is_doubted_is_probed_at_once_when_it_shows_life() {
 }
 
 #[test]
-fn d62_a_failure_counts_only_if_nothing_was_heard_since_its_request_began() {
+fn failure_is_ignored_if_peer_responded_after_the_request_started() {
     // Columns: time of the last response, request start, request failure, and expected reachability.
     for (heard_ms, started_ms, failed_ms, reachable) in [
         (50, 10, 100, true),
@@ -77,7 +77,7 @@ fn d62_a_failure_counts_only_if_nothing_was_heard_since_its_request_began() {
 }
 
 #[test]
-fn d62_unreachable_peers_are_probed_once_a_second() {
+fn unreachable_peers_are_probed_once_a_second() {
     let mut detector = detector();
     detector.failed(&id(1), Silence::Refused, (0, 100), "connection refused".into());
     detector.failed(&id(2), Silence::Refused, (0, 600), "connection refused".into());
@@ -110,7 +110,7 @@ fn d62_unreachable_peers_are_probed_once_a_second() {
 }
 
 #[test]
-fn reasons_are_bounded_and_leavers_forgotten() {
+fn error_text_is_truncated_and_removed_members_are_dropped() {
     let mut detector = detector();
     detector.failed(&id(1), Silence::Refused, (0, 0), "ü".repeat(1000));
     let reason = detector.last_error(&id(1)).unwrap();
@@ -120,7 +120,7 @@ fn reasons_are_bounded_and_leavers_forgotten() {
 }
 
 #[test]
-fn f_what_one_node_sees_is_nobody_elses_business() {
+fn reachability_is_local_and_not_gossiped() {
     // A cannot reach B, but C can. Reachability is not gossiped, so each node keeps its own assessment and
     // the views are unaffected.
     let (mut a, mut c) = (view(0), view(2));
@@ -135,7 +135,7 @@ fn f_what_one_node_sees_is_nobody_elses_business() {
 }
 
 #[test]
-fn gossip_prefers_those_who_answer_and_falls_back_to_seeds() {
+fn gossip_prefers_reachable_peers_and_falls_back_to_seeds() {
     let mut view = view(0);
     for number in 1..=4 {
         exchange(&mut super::support::view(number), &mut view);
@@ -182,7 +182,7 @@ fn gossip_prefers_those_who_answer_and_falls_back_to_seeds() {
 }
 
 #[test]
-fn gossip_of_a_node_that_knows_nobody() {
+fn node_without_known_peers_gossips_only_with_seeds() {
     let (view, detector) = (view(0), detector());
     assert_eq!(Gossip::new(0).next_target(&view, &detector, 5), None);
     assert!(
@@ -198,7 +198,7 @@ fn silent(detector: &mut Detector, requests: &[(u64, u64)]) {
 }
 
 #[test]
-fn f_three_time_outs_one_after_the_other_make_a_silent_peer_unreachable() {
+fn three_sequential_timeouts_mark_a_peer_unreachable() {
     for (requests, reachable) in [
         (&[(0, 400), (400, 800)][..], true),
         (&[(0, 400), (400, 800), (800, 1200)], false),
@@ -216,7 +216,7 @@ fn f_three_time_outs_one_after_the_other_make_a_silent_peer_unreachable() {
 }
 
 #[test]
-fn f_a_slow_peer_is_probed_at_once_and_stays_reachable_as_long_as_it_answers() {
+fn slow_peer_is_probed_immediately_and_stays_reachable_while_responding() {
     let mut detector = detector();
     for round in 0..20 {
         let start = round * 1500;
@@ -231,7 +231,7 @@ fn f_a_slow_peer_is_probed_at_once_and_stays_reachable_as_long_as_it_answers() {
 }
 
 #[test]
-fn f_without_other_requests_probes_alone_find_a_silent_peer() {
+fn probes_alone_detect_an_unresponsive_peer() {
     let mut detector = detector();
     silent(&mut detector, &[(0, 400)]);
     let mut probes = Vec::new();
@@ -249,7 +249,7 @@ fn f_without_other_requests_probes_alone_find_a_silent_peer() {
 }
 
 #[test]
-fn d71_the_time_a_request_waits_follows_the_peers_round_trips() {
+fn request_timeout_adapts_to_peer_round_trip_time() {
     let mut detector = detector();
     assert_eq!(detector.timeout_ms(&id(1)), 400, "nothing is known");
     for _ in 0..50 {
@@ -276,7 +276,7 @@ fn d71_the_time_a_request_waits_follows_the_peers_round_trips() {
 }
 
 #[test]
-fn a_peer_s_pace_follows_its_last_reads_and_is_forgotten_after_a_while() {
+fn peer_latency_estimate_tracks_recent_reads_and_expires() {
     let mut detector = Detector::new(1000);
     assert_eq!(detector.pace(&id(1), 0), None, "nothing is known yet");
     for number in 0..100 {

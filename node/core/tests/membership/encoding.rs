@@ -205,7 +205,7 @@ fn largest_views_are_of_bounded_size() {
 }
 
 #[test]
-fn damage_is_noticed() {
+fn decode_rejects_corrupt_or_truncated_views() {
     for golden in [unhex(FORMAT_1), unhex(FORMAT_2), unhex(FORMAT_3)] {
         for at in 0..golden.len() {
             for bit in 0..8 {

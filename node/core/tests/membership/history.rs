@@ -28,7 +28,7 @@ fn epochs(view: &View) -> Vec<u64> {
 }
 
 #[test]
-fn d59_a_member_that_was_away_gets_the_rings_that_it_missed() {
+fn returning_member_receives_missed_ring_log_entries() {
     for away_begins in [true, false] {
         let mut stayed = View::new(CLUSTER, entry(0), Some(Arc::new(ring(3, 1))));
         let mut away = View::new(CLUSTER, entry(1), None);
@@ -51,7 +51,7 @@ fn d59_a_member_that_was_away_gets_the_rings_that_it_missed() {
 }
 
 #[test]
-fn d59_logs_are_the_same_everywhere_after_concurrent_and_missed_rings() {
+fn ring_logs_converge_after_concurrent_and_missed_rings() {
     for seed in 0..200 {
         let mut random = Random::new(seed);
         let mut views: Vec<View> = (0..6)
@@ -108,7 +108,7 @@ fn log_delta(log: Vec<LogEntry>) -> Delta {
 }
 
 #[test]
-fn d59_full_logs_settle_on_the_newest_rings() {
+fn full_ring_logs_converge_on_the_newest_entries() {
     let (mut first, mut second) = (view(0), view(1));
     let count = LOG_ENTRIES_MAX as u64;
     first.merge(log_delta((1..=count).map(|epoch| logged(epoch, 1)).collect()));
@@ -125,7 +125,7 @@ fn d59_full_logs_settle_on_the_newest_rings() {
 }
 
 #[test]
-fn d59_large_logs_come_in_bounded_parts() {
+fn large_ring_log_is_sent_in_bounded_deltas() {
     let (mut first, mut second) = (view(0), view(1));
     let (size, count) = (99, 300);
     for epoch in 1..=count {
@@ -144,7 +144,7 @@ fn d59_large_logs_come_in_bounded_parts() {
 }
 
 #[test]
-fn rings_that_cannot_be_are_not_logged() {
+fn invalid_ring_log_entries_are_rejected() {
     let mut view = view(0);
     let mut disordered = logged(3, 2);
     disordered.members.reverse();
@@ -162,7 +162,7 @@ fn policy(version: u64, bytes: &'static [u8]) -> PolicyEntry {
 }
 
 #[test]
-fn policies_reach_everybody_and_the_larger_wins() {
+fn policies_propagate_and_the_greater_entry_wins() {
     let (mut first, mut second) = (view(0), view(1));
     assert_eq!(first.put_policy("cart", policy(1, b"a")), Ok(true));
     assert_eq!(first.put_policy("cart", policy(1, b"a")), Ok(false));
@@ -196,7 +196,7 @@ fn policies_reach_everybody_and_the_larger_wins() {
 /// The finished upgrade is stored as a policy entry, which the first release can load and recognizes as not
 /// being a bucket's policy. The entry does not count against the bucket limit.
 #[test]
-fn the_end_of_an_upgrade_reaches_everybody_and_is_never_taken_back() {
+fn finished_upgrade_propagates_and_is_irreversible() {
     let (mut first, mut second) = (view(0), view(1));
     for number in 0..POLICIES_MAX {
         first
@@ -219,7 +219,7 @@ fn the_end_of_an_upgrade_reaches_everybody_and_is_never_taken_back() {
 }
 
 #[test]
-fn policies_are_bounded_and_concurrent_ones_beyond_the_bound_end_alike() {
+fn policy_limits_apply_locally_and_concurrent_excess_converges() {
     let name = |number: usize| format!("b{number:05}");
     let full = |first: usize| {
         let mut view = view(first % 7);
@@ -259,7 +259,7 @@ fn policies_are_bounded_and_concurrent_ones_beyond_the_bound_end_alike() {
 }
 
 #[test]
-fn d58_a_busy_member_announces_what_is_synced_every_ten_seconds_and_an_idle_one_never() {
+fn sync_progress_is_announced_every_ten_seconds_unless_idle() {
     let mut view = view(0);
     let mut announcer = Announcer::every(ANNOUNCE_INTERVAL_MS);
     let mut announced = Vec::new();
@@ -324,7 +324,7 @@ fn restarted(recovered: u64) -> View {
 /// Before it contacts a peer, the stale copy may have updated its own entry to a higher version than the
 /// peers remember.
 #[test]
-fn z3_an_old_copy_shows_by_its_starts_however_long_it_was_alone() {
+fn stale_copy_is_detected_by_start_count_regardless_of_entry_version() {
     for alone in 0..5 {
         let (mut member, mut copy, mut peer) = (view(0), view(0), view(1));
         for starts in [2, 3] {
@@ -347,7 +347,7 @@ fn z3_an_old_copy_shows_by_its_starts_however_long_it_was_alone() {
 }
 
 #[test]
-fn z3_a_volume_put_back_in_time_shows_after_an_unclean_stop() {
+fn volume_rollback_is_detected_after_an_unclean_stop() {
     for (recovered, noticed) in [(99, true), (100, false), (101, false)] {
         // The rollback is detected whichever side starts the exchange, even if the peer has already accepted
         // the new incarnation's entry.
@@ -379,7 +379,7 @@ fn z3_a_volume_put_back_in_time_shows_after_an_unclean_stop() {
 }
 
 #[test]
-fn z3_a_volume_put_back_in_time_shows_in_the_same_life() {
+fn volume_rollback_is_detected_within_the_same_incarnation() {
     // The copy was taken mid-incarnation and has a clean-shutdown marker, so the start count does not reveal
     // the rollback.
     for (recovered, noticed) in [(99, true), (100, false)] {
@@ -408,7 +408,7 @@ fn z3_a_volume_put_back_in_time_shows_in_the_same_life() {
 }
 
 #[test]
-fn z3_what_nobody_contradicts_is_not_talked_about() {
+fn consistent_or_missing_history_reports_no_rollback() {
     let mut me = restarted(100);
     let mut peer = view(1);
     peer.merge(delta(vec![of_first_life(100)]));
@@ -426,7 +426,7 @@ fn z3_what_nobody_contradicts_is_not_talked_about() {
 /// its predecessor. Peers need that entry to detect a rollback. They also keep the earlier, higher entry,
 /// because a rollback may have happened between the two.
 #[test]
-fn z3_a_volume_put_back_shows_also_if_an_earlier_life_had_synced_more() {
+fn volume_rollback_is_detected_if_an_earlier_incarnation_synced_more() {
     let third = Incarnation { generation: 3, id: 7 };
     let said = |incarnation, synced| MemberEntry {
         incarnation,
@@ -475,7 +475,7 @@ fn emptied() -> View {
 /// id. A peer that learns of that incarnation last still remembers it, and sends it with the ring before the
 /// wiped member serves requests.
 #[test]
-fn a_smaller_rival_life_is_remembered_and_goes_with_the_ring() {
+fn lower_conflicting_incarnation_is_retained_and_sent_with_the_ring() {
     let mut emptied = emptied();
     let mut between = View::new(CLUSTER, entry(1), Some(Arc::new(ring(3, 1))));
     between.merge(delta(vec![life(9)]));
@@ -497,7 +497,7 @@ fn a_smaller_rival_life_is_remembered_and_goes_with_the_ring() {
 /// A node that receives its first ring may forward it, so the conflicting incarnations of all members are
 /// sent with the ring.
 #[test]
-fn rival_lives_go_with_the_ring_through_others() {
+fn conflicting_incarnations_are_relayed_with_the_ring() {
     let mut emptied = emptied();
     let mut knows = View::new(CLUSTER, entry(1), Some(Arc::new(ring(3, 1))));
     knows.merge(delta(vec![life(5)]));
@@ -515,7 +515,7 @@ fn rival_lives_go_with_the_ring_through_others() {
 /// incarnation it lost. The volume records the incarnations it started since the snapshot, so any other
 /// incarnation reveals the rollback.
 #[test]
-fn z3_a_copy_that_was_started_twice_is_found_out_by_a_life_that_it_does_not_know() {
+fn twice_started_stale_copy_is_detected_by_an_unknown_incarnation() {
     let life = |generation, id| Incarnation { generation, id };
     let (copied, begun, present) = (life(1, 5), life(2, 6), life(3, 7));
     let entry = |incarnation| MemberEntry {
@@ -540,7 +540,7 @@ fn z3_a_copy_that_was_started_twice_is_found_out_by_a_life_that_it_does_not_know
 /// Two volumes are rolled back. The second has lost the first one's announcements and learns only of its new
 /// incarnation, so it would wrongly confirm that nothing is missing.
 #[test]
-fn z3_who_has_lost_its_own_memory_does_not_vouch_for_others() {
+fn rolled_back_node_cannot_confirm_peers_until_it_contacts_all_members() {
     let first_ring = || Some(Arc::new(ring(3, 1)));
     let mut knows = View::new(CLUSTER, entry(2), first_ring());
     knows.merge(delta(vec![of_first_life(100)]));

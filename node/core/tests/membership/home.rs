@@ -25,7 +25,7 @@ fn moved() -> Move {
 }
 
 #[test]
-fn who_finds_its_own_name_at_home_or_anywhere_is_a_copy() {
+fn node_is_a_copy_if_another_node_has_its_member_id() {
     let namesake = ProbeResult::Namesake(OTHER);
     assert_eq!(
         moved().judge(ME, namesake, (&[SERVES], &[]), 1000),
@@ -45,13 +45,13 @@ fn who_finds_its_own_name_at_home_or_anywhere_is_a_copy() {
 }
 
 #[test]
-fn where_another_copy_waits_all_are_copies() {
+fn node_is_a_copy_if_a_seed_is_a_waiting_copy() {
     let verdict = moved().judge(ME, ProbeResult::Nobody, (&[SERVES], &[ProbeResult::Copy]), 1000);
     assert_eq!(verdict, MoveVerdict::Copy);
 }
 
 #[test]
-fn a_node_that_meets_itself_meets_nobody() {
+fn probe_that_reaches_the_node_itself_is_ignored() {
     let me = ProbeResult::Namesake(ME);
     assert_eq!(moved().judge(ME, me, (&[], &[me]), 1000), MoveVerdict::Open);
     assert_eq!(
@@ -62,7 +62,7 @@ fn a_node_that_meets_itself_meets_nobody() {
 
 /// Covers one member restarted with a new IP address, and a whole cluster restarted with new addresses.
 #[test]
-fn who_starts_with_the_others_goes_on_at_once() {
+fn moved_node_proceeds_immediately_if_peers_are_already_up() {
     assert_eq!(
         moved().judge(ME, ProbeResult::Nobody, (&[SERVES], &[]), 1000),
         MoveVerdict::Moved
@@ -80,7 +80,7 @@ fn who_starts_with_the_others_goes_on_at_once() {
 
 /// The other nodes may be the originals, and this store's original may not have started yet.
 #[test]
-fn who_was_there_long_before_the_others_gives_its_home_time() {
+fn moved_node_started_before_its_peers_waits_for_the_original() {
     let mut copy = moved();
     let begun_ms = 1000 + HOME_DELAY_MS;
     assert_eq!(
@@ -108,7 +108,7 @@ fn who_was_there_long_before_the_others_gives_its_home_time() {
 }
 
 #[test]
-fn a_home_that_is_silent_may_be_slow() {
+fn unresponsive_previous_address_delays_the_move_verdict() {
     let mut moved = moved();
     let mut judge = |now_ms| moved.judge(ME, ProbeResult::Silent, (&[SERVES], &[]), now_ms);
     assert_eq!(judge(1000), MoveVerdict::Open);
@@ -117,7 +117,7 @@ fn a_home_that_is_silent_may_be_slow() {
 }
 
 #[test]
-fn who_finds_nobody_waits_but_not_for_ever() {
+fn moved_node_without_reachable_peers_proceeds_after_a_timeout() {
     let mut alone = moved();
     let nobody = [ProbeResult::Nobody; 2];
     let judge = |it: &mut Move, now_ms| it.judge(ME, ProbeResult::Nobody, (&nobody, &nobody), now_ms);
@@ -134,7 +134,7 @@ fn who_finds_nobody_waits_but_not_for_ever() {
 /// A pod keeps its DNS name. If the name changed while the other members kept theirs, the store was restored
 /// into another namespace, and its original may just be restarting.
 #[test]
-fn a_member_with_another_name_gives_its_home_more_time() {
+fn node_with_a_new_hostname_waits_longer_for_the_original() {
     let home = "demo-0.demo-nodes.prod.svc:7701";
     let begin = |here| Move::begin(home, here, false, 1000);
     let staging = "demo-0.demo-nodes.staging.svc:7701";
@@ -162,7 +162,7 @@ fn a_member_with_another_name_gives_its_home_more_time() {
 }
 
 #[test]
-fn only_another_life_no_earlier_than_the_known_one_is_doubted() {
+fn only_newer_or_conflicting_incarnations_need_verification() {
     let mut view = View::new(CLUSTER, entry(0), None);
     let known = MemberEntry {
         incarnation: OTHER,
@@ -181,7 +181,7 @@ fn only_another_life_no_earlier_than_the_known_one_is_doubted() {
 }
 
 #[test]
-fn news_of_this_member_elsewhere_are_found() {
+fn delta_reveals_own_member_id_at_another_address() {
     let view = View::new(CLUSTER, entry(0), None);
     let mine = view.me().incarnation;
     let said = |generation, address: &str| {
@@ -208,7 +208,7 @@ fn news_of_this_member_elsewhere_are_found() {
 /// If a peer knows another incarnation of this member, the member requests that entry before sending its own,
 /// which would overwrite it.
 #[test]
-fn another_life_is_asked_for_before_anything_is_said() {
+fn conflicting_own_entry_is_requested_before_sending_the_current_one() {
     let view = View::new(CLUSTER, entry(0), None);
     let mine = view.me().incarnation;
     for other in [mine.id - 1, mine.id + 1] {
@@ -227,7 +227,7 @@ fn another_life_is_asked_for_before_anything_is_said() {
 /// A cluster formed from copies keeps the original's ring and policies, but none of the other members'
 /// entries.
 #[test]
-fn a_new_cluster_has_the_ring_of_the_one_that_was_copied() {
+fn cloned_cluster_keeps_the_ring_layout_under_a_new_cluster_id() {
     let mut view = View::new(CLUSTER, entry(0), Some(Arc::new(ring(3, 1))));
     view.merge(delta(vec![entry(1), entry(2)]));
     let cluster = CLUSTER.of_copies();

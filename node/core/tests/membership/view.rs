@@ -27,7 +27,7 @@ fn knowing(count: usize) -> View {
 }
 
 #[test]
-fn d58_equal_peers_exchange_digests_only() {
+fn equal_peers_exchange_digests_only() {
     let mut first = knowing(40);
     first.adopt(Arc::new(ring(5, 3)));
     let mut second = view(1);
@@ -39,7 +39,7 @@ fn d58_equal_peers_exchange_digests_only() {
 }
 
 #[test]
-fn d58_k_newer_entries_are_exactly_what_is_sent() {
+fn gossip_sends_exactly_the_newer_entries() {
     for newer in 0..=39 {
         for newer_at_first in [true, false] {
             let mut first = knowing(40);
@@ -68,7 +68,7 @@ fn d58_k_newer_entries_are_exactly_what_is_sent() {
 }
 
 #[test]
-fn d58_each_side_gets_what_it_lacks() {
+fn gossip_sends_missing_entries_in_both_directions() {
     let (mut first, mut second) = (knowing(20), view(30));
     second.merge(delta((21..30).map(entry).collect()));
     assert_eq!(exchange(&mut first, &mut second), 30);
@@ -80,7 +80,7 @@ fn d58_each_side_gets_what_it_lacks() {
 }
 
 #[test]
-fn newer_means_incarnation_then_version() {
+fn entries_are_ordered_by_incarnation_then_version() {
     let mut view = view(0);
     let with = |generation, id, version, starts| MemberEntry {
         incarnation: Incarnation { generation, id },
@@ -111,7 +111,7 @@ fn newer_means_incarnation_then_version() {
 /// Two volumes were wiped at the same time and gossiped with each other before reaching a node that remembers
 /// them. Once they reach one, each can pass the other's old incarnation on.
 #[test]
-fn of_two_lives_the_one_that_is_heard_of_later_is_told_too() {
+fn conflicting_incarnation_is_reported_regardless_of_arrival_order() {
     let life = |id, synced| MemberEntry {
         incarnation: Incarnation { generation: 1, id },
         synced,
@@ -135,7 +135,7 @@ fn of_two_lives_the_one_that_is_heard_of_later_is_told_too() {
 }
 
 #[test]
-fn a_member_alone_says_what_it_is() {
+fn member_refutes_a_false_entry_about_itself() {
     let mut view = view(0);
     let lie = MemberEntry {
         peer_address: "evil:1".into(),
@@ -156,7 +156,7 @@ fn a_member_alone_says_what_it_is() {
 }
 
 #[test]
-fn an_older_entry_about_myself_means_nothing() {
+fn older_entry_about_self_is_ignored() {
     let mut view = view(0);
     view.update_self(|me| me.starts = 3);
     let before = view.clone();
@@ -174,7 +174,7 @@ fn an_older_entry_about_myself_means_nothing() {
 }
 
 #[test]
-fn somebody_else_under_my_name_is_noticed() {
+fn newer_or_conflicting_incarnation_of_self_is_detected() {
     let mine = entry(0).incarnation;
     for (theirs, noticed) in [
         (
@@ -217,7 +217,7 @@ fn somebody_else_under_my_name_is_noticed() {
 }
 
 #[test]
-fn a_volume_rolled_back_is_noticed() {
+fn higher_start_count_for_self_reveals_volume_rollback() {
     let mut view = view(0);
     let later = MemberEntry {
         starts: 2,
@@ -231,7 +231,7 @@ fn a_volume_rolled_back_is_noticed() {
 }
 
 #[test]
-fn updates_of_myself_are_newer() {
+fn update_self_increments_version_and_keeps_member_id() {
     let mut view = view(0);
     view.update_self(|me| {
         me.client_address = "new:7700".into();
@@ -242,7 +242,7 @@ fn updates_of_myself_are_newer() {
 }
 
 #[test]
-fn d9_the_larger_ring_wins_everywhere() {
+fn ring_with_higher_epoch_then_hash_wins_in_any_order() {
     // For two rings with the same epoch, the hash decides, regardless of arrival order.
     let (a, b) = (ring(3, 2), ring(4, 2));
     let winner = if a.hash() > b.hash() { &a } else { &b };
@@ -261,7 +261,7 @@ fn d9_the_larger_ring_wins_everywhere() {
 }
 
 #[test]
-fn rings_travel_to_who_lacks_them() {
+fn newer_ring_propagates_in_both_directions() {
     let mut first = View::new(CLUSTER, entry(0), Some(Arc::new(ring(2, 4))));
     let mut second = view(1);
     let answer = second.answer(&first.digest());
@@ -290,7 +290,7 @@ fn damaged_and_foreign_rings_are_refused() {
 }
 
 #[test]
-fn m_a_foreign_cluster_is_refused() {
+fn gossip_from_another_cluster_is_rejected() {
     let mut view = View::new(CLUSTER, entry(0), Some(Arc::new(ring(2, 1))));
     let before = view.clone();
     let stranger = View::new(
@@ -310,7 +310,7 @@ fn m_a_foreign_cluster_is_refused() {
 }
 
 #[test]
-fn entries_out_of_bounds_are_refused_and_the_others_taken() {
+fn out_of_bounds_entries_are_rejected_and_valid_ones_merged() {
     let mut view = view(0);
     let long = MemberEntry {
         peer_address: "x".repeat(ADDRESS_BYTES_MAX + 1),
@@ -339,7 +339,7 @@ fn entries_out_of_bounds_are_refused_and_the_others_taken() {
 }
 
 #[test]
-fn a_full_view_makes_room_for_members_of_the_ring_only() {
+fn full_view_evicts_entries_only_to_admit_ring_members() {
     let stranger = |number: usize| MemberEntry {
         member: MemberId::new(format!("s{number}")).unwrap(),
         ..entry(1)
@@ -358,7 +358,7 @@ fn a_full_view_makes_room_for_members_of_the_ring_only() {
 }
 
 #[test]
-fn large_differences_come_in_bounded_parts() {
+fn large_differences_are_sent_in_bounded_deltas() {
     let named = |number: usize| MemberEntry {
         member: MemberId::new(format!("n{number:05}")).unwrap(),
         ..entry(1)
@@ -420,7 +420,7 @@ fn merging_is_idempotent_and_commutative() {
 }
 
 #[test]
-fn d59_the_log_lists_accepted_rings_and_is_bounded() {
+fn ring_log_lists_accepted_rings_and_is_bounded() {
     let mut view = View::new(CLUSTER, entry(0), Some(Arc::new(ring(1, 1))));
     view.adopt(Arc::new(ring(2, 2)));
     view.merge(ring_delta(ring(3, 3).encode()));

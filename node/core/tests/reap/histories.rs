@@ -60,21 +60,21 @@ fn troubles() -> [Budget; 6] {
 }
 
 #[test]
-fn d55_no_deleted_value_comes_back_and_no_recreated_one_is_lost() {
+fn tombstone_gc_resurrects_no_deleted_value_and_loses_no_recreated_one() {
     for budget in some_troubles(0) {
         assert_safe(Job::Reap, budget);
     }
 }
 
 #[test]
-fn d51_no_overwritten_value_comes_back_after_truncation() {
+fn truncation_resurrects_no_overwritten_value() {
     for budget in some_troubles(1) {
         assert_safe(Job::Truncate, budget);
     }
 }
 
 #[test]
-fn d55_a_lost_disk_and_a_late_second_delivery_bring_nothing_back() {
+fn disk_loss_and_late_redelivery_resurrect_nothing() {
     assert_safe(
         Job::Reap,
         Budget {
@@ -86,7 +86,7 @@ fn d55_a_lost_disk_and_a_late_second_delivery_bring_nothing_back() {
 }
 
 #[test]
-fn z2_forced_past_a_hint_a_recreated_value_still_survives_its_late_arrival() {
+fn recreated_value_survives_a_late_hint_after_forced_gc() {
     let budget = Budget { attempts: 1, ..CALM };
     let found = search(Job::Reap, Mistake::Forced, budget);
     assert_eq!(found.violation, None);
@@ -97,53 +97,53 @@ fn z2_forced_past_a_hint_a_recreated_value_still_survives_its_late_arrival() {
 }
 
 #[test]
-fn reaping_by_time_alone_is_found() {
+fn model_detects_gc_based_on_time_alone() {
     assert_found(Job::Reap, Mistake::TimeOnly, CALM, "v is back");
     assert_found(Job::Truncate, Mistake::TimeOnly, CALM, "v is back");
 }
 
 #[test]
-fn reaping_without_asking_absent_members_is_found() {
+fn model_detects_gc_that_skips_unreachable_members() {
     assert_found(Job::Reap, Mistake::AbsentMembersNotAsked, CALM, "v is back");
     assert_found(Job::Truncate, Mistake::AbsentMembersNotAsked, CALM, "v is back");
 }
 
 #[test]
-fn a_mark_that_outlives_a_merge_is_found() {
+fn model_detects_gc_mark_not_cleared_by_merge() {
     assert_found(Job::Reap, Mistake::MarkNotCleared, CALM, "w is lost");
 }
 
 #[test]
-fn truncation_inside_a_merge_is_found() {
+fn model_detects_truncation_during_merge() {
     assert_found(Job::Truncate, Mistake::TruncationInMerge, CALM, "v is back");
 }
 
 #[test]
-fn a_prepare_that_does_not_look_again_is_found() {
+fn model_detects_prepare_without_recheck() {
     assert_found(Job::Reap, Mistake::OnePhase, CALM, "w is lost");
     let attempt = Budget { attempts: 1, ..CALM };
     assert_found(Job::Reap, Mistake::PrepareNotQuiet, attempt, "v is back");
 }
 
 #[test]
-fn quiet_that_counts_changes_only_is_found() {
+fn model_detects_quiet_time_that_ignores_no_op_merges() {
     let attempt = Budget { attempts: 1, ..CALM };
     assert_found(Job::Reap, Mistake::ChangesOnly, attempt, "v is back");
 }
 
 #[test]
-fn a_mark_that_is_not_synced_is_found() {
+fn model_detects_unsynced_gc_mark() {
     let crash = Budget { crashes: 1, ..CALM };
     assert_found(Job::Reap, Mistake::PrepareNotSynced, crash, "v is back");
 }
 
 #[test]
-fn a_grace_shorter_than_a_message_s_life_is_found() {
+fn model_detects_grace_period_shorter_than_message_lifetime() {
     assert_found(Job::Reap, Mistake::ShortGrace, CALM, "v is back");
 }
 
 #[test]
-fn dots_given_again_after_a_removal_are_found() {
+fn model_detects_dot_reuse_after_gc() {
     let push = Budget { pushes: 1, ..CALM };
     assert_found(Job::Reap, Mistake::DotsAgain, push, "w is lost");
 }

@@ -41,7 +41,7 @@ fn quiet_time_counts_from_the_last_arrival() {
 
 /// A table with one entry per key overflowed after 200,000 deletes, and then no record ever became quiet.
 #[test]
-fn d55_records_become_quiet_under_millions_of_other_deletes() {
+fn records_become_quiet_under_millions_of_other_deletes() {
     let mut table = QuietTable::new(0, GRACE_MS);
     let end_ms = 3 * GRACE_MS;
     for now_ms in 0..end_ms {

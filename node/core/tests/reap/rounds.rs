@@ -130,7 +130,7 @@ fn clear_all() -> [ReapEvent; 4] {
 }
 
 #[test]
-fn d55_every_question_waits_for_all_answers_to_the_one_before() {
+fn each_gc_phase_waits_for_all_responses_to_the_previous_phase() {
     let mut machine = round(&["k"]);
     let effects = machine.step(ReapEvent::Start);
     assert_eq!(asked(&effects), "agree a 1, agree b 1, agree c 1");
@@ -156,7 +156,7 @@ fn d55_every_question_waits_for_all_answers_to_the_one_before() {
 }
 
 #[test]
-fn z1_a_member_that_is_down_blocks_for_as_long_as_it_is() {
+fn unresponsive_member_blocks_tombstone_gc() {
     let mut machine = round(&["k", "l"]);
     machine.step(ReapEvent::Start);
     feed(&mut machine, agree_all(&["k", "l"], HOLDS));
@@ -174,7 +174,7 @@ fn z1_a_member_that_is_down_blocks_for_as_long_as_it_is() {
 }
 
 #[test]
-fn z2_a_hint_anywhere_stops_the_round() {
+fn hint_or_stray_copy_on_any_member_aborts_the_round() {
     let hints = Holdings {
         hints: true,
         ..Holdings::default()
@@ -195,7 +195,7 @@ fn z2_a_hint_anywhere_stops_the_round() {
 }
 
 #[test]
-fn z3_suspects_other_epochs_and_ring_changes_answer_nothing_but_no() {
+fn replica_rejects_gc_when_suspect_in_another_epoch_or_in_transition() {
     let standings = [
         (
             NodeCondition {
@@ -229,7 +229,7 @@ fn z3_suspects_other_epochs_and_ring_changes_answer_nothing_but_no() {
 }
 
 #[test]
-fn a_key_is_stopped_by_itself() {
+fn rejected_key_does_not_block_other_keys_in_the_round() {
     let mut machine = round(&["k", "l"]);
     machine.step(ReapEvent::Start);
     let effects = feed(
@@ -254,7 +254,7 @@ fn a_key_is_stopped_by_itself() {
 }
 
 #[test]
-fn d55_the_next_round_finishes_what_one_left() {
+fn next_round_finishes_a_partially_committed_round() {
     // b has committed but c has not, so a was never asked to commit. Both a and c still hold their marks.
     let mut machine = round(&["k"]);
     machine.step(ReapEvent::Start);
@@ -302,7 +302,7 @@ fn primary_without_the_record_does_not_block_its_removal() {
 }
 
 #[test]
-fn a_record_that_comes_or_goes_within_a_round_stops_it() {
+fn record_that_disappears_before_prepare_aborts_the_round() {
     let mut machine = round(&["k"]);
     machine.step(ReapEvent::Start);
     feed(&mut machine, agree_all(&["k"], MARKED));
@@ -315,7 +315,7 @@ fn a_record_that_comes_or_goes_within_a_round_stops_it() {
 }
 
 #[test]
-fn the_round_s_own_record_stays_if_another_primary_fails_to_commit() {
+fn coordinator_keeps_its_record_if_another_primary_fails_to_commit() {
     let mut machine = round(&["k", "l"]);
     machine.step(ReapEvent::Start);
     feed(&mut machine, agree_all(&["k", "l"], HOLDS));
@@ -331,7 +331,7 @@ fn the_round_s_own_record_stays_if_another_primary_fails_to_commit() {
 }
 
 #[test]
-fn answers_to_other_questions_and_repetitions_are_ignored() {
+fn unexpected_and_duplicate_responses_are_ignored() {
     let mut machine = round(&["k"]);
     machine.step(ReapEvent::Start);
     machine.step(agreed("a", &[("k", HOLDS)]));
@@ -353,7 +353,7 @@ fn answers_to_other_questions_and_repetitions_are_ignored() {
 }
 
 #[test]
-fn a_round_of_nothing_and_one_of_too_much() {
+fn empty_round_finishes_immediately_and_oversized_round_is_capped() {
     assert_eq!(asked(&round(&[]).step(ReapEvent::Start)), "done");
     let parties = ReapParties {
         me: id("a"),
@@ -382,7 +382,7 @@ fn held(digest: u64) -> ReapReplica {
 }
 
 #[test]
-fn a_replica_judges_by_its_own_record() {
+fn replica_votes_based_on_its_local_record() {
     let opinion = |replica| agree(WHOLE, ROUND, &proposal("k"), &replica, GRACE_MS);
     assert_eq!(opinion(held(5)), HOLDS);
     assert_eq!(opinion(held(6)), DIFFERS);
@@ -439,7 +439,7 @@ fn a_commit_is_compare_and_set_on_mark_and_digest() {
 }
 
 #[test]
-fn marks_survive_the_disk_and_go_stale() {
+fn marks_round_trip_and_expire_on_ring_change_or_timeout() {
     for target in [ReapTarget::Absent, ReapTarget::Truncated(u64::MAX)] {
         let mark = ReapMark {
             round: ROUND,
@@ -470,7 +470,7 @@ fn marks_survive_the_disk_and_go_stale() {
 
 /// The model's merge matches `KeyState::merge`.
 #[test]
-fn the_model_merges_as_records_do() {
+fn model_merge_matches_key_state_merge() {
     let dot = |bit: u8| Dot {
         actor: Actor {
             incarnation: u64::from(bit),
@@ -521,7 +521,7 @@ fn the_model_merges_as_records_do() {
 /// With real records: write v, delete it, force the removal while a hint still holds v, put a new value, then
 /// deliver the hint.
 #[test]
-fn z2_a_new_actor_keeps_a_recreated_record_from_old_states() {
+fn new_actor_protects_a_recreated_record_from_stale_states() {
     let incarnation = Incarnation { generation: 1, id: 9 };
     let mut minter = Minter::new(incarnation, 0);
     let mut write = |record: Option<&KeyState>, entry: Option<&EpochEntry>, content, context: &Seen| {

@@ -18,7 +18,7 @@ fn newcomers_or_leavers(old: &Ring, new: &Ring) -> usize {
 }
 
 #[test]
-fn d20_a_fifth_member_takes_its_share_from_the_four_and_nothing_else_moves() {
+fn adding_a_fifth_member_moves_about_one_fifth_of_the_replicas() {
     let old = Ring::bootstrap(CLUSTER, members_in(&[4]), 256, 3).unwrap();
     let new = old.with_members(members_in(&[5])).unwrap();
     let moved = moves(&old, &new);
@@ -26,11 +26,11 @@ fn d20_a_fifth_member_takes_its_share_from_the_four_and_nothing_else_moves() {
     println!("4 -> 5: {moved} replica-partitions moved, {between_old} of them between old members");
     assert!(moved as f64 <= 1.05 * 3.0 * 256.0 / 5.0);
     assert!(between_old <= 2);
-    assert_eq!(new.partitions(), 256, "D23: Q unchanged by scaling");
+    assert_eq!(new.partitions(), 256, "Q unchanged by scaling");
 }
 
 #[test]
-fn d21_replicas_stay_even_through_changes() {
+fn replicas_stay_balanced_during_scale_out() {
     let mut members = members_in(&[3, 3]);
     let mut ring = Ring::bootstrap(CLUSTER, members.clone(), 256, 3).unwrap();
     for number in 6..12 {
@@ -48,7 +48,7 @@ fn d21_replicas_stay_even_through_changes() {
 }
 
 #[test]
-fn d22_a_change_of_weight_moves_only_the_difference() {
+fn weight_change_moves_little_more_than_the_difference() {
     let mut members = members_in(&[2, 2, 2]);
     let old = Ring::bootstrap(CLUSTER, members.clone(), 256, 3).unwrap();
     members[0].weight = 2;
@@ -72,7 +72,7 @@ fn the_same_members_keep_the_same_ring() {
 }
 
 #[test]
-fn claims_are_deterministic_and_do_not_depend_on_the_order_of_members() {
+fn claims_are_deterministic_and_independent_of_member_order() {
     let mut random = Random::new(1);
     let mut shuffled = members_in(&[4, 3, 2]);
     let old = Ring::bootstrap(CLUSTER, members_in(&[3, 2, 2]), 128, 3).unwrap();
@@ -95,7 +95,7 @@ fn claims_are_deterministic_and_do_not_depend_on_the_order_of_members() {
 }
 
 #[test]
-fn the_number_of_partitions_does_not_change_with_the_members() {
+fn claim_rejects_a_changed_partition_count() {
     let ring = Ring::bootstrap(CLUSTER, members_in(&[3]), 64, 3).unwrap();
     let refused = claim(&members_in(&[4]), 128, 3, Some(&ring));
     assert_eq!(

@@ -79,7 +79,7 @@ fn encoding_is_canonical_and_the_hash_covers_everything() {
 }
 
 #[test]
-fn large_rings_fit_their_bound() {
+fn encoded_ring_of_1000_members_fits_in_98_kib() {
     // The ring of a large cluster.
     let owners = (0..16_384u32).map(|p| (p % 1000) as u16).collect();
     let parts = RingParts {
@@ -104,7 +104,7 @@ fn large_rings_fit_their_bound() {
 }
 
 #[test]
-fn every_damaged_byte_and_every_truncation_is_noticed() {
+fn decode_rejects_every_bit_flip_and_truncation() {
     let golden = unhex(FORMAT_1);
     for at in 0..golden.len() {
         for bit in 0..8 {
@@ -120,7 +120,7 @@ fn every_damaged_byte_and_every_truncation_is_noticed() {
 }
 
 #[test]
-fn errors_say_what_is_wrong() {
+fn decode_errors_identify_the_cause() {
     let body = || unhex(FORMAT_1)[..unhex(FORMAT_1).len() - 4].to_vec();
     assert_eq!(Ring::decode(Bytes::new()), Err(DecodeError::Truncated));
     assert_eq!(

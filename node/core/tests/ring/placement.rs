@@ -50,7 +50,7 @@ pub(crate) fn assert_zone_rule(ring: &Ring, sizes: &[usize], n: usize) {
 }
 
 #[test]
-fn d30_zone_rule_holds_for_every_partition_of_the_whole_matrix() {
+fn zone_rule_holds_for_every_partition_of_every_topology() {
     let mut rings = 0;
     let mut partitions = 0;
     for sizes in matrix() {
@@ -68,7 +68,7 @@ fn d30_zone_rule_holds_for_every_partition_of_the_whole_matrix() {
 }
 
 #[test]
-fn d30_zone_rule_does_not_depend_on_the_order_of_tokens() {
+fn zone_rule_holds_for_any_token_order() {
     let mut random = Random::new(30);
     for sizes in matrix() {
         let members = members_in(&sizes);
@@ -90,7 +90,7 @@ fn d30_zone_rule_does_not_depend_on_the_order_of_tokens() {
 }
 
 #[test]
-fn d30_three_replicas_over_two_zones_are_two_and_one() {
+fn three_replicas_split_two_and_one_across_two_zones() {
     let ring = Ring::bootstrap(CLUSTER, members_in(&[3, 3]), 256, 3).unwrap();
     for partition in (0..256).map(PartitionId) {
         let primaries = ring.preference_list(partition).primaries;
@@ -103,7 +103,7 @@ fn d30_three_replicas_over_two_zones_are_two_and_one() {
 }
 
 #[test]
-fn d28_lists_equal_those_of_a_naive_walk_and_name_every_member_once() {
+fn preference_lists_match_a_naive_walk_and_contain_each_member_once() {
     let mut compared = 0;
     for sizes in [
         vec![1],
@@ -154,7 +154,7 @@ fn d28_lists_equal_those_of_a_naive_walk_and_name_every_member_once() {
 }
 
 #[test]
-fn lists_for_more_replicas_than_members_name_all_members() {
+fn all_members_are_primaries_when_n_exceeds_member_count() {
     let ring = Ring::bootstrap(CLUSTER, members_in(&[2, 1]), 16, 3).unwrap();
     let list = ring.preference_list_for(PartitionId(5), 7);
     assert_eq!(list.primaries.len(), 3);
@@ -162,7 +162,7 @@ fn lists_for_more_replicas_than_members_name_all_members() {
 }
 
 #[test]
-fn d21_every_member_owns_the_floor_or_ceiling_of_its_share() {
+fn every_member_owns_the_floor_or_ceiling_of_its_share() {
     for partitions in [16, 64, 256] {
         for sizes in matrix() {
             let count: usize = sizes.iter().sum();
@@ -189,7 +189,7 @@ fn d21_every_member_owns_the_floor_or_ceiling_of_its_share() {
 }
 
 #[test]
-fn d22_tokens_follow_weights_to_within_one() {
+fn token_counts_are_proportional_to_weights_within_one() {
     let mut random = Random::new(22);
     for round in 0..60 {
         let count = 1 + random.below(12);
@@ -218,7 +218,7 @@ fn d22_tokens_follow_weights_to_within_one() {
 }
 
 #[test]
-fn d23_partitions_are_equal_ranges_that_tile_the_hash_space() {
+fn partitions_are_equal_ranges_that_tile_the_hash_space() {
     for partitions in (3..=14).map(|bits| 1u32 << bits) {
         let ring = Ring::bootstrap(CLUSTER, members_in(&[1]), partitions, 1).unwrap();
         let mut next = Some(0u64);
@@ -235,7 +235,7 @@ fn d23_partitions_are_equal_ranges_that_tile_the_hash_space() {
 }
 
 #[test]
-fn d19_key_hashes_and_partitions_equal_the_documented_vectors() {
+fn key_hashes_and_partitions_match_the_documented_vectors() {
     // The well-known digests SHA-256("") and SHA-256("abc").
     assert_eq!(digest_u64(b""), 0xe3b0_c442_98fc_1c14);
     assert_eq!(digest_u64(b"abc"), 0xba78_16bf_8f01_cfea);
@@ -273,7 +273,7 @@ fn imbalance(ring: &Ring) -> f64 {
 }
 
 #[test]
-fn d27_tokens_and_replicas_are_even() {
+fn tokens_and_replicas_are_balanced() {
     let mut worst: f64 = 1.0;
     for count in 3..=12usize {
         for zones in (1..=4).filter(|zones| count.is_multiple_of(*zones)) {
@@ -282,7 +282,7 @@ fn d27_tokens_and_replicas_are_even() {
             let tokens_max = f64::from(*tokens(&ring).iter().max().unwrap());
             assert!(
                 tokens_max / mean <= 1.0 + count as f64 / 256.0,
-                "D27 for {count} members"
+                "unfair shares for {count} members"
             );
             let imbalance = imbalance(&ring);
             println!("members={count} zones={zones} replicas max/mean={imbalance:.4}");
@@ -293,7 +293,7 @@ fn d27_tokens_and_replicas_are_even() {
 }
 
 #[test]
-fn d27_uneven_zones_fill_as_the_zone_rule_allows() {
+fn uneven_zones_are_as_balanced_as_the_zone_rule_allows() {
     // The only member of its zone must hold every partition. The other members share the rest evenly.
     let ring = Ring::bootstrap(CLUSTER, members_in(&[5, 1]), 256, 2).unwrap();
     let loads: Vec<usize> = loads(&ring).into_values().collect();
@@ -304,7 +304,7 @@ fn d27_uneven_zones_fill_as_the_zone_rule_allows() {
 }
 
 #[test]
-fn bootstrap_refuses_what_cannot_work() {
+fn bootstrap_rejects_invalid_parameters() {
     let boot =
         |members, partitions, factor| Ring::bootstrap(CLUSTER, members, partitions, factor).unwrap_err();
     let three = || members_in(&[3]);
@@ -346,7 +346,7 @@ fn bootstrap_refuses_what_cannot_work() {
 }
 
 #[test]
-fn rings_of_foreign_parts_are_checked() {
+fn ring_constructor_validates_its_parts() {
     let parts = |change: fn(&mut RingParts)| {
         let mut parts = RingParts {
             cluster_id: CLUSTER,
@@ -371,7 +371,7 @@ fn rings_of_foreign_parts_are_checked() {
 }
 
 #[test]
-fn a_member_for_each_partition_is_possible() {
+fn every_member_gets_at_least_one_token() {
     let ring = Ring::bootstrap(CLUSTER, members_in(&[8]), 8, 7).unwrap();
     assert_eq!(tokens(&ring), [1; 8]);
     // Even beside a member with a very high weight, every member keeps one token.
@@ -384,7 +384,7 @@ fn a_member_for_each_partition_is_possible() {
 }
 
 #[test]
-fn look_ups_agree_with_each_other() {
+fn ring_and_placement_lookups_are_consistent() {
     let ring = Ring::bootstrap(CLUSTER, members_in(&[2, 2, 1]), 128, 3).unwrap();
     let placement = Placement::new(Arc::new(ring.clone()));
     for (index, listed) in ring.members().iter().enumerate() {
@@ -404,6 +404,6 @@ fn look_ups_agree_with_each_other() {
 }
 
 #[test]
-fn spreads_are_what_the_matrix_needs() {
+fn spreads_helper_enumerates_zone_size_distributions() {
     assert_eq!(spreads(5, 3, 5), [vec![3, 1, 1], vec![2, 2, 1]]);
 }

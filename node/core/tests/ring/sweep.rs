@@ -33,7 +33,7 @@ fn factors(turn: usize) -> impl Iterator<Item = (usize, usize)> {
 const RATIO_MAX: f64 = 1.10;
 /// Replaces `RATIO_MAX` for up to `SMALL` members. There, a zone may gain its second member, after which
 /// every partition needs a replica in that zone. Ring walks then visit the same nodes in a different order.
-/// No token order avoids this, as `d20_a_zone_that_becomes_full_costs_more_than_a_choice_of_members` shows
+/// No token order avoids this, as `lower_bound_on_moves_is_unattainable_when_a_zone_becomes_full` shows
 /// for all rings of 8 partitions.
 const RATIO_MAX_SMALL: f64 = 1.60;
 /// Replaces `RATIO_MAX` for weight changes, in which nearly every member gains or loses a token.
@@ -178,32 +178,32 @@ fn check_zones(zones: usize, turn: usize) {
 }
 
 #[test]
-fn d20_any_number_of_members_without_zones() {
+fn scaling_moves_near_minimum_without_zones() {
     check_zones(0, 0);
 }
 
 #[test]
-fn d20_any_number_of_members_in_two_zones() {
+fn scaling_moves_near_minimum_in_two_zones() {
     check_zones(2, 1);
 }
 
 #[test]
-fn d20_any_number_of_members_in_three_zones() {
+fn scaling_moves_near_minimum_in_three_zones() {
     check_zones(3, 2);
 }
 
 #[test]
-fn d20_any_number_of_members_in_four_zones() {
+fn scaling_moves_near_minimum_in_four_zones() {
     check_zones(4, 3);
 }
 
 #[test]
-fn d20_any_number_of_members_in_five_zones() {
+fn scaling_moves_near_minimum_in_five_zones() {
     check_zones(5, 4);
 }
 
 #[test]
-fn d20_any_number_of_members_in_seven_zones() {
+fn scaling_moves_near_minimum_in_seven_zones() {
     check_zones(7, 5);
 }
 
@@ -219,7 +219,7 @@ fn with_and_without_a_zone(size: usize, zones: usize) -> (Vec<Member>, Vec<Membe
 }
 
 #[test]
-fn d20_a_zone_comes_and_goes_at_once() {
+fn removing_and_adding_a_zone_moves_near_minimum() {
     let mut tally = Tally::default();
     for (turn, zones) in [2, 3, 4, 5, 7].into_iter().enumerate() {
         for (_, factor) in factors(turn) {
@@ -233,7 +233,7 @@ fn d20_a_zone_comes_and_goes_at_once() {
 }
 
 #[test]
-fn d20_many_leave_at_once() {
+fn removing_many_members_at_once_moves_near_minimum() {
     let mut tally = Tally::default();
     for (turn, zones) in [0, 3, 4, 7].into_iter().enumerate() {
         for (_, factor) in factors(turn) {
@@ -252,7 +252,7 @@ fn d20_many_leave_at_once() {
 }
 
 #[test]
-fn d20_one_of_a_hundred_with_more_partitions() {
+fn changing_one_of_100_members_moves_near_minimum_with_1024_partitions() {
     let mut tally = Tally::default();
     for (turn, zones) in [0, 2, 3, 4, 5, 7].into_iter().enumerate() {
         for (_, factor) in factors(turn) {
@@ -268,7 +268,7 @@ fn d20_one_of_a_hundred_with_more_partitions() {
 }
 
 #[test]
-fn d22_weights_change_one_after_the_other() {
+fn successive_weight_changes_move_near_minimum() {
     let mut tally = Tally::default();
     for (turn, zones) in [0, 2, 3, 4, 7].into_iter().enumerate() {
         for (_, factor) in factors(turn) {
@@ -286,7 +286,7 @@ fn d22_weights_change_one_after_the_other() {
 }
 
 #[test]
-fn d20_a_member_in_the_place_of_another_moves_what_that_one_held() {
+fn replacing_a_member_moves_only_its_replicas() {
     for factor in FACTORS {
         for zones in [0, 2, 3, 4, 5, 7] {
             for size in [8, 33] {
@@ -329,7 +329,7 @@ fn deals(owners: &mut Vec<u16>, members: u16, left: usize, visit: &mut impl FnMu
 }
 
 #[test]
-fn d20_a_zone_that_becomes_full_costs_more_than_a_choice_of_members() {
+fn lower_bound_on_moves_is_unattainable_when_a_zone_becomes_full() {
     let mut members = spread(0..4, 4);
     let old = Ring::bootstrap(CLUSTER, members.clone(), 8, 3).unwrap();
     members.extend(spread(4..=4, 4));

@@ -10,7 +10,7 @@ fn run(seed: u64, mistake: Mistake) -> (Counts, Option<String>) {
 }
 
 #[test]
-fn nothing_is_stale_and_everything_ends_in_one_ring() {
+fn random_transitions_have_no_stale_reads_and_converge_to_one_ring() {
     let mut all = Counts::default();
     let seeds = dynamo_history::explored(1000, 80);
     for seed in 0..seeds {
@@ -37,46 +37,46 @@ fn found(mistake: Mistake, from: u64) {
 }
 
 #[test]
-fn a_sync_that_begins_before_all_are_known_is_found() {
+fn model_detects_sync_before_all_members_know_the_ring() {
     found(Mistake::SyncsBeforeAllAreKnown, 19);
 }
 
 #[test]
-fn known_with_older_writes_in_flight_is_found() {
+fn model_detects_known_step_with_older_writes_in_flight() {
     found(Mistake::KnownWithOldWritesInFlight, 27);
 }
 
 #[test]
-fn writes_to_the_base_that_stop_before_all_read_are_found() {
+fn model_detects_base_ring_writes_stopping_before_all_reads_switch() {
     found(Mistake::StopsWritingToTheBaseBeforeAllRead, 4);
 }
 
 #[test]
-fn a_superseded_ring_that_is_dropped_at_once_is_found() {
+fn model_detects_superseded_ring_dropped_immediately() {
     found(Mistake::DropsASupersededRingAtOnce, 165);
 }
 
 #[test]
-fn a_proposal_by_one_who_reads_is_found() {
+fn model_detects_proposal_by_a_member_reading_from_the_next_ring() {
     found(Mistake::ProposesAlthoughItReads, 5154);
 }
 
 #[test]
-fn a_suspect_member_that_answers_reads_is_found() {
+fn model_detects_reads_served_by_a_suspect_member() {
     found(Mistake::CountsSuspectReads, 2);
 }
 
 #[test]
-fn a_suspect_source_is_found() {
+fn model_detects_pull_from_a_suspect_source() {
     found(Mistake::PullsFromSuspects, 29);
 }
 
 #[test]
-fn a_recovery_before_the_longest_deadline_is_found() {
+fn model_detects_recovery_before_the_longest_deadline() {
     found(Mistake::RecoversBeforeTheLongestDeadline, 135);
 }
 
 #[test]
-fn an_emptied_member_that_takes_part_as_if_it_remembered_is_found() {
+fn model_detects_emptied_member_ignoring_its_state_loss() {
     found(Mistake::ForgetsThatItForgot, 2506);
 }

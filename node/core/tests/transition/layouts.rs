@@ -61,7 +61,7 @@ fn holders(placement: &Placement, hash: KeyHash) -> BTreeSet<MemberId> {
 }
 
 #[test]
-fn the_slots_of_a_key_hold_both_lists_and_base_nodes_come_first() {
+fn slots_cover_both_preference_lists_with_base_nodes_first() {
     let base = first(4);
     let (_, layouts) = proposed(0, &base, &[0, 1, 2, 3, 4, 5], &[]);
     let mut moved = 0;
@@ -85,7 +85,7 @@ fn the_slots_of_a_key_hold_both_lists_and_base_nodes_come_first() {
 }
 
 #[test]
-fn a_new_holder_pulls_each_partition_from_whom_it_is_paired_with() {
+fn new_replica_pulls_each_partition_from_its_predecessor() {
     let base = first(4);
     let (_, layouts) = proposed(4, &base, &[0, 1, 2, 3, 4], &[]);
     let mut sync = RingSync::new(&layouts, &name(4)).unwrap();
@@ -123,7 +123,7 @@ fn a_new_holder_pulls_each_partition_from_whom_it_is_paired_with() {
 }
 
 #[test]
-fn without_its_predecessor_a_new_holder_pulls_from_all_who_are_left() {
+fn new_replica_pulls_from_all_survivors_if_its_predecessor_is_dead() {
     let base = first(4);
     let (_, layouts) = proposed(4, &base, &[0, 1, 2, 4], &[3]);
     let mut sync = RingSync::new(&layouts, &name(4)).unwrap();
@@ -143,7 +143,7 @@ fn without_its_predecessor_a_new_holder_pulls_from_all_who_are_left() {
 }
 
 #[test]
-fn what_a_dead_predecessor_had_is_pulled_also_from_holders_by_superseded_rings() {
+fn dead_predecessors_data_is_also_pulled_from_superseded_ring_replicas() {
     let base = first(4);
     let placement = Placement::new(Arc::new(base.clone()));
     let mut told = Transition::new(name(0), LIFE, Arc::new(base.clone()), false);
@@ -190,7 +190,7 @@ fn what_a_dead_predecessor_had_is_pulled_also_from_holders_by_superseded_rings()
 /// members it replaced, which keep the data until then. This applies even if the member has returned and is
 /// no longer considered dead.
 #[test]
-fn what_a_holder_has_that_died_before_its_ring_served_is_pulled_from_those_before() {
+fn data_of_replica_that_died_mid_transition_is_pulled_from_prior_owners() {
     let before = first(4);
     let (mut mine, layouts) = proposed(5, &before, &[0, 1, 2, 4], &[]);
     let next = Arc::clone(layouts.next().unwrap().ring());
@@ -251,7 +251,7 @@ fn what_a_holder_has_that_died_before_its_ring_served_is_pulled_from_those_befor
 }
 
 #[test]
-fn hints_go_to_the_owner_and_whom_it_is_paired_with_but_not_to_the_dead() {
+fn hints_go_to_the_live_members_of_the_owners_slot() {
     let base = first(4);
     let (_, layouts) = proposed(0, &base, &[0, 1, 2, 4], &[3]);
     for partition in 0..32 {
@@ -275,7 +275,7 @@ fn hints_go_to_the_owner_and_whom_it_is_paired_with_but_not_to_the_dead() {
 }
 
 #[test]
-fn who_has_given_a_mark_takes_nothing_from_who_has_not_heard_of_its_ring() {
+fn sender_with_older_ring_is_outdated_after_the_known_step() {
     let base = first(3);
     let (mut transition, layouts) = proposed(0, &base, &[0, 1, 2, 3], &[]);
     let (old, new) = (RingVersion::from(&base), transition.newest());
@@ -292,7 +292,7 @@ fn who_has_given_a_mark_takes_nothing_from_who_has_not_heard_of_its_ring() {
 }
 
 #[test]
-fn strays_are_erased_only_after_every_owner_has_them_under_this_ring() {
+fn strays_are_erased_only_after_all_owners_confirm_under_current_ring() {
     let base = first(4);
     let (transition, _) = proposed(0, &base, &[0, 1, 2, 3], &[]);
     let layouts = Layouts::of(&transition, None);
@@ -330,7 +330,7 @@ fn strays_are_erased_only_after_every_owner_has_them_under_this_ring() {
 /// This applies even if the dead members return and confirm that they have the data, because no node will
 /// read it from them.
 #[test]
-fn strays_are_not_erased_on_the_word_of_the_dead() {
+fn strays_are_not_erased_on_confirmation_from_dead_members() {
     let base = first(4);
     let alive = Layouts::of(&proposed(0, &base, &[0, 1, 2, 4], &[]).0, None);
     let dead = Layouts::of(&proposed(0, &base, &[0, 1, 2, 4], &[3]).0, None);
@@ -362,7 +362,7 @@ fn strays_are_not_erased_on_the_word_of_the_dead() {
 }
 
 #[test]
-fn a_node_without_a_part_takes_only_writes_for_a_ring_that_may_list_it() {
+fn non_member_accepts_writes_only_for_a_ring_that_may_include_it() {
     let base = first(4);
     let (epoch, version) = (base.epoch(), RingVersion::from(&base));
     let (proposer, _) = proposed(0, &base, &[0, 1, 2, 3, 4], &[]);
@@ -382,7 +382,7 @@ fn a_node_without_a_part_takes_only_writes_for_a_ring_that_may_list_it() {
 }
 
 #[test]
-fn a_plan_says_what_moves_and_refuses_what_is_no_ring() {
+fn plan_reports_moves_and_rejects_invalid_targets() {
     let base = Placement::new(Arc::new(first(4)));
     let same = plan(&base, 2, &target(&[3, 2, 1, 0])).unwrap();
     assert_eq!((same.moves, same.ring.epoch()), (0, 2));
@@ -450,7 +450,7 @@ fn a_plan_says_what_moves_and_refuses_what_is_no_ring() {
 }
 
 #[test]
-fn a_removed_member_is_not_heard_unless_it_knows_a_later_ring() {
+fn removed_member_is_fenced_unless_it_has_a_newer_ring() {
     let base = Arc::new(first(4));
     let second = plan(&Placement::new(base), 2, &target(&[0, 1, 2])).unwrap().ring;
     let serving = Transition::new(name(0), LIFE, second, false);

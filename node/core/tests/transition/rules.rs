@@ -88,7 +88,7 @@ impl Cluster {
 }
 
 #[test]
-fn each_step_waits_for_the_one_before_at_everybody() {
+fn each_step_waits_for_all_members_to_finish_the_previous_step() {
     let mut cluster = Cluster::proposed();
     assert_eq!(cluster.epochs(0), (vec![1, 2], Some(1)));
     for step in [Step::Known, Step::Synced] {
@@ -124,7 +124,7 @@ fn each_step_waits_for_the_one_before_at_everybody() {
 }
 
 #[test]
-fn known_waits_for_what_was_begun_without_the_ring() {
+fn known_step_waits_for_older_requests_and_gc_marks() {
     let mut cluster = Cluster::new();
     let before = cluster.0[0].newest();
     cluster.propose(0, &NEW).unwrap();
@@ -145,7 +145,7 @@ fn known_waits_for_what_was_begun_without_the_ring() {
 }
 
 #[test]
-fn synced_is_a_word_about_the_newest_ring() {
+fn synced_step_requires_a_sync_for_the_newest_ring() {
     let mut cluster = Cluster::proposed();
     cluster.all(Step::Known);
     let synced = Some(cluster.0[1].newest());
@@ -163,7 +163,7 @@ fn synced_is_a_word_about_the_newest_ring() {
 }
 
 #[test]
-fn a_node_that_retired_the_base_refuses_who_still_uses_it() {
+fn node_rejects_senders_that_use_a_retired_base_ring() {
     let mut cluster = Cluster::proposed();
     for step in [Step::Known, Step::Synced, Step::Reading] {
         cluster.all(step);
@@ -190,7 +190,7 @@ fn a_node_that_retired_the_base_refuses_who_still_uses_it() {
 }
 
 #[test]
-fn a_change_of_mind_is_written_to_all_rings_until_everybody_knows_it() {
+fn superseded_ring_receives_writes_until_all_members_know_the_new_one() {
     let mut cluster = Cluster::proposed();
     for step in [Step::Known, Step::Synced] {
         cluster.all(step);
@@ -223,7 +223,7 @@ fn a_change_of_mind_is_written_to_all_rings_until_everybody_knows_it() {
 }
 
 #[test]
-fn only_who_remembers_takes_part_and_does_not_read_may_propose() {
+fn propose_rejects_ineligible_members_and_stale_or_excess_proposals() {
     let mut cluster = Cluster::new();
     assert_eq!(cluster.propose(3, &NEW), Err(ProposeRefused::NoMember));
     let stale = cluster.0[0].propose(Arc::new(ring(3, &NEW)), BTreeSet::new());
@@ -252,7 +252,7 @@ fn only_who_remembers_takes_part_and_does_not_read_may_propose() {
 }
 
 #[test]
-fn marks_of_a_life_that_is_over_do_not_count() {
+fn marks_of_a_previous_incarnation_do_not_count() {
     let mut cluster = Cluster::proposed();
     for step in [Step::Known, Step::Synced] {
         cluster.all(step);
@@ -276,7 +276,7 @@ fn marks_of_a_life_that_is_over_do_not_count() {
 }
 
 #[test]
-fn one_that_lost_its_memory_hears_everybody_before_it_reads_or_proposes() {
+fn emptied_member_contacts_all_members_before_reading_or_proposing() {
     let mut cluster = Cluster::proposed();
     for step in [Step::Known, Step::Synced] {
         cluster.all(step);
@@ -319,7 +319,7 @@ fn one_that_lost_its_memory_hears_everybody_before_it_reads_or_proposes() {
 /// All members have recorded the `reading` mark, but only member 0 has received all the marks when member 3
 /// loses its disk. No ring that member 3 then learns of lists it.
 #[test]
-fn a_store_that_no_ring_lists_is_not_trusted_before_it_has_heard_from_everybody() {
+fn store_outside_all_rings_is_untrusted_until_it_contacts_all_members() {
     let mut cluster = Cluster::proposed();
     for step in Step::ALL {
         cluster.all(step);
@@ -343,7 +343,7 @@ fn a_store_that_no_ring_lists_is_not_trusted_before_it_has_heard_from_everybody(
 }
 
 #[test]
-fn a_suspect_store_is_trusted_with_everything_that_the_next_ring_makes_it_hold() {
+fn suspect_store_is_trusted_only_after_syncing_for_the_newest_ring() {
     let mut cluster = Cluster::proposed();
     let mut emptied = Transition::new(name(3), life(2), Arc::clone(cluster.0[0].base()), true);
     emptied.hear(cluster.0[0].told());
@@ -367,7 +367,7 @@ fn a_suspect_store_is_trusted_with_everything_that_the_next_ring_makes_it_hold()
 /// Every member starts with no remembered state. Without this rule, a member that dies before contacting any
 /// peer could never be replaced.
 #[test]
-fn a_member_that_was_never_heard_can_be_declared_dead() {
+fn never_contacted_member_can_be_declared_dead() {
     let mut member = Transition::new(name(1), life(1), Arc::new(ring(1, &OLD)), true);
     member.heard_from(&name(2));
     let next = Arc::new(ring(2, &NEW));
@@ -382,7 +382,7 @@ fn a_member_that_was_never_heard_can_be_declared_dead() {
 }
 
 #[test]
-fn nobody_waits_for_the_dead() {
+fn transition_does_not_wait_for_dead_members() {
     let mut cluster = Cluster::new();
     let dead: BTreeSet<MemberId> = [name(0)].into();
     cluster.0[1].propose(Arc::new(ring(2, &NEW)), dead).unwrap();
@@ -396,7 +396,7 @@ fn nobody_waits_for_the_dead() {
 
 /// There is no estimate until enough partitions are done.
 #[test]
-fn what_is_left_takes_as_long_as_what_is_done_took() {
+fn remaining_time_is_extrapolated_from_sync_progress() {
     let at = |done| SyncProgress {
         partitions: 200,
         done,
@@ -411,7 +411,7 @@ fn what_is_left_takes_as_long_as_what_is_done_took() {
 
 /// Otherwise the member could never be declared dead, and writes would go to the earlier rings forever.
 #[test]
-fn a_member_that_dies_while_no_more_rings_may_be_proposed_can_be_declared_dead() {
+fn member_can_be_declared_dead_at_the_proposal_limit() {
     let mut cluster = Cluster::new();
     for members in [&NEW, &OLD, &NEW] {
         cluster.propose(1, members).unwrap();
@@ -450,7 +450,7 @@ fn a_member_that_dies_while_no_more_rings_may_be_proposed_can_be_declared_dead()
 
 /// All remaining members read from the next ring, so none of them may propose another.
 #[test]
-fn a_member_that_dies_before_it_reads_can_be_declared_dead() {
+fn member_that_dies_before_the_reading_step_can_be_declared_dead() {
     let mut cluster = Cluster::proposed();
     let dead: BTreeSet<MemberId> = [name(0)].into();
     for step in [Step::Known, Step::Synced] {
@@ -481,7 +481,7 @@ fn a_member_that_dies_before_it_reads_can_be_declared_dead() {
 /// The next ring lists a member that dies before it reads, and still becomes the base. No member may release
 /// the previous holder of its data until another ring takes effect.
 #[test]
-fn who_gives_way_to_a_member_that_has_died_is_not_let_go() {
+fn leaving_member_is_retained_if_its_successor_dies() {
     let mut cluster = Cluster::proposed();
     let dead: BTreeSet<MemberId> = [name(3)].into();
     cluster.all(Step::Known);
@@ -547,7 +547,7 @@ fn who_gives_way_to_a_member_that_has_died_is_not_let_go() {
 
 /// At most `KEPT_MAX` previous rings are retained, however many members die, and members agree on which ones.
 #[test]
-fn of_the_rings_before_a_few_are_kept() {
+fn retained_previous_rings_are_bounded_and_consistent_across_members() {
     let mut told = Transition::new(name(0), life(1), Arc::new(ring(1, &OLD)), false);
     (0..4).for_each(|member| told.lives(&name(member), life(1)));
     for epoch in 2..20 {
@@ -579,7 +579,7 @@ fn of_the_rings_before_a_few_are_kept() {
 
 /// The set of dead members is gossiped with its proposal, and merges in any order.
 #[test]
-fn who_is_dead_is_heard_of_a_ring_that_is_known() {
+fn dead_set_merges_into_an_already_known_proposal() {
     let mut cluster = Cluster::proposed();
     let mut told = cluster.0[1].told();
     told.followers.proposals[0].dead = [name(0)].into();
@@ -590,7 +590,7 @@ fn who_is_dead_is_heard_of_a_ring_that_is_known() {
 }
 
 #[test]
-fn who_is_declared_dead_coordinates_no_reads() {
+fn member_declared_dead_coordinates_no_reads() {
     let mut cluster = Cluster::new();
     cluster.0[1]
         .propose(Arc::new(ring(2, &NEW)), [name(0)].into())

@@ -76,7 +76,7 @@ macro_rules! mistakes {
         }
 
         #[test]
-        fn every_mistake_of_the_patch_has_its_test() {
+        fn every_mutant_in_the_patch_has_a_test() {
             let (other_tests, patch) = include_str!("../../../../.ci/mistakes.patch").split_once("diff --git").unwrap();
             for rest in patch.split("::made(\"").skip(1) {
                 let name = rest.split('"').next().unwrap();

@@ -18,7 +18,7 @@ fn unharmed(report: &Report) {
 }
 
 #[test]
-fn copies_beside_a_running_cluster_wait() {
+fn clones_of_running_nodes_wait_and_do_not_affect_the_cluster() {
     for seed in 1..=explored(5, 1) {
         for copied in [ALL, 1, 0b110] {
             let knobs = Knobs {
@@ -34,7 +34,7 @@ fn copies_beside_a_running_cluster_wait() {
 
 /// Restarts all nodes, first one by one and then all at once, while the copies run.
 #[test]
-fn copies_that_wait_stay_copies_whoever_is_down() {
+fn waiting_clones_keep_waiting_while_original_nodes_restart() {
     for seed in 1..=explored(5, 1) {
         let mut plan: FaultPlan = vec![(1500, Fault::Copies(ALL, true, FOR_EVER))];
         plan.extend((0..5).map(|node| (3000 + 700 * node as u64, Fault::Stop(node, 400))));
@@ -49,7 +49,7 @@ fn copies_that_wait_stay_copies_whoever_is_down() {
 /// The copies start while the whole cluster is down, find each other, and assume that all members have moved.
 /// The originals then return, and an original that fails later is not replaced by its copy.
 #[test]
-fn copies_that_were_there_first_do_not_reach_into_the_cluster() {
+fn clones_started_during_full_outage_stay_isolated_from_the_originals() {
     for seed in 1..=explored(5, 1) {
         for reach in [true, false] {
             let mut plan: FaultPlan = (0..5).map(|node| (2000, Fault::Stop(node, 3000))).collect();
@@ -65,7 +65,7 @@ fn copies_that_were_there_first_do_not_reach_into_the_cluster() {
 /// A member's copy starts while the member is down, so the member appears to have moved. The original waits
 /// when it returns, and resumes once the copy is gone. The other members have all the data.
 #[test]
-fn a_copy_that_takes_the_place_of_one_member_costs_no_data() {
+fn clone_that_temporarily_replaces_a_member_loses_no_data() {
     for seed in 1..=explored(5, 1) {
         let knobs = Knobs {
             safety_ms: 14_000,

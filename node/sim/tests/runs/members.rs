@@ -1,5 +1,4 @@
 //! Scripted runs in which members join, leave, and are declared dead and replaced while other members fail.
-//! Covers scenarios 18 to 21 and guarantees 14 and 15 of `scenarios.rs`.
 
 use dynamo_core::coordinator::ReadRepair;
 use dynamo_history::{explored, is_whole};
@@ -16,7 +15,7 @@ const SIX: u32 = FIVE | 1 << 5;
 /// The joining node is killed halfway through the handoff. The handoff resumes, and no read misses a write
 /// (I15).
 #[test]
-fn c1_18_receiver_killed_at_half_of_the_handoff() {
+fn scale_out_resumes_after_receiver_loses_power_mid_transfer() {
     for seed in 1..=explored(5, 1) {
         let knobs = Knobs {
             write_ms: 20,
@@ -48,7 +47,7 @@ fn first(report: &Report, fits: impl Fn(&Stats) -> bool) -> u64 {
 /// While one member is down and another is partitioned, the decommissioning of a third waits and that member
 /// keeps its data.
 #[test]
-fn c1_19_decommission_while_one_is_down_and_one_cut_off() {
+fn decommission_waits_for_down_and_partitioned_members() {
     for seed in 1..=explored(5, 1) {
         let knobs = six(seed);
         let plan = vec![
@@ -73,10 +72,9 @@ fn c1_19_decommission_while_one_is_down_and_one_cut_off() {
 }
 
 /// Two joins and one leave are requested simultaneously at three members. One ring wins, and the other
-/// changes are requested again. The amount of data moved is tested in the core by
-/// `d20_moves_are_close_to_the_minimum_with_a_zone_for_each_replica`.
+/// changes are requested again. The amount of data moved is tested in `node/core/tests/ring`.
 #[test]
-fn c1_20_two_joins_and_one_leave_at_once() {
+fn concurrent_joins_and_leave_converge_on_one_ring() {
     for seed in 1..=explored(5, 1) {
         let knobs = Knobs {
             nodes: 7,
@@ -102,7 +100,7 @@ fn c1_20_two_joins_and_one_leave_at_once() {
 
 /// One zone loses power, and a disk in another zone is wiped.
 #[test]
-fn c1_21_zone_and_disk_lost() {
+fn invariants_hold_with_zone_outage_and_disk_loss_in_another_zone() {
     let plan = vec![
         (2000, Fault::Power(0, 6000)),
         (2000, Fault::Power(3, 6000)),
@@ -115,7 +113,7 @@ fn c1_21_zone_and_disk_lost() {
 /// One zone loses power, and a member in another zone is declared dead. Every acknowledged write is in two
 /// zones, so none is lost. With R = 1, reads continue.
 #[test]
-fn c1_21_zone_dark_and_a_member_of_another_zone_gone_for_good() {
+fn zone_outage_plus_dead_member_in_another_zone_loses_no_write() {
     for seed in 1..=explored(5, 1) {
         let knobs = Knobs {
             r: 1,
@@ -149,7 +147,7 @@ fn nothing_forfeited(report: &Report, dead: u64) {
 /// A member joins, leaves or is replaced, or two changes are requested at once, while each kind of fault hits
 /// the nodes involved.
 #[test]
-fn row_14_members_change_under_faults() {
+fn membership_changes_complete_under_each_kind_of_fault() {
     let changes: [&[Fault]; 4] = [
         &[Fault::Members(0, SIX)],
         &[Fault::Members(0, FIVE & !(1 << 4))],
@@ -186,7 +184,7 @@ fn row_14_members_change_under_faults() {
 /// zones. The other zones accept writes throughout, and serve all requests once they have taken over the
 /// zone's data.
 #[test]
-fn row_15_a_zone_is_lost_with_its_disks() {
+fn zone_partition_or_permanent_zone_loss_loses_no_acknowledged_write() {
     for seed in 1..=explored(5, 1) {
         let knobs = Knobs {
             strict: false,
@@ -221,7 +219,7 @@ fn row_15_a_zone_is_lost_with_its_disks() {
 
 /// The cluster replaces a member that is declared dead without waiting for it to return.
 #[test]
-fn d64_a_dead_member_is_not_waited_for() {
+fn ring_transition_does_not_wait_for_a_member_declared_dead() {
     for seed in 1..=explored(10, 1) {
         let knobs = six(seed);
         let plan = vec![(3000, Fault::Bury(1, seed, 60_000))];
@@ -235,7 +233,7 @@ fn d64_a_dead_member_is_not_waited_for() {
 /// A member dies while a suspect store relies on it for recovery. The suspect store and the new holders
 /// recover from the remaining members.
 #[test]
-fn d64_a_suspect_store_does_not_wait_for_the_dead() {
+fn suspect_store_recovers_without_a_member_declared_dead() {
     for seed in 1..=explored(10, 1) {
         let knobs = six(seed);
         let plan = vec![
@@ -251,7 +249,7 @@ fn d64_a_suspect_store_does_not_wait_for_the_dead() {
 /// Records are corrupted while a member is permanently lost. They must be refetched from the remaining
 /// primaries, or the new holders would wait forever for unreadable records.
 #[test]
-fn d64_a_damaged_record_does_not_wait_for_the_dead() {
+fn corrupt_record_is_refetched_without_a_member_declared_dead() {
     let mut refetched = 0;
     for seed in 1..=explored(10, 1) {
         let knobs = six(seed);
@@ -272,7 +270,7 @@ fn d64_a_damaged_record_does_not_wait_for_the_dead() {
 /// Two primaries accept a write that the third misses, and one of the two dies. Its replacement must pull
 /// from both survivors, because either one alone may lack acknowledged writes.
 #[test]
-fn d64_new_holders_pull_from_all_that_are_left() {
+fn dead_member_replacement_pulls_from_all_surviving_primaries() {
     for seed in 1..=explored(10, 1) {
         let knobs = Knobs {
             hint_bytes_max: 0,
@@ -289,7 +287,7 @@ fn d64_new_holders_pull_from_all_that_are_left() {
 /// A partition's only primary dies after a new holder has pulled the partition. A ring without that holder
 /// then supersedes the proposal, and the partition's next owner must still fetch the data from that holder.
 #[test]
-fn d64_what_a_holder_by_a_superseded_ring_has_is_not_lost() {
+fn data_held_only_by_an_owner_in_a_superseded_ring_is_not_lost() {
     let mut superseded = 0;
     for seed in 1..=explored(5, 1) {
         let knobs = lone(seed);
@@ -308,7 +306,7 @@ fn d64_what_a_holder_by_a_superseded_ring_has_is_not_lost() {
 /// A member leaves, and one of its successors dies when all others read from the next ring. That ring takes
 /// effect, but the leaving member keeps all its data until yet another ring serves.
 #[test]
-fn d64_what_a_dead_successor_was_to_hold_is_not_let_go() {
+fn leaving_member_keeps_its_data_when_its_successor_dies() {
     for seed in 1..=explored(3, 1) {
         let knobs = lone(seed);
         let leaves = (2000, Fault::Members(0, FIVE & !(1 << 4)));
@@ -343,7 +341,7 @@ fn d64_what_a_dead_successor_was_to_hold_is_not_let_go() {
 
 /// A partitioned member accepts writes alone and is then declared dead. Only those writes are lost.
 #[test]
-fn d64_what_only_the_dead_held_is_lost_and_nothing_else() {
+fn declaring_a_member_dead_loses_only_its_unreplicated_writes() {
     let mut forfeited = 0;
     for seed in 1..=explored(10, 1) {
         let knobs = Knobs {
@@ -370,7 +368,7 @@ fn d64_what_only_the_dead_held_is_lost_and_nothing_else() {
 /// A dead member returns with its old disk, which has hints and values that have since been deleted and
 /// garbage collected. All peers reject it. It quarantines its data and may then join as a new member.
 #[test]
-fn d64_a_dead_member_that_comes_back_has_no_part() {
+fn returning_dead_member_quarantines_its_store_and_rejoins_as_new() {
     for seed in 1..=explored(5, 1) {
         let knobs = Knobs {
             mix: DELETES,

@@ -12,7 +12,7 @@ fn runs(plan: fn(u64) -> Job, seeds: impl Iterator<Item = u64>) -> Vec<Report> {
 
 /// Stores whose recoveries wait for each other report the deadlock, and one `AcceptLoss` request resolves it.
 #[test]
-fn a_second_disk_that_is_lost_meanwhile_costs_only_what_no_copy_has() {
+fn second_disk_loss_during_recovery_loses_only_writes_without_a_replica() {
     let mut accepted = 0;
     for report in runs(plans::second_disk_lost, 0..explored(100, 3)) {
         accepted += report.stats.accepted_losses;
@@ -21,7 +21,7 @@ fn a_second_disk_that_is_lost_meanwhile_costs_only_what_no_copy_has() {
 }
 
 #[test]
-fn disks_that_are_all_put_back_to_other_moments_serve_again_by_themselves() {
+fn cluster_recovers_unattended_when_all_disks_roll_back_to_different_times() {
     let mut merged = 0;
     for job in (0..explored(100, 3)).map(plans::all_put_back) {
         let stats = holds(&job.knobs, &job.plan).stats;
@@ -32,12 +32,12 @@ fn disks_that_are_all_put_back_to_other_moments_serve_again_by_themselves() {
 }
 
 #[test]
-fn reads_meet_writes_while_the_replicas_of_a_bucket_change() {
+fn read_and_write_quorums_overlap_while_replication_factor_changes() {
     runs(plans::replicas_change, 0..explored(40, 2));
 }
 
 #[test]
-fn a_member_that_leaves_and_returns_keeps_no_old_stores() {
+fn repeated_leave_and_rejoin_leaves_no_quarantined_stores() {
     let job = plans::scaled_down_and_up(1);
     let stats = holds(&job.knobs, &job.plan).stats;
     assert_eq!(
@@ -48,42 +48,42 @@ fn a_member_that_leaves_and_returns_keeps_no_old_stores() {
 }
 
 #[test]
-fn a_node_whose_clock_is_set_right_takes_writes_that_are_shown() {
+fn writes_succeed_and_are_visible_after_clock_correction() {
     for report in runs(plans::clock_set_right, 0..explored(20, 1)) {
         assert!(!plans::writes_fail_later(&report), "{:?}", report.stats);
     }
 }
 
 #[test]
-fn an_emptied_disk_is_found_out_although_its_node_is_killed_before_it_meets_a_peer() {
+fn wiped_disk_is_detected_when_node_is_killed_before_contacting_a_peer() {
     for report in runs(plans::emptied_and_killed, 1..=explored(20, 1)) {
         assert_eq!(report.stats.recovered, 1);
     }
 }
 
 #[test]
-fn an_emptied_disk_is_found_out_whenever_its_node_is_killed() {
+fn wiped_disk_is_detected_regardless_of_when_node_is_killed() {
     for report in runs(plans::emptied_and_killed_soon, 0..explored(36, 7)) {
         assert_eq!(report.stats.recovered, 1);
     }
 }
 
 #[test]
-fn a_disk_that_was_put_back_is_found_out_whichever_peer_speaks_first() {
+fn disk_rollback_is_detected_regardless_of_which_peer_responds_first() {
     for report in runs(plans::two_put_back, 0..explored(10, 1)) {
         assert_eq!((report.stats.spared, report.stats.recovered), (0, 2));
     }
 }
 
 #[test]
-fn deleted_keys_that_come_back_with_old_volumes_are_counted() {
+fn keys_resurrected_by_old_volumes_are_counted() {
     for report in runs(plans::put_back_far_apart, 0..explored(10, 1)) {
         assert!(report.stats.returned_keys > 0, "{:?}", report.stats);
     }
 }
 
 #[test]
-fn full_disks_take_deletes_and_the_status_says_that_they_take_nothing_else() {
+fn full_disks_accept_deletes_and_status_reports_the_write_outage() {
     for report in runs(plans::disks_fill, 0..explored(10, 1)) {
         assert!(
             !plans::deletes_stop(&report) && report.stats.outages_told == 1,
@@ -94,7 +94,7 @@ fn full_disks_take_deletes_and_the_status_says_that_they_take_nothing_else() {
 }
 
 #[test]
-fn a_whole_member_says_that_keys_cannot_be_read_after_two_others_lost_their_disks() {
+fn intact_member_reports_unreadable_keys_after_two_peers_lose_disks() {
     for report in runs(plans::asked_after_two_losses, 0..explored(10, 1)) {
         assert_eq!((report.stats.spared, report.stats.outages_told), (0, 1));
     }
@@ -112,7 +112,7 @@ fn a_backup_does_not_wait_for_a_rebuild() {
 }
 
 #[test]
-fn a_backup_is_complete_although_a_ring_is_retired_meanwhile() {
+fn backup_is_complete_despite_a_concurrent_ring_transition() {
     let reports = runs(plans::backup_beside_a_change, 6..explored(30, 9));
     assert!(reports.iter().all(|report| report.stats.transitions == 1));
     assert!(reports.iter().any(|report| report.stats.backed_up > 0));
@@ -120,7 +120,7 @@ fn a_backup_is_complete_although_a_ring_is_retired_meanwhile() {
 
 /// Each kind of fault covers three consecutive seeds.
 #[test]
-fn a_restore_is_finished_given_up_or_replaced_whatever_fails() {
+fn restore_can_be_finished_cancelled_or_replaced_under_faults() {
     let plans = [
         plans::restore_fails,
         plans::restore_given_up,
@@ -138,7 +138,7 @@ fn a_restore_is_finished_given_up_or_replaced_whatever_fails() {
 }
 
 #[test]
-fn a_member_can_go_back_to_the_release_before_until_the_upgrade_is_finished() {
+fn member_can_downgrade_until_the_upgrade_is_finished() {
     for report in runs(plans::two_releases, 0..explored(10, 1)) {
         let (before, stats) = (report.at(5400), report.stats);
         assert_eq!((before.upgrades_finished, before.releases_refused), (0, 0));
@@ -155,7 +155,7 @@ fn no_write_is_lost_while_the_conflict_rule_of_a_bucket_changes() {
 }
 
 #[test]
-fn no_request_fails_or_counts_a_stand_in_at_a_member_that_hears_late_of_a_change() {
+fn late_ring_propagation_causes_no_failed_request_or_sloppy_quorum() {
     for report in runs(plans::members_hear_late_of_a_change, 0..explored(10, 2)) {
         let stats = report.at(1000);
         assert_eq!((stats.failed, stats.partial, stats.sloppy), (0, 0, 0));
@@ -163,7 +163,7 @@ fn no_request_fails_or_counts_a_stand_in_at_a_member_that_hears_late_of_a_change
 }
 
 #[test]
-fn no_write_is_left_half_done_when_members_leave() {
+fn scale_in_under_load_causes_no_partial_writes() {
     for report in runs(plans::scaled_down_under_load, 1..explored(11, 3)) {
         let is_done = report.at(3400).transitions == 1;
         assert!(

@@ -17,7 +17,7 @@ fn no_read_is_stale_with_one_node_down_at_a_time() {
 }
 
 #[test]
-fn q_d32_reads_and_writes_report_fallbacks_with_two_primaries_down() {
+fn reads_and_writes_report_sloppy_quorum_with_two_primaries_down() {
     for outage in [Fault::Kill, Fault::Power] {
         let knobs = Knobs {
             clients: 20,
@@ -32,7 +32,7 @@ fn q_d32_reads_and_writes_report_fallbacks_with_two_primaries_down() {
 }
 
 #[test]
-fn d14_d15_listings_and_watches_are_correct_across_outages() {
+fn listings_and_watches_are_correct_across_outages() {
     for job in (0..explored(40, 2)).map(plans::observed_outages) {
         let stats = holds(&job.knobs, &job.plan).stats;
         assert!(
@@ -43,7 +43,7 @@ fn d14_d15_listings_and_watches_are_correct_across_outages() {
 }
 
 #[test]
-fn d15_watches_neither_go_back_nor_miss_changes_after_a_journal_gap() {
+fn watches_neither_regress_nor_miss_changes_after_lag_or_journal_gap() {
     for plan in [plans::watched_lagging_replicas, plans::watched_journal_gap] {
         for job in (1..=explored(20, 1)).map(plan) {
             let stats = holds(&job.knobs, &job.plan).stats;
@@ -53,7 +53,7 @@ fn d15_watches_neither_go_back_nor_miss_changes_after_a_journal_gap() {
 }
 
 #[test]
-fn d14_listing_does_not_count_a_replica_that_is_being_rebuilt() {
+fn listing_does_not_count_a_recovering_replica() {
     for job in (1..=explored(20, 1)).map(plans::observed_rebuild) {
         let stats = holds(&job.knobs, &job.plan).stats;
         assert!(stats.recovered == 1 && stats.listings > 1, "{stats:?}");

@@ -1,55 +1,7 @@
-//! Scripted failure scenarios.
+//! Scripted failure scenarios: network partitions, crashes, power loss, faulty disks and skewed clocks.
 //!
-//! A test's name includes its scenario number: `c1_01` here, and `c01` in `node/tests/namespaces`, which runs
-//! the same scenario with real processes. The scenarios with membership changes (18 to 21) are in
-//! `members.rs`.
-//!
-//! | | scenario |
-//! |---|---|
-//! | 01 | a network partition, two nodes against three, with writes on both sides |
-//! | 02 | a coordinator is isolated with a write that only it has |
-//! | 03 | a node receives no inbound traffic |
-//! | 04 | a node is flapping |
-//! | 05 | replicas are killed between applying a write and acknowledging it |
-//! | 06 | all nodes are killed at once under load, 50 times |
-//! | 07 | all nodes lose power |
-//! | 08 | a volume is rolled back to an old snapshot |
-//! | 09 | a corrupt record is written to |
-//! | 10 | a key is deleted, garbage collected and recreated before a late hint arrives |
-//! | 11 | a node with hints restarts (with real nodes: on Kubernetes, `h_`) |
-//! | 12 | the target of hints loses its volume |
-//! | 13 | hint storage is full |
-//! | 14 | a process is paused |
-//! | 15 | a disk is full |
-//! | 16 | bits flip in a table, a log or a manifest |
-//! | 17 | a sync fails |
-//! | 18 | a node joins under load, and is killed when it has half of its data |
-//! | 19 | decommissioning waits while another member is down and a third is partitioned |
-//! | 20 | two joins and a leave are requested at once |
-//! | 21 | a zone loses power, and another zone loses a disk or, permanently, a member |
-//! | 22 | clocks are skewed |
-//! | 23 | an earlier incarnation of a node runs beside the current one; a removed member returns |
-//! | 24 | nodes swap addresses, or another cluster reuses them |
-//! | 25 | many clients write one key without reading it |
-//!
-//! Reliability guarantees, numbered as in test names such as `row_14` and `g18`:
-//!
-//! | | guarantee |
-//! |---|---|
-//! | 1 to 8 | Under any fault, no write is lost, no value is invented, and all replicas converge |
-//! | 3 | A record has no more siblings than it has writers |
-//! | 4 | No two writes get the same dot |
-//! | 5 | Every interleaving in a small cluster is correct (`node/core/tests/scope.rs`) |
-//! | 6 | Every put is accepted while nodes, zones and disks fail and recover |
-//! | 7, 8 | All replicas converge quickly, and no hint remains |
-//! | 9 | Scenario 06 |
-//! | 10 to 13 | Disks that lose power, fail, fill up and corrupt data (`node/tests/power`) |
-//! | 14 | Members join, leave and are replaced, even two at once, under each kind of fault |
-//! | 15 | A zone is partitioned, or permanently lost with its disks |
-//! | 16 | Clock skew loses no data |
-//! | 17 | One slow node does not increase tail latency |
-//! | 18, 26 | Overload and floods of HTTP/2 frames do not stop a node (`node/local/tests`) |
-//! | 20 | The same seed produces the same run |
+//! Scenarios with membership changes are in `members.rs`. `node/tests/namespaces` runs many of the same
+//! scenarios with real processes.
 
 use dynamo_core::coordinator::ReadRepair;
 use dynamo_history::explored;
@@ -61,7 +13,7 @@ use crate::support::{DELETES, cluster, deleting, holds};
 
 /// Both sides of a network partition accept writes to the same keys, and all writes survive.
 #[test]
-fn c1_01_split_in_two() {
+fn both_sides_of_a_network_partition_accept_writes_as_siblings() {
     let report = holds(&cluster(1), &[(1000, Fault::Split(0b00011, 4000))]);
     assert!(
         report.stats.sloppy > 0 && report.stats.siblings_max > 1,
@@ -71,7 +23,7 @@ fn c1_01_split_in_two() {
 }
 
 #[test]
-fn c1_02_coordinator_isolated_after_its_local_write() {
+fn invariants_hold_when_coordinator_is_isolated_after_its_local_write() {
     let plan: FaultPlan = (0..20)
         .map(|round| (800 + 400 * round, Fault::Split(1 << (round % 5), 200)))
         .collect();
@@ -79,13 +31,13 @@ fn c1_02_coordinator_isolated_after_its_local_write() {
 }
 
 #[test]
-fn c1_03_one_way_cut_for_ever() {
+fn lasting_one_way_network_partition_is_covered_by_hints() {
     let report = holds(&cluster(3), &[(1000, Fault::OneWay(0, false, 9000))]);
     assert!(report.stats.hints_kept > 0, "{:?}", report.stats);
 }
 
 #[test]
-fn c1_04_flapping_node() {
+fn flapping_node_receives_its_hints() {
     let knobs = Knobs {
         safety_ms: explored(60_000, 20_000),
         ..cluster(4)
@@ -99,7 +51,7 @@ fn c1_04_flapping_node() {
 
 /// A retry with the same operation id does not create a second value (I5).
 #[test]
-fn c1_05_kills_between_apply_and_ack() {
+fn retry_after_kill_between_apply_and_ack_creates_no_duplicate() {
     let plan: FaultPlan = (0..30)
         .map(|round| (700 + 300 * round, Fault::Kill(round as usize % 5, 150)))
         .collect();
@@ -107,7 +59,7 @@ fn c1_05_kills_between_apply_and_ack() {
 }
 
 #[test]
-fn c1_06_all_killed_at_once() {
+fn invariants_hold_when_all_nodes_are_killed_at_once() {
     let plan: FaultPlan = (0..5)
         .map(|node| (5000, Fault::Kill(node, 200 + 300 * (4 - node as u64))))
         .collect();
@@ -115,7 +67,7 @@ fn c1_06_all_killed_at_once() {
 }
 
 #[test]
-fn c1_07_power_loss_of_all() {
+fn invariants_hold_after_cluster_wide_power_loss() {
     let plan: FaultPlan = vec![(3000, Fault::PowerAll(500)), (7000, Fault::PowerAll(100))];
     holds(&cluster(7), &plan);
     // With durability `interval`, the most recent writes may be lost, but all other invariants must hold.
@@ -127,7 +79,7 @@ fn c1_07_power_loss_of_all() {
 }
 
 #[test]
-fn c1_08_disk_put_back_in_time() {
+fn rolled_back_disk_is_detected_and_recovered() {
     let knobs = Knobs {
         strict: true,
         safety_ms: 20_000,
@@ -141,7 +93,7 @@ fn c1_08_disk_put_back_in_time() {
 /// The rolled-back disk has hints that were delivered long ago, for values that have since been deleted and
 /// garbage collected.
 #[test]
-fn c1_08_hints_put_back_in_time() {
+fn hints_on_a_rolled_back_disk_do_not_resurrect_deleted_keys() {
     for seed in 1..=explored(20, 1) {
         let knobs = deleting(seed, 20_000);
         let plan = [
@@ -158,7 +110,7 @@ fn c1_08_hints_put_back_in_time() {
 
 /// riak_kv#679: a write to a key whose record is corrupt.
 #[test]
-fn c1_09_damaged_record_written_through() {
+fn writes_to_a_corrupt_record_lose_no_data() {
     let knobs = Knobs {
         keys: 1,
         ..cluster(9)
@@ -172,7 +124,7 @@ fn c1_09_damaged_record_written_through() {
 
 /// The "doomstone" problem: a member with old hints returns after the tombstone's grace period has expired.
 #[test]
-fn c1_10_deleted_reaped_created_anew() {
+fn recreated_key_survives_late_hints_and_tombstone_collection() {
     let mix = Mix {
         register: 2,
         delete: 4,
@@ -200,7 +152,7 @@ fn c1_10_deleted_reaped_created_anew() {
 
 /// riak_core#154: the nodes that hold hints restart, and no client reads.
 #[test]
-fn c1_11_hint_holders_restart() {
+fn hints_are_delivered_after_their_holders_lose_power() {
     let knobs = Knobs {
         mix: Mix {
             blind: 1,
@@ -224,7 +176,7 @@ fn c1_11_hint_holders_restart() {
 
 /// The target of hints returns with an empty disk. The variant with a new node id would need a ring change.
 #[test]
-fn c1_12_hint_target_replaced() {
+fn hints_are_delivered_to_a_target_that_lost_its_disk() {
     let knobs = Knobs {
         strict: true,
         ..cluster(12)
@@ -241,7 +193,7 @@ fn c1_12_hint_target_replaced() {
 }
 
 #[test]
-fn c1_13_hint_budget_spent() {
+fn invariants_hold_when_the_hint_budget_is_exhausted() {
     let knobs = Knobs {
         hint_bytes_max: 800,
         keys: 60,
@@ -252,7 +204,7 @@ fn c1_13_hint_budget_spent() {
 }
 
 #[test]
-fn c1_14_stopped_for_thirty_seconds() {
+fn invariants_hold_when_a_node_is_paused_for_thirty_seconds() {
     let knobs = Knobs {
         safety_ms: 40_000,
         think_ms: 300,
@@ -263,7 +215,7 @@ fn c1_14_stopped_for_thirty_seconds() {
 
 /// The node with the full disk rejects writes, and clients that use another node are served.
 #[test]
-fn c1_15_full_disk() {
+fn most_requests_succeed_while_one_disk_is_full() {
     let report = holds(&cluster(15), &[(2000, Fault::DiskFull(3, 6000))]);
     assert!(
         report.stats.failed * 10 < report.stats.operations,
@@ -273,7 +225,7 @@ fn c1_15_full_disk() {
 }
 
 #[test]
-fn c1_16_flipped_bits() {
+fn records_with_flipped_bits_are_refetched() {
     let plan: FaultPlan = (0..25)
         .map(|round| {
             (
@@ -293,7 +245,7 @@ fn c1_16_flipped_bits() {
 }
 
 #[test]
-fn c1_17_failed_sync() {
+fn invariants_hold_after_failed_syncs() {
     let plan: FaultPlan = (0..8)
         .map(|round| (1000 + 1000 * round, Fault::FailSync(round as usize % 5)))
         .collect();
@@ -302,7 +254,7 @@ fn c1_17_failed_sync() {
 
 /// Wall clocks do not order writes in this bucket, so skewed or frozen clocks make no request fail.
 #[test]
-fn c1_22_clocks() {
+fn clock_skew_and_jumps_fail_no_request() {
     let steps = [
         (600, 0, 3_600_000),
         (600, 1, -315_576_000_000),
@@ -326,7 +278,7 @@ fn c1_22_clocks() {
 /// A removed member returns with its old ring, data and hints, including values that have since been deleted
 /// and garbage collected.
 #[test]
-fn c1_23_ghost() {
+fn removed_member_returning_with_old_data_resurrects_no_key() {
     let knobs = Knobs {
         nodes: 6,
         mix: DELETES,
@@ -352,7 +304,7 @@ fn c1_23_ghost() {
 /// Addresses are reused: two members swap theirs, and a node of another cluster takes one over and sends
 /// writes.
 #[test]
-fn c1_24_addresses_are_used_again() {
+fn invariants_hold_when_addresses_are_swapped_or_reused() {
     let plan = [
         (1000, Fault::Swap(0, 1, 2000)),
         (3500, Fault::Stranger(2, 4000)),
@@ -365,7 +317,7 @@ fn c1_24_addresses_are_used_again() {
 
 /// Blind writes to a hot key are rejected at the sibling limit, but merges between replicas never are.
 #[test]
-fn c1_25_hot_key_of_blind_writers() {
+fn sibling_cap_rejects_blind_writes_only_for_the_hot_key() {
     let knobs = Knobs {
         mix: Mix {
             register: 1,
@@ -390,7 +342,7 @@ fn c1_25_hot_key_of_blind_writers() {
 /// Despite replica outages and hinted handoff, a record never has more siblings than there are
 /// read-modify-write clients.
 #[test]
-fn row_3_siblings_are_no_more_than_writers() {
+fn sibling_count_never_exceeds_the_number_of_writers() {
     for clients in (2..9).rev().take(explored(7, 1) as usize) {
         let knobs = Knobs {
             strict: true,
@@ -420,7 +372,7 @@ fn row_3_siblings_are_no_more_than_writers() {
 /// One of five nodes has a slow network or disk, or is paused. Clients use other primaries, as the client
 /// library does.
 #[test]
-fn row_17_a_slow_node_does_not_move_the_tail() {
+fn one_slow_node_barely_affects_put_p99_latency() {
     let slow = [
         Fault::SlowLink(0, 200, 7000),
         Fault::SlowDisk(0, 50, 7000),

@@ -51,7 +51,7 @@ fn fixed_seeds_second_half() {
 
 /// Every seed changes the membership under load and faults, and half of the seeds declare members dead.
 #[test]
-fn walks() {
+fn invariants_hold_under_random_membership_churn() {
     let count = explored(60, 3);
     let all: Vec<_> = (1..=count)
         .map(|seed| holds(Knobs::walk_of_seed(seed), "--walk ").stats)
@@ -68,7 +68,7 @@ fn walks() {
 
 /// I14: every network segment has the same bytes and timing in both runs, even if one run is traced.
 #[test]
-fn the_same_seed_is_the_same_run() {
+fn simulation_is_deterministic_for_a_seed() {
     let mut before = None;
     for seed in 1..=explored(20, 2) {
         let job = Job::new(Knobs {
@@ -92,7 +92,7 @@ fn the_same_seed_is_the_same_run() {
 }
 
 #[test]
-fn a_failing_plan_is_made_shorter() {
+fn failing_plan_shrinks_to_the_necessary_faults() {
     let plan: Vec<_> = (0..12).map(|node| (500, Fault::Kill(node, 100))).collect();
     let needed = [plan[3], plan[10]];
     assert_eq!(
@@ -104,7 +104,7 @@ fn a_failing_plan_is_made_shorter() {
 /// `.ci/mistakes` recompiles the node and therefore runs rarely. This test fails early if a change breaks its
 /// patch.
 #[test]
-fn the_patch_of_deliberate_mistakes_applies() {
+fn mutation_patch_applies_cleanly() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut git = Command::new("git");
     let checked = git

@@ -54,7 +54,7 @@ pub(crate) async fn unread_listing(
 }
 
 #[test]
-fn requests_that_their_clients_give_up_end_at_once() {
+fn requests_cancelled_by_the_client_end_promptly() {
     run(patient(3), 1, |cluster| async move {
         hold();
         let requests: Vec<_> = (0..8)
@@ -81,7 +81,7 @@ fn requests_that_their_clients_give_up_end_at_once() {
 }
 
 #[test]
-fn a_client_that_vanishes_without_a_word_keeps_neither_place_nor_connection() {
+fn vanished_client_releases_its_request_slot_and_connection() {
     let mut world = World::new(Shape::new(3), 2);
     world.client("vanishing", |cluster| async move {
         cluster.settled().await;
@@ -109,7 +109,7 @@ fn a_client_that_vanishes_without_a_word_keeps_neither_place_nor_connection() {
 }
 
 #[test]
-fn a_listing_that_nobody_reads_gives_its_place_back() {
+fn unread_listing_times_out_and_releases_its_request_slot() {
     run(Shape::new(3), 3, |cluster| async move {
         let mut listing = unread_listing(&cluster).await;
         assert_eq!(cluster.in_flight(0).await, 1);

@@ -22,7 +22,7 @@ fn outcome(status: &Status) -> (State, u32) {
 }
 
 #[test]
-fn the_truth_comes_before_the_deadline_that_the_client_names() {
+fn timeout_error_with_outcome_arrives_before_the_client_deadline() {
     run(patient(3), 1, |cluster| async move {
         cluster.kv(0).put(put("key", "first", 3)).await.unwrap();
         hold();
@@ -51,7 +51,7 @@ fn the_truth_comes_before_the_deadline_that_the_client_names() {
 }
 
 #[test]
-fn a_client_that_names_no_deadline_gets_the_default() {
+fn request_without_deadline_uses_the_default_timeout() {
     let configure = |config: &mut Config| {
         config.limits.peer_timeout_ms = 20_000;
         config.limits.request_timeout_ms = 700;
@@ -89,7 +89,7 @@ async fn forwarded(cluster: &Cluster) -> (String, usize) {
 }
 
 #[test]
-fn a_hop_leaves_its_coordinator_less_time_and_passes_its_truth_on() {
+fn forwarded_write_reports_coordinator_outcome_before_the_deadline() {
     run(patient(5), 3, |cluster| async move {
         let (key, coordinator) = forwarded(&cluster).await;
         for other in (1..5).filter(|other| *other != coordinator) {
@@ -117,7 +117,7 @@ async fn agreed(cluster: &Cluster, key: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_write_that_comes_after_its_client_has_gone_is_not_begun() {
+fn write_arriving_after_its_client_timed_out_is_not_applied() {
     run(Shape::new(3), 4, |cluster| async move {
         let mut kv = cluster.kv(0);
         kv.put(put("key", "first", 3)).await.unwrap();
@@ -132,7 +132,7 @@ fn a_write_that_comes_after_its_client_has_gone_is_not_begun() {
 }
 
 #[test]
-fn a_write_that_comes_to_its_coordinator_too_late_is_not_begun() {
+fn forwarded_write_arriving_after_its_deadline_is_not_applied() {
     run(patient(5), 5, |cluster| async move {
         let (key, coordinator) = forwarded(&cluster).await;
         obstruct(id(0), id(coordinator), Hold);

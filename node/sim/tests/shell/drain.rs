@@ -18,7 +18,7 @@ use crate::{
 };
 
 #[test]
-fn requests_in_flight_are_answered_and_new_ones_refused() {
+fn drain_completes_in_flight_requests_and_rejects_new_ones() {
     run(patient(3), 1, |cluster| async move {
         let lived = cluster.status(0).await.unwrap();
         hold();
@@ -60,7 +60,7 @@ fn requests_in_flight_are_answered_and_new_ones_refused() {
 }
 
 #[test]
-fn a_node_is_not_ready_before_it_refuses_anybody() {
+fn draining_node_reports_not_ready_before_rejecting_requests() {
     let shape = Shape {
         configure: |config| config.drain_s = 3,
         ..Shape::new(3)
@@ -80,7 +80,7 @@ fn a_node_is_not_ready_before_it_refuses_anybody() {
 }
 
 #[test]
-fn neither_idle_nor_dead_connections_hold_a_stop_up() {
+fn idle_and_dead_connections_do_not_block_shutdown() {
     let mut world = World::new(Shape::new(3), 2);
     world.client("vanishing", |cluster| async move {
         let mut kv = KeyValueClient::new(channel(0, 7700));
@@ -124,7 +124,7 @@ fn neither_idle_nor_dead_connections_hold_a_stop_up() {
 }
 
 #[test]
-fn what_does_not_end_within_the_grace_is_dropped() {
+fn requests_exceeding_the_shutdown_grace_period_are_dropped() {
     let shape = Shape {
         configure: |config| config.shutdown_grace_s = 2,
         ..Shape::new(3)

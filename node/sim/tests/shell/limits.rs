@@ -19,7 +19,7 @@ use crate::{
 const PATIENT: Duration = Duration::from_secs(20);
 
 #[test]
-fn d16_requests_beyond_the_bound_are_refused_at_once_and_the_others_answered() {
+fn requests_over_the_in_flight_limit_are_rejected_immediately() {
     let shape = Shape {
         configure: |config| {
             config.limits.peer_timeout_ms = 20_000;
@@ -55,7 +55,7 @@ fn d16_requests_beyond_the_bound_are_refused_at_once_and_the_others_answered() {
 }
 
 #[test]
-fn d16_one_connection_carries_a_bounded_number_of_requests_at_a_time() {
+fn concurrent_requests_per_connection_are_limited() {
     let shape = Shape {
         configure: |config| {
             config.limits.peer_timeout_ms = 20_000;
@@ -92,7 +92,7 @@ fn few_connections() -> Shape {
 }
 
 #[test]
-fn d16_connections_beyond_the_bound_are_closed_and_give_way_to_later_ones() {
+fn connections_over_the_limit_are_closed_until_a_slot_is_free() {
     run(few_connections(), 3, |cluster| async move {
         let mut clients: Vec<_> = (0..8).map(|_| cluster.kv(0)).collect();
         for kv in &mut clients {
@@ -112,7 +112,7 @@ fn d16_connections_beyond_the_bound_are_closed_and_give_way_to_later_ones() {
 }
 
 #[test]
-fn d16_connections_that_never_speak_lose_their_places() {
+fn connections_that_send_nothing_are_closed() {
     run(few_connections(), 4, |cluster| async move {
         for port in [7700, 9700] {
             let mut silent = Vec::new();

@@ -27,7 +27,7 @@ async fn write_everywhere(cluster: &Cluster, coordinator: usize) -> Result<(), S
 }
 
 #[test]
-fn peers_reach_each_other_soon_after_a_split_has_healed() {
+fn peers_reconnect_soon_after_a_network_partition_heals() {
     for seed in 0..5 {
         run(Shape::new(3), seed, |cluster| async move {
             obstruct(id(0), id(1), Cut);
@@ -57,7 +57,7 @@ fn peers_reach_each_other_soon_after_a_split_has_healed() {
 }
 
 #[test]
-fn dead_connections_are_given_up_by_both_ends_also_while_idle() {
+fn keepalive_closes_idle_dead_connection_and_client_reconnects() {
     run(Shape::new(3), 5, |cluster| async move {
         let mut kv = cluster.kv(0);
         kv.put(put("key", "value", 3)).await.unwrap();
@@ -75,7 +75,7 @@ fn dead_connections_are_given_up_by_both_ends_also_while_idle() {
 /// TCP needs both directions, so both ends of a one-way cut consider each other down. Other nodes are
 /// unaffected.
 #[test]
-fn f_a_link_that_is_cut_one_way_concerns_its_two_ends() {
+fn one_way_link_failure_affects_only_its_two_endpoints() {
     run(Shape::new(4), 6, |cluster| async move {
         net::obstruct(computer(id(0)), computer(id(1)), Cut);
         for (watcher, other) in [(0, 1), (1, 0)] {
@@ -103,7 +103,7 @@ fn f_a_link_that_is_cut_one_way_concerns_its_two_ends() {
 }
 
 #[test]
-fn a_link_that_stalls_for_less_than_a_call_may_take_costs_nothing() {
+fn link_stall_shorter_than_peer_timeout_causes_no_failover_or_reconnect() {
     run(Shape::new(3), 7, |cluster| async move {
         cluster.settled().await;
         let connections = connections_of(0);
@@ -129,7 +129,7 @@ fn a_link_that_stalls_for_less_than_a_call_may_take_costs_nothing() {
 }
 
 #[test]
-fn a_killed_node_comes_back_as_another_life_and_is_reached_again() {
+fn killed_node_restarts_with_new_incarnation_and_peers_reconnect() {
     run(Shape::new(3), 8, |cluster| async move {
         cluster.kv(0).put(put("key", "value", 3)).await.unwrap();
         let lived = cluster.status(1).await.unwrap();

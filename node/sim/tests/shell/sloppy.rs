@@ -44,7 +44,7 @@ fn get_and_put_wait_for_primary_that_is_slower_than_the_peer_timeout() {
 }
 
 #[test]
-fn q_get_with_two_primaries_unreachable_is_reported_as_sloppy_and_fails_with_pr() {
+fn get_with_two_primaries_unreachable_is_sloppy_and_fails_with_pr() {
     run(Shape::new(5), 2, |cluster| async move {
         let (key, [coordinator, others @ ..]) = write_key(&cluster).await;
         for other in others {

@@ -365,7 +365,7 @@ mod tests {
 
     /// When the base ring is retired, data moves to other members although the newest ring stays the same.
     #[test]
-    fn what_was_gathered_counts_no_more_once_another_ring_is_the_base() {
+    fn backup_moment_changes_with_the_base_ring_or_incarnation() {
         let before = Moment {
             incarnation_id: 7,
             ring_epoch: 2,

@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_note_outlives_its_process() {
+    fn restore_note_round_trips_through_its_encoding() {
         let note = Note {
             id: u64::MAX,
             backup: "s3://acme/demo/42-7f3a91bc".to_owned(),

@@ -149,7 +149,7 @@ mod tests {
 
     /// Incarnations 1 and 2 belong to the backup, 8 and 9 to this cluster.
     #[test]
-    fn what_clients_wrote_stays_as_if_no_backup_had_been_there() {
+    fn undoing_a_restore_removes_backup_versions_and_keeps_client_writes() {
         let lives = BTreeSet::from([1, 2]);
         let mut brought = write(&[dot(1, 1)], dot(1, 2));
         brought.merge(&write(&[], dot(2, 1)));

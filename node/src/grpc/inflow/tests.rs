@@ -63,7 +63,7 @@ async fn read_at_once(bytes_max: usize, requests: Vec<http::Request<Body>>) -> u
 }
 
 #[tokio::test]
-async fn large_requests_wait_for_room_until_others_are_answered() {
+async fn large_requests_wait_for_the_byte_budget() {
     let large = |count| (0..count).map(|_| request("/", message(MIB, 5))).collect();
     assert_eq!(read_at_once(3 * MIB, large(3)).await, 3);
     assert_eq!(read_at_once(3 * MIB, large(10)).await, 3);
@@ -91,7 +91,7 @@ fn of_tonic(mut request: http::Request<Body>) -> http::Request<Body> {
 }
 
 #[tokio::test]
-async fn what_is_too_long_is_refused_as_such_by_its_head() {
+async fn oversized_message_is_rejected_by_its_length_prefix() {
     let service = service_fn(async |request: http::Request<Body>| {
         let body = request.into_body().collect().await;
         Ok::<_, Infallible>(body.map(drop))
@@ -123,13 +123,13 @@ async fn what_is_too_long_is_refused_as_such_by_its_head() {
 }
 
 #[tokio::test]
-async fn a_message_whose_head_comes_in_parts_counts_as_the_largest() {
+async fn message_with_fragmented_length_prefix_counts_as_maximum_size() {
     let requests = [1, 3, 4].map(|head| request("/", message(10, head)));
     assert_eq!(read_at_once(3 * MIB, requests.into()).await, 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_sends_a_head_and_no_more_gives_its_room_back() {
+async fn request_stalled_after_length_prefix_times_out_and_frees_its_budget() {
     let head = Bytes::from_static(&[0, 0, 0x10, 0, 0]);
     let first = futures::stream::iter([Ok::<_, Infallible>(Frame::data(head))]);
     let stuck = Body::new(StreamBody::new(first.chain(futures::stream::pending())));
@@ -199,7 +199,7 @@ async fn streamed(messages: &[usize], part: usize) -> Result<usize, Status> {
 }
 
 #[tokio::test]
-async fn a_stream_passes_small_messages_and_ends_at_a_large_one_however_it_is_cut() {
+async fn stream_enforces_message_size_limit_regardless_of_fragmentation() {
     for part in [1, 2, 5, 6, 7, 1000, 100_000] {
         let passed = streamed(&[1000, 0, 3, 1000], part).await.unwrap();
         assert_eq!(passed, 2003 + 4 * 5);

@@ -26,7 +26,7 @@ mod tests {
     use crate::messages::fit;
 
     #[test]
-    fn only_clients_that_take_more_than_the_usual_get_more() {
+    fn reply_size_limit_depends_on_request_and_user_agent() {
         let from = |agent: &str| {
             let mut metadata = MetadataMap::new();
             metadata.insert("user-agent", agent.parse().unwrap());

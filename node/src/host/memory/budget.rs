@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn the_manual_has_every_share_with_its_values() {
+    fn every_memory_share_is_documented_with_its_values() {
         let page = include_str!("../../../../docs/memory.md");
         let limits = [256, 1024].map(|mib| MemoryLimit::Limited(mib * MIB));
         let budgets =

@@ -77,7 +77,7 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     #[test]
-    fn the_smallest_memory_limit_of_a_group_and_its_parents_counts() {
+    fn smallest_limit_in_the_cgroup_hierarchy_applies() {
         let root = tempfile::tempdir().unwrap();
         let set = |file: &str, limit: &str| {
             let path = root.path().join(file);
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn the_memory_of_the_machine_is_read() {
+    fn parses_total_memory_from_meminfo() {
         let meminfo = "MemTotal:       2048 kB\nMemFree:        1024 kB\n";
         assert_eq!(total_of(meminfo), Some(2 * MIB));
         assert_eq!(total_of(""), None);

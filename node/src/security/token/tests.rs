@@ -47,7 +47,7 @@ fn claims() -> Value {
 }
 
 #[test]
-fn tokens_of_all_kinds_are_taken_in_their_time() {
+fn rs256_es256_and_es384_tokens_are_accepted_only_while_valid() {
     let (issuer, longer) = (Issuer::new("P-256"), Issuer::new("P-384"));
     let rsa = json!({"kty": "RSA", "kid": "first", "n": N, "e": "AQAB", "use": "sig"});
     let unknown = json!({"kty": "OKP", "crv": "Ed25519", "x": "AA"});
@@ -67,7 +67,7 @@ fn tokens_of_all_kinds_are_taken_in_their_time() {
 }
 
 #[test]
-fn what_a_token_says_of_itself_is_not_believed() {
+fn forged_or_malformed_token_is_rejected_without_using_its_claims() {
     let (issuer, stranger) = (Issuer::new("P-256"), Issuer::new("P-256"));
     let tokens = tokens(&[
         issuer.jwk("key"),
@@ -114,7 +114,7 @@ fn what_a_token_says_of_itself_is_not_believed() {
 }
 
 #[test]
-fn a_token_for_somebody_else_is_refused_and_so_is_one_that_lacks_something() {
+fn token_with_wrong_or_missing_claims_is_rejected() {
     let issuer = Issuer::new("P-256");
     let tokens = tokens(&[issuer.jwk("key")]);
     let refused = |field: &str, value: Option<Value>| {

@@ -104,7 +104,7 @@ async fn hints_are_merged_per_owner_and_read_together() {
 }
 
 #[tokio::test]
-async fn an_owners_hints_are_paged_in_order_and_nobody_elses() {
+async fn scan_pages_through_one_owners_hints_in_order() {
     let hints = in_memory(&MemoryStore::new());
     for number in 0..10 {
         let name = number.to_string();
@@ -140,7 +140,7 @@ async fn an_owners_hints_are_paged_in_order_and_nobody_elses() {
 
 /// A hint is deleted only if its owner acknowledged its current state, and the deletion is durable.
 #[tokio::test]
-async fn a_hint_that_grew_since_its_delivery_stays() {
+async fn hint_updated_since_delivery_is_not_removed() {
     let store = MemoryStore::new();
     let hints = in_memory(&store);
     let (owner, key) = (owner("a"), key("k"));
@@ -177,7 +177,7 @@ async fn a_hint_that_grew_since_its_delivery_stays() {
 
 /// Tombstone garbage collection uses this to check that a member has no hints for a partition.
 #[tokio::test]
-async fn hints_of_a_partition_are_found_whoever_owns_them() {
+async fn hash_range_lookup_finds_hints_of_any_owner() {
     let hints = in_memory(&MemoryStore::new());
     let hash = key("k").hash().0;
     assert!(!hints.any_in(&(0..=u64::MAX)).await.unwrap());
@@ -228,7 +228,7 @@ async fn beyond_the_budget_hints_are_declined_and_counted() {
 /// When a fallback node coordinates writes, its dots never collide with those of its own data or of delivered
 /// hints.
 #[tokio::test]
-async fn a_fallback_coordinates_under_dots_of_its_own() {
+async fn fallback_coordinator_issues_unique_dots() {
     let mint = Mint::new(minter(1));
     let hints = start(Arc::new(MemoryStore::new()), &mint, u64::MAX / 2);
     let (own, _failure) =
@@ -261,7 +261,7 @@ async fn a_fallback_coordinates_under_dots_of_its_own() {
 }
 
 #[tokio::test]
-async fn a_damaged_hint_holds_up_nobody() {
+async fn corrupt_hint_does_not_block_other_hints() {
     let store = MemoryStore::new();
     let hints = in_memory(&store);
     for name in ["good", "bad"] {
@@ -315,7 +315,7 @@ async fn on_rocksdb_hints_survive_a_kill_and_are_counted_again() {
 }
 
 #[test]
-fn a_store_of_something_else_is_not_taken_for_hints() {
+fn store_with_non_hint_records_is_rejected_as_hint_store() {
     let store = MemoryStore::new();
     let mut batch = Batch::new();
     batch.put(Space::Data, key("k").as_bytes().clone(), delta(1).encode());

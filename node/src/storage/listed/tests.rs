@@ -126,7 +126,7 @@ proptest! {
     /// A complete index returns the same keys in the same order as a full scan, for any earlier data and any
     /// changes during the build. This includes listings that resume from another bucket's position.
     #[test]
-    fn a_whole_index_finds_what_a_walk_finds(
+    fn complete_index_matches_a_full_scan(
         before in prop::collection::vec(old_step(), 0..40),
         meanwhile in prop::collection::vec(step(), 0..60),
         prefix in prop::option::of(0..4u8),
@@ -161,7 +161,7 @@ proptest! {
 
 /// Each record has one index entry, and hints have none. Overwriting a record writes no entry.
 #[test]
-fn the_writer_keeps_one_entry_for_each_record() {
+fn writer_maintains_one_index_entry_per_record() {
     let store: Arc<dyn Store> = Arc::new(MemoryStore::immediate());
     let entries = || {
         let page = store

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_beyond_the_end_is_damage() {
+    fn record_length_past_end_of_manifest_is_corruption() {
         let whole = manifest();
         let records = records(&whole);
         assert!(records.len() > 5, "{records:?}");
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_that_was_never_written_is_none() {
+    fn truncated_manifest_is_not_corruption() {
         let whole = manifest();
         for end in 0..=whole.len() {
             assert_eq!(find(&whole[..end], true), None, "{end} of {} bytes", whole.len());

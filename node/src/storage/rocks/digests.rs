@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_digest_follows_its_record() {
+    fn cached_digest_tracks_reads_writes_and_deletes() {
         let cache = DigestCache::new(0);
         assert_eq!(cache.get(b"k"), None);
         cache.read(b"k", || Ok::<_, Infallible>(Some(b"read"))).unwrap();
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn the_digest_of_a_record_that_was_replaced_while_it_was_read_is_not_kept() {
+    fn read_racing_a_write_does_not_cache_a_stale_digest() {
         for newer in [Some(&b"new"[..]), None] {
             let cache = DigestCache::new(0);
             let read = || {
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn it_holds_no_more_than_it_may() {
+    fn digest_cache_stays_within_its_capacity() {
         const BYTES: usize = 300_000;
         let cache = DigestCache::new(BYTES);
         for number in 0..100_000_u32 {

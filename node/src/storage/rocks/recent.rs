@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_or_read_is_not_looked_up_again() {
+    fn written_and_read_records_are_served_from_the_cache() {
         let recent = RecordCache::new(BYTES);
         assert_eq!(read(&recent, None), None);
         assert_eq!(read(&recent, Some("1")).unwrap(), "1");
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_value_that_was_read_while_the_key_was_written_is_not_kept() {
+    fn read_racing_a_write_does_not_cache_a_stale_value() {
         for newer in [Some("new"), None] {
             let recent = RecordCache::new(BYTES);
             let found = recent.get(Space::Data, b"k", || {
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_being_removed_is_asked_of_the_store() {
+    fn record_being_removed_bypasses_the_cache() {
         let recent = RecordCache::new(BYTES);
         recent.written(&batch(&[Some("1")]));
         let removal = batch(&[None]);
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn it_holds_no_more_than_it_may() {
+    fn record_cache_stays_within_its_capacity() {
         let recent = RecordCache::new(BYTES);
         for number in 0..10_000_u32 {
             let mut batch = Batch::new();

@@ -35,7 +35,7 @@ fn files(path: &Path, extension: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn a_second_process_is_told_about_the_first() {
+fn opening_an_open_store_fails_with_locked() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path());
     assert!(matches!(refusal(directory.path()), OpenError::Locked { .. }));
@@ -44,7 +44,7 @@ fn a_second_process_is_told_about_the_first() {
 }
 
 #[test]
-fn a_path_that_is_no_directory_is_named() {
+fn opening_a_file_path_fails_with_not_a_directory() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("file");
     fs::write(&path, b"").unwrap();
@@ -56,7 +56,7 @@ fn a_path_that_is_no_directory_is_named() {
 }
 
 #[test]
-fn a_forbidden_directory_names_who_must_own_it() {
+fn permission_error_names_the_directory_and_required_user() {
     // Tests may run as root, which bypasses permissions, so check only the message.
     let error = directory_error(Path::new("/data"), &io::ErrorKind::PermissionDenied.into());
     let text = error.to_string();
@@ -75,7 +75,7 @@ fn a_store_without_its_current_file_is_not_replaced_by_an_empty_one() {
 }
 
 #[test]
-fn other_peoples_databases_stay_as_they_are() {
+fn foreign_database_is_rejected_and_left_intact() {
     let mut options = Options::default();
     options.create_if_missing(true);
     options.create_missing_column_families(true);
@@ -107,7 +107,7 @@ fn other_peoples_databases_stay_as_they_are() {
 }
 
 #[test]
-fn a_newer_store_is_named_even_with_spaces_unknown_here() {
+fn newer_format_is_reported_even_with_unknown_column_families() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path());
     let mut batch = Batch::new();
@@ -136,7 +136,7 @@ fn a_newer_store_is_named_even_with_spaces_unknown_here() {
 
 /// A power failure may truncate the log in the middle of an unsynced record.
 #[test]
-fn a_torn_log_leaves_a_prefix() {
+fn torn_wal_recovers_a_prefix_of_the_writes() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path());
     put(&store, b"synced", b"v", true);
@@ -177,7 +177,7 @@ fn a_torn_log_leaves_a_prefix() {
 /// Rule 5 of [`Store`]: everything in a reopened store is durable, even if the writing process was killed
 /// before its sync.
 #[test]
-fn what_was_replayed_no_longer_needs_the_log() {
+fn replayed_writes_are_durable_without_the_wal() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path());
     put(&store, b"unsynced", b"v", false);
@@ -231,7 +231,7 @@ fn a_damaged_file_is_an_error_never_an_absent_key() {
 }
 
 #[test]
-fn an_errors_words_name_the_record_by_its_hash_alone() {
+fn error_message_identifies_a_record_only_by_its_hash() {
     let key = DataKey::new("cart", b"secret").unwrap();
     let text = reading(Space::Data, key.as_bytes());
     assert_eq!(text, format!("reading space data at hash {}", key.hash()));
@@ -243,7 +243,7 @@ fn an_errors_words_name_the_record_by_its_hash_alone() {
 
 /// RocksDB would loop forever on such a file.
 #[test]
-fn a_file_whose_record_has_become_one_of_a_recycled_file_is_damaged() {
+fn recycled_record_type_in_manifest_or_wal_is_corruption() {
     for name in ["MANIFEST", ".log"] {
         let directory = tempfile::tempdir().unwrap();
         let store = open(directory.path());
@@ -272,7 +272,7 @@ fn a_file_whose_record_has_become_one_of_a_recycled_file_is_damaged() {
 
 /// Otherwise every flush would cause disk reads for recently written data.
 #[test]
-fn what_has_been_flushed_is_still_in_memory() {
+fn flushed_records_stay_in_the_block_cache() {
     let directory = tempfile::tempdir().unwrap();
     let blocks_alone = RocksOptions {
         record_cache_bytes: 0,
@@ -288,7 +288,7 @@ fn what_has_been_flushed_is_still_in_memory() {
 
 /// Also fails if RocksDB reads through functions that `without_disk.c` does not override.
 #[test]
-fn what_the_kernel_has_is_read_at_once_and_nothing_from_the_disk() {
+fn nonblocking_read_uses_the_page_cache_and_never_the_disk() {
     const KEYS: u32 = 64;
     // The default temporary directory may be in memory, where pages cannot be evicted.
     let directory = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
@@ -356,7 +356,7 @@ fn value(store: &RocksStore, key: u32) -> Option<Bytes> {
 /// Existing records are preserved, whether they are in the memtable, in a table file, or written after the
 /// run was created. This also holds after an immediate crash.
 #[test]
-fn a_run_adds_records_and_replaces_none() {
+fn ingested_run_adds_records_without_overwriting_existing_ones() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path());
     put(&store, &place(3), b"flushed", true);
@@ -404,7 +404,7 @@ fn a_run_adds_records_and_replaces_none() {
 }
 
 #[test]
-fn a_run_is_refused_where_the_store_has_much_already() {
+fn ingestion_is_rejected_when_the_range_has_too_much_existing_data() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path());
     let most = u32::try_from(KEPT_MAX.entries).unwrap();
@@ -426,7 +426,7 @@ fn a_run_is_refused_where_the_store_has_much_already() {
 }
 
 #[test]
-fn what_a_crash_leaves_of_a_run_goes_with_the_next_opening() {
+fn leftover_run_files_are_deleted_on_open() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path());
     std::mem::forget(run_of(&store, 0..10));
@@ -438,7 +438,7 @@ fn what_a_crash_leaves_of_a_run_goes_with_the_next_opening() {
 
 /// Small records shadow large ones, which would not trigger RocksDB's automatic compactions.
 #[test]
-fn the_room_of_deleted_values_is_freed_on_demand() {
+fn space_of_deleted_values_is_reclaimed_on_demand() {
     let directory = tempfile::tempdir().unwrap();
     let options = RocksOptions {
         write_buffer_bytes: 1 << 20,

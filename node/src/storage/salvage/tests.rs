@@ -49,7 +49,7 @@ fn read(salvage: &mut Salvage) -> (Vec<Bytes>, u64, u64) {
 }
 
 #[test]
-fn everything_is_read_once_and_in_order() {
+fn salvage_reads_every_record_once_in_order() {
     let directory = store();
     let mut salvage = Salvage::open(directory.path()).unwrap();
     assert_eq!(salvage.cluster(), Some(cluster()));
@@ -60,7 +60,7 @@ fn everything_is_read_once_and_in_order() {
 }
 
 #[test]
-fn what_follows_a_damaged_place_is_read_too() {
+fn salvage_continues_after_a_corrupt_block() {
     let directory = store();
     let files = fs::read_dir(directory.path()).unwrap();
     let tables = files
@@ -87,7 +87,7 @@ fn what_follows_a_damaged_place_is_read_too() {
 }
 
 #[test]
-fn a_record_that_is_damaged_is_counted_and_left_out() {
+fn salvage_counts_and_skips_corrupt_records() {
     let directory = store();
     let store = RocksStore::open(directory.path(), RocksOptions::default()).unwrap();
     let mut batch = Batch::new();

@@ -76,7 +76,7 @@ fn assert_goes_on_suspect(started: &Started) {
 
 /// The node keeps its identity, its new store is suspect, and nothing is deleted.
 #[test]
-fn a_store_is_set_aside_on_request_and_the_node_goes_on_as_a_suspect() {
+fn requested_quarantine_keeps_old_data_and_marks_the_new_store_suspect() {
     let directory = used();
     request(directory.path(), "bad sectors\n", Disposal::SetAside).unwrap();
     let (store, aside) = reopen(directory.path());
@@ -105,7 +105,7 @@ fn a_store_is_set_aside_on_request_and_the_node_goes_on_as_a_suspect() {
 }
 
 #[test]
-fn a_damaged_store_is_set_aside_with_what_can_still_be_read() {
+fn corrupt_store_is_quarantined_and_replaced_by_a_suspect_store() {
     let directory = used();
     let data = directory.path().join("data");
     // Truncate a table file that the manifest lists. RocksDB checks file sizes on open.
@@ -142,7 +142,7 @@ fn a_damaged_store_is_set_aside_with_what_can_still_be_read() {
 /// With a corrupt manifest no metadata is readable. The node loses its identity, but its store is still
 /// marked suspect.
 #[test]
-fn nothing_is_carried_over_from_a_store_that_cannot_be_read() {
+fn no_metadata_is_carried_over_from_an_unreadable_store() {
     let directory = used();
     let data = directory.path().join("data");
     for entry in fs::read_dir(&data).unwrap() {
@@ -161,7 +161,7 @@ fn nothing_is_carried_over_from_a_store_that_cannot_be_read() {
 
 /// After a crash at any step, the next start completes or restarts the replacement, and nothing is lost.
 #[test]
-fn an_interrupted_change_goes_on_at_the_next_start() {
+fn interrupted_quarantine_resumes_at_the_next_start() {
     let after_the_first_rename = used();
     let path = after_the_first_rename.path();
     request(path, "r", Disposal::SetAside).unwrap();
@@ -188,7 +188,7 @@ fn an_interrupted_change_goes_on_at_the_next_start() {
 }
 
 #[test]
-fn what_an_empty_store_would_not_heal_stays_an_error() {
+fn locked_store_is_an_error_and_is_not_quarantined() {
     let directory = used();
     let (_store, _) = reopen(directory.path());
     let error = open(directory.path(), StoreKind::Data, RocksOptions::default()).unwrap_err();
@@ -205,7 +205,7 @@ fn what_an_empty_store_would_not_heal_stays_an_error() {
 }
 
 #[test]
-fn damaged_hints_are_set_aside_alone() {
+fn corrupt_hint_store_is_quarantined_without_the_data_store() {
     let directory = used();
     drop(open(directory.path(), StoreKind::Hints, RocksOptions::default()).unwrap());
     for entry in fs::read_dir(directory.path().join("hints")).unwrap() {
@@ -232,7 +232,7 @@ fn damaged_hints_are_set_aside_alone() {
 /// The store of a member that left the ring is deleted despite a crash at any step, and the node keeps its
 /// identity.
 #[test]
-fn what_was_handed_over_is_erased_at_the_next_start() {
+fn decommissioned_store_is_erased_at_the_next_start() {
     let steps: [fn(&Paths); 4] = [
         |_| (),
         |paths| prepare(paths),
@@ -270,7 +270,7 @@ fn prepare(paths: &Paths) {
 
 /// Includes stores that an older release quarantined without writing a note.
 #[test]
-fn people_see_what_was_set_aside_and_why_and_what_the_node_has_deleted() {
+fn listing_shows_quarantined_and_deleted_stores_with_reasons() {
     let directory = used();
     let path = directory.path();
     request(path, "bad\nsectors", Disposal::SetAside).unwrap();
@@ -312,7 +312,7 @@ fn people_see_what_was_set_aside_and_why_and_what_the_node_has_deleted() {
 }
 
 #[test]
-fn the_oldest_gives_way_to_data_and_to_newer_ones() {
+fn oldest_quarantined_store_is_evicted_by_disk_space_or_count() {
     const GIB: u64 = 1 << 30;
     let stores = |sizes: &[u64]| -> Vec<KeptStore> {
         let store = |(number, bytes): (usize, &u64)| KeptStore {

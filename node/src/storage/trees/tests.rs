@@ -138,7 +138,7 @@ proptest! {
     /// A ready tree always matches the records, for any writes, marks and deletes before, during and after
     /// its build.
     #[test]
-    fn trees_follow_the_records(
+    fn merkle_trees_match_the_stored_records(
         before in prop::collection::vec((0u8..30, 10u64..14), 0..20),
         steps in prop::collection::vec(step(), 0..60),
     ) {
@@ -164,7 +164,7 @@ proptest! {
 }
 
 #[tokio::test]
-async fn only_the_partitions_of_the_ring_are_kept_and_another_q_begins_anew() {
+async fn only_assigned_partitions_have_trees_and_changing_q_rebuilds_them() {
     let store = MemoryStore::new();
     let (writer, trees) = start(&store);
     assert_eq!((trees.shape(), trees.counts()), (None, (0, 0)));
@@ -192,7 +192,7 @@ async fn only_the_partitions_of_the_ring_are_kept_and_another_q_begins_anew() {
 
 /// The record hashes in a leaf's pages sum to the leaf's hash, and exclude marked records.
 #[tokio::test]
-async fn the_keys_of_a_leaf_are_what_its_hash_is_made_of() {
+async fn leaf_key_hashes_sum_to_the_tree_hash_and_exclude_marked_records() {
     let store = MemoryStore::new();
     let (writer, trees) = start(&store);
     trees.keep(Q, &all(Q));
@@ -226,7 +226,7 @@ async fn the_keys_of_a_leaf_are_what_its_hash_is_made_of() {
 
 /// A tree is rebuilt if the previous hash of a changed record is unknown.
 #[tokio::test]
-async fn a_record_that_was_unreadable_makes_its_partition_fold_again() {
+async fn overwriting_an_unreadable_record_invalidates_its_partition_tree() {
     let (_writer, trees) = start(&MemoryStore::new());
     trees.keep(Q, &all(Q));
     let partition = trees.shape().unwrap().partition_of(key(1).hash());
@@ -243,7 +243,7 @@ async fn a_record_that_was_unreadable_makes_its_partition_fold_again() {
 }
 
 #[tokio::test]
-async fn a_fold_that_cannot_read_says_which_partition() {
+async fn tree_build_read_error_identifies_the_partition() {
     let store = MemoryStore::new();
     let (writer, trees) = start(&store);
     let mut batch = Batch::new();

@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_kept_free_grows_with_the_disk_within_bounds() {
+    fn free_space_reserve_scales_with_disk_size_within_bounds() {
         const MIB: u64 = 1 << 20;
         let cases = [
             (0, 0),

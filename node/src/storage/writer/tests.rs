@@ -321,7 +321,7 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
 
 /// Group commit: many writes share one sync.
 #[tokio::test]
-async fn writes_that_come_during_a_sync_share_the_next_one() {
+async fn writes_submitted_during_a_sync_share_the_next_sync() {
     let store = TestStore::default();
     let (writer, _failure) = start(&store, Durability::Every);
     store.hold();
@@ -351,7 +351,7 @@ async fn writes_that_come_during_a_sync_share_the_next_one() {
 
 /// This includes operations in the same group as the `look`.
 #[tokio::test]
-async fn a_look_finds_all_that_was_submitted_before_it_and_nothing_later() {
+async fn queued_read_sees_earlier_writes_but_not_later_ones() {
     let store = TestStore::default();
     let (writer, _failure) = start(&store, Durability::Every);
     store.hold();
@@ -396,7 +396,7 @@ async fn nothing_is_acknowledged_before_its_sync_returned() {
 }
 
 #[tokio::test]
-async fn a_failed_write_or_sync_is_never_acknowledged_nor_tried_again() {
+async fn failed_write_or_sync_is_never_acknowledged_or_retried() {
     for fails_at in [FailsAt::Write, FailsAt::Sync] {
         let store = TestStore::default();
         let (writer, mut failure) = start(&store, Durability::Every);
@@ -431,7 +431,7 @@ async fn a_failed_write_or_sync_is_never_acknowledged_nor_tried_again() {
 }
 
 #[tokio::test]
-async fn a_panic_of_the_thread_counts_as_a_failure() {
+async fn writer_thread_panic_is_a_storage_failure() {
     let store = TestStore::default();
     let (writer, mut failure) = start(&store, Durability::Every);
     store.set(|state| state.panics = true);
@@ -444,7 +444,7 @@ async fn a_panic_of_the_thread_counts_as_a_failure() {
 }
 
 #[tokio::test]
-async fn writes_of_a_key_in_one_group_see_each_other_in_their_order() {
+async fn writes_to_one_key_in_a_commit_group_apply_in_order() {
     let store = TestStore::default();
     let (writer, _failure) = start(&store, Durability::Every);
     store.hold();
@@ -488,7 +488,7 @@ async fn writes_of_a_key_in_one_group_see_each_other_in_their_order() {
 }
 
 #[tokio::test]
-async fn an_operation_that_is_repeated_gets_its_first_dot_now_and_after_a_restart() {
+async fn retried_operation_returns_its_original_dot_even_after_restart() {
     let store = TestStore::default();
     let operation = Update {
         op_id: Some([7; 16]),
@@ -539,7 +539,7 @@ async fn an_operation_that_is_repeated_gets_its_first_dot_now_and_after_a_restar
 }
 
 #[tokio::test]
-async fn a_record_that_cannot_be_read_fails_its_operation_alone() {
+async fn unreadable_record_fails_only_its_own_operation() {
     let store = TestStore::default();
     let (writer, _failure) = start(&store, Durability::Every);
     put(&writer, "bad", "v").await.unwrap();
@@ -601,7 +601,7 @@ async fn a_refused_update_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_stop_carries_out_what_waits_syncs_and_lets_go() {
+async fn stop_drains_the_queue_syncs_and_releases_the_store() {
     let store = TestStore::default();
     let (writer, mut failure) = start(&store, HOUR);
     let tasks = [submit_put(&writer, "1").await, submit_put(&writer, "2").await];
@@ -625,7 +625,7 @@ async fn a_stop_carries_out_what_waits_syncs_and_lets_go() {
 }
 
 #[tokio::test]
-async fn a_writer_without_handles_ends() {
+async fn writer_thread_exits_when_all_handles_are_dropped() {
     let store = TestStore::default();
     let (writer, _failure) = start(&store, Durability::Every);
     put(&writer, "k", "v").await.unwrap();
@@ -634,7 +634,7 @@ async fn a_writer_without_handles_ends() {
 }
 
 #[tokio::test]
-async fn meta_records_are_written_in_order_with_the_rest_and_nothing_else_is() {
+async fn meta_batch_honors_sync_flag_and_rejects_other_key_spaces() {
     let store = TestStore::default();
     let (writer, _failure) = start(&store, HOUR);
     let batch = |space| {
@@ -663,7 +663,7 @@ async fn meta_records_are_written_in_order_with_the_rest_and_nothing_else_is() {
 }
 
 #[tokio::test]
-async fn a_renewal_is_durable_and_names_every_later_write() {
+async fn incarnation_renewal_is_durable_and_applies_to_later_dots() {
     let store = TestStore::default();
     durable::start(&store, 1, "").unwrap();
     let (writer, _failure) = start(&store, HOUR);

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_clock_that_most_others_contradict_is_called_wrong() {
+    fn clock_is_flagged_only_if_it_differs_from_most_peers() {
         let ahead_of = |others: &[i64]| {
             let clocks = Clocks::default();
             for (number, ahead_ms) in others.iter().enumerate() {
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn who_says_nothing_any_more_is_forgotten() {
+    fn stale_peer_clock_offsets_expire() {
         let clocks = Clocks::default();
         let [a, b] = ["a", "b"].map(|name| MemberId::new(name).unwrap());
         clocks.hear(a, 90_000, 0);

@@ -53,7 +53,7 @@ fn put_into(bucket: &str, key: &str) -> v1::PutRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn k27_ensure_does_not_change_a_bucket_that_has_keys_under_the_default_policy() {
+async fn ensure_does_not_change_a_nonempty_bucket_with_the_default_policy() {
     let mut cluster = Cluster::start(Shape::quick(5, 0)).await;
     let written = cluster.accepted(0, put_into("orders", "key")).await;
     // With five nodes, two have no replica of the key.
@@ -93,7 +93,7 @@ async fn k27_ensure_does_not_change_a_bucket_that_has_keys_under_the_default_pol
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn k27_instances_that_ensure_and_write_concurrently_all_succeed() {
+async fn instances_that_ensure_and_write_concurrently_all_succeed() {
     let cluster = &Cluster::start(Shape::quick(3, 0)).await;
     for round in 0..8 {
         let name = &format!("visits-{round}");
@@ -108,7 +108,7 @@ async fn k27_instances_that_ensure_and_write_concurrently_all_succeed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn k27_deleted_policy_stays_deleted_after_an_outage_and_restarts() {
+async fn deleted_policy_stays_deleted_after_an_outage_and_restarts() {
     let mut cluster = Cluster::start(Shape::quick(3, 0)).await;
     finish_upgrade(&cluster).await;
     for name in ["old", "stays"] {
@@ -160,7 +160,7 @@ async fn k27_deleted_policy_stays_deleted_after_an_outage_and_restarts() {
 
 /// Background repair is off, so only the reads can find the single replica of each key.
 #[tokio::test(flavor = "multi_thread")]
-async fn d31_keys_written_with_one_replica_stay_readable_after_a_forced_policy_deletion() {
+async fn single_replica_keys_stay_readable_after_forced_policy_deletion() {
     let cluster = Cluster::start(Shape {
         configure: apart,
         ..Shape::new(4, 0)
@@ -204,7 +204,7 @@ async fn d31_keys_written_with_one_replica_stay_readable_after_a_forced_policy_d
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d16_policy_limit_names_the_remedy_and_deletion_frees_slots() {
+async fn policy_limit_error_names_the_remedy_and_deletion_frees_slots() {
     let cluster = &Cluster::start(Shape::quick(1, 0).with_factor(1)).await;
     let set = async |name: String| {
         let bucket = Some(bucket(&name, Conflict::Lww));

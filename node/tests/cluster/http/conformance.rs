@@ -186,7 +186,7 @@ pub(super) async fn fill_long_bucket(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d14_truncated_http_1_0_listing_resets_the_connection() {
+async fn truncated_http_1_0_listing_resets_the_connection() {
     let shape = Shape {
         partitions: 64,
         ..Shape::quick(3, 0)

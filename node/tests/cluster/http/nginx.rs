@@ -220,7 +220,7 @@ async fn documented_nginx_streams_watches_and_survives_node_failures() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d14_documented_nginx_does_not_complete_a_failed_listing() {
+async fn documented_nginx_does_not_complete_a_failed_listing() {
     let shape = Shape {
         partitions: 64,
         ..Shape::quick(3, 0)

@@ -120,7 +120,7 @@ fn rows(page: &str) -> impl Iterator<Item = [&str; 5]> {
 }
 
 #[test]
-fn d16_every_limit_constant_is_on_the_limits_page() {
+fn every_limit_constant_is_on_the_limits_page() {
     let (page, constants) = (page(), constants());
     let documented: BTreeSet<&str> = code_spans(&page).filter(|span| span.contains("::")).collect();
     let limits = constants.iter().filter(|(name, (kind, _))| {
@@ -142,7 +142,7 @@ fn d16_every_limit_constant_is_on_the_limits_page() {
 }
 
 #[test]
-fn d16_documented_limits_equal_their_constants() {
+fn documented_limits_equal_their_constants() {
     let (page, constants) = (page(), constants());
     let mut compared = 0;
     for [_, value, _, _, constant] in rows(&page).filter(|row| !row[4].is_empty()) {
@@ -156,7 +156,7 @@ fn d16_documented_limits_equal_their_constants() {
 }
 
 #[test]
-fn d16_every_limit_label_is_documented_and_recorded() {
+fn every_limit_label_is_documented_and_recorded() {
     let (page, modules) = (page(), modules());
     let (_, definition) = modules.iter().find(|(prefix, _)| prefix == "limit::").unwrap();
     let defined = definition

@@ -14,7 +14,7 @@ use crate::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d69_http_knows_callers_by_token_and_by_certificate() {
+async fn http_authenticates_callers_by_token_or_certificate() {
     let peers = Authority::new("peers").unwrap();
     let grants = [json!({"serviceAccount": "writer", "write": ["carts"]})];
     let operator = Operator::new(&[&peers], &grants);

@@ -12,7 +12,7 @@ use crate::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d69_a_watch_ends_with_its_token_and_with_its_grant() {
+async fn watch_ends_when_its_token_expires_or_its_grant_is_revoked() {
     let peers = Authority::new("peers").unwrap();
     let grants = [
         json!({"serviceAccount": "reader", "read": ["default"]}),

@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_object_is_left_alone_exactly_if_it_says_all_that_is_wanted() {
+    fn live_object_is_up_to_date_only_if_all_desired_fields_match() {
         let live = json!({"spec": {"cpu": "500m", "list": [{"a": 1, "default": true}], "extra": 1}});
         let check = |desired: Value| holds(&live, &desired);
         assert!(check(json!({"spec": {"cpu": "0.5", "list": [{"a": 1}]}})));

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_with_settings_alone_leaves_the_proof_to_the_pods_identity() {
+    fn secret_without_credentials_falls_back_to_workload_identity() {
         for (keys, expected) in [
             (vec!["AWS_REGION", "AWS_ENDPOINT"], (false, false)),
             (vec!["AZURE_STORAGE_ACCOUNT_NAME", "ca.crt"], (false, true)),

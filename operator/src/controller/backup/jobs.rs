@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attempt_says_what_it_is_to_do_and_what_it_is_for() {
+    fn backup_job_has_expected_args_annotations_and_labels() {
         let spec = json!({"to": "s3://acme/demo", "credentials": "s3-keys", "keep": 14});
         let job = made(&spec, &json!({}));
         let pod = &job["spec"]["template"]["spec"];
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn k32_pods_of_backups_are_restricted_and_without_a_token_that_they_do_not_need() {
+    fn backup_pods_are_restricted_and_mount_token_only_with_tls() {
         for security in [json!(null), json!({"tls": "Required"})] {
             let job = made(&json!({"to": "s3://acme/demo"}), &json!({"security": security}));
             let pod = &job["spec"]["template"]["spec"];
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn without_credentials_the_pods_identity_counts_but_not_for_a_claim() {
+    fn workload_identity_is_default_except_for_pvc_destination() {
         let pod = |to: &str| {
             let job = made(&json!({"to": to}), &json!({}));
             let template = &job["spec"]["template"];
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn k36_how_images_are_pulled_and_who_may_run_is_as_for_the_nodes() {
+    fn backup_pods_inherit_pull_secrets_and_security_context() {
         let template = json!({"spec": {
             "imagePullSecrets": [{"name": "registry"}], "securityContext": {"runAsNonRoot": true},
         }});
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn k36_what_the_user_says_of_the_pods_counts_and_a_quota_that_asks_for_limits_is_content() {
+    fn backup_pod_template_is_applied_and_resource_limits_are_always_set() {
         let resources = |said: &Value| {
             let container = json!({"name": "dynamoctl", "resources": said});
             let template = json!({"spec": {
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn k36_variables_of_the_user_come_beside_the_credentials() {
+    fn user_env_from_is_appended_to_credentials() {
         let proxy = json!({"configMapRef": {"name": "proxy"}});
         let container = json!({"name": "dynamoctl", "envFrom": [proxy]});
         let template = json!({"spec": {"containers": [container]}});
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn k42_what_the_operator_needs_of_a_job_is_refused() {
+    fn backup_pod_template_rejects_reserved_and_unknown_fields() {
         for (spec, part) in [
             (json!({"restartPolicy": "Always"}), "retries failed Jobs"),
             (json!({"serviceAccountName": "x"}), "Annotate"),
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cron_job_makes_the_first_attempt_of_each_turn() {
+    fn cron_job_creates_first_attempt_of_each_scheduled_run() {
         let spec = json!({"to": "s3://acme/demo", "schedule": "15 2 * * *"});
         let made = cron_job(
             &backup(&spec),
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_is_tried_until_it_succeeds() {
+    fn restore_job_retries_until_success() {
         let order = Order {
             what: "restore",
             place: "s3://acme/demo/latest",

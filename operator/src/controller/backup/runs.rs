@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_backup_goes_on_after_longer_and_longer_pauses_until_its_attempts_are_used_up() {
+    fn failed_backup_resumes_with_exponential_backoff_up_to_attempt_limit() {
         let backup = backup(1, Some("15 2 * * *"));
         let mut last = run("nightly-29453895", 10, Some(FAILED));
         for (number, pause) in [(2, 1), (3, 2), (4, 4), (5, 8), (6, 16), (7, 32)] {
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_done_is_kept_until_somebody_finds_it_gone() {
+    fn backup_stays_resumable_until_its_progress_is_reported_missing() {
         for (said, expected) in [
             (FAILED, Some("7f3a91bc")),
             ("", Some("00ff")),
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_ran_out_of_memory_says_so() {
+    fn oom_killed_job_reports_out_of_memory() {
         let pod = |ended: Value| -> Pod {
             let status = json!({
                 "name": "dynamoctl", "image": "", "imageID": "", "ready": false, "restartCount": 1,
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn k42_a_mistake_in_the_spec_is_taken_back_at_once() {
+    fn corrected_spec_replaces_failed_or_stuck_backup_immediately() {
         let old = run("nightly-29453895", 10, Some("no such bucket"));
         let again = made(next(&backup(2, Some("15 2 * * *")), &[old], at(10)));
         assert_eq!(again, ("nightly-2".into(), None));
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_schedule_each_spec_is_backed_up_once() {
+    fn unscheduled_backup_runs_once_per_generation() {
         assert_eq!(made(next(&backup(1, None), &[], at(0))).0, "nightly-1");
         let done = [run("nightly-1", 10, None)];
         assert_eq!(next(&backup(1, None), &done, at(99)), Next::Nothing);
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn the_status_says_what_was_made_and_why_something_failed() {
+    fn status_records_finished_backups_and_failure_reasons() {
         let mut status = DynamoBackupStatus::default();
         let runs = [run("b", 2, None), run("a", 1, Some(FAILED)), run("c", 3, None)];
         let news_of = |status: &DynamoBackupStatus| -> Vec<String> {

@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn turns_are_those_of_a_cron_job() {
+    fn next_run_time_matches_kubernetes_cron_job() {
         for (schedule, expected) in [
             ("15 2 * * *", "2026-01-02T02:15:00Z"),
             ("16 2 * * *", "2026-01-01T02:16:00Z"),
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn what_kubernetes_would_refuse_is_refused_with_the_field() {
+    fn invalid_schedule_is_rejected_with_field_name() {
         for (schedule, part) in [
             ("15 2 * *", "4 fields"),
             ("60 2 * * *", "\"60\" is not a valid minute"),
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn turns_are_counted() {
+    fn scheduled_runs_in_interval_are_counted() {
         let nightly = Schedule::parse("15 2 * * *").unwrap();
         let count = |until| nightly.turns(at("2026-01-01T05:00:00Z"), at(until));
         assert_eq!(count("2026-01-02T02:14:59Z"), 0);

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn k36_what_is_added_is_merged_by_names() {
+    fn pod_template_overrides_are_merged_by_name() {
         let added = json!({"metadata": {"labels": {"b": "2"}}, "spec": {
             "priorityClassName": "high",
             "imagePullSecrets": [{"name": "pull"}],
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn k36_k42_what_the_operator_needs_and_what_no_pod_has_is_refused() {
+    fn overrides_of_reserved_or_unknown_fields_are_rejected() {
         let node =
             |field: &str, value: Value| json!({"spec": {"containers": [{"name": "node", field: value}]}});
         for (added, part) in [

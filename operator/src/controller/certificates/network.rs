@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_policy_limits_who_reaches_the_pods_that_it_selects() {
+    fn only_ingress_policy_that_selects_pods_restricts_them() {
         let labels = crate::controller::names::selector("demo");
         for (spec, expected) in [
             (json!({"podSelector": {}}), true),

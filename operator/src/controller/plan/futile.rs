@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_registry_that_may_answer_in_a_moment_needs_nobody() {
+    fn permanent_pod_errors_are_distinguished_from_transient_ones() {
         for (why, futile) in [
             ("InvalidImageName: Failed to apply default image tag", true),
             (

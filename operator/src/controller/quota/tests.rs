@@ -64,7 +64,7 @@ fn a_truncated_rejection_is_not_parsed() {
 }
 
 #[test]
-fn injected_containers_return_and_removed_ones_do_not() {
+fn replacement_pod_counts_injected_but_not_removed_containers() {
     let old = |submitted: Value| {
         json!({
             "metadata": {"managedFields": [{"fieldsV1": {"f:spec": {"f:containers": submitted}}}]},

@@ -26,7 +26,7 @@ fn sets(pods: &[u32; 3]) -> Vec<(String, u32)> {
 const FIVE: &str = "demo-a-0 demo-a-1 demo-b-0 demo-b-1 demo-c-0";
 
 #[test]
-fn k5_the_way_out_from_three_members_to_five() {
+fn scale_out_from_three_to_five_members_follows_expected_steps() {
     let mut world = World::serving(json!({}));
     world.spec(&json!({"members": 5}));
     assert_eq!(world.pods(), sets(&[2, 2, 1]));
@@ -82,7 +82,7 @@ fn k5_the_way_out_from_three_members_to_five() {
 }
 
 #[test]
-fn k5_one_new_member_that_does_not_come_holds_up_the_change_and_nobody_else() {
+fn stuck_new_member_blocks_scale_out_but_not_rolling_restart() {
     let mut world = World::serving(json!({}));
     world.spec(&json!({"members": 5}));
     world.run_missing_pods();
@@ -102,7 +102,7 @@ fn k5_one_new_member_that_does_not_come_holds_up_the_change_and_nobody_else() {
 }
 
 #[test]
-fn k6_members_leave_the_ring_before_their_pods_go() {
+fn members_leave_ring_before_their_pods_are_removed() {
     let mut world = World::serving(json!({"members": 5}));
     world.spec(&json!({"members": 3}));
     assert_eq!(world.pods(), sets(&[2, 2, 1]), "pods stay");
@@ -128,7 +128,7 @@ fn k6_members_leave_the_ring_before_their_pods_go() {
 
 /// A missing response never counts as confirmation that a member has left.
 #[test]
-fn k6_no_pod_goes_without_a_majority_that_says_so_now() {
+fn pod_removal_requires_current_confirmation_from_majority() {
     let done = || {
         let mut world = World::serving(json!({"members": 5}));
         world.spec(&json!({"members": 3}));
@@ -177,7 +177,7 @@ fn k6_no_pod_goes_without_a_majority_that_says_so_now() {
 
 /// Nodes of a release without ring changes keep serving and can be upgraded, but their ring is not changed.
 #[test]
-fn k12_nodes_that_cannot_tell_of_changes_are_left_as_they_are_but_for_restarts() {
+fn nodes_without_transition_rpc_are_restarted_but_not_scaled_in() {
     let mut world = World::serving(json!({"members": 5}));
     for told in world.observed.changes.values_mut() {
         *told = Err("refused Transition: Unimplemented".into());
@@ -197,7 +197,7 @@ fn k12_nodes_that_cannot_tell_of_changes_are_left_as_they_are_but_for_restarts()
 }
 
 #[test]
-fn k7_what_does_not_fit_moves_nothing_and_says_the_numbers() {
+fn scale_in_without_enough_disk_space_is_blocked_with_sizes() {
     let mut world = World::serving(json!({"members": 5, "storage": {"size": "10Gi"}}));
     world.bytes(5 << 30);
     world.spec(&json!({"members": 3}));
@@ -229,7 +229,7 @@ fn k7_what_does_not_fit_moves_nothing_and_says_the_numbers() {
 }
 
 #[test]
-fn k7_fewer_zones_are_refused_if_the_spread_is_required() {
+fn zone_removal_is_blocked_when_zone_spread_is_required() {
     let zones =
         |names: &[&str]| json!({"zones": names.iter().map(|n| json!({"name": n})).collect::<Vec<_>>()});
     let named = zones(&["a", "b", "c"]);
@@ -249,7 +249,7 @@ fn k7_fewer_zones_are_refused_if_the_spread_is_required() {
 }
 
 #[test]
-fn k7_a_change_waits_for_members_that_are_down() {
+fn scale_in_waits_for_down_members_but_revert_does_not() {
     let mut world = World::serving(json!({"members": 5}));
     world.spec(&json!({"members": 3}));
     world.silence("demo-c-0");
@@ -268,7 +268,7 @@ fn k7_a_change_waits_for_members_that_are_down() {
 }
 
 #[test]
-fn k8_a_change_of_mind_is_followed_at_once() {
+fn spec_change_during_transition_proposes_new_ring_immediately() {
     let mut world = World::serving(json!({"members": 5}));
     world.spec(&json!({"members": 3}));
     world.ask();
@@ -294,7 +294,7 @@ fn k8_a_change_of_mind_is_followed_at_once() {
 }
 
 #[test]
-fn k9_an_evacuated_member_leaves_begins_empty_and_comes_back() {
+fn evacuated_member_leaves_ring_and_rejoins_empty() {
     let mut world = World::serving(json!({"members": 4}));
     world.pod("demo-b-0", |pod| pod.evacuate = true);
     world.ask();
@@ -328,7 +328,7 @@ fn k9_an_evacuated_member_leaves_begins_empty_and_comes_back() {
 }
 
 #[test]
-fn k9_an_evacuation_that_leaves_too_few_is_refused_with_the_way_out() {
+fn evacuation_below_replication_factor_is_blocked_with_remedy() {
     let mut world = World::serving(json!({}));
     world.pod("demo-b-0", |pod| pod.evacuate = true);
     assert!(matches!(world.ask(), NextRing::Blocked("EvacuationBlocked", _)));
@@ -347,7 +347,7 @@ fn k9_an_evacuation_that_leaves_too_few_is_refused_with_the_way_out() {
 }
 
 #[test]
-fn k9_a_zone_that_is_taken_off_the_list_is_emptied_before_its_stateful_set_goes() {
+fn removed_zone_is_evacuated_before_its_stateful_set_is_deleted() {
     let named = json!({"members": 4, "zones": [{"name": "a"}, {"name": "b"}, {"name": "c"}]});
     let mut world = World::serving(named);
     world.spec(&json!({"zones": [{"name": "a"}, {"name": "b"}]}));
@@ -395,7 +395,7 @@ pub(super) fn waits(world: &mut World, member: &str, seconds: i64, lost: Option<
 
 /// Zone lists are merged by name, so their order can change.
 #[test]
-fn k9_zones_that_change_places_move_nothing() {
+fn reordering_zones_does_not_change_ring() {
     let zones = |names: [&str; 3]| json!({"zones": names.map(|name| json!({"name": name}))});
     let mut world = World::serving(zones(["a", "b", "c"]));
     world.spec(&json!({"members": 4}));
@@ -406,7 +406,7 @@ fn k9_zones_that_change_places_move_nothing() {
 }
 
 #[test]
-fn k10_a_lost_volume_is_replaced_after_a_while_and_only_if_it_is_lost() {
+fn volume_is_replaced_only_if_lost_and_after_grace_period() {
     let lost = |seconds, why| {
         let mut world = World::serving(json!({}));
         waits(&mut world, "demo-b-0", seconds, why);
@@ -434,7 +434,7 @@ fn k10_a_lost_volume_is_replaced_after_a_while_and_only_if_it_is_lost() {
 }
 
 #[test]
-fn k10_a_person_may_want_to_decide() {
+fn lost_volume_is_not_replaced_if_when_lost_is_keep() {
     let mut world = World::serving(json!({"storage": {"whenLost": "Keep"}}));
     waits(&mut world, "demo-b-0", 99_999, Some("its volume pv is gone"));
     check(&world, "rest: VolumeLost");
@@ -452,7 +452,7 @@ fn k10_a_person_may_want_to_decide() {
 }
 
 #[test]
-fn d22_weights_of_zones_reach_the_ring() {
+fn zone_weights_are_applied_to_proposed_ring() {
     let zones = |weight: u32| json!([{"name": "a", "weight": weight}, {"name": "b"}, {"name": "c"}]);
     let mut world = World::serving(json!({"members": 6, "zones": zones(1)}));
     world.spec(&json!({"zones": zones(2)}));
@@ -466,7 +466,7 @@ fn d22_weights_of_zones_reach_the_ring() {
 }
 
 #[test]
-fn d26_partitions_are_doubled_after_members_have_changed() {
+fn partitions_are_doubled_after_membership_change_completes() {
     let mut world = World::serving(json!({}));
     world.spec(&json!({"members": 4, "ring": {"partitions": 512}}));
     world.run_missing_pods();
@@ -485,7 +485,7 @@ fn d26_partitions_are_doubled_after_members_have_changed() {
 }
 
 #[test]
-fn k26_nothing_is_proposed_before_its_plan_is_approved() {
+fn ring_is_not_proposed_before_its_plan_is_approved() {
     let mut world = World::serving(json!({"rebalance": "Manual"}));
     world.spec(&json!({"members": 5}));
     world.run_missing_pods();
@@ -517,7 +517,7 @@ fn k26_nothing_is_proposed_before_its_plan_is_approved() {
 }
 
 #[test]
-fn a_plan_is_known_by_the_hash_of_its_ring() {
+fn plan_is_identified_by_ring_hash() {
     let plan = |hash| pb::PlanResponse {
         ring: Some(v1::Ring {
             hash,
@@ -530,7 +530,7 @@ fn a_plan_is_known_by_the_hash_of_its_ring() {
 
 /// Retained volumes of members that left the ring do not block a new DynamoCluster with the same name.
 #[test]
-fn k15_volumes_of_members_that_left_are_not_taken_over() {
+fn volumes_of_decommissioned_members_are_not_adopted() {
     let mut world = World::new(json!({}));
     for (set, ordinal, left) in [("a", 0, false), ("b", 0, false), ("c", 0, false), ("a", 1, true)] {
         let claim = ClaimFacts {

@@ -69,7 +69,7 @@ fn lacking() -> Vec<World> {
 }
 
 #[test]
-fn k1_a_member_that_lacks_anything_serves_not() {
+fn recovering_member_does_not_count_as_ready() {
     for world in lacking() {
         let status = of(&world, None, NOW);
         assert_eq!(words(&status), "False True False True True MembersNotValid");
@@ -87,7 +87,7 @@ fn k1_a_member_that_lacks_anything_serves_not() {
 }
 
 #[test]
-fn k10_a_disk_that_may_return_is_kept_until_all_others_are_whole() {
+fn unreachable_volume_is_kept_until_other_members_have_recovered() {
     let mut world = World::serving(json!({}));
     off(&mut world, "demo-b-0");
     check(&world, "replace demo-b-0: ReplacingVolume");
@@ -127,7 +127,7 @@ fn k10_a_disk_that_may_return_is_kept_until_all_others_are_whole() {
 /// Replacing a volume that no longer exists loses no data, and the other members may be waiting for this
 /// member.
 #[test]
-fn k10_a_volume_that_is_gone_is_replaced_though_others_are_not_whole() {
+fn deleted_volume_is_replaced_even_while_other_members_recover() {
     let mut world = World::serving(json!({}));
     empties(&mut world, "demo-a-0");
     waits(&mut world, "demo-b-0", 99_999, Some("its volume pv is gone"));
@@ -135,7 +135,7 @@ fn k10_a_volume_that_is_gone_is_replaced_though_others_are_not_whole() {
 }
 
 #[test]
-fn k24_nobody_is_repaired_while_another_one_lacks_something() {
+fn repair_waits_while_another_member_is_recovering() {
     for mut world in lacking() {
         let claim = ClaimFacts {
             repair: true,
@@ -152,7 +152,7 @@ fn k24_nobody_is_repaired_while_another_one_lacks_something() {
 }
 
 #[test]
-fn k12_a_restart_waits_for_others_and_never_for_the_one_that_it_may_heal() {
+fn restart_waits_for_recovery_of_other_members_but_not_its_own() {
     let outdated = |mut world: World, member: &str| {
         world.pod(member, |pod| pod.template_hash = Some("older".into()));
         world
@@ -166,7 +166,7 @@ fn k12_a_restart_waits_for_others_and_never_for_the_one_that_it_may_heal() {
 }
 
 #[test]
-fn k5_k9_members_come_while_another_one_rebuilds_and_none_leaves() {
+fn rebuild_allows_scale_out_but_blocks_removal_of_other_members() {
     let mut world = World::serving(json!({"members": 4}));
     empties(&mut world, "demo-a-0");
     world.spec(&json!({"members": 5}));
@@ -186,7 +186,7 @@ fn k5_k9_members_come_while_another_one_rebuilds_and_none_leaves() {
 }
 
 #[test]
-fn k10_pods_whose_claims_are_deleted_restart_one_by_one() {
+fn pods_with_deleted_pvcs_restart_one_at_a_time() {
     let mut world = World::serving(json!({}));
     marked(&mut world, &ALL);
     check(&world, "restart demo-a-0: ClaimsTerminating");
@@ -223,7 +223,7 @@ fn k10_pods_whose_claims_are_deleted_restart_one_by_one() {
 }
 
 #[test]
-fn k22_a_cluster_whose_claims_are_deleted_does_not_stop() {
+fn cluster_does_not_stop_while_pvcs_are_terminating() {
     let replicas = |world: &World| world.pods().into_iter().map(|(_, pods)| pods).collect::<Vec<_>>();
     let mut world = World::serving(json!({}));
     marked(&mut world, &["demo-c-0"]);
@@ -248,7 +248,7 @@ fn k22_a_cluster_whose_claims_are_deleted_does_not_stop() {
 }
 
 #[test]
-fn k10_deleted_claims_are_left_to_people_who_want_that_or_have_to() {
+fn deleted_pvcs_need_manual_action_with_keep_pause_or_single_replica() {
     let left = |spec: Value| {
         let mut world = World::serving(spec);
         marked(&mut world, &ALL);
@@ -290,7 +290,7 @@ fn say(world: &mut World, change: impl Fn(&mut Availability)) {
 }
 
 #[test]
-fn k1_what_can_be_read_and_written_is_the_members_word() {
+fn status_reflects_worst_availability_reported_by_members() {
     // One disk is lost, and a bucket needs all three replicas.
     let mut world = World::serving(json!({}));
     empties(&mut world, "demo-a-0");
@@ -336,7 +336,7 @@ fn k1_what_can_be_read_and_written_is_the_members_word() {
 }
 
 #[test]
-fn k10_a_loss_is_accepted_only_if_the_spec_says_so_and_nobody_can_bring_more() {
+fn data_loss_is_accepted_only_if_spec_allows_and_recovery_is_stuck() {
     let doubt = |when: &str| {
         let mut world = World::serving(json!({"storage": {"whenSeveralLost": when}}));
         empties(&mut world, "demo-a-0");

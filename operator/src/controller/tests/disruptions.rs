@@ -27,7 +27,7 @@ fn budget(world: &World) -> Value {
 }
 
 #[test]
-fn k16_one_member_may_go_and_then_its_whole_zone_and_no_other() {
+fn disruption_budget_allows_one_member_and_then_only_its_zone() {
     let mut world = World::serving(json!({"members": 6}));
     assert_eq!(budget(&world), json!([1, null, []]));
     world.pod("demo-b-0", |pod| pod.deleting = true);
@@ -52,7 +52,7 @@ fn k16_one_member_may_go_and_then_its_whole_zone_and_no_other() {
 }
 
 #[test]
-fn k16_newcomers_that_serve_nothing_hold_up_no_drain() {
+fn disruption_budget_excludes_members_not_yet_in_ring() {
     let mut world = World::serving(json!({}));
     world.spec(&json!({"members": 5}));
     world.run_missing_pods();
@@ -75,7 +75,7 @@ fn outdated() -> World {
 }
 
 #[test]
-fn k12_the_next_pod_waits_for_the_hints_of_the_last_one_but_not_for_ever() {
+fn rolling_restart_waits_for_hinted_handoff_until_timeout() {
     let mut world = outdated();
     check(&world, "restart demo-a-0: RollingRestart");
     world.report("demo-b-0", |report| report.hints = 7);
@@ -90,7 +90,7 @@ fn k12_the_next_pod_waits_for_the_hints_of_the_last_one_but_not_for_ever() {
 
 /// `kubectl wait --for=condition=Ready` must not return before a rolling restart has finished.
 #[test]
-fn k1_ready_waits_for_the_last_restart() {
+fn ready_is_false_until_rolling_restart_finishes() {
     let mut world = outdated();
     world.report("demo-b-0", |report| report.hints = 7);
     assert_eq!(
@@ -100,7 +100,7 @@ fn k1_ready_waits_for_the_last_restart() {
 }
 
 #[test]
-fn k12_k13_kubectl_rollout_restart_is_heeded_but_not_one_of_earlier_days() {
+fn kubectl_rollout_restart_is_honored_unless_request_is_stale() {
     let mut world = World::serving(json!({}));
     let asked = Some("2026-01-01T00:00:00Z".to_owned());
     world
@@ -124,7 +124,7 @@ fn k12_k13_kubectl_rollout_restart_is_heeded_but_not_one_of_earlier_days() {
 }
 
 #[test]
-fn k37_a_change_of_resources_alone_resizes_pods_one_by_one() {
+fn resource_only_change_resizes_pods_one_at_a_time() {
     use super::super::resize::{Resize, ResizeStage};
     let mut world = World::serving(json!({}));
     let template = world.observed.stateful_sets["demo-a"].template_hash.clone();
@@ -156,7 +156,7 @@ fn k37_a_change_of_resources_alone_resizes_pods_one_by_one() {
 }
 
 #[test]
-fn k12_nodes_have_a_pause_before_their_end_and_time_for_both() {
+fn termination_grace_period_covers_pre_stop_sleep_and_shutdown() {
     use super::super::build::{PAUSE_S, SHUTDOWN_GRACE_S};
     let set = World::founded(json!({})).desired().stateful_sets.remove(0);
     let pod = set.spec.unwrap().template.spec.unwrap();
@@ -166,7 +166,7 @@ fn k12_nodes_have_a_pause_before_their_end_and_time_for_both() {
 }
 
 #[test]
-fn k16_a_dead_k8s_node_gets_the_way_out() {
+fn pod_stuck_on_unreachable_k8s_node_suggests_out_of_service_taint() {
     let mut world = World::serving(json!({}));
     let nodes = world.observed.k8s_nodes.as_mut().unwrap();
     nodes[1].taints = vec![(names::UNREACHABLE.into(), String::new(), "NoExecute".into())];
@@ -182,7 +182,7 @@ fn k16_a_dead_k8s_node_gets_the_way_out() {
 }
 
 #[test]
-fn k24_one_member_is_taken_out_for_repair_and_its_neighbours_are_not() {
+fn repair_gates_only_the_marked_pod_of_a_stateful_set() {
     let mut world = World::serving(json!({"members": 6}));
     let claim = super::super::observe::ClaimFacts {
         repair: true,
@@ -226,7 +226,7 @@ fn k24_one_member_is_taken_out_for_repair_and_its_neighbours_are_not() {
 }
 
 #[test]
-fn k22_a_stopped_cluster_has_no_pods_and_starts_with_all_that_it_had() {
+fn stopped_cluster_has_no_pods_and_restarts_with_all_ring_members() {
     let mut world = World::serving(json!({"members": 4}));
     world.source.status = Some(of(&world, None, NOW));
     world.spec(&json!({"stopped": true}));

@@ -69,7 +69,7 @@ fn yaml(object: &impl Serialize) -> String {
 }
 
 #[test]
-fn objects_are_those_in_the_golden_files() {
+fn built_objects_match_golden_files() {
     for case in ["zones", "plain", "full"] {
         let built = text(world(case).desired());
         let path = folder().join(case).join("newest.yaml");
@@ -89,7 +89,7 @@ fn objects_are_those_in_the_golden_files() {
 /// release has another default image and pod template. An operator upgrade then writes nothing and restarts
 /// no pod.
 #[test]
-fn k13_what_an_earlier_operator_made_stays_as_it_is() {
+fn objects_created_by_older_operator_are_unchanged() {
     for case in ["zones", "plain", "full"] {
         let made = std::fs::read_to_string(folder().join(case).join("out.yaml")).unwrap();
         let documents = serde_yaml::Deserializer::from_str(&made).map(|one| Value::deserialize(one).unwrap());
@@ -114,7 +114,7 @@ fn sets(case: &str) -> Vec<StatefulSet> {
 }
 
 #[test]
-fn k4_one_stateful_set_per_zone_pinned_to_it() {
+fn each_zone_has_one_stateful_set_pinned_to_it() {
     let sets = sets("zones");
     let pinned: Vec<(String, String)> = sets
         .iter()
@@ -143,7 +143,7 @@ fn k4_one_stateful_set_per_zone_pinned_to_it() {
 }
 
 #[test]
-fn k15_k19_sets_start_in_parallel_restart_by_the_operator_and_keep_volumes() {
+fn stateful_sets_use_parallel_on_delete_and_retain_policies() {
     for set in ["zones", "plain", "full"].into_iter().flat_map(sets) {
         let spec = set.spec.unwrap();
         assert_eq!(spec.pod_management_policy.as_deref(), Some("Parallel"));
@@ -159,7 +159,7 @@ fn k15_k19_sets_start_in_parallel_restart_by_the_operator_and_keep_volumes() {
 }
 
 #[test]
-fn k32_pods_are_restricted_and_without_a_token() {
+fn pods_are_restricted_and_mount_no_service_account_token() {
     for set in ["zones", "plain", "full"].into_iter().flat_map(sets) {
         let pod = set.spec.unwrap().template.spec.unwrap();
         assert_eq!(pod.automount_service_account_token, Some(false));
@@ -185,7 +185,7 @@ fn k32_pods_are_restricted_and_without_a_token() {
 }
 
 #[test]
-fn k17_host_anti_affinity_is_as_the_spec_says() {
+fn host_anti_affinity_follows_spec() {
     let rule = |case: &str| {
         let pod = sets(case).remove(0).spec.unwrap().template.spec.unwrap();
         pod.affinity.unwrap().pod_anti_affinity.unwrap()
@@ -220,7 +220,7 @@ fn the_operators_labels_and_annotations_win_over_the_users() {
 }
 
 #[test]
-fn a_change_of_configuration_changes_the_template_and_a_change_of_nothing_does_not() {
+fn template_hash_changes_only_with_pod_configuration() {
     let hash = |spec: Value| {
         let world = World::founded(spec);
         let sets = world.desired().stateful_sets;

@@ -33,7 +33,7 @@ fn check(nodes: Vec<K8sNode>, spec: Value, expected: &[(&str, u32)]) {
 }
 
 #[test]
-fn k4_zones_come_from_labels_and_members_are_spread_evenly() {
+fn zones_come_from_node_labels_and_members_are_spread_evenly() {
     check(
         k8s_nodes(&["c", "a", "b", "a"]),
         json!({}),
@@ -61,7 +61,7 @@ fn k4_zones_come_from_labels_and_members_are_spread_evenly() {
 }
 
 #[test]
-fn k8s_nodes_that_cannot_run_a_member_are_no_zone() {
+fn zone_discovery_ignores_ineligible_k8s_nodes() {
     let mut nodes = k8s_nodes(&["cordoned", "tainted", "control", "a", "rebooting"]);
     nodes[0].cordoned = true;
     nodes[1].taints = vec![("dedicated".into(), "db".into(), "NoSchedule".into())];
@@ -95,7 +95,7 @@ fn k8s_nodes_that_cannot_run_a_member_are_no_zone() {
 }
 
 #[test]
-fn k4_a_lost_zone_never_plans_the_cluster_anew() {
+fn zone_outage_does_not_change_layout() {
     let mut world = World::founded(json!({}));
     world.observed.k8s_nodes = Some(k8s_nodes(&["a"]));
     assert_eq!(zones(&world), [("a".into(), 1), ("b".into(), 1), ("c".into(), 1)]);
@@ -113,7 +113,7 @@ fn k4_a_lost_zone_never_plans_the_cluster_anew() {
 }
 
 #[test]
-fn without_a_look_at_k8s_nodes_zones_must_be_named() {
+fn zones_must_be_explicit_without_access_to_k8s_nodes() {
     let mut world = World::new(json!({}));
     world.observed.k8s_nodes = None;
     assert_eq!(
@@ -134,7 +134,7 @@ fn claim(set: &str, zone: &str, id: &str) -> ClaimFacts {
 }
 
 #[test]
-fn k15_volumes_left_by_a_cluster_of_this_name_are_taken_over() {
+fn retained_volumes_of_same_named_cluster_are_adopted() {
     const EARLIER: &str = "11111111-2222-4333-8444-555555555555";
     let mut world = World::new(json!({}));
     for zone in ["x", "y", "z"] {
@@ -170,7 +170,7 @@ fn k15_volumes_left_by_a_cluster_of_this_name_are_taken_over() {
 }
 
 #[test]
-fn annotations_that_somebody_edited_are_refused_and_not_guessed() {
+fn invalid_layout_or_cluster_id_annotation_is_rejected() {
     let mut world = World::founded(json!({}));
     world
         .source
@@ -192,7 +192,7 @@ fn annotations_that_somebody_edited_are_refused_and_not_guessed() {
 }
 
 #[test]
-fn k29_a_spec_that_passed_an_older_crd_is_refused_with_every_fault() {
+fn invalid_spec_accepted_by_older_crd_is_rejected_with_all_errors() {
     let world = World::new(json!({
         "members": 2,
         "replication": {"factor": 3, "readQuorum": 4, "writeQuorum": 0},

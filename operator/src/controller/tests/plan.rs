@@ -63,7 +63,7 @@ pub(super) fn check(world: &World, expected: &str) {
 }
 
 #[test]
-fn the_way_of_an_install() {
+fn install_follows_expected_steps() {
     check(&World::new(json!({})), "found: Founding");
     check(&World::founded(json!({})), "rest: WaitingForPods");
     let mut world = World::started(json!({}));
@@ -76,7 +76,7 @@ fn the_way_of_an_install() {
 }
 
 #[test]
-fn k2_the_first_ring_waits_for_every_member() {
+fn bootstrap_waits_for_every_member() {
     let start = || World::started(json!({}));
     let mut world = start();
     world.observed.pods.remove("demo-c-0");
@@ -95,7 +95,7 @@ fn k2_the_first_ring_waits_for_every_member() {
 }
 
 #[test]
-fn k2_a_ring_is_never_minted_twice() {
+fn ring_is_never_bootstrapped_twice() {
     // If any node reports a ring, the cluster has one, regardless of the other nodes' reports.
     let serving = World::serving(json!({}));
     for member in ["demo-a-0", "demo-b-0", "demo-c-0"] {
@@ -119,7 +119,7 @@ fn k2_a_ring_is_never_minted_twice() {
 }
 
 #[test]
-fn k2_a_bootstrap_names_all_members_with_zones_and_addresses() {
+fn bootstrap_request_lists_all_members_with_zones_and_addresses() {
     let (step, _) = World::started(json!({"ring": {"partitions": 64}})).plan();
     let Step::Bootstrap(order) = step else {
         panic!("{step:?}")
@@ -143,7 +143,7 @@ fn k2_a_bootstrap_names_all_members_with_zones_and_addresses() {
 }
 
 #[test]
-fn k2_a_volume_of_another_cluster_stops_everything() {
+fn volume_of_another_cluster_stalls_reconciliation() {
     for mut world in [World::started(json!({})), World::serving(json!({}))] {
         world.report("demo-b-0", |report| {
             report.cluster_id = Some(foreign());
@@ -164,7 +164,7 @@ fn k2_a_volume_of_another_cluster_stops_everything() {
 }
 
 #[test]
-fn k11_a_pod_that_fails_changes_no_ring() {
+fn pod_failure_does_not_change_ring() {
     let mut silent = World::serving(json!({}));
     silent.silence("demo-b-0");
     check(&silent, "rest: MembersNotValid");
@@ -180,7 +180,7 @@ fn k11_a_pod_that_fails_changes_no_ring() {
 }
 
 #[test]
-fn a_lost_volume_joins_under_its_old_name() {
+fn member_with_lost_volume_rejoins_with_same_id() {
     let mut world = World::serving(json!({}));
     world.say("demo-b-0", Ok(unassigned()));
     let (step, _) = world.plan();
@@ -203,7 +203,7 @@ fn a_lost_volume_joins_under_its_old_name() {
 }
 
 #[test]
-fn k4_k17_a_node_learns_no_zone_that_its_k8s_node_denies() {
+fn join_waits_if_discovered_zone_does_not_match_k8s_node() {
     let mut world = World::serving(json!({}));
     world.say("demo-b-0", Ok(unassigned()));
     world.pod("demo-b-0", |pod| pod.k8s_node = Some("worker-0".into()));
@@ -221,7 +221,7 @@ fn k4_k17_a_node_learns_no_zone_that_its_k8s_node_denies() {
 }
 
 #[test]
-fn k18_an_address_that_answers_for_another_is_silence() {
+fn response_with_wrong_identity_counts_as_unreachable() {
     let mut world = World::serving(json!({}));
     world.report("demo-b-0", |report| report.member_id = "demo-c-0".into());
     check(&world, "rest: MembersNotValid");
@@ -231,7 +231,7 @@ fn k18_an_address_that_answers_for_another_is_silence() {
 }
 
 #[test]
-fn members_that_the_ring_does_not_list_stop_everything() {
+fn ring_with_different_members_stalls_reconciliation() {
     let mut world = World::serving(json!({}));
     let other = World::serving(json!({"zones": [{"name": "x"}, {"name": "y"}, {"name": "z"}]}));
     world.observed.ring = other.observed.ring;
@@ -239,7 +239,7 @@ fn members_that_the_ring_does_not_list_stop_everything() {
 }
 
 #[test]
-fn k23_a_paused_cluster_is_left_alone() {
+fn paused_cluster_plans_no_step_and_writes_no_objects() {
     for mut world in [
         World::new(json!({})),
         World::started(json!({})),
@@ -261,7 +261,7 @@ fn outdated(spec: serde_json::Value) -> World {
 }
 
 #[test]
-fn k12_restarts_go_one_by_one_and_only_while_all_others_serve() {
+fn pods_restart_one_at_a_time_while_all_others_are_serving() {
     let mut world = outdated(json!({}));
     check(&world, "restart demo-a-0: RollingRestart");
     let (step, _) = world.plan();
@@ -290,7 +290,7 @@ fn k12_restarts_go_one_by_one_and_only_while_all_others_serve() {
 }
 
 #[test]
-fn k12_restarts_wait_until_kubernetes_has_seen_the_newest_template() {
+fn restarts_wait_until_stateful_set_has_observed_new_template() {
     let mut world = outdated(json!({}));
     for set in world.observed.stateful_sets.values_mut() {
         set.current = false;
@@ -304,7 +304,7 @@ fn k12_restarts_wait_until_kubernetes_has_seen_the_newest_template() {
 }
 
 #[test]
-fn k12_with_all_replicas_needed_a_restart_says_what_it_costs() {
+fn restart_warns_of_quorum_loss_when_all_replicas_are_required() {
     let world = outdated(json!({"replication": {"writeQuorum": 3}}));
     let (step, _) = world.plan();
     let Step::Restart { why, .. } = step else {
@@ -314,7 +314,7 @@ fn k12_with_all_replicas_needed_a_restart_says_what_it_costs() {
 }
 
 #[test]
-fn a_pod_stuck_on_a_bad_image_is_made_again_from_the_good_one() {
+fn pod_stuck_on_bad_image_is_recreated_with_corrected_image() {
     // There is no ring yet, and all pods are stuck.
     let mut world = outdated(json!({}));
     world.observed.ring = None;
@@ -338,7 +338,7 @@ fn a_pod_stuck_on_a_bad_image_is_made_again_from_the_good_one() {
 }
 
 #[test]
-fn a_zone_without_k8s_nodes_is_named() {
+fn zone_without_k8s_nodes_is_reported() {
     let mut world = World::serving(json!({}));
     world.observed.k8s_nodes = Some(super::k8s_nodes(&["a", "b"]));
     world.observed.answers.remove("demo-c-0");
@@ -359,7 +359,7 @@ fn a_zone_without_k8s_nodes_is_named() {
 
 /// Problems that waiting cannot resolve are reported once, with a remedy.
 #[test]
-fn what_is_waited_for_in_vain_is_said_once_with_the_way_out() {
+fn permanent_pod_startup_failure_is_reported_once_with_remedy() {
     let waiting = |zones: serde_json::Value, why: &str| {
         let mut world = World::started(json!({"zones": zones}));
         for name in world.observed.pods.keys().cloned().collect::<Vec<_>>() {
@@ -395,7 +395,7 @@ fn what_is_waited_for_in_vain_is_said_once_with_the_way_out() {
 
 /// Tools that wait for a cluster fail as soon as it is `Stalled`, so transient problems must not stall it.
 #[test]
-fn what_may_come_by_itself_is_waited_for() {
+fn missing_zone_does_not_stall_during_grace_period_or_autoscaling() {
     let blocked = |waited_s: i64, scales_up: bool| {
         let mut world = World::started(json!({"zones": [{"name": "eu-a"}, {"name": "b"}, {"name": "c"}]}));
         world.observed.at = Timestamp::constant(1_790_000_000, 0);
@@ -416,7 +416,7 @@ fn what_may_come_by_itself_is_waited_for() {
 }
 
 #[test]
-fn a_zone_without_the_k8s_nodes_that_placement_asks_for_is_there() {
+fn zone_is_not_reported_missing_when_node_selector_matches_no_node() {
     let zones = ["a", "b", "c"].map(|name| json!({"name": name}));
     let placement = json!({"nodeSelector": {"disk": "fast"}});
     let mut world = World::started(json!({"zones": zones, "placement": placement}));
@@ -426,7 +426,7 @@ fn a_zone_without_the_k8s_nodes_that_placement_asks_for_is_there() {
 }
 
 #[test]
-fn joined_nodes_that_lost_the_only_ring_are_told_apart_from_new_ones() {
+fn joined_nodes_without_ring_are_distinguished_from_new_nodes() {
     let mut world = World::started(json!({}));
     let id = world.validated().unwrap().cluster_id;
     for (member, zone) in [("demo-a-0", "a"), ("demo-b-0", "b"), ("demo-c-0", "c")] {

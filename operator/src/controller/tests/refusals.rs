@@ -48,7 +48,7 @@ fn with_claims(spec: serde_json::Value, claim: &ClaimFacts) -> World {
 }
 
 #[test]
-fn k42_what_the_api_server_refuses_stands_in_a_condition_and_a_conflict_does_not() {
+fn rejected_write_sets_stalled_but_transient_error_does_not() {
     let world = World::serving(json!({}));
     let write = |code| ApplyError::Write {
         kind: "Service".into(),
@@ -77,7 +77,7 @@ fn k42_what_the_api_server_refuses_stands_in_a_condition_and_a_conflict_does_not
 
 /// A member joins even though the expansion of another member's PVC was rejected.
 #[test]
-fn k14_a_refused_claim_hides_nothing_that_goes_on() {
+fn rejected_pvc_update_does_not_hide_join_in_progress() {
     let mut world = World::serving(json!({}));
     world.say("demo-b-0", Ok(unassigned()));
     let error = ApplyError::Claim {
@@ -91,7 +91,7 @@ fn k14_a_refused_claim_hides_nothing_that_goes_on() {
 }
 
 #[test]
-fn k42_a_pod_that_is_not_created_says_why() {
+fn pod_creation_failure_is_reported_in_conditions() {
     let mut world = World::serving(json!({}));
     world.observed.pods.remove("demo-b-0");
     world.observed.answers.remove("demo-b-0");
@@ -106,7 +106,7 @@ fn k42_a_pod_that_is_not_created_says_why() {
 }
 
 #[test]
-fn k14_only_volumes_grow_and_only_to_what_they_lack() {
+fn only_bound_pvcs_below_desired_size_are_expanded() {
     let size = "2Gi".into();
     assert!(grows(&claim("1Gi", "1Gi"), &size));
     assert!(
@@ -129,7 +129,7 @@ fn k14_only_volumes_grow_and_only_to_what_they_lack() {
 }
 
 #[test]
-fn k14_progress_and_failure_of_a_growth_are_told() {
+fn volume_expansion_progress_and_failure_are_reported() {
     let spec = json!({"storage": {"size": "2Gi"}});
     let mut world = with_claims(spec.clone(), &claim("2Gi", "1Gi"));
     check(&world, "rest: VolumesGrowing");
@@ -156,7 +156,7 @@ fn k14_progress_and_failure_of_a_growth_are_told() {
 
 /// With a mistyped storage class, the PVC stays pending until the spec is corrected.
 #[test]
-fn k42_claims_that_never_had_a_volume_are_made_again_as_they_are_wanted() {
+fn outdated_unbound_pvcs_are_recreated_from_current_spec() {
     let waiting = |class: Option<&str>, seconds: i64| {
         let claim = ClaimFacts {
             class: Some("fsat".into()),
@@ -194,7 +194,7 @@ fn k42_claims_that_never_had_a_volume_are_made_again_as_they_are_wanted() {
 
 /// Simulates exporting a cluster with `kubectl get -o yaml` and applying it under another name.
 #[test]
-fn k41_k42_annotations_and_status_of_a_copied_manifest_do_no_harm() {
+fn annotations_and_status_of_copied_manifest_are_ignored() {
     const OTHER: &str = "11111111-2222-4333-8444-555555555555";
     for founded_for in [None, Some(UID)] {
         let mut copy = World::serving(json!({}));
@@ -219,7 +219,7 @@ fn k41_k42_annotations_and_status_of_a_copied_manifest_do_no_harm() {
 }
 
 #[test]
-fn k36_a_pod_template_that_is_refused_leaves_the_pods_as_they_are() {
+fn rejected_pod_template_leaves_pods_unchanged() {
     let mut world = World::serving(json!({}));
     world.spec(&json!({"podTemplate": {"spec": {"nodeSelector": {"a": "b"}}}}));
     check(&world, "rest: Steady");

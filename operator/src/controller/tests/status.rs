@@ -56,7 +56,7 @@ fn check(world: &World, expected: &str) {
 }
 
 #[test]
-fn k1_conditions_along_the_way_of_an_install() {
+fn conditions_reflect_each_install_stage() {
     check(
         &World::new(json!({})),
         "False True False Unknown Unknown Founding",
@@ -88,7 +88,7 @@ fn first() -> World {
 }
 
 #[test]
-fn k1_ready_is_never_true_without_every_member_and_every_quorum() {
+fn ready_requires_every_member_and_every_quorum() {
     let mut one = World::serving(json!({}));
     one.silence("demo-b-0");
     check(&one, "False True False True True MembersNotValid");
@@ -127,14 +127,14 @@ fn k1_ready_is_never_true_without_every_member_and_every_quorum() {
 }
 
 #[test]
-fn k1_with_all_replicas_needed_one_member_down_loses_the_quorum() {
+fn one_member_down_loses_quorum_when_all_replicas_are_required() {
     let mut world = World::serving(json!({"replication": {"readQuorum": 3, "writeQuorum": 1}}));
     world.silence("demo-a-0");
     check(&world, "False True False False True QuorumLost");
 }
 
 #[test]
-fn k38_a_serving_cluster_shows_its_ring_zones_and_members() {
+fn status_shows_ring_zones_and_members() {
     let status = of(&World::serving(json!({"members": 6})), None, NOW);
     assert_eq!((status.members, status.ready_members), (6, 6));
     let ring = status.ring.unwrap();
@@ -171,7 +171,7 @@ fn k38_a_serving_cluster_shows_its_ring_zones_and_members() {
 }
 
 #[test]
-fn the_last_known_ring_stays_while_nobody_tells_one() {
+fn status_keeps_last_known_ring_while_no_member_responds() {
     let mut world = World::serving(json!({}));
     let before = of(&world, None, NOW);
     world.source.status = Some(before.clone());
@@ -185,7 +185,7 @@ fn the_last_known_ring_stays_while_nobody_tells_one() {
 }
 
 #[test]
-fn a_status_changes_only_when_something_does() {
+fn status_and_transition_times_change_only_with_cluster_state() {
     let mut world = World::serving(json!({}));
     let first = of(&world, None, NOW);
     world.source.status = Some(first.clone());
@@ -200,7 +200,7 @@ fn a_status_changes_only_when_something_does() {
 }
 
 #[test]
-fn no_refusal_hides_another() {
+fn stalled_message_lists_every_distinct_rejection() {
     let mut world = World::serving(json!({}));
     for (member, why) in [("demo-a-0", "exceeded quota"), ("demo-b-0", "exceeded quota")] {
         world.observed.pods.remove(member);
@@ -221,7 +221,7 @@ fn no_refusal_hides_another() {
 }
 
 #[test]
-fn what_only_a_person_can_solve_is_stalled_with_the_reason() {
+fn errors_needing_manual_action_set_stalled_with_reason() {
     let world = World::serving(json!({}));
     let taken = ApplyError::NameTaken {
         kind: "StatefulSet".into(),
@@ -255,7 +255,7 @@ fn told(from: &World, to: &mut World, done: &[Done]) -> Vec<&'static str> {
 }
 
 #[test]
-fn events_tell_the_story_and_a_steady_cluster_is_silent() {
+fn events_are_emitted_on_transitions_and_not_in_steady_state() {
     let serving = || World::serving(json!({}));
     let founded = || World::founded(json!({}));
     assert_eq!(
@@ -300,7 +300,7 @@ fn events_tell_the_story_and_a_steady_cluster_is_silent() {
 }
 
 #[test]
-fn k38_hints_and_suspect_partitions_are_counted_over_the_members_that_answer() {
+fn hints_and_suspect_partitions_are_summed_over_responding_members() {
     let mut world = World::serving(json!({}));
     for (member, hints, suspect) in [("demo-a-0", 5, 0), ("demo-b-0", 7, 3), ("demo-c-0", 100, 100)] {
         world.report(member, |report| {

@@ -29,7 +29,7 @@ fn running(image: &str) -> World {
 }
 
 #[test]
-fn k13_the_image_stays_until_the_spec_names_another() {
+fn node_image_is_kept_until_spec_sets_another() {
     let mut world = running("dynamo-node:1");
     let image = |world: &World, brought: &str| {
         let brought = Defaults {
@@ -47,7 +47,7 @@ fn k13_the_image_stays_until_the_spec_names_another() {
 
 /// If the spec had no `image` before, removing the field again rolls back to the previous image.
 #[test]
-fn k12_k13_a_bad_image_is_taken_back_by_taking_it_out_of_the_spec() {
+fn removing_bad_image_from_spec_rolls_back_to_previous_image() {
     let mut world = running("good:1");
     world.source.status = Some(of(&world, None, NOW));
     assert_eq!(
@@ -64,7 +64,7 @@ fn k12_k13_a_bad_image_is_taken_back_by_taking_it_out_of_the_spec() {
 }
 
 #[test]
-fn k13_a_newer_image_is_told_once() {
+fn upgrade_available_event_is_emitted_once() {
     let mut world = running("dynamo-node:older");
     let status = of(&world, None, NOW);
     assert_eq!(status.new_image.as_deref(), Some("dynamo-node:test"));

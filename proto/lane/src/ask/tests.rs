@@ -38,7 +38,7 @@ fn ids(message: Option<ReplicaRequests>) -> Vec<u64> {
 }
 
 #[test]
-fn a_message_takes_what_waits_and_belongs_together_up_to_its_bounds() {
+fn message_batches_queued_requests_with_the_same_header_up_to_its_limits() {
     let mut state = LaneState::new();
     let _kept: Vec<_> = (0..100).map(|_| push(&mut state, 1, 10)).collect();
     let _large = push(&mut state, 1, MESSAGE_BYTES_MAX);
@@ -57,7 +57,7 @@ fn a_message_takes_what_waits_and_belongs_together_up_to_its_bounds() {
 }
 
 #[test]
-fn answers_find_who_asked_in_any_order() {
+fn responses_are_matched_to_callers_in_any_order() {
     let mut state = LaneState::new();
     let (first, mut first_answer) = push(&mut state, 1, 10);
     let (second, mut second_answer) = push(&mut state, 1, 10);
@@ -76,7 +76,7 @@ fn answers_find_who_asked_in_any_order() {
 }
 
 #[test]
-fn what_was_given_up_before_it_was_sent_never_is() {
+fn request_cancelled_while_queued_is_never_sent() {
     let mut state = LaneState::new();
     let (first, _first) = push(&mut state, 1, 10);
     let (second, _second) = push(&mut state, 1, 10);
@@ -87,7 +87,7 @@ fn what_was_given_up_before_it_was_sent_never_is() {
 }
 
 #[test]
-fn a_broken_stream_tells_what_was_sent_from_what_was_not() {
+fn stream_failure_distinguishes_sent_from_unsent_requests() {
     let mut state = LaneState::new();
     let (_, mut sent) = push(&mut state, 1, 10);
     state.message();
@@ -99,7 +99,7 @@ fn a_broken_stream_tells_what_was_sent_from_what_was_not() {
 }
 
 #[test]
-fn what_is_left_of_a_broken_stream_takes_nothing_of_the_next_one() {
+fn failed_stream_does_not_consume_requests_of_its_replacement() {
     let lane = Lane::<PeerProtocol>::new(Arc::default());
     let mut old = OutgoingRequests::new(Arc::clone(&lane.shared));
     lane.shared.state.lock().broke(0, &Status::unavailable("gone"));
@@ -117,7 +117,7 @@ fn what_is_left_of_a_broken_stream_takes_nothing_of_the_next_one() {
 }
 
 #[test]
-fn who_takes_nothing_is_asked_no_more_than_the_bound() {
+fn request_is_rejected_when_the_send_queue_is_full() {
     let mut state = LaneState::new();
     let kept: Vec<_> = (0..WAITING_MAX).map(|_| push(&mut state, 1, 10)).collect();
     let (answer, _) = oneshot::channel();

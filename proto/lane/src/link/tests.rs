@@ -94,7 +94,7 @@ fn none() -> DuplexStream {
 }
 
 #[tokio::test]
-async fn requests_share_a_connection_and_messages_may_be_larger_than_it_takes_at_once() {
+async fn requests_share_a_connection_and_messages_may_exceed_its_buffer() {
     let (near, serving) = served();
     let lane = Lane::new(Arc::default());
     assert_eq!(ask(&lane, "first", near).await.unwrap(), b"first");
@@ -108,7 +108,7 @@ async fn requests_share_a_connection_and_messages_may_be_larger_than_it_takes_at
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_link_without_answers_is_given_up_and_the_next_request_opens_another() {
+async fn unresponsive_link_is_closed_and_the_next_request_reconnects() {
     let begun = Instant::now();
     let (near, serving) = served();
     let lane = Lane::new(Arc::default());
@@ -123,7 +123,7 @@ async fn a_link_without_answers_is_given_up_and_the_next_request_opens_another()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_link_that_nobody_needs_ends_and_nobody_notices() {
+async fn idle_link_is_closed_and_reopened_transparently() {
     let (near, serving) = served();
     let lane = Lane::new(Arc::default());
     ask(&lane, "first", near).await.unwrap();
@@ -137,7 +137,7 @@ async fn a_link_that_nobody_needs_ends_and_nobody_notices() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_serves_gives_up_a_link_whose_other_end_is_gone() {
+async fn server_closes_an_abandoned_link_after_a_timeout() {
     let (near, far) = duplex(PIPE_BYTES);
     let begun = Instant::now();
     serve(Echo, far, pending(), TERMS, Arc::default()).await;
@@ -146,7 +146,7 @@ async fn who_serves_gives_up_a_link_whose_other_end_is_gone() {
 }
 
 #[tokio::test]
-async fn a_message_beyond_the_bound_ends_the_link_unread() {
+async fn oversized_message_closes_the_link_without_being_read() {
     let (mut near, far) = duplex(PIPE_BYTES);
     let serving = tokio::spawn(serve(Echo, far, pending(), TERMS, Arc::default()));
     near.write_u32(u32::MAX).await.unwrap();

@@ -90,7 +90,7 @@ async fn settled() {
 }
 
 #[tokio::test]
-async fn answers_that_are_there_leave_together_within_the_bounds_of_a_message() {
+async fn ready_responses_are_batched_up_to_the_message_limit() {
     let echo = Echo::new(0);
     let (requests, _stop, mut serving) = started(&echo, BOUNDS);
     requests.unbounded_send(Ok(message(0..40))).unwrap();
@@ -105,7 +105,7 @@ async fn answers_that_are_there_leave_together_within_the_bounds_of_a_message() 
 }
 
 #[tokio::test]
-async fn who_takes_no_answers_is_not_read_further_and_what_runs_goes_on() {
+async fn backpressure_pauses_reading_while_in_flight_requests_complete() {
     let bounds = Bounds {
         requests: 5,
         ..BOUNDS
@@ -128,7 +128,7 @@ async fn who_takes_no_answers_is_not_read_further_and_what_runs_goes_on() {
 }
 
 #[tokio::test]
-async fn others_have_a_turn_however_much_arrives() {
+async fn server_yields_to_other_tasks_under_continuous_load() {
     let echo = Echo::new(1000);
     let arriving = futures::stream::repeat_with(|| Ok(message([0])));
     let (work, _answers) = work(echo.clone(), arriving, pending(), BOUNDS, Arc::default());
@@ -140,7 +140,7 @@ async fn others_have_a_turn_however_much_arrives() {
 }
 
 #[tokio::test]
-async fn bytes_of_requests_are_bounded_as_well() {
+async fn in_flight_request_bytes_are_bounded() {
     let bounds = Bounds { bytes: 1, ..BOUNDS };
     let echo = Echo::new(0);
     let (requests, _stop, mut serving) = started(&echo, bounds);
@@ -156,7 +156,7 @@ async fn bytes_of_requests_are_bounded_as_well() {
 }
 
 #[tokio::test]
-async fn a_service_that_stops_answers_what_it_has_read_and_nothing_else() {
+async fn shutdown_completes_accepted_requests_and_reads_no_more() {
     let echo = Echo::new(0);
     let (requests, stop, mut serving) = started(&echo, BOUNDS);
     requests.unbounded_send(Ok(message([1]))).unwrap();
@@ -171,7 +171,7 @@ async fn a_service_that_stops_answers_what_it_has_read_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_connection_that_is_gone_takes_its_requests_with_it() {
+async fn closed_connection_cancels_its_in_flight_requests() {
     let echo = Echo::new(0);
     let (requests, _stop, serving) = started(&echo, BOUNDS);
     requests.unbounded_send(Ok(message([1]))).unwrap();

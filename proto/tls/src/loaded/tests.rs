@@ -58,7 +58,7 @@ fn chain(pem: &str) -> Vec<CertificateDer<'static>> {
 }
 
 #[test]
-fn who_somebody_is_depends_on_who_has_signed_and_not_on_names() {
+fn caller_role_depends_on_the_issuing_ca_and_not_on_the_name() {
     let (peers, clients, others) = (Signs::new(), Signs::new(), Signs::new());
     let mut files = folder(&peers, &clients);
     let loaded = load(&files).unwrap();
@@ -72,7 +72,7 @@ fn who_somebody_is_depends_on_who_has_signed_and_not_on_names() {
 }
 
 #[test]
-fn a_folder_whose_files_do_not_fit_is_refused() {
+fn directory_with_inconsistent_files_is_rejected() {
     let (peers, clients) = (Signs::new(), Signs::new());
     let good = folder(&peers, &clients);
     load(&good).unwrap();
@@ -107,7 +107,7 @@ fn a_folder_whose_files_do_not_fit_is_refused() {
 }
 
 #[test]
-fn the_public_certificate_is_shown_to_those_who_ask_for_its_names() {
+fn public_certificate_matches_only_its_own_server_names() {
     let peers = Signs::new();
     let [certificate, key] = peers.sign("store.example");
     let files = [("c", certificate), ("k", key)].map(|(name, text)| (name.to_owned(), text.into_bytes()));
@@ -146,7 +146,7 @@ async fn told(server: &Loaded, trusts: &Signs, shown: [String; 2], host: &str) -
 }
 
 #[tokio::test]
-async fn each_refused_certificate_is_told_as_what_it_is() {
+async fn certificate_rejection_reports_the_specific_cause() {
     let (peers, clients, others) = (Signs::new(), Signs::new(), Signs::new());
     let server = load(&folder(&peers, &clients)).unwrap();
     let good = || clients.sign("billing");

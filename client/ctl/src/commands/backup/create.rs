@@ -488,12 +488,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_slice_has_its_turn() {
+    fn slice_order_includes_every_slice() {
         assert_eq!(in_turn().collect::<BTreeSet<_>>().len() as u32, SLICES);
     }
 
     #[test]
-    fn all_of_a_large_backup_is_read_within_some_backups() {
+    fn rotating_verification_covers_all_slices_of_a_large_backup() {
         let slice = |bytes| {
             let file = dynamo_backup::FileEntry {
                 name: String::new(),
@@ -518,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_older_than_the_complete_backups_that_stay_is_old() {
+    fn retention_prunes_backups_older_than_the_retained_complete_backups() {
         let backup = |number, cluster: &str, complete: bool| {
             let mut backup = Backup::new(number, "aa".to_owned(), cluster.to_owned(), 0);
             let lacks = (!complete).then(|| ("n1".to_owned(), "away".to_owned()));

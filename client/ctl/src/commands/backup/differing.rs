@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn only_parts_that_differ_are_asked_about() {
+    fn only_differing_hash_ranges_are_requested() {
         let span = spans(255, 256).remove(0);
         let (first, last) = (*span.hashes.start(), *span.hashes.end());
         let quarter = (last - first) / 4 + 1;

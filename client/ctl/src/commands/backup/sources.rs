@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_others_share_alike_what_one_member_cannot_give() {
+    fn partitions_rejected_by_one_member_are_spread_evenly_over_the_others() {
         let holders = ["a", "b", "c"].map(|id| Holder {
             member_id: id.to_owned(),
             ..Holder::default()

@@ -285,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slices_are_written_anew_before_they_are_half_waste_or_many_files() {
+    fn slice_is_rewritten_when_it_has_too_many_stale_records_or_files() {
         let slice = |records, files: &[u64]| Slice {
             records,
             files: files

@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_for_people() {
+    fn plan_text_shows_members_moves_warnings_and_next_command() {
         let text = plan_text(&planned(), true, Output::piped());
         let lines: Vec<String> = text
             .lines()
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_in_the_place_of_another_and_one_that_changes_nothing() {
+    fn plan_text_identifies_superseding_and_no_op_plans() {
         let mut planned = planned();
         planned.instead = true;
         let text = plan_text(&planned, false, Output::piped());
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_for_programs() {
+    fn plan_json_has_hash_moves_members_and_commit_command() {
         let json = plan_json(&planned());
         assert_eq!(json["expected_hash"], "00000000000000ab");
         assert_eq!(
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_that_commits_names_the_node_and_the_plan() {
+    fn commit_command_includes_admin_addresses_epoch_and_hash() {
         use clap::Parser as _;
         let line = ["dynamoctl", "--admin", "h:1", "--admin", "h:2", "ring"];
         let global = crate::cli::Cli::try_parse_from(line).unwrap().global;
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_under_way() {
+    fn status_shows_the_progress_of_a_ring_transition() {
         assert_eq!(
             transition_text(&under_way()),
             "ring epoch 3 (hash 0000000000000009), 2 members\n\
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn no_change_under_way() {
+    fn status_shows_that_no_ring_transition_is_in_progress() {
         let said = TransitionResponse {
             base_epoch: 3,
             base_hash: 9,

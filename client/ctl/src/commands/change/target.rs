@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn the_target_is_the_newest_ring_but_for_what_differs() {
+    fn target_is_the_newest_ring_with_the_requested_changes() {
         for (arguments, expected) in [
             ("--add n4", "n1 n2 n3 n4"),
             ("--add n4:b:2 --add n5::3", "n1 n2 n3 n4:b*2 n5*3"),
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_under_way_is_gone_on_from() {
+    fn target_builds_on_the_transition_in_progress() {
         for (arguments, expected) in [
             ("--add n5", "n1 n2 n4 n5 +n3"),
             ("--remove n4", "n1 n2 +n3"),
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_target_says_why() {
+    fn invalid_change_is_rejected_with_the_reason() {
         for (arguments, why) in [
             (
                 "--remove n9",
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ring_is_asked_for_only_where_it_is_needed() {
+    fn ring_is_fetched_only_for_changes_that_need_it() {
         for (arguments, needed) in [
             ("--add n4", false),
             ("--members n1,n2", false),

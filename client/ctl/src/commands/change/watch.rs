@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_has_not_heard_of_the_change_does_not_end_it() {
+    fn response_from_a_stale_node_does_not_end_the_wait() {
         let mut heard = Heard { newest: 4 };
         assert!(!heard.is_done(&said(3, 0)));
         assert!(!heard.is_done(&said(3, 4)));
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_change_there_is_nothing_to_wait_for() {
+    fn wait_ends_immediately_without_a_transition() {
         assert!(Heard { newest: 0 }.is_done(&said(3, 0)));
     }
 }

@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_replaced_when_it_is_whole_and_else_stays_as_it_is() {
+    fn file_is_replaced_only_by_a_complete_export() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("f");
         write(&file, "one").keep().unwrap();
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_whole_takes_no_other_file_s_place() {
+    fn incomplete_export_does_not_overwrite_an_existing_file() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("f");
         assert_eq!(write(&file, "some").keep_incomplete().unwrap(), None);
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn permissions_and_links_stay_and_new_files_are_as_all_others() {
+    fn permissions_and_links_are_preserved_and_new_files_get_default_mode() {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| folder.path().join(name);
         let mode = |path: PathBuf| fs::metadata(path).unwrap().permissions().mode();
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_and_names_of_open_files_are_written_as_they_are() {
+    fn devices_and_file_descriptor_paths_are_written_in_place() {
         let folder = tempfile::tempdir().unwrap();
         let target = write(Path::new("/dev/null"), "gone");
         assert_eq!(target.replaces(), None);

@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_line_ends_its_batch_and_nothing_is_read_that_nobody_takes() {
+    fn malformed_line_ends_its_batch_and_reading_stops_with_the_consumer() {
         let mut records = numbered(10, |index| format!("k{index}"), false);
         records[3].record = Err("malformed".to_owned());
         let all = gather(records);

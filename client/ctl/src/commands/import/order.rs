@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_waits_for_all_earlier_ones_with_one_of_its_keys_and_for_no_others() {
+    fn batch_waits_only_for_earlier_batches_that_share_a_key() {
         let keys =
             |names: &[&'static str]| -> Vec<Bytes> { names.iter().map(|name| (*name).into()).collect() };
         let mut order = Order::default();
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_ended_batches_are_forgotten() {
+    fn keys_of_finished_batches_are_evicted() {
         let mut order = Order::default();
         for number in 0..10 * SWEEP_MIN {
             drop(order.enter([Bytes::from(number.to_string())].iter()));

@@ -306,7 +306,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_records_have_equal_ids_and_no_others() {
+    fn op_id_is_stable_and_differs_between_records() {
         let id = |bucket: &str, key: &str, value: &'static str, expires_at_ms| {
             let plain = Plain {
                 value: value.into(),
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_key_that_comes_again_the_last_line_is_stored_last_and_alone_to_overwrite() {
+    fn last_line_of_a_duplicate_key_is_stored_last_or_alone_with_overwrite() {
         let lines = [
             ("a", "1", false),
             ("b", "1", true),

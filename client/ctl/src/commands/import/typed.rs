@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_there_already_needs_nothing() {
+    fn identical_value_needs_no_update() {
         let all = [
             Typed::Counter(7),
             Typed::Flag(false),
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_differs_is_changed_and_what_would_be_lost_is_known() {
+    fn diff_has_only_needed_changes_and_flags_data_loss() {
         let cases = [
             (None, Typed::Counter(0), "Increment(0)", false),
             (Some(Typed::Counter(3)), Typed::Counter(1), "Increment(-2)", true),

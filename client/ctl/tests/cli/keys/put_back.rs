@@ -46,7 +46,7 @@ async fn fill(client: &Client, keys: u32, value: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d70_what_clients_write_while_a_bucket_comes_back_is_kept() {
+async fn bucket_restore_preserves_concurrent_client_writes() {
     const KEYS: u32 = 2000;
     let (ring, _dir) = ring(3, 3, 3, 16).await;
     ctl(&ring, &["bucket", "set", "sess", "--conflict", "lww"])
@@ -74,7 +74,7 @@ async fn d70_what_clients_write_while_a_bucket_comes_back_is_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restore_leaves_the_policy_of_a_bucket_in_use_as_it_is() {
+async fn restore_keeps_the_policy_of_a_bucket_in_use() {
     let (ring, _dir) = ring(3, 3, 3, 16).await;
     for (bucket, conflict) in [("tags", "set"), ("sessions", "lww")] {
         ctl(
@@ -143,7 +143,7 @@ async fn a_restore_leaves_the_policy_of_a_bucket_in_use_as_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_backup_gives_back_all_that_is_in_its_other_files() {
+async fn corrupt_backup_restores_all_records_of_its_intact_files() {
     const KEYS: u32 = 40;
     let (ring, _dir) = ring(3, 3, 3, 16).await;
     let client = client(&ring).await;

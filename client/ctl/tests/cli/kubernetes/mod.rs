@@ -84,7 +84,7 @@ async fn ran(kubeconfig: &Path, line: &str) -> Ran {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_status_tells_when_no_operator_looks_after_the_cluster() {
+async fn status_warns_when_no_operator_manages_the_cluster() {
     let (local, folder) = ring(1, 1, 1, 8).await;
     let server = ApiServer::start(pods(&local), None).await;
     let config = kubeconfig(folder.path(), &server);
@@ -171,7 +171,7 @@ async fn all_commands_reach_a_cluster_by_its_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_cannot_reach_a_cluster_learns_why() {
+async fn unreachable_cluster_error_reports_the_cause() {
     let closed = Pod {
         name: "demo-0".to_owned(),
         client: "127.0.0.1:9".parse().unwrap(),
@@ -278,7 +278,7 @@ async fn secure_ring() -> (LocalRing, [TempDir; 2], Secured) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_tls_the_user_is_whom_kubernetes_lets_them_be() {
+async fn tls_identity_is_selected_by_kubernetes_rbac_permissions() {
     let (local, folders, secured) = secure_ring().await;
     let server = ApiServer::start(pods(&local), Some(secured)).await;
     let config = kubeconfig(folders[0].path(), &server);

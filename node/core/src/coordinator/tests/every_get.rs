@@ -556,7 +556,7 @@ const PACE: PeerLatency = PeerLatency {
 /// been missed. A value never needs more than R responses. Suspect stores and empty fallbacks do not satisfy
 /// a quorum.
 #[test]
-fn every_get_of_two_is_answered_once_early_and_truly() {
+fn get_replies_once_promptly_and_correctly_with_up_to_two_primaries() {
     let mut runs = 0;
     for (n, fallbacks) in [(1, 0), (1, 1), (1, 2), (2, 0), (2, 1), (2, 2)] {
         runs += explore(
@@ -571,7 +571,7 @@ fn every_get_of_two_is_answered_once_early_and_truly() {
 
 /// Covers three primaries without fallbacks.
 #[test]
-fn every_get_of_three_is_answered_once_early_and_truly() {
+fn get_replies_once_promptly_and_correctly_with_three_primaries() {
     let says = [Nothing, Deleted, Value, SuspectValue, Error];
     let quorums: Vec<Quorum> = quorums(3)
         .into_iter()
@@ -582,7 +582,7 @@ fn every_get_of_three_is_answered_once_early_and_truly() {
 }
 
 #[test]
-fn every_get_of_three_with_two_fallbacks_is_answered_once_early_and_truly() {
+fn get_replies_once_promptly_and_correctly_with_n3_and_two_fallbacks() {
     let chosen = [quorum(3, 1, 1), quorum(3, 2, 2), quorum(3, 3, 1)];
     let runs = explore(
         &chosen,
@@ -595,7 +595,7 @@ fn every_get_of_three_with_two_fallbacks_is_answered_once_early_and_truly() {
 
 /// Held-back primaries are read as soon as another primary is late, fails or is suspect, and no earlier.
 #[test]
-fn every_get_that_holds_primaries_back_is_answered_once_early_and_truly() {
+fn hedged_get_replies_once_promptly_and_correctly() {
     let says = [Nothing, Deleted, Value, SuspectValue, Error];
     let chosen = [quorum(3, 1, 3), quorum(3, 1, 1), quorum(3, 2, 2), quorum(3, 3, 1)];
     let more = chosen.map(|quorum| Quorum { pr: 2, ..quorum });

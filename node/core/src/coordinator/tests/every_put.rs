@@ -435,7 +435,7 @@ fn explore(quorums: &[Quorum], primaries: &[Fate], fallbacks: &[Fate], count: us
 /// Covers up to two primaries and two fallbacks, with a primary or a fallback as coordinator. Each node is
 /// counted once, and the reply is correct and emitted once, as early as possible.
 #[test]
-fn every_put_of_two_is_answered_once_early_and_truly() {
+fn put_replies_once_promptly_and_correctly_with_up_to_two_primaries() {
     let fates = [Durable, Buffered, Refused, Lost, Unreachable];
     let mut runs = 0;
     for (n, fallbacks) in [(1, 0), (1, 1), (1, 2), (2, 0), (2, 1), (2, 2)] {
@@ -455,7 +455,7 @@ fn every_put_of_two_is_answered_once_early_and_truly() {
 
 /// Covers three primaries and at most one fallback, with a primary or the fallback as coordinator.
 #[test]
-fn every_put_of_three_is_answered_once_early_and_truly() {
+fn put_replies_once_promptly_and_correctly_with_three_primaries() {
     let fates = [Durable, Buffered, Refused, Lost, Unreachable];
     let mut runs = explore(&quorums(3), &fates, &[], 0, 0);
     for me in [0, 3] {
@@ -471,7 +471,7 @@ fn every_put_of_three_is_answered_once_early_and_truly() {
 }
 
 #[test]
-fn every_put_of_three_with_two_fallbacks_is_answered_once_early_and_truly() {
+fn put_replies_once_promptly_and_correctly_with_n3_and_two_fallbacks() {
     let chosen = [
         quorum(3, 2, 1),
         quorum(3, 2, 2),

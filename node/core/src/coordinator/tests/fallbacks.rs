@@ -45,7 +45,7 @@ fn writes_are_coordinated_by_the_first_n_reachable() {
 
 /// W = 2 is met although two of three primaries are down.
 #[test]
-fn fallbacks_stand_in_for_unreachable_primaries() {
+fn fallbacks_take_hints_for_unreachable_primaries() {
     let mut put = Put::new(quorum(3, 2, 2), "+--|-++");
     assert_eq!(put.step(PutEvent::Start), [WRITE_LOCAL]);
     assert_eq!(put.prepare(), [send_hint(4, 1), send_hint(5, 2)]);
@@ -56,7 +56,7 @@ fn fallbacks_stand_in_for_unreachable_primaries() {
 /// PW counts actual acknowledgements from primaries. Neither a fallback nor a primary that is only presumed
 /// alive counts.
 #[test]
-fn pw_counts_primaries_that_answered() {
+fn pw_counts_only_primaries_that_acknowledged() {
     let with = |pw| Quorum {
         pw,
         ..quorum(3, 2, 1)
@@ -88,7 +88,7 @@ fn pw_counts_primaries_that_answered() {
 
 /// A synced hint counts towards DW like a synced record.
 #[test]
-fn dw_counts_fallbacks_hints() {
+fn dw_counts_synced_hints_on_fallbacks() {
     let dw = Quorum {
         dw: 2,
         ..quorum(3, 2, 2)
@@ -110,7 +110,7 @@ fn dw_counts_fallbacks_hints() {
 /// A node that fails or declines is replaced by the next fallback. Each fallback is used once, and its hint
 /// names the primary.
 #[test]
-fn a_stand_in_that_declines_is_replaced_by_the_next() {
+fn fallback_that_declines_is_replaced_by_the_next() {
     let mut put = Put::sent(quorum(3, 2, 3), "+++|+++");
     put.step(PutEvent::LocalDone(ACK));
     assert_eq!(put.peer(1, refused(FailureKind::Overloaded)), [send_hint(3, 1)]);
@@ -150,7 +150,7 @@ fn with_no_fallback_left_the_put_fails_as_partial() {
 
 /// A write aims for N replicas, so fallbacks are assigned even after the reply, until the deadline.
 #[test]
-fn primaries_that_fail_after_the_reply_get_a_stand_in() {
+fn primary_that_fails_after_the_reply_gets_a_fallback() {
     let mut put = Put::sent(quorum(3, 2, 1), "+++|++");
     assert_eq!(put.step(PutEvent::LocalDone(ACK)), [applied(1, 0, 1)]);
     assert_eq!(put.peer(1, refused(FailureKind::Unreachable)), [send_hint(3, 1)]);
@@ -182,7 +182,7 @@ fn nothing_is_sent_after_not_applied() {
 
 /// The last running node accepts writes, regardless of its position in the preference list.
 #[test]
-fn a_fallback_coordinates_and_keeps_a_hint_of_its_own() {
+fn coordinating_fallback_stores_a_local_hint() {
     let own_hint = |primary| PutEffect::WriteLocal {
         hint_for: Some(member(primary)),
     };
@@ -207,7 +207,7 @@ fn a_fallback_coordinates_and_keeps_a_hint_of_its_own() {
 /// The forwarding node considered a primary unreachable, but the coordinating fallback reaches it. The
 /// fallback's hint is an extra copy, which counts only in place of that primary.
 #[test]
-fn a_hint_beside_its_own_primary_counts_once() {
+fn hint_and_its_primary_count_as_one_ack() {
     let mut put = Put::at(3, quorum(3, 2, 2), "+++|+");
     put.step(PutEvent::Start);
     assert_eq!(put.prepare(), [send(0), send(1), send(2)]);
@@ -217,7 +217,7 @@ fn a_hint_beside_its_own_primary_counts_once() {
 }
 
 #[test]
-fn stand_ins_come_from_the_primary_s_zone_first() {
+fn fallback_in_the_failed_primarys_zone_is_preferred() {
     for (nodes, expected) in [
         ("+a-b-c|+a+b+c", [send_hint(4, 1), send_hint(5, 2)]),
         // The first failed primary has no fallback in its zone, and must not take the fallback in the second
@@ -280,7 +280,7 @@ fn zones_are_counted_over_primaries_and_fallbacks() {
 
 /// A get reads a fallback's hints for each primary that does not respond.
 #[test]
-fn a_get_asks_fallbacks_for_primaries_that_are_no_help() {
+fn get_reads_fallbacks_for_failed_or_suspect_primaries() {
     let mut get = Get::new(quorum(3, 2, 2), ReadRepair::Off, "+a-b+c|+a+b+c+a");
     assert_eq!(
         get.step(GetEvent::Start),
@@ -301,7 +301,7 @@ fn a_get_asks_fallbacks_for_primaries_that_are_no_help() {
 
 /// An empty fallback counts only together with a primary's record.
 #[test]
-fn an_empty_fallback_proves_nothing() {
+fn empty_fallback_does_not_prove_absence() {
     let q = quorum(3, 2, 2);
     let mut get = Get::started(q, ReadRepair::Off, "+--|++");
     assert_eq!(get.step(answer(3, None)), []);
@@ -339,7 +339,7 @@ fn an_empty_fallback_proves_nothing() {
 
 /// A write that reached only fallbacks can be read from only fallbacks.
 #[test]
-fn hints_alone_can_be_a_read_quorum() {
+fn hints_alone_can_satisfy_a_read_quorum() {
     let mut get = Get::started(quorum(3, 2, 2), ReadRepair::Off, "---|++");
     assert_eq!(get.step(answer(3, Some(value(1)))), []);
     assert_eq!(get.step(answer(4, Some(value(2)))), [found_sloppy(2, value(2))]);
@@ -347,7 +347,7 @@ fn hints_alone_can_be_a_read_quorum() {
 
 /// Fallbacks can count towards R, but not towards PR.
 #[test]
-fn pr_counts_primaries_that_answered() {
+fn pr_counts_only_primaries_that_responded() {
     let pr = Quorum {
         pr: 2,
         ..quorum(3, 2, 2)
@@ -381,7 +381,7 @@ fn pr_counts_primaries_that_answered() {
 
 /// The records of a store that may have lost writes are merged, but its lack of a record proves nothing.
 #[test]
-fn a_suspect_store_fills_no_quorum() {
+fn suspect_store_does_not_count_toward_read_quorum() {
     let q = quorum(3, 2, 2);
     let mut get = Get::started(q, ReadRepair::Off, "+++");
     assert_eq!(get.step(suspect(0, Some(value(2)))), []);

@@ -19,7 +19,7 @@ fn get(quorum: Quorum, nodes: &str, events: Vec<GetEvent>) -> Option<GetOutcome>
 }
 
 #[test]
-fn a_get_asks_all_reachable_primaries_at_once() {
+fn get_reads_all_reachable_primaries_in_parallel() {
     let mut get = Get::new(quorum(3, 2, 2), ReadRepair::Off, "+-+");
     assert_eq!(get.step(GetEvent::Start), [read(0), read(2)]);
 }
@@ -40,7 +40,7 @@ fn held_back(quorum: Quorum, nodes: &str, means_us: &[Option<u64>]) -> (Option<u
 }
 
 #[test]
-fn a_get_that_may_hold_back_asks_as_many_as_it_needs_the_slow_ones_last() {
+fn hedged_get_reads_only_needed_primaries_and_defers_slow_ones() {
     let q = quorum(3, 2, 2);
     let all = [read(0), read(1), read(2)].to_vec();
     let first = [read(0), read(1)].to_vec();
@@ -78,7 +78,7 @@ fn a_get_that_may_hold_back_asks_as_many_as_it_needs_the_slow_ones_last() {
 /// Otherwise an empty fallback and node 0's stale record would complete the quorum before node 2 returns the
 /// newer record.
 #[test]
-fn a_primary_that_was_held_back_comes_before_a_stand_in() {
+fn hedged_get_reads_deferred_primary_before_a_fallback() {
     let mut get = Get::new(quorum(3, 2, 2), ReadRepair::Async, "+++|+");
     let pace = PeerLatency {
         mean_us: 500,
@@ -94,7 +94,7 @@ fn a_primary_that_was_held_back_comes_before_a_stand_in() {
 }
 
 #[test]
-fn a_get_finds_at_r_and_merges_what_came() {
+fn get_returns_merged_state_after_r_responses() {
     let found = |acks, state| {
         Some(GetOutcome {
             acks,
@@ -123,7 +123,7 @@ fn a_get_finds_at_r_and_merges_what_came() {
 }
 
 #[test]
-fn absent_takes_enough_primaries_to_be_sure() {
+fn not_found_requires_enough_primaries_to_overlap_any_write_quorum() {
     let absent = |acks, state| {
         Some(GetOutcome {
             acks,
@@ -178,7 +178,7 @@ fn a_get_fails_as_soon_as_it_cannot_succeed() {
 }
 
 #[test]
-fn only_who_was_asked_and_has_not_answered_counts() {
+fn get_ignores_responses_without_a_pending_request() {
     let q = quorum(3, 2, 2);
     let found = || Some(value(1));
     for (case, reachable, events) in [
@@ -199,7 +199,7 @@ fn only_who_was_asked_and_has_not_answered_counts() {
 }
 
 #[test]
-fn pr_is_judged_on_responders() {
+fn pr_all_requires_a_response_from_every_primary() {
     let asked = QuorumOverrides {
         pr: Some(ReplicaCount::All),
         ..QuorumOverrides::default()

@@ -2,7 +2,7 @@ use super::*;
 use crate::quorum::{QuorumOverrides, ReplicaCount};
 
 #[test]
-fn a_put_leaves_once_it_has_its_dot_and_is_applied_at_w() {
+fn put_replicates_after_dot_assignment_and_succeeds_at_w_acks() {
     let mut put = Put::new(quorum(3, 2, 2), "+++");
     assert_eq!(put.step(PutEvent::Start), [WRITE_LOCAL]);
     assert_eq!(put.step(PutEvent::LocalPrepared), [send(1), send(2)]);
@@ -17,14 +17,14 @@ fn a_put_leaves_once_it_has_its_dot_and_is_applied_at_w() {
 }
 
 #[test]
-fn peers_alone_can_be_the_quorum() {
+fn peer_acks_alone_can_satisfy_the_write_quorum() {
     let mut put = Put::sent(quorum(3, 2, 2), "+++");
     put.peer(1, ACK);
     assert_eq!(put.peer(2, ACK), reply(WriteState::Applied, 2, 2, None));
 }
 
 #[test]
-fn nobody_counts_twice() {
+fn duplicate_and_unsolicited_acks_are_ignored() {
     let mut put = Put::sent(quorum(3, 2, 3), "+++");
     put.step(PutEvent::LocalDone(ACK));
     for _ in 0..3 {
@@ -40,7 +40,7 @@ fn nobody_counts_twice() {
 }
 
 #[test]
-fn a_local_end_without_a_preparation_stands_for_both() {
+fn local_done_without_local_prepared_also_starts_replication() {
     let mut put = Put::new(quorum(2, 1, 1), "++");
     put.step(PutEvent::Start);
     let mut expected = vec![send(1)];
@@ -49,14 +49,14 @@ fn a_local_end_without_a_preparation_stands_for_both() {
 }
 
 #[test]
-fn an_unreachable_replica_that_is_not_needed_is_not_asked() {
+fn put_skips_unreachable_replica_not_needed_for_quorum() {
     let mut put = Put::new(quorum(3, 2, 2), "+-+");
     put.step(PutEvent::Start);
     assert_eq!(put.step(PutEvent::LocalPrepared), [send(2)]);
 }
 
 #[test]
-fn a_put_that_cannot_succeed_leaves_no_trace() {
+fn put_without_reachable_quorum_writes_nothing() {
     let mut put = Put::new(quorum(3, 2, 2), "+--");
     let unmet = WriteFailure::QuorumNotMet {
         field: "w",
@@ -77,7 +77,7 @@ fn a_put_that_cannot_succeed_leaves_no_trace() {
 
 /// The local node satisfies W = 1, but PW = 2 and DW = 2 need actual acknowledgements from a peer.
 #[test]
-fn pw_and_dw_are_judged_on_responders() {
+fn pw_and_dw_are_evaluated_on_received_acks() {
     let with = |overrides| quorum(3, 2, 1).with(&overrides).unwrap();
     let two = Some(ReplicaCount::Count(2));
 
@@ -135,7 +135,7 @@ fn a_put_fails_as_soon_as_it_cannot_succeed() {
 }
 
 #[test]
-fn a_local_failure_before_the_dot_ends_the_put() {
+fn local_failure_before_dot_assignment_fails_the_put() {
     for (sent, state) in [(false, WriteState::NotApplied), (true, WriteState::Partial)] {
         let mut put = Put::new(quorum(3, 2, 1), "+++");
         put.step(PutEvent::Start);
@@ -149,7 +149,7 @@ fn a_local_failure_before_the_dot_ends_the_put() {
 }
 
 #[test]
-fn a_local_failure_after_the_dot_is_one_of_n() {
+fn local_failure_after_dot_assignment_counts_as_one_failed_replica() {
     let mut put = Put::sent(quorum(3, 2, 2), "+++");
     assert_eq!(
         put.step(PutEvent::LocalDone(Err(failure(true, FailureKind::Storage)))),
@@ -160,7 +160,7 @@ fn a_local_failure_after_the_dot_is_one_of_n() {
 }
 
 #[test]
-fn nothing_stored_and_nothing_on_its_way_is_not_applied() {
+fn put_is_not_applied_if_nothing_is_stored_or_in_flight() {
     let mut put = Put::sent(quorum(3, 2, 3), "+++");
     put.step(PutEvent::LocalDone(Err(failure(false, FailureKind::Overloaded))));
     // The put replied PARTIAL immediately, because two messages were in flight.
@@ -176,7 +176,7 @@ fn nothing_stored_and_nothing_on_its_way_is_not_applied() {
 }
 
 #[test]
-fn the_deadline_tells_what_is_known() {
+fn put_timeout_reports_acks_and_failures_so_far() {
     let mut put = Put::sent(quorum(3, 2, 2), "+++");
     put.step(PutEvent::LocalDone(ACK));
     put.peer(1, Err(failure(true, FailureKind::TimedOut)));
@@ -195,7 +195,7 @@ fn the_deadline_tells_what_is_known() {
 }
 
 #[test]
-fn after_the_deadline_nothing_leaves_any_more() {
+fn put_sends_nothing_after_the_deadline() {
     let mut put = Put::new(quorum(3, 2, 2), "+++");
     put.step(PutEvent::Start);
     let effects = put.step(PutEvent::DeadlineReached);

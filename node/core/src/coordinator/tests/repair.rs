@@ -46,7 +46,7 @@ fn merged(states: &[KeyState]) -> KeyState {
 
 /// One quorum read brings a stale primary up to date.
 #[test]
-fn whoever_lacks_something_is_repaired_after_the_reply() {
+fn async_read_repair_updates_stale_replicas_after_the_reply() {
     let mut get = Get::started(quorum(3, 2, 2), ReadRepair::Async, "+++");
     get.step(answer(0, Some(value(1))));
     assert_eq!(get.step(answer(1, Some(value(2)))), [found(2, value(2))]);
@@ -62,7 +62,7 @@ fn whoever_lacks_something_is_repaired_after_the_reply() {
 }
 
 #[test]
-fn equal_replicas_are_left_alone() {
+fn equal_replicas_are_not_repaired() {
     for state in [None, Some(value(1)), Some(tombstone(1))] {
         let mut get = Get::started(quorum(3, 2, 2), ReadRepair::Async, "+++");
         for index in 0..3 {
@@ -78,7 +78,7 @@ fn equal_replicas_are_left_alone() {
 
 /// The last response contains a concurrent write, so all replicas are repaired with the merged record.
 #[test]
-fn repairs_carry_all_that_is_known() {
+fn read_repair_sends_the_merge_of_all_responses() {
     let mut get = Get::started(quorum(3, 2, 2), ReadRepair::Async, "+++");
     get.step(answer(0, Some(value(1))));
     get.step(answer(1, Some(value(1))));
@@ -99,7 +99,7 @@ fn tombstones_are_repaired() {
 
 /// Only primaries that have responded are repaired.
 #[test]
-fn neither_fallbacks_nor_those_that_failed_are_repaired() {
+fn read_repair_skips_fallbacks_and_failed_primaries() {
     let mut get = Get::started(quorum(3, 2, 2), ReadRepair::Async, "++-|++");
     get.step(answer(3, None));
     get.step(answer(0, Some(value(1))));
@@ -128,7 +128,7 @@ fn suspect_primaries_are_repaired() {
 }
 
 #[test]
-fn at_the_deadline_those_that_have_answered_are_repaired() {
+fn replicas_that_responded_are_repaired_at_the_deadline() {
     let mut get = Get::started(quorum(3, 1, 1), ReadRepair::Async, "+++");
     assert_eq!(get.step(answer(0, Some(value(2)))), [found(1, value(2))]);
     get.step(answer(1, Some(value(1))));
@@ -140,7 +140,7 @@ fn at_the_deadline_those_that_have_answered_are_repaired() {
 }
 
 #[test]
-fn a_read_without_a_verdict_repairs_nothing() {
+fn failed_read_repairs_nothing() {
     let mut get = Get::started(quorum(3, 3, 2), ReadRepair::Async, "+++");
     get.step(answer(0, Some(value(1))));
     get.step(answer(1, None));
@@ -150,7 +150,7 @@ fn a_read_without_a_verdict_repairs_nothing() {
 }
 
 #[test]
-fn off_is_off() {
+fn disabled_read_repair_sends_no_repairs() {
     let mut get = Get::started(quorum(3, 1, 1), ReadRepair::Off, "+++");
     get.step(answer(0, Some(value(2))));
     assert!(get.0.finished());
@@ -196,7 +196,7 @@ fn blocking_repair_comes_before_the_reply() {
 
 /// A later read may use a different fallback, so a fallback guarantees nothing for later reads.
 #[test]
-fn blocking_reads_count_primaries_alone() {
+fn blocking_read_repair_counts_only_primaries() {
     let mut get = Get::started(quorum(3, 2, 2), ReadRepair::Blocking, "++-|+");
     get.step(answer(3, Some(value(2))));
     assert_eq!(get.step(answer(0, Some(value(1)))), []);
@@ -280,7 +280,7 @@ impl Store {
 /// Covers every set of replicas that the write reached, every R, every pair of read quorums and every repair
 /// outcome.
 #[test]
-fn with_blocking_repair_a_value_that_was_read_stays() {
+fn blocking_read_repair_makes_quorum_reads_monotonic() {
     let orders: Vec<Vec<usize>> = (1..=3)
         .flat_map(|length| lists(&[0, 1, 2], length))
         .filter(|order| (1..order.len()).all(|at| !order[..at].contains(&order[at])))

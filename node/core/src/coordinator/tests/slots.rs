@@ -19,7 +19,7 @@ fn refused() -> Result<Ack, ReplicaFailure> {
 }
 
 #[test]
-fn a_slot_needs_its_old_node_and_its_new_one() {
+fn slot_needs_acks_from_both_old_and_new_replica() {
     // Node 3 is replacing node 2. Node 1 does not respond.
     let mut put = put("++++", &[2]);
     assert_eq!(put.step(PutEvent::LocalPrepared), [send(1), send(2), send(3)]);
@@ -33,7 +33,7 @@ fn a_slot_needs_its_old_node_and_its_new_one() {
 }
 
 #[test]
-fn a_write_that_is_sent_again_counts_by_the_newer_rings_alone() {
+fn resent_write_counts_acks_only_under_the_newer_rings() {
     let newer = |nodes| {
         let mut candidates = candidates(nodes);
         candidates.partners = vec![(1, candidates.primaries.pop().unwrap())];
@@ -65,7 +65,7 @@ fn a_write_that_is_sent_again_counts_by_the_newer_rings_alone() {
 }
 
 #[test]
-fn two_slots_of_one_node_each_are_enough() {
+fn two_single_node_slots_satisfy_the_write_quorum() {
     let mut put = put("++++", &[2]);
     put.step(PutEvent::LocalPrepared);
     put.step(PutEvent::LocalDone(ACK));
@@ -73,7 +73,7 @@ fn two_slots_of_one_node_each_are_enough() {
 }
 
 #[test]
-fn a_new_node_that_is_down_has_its_own_stand_in() {
+fn unreachable_new_replica_gets_its_own_fallback() {
     let mut put = put("+++-|+", &[2]);
     let effects = put.step(PutEvent::LocalPrepared);
     assert_eq!(effects, [send(1), send(2), send_hint(4, 3)]);
@@ -92,7 +92,7 @@ fn a_new_node_that_is_down_has_its_own_stand_in() {
 }
 
 #[test]
-fn a_write_that_the_next_ring_cannot_have_is_refused_before_it_leaves_a_trace() {
+fn write_without_quorum_in_next_ring_is_rejected_before_sending() {
     // Every slot except the first has a new node that is down, so only one slot remains.
     let mut candidates = candidates("+++--");
     let others = candidates.primaries.split_off(3);
@@ -105,7 +105,7 @@ fn a_write_that_the_next_ring_cannot_have_is_refused_before_it_leaves_a_trace() 
 }
 
 #[test]
-fn a_write_is_forwarded_to_a_member_that_leaves_only_if_nobody_else_takes_it() {
+fn leaving_members_are_the_last_choice_for_forwarded_writes() {
     let mut candidates = candidates("+++++");
     let new = candidates.primaries.split_off(3);
     candidates.partners = new.into_iter().enumerate().collect();
@@ -125,7 +125,7 @@ fn a_write_is_forwarded_to_a_member_that_leaves_only_if_nobody_else_takes_it() {
 /// When one proposed ring replaces another, a node can be paired with two primaries. Its acknowledgement then
 /// counts for both slots.
 #[test]
-fn a_node_in_two_slots_is_asked_once_and_missing_in_both() {
+fn node_in_two_slots_gets_one_request_and_is_required_by_both() {
     let mut candidates = candidates("++++");
     let shared = candidates.primaries.pop().unwrap();
     candidates.partners = vec![(1, shared.clone()), (2, shared)];

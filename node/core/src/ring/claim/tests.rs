@@ -38,7 +38,7 @@ fn ring(members: &[Member], factor: u32, owners: Vec<u16>) -> Ring {
 }
 
 #[test]
-fn d21_shares_go_by_largest_remainder() {
+fn tokens_are_apportioned_by_largest_remainder() {
     let check = |weights: &[u32], partitions, held: &[u32], expected: &[u32]| {
         let members: Vec<Member> = weights
             .iter()
@@ -66,7 +66,7 @@ fn d21_shares_go_by_largest_remainder() {
 }
 
 #[test]
-fn d30_targets_respect_the_zone_rule() {
+fn replica_targets_respect_the_zone_rule() {
     let check = |members: Vec<Member>, factor, expected: &[i64]| {
         let zones = zone_indexes(&members);
         let targets = replica_targets(&members, &zones, 240, factor);
@@ -106,7 +106,7 @@ fn d30_targets_respect_the_zone_rule() {
 }
 
 #[test]
-fn prices_are_what_working_out_everything_anew_shows() {
+fn incremental_cost_matches_full_recomputation() {
     for (sizes, factor) in [
         (&[5][..], 3),
         (&[3, 3], 3),
@@ -140,7 +140,7 @@ fn prices_are_what_working_out_everything_anew_shows() {
 }
 
 #[test]
-fn time_is_bounded_whatever_the_members() {
+fn claim_step_count_is_bounded_for_extreme_topologies() {
     let worst_walks = |partitions: u64| 4 * partitions * partitions;
     for (sizes, partitions, factor) in [
         (vec![6], 256, 3),
@@ -169,7 +169,7 @@ fn time_is_bounded_whatever_the_members() {
 }
 
 #[test]
-fn hurried_claims_are_valid() {
+fn claim_with_zero_step_budget_yields_a_valid_ring() {
     let members = members_in(&[200, 1, 3]);
     let (owners, _) = claim_counted(&members[..100], 256, 3, None).unwrap();
     let mut owners: Vec<u16> = owners
@@ -246,7 +246,7 @@ fn all_rings(members: &[Member], factor: u32, before: Option<&[u32]>, mut visit:
 }
 
 #[test]
-fn first_rings_are_as_even_as_any() {
+fn initial_ring_is_optimally_balanced() {
     for (sizes, factor) in [
         (&[3][..], 2),
         (&[4], 3),
@@ -273,7 +273,7 @@ fn first_rings_are_as_even_as_any() {
 }
 
 #[test]
-fn d20_no_ring_as_even_moves_less() {
+fn claim_moves_the_minimum_among_equally_balanced_rings() {
     for (old_sizes, new_sizes, factor) in [
         (&[3][..], &[4][..], 2),
         (&[4], &[5], 2),

@@ -59,7 +59,7 @@ fn live(state: &KeyState) -> Vec<(Dot, &[u8])> {
 /// merging A', which overwrites d1, would leave {d3}, whereas A ⊔ (B ⊔ A') would leave {d2, d3}. The record
 /// therefore keeps both siblings, and the duplicate is dropped on read.
 #[test]
-fn retries_collapse_on_read_because_collapsing_in_a_merge_is_not_associative() {
+fn retries_are_deduplicated_on_read_to_keep_merge_associative() {
     let (d1, d2, d3) = (dot(1, 1), dot(2, 1), dot(1, 2));
     let a = write(&[], d1, operation(7, "x"));
     let b = write(&[], d2, operation(7, "x"));
@@ -91,7 +91,7 @@ fn retries_collapse_on_read_because_collapsing_in_a_merge_is_not_associative() {
 }
 
 #[test]
-fn one_op_id_with_two_values_hides_neither() {
+fn same_op_id_with_different_values_keeps_both_siblings() {
     let state = merged(
         &write(&[], dot(1, 1), operation(7, "x")),
         &write(&[], dot(2, 1), operation(7, "y")),
@@ -146,7 +146,7 @@ fn an_expired_value_reads_as_deleted_and_changes_no_digest() {
 }
 
 #[test]
-fn a_merge_says_whether_it_changed_anything() {
+fn merge_returns_whether_the_state_changed() {
     let old = write(&[], dot(1, 1), value("x"));
     let new = write(&[dot(1, 1)], dot(1, 2), value("y"));
     let mut state = old.clone();
@@ -159,7 +159,7 @@ fn a_merge_says_whether_it_changed_anything() {
 }
 
 #[test]
-fn damage_that_gave_two_values_one_dot_still_converges() {
+fn merge_converges_when_two_values_share_a_dot() {
     let (a, b) = (
         write(&[], dot(1, 1), value("a")),
         write(&[], dot(1, 1), value("b")),
@@ -169,7 +169,7 @@ fn damage_that_gave_two_values_one_dot_still_converges() {
 }
 
 #[test]
-fn a_state_without_values_says_the_same_about_what_lives() {
+fn stripping_values_preserves_dots_and_liveness() {
     let state = merged(
         &write(&[], dot(1, 1), value("x")),
         &write(&[], dot(2, 1), tombstone()),
@@ -181,7 +181,7 @@ fn a_state_without_values_says_the_same_about_what_lives() {
 }
 
 #[test]
-fn decoded_values_share_the_record_s_memory() {
+fn decoding_values_is_zero_copy() {
     let bytes = write(&[], dot(1, 1), value("a value that is not copied")).encode();
     let decoded = KeyState::decode(bytes.clone()).unwrap();
     let value = decoded.siblings()[&dot(1, 1)].value().unwrap().as_ptr_range();

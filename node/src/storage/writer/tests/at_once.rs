@@ -29,7 +29,7 @@ async fn until_written_here(writer: &Writer, store: &TestStore) {
 }
 
 #[tokio::test]
-async fn what_needs_no_disk_is_written_where_it_was_submitted() {
+async fn write_without_disk_io_commits_inline() {
     let store = TestStore::default();
     let (writer, _failure) = start(&store, HOUR);
     for name in ["new", "new", "other"] {
@@ -42,7 +42,7 @@ async fn what_needs_no_disk_is_written_where_it_was_submitted() {
 }
 
 #[tokio::test]
-async fn what_is_submitted_together_is_one_group() {
+async fn writes_submitted_together_commit_as_one_group() {
     let store = TestStore::default();
     let (writer, _failure) = start(&store, HOUR);
     let mut tasks = Vec::new();
@@ -57,7 +57,7 @@ async fn what_is_submitted_together_is_one_group() {
 }
 
 #[tokio::test]
-async fn what_has_to_wait_for_the_disk_is_the_threads() {
+async fn write_needing_disk_io_commits_on_the_writer_thread() {
     let store = TestStore::default();
     let (writer, _failure) = start(&store, HOUR);
     put(&writer, "record", "v").await.unwrap();
@@ -87,7 +87,7 @@ async fn what_has_to_wait_for_the_disk_is_the_threads() {
 }
 
 #[tokio::test]
-async fn a_batch_that_would_wait_for_flushes_is_written_by_the_thread_before_all_that_comes_later() {
+async fn stalled_batch_moves_to_the_writer_thread_and_preserves_order() {
     let store = TestStore::default();
     let (writer, _failure) = start(&store, HOUR);
     store.set(|state| state.stalls = true);
@@ -105,7 +105,7 @@ async fn a_batch_that_would_wait_for_flushes_is_written_by_the_thread_before_all
 }
 
 #[tokio::test]
-async fn writes_go_on_during_a_sync_and_wait_for_the_next_one() {
+async fn writes_continue_during_a_sync_and_are_covered_by_the_next_sync() {
     let store = TestStore::default();
     let (writer, _failure) = start(&store, Durability::Interval(Duration::from_millis(1)));
     store.hold();
@@ -125,7 +125,7 @@ async fn writes_go_on_during_a_sync_and_wait_for_the_next_one() {
 }
 
 #[tokio::test]
-async fn a_failed_write_here_ends_the_writer_and_is_not_tried_again() {
+async fn failed_inline_write_stops_the_writer_and_is_not_retried() {
     let store = TestStore::default();
     let (writer, mut failure) = start(&store, HOUR);
     put(&writer, "before", "v").await.unwrap();
@@ -141,7 +141,7 @@ async fn a_failed_write_here_ends_the_writer_and_is_not_tried_again() {
 }
 
 #[tokio::test]
-async fn a_panic_here_counts_as_a_failure() {
+async fn panic_in_inline_write_is_a_storage_failure() {
     let store = TestStore::default();
     let (writer, mut failure) = start(&store, HOUR);
     store.set(|state| state.panics = true);
@@ -178,7 +178,7 @@ fn a_writer_outlives_the_runtime_that_it_was_started_in() {
 
 /// This holds even while the runtime's only thread is blocked in `drop`.
 #[tokio::test]
-async fn a_dropped_writer_has_carried_out_what_waited() {
+async fn dropping_the_writer_commits_queued_operations() {
     let store = TestStore::default();
     let (writer, _failure) = start(&store, HOUR);
     let task = submit_put(&writer, "k").await;

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn a_full_queue_refuses_at_once() {
+async fn full_queue_rejects_writes_immediately() {
     let store = TestStore::default();
     let (writer, _failure) = start(&store, Durability::Every);
     store.hold();

@@ -81,7 +81,7 @@ fn deleted(state: &KeyState) -> KeyState {
 }
 
 #[tokio::test]
-async fn deletes_use_the_room_that_nothing_else_may_use() {
+async fn deletes_may_use_the_free_space_reserve() {
     let names = ["one", "two", "three", "four"];
     let (store, writer, _failure) = full(&names).await;
     let seen = |name: &str| store.state(&key(name)).seen().clone();
@@ -137,7 +137,7 @@ async fn deletes_use_the_room_that_nothing_else_may_use() {
 
 /// With last-write-wins, a delete covers all values, just as a put does.
 #[tokio::test]
-async fn a_delete_without_a_context_is_taken_where_the_last_write_wins() {
+async fn full_disk_accepts_blind_lww_delete_only_for_an_existing_key() {
     let (_store, writer, _failure) = full(&["one"]).await;
     let blind = |name: &str| {
         let intent = Intent::Lww {
@@ -151,7 +151,7 @@ async fn a_delete_without_a_context_is_taken_where_the_last_write_wins() {
 }
 
 #[tokio::test]
-async fn after_enough_deletes_the_disk_gets_room_and_writes_go_on() {
+async fn enough_deletes_on_a_full_disk_trigger_compaction_and_writes_resume() {
     let large = "x".repeat(100_000).leak();
     let names: Vec<String> = (0..200).map(|number| number.to_string()).collect();
     let (store, writer, _failure) = full(&[]).await;

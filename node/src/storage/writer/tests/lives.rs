@@ -140,7 +140,7 @@ proptest! {
     /// A dot that left the node is never reissued, regardless of what each store had synced at a stop and
     /// what was delivered or garbage collected.
     #[test]
-    fn no_dot_is_given_twice_by_data_and_hints_together(lives in prop::collection::vec(life(), 1..6)) {
+    fn dots_are_unique_across_data_store_hint_store_and_restarts(lives in prop::collection::vec(life(), 1..6)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let node = Node { data: TestStore::default(), hints: TestStore::default() };
         let mut all = BTreeSet::new();

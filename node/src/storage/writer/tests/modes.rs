@@ -4,7 +4,7 @@ use super::*;
 use crate::storage::buffered::BufferedStore;
 
 #[tokio::test]
-async fn in_interval_mode_an_answer_is_truthful_about_durability() {
+async fn interval_mode_reports_durability_accurately() {
     let store = TestStore::default();
     let (writer, _failure) = start(&store, HOUR);
     let merge = async |sync| writer.merge(key("k"), delta("v", 1), sync).await.unwrap();
@@ -44,7 +44,7 @@ async fn in_interval_mode_the_timer_syncs() {
 }
 
 #[tokio::test]
-async fn in_interval_mode_a_timer_that_fails_ends_the_writer() {
+async fn failed_interval_sync_stops_the_writer() {
     let store = TestStore::default();
     store.set(|state| state.fails_at = Some(FailsAt::Sync));
     let (writer, mut failure) = start(&store, Durability::Interval(Duration::from_millis(1)));
@@ -58,7 +58,7 @@ async fn in_interval_mode_a_timer_that_fails_ends_the_writer() {
 
 /// Of the N replicas, only the coordinator waits for a sync.
 #[tokio::test]
-async fn in_mode_one_of_n_only_what_is_coordinated_here_is_synced() {
+async fn one_of_n_mode_syncs_coordinated_writes_but_not_replicated_writes() {
     let store = TestStore::default();
     let (writer, _failure) = start(&store, Durability::OneOfN(Duration::from_hours(1)));
     let merged = writer.merge(key("k"), delta("v", 1), false).await;
@@ -72,7 +72,7 @@ async fn in_mode_one_of_n_only_what_is_coordinated_here_is_synced() {
 
 /// An acknowledged write is readable from the buffer, and the periodic sync flushes it to disk.
 #[tokio::test]
-async fn behind_a_buffer_a_write_is_acknowledged_from_memory() {
+async fn buffered_mode_acknowledges_writes_from_memory() {
     let memory = MemoryStore::new();
     let store = Arc::new(BufferedStore::new(memory.clone(), 1 << 20));
     let begin = |durability| {
@@ -115,7 +115,7 @@ async fn behind_a_buffer_a_write_is_acknowledged_from_memory() {
 
 /// A nearly full disk rejects new data but accepts operations that free space, and recovers automatically.
 #[tokio::test]
-async fn a_disk_that_is_nearly_full_refuses_data_until_there_is_room_again() {
+async fn nearly_full_disk_rejects_writes_until_space_is_freed() {
     let store = TestStore::default();
     let disk = |free_bytes| {
         store.set(|state| {
@@ -171,7 +171,7 @@ async fn a_disk_that_is_nearly_full_refuses_data_until_there_is_room_again() {
 
 /// The two stores of a node share one epoch allocator.
 #[tokio::test]
-async fn writers_that_share_a_mint_never_give_a_dot_twice() {
+async fn writers_sharing_a_mint_issue_unique_dots() {
     let stores = [TestStore::default(), TestStore::default()];
     let mint = Mint::new(minter(1));
     let writers = stores.clone().map(|store| {

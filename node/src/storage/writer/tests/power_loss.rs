@@ -6,7 +6,7 @@ use super::*;
 
 /// A process crash loses no acknowledged write, synced or not.
 #[tokio::test]
-async fn a_kill_takes_nothing_that_was_acknowledged() {
+async fn kill_loses_no_acknowledged_write() {
     for durability in [Durability::Every, HOUR] {
         let mut subject = RocksSubject::create();
         for life in 1..4u64 {
@@ -101,7 +101,7 @@ proptest! {
     /// A power failure at any point loses no write that was acknowledged as durable, and never separates a
     /// record from its epoch entry. The next incarnation never reissues a dot.
     #[test]
-    fn the_loss_of_power_takes_nothing_that_was_acknowledged(
+    fn power_loss_loses_no_write_acknowledged_as_durable(
         steps in steps(),
         calls in 0u64..60,
         kept in 0usize..20,

@@ -59,7 +59,7 @@ const DURABLE: Result<Option<Committed>, WriteError> = Ok(Some(Committed { durab
 
 /// The writer skips mark lookups if there are no marks, so it must count the marks from before a restart.
 #[tokio::test]
-async fn a_mark_of_an_earlier_start_is_cleared_by_news() {
+async fn write_clears_a_gc_mark_from_before_restart() {
     let store = TestStore::default();
     let (writer, _) = followed(&store);
     for name in ["k", "l"] {
@@ -78,7 +78,7 @@ async fn a_mark_of_an_earlier_start_is_cleared_by_news() {
 
 /// A garbage collection mark is durable, and any write or merge of the key clears it.
 #[tokio::test]
-async fn a_mark_takes_a_record_out_until_any_write_clears_it() {
+async fn gc_mark_hides_a_record_from_the_follower_until_any_write_clears_it() {
     let store = TestStore::default();
     let (writer, recorder) = followed(&store);
     let known = delta("w", 1);
@@ -108,7 +108,7 @@ async fn a_mark_takes_a_record_out_until_any_write_clears_it() {
 }
 
 #[tokio::test]
-async fn a_record_that_changed_is_not_swapped() {
+async fn compare_and_swap_fails_if_the_record_changed() {
     let store = TestStore::default();
     let (writer, recorder) = followed(&store);
     put(&writer, "k", "v").await.unwrap();
@@ -147,7 +147,7 @@ async fn a_record_that_changed_is_not_swapped() {
 }
 
 #[tokio::test]
-async fn a_deletion_takes_everything_of_the_record_and_the_next_write_counts_anew() {
+async fn removal_deletes_record_epoch_and_mark_and_next_write_uses_new_actor() {
     let store = TestStore::default();
     let (writer, recorder) = followed(&store);
     let first = writer.coordinate(key("k"), update("v"), false).await.unwrap();
@@ -176,7 +176,7 @@ async fn a_deletion_takes_everything_of_the_record_and_the_next_write_counts_ane
 }
 
 #[tokio::test]
-async fn a_replacement_is_stored_as_it_is() {
+async fn replacement_state_is_stored_without_merging() {
     let store = TestStore::default();
     let (writer, recorder) = followed(&store);
     put(&writer, "k", "v").await.unwrap();
@@ -201,7 +201,7 @@ fn flip(store: &TestStore, space: Space, name: &str) {
 
 /// Only a record that fails its checksum is replaced with the other replicas' state.
 #[tokio::test]
-async fn a_damaged_record_is_replaced_and_a_whole_one_is_merged() {
+async fn repair_replaces_a_corrupt_record_and_merges_an_intact_record() {
     let store = TestStore::default();
     let (writer, recorder) = followed(&store);
     for name in ["record", "both", "whole", "unreadable"] {
@@ -259,7 +259,7 @@ async fn a_damaged_record_is_replaced_and_a_whole_one_is_merged() {
 }
 
 #[tokio::test]
-async fn what_a_follower_does_not_admit_is_refused() {
+async fn writes_over_the_follower_budget_are_rejected() {
     let store = TestStore::default();
     let (writer, recorder) = followed(&store);
     put(&writer, "k", "v").await.unwrap();
@@ -278,7 +278,7 @@ async fn what_a_follower_does_not_admit_is_refused() {
 }
 
 #[tokio::test]
-async fn a_look_sees_what_was_submitted_before_it_and_committed() {
+async fn queued_read_sees_committed_writes_and_fails_after_stop() {
     let store = TestStore::default();
     let (writer, _failure) = start(&store, Durability::Every);
     put(&writer, "k", "v").await.unwrap();

@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_value_has_a_part_and_what_others_have_written_is_left_out() {
+    fn empty_values_have_a_part_and_existing_parts_are_skipped() {
         let set = |members: &[&'static str]| {
             Typed::Set(
                 members
