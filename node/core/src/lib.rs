@@ -28,7 +28,7 @@
 //! - [`listing`] and [`watch`]: key listings and watches.
 //! - [`membership`]: gossip and failure detection (§4.8).
 //! - [`formats`]: format compatibility during a rolling upgrade.
-//! - [`access`]: authorization.
+//! - [`access`]: authorization of clients and peers.
 
 pub mod types;
 

@@ -30,7 +30,7 @@ pub(crate) async fn keep_room(node: Arc<Node>) {
         match &why {
             Some(why) if !refuses => tracing::warn!("this node is rejecting writes: {why}"),
             None if refuses => {
-                tracing::info!("this node accepts writes again: its disk has enough free space")
+                tracing::info!("this node accepts writes again: its disk has enough free space");
             }
             _ => {}
         }

@@ -3,43 +3,43 @@
 pub struct SetRequest {
     #[prost(message, repeated, tag = "1")]
     pub peers: ::prost::alloc::vec::Vec<PeerFault>,
-    /// Reads of the store fail.
+    /// Storage reads fail.
     #[prost(bool, tag = "2")]
     pub fail_reads: bool,
-    /// Writes of the store fail, and so the node ends.
+    /// Storage writes fail, which makes the node exit.
     #[prost(bool, tag = "3")]
     pub fail_writes: bool,
-    /// Syncs of the store fail, and so the node ends.
+    /// Storage syncs fail, which makes the node exit.
     #[prost(bool, tag = "4")]
     pub fail_syncs: bool,
-    /// The disk counts as full.
+    /// The disk is treated as full.
     #[prost(bool, tag = "5")]
     pub disk_full: bool,
     /// Added to the wall clock.
     #[prost(sint64, tag = "6")]
     pub clock_skew_ms: i64,
-    /// What is not synced from now on is lost when the process ends by `Crash`.
+    /// From now on, unsynced writes are lost when `Crash` terminates the process.
     #[prost(bool, tag = "7")]
     pub lose_unsynced: bool,
-    /// Syncs of the store wait until this is no longer in effect; after two minutes they fail, and so the node ends.
+    /// Storage syncs block until this fault is cleared. After two minutes they fail, which makes the node exit.
     #[prost(bool, tag = "8")]
     pub hold_syncs: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerFault {
-    /// Which peer; empty: all.
+    /// The affected peer. Empty means all peers.
     #[prost(string, tag = "1")]
     pub member_id: ::prost::alloc::string::String,
-    /// This node's requests to it are lost.
+    /// Drops this node's requests to the peer.
     #[prost(bool, tag = "2")]
     pub drop_requests: bool,
-    /// Its requests to this node are lost.
+    /// Drops the peer's requests to this node.
     #[prost(bool, tag = "3")]
     pub drop_arrivals: bool,
-    /// Its requests are carried out, and the answers are lost.
+    /// Executes the peer's requests but drops the responses.
     #[prost(bool, tag = "4")]
     pub drop_replies: bool,
-    /// Added to each request to it.
+    /// Delay added to each request to the peer.
     #[prost(uint32, tag = "5")]
     pub delay_ms: u32,
 }
@@ -54,7 +54,7 @@ pub struct DropKeyRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DropKeyResponse {
-    /// There was a copy.
+    /// True if the node had a replica of the key.
     #[prost(bool, tag = "1")]
     pub dropped: bool,
 }
@@ -153,7 +153,7 @@ pub mod fault_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Replaces all faults in effect; an empty message heals the node.
+        /// Replaces all active faults. An empty message clears them.
         pub async fn set(
             &mut self,
             request: impl tonic::IntoRequest<super::SetRequest>,
@@ -174,7 +174,7 @@ pub mod fault_client {
             req.extensions_mut().insert(GrpcMethod::new("dynamo.fault.v1.Fault", "Set"));
             self.inner.unary(req, path, codec).await
         }
-        /// Loses this node's copy of a key, without a trace.
+        /// Removes this node's replica of a key without leaving a tombstone.
         pub async fn drop_key(
             &mut self,
             request: impl tonic::IntoRequest<super::DropKeyRequest>,
@@ -199,7 +199,7 @@ pub mod fault_client {
                 .insert(GrpcMethod::new("dynamo.fault.v1.Fault", "DropKey"));
             self.inner.unary(req, path, codec).await
         }
-        /// Ends the process at once, like a kill; with `lose_unsynced` in effect, what was not synced is gone.
+        /// Terminates the process immediately, like a kill. If `lose_unsynced` is active, unsynced writes are lost.
         pub async fn crash(
             &mut self,
             request: impl tonic::IntoRequest<super::CrashRequest>,
@@ -236,17 +236,17 @@ pub mod fault_server {
     /// Generated trait containing gRPC methods that should be implemented for use with FaultServer.
     #[async_trait]
     pub trait Fault: std::marker::Send + std::marker::Sync + 'static {
-        /// Replaces all faults in effect; an empty message heals the node.
+        /// Replaces all active faults. An empty message clears them.
         async fn set(
             &self,
             request: tonic::Request<super::SetRequest>,
         ) -> std::result::Result<tonic::Response<super::SetResponse>, tonic::Status>;
-        /// Loses this node's copy of a key, without a trace.
+        /// Removes this node's replica of a key without leaving a tombstone.
         async fn drop_key(
             &self,
             request: tonic::Request<super::DropKeyRequest>,
         ) -> std::result::Result<tonic::Response<super::DropKeyResponse>, tonic::Status>;
-        /// Ends the process at once, like a kill; with `lose_unsynced` in effect, what was not synced is gone.
+        /// Terminates the process immediately, like a kill. If `lose_unsynced` is active, unsynced writes are lost.
         async fn crash(
             &self,
             request: tonic::Request<super::CrashRequest>,
