@@ -169,6 +169,14 @@
       requests: [{is: PutIf, with: {put: {context: c3}}, reply: {there: {context: c4}}}]
       answer: {error: {kind: conflict, operation: touch, there: {values: [], context: c4}}}
 
+- name: touch of an absent result is a conflict and sends no request
+  steps:
+    - call: {call: get, key: a}
+      requests: [{is: Get, reply: {context: c1}}]
+    - call: {call: touch, key: a, ttl_ms: 3000}
+      answer: &absent {error: {kind: conflict, operation: touch, outcome: not_applied, there: {values: [], context: c1}}}
+    - {call: {call: touch, key: a}, answer: *absent}
+
 - name: UNIMPLEMENTED from an older node is not reported as a conflict
   steps:
     - call: {call: create, key: a, value: x}

@@ -62,7 +62,8 @@ class Program:
             details = {name: getattr(error, name) for name in ERROR_FIELDS if getattr(error, name) is not None}
             if isinstance(error, Conflict):
                 details["there"] = error.there
-            return answer | {"error": {"kind": KINDS[type(error)]} | details}
+            [kind] = [name for base, name in KINDS.items() if isinstance(error, base)]
+            return answer | {"error": {"kind": kind} | details}
         if call in RESULT_FIELDS:
             return {RESULT_FIELDS[call]: result}
         return {"done": True} if result is None else {"found": result}

@@ -88,8 +88,8 @@ def test_concurrent_saves_leave_one_value(kv: Client) -> None:
     assert len(kv.get(key).values) == 1
 
 
-@pytest.mark.parametrize(("signed_at", "winner", "writes"), [("zzzzzz", "other", 1), ("100000", "own", 2)])
-def test_a_save_is_retried_only_if_the_concurrent_save_is_older(
+@pytest.mark.parametrize(("signed_at", "winner", "writes"), [("zzzzzz", "other", 2), ("100000", "own", 3)])
+def test_a_second_conflict_is_retried_only_if_the_concurrent_save_is_older(
     kv: Client, monkeypatch: pytest.MonkeyPatch, signed_at: str, winner: str, writes: int
 ) -> None:
     session = save_session(by="own")
@@ -99,7 +99,7 @@ def test_a_save_is_retried_only_if_the_concurrent_save_is_older(
     replace, sent = Client.replace, list[Found]()
 
     def racing(self: Client, found: Found, *arguments: Any, **options: Any) -> Found:
-        if not sent:
+        if len(sent) < 2:
             kv.put(found.key, other)
         sent.append(found)
         return replace(self, found, *arguments, **options)
@@ -107,6 +107,19 @@ def test_a_save_is_retried_only_if_the_concurrent_save_is_older(
     monkeypatch.setattr(Client, "replace", racing)
     session.save()
     assert (SessionStore(session.session_key)["by"], len(sent)) == (winner, writes)
+
+
+def test_a_save_after_a_stale_read_is_written(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    # All saves are signed in the same second.
+    monkeypatch.setattr("django.core.signing.TimestampSigner.timestamp", lambda _: "zzzzzz")
+    session = save_session(step="created")
+    stale = kv.get(session.session_key)
+    for step in "first", "second":
+        session["step"] = step
+        with monkeypatch.context() as patch:
+            patch.setattr(Client, "get", lambda *_: stale)
+            session.save()
+        assert SessionStore(session.session_key)["step"] == step
 
 
 @pytest.mark.parametrize("times", [20, pytest.param(150, marks=pytest.mark.long)])

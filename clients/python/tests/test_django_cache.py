@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import time
 import unittest
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -14,7 +15,7 @@ from django.core.cache import cache, caches
 from django.db import connection
 from django.test import SimpleTestCase, override_settings
 
-from dynamo_kv import Client, Found, Invalid
+from dynamo_kv import Client, Conflict, Found, Invalid
 from dynamo_kv.testing import Ring, new_bucket
 
 pytestmark = [pytest.mark.dynamo(nodes=3), pytest.mark.usefixtures("django_suites", "long_timeouts")]
@@ -85,6 +86,51 @@ def test_touch_is_retried_after_a_concurrent_write(kv: Client, monkeypatch: pyte
     monkeypatch.setattr(Client, "replace", replace_after_increment)
     assert cache.touch("hits", timeout=None)
     assert (cache.get("hits"), kv.get(":1:hits").expires_at) == (2, None)
+
+
+def race_with_touch(monkeypatch: pytest.MonkeyPatch, write: Callable[[int], object]) -> list[Found]:
+    """Calls ``write`` with the round's number before each write of a touch. Returns the growing list of rounds."""
+    replace, rounds = Client.replace, list[Found]()
+
+    def racing(self: Client, found: Found, *arguments: Any, **options: Any) -> Found:
+        rounds.append(found)
+        write(len(rounds))
+        return replace(self, found, *arguments, **options)
+
+    monkeypatch.setattr(Client, "replace", racing)
+    return rounds
+
+
+def test_touch_accepts_a_concurrent_timeout_after_two_conflicts(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    cache.set("hits", 1, timeout=600)
+    rounds = race_with_touch(monkeypatch, lambda number: number < 5 and kv.get_and_touch(":1:hits", 1000 * number))
+    assert cache.touch("hits", timeout=9000)
+    assert len(rounds) == 2
+    expiry = kv.get(":1:hits").expires_at
+    assert expiry
+    assert expiry.timestamp() == pytest.approx(time.time() + 2000, abs=300)
+
+
+def test_touch_fails_after_a_bounded_number_of_conflicts(monkeypatch: pytest.MonkeyPatch) -> None:
+    cache.set("hits", 0, timeout=600)
+    pauses = list[int]()
+
+    def record_pause(rounds: int) -> float:
+        pauses.append(rounds)
+        return 0
+
+    monkeypatch.setattr("dynamo_kv.django_cache.swap_pause", record_pause)
+    race_with_touch(monkeypatch, lambda number: number < 40 and cache.incr("hits"))
+    with pytest.raises(Conflict):
+        cache.touch("hits", timeout=9000)
+    assert (cache.get("hits"), pauses) == (32, list(range(31)))
+
+
+def test_touch_returns_false_after_a_concurrent_delete(monkeypatch: pytest.MonkeyPatch) -> None:
+    cache.set("hits", 1, timeout=600)
+    race_with_touch(monkeypatch, lambda _: cache.delete("hits"))
+    assert not cache.touch("hits", timeout=None)
+    assert not cache.has_key("hits")
 
 
 def test_a_zero_timeout_removes_the_previous_value() -> None:

@@ -83,6 +83,11 @@ def test_parallel_requests_all_find_the_user(recipes: dict[str, Any]) -> None:
     assert [recipes["user_of"](cookie) for cookie in ["", "unknown", "x" * 5000]] == [None] * 3
 
 
+def test_logout_ignores_an_invalid_cookie(recipes: dict[str, Any]) -> None:
+    for cookie in None, "", "x" * 5000:
+        recipes["logout"](cookie)
+
+
 def test_logout_wins_over_parallel_requests(recipes: dict[str, Any]) -> None:
     with ThreadPoolExecutor(THREADS) as pool:
         for _ in range(8):

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_kv import AsyncClient, Client, Conflict, Denied, Found, Invalid, Policy, Quorum, Unavailable
+from dynamo_kv import Absent, AsyncClient, Client, Conflict, Denied, Found, Invalid, Policy, Quorum, Unavailable
 from dynamo_kv.testing import Ring
 
 from .network import forward
@@ -241,6 +241,17 @@ def test_replace(dynamo: Ring) -> None:
     assert raised.value.there.text == "y"
     assert kv.touch(newer, ttl=60).text == "y"
     assert kv.get("a").expires_at
+
+
+def test_touch_of_an_absent_result_raises_both_conflict_and_absent(dynamo: Ring) -> None:
+    kv = dynamo.client("shop")
+    found = Found(bucket="shop", key="a", values=(), context=b"")
+    with pytest.raises(Conflict) as raised:
+        kv.touch(found, ttl=60)
+    for error in raised.value, pickle.loads(pickle.dumps(raised.value)):
+        assert error.there == found
+        assert str(error) == "touch shop/a: the key has no value to renew (CONFLICT, nothing was written)"
+        assert isinstance(error, Absent)
 
 
 def test_data_types(dynamo: Ring) -> None:

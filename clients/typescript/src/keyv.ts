@@ -13,13 +13,31 @@ import { clearPrefix, scanPrefix } from "./prefix.js";
 export class KeyvDynamo extends EventEmitter implements KeyvStoreAdapter {
   /** Keyv 5 enables `iterator()` only for a fixed list of dialects (`_checkIterableAdapter` in its index.ts). */
   readonly opts: Record<string, unknown> = { dialect: "etcd", url: "" };
-  namespace: string | undefined;
   readonly #client: Client;
+  #namespace: string | undefined;
+  #subscribers = 0;
+  #isShared = false;
 
   constructor(client: Client) {
     super();
     if (!(client instanceof Client)) throw new TypeError("KeyvDynamo takes a Client");
     this.#client = client;
+  }
+
+  get namespace(): string | undefined {
+    return this.#namespace;
+  }
+
+  /**
+   * Keyv's constructor subscribes to `error` and then assigns its namespace. A new subscriber therefore distinguishes
+   * a second instance from a renamed one. This setter cannot throw, because Keyv's iterator tests share an adapter.
+   */
+  set namespace(namespace: string | undefined) {
+    const subscribers = this.listenerCount("error");
+    const isSecondInstance = this.#subscribers > 0 && subscribers > this.#subscribers;
+    this.#isShared ||= isSecondInstance && namespace !== this.#namespace;
+    this.#namespace = namespace;
+    this.#subscribers = subscribers;
   }
 
   async get<Value>(key: string): Promise<StoredData<Value>> {
@@ -65,7 +83,13 @@ export class KeyvDynamo extends EventEmitter implements KeyvStoreAdapter {
     return [...results.values()].every((found) => found.exists);
   }
 
+  /** Deletes the namespace's entries. Rejects if Keyv instances with different namespaces share this adapter. */
   async clear(): Promise<void> {
+    if (this.#isShared) {
+      throw new TypeError(
+        "cannot clear: Keyv instances with different namespaces share this adapter; give each its own KeyvDynamo",
+      );
+    }
     await clearPrefix(this.#client, this.#storageKey(""));
   }
 

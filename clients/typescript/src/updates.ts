@@ -50,7 +50,8 @@ export async function update(
 /** Rewrites a value with a new TTL. Keeps the expiry if neither the call nor the bucket has a TTL. */
 export async function touch(operation: Operation, found: Found, ttlMs: bigint): Promise<Found> {
   const { value, context } = found;
-  if (!value) throw new Invalid("cannot touch a key that has no value", operation.details());
+  if (!found.exists) throw new Conflict(found, operation.details());
+  if (!value) throw new Invalid("the key holds a CRDT, which cannot be touched", operation.details());
   if (ttlMs) return await putIf(operation, { value, context, ttlMs });
   // The result of a write does not include the expiry.
   const defaultExpiresAtMs = readExpiries.get(found) ?? latestExpiry(await get(operation));

@@ -200,3 +200,22 @@ test("Keyv: clear covers exactly one namespace, also without key prefixes", asyn
   for (const cache of caches.slice(0, 2)) await cache.clear();
   assert.deepEqual(await Promise.all(caches.map((cache) => cache.get("key"))), [undefined, undefined, 1, 1]);
 });
+
+test("Keyv: clear rejects if two namespaces share an adapter", async () => {
+  const store = new KeyvDynamo(await lwwClient());
+  const a = new Keyv({ store, namespace: "a", throwOnErrors: true });
+  const b = new Keyv({ store, namespace: "b", throwOnErrors: true });
+  await b.set("key", 1);
+  await assert.rejects(a.clear(), /different namespaces share this adapter/);
+  assert.equal(await b.get("key"), 1);
+});
+
+test("Keyv: clear works after a rename, and if one namespace shares an adapter", async () => {
+  const store = new KeyvDynamo(await lwwClient());
+  const renamed = new Keyv({ store, throwOnErrors: true });
+  renamed.namespace = "a";
+  const other = new Keyv({ store, namespace: "a", throwOnErrors: true });
+  await other.set("key", 1);
+  await renamed.clear();
+  assert.equal(await other.get("key"), undefined);
+});

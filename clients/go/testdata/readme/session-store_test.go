@@ -2,10 +2,20 @@ package main
 
 import (
 	"fmt"
+	"strings"
 	"testing"
 
 	"dynamo.rs/kv"
 )
+
+func TestLogoutIgnoresAnInvalidCookie(t *testing.T) {
+	sessions := openBucket(t, "sessions", kv.LastWriteWins)
+	for _, cookie := range []string{"", strings.Repeat("x", 5000)} {
+		if err := logOut(ctx, sessions, cookie); err != nil {
+			t.Error(err)
+		}
+	}
+}
 
 func TestParallelRequestsFindTheUserUntilLogout(t *testing.T) {
 	sessions := openBucket(t, "sessions", kv.LastWriteWins)

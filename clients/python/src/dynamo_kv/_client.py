@@ -186,8 +186,8 @@ class Client:
     def touch(self, found: Found, ttl: Ttl = None) -> Found:
         """Sets a new TTL. Raises ``Conflict`` if the value was changed, deleted, or touched by another caller.
 
-        Without ``ttl`` the bucket's TTL restarts; if the bucket has none, the value keeps its expiry. Raises ``Absent``
-        if ``found`` has no value.
+        Without ``ttl`` the bucket's TTL restarts; if the bucket has none, the value keeps its expiry. If ``found`` is
+        absent, no request is sent, and the ``Conflict`` is also an ``Absent``.
         """
         return self._driver.run(self._ops.touch(found, ttl))
 

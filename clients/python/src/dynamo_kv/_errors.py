@@ -40,7 +40,8 @@ class Error(Exception):
         attempts: int = 0,
         outcome: Outcome | None = None,
     ) -> None:
-        super().__init__(message)
+        # Not super(): in AbsentConflict the next class is Absent, which takes other arguments.
+        Exception.__init__(self, message)
         self.operation, self.bucket, self.key = operation, bucket, key
         self.reason, self.node, self.attempts, self.outcome = reason, node, attempts, outcome
 

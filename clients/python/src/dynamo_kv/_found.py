@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
 
 from . import _kv_pb2 as kv
-from ._errors import Invalid
+from ._errors import Conflict, Invalid
 
 Key = str | bytes
 Value = str | bytes | bytearray | memoryview
@@ -100,6 +100,10 @@ class Absent(LookupError):
     def __str__(self) -> str:
         message, found = self.args
         return f"{found.bucket or 'default'}/{found.key}: {message}"
+
+
+class AbsentConflict(Conflict, Absent):
+    """Raised by ``touch`` of an absent result. A handler for either base class catches it."""
 
 
 def decode_name(name: bytes) -> str:

@@ -13,6 +13,7 @@ from . import _kv_pb2 as kv
 from ._attempts import PAUSE_MAX_S, Operation, Shared
 from ._errors import Conflict, Error, Invalid
 from ._found import (
+    AbsentConflict,
     Found,
     Key,
     Ttl,
@@ -231,7 +232,7 @@ class Operations:
             except Conflict:
                 if rounds == SWAP_ROUNDS_MAX - 1:
                     raise
-            yield Pause(random.uniform(0, min(ROUND_PAUSE_S * 2**rounds, PAUSE_MAX_S)))
+            yield Pause(swap_pause(rounds))
             rounds += 1
             operation.reset_deadline()
             current = yield from self.read(operation, key)
@@ -254,7 +255,12 @@ class Operations:
         """Rewrites a value with a new TTL. Keeps the expiry if neither the call nor the bucket has a TTL."""
         key = encode_name(found.key)
         with self.start("touch", key).as_write() as operation:
-            request = self.put_request(key, found.value, found.context, encode_ttl(ttl))
+            ttl_ms = encode_ttl(ttl)
+            if not found:
+                error = operation.error(AbsentConflict, "the key has no value to renew", reason="CONFLICT")
+                error.there = found
+                raise error
+            request = self.put_request(key, found.value, found.context, ttl_ms)
             if ttl is None:
                 expiry = found._latest_expiry_ms
                 if expiry is None:
@@ -304,6 +310,11 @@ class Operations:
             bucket, actual, requested = self.bucket or "default", format_ttl(reply.ttl_ms), format_ttl(request.ttl_ms)
             message = "bucket %s keeps its TTL (%s) instead of the requested one (%s); to change it, run `%s`"
             log.warning(message, bucket, actual, requested, f"dynamoctl bucket set {bucket} --ttl {requested}")
+
+
+def swap_pause(rounds: int) -> float:
+    """Returns the backoff in seconds after a compare-and-swap conflict, given the number of earlier rounds."""
+    return random.uniform(0, min(ROUND_PAUSE_S * 2**rounds, PAUSE_MAX_S))
 
 
 def format_ttl(milliseconds: int) -> str:

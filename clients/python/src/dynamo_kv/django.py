@@ -98,6 +98,7 @@ class SessionStore(SessionBase):
             self._replace(_client().get(key), data, age)
 
     def _replace(self, found: Found, data: str, age: float) -> None:
+        is_retry = False
         while _check_live(found):
             try:
                 _client().replace(found, data, ttl=age)
@@ -106,8 +107,11 @@ class SessionStore(SessionBase):
                 found = conflict.there
             # The last save wins, as in Django's own backends. A concurrent save that is not older counts as the later
             # one, so this one is done. Retrying it would make n parallel saves cost n²/2 writes.
-            if not found.deleted and any(_signed_at(value) >= _signed_at(data.encode()) for value in found.values):
+            # The first conflict proves no concurrent save, because the read may have been stale.
+            is_superseded = any(_signed_at(value) >= _signed_at(data.encode()) for value in found.values)
+            if is_retry and is_superseded and not found.deleted:
                 return
+            is_retry = True
         raise UpdateError
 
     def delete(self, session_key: str | None = None) -> None:

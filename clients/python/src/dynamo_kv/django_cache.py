@@ -9,13 +9,15 @@ from __future__ import annotations
 import functools
 import itertools
 import pickle
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
-from . import Client, Conflict
+from . import Client, Conflict, Found
+from ._operations import SWAP_ROUNDS_MAX, swap_pause
 
 # The number of keys that `clear` holds in memory.
 CLEAR_KEYS = 10_000
@@ -106,19 +108,31 @@ class Cache(BaseCache):
         return True
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        """Sets a new timeout. Returns false if the entry does not exist."""
+        """Sets a new timeout. Returns false if the entry does not exist. Raises ``Conflict`` after 32 lost races."""
         ttl = self.get_backend_timeout(timeout)
         if _is_expired(ttl):
             return self.delete(key, version)
-        found = self._client.get(self.make_and_validate_key(key, version))
-        while found:
+        name, rounds = self.make_and_validate_key(key, version), 0
+        previous: Found | None = None
+        while found := self._client.get(name):
             try:
                 # Unlike `Client.touch`, this removes the expiry if the TTL is None.
                 self._client.replace(found, found.value, ttl=ttl)
             except Conflict as conflict:
-                found = conflict.there
+                current = conflict.there
+                if not current:
+                    return False
+                # An expiry that changed between two conflicts comes from a concurrent touch or set, which counts as
+                # the later call. The first conflict proves nothing, because the read may have been stale.
+                is_superseded = previous is not None and previous.expires_at != current.expires_at
+                if is_superseded or (ttl is None and current.expires_at is None):
+                    return True
+                if rounds == SWAP_ROUNDS_MAX - 1:
+                    raise
             else:
                 return True
+            time.sleep(swap_pause(rounds))
+            previous, rounds = current, rounds + 1
         return False
 
     def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
@@ -129,7 +143,8 @@ class Cache(BaseCache):
                 raise ValueError(f"Key '{key}' not found")
             return _serialize(pickle.loads(values[0]) + delta)
 
-        # In an lww bucket `update` never passes its own result to the function, so a sum is safe.
+        # In an lww bucket `update` repeats the function only after a conflict. That counts twice if an attempt with an
+        # unknown outcome was applied, and the nodes do not recognize its retry and report a conflict.
         return pickle.loads(self._client.update(self.make_and_validate_key(key, version), increment).value)
 
     def delete(self, key: Any, version: int | None = None) -> bool:

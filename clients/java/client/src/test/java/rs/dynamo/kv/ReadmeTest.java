@@ -99,6 +99,7 @@ class ReadmeTest {
         inParallel(i -> example.call(sessions, i == REQUESTS / 2 ? "logout" : "userOf", token));
         inParallel(i -> example.call(sessions, "userOf", token)).forEach(user -> assertNull(user));
         assertNull(example.call(sessions, "userOf", ""));
+        example.call(sessions, "logout", "");
     }
 
     private static void checkCarts(ReadmeExample example, Object carts) {
