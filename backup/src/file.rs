@@ -121,7 +121,8 @@ impl FileWriter {
         }
     }
 
-    /// Marks a record of an older file as deleted or replaced.
+    /// Lists a record of an earlier backup file as superseded, because its key has since been deleted or
+    /// overwritten. The fingerprint is written to this file's tail; the earlier file is not modified.
     pub fn forget(&mut self, gone: Fingerprint) {
         self.gone.push(gone);
     }

@@ -5,11 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use dynamo_proto::v1::{self, put_if_response, update_if_response};
 use prost::Message as _;
+use tonic::Code;
 
 use crate::{
     call::{Operation, Reply as _},
     client::{Client, invalid},
-    error::Error,
+    error::{Detail, Error, Outcome, There},
     status::Failed,
     stub::{Stub, unexpected_response, with_timeout},
     ttl::ttl_ms,
@@ -87,9 +88,8 @@ impl Client {
     /// use [`Client::get_and_touch`].
     ///
     /// # Errors
-    /// See [`Client::put_if`]: [`Error::Conflict`] without a value if the key was deleted.
-    /// [`Error::InvalidArgument`] unless `found` has exactly one plain value (identical siblings count as
-    /// one).
+    /// See [`Client::put_if`]: [`Error::Conflict`] without a value if the key is absent or was deleted.
+    /// [`Error::InvalidArgument`] if `found` has a CRDT or siblings that differ.
     pub async fn touch(&self, key: impl AsRef<[u8]>, found: &Found, ttl: Duration) -> Result<Written, Error> {
         let options = WriteOptions {
             ttl: Some(ttl),
@@ -110,6 +110,17 @@ impl Client {
         found: &Found,
         options: &WriteOptions,
     ) -> Result<Written, Error> {
+        if found.is_absent() {
+            let detail = Detail {
+                code: Code::AlreadyExists,
+                reason: "CONFLICT".to_owned(),
+                message: "the key has no value to renew".to_owned(),
+                node: String::new(),
+                attempts: 0,
+            };
+            let found = Box::new(There::new(found.clone(), Outcome::NotApplied, detail));
+            return Err(Error::Conflict { found });
+        }
         let is_only = |value: &&Bytes| found.typed.is_none() && found.values().all(|other| other == *value);
         let Some(value) = found.values().next().filter(is_only) else {
             let message = "only a key with exactly one plain value can be touched";

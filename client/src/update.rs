@@ -1,7 +1,7 @@
 //! CRDT updates. Increments, additions and removals commute, so concurrent updates merge without siblings.
 //! Paper: §4.4.
 
-use std::{marker::PhantomData, time::Duration};
+use std::{marker::PhantomData, sync::Once, time::Duration};
 
 use bytes::Bytes;
 use dynamo_proto::v1::{self, field_update::Operation as FieldOperation, update_request::Operation as Wire};
@@ -140,8 +140,13 @@ impl<Answer: sealed::Answer> Update<Answer> {
         self
     }
 
-    /// Sets the quorums, deadline and op id. [`WriteOptions::ttl`] is ignored; use [`Update::ttl`].
+    /// Sets the quorums, deadline and op id. [`WriteOptions::ttl`] is ignored, with a warning in the log;
+    /// use [`Update::ttl`].
     pub fn options(mut self, options: WriteOptions) -> Self {
+        static WARNING: Once = Once::new();
+        if options.ttl.is_some() {
+            WARNING.call_once(|| tracing::warn!("CRDT updates ignore WriteOptions::ttl; use Update::ttl"));
+        }
         self.options = options;
         self
     }

@@ -350,8 +350,10 @@ impl Membership {
         }
     }
 
-    /// Returns false if this node lost its state, has not received gossip from every member since, and a ring
-    /// transition is in progress.
+    /// Returns true if this node knows every ring for which its earlier incarnations may have confirmed
+    /// transition steps, or if no ring transition is in progress. A node that lost its transition state knows
+    /// these rings again once every member has responded to its gossip. While the result is false, a
+    /// recovering store does not count towards read quorums.
     pub(crate) fn remembers(&self) -> bool {
         let state = self.state.lock();
         let transition = state.view.as_ref().and_then(View::transition);

@@ -28,7 +28,8 @@ const ADDRESSES: [&str; 7] = [
     "_AUTHORITY_HOST",
     "_BASE_URL",
 ];
-/// Name suffixes of variables whose value becomes part of a URL.
+/// Name suffixes of the object store environment variables (region, account, tenant) whose value is inserted
+/// into a cloud endpoint URL. Such a value may contain only ASCII letters, digits, `-`, `_` and `.`.
 const WORDS: [&str; 5] = [
     "_REGION",
     "_ACCOUNT_NAME",

@@ -63,7 +63,10 @@ async fn touch_rewrites_the_value_only_if_it_is_unchanged() {
     assert!(absent.versions.is_empty() && absent.context.is_none());
     let ttl = Duration::from_mins(1);
     let refused = client.touch("key", &absent, ttl).await.unwrap_err();
-    assert!(matches!(refused, Error::InvalidArgument { .. }), "{refused}");
+    assert!(
+        matches!(&refused, Error::Conflict { found } if found.is_absent()),
+        "{refused}"
+    );
     client.put("key", "alice", &absent.context).await.unwrap();
     let found = client.find("key").await.unwrap();
     client.touch("key", &found, ttl).await.unwrap();

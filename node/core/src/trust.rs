@@ -219,11 +219,15 @@ impl Trust {
         !self.compared && (!peer_is_forgetful || self.has_waited(now_ms))
     }
 
-    /// Returns true if this node's gossip response must not count as confirmation of the requester's store.
-    /// `vouches` is true if this node's view still has the state that its earlier incarnations received.
+    /// Returns true if this node knows too little of the requester's history for its gossip response to
+    /// confirm that the requester's store was not wiped or rolled back. Any of these conditions is
+    /// sufficient:
     ///
-    /// A requester without a ring started empty. A node that is itself awaiting confirmation would know that
-    /// requester only from the requester's own announcements, and would later confirm it on that basis.
+    /// - This node's own store started empty and is still unconfirmed.
+    /// - This node's view has lost state that its earlier incarnations received (`vouches` is false).
+    /// - This node is itself awaiting confirmation (`waits`), and the requester started empty
+    ///   (`asker_has_ring` is false). This node would know the requester only from the requester's own
+    ///   announcements, and would later confirm the requester's store on that basis.
     pub fn is_forgetful(&self, vouches: bool, waits: bool, asker_has_ring: bool) -> bool {
         self.is_fresh() || !vouches || (waits && !asker_has_ring)
     }

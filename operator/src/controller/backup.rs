@@ -346,7 +346,7 @@ async fn last_words(
     {
         Err(kube::Error::Api(status)) if status.is_not_found() => Ok(String::new()),
         Err(error) if refused(&error) => {
-            tracing::warn!(pod, namespace, %error, "cannot read the backup result from the pod's log");
+            tracing::warn!(pod, namespace, %error, "the API server refused access to the backup pod's log, so the status lacks the backup's details; allow the operator to get pods/log");
             Ok(String::new())
         }
         log => log,

@@ -31,6 +31,10 @@ mod session_store {
 
     pub(super) async fn check_parallel_requests(sessions: &Client, id: &str) {
         let requests = || super::join_all((0..30).map(|_| current_user(sessions, id)));
+        for cookie in [String::new(), "x".repeat(5000)] {
+            assert_eq!(current_user(sessions, &cookie).await.unwrap(), None);
+            log_out(sessions, &cookie).await.unwrap();
+        }
         log_in(sessions, id, "alice").await.unwrap();
         for user in requests().await {
             assert_eq!(user.unwrap().as_deref(), Some("alice"));

@@ -59,7 +59,8 @@ impl Candidates {
     }
 }
 
-/// The pool of reachable, unused fallbacks, in ring order. Each fallback is handed out once.
+/// The reachable fallback nodes that a request has not used yet. Each fallback is handed out once. Selection
+/// is by zone first (see [`next`](Self::next)), and ring order breaks ties.
 #[derive(Debug, Clone)]
 pub(super) struct StandIns {
     unused: Vec<Candidate>,

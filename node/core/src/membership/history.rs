@@ -116,8 +116,9 @@ impl Announcer {
         }
     }
 
-    /// Raises `synced` in this node's own entry, if the value has grown and the interval has passed. Returns
-    /// true if the entry changed.
+    /// Publishes `synced`, the storage sequence number up to which the local store is durable, in this node's
+    /// gossip entry. Peers use the number to detect a rolled-back volume. Returns false and changes nothing
+    /// if the number has not grown or the announcement interval has not passed.
     ///
     /// `now_ms` is monotonic. `synced` must not cover writes that are not yet synced to disk.
     pub fn announce(&mut self, view: &mut View, synced: u64, now_ms: u64) -> bool {

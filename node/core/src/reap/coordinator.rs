@@ -342,7 +342,8 @@ impl ReapCoordinator {
             .collect()
     }
 
-    /// Returns the `Commit` request for a primary, or `None` if all its keys are already at the target.
+    /// Returns the `Commit` request for the records that the primary `member` has yet to remove or truncate
+    /// in this garbage collection round, or `None` if there are no such records.
     fn commit_of(&self, member: MemberId) -> Option<ReapEffect> {
         let open = self.keys.values().filter(|key| !key.at_target.contains(&member));
         let proposals: Vec<ReapProposal> = open.map(|key| key.proposal.clone()).collect();

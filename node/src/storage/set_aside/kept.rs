@@ -26,8 +26,9 @@ const STORES_MAX: usize = 3;
 const DISK_PARTS: u64 = 4;
 /// Maximum number of notes retained for automatically deleted stores.
 const DELETED_MAX: usize = 8;
-/// Maximum time between a quarantine request and the start that handles it. Kubernetes delays a restart by up
-/// to five minutes.
+/// Time window for finding the reason for a store that an older release quarantined: the last request's
+/// reason applies if the quarantine followed that request within this many milliseconds. The window allows
+/// for Kubernetes' restart backoff of up to five minutes. Quarantine requests themselves never expire.
 const RESTART_MS_MAX: u64 = 10 * 60 * 1000;
 
 /// A quarantined store, or the note that remains after its deletion.

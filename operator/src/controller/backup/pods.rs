@@ -44,7 +44,8 @@ pub struct Order<'a> {
     pub what: &'static str,
     /// The backup destination, or the backup to restore.
     pub place: &'a str,
-    /// The Secret with the credentials.
+    /// The Secret with the credentials for the backup's object store. Its keys become environment variables
+    /// of the pod. If `None`, the pod accesses the object store with its own cloud identity.
     pub credentials: Option<&'a Credentials>,
     /// Additional arguments.
     pub options: Vec<String>,

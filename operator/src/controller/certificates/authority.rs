@@ -160,11 +160,15 @@ impl Authority {
         Some(&self.current.pair).filter(|pair| !pair.key.is_empty())
     }
 
-    /// Advances the rotation by one phase if that is due.
+    /// Advances the CA rotation by at most one phase, and returns the phase that was entered.
     ///
-    /// - `spread`: all peers have loaded the `trusted` bundle and present certificates signed by `signer`.
-    /// - `waits_s`: the delay before the next CA starts signing, and the delay before the old CA is dropped.
-    /// - `another`: returns the CA that should replace the current one, if any.
+    /// 1. If no rotation is in progress and `another` returns a replacement CA, that CA is trusted
+    ///    immediately.
+    /// 2. The new CA starts signing once `spread` is true and `waits_s[0]` seconds have passed since phase 1.
+    /// 3. The old CA is dropped once `spread` is true and `waits_s[1]` seconds have passed since phase 2.
+    ///
+    /// `spread` is true if all peers have loaded the `trusted` bundle and present certificates signed by
+    /// `signer`.
     pub fn turn<E>(
         &mut self,
         spread: bool,

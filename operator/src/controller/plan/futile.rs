@@ -42,8 +42,9 @@ const HAS_NOT: [&str; 8] = [
 ];
 
 impl Planner<'_> {
-    /// Returns true if the member's pod has been unschedulable or not ready for at least `PATIENCE_S`, or for
-    /// an unknown time.
+    /// Returns true if at least `PATIENCE_S` has passed since the member's pod became unschedulable or, for
+    /// any other pod, since its readiness last changed. Also returns true if that time is unknown or there is
+    /// no pod. The caller must check that the pod is not ready.
     fn waits_long(&self, member: &MemberView) -> bool {
         let since = member
             .pod

@@ -63,7 +63,8 @@ impl Planner<'_> {
             0 => "every partition keeps its quorum".to_owned(),
             lost if needed == self.ring.map_or(0, |ring| ring.ring().factor()) => {
                 format!(
-                    "{lost} partitions lose their quorum until the pod is back, because a request needs all replicas"
+                    "{lost} partitions lose their quorum until the pod is back, because the read or write \
+                     quorum equals replication.factor"
                 )
             }
             _ => return None,

@@ -63,7 +63,7 @@ pub(super) async fn cancel(
     };
     let json = json!({ "cancelled": true, "backup": told.backup, "copies_removed": records });
     output.print(&json, |_| {
-        format!("the restore of {backup} is cancelled, and the copies of {records} records are removed")
+        format!("the restore of {backup} is cancelled, and {records} restored replicas are removed")
     })?;
     Ok(ExitCode::SUCCESS)
 }
