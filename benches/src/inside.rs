@@ -108,7 +108,7 @@ impl Job {
             .stderr(Stdio::inherit())
             .kill_on_drop(true)
             .output();
-        let output = child.await.context("cannot start drive-rocks")?;
+        let output = child.await.context("cannot start drive-store")?;
         ensure!(
             output.status.success(),
             "drive-store ended with {}",

@@ -254,6 +254,8 @@ async fn asked(peer: SocketAddr, messages: &[peer::ReplicaRequests]) -> Vec<peer
 async fn early_write_is_discarded_when_the_next_ring_omits_the_receiver() {
     let mut cluster = Cluster::start(Shape::quick(5, 0).with_first(3)).await;
     cluster.accepted(0, put("key", "value", &Bytes::new())).await;
+    // The quorum may have been met without node 0.
+    cluster.equal("", "key").await;
     let header = |to, newest| {
         Some(peer::Header {
             ring_epoch: 1,
