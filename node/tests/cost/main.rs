@@ -52,8 +52,8 @@ const COSTS: &[Cost] = &[
     ("changes written",           [     7,      4,      0],   0),
     ("log bytes",                 [  3534,   3402,      0],   0),
     ("log syncs",                 [     3,      3,      0],   0),
-    ("allocations",               [   163,    163,     70],   1),
-    ("bytes allocated",           [ 59831,  62732,  24261], 200),
+    ("allocations",               [   164,    162,     71],   1),
+    ("bytes allocated",           [ 61143,  63572,  25573], 200),
 ];
 
 /// A row of [`COSTS`]: the figure's name, its values (put of a new key, overwriting put with a context, get),

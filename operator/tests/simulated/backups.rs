@@ -545,7 +545,7 @@ async fn clients_are_blocked_until_all_members_acknowledge_cancelled_restore() {
     world.rounds(&operator, 2).await;
     let status = world.status("demo").await;
     assert!(
-        message(&status, "Restored").contains("pod demo-restore is ending"),
+        message(&status, "Restored").contains("pod demo-restore is terminating"),
         "{status:#?}"
     );
     assert_eq!(called_off(&operator), 0, "its pod could begin again");
