@@ -1,13 +1,13 @@
 //! Recovery of a store that has lost writes. Paper: none (§4.6 and §4.7 trust a returning store).
 //!
 //! A store is *suspect* when it has lost acknowledged writes: it was wiped, or peers know of later synced
-//! writes than it has. A suspect store accepts writes immediately. But until a partition is *whole* (fully
-//! recovered), its replica does not count towards read quorums, is not a source for other replicas, and
-//! cannot agree to tombstone garbage collection. A partition is whole once the store has pulled it from
-//! enough other primaries that any W replicas that acknowledged a write include at least one of them.
+//! writes than it has. A suspect store accepts writes immediately. Until a partition is *recovered* (`whole`
+//! in identifiers), its replica does not count towards read quorums, is not a source for other replicas, and
+//! cannot agree to tombstone garbage collection. A partition is recovered once the store has pulled it from
+//! so many other primaries that they overlap with every possible write quorum.
 //!
 //! ```text
-//!   start ── longest request deadline ──▶ pull-only exchanges ──▶ whole after min(N - 1, N - W + 1) sources
+//!   start ── longest request deadline ──▶ pull-only exchanges ──▶ recovered after min(N-1, N-W+1) sources
 //!            a request that counted an    with primaries that are
 //!            ack from the lost disk may   not suspect themselves
 //!            still be in flight
@@ -17,11 +17,11 @@
 //! before the peer receives a write that the lost disk has already acknowledged. That write would then exist
 //! on only one replica, which a read quorum may not include.
 //!
-//! If too few other primaries are whole, suspect stores would wait for each other forever. There are two ways
-//! out of this deadlock:
+//! If too few other primaries are intact, suspect stores would wait for each other forever. There are two
+//! ways out of this deadlock:
 //!
 //! - All replicas are *older* stores: their volumes were rolled back, each to a different time, and none was
-//!   wiped. No better data exists, so each store merges the data of all others and is then whole.
+//!   wiped. No better data exists, so each store merges the data of all others and is then recovered.
 //! - An administrator [accepts](Recovery::accept) that writes may be lost. Each store then merges the data of
 //!   the primaries that respond.
 //!
@@ -62,17 +62,17 @@ const SILENCE_MS_MAX: u64 = 600_000;
 /// The recovery state of a suspect store: the sources that each partition has been pulled from and still
 /// needs. Times are monotonic, in milliseconds.
 ///
-/// Exists from the moment that a store is found to be suspect until it [is whole](Self::is_whole) and [may be
-/// trusted](crate::transition::Transition::may_be_trusted). Whenever [`ended`](Self::ended) returns true, the
-/// caller syncs the store and then persists this state. The state applies to one data loss only: a store that
-/// loses writes *again* starts over and ignores the persisted state.
+/// Exists from the moment that a store is found to be suspect until it [is recovered](Self::is_whole) and
+/// [may be trusted](crate::transition::Transition::may_be_trusted). Whenever [`ended`](Self::ended) returns
+/// true, the caller syncs the store and then persists this state. The state applies to one data loss only: a
+/// store that loses writes *again* starts over and ignores the persisted state.
 #[derive(Debug)]
 pub struct Recovery {
     earliest_ms: u64,
     /// Partition count of the ring that the partition IDs refer to; 0 if there is no ring yet.
     ring_partitions: u32,
     partitions: BTreeMap<PartitionId, PartitionRecovery>,
-    /// False until the first placement is set. Until then the store is not considered whole.
+    /// False until the first placement is set. Until then the store does not count as recovered.
     placed: bool,
     running: BTreeSet<PartitionId>,
     /// The restore that is filling the store. While this is set, nothing is pulled and the store is not
@@ -240,8 +240,8 @@ impl Recovery {
                 self.answered.extend(others);
             }
             kept.others = others;
-            // Data that a restore supplies cannot come from other members, so the partition is not whole even
-            // if it needs no sources.
+            // Data that a restore supplies cannot come from other members, so the partition is not recovered
+            // even if it needs no sources.
             if self.restore.is_none() && !self.is_undecided() {
                 kept.settle();
                 // A member that recovery was waiting for may have been declared dead.
@@ -492,7 +492,7 @@ impl Recovery {
 
     /// Encodes the state that must survive a restart. Format version 1 is a checksummed frame around:
     /// ```text
-    /// varint   number of partitions, then for each, ascending: varint id, 1 byte whole,
+    /// varint   number of partitions, then for each, ascending: varint id, 1 byte recovered flag,
     ///          varint number of sources pulled from, then their length-prefixed ids, ascending
     /// varint   partition count of the ring that the ids refer to
     /// varint   id of the restore that fills the store; 1 byte: whether it has finished, or 2 for no restore
@@ -616,8 +616,8 @@ impl PartitionRecovery {
         others.all(|member| self.pulled.contains(member) || self.merged.get(member) == Some(&true))
     }
 
-    /// Marks the partition as whole once enough sources have been pulled from. This is never undone, because
-    /// the pulled data remains in the store.
+    /// Marks the partition as recovered once it has been pulled from enough sources. This is never undone,
+    /// because the pulled data remains in the store.
     fn settle(&mut self) {
         self.whole |= self.pulled.len() >= self.needed;
     }
