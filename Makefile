@@ -11,7 +11,7 @@ FLAGS = $(if $(NODES),--nodes $(NODES)) $(if $(ZONES),--zones $(ZONES)) $(if $(N
 	$(if $(DURABILITY),--durability $(DURABILITY)) $(if $(PORT),--port-base $(PORT)) $(if $(TLS),--tls)
 
 .DEFAULT_GOAL := help
-.PHONY: help build run tour bench bench-lite profile test test-unit test-clients test-processes test-api test-e2e test-monitoring test-mutants test-outside soak sim lint docs crates images kube-up kube-down crds protos clean
+.PHONY: help build run tour bench bench-lite profile test test-unit test-clients test-processes test-api test-e2e test-monitoring test-mutants test-outside soak sim lint advisories docs crates images kube-up kube-down crds protos clean
 # Run one recipe at a time, because each already uses all cores.
 .NOTPARALLEL:
 
@@ -75,8 +75,12 @@ soak: ## run soak tests with history checks: MINUTES=30 of faults, CHANGES=40 re
 sim: ## run the simulator on new seeds for MINUTES=10; prints any failing seed and its run
 	@scripts/start dynamo-sim --minutes $(or $(MINUTES),10)
 
-lint: ## check formatting, clippy and the manual; with cargo-deny installed, also licences, bans and sources
+lint: ## check formatting, clippy, the manual, the workflows, and the licences and sources of crates
 	@scripts/test lint
+
+advisories: ## check the Rust dependencies against the RustSec advisory database; needs access to GitHub
+	@scripts/setup lint
+	@"$(CACHE)/tools/cargo-deny/bin/cargo-deny" --workspace check advisories
 
 docs: ## build the manual as a searchable site in the cache, and check its links
 	@scripts/docs

@@ -22,6 +22,9 @@ KIND=$ROOT/e2e/kind
 NEXTEST=$CACHE/tools/nextest/bin/cargo-nextest
 # Installed by `scripts/setup docs`.
 MDBOOK=$CACHE/tools/mdbook/bin/mdbook
+# Installed by `scripts/setup lint`.
+CARGO_DENY=$CACHE/tools/cargo-deny/bin/cargo-deny
+ACTIONLINT=$CACHE/tools/actionlint/bin/actionlint
 # The environment of test builds. They share intermediate artifacts with other builds but have their own
 # target directory, so that they do not overwrite the binaries of scripts/build.
 TEST_BUILD_ENV=(env "CARGO_BUILD_BUILD_DIR=$CARGO_TARGET_DIR" "CARGO_TARGET_DIR=$CARGO_TARGET_DIR/tests")

@@ -1,0 +1,36 @@
+# See "Continuous integration" in docs/testing.md.
+name: CI
+
+on:
+  pull_request:
+  # Runs on main also fill the cache that pull requests restore.
+  push:
+    branches: [main]
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ci-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    # Debian 12, because the tests copy locally built binaries into Debian 12 images, and Ubuntu's glibc is
+    # newer. Network namespaces and kind need the privileges. Docker's data directory needs a volume.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --cgroupns=host
+      volumes: [/cache]
+    env:
+      DYNAMO_CACHE: /cache
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      # Selects the private engine of e2e/kind/engine. A cluster on the runner's engine would listen on a
+      # loopback address that this container cannot reach.
+      - run: DOCKER_HOST=unix:///run/dynamo-kind/docker.sock make test

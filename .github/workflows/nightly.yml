@@ -1,0 +1,42 @@
+# See "Continuous integration" in docs/testing.md.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: nightly
+
+jobs:
+  soak:
+    runs-on: ubuntu-24.04
+    # The maximum for a GitHub-hosted runner.
+    timeout-minutes: 360
+    # ci.yml explains the container and DOCKER_HOST.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --cgroupns=host
+      volumes: [/cache]
+    env:
+      DYNAMO_CACHE: /cache
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - run: DOCKER_HOST=unix:///run/dynamo-kind/docker.sock make soak
+
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: make advisories
