@@ -26,7 +26,6 @@ runs:
         path: |
           /usr/local/cargo/registry/index
           /usr/local/cargo/registry/cache
-          /root/.m2/repository
           /cache/tools
           /cache/rocksdb
           /cache/kube/????????????????
