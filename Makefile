@@ -80,7 +80,7 @@ lint: ## check formatting, clippy, the manual, the workflows, and the licences a
 
 advisories: ## check the Rust dependencies against the RustSec advisory database; needs access to GitHub
 	@scripts/setup lint
-	@"$(CACHE)/tools/cargo-deny/bin/cargo-deny" --workspace check advisories
+	@"$(CACHE)/tools/bin/cargo-deny" --workspace check advisories
 
 docs: ## build the manual as a searchable site in the cache, and check its links
 	@scripts/docs

@@ -18,13 +18,8 @@ PROFILE=release
 [[ ${ROCKSDB_COMPILE:-} != 1 ]] || PROFILE=dist
 BIN_DIR=$CARGO_TARGET_DIR/$PROFILE
 KIND=$ROOT/e2e/kind
-# Installed by `scripts/setup test`.
-NEXTEST=$CACHE/tools/nextest/bin/cargo-nextest
-# Installed by `scripts/setup docs`.
-MDBOOK=$CACHE/tools/mdbook/bin/mdbook
-# Installed by `scripts/setup lint`.
-CARGO_DENY=$CACHE/tools/cargo-deny/bin/cargo-deny
-ACTIONLINT=$CACHE/tools/actionlint/bin/actionlint
+# The pinned tools that scripts/tools has installed.
+TOOLS=$CACHE/tools/bin
 # The environment of test builds. They share intermediate artifacts with other builds but have their own
 # target directory, so that they do not overwrite the binaries of scripts/build.
 TEST_BUILD_ENV=(env "CARGO_BUILD_BUILD_DIR=$CARGO_TARGET_DIR" "CARGO_TARGET_DIR=$CARGO_TARGET_DIR/tests")
