@@ -83,7 +83,7 @@ macro_rules! mutants {
 mutants! {
     MergedContextReply: classic::crashes 1, ["I4"];
     AckBeforeSync: classic::crashes 1, ["I6", "I1"];
-    HintCountedTwice: classic::crashes 1, ["I6", "I1"];
+    HintCountedTwice: classic::majority_down 1, ["I6", "I1"];
     ForgetHintsOnRestart: classic::hints_are_only_copy 1, ["I1", "I9"];
     HintDeletedEarly: classic::crashes 1, ["I9", "I1"];
     OneWayExchange: classic::no_hints 1, ["I13"];
@@ -117,7 +117,7 @@ mutants! {
     RestartDropsHistory: regressions::rollback_and_restart 1, ["I15", "I13"];
     LaterGenerationHidesLoss: regressions::rollback_and_restart 4, ["I15", "I13"];
     SlowClockHidesItsWrite: regressions::last_write_wins 1, ["I17"];
-    ProbeOmitsFormats: regressions::cloned_volumes 1, ["I1", "store was suspect"];
+    ProbeOmitsFormats: regressions::cloned_volumes 1, ["I15", "I1", "store was suspect"];
     TreeKeepsDamagedRecord: regressions::corrupt_record 1, ["I13"];
     RemovedMemberKeepsHints: regressions::dead_member_rejoins 1, ["I7"];
     RestartHidesEmptiedDisk: plans::wiped_and_killed 1, ["I15"];
