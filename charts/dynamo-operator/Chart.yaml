@@ -5,16 +5,12 @@ type: application
 version: 0.1.0
 appVersion: 0.1.0
 kubeVersion: ">=1.30.0-0"
-home: https://dynamo.rs
-sources:
-  - https://dynamo.rs
 keywords:
   - dynamo
   - key-value
   - operator
 maintainers:
   - name: The Dynamo for Kubernetes authors
-    url: https://dynamo.rs
 annotations:
   artifacthub.io/license: Apache-2.0
   artifacthub.io/operator: "true"

@@ -5,7 +5,6 @@
   <version>0.1.0</version>
   <packaging>pom</packaging>
   <description>The Java client of Dynamo for Kubernetes</description>
-  <url>https://dynamo.rs</url>
   <licenses>
     <license><name>Apache-2.0</name><url>https://www.apache.org/licenses/LICENSE-2.0</url></license>
   </licenses>
