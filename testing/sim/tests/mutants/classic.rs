@@ -27,6 +27,17 @@ pub(crate) fn crashes(seed: u64) -> Job {
     )
 }
 
+/// Two of five nodes are down, so writes to some keys need a fallback to meet their quorum.
+pub(crate) fn sloppy_quorum(seed: u64) -> Job {
+    job(
+        &Knobs {
+            safety_ms: 4500,
+            ..cluster(seed)
+        },
+        &[(500, Fault::Kill(0, 4000)), (500, Fault::Kill(1, 4000))],
+    )
+}
+
 pub(crate) fn hints_are_only_copy(seed: u64) -> Job {
     let knobs = Knobs {
         n: 1,

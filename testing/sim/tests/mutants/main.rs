@@ -83,7 +83,7 @@ macro_rules! mutants {
 mutants! {
     MergedContextReply: classic::crashes 1, ["I4"];
     AckBeforeSync: classic::crashes 1, ["I6", "I1"];
-    HintCountedTwice: classic::majority_down 1, ["I6", "I1"];
+    HintCountedTwice: classic::sloppy_quorum 1, ["I6", "I1"];
     ForgetHintsOnRestart: classic::hints_are_only_copy 1, ["I1", "I9"];
     HintDeletedEarly: classic::crashes 1, ["I9", "I1"];
     OneWayExchange: classic::no_hints 1, ["I13"];
