@@ -24,6 +24,7 @@ LABEL org.opencontainers.image.title="dynamo-node" \
       org.opencontainers.image.licenses="Apache-2.0" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
+COPY dist/doc/ /usr/share/doc/dynamo/
 COPY dist/dynamo-node /usr/local/bin/dynamo-node
 # The prebuilt RocksDB library, unless RocksDB is compiled into the binary.
 COPY dist/lib/ /usr/lib/
@@ -40,6 +41,7 @@ LABEL org.opencontainers.image.title="dynamo-operator" \
       org.opencontainers.image.licenses="Apache-2.0" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
+COPY dist/doc/ /usr/share/doc/dynamo/
 COPY dist/dynamo-operator /usr/local/bin/dynamo-operator
 USER 65532:65532
 ENTRYPOINT ["/usr/local/bin/dynamo-operator"]
@@ -52,6 +54,7 @@ LABEL org.opencontainers.image.title="dynamoctl" \
       org.opencontainers.image.licenses="Apache-2.0" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
+COPY dist/doc/ /usr/share/doc/dynamo/
 COPY dist/dynamoctl /usr/local/bin/dynamoctl
 USER 65532:65532
 ENTRYPOINT ["/usr/local/bin/dynamoctl"]
@@ -64,6 +67,7 @@ LABEL org.opencontainers.image.title="dynamo-local" \
       org.opencontainers.image.licenses="Apache-2.0" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
+COPY dist/doc/ /usr/share/doc/dynamo/
 COPY dist/dynamo-local dist/dynamo-node dist/dynamoctl /usr/local/bin/
 COPY dist/lib/ /usr/lib/
 USER 65532:65532

@@ -11,13 +11,13 @@ FLAGS = $(if $(NODES),--nodes $(NODES)) $(if $(ZONES),--zones $(ZONES)) $(if $(N
 	$(if $(DURABILITY),--durability $(DURABILITY)) $(if $(PORT),--port-base $(PORT)) $(if $(TLS),--tls)
 
 .DEFAULT_GOAL := help
-.PHONY: help build run tour bench bench-lite profile test test-unit test-clients test-processes test-api test-e2e test-monitoring test-mutants test-outside soak sim lint advisories docs crates images kube-up kube-down crds protos clean
+.PHONY: help build run tour bench bench-lite profile test test-unit test-clients test-processes test-api test-e2e test-monitoring test-mutants test-outside soak sim lint advisories docs crates images release release-build release-publish compat test-release kube-up kube-down crds protos clean
 # Run one recipe at a time, because each already uses all cores.
 .NOTPARALLEL:
 
 help: ## print this list
 	@echo 'make TARGET [VARIABLE=VALUE...]'; echo
-	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "  %-15s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "  %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 	@echo
 	@echo 'Variables of run, tour and bench-lite, with their defaults: NODES=6 ZONES=3 N=3 R= W= PARTITIONS=256 PORT=7700'
 	@echo 'DURABILITY=every (or interval, one-of-n, buffered). TLS=1 enables TLS and restricts access to you.'
@@ -60,6 +60,9 @@ test-api: ## test the operator against a real kube-apiserver
 test-e2e: ## test installation, scaling, outages, drains, access and backups on a kind cluster
 	@scripts/test e2e
 
+test-release: ## test an optimized release against a local registry, and install it on a kind cluster
+	@scripts/test release
+
 test-monitoring: ## test the chart's alerts with recorded outages; builds Prometheus' promtool once
 	@scripts/monitoring
 
@@ -90,6 +93,20 @@ crates: ## package dynamoctl and its crates as an archive for `cargo install`
 
 images: ## build optimized container images of the node, operator, dynamoctl and dynamo-local
 	@scripts/images
+
+release: ## build, push and sign a release: REGISTRY=HOST/PATH; QUICK=1 skips optimization (docs/release.md)
+	@scripts/release-publish --check
+	@scripts/release-build
+	@scripts/release-publish
+
+release-build: ## first half of release: build the binaries and images for this machine's architecture
+	@scripts/release-build
+
+release-publish: ## second half of release: publish the builds of all architectures to REGISTRY
+	@scripts/release-publish
+
+compat: ## check the APIs of the clients and the .proto files against the last release
+	@scripts/compat
 
 kube-up: ## create a three-zone kind cluster with the operator installed
 	@scripts/kube-up

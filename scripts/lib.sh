@@ -17,6 +17,8 @@ HOST=$(rustc -vV 2>/dev/null | sed -n 's/^host: //p') || true
 PROFILE=release
 [[ ${ROCKSDB_COMPILE:-} != 1 ]] || PROFILE=dist
 BIN_DIR=$CARGO_TARGET_DIR/$PROFILE
+# The binaries that users receive. Each is also the name of its package and of an image.
+RELEASE_BINARIES=(dynamo-node dynamo-operator dynamoctl dynamo-local)
 KIND=$ROOT/e2e/kind
 # The pinned tools that scripts/tools has installed.
 TOOLS=$CACHE/tools/bin
@@ -46,9 +48,9 @@ version() { sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"/\1/p' Ca
 # would reuse artifacts built from another checkout. The workspace's crates are therefore cleaned when the
 # checkout changes.
 claim_target() {
-    local owner=$CARGO_TARGET_DIR/checkout
+    local owner=$BIN_DIR/checkout
     [[ -d $BIN_DIR && $(cat "$owner" 2>/dev/null) != "$ROOT" ]] && cargo clean --quiet --profile "$PROFILE" --workspace
-    mkdir -p "$CARGO_TARGET_DIR"
+    mkdir -p "$BIN_DIR"
     echo "$ROOT" >"$owner"
 }
 
@@ -65,6 +67,16 @@ run_group() {
     wait "$GROUP" || status=$?
     GROUP=
     return "$status"
+}
+
+# run_quietly COMMAND...: like run_group, but shows the output only if the command fails, and then exits.
+run_quietly() {
+    local output status=0
+    output=$(mktemp)
+    run_group "$@" >"$output" 2>&1 || status=$?
+    ((status == 0)) || cat "$output" >&2
+    rm -f "$output"
+    ((status == 0)) || die "command failed: $*"
 }
 
 # stop_group [SECONDS]: sends SIGTERM to the group started by run_group, if any, and SIGKILL after SECONDS.

@@ -34,3 +34,20 @@ jobs:
       # Selects the private engine of e2e/kind/engine. A cluster on the runner's engine would listen on a
       # loopback address that this container cannot reach.
       - run: DOCKER_HOST=unix:///run/dynamo-kind/docker.sock make test
+
+  compat:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container:
+      image: rust:1.95-bookworm
+      volumes: [/cache]
+    env:
+      DYNAMO_CACHE: /cache
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          # The check needs the last released commit.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - run: make compat

@@ -9,7 +9,7 @@ CACHE=${DYNAMO_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/dynamo-kubernetes}
 KUBE_CACHE=$CACHE/kube
 BIN=$KUBE_CACHE/bin # symlink to the current set of tools
 
-# shellcheck disable=SC2034 # used by node-image
+# shellcheck disable=SC2034 # used by node-image and registry
 BASE_IMAGE=dynamo-base:debian12
 
 log() { printf '%s: %s\n' "${0##*/}" "$*" >&2; }
@@ -140,6 +140,7 @@ require_cluster() {
     [[ -s $KUBECONFIG && -n $(list_nodes "$1") ]] || die "cluster '$1' not found; create it with $SCRIPT_DIR/up $1"
 }
 
+registry_container() { echo "$1-registry"; }
 list_nodes() { docker ps -a --filter "label=$CLUSTER_LABEL=$1" --format '{{.Names}}' | sort; }
 
 # Prints one line per Kubernetes node: name, address, pod CIDR, zone (or -).
