@@ -11,7 +11,7 @@ use tokio::{
 
 /// glibc's allocator takes its slow path for allocations above one kilobyte, which includes every record.
 /// jemalloc takes minutes to compile, so only performance builds (profile `dist`) use it.
-#[cfg(feature = "jemalloc")]
+#[cfg(all(feature = "jemalloc", target_os = "linux"))]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

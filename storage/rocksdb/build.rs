@@ -35,7 +35,26 @@ fn main() -> Result<(), Box<dyn Error>> {
         "its own release".to_owned()
     };
     println!("cargo:rustc-env=DYNAMO_ROCKSDB_BUILD={version}, {build}");
-    link_overrides("without_disk", &[])
+    // `cfg!` would describe the host of this script, not the target.
+    let os = env::var("CARGO_CFG_TARGET_OS")?;
+    match (os.as_str(), env::var("CARGO_CFG_TARGET_ENV")?.as_str()) {
+        ("linux", "gnu") => link_overrides("without_disk", &[]),
+        ("macos", _) => require_full_fsync(),
+        _ => Ok(()),
+    }
+}
+
+/// Fails unless RocksDB is compiled to sync with `F_FULLFSYNC`. With plain `fsync`, macOS can lose
+/// acknowledged writes in a power failure. `.cargo/config.toml` sets the flag, but Cargo reads that file only
+/// when it runs inside the checkout.
+fn require_full_fsync() -> Result<(), Box<dyn Error>> {
+    const FLAG: &str = "-DHAVE_FULLFSYNC";
+    let variable = format!("CXXFLAGS_{}", env::var("TARGET")?);
+    println!("cargo:rerun-if-env-changed={variable}");
+    if env::var(&variable).is_ok_and(|flags| flags.contains(FLAG)) {
+        return Ok(());
+    }
+    Err(format!("RocksDB needs {FLAG} in {variable} for durable writes; run cargo in the checkout").into())
 }
 
 /// Compiles and links a C file whose functions override functions that RocksDB calls.

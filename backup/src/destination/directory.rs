@@ -20,7 +20,15 @@ pub(super) fn open(address: &str, access: Access) -> Result<Arc<dyn ObjectStore>
     let path = PathBuf::from(address);
     let failed = |error: &dyn std::fmt::Display| Error::new(Kind::Other, format!("{address}: {error}"));
     if access.create {
-        let read = |file| std::fs::read_to_string(file).unwrap_or_default();
+        // Other systems have no `/proc/self/mounts`, so every entry of `/etc/fstab` would seem unmounted.
+        // Only missing directories below `MOUNT_ROOTS` are detected there.
+        let read = |file| {
+            if cfg!(target_os = "linux") {
+                std::fs::read_to_string(file).unwrap_or_default()
+            } else {
+                String::new()
+            }
+        };
         let absolute = std::path::absolute(&path).map_err(|error| failed(&error))?;
         // Skip the mount check if the directory already contains backups.
         if !absolute.join("backups").is_dir()

@@ -59,6 +59,7 @@ mod bench;
 ///
 /// The signal handlers are installed by this call, not on the first poll, because by then there may already
 /// be something to clean up.
+#[cfg(unix)]
 fn interrupted(attempted: &str) -> impl Future<Output = Failure> {
     use tokio::signal::unix::{SignalKind, signal};
     let wait = |kind| {
@@ -84,6 +85,20 @@ fn interrupted(attempted: &str) -> impl Future<Output = Failure> {
             () = terminate => 143,
         };
         Failure::new(attempted, "it was interrupted").with_code(code)
+    }
+}
+
+/// Returns a future that resolves to a failure on Ctrl-C. This call installs the handler.
+#[cfg(windows)]
+fn interrupted(attempted: &str) -> impl Future<Output = Failure> {
+    let ctrl_c = tokio::signal::windows::ctrl_c();
+    async move {
+        match ctrl_c {
+            Ok(mut ctrl_c) => drop(ctrl_c.recv().await),
+            // Without a handler, Ctrl-C terminates the process as usual.
+            Err(_) => std::future::pending().await,
+        }
+        Failure::new(attempted, "it was interrupted").with_code(130)
     }
 }
 

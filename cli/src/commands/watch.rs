@@ -1,10 +1,9 @@
 //! The `watch` command, which streams changes of a key or prefix.
 
-use std::{io, os::fd::AsFd as _, time::Duration};
+use std::time::Duration;
 
 use dynamo_client::{Change, Found, Heard, Watch};
 use serde_json::{Value, json};
-use tokio::{io::Interest, net::unix::pipe::Sender};
 
 use super::kv::found_json;
 use crate::{
@@ -99,7 +98,12 @@ fn connection_warning(coverage: Heard) -> Option<String> {
 
 /// Resolves when the reader closes the standard output pipe, as `head` does. Otherwise the command would only
 /// notice on the next change, which may be far off.
+#[cfg(target_os = "linux")]
 async fn wait_for_reader_close() {
+    use std::{io, os::fd::AsFd as _};
+
+    use tokio::{io::Interest, net::unix::pipe::Sender};
+
     let stdout = io::stdout().as_fd().try_clone_to_owned();
     // The unchecked constructor leaves the descriptor in blocking mode. It fails for a regular file, which
     // cannot be polled and has no reader to wait for.
@@ -107,6 +111,13 @@ async fn wait_for_reader_close() {
         return std::future::pending().await;
     };
     let _ = stdout.ready(Interest::ERROR).await;
+}
+
+/// Never resolves, because only Linux reports a closed pipe as an error event. The command ends when it fails
+/// to print the next change.
+#[cfg(not(target_os = "linux"))]
+async fn wait_for_reader_close() {
+    std::future::pending::<()>().await;
 }
 
 fn print(key: &[u8], found: &Found, output: Output) -> Result<(), Failure> {

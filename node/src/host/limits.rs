@@ -7,6 +7,9 @@ use crate::config::LimitsConfig;
 /// The number of equal shares of the file descriptor limit: one for each of the two stores and four ports,
 /// and two for everything else, such as outgoing peer connections.
 const SHARES: u64 = 8;
+/// `OPEN_MAX` of macOS. The hard limit there is usually unlimited, which is not a valid soft limit: see
+/// COMPATIBILITY in setrlimit(2).
+const MACOS_OPEN_MAX: u64 = 10_240;
 
 /// Lowers the per-port connection limit to at most an eighth of the process's file descriptor limit, because
 /// a store fails if connections leave it no descriptor to open a file.
@@ -34,12 +37,15 @@ pub(super) fn descriptor_share() -> usize {
 /// start with a soft limit of 1,024 and a hard limit a thousand times higher.
 fn raise_open_file_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit {
-        current: limit.maximum,
-        ..limit
+    let current = if cfg!(target_os = "macos") {
+        let wanted = limit.current.unwrap_or_default().max(MACOS_OPEN_MAX);
+        Some(wanted.min(limit.maximum.unwrap_or(u64::MAX)))
+    } else {
+        limit.maximum
     };
+    let raised = Rlimit { current, ..limit };
     let effective_limit = match setrlimit(Resource::Nofile, raised) {
-        Ok(()) => limit.maximum,
+        Ok(()) => raised.current,
         Err(error) => {
             tracing::warn!(%error, "cannot raise the limit of open files");
             limit.current
@@ -52,6 +58,7 @@ fn raise_open_file_limit() -> u64 {
 mod tests {
     use super::*;
 
+    #[cfg(target_os = "linux")]
     #[test]
     fn open_file_limit_is_raised_to_the_hard_limit() {
         let limit = getrlimit(Resource::Nofile);

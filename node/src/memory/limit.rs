@@ -28,15 +28,22 @@ impl MemoryLimit {
     }
 }
 
-/// Returns the memory limit that cgroups impose on this process, in bytes.
+/// Returns the memory limit that cgroups impose on this process, in bytes. Only Linux has cgroups.
 pub(crate) fn cgroup_limit() -> Option<usize> {
+    if cfg!(not(target_os = "linux")) {
+        return None;
+    }
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     // cgroup v1 reports "no limit" as a huge number.
     smallest_limit(&groups, Path::new("/sys/fs/cgroup"))
         .filter(|limit| machine_bytes().is_none_or(|machine| *limit <= machine))
 }
 
+/// Returns the machine's memory in bytes. Returns `None` on systems other than Linux.
 fn machine_bytes() -> Option<usize> {
+    if cfg!(not(target_os = "linux")) {
+        return None;
+    }
     parse_mem_total(&fs::read_to_string("/proc/meminfo").ok()?)
 }
 

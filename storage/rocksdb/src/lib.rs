@@ -7,6 +7,7 @@ pub use rocksdb::*;
 pub const BUILD: &str = env!("DYNAMO_ROCKSDB_BUILD");
 
 // SAFETY: both are defined in `without_disk.c`, take no arguments, and access only a thread-local variable.
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
 unsafe extern "C" {
     safe fn dynamo_avoid_disk();
     safe fn dynamo_needed_disk() -> bool;
@@ -14,6 +15,7 @@ unsafe extern "C" {
 
 /// Looks up a key in RocksDB's memory and the kernel's page cache only. Returns `None` if the lookup needs
 /// disk I/O.
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
 pub fn get_without_disk<'a>(
     db: &'a DB,
     family: &ColumnFamily,
@@ -23,4 +25,16 @@ pub fn get_without_disk<'a>(
     dynamo_avoid_disk();
     let result = db.get_pinned_cf_opt(family, key, options);
     (!dynamo_needed_disk()).then_some(result)
+}
+
+/// Returns `None`, because only Linux with glibc supports a lookup that is restricted to the page cache. The
+/// caller repeats the lookup on a thread that may block.
+#[cfg(not(all(target_os = "linux", target_env = "gnu")))]
+pub fn get_without_disk<'a>(
+    _db: &'a DB,
+    _family: &ColumnFamily,
+    _key: &[u8],
+    _options: &ReadOptions,
+) -> Option<Result<Option<DBPinnableSlice<'a>>, Error>> {
+    None
 }

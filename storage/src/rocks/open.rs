@@ -3,7 +3,6 @@
 
 use std::{
     fs, io,
-    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
@@ -141,11 +140,8 @@ pub(super) fn directory_error(path: &Path, error: &io::Error) -> OpenError {
     }
 }
 
-/// The uid of the `nobody` user, reported if the process's uid is unavailable.
-const UNKNOWN_USER: u32 = 65_534;
-
 fn permission_error(path: PathBuf, reason: String) -> OpenError {
-    let user = fs::metadata("/proc/self").map_or(UNKNOWN_USER, |process| process.uid());
+    let user = rustix::process::geteuid().as_raw();
     OpenError::Permission { path, reason, user }
 }
 

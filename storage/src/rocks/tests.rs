@@ -295,6 +295,7 @@ fn flushed_records_stay_in_the_block_cache() {
 }
 
 /// Also fails if RocksDB reads through functions that `without_disk.c` does not override.
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[test]
 fn nonblocking_read_uses_the_page_cache_and_never_the_disk() {
     const KEYS: u32 = 64;

@@ -1,12 +1,18 @@
 //! The destination of an export. An existing file is replaced only once the new contents are complete.
 
+#[cfg(windows)]
+use std::os::windows::io::AsHandle as _;
+#[cfg(unix)]
 use std::{
-    fs::{self, File, Metadata, OpenOptions, Permissions},
-    io::{self, BufWriter, IntoInnerError, Seek as _, Write},
+    fs::Permissions,
     os::{
         fd::AsFd as _,
         unix::fs::{MetadataExt as _, PermissionsExt as _, fchown},
     },
+};
+use std::{
+    fs::{self, File, Metadata, OpenOptions},
+    io::{self, BufWriter, IntoInnerError, Seek as _, Write},
     path::{Path, PathBuf},
 };
 
@@ -15,6 +21,7 @@ use tempfile::{Builder, NamedTempFile};
 /// Maximum number of symlinks to follow, the same as the kernel's limit.
 const LINKS_MAX: usize = 40;
 /// Mode of a new file, before the umask is applied.
+#[cfg(unix)]
 const NEW_FILE_MODE: u32 = 0o666;
 
 /// A writer for the output of an export.
@@ -40,7 +47,10 @@ impl Target {
     /// modified until [`commit`](Self::commit).
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         if is_stdout(path) {
+            #[cfg(unix)]
             let stdout = io::stdout().as_fd().try_clone_to_owned()?;
+            #[cfg(windows)]
+            let stdout = io::stdout().as_handle().try_clone_to_owned()?;
             return Ok(Self::Stream(BufWriter::new(stdout.into())));
         }
         let file = resolve_symlinks(path)?;
@@ -59,6 +69,7 @@ impl Target {
         let mut builder = Builder::new();
         builder.prefix(&prefix).suffix(".part");
         let Some(existing) = existing else {
+            #[cfg(unix)]
             builder.permissions(Permissions::from_mode(NEW_FILE_MODE));
             return Ok(Self::part(builder.tempfile_in(dir)?, file, false));
         };
@@ -67,9 +78,14 @@ impl Target {
             return Ok(Self::part(builder.tempfile()?, file, true));
         };
         // Set the owner first, because chown can clear permission bits. It may fail for unprivileged users.
-        let owned = fchown(part.as_file(), Some(existing.uid()), Some(existing.gid())).is_ok();
+        #[cfg(unix)]
+        let in_place = fchown(part.as_file(), Some(existing.uid()), Some(existing.gid())).is_err()
+            || existing.nlink() > 1;
+        // A rename would lose the file's access control list.
+        #[cfg(windows)]
+        let in_place = true;
         part.as_file().set_permissions(existing.permissions())?;
-        Ok(Self::part(part, file, !owned || existing.nlink() > 1))
+        Ok(Self::part(part, file, in_place))
     }
 
     fn part(part: NamedTempFile, file: PathBuf, in_place: bool) -> Self {
@@ -109,6 +125,8 @@ impl Target {
         }
         part.as_file().sync_all()?;
         match part.persist(&file) {
+            // `File::open` cannot open a directory on Windows.
+            Ok(_) if cfg!(windows) => Ok(()),
             Ok(_) => File::open(parent_dir(&file))?.sync_all(),
             // A bind-mounted file, as in a container, cannot be replaced by a rename.
             Err(mut failed) if failed.error.kind() == io::ErrorKind::ResourceBusy => {
@@ -195,6 +213,7 @@ fn is_fd_dir(dir: &Path) -> bool {
 }
 
 #[cfg(test)]
+#[cfg(unix)]
 mod tests {
     use std::os::{fd::AsRawFd as _, unix::fs::symlink};
 
