@@ -39,12 +39,19 @@ pub(crate) struct PortBlock {
     _locks: Vec<File>,
 }
 
+/// The command that shows which process listens on a port, up to the `:PORT` at its end.
+const FIND_LISTENER: &str = if cfg!(target_os = "linux") {
+    "ss -ltnp sport = "
+} else {
+    "lsof -i "
+};
+
 /// An error in reserving a block of ports.
 #[derive(Debug, thiserror::Error)]
 pub enum PortError {
     /// Another process is listening on one of the ports.
     #[error(
-        "port {port} of {member} is taken; find the process with `ss -ltnp sport = :{port}` and stop it, \
+        "port {port} of {member} is taken; find the process with `{FIND_LISTENER}:{port}` and stop it, \
          or pass {remedy}"
     )]
     Taken {
