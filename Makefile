@@ -11,7 +11,7 @@ FLAGS = $(if $(NODES),--nodes $(NODES)) $(if $(ZONES),--zones $(ZONES)) $(if $(N
 	$(if $(DURABILITY),--durability $(DURABILITY)) $(if $(PORT),--port-base $(PORT)) $(if $(TLS),--tls)
 
 .DEFAULT_GOAL := help
-.PHONY: help build run tour bench bench-lite profile test test-unit test-clients test-processes test-api test-e2e test-monitoring test-mutants test-outside soak sim lint advisories docs crates images release release-build release-publish compat test-release kube-up kube-down crds protos clean
+.PHONY: help build run tour bench bench-lite profile test test-unit test-clients test-processes test-api test-e2e test-monitoring test-mutants test-outside soak sim lint advisories docs crates images release release-build release-publish compat cross-check test-release kube-up kube-down crds protos clean
 # Run one recipe at a time, because each already uses all cores.
 .NOTPARALLEL:
 
@@ -107,6 +107,9 @@ release-publish: ## second half of release: publish the builds of all architectu
 
 compat: ## check the APIs of the clients and the .proto files against the last release
 	@scripts/compat
+
+cross-check: ## type-check the binaries for macOS, and dynamoctl for Windows
+	@scripts/cross-check
 
 kube-up: ## create a three-zone kind cluster with the operator installed
 	@scripts/kube-up

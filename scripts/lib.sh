@@ -9,6 +9,11 @@ CACHE=${DYNAMO_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/dynamo-kubernetes}
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$CACHE/target}
 cd "$ROOT"
 
+# If rustup does not have the toolchain of rust-toolchain.toml and cannot install it, use rustup's default.
+# scripts/setup checks that the default is recent enough.
+if [[ -z ${RUSTUP_TOOLCHAIN:-} ]] && ! rustc -V >/dev/null 2>&1 && DEFAULT_TOOLCHAIN=$(rustup default 2>/dev/null); then
+    export RUSTUP_TOOLCHAIN=${DEFAULT_TOOLCHAIN%% *}
+fi
 # The host's Rust target triple. Empty if Rust is not installed yet.
 HOST=$(rustc -vV 2>/dev/null | sed -n 's/^host: //p') || true
 # Link the prebuilt RocksDB, or compile it if there is no prebuilt library for this target.
@@ -39,7 +44,7 @@ die() {
 format_duration() { printf '%d:%02d' $(($1 / 60)) $(($1 % 60)); }
 
 # Prints the script's leading comment as its usage text.
-usage() { sed -n '2,/^[^#]/{/^# shellcheck/!s/^# \{0,1\}//p}' "$0"; }
+usage() { sed -n '2,/^[^#]/{/^# shellcheck/!s/^# \{0,1\}//p;}' "$0"; }
 
 # Prints the workspace version.
 version() { sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"/\1/p' Cargo.toml; }

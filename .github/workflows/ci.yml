@@ -21,7 +21,7 @@ jobs:
     # Debian 12, because the tests copy locally built binaries into Debian 12 images, and Ubuntu's glibc is
     # newer. Network namespaces and kind need the privileges. Docker's data directory needs a volume.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.95.0-bookworm
       options: --privileged --init --cgroupns=host
       volumes: [/cache]
     env:
@@ -39,7 +39,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.95.0-bookworm
       volumes: [/cache]
     env:
       DYNAMO_CACHE: /cache
@@ -50,4 +50,4 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/setup
-      - run: make compat
+      - run: make compat cross-check

@@ -19,7 +19,7 @@ jobs:
     timeout-minutes: 360
     # ci.yml explains the container and DOCKER_HOST.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.95.0-bookworm
       options: --privileged --init --cgroupns=host
       volumes: [/cache]
     env:
@@ -34,7 +34,7 @@ jobs:
   advisories:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
-    container: rust:1.95-bookworm
+    container: rust:1.95.0-bookworm
     steps:
       - uses: actions/checkout@v6
         with:
