@@ -11,7 +11,7 @@ FLAGS = $(if $(NODES),--nodes $(NODES)) $(if $(ZONES),--zones $(ZONES)) $(if $(N
 	$(if $(DURABILITY),--durability $(DURABILITY)) $(if $(PORT),--port-base $(PORT)) $(if $(TLS),--tls)
 
 .DEFAULT_GOAL := help
-.PHONY: help build run tour bench bench-lite profile test test-unit test-clients test-processes test-api test-e2e test-monitoring test-mutants test-outside soak sim lint advisories docs crates images release release-build release-publish compat cross-check test-release kube-up kube-down crds protos clean
+.PHONY: help build run tour bench bench-lite profile test test-unit test-clients test-processes test-api test-e2e test-monitoring test-mutants test-outside soak sim lint advisories docs crates images release release-build release-publish compat cross-check test-release kube-up kube-down crds reference protos clean
 # Run one recipe at a time, because each already uses all cores.
 .NOTPARALLEL:
 
@@ -119,6 +119,10 @@ kube-down: ## delete the kube-up cluster, including its volumes
 
 crds: ## regenerate crds/ and the chart's copy from the Rust types
 	@scripts/start dynamo-operator crd --write
+
+reference: ## regenerate docs/reference from the source
+	@scripts/build dynamo-node dynamo-operator dynamoctl dynamo-local
+	UPDATE_GENERATED=1 cargo test --release --workspace --test reference
 
 protos: ## regenerate proto/src/generated from the .proto files
 	UPDATE_GENERATED=1 cargo test --release --workspace --test generated

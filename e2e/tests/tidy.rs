@@ -67,7 +67,7 @@ fn crates_depend_on_each_other_in_one_direction() {
         ("clients/rust", "core lane proto tls", ""),
         ("clock", "", ""),
         ("core", "", "history"),
-        ("e2e", "client core history operator proto", ""),
+        ("e2e", "client core history operator proto", "local"),
         (
             "node",
             "clock core lane proto storage tls",
@@ -176,11 +176,11 @@ fn relative_links_in_docs_resolve() {
     assert!(links > 0, "no link was found");
 }
 
-/// Tables, links and code may be longer.
+/// Tables, links, code and generated pages may be longer.
 #[test]
 fn doc_lines_are_within_length_limit() {
     let mut long = Vec::new();
-    for (path, text) in read_texts(|path| has_extension(path, "md")) {
+    for (path, text) in read_texts(|path| has_extension(path, "md") && !path.starts_with("docs/reference")) {
         let mut code = false;
         for (number, line) in text.lines().enumerate() {
             code ^= line.trim_start().starts_with("```");

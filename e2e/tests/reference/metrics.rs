@@ -1,0 +1,226 @@
+//! The metrics page, generated from real scrapes. A metric appears in a scrape only once it has a value, so
+//! the scrapes are checked against the metric names in the source.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+use dynamo_local::{LocalRing, Settings, find_binary};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    process::Command,
+};
+
+use crate::{
+    markdown::{Page, code, code_list, escape},
+    source,
+};
+
+const INTRODUCTION: &str = "\
+Nodes and the operator serve Prometheus metrics at `/metrics`, by default on port 9700. \
+[Operations](../operations.md#monitor) lists the metrics to watch, and [alerts](../alerts.md) has the \
+runbooks. A histogram is exported as the series `_bucket`, `_sum` and `_count`. Label values are listed where \
+all of them are exported from startup. Those counters start at 0, so that their first increment is visible.";
+
+const NODE_NOTE: &str = "\
+The metrics of connections, TLS, tokens and authorization are exported only by nodes with a \
+[security directory](../security.md).";
+
+/// The metrics whose label values depend on the cluster, the release or the traffic, or have their own page.
+const UNLISTED_LABEL_VALUES: [&str; 6] = [
+    "dynamo_build_info",
+    "dynamo_denied_total",
+    "dynamo_limit_reached_total",
+    "dynamo_peer_up",
+    "dynamo_request_duration_seconds",
+    "dynamo_tls_handshakes_total",
+];
+
+/// String literals in the source that look like metric names: two log targets and a label.
+const NOT_METRICS: [&str; 3] = ["dynamo_node", "dynamo_storage", "dynamo_cluster"];
+
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+struct Metric {
+    kind: String,
+    help: String,
+    /// The values of each label.
+    labels: BTreeMap<String, BTreeSet<String>>,
+}
+
+type Metrics = BTreeMap<String, Metric>;
+
+#[tokio::test]
+async fn metrics_page_is_current() {
+    let header = ["metric", "type", "labels", "meaning"];
+    let mut page = Page::new("Metrics", "the instruments in node/src and operator/src");
+    page.push(INTRODUCTION);
+    page.push("## Node");
+    page.push(NODE_NOTE);
+    let has_fixed_values = |name: &str| !UNLISTED_LABEL_VALUES.contains(&name);
+    page.push_table(header, &rows(&node_metrics().await, has_fixed_values));
+    page.push("## Operator");
+    page.push_table(header, &rows(&operator_metrics(), |_| false));
+    page.check("metrics");
+}
+
+/// Runs two nodes, gives every metric a value, and scrapes the first node.
+async fn node_metrics() -> Metrics {
+    let dir = tempfile::tempdir().unwrap();
+    let mut settings = Settings::new(dir.path(), find_binary("dynamo-node", None).unwrap());
+    settings.layout.nodes = Some(2);
+    settings.layout.partitions = Some(8);
+    settings.tls = true;
+    let mut ring = LocalRing::start(settings).await.unwrap();
+    let node = ring.nodes()[0].addresses();
+
+    dynamoctl(&ring, &["put", "key", "value"]).await;
+    http_get(node.client, "/v1/default/denied-without-tls").await;
+    // The clock offset needs a gossip response from the peer.
+    scrape_until_exported(node.http, &["dynamo_clock_ahead_seconds".to_owned()].into()).await;
+    // Without the peer, the first node coordinates the get, and the ring transition stays in progress.
+    let peer = ring.nodes()[1].member().to_owned();
+    ring.kill(&peer).await.unwrap();
+    dynamoctl(&ring, &["get", "key", "-r", "1"]).await;
+    dynamoctl(&ring, &["change", "commit", "--double-partitions", "--yes"]).await;
+
+    let metrics = scrape_until_exported(node.http, &names_in_source("node/src")).await;
+    ring.stop("all").await.unwrap();
+    metrics
+}
+
+fn operator_metrics() -> Metrics {
+    let recorder = dynamo_operator::telemetry::Metrics::new().unwrap();
+    recorder.record_reconcile(Duration::ZERO, Some("apply"));
+    recorder.set_leader(true);
+    recorder.backup_turns_missed(["shop", "demo", "nightly"], 0);
+    recorder.record_data_risks(["shop", "demo"], 0, 0);
+    let metrics = parse(&recorder.encode().unwrap());
+    let problem = check_exported(&metrics, &names_in_source("operator/src"));
+    problem.unwrap_or_else(|problem| panic!("{problem}"));
+    metrics
+}
+
+fn names_in_source(dir: &str) -> BTreeSet<String> {
+    let text = source::read_all(dir).concat();
+    let names = source::captures(r#""(dynamo_[a-z0-9_]+)""#, &text).into_iter();
+    let names = names
+        .map(|[name]| name)
+        .filter(|name| !NOT_METRICS.contains(name));
+    let names: BTreeSet<String> = names.map(str::to_owned).collect();
+    assert!(!names.is_empty(), "no metric names were found in {dir}");
+    names
+}
+
+/// Returns an error message if one of `names` is missing. The exporter appends `_total` to a counter's name.
+fn check_exported(metrics: &Metrics, names: &BTreeSet<String>) -> Result<(), String> {
+    let is_exported =
+        |name: &str| metrics.contains_key(name) || metrics.contains_key(&format!("{name}_total"));
+    let missing: Vec<_> = names.iter().filter(|name| !is_exported(name)).collect();
+    if missing.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "the scrape lacks {missing:?}: give each metric a value in {}, then run `make reference`",
+        file!()
+    ))
+}
+
+async fn scrape_until_exported(http: SocketAddr, names: &BTreeSet<String>) -> Metrics {
+    let deadline = Instant::now() + SCRAPE_TIMEOUT;
+    loop {
+        let metrics = parse(&http_get(http, "/metrics").await);
+        match check_exported(&metrics, names) {
+            Ok(()) => return metrics,
+            Err(problem) => assert!(Instant::now() < deadline, "{problem}"),
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Runs `dynamoctl` against the first node.
+async fn dynamoctl(ring: &LocalRing, args: &[&str]) {
+    let node = ring.nodes()[0].addresses();
+    let output = Command::new(find_binary("dynamoctl", None).unwrap())
+        .args(args)
+        .args(["--timeout", "30s"])
+        .env_clear()
+        .env("DYNAMO_ENDPOINT", node.client.to_string())
+        .env("DYNAMO_ADMIN", node.admin.to_string())
+        .env("DYNAMO_CREDENTIALS", ring.credentials().unwrap())
+        .output()
+        .await
+        .unwrap();
+    assert!(output.status.success(), "dynamoctl {args:?}: {output:?}");
+}
+
+/// Returns the response's body.
+async fn http_get(address: SocketAddr, path: &str) -> String {
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response.split_once("\r\n\r\n").unwrap().1.to_owned()
+}
+
+/// Parses Prometheus' text format. Every metric must have a description.
+fn parse(scrape: &str) -> Metrics {
+    let mut metrics = Metrics::new();
+    let mut current = "";
+    for line in scrape.lines() {
+        if let Some(rest) = line.strip_prefix("# HELP ") {
+            let (name, help) = rest.split_once(' ').unwrap();
+            help.clone_into(&mut metrics.entry(name.to_owned()).or_default().help);
+        } else if let Some(rest) = line.strip_prefix("# TYPE ") {
+            let (name, kind) = rest.split_once(' ').unwrap();
+            let metric = metrics.get_mut(name);
+            kind.clone_into(&mut metric.unwrap_or_else(|| panic!("{name} has no description")).kind);
+            current = name;
+        } else if let Some((_, labels)) = line.split_once('{') {
+            let pairs = labels.split("\",").filter_map(|pair| pair.split_once("=\""));
+            for (label, rest) in pairs.filter(|(label, _)| *label != "le") {
+                let values = metrics.get_mut(current).unwrap().labels.entry(label.to_owned());
+                values
+                    .or_default()
+                    .extend(rest.split('"').next().map(str::to_owned));
+            }
+        }
+    }
+    metrics
+}
+
+fn rows(metrics: &Metrics, has_fixed_values: impl Fn(&str) -> bool) -> Vec<[String; 4]> {
+    let row = |(name, metric): (&String, &Metric)| {
+        let labels = metric.labels.iter().map(|(label, values)| {
+            if has_fixed_values(name) {
+                format!("{}: {}", code(label), code_list(values))
+            } else {
+                code(label)
+            }
+        });
+        let counter = format!("{name}_total");
+        let meaning = if metrics
+            .get(&counter)
+            .is_some_and(|other| other.help == metric.help)
+        {
+            format!(
+                "Same value as {}, for compatibility with early releases",
+                code(&counter)
+            )
+        } else {
+            escape(metric.help.trim_end_matches('.')).replace("docs/limits.md", "[Limits](../limits.md)")
+        };
+        [
+            code(name),
+            metric.kind.clone(),
+            labels.collect::<Vec<_>>().join("<br>"),
+            meaning,
+        ]
+    };
+    metrics.iter().map(row).collect()
+}
