@@ -137,6 +137,9 @@ impl Field {
                     constraints.push(format!("unique by {}", code_list(items(value).iter().map(text))));
                 }
                 "x-kubernetes-list-type" if value == "set" => constraints.push("no duplicates".to_owned()),
+                // A quantity has no `type`, and uses `not` to reject everything except numbers and strings.
+                "not" if schema.get("type").is_none() => {}
+                "x-kubernetes-preserve-unknown-fields" if schema.get("not").is_some() => {}
                 "x-kubernetes-preserve-unknown-fields" => constraints.push("free-form".to_owned()),
                 other => assert!(
                     OTHER_KEYWORDS.contains(&other)
@@ -193,6 +196,8 @@ const OTHER_KEYWORDS: [&str; 9] = [
 fn type_name(schema: &Value) -> String {
     if schema["x-kubernetes-int-or-string"] == true {
         "integer or string".to_owned()
+    } else if schema.get("not").is_some() {
+        "quantity".to_owned()
     } else if let Some(item) = schema.get("items") {
         format!("list of {}", type_name(item))
     } else if let Some(value) = schema.get("additionalProperties") {
