@@ -108,7 +108,7 @@ release-publish: ## second half of release: publish the builds of all architectu
 compat: ## check the APIs of the clients and the .proto files against the last release
 	@scripts/compat
 
-cross-check: ## type-check the binaries for macOS, and dynamoctl for Windows
+cross-check: ## type-check the binaries for macOS
 	@scripts/cross-check
 
 kube-up: ## create a three-zone kind cluster with the operator installed

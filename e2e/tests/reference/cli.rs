@@ -183,7 +183,8 @@ impl Entry {
                 } else {
                     ""
                 };
-                entry.text = format!("{}{period} {trimmed}", entry.text).trim().to_owned();
+                let joined = format!("{}{period} {trimmed}", entry.text);
+                joined.trim().clone_into(&mut entry.text);
             }
         }
         entries.retain(|entry| !["help", "-h, --help", "-V, --version"].contains(&entry.name.as_str()));
