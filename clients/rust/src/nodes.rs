@@ -126,7 +126,7 @@ impl Nodes {
     pub(crate) fn stub(&self, node: &Node) -> Stub {
         node.last_used
             .store(self.ticks.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
-        let (link, is_new) = {
+        let (link, is_over_limit) = {
             let mut state = node.state.lock();
             let is_new = state.link.is_none();
             let connect = || {
@@ -135,13 +135,13 @@ impl Nodes {
                 Arc::new(Link::new(calls, self.settings.traces.clone()))
             };
             let link = state.link.get_or_insert_with(connect);
-            (Arc::clone(link), is_new)
+            // Count the channel while the lock is held, so that `close` cannot subtract it first.
+            let is_over_limit =
+                is_new && self.open.fetch_add(1, Ordering::Relaxed) >= self.settings.channels_max as u64;
+            (Arc::clone(link), is_over_limit)
         };
-        if is_new {
-            let open = self.open.fetch_add(1, Ordering::Relaxed) + 1;
-            if open > self.settings.channels_max as u64 {
-                self.close_least_recently_used(node.id);
-            }
+        if is_over_limit {
+            self.close_least_recently_used(node.id);
         }
         Stub::new(link)
     }
@@ -334,6 +334,27 @@ mod tests {
             probes += nodes.probes_due().len();
         }
         assert!((7..=10).contains(&probes), "{probes}");
+    }
+
+    #[tokio::test]
+    async fn concurrent_open_and_close_keep_the_channel_count_in_range() {
+        let nodes = nodes(8);
+        let node = nodes.get_or_create("127.0.0.1:1").unwrap();
+        let runtime = tokio::runtime::Handle::current();
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(|| {
+                    let _runtime = runtime.enter();
+                    for _ in 0..5_000 {
+                        nodes.stub(&node);
+                        nodes.close(&node);
+                        let open = nodes.open.load(Ordering::Relaxed);
+                        assert!(open <= 1, "{open} channels are open to one node");
+                    }
+                });
+            }
+        });
+        assert_eq!(nodes.open.load(Ordering::Relaxed), 0);
     }
 
     #[tokio::test]
