@@ -49,6 +49,13 @@ usage() { sed -n '2,/^[^#]/{/^# shellcheck/!s/^# \{0,1\}//p;}' "$0"; }
 # Prints the workspace version.
 version() { sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"/\1/p' Cargo.toml; }
 
+# copy_sources DIR [ARGUMENT...]: copies the working tree's tracked files into DIR, skipping deleted files.
+# The arguments are passed to `git ls-files`.
+copy_sources() {
+    mkdir -p "$1"
+    git ls-files -z "${@:2}" | tar -c --null --ignore-failed-read --warning=no-failed-read -T - | tar -x -C "$1"
+}
+
 # Claims the shared target directory for this checkout. Cargo checks freshness by mtime, not by path, so it
 # would reuse artifacts built from another checkout. The workspace's crates are therefore cleaned when the
 # checkout changes.
