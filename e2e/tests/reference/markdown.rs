@@ -10,7 +10,7 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    /// Starts a page. `source` tells a contributor where to change the content.
+    /// Starts a page. `source` names the code from which the page is generated.
     pub(crate) fn new(title: &str, source: &str) -> Self {
         let notice = format!("<!-- Generated from {source} by `make reference`. Do not edit. -->");
         Self {
