@@ -63,7 +63,7 @@ pub struct DynamoBucketSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub read_repair: Option<ReadRepair>,
     /// Time to live (TTL) of values in seconds, 0 to 3162240000 (100 years). 0: values never expire. Default:
-    /// unchanged. A change takes effect immediately, and also applies to existing values.
+    /// unchanged. A change applies to later writes; stored values keep their expiry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 3_162_240_000_i64))]
     pub ttl_seconds: Option<i64>,
