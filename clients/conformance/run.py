@@ -74,6 +74,14 @@ class Exactly:
         return repr(self.value)
 
 
+@dataclass(frozen=True)
+class Between:
+    """An expected integer in a range that includes both bounds."""
+
+    minimum: int
+    maximum: int
+
+
 def expand_range(loader: yaml.SafeLoader, node: Any) -> Any:
     """Expands `!range`: a copy of `each` for every number, which replaces `###`. With `mapping`, merges the copies."""
     spec = loader.construct_mapping(node, deep=True)
@@ -86,6 +94,10 @@ def construct_exactly(loader: yaml.SafeLoader, node: Any) -> Exactly:
     return Exactly(loader.construct_mapping(node, deep=True))
 
 
+def construct_between(loader: yaml.SafeLoader, node: Any) -> Between:
+    return Between(*loader.construct_sequence(node))
+
+
 class VectorLoader(yaml.SafeLoader):
     """YAML with the tags that README.md describes."""
 
@@ -93,6 +105,7 @@ class VectorLoader(yaml.SafeLoader):
 VectorLoader.add_constructor("!range", expand_range)
 VectorLoader.add_constructor("!bytes", lambda _, node: "x" * int(node.value))
 VectorLoader.add_constructor("!exactly", construct_exactly)
+VectorLoader.add_constructor("!between", construct_between)
 
 
 def to_dict(message: Message) -> dict[str, Any]:
@@ -161,8 +174,18 @@ def find_difference(expected: Any, actual: Any, op_ids: Bindings, path: str = ""
     if isinstance(actual, bytes) and isinstance(expected, str) and expected.startswith("="):
         matches = len(actual) == 16 and op_ids.bind(expected[1:], actual)
         return "" if matches else f"{path[1:]} is {actual.hex()}, expected the op_id {expected[1:]}"
-    value = expected.value if isinstance(expected, Exactly) else expected
-    return "" if value == actual else f"{path[1:]} is {actual!r}, expected {expected!r}"
+    if isinstance(expected, Between):
+        matches = isinstance(actual, int) and expected.minimum <= actual <= expected.maximum
+    else:
+        matches = (expected.value if isinstance(expected, Exactly) else expected) == actual
+    return "" if matches else f"{path[1:]} is {actual!r}, expected {expected!r}"
+
+
+def has_unmarked_write(request: Any) -> bool:
+    """Returns true if the request, or one nested in it, has an `op_id` but no `attempt`."""
+    if isinstance(request, dict):
+        return ("op_id" in request and "attempt" not in request) or has_unmarked_write(list(request.values()))
+    return isinstance(request, list) and any(map(has_unmarked_write, request))
 
 
 class Script:
@@ -186,6 +209,8 @@ class Script:
         with self._lock:
             self.recipients.append(node)
             number = len(self.recipients)
+            if has_unmarked_write(request):
+                return self._reject(f"request {number}, {method}: a write has an op_id but no attempt")
             expected = self._take_expected(method, request)
             if expected is None:
                 return self._fallback or self._reject(f"unexpected request {number}: {method} {request}")

@@ -121,7 +121,7 @@ class Version(_message.Message):
     def __init__(self, value: _Optional[bytes] = ..., written_at_ms: _Optional[int] = ..., expires_at_ms: _Optional[int] = ...) -> None: ...
 
 class PutRequest(_message.Message):
-    __slots__ = ("bucket", "key", "value", "context", "w", "pw", "dw", "op_id", "ttl_ms", "zones", "expires_at_ms", "bucket_version", "default_expires_at_ms")
+    __slots__ = ("bucket", "key", "value", "context", "w", "pw", "dw", "op_id", "ttl_ms", "zones", "expires_at_ms", "bucket_version", "default_expires_at_ms", "attempt")
     BUCKET_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -135,6 +135,7 @@ class PutRequest(_message.Message):
     EXPIRES_AT_MS_FIELD_NUMBER: _ClassVar[int]
     BUCKET_VERSION_FIELD_NUMBER: _ClassVar[int]
     DEFAULT_EXPIRES_AT_MS_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     bucket: str
     key: bytes
     value: bytes
@@ -148,7 +149,16 @@ class PutRequest(_message.Message):
     expires_at_ms: int
     bucket_version: int
     default_expires_at_ms: int
-    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., context: _Optional[bytes] = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., op_id: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., expires_at_ms: _Optional[int] = ..., bucket_version: _Optional[int] = ..., default_expires_at_ms: _Optional[int] = ...) -> None: ...
+    attempt: Attempt
+    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., context: _Optional[bytes] = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., op_id: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., expires_at_ms: _Optional[int] = ..., bucket_version: _Optional[int] = ..., default_expires_at_ms: _Optional[int] = ..., attempt: _Optional[_Union[Attempt, _Mapping]] = ...) -> None: ...
+
+class Attempt(_message.Message):
+    __slots__ = ("retry_age_ms", "may_be_retry")
+    RETRY_AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    MAY_BE_RETRY_FIELD_NUMBER: _ClassVar[int]
+    retry_age_ms: int
+    may_be_retry: bool
+    def __init__(self, retry_age_ms: _Optional[int] = ..., may_be_retry: bool = ...) -> None: ...
 
 class PutResponse(_message.Message):
     __slots__ = ("context", "outcome", "info")
@@ -161,7 +171,7 @@ class PutResponse(_message.Message):
     def __init__(self, context: _Optional[bytes] = ..., outcome: _Optional[_Union[WriteOutcome, _Mapping]] = ..., info: _Optional[_Union[ResponseInfo, _Mapping]] = ...) -> None: ...
 
 class DeleteRequest(_message.Message):
-    __slots__ = ("bucket", "key", "context", "force", "w", "pw", "dw", "op_id", "zones", "bucket_version")
+    __slots__ = ("bucket", "key", "context", "force", "w", "pw", "dw", "op_id", "zones", "bucket_version", "attempt")
     BUCKET_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
@@ -172,6 +182,7 @@ class DeleteRequest(_message.Message):
     OP_ID_FIELD_NUMBER: _ClassVar[int]
     ZONES_FIELD_NUMBER: _ClassVar[int]
     BUCKET_VERSION_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     bucket: str
     key: bytes
     context: bytes
@@ -182,7 +193,8 @@ class DeleteRequest(_message.Message):
     op_id: bytes
     zones: Replicas
     bucket_version: int
-    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., context: _Optional[bytes] = ..., force: bool = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., op_id: _Optional[bytes] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., bucket_version: _Optional[int] = ...) -> None: ...
+    attempt: Attempt
+    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., context: _Optional[bytes] = ..., force: bool = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., op_id: _Optional[bytes] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., bucket_version: _Optional[int] = ..., attempt: _Optional[_Union[Attempt, _Mapping]] = ...) -> None: ...
 
 class DeleteResponse(_message.Message):
     __slots__ = ("context", "outcome", "info")
@@ -195,7 +207,7 @@ class DeleteResponse(_message.Message):
     def __init__(self, context: _Optional[bytes] = ..., outcome: _Optional[_Union[WriteOutcome, _Mapping]] = ..., info: _Optional[_Union[ResponseInfo, _Mapping]] = ...) -> None: ...
 
 class ResponseInfo(_message.Message):
-    __slots__ = ("ring_epoch", "coordinator", "hops", "acks", "fallbacks_counted", "quorum", "fastest", "bucket_version")
+    __slots__ = ("ring_epoch", "coordinator", "hops", "acks", "fallbacks_counted", "quorum", "fastest", "bucket_version", "fencing_token")
     RING_EPOCH_FIELD_NUMBER: _ClassVar[int]
     COORDINATOR_FIELD_NUMBER: _ClassVar[int]
     HOPS_FIELD_NUMBER: _ClassVar[int]
@@ -204,6 +216,7 @@ class ResponseInfo(_message.Message):
     QUORUM_FIELD_NUMBER: _ClassVar[int]
     FASTEST_FIELD_NUMBER: _ClassVar[int]
     BUCKET_VERSION_FIELD_NUMBER: _ClassVar[int]
+    FENCING_TOKEN_FIELD_NUMBER: _ClassVar[int]
     ring_epoch: int
     coordinator: str
     hops: int
@@ -212,7 +225,8 @@ class ResponseInfo(_message.Message):
     quorum: EffectiveQuorum
     fastest: str
     bucket_version: int
-    def __init__(self, ring_epoch: _Optional[int] = ..., coordinator: _Optional[str] = ..., hops: _Optional[int] = ..., acks: _Optional[int] = ..., fallbacks_counted: _Optional[int] = ..., quorum: _Optional[_Union[EffectiveQuorum, _Mapping]] = ..., fastest: _Optional[str] = ..., bucket_version: _Optional[int] = ...) -> None: ...
+    fencing_token: int
+    def __init__(self, ring_epoch: _Optional[int] = ..., coordinator: _Optional[str] = ..., hops: _Optional[int] = ..., acks: _Optional[int] = ..., fallbacks_counted: _Optional[int] = ..., quorum: _Optional[_Union[EffectiveQuorum, _Mapping]] = ..., fastest: _Optional[str] = ..., bucket_version: _Optional[int] = ..., fencing_token: _Optional[int] = ...) -> None: ...
 
 class EffectiveQuorum(_message.Message):
     __slots__ = ("replicas", "r", "w", "pr", "pw", "dw", "zones")
@@ -240,10 +254,12 @@ class WriteOutcome(_message.Message):
         STATE_APPLIED: _ClassVar[WriteOutcome.State]
         STATE_PARTIAL: _ClassVar[WriteOutcome.State]
         STATE_NOT_APPLIED: _ClassVar[WriteOutcome.State]
+        STATE_UNKNOWN: _ClassVar[WriteOutcome.State]
     STATE_UNSPECIFIED: WriteOutcome.State
     STATE_APPLIED: WriteOutcome.State
     STATE_PARTIAL: WriteOutcome.State
     STATE_NOT_APPLIED: WriteOutcome.State
+    STATE_UNKNOWN: WriteOutcome.State
     STATE_FIELD_NUMBER: _ClassVar[int]
     ACKS_FIELD_NUMBER: _ClassVar[int]
     PRIMARIES_FIELD_NUMBER: _ClassVar[int]
@@ -389,7 +405,7 @@ class RingMember(_message.Message):
     def __init__(self, member_id: _Optional[str] = ..., zone: _Optional[str] = ..., weight: _Optional[int] = ..., client_address: _Optional[str] = ...) -> None: ...
 
 class UpdateRequest(_message.Message):
-    __slots__ = ("bucket", "key", "increment", "set", "flag", "register", "map", "context", "op_id", "w", "pw", "dw", "zones", "bucket_version", "expires_at_ms", "return_value", "ttl_ms", "initial_ttl_ms", "keep_expiry")
+    __slots__ = ("bucket", "key", "increment", "set", "flag", "register", "map", "context", "op_id", "w", "pw", "dw", "zones", "bucket_version", "expires_at_ms", "return_value", "ttl_ms", "initial_ttl_ms", "keep_expiry", "attempt")
     BUCKET_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     INCREMENT_FIELD_NUMBER: _ClassVar[int]
@@ -409,6 +425,7 @@ class UpdateRequest(_message.Message):
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     INITIAL_TTL_MS_FIELD_NUMBER: _ClassVar[int]
     KEEP_EXPIRY_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     bucket: str
     key: bytes
     increment: int
@@ -428,7 +445,8 @@ class UpdateRequest(_message.Message):
     ttl_ms: int
     initial_ttl_ms: int
     keep_expiry: bool
-    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., increment: _Optional[int] = ..., set: _Optional[_Union[SetUpdate, _Mapping]] = ..., flag: bool = ..., register: _Optional[bytes] = ..., map: _Optional[_Union[MapUpdate, _Mapping]] = ..., context: _Optional[bytes] = ..., op_id: _Optional[bytes] = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., bucket_version: _Optional[int] = ..., expires_at_ms: _Optional[int] = ..., return_value: bool = ..., ttl_ms: _Optional[int] = ..., initial_ttl_ms: _Optional[int] = ..., keep_expiry: bool = ...) -> None: ...
+    attempt: Attempt
+    def __init__(self, bucket: _Optional[str] = ..., key: _Optional[bytes] = ..., increment: _Optional[int] = ..., set: _Optional[_Union[SetUpdate, _Mapping]] = ..., flag: bool = ..., register: _Optional[bytes] = ..., map: _Optional[_Union[MapUpdate, _Mapping]] = ..., context: _Optional[bytes] = ..., op_id: _Optional[bytes] = ..., w: _Optional[_Union[Replicas, _Mapping]] = ..., pw: _Optional[_Union[Replicas, _Mapping]] = ..., dw: _Optional[_Union[Replicas, _Mapping]] = ..., zones: _Optional[_Union[Replicas, _Mapping]] = ..., bucket_version: _Optional[int] = ..., expires_at_ms: _Optional[int] = ..., return_value: bool = ..., ttl_ms: _Optional[int] = ..., initial_ttl_ms: _Optional[int] = ..., keep_expiry: bool = ..., attempt: _Optional[_Union[Attempt, _Mapping]] = ...) -> None: ...
 
 class SetUpdate(_message.Message):
     __slots__ = ("add", "remove")
@@ -499,6 +517,20 @@ class UpdateIfResponse(_message.Message):
     written: UpdateResponse
     there: GetResponse
     def __init__(self, written: _Optional[_Union[UpdateResponse, _Mapping]] = ..., there: _Optional[_Union[GetResponse, _Mapping]] = ...) -> None: ...
+
+class DeleteIfRequest(_message.Message):
+    __slots__ = ("delete",)
+    DELETE_FIELD_NUMBER: _ClassVar[int]
+    delete: DeleteRequest
+    def __init__(self, delete: _Optional[_Union[DeleteRequest, _Mapping]] = ...) -> None: ...
+
+class DeleteIfResponse(_message.Message):
+    __slots__ = ("written", "there")
+    WRITTEN_FIELD_NUMBER: _ClassVar[int]
+    THERE_FIELD_NUMBER: _ClassVar[int]
+    written: DeleteResponse
+    there: GetResponse
+    def __init__(self, written: _Optional[_Union[DeleteResponse, _Mapping]] = ..., there: _Optional[_Union[GetResponse, _Mapping]] = ...) -> None: ...
 
 class EnsureBucketRequest(_message.Message):
     __slots__ = ("bucket", "conflict", "ttl_ms")
