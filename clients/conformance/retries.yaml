@@ -128,5 +128,5 @@
         - {is: Serve, with: {delete: {<<: *first, key: c}}, silent: true}
         - {is: Serve, with: {delete: {<<: *first, key: a}}, reply: {delete: {}}}
         - {is: Serve, with: {delete: {<<: *retry, key: b}}, reply: {delete: {}}}
-        - {is: Serve, with: {delete: {<<: *timed_out, key: c}}, reply: {delete: {}}}
+        - {is: Serve, with: {delete: {<<: *retry, key: c}}, reply: {delete: {}}}
       answer: {done: true}
