@@ -95,6 +95,9 @@ class Program:
         for name in "ttl", "initial_ttl":
             if f"{name}_ms" in line:
                 line[name] = line.pop(f"{name}_ms") / 1000
+        if call == "update_atomic":
+            union = merge(line.pop("item"))
+            line["function"] = lambda found: union(found.values)
         if "item" in line:
             line["merge"] = merge(line.pop("item"))
         if "conflict" in line:
@@ -108,7 +111,7 @@ class Program:
         if kind in CRDTS:
             members = line.pop("members", [])
             return await self.wait(getattr(getattr(kv, kind)(key), method)(*members, **line))
-        seen = self.last.get(key) if line.pop("seen", False) or call in ("replace", "touch") else None
+        seen = self.last.get(key) if line.pop("seen", False) or call in ("replace", "touch", "delete_if") else None
         if seen is not None and call == "put":
             line["seen"] = seen
         elif seen is not None:
@@ -132,7 +135,7 @@ def to_json(value: Any) -> Any:
         data = {kind: getattr(value, kind) for kind in CRDTS if getattr(value, kind) is not None}
         expiry = round(value.expires_at.timestamp() * 1000) if value.expires_at else 0
         found = {"values": value.values, "context": value.context, "deleted": value.deleted, "expires_at_ms": expiry}
-        return found | ({"data": data} if data else {})
+        return found | {"fencing_token": value.fencing_token} | ({"data": data} if data else {})
     if isinstance(value, MapValue):
         return vars(value)
     return value.decode() if isinstance(value, bytes) else sorted(value)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
 import time
 from collections.abc import Callable
@@ -153,6 +154,22 @@ def test_a_retried_increment_counts_once(dynamo: Ring) -> None:
     dynamo.resume("all")
     assert raised.value.outcome == "unknown"
     assert visits.add(again=raised.value) == 2
+
+
+@pytest.mark.usefixtures("long_timeouts")
+def test_a_retry_after_the_window_is_rejected(dynamo: Ring) -> None:
+    kv = dynamo.client()
+    kv.ensure_bucket("counter")
+    # The error of an attempt that was lost two minutes ago.
+    error = Unavailable("timed out", outcome="unknown")
+    error.op_id, error._uncertain_since = os.urandom(16), time.monotonic() - 120
+    # The second round shows that the new error keeps the time of the first attempt.
+    for _ in range(2):
+        with pytest.raises(Unavailable) as raised:
+            kv.with_options(timeout=1.5).counter("home").add(again=error)
+        error = raised.value
+        assert (error.reason, error.outcome) == ("OUTCOME_UNKNOWN", "unknown")
+    assert kv.counter("home").get() == 0
 
 
 @pytest.mark.dynamo(nodes=3)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import subprocess
@@ -14,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from dynamo_kv import Client, Conflict, Unavailable
-from dynamo_kv.testing import Ring, new_bucket
+from dynamo_kv import Client, Conflict
+from dynamo_kv.testing import Ring
 
 from .test_faults import wait_until
 
@@ -45,7 +44,7 @@ def test_pytest_example_passes(tmp_path: Path) -> None:
 
 @pytest.fixture(scope="module", params=["healthy", "frozen"])
 def recipes(request: pytest.FixtureRequest) -> Iterator[dict[str, Any]]:
-    """Returns the functions of the three recipes, on a cluster that is healthy or has one of three nodes frozen."""
+    """Returns the functions of the recipes, on a cluster that is healthy or has one of three nodes frozen."""
     with Ring(3) as ring, pytest.MonkeyPatch.context() as patch:
         patch.setenv("DYNAMO_ENDPOINT", ring.endpoint)
         patch.delenv("DYNAMO_CREDENTIALS", raising=False)
@@ -53,27 +52,12 @@ def recipes(request: pytest.FixtureRequest) -> Iterator[dict[str, Any]]:
         patch.setitem(Client.__init__.__kwdefaults__, "timeout", 60.0)
         patch.setitem(Client.__init__.__kwdefaults__, "attempt_timeout", 1.0 if request.param == "frozen" else 10.0)
         functions: dict[str, Any] = {}
-        for function in "login", "items", "allowed":
+        for function in "login", "items", "allowed", "acquire":
             exec(next(program for program in PROGRAMS if f"def {function}(" in program), functions)
         if request.param == "frozen":
             ring.pause("node-2")
-            wait_until(lambda: can_write_conditionally(ring), seconds=120)
         yield functions
         ring.heal()
-
-
-def can_write_conditionally(ring: Ring) -> bool:
-    """Returns true if both running nodes complete conditional writes, so have detected the frozen one."""
-    first, _, third = ring.endpoint.split(",")
-    try:
-        for endpoint in first, third:
-            with Client(new_bucket(), endpoint=endpoint, timeout=4) as kv:
-                for number in range(10):
-                    with contextlib.suppress(Conflict):
-                        kv.create(str(number), "probe")
-    except Unavailable:
-        return False
-    return True
 
 
 def test_parallel_requests_all_find_the_user(recipes: dict[str, Any]) -> None:
@@ -116,3 +100,29 @@ def test_rate_limiter_counts_parallel_requests(recipes: dict[str, Any]) -> None:
 def test_rate_limiter_window_ends_despite_continuous_requests(recipes: dict[str, Any]) -> None:
     wait_until(lambda: not recipes["allowed"]("carol", 1, 1))
     wait_until(lambda: recipes["allowed"]("carol", 1, 1))
+
+
+def test_lease_has_one_holder_at_a_time(recipes: dict[str, Any]) -> None:
+    tokens = []
+    with ThreadPoolExecutor(THREADS) as pool:
+        for _ in range(4):
+            [lease] = filter(None, pool.map(lambda owner: recipes["acquire"]("job", str(owner), 600), range(THREADS)))
+            renewed = recipes["renew"](lease, 600)
+            assert recipes["acquire"]("job", "other", 600) is None
+            recipes["release"](renewed)
+            tokens += [lease.fencing_token, renewed.fencing_token]
+    assert tokens[0] > 0
+    assert tokens == sorted(set(tokens))
+
+
+def test_holder_of_an_expired_lease_is_fenced_off(recipes: dict[str, Any]) -> None:
+    report, expired = recipes["Report"](), recipes["acquire"]("export", "alice", 0.2)
+    report.write("by alice", expired.fencing_token)
+    wait_until(lambda: not recipes["leases"].get_linearizable("export"))
+    report.write("by bob", recipes["acquire"]("export", "bob", 600).fencing_token)
+    with pytest.raises(PermissionError):
+        report.write("by alice", expired.fencing_token)
+    with pytest.raises(Conflict):
+        recipes["renew"](expired, 600)
+    recipes["release"](expired)
+    assert (report.text, recipes["leases"].get_linearizable("export").text) == ("by bob", "bob")

@@ -94,6 +94,13 @@ class AsyncClient:
         """Reads a key. The result is falsy if the key is absent."""
         return await self._driver.run(self._ops.get(key))
 
+    async def get_linearizable(self, key: Key) -> Found:
+        """Reads a key like ``get``, but returns its latest conditional write, with that write's ``fencing_token``.
+
+        Needs a majority of the key's primaries. Raises ``Invalid`` until the cluster's upgrade is finished.
+        """
+        return await self._driver.run(self._ops.get_linearizable(key))
+
     async def get_many(self, keys: Iterable[K]) -> dict[K, Found]:
         """Reads many keys, in batches of 100. The result has an entry for every key, falsy if the key is absent."""
         return await self._driver.run(batches.get_many(self._ops, keys))
@@ -161,7 +168,7 @@ class AsyncClient:
         """Reads all values of a key, passes them to ``merge``, and writes the result.
 
         After a concurrent write, ``merge`` runs again on the new values, which can include its own result. It must
-        therefore be idempotent: a union is correct, a sum is not. Use ``counter`` for sums.
+        therefore be idempotent: a union is correct, a sum is not. Use ``counter`` or ``update_atomic`` for sums.
 
         In an ``lww`` bucket the write is conditional, and raises ``Conflict`` after losing 32 rounds to other writers.
 
@@ -175,13 +182,34 @@ class AsyncClient:
     async def create(self, key: Key, value: Value, *, ttl: Ttl = None) -> Found:
         """Writes if the key has no value, else raises ``Conflict``.
 
-        Not a lock: two conditional writes can both succeed around a node restart or during a network partition.
+        Conditional writes need a majority of the key's primaries. They are linearizable if the key is written only
+        conditionally and the cluster's upgrade is finished. Their results have a ``fencing_token``.
         """
         return await self._driver.run(self._ops.create(key, value, ttl))
 
     async def replace(self, found: Found, value: Value, *, ttl: Ttl = None) -> Found:
         """Writes if the key is unchanged since ``found`` (compare-and-swap), else raises ``Conflict``."""
         return await self._driver.run(self._ops.replace(found, value, ttl))
+
+    async def delete_if(self, found: Found) -> None:
+        """Deletes the key if it is unchanged since ``found``, else raises ``Conflict``.
+
+        If ``found`` is absent, no request is sent, and the ``Conflict`` is also an ``Absent``.
+        """
+        return await self._driver.run(self._ops.delete_if(found))
+
+    async def update_atomic(
+        self, key: Key, function: Callable[[Found], Value], *, ttl: Ttl = None, initial_ttl: Ttl = None
+    ) -> Found:
+        """Atomically replaces a key's value with ``function(current)``, and returns the written value.
+
+        ``current`` is falsy if the key is absent. After a conflict, ``function`` runs again on the new value, and at
+        most one of its results is written. It need not be idempotent, but should have no side effects. The 32nd
+        conflict is raised. After an error with the outcome ``unknown`` or ``partial``, the update may take effect.
+
+        The conditions are those of ``create`` and ``get_linearizable``. TTLs work as in ``update``.
+        """
+        return await self._driver.run(self._ops.update_atomic(key, function, ttl, initial_ttl))
 
     async def touch(self, found: Found, ttl: Ttl = None) -> Found:
         """Sets a new TTL. Raises ``Conflict`` if the value was changed, deleted, or touched by another caller.
@@ -291,8 +319,8 @@ class AsyncCounter(AsyncHandle):
     async def add(self, by: int = 1, *, ttl: Ttl = None, initial_ttl: Ttl = None, again: Error | None = None) -> int:
         """Increments the counter and returns the coordinator's view of it. Concurrent calls can get the same number.
 
-        To retry a failed call, pass its error as ``again``. Retries are deduplicated within the coordinator's last 256
-        updates of the key.
+        To retry a failed call, pass its error as ``again``. Nodes deduplicate retries for up to 60 s after the first
+        attempt. A later retry can raise ``Unavailable`` with the reason ``OUTCOME_UNKNOWN``.
         """
         return await self._driver.run(self._crdt.counter_add(by, ttl, initial_ttl, again))
 

@@ -14,6 +14,7 @@ from ._errors import Error, Invalid, Outcome, Unavailable
 from ._failures import OUTCOMES_BY_SEVERITY, Failure, is_overloaded, write_outcome
 from ._found import decode_name
 from ._nodes import Node, Nodes
+from ._retries import AttemptHistory, writes_in
 from ._steps import LIST_KEYS, Attempt, AwaitAdmission, AwaitResolution, Method, Pause, Q, R, Steps
 from ._tracing import Span
 
@@ -70,6 +71,7 @@ class Operation:
         self._attempts = 0
         self._has_started = self._is_throttled = self._is_batch = False
         self._op_id = b""
+        self.history = AttemptHistory()
         self._outcome: Outcome | None = None
         self._last_failure: tuple[Failure, str] | None = None
         self._last_with_reason: tuple[Failure, str] | None = None
@@ -99,6 +101,12 @@ class Operation:
         """Makes every error report an outcome, even before the write is sent. A batch's is never ``partial``."""
         self._outcome, self._op_id, self._is_batch = self._outcome or "not_applied", op_id, is_batch
         return self
+
+    def resume(self, again: Error | None) -> None:
+        """Continues the write that failed with the error ``again``, whose op_id this operation reuses."""
+        if again and again.op_id:
+            self.history.resume(again.op_id, again._uncertain_since)
+            self.record_outcome(again.outcome or "unknown")
 
     def record_outcome(self, outcome: Outcome) -> None:
         """Merges the outcome of one attempt into that of the operation."""
@@ -179,12 +187,16 @@ class Operation:
                 for entry in request.requests:
                     entry.timeout_ms = max(1, round(min(timeout * 1000, TIMEOUT_MS_MAX)))
                     entry.traceparent = dict(headers).get("traceparent", "")
+            self.history.mark(request, now)
             result = yield Attempt(node, method, request, timeout, headers)
             if not isinstance(result[1] if method.is_stream else result, Failure):
                 self._shared.nodes().mark_healthy(node)
                 self._last_with_reason = None
             if method.is_write:
-                self.record_outcome(write_outcome(result))
+                outcome = write_outcome(result)
+                self.record_outcome(outcome)
+                for write in writes_in(request):
+                    self.history.record(write.op_id, now, outcome)
             return node, now, result
 
     def _headers(self) -> tuple[tuple[str, str], ...]:
@@ -244,5 +256,5 @@ class Operation:
             attempts=self._attempts,
             outcome=self._outcome,
         )
-        error.op_id = self._op_id
+        error.op_id, error._uncertain_since = self._op_id, self.history.uncertain_since(self._op_id)
         return error

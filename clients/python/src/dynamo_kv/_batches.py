@@ -157,6 +157,7 @@ def _write_batch(
             operation.record_outcome(failure.outcome if failure else "unknown")
             if failure and failure.reason != "KEY_NOT_FOUND":
                 failures[write.key] = failure
+                operation.history.record(write.op_id, started, failure.outcome)
         has_progressed = len(failures) < len(writes)
         has_permanent_entry = any(entry is not rpc_failure and not entry.is_retryable() for entry in failures.values())
         if failures and rpc_failure and not has_permanent_entry:

@@ -69,6 +69,7 @@ class Crdt:
         """Increments a counter and returns the coordinator's value."""
         request = self._prepare(kv.UpdateRequest(increment=encode_amount(by), return_value=True), again)
         with self.client.start("counter_add", self.key).as_write(request.op_id) as operation:
+            operation.resume(again)
             request.ttl_ms, request.initial_ttl_ms = encode_ttls(ttl, initial_ttl)
             reply = yield from operation.send(UPDATE, request)
             # Nodes of older releases do not return the value.
@@ -130,6 +131,7 @@ class Crdt:
                 fields.append(field)
         request = self._prepare(kv.UpdateRequest(), again)
         with self.client.start("map_update", self.key).as_write(request.op_id) as operation:
+            operation.resume(again)
             request.ttl_ms, request.initial_ttl_ms = encode_ttls(ttl, initial_ttl)
             if any(map(is_removal, fields)) and not (yield from self._read_context(operation, "map", request)):
                 fields = [field for field in fields if not is_removal(field)]

@@ -27,6 +27,8 @@ class Error(Exception):
     """Whether a write was applied. None for reads."""
     op_id: bytes = b""
     """The idempotency key of a write that can be retried with ``again``."""
+    _uncertain_since: float | None = None
+    """The monotonic start time of the earliest attempt with ``op_id`` that may have been applied."""
 
     def __init__(
         self,

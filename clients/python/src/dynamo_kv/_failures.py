@@ -87,7 +87,7 @@ def write_outcome(result: Any) -> Outcome:
     """Returns the effect of one write attempt. A success is ``unknown``, because the operation can still fail."""
     if isinstance(result, Failure):
         return result.outcome
-    is_conflict = isinstance(result, kv.PutIfResponse) and result.HasField("there")
+    is_conflict = isinstance(result, (kv.PutIfResponse, kv.DeleteIfResponse)) and result.HasField("there")
     return "not_applied" if is_conflict else "unknown"
 
 

@@ -45,6 +45,12 @@ class Found:
     """The value of a CRDT. ``counter``, ``set``, ``flag``, ``register`` and ``map`` give typed access to it."""
     map: MapValue | None = None
     """The value of a map, or None if the key holds no map."""
+    fencing_token: int = field(default=0, compare=False)
+    """A number that increases with every conditional put or delete of the key.
+
+    Set in the results of conditional writes and of ``get_linearizable``, and in conflicts. It is 0 in other results,
+    for a value that was written unconditionally, and until the cluster's upgrade is finished.
+    """
     _latest_expiry_ms: int | None = field(default=None, repr=False, compare=False)
     """See ``latest_expiry``. None in the result of a write."""
 
@@ -103,7 +109,7 @@ class Absent(LookupError):
 
 
 class AbsentConflict(Conflict, Absent):
-    """Raised by ``touch`` of an absent result. A handler for either base class catches it."""
+    """Raised by ``touch`` or ``delete_if`` of an absent result. A handler for either base class catches it."""
 
 
 def decode_name(name: bytes) -> str:
@@ -164,6 +170,7 @@ def decode_found(bucket: str, key: bytes, reply: kv.GetResponse) -> Found:
         expires_at=decode_expiry(min(filter(None, expiries), default=0)),
         data=decode_data(reply.typed),
         map=decode_map(reply.typed.map) if reply.typed.HasField("map") else None,
+        fencing_token=reply.info.fencing_token,
         _latest_expiry_ms=latest_expiry(reply),
     )
 

@@ -28,7 +28,7 @@ from ._found import (
 )
 from ._nodes import REPLY_BYTES_MAX
 from ._quorum import Quorum, with_quorum
-from ._steps import DELETE, ENSURE_BUCKET, GET, PUT, PUT_IF, REPLICA_GET, Pause, Steps
+from ._steps import DELETE, DELETE_IF, ENSURE_BUCKET, GET, GET_LINEARIZABLE, PUT, PUT_IF, REPLICA_GET, Pause, Steps
 
 Policy = Literal["siblings", "lww", "counter", "set", "map", "flag", "register"]
 Merge = Callable[[list[bytes]], Value]
@@ -75,6 +75,15 @@ class Operations:
         key = encode_name(name)
         with self.start("get", key) as operation:
             return decode_found(self.bucket, key, (yield from self.read(operation, key)))
+
+    def get_linearizable(self, name: Key) -> Steps[Found]:
+        """Reads a key in order with its conditional writes."""
+        key = encode_name(name)
+        with self.start("get_linearizable", key) as operation:
+            return decode_found(self.bucket, key, (yield from self._read_linearizable(operation, key)))
+
+    def _read_linearizable(self, operation: Operation, key: bytes) -> Steps[kv.GetResponse]:
+        return (yield from operation.send(GET_LINEARIZABLE, self.get_request(key, REPLY_BYTES_MAX)))
 
     def ping(self) -> Steps[None]:
         """Reads an unused key."""
@@ -134,7 +143,8 @@ class Operations:
         return self._write_result(request, (yield from operation.send(PUT, request)))
 
     def _write_result(self, request: kv.PutRequest, reply: kv.PutResponse) -> Found:
-        return Found(bucket=self.bucket, key=decode_name(request.key), values=(request.value,), context=reply.context)
+        key, token = decode_name(request.key), reply.info.fencing_token
+        return Found(bucket=self.bucket, key=key, values=(request.value,), context=reply.context, fencing_token=token)
 
     def delete(self, target: Key | Found) -> Steps[None]:
         """Deletes the values of a ``Found``, or all values of a key."""
@@ -172,20 +182,13 @@ class Operations:
 
             def plan(current: kv.GetResponse) -> kv.PutRequest:
                 nonlocal expiry
-                if current.HasField("typed"):
-                    raise operation.error(Invalid, "the key holds a CRDT; change it through its handle, e.g. map()")
+                reject_crdt(operation, current)
                 value = encode_value(merge([version.value for version in current.versions]))
                 operation.reset_deadline()
                 # A concurrent sibling without an expiry must not remove the expiry that an earlier round kept.
                 expiry = latest_expiry(current) or (0 if is_lww else expiry)
                 request = self.put_request(key, value, current.context, ttl_ms)
-                if initial_ttl_ms and not current.versions:
-                    request.ttl_ms = initial_ttl_ms
-                elif initial_ttl_ms:
-                    request.expires_at_ms = expiry
-                elif not ttl_ms:
-                    request.default_expires_at_ms = expiry
-                return request
+                return with_expiry(request, current, expiry, initial_ttl_ms)
 
             loop = self._compare_and_swap if is_lww else self._merge_siblings
             return (yield from loop(operation, key, current, plan))
@@ -251,15 +254,49 @@ class Operations:
         with self.start("replace", key).as_write() as operation:
             return (yield from self._put_if(operation, self.put_request(key, data, found.context, encode_ttl(ttl))))
 
+    def delete_if(self, found: Found) -> Steps[None]:
+        """Deletes if the key is unchanged."""
+        if not isinstance(found, Found):
+            raise TypeError(f"delete_if() takes the result of a read or a write, not {type(found).__name__}")
+        key = encode_name(found.key)
+        with self.start("delete_if", key).as_write() as operation:
+            require_value(operation, found, "the key has no value to delete")
+            request = kv.DeleteIfRequest(delete=self.delete_request(key, found.context))
+            reply = yield from operation.send(DELETE_IF, request)
+            if not reply.HasField("written"):
+                raise self._conflict(operation, reply.there)
+
+    def update_atomic(self, name: Key, function: Callable[[Found], Value], ttl: Ttl, initial_ttl: Ttl) -> Steps[Found]:
+        """Runs a compare-and-swap loop that starts with a linearizable read, and continues from each conflict."""
+        key = encode_name(name)
+        with self.start("update_atomic", key).as_write() as operation:
+            ttl_ms, initial_ttl_ms = encode_ttls(ttl, initial_ttl)
+            current = yield from self._read_linearizable(operation, key)
+            rounds = 0
+            while True:
+                reject_crdt(operation, current)
+                value = encode_value(function(decode_found(self.bucket, key, current)))
+                operation.reset_deadline()
+                request = self.put_request(key, value, current.context if current.versions else b"", ttl_ms)
+                request = with_expiry(request, current, latest_expiry(current), initial_ttl_ms)
+                reply = yield from operation.send(PUT_IF, kv.PutIfRequest(put=request))
+                if reply.HasField("written"):
+                    return self._write_result(request, reply.written)
+                if rounds == SWAP_ROUNDS_MAX - 1:
+                    raise self._conflict(operation, reply.there)
+                yield Pause(swap_pause(rounds))
+                current, rounds = reply.there, rounds + 1
+                if current.left_out:
+                    # A read has a higher size limit than a conflict.
+                    operation.reset_deadline()
+                    current = yield from self._read_linearizable(operation, key)
+
     def touch(self, found: Found, ttl: Ttl) -> Steps[Found]:
         """Rewrites a value with a new TTL. Keeps the expiry if neither the call nor the bucket has a TTL."""
         key = encode_name(found.key)
         with self.start("touch", key).as_write() as operation:
             ttl_ms = encode_ttl(ttl)
-            if not found:
-                error = operation.error(AbsentConflict, "the key has no value to renew", reason="CONFLICT")
-                error.there = found
-                raise error
+            require_value(operation, found, "the key has no value to renew")
             request = self.put_request(key, found.value, found.context, ttl_ms)
             if ttl is None:
                 expiry = found._latest_expiry_ms
@@ -290,11 +327,14 @@ class Operations:
         reply = yield from operation.send(PUT_IF, kv.PutIfRequest(put=request))
         if reply.HasField("written"):
             return self._write_result(request, reply.written)
-        current = decode_found(self.bucket, request.key, reply.there)
+        raise self._conflict(operation, reply.there)
+
+    def _conflict(self, operation: Operation, there: kv.GetResponse) -> Conflict:
+        current = decode_found(self.bucket, operation.key, there)
         message = "the key has a different value" if current else "the value was deleted or has expired"
         error = operation.error(Conflict, message, reason="CONFLICT")
         error.there = current
-        raise error
+        return error
 
     # --- Buckets
 
@@ -310,6 +350,31 @@ class Operations:
             bucket, actual, requested = self.bucket or "default", format_ttl(reply.ttl_ms), format_ttl(request.ttl_ms)
             message = "bucket %s keeps its TTL (%s) instead of the requested one (%s); to change it, run `%s`"
             log.warning(message, bucket, actual, requested, f"dynamoctl bucket set {bucket} --ttl {requested}")
+
+
+def require_value(operation: Operation, found: Found, message: str) -> None:
+    """Raises a conflict if ``found``, the condition of a write, is absent."""
+    if not found:
+        error = operation.error(AbsentConflict, message, reason="CONFLICT")
+        error.there = found
+        raise error
+
+
+def reject_crdt(operation: Operation, current: kv.GetResponse) -> None:
+    """Raises ``Invalid`` if a read-modify-write has read a CRDT."""
+    if current.HasField("typed"):
+        raise operation.error(Invalid, "the key holds a CRDT; change it through its handle, e.g. map()")
+
+
+def with_expiry(request: kv.PutRequest, current: kv.GetResponse, expiry: int, initial_ttl_ms: int) -> kv.PutRequest:
+    """Makes the write of a read-modify-write keep ``expiry`` unless a TTL applies, and returns the request."""
+    if initial_ttl_ms and not current.versions:
+        request.ttl_ms = initial_ttl_ms
+    elif initial_ttl_ms:
+        request.expires_at_ms = expiry
+    elif not request.ttl_ms:
+        request.default_expires_at_ms = expiry
+    return request
 
 
 def swap_pause(rounds: int) -> float:

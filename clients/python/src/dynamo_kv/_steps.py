@@ -45,6 +45,7 @@ class Method(Generic[Q, R]):
 
 
 GET = Method[kv.GetRequest, kv.GetResponse]("Get", kv.GetResponse)
+GET_LINEARIZABLE = Method[kv.GetRequest, kv.GetResponse]("GetLinearizable", kv.GetResponse)
 BATCH_GET = Method[kv.BatchGetRequest, kv.BatchGetResponse]("BatchGet", kv.BatchGetResponse)
 BATCH_PUT = Method[kv.BatchPutRequest, kv.BatchPutResponse]("BatchPut", kv.BatchPutResponse)
 # The client sends one message and half-closes, which on the wire is a server-streaming call.
@@ -55,6 +56,7 @@ WATCH = Method[kv.WatchRequest, kv.WatchEvent]("Watch", kv.WatchEvent, is_stream
 PUT = Method[kv.PutRequest, kv.PutResponse]("Put", kv.PutResponse, is_write=True)
 PUT_IF = Method[kv.PutIfRequest, kv.PutIfResponse]("PutIf", kv.PutIfResponse, is_write=True)
 DELETE = Method[kv.DeleteRequest, kv.DeleteResponse]("Delete", kv.DeleteResponse, is_write=True)
+DELETE_IF = Method[kv.DeleteIfRequest, kv.DeleteIfResponse]("DeleteIf", kv.DeleteIfResponse, is_write=True)
 UPDATE = Method[kv.UpdateRequest, kv.UpdateResponse]("Update", kv.UpdateResponse, is_write=True)
 ENSURE_BUCKET = Method[kv.EnsureBucketRequest, kv.EnsureBucketResponse](
     "EnsureBucket", kv.EnsureBucketResponse, is_write=True

@@ -143,8 +143,8 @@ class Cache(BaseCache):
                 raise ValueError(f"Key '{key}' not found")
             return _serialize(pickle.loads(values[0]) + delta)
 
-        # In an lww bucket `update` repeats the function only after a conflict. That counts twice if an attempt with an
-        # unknown outcome was applied, and the nodes do not recognize its retry and report a conflict.
+        # In an lww bucket `update` repeats the function only after a conflict. Unlike `update_atomic`, it also works
+        # during a cluster upgrade.
         return pickle.loads(self._client.update(self.make_and_validate_key(key, version), increment).value)
 
     def delete(self, key: Any, version: int | None = None) -> bool:

@@ -1,0 +1,93 @@
+"""Conditional deletes, linearizable reads and atomic updates on a cluster of three nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from dynamo_kv import Conflict, Found
+from dynamo_kv.testing import Ring
+
+pytestmark = [pytest.mark.dynamo(nodes=3), pytest.mark.usefixtures("long_timeouts")]
+
+THREADS = 6
+
+
+def increment(current: Found) -> str:
+    return str(int(current.text) + 1 if current else 1)
+
+
+def test_concurrent_atomic_updates_count_exactly(dynamo: Ring) -> None:
+    kv = dynamo.client()
+    with ThreadPoolExecutor(THREADS) as pool:
+        results = list(pool.map(lambda _: kv.update_atomic("hits", increment), range(60)))
+    results.sort(key=lambda found: found.fencing_token)
+    assert [int(found.text) for found in results] == list(range(1, 61))
+    latest = kv.get_linearizable("hits")
+    assert (latest.text, latest.fencing_token) == ("60", results[-1].fencing_token)
+
+
+def test_async_atomic_updates_count_exactly_and_keep_the_expiry(dynamo: Ring) -> None:
+    async def use() -> None:
+        async with dynamo.async_client() as kv:
+            await kv.ensure_bucket("lww")
+            await kv.update_atomic("hits", increment, initial_ttl=600)
+            first = await kv.get_linearizable("hits")
+            await asyncio.gather(*(kv.update_atomic("hits", increment) for _ in range(THREADS)))
+            latest = await kv.get_linearizable("hits")
+            assert first.expires_at
+            assert (int(latest.text), latest.expires_at) == (1 + THREADS, first.expires_at)
+            await kv.delete_if(latest)
+            assert not await kv.get_linearizable("hits")
+
+    asyncio.run(use())
+
+
+def test_an_exception_in_the_function_writes_nothing(dynamo: Ring) -> None:
+    kv = dynamo.client()
+    created = kv.create("hits", "not a number")
+    with pytest.raises(ValueError, match="invalid literal"):
+        kv.update_atomic("hits", increment)
+    assert kv.get_linearizable("hits").fencing_token == created.fencing_token
+
+
+def test_atomic_update_sees_siblings_that_do_not_fit_into_a_conflict(dynamo: Ring) -> None:
+    kv = dynamo.client()
+
+    def count_siblings(current: Found) -> str:
+        if not current:
+            for number in range(6):
+                kv.add("a", str(number) * 1_000_000)
+        return str(len(current.values))
+
+    assert kv.update_atomic("a", count_siblings).text == "6"
+
+
+def test_one_of_many_concurrent_conditional_deletes_succeeds(dynamo: Ring) -> None:
+    kv = dynamo.client()
+
+    def take(ticket: Found) -> bool:
+        try:
+            kv.delete_if(ticket)
+        except Conflict:
+            return False
+        return True
+
+    with ThreadPoolExecutor(THREADS) as pool:
+        for _ in range(10):
+            assert sum(pool.map(take, [kv.create("ticket", "x")] * THREADS)) == 1
+            assert not kv.get_linearizable("ticket")
+
+
+def test_conditional_delete_keeps_a_newer_value(dynamo: Ring) -> None:
+    kv = dynamo.client()
+    old = kv.create("a", "old")
+    new = kv.replace(old, "new")
+    with pytest.raises(Conflict) as raised:
+        kv.delete_if(old)
+    assert (raised.value.there.text, raised.value.there.fencing_token) == ("new", new.fencing_token)
+    with pytest.raises(TypeError, match="result of a read"):
+        kv.delete_if("a")  # type: ignore[arg-type]
+    assert kv.get_linearizable("a").text == "new"
