@@ -8,6 +8,7 @@ import type { Found } from "./found.js";
 import { type GetResponse, KeyValue } from "./kv_pb.js";
 import type { Operation } from "./operation.js";
 import { find } from "./reads.js";
+import { AttemptHistory } from "./retries.js";
 import { overwrite, writeFields } from "./writes.js";
 
 /** The maximum number of keys in one request. */
@@ -19,6 +20,10 @@ const NO_KEY = new Uint8Array();
 
 interface Entry {
   readonly key: Uint8Array;
+}
+
+interface WriteEntry extends Entry {
+  readonly history: AttemptHistory;
 }
 
 export function* chunksOf<T>(items: readonly T[]): Generator<T[]> {
@@ -48,17 +53,18 @@ export async function putMany(
     const responses = await batchGet(operation, chunk);
     const requests = chunk.flatMap((entry) => {
       const context = responses.get(entry)?.context;
-      return context ? [{ ...writeFields(operation), ...entry, context, ttlMs }] : [];
+      return context ? [{ ...writeFields(operation), ...entry, context, ttlMs, history: new AttemptHistory() }] : [];
     });
     for (let pending of splitBySize(requests)) {
       await operation.retry(async (channel, call) => {
         operation.key = NO_KEY;
-        const reply = await channel.unary(KeyValue.method.batchPut, { requests: pending }, call);
+        const reply = await channel.unary(KeyValue.method.batchPut, { requests: pending.map(startAttempt) }, call);
         if (reply instanceof Failure) {
+          for (const { history } of pending) history.finish(reply.outcome);
           operation.recordOutcome(reply.outcome);
           return reply;
         }
-        const failures = new Map<Entry, Failure>();
+        const failures = new Map<WriteEntry, Failure>();
         for (const [index, request] of pending.entries()) {
           const result = reply.results[index]?.result;
           if (result?.case === "response") operation.recordOutcome("unknown");
@@ -78,10 +84,15 @@ export async function putMany(
 
 export async function deleteMany(operation: Operation, entries: Entry[]): Promise<void> {
   for (const chunk of writeChunks(operation, entries)) {
-    let pending = chunk.map(({ key }) => ({ ...writeFields(operation), key, force: true }));
+    let pending = chunk.map(({ key }) => ({
+      ...writeFields(operation),
+      key,
+      force: true,
+      history: new AttemptHistory(),
+    }));
     await operation.retry(async (channel, call) => {
       operation.key = NO_KEY;
-      const requests = pending.map((value, index) => ({
+      const requests = pending.map(startAttempt).map((value, index) => ({
         id: BigInt(index + 1),
         timeoutMs: Math.ceil(call.timeoutMs),
         traceparent: call.headers.traceparent ?? "",
@@ -100,7 +111,7 @@ export async function deleteMany(operation: Operation, entries: Entry[]): Promis
           }
         }
       }
-      const failures = new Map<Entry, Failure>();
+      const failures = new Map<WriteEntry, Failure>();
       for (const [index, request] of pending.entries()) {
         const result = results.get(index) ?? streamFailure ?? missingResponse();
         if (result !== "done") failures.set(request, result);
@@ -180,9 +191,17 @@ function* splitBySize<T extends Entry & { value: Uint8Array; context: Uint8Array
   if (batch.length > 0) yield batch;
 }
 
+/** Returns the request for the next attempt of an entry. */
+function startAttempt<T extends WriteEntry>({ history, ...request }: T) {
+  return { ...request, attempt: history.start() };
+}
+
 /** Records the outcomes of failed writes, and returns the failure of the attempt, if any. */
-function failAttempt(operation: Operation, failures: Map<Entry, Failure>): Failure | undefined {
-  for (const failure of failures.values()) operation.recordOutcome(failure.outcome);
+function failAttempt(operation: Operation, failures: Map<WriteEntry, Failure>): Failure | undefined {
+  for (const [{ history }, { outcome }] of failures) {
+    history.finish(outcome);
+    operation.recordOutcome(outcome);
+  }
   return selectFailure(operation, failures);
 }
 

@@ -1,7 +1,7 @@
 import * as batches from "./batches.js";
 import { resolveConfig } from "./config.js";
 import { checkOptions, expiryIn, foundIn, isKey, itemsIn, nameIn, nameOut, ttlIn, valueIn } from "./convert.js";
-import { Invalid } from "./errors.js";
+import { DynamoError, Invalid } from "./errors.js";
 import { Found } from "./found.js";
 import * as handles from "./handles.js";
 import { ConcurrencyLimiter, RetryBudget } from "./limiter.js";
@@ -9,6 +9,7 @@ import { Nodes } from "./nodes.js";
 import { Operation, type Settings } from "./operation.js";
 import { quorumIn } from "./quorum.js";
 import * as reads from "./reads.js";
+import { errorHistories } from "./retries.js";
 import { traced } from "./tracing.js";
 import type {
   CallOptions,
@@ -52,6 +53,7 @@ const OPTIONS: Record<string, string[]> = {
   ensure_bucket: TTL,
   put: [...TTL, "seen"],
   update: EITHER_TTL,
+  update_atomic: EITHER_TTL,
   set_add: EITHER_TTL,
   flag_enable: EITHER_TTL,
   register_set: EITHER_TTL,
@@ -132,6 +134,14 @@ export class Client implements AsyncDisposable {
   /** Reads a key. An absent key is not an error: see `Found.exists`. */
   async get(key: Key, options: CallOptions = {}): Promise<Found> {
     return await this.#run("get", key, options, reads.find);
+  }
+
+  /**
+   * Reads a key like `get`, but returns its latest conditional write, with that write's `fencingToken`. Needs a majority
+   * of the key's primaries. Rejects with `Invalid` until the cluster's upgrade is finished.
+   */
+  async getLinearizable(key: Key, options: CallOptions = {}): Promise<Found> {
+    return await this.#run("get_linearizable", key, options, reads.findLinearizable);
   }
 
   /** Reads several keys, and returns the results in input order. */
@@ -221,7 +231,7 @@ export class Client implements AsyncDisposable {
    * Read-modify-write: passes all values of a key to `merge`, and writes its result.
    *
    * After a concurrent write, `merge` runs again on the current values, which can include its own earlier result. It
-   * must therefore be idempotent, like a set union. For sums, use `counter`.
+   * must therefore be idempotent, like a set union. For sums, use `counter` or `updateAtomic`.
    *
    * In an `lww` bucket the write is conditional, and rejects with `Conflict` after losing 32 rounds to other writers.
    * Without a TTL option the bucket's TTL restarts; if the bucket has none, the value keeps its expiry.
@@ -245,8 +255,9 @@ export class Client implements AsyncDisposable {
   // --- Conditional writes
 
   /**
-   * Writes if the key has no value, else rejects with `Conflict`. Not a lock: two conditional writes can both succeed
-   * around a node restart or during a network partition.
+   * Writes if the key has no value, else rejects with `Conflict`. Conditional writes need a majority of the key's
+   * primaries. They are linearizable if the key is written only conditionally and the cluster's upgrade is finished.
+   * Their results have a `fencingToken`.
    */
   async create(key: Key, value: Value, options: WriteOptions = {}): Promise<Found> {
     return await this.#putIf("create", key, NONE, value, options);
@@ -255,6 +266,30 @@ export class Client implements AsyncDisposable {
   /** Writes if nothing has changed since `found`, else rejects with `Conflict`. */
   async replace(found: Found, value: Value, options: WriteOptions = {}): Promise<Found> {
     return await this.#putIf("replace", foundIn(found).key, found.context, value, options);
+  }
+
+  /** Deletes the value of `found`. Rejects with `Conflict` if the key has changed since, or if `found` is absent. */
+  async deleteIf(found: Found, options: CallOptions = {}): Promise<void> {
+    await this.#write("delete_if", foundIn(found).key, options, (operation) => writes.deleteIf(operation, found));
+  }
+
+  /**
+   * Atomically replaces a key's value with the result of `change`, and returns the written value.
+   *
+   * After a conflict, `change` runs again on the new value, and at most one of its results is written. It need not be
+   * idempotent, but should have no side effects. The call rejects with the 32nd `Conflict`. After an error with the
+   * outcome `unknown` or `partial`, the update may take effect.
+   *
+   * The conditions are those of `create` and `getLinearizable`. TTLs work as in `update`.
+   */
+  async updateAtomic(
+    key: Key,
+    change: (current: Found) => Value | Promise<Value>,
+    options: UpdateOptions = {},
+  ): Promise<Found> {
+    return await this.#write("update_atomic", key, options, (operation) =>
+      updates.updateAtomic(operation, change, expiryIn(options, operation.details())),
+    );
   }
 
   /**
@@ -336,9 +371,14 @@ export class Client implements AsyncDisposable {
   }
 
   #write<T>(name: string, key: Key, options: CallOptions, run: (operation: Operation) => Promise<T>): Promise<T> {
-    return this.#run(name, key, options, (operation) => {
+    return this.#run(name, key, options, async (operation) => {
       operation.outcome = "not_applied";
-      return run(operation);
+      try {
+        return await run(operation);
+      } catch (error) {
+        if (error instanceof DynamoError && operation.history) errorHistories.set(error, operation.history);
+        throw error;
+      }
     });
   }
 

@@ -128,6 +128,7 @@ export function foundOut(bucket: string, key: Uint8Array, reply: GetResponse): F
     expiresAt: earliest <= DATE_MAX_MS ? new Date(earliest) : undefined,
     data: dataOut(reply.typed),
     map: reply.typed?.value.case === "map" ? mapOut(reply.typed.value.value.fields) : undefined,
+    fencingToken: Number(reply.info?.fencingToken ?? 0n),
   });
   readExpiries.set(found, latestExpiry(reply));
   return found;

@@ -7,6 +7,7 @@ import type { Found } from "./found.js";
 import { type FieldUpdateSchema, KeyValue, type UpdateRequestSchema, type UpdateResponse } from "./kv_pb.js";
 import type { Operation } from "./operation.js";
 import { find } from "./reads.js";
+import { AttemptHistory } from "./retries.js";
 import type { MapChange } from "./types.js";
 import { newOpId, writeFields } from "./writes.js";
 
@@ -38,7 +39,7 @@ export function update(
   fields: Partial<Expiry> & { context?: Uint8Array; returnValue?: boolean },
 ): Promise<UpdateResponse> {
   const request = { ...writeFields(operation), operation: change, keepExpiry: true, ...fields };
-  return operation.write(KeyValue.method.update, request);
+  return operation.write(KeyValue.method.update, (attempt) => ({ ...request, attempt }));
 }
 
 /** Reads the key for its context, and applies a removal unless the key is absent. */
@@ -55,7 +56,7 @@ export async function increment(
   again: DynamoError | undefined,
 ): Promise<number> {
   const value = amountIn(operation, by);
-  operation.opId = again?.opId || newOpId();
+  makeRetryable(operation, again);
   const { typed } = await update(operation, { case: "increment", value }, { ...expiry, returnValue: true });
   // Nodes of older releases do not return the value.
   return typed?.value.case === "counter"
@@ -73,7 +74,7 @@ export async function updateMap(
     throw new TypeError('a map update takes a list of changes, such as [{ field: "milk", increment: 1 }]');
   }
   let updates = Array.from(changes).flatMap((change) => fieldUpdateIn(operation, change) ?? []);
-  operation.opId = again?.opId || newOpId();
+  makeRetryable(operation, again);
   let context: Uint8Array = new Uint8Array();
   if (updates.some(({ isRemoval }) => isRemoval)) {
     const found = await read(operation, "map");
@@ -83,6 +84,13 @@ export async function updateMap(
   if (updates.length === 0) return;
   const fields = updates.map(({ name, operation }) => ({ name, operation }));
   await update(operation, { case: "map", value: { fields } }, { ...expiry, context });
+}
+
+/** Gives the operation an op_id that a later call can reuse. Continues the failed call `again`, if there is one. */
+function makeRetryable(operation: Operation, again: DynamoError | undefined): void {
+  operation.opId = again?.opId || newOpId();
+  operation.history = again?.opId ? AttemptHistory.resume(again) : new AttemptHistory();
+  if (again?.opId) operation.recordOutcome(again.outcome ?? "unknown");
 }
 
 /** Validates one change of a map. Returns undefined for an empty list of set members. */

@@ -33,9 +33,17 @@ export class Found {
   readonly data: Data | undefined;
   /** The fields, if the key holds a map. */
   readonly map: MapValue | undefined;
+  /**
+   * A number that increases with every conditional put or delete of the key. Set in the results of conditional writes
+   * and of `getLinearizable`, and in conflicts. It is 0 in other results, for a value that was written unconditionally,
+   * and until the cluster's upgrade is finished.
+   */
+  readonly fencingToken: number;
 
   constructor(
-    fields: Partial<Pick<Found, "bucket" | "key" | "values" | "context" | "deleted" | "expiresAt" | "data" | "map">>,
+    fields: Partial<
+      Pick<Found, "bucket" | "key" | "values" | "context" | "deleted" | "expiresAt" | "data" | "map" | "fencingToken">
+    >,
   ) {
     this.bucket = fields.bucket ?? "";
     this.key = fields.key ?? "";
@@ -45,6 +53,7 @@ export class Found {
     this.expiresAt = fields.expiresAt;
     this.data = fields.data;
     this.map = fields.map;
+    this.fencingToken = fields.fencingToken ?? 0;
   }
 
   /** Whether the key holds a plain value or a CRDT. */

@@ -12,7 +12,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file dynamo_kv/kv.proto.
  */
 export const file_dynamo_kv_kv: GenFile = /*@__PURE__*/
-  fileDesc("ChJkeW5hbW9fa3Yva3YucHJvdG8SCWR5bmFtb19rdiIwCghSZXF1ZXN0cxIkCghyZXF1ZXN0cxgBIAMoCzISLmR5bmFtb19rdi5SZXF1ZXN0IqICCgdSZXF1ZXN0EgoKAmlkGAEgASgEEhIKCnRpbWVvdXRfbXMYAiABKA0SJAoDZ2V0GAMgASgLMhUuZHluYW1vX2t2LkdldFJlcXVlc3RIABIkCgNwdXQYBCABKAsyFS5keW5hbW9fa3YuUHV0UmVxdWVzdEgAEioKBmRlbGV0ZRgFIAEoCzIYLmR5bmFtb19rdi5EZWxldGVSZXF1ZXN0SAASKgoGdXBkYXRlGAYgASgLMhguZHluYW1vX2t2LlVwZGF0ZVJlcXVlc3RIABIzCgtyZXBsaWNhX2dldBgHIAEoCzIcLmR5bmFtb19rdi5SZXBsaWNhR2V0UmVxdWVzdEgAEhMKC3RyYWNlcGFyZW50GAggASgJQgkKB3JlcXVlc3QiMwoJUmVzcG9uc2VzEiYKCXJlc3BvbnNlcxgBIAMoCzITLmR5bmFtb19rdi5SZXNwb25zZSKjAgoIUmVzcG9uc2USCgoCaWQYASABKAQSJQoDZ2V0GAIgASgLMhYuZHluYW1vX2t2LkdldFJlc3BvbnNlSAASJQoDcHV0GAMgASgLMhYuZHluYW1vX2t2LlB1dFJlc3BvbnNlSAASKwoGZGVsZXRlGAQgASgLMhkuZHluYW1vX2t2LkRlbGV0ZVJlc3BvbnNlSAASKwoGdXBkYXRlGAUgASgLMhkuZHluYW1vX2t2LlVwZGF0ZVJlc3BvbnNlSAASNAoLcmVwbGljYV9nZXQYBiABKAsyHS5keW5hbW9fa3YuUmVwbGljYUdldFJlc3BvbnNlSAASIQoFZXJyb3IYByABKAsyEC5keW5hbW9fa3YuRXJyb3JIAEIKCghyZXNwb25zZSKhAQoIUmVwbGljYXMSDwoFY291bnQYASABKA1IABIqCgVsZXZlbBgCIAEoDjIZLmR5bmFtb19rdi5SZXBsaWNhcy5MZXZlbEgAIk4KBUxldmVsEhUKEUxFVkVMX1VOU1BFQ0lGSUVEEAASDQoJTEVWRUxfT05FEAESEAoMTEVWRUxfUVVPUlVNEAISDQoJTEVWRUxfQUxMEANCCAoGYW1vdW50Iq4BCgpHZXRSZXF1ZXN0Eg4KBmJ1Y2tldBgBIAEoCRILCgNrZXkYAiABKAwSHgoBchgDIAEoCzITLmR5bmFtb19rdi5SZXBsaWNhcxIfCgJwchgEIAEoCzITLmR5bmFtb19rdi5SZXBsaWNhcxIWCg5idWNrZXRfdmVyc2lvbhgFIAEoBBIXCg9yZXBseV9ieXRlc19tYXgYBiABKA0SEQoJYWJzZW50X29rGAcgASgIIt4BCgtHZXRSZXNwb25zZRIkCgh2ZXJzaW9ucxgBIAMoCzISLmR5bmFtb19rdi5WZXJzaW9uEg8KB2NvbnRleHQYAiABKAwSHAoUZGVsZXRlZF9jb25jdXJyZW50bHkYAyABKAgSJQoEaW5mbxgEIAEoCzIXLmR5bmFtb19rdi5SZXNwb25zZUluZm8SJAoFdHlwZWQYBSABKAsyFS5keW5hbW9fa3YuVHlwZWRWYWx1ZRIQCghsZWZ0X291dBgGIAEoDRIbChN0eXBlZF9leHBpcmVzX2F0X21zGAcgASgEIkYKB1ZlcnNpb24SDQoFdmFsdWUYASABKAwSFQoNd3JpdHRlbl9hdF9tcxgCIAEoBBIVCg1leHBpcmVzX2F0X21zGAMgASgEIrwCCgpQdXRSZXF1ZXN0Eg4KBmJ1Y2tldBgBIAEoCRILCgNrZXkYAiABKAwSDQoFdmFsdWUYAyABKAwSDwoHY29udGV4dBgEIAEoDBIeCgF3GAUgASgLMhMuZHluYW1vX2t2LlJlcGxpY2FzEh8KAnB3GAYgASgLMhMuZHluYW1vX2t2LlJlcGxpY2FzEh8KAmR3GAcgASgLMhMuZHluYW1vX2t2LlJlcGxpY2FzEg0KBW9wX2lkGAggASgMEg4KBnR0bF9tcxgJIAEoBBIiCgV6b25lcxgKIAEoCzITLmR5bmFtb19rdi5SZXBsaWNhcxIVCg1leHBpcmVzX2F0X21zGAsgASgEEhYKDmJ1Y2tldF92ZXJzaW9uGAwgASgEEh0KFWRlZmF1bHRfZXhwaXJlc19hdF9tcxgNIAEoBCJvCgtQdXRSZXNwb25zZRIPCgdjb250ZXh0GAEgASgMEigKB291dGNvbWUYAiABKAsyFy5keW5hbW9fa3YuV3JpdGVPdXRjb21lEiUKBGluZm8YAyABKAsyFy5keW5hbW9fa3YuUmVzcG9uc2VJbmZvIvkBCg1EZWxldGVSZXF1ZXN0Eg4KBmJ1Y2tldBgBIAEoCRILCgNrZXkYAiABKAwSDwoHY29udGV4dBgDIAEoDBINCgVmb3JjZRgEIAEoCBIeCgF3GAUgASgLMhMuZHluYW1vX2t2LlJlcGxpY2FzEh8KAnB3GAYgASgLMhMuZHluYW1vX2t2LlJlcGxpY2FzEh8KAmR3GAcgASgLMhMuZHluYW1vX2t2LlJlcGxpY2FzEg0KBW9wX2lkGAggASgMEiIKBXpvbmVzGAkgASgLMhMuZHluYW1vX2t2LlJlcGxpY2FzEhYKDmJ1Y2tldF92ZXJzaW9uGAogASgEInIKDkRlbGV0ZVJlc3BvbnNlEg8KB2NvbnRleHQYASABKAwSKAoHb3V0Y29tZRgCIAEoCzIXLmR5bmFtb19rdi5Xcml0ZU91dGNvbWUSJQoEaW5mbxgDIAEoCzIXLmR5bmFtb19rdi5SZXNwb25zZUluZm8iwwEKDFJlc3BvbnNlSW5mbxISCgpyaW5nX2Vwb2NoGAEgASgEEhMKC2Nvb3JkaW5hdG9yGAIgASgJEgwKBGhvcHMYAyABKA0SDAoEYWNrcxgEIAEoDRIZChFmYWxsYmFja3NfY291bnRlZBgFIAEoDRIqCgZxdW9ydW0YBiABKAsyGi5keW5hbW9fa3YuRWZmZWN0aXZlUXVvcnVtEg8KB2Zhc3Rlc3QYByABKAkSFgoOYnVja2V0X3ZlcnNpb24YCCABKAQibAoPRWZmZWN0aXZlUXVvcnVtEhAKCHJlcGxpY2FzGAEgASgNEgkKAXIYAiABKA0SCQoBdxgDIAEoDRIKCgJwchgEIAEoDRIKCgJwdxgFIAEoDRIKCgJkdxgGIAEoDRINCgV6b25lcxgHIAEoDSL1AQoMV3JpdGVPdXRjb21lEiwKBXN0YXRlGAEgASgOMh0uZHluYW1vX2t2LldyaXRlT3V0Y29tZS5TdGF0ZRIMCgRhY2tzGAIgASgNEhEKCXByaW1hcmllcxgDIAEoDRIPCgdkdXJhYmxlGAQgASgNEhkKEWZhbGxiYWNrc19jb3VudGVkGAUgASgNEg0KBXpvbmVzGAYgASgNIlsKBVN0YXRlEhUKEVNUQVRFX1VOU1BFQ0lGSUVEEAASEQoNU1RBVEVfQVBQTElFRBABEhEKDVNUQVRFX1BBUlRJQUwQAhIVChFTVEFURV9OT1RfQVBQTElFRBADIkIKCE5vdEZvdW5kEg8KB2NvbnRleHQYASABKAwSJQoEaW5mbxgCIAEoCzIXLmR5bmFtb19rdi5SZXNwb25zZUluZm8iOgoPQmF0Y2hHZXRSZXF1ZXN0EicKCHJlcXVlc3RzGAEgAygLMhUuZHluYW1vX2t2LkdldFJlcXVlc3QiOQoQQmF0Y2hHZXRSZXNwb25zZRIlCgdyZXN1bHRzGAEgAygLMhQuZHluYW1vX2t2LkdldFJlc3VsdCJkCglHZXRSZXN1bHQSKgoIcmVzcG9uc2UYASABKAsyFi5keW5hbW9fa3YuR2V0UmVzcG9uc2VIABIhCgVlcnJvchgCIAEoCzIQLmR5bmFtb19rdi5FcnJvckgAQggKBnJlc3VsdCI6Cg9CYXRjaFB1dFJlcXVlc3QSJwoIcmVxdWVzdHMYASADKAsyFS5keW5hbW9fa3YuUHV0UmVxdWVzdCI5ChBCYXRjaFB1dFJlc3BvbnNlEiUKB3Jlc3VsdHMYASADKAsyFC5keW5hbW9fa3YuUHV0UmVzdWx0ImQKCVB1dFJlc3VsdBIqCghyZXNwb25zZRgBIAEoCzIWLmR5bmFtb19rdi5QdXRSZXNwb25zZUgAEiEKBWVycm9yGAIgASgLMhAuZHluYW1vX2t2LkVycm9ySABCCAoGcmVzdWx0IogBCgVFcnJvchIMCgRjb2RlGAEgASgFEg8KB21lc3NhZ2UYAiABKAkSDgoGcmVhc29uGAMgASgJEiYKCW5vdF9mb3VuZBgEIAEoCzITLmR5bmFtb19rdi5Ob3RGb3VuZBIoCgdvdXRjb21lGAUgASgLMhcuZHluYW1vX2t2LldyaXRlT3V0Y29tZSJ+Cg9MaXN0S2V5c1JlcXVlc3QSDgoGYnVja2V0GAEgASgJEg4KBnByZWZpeBgCIAEoDBISCgpwYWdlX3Rva2VuGAMgASgMEhEKCXBhZ2Vfc2l6ZRgEIAEoDRINCgVsaW1pdBgFIAEoBBIVCg13aXRoX2NvbnRleHRzGAYgASgIIksKEExpc3RLZXlzUmVzcG9uc2USDAoEa2V5cxgBIAMoDBIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAwSEAoIY29udGV4dHMYAyADKAwiJQoOR2V0UmluZ1JlcXVlc3QSEwoLa25vd25fZXBvY2gYASABKAQiPwoPR2V0UmluZ1Jlc3BvbnNlEg0KBWVwb2NoGAEgASgEEh0KBHJpbmcYAiABKAsyDy5keW5hbW9fa3YuUmluZyJ/CgRSaW5nEhIKCmNsdXN0ZXJfaWQYASABKAwSDQoFZXBvY2gYAiABKAQSDAoEaGFzaBgDIAEoBBIOCgZmYWN0b3IYBCABKA0SJgoHbWVtYmVycxgFIAMoCzIVLmR5bmFtb19rdi5SaW5nTWVtYmVyEg4KBm93bmVycxgGIAMoDSJVCgpSaW5nTWVtYmVyEhEKCW1lbWJlcl9pZBgBIAEoCRIMCgR6b25lGAIgASgJEg4KBndlaWdodBgDIAEoDRIWCg5jbGllbnRfYWRkcmVzcxgEIAEoCSLkAwoNVXBkYXRlUmVxdWVzdBIOCgZidWNrZXQYASABKAkSCwoDa2V5GAIgASgMEhMKCWluY3JlbWVudBgDIAEoEkgAEiMKA3NldBgEIAEoCzIULmR5bmFtb19rdi5TZXRVcGRhdGVIABIOCgRmbGFnGAUgASgISAASEgoIcmVnaXN0ZXIYBiABKAxIABIjCgNtYXAYByABKAsyFC5keW5hbW9fa3YuTWFwVXBkYXRlSAASDwoHY29udGV4dBgIIAEoDBINCgVvcF9pZBgJIAEoDBIeCgF3GAogASgLMhMuZHluYW1vX2t2LlJlcGxpY2FzEh8KAnB3GAsgASgLMhMuZHluYW1vX2t2LlJlcGxpY2FzEh8KAmR3GAwgASgLMhMuZHluYW1vX2t2LlJlcGxpY2FzEiIKBXpvbmVzGA0gASgLMhMuZHluYW1vX2t2LlJlcGxpY2FzEhYKDmJ1Y2tldF92ZXJzaW9uGA4gASgEEhUKDWV4cGlyZXNfYXRfbXMYDyABKAQSFAoMcmV0dXJuX3ZhbHVlGBAgASgIEg4KBnR0bF9tcxgRIAEoBBIWCg5pbml0aWFsX3R0bF9tcxgSIAEoBBITCgtrZWVwX2V4cGlyeRgTIAEoCEILCglvcGVyYXRpb24iKAoJU2V0VXBkYXRlEgsKA2FkZBgBIAMoDBIOCgZyZW1vdmUYAiADKAwiMwoJTWFwVXBkYXRlEiYKBmZpZWxkcxgBIAMoCzIWLmR5bmFtb19rdi5GaWVsZFVwZGF0ZSKYAQoLRmllbGRVcGRhdGUSDAoEbmFtZRgBIAEoDBITCglpbmNyZW1lbnQYAiABKBJIABIjCgNzZXQYAyABKAsyFC5keW5hbW9fa3YuU2V0VXBkYXRlSAASDgoEZmxhZxgEIAEoCEgAEhIKCHJlZ2lzdGVyGAUgASgMSAASEAoGcmVtb3ZlGAYgASgISABCCwoJb3BlcmF0aW9uIpgBCg5VcGRhdGVSZXNwb25zZRIPCgdjb250ZXh0GAEgASgMEigKB291dGNvbWUYAiABKAsyFy5keW5hbW9fa3YuV3JpdGVPdXRjb21lEiUKBGluZm8YAyABKAsyFy5keW5hbW9fa3YuUmVzcG9uc2VJbmZvEiQKBXR5cGVkGAQgASgLMhUuZHluYW1vX2t2LlR5cGVkVmFsdWUiMgoMUHV0SWZSZXF1ZXN0EiIKA3B1dBgBIAEoCzIVLmR5bmFtb19rdi5QdXRSZXF1ZXN0Im0KDVB1dElmUmVzcG9uc2USKQoHd3JpdHRlbhgBIAEoCzIWLmR5bmFtb19rdi5QdXRSZXNwb25zZUgAEicKBXRoZXJlGAIgASgLMhYuZHluYW1vX2t2LkdldFJlc3BvbnNlSABCCAoGcmVzdWx0IjsKD1VwZGF0ZUlmUmVxdWVzdBIoCgZ1cGRhdGUYASABKAsyGC5keW5hbW9fa3YuVXBkYXRlUmVxdWVzdCJzChBVcGRhdGVJZlJlc3BvbnNlEiwKB3dyaXR0ZW4YASABKAsyGS5keW5hbW9fa3YuVXBkYXRlUmVzcG9uc2VIABInCgV0aGVyZRgCIAEoCzIWLmR5bmFtb19rdi5HZXRSZXNwb25zZUgAQggKBnJlc3VsdCKkAgoTRW5zdXJlQnVja2V0UmVxdWVzdBIOCgZidWNrZXQYASABKAkSOQoIY29uZmxpY3QYAiABKA4yJy5keW5hbW9fa3YuRW5zdXJlQnVja2V0UmVxdWVzdC5Db25mbGljdBIOCgZ0dGxfbXMYAyABKAQisQEKCENvbmZsaWN0EhgKFENPTkZMSUNUX1VOU1BFQ0lGSUVEEAASFQoRQ09ORkxJQ1RfU0lCTElOR1MQARIQCgxDT05GTElDVF9MV1cQAhIUChBDT05GTElDVF9DT1VOVEVSEAMSEAoMQ09ORkxJQ1RfU0VUEAQSEAoMQ09ORkxJQ1RfTUFQEAUSEQoNQ09ORkxJQ1RfRkxBRxAGEhUKEUNPTkZMSUNUX1JFR0lTVEVSEAciNgoURW5zdXJlQnVja2V0UmVzcG9uc2USEwoGdHRsX21zGAEgASgESACIAQFCCQoHX3R0bF9tcyJgCgxXYXRjaFJlcXVlc3QSDgoGYnVja2V0GAEgASgJEg0KA2tleRgCIAEoDEgAEhAKBnByZWZpeBgDIAEoDEgAEhcKD3JlcGx5X2J5dGVzX21heBgEIAEoDUIGCgR3aGF0IoIBCgpXYXRjaEV2ZW50EiEKBXJlYWR5GAEgASgLMhAuZHluYW1vX2t2LlJlYWR5SAASJQoHY2hhbmdlZBgCIAEoCzISLmR5bmFtb19rdi5DaGFuZ2VkSAASIQoFYWxpdmUYAyABKAsyEC5keW5hbW9fa3YuQWxpdmVIAEIHCgVldmVudCIHCgVSZWFkeSJNCgdDaGFuZ2VkEgsKA2tleRgBIAEoDBIlCgVmb3VuZBgCIAEoCzIWLmR5bmFtb19rdi5HZXRSZXNwb25zZRIOCgZkaWdlc3QYAyABKAYiKwoFQWxpdmUSEAoIZm9sbG93ZWQYASABKA0SEAoIcmVwbGljYXMYAiABKA0irgEKClR5cGVkVmFsdWUSEQoHY291bnRlchgBIAEoEkgAEiIKA3NldBgCIAEoCzITLmR5bmFtb19rdi5TZXRWYWx1ZUgAEg4KBGZsYWcYAyABKAhIABIsCghyZWdpc3RlchgEIAEoCzIYLmR5bmFtb19rdi5SZWdpc3RlclZhbHVlSAASIgoDbWFwGAUgASgLMhMuZHluYW1vX2t2Lk1hcFZhbHVlSABCBwoFdmFsdWUiGwoIU2V0VmFsdWUSDwoHbWVtYmVycxgBIAMoDCIeCg1SZWdpc3RlclZhbHVlEg0KBXZhbHVlGAEgASgMIi8KCE1hcFZhbHVlEiMKBmZpZWxkcxgBIAMoCzITLmR5bmFtb19rdi5NYXBGaWVsZCI+CghNYXBGaWVsZBIMCgRuYW1lGAEgASgMEiQKBXZhbHVlGAIgASgLMhUuZHluYW1vX2t2LlR5cGVkVmFsdWUibwoRUmVwbGljYUdldFJlcXVlc3QSDgoGYnVja2V0GAEgASgJEgsKA2tleRgCIAEoDBISCgpyaW5nX2Vwb2NoGAMgASgEEhEKCW1lbWJlcl9pZBgEIAEoCRIWCg5idWNrZXRfdmVyc2lvbhgFIAEoBCKNAQoSUmVwbGljYUdldFJlc3BvbnNlEhIKBXN0YXRlGAEgASgMSACIAQESDwoHc3VzcGVjdBgCIAEoCBISCgpyaW5nX2Vwb2NoGAMgASgEEg8KB3ByaW1hcnkYBCABKAgSIwoFcnVsZXMYBSABKAsyFC5keW5hbW9fa3YuUmVhZFJ1bGVzQggKBl9zdGF0ZSJ1CglSZWFkUnVsZXMSKgoGcXVvcnVtGAEgASgLMhouZHluYW1vX2t2LkVmZmVjdGl2ZVF1b3J1bRIXCg9sYXN0X3dyaXRlX3dpbnMYAiABKAgSEgoKbm9kZXNfb25seRgDIAEoCBIPCgd2ZXJzaW9uGAQgASgEIkkKC0J1Y2tldENvdW50EgwKBG5hbWUYASABKAkSDAoEa2V5cxgCIAEoBBIPCgdkZWxldGVkGAMgASgEEg0KBWJ5dGVzGAQgASgEIt8BCgtMb2NhdGVkQ29weRIRCgltZW1iZXJfaWQYASABKAkSKQoEcm9sZRgCIAEoDjIbLmR5bmFtb19rdi5Mb2NhdGVkQ29weS5Sb2xlEhAKCGhpbnRfZm9yGAMgASgJEg4KBmRpZ2VzdBgEIAEoBhIQCghzaWJsaW5ncxgFIAEoDRIPCgdkZWxldGVkGAYgASgIIk0KBFJvbGUSFAoQUk9MRV9VTlNQRUNJRklFRBAAEhAKDFJPTEVfUFJJTUFSWRABEg0KCVJPTEVfSElOVBACEg4KClJPTEVfU1RSQVkQAzKXBwoIS2V5VmFsdWUSNAoDR2V0EhUuZHluYW1vX2t2LkdldFJlcXVlc3QaFi5keW5hbW9fa3YuR2V0UmVzcG9uc2USNAoDUHV0EhUuZHluYW1vX2t2LlB1dFJlcXVlc3QaFi5keW5hbW9fa3YuUHV0UmVzcG9uc2USPQoGRGVsZXRlEhguZHluYW1vX2t2LkRlbGV0ZVJlcXVlc3QaGS5keW5hbW9fa3YuRGVsZXRlUmVzcG9uc2USQwoIQmF0Y2hHZXQSGi5keW5hbW9fa3YuQmF0Y2hHZXRSZXF1ZXN0GhsuZHluYW1vX2t2LkJhdGNoR2V0UmVzcG9uc2USQwoIQmF0Y2hQdXQSGi5keW5hbW9fa3YuQmF0Y2hQdXRSZXF1ZXN0GhsuZHluYW1vX2t2LkJhdGNoUHV0UmVzcG9uc2USRQoITGlzdEtleXMSGi5keW5hbW9fa3YuTGlzdEtleXNSZXF1ZXN0GhsuZHluYW1vX2t2Lkxpc3RLZXlzUmVzcG9uc2UwARJACgdHZXRSaW5nEhkuZHluYW1vX2t2LkdldFJpbmdSZXF1ZXN0GhouZHluYW1vX2t2LkdldFJpbmdSZXNwb25zZRI9CgZVcGRhdGUSGC5keW5hbW9fa3YuVXBkYXRlUmVxdWVzdBoZLmR5bmFtb19rdi5VcGRhdGVSZXNwb25zZRJJCgpSZXBsaWNhR2V0EhwuZHluYW1vX2t2LlJlcGxpY2FHZXRSZXF1ZXN0Gh0uZHluYW1vX2t2LlJlcGxpY2FHZXRSZXNwb25zZRI2CgVTZXJ2ZRITLmR5bmFtb19rdi5SZXF1ZXN0cxoULmR5bmFtb19rdi5SZXNwb25zZXMoATABEjoKBVB1dElmEhcuZHluYW1vX2t2LlB1dElmUmVxdWVzdBoYLmR5bmFtb19rdi5QdXRJZlJlc3BvbnNlEkMKCFVwZGF0ZUlmEhouZHluYW1vX2t2LlVwZGF0ZUlmUmVxdWVzdBobLmR5bmFtb19rdi5VcGRhdGVJZlJlc3BvbnNlEk8KDEVuc3VyZUJ1Y2tldBIeLmR5bmFtb19rdi5FbnN1cmVCdWNrZXRSZXF1ZXN0Gh8uZHluYW1vX2t2LkVuc3VyZUJ1Y2tldFJlc3BvbnNlEjkKBVdhdGNoEhcuZHluYW1vX2t2LldhdGNoUmVxdWVzdBoVLmR5bmFtb19rdi5XYXRjaEV2ZW50MAFiBnByb3RvMw");
+  fileDesc("ChJkeW5hbW9fa3Yva3YucHJvdG8SCWR5bmFtb19rdiIwCghSZXF1ZXN0cxIkCghyZXF1ZXN0cxgBIAMoCzISLmR5bmFtb19rdi5SZXF1ZXN0IqICCgdSZXF1ZXN0EgoKAmlkGAEgASgEEhIKCnRpbWVvdXRfbXMYAiABKA0SJAoDZ2V0GAMgASgLMhUuZHluYW1vX2t2LkdldFJlcXVlc3RIABIkCgNwdXQYBCABKAsyFS5keW5hbW9fa3YuUHV0UmVxdWVzdEgAEioKBmRlbGV0ZRgFIAEoCzIYLmR5bmFtb19rdi5EZWxldGVSZXF1ZXN0SAASKgoGdXBkYXRlGAYgASgLMhguZHluYW1vX2t2LlVwZGF0ZVJlcXVlc3RIABIzCgtyZXBsaWNhX2dldBgHIAEoCzIcLmR5bmFtb19rdi5SZXBsaWNhR2V0UmVxdWVzdEgAEhMKC3RyYWNlcGFyZW50GAggASgJQgkKB3JlcXVlc3QiMwoJUmVzcG9uc2VzEiYKCXJlc3BvbnNlcxgBIAMoCzITLmR5bmFtb19rdi5SZXNwb25zZSKjAgoIUmVzcG9uc2USCgoCaWQYASABKAQSJQoDZ2V0GAIgASgLMhYuZHluYW1vX2t2LkdldFJlc3BvbnNlSAASJQoDcHV0GAMgASgLMhYuZHluYW1vX2t2LlB1dFJlc3BvbnNlSAASKwoGZGVsZXRlGAQgASgLMhkuZHluYW1vX2t2LkRlbGV0ZVJlc3BvbnNlSAASKwoGdXBkYXRlGAUgASgLMhkuZHluYW1vX2t2LlVwZGF0ZVJlc3BvbnNlSAASNAoLcmVwbGljYV9nZXQYBiABKAsyHS5keW5hbW9fa3YuUmVwbGljYUdldFJlc3BvbnNlSAASIQoFZXJyb3IYByABKAsyEC5keW5hbW9fa3YuRXJyb3JIAEIKCghyZXNwb25zZSKhAQoIUmVwbGljYXMSDwoFY291bnQYASABKA1IABIqCgVsZXZlbBgCIAEoDjIZLmR5bmFtb19rdi5SZXBsaWNhcy5MZXZlbEgAIk4KBUxldmVsEhUKEUxFVkVMX1VOU1BFQ0lGSUVEEAASDQoJTEVWRUxfT05FEAESEAoMTEVWRUxfUVVPUlVNEAISDQoJTEVWRUxfQUxMEANCCAoGYW1vdW50Iq4BCgpHZXRSZXF1ZXN0Eg4KBmJ1Y2tldBgBIAEoCRILCgNrZXkYAiABKAwSHgoBchgDIAEoCzITLmR5bmFtb19rdi5SZXBsaWNhcxIfCgJwchgEIAEoCzITLmR5bmFtb19rdi5SZXBsaWNhcxIWCg5idWNrZXRfdmVyc2lvbhgFIAEoBBIXCg9yZXBseV9ieXRlc19tYXgYBiABKA0SEQoJYWJzZW50X29rGAcgASgIIt4BCgtHZXRSZXNwb25zZRIkCgh2ZXJzaW9ucxgBIAMoCzISLmR5bmFtb19rdi5WZXJzaW9uEg8KB2NvbnRleHQYAiABKAwSHAoUZGVsZXRlZF9jb25jdXJyZW50bHkYAyABKAgSJQoEaW5mbxgEIAEoCzIXLmR5bmFtb19rdi5SZXNwb25zZUluZm8SJAoFdHlwZWQYBSABKAsyFS5keW5hbW9fa3YuVHlwZWRWYWx1ZRIQCghsZWZ0X291dBgGIAEoDRIbChN0eXBlZF9leHBpcmVzX2F0X21zGAcgASgEIkYKB1ZlcnNpb24SDQoFdmFsdWUYASABKAwSFQoNd3JpdHRlbl9hdF9tcxgCIAEoBBIVCg1leHBpcmVzX2F0X21zGAMgASgEIuECCgpQdXRSZXF1ZXN0Eg4KBmJ1Y2tldBgBIAEoCRILCgNrZXkYAiABKAwSDQoFdmFsdWUYAyABKAwSDwoHY29udGV4dBgEIAEoDBIeCgF3GAUgASgLMhMuZHluYW1vX2t2LlJlcGxpY2FzEh8KAnB3GAYgASgLMhMuZHluYW1vX2t2LlJlcGxpY2FzEh8KAmR3GAcgASgLMhMuZHluYW1vX2t2LlJlcGxpY2FzEg0KBW9wX2lkGAggASgMEg4KBnR0bF9tcxgJIAEoBBIiCgV6b25lcxgKIAEoCzITLmR5bmFtb19rdi5SZXBsaWNhcxIVCg1leHBpcmVzX2F0X21zGAsgASgEEhYKDmJ1Y2tldF92ZXJzaW9uGAwgASgEEh0KFWRlZmF1bHRfZXhwaXJlc19hdF9tcxgNIAEoBBIjCgdhdHRlbXB0GA4gASgLMhIuZHluYW1vX2t2LkF0dGVtcHQiNQoHQXR0ZW1wdBIUCgxyZXRyeV9hZ2VfbXMYASABKA0SFAoMbWF5X2JlX3JldHJ5GAIgASgIIm8KC1B1dFJlc3BvbnNlEg8KB2NvbnRleHQYASABKAwSKAoHb3V0Y29tZRgCIAEoCzIXLmR5bmFtb19rdi5Xcml0ZU91dGNvbWUSJQoEaW5mbxgDIAEoCzIXLmR5bmFtb19rdi5SZXNwb25zZUluZm8ingIKDURlbGV0ZVJlcXVlc3QSDgoGYnVja2V0GAEgASgJEgsKA2tleRgCIAEoDBIPCgdjb250ZXh0GAMgASgMEg0KBWZvcmNlGAQgASgIEh4KAXcYBSABKAsyEy5keW5hbW9fa3YuUmVwbGljYXMSHwoCcHcYBiABKAsyEy5keW5hbW9fa3YuUmVwbGljYXMSHwoCZHcYByABKAsyEy5keW5hbW9fa3YuUmVwbGljYXMSDQoFb3BfaWQYCCABKAwSIgoFem9uZXMYCSABKAsyEy5keW5hbW9fa3YuUmVwbGljYXMSFgoOYnVja2V0X3ZlcnNpb24YCiABKAQSIwoHYXR0ZW1wdBgLIAEoCzISLmR5bmFtb19rdi5BdHRlbXB0InIKDkRlbGV0ZVJlc3BvbnNlEg8KB2NvbnRleHQYASABKAwSKAoHb3V0Y29tZRgCIAEoCzIXLmR5bmFtb19rdi5Xcml0ZU91dGNvbWUSJQoEaW5mbxgDIAEoCzIXLmR5bmFtb19rdi5SZXNwb25zZUluZm8i2gEKDFJlc3BvbnNlSW5mbxISCgpyaW5nX2Vwb2NoGAEgASgEEhMKC2Nvb3JkaW5hdG9yGAIgASgJEgwKBGhvcHMYAyABKA0SDAoEYWNrcxgEIAEoDRIZChFmYWxsYmFja3NfY291bnRlZBgFIAEoDRIqCgZxdW9ydW0YBiABKAsyGi5keW5hbW9fa3YuRWZmZWN0aXZlUXVvcnVtEg8KB2Zhc3Rlc3QYByABKAkSFgoOYnVja2V0X3ZlcnNpb24YCCABKAQSFQoNZmVuY2luZ190b2tlbhgJIAEoBCJsCg9FZmZlY3RpdmVRdW9ydW0SEAoIcmVwbGljYXMYASABKA0SCQoBchgCIAEoDRIJCgF3GAMgASgNEgoKAnByGAQgASgNEgoKAnB3GAUgASgNEgoKAmR3GAYgASgNEg0KBXpvbmVzGAcgASgNIogCCgxXcml0ZU91dGNvbWUSLAoFc3RhdGUYASABKA4yHS5keW5hbW9fa3YuV3JpdGVPdXRjb21lLlN0YXRlEgwKBGFja3MYAiABKA0SEQoJcHJpbWFyaWVzGAMgASgNEg8KB2R1cmFibGUYBCABKA0SGQoRZmFsbGJhY2tzX2NvdW50ZWQYBSABKA0SDQoFem9uZXMYBiABKA0ibgoFU3RhdGUSFQoRU1RBVEVfVU5TUEVDSUZJRUQQABIRCg1TVEFURV9BUFBMSUVEEAESEQoNU1RBVEVfUEFSVElBTBACEhUKEVNUQVRFX05PVF9BUFBMSUVEEAMSEQoNU1RBVEVfVU5LTk9XThAEIkIKCE5vdEZvdW5kEg8KB2NvbnRleHQYASABKAwSJQoEaW5mbxgCIAEoCzIXLmR5bmFtb19rdi5SZXNwb25zZUluZm8iOgoPQmF0Y2hHZXRSZXF1ZXN0EicKCHJlcXVlc3RzGAEgAygLMhUuZHluYW1vX2t2LkdldFJlcXVlc3QiOQoQQmF0Y2hHZXRSZXNwb25zZRIlCgdyZXN1bHRzGAEgAygLMhQuZHluYW1vX2t2LkdldFJlc3VsdCJkCglHZXRSZXN1bHQSKgoIcmVzcG9uc2UYASABKAsyFi5keW5hbW9fa3YuR2V0UmVzcG9uc2VIABIhCgVlcnJvchgCIAEoCzIQLmR5bmFtb19rdi5FcnJvckgAQggKBnJlc3VsdCI6Cg9CYXRjaFB1dFJlcXVlc3QSJwoIcmVxdWVzdHMYASADKAsyFS5keW5hbW9fa3YuUHV0UmVxdWVzdCI5ChBCYXRjaFB1dFJlc3BvbnNlEiUKB3Jlc3VsdHMYASADKAsyFC5keW5hbW9fa3YuUHV0UmVzdWx0ImQKCVB1dFJlc3VsdBIqCghyZXNwb25zZRgBIAEoCzIWLmR5bmFtb19rdi5QdXRSZXNwb25zZUgAEiEKBWVycm9yGAIgASgLMhAuZHluYW1vX2t2LkVycm9ySABCCAoGcmVzdWx0IogBCgVFcnJvchIMCgRjb2RlGAEgASgFEg8KB21lc3NhZ2UYAiABKAkSDgoGcmVhc29uGAMgASgJEiYKCW5vdF9mb3VuZBgEIAEoCzITLmR5bmFtb19rdi5Ob3RGb3VuZBIoCgdvdXRjb21lGAUgASgLMhcuZHluYW1vX2t2LldyaXRlT3V0Y29tZSJ+Cg9MaXN0S2V5c1JlcXVlc3QSDgoGYnVja2V0GAEgASgJEg4KBnByZWZpeBgCIAEoDBISCgpwYWdlX3Rva2VuGAMgASgMEhEKCXBhZ2Vfc2l6ZRgEIAEoDRINCgVsaW1pdBgFIAEoBBIVCg13aXRoX2NvbnRleHRzGAYgASgIIksKEExpc3RLZXlzUmVzcG9uc2USDAoEa2V5cxgBIAMoDBIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAwSEAoIY29udGV4dHMYAyADKAwiJQoOR2V0UmluZ1JlcXVlc3QSEwoLa25vd25fZXBvY2gYASABKAQiPwoPR2V0UmluZ1Jlc3BvbnNlEg0KBWVwb2NoGAEgASgEEh0KBHJpbmcYAiABKAsyDy5keW5hbW9fa3YuUmluZyJ/CgRSaW5nEhIKCmNsdXN0ZXJfaWQYASABKAwSDQoFZXBvY2gYAiABKAQSDAoEaGFzaBgDIAEoBBIOCgZmYWN0b3IYBCABKA0SJgoHbWVtYmVycxgFIAMoCzIVLmR5bmFtb19rdi5SaW5nTWVtYmVyEg4KBm93bmVycxgGIAMoDSJVCgpSaW5nTWVtYmVyEhEKCW1lbWJlcl9pZBgBIAEoCRIMCgR6b25lGAIgASgJEg4KBndlaWdodBgDIAEoDRIWCg5jbGllbnRfYWRkcmVzcxgEIAEoCSKJBAoNVXBkYXRlUmVxdWVzdBIOCgZidWNrZXQYASABKAkSCwoDa2V5GAIgASgMEhMKCWluY3JlbWVudBgDIAEoEkgAEiMKA3NldBgEIAEoCzIULmR5bmFtb19rdi5TZXRVcGRhdGVIABIOCgRmbGFnGAUgASgISAASEgoIcmVnaXN0ZXIYBiABKAxIABIjCgNtYXAYByABKAsyFC5keW5hbW9fa3YuTWFwVXBkYXRlSAASDwoHY29udGV4dBgIIAEoDBINCgVvcF9pZBgJIAEoDBIeCgF3GAogASgLMhMuZHluYW1vX2t2LlJlcGxpY2FzEh8KAnB3GAsgASgLMhMuZHluYW1vX2t2LlJlcGxpY2FzEh8KAmR3GAwgASgLMhMuZHluYW1vX2t2LlJlcGxpY2FzEiIKBXpvbmVzGA0gASgLMhMuZHluYW1vX2t2LlJlcGxpY2FzEhYKDmJ1Y2tldF92ZXJzaW9uGA4gASgEEhUKDWV4cGlyZXNfYXRfbXMYDyABKAQSFAoMcmV0dXJuX3ZhbHVlGBAgASgIEg4KBnR0bF9tcxgRIAEoBBIWCg5pbml0aWFsX3R0bF9tcxgSIAEoBBITCgtrZWVwX2V4cGlyeRgTIAEoCBIjCgdhdHRlbXB0GBQgASgLMhIuZHluYW1vX2t2LkF0dGVtcHRCCwoJb3BlcmF0aW9uIigKCVNldFVwZGF0ZRILCgNhZGQYASADKAwSDgoGcmVtb3ZlGAIgAygMIjMKCU1hcFVwZGF0ZRImCgZmaWVsZHMYASADKAsyFi5keW5hbW9fa3YuRmllbGRVcGRhdGUimAEKC0ZpZWxkVXBkYXRlEgwKBG5hbWUYASABKAwSEwoJaW5jcmVtZW50GAIgASgSSAASIwoDc2V0GAMgASgLMhQuZHluYW1vX2t2LlNldFVwZGF0ZUgAEg4KBGZsYWcYBCABKAhIABISCghyZWdpc3RlchgFIAEoDEgAEhAKBnJlbW92ZRgGIAEoCEgAQgsKCW9wZXJhdGlvbiKYAQoOVXBkYXRlUmVzcG9uc2USDwoHY29udGV4dBgBIAEoDBIoCgdvdXRjb21lGAIgASgLMhcuZHluYW1vX2t2LldyaXRlT3V0Y29tZRIlCgRpbmZvGAMgASgLMhcuZHluYW1vX2t2LlJlc3BvbnNlSW5mbxIkCgV0eXBlZBgEIAEoCzIVLmR5bmFtb19rdi5UeXBlZFZhbHVlIjIKDFB1dElmUmVxdWVzdBIiCgNwdXQYASABKAsyFS5keW5hbW9fa3YuUHV0UmVxdWVzdCJtCg1QdXRJZlJlc3BvbnNlEikKB3dyaXR0ZW4YASABKAsyFi5keW5hbW9fa3YuUHV0UmVzcG9uc2VIABInCgV0aGVyZRgCIAEoCzIWLmR5bmFtb19rdi5HZXRSZXNwb25zZUgAQggKBnJlc3VsdCI7Cg9VcGRhdGVJZlJlcXVlc3QSKAoGdXBkYXRlGAEgASgLMhguZHluYW1vX2t2LlVwZGF0ZVJlcXVlc3QicwoQVXBkYXRlSWZSZXNwb25zZRIsCgd3cml0dGVuGAEgASgLMhkuZHluYW1vX2t2LlVwZGF0ZVJlc3BvbnNlSAASJwoFdGhlcmUYAiABKAsyFi5keW5hbW9fa3YuR2V0UmVzcG9uc2VIAEIICgZyZXN1bHQiOwoPRGVsZXRlSWZSZXF1ZXN0EigKBmRlbGV0ZRgBIAEoCzIYLmR5bmFtb19rdi5EZWxldGVSZXF1ZXN0InMKEERlbGV0ZUlmUmVzcG9uc2USLAoHd3JpdHRlbhgBIAEoCzIZLmR5bmFtb19rdi5EZWxldGVSZXNwb25zZUgAEicKBXRoZXJlGAIgASgLMhYuZHluYW1vX2t2LkdldFJlc3BvbnNlSABCCAoGcmVzdWx0IqQCChNFbnN1cmVCdWNrZXRSZXF1ZXN0Eg4KBmJ1Y2tldBgBIAEoCRI5Cghjb25mbGljdBgCIAEoDjInLmR5bmFtb19rdi5FbnN1cmVCdWNrZXRSZXF1ZXN0LkNvbmZsaWN0Eg4KBnR0bF9tcxgDIAEoBCKxAQoIQ29uZmxpY3QSGAoUQ09ORkxJQ1RfVU5TUEVDSUZJRUQQABIVChFDT05GTElDVF9TSUJMSU5HUxABEhAKDENPTkZMSUNUX0xXVxACEhQKEENPTkZMSUNUX0NPVU5URVIQAxIQCgxDT05GTElDVF9TRVQQBBIQCgxDT05GTElDVF9NQVAQBRIRCg1DT05GTElDVF9GTEFHEAYSFQoRQ09ORkxJQ1RfUkVHSVNURVIQByI2ChRFbnN1cmVCdWNrZXRSZXNwb25zZRITCgZ0dGxfbXMYASABKARIAIgBAUIJCgdfdHRsX21zImAKDFdhdGNoUmVxdWVzdBIOCgZidWNrZXQYASABKAkSDQoDa2V5GAIgASgMSAASEAoGcHJlZml4GAMgASgMSAASFwoPcmVwbHlfYnl0ZXNfbWF4GAQgASgNQgYKBHdoYXQiggEKCldhdGNoRXZlbnQSIQoFcmVhZHkYASABKAsyEC5keW5hbW9fa3YuUmVhZHlIABIlCgdjaGFuZ2VkGAIgASgLMhIuZHluYW1vX2t2LkNoYW5nZWRIABIhCgVhbGl2ZRgDIAEoCzIQLmR5bmFtb19rdi5BbGl2ZUgAQgcKBWV2ZW50IgcKBVJlYWR5Ik0KB0NoYW5nZWQSCwoDa2V5GAEgASgMEiUKBWZvdW5kGAIgASgLMhYuZHluYW1vX2t2LkdldFJlc3BvbnNlEg4KBmRpZ2VzdBgDIAEoBiIrCgVBbGl2ZRIQCghmb2xsb3dlZBgBIAEoDRIQCghyZXBsaWNhcxgCIAEoDSKuAQoKVHlwZWRWYWx1ZRIRCgdjb3VudGVyGAEgASgSSAASIgoDc2V0GAIgASgLMhMuZHluYW1vX2t2LlNldFZhbHVlSAASDgoEZmxhZxgDIAEoCEgAEiwKCHJlZ2lzdGVyGAQgASgLMhguZHluYW1vX2t2LlJlZ2lzdGVyVmFsdWVIABIiCgNtYXAYBSABKAsyEy5keW5hbW9fa3YuTWFwVmFsdWVIAEIHCgV2YWx1ZSIbCghTZXRWYWx1ZRIPCgdtZW1iZXJzGAEgAygMIh4KDVJlZ2lzdGVyVmFsdWUSDQoFdmFsdWUYASABKAwiLwoITWFwVmFsdWUSIwoGZmllbGRzGAEgAygLMhMuZHluYW1vX2t2Lk1hcEZpZWxkIj4KCE1hcEZpZWxkEgwKBG5hbWUYASABKAwSJAoFdmFsdWUYAiABKAsyFS5keW5hbW9fa3YuVHlwZWRWYWx1ZSJvChFSZXBsaWNhR2V0UmVxdWVzdBIOCgZidWNrZXQYASABKAkSCwoDa2V5GAIgASgMEhIKCnJpbmdfZXBvY2gYAyABKAQSEQoJbWVtYmVyX2lkGAQgASgJEhYKDmJ1Y2tldF92ZXJzaW9uGAUgASgEIo0BChJSZXBsaWNhR2V0UmVzcG9uc2USEgoFc3RhdGUYASABKAxIAIgBARIPCgdzdXNwZWN0GAIgASgIEhIKCnJpbmdfZXBvY2gYAyABKAQSDwoHcHJpbWFyeRgEIAEoCBIjCgVydWxlcxgFIAEoCzIULmR5bmFtb19rdi5SZWFkUnVsZXNCCAoGX3N0YXRlInUKCVJlYWRSdWxlcxIqCgZxdW9ydW0YASABKAsyGi5keW5hbW9fa3YuRWZmZWN0aXZlUXVvcnVtEhcKD2xhc3Rfd3JpdGVfd2lucxgCIAEoCBISCgpub2Rlc19vbmx5GAMgASgIEg8KB3ZlcnNpb24YBCABKAQiSQoLQnVja2V0Q291bnQSDAoEbmFtZRgBIAEoCRIMCgRrZXlzGAIgASgEEg8KB2RlbGV0ZWQYAyABKAQSDQoFYnl0ZXMYBCABKAQi3wEKC0xvY2F0ZWRDb3B5EhEKCW1lbWJlcl9pZBgBIAEoCRIpCgRyb2xlGAIgASgOMhsuZHluYW1vX2t2LkxvY2F0ZWRDb3B5LlJvbGUSEAoIaGludF9mb3IYAyABKAkSDgoGZGlnZXN0GAQgASgGEhAKCHNpYmxpbmdzGAUgASgNEg8KB2RlbGV0ZWQYBiABKAgiTQoEUm9sZRIUChBST0xFX1VOU1BFQ0lGSUVEEAASEAoMUk9MRV9QUklNQVJZEAESDQoJUk9MRV9ISU5UEAISDgoKUk9MRV9TVFJBWRADMp4ICghLZXlWYWx1ZRI0CgNHZXQSFS5keW5hbW9fa3YuR2V0UmVxdWVzdBoWLmR5bmFtb19rdi5HZXRSZXNwb25zZRI0CgNQdXQSFS5keW5hbW9fa3YuUHV0UmVxdWVzdBoWLmR5bmFtb19rdi5QdXRSZXNwb25zZRI9CgZEZWxldGUSGC5keW5hbW9fa3YuRGVsZXRlUmVxdWVzdBoZLmR5bmFtb19rdi5EZWxldGVSZXNwb25zZRJDCghCYXRjaEdldBIaLmR5bmFtb19rdi5CYXRjaEdldFJlcXVlc3QaGy5keW5hbW9fa3YuQmF0Y2hHZXRSZXNwb25zZRJDCghCYXRjaFB1dBIaLmR5bmFtb19rdi5CYXRjaFB1dFJlcXVlc3QaGy5keW5hbW9fa3YuQmF0Y2hQdXRSZXNwb25zZRJFCghMaXN0S2V5cxIaLmR5bmFtb19rdi5MaXN0S2V5c1JlcXVlc3QaGy5keW5hbW9fa3YuTGlzdEtleXNSZXNwb25zZTABEkAKB0dldFJpbmcSGS5keW5hbW9fa3YuR2V0UmluZ1JlcXVlc3QaGi5keW5hbW9fa3YuR2V0UmluZ1Jlc3BvbnNlEj0KBlVwZGF0ZRIYLmR5bmFtb19rdi5VcGRhdGVSZXF1ZXN0GhkuZHluYW1vX2t2LlVwZGF0ZVJlc3BvbnNlEkkKClJlcGxpY2FHZXQSHC5keW5hbW9fa3YuUmVwbGljYUdldFJlcXVlc3QaHS5keW5hbW9fa3YuUmVwbGljYUdldFJlc3BvbnNlEjYKBVNlcnZlEhMuZHluYW1vX2t2LlJlcXVlc3RzGhQuZHluYW1vX2t2LlJlc3BvbnNlcygBMAESOgoFUHV0SWYSFy5keW5hbW9fa3YuUHV0SWZSZXF1ZXN0GhguZHluYW1vX2t2LlB1dElmUmVzcG9uc2USQwoIVXBkYXRlSWYSGi5keW5hbW9fa3YuVXBkYXRlSWZSZXF1ZXN0GhsuZHluYW1vX2t2LlVwZGF0ZUlmUmVzcG9uc2USQwoIRGVsZXRlSWYSGi5keW5hbW9fa3YuRGVsZXRlSWZSZXF1ZXN0GhsuZHluYW1vX2t2LkRlbGV0ZUlmUmVzcG9uc2USQAoPR2V0TGluZWFyaXphYmxlEhUuZHluYW1vX2t2LkdldFJlcXVlc3QaFi5keW5hbW9fa3YuR2V0UmVzcG9uc2USTwoMRW5zdXJlQnVja2V0Eh4uZHluYW1vX2t2LkVuc3VyZUJ1Y2tldFJlcXVlc3QaHy5keW5hbW9fa3YuRW5zdXJlQnVja2V0UmVzcG9uc2USOQoFV2F0Y2gSFy5keW5hbW9fa3YuV2F0Y2hSZXF1ZXN0GhUuZHluYW1vX2t2LldhdGNoRXZlbnQwAWIGcHJvdG8z");
 
 /**
  * @generated from message dynamo_kv.Requests
@@ -488,6 +488,11 @@ export type PutRequest = Message<"dynamo_kv.PutRequest"> & {
    * @generated from field: uint64 default_expires_at_ms = 13;
    */
   defaultExpiresAtMs: bigint;
+
+  /**
+   * @generated from field: dynamo_kv.Attempt attempt = 14;
+   */
+  attempt?: Attempt;
 };
 
 /**
@@ -496,6 +501,39 @@ export type PutRequest = Message<"dynamo_kv.PutRequest"> & {
  */
 export const PutRequestSchema: GenMessage<PutRequest> = /*@__PURE__*/
   messageDesc(file_dynamo_kv_kv, 8);
+
+/**
+ * Whether a write repeats an earlier request with the same `op_id`. Send an empty message with the first
+ * attempt. Without the message, a node checks only its own record of recent writes, unless it has been down
+ * or disconnected in the last minute.
+ *
+ * @generated from message dynamo_kv.Attempt
+ */
+export type Attempt = Message<"dynamo_kv.Attempt"> & {
+  /**
+   * The milliseconds since the start of the earliest attempt that may have been applied, and at least 1 if
+   * there is one. The coordinator then searches a majority of the key's primaries for that attempt. If their
+   * records do not reach back that far, the write fails with UNAVAILABLE, OUTCOME_UNKNOWN.
+   *
+   * @generated from field: uint32 retry_age_ms = 1;
+   */
+  retryAgeMs: number;
+
+  /**
+   * For callers that cannot tell whether there was an earlier attempt, such as a proxy. The coordinator
+   * searches as for a retry, and applies the write if it finds none.
+   *
+   * @generated from field: bool may_be_retry = 2;
+   */
+  mayBeRetry: boolean;
+};
+
+/**
+ * Describes the message dynamo_kv.Attempt.
+ * Use `create(AttemptSchema)` to create a new message.
+ */
+export const AttemptSchema: GenMessage<Attempt> = /*@__PURE__*/
+  messageDesc(file_dynamo_kv_kv, 9);
 
 /**
  * @generated from message dynamo_kv.PutResponse
@@ -525,7 +563,7 @@ export type PutResponse = Message<"dynamo_kv.PutResponse"> & {
  * Use `create(PutResponseSchema)` to create a new message.
  */
 export const PutResponseSchema: GenMessage<PutResponse> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 9);
+  messageDesc(file_dynamo_kv_kv, 10);
 
 /**
  * @generated from message dynamo_kv.DeleteRequest
@@ -587,6 +625,11 @@ export type DeleteRequest = Message<"dynamo_kv.DeleteRequest"> & {
    * @generated from field: uint64 bucket_version = 10;
    */
   bucketVersion: bigint;
+
+  /**
+   * @generated from field: dynamo_kv.Attempt attempt = 11;
+   */
+  attempt?: Attempt;
 };
 
 /**
@@ -594,7 +637,7 @@ export type DeleteRequest = Message<"dynamo_kv.DeleteRequest"> & {
  * Use `create(DeleteRequestSchema)` to create a new message.
  */
 export const DeleteRequestSchema: GenMessage<DeleteRequest> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 10);
+  messageDesc(file_dynamo_kv_kv, 11);
 
 /**
  * @generated from message dynamo_kv.DeleteResponse
@@ -621,7 +664,7 @@ export type DeleteResponse = Message<"dynamo_kv.DeleteResponse"> & {
  * Use `create(DeleteResponseSchema)` to create a new message.
  */
 export const DeleteResponseSchema: GenMessage<DeleteResponse> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 11);
+  messageDesc(file_dynamo_kv_kv, 12);
 
 /**
  * How a request was served.
@@ -684,6 +727,15 @@ export type ResponseInfo = Message<"dynamo_kv.ResponseInfo"> & {
    * @generated from field: uint64 bucket_version = 8;
    */
   bucketVersion: bigint;
+
+  /**
+   * For a conditional put or delete, a number that is greater than that of every earlier conditional write of
+   * the key, and less than 2^48. For a linearizable get or a failed condition, the number of the conditional
+   * put that wrote the value. 0 in all other cases, and until the cluster's upgrade is finished.
+   *
+   * @generated from field: uint64 fencing_token = 9;
+   */
+  fencingToken: bigint;
 };
 
 /**
@@ -691,7 +743,7 @@ export type ResponseInfo = Message<"dynamo_kv.ResponseInfo"> & {
  * Use `create(ResponseInfoSchema)` to create a new message.
  */
 export const ResponseInfoSchema: GenMessage<ResponseInfo> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 12);
+  messageDesc(file_dynamo_kv_kv, 13);
 
 /**
  * @generated from message dynamo_kv.EffectiveQuorum
@@ -740,7 +792,7 @@ export type EffectiveQuorum = Message<"dynamo_kv.EffectiveQuorum"> & {
  * Use `create(EffectiveQuorumSchema)` to create a new message.
  */
 export const EffectiveQuorumSchema: GenMessage<EffectiveQuorum> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 13);
+  messageDesc(file_dynamo_kv_kv, 14);
 
 /**
  * The outcome of a write. The status details of a failed write carry it too.
@@ -794,7 +846,7 @@ export type WriteOutcome = Message<"dynamo_kv.WriteOutcome"> & {
  * Use `create(WriteOutcomeSchema)` to create a new message.
  */
 export const WriteOutcomeSchema: GenMessage<WriteOutcome> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 14);
+  messageDesc(file_dynamo_kv_kv, 15);
 
 /**
  * @generated from enum dynamo_kv.WriteOutcome.State
@@ -826,13 +878,20 @@ export enum WriteOutcome_State {
    * @generated from enum value: STATE_NOT_APPLIED = 3;
    */
   NOT_APPLIED = 3,
+
+  /**
+   * This attempt stored nothing, but an earlier attempt with the same `op_id` may have been applied.
+   *
+   * @generated from enum value: STATE_UNKNOWN = 4;
+   */
+  UNKNOWN = 4,
 }
 
 /**
  * Describes the enum dynamo_kv.WriteOutcome.State.
  */
 export const WriteOutcome_StateSchema: GenEnum<WriteOutcome_State> = /*@__PURE__*/
-  enumDesc(file_dynamo_kv_kv, 14, 0);
+  enumDesc(file_dynamo_kv_kv, 15, 0);
 
 /**
  * Status detail of NOT_FOUND.
@@ -858,7 +917,7 @@ export type NotFound = Message<"dynamo_kv.NotFound"> & {
  * Use `create(NotFoundSchema)` to create a new message.
  */
 export const NotFoundSchema: GenMessage<NotFound> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 15);
+  messageDesc(file_dynamo_kv_kv, 16);
 
 /**
  * @generated from message dynamo_kv.BatchGetRequest
@@ -875,7 +934,7 @@ export type BatchGetRequest = Message<"dynamo_kv.BatchGetRequest"> & {
  * Use `create(BatchGetRequestSchema)` to create a new message.
  */
 export const BatchGetRequestSchema: GenMessage<BatchGetRequest> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 16);
+  messageDesc(file_dynamo_kv_kv, 17);
 
 /**
  * @generated from message dynamo_kv.BatchGetResponse
@@ -894,7 +953,7 @@ export type BatchGetResponse = Message<"dynamo_kv.BatchGetResponse"> & {
  * Use `create(BatchGetResponseSchema)` to create a new message.
  */
 export const BatchGetResponseSchema: GenMessage<BatchGetResponse> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 17);
+  messageDesc(file_dynamo_kv_kv, 18);
 
 /**
  * @generated from message dynamo_kv.GetResult
@@ -923,7 +982,7 @@ export type GetResult = Message<"dynamo_kv.GetResult"> & {
  * Use `create(GetResultSchema)` to create a new message.
  */
 export const GetResultSchema: GenMessage<GetResult> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 18);
+  messageDesc(file_dynamo_kv_kv, 19);
 
 /**
  * @generated from message dynamo_kv.BatchPutRequest
@@ -940,7 +999,7 @@ export type BatchPutRequest = Message<"dynamo_kv.BatchPutRequest"> & {
  * Use `create(BatchPutRequestSchema)` to create a new message.
  */
 export const BatchPutRequestSchema: GenMessage<BatchPutRequest> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 19);
+  messageDesc(file_dynamo_kv_kv, 20);
 
 /**
  * @generated from message dynamo_kv.BatchPutResponse
@@ -959,7 +1018,7 @@ export type BatchPutResponse = Message<"dynamo_kv.BatchPutResponse"> & {
  * Use `create(BatchPutResponseSchema)` to create a new message.
  */
 export const BatchPutResponseSchema: GenMessage<BatchPutResponse> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 20);
+  messageDesc(file_dynamo_kv_kv, 21);
 
 /**
  * @generated from message dynamo_kv.PutResult
@@ -988,7 +1047,7 @@ export type PutResult = Message<"dynamo_kv.PutResult"> & {
  * Use `create(PutResultSchema)` to create a new message.
  */
 export const PutResultSchema: GenMessage<PutResult> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 21);
+  messageDesc(file_dynamo_kv_kv, 22);
 
 /**
  * The error of one request in a batch or on a stream, as the unary call would have returned it.
@@ -1035,7 +1094,7 @@ export type Error = Message<"dynamo_kv.Error"> & {
  * Use `create(ErrorSchema)` to create a new message.
  */
 export const ErrorSchema: GenMessage<Error> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 22);
+  messageDesc(file_dynamo_kv_kv, 23);
 
 /**
  * @generated from message dynamo_kv.ListKeysRequest
@@ -1088,7 +1147,7 @@ export type ListKeysRequest = Message<"dynamo_kv.ListKeysRequest"> & {
  * Use `create(ListKeysRequestSchema)` to create a new message.
  */
 export const ListKeysRequestSchema: GenMessage<ListKeysRequest> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 23);
+  messageDesc(file_dynamo_kv_kv, 24);
 
 /**
  * @generated from message dynamo_kv.ListKeysResponse
@@ -1119,7 +1178,7 @@ export type ListKeysResponse = Message<"dynamo_kv.ListKeysResponse"> & {
  * Use `create(ListKeysResponseSchema)` to create a new message.
  */
 export const ListKeysResponseSchema: GenMessage<ListKeysResponse> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 24);
+  messageDesc(file_dynamo_kv_kv, 25);
 
 /**
  * @generated from message dynamo_kv.GetRingRequest
@@ -1138,7 +1197,7 @@ export type GetRingRequest = Message<"dynamo_kv.GetRingRequest"> & {
  * Use `create(GetRingRequestSchema)` to create a new message.
  */
 export const GetRingRequestSchema: GenMessage<GetRingRequest> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 25);
+  messageDesc(file_dynamo_kv_kv, 26);
 
 /**
  * @generated from message dynamo_kv.GetRingResponse
@@ -1162,7 +1221,7 @@ export type GetRingResponse = Message<"dynamo_kv.GetRingResponse"> & {
  * Use `create(GetRingResponseSchema)` to create a new message.
  */
 export const GetRingResponseSchema: GenMessage<GetRingResponse> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 26);
+  messageDesc(file_dynamo_kv_kv, 27);
 
 /**
  * A version of the partition-to-owner map (§6.2, strategy 3).
@@ -1216,7 +1275,7 @@ export type Ring = Message<"dynamo_kv.Ring"> & {
  * Use `create(RingSchema)` to create a new message.
  */
 export const RingSchema: GenMessage<Ring> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 27);
+  messageDesc(file_dynamo_kv_kv, 28);
 
 /**
  * @generated from message dynamo_kv.RingMember
@@ -1250,7 +1309,7 @@ export type RingMember = Message<"dynamo_kv.RingMember"> & {
  * Use `create(RingMemberSchema)` to create a new message.
  */
 export const RingMemberSchema: GenMessage<RingMember> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 28);
+  messageDesc(file_dynamo_kv_kv, 29);
 
 /**
  * @generated from message dynamo_kv.UpdateRequest
@@ -1390,6 +1449,11 @@ export type UpdateRequest = Message<"dynamo_kv.UpdateRequest"> & {
    * @generated from field: bool keep_expiry = 19;
    */
   keepExpiry: boolean;
+
+  /**
+   * @generated from field: dynamo_kv.Attempt attempt = 20;
+   */
+  attempt?: Attempt;
 };
 
 /**
@@ -1397,7 +1461,7 @@ export type UpdateRequest = Message<"dynamo_kv.UpdateRequest"> & {
  * Use `create(UpdateRequestSchema)` to create a new message.
  */
 export const UpdateRequestSchema: GenMessage<UpdateRequest> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 29);
+  messageDesc(file_dynamo_kv_kv, 30);
 
 /**
  * Members to add or to remove. Only a set in a map can have both in one update.
@@ -1421,7 +1485,7 @@ export type SetUpdate = Message<"dynamo_kv.SetUpdate"> & {
  * Use `create(SetUpdateSchema)` to create a new message.
  */
 export const SetUpdateSchema: GenMessage<SetUpdate> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 30);
+  messageDesc(file_dynamo_kv_kv, 31);
 
 /**
  * @generated from message dynamo_kv.MapUpdate
@@ -1438,7 +1502,7 @@ export type MapUpdate = Message<"dynamo_kv.MapUpdate"> & {
  * Use `create(MapUpdateSchema)` to create a new message.
  */
 export const MapUpdateSchema: GenMessage<MapUpdate> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 31);
+  messageDesc(file_dynamo_kv_kv, 32);
 
 /**
  * A field is identified by its name and type, so one name can have a field of each type.
@@ -1496,7 +1560,7 @@ export type FieldUpdate = Message<"dynamo_kv.FieldUpdate"> & {
  * Use `create(FieldUpdateSchema)` to create a new message.
  */
 export const FieldUpdateSchema: GenMessage<FieldUpdate> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 32);
+  messageDesc(file_dynamo_kv_kv, 33);
 
 /**
  * @generated from message dynamo_kv.UpdateResponse
@@ -1530,7 +1594,7 @@ export type UpdateResponse = Message<"dynamo_kv.UpdateResponse"> & {
  * Use `create(UpdateResponseSchema)` to create a new message.
  */
 export const UpdateResponseSchema: GenMessage<UpdateResponse> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 33);
+  messageDesc(file_dynamo_kv_kv, 34);
 
 /**
  * @generated from message dynamo_kv.PutIfRequest
@@ -1547,7 +1611,7 @@ export type PutIfRequest = Message<"dynamo_kv.PutIfRequest"> & {
  * Use `create(PutIfRequestSchema)` to create a new message.
  */
 export const PutIfRequestSchema: GenMessage<PutIfRequest> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 34);
+  messageDesc(file_dynamo_kv_kv, 35);
 
 /**
  * @generated from message dynamo_kv.PutIfResponse
@@ -1579,7 +1643,7 @@ export type PutIfResponse = Message<"dynamo_kv.PutIfResponse"> & {
  * Use `create(PutIfResponseSchema)` to create a new message.
  */
 export const PutIfResponseSchema: GenMessage<PutIfResponse> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 35);
+  messageDesc(file_dynamo_kv_kv, 36);
 
 /**
  * @generated from message dynamo_kv.UpdateIfRequest
@@ -1596,7 +1660,7 @@ export type UpdateIfRequest = Message<"dynamo_kv.UpdateIfRequest"> & {
  * Use `create(UpdateIfRequestSchema)` to create a new message.
  */
 export const UpdateIfRequestSchema: GenMessage<UpdateIfRequest> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 36);
+  messageDesc(file_dynamo_kv_kv, 37);
 
 /**
  * @generated from message dynamo_kv.UpdateIfResponse
@@ -1627,7 +1691,55 @@ export type UpdateIfResponse = Message<"dynamo_kv.UpdateIfResponse"> & {
  * Use `create(UpdateIfResponseSchema)` to create a new message.
  */
 export const UpdateIfResponseSchema: GenMessage<UpdateIfResponse> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 37);
+  messageDesc(file_dynamo_kv_kv, 38);
+
+/**
+ * @generated from message dynamo_kv.DeleteIfRequest
+ */
+export type DeleteIfRequest = Message<"dynamo_kv.DeleteIfRequest"> & {
+  /**
+   * @generated from field: dynamo_kv.DeleteRequest delete = 1;
+   */
+  delete?: DeleteRequest;
+};
+
+/**
+ * Describes the message dynamo_kv.DeleteIfRequest.
+ * Use `create(DeleteIfRequestSchema)` to create a new message.
+ */
+export const DeleteIfRequestSchema: GenMessage<DeleteIfRequest> = /*@__PURE__*/
+  messageDesc(file_dynamo_kv_kv, 39);
+
+/**
+ * @generated from message dynamo_kv.DeleteIfResponse
+ */
+export type DeleteIfResponse = Message<"dynamo_kv.DeleteIfResponse"> & {
+  /**
+   * @generated from oneof dynamo_kv.DeleteIfResponse.result
+   */
+  result: {
+    /**
+     * @generated from field: dynamo_kv.DeleteResponse written = 1;
+     */
+    value: DeleteResponse;
+    case: "written";
+  } | {
+    /**
+     * See PutIfResponse.
+     *
+     * @generated from field: dynamo_kv.GetResponse there = 2;
+     */
+    value: GetResponse;
+    case: "there";
+  } | { case: undefined; value?: undefined };
+};
+
+/**
+ * Describes the message dynamo_kv.DeleteIfResponse.
+ * Use `create(DeleteIfResponseSchema)` to create a new message.
+ */
+export const DeleteIfResponseSchema: GenMessage<DeleteIfResponse> = /*@__PURE__*/
+  messageDesc(file_dynamo_kv_kv, 40);
 
 /**
  * @generated from message dynamo_kv.EnsureBucketRequest
@@ -1658,7 +1770,7 @@ export type EnsureBucketRequest = Message<"dynamo_kv.EnsureBucketRequest"> & {
  * Use `create(EnsureBucketRequestSchema)` to create a new message.
  */
 export const EnsureBucketRequestSchema: GenMessage<EnsureBucketRequest> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 38);
+  messageDesc(file_dynamo_kv_kv, 41);
 
 /**
  * How concurrent writes are resolved. See dynamo.admin.v1.Bucket.
@@ -1711,7 +1823,7 @@ export enum EnsureBucketRequest_Conflict {
  * Describes the enum dynamo_kv.EnsureBucketRequest.Conflict.
  */
 export const EnsureBucketRequest_ConflictSchema: GenEnum<EnsureBucketRequest_Conflict> = /*@__PURE__*/
-  enumDesc(file_dynamo_kv_kv, 38, 0);
+  enumDesc(file_dynamo_kv_kv, 41, 0);
 
 /**
  * @generated from message dynamo_kv.EnsureBucketResponse
@@ -1731,7 +1843,7 @@ export type EnsureBucketResponse = Message<"dynamo_kv.EnsureBucketResponse"> & {
  * Use `create(EnsureBucketResponseSchema)` to create a new message.
  */
 export const EnsureBucketResponseSchema: GenMessage<EnsureBucketResponse> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 39);
+  messageDesc(file_dynamo_kv_kv, 42);
 
 /**
  * @generated from message dynamo_kv.WatchRequest
@@ -1776,7 +1888,7 @@ export type WatchRequest = Message<"dynamo_kv.WatchRequest"> & {
  * Use `create(WatchRequestSchema)` to create a new message.
  */
 export const WatchRequestSchema: GenMessage<WatchRequest> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 40);
+  messageDesc(file_dynamo_kv_kv, 43);
 
 /**
  * Clients must ignore unknown kinds of event.
@@ -1813,7 +1925,7 @@ export type WatchEvent = Message<"dynamo_kv.WatchEvent"> & {
  * Use `create(WatchEventSchema)` to create a new message.
  */
 export const WatchEventSchema: GenMessage<WatchEvent> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 41);
+  messageDesc(file_dynamo_kv_kv, 44);
 
 /**
  * Marks the end of the initial snapshot. Sent once.
@@ -1828,7 +1940,7 @@ export type Ready = Message<"dynamo_kv.Ready"> & {
  * Use `create(ReadySchema)` to create a new message.
  */
 export const ReadySchema: GenMessage<Ready> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 42);
+  messageDesc(file_dynamo_kv_kv, 45);
 
 /**
  * @generated from message dynamo_kv.Changed
@@ -1861,7 +1973,7 @@ export type Changed = Message<"dynamo_kv.Changed"> & {
  * Use `create(ChangedSchema)` to create a new message.
  */
 export const ChangedSchema: GenMessage<Changed> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 43);
+  messageDesc(file_dynamo_kv_kv, 46);
 
 /**
  * A heartbeat, sent first and then every two seconds. After six seconds without an event, reconnect to
@@ -1891,7 +2003,7 @@ export type Alive = Message<"dynamo_kv.Alive"> & {
  * Use `create(AliveSchema)` to create a new message.
  */
 export const AliveSchema: GenMessage<Alive> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 44);
+  messageDesc(file_dynamo_kv_kv, 47);
 
 /**
  * @generated from message dynamo_kv.TypedValue
@@ -1938,7 +2050,7 @@ export type TypedValue = Message<"dynamo_kv.TypedValue"> & {
  * Use `create(TypedValueSchema)` to create a new message.
  */
 export const TypedValueSchema: GenMessage<TypedValue> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 45);
+  messageDesc(file_dynamo_kv_kv, 48);
 
 /**
  * @generated from message dynamo_kv.SetValue
@@ -1957,7 +2069,7 @@ export type SetValue = Message<"dynamo_kv.SetValue"> & {
  * Use `create(SetValueSchema)` to create a new message.
  */
 export const SetValueSchema: GenMessage<SetValue> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 46);
+  messageDesc(file_dynamo_kv_kv, 49);
 
 /**
  * @generated from message dynamo_kv.RegisterValue
@@ -1976,7 +2088,7 @@ export type RegisterValue = Message<"dynamo_kv.RegisterValue"> & {
  * Use `create(RegisterValueSchema)` to create a new message.
  */
 export const RegisterValueSchema: GenMessage<RegisterValue> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 47);
+  messageDesc(file_dynamo_kv_kv, 50);
 
 /**
  * @generated from message dynamo_kv.MapValue
@@ -1993,7 +2105,7 @@ export type MapValue = Message<"dynamo_kv.MapValue"> & {
  * Use `create(MapValueSchema)` to create a new message.
  */
 export const MapValueSchema: GenMessage<MapValue> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 48);
+  messageDesc(file_dynamo_kv_kv, 51);
 
 /**
  * @generated from message dynamo_kv.MapField
@@ -2015,7 +2127,7 @@ export type MapField = Message<"dynamo_kv.MapField"> & {
  * Use `create(MapFieldSchema)` to create a new message.
  */
 export const MapFieldSchema: GenMessage<MapField> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 49);
+  messageDesc(file_dynamo_kv_kv, 52);
 
 /**
  * @generated from message dynamo_kv.ReplicaGetRequest
@@ -2058,7 +2170,7 @@ export type ReplicaGetRequest = Message<"dynamo_kv.ReplicaGetRequest"> & {
  * Use `create(ReplicaGetRequestSchema)` to create a new message.
  */
 export const ReplicaGetRequestSchema: GenMessage<ReplicaGetRequest> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 50);
+  messageDesc(file_dynamo_kv_kv, 53);
 
 /**
  * @generated from message dynamo_kv.ReplicaGetResponse
@@ -2105,7 +2217,7 @@ export type ReplicaGetResponse = Message<"dynamo_kv.ReplicaGetResponse"> & {
  * Use `create(ReplicaGetResponseSchema)` to create a new message.
  */
 export const ReplicaGetResponseSchema: GenMessage<ReplicaGetResponse> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 51);
+  messageDesc(file_dynamo_kv_kv, 54);
 
 /**
  * A bucket's read settings, as known to one node.
@@ -2147,7 +2259,7 @@ export type ReadRules = Message<"dynamo_kv.ReadRules"> & {
  * Use `create(ReadRulesSchema)` to create a new message.
  */
 export const ReadRulesSchema: GenMessage<ReadRules> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 52);
+  messageDesc(file_dynamo_kv_kv, 55);
 
 /**
  * The size of a bucket, counting one replica of each key.
@@ -2187,7 +2299,7 @@ export type BucketCount = Message<"dynamo_kv.BucketCount"> & {
  * Use `create(BucketCountSchema)` to create a new message.
  */
 export const BucketCountSchema: GenMessage<BucketCount> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 53);
+  messageDesc(file_dynamo_kv_kv, 56);
 
 /**
  * A replica of a key, found by a search of all nodes.
@@ -2233,7 +2345,7 @@ export type LocatedCopy = Message<"dynamo_kv.LocatedCopy"> & {
  * Use `create(LocatedCopySchema)` to create a new message.
  */
 export const LocatedCopySchema: GenMessage<LocatedCopy> = /*@__PURE__*/
-  messageDesc(file_dynamo_kv_kv, 54);
+  messageDesc(file_dynamo_kv_kv, 57);
 
 /**
  * @generated from enum dynamo_kv.LocatedCopy.Role
@@ -2268,7 +2380,7 @@ export enum LocatedCopy_Role {
  * Describes the enum dynamo_kv.LocatedCopy.Role.
  */
 export const LocatedCopy_RoleSchema: GenEnum<LocatedCopy_Role> = /*@__PURE__*/
-  enumDesc(file_dynamo_kv_kv, 54, 0);
+  enumDesc(file_dynamo_kv_kv, 57, 0);
 
 /**
  * Single-key reads and writes of opaque values, without schema, transactions or isolation (Dynamo paper, §2.1
@@ -2395,10 +2507,10 @@ export const KeyValue: GenService<{
    * key has no live value. With any other context it succeeds only if the value that was read is still live
    * and unchanged.
    *
-   * The key's first reachable primary checks and writes in one step, and needs a majority of the primaries.
-   * At most one of several concurrent calls succeeds, provided that the nodes agree on which of them are
-   * reachable; do not use it for locks. A retry with the same op_id normally reports the first attempt's
-   * success. A concurrent unconditional put or delete is never overwritten.
+   * PutIf, UpdateIf, DeleteIf and GetLinearizable need a majority of the key's primaries, and are linearizable
+   * for a key that is written only conditionally. Until the cluster's upgrade is finished, conditional writes
+   * are best effort: two can succeed while a node restarts. A concurrent unconditional put or delete is never
+   * overwritten.
    *
    * @generated from rpc dynamo_kv.KeyValue.PutIf
    */
@@ -2416,6 +2528,29 @@ export const KeyValue: GenService<{
     methodKind: "unary";
     input: typeof UpdateIfRequestSchema;
     output: typeof UpdateIfResponseSchema;
+  },
+  /**
+   * Conditional delete. Succeeds only if the value that was read is still live and unchanged. The context is
+   * required, and `force` is not allowed.
+   *
+   * @generated from rpc dynamo_kv.KeyValue.DeleteIf
+   */
+  deleteIf: {
+    methodKind: "unary";
+    input: typeof DeleteIfRequestSchema;
+    output: typeof DeleteIfResponseSchema;
+  },
+  /**
+   * Like Get, but ordered with the key's conditional writes: it returns the latest one that has taken effect,
+   * and no later call returns an earlier one. `r` and `pr` are ignored. Fails with FAILED_PRECONDITION,
+   * OLDER_RELEASE until the cluster's upgrade is finished.
+   *
+   * @generated from rpc dynamo_kv.KeyValue.GetLinearizable
+   */
+  getLinearizable: {
+    methodKind: "unary";
+    input: typeof GetRequestSchema;
+    output: typeof GetResponseSchema;
   },
   /**
    * Creates a bucket's policy if it has none, so that an application can create the buckets it needs. Never

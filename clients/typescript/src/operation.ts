@@ -11,6 +11,7 @@ import { Failure, worst } from "./failure.js";
 import type { ConcurrencyLimiter, RetryBudget } from "./limiter.js";
 import type { Node, Nodes } from "./nodes.js";
 import type { QuorumFields } from "./quorum.js";
+import { type AttemptField, AttemptHistory } from "./retries.js";
 
 /** Exponential backoff with full jitter: the upper bound of the pause doubles from the minimum to the maximum. */
 export const PAUSE_MIN_MS = 20;
@@ -51,7 +52,9 @@ export class Operation {
   isBatch = false;
   /** Set by a batch attempt that completed some of its entries, so that its retry is smaller. */
   hasProgress = false;
+  /** The op_id and the attempts of a write that a later call can retry. Otherwise each request has its own. */
   opId = "";
+  history: AttemptHistory | undefined;
   #attempts = 0;
   #hasStarted = false;
   #deadline = 0;
@@ -86,18 +89,22 @@ export class Operation {
     return this.retry((channel, call) => channel.unary(method, request, call));
   }
 
-  /** Sends a write. `isRejection` identifies responses that mean that nothing was written. */
+  /**
+   * Sends a write. `request` builds each attempt, and must keep the op_id. `isRejection` identifies responses that mean
+   * that nothing was written.
+   */
   write<Q extends DescMessage, R extends DescMessage>(
     method: Method<Q, R>,
-    request: MessageInitShape<Q>,
+    request: (attempt: AttemptField) => MessageInitShape<Q>,
     isRejection?: (reply: MessageShape<R>) => boolean,
   ): Promise<MessageShape<R>> {
+    const history = this.history ?? new AttemptHistory();
     return this.retry(async (channel, call) => {
-      const result = await channel.unary(method, request, call);
+      const result = await channel.unary(method, request(history.start()), call);
       // An operation can still fail after a successful write.
-      this.recordOutcome(
-        result instanceof Failure ? result.outcome : isRejection?.(result) ? "not_applied" : "unknown",
-      );
+      const outcome = result instanceof Failure ? result.outcome : isRejection?.(result) ? "not_applied" : "unknown";
+      history.finish(outcome);
+      this.recordOutcome(outcome);
       return result;
     });
   }

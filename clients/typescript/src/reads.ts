@@ -12,16 +12,20 @@ export const PROBE_KEY = Uint8Array.of(0);
 /** The maximum number of keys in one ListKeys call. */
 const LIST_LIMIT = 10_000n;
 
+function getRequest({ key, settings }: Operation) {
+  return { bucket: settings.bucket, key, absentOk: true, replyBytesMax: REPLY_BYTES_MAX, ...settings.quorum.read };
+}
+
 export function get(operation: Operation): Promise<GetResponse> {
-  const { key, settings } = operation;
-  const request = {
-    bucket: settings.bucket,
-    key,
-    absentOk: true,
-    replyBytesMax: REPLY_BYTES_MAX,
-    ...settings.quorum.read,
-  };
-  return operation.read(KeyValue.method.get, request);
+  return operation.read(KeyValue.method.get, getRequest(operation));
+}
+
+export function getLinearizable(operation: Operation): Promise<GetResponse> {
+  return operation.read(KeyValue.method.getLinearizable, getRequest(operation));
+}
+
+export async function findLinearizable(operation: Operation): Promise<Found> {
+  return foundOut(operation.settings.bucket, operation.key, await getLinearizable(operation));
 }
 
 export async function find(operation: Operation): Promise<Found> {

@@ -65,7 +65,7 @@ export interface PutOptions extends WriteOptions {
 }
 
 export interface CountOptions extends UpdateOptions {
-  /** The error of the call to retry. Deduplicated within the coordinator's last 256 updates of the key. */
+  /** The error of the call to retry. Nodes deduplicate retries for up to 60 s after the first attempt. */
   again?: DynamoError | undefined;
 }
 

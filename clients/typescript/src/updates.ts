@@ -1,4 +1,4 @@
-// Read-modify-write operations: `update`, `touch` and `getAndTouch`.
+// Read-modify-write operations: `update`, `updateAtomic`, `touch` and `getAndTouch`.
 
 import { wait } from "./abort.js";
 import { type Expiry, foundOut, latestExpiry, readExpiries, valueIn } from "./convert.js";
@@ -6,9 +6,9 @@ import { Conflict, DynamoError, Invalid } from "./errors.js";
 import { Found } from "./found.js";
 import { type GetResponse, KeyValue } from "./kv_pb.js";
 import { type Operation, PAUSE_MAX_MS } from "./operation.js";
-import { find, get, PROBE_KEY } from "./reads.js";
+import { find, get, getLinearizable, PROBE_KEY } from "./reads.js";
 import type { Value } from "./types.js";
-import { type Put, put, putIf } from "./writes.js";
+import { conflict, type Put, put, putIf, tryPutIf } from "./writes.js";
 
 /** Rounds of merging siblings. The next update merges any that remain. */
 const MERGE_ROUNDS_MAX = 8;
@@ -24,7 +24,7 @@ type Plan = (current: GetResponse) => Promise<Put>;
 export async function update(
   operation: Operation,
   merge: (values: Uint8Array[]) => Value | Promise<Value>,
-  { ttlMs, initialTtlMs }: Expiry,
+  expiry: Expiry,
 ): Promise<Found> {
   const first = await get(operation);
   // A bucket without a policy keeps siblings.
@@ -32,19 +32,35 @@ export async function update(
   const lww = policyVersion > 0n && (await isLww(operation, policyVersion));
   let expiresAtMs = 0n;
   const plan: Plan = async (current) => {
-    if (current.typed) {
-      const problem = "the key holds a CRDT; change it with counter(), set(), flag(), register() or map()";
-      throw new Invalid(problem, operation.details());
-    }
+    rejectCrdt(operation, current);
     // A concurrent sibling without an expiry must not remove the expiry that an earlier round saw.
     expiresAtMs = latestExpiry(current) || (lww ? 0n : expiresAtMs);
     const value = valueIn(await merge(current.versions.map((version) => version.value)));
     operation.restartTimeout();
-    if (ttlMs) return { value, ttlMs };
-    if (!initialTtlMs) return { value, defaultExpiresAtMs: expiresAtMs };
-    return current.versions.length > 0 ? { value, expiresAtMs } : { value, ttlMs: initialTtlMs };
+    return { value, ...expiryFields(current, expiry, expiresAtMs) };
   };
   return await (lww ? compareAndSwap : mergeSiblings)(operation, first, plan);
+}
+
+/** Runs a compare-and-swap loop that starts with a linearizable read, and continues from each conflict. */
+export async function updateAtomic(
+  operation: Operation,
+  change: (current: Found) => Value | Promise<Value>,
+  expiry: Expiry,
+): Promise<Found> {
+  for (let current = await getLinearizable(operation), round = 1; ; round++) {
+    rejectCrdt(operation, current);
+    const value = valueIn(await change(foundOut(operation.settings.bucket, operation.key, current)));
+    operation.restartTimeout();
+    const fields = { value, ...expiryFields(current, expiry, latestExpiry(current)) };
+    const result = await tryPutIf(operation, ifUnchanged(current, fields));
+    if (result instanceof Found) return result;
+    if (round === SWAP_ROUNDS_MAX) throw conflict(operation, result);
+    await pauseAfter(operation, round);
+    operation.restartTimeout();
+    // A read has a higher size limit than a conflict.
+    current = result.leftOut ? await getLinearizable(operation) : result;
+  }
 }
 
 /** Rewrites a value with a new TTL. Keeps the expiry if neither the call nor the bucket has a TTL. */
@@ -71,6 +87,24 @@ export async function getAndTouch(operation: Operation, ttlMs: bigint): Promise<
   }
   const { bucket, key, context, deleted } = found;
   return deleted ? new Found({ bucket, key, context, deleted }) : found;
+}
+
+function rejectCrdt(operation: Operation, current: GetResponse): void {
+  if (!current.typed) return;
+  const problem = "the key holds a CRDT; change it with counter(), set(), flag(), register() or map()";
+  throw new Invalid(problem, operation.details());
+}
+
+/** Returns the fields that make the write of a read-modify-write keep `expiresAtMs`, unless a TTL applies. */
+function expiryFields(current: GetResponse, { ttlMs, initialTtlMs }: Expiry, expiresAtMs: bigint): Omit<Put, "value"> {
+  if (ttlMs) return { ttlMs };
+  if (!initialTtlMs) return { defaultExpiresAtMs: expiresAtMs };
+  return current.versions.length > 0 ? { expiresAtMs } : { ttlMs: initialTtlMs };
+}
+
+/** Adds the condition that the key is unchanged. The context of a deleted or expired value would be rejected. */
+function ifUnchanged(current: GetResponse, fields: Put): Put {
+  return current.versions.length > 0 ? { ...fields, context: current.context } : fields;
 }
 
 async function isLww(operation: Operation, bucketVersion: bigint): Promise<boolean> {
@@ -109,8 +143,7 @@ async function compareAndSwap(operation: Operation, first: GetResponse, plan: Pl
   for (let current = first, round = 1; ; round++) {
     const fields = await plan(current);
     try {
-      // A conditional write with the context of a deleted or expired value would be rejected.
-      return await putIf(operation, current.versions.length > 0 ? { ...fields, context: current.context } : fields);
+      return await putIf(operation, ifUnchanged(current, fields));
     } catch (error) {
       if (!(error instanceof Conflict) || round === SWAP_ROUNDS_MAX) throw error;
     }

@@ -4,7 +4,7 @@ import { randomUUID } from "node:crypto";
 import { foundOut, nameOut } from "./convert.js";
 import { Conflict, DynamoError, Invalid } from "./errors.js";
 import { Found } from "./found.js";
-import { KeyValue, EnsureBucketRequest_Conflict as Rule } from "./kv_pb.js";
+import { type GetResponse, KeyValue, type PutResponse, EnsureBucketRequest_Conflict as Rule } from "./kv_pb.js";
 import type { Operation } from "./operation.js";
 import { get } from "./reads.js";
 import type { Policy } from "./types.js";
@@ -44,14 +44,16 @@ export function writeFields(operation: Operation) {
   };
 }
 
-function writeResult(operation: Operation, value: Uint8Array, context: Uint8Array): Found {
-  return new Found({ bucket: operation.settings.bucket, key: nameOut(operation.key), values: [value], context });
+function writeResult({ settings, key }: Operation, value: Uint8Array, { context, info }: PutResponse): Found {
+  const fencingToken = Number(info?.fencingToken ?? 0n);
+  return new Found({ bucket: settings.bucket, key: nameOut(key), values: [value], context, fencingToken });
 }
 
 /** Replaces the versions that the context covers. */
 export async function put(operation: Operation, fields: Put): Promise<Found> {
-  const reply = await operation.write(KeyValue.method.put, { ...writeFields(operation), ...fields });
-  return writeResult(operation, fields.value, reply.context);
+  const request = { ...writeFields(operation), ...fields };
+  const reply = await operation.write(KeyValue.method.put, (attempt) => ({ ...request, attempt }));
+  return writeResult(operation, fields.value, reply);
 }
 
 /** Replaces all current versions. */
@@ -64,23 +66,49 @@ export async function overwrite(operation: Operation, fields: Put): Promise<Foun
   }
 }
 
+/** Writes conditionally. Throws `Conflict` if the condition fails. */
 export async function putIf(operation: Operation, fields: Put): Promise<Found> {
-  const request = { put: { ...writeFields(operation), ...fields } };
-  const { result } = await operation.write(KeyValue.method.putIf, request, (reply) => reply.result.case === "there");
-  if (result.case === "written") return writeResult(operation, fields.value, result.value.context);
+  const result = await tryPutIf(operation, fields);
+  if (result instanceof Found) return result;
+  throw conflict(operation, result);
+}
+
+/** Writes conditionally. Returns the written value, or the node's current state if the condition fails. */
+export async function tryPutIf(operation: Operation, fields: Put): Promise<Found | GetResponse> {
+  const request = { ...writeFields(operation), ...fields };
+  const { result } = await operation.write(
+    KeyValue.method.putIf,
+    (attempt) => ({ put: { ...request, attempt } }),
+    (reply) => reply.result.case === "there",
+  );
   if (!result.case) throw new Invalid("the node's response is empty", operation.details());
-  throw new Conflict(foundOut(operation.settings.bucket, operation.key, result.value), operation.details());
+  return result.case === "written" ? writeResult(operation, fields.value, result.value) : result.value;
+}
+
+/** Deletes the key if it is unchanged since `found`. Throws `Conflict` otherwise. */
+export async function deleteIf(operation: Operation, found: Found): Promise<void> {
+  if (!found.exists) throw new Conflict(found, operation.details());
+  const request = { ...writeFields(operation), context: found.context };
+  const { result } = await operation.write(
+    KeyValue.method.deleteIf,
+    (attempt) => ({ delete: { ...request, attempt } }),
+    (reply) => reply.result.case === "there",
+  );
+  if (!result.case) throw new Invalid("the node's response is empty", operation.details());
+  if (result.case === "there") throw conflict(operation, result.value);
+}
+
+export function conflict(operation: Operation, there: GetResponse): Conflict {
+  return new Conflict(foundOut(operation.settings.bucket, operation.key, there), operation.details());
 }
 
 /** Deletes the versions that the context covers, or all current versions if there is no context. */
 export async function remove(operation: Operation, context: Uint8Array | undefined): Promise<void> {
   // An empty context covers no version.
   if (context?.length === 0) return;
+  const request = { ...writeFields(operation), ...(context ? { context } : { force: true }) };
   try {
-    await operation.write(KeyValue.method.delete, {
-      ...writeFields(operation),
-      ...(context ? { context } : { force: true }),
-    });
+    await operation.write(KeyValue.method.delete, (attempt) => ({ ...request, attempt }));
   } catch (error) {
     if (!(error instanceof DynamoError && error.reason === "KEY_NOT_FOUND")) throw error;
   }
@@ -91,7 +119,8 @@ export async function ensureBucket(operation: Operation, policy: Policy, ttlMs: 
     throw new Invalid(`unknown policy ${policy}; use one of ${Object.keys(POLICIES).join(", ")}`, operation.details());
   }
   const { bucket } = operation.settings;
-  const reply = await operation.write(KeyValue.method.ensureBucket, { bucket, conflict: POLICIES[policy], ttlMs });
+  const request = { bucket, conflict: POLICIES[policy], ttlMs };
+  const reply = await operation.write(KeyValue.method.ensureBucket, () => request);
   if (reply.ttlMs === undefined || reply.ttlMs === ttlMs) return;
   const format = (ms: bigint) => (ms ? `${ms}ms` : "never");
   const name = bucket || "default";

@@ -2,7 +2,9 @@
 
 import assert from "node:assert/strict";
 import dns from "node:dns/promises";
-import { getEventListeners } from "node:events";
+import { getEventListeners, once } from "node:events";
+import { createServer } from "node:http2";
+import type { AddressInfo } from "node:net";
 import { after, test } from "node:test";
 import { trace } from "@opentelemetry/api";
 import { BasicTracerProvider, InMemorySpanExporter, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-base";
@@ -140,6 +142,29 @@ test("with a frozen node, a signal aborts the call, the client reconnects, and a
   await ring.resume();
   assert.equal(await kv.counter("a").add(1, { again }), 1);
   assert(proxy.connections > 1);
+});
+
+test("a retry after the window is rejected", async (t) => {
+  const kv = ring.client(LONG_TIMEOUTS);
+  await kv.ensureBucket("counter");
+  // A server that accepts connections and closes each at the first request, so that the outcome is unknown.
+  const server = createServer().on("stream", (stream) => stream.session?.destroy());
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close());
+  await using lossy = new Client({ endpoint: `127.0.0.1:${(server.address() as AddressInfo).port}`, timeoutMs: 1000 });
+  let again: DynamoError = await lossy
+    .counter("a")
+    .add()
+    .catch((error) => error);
+  const now = performance.now.bind(performance);
+  t.mock.method(performance, "now", () => now() + 120_000);
+  const counter = kv.withOptions({ timeoutMs: 1500 }).counter("a");
+  // The second round shows that the new error keeps the time of the first attempt.
+  for (let round = 0; round < 2; round++) {
+    again = await counter.add(1, { again }).catch((error) => error);
+    assert.deepEqual([again.reason, again.outcome], ["OUTCOME_UNKNOWN", "unknown"]);
+  }
+  assert.equal(await kv.counter("a").get(), 0);
 });
 
 test("DNS names are resolved again, and each address has one connection", async (t) => {

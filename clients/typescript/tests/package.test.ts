@@ -23,7 +23,7 @@ test("the README's examples compile and run, also in parallel and with a frozen 
     return name;
   });
   const withPeers = ["app.ts", "cache.ts", "crash.test.ts"];
-  const standalone = ["cart.ts", "flag.ts", "limiter.ts", "sessions.ts", "shop.ts"];
+  const standalone = ["cart.ts", "flag.ts", "invoices.ts", "lease.ts", "limiter.ts", "sessions.ts", "shop.ts"];
   assert.deepEqual(names.sort(), [...withPeers, ...standalone].sort());
 
   // The main entry point needs neither Node's types nor the optional peer dependencies.

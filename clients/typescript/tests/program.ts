@@ -68,6 +68,7 @@ function formatFound(found: Found): object {
     context: text(context),
     deleted,
     expires_at_ms: expiresAt?.getTime() ?? 0,
+    fencing_token: found.fencingToken,
     data: found.data === undefined ? undefined : data,
   };
 }
@@ -100,6 +101,8 @@ async function execute(line: Line): Promise<unknown> {
   const expiry = { ...options, initialTtlMs: line.initial_ttl_ms };
   const found = last.get(key) ?? new Found({ key });
   const kv = client?.withOptions({ quorum: line.quorum });
+  const merge = (all: readonly Uint8Array[]) =>
+    [...new Set([line.item, ...all.flatMap((one) => text(one).split(","))])].sort().join();
   switch (line.call) {
     case "open": {
       await client?.close();
@@ -126,11 +129,13 @@ async function execute(line: Line): Promise<unknown> {
     case "delete":
       return kv.delete(line.seen ? found : key);
     case "update":
-      return kv.update(
-        key,
-        (all) => [...new Set([line.item, ...all.flatMap((one) => text(one).split(","))])].sort().join(),
-        expiry,
-      );
+      return kv.update(key, merge, expiry);
+    case "update_atomic":
+      return kv.updateAtomic(key, (current) => merge(current.values), expiry);
+    case "get_linearizable":
+      return kv.getLinearizable(key);
+    case "delete_if":
+      return kv.deleteIf(found);
     case "create":
       return kv.create(key, value, options);
     case "replace":

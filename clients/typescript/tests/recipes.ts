@@ -5,7 +5,8 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import type { Server } from "node:http";
 import type { AddressInfo } from "node:net";
-import { Client, Conflict } from "dynamo-kv";
+import { setTimeout as sleep } from "node:timers/promises";
+import type { Found } from "dynamo-kv";
 import { Ring } from "dynamo-kv/testing";
 
 const ring = await Ring.start({ nodes: 3, partitions: 8 });
@@ -25,6 +26,8 @@ await example("cache");
 const { addItem, removeItem, itemsOf } = await example("cart");
 const { login, logout, userOf } = await example("sessions");
 const { isAllowed } = await example("limiter");
+const { acquire, renew, release, Report } = await example("lease");
+const { nextNumber } = await example("invoices");
 
 const { sale, watchSale } = await example("flag");
 const states: boolean[] = [];
@@ -54,22 +57,41 @@ async function checkCart(user: string): Promise<void> {
 
 async function checkLimiter(user: string): Promise<void> {
   // A burst within the limit passes, and a burst after the limit is reached does not. The nodes can lag behind each
-  // other by one burst, and a retried request can count twice, so both sides have a margin.
+  // other by one burst, so both sides have a margin.
   const burst = () => parallel(5, () => isAllowed(user, 20, 3_600_000));
   assert.deepEqual(await burst(), Array(5).fill(true));
   for (let round = 0; round < 9; round++) await burst();
   assert.deepEqual(await burst(), Array(5).fill(false));
 }
 
-const checkRecipes = (user: string) => Promise.all([checkSessions(user), checkCart(user), checkLimiter(user)]);
+async function checkLease(name: string): Promise<void> {
+  const report = new Report();
+  const holders = await parallel<Found | undefined>(6, (index) => acquire(name, `worker ${index}`, 600_000));
+  const [first, ...others] = holders.filter(Boolean);
+  assert.deepEqual([first?.exists, others], [true, []]);
+  const expiring: Found = await renew(first, 200);
+  report.write("first", expiring.fencingToken);
+
+  let second: Found | undefined;
+  for (; !second; await sleep(20)) second = await acquire(name, "successor", 600_000);
+  report.write("second", second.fencingToken);
+  assert.throws(() => report.write("late", expiring.fencingToken), /stale/);
+  await assert.rejects(renew(expiring), { name: "Conflict" });
+  await release(expiring);
+  assert.equal(await acquire(name, "third"), undefined);
+  await release(second);
+  assert((await acquire(name, "third")).fencingToken > second.fencingToken);
+}
+
+async function checkInvoices(shop: string): Promise<void> {
+  assert.deepEqual((await parallel(6, () => nextNumber(shop))).sort(), [1, 2, 3, 4, 5, 6]);
+}
+
+const checkRecipes = (user: string) =>
+  Promise.all([checkSessions, checkCart, checkLimiter, checkLease, checkInvoices].map((check) => check(user)));
 
 await checkRecipes("alice");
 await ring.pause("node-2");
-// Conditional writes can time out until the other nodes have detected the frozen node.
-const probe = new Client({ bucket: "probe" });
-await parallel(6, (index) =>
-  probe.create(`key ${index}`, "x").catch((error) => assert(error instanceof Conflict, error)),
-);
 await checkRecipes("bob");
 await ring.resume();
 await ring.stop();
