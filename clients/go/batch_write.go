@@ -84,22 +84,24 @@ func (o *operation) putChunk(keys []string, items map[string][]byte, ttl time.Du
 	if err := cmp.Or(cmp.Or(read.errs...), err); err != nil {
 		return err
 	}
-	var requests []*pb.PutRequest
+	var entries []entry[*pb.PutRequest]
 	for i, key := range keys {
 		found := read.found[i]
 		if found.Data != nil && len(found.Values) == 0 {
 			return withKey(o.newError(ErrInvalid, notPlainMessage), key)
 		}
 		if !slices.Contains(read.oversized, i) {
-			requests = append(requests, o.putRequest(key, items[key], found.Context, newWrite(TTL(ttl))))
+			w := newWrite(TTL(ttl))
+			request := o.putRequest(key, items[key], found.Context, w)
+			entries = append(entries, entry[*pb.PutRequest]{request, w.id, &request.Attempt})
 		}
 	}
-	for len(requests) > 0 {
-		count := countFitting(requests)
-		if err := writeEntries(o, requests[:count], o.sendPuts); err != nil {
+	for len(entries) > 0 {
+		count := countFitting(entries)
+		if err := writeEntries(o, entries[:count], o.sendPuts); err != nil {
 			return err
 		}
-		requests = requests[count:]
+		entries = entries[count:]
 	}
 	defer func() { o.key = "" }()
 	for _, i := range read.oversized {
@@ -112,24 +114,34 @@ func (o *operation) putChunk(keys []string, items map[string][]byte, ttl time.Du
 	return nil
 }
 
-// countFitting returns how many leading requests fit into one BatchPut. The first always does.
-func countFitting(requests []*pb.PutRequest) int {
+// countFitting returns how many leading entries fit into one BatchPut. The first always does.
+func countFitting(entries []entry[*pb.PutRequest]) int {
 	size := 0
-	for i, request := range requests {
-		size += len(request.GetKey()) + len(request.GetValue()) + len(request.GetContext())
+	for i, put := range entries {
+		size += len(put.request.GetKey()) + len(put.request.GetValue()) + len(put.request.GetContext())
 		if size > batchBytesMax && i > 0 {
 			return i
 		}
 	}
-	return len(requests)
+	return len(entries)
 }
 
 func (o *operation) deleteChunk(keys []string) error {
-	requests := make([]*pb.DeleteRequest, len(keys))
+	entries := make([]entry[*pb.DeleteRequest], len(keys))
 	for i, key := range keys {
-		requests[i] = o.deleteRequest(key, newID())
+		id := newID()
+		request := o.deleteRequest(key, id)
+		entries[i] = entry[*pb.DeleteRequest]{request, id, &request.Attempt}
 	}
-	return writeEntries(o, requests, o.sendDeletes)
+	return writeEntries(o, entries, o.sendDeletes)
+}
+
+// entry is the write of one key in a batch.
+type entry[R any] struct {
+	request R
+	id      *writeID
+	// Points to the request's field of the same name.
+	attempt **pb.Attempt
 }
 
 // entryResult is a node's response to one entry of a batch. The zero value means that no response arrived.
@@ -142,22 +154,26 @@ type entryResult struct {
 type sendEntries[R any] func(context.Context, *grpc.ClientConn, []R, ...grpc.CallOption) ([]entryResult, error)
 
 // writeEntries sends a batch, and resends the entries that failed with a retryable error or got no response.
-func writeEntries[R interface{ GetKey() []byte }](o *operation, pending []R, send sendEntries[R]) error {
+func writeEntries[R interface{ GetKey() []byte }](o *operation, pending []entry[R], send sendEntries[R]) error {
 	err := o.retry(true, func(ctx context.Context, conn *grpc.ClientConn, options ...grpc.CallOption) error {
-		results, sendErr := send(ctx, conn, pending, options...)
-		var remaining []R
+		start, requests := time.Now(), make([]R, len(pending))
+		for i, write := range pending {
+			requests[i], *write.attempt = write.request, write.id.nextAttempt()
+		}
+		results, sendErr := send(ctx, conn, requests, options...)
+		var remaining []entry[R]
 		var permanent, retryable *failure
-		hasUnanswered := false
 		for i, result := range results {
 			if result.isDone {
 				continue
 			}
 			remaining = append(remaining, pending[i])
 			if result.err == nil {
-				hasUnanswered = true
+				o.unanswered = append(o.unanswered, pending[i].id)
 				continue
 			}
-			failed := entryFailure(string(pending[i].GetKey()), result.err)
+			failed := entryFailure(string(requests[i].GetKey()), result.err)
+			pending[i].id.recordAttempt(start, failed.outcome)
 			o.outcome = o.outcome.worst(failed.outcome)
 			if !failed.isRetryable() {
 				permanent = cmp.Or(permanent, failed)
@@ -166,6 +182,7 @@ func writeEntries[R interface{ GetKey() []byte }](o *operation, pending []R, sen
 				retryable = failed
 			}
 		}
+		hasUnanswered := len(o.unanswered) > 0
 		if hasUnanswered && (sendErr == nil || permanent != nil) {
 			// In the other cases, the outcome follows from sendErr.
 			o.outcome = o.outcome.worst(Unknown)
@@ -185,7 +202,7 @@ func writeEntries[R interface{ GetKey() []byte }](o *operation, pending []R, sen
 		return nil
 	})
 	if err != nil && len(pending) == 1 {
-		return withKey(err, string(pending[0].GetKey()))
+		return withKey(err, string(pending[0].request.GetKey()))
 	}
 	return err
 }

@@ -8,8 +8,11 @@ import (
 	"dynamo.rs/kv/internal/pb"
 )
 
-// Create writes a value only if the key has none, and otherwise fails with [ErrConflict]. It is not a lock: two
-// conditional writes can both succeed around a node restart or during a network partition.
+// Create writes a value only if the key has none, and otherwise fails with [ErrConflict].
+//
+// Conditional writes (Create, [Client.Replace], [Client.Touch], [Client.DeleteIf] and [Client.UpdateAtomic])
+// need a majority of the key's primaries. They are linearizable if the key is written only conditionally and
+// the cluster's upgrade is finished.
 func (c *Client) Create(ctx context.Context, key string, value []byte, options ...WriteOption) (Found, error) {
 	return c.putIf(ctx, "create", key, value, nil, newWrite(options...))
 }
@@ -18,6 +21,36 @@ func (c *Client) Create(ctx context.Context, key string, value []byte, options .
 // [ErrConflict], and [Error.There] has the current value.
 func (c *Client) Replace(ctx context.Context, found Found, value []byte, options ...WriteOption) (Found, error) {
 	return c.putIf(ctx, "replace", found.Key, value, found.Context, newWrite(options...))
+}
+
+// DeleteIf deletes a key only if it has not changed since found was read. Otherwise it fails with
+// [ErrConflict], and [Error.There] has the current value. If found is [Found.Absent], it fails in the same
+// way and sends no request.
+//
+// The result is absent, and has the delete's context and fencing token. DeleteIf accepts the option [Again].
+func (c *Client) DeleteIf(ctx context.Context, found Found, options ...WriteOption) (deleted Found, err error) {
+	w := newWrite(options...)
+	err = c.doWrite(ctx, "delete_if", found.Key, w, func(o *operation) error {
+		if found.Absent() {
+			conflict := o.newError(ErrConflict, "the key has no value to delete")
+			conflict.There = found
+			return conflict
+		}
+		request, reply := &pb.DeleteIfRequest{Delete: o.deleteRequest(found.Key, w.id)}, new(pb.DeleteIfResponse)
+		request.Delete.Force, request.Delete.Context = false, found.Context
+		if err := o.callWrite("DeleteIf", w.id, &request.Delete.Attempt, request, reply); err != nil {
+			return err
+		}
+		if current := reply.GetThere(); current != nil {
+			o.observePolicy(current.GetInfo())
+			return o.conflictError(current)
+		}
+		written := reply.GetWritten()
+		o.recordWrite(written.GetInfo())
+		deleted = Found{Key: found.Key, Context: written.GetContext(), FencingToken: written.GetInfo().GetFencingToken()}
+		return nil
+	})
+	return deleted, err
 }
 
 // Touch sets a new TTL. It fails with [ErrConflict] if the value was changed, deleted, or touched by another caller;
@@ -97,18 +130,29 @@ func (o *operation) touch(found Found, w *write) (Found, error) {
 }
 
 func (o *operation) putIf(value, causalContext []byte, w *write) (Found, error) {
-	o.id = w.id
+	written, current, err := o.tryPutIf(value, causalContext, w)
+	if current != nil {
+		return Found{}, o.conflictError(current)
+	}
+	return written, err
+}
+
+// tryPutIf sends a conditional put. If the condition fails, it returns the key's current state and no error.
+func (o *operation) tryPutIf(value, causalContext []byte, w *write) (written Found, current *pb.GetResponse, err error) {
 	request, reply := &pb.PutIfRequest{Put: o.putRequest(o.key, value, causalContext, w)}, new(pb.PutIfResponse)
-	if err := o.call("PutIf", true, request, reply); err != nil {
-		return Found{}, err
+	if err := o.callWrite("PutIf", w.id, &request.Put.Attempt, request, reply); err != nil {
+		return Found{}, nil, err
 	}
-	current := reply.GetThere()
-	if current == nil {
-		o.recordWrite(reply.GetWritten().GetInfo())
-		return writeResult(o.key, value, reply.GetWritten().GetContext()), nil
+	if current = reply.GetThere(); current != nil {
+		o.observePolicy(current.GetInfo())
+		return Found{}, current, nil
 	}
-	o.observePolicy(current.GetInfo())
+	o.recordWrite(reply.GetWritten().GetInfo())
+	return writeResult(o.key, value, reply.GetWritten()), nil, nil
+}
+
+func (o *operation) conflictError(current *pb.GetResponse) error {
 	conflict := o.newError(ErrConflict, "the key is not in the expected state; nothing was written")
 	conflict.There = foundOf(o.key, current)
-	return Found{}, conflict
+	return conflict
 }

@@ -181,7 +181,7 @@ func (c *Client) doUpdate(
 
 // update completes a CRDT request with the key, quorums and options, and sends it.
 func (o *operation) update(request *pb.UpdateRequest, w *write) (*pb.UpdateResponse, error) {
-	request.Bucket, request.Key, request.OpId = o.client.bucket, []byte(o.key), w.id
+	request.Bucket, request.Key, request.OpId = o.client.bucket, []byte(o.key), w.id.bytes
 	request.BucketVersion = o.policyVersion()
 	request.W, request.Pw, request.Dw = o.client.quorum.forWrite()
 	request.TtlMs, request.KeepExpiry = milliseconds(w.ttl), true
@@ -189,7 +189,7 @@ func (o *operation) update(request *pb.UpdateRequest, w *write) (*pb.UpdateRespo
 		request.InitialTtlMs = milliseconds(*w.initialTTL)
 	}
 	reply := new(pb.UpdateResponse)
-	if err := o.call("Update", true, request, reply); err != nil {
+	if err := o.callWrite("Update", w.id, &request.Attempt, request, reply); err != nil {
 		return nil, err
 	}
 	o.recordWrite(reply.GetInfo())

@@ -61,7 +61,7 @@ type Error struct {
 	There Found
 
 	cause error
-	id    []byte
+	id    *writeID
 }
 
 func (e *Error) Error() string {

@@ -48,6 +48,8 @@ func failureOf(err error, trailer metadata.MD, wasConnected bool) *failure {
 	switch outcome := firstValue(trailer, "dynamo-outcome"); {
 	case outcome == "applied" || outcome == "partial":
 		failed.outcome = Partial
+	case outcome == "unknown":
+		failed.outcome = Unknown
 	case outcome == "not_applied" || !wasConnected:
 		failed.outcome = NotApplied
 	default:
@@ -62,6 +64,8 @@ func entryFailure(key string, err *pb.Error) *failure {
 	switch err.GetOutcome().GetState() {
 	case pb.WriteOutcome_STATE_APPLIED, pb.WriteOutcome_STATE_PARTIAL:
 		failed.outcome = Partial
+	case pb.WriteOutcome_STATE_UNKNOWN:
+		failed.outcome = Unknown
 	case pb.WriteOutcome_STATE_NOT_APPLIED:
 		failed.outcome = NotApplied
 	default:

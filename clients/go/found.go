@@ -23,6 +23,11 @@ type Found struct {
 	// Data is the value of a CRDT: an int64 (counter), []string (set), bool (flag), []byte (register) or [MapValue].
 	// It is nil for plain values and absent keys.
 	Data any
+	// FencingToken increases with every conditional write of the key. The result of a conditional write has
+	// that write's token. The result of [Client.GetLinearizable] and [Error.There] have the token of the
+	// conditional write that stored the value. It is 0 in all other cases, and until the cluster's upgrade is
+	// finished.
+	FencingToken uint64
 
 	// Whether this is the result of a read. Only then is latestExpiryMs known.
 	isRead         bool
@@ -77,7 +82,7 @@ func dataAs[T any](found Found) (T, bool) {
 func foundOf(key string, reply *pb.GetResponse) Found {
 	found := Found{
 		Key: key, Context: reply.GetContext(), Deleted: reply.GetDeletedConcurrently(), Data: dataOf(reply.GetTyped()),
-		isRead: true, latestExpiryMs: latestExpiry(reply),
+		FencingToken: reply.GetInfo().GetFencingToken(), isRead: true, latestExpiryMs: latestExpiry(reply),
 	}
 	earliest := reply.GetTypedExpiresAtMs()
 	for _, version := range reply.GetVersions() {
@@ -92,8 +97,11 @@ func foundOf(key string, reply *pb.GetResponse) Found {
 	return found
 }
 
-func writeResult(key string, value, causalContext []byte) Found {
-	return Found{Key: key, Values: [][]byte{append([]byte{}, value...)}, Context: causalContext}
+func writeResult(key string, value []byte, reply *pb.PutResponse) Found {
+	return Found{
+		Key: key, Values: [][]byte{append([]byte{}, value...)}, Context: reply.GetContext(),
+		FencingToken: reply.GetInfo().GetFencingToken(),
+	}
 }
 
 // dataOf converts a CRDT to one of the types of Found.Data.

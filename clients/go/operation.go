@@ -47,7 +47,10 @@ type operation struct {
 
 	// The worst outcome of all writes, and the operation ID of the last one.
 	outcome Outcome
-	id      []byte
+	id      *writeID
+	// The writes of the current attempt that have no result of their own, and so share the attempt's outcome.
+	// The sendFunc sets it.
+	unanswered []*writeID
 }
 
 // setTimeouts replaces the operation's deadline with one that is timeout from now.
@@ -158,12 +161,16 @@ func (o *operation) attempt(node *node, send sendFunc) *failure {
 	}
 	var trailer metadata.MD
 	var remote peer.Peer
+	o.unanswered = nil
 	err := send(ctx, node.connection(), grpc.Trailer(&trailer), grpc.Peer(&remote))
 	if err == nil || errors.As(err, &failed) {
+		// A success counts too: a later request of the operation can fail, and the caller can then use Again.
+		o.recordUnanswered(start, Unknown)
 		node.onResponse()
 		return failed
 	}
 	failed = failureOf(err, trailer, remote.Addr != nil)
+	o.recordUnanswered(start, failed.outcome)
 	switch {
 	case !failed.isUnresponsive():
 		node.onResponse()
@@ -173,6 +180,12 @@ func (o *operation) attempt(node *node, send sendFunc) *failure {
 		o.client.shared.nodes.requestRefresh()
 	}
 	return failed
+}
+
+func (o *operation) recordUnanswered(start time.Time, outcome Outcome) {
+	for _, id := range o.unanswered {
+		id.recordAttempt(start, outcome)
+	}
 }
 
 // withToken adds the current bearer token to the request metadata, if there is a token.

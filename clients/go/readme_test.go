@@ -1,7 +1,6 @@
 package kv_test
 
 import (
-	"context"
 	"fmt"
 	"os"
 	"os/exec"
@@ -9,9 +8,7 @@ import (
 	"regexp"
 	"strings"
 	"testing"
-	"time"
 
-	"dynamo.rs/kv"
 	"dynamo.rs/kv/dynamotest"
 )
 
@@ -30,7 +27,7 @@ replace dynamo.rs/kv => %q
 `
 
 // The sections whose examples also run under load, driven by testdata/readme/NAME_test.go.
-var recipes = []string{"session-store", "shopping-cart", "rate-limiter"}
+var recipes = []string{"session-store", "shopping-cart", "rate-limiter", "lease"}
 
 func runCommand(t *testing.T, command *exec.Cmd) string {
 	t.Helper()
@@ -99,14 +96,5 @@ func TestREADMEExamples(t *testing.T) {
 
 	ring.Do(t, "pause node-2")
 	defer ring.Do(t, "resume node-2")
-	// Conditional writes time out until the other nodes detect the frozen node. It is the first primary of some keys.
-	probe, ctx := ring.Client(t, kv.Timeout(10*time.Second, time.Second)), context.Background()
-	for attempt, successes, deadline := 0, 0, time.Now().Add(2*time.Minute); successes < 20; attempt++ {
-		if _, err := probe.Create(ctx, fmt.Sprint(attempt), nil); err == nil {
-			successes++
-		} else if time.Now().After(deadline) {
-			t.Fatal(err)
-		}
-	}
 	runAll("frozen/", "TestParallel", recipes)
 }

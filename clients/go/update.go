@@ -19,7 +19,7 @@ const (
 
 // Update reads a key, calls merge with all its values (none for an absent key), writes the result, and returns the
 // final state. After a concurrent write merge is called again, possibly with its own result, so it must be
-// idempotent: a union is right, a sum is not (see [Client.Counter]).
+// idempotent: a union is right, a sum is not (see [Client.Counter] and [Client.UpdateAtomic]).
 //
 // In a [LastWriteWins] bucket the write is conditional, and fails with [ErrConflict] after losing 32 rounds to other
 // writers. Without [TTL] or [InitialTTL] the bucket's TTL restarts; if the bucket has none, the value keeps its
@@ -51,13 +51,48 @@ func (c *Client) Update(
 			return merge(foundOf(key, current).Values)
 		}
 		if isLWW {
-			found, err = o.compareAndSwap(current, w, prepare)
+			found, err = o.compareAndSwap(current, w, prepare, true)
 		} else {
 			found, err = o.mergeSiblings(current, w, prepare)
 		}
 		return err
 	})
 	return found, err
+}
+
+// UpdateAtomic is an atomic read-modify-write, in any bucket of plain values. It reads the key with
+// [Client.GetLinearizable], calls modify with the result, writes the new value conditionally, and returns the
+// written value. After a conflict it calls modify again with the current value, and after 32 conflicts it
+// fails with [ErrConflict]. An error from modify ends the call. TTLs work as for [Client.Update].
+//
+// At most one result of modify is written, so modify need not be idempotent. The update is atomic if all
+// writes of the key are conditional. After an error whose outcome is not [NotApplied], repeating the call can
+// apply the change a second time. [Again] cannot prevent that, and is rejected with [ErrInvalid], as is
+// [Seen].
+func (c *Client) UpdateAtomic(
+	ctx context.Context, key string, modify func(current Found) ([]byte, error), options ...WriteOption,
+) (written Found, err error) {
+	err = c.doUpdate(ctx, "update_atomic", key, options, func(o *operation, w *write) error {
+		if w.isAgain || w.seen != nil {
+			return o.newError(ErrInvalid, "Again and Seen do not apply to UpdateAtomic; use Replace")
+		}
+		current, err := o.getWith("GetLinearizable", key)
+		if err != nil {
+			return err
+		}
+		prepare := func(current *pb.GetResponse) ([]byte, error) {
+			if hasOnlyCRDT(current) {
+				return nil, o.newError(ErrInvalid, notPlainMessage)
+			}
+			w.keepExpiry(len(current.GetVersions()) > 0, latestExpiry(current))
+			// The time spent in the caller's function does not count towards the timeout.
+			defer o.restartTimeout()
+			return modify(foundOf(key, current))
+		}
+		written, err = o.compareAndSwap(current, w, prepare, false)
+		return err
+	})
+	return written, err
 }
 
 // keepExpiry sets the expiry fields for one round of an update, from the result of that round's read.
@@ -114,7 +149,11 @@ func (o *operation) mergeSiblings(current *pb.GetResponse, w *write, prepare pre
 }
 
 // compareAndSwap repeats a conditional write until it succeeds, prepare fails, or swapRounds is reached.
-func (o *operation) compareAndSwap(current *pb.GetResponse, w *write, prepare prepareFunc) (Found, error) {
+// After a conflict it continues from a new read if readsAgain is true, and otherwise from the conflict's
+// current value.
+func (o *operation) compareAndSwap(
+	current *pb.GetResponse, w *write, prepare prepareFunc, readsAgain bool,
+) (Found, error) {
 	for round := 1; ; round++ {
 		value, err := prepare(current)
 		if err != nil {
@@ -125,15 +164,20 @@ func (o *operation) compareAndSwap(current *pb.GetResponse, w *write, prepare pr
 			// A conditional write with the context of a deleted or expired value would be rejected.
 			causalContext = nil
 		}
-		written, err := o.putIf(value, causalContext, w)
-		if !errors.Is(err, ErrConflict) || round == swapRounds {
+		var written Found
+		if written, current, err = o.tryPutIf(value, causalContext, w); current == nil {
 			return written, err
+		}
+		if round == swapRounds {
+			return Found{}, o.conflictError(current)
 		}
 		o.pauseAfter(round)
 		w.id = newID()
 		o.restartTimeout()
-		if current, err = o.getPlain(); err != nil {
-			return Found{}, err
+		if readsAgain {
+			if current, err = o.getPlain(); err != nil {
+				return Found{}, err
+			}
 		}
 	}
 }

@@ -16,6 +16,18 @@ func (c *Client) Get(ctx context.Context, key string) (Found, error) {
 	return c.read(ctx, "get", key)
 }
 
+// GetLinearizable is like [Client.Get], but returns the latest conditional write of the key that has taken
+// effect, and its [Found.FencingToken]. It needs a majority of the key's primaries, and ignores the read
+// quorums. Until the cluster's upgrade is finished, it fails with [ErrInvalid].
+func (c *Client) GetLinearizable(ctx context.Context, key string) (found Found, err error) {
+	err = c.do(ctx, "get_linearizable", key, func(o *operation) error {
+		reply, err := o.getWith("GetLinearizable", key)
+		found = foundOf(key, reply)
+		return err
+	})
+	return found, err
+}
+
 func (c *Client) read(ctx context.Context, name, key string) (found Found, err error) {
 	err = c.do(ctx, name, key, func(o *operation) error {
 		reply, err := o.get()
@@ -62,9 +74,8 @@ func (c *Client) Delete(ctx context.Context, key string, options ...WriteOption)
 				return nil
 			}
 		}
-		o.id = w.id
 		reply := new(pb.DeleteResponse)
-		err := o.call("Delete", true, request, reply)
+		err := o.callWrite("Delete", w.id, &request.Attempt, request, reply)
 		o.observePolicy(reply.GetInfo())
 		if err != nil && o.last.code == codes.NotFound {
 			return nil
@@ -74,9 +85,9 @@ func (c *Client) Delete(ctx context.Context, key string, options ...WriteOption)
 }
 
 // deleteRequest builds a request that deletes all values of a key.
-func (o *operation) deleteRequest(key string, id []byte) *pb.DeleteRequest {
+func (o *operation) deleteRequest(key string, id *writeID) *pb.DeleteRequest {
 	request := &pb.DeleteRequest{
-		Bucket: o.client.bucket, Key: []byte(key), Force: true, OpId: id, BucketVersion: o.policyVersion(),
+		Bucket: o.client.bucket, Key: []byte(key), Force: true, OpId: id.bytes, BucketVersion: o.policyVersion(),
 	}
 	request.W, request.Pw, request.Dw = o.client.quorum.forWrite()
 	return request
@@ -91,10 +102,13 @@ func (o *operation) getRequest(key string) *pb.GetRequest {
 // get reads the operation's key.
 func (o *operation) get() (*pb.GetResponse, error) { return o.getKey(o.key) }
 
-func (o *operation) getKey(key string) (*pb.GetResponse, error) {
+func (o *operation) getKey(key string) (*pb.GetResponse, error) { return o.getWith("Get", key) }
+
+// getWith reads a key with the method Get or GetLinearizable.
+func (o *operation) getWith(method, key string) (*pb.GetResponse, error) {
 	request, reply := o.getRequest(key), new(pb.GetResponse)
 	request.ReplyBytesMax = replyBytesMax
-	if err := o.call("Get", false, request, reply); err != nil {
+	if err := o.call(method, false, request, reply); err != nil {
 		return nil, err
 	}
 	o.observePolicy(reply.GetInfo())
@@ -104,10 +118,14 @@ func (o *operation) getKey(key string) (*pb.GetResponse, error) {
 // getPlain reads the operation's key, and fails with ErrInvalid if the key holds only a CRDT.
 func (o *operation) getPlain() (*pb.GetResponse, error) {
 	reply, err := o.get()
-	if err == nil && reply.GetTyped() != nil && len(reply.GetVersions()) == 0 {
+	if err == nil && hasOnlyCRDT(reply) {
 		return nil, o.newError(ErrInvalid, notPlainMessage)
 	}
 	return reply, err
+}
+
+func hasOnlyCRDT(reply *pb.GetResponse) bool {
+	return reply.GetTyped() != nil && len(reply.GetVersions()) == 0
 }
 
 // overwrite reads the operation's key and writes a value that supersedes all its siblings.
@@ -128,7 +146,7 @@ func (o *operation) overwrite(value []byte, w *write) (Found, error) {
 
 func (o *operation) putRequest(key string, value, causalContext []byte, w *write) *pb.PutRequest {
 	request := &pb.PutRequest{
-		Bucket: o.client.bucket, Key: []byte(key), Value: value, Context: causalContext, OpId: w.id,
+		Bucket: o.client.bucket, Key: []byte(key), Value: value, Context: causalContext, OpId: w.id.bytes,
 		TtlMs: milliseconds(w.ttl), ExpiresAtMs: w.expiresAtMs, DefaultExpiresAtMs: w.defaultExpiresAtMs,
 		BucketVersion: o.policyVersion(),
 	}
@@ -137,11 +155,10 @@ func (o *operation) putRequest(key string, value, causalContext []byte, w *write
 }
 
 func (o *operation) put(value, causalContext []byte, w *write) (Found, error) {
-	o.id = w.id
-	reply := new(pb.PutResponse)
-	if err := o.call("Put", true, o.putRequest(o.key, value, causalContext, w), reply); err != nil {
+	request, reply := o.putRequest(o.key, value, causalContext, w), new(pb.PutResponse)
+	if err := o.callWrite("Put", w.id, &request.Attempt, request, reply); err != nil {
 		return Found{}, err
 	}
 	o.recordWrite(reply.GetInfo())
-	return writeResult(o.key, value, reply.GetContext()), nil
+	return writeResult(o.key, value, reply), nil
 }

@@ -2,10 +2,12 @@ package kv
 
 import (
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
 
 	"dynamo.rs/kv/internal/pb"
 )
@@ -17,7 +19,9 @@ type write struct {
 	ttl        time.Duration
 	initialTTL *time.Duration
 	seen       *Found
-	id         []byte
+	id         *writeID
+	// Whether Again has supplied the ID.
+	isAgain bool
 	// Whether the operation implements InitialTTL.
 	supportsInitialTTL bool
 	// The PutRequest fields of the same names, in Unix milliseconds; 0 means unset.
@@ -30,9 +34,10 @@ func TTL(ttl time.Duration) WriteOption {
 	return func(w *write) { w.ttl = ttl }
 }
 
-// InitialTTL sets a TTL only if the write creates the value; an existing value keeps its expiry. It applies to
-// [Client.Update] and to counters, sets, maps, flags and registers. The write fails with [ErrInvalid] if the TTL is
-// not positive, if [TTL] is also given, or if the operation is of another kind.
+// InitialTTL sets a TTL only if the write creates the value; an existing value keeps its expiry. It applies
+// to [Client.Update], to [Client.UpdateAtomic], and to counters, sets, maps, flags and registers. The write
+// fails with [ErrInvalid] if the TTL is not positive, if [TTL] is also given, or if the operation is of
+// another kind.
 func InitialTTL(ttl time.Duration) WriteOption {
 	return func(w *write) { w.initialTTL = &ttl }
 }
@@ -42,13 +47,14 @@ func Seen(found Found) WriteOption {
 	return func(w *write) { w.seen = &found }
 }
 
-// Again retries the write that failed with this error, under the same operation ID. A counter or map deduplicates
-// the retry within its coordinator's last 256 updates of the key.
+// Again retries the write that failed with this error, under the same operation ID. Pass the same key and
+// value. The nodes deduplicate the retry for 60 s, or less if they run out of memory for write receipts. A
+// later retry of a write that may have been applied fails with the reason OUTCOME_UNKNOWN.
 func Again(err error) WriteOption {
 	return func(w *write) {
 		var failed *Error
 		if errors.As(err, &failed) {
-			w.id = failed.id
+			w.id, w.isAgain = failed.id, true
 		}
 	}
 }
@@ -64,13 +70,6 @@ func newWrite(options ...WriteOption) *write {
 	return w
 }
 
-// newID returns an operation ID: the idempotency key that all attempts of a write share.
-func newID() []byte {
-	id := make([]byte, 16)
-	_, _ = rand.Read(id)
-	return id
-}
-
 func (w *write) validate() error {
 	switch {
 	case w.ttl < 0:
@@ -78,7 +77,8 @@ func (w *write) validate() error {
 	case w.initialTTL == nil:
 		return nil
 	case !w.supportsInitialTTL:
-		return errors.New("InitialTTL applies only to Update and to counters, sets, maps, flags and registers; use TTL")
+		return errors.New(
+			"InitialTTL applies only to Update, UpdateAtomic, counters, sets, maps, flags and registers; use TTL")
 	case *w.initialTTL <= 0:
 		return fmt.Errorf("the initial TTL is %v; it must be positive", *w.initialTTL)
 	case w.ttl > 0:
@@ -104,6 +104,16 @@ func (c *Client) doWrite(ctx context.Context, name, key string, w *write, run fu
 			return o.newError(ErrInvalid, err.Error())
 		}
 		return run(o)
+	})
+}
+
+// callWrite sends a unary write, with retries. attempt points to the field of the request that describes the
+// write's earlier attempts.
+func (o *operation) callWrite(method string, id *writeID, attempt **pb.Attempt, request, reply proto.Message) error {
+	o.id = id
+	return o.retry(true, func(ctx context.Context, conn *grpc.ClientConn, options ...grpc.CallOption) error {
+		*attempt, o.unanswered = id.nextAttempt(), []*writeID{id}
+		return conn.Invoke(ctx, service+method, request, reply, options...)
 	})
 }
 

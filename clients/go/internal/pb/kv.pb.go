@@ -86,6 +86,8 @@ const (
 	WriteOutcome_STATE_PARTIAL WriteOutcome_State = 2
 	// Nothing was stored, so a retry is safe.
 	WriteOutcome_STATE_NOT_APPLIED WriteOutcome_State = 3
+	// This attempt stored nothing, but an earlier attempt with the same `op_id` may have been applied.
+	WriteOutcome_STATE_UNKNOWN WriteOutcome_State = 4
 )
 
 // Enum value maps for WriteOutcome_State.
@@ -95,12 +97,14 @@ var (
 		1: "STATE_APPLIED",
 		2: "STATE_PARTIAL",
 		3: "STATE_NOT_APPLIED",
+		4: "STATE_UNKNOWN",
 	}
 	WriteOutcome_State_value = map[string]int32{
 		"STATE_UNSPECIFIED": 0,
 		"STATE_APPLIED":     1,
 		"STATE_PARTIAL":     2,
 		"STATE_NOT_APPLIED": 3,
+		"STATE_UNKNOWN":     4,
 	}
 )
 
@@ -128,7 +132,7 @@ func (x WriteOutcome_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WriteOutcome_State.Descriptor instead.
 func (WriteOutcome_State) EnumDescriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{14, 0}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{15, 0}
 }
 
 // How concurrent writes are resolved. See dynamo.admin.v1.Bucket.
@@ -193,7 +197,7 @@ func (x EnsureBucketRequest_Conflict) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use EnsureBucketRequest_Conflict.Descriptor instead.
 func (EnsureBucketRequest_Conflict) EnumDescriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{38, 0}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{41, 0}
 }
 
 type LocatedCopy_Role int32
@@ -247,7 +251,7 @@ func (x LocatedCopy_Role) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use LocatedCopy_Role.Descriptor instead.
 func (LocatedCopy_Role) EnumDescriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{54, 0}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{57, 0}
 }
 
 type Requests struct {
@@ -1024,7 +1028,8 @@ type PutRequest struct {
 	BucketVersion uint64 `protobuf:"varint,12,opt,name=bucket_version,json=bucketVersion,proto3" json:"bucket_version,omitempty"`
 	// The expiry to use if neither the request nor the bucket sets one, in Unix milliseconds. A read-modify-write
 	// passes the expiry that it read, so that the value keeps it. Nodes of older releases ignore this field.
-	DefaultExpiresAtMs uint64 `protobuf:"varint,13,opt,name=default_expires_at_ms,json=defaultExpiresAtMs,proto3" json:"default_expires_at_ms,omitempty"`
+	DefaultExpiresAtMs uint64   `protobuf:"varint,13,opt,name=default_expires_at_ms,json=defaultExpiresAtMs,proto3" json:"default_expires_at_ms,omitempty"`
+	Attempt            *Attempt `protobuf:"bytes,14,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -1150,6 +1155,73 @@ func (x *PutRequest) GetDefaultExpiresAtMs() uint64 {
 	return 0
 }
 
+func (x *PutRequest) GetAttempt() *Attempt {
+	if x != nil {
+		return x.Attempt
+	}
+	return nil
+}
+
+// Whether a write repeats an earlier request with the same `op_id`. Send an empty message with the first
+// attempt. Without the message, a node checks only its own record of recent writes, unless it has been down
+// or disconnected in the last minute.
+type Attempt struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The milliseconds since the start of the earliest attempt that may have been applied, and at least 1 if
+	// there is one. The coordinator then searches a majority of the key's primaries for that attempt. If their
+	// records do not reach back that far, the write fails with UNAVAILABLE, OUTCOME_UNKNOWN.
+	RetryAgeMs uint32 `protobuf:"varint,1,opt,name=retry_age_ms,json=retryAgeMs,proto3" json:"retry_age_ms,omitempty"`
+	// For callers that cannot tell whether there was an earlier attempt, such as a proxy. The coordinator
+	// searches as for a retry, and applies the write if it finds none.
+	MayBeRetry    bool `protobuf:"varint,2,opt,name=may_be_retry,json=mayBeRetry,proto3" json:"may_be_retry,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Attempt) Reset() {
+	*x = Attempt{}
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Attempt) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Attempt) ProtoMessage() {}
+
+func (x *Attempt) ProtoReflect() protoreflect.Message {
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Attempt.ProtoReflect.Descriptor instead.
+func (*Attempt) Descriptor() ([]byte, []int) {
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *Attempt) GetRetryAgeMs() uint32 {
+	if x != nil {
+		return x.RetryAgeMs
+	}
+	return 0
+}
+
+func (x *Attempt) GetMayBeRetry() bool {
+	if x != nil {
+		return x.MayBeRetry
+	}
+	return false
+}
+
 type PutResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Covers the request's context and the new version only, so a put with it never supersedes a version that
@@ -1163,7 +1235,7 @@ type PutResponse struct {
 
 func (x *PutResponse) Reset() {
 	*x = PutResponse{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[9]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1175,7 +1247,7 @@ func (x *PutResponse) String() string {
 func (*PutResponse) ProtoMessage() {}
 
 func (x *PutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[9]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1188,7 +1260,7 @@ func (x *PutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutResponse.ProtoReflect.Descriptor instead.
 func (*PutResponse) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{9}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PutResponse) GetContext() []byte {
@@ -1227,14 +1299,15 @@ type DeleteRequest struct {
 	OpId  []byte    `protobuf:"bytes,8,opt,name=op_id,json=opId,proto3" json:"op_id,omitempty"`
 	Zones *Replicas `protobuf:"bytes,9,opt,name=zones,proto3" json:"zones,omitempty"`
 	// See GetRequest.
-	BucketVersion uint64 `protobuf:"varint,10,opt,name=bucket_version,json=bucketVersion,proto3" json:"bucket_version,omitempty"`
+	BucketVersion uint64   `protobuf:"varint,10,opt,name=bucket_version,json=bucketVersion,proto3" json:"bucket_version,omitempty"`
+	Attempt       *Attempt `protobuf:"bytes,11,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DeleteRequest) Reset() {
 	*x = DeleteRequest{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[10]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1246,7 +1319,7 @@ func (x *DeleteRequest) String() string {
 func (*DeleteRequest) ProtoMessage() {}
 
 func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[10]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1259,7 +1332,7 @@ func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{10}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DeleteRequest) GetBucket() string {
@@ -1332,6 +1405,13 @@ func (x *DeleteRequest) GetBucketVersion() uint64 {
 	return 0
 }
 
+func (x *DeleteRequest) GetAttempt() *Attempt {
+	if x != nil {
+		return x.Attempt
+	}
+	return nil
+}
+
 type DeleteResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Context       []byte                 `protobuf:"bytes,1,opt,name=context,proto3" json:"context,omitempty"`
@@ -1343,7 +1423,7 @@ type DeleteResponse struct {
 
 func (x *DeleteResponse) Reset() {
 	*x = DeleteResponse{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[11]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1355,7 +1435,7 @@ func (x *DeleteResponse) String() string {
 func (*DeleteResponse) ProtoMessage() {}
 
 func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[11]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1368,7 +1448,7 @@ func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteResponse) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{11}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DeleteResponse) GetContext() []byte {
@@ -1412,13 +1492,17 @@ type ResponseInfo struct {
 	// The version of the bucket's policy that was applied, or 0 if it has none. Send the highest version seen
 	// in later requests, so that no node applies an older policy.
 	BucketVersion uint64 `protobuf:"varint,8,opt,name=bucket_version,json=bucketVersion,proto3" json:"bucket_version,omitempty"`
+	// For a conditional put or delete, a number that is greater than that of every earlier conditional write of
+	// the key, and less than 2^48. For a linearizable get or a failed condition, the number of the conditional
+	// put that wrote the value. 0 in all other cases, and until the cluster's upgrade is finished.
+	FencingToken  uint64 `protobuf:"varint,9,opt,name=fencing_token,json=fencingToken,proto3" json:"fencing_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ResponseInfo) Reset() {
 	*x = ResponseInfo{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[12]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1430,7 +1514,7 @@ func (x *ResponseInfo) String() string {
 func (*ResponseInfo) ProtoMessage() {}
 
 func (x *ResponseInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[12]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1443,7 +1527,7 @@ func (x *ResponseInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResponseInfo.ProtoReflect.Descriptor instead.
 func (*ResponseInfo) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{12}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ResponseInfo) GetRingEpoch() uint64 {
@@ -1502,6 +1586,13 @@ func (x *ResponseInfo) GetBucketVersion() uint64 {
 	return 0
 }
 
+func (x *ResponseInfo) GetFencingToken() uint64 {
+	if x != nil {
+		return x.FencingToken
+	}
+	return 0
+}
+
 type EffectiveQuorum struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// N, the bucket's replication factor.
@@ -1518,7 +1609,7 @@ type EffectiveQuorum struct {
 
 func (x *EffectiveQuorum) Reset() {
 	*x = EffectiveQuorum{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[13]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1530,7 +1621,7 @@ func (x *EffectiveQuorum) String() string {
 func (*EffectiveQuorum) ProtoMessage() {}
 
 func (x *EffectiveQuorum) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[13]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1543,7 +1634,7 @@ func (x *EffectiveQuorum) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EffectiveQuorum.ProtoReflect.Descriptor instead.
 func (*EffectiveQuorum) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{13}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *EffectiveQuorum) GetReplicas() uint32 {
@@ -1615,7 +1706,7 @@ type WriteOutcome struct {
 
 func (x *WriteOutcome) Reset() {
 	*x = WriteOutcome{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[14]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1627,7 +1718,7 @@ func (x *WriteOutcome) String() string {
 func (*WriteOutcome) ProtoMessage() {}
 
 func (x *WriteOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[14]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1640,7 +1731,7 @@ func (x *WriteOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteOutcome.ProtoReflect.Descriptor instead.
 func (*WriteOutcome) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{14}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *WriteOutcome) GetState() WriteOutcome_State {
@@ -1697,7 +1788,7 @@ type NotFound struct {
 
 func (x *NotFound) Reset() {
 	*x = NotFound{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[15]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1709,7 +1800,7 @@ func (x *NotFound) String() string {
 func (*NotFound) ProtoMessage() {}
 
 func (x *NotFound) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[15]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1722,7 +1813,7 @@ func (x *NotFound) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NotFound.ProtoReflect.Descriptor instead.
 func (*NotFound) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{15}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *NotFound) GetContext() []byte {
@@ -1748,7 +1839,7 @@ type BatchGetRequest struct {
 
 func (x *BatchGetRequest) Reset() {
 	*x = BatchGetRequest{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[16]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1760,7 +1851,7 @@ func (x *BatchGetRequest) String() string {
 func (*BatchGetRequest) ProtoMessage() {}
 
 func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[16]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1773,7 +1864,7 @@ func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetRequest.ProtoReflect.Descriptor instead.
 func (*BatchGetRequest) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{16}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *BatchGetRequest) GetRequests() []*GetRequest {
@@ -1793,7 +1884,7 @@ type BatchGetResponse struct {
 
 func (x *BatchGetResponse) Reset() {
 	*x = BatchGetResponse{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[17]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1805,7 +1896,7 @@ func (x *BatchGetResponse) String() string {
 func (*BatchGetResponse) ProtoMessage() {}
 
 func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[17]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1818,7 +1909,7 @@ func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetResponse.ProtoReflect.Descriptor instead.
 func (*BatchGetResponse) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{17}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *BatchGetResponse) GetResults() []*GetResult {
@@ -1841,7 +1932,7 @@ type GetResult struct {
 
 func (x *GetResult) Reset() {
 	*x = GetResult{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[18]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1853,7 +1944,7 @@ func (x *GetResult) String() string {
 func (*GetResult) ProtoMessage() {}
 
 func (x *GetResult) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[18]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1866,7 +1957,7 @@ func (x *GetResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResult.ProtoReflect.Descriptor instead.
 func (*GetResult) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{18}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *GetResult) GetResult() isGetResult_Result {
@@ -1919,7 +2010,7 @@ type BatchPutRequest struct {
 
 func (x *BatchPutRequest) Reset() {
 	*x = BatchPutRequest{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[19]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1931,7 +2022,7 @@ func (x *BatchPutRequest) String() string {
 func (*BatchPutRequest) ProtoMessage() {}
 
 func (x *BatchPutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[19]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1944,7 +2035,7 @@ func (x *BatchPutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchPutRequest.ProtoReflect.Descriptor instead.
 func (*BatchPutRequest) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{19}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *BatchPutRequest) GetRequests() []*PutRequest {
@@ -1964,7 +2055,7 @@ type BatchPutResponse struct {
 
 func (x *BatchPutResponse) Reset() {
 	*x = BatchPutResponse{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[20]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1976,7 +2067,7 @@ func (x *BatchPutResponse) String() string {
 func (*BatchPutResponse) ProtoMessage() {}
 
 func (x *BatchPutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[20]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1989,7 +2080,7 @@ func (x *BatchPutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchPutResponse.ProtoReflect.Descriptor instead.
 func (*BatchPutResponse) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{20}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *BatchPutResponse) GetResults() []*PutResult {
@@ -2012,7 +2103,7 @@ type PutResult struct {
 
 func (x *PutResult) Reset() {
 	*x = PutResult{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[21]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2024,7 +2115,7 @@ func (x *PutResult) String() string {
 func (*PutResult) ProtoMessage() {}
 
 func (x *PutResult) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[21]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2037,7 +2128,7 @@ func (x *PutResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutResult.ProtoReflect.Descriptor instead.
 func (*PutResult) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{21}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *PutResult) GetResult() isPutResult_Result {
@@ -2099,7 +2190,7 @@ type Error struct {
 
 func (x *Error) Reset() {
 	*x = Error{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[22]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2111,7 +2202,7 @@ func (x *Error) String() string {
 func (*Error) ProtoMessage() {}
 
 func (x *Error) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[22]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2124,7 +2215,7 @@ func (x *Error) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Error.ProtoReflect.Descriptor instead.
 func (*Error) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{22}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Error) GetCode() int32 {
@@ -2182,7 +2273,7 @@ type ListKeysRequest struct {
 
 func (x *ListKeysRequest) Reset() {
 	*x = ListKeysRequest{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[23]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2194,7 +2285,7 @@ func (x *ListKeysRequest) String() string {
 func (*ListKeysRequest) ProtoMessage() {}
 
 func (x *ListKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[23]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2207,7 +2298,7 @@ func (x *ListKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeysRequest.ProtoReflect.Descriptor instead.
 func (*ListKeysRequest) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{23}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ListKeysRequest) GetBucket() string {
@@ -2265,7 +2356,7 @@ type ListKeysResponse struct {
 
 func (x *ListKeysResponse) Reset() {
 	*x = ListKeysResponse{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[24]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2277,7 +2368,7 @@ func (x *ListKeysResponse) String() string {
 func (*ListKeysResponse) ProtoMessage() {}
 
 func (x *ListKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[24]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2290,7 +2381,7 @@ func (x *ListKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeysResponse.ProtoReflect.Descriptor instead.
 func (*ListKeysResponse) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{24}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListKeysResponse) GetKeys() [][]byte {
@@ -2324,7 +2415,7 @@ type GetRingRequest struct {
 
 func (x *GetRingRequest) Reset() {
 	*x = GetRingRequest{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[25]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2336,7 +2427,7 @@ func (x *GetRingRequest) String() string {
 func (*GetRingRequest) ProtoMessage() {}
 
 func (x *GetRingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[25]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2349,7 +2440,7 @@ func (x *GetRingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRingRequest.ProtoReflect.Descriptor instead.
 func (*GetRingRequest) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{25}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *GetRingRequest) GetKnownEpoch() uint64 {
@@ -2370,7 +2461,7 @@ type GetRingResponse struct {
 
 func (x *GetRingResponse) Reset() {
 	*x = GetRingResponse{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[26]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2382,7 +2473,7 @@ func (x *GetRingResponse) String() string {
 func (*GetRingResponse) ProtoMessage() {}
 
 func (x *GetRingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[26]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2395,7 +2486,7 @@ func (x *GetRingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRingResponse.ProtoReflect.Descriptor instead.
 func (*GetRingResponse) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{26}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *GetRingResponse) GetEpoch() uint64 {
@@ -2433,7 +2524,7 @@ type Ring struct {
 
 func (x *Ring) Reset() {
 	*x = Ring{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[27]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2445,7 +2536,7 @@ func (x *Ring) String() string {
 func (*Ring) ProtoMessage() {}
 
 func (x *Ring) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[27]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2458,7 +2549,7 @@ func (x *Ring) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ring.ProtoReflect.Descriptor instead.
 func (*Ring) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{27}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Ring) GetClusterId() []byte {
@@ -2516,7 +2607,7 @@ type RingMember struct {
 
 func (x *RingMember) Reset() {
 	*x = RingMember{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[28]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2528,7 +2619,7 @@ func (x *RingMember) String() string {
 func (*RingMember) ProtoMessage() {}
 
 func (x *RingMember) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[28]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2541,7 +2632,7 @@ func (x *RingMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RingMember.ProtoReflect.Descriptor instead.
 func (*RingMember) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{28}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RingMember) GetMemberId() string {
@@ -2607,14 +2698,15 @@ type UpdateRequest struct {
 	InitialTtlMs uint64 `protobuf:"varint,18,opt,name=initial_ttl_ms,json=initialTtlMs,proto3" json:"initial_ttl_ms,omitempty"`
 	// If neither the request nor the bucket sets an expiry, keep the value's expiry instead of removing it. The
 	// client libraries always set this field. Nodes of older releases ignore it.
-	KeepExpiry    bool `protobuf:"varint,19,opt,name=keep_expiry,json=keepExpiry,proto3" json:"keep_expiry,omitempty"`
+	KeepExpiry    bool     `protobuf:"varint,19,opt,name=keep_expiry,json=keepExpiry,proto3" json:"keep_expiry,omitempty"`
+	Attempt       *Attempt `protobuf:"bytes,20,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UpdateRequest) Reset() {
 	*x = UpdateRequest{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[29]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2626,7 +2718,7 @@ func (x *UpdateRequest) String() string {
 func (*UpdateRequest) ProtoMessage() {}
 
 func (x *UpdateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[29]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2639,7 +2731,7 @@ func (x *UpdateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateRequest.ProtoReflect.Descriptor instead.
 func (*UpdateRequest) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{29}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *UpdateRequest) GetBucket() string {
@@ -2792,6 +2884,13 @@ func (x *UpdateRequest) GetKeepExpiry() bool {
 	return false
 }
 
+func (x *UpdateRequest) GetAttempt() *Attempt {
+	if x != nil {
+		return x.Attempt
+	}
+	return nil
+}
+
 type isUpdateRequest_Operation interface {
 	isUpdateRequest_Operation()
 }
@@ -2842,7 +2941,7 @@ type SetUpdate struct {
 
 func (x *SetUpdate) Reset() {
 	*x = SetUpdate{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[30]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2854,7 +2953,7 @@ func (x *SetUpdate) String() string {
 func (*SetUpdate) ProtoMessage() {}
 
 func (x *SetUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[30]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2867,7 +2966,7 @@ func (x *SetUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetUpdate.ProtoReflect.Descriptor instead.
 func (*SetUpdate) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{30}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SetUpdate) GetAdd() [][]byte {
@@ -2893,7 +2992,7 @@ type MapUpdate struct {
 
 func (x *MapUpdate) Reset() {
 	*x = MapUpdate{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[31]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2905,7 +3004,7 @@ func (x *MapUpdate) String() string {
 func (*MapUpdate) ProtoMessage() {}
 
 func (x *MapUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[31]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2918,7 +3017,7 @@ func (x *MapUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MapUpdate.ProtoReflect.Descriptor instead.
 func (*MapUpdate) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{31}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *MapUpdate) GetFields() []*FieldUpdate {
@@ -2947,7 +3046,7 @@ type FieldUpdate struct {
 
 func (x *FieldUpdate) Reset() {
 	*x = FieldUpdate{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[32]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2959,7 +3058,7 @@ func (x *FieldUpdate) String() string {
 func (*FieldUpdate) ProtoMessage() {}
 
 func (x *FieldUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[32]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2972,7 +3071,7 @@ func (x *FieldUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FieldUpdate.ProtoReflect.Descriptor instead.
 func (*FieldUpdate) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{32}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *FieldUpdate) GetName() []byte {
@@ -3082,7 +3181,7 @@ type UpdateResponse struct {
 
 func (x *UpdateResponse) Reset() {
 	*x = UpdateResponse{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[33]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3094,7 +3193,7 @@ func (x *UpdateResponse) String() string {
 func (*UpdateResponse) ProtoMessage() {}
 
 func (x *UpdateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[33]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3107,7 +3206,7 @@ func (x *UpdateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateResponse.ProtoReflect.Descriptor instead.
 func (*UpdateResponse) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{33}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *UpdateResponse) GetContext() []byte {
@@ -3147,7 +3246,7 @@ type PutIfRequest struct {
 
 func (x *PutIfRequest) Reset() {
 	*x = PutIfRequest{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[34]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3159,7 +3258,7 @@ func (x *PutIfRequest) String() string {
 func (*PutIfRequest) ProtoMessage() {}
 
 func (x *PutIfRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[34]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3172,7 +3271,7 @@ func (x *PutIfRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutIfRequest.ProtoReflect.Descriptor instead.
 func (*PutIfRequest) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{34}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *PutIfRequest) GetPut() *PutRequest {
@@ -3195,7 +3294,7 @@ type PutIfResponse struct {
 
 func (x *PutIfResponse) Reset() {
 	*x = PutIfResponse{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[35]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3207,7 +3306,7 @@ func (x *PutIfResponse) String() string {
 func (*PutIfResponse) ProtoMessage() {}
 
 func (x *PutIfResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[35]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3220,7 +3319,7 @@ func (x *PutIfResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutIfResponse.ProtoReflect.Descriptor instead.
 func (*PutIfResponse) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{35}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PutIfResponse) GetResult() isPutIfResponse_Result {
@@ -3275,7 +3374,7 @@ type UpdateIfRequest struct {
 
 func (x *UpdateIfRequest) Reset() {
 	*x = UpdateIfRequest{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[36]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3287,7 +3386,7 @@ func (x *UpdateIfRequest) String() string {
 func (*UpdateIfRequest) ProtoMessage() {}
 
 func (x *UpdateIfRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[36]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3300,7 +3399,7 @@ func (x *UpdateIfRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateIfRequest.ProtoReflect.Descriptor instead.
 func (*UpdateIfRequest) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{36}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *UpdateIfRequest) GetUpdate() *UpdateRequest {
@@ -3323,7 +3422,7 @@ type UpdateIfResponse struct {
 
 func (x *UpdateIfResponse) Reset() {
 	*x = UpdateIfResponse{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[37]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3335,7 +3434,7 @@ func (x *UpdateIfResponse) String() string {
 func (*UpdateIfResponse) ProtoMessage() {}
 
 func (x *UpdateIfResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[37]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3348,7 +3447,7 @@ func (x *UpdateIfResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateIfResponse.ProtoReflect.Descriptor instead.
 func (*UpdateIfResponse) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{37}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *UpdateIfResponse) GetResult() isUpdateIfResponse_Result {
@@ -3393,6 +3492,133 @@ func (*UpdateIfResponse_Written) isUpdateIfResponse_Result() {}
 
 func (*UpdateIfResponse_There) isUpdateIfResponse_Result() {}
 
+type DeleteIfRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Delete        *DeleteRequest         `protobuf:"bytes,1,opt,name=delete,proto3" json:"delete,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteIfRequest) Reset() {
+	*x = DeleteIfRequest{}
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[39]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteIfRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteIfRequest) ProtoMessage() {}
+
+func (x *DeleteIfRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[39]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteIfRequest.ProtoReflect.Descriptor instead.
+func (*DeleteIfRequest) Descriptor() ([]byte, []int) {
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{39}
+}
+
+func (x *DeleteIfRequest) GetDelete() *DeleteRequest {
+	if x != nil {
+		return x.Delete
+	}
+	return nil
+}
+
+type DeleteIfResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Types that are valid to be assigned to Result:
+	//
+	//	*DeleteIfResponse_Written
+	//	*DeleteIfResponse_There
+	Result        isDeleteIfResponse_Result `protobuf_oneof:"result"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteIfResponse) Reset() {
+	*x = DeleteIfResponse{}
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[40]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteIfResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteIfResponse) ProtoMessage() {}
+
+func (x *DeleteIfResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[40]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteIfResponse.ProtoReflect.Descriptor instead.
+func (*DeleteIfResponse) Descriptor() ([]byte, []int) {
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{40}
+}
+
+func (x *DeleteIfResponse) GetResult() isDeleteIfResponse_Result {
+	if x != nil {
+		return x.Result
+	}
+	return nil
+}
+
+func (x *DeleteIfResponse) GetWritten() *DeleteResponse {
+	if x != nil {
+		if x, ok := x.Result.(*DeleteIfResponse_Written); ok {
+			return x.Written
+		}
+	}
+	return nil
+}
+
+func (x *DeleteIfResponse) GetThere() *GetResponse {
+	if x != nil {
+		if x, ok := x.Result.(*DeleteIfResponse_There); ok {
+			return x.There
+		}
+	}
+	return nil
+}
+
+type isDeleteIfResponse_Result interface {
+	isDeleteIfResponse_Result()
+}
+
+type DeleteIfResponse_Written struct {
+	Written *DeleteResponse `protobuf:"bytes,1,opt,name=written,proto3,oneof"`
+}
+
+type DeleteIfResponse_There struct {
+	// See PutIfResponse.
+	There *GetResponse `protobuf:"bytes,2,opt,name=there,proto3,oneof"`
+}
+
+func (*DeleteIfResponse_Written) isDeleteIfResponse_Result() {}
+
+func (*DeleteIfResponse_There) isDeleteIfResponse_Result() {}
+
 type EnsureBucketRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// See GetRequest.
@@ -3406,7 +3632,7 @@ type EnsureBucketRequest struct {
 
 func (x *EnsureBucketRequest) Reset() {
 	*x = EnsureBucketRequest{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[38]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3418,7 +3644,7 @@ func (x *EnsureBucketRequest) String() string {
 func (*EnsureBucketRequest) ProtoMessage() {}
 
 func (x *EnsureBucketRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[38]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3431,7 +3657,7 @@ func (x *EnsureBucketRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EnsureBucketRequest.ProtoReflect.Descriptor instead.
 func (*EnsureBucketRequest) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{38}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *EnsureBucketRequest) GetBucket() string {
@@ -3466,7 +3692,7 @@ type EnsureBucketResponse struct {
 
 func (x *EnsureBucketResponse) Reset() {
 	*x = EnsureBucketResponse{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[39]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3478,7 +3704,7 @@ func (x *EnsureBucketResponse) String() string {
 func (*EnsureBucketResponse) ProtoMessage() {}
 
 func (x *EnsureBucketResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[39]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3491,7 +3717,7 @@ func (x *EnsureBucketResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EnsureBucketResponse.ProtoReflect.Descriptor instead.
 func (*EnsureBucketResponse) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{39}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *EnsureBucketResponse) GetTtlMs() uint64 {
@@ -3518,7 +3744,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[40]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3530,7 +3756,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[40]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3543,7 +3769,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{40}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *WatchRequest) GetBucket() string {
@@ -3617,7 +3843,7 @@ type WatchEvent struct {
 
 func (x *WatchEvent) Reset() {
 	*x = WatchEvent{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[41]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3629,7 +3855,7 @@ func (x *WatchEvent) String() string {
 func (*WatchEvent) ProtoMessage() {}
 
 func (x *WatchEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[41]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3642,7 +3868,7 @@ func (x *WatchEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchEvent.ProtoReflect.Descriptor instead.
 func (*WatchEvent) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{41}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *WatchEvent) GetEvent() isWatchEvent_Event {
@@ -3710,7 +3936,7 @@ type Ready struct {
 
 func (x *Ready) Reset() {
 	*x = Ready{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[42]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3722,7 +3948,7 @@ func (x *Ready) String() string {
 func (*Ready) ProtoMessage() {}
 
 func (x *Ready) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[42]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3735,7 +3961,7 @@ func (x *Ready) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ready.ProtoReflect.Descriptor instead.
 func (*Ready) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{42}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{45}
 }
 
 type Changed struct {
@@ -3753,7 +3979,7 @@ type Changed struct {
 
 func (x *Changed) Reset() {
 	*x = Changed{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[43]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3765,7 +3991,7 @@ func (x *Changed) String() string {
 func (*Changed) ProtoMessage() {}
 
 func (x *Changed) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[43]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3778,7 +4004,7 @@ func (x *Changed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Changed.ProtoReflect.Descriptor instead.
 func (*Changed) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{43}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *Changed) GetKey() []byte {
@@ -3817,7 +4043,7 @@ type Alive struct {
 
 func (x *Alive) Reset() {
 	*x = Alive{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[44]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3829,7 +4055,7 @@ func (x *Alive) String() string {
 func (*Alive) ProtoMessage() {}
 
 func (x *Alive) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[44]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3842,7 +4068,7 @@ func (x *Alive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Alive.ProtoReflect.Descriptor instead.
 func (*Alive) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{44}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Alive) GetFollowed() uint32 {
@@ -3875,7 +4101,7 @@ type TypedValue struct {
 
 func (x *TypedValue) Reset() {
 	*x = TypedValue{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[45]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3887,7 +4113,7 @@ func (x *TypedValue) String() string {
 func (*TypedValue) ProtoMessage() {}
 
 func (x *TypedValue) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[45]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3900,7 +4126,7 @@ func (x *TypedValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TypedValue.ProtoReflect.Descriptor instead.
 func (*TypedValue) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{45}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *TypedValue) GetValue() isTypedValue_Value {
@@ -3999,7 +4225,7 @@ type SetValue struct {
 
 func (x *SetValue) Reset() {
 	*x = SetValue{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[46]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4011,7 +4237,7 @@ func (x *SetValue) String() string {
 func (*SetValue) ProtoMessage() {}
 
 func (x *SetValue) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[46]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4024,7 +4250,7 @@ func (x *SetValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetValue.ProtoReflect.Descriptor instead.
 func (*SetValue) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{46}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *SetValue) GetMembers() [][]byte {
@@ -4044,7 +4270,7 @@ type RegisterValue struct {
 
 func (x *RegisterValue) Reset() {
 	*x = RegisterValue{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[47]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4056,7 +4282,7 @@ func (x *RegisterValue) String() string {
 func (*RegisterValue) ProtoMessage() {}
 
 func (x *RegisterValue) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[47]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4069,7 +4295,7 @@ func (x *RegisterValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterValue.ProtoReflect.Descriptor instead.
 func (*RegisterValue) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{47}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *RegisterValue) GetValue() []byte {
@@ -4088,7 +4314,7 @@ type MapValue struct {
 
 func (x *MapValue) Reset() {
 	*x = MapValue{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[48]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4100,7 +4326,7 @@ func (x *MapValue) String() string {
 func (*MapValue) ProtoMessage() {}
 
 func (x *MapValue) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[48]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4113,7 +4339,7 @@ func (x *MapValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MapValue.ProtoReflect.Descriptor instead.
 func (*MapValue) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{48}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *MapValue) GetFields() []*MapField {
@@ -4133,7 +4359,7 @@ type MapField struct {
 
 func (x *MapField) Reset() {
 	*x = MapField{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[49]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4145,7 +4371,7 @@ func (x *MapField) String() string {
 func (*MapField) ProtoMessage() {}
 
 func (x *MapField) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[49]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4158,7 +4384,7 @@ func (x *MapField) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MapField.ProtoReflect.Descriptor instead.
 func (*MapField) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{49}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *MapField) GetName() []byte {
@@ -4191,7 +4417,7 @@ type ReplicaGetRequest struct {
 
 func (x *ReplicaGetRequest) Reset() {
 	*x = ReplicaGetRequest{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[50]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4203,7 +4429,7 @@ func (x *ReplicaGetRequest) String() string {
 func (*ReplicaGetRequest) ProtoMessage() {}
 
 func (x *ReplicaGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[50]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4216,7 +4442,7 @@ func (x *ReplicaGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaGetRequest.ProtoReflect.Descriptor instead.
 func (*ReplicaGetRequest) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{50}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ReplicaGetRequest) GetBucket() string {
@@ -4272,7 +4498,7 @@ type ReplicaGetResponse struct {
 
 func (x *ReplicaGetResponse) Reset() {
 	*x = ReplicaGetResponse{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[51]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4284,7 +4510,7 @@ func (x *ReplicaGetResponse) String() string {
 func (*ReplicaGetResponse) ProtoMessage() {}
 
 func (x *ReplicaGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[51]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4297,7 +4523,7 @@ func (x *ReplicaGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaGetResponse.ProtoReflect.Descriptor instead.
 func (*ReplicaGetResponse) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{51}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ReplicaGetResponse) GetState() []byte {
@@ -4352,7 +4578,7 @@ type ReadRules struct {
 
 func (x *ReadRules) Reset() {
 	*x = ReadRules{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[52]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4364,7 +4590,7 @@ func (x *ReadRules) String() string {
 func (*ReadRules) ProtoMessage() {}
 
 func (x *ReadRules) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[52]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4377,7 +4603,7 @@ func (x *ReadRules) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadRules.ProtoReflect.Descriptor instead.
 func (*ReadRules) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{52}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ReadRules) GetQuorum() *EffectiveQuorum {
@@ -4424,7 +4650,7 @@ type BucketCount struct {
 
 func (x *BucketCount) Reset() {
 	*x = BucketCount{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[53]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4436,7 +4662,7 @@ func (x *BucketCount) String() string {
 func (*BucketCount) ProtoMessage() {}
 
 func (x *BucketCount) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[53]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4449,7 +4675,7 @@ func (x *BucketCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BucketCount.ProtoReflect.Descriptor instead.
 func (*BucketCount) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{53}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *BucketCount) GetName() string {
@@ -4496,7 +4722,7 @@ type LocatedCopy struct {
 
 func (x *LocatedCopy) Reset() {
 	*x = LocatedCopy{}
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[54]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4508,7 +4734,7 @@ func (x *LocatedCopy) String() string {
 func (*LocatedCopy) ProtoMessage() {}
 
 func (x *LocatedCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[54]
+	mi := &file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4521,7 +4747,7 @@ func (x *LocatedCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocatedCopy.ProtoReflect.Descriptor instead.
 func (*LocatedCopy) Descriptor() ([]byte, []int) {
-	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{54}
+	return file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *LocatedCopy) GetMemberId() string {
@@ -4627,7 +4853,7 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\aVersion\x12\x14\n" +
 	"\x05value\x18\x01 \x01(\fR\x05value\x12\"\n" +
 	"\rwritten_at_ms\x18\x02 \x01(\x04R\vwrittenAtMs\x12\"\n" +
-	"\rexpires_at_ms\x18\x03 \x01(\x04R\vexpiresAtMs\"\xd0\x03\n" +
+	"\rexpires_at_ms\x18\x03 \x01(\x04R\vexpiresAtMs\"\x88\x04\n" +
 	"\n" +
 	"PutRequest\x12\x16\n" +
 	"\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n" +
@@ -4643,11 +4869,17 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	" \x01(\v2\x1d.dynamo.rs.kv.client.ReplicasR\x05zones\x12\"\n" +
 	"\rexpires_at_ms\x18\v \x01(\x04R\vexpiresAtMs\x12%\n" +
 	"\x0ebucket_version\x18\f \x01(\x04R\rbucketVersion\x121\n" +
-	"\x15default_expires_at_ms\x18\r \x01(\x04R\x12defaultExpiresAtMs\"\x9b\x01\n" +
+	"\x15default_expires_at_ms\x18\r \x01(\x04R\x12defaultExpiresAtMs\x126\n" +
+	"\aattempt\x18\x0e \x01(\v2\x1c.dynamo.rs.kv.client.AttemptR\aattempt\"M\n" +
+	"\aAttempt\x12 \n" +
+	"\fretry_age_ms\x18\x01 \x01(\rR\n" +
+	"retryAgeMs\x12 \n" +
+	"\fmay_be_retry\x18\x02 \x01(\bR\n" +
+	"mayBeRetry\"\x9b\x01\n" +
 	"\vPutResponse\x12\x18\n" +
 	"\acontext\x18\x01 \x01(\fR\acontext\x12;\n" +
 	"\aoutcome\x18\x02 \x01(\v2!.dynamo.rs.kv.client.WriteOutcomeR\aoutcome\x125\n" +
-	"\x04info\x18\x03 \x01(\v2!.dynamo.rs.kv.client.ResponseInfoR\x04info\"\xe5\x02\n" +
+	"\x04info\x18\x03 \x01(\v2!.dynamo.rs.kv.client.ResponseInfoR\x04info\"\x9d\x03\n" +
 	"\rDeleteRequest\x12\x16\n" +
 	"\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x18\n" +
@@ -4659,11 +4891,12 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\x05op_id\x18\b \x01(\fR\x04opId\x123\n" +
 	"\x05zones\x18\t \x01(\v2\x1d.dynamo.rs.kv.client.ReplicasR\x05zones\x12%\n" +
 	"\x0ebucket_version\x18\n" +
-	" \x01(\x04R\rbucketVersion\"\x9e\x01\n" +
+	" \x01(\x04R\rbucketVersion\x126\n" +
+	"\aattempt\x18\v \x01(\v2\x1c.dynamo.rs.kv.client.AttemptR\aattempt\"\x9e\x01\n" +
 	"\x0eDeleteResponse\x12\x18\n" +
 	"\acontext\x18\x01 \x01(\fR\acontext\x12;\n" +
 	"\aoutcome\x18\x02 \x01(\v2!.dynamo.rs.kv.client.WriteOutcomeR\aoutcome\x125\n" +
-	"\x04info\x18\x03 \x01(\v2!.dynamo.rs.kv.client.ResponseInfoR\x04info\"\xa3\x02\n" +
+	"\x04info\x18\x03 \x01(\v2!.dynamo.rs.kv.client.ResponseInfoR\x04info\"\xc8\x02\n" +
 	"\fResponseInfo\x12\x1d\n" +
 	"\n" +
 	"ring_epoch\x18\x01 \x01(\x04R\tringEpoch\x12 \n" +
@@ -4673,7 +4906,8 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\x11fallbacks_counted\x18\x05 \x01(\rR\x10fallbacksCounted\x12<\n" +
 	"\x06quorum\x18\x06 \x01(\v2$.dynamo.rs.kv.client.EffectiveQuorumR\x06quorum\x12\x18\n" +
 	"\afastest\x18\a \x01(\tR\afastest\x12%\n" +
-	"\x0ebucket_version\x18\b \x01(\x04R\rbucketVersion\"\x8f\x01\n" +
+	"\x0ebucket_version\x18\b \x01(\x04R\rbucketVersion\x12#\n" +
+	"\rfencing_token\x18\t \x01(\x04R\ffencingToken\"\x8f\x01\n" +
 	"\x0fEffectiveQuorum\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\x12\f\n" +
 	"\x01r\x18\x02 \x01(\rR\x01r\x12\f\n" +
@@ -4681,19 +4915,20 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\x02pr\x18\x04 \x01(\rR\x02pr\x12\x0e\n" +
 	"\x02pw\x18\x05 \x01(\rR\x02pw\x12\x0e\n" +
 	"\x02dw\x18\x06 \x01(\rR\x02dw\x12\x14\n" +
-	"\x05zones\x18\a \x01(\rR\x05zones\"\xb9\x02\n" +
+	"\x05zones\x18\a \x01(\rR\x05zones\"\xcc\x02\n" +
 	"\fWriteOutcome\x12=\n" +
 	"\x05state\x18\x01 \x01(\x0e2'.dynamo.rs.kv.client.WriteOutcome.StateR\x05state\x12\x12\n" +
 	"\x04acks\x18\x02 \x01(\rR\x04acks\x12\x1c\n" +
 	"\tprimaries\x18\x03 \x01(\rR\tprimaries\x12\x18\n" +
 	"\adurable\x18\x04 \x01(\rR\adurable\x12+\n" +
 	"\x11fallbacks_counted\x18\x05 \x01(\rR\x10fallbacksCounted\x12\x14\n" +
-	"\x05zones\x18\x06 \x01(\rR\x05zones\"[\n" +
+	"\x05zones\x18\x06 \x01(\rR\x05zones\"n\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rSTATE_APPLIED\x10\x01\x12\x11\n" +
 	"\rSTATE_PARTIAL\x10\x02\x12\x15\n" +
-	"\x11STATE_NOT_APPLIED\x10\x03\"[\n" +
+	"\x11STATE_NOT_APPLIED\x10\x03\x12\x11\n" +
+	"\rSTATE_UNKNOWN\x10\x04\"[\n" +
 	"\bNotFound\x12\x18\n" +
 	"\acontext\x18\x01 \x01(\fR\acontext\x125\n" +
 	"\x04info\x18\x02 \x01(\v2!.dynamo.rs.kv.client.ResponseInfoR\x04info\"N\n" +
@@ -4750,7 +4985,7 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\tmember_id\x18\x01 \x01(\tR\bmemberId\x12\x12\n" +
 	"\x04zone\x18\x02 \x01(\tR\x04zone\x12\x16\n" +
 	"\x06weight\x18\x03 \x01(\rR\x06weight\x12%\n" +
-	"\x0eclient_address\x18\x04 \x01(\tR\rclientAddress\"\xbd\x05\n" +
+	"\x0eclient_address\x18\x04 \x01(\tR\rclientAddress\"\xf5\x05\n" +
 	"\rUpdateRequest\x12\x16\n" +
 	"\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x1e\n" +
@@ -4772,7 +5007,8 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\x06ttl_ms\x18\x11 \x01(\x04R\x05ttlMs\x12$\n" +
 	"\x0einitial_ttl_ms\x18\x12 \x01(\x04R\finitialTtlMs\x12\x1f\n" +
 	"\vkeep_expiry\x18\x13 \x01(\bR\n" +
-	"keepExpiryB\v\n" +
+	"keepExpiry\x126\n" +
+	"\aattempt\x18\x14 \x01(\v2\x1c.dynamo.rs.kv.client.AttemptR\aattemptB\v\n" +
 	"\toperation\"5\n" +
 	"\tSetUpdate\x12\x10\n" +
 	"\x03add\x18\x01 \x03(\fR\x03add\x12\x16\n" +
@@ -4802,6 +5038,12 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\x06update\x18\x01 \x01(\v2\".dynamo.rs.kv.client.UpdateRequestR\x06update\"\x97\x01\n" +
 	"\x10UpdateIfResponse\x12?\n" +
 	"\awritten\x18\x01 \x01(\v2#.dynamo.rs.kv.client.UpdateResponseH\x00R\awritten\x128\n" +
+	"\x05there\x18\x02 \x01(\v2 .dynamo.rs.kv.client.GetResponseH\x00R\x05thereB\b\n" +
+	"\x06result\"M\n" +
+	"\x0fDeleteIfRequest\x12:\n" +
+	"\x06delete\x18\x01 \x01(\v2\".dynamo.rs.kv.client.DeleteRequestR\x06delete\"\x97\x01\n" +
+	"\x10DeleteIfResponse\x12?\n" +
+	"\awritten\x18\x01 \x01(\v2#.dynamo.rs.kv.client.DeleteResponseH\x00R\awritten\x128\n" +
 	"\x05there\x18\x02 \x01(\v2 .dynamo.rs.kv.client.GetResponseH\x00R\x05thereB\b\n" +
 	"\x06result\"\xc7\x02\n" +
 	"\x13EnsureBucketRequest\x12\x16\n" +
@@ -4895,7 +5137,8 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\fROLE_PRIMARY\x10\x01\x12\r\n" +
 	"\tROLE_HINT\x10\x02\x12\x0e\n" +
 	"\n" +
-	"ROLE_STRAY\x10\x032\xaf\t\n" +
+	"ROLE_STRAY\x10\x032\xde\n" +
+	"\n" +
 	"\bKeyValue\x12H\n" +
 	"\x03Get\x12\x1f.dynamo.rs.kv.client.GetRequest\x1a .dynamo.rs.kv.client.GetResponse\x12H\n" +
 	"\x03Put\x12\x1f.dynamo.rs.kv.client.PutRequest\x1a .dynamo.rs.kv.client.PutResponse\x12Q\n" +
@@ -4909,7 +5152,9 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"ReplicaGet\x12&.dynamo.rs.kv.client.ReplicaGetRequest\x1a'.dynamo.rs.kv.client.ReplicaGetResponse\x12J\n" +
 	"\x05Serve\x12\x1d.dynamo.rs.kv.client.Requests\x1a\x1e.dynamo.rs.kv.client.Responses(\x010\x01\x12N\n" +
 	"\x05PutIf\x12!.dynamo.rs.kv.client.PutIfRequest\x1a\".dynamo.rs.kv.client.PutIfResponse\x12W\n" +
-	"\bUpdateIf\x12$.dynamo.rs.kv.client.UpdateIfRequest\x1a%.dynamo.rs.kv.client.UpdateIfResponse\x12c\n" +
+	"\bUpdateIf\x12$.dynamo.rs.kv.client.UpdateIfRequest\x1a%.dynamo.rs.kv.client.UpdateIfResponse\x12W\n" +
+	"\bDeleteIf\x12$.dynamo.rs.kv.client.DeleteIfRequest\x1a%.dynamo.rs.kv.client.DeleteIfResponse\x12T\n" +
+	"\x0fGetLinearizable\x12\x1f.dynamo.rs.kv.client.GetRequest\x1a .dynamo.rs.kv.client.GetResponse\x12c\n" +
 	"\fEnsureBucket\x12(.dynamo.rs.kv.client.EnsureBucketRequest\x1a).dynamo.rs.kv.client.EnsureBucketResponse\x12M\n" +
 	"\x05Watch\x12!.dynamo.rs.kv.client.WatchRequest\x1a\x1f.dynamo.rs.kv.client.WatchEvent0\x01b\x06proto3"
 
@@ -4926,7 +5171,7 @@ func file_dynamo_rs_kv_internal_pb_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_dynamo_rs_kv_internal_pb_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 55)
+var file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
 var file_dynamo_rs_kv_internal_pb_kv_proto_goTypes = []any{
 	(Replicas_Level)(0),               // 0: dynamo.rs.kv.client.Replicas.Level
 	(WriteOutcome_State)(0),           // 1: dynamo.rs.kv.client.WriteOutcome.State
@@ -4941,163 +5186,176 @@ var file_dynamo_rs_kv_internal_pb_kv_proto_goTypes = []any{
 	(*GetResponse)(nil),               // 10: dynamo.rs.kv.client.GetResponse
 	(*Version)(nil),                   // 11: dynamo.rs.kv.client.Version
 	(*PutRequest)(nil),                // 12: dynamo.rs.kv.client.PutRequest
-	(*PutResponse)(nil),               // 13: dynamo.rs.kv.client.PutResponse
-	(*DeleteRequest)(nil),             // 14: dynamo.rs.kv.client.DeleteRequest
-	(*DeleteResponse)(nil),            // 15: dynamo.rs.kv.client.DeleteResponse
-	(*ResponseInfo)(nil),              // 16: dynamo.rs.kv.client.ResponseInfo
-	(*EffectiveQuorum)(nil),           // 17: dynamo.rs.kv.client.EffectiveQuorum
-	(*WriteOutcome)(nil),              // 18: dynamo.rs.kv.client.WriteOutcome
-	(*NotFound)(nil),                  // 19: dynamo.rs.kv.client.NotFound
-	(*BatchGetRequest)(nil),           // 20: dynamo.rs.kv.client.BatchGetRequest
-	(*BatchGetResponse)(nil),          // 21: dynamo.rs.kv.client.BatchGetResponse
-	(*GetResult)(nil),                 // 22: dynamo.rs.kv.client.GetResult
-	(*BatchPutRequest)(nil),           // 23: dynamo.rs.kv.client.BatchPutRequest
-	(*BatchPutResponse)(nil),          // 24: dynamo.rs.kv.client.BatchPutResponse
-	(*PutResult)(nil),                 // 25: dynamo.rs.kv.client.PutResult
-	(*Error)(nil),                     // 26: dynamo.rs.kv.client.Error
-	(*ListKeysRequest)(nil),           // 27: dynamo.rs.kv.client.ListKeysRequest
-	(*ListKeysResponse)(nil),          // 28: dynamo.rs.kv.client.ListKeysResponse
-	(*GetRingRequest)(nil),            // 29: dynamo.rs.kv.client.GetRingRequest
-	(*GetRingResponse)(nil),           // 30: dynamo.rs.kv.client.GetRingResponse
-	(*Ring)(nil),                      // 31: dynamo.rs.kv.client.Ring
-	(*RingMember)(nil),                // 32: dynamo.rs.kv.client.RingMember
-	(*UpdateRequest)(nil),             // 33: dynamo.rs.kv.client.UpdateRequest
-	(*SetUpdate)(nil),                 // 34: dynamo.rs.kv.client.SetUpdate
-	(*MapUpdate)(nil),                 // 35: dynamo.rs.kv.client.MapUpdate
-	(*FieldUpdate)(nil),               // 36: dynamo.rs.kv.client.FieldUpdate
-	(*UpdateResponse)(nil),            // 37: dynamo.rs.kv.client.UpdateResponse
-	(*PutIfRequest)(nil),              // 38: dynamo.rs.kv.client.PutIfRequest
-	(*PutIfResponse)(nil),             // 39: dynamo.rs.kv.client.PutIfResponse
-	(*UpdateIfRequest)(nil),           // 40: dynamo.rs.kv.client.UpdateIfRequest
-	(*UpdateIfResponse)(nil),          // 41: dynamo.rs.kv.client.UpdateIfResponse
-	(*EnsureBucketRequest)(nil),       // 42: dynamo.rs.kv.client.EnsureBucketRequest
-	(*EnsureBucketResponse)(nil),      // 43: dynamo.rs.kv.client.EnsureBucketResponse
-	(*WatchRequest)(nil),              // 44: dynamo.rs.kv.client.WatchRequest
-	(*WatchEvent)(nil),                // 45: dynamo.rs.kv.client.WatchEvent
-	(*Ready)(nil),                     // 46: dynamo.rs.kv.client.Ready
-	(*Changed)(nil),                   // 47: dynamo.rs.kv.client.Changed
-	(*Alive)(nil),                     // 48: dynamo.rs.kv.client.Alive
-	(*TypedValue)(nil),                // 49: dynamo.rs.kv.client.TypedValue
-	(*SetValue)(nil),                  // 50: dynamo.rs.kv.client.SetValue
-	(*RegisterValue)(nil),             // 51: dynamo.rs.kv.client.RegisterValue
-	(*MapValue)(nil),                  // 52: dynamo.rs.kv.client.MapValue
-	(*MapField)(nil),                  // 53: dynamo.rs.kv.client.MapField
-	(*ReplicaGetRequest)(nil),         // 54: dynamo.rs.kv.client.ReplicaGetRequest
-	(*ReplicaGetResponse)(nil),        // 55: dynamo.rs.kv.client.ReplicaGetResponse
-	(*ReadRules)(nil),                 // 56: dynamo.rs.kv.client.ReadRules
-	(*BucketCount)(nil),               // 57: dynamo.rs.kv.client.BucketCount
-	(*LocatedCopy)(nil),               // 58: dynamo.rs.kv.client.LocatedCopy
+	(*Attempt)(nil),                   // 13: dynamo.rs.kv.client.Attempt
+	(*PutResponse)(nil),               // 14: dynamo.rs.kv.client.PutResponse
+	(*DeleteRequest)(nil),             // 15: dynamo.rs.kv.client.DeleteRequest
+	(*DeleteResponse)(nil),            // 16: dynamo.rs.kv.client.DeleteResponse
+	(*ResponseInfo)(nil),              // 17: dynamo.rs.kv.client.ResponseInfo
+	(*EffectiveQuorum)(nil),           // 18: dynamo.rs.kv.client.EffectiveQuorum
+	(*WriteOutcome)(nil),              // 19: dynamo.rs.kv.client.WriteOutcome
+	(*NotFound)(nil),                  // 20: dynamo.rs.kv.client.NotFound
+	(*BatchGetRequest)(nil),           // 21: dynamo.rs.kv.client.BatchGetRequest
+	(*BatchGetResponse)(nil),          // 22: dynamo.rs.kv.client.BatchGetResponse
+	(*GetResult)(nil),                 // 23: dynamo.rs.kv.client.GetResult
+	(*BatchPutRequest)(nil),           // 24: dynamo.rs.kv.client.BatchPutRequest
+	(*BatchPutResponse)(nil),          // 25: dynamo.rs.kv.client.BatchPutResponse
+	(*PutResult)(nil),                 // 26: dynamo.rs.kv.client.PutResult
+	(*Error)(nil),                     // 27: dynamo.rs.kv.client.Error
+	(*ListKeysRequest)(nil),           // 28: dynamo.rs.kv.client.ListKeysRequest
+	(*ListKeysResponse)(nil),          // 29: dynamo.rs.kv.client.ListKeysResponse
+	(*GetRingRequest)(nil),            // 30: dynamo.rs.kv.client.GetRingRequest
+	(*GetRingResponse)(nil),           // 31: dynamo.rs.kv.client.GetRingResponse
+	(*Ring)(nil),                      // 32: dynamo.rs.kv.client.Ring
+	(*RingMember)(nil),                // 33: dynamo.rs.kv.client.RingMember
+	(*UpdateRequest)(nil),             // 34: dynamo.rs.kv.client.UpdateRequest
+	(*SetUpdate)(nil),                 // 35: dynamo.rs.kv.client.SetUpdate
+	(*MapUpdate)(nil),                 // 36: dynamo.rs.kv.client.MapUpdate
+	(*FieldUpdate)(nil),               // 37: dynamo.rs.kv.client.FieldUpdate
+	(*UpdateResponse)(nil),            // 38: dynamo.rs.kv.client.UpdateResponse
+	(*PutIfRequest)(nil),              // 39: dynamo.rs.kv.client.PutIfRequest
+	(*PutIfResponse)(nil),             // 40: dynamo.rs.kv.client.PutIfResponse
+	(*UpdateIfRequest)(nil),           // 41: dynamo.rs.kv.client.UpdateIfRequest
+	(*UpdateIfResponse)(nil),          // 42: dynamo.rs.kv.client.UpdateIfResponse
+	(*DeleteIfRequest)(nil),           // 43: dynamo.rs.kv.client.DeleteIfRequest
+	(*DeleteIfResponse)(nil),          // 44: dynamo.rs.kv.client.DeleteIfResponse
+	(*EnsureBucketRequest)(nil),       // 45: dynamo.rs.kv.client.EnsureBucketRequest
+	(*EnsureBucketResponse)(nil),      // 46: dynamo.rs.kv.client.EnsureBucketResponse
+	(*WatchRequest)(nil),              // 47: dynamo.rs.kv.client.WatchRequest
+	(*WatchEvent)(nil),                // 48: dynamo.rs.kv.client.WatchEvent
+	(*Ready)(nil),                     // 49: dynamo.rs.kv.client.Ready
+	(*Changed)(nil),                   // 50: dynamo.rs.kv.client.Changed
+	(*Alive)(nil),                     // 51: dynamo.rs.kv.client.Alive
+	(*TypedValue)(nil),                // 52: dynamo.rs.kv.client.TypedValue
+	(*SetValue)(nil),                  // 53: dynamo.rs.kv.client.SetValue
+	(*RegisterValue)(nil),             // 54: dynamo.rs.kv.client.RegisterValue
+	(*MapValue)(nil),                  // 55: dynamo.rs.kv.client.MapValue
+	(*MapField)(nil),                  // 56: dynamo.rs.kv.client.MapField
+	(*ReplicaGetRequest)(nil),         // 57: dynamo.rs.kv.client.ReplicaGetRequest
+	(*ReplicaGetResponse)(nil),        // 58: dynamo.rs.kv.client.ReplicaGetResponse
+	(*ReadRules)(nil),                 // 59: dynamo.rs.kv.client.ReadRules
+	(*BucketCount)(nil),               // 60: dynamo.rs.kv.client.BucketCount
+	(*LocatedCopy)(nil),               // 61: dynamo.rs.kv.client.LocatedCopy
 }
 var file_dynamo_rs_kv_internal_pb_kv_proto_depIdxs = []int32{
 	5,  // 0: dynamo.rs.kv.client.Requests.requests:type_name -> dynamo.rs.kv.client.Request
 	9,  // 1: dynamo.rs.kv.client.Request.get:type_name -> dynamo.rs.kv.client.GetRequest
 	12, // 2: dynamo.rs.kv.client.Request.put:type_name -> dynamo.rs.kv.client.PutRequest
-	14, // 3: dynamo.rs.kv.client.Request.delete:type_name -> dynamo.rs.kv.client.DeleteRequest
-	33, // 4: dynamo.rs.kv.client.Request.update:type_name -> dynamo.rs.kv.client.UpdateRequest
-	54, // 5: dynamo.rs.kv.client.Request.replica_get:type_name -> dynamo.rs.kv.client.ReplicaGetRequest
+	15, // 3: dynamo.rs.kv.client.Request.delete:type_name -> dynamo.rs.kv.client.DeleteRequest
+	34, // 4: dynamo.rs.kv.client.Request.update:type_name -> dynamo.rs.kv.client.UpdateRequest
+	57, // 5: dynamo.rs.kv.client.Request.replica_get:type_name -> dynamo.rs.kv.client.ReplicaGetRequest
 	7,  // 6: dynamo.rs.kv.client.Responses.responses:type_name -> dynamo.rs.kv.client.Response
 	10, // 7: dynamo.rs.kv.client.Response.get:type_name -> dynamo.rs.kv.client.GetResponse
-	13, // 8: dynamo.rs.kv.client.Response.put:type_name -> dynamo.rs.kv.client.PutResponse
-	15, // 9: dynamo.rs.kv.client.Response.delete:type_name -> dynamo.rs.kv.client.DeleteResponse
-	37, // 10: dynamo.rs.kv.client.Response.update:type_name -> dynamo.rs.kv.client.UpdateResponse
-	55, // 11: dynamo.rs.kv.client.Response.replica_get:type_name -> dynamo.rs.kv.client.ReplicaGetResponse
-	26, // 12: dynamo.rs.kv.client.Response.error:type_name -> dynamo.rs.kv.client.Error
+	14, // 8: dynamo.rs.kv.client.Response.put:type_name -> dynamo.rs.kv.client.PutResponse
+	16, // 9: dynamo.rs.kv.client.Response.delete:type_name -> dynamo.rs.kv.client.DeleteResponse
+	38, // 10: dynamo.rs.kv.client.Response.update:type_name -> dynamo.rs.kv.client.UpdateResponse
+	58, // 11: dynamo.rs.kv.client.Response.replica_get:type_name -> dynamo.rs.kv.client.ReplicaGetResponse
+	27, // 12: dynamo.rs.kv.client.Response.error:type_name -> dynamo.rs.kv.client.Error
 	0,  // 13: dynamo.rs.kv.client.Replicas.level:type_name -> dynamo.rs.kv.client.Replicas.Level
 	8,  // 14: dynamo.rs.kv.client.GetRequest.r:type_name -> dynamo.rs.kv.client.Replicas
 	8,  // 15: dynamo.rs.kv.client.GetRequest.pr:type_name -> dynamo.rs.kv.client.Replicas
 	11, // 16: dynamo.rs.kv.client.GetResponse.versions:type_name -> dynamo.rs.kv.client.Version
-	16, // 17: dynamo.rs.kv.client.GetResponse.info:type_name -> dynamo.rs.kv.client.ResponseInfo
-	49, // 18: dynamo.rs.kv.client.GetResponse.typed:type_name -> dynamo.rs.kv.client.TypedValue
+	17, // 17: dynamo.rs.kv.client.GetResponse.info:type_name -> dynamo.rs.kv.client.ResponseInfo
+	52, // 18: dynamo.rs.kv.client.GetResponse.typed:type_name -> dynamo.rs.kv.client.TypedValue
 	8,  // 19: dynamo.rs.kv.client.PutRequest.w:type_name -> dynamo.rs.kv.client.Replicas
 	8,  // 20: dynamo.rs.kv.client.PutRequest.pw:type_name -> dynamo.rs.kv.client.Replicas
 	8,  // 21: dynamo.rs.kv.client.PutRequest.dw:type_name -> dynamo.rs.kv.client.Replicas
 	8,  // 22: dynamo.rs.kv.client.PutRequest.zones:type_name -> dynamo.rs.kv.client.Replicas
-	18, // 23: dynamo.rs.kv.client.PutResponse.outcome:type_name -> dynamo.rs.kv.client.WriteOutcome
-	16, // 24: dynamo.rs.kv.client.PutResponse.info:type_name -> dynamo.rs.kv.client.ResponseInfo
-	8,  // 25: dynamo.rs.kv.client.DeleteRequest.w:type_name -> dynamo.rs.kv.client.Replicas
-	8,  // 26: dynamo.rs.kv.client.DeleteRequest.pw:type_name -> dynamo.rs.kv.client.Replicas
-	8,  // 27: dynamo.rs.kv.client.DeleteRequest.dw:type_name -> dynamo.rs.kv.client.Replicas
-	8,  // 28: dynamo.rs.kv.client.DeleteRequest.zones:type_name -> dynamo.rs.kv.client.Replicas
-	18, // 29: dynamo.rs.kv.client.DeleteResponse.outcome:type_name -> dynamo.rs.kv.client.WriteOutcome
-	16, // 30: dynamo.rs.kv.client.DeleteResponse.info:type_name -> dynamo.rs.kv.client.ResponseInfo
-	17, // 31: dynamo.rs.kv.client.ResponseInfo.quorum:type_name -> dynamo.rs.kv.client.EffectiveQuorum
-	1,  // 32: dynamo.rs.kv.client.WriteOutcome.state:type_name -> dynamo.rs.kv.client.WriteOutcome.State
-	16, // 33: dynamo.rs.kv.client.NotFound.info:type_name -> dynamo.rs.kv.client.ResponseInfo
-	9,  // 34: dynamo.rs.kv.client.BatchGetRequest.requests:type_name -> dynamo.rs.kv.client.GetRequest
-	22, // 35: dynamo.rs.kv.client.BatchGetResponse.results:type_name -> dynamo.rs.kv.client.GetResult
-	10, // 36: dynamo.rs.kv.client.GetResult.response:type_name -> dynamo.rs.kv.client.GetResponse
-	26, // 37: dynamo.rs.kv.client.GetResult.error:type_name -> dynamo.rs.kv.client.Error
-	12, // 38: dynamo.rs.kv.client.BatchPutRequest.requests:type_name -> dynamo.rs.kv.client.PutRequest
-	25, // 39: dynamo.rs.kv.client.BatchPutResponse.results:type_name -> dynamo.rs.kv.client.PutResult
-	13, // 40: dynamo.rs.kv.client.PutResult.response:type_name -> dynamo.rs.kv.client.PutResponse
-	26, // 41: dynamo.rs.kv.client.PutResult.error:type_name -> dynamo.rs.kv.client.Error
-	19, // 42: dynamo.rs.kv.client.Error.not_found:type_name -> dynamo.rs.kv.client.NotFound
-	18, // 43: dynamo.rs.kv.client.Error.outcome:type_name -> dynamo.rs.kv.client.WriteOutcome
-	31, // 44: dynamo.rs.kv.client.GetRingResponse.ring:type_name -> dynamo.rs.kv.client.Ring
-	32, // 45: dynamo.rs.kv.client.Ring.members:type_name -> dynamo.rs.kv.client.RingMember
-	34, // 46: dynamo.rs.kv.client.UpdateRequest.set:type_name -> dynamo.rs.kv.client.SetUpdate
-	35, // 47: dynamo.rs.kv.client.UpdateRequest.map:type_name -> dynamo.rs.kv.client.MapUpdate
-	8,  // 48: dynamo.rs.kv.client.UpdateRequest.w:type_name -> dynamo.rs.kv.client.Replicas
-	8,  // 49: dynamo.rs.kv.client.UpdateRequest.pw:type_name -> dynamo.rs.kv.client.Replicas
-	8,  // 50: dynamo.rs.kv.client.UpdateRequest.dw:type_name -> dynamo.rs.kv.client.Replicas
-	8,  // 51: dynamo.rs.kv.client.UpdateRequest.zones:type_name -> dynamo.rs.kv.client.Replicas
-	36, // 52: dynamo.rs.kv.client.MapUpdate.fields:type_name -> dynamo.rs.kv.client.FieldUpdate
-	34, // 53: dynamo.rs.kv.client.FieldUpdate.set:type_name -> dynamo.rs.kv.client.SetUpdate
-	18, // 54: dynamo.rs.kv.client.UpdateResponse.outcome:type_name -> dynamo.rs.kv.client.WriteOutcome
-	16, // 55: dynamo.rs.kv.client.UpdateResponse.info:type_name -> dynamo.rs.kv.client.ResponseInfo
-	49, // 56: dynamo.rs.kv.client.UpdateResponse.typed:type_name -> dynamo.rs.kv.client.TypedValue
-	12, // 57: dynamo.rs.kv.client.PutIfRequest.put:type_name -> dynamo.rs.kv.client.PutRequest
-	13, // 58: dynamo.rs.kv.client.PutIfResponse.written:type_name -> dynamo.rs.kv.client.PutResponse
-	10, // 59: dynamo.rs.kv.client.PutIfResponse.there:type_name -> dynamo.rs.kv.client.GetResponse
-	33, // 60: dynamo.rs.kv.client.UpdateIfRequest.update:type_name -> dynamo.rs.kv.client.UpdateRequest
-	37, // 61: dynamo.rs.kv.client.UpdateIfResponse.written:type_name -> dynamo.rs.kv.client.UpdateResponse
-	10, // 62: dynamo.rs.kv.client.UpdateIfResponse.there:type_name -> dynamo.rs.kv.client.GetResponse
-	2,  // 63: dynamo.rs.kv.client.EnsureBucketRequest.conflict:type_name -> dynamo.rs.kv.client.EnsureBucketRequest.Conflict
-	46, // 64: dynamo.rs.kv.client.WatchEvent.ready:type_name -> dynamo.rs.kv.client.Ready
-	47, // 65: dynamo.rs.kv.client.WatchEvent.changed:type_name -> dynamo.rs.kv.client.Changed
-	48, // 66: dynamo.rs.kv.client.WatchEvent.alive:type_name -> dynamo.rs.kv.client.Alive
-	10, // 67: dynamo.rs.kv.client.Changed.found:type_name -> dynamo.rs.kv.client.GetResponse
-	50, // 68: dynamo.rs.kv.client.TypedValue.set:type_name -> dynamo.rs.kv.client.SetValue
-	51, // 69: dynamo.rs.kv.client.TypedValue.register:type_name -> dynamo.rs.kv.client.RegisterValue
-	52, // 70: dynamo.rs.kv.client.TypedValue.map:type_name -> dynamo.rs.kv.client.MapValue
-	53, // 71: dynamo.rs.kv.client.MapValue.fields:type_name -> dynamo.rs.kv.client.MapField
-	49, // 72: dynamo.rs.kv.client.MapField.value:type_name -> dynamo.rs.kv.client.TypedValue
-	56, // 73: dynamo.rs.kv.client.ReplicaGetResponse.rules:type_name -> dynamo.rs.kv.client.ReadRules
-	17, // 74: dynamo.rs.kv.client.ReadRules.quorum:type_name -> dynamo.rs.kv.client.EffectiveQuorum
-	3,  // 75: dynamo.rs.kv.client.LocatedCopy.role:type_name -> dynamo.rs.kv.client.LocatedCopy.Role
-	9,  // 76: dynamo.rs.kv.client.KeyValue.Get:input_type -> dynamo.rs.kv.client.GetRequest
-	12, // 77: dynamo.rs.kv.client.KeyValue.Put:input_type -> dynamo.rs.kv.client.PutRequest
-	14, // 78: dynamo.rs.kv.client.KeyValue.Delete:input_type -> dynamo.rs.kv.client.DeleteRequest
-	20, // 79: dynamo.rs.kv.client.KeyValue.BatchGet:input_type -> dynamo.rs.kv.client.BatchGetRequest
-	23, // 80: dynamo.rs.kv.client.KeyValue.BatchPut:input_type -> dynamo.rs.kv.client.BatchPutRequest
-	27, // 81: dynamo.rs.kv.client.KeyValue.ListKeys:input_type -> dynamo.rs.kv.client.ListKeysRequest
-	29, // 82: dynamo.rs.kv.client.KeyValue.GetRing:input_type -> dynamo.rs.kv.client.GetRingRequest
-	33, // 83: dynamo.rs.kv.client.KeyValue.Update:input_type -> dynamo.rs.kv.client.UpdateRequest
-	54, // 84: dynamo.rs.kv.client.KeyValue.ReplicaGet:input_type -> dynamo.rs.kv.client.ReplicaGetRequest
-	4,  // 85: dynamo.rs.kv.client.KeyValue.Serve:input_type -> dynamo.rs.kv.client.Requests
-	38, // 86: dynamo.rs.kv.client.KeyValue.PutIf:input_type -> dynamo.rs.kv.client.PutIfRequest
-	40, // 87: dynamo.rs.kv.client.KeyValue.UpdateIf:input_type -> dynamo.rs.kv.client.UpdateIfRequest
-	42, // 88: dynamo.rs.kv.client.KeyValue.EnsureBucket:input_type -> dynamo.rs.kv.client.EnsureBucketRequest
-	44, // 89: dynamo.rs.kv.client.KeyValue.Watch:input_type -> dynamo.rs.kv.client.WatchRequest
-	10, // 90: dynamo.rs.kv.client.KeyValue.Get:output_type -> dynamo.rs.kv.client.GetResponse
-	13, // 91: dynamo.rs.kv.client.KeyValue.Put:output_type -> dynamo.rs.kv.client.PutResponse
-	15, // 92: dynamo.rs.kv.client.KeyValue.Delete:output_type -> dynamo.rs.kv.client.DeleteResponse
-	21, // 93: dynamo.rs.kv.client.KeyValue.BatchGet:output_type -> dynamo.rs.kv.client.BatchGetResponse
-	24, // 94: dynamo.rs.kv.client.KeyValue.BatchPut:output_type -> dynamo.rs.kv.client.BatchPutResponse
-	28, // 95: dynamo.rs.kv.client.KeyValue.ListKeys:output_type -> dynamo.rs.kv.client.ListKeysResponse
-	30, // 96: dynamo.rs.kv.client.KeyValue.GetRing:output_type -> dynamo.rs.kv.client.GetRingResponse
-	37, // 97: dynamo.rs.kv.client.KeyValue.Update:output_type -> dynamo.rs.kv.client.UpdateResponse
-	55, // 98: dynamo.rs.kv.client.KeyValue.ReplicaGet:output_type -> dynamo.rs.kv.client.ReplicaGetResponse
-	6,  // 99: dynamo.rs.kv.client.KeyValue.Serve:output_type -> dynamo.rs.kv.client.Responses
-	39, // 100: dynamo.rs.kv.client.KeyValue.PutIf:output_type -> dynamo.rs.kv.client.PutIfResponse
-	41, // 101: dynamo.rs.kv.client.KeyValue.UpdateIf:output_type -> dynamo.rs.kv.client.UpdateIfResponse
-	43, // 102: dynamo.rs.kv.client.KeyValue.EnsureBucket:output_type -> dynamo.rs.kv.client.EnsureBucketResponse
-	45, // 103: dynamo.rs.kv.client.KeyValue.Watch:output_type -> dynamo.rs.kv.client.WatchEvent
-	90, // [90:104] is the sub-list for method output_type
-	76, // [76:90] is the sub-list for method input_type
-	76, // [76:76] is the sub-list for extension type_name
-	76, // [76:76] is the sub-list for extension extendee
-	0,  // [0:76] is the sub-list for field type_name
+	13, // 23: dynamo.rs.kv.client.PutRequest.attempt:type_name -> dynamo.rs.kv.client.Attempt
+	19, // 24: dynamo.rs.kv.client.PutResponse.outcome:type_name -> dynamo.rs.kv.client.WriteOutcome
+	17, // 25: dynamo.rs.kv.client.PutResponse.info:type_name -> dynamo.rs.kv.client.ResponseInfo
+	8,  // 26: dynamo.rs.kv.client.DeleteRequest.w:type_name -> dynamo.rs.kv.client.Replicas
+	8,  // 27: dynamo.rs.kv.client.DeleteRequest.pw:type_name -> dynamo.rs.kv.client.Replicas
+	8,  // 28: dynamo.rs.kv.client.DeleteRequest.dw:type_name -> dynamo.rs.kv.client.Replicas
+	8,  // 29: dynamo.rs.kv.client.DeleteRequest.zones:type_name -> dynamo.rs.kv.client.Replicas
+	13, // 30: dynamo.rs.kv.client.DeleteRequest.attempt:type_name -> dynamo.rs.kv.client.Attempt
+	19, // 31: dynamo.rs.kv.client.DeleteResponse.outcome:type_name -> dynamo.rs.kv.client.WriteOutcome
+	17, // 32: dynamo.rs.kv.client.DeleteResponse.info:type_name -> dynamo.rs.kv.client.ResponseInfo
+	18, // 33: dynamo.rs.kv.client.ResponseInfo.quorum:type_name -> dynamo.rs.kv.client.EffectiveQuorum
+	1,  // 34: dynamo.rs.kv.client.WriteOutcome.state:type_name -> dynamo.rs.kv.client.WriteOutcome.State
+	17, // 35: dynamo.rs.kv.client.NotFound.info:type_name -> dynamo.rs.kv.client.ResponseInfo
+	9,  // 36: dynamo.rs.kv.client.BatchGetRequest.requests:type_name -> dynamo.rs.kv.client.GetRequest
+	23, // 37: dynamo.rs.kv.client.BatchGetResponse.results:type_name -> dynamo.rs.kv.client.GetResult
+	10, // 38: dynamo.rs.kv.client.GetResult.response:type_name -> dynamo.rs.kv.client.GetResponse
+	27, // 39: dynamo.rs.kv.client.GetResult.error:type_name -> dynamo.rs.kv.client.Error
+	12, // 40: dynamo.rs.kv.client.BatchPutRequest.requests:type_name -> dynamo.rs.kv.client.PutRequest
+	26, // 41: dynamo.rs.kv.client.BatchPutResponse.results:type_name -> dynamo.rs.kv.client.PutResult
+	14, // 42: dynamo.rs.kv.client.PutResult.response:type_name -> dynamo.rs.kv.client.PutResponse
+	27, // 43: dynamo.rs.kv.client.PutResult.error:type_name -> dynamo.rs.kv.client.Error
+	20, // 44: dynamo.rs.kv.client.Error.not_found:type_name -> dynamo.rs.kv.client.NotFound
+	19, // 45: dynamo.rs.kv.client.Error.outcome:type_name -> dynamo.rs.kv.client.WriteOutcome
+	32, // 46: dynamo.rs.kv.client.GetRingResponse.ring:type_name -> dynamo.rs.kv.client.Ring
+	33, // 47: dynamo.rs.kv.client.Ring.members:type_name -> dynamo.rs.kv.client.RingMember
+	35, // 48: dynamo.rs.kv.client.UpdateRequest.set:type_name -> dynamo.rs.kv.client.SetUpdate
+	36, // 49: dynamo.rs.kv.client.UpdateRequest.map:type_name -> dynamo.rs.kv.client.MapUpdate
+	8,  // 50: dynamo.rs.kv.client.UpdateRequest.w:type_name -> dynamo.rs.kv.client.Replicas
+	8,  // 51: dynamo.rs.kv.client.UpdateRequest.pw:type_name -> dynamo.rs.kv.client.Replicas
+	8,  // 52: dynamo.rs.kv.client.UpdateRequest.dw:type_name -> dynamo.rs.kv.client.Replicas
+	8,  // 53: dynamo.rs.kv.client.UpdateRequest.zones:type_name -> dynamo.rs.kv.client.Replicas
+	13, // 54: dynamo.rs.kv.client.UpdateRequest.attempt:type_name -> dynamo.rs.kv.client.Attempt
+	37, // 55: dynamo.rs.kv.client.MapUpdate.fields:type_name -> dynamo.rs.kv.client.FieldUpdate
+	35, // 56: dynamo.rs.kv.client.FieldUpdate.set:type_name -> dynamo.rs.kv.client.SetUpdate
+	19, // 57: dynamo.rs.kv.client.UpdateResponse.outcome:type_name -> dynamo.rs.kv.client.WriteOutcome
+	17, // 58: dynamo.rs.kv.client.UpdateResponse.info:type_name -> dynamo.rs.kv.client.ResponseInfo
+	52, // 59: dynamo.rs.kv.client.UpdateResponse.typed:type_name -> dynamo.rs.kv.client.TypedValue
+	12, // 60: dynamo.rs.kv.client.PutIfRequest.put:type_name -> dynamo.rs.kv.client.PutRequest
+	14, // 61: dynamo.rs.kv.client.PutIfResponse.written:type_name -> dynamo.rs.kv.client.PutResponse
+	10, // 62: dynamo.rs.kv.client.PutIfResponse.there:type_name -> dynamo.rs.kv.client.GetResponse
+	34, // 63: dynamo.rs.kv.client.UpdateIfRequest.update:type_name -> dynamo.rs.kv.client.UpdateRequest
+	38, // 64: dynamo.rs.kv.client.UpdateIfResponse.written:type_name -> dynamo.rs.kv.client.UpdateResponse
+	10, // 65: dynamo.rs.kv.client.UpdateIfResponse.there:type_name -> dynamo.rs.kv.client.GetResponse
+	15, // 66: dynamo.rs.kv.client.DeleteIfRequest.delete:type_name -> dynamo.rs.kv.client.DeleteRequest
+	16, // 67: dynamo.rs.kv.client.DeleteIfResponse.written:type_name -> dynamo.rs.kv.client.DeleteResponse
+	10, // 68: dynamo.rs.kv.client.DeleteIfResponse.there:type_name -> dynamo.rs.kv.client.GetResponse
+	2,  // 69: dynamo.rs.kv.client.EnsureBucketRequest.conflict:type_name -> dynamo.rs.kv.client.EnsureBucketRequest.Conflict
+	49, // 70: dynamo.rs.kv.client.WatchEvent.ready:type_name -> dynamo.rs.kv.client.Ready
+	50, // 71: dynamo.rs.kv.client.WatchEvent.changed:type_name -> dynamo.rs.kv.client.Changed
+	51, // 72: dynamo.rs.kv.client.WatchEvent.alive:type_name -> dynamo.rs.kv.client.Alive
+	10, // 73: dynamo.rs.kv.client.Changed.found:type_name -> dynamo.rs.kv.client.GetResponse
+	53, // 74: dynamo.rs.kv.client.TypedValue.set:type_name -> dynamo.rs.kv.client.SetValue
+	54, // 75: dynamo.rs.kv.client.TypedValue.register:type_name -> dynamo.rs.kv.client.RegisterValue
+	55, // 76: dynamo.rs.kv.client.TypedValue.map:type_name -> dynamo.rs.kv.client.MapValue
+	56, // 77: dynamo.rs.kv.client.MapValue.fields:type_name -> dynamo.rs.kv.client.MapField
+	52, // 78: dynamo.rs.kv.client.MapField.value:type_name -> dynamo.rs.kv.client.TypedValue
+	59, // 79: dynamo.rs.kv.client.ReplicaGetResponse.rules:type_name -> dynamo.rs.kv.client.ReadRules
+	18, // 80: dynamo.rs.kv.client.ReadRules.quorum:type_name -> dynamo.rs.kv.client.EffectiveQuorum
+	3,  // 81: dynamo.rs.kv.client.LocatedCopy.role:type_name -> dynamo.rs.kv.client.LocatedCopy.Role
+	9,  // 82: dynamo.rs.kv.client.KeyValue.Get:input_type -> dynamo.rs.kv.client.GetRequest
+	12, // 83: dynamo.rs.kv.client.KeyValue.Put:input_type -> dynamo.rs.kv.client.PutRequest
+	15, // 84: dynamo.rs.kv.client.KeyValue.Delete:input_type -> dynamo.rs.kv.client.DeleteRequest
+	21, // 85: dynamo.rs.kv.client.KeyValue.BatchGet:input_type -> dynamo.rs.kv.client.BatchGetRequest
+	24, // 86: dynamo.rs.kv.client.KeyValue.BatchPut:input_type -> dynamo.rs.kv.client.BatchPutRequest
+	28, // 87: dynamo.rs.kv.client.KeyValue.ListKeys:input_type -> dynamo.rs.kv.client.ListKeysRequest
+	30, // 88: dynamo.rs.kv.client.KeyValue.GetRing:input_type -> dynamo.rs.kv.client.GetRingRequest
+	34, // 89: dynamo.rs.kv.client.KeyValue.Update:input_type -> dynamo.rs.kv.client.UpdateRequest
+	57, // 90: dynamo.rs.kv.client.KeyValue.ReplicaGet:input_type -> dynamo.rs.kv.client.ReplicaGetRequest
+	4,  // 91: dynamo.rs.kv.client.KeyValue.Serve:input_type -> dynamo.rs.kv.client.Requests
+	39, // 92: dynamo.rs.kv.client.KeyValue.PutIf:input_type -> dynamo.rs.kv.client.PutIfRequest
+	41, // 93: dynamo.rs.kv.client.KeyValue.UpdateIf:input_type -> dynamo.rs.kv.client.UpdateIfRequest
+	43, // 94: dynamo.rs.kv.client.KeyValue.DeleteIf:input_type -> dynamo.rs.kv.client.DeleteIfRequest
+	9,  // 95: dynamo.rs.kv.client.KeyValue.GetLinearizable:input_type -> dynamo.rs.kv.client.GetRequest
+	45, // 96: dynamo.rs.kv.client.KeyValue.EnsureBucket:input_type -> dynamo.rs.kv.client.EnsureBucketRequest
+	47, // 97: dynamo.rs.kv.client.KeyValue.Watch:input_type -> dynamo.rs.kv.client.WatchRequest
+	10, // 98: dynamo.rs.kv.client.KeyValue.Get:output_type -> dynamo.rs.kv.client.GetResponse
+	14, // 99: dynamo.rs.kv.client.KeyValue.Put:output_type -> dynamo.rs.kv.client.PutResponse
+	16, // 100: dynamo.rs.kv.client.KeyValue.Delete:output_type -> dynamo.rs.kv.client.DeleteResponse
+	22, // 101: dynamo.rs.kv.client.KeyValue.BatchGet:output_type -> dynamo.rs.kv.client.BatchGetResponse
+	25, // 102: dynamo.rs.kv.client.KeyValue.BatchPut:output_type -> dynamo.rs.kv.client.BatchPutResponse
+	29, // 103: dynamo.rs.kv.client.KeyValue.ListKeys:output_type -> dynamo.rs.kv.client.ListKeysResponse
+	31, // 104: dynamo.rs.kv.client.KeyValue.GetRing:output_type -> dynamo.rs.kv.client.GetRingResponse
+	38, // 105: dynamo.rs.kv.client.KeyValue.Update:output_type -> dynamo.rs.kv.client.UpdateResponse
+	58, // 106: dynamo.rs.kv.client.KeyValue.ReplicaGet:output_type -> dynamo.rs.kv.client.ReplicaGetResponse
+	6,  // 107: dynamo.rs.kv.client.KeyValue.Serve:output_type -> dynamo.rs.kv.client.Responses
+	40, // 108: dynamo.rs.kv.client.KeyValue.PutIf:output_type -> dynamo.rs.kv.client.PutIfResponse
+	42, // 109: dynamo.rs.kv.client.KeyValue.UpdateIf:output_type -> dynamo.rs.kv.client.UpdateIfResponse
+	44, // 110: dynamo.rs.kv.client.KeyValue.DeleteIf:output_type -> dynamo.rs.kv.client.DeleteIfResponse
+	10, // 111: dynamo.rs.kv.client.KeyValue.GetLinearizable:output_type -> dynamo.rs.kv.client.GetResponse
+	46, // 112: dynamo.rs.kv.client.KeyValue.EnsureBucket:output_type -> dynamo.rs.kv.client.EnsureBucketResponse
+	48, // 113: dynamo.rs.kv.client.KeyValue.Watch:output_type -> dynamo.rs.kv.client.WatchEvent
+	98, // [98:114] is the sub-list for method output_type
+	82, // [82:98] is the sub-list for method input_type
+	82, // [82:82] is the sub-list for extension type_name
+	82, // [82:82] is the sub-list for extension extendee
+	0,  // [0:82] is the sub-list for field type_name
 }
 
 func init() { file_dynamo_rs_kv_internal_pb_kv_proto_init() }
@@ -5124,61 +5382,65 @@ func file_dynamo_rs_kv_internal_pb_kv_proto_init() {
 		(*Replicas_Count)(nil),
 		(*Replicas_Level_)(nil),
 	}
-	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[18].OneofWrappers = []any{
+	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[19].OneofWrappers = []any{
 		(*GetResult_Response)(nil),
 		(*GetResult_Error)(nil),
 	}
-	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[21].OneofWrappers = []any{
+	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[22].OneofWrappers = []any{
 		(*PutResult_Response)(nil),
 		(*PutResult_Error)(nil),
 	}
-	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[29].OneofWrappers = []any{
+	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[30].OneofWrappers = []any{
 		(*UpdateRequest_Increment)(nil),
 		(*UpdateRequest_Set)(nil),
 		(*UpdateRequest_Flag)(nil),
 		(*UpdateRequest_Register)(nil),
 		(*UpdateRequest_Map)(nil),
 	}
-	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[32].OneofWrappers = []any{
+	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[33].OneofWrappers = []any{
 		(*FieldUpdate_Increment)(nil),
 		(*FieldUpdate_Set)(nil),
 		(*FieldUpdate_Flag)(nil),
 		(*FieldUpdate_Register)(nil),
 		(*FieldUpdate_Remove)(nil),
 	}
-	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[35].OneofWrappers = []any{
+	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[36].OneofWrappers = []any{
 		(*PutIfResponse_Written)(nil),
 		(*PutIfResponse_There)(nil),
 	}
-	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[37].OneofWrappers = []any{
+	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[38].OneofWrappers = []any{
 		(*UpdateIfResponse_Written)(nil),
 		(*UpdateIfResponse_There)(nil),
 	}
-	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[39].OneofWrappers = []any{}
 	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[40].OneofWrappers = []any{
+		(*DeleteIfResponse_Written)(nil),
+		(*DeleteIfResponse_There)(nil),
+	}
+	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[42].OneofWrappers = []any{}
+	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[43].OneofWrappers = []any{
 		(*WatchRequest_Key)(nil),
 		(*WatchRequest_Prefix)(nil),
 	}
-	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[41].OneofWrappers = []any{
+	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[44].OneofWrappers = []any{
 		(*WatchEvent_Ready)(nil),
 		(*WatchEvent_Changed)(nil),
 		(*WatchEvent_Alive)(nil),
 	}
-	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[45].OneofWrappers = []any{
+	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[48].OneofWrappers = []any{
 		(*TypedValue_Counter)(nil),
 		(*TypedValue_Set)(nil),
 		(*TypedValue_Flag)(nil),
 		(*TypedValue_Register)(nil),
 		(*TypedValue_Map)(nil),
 	}
-	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[51].OneofWrappers = []any{}
+	file_dynamo_rs_kv_internal_pb_kv_proto_msgTypes[54].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc), len(file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   55,
+			NumMessages:   58,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -145,15 +145,17 @@ func (p *program) execute(c call) (answer, error) {
 		return p.remember(client.Touch(ctx, last, time.Duration(c.TTLMs)*time.Millisecond))
 	case "get_and_touch":
 		return p.remember(client.GetAndTouch(ctx, c.Key, time.Duration(c.TTLMs)*time.Millisecond))
+	case "get_linearizable":
+		return p.remember(client.GetLinearizable(ctx, c.Key))
 	case "update":
-		return p.remember(client.Update(ctx, c.Key, func(values [][]byte) ([]byte, error) {
-			items := []string{c.Item}
-			for _, value := range values {
-				items = append(items, strings.Split(string(value), ",")...)
-			}
-			slices.Sort(items)
-			return []byte(strings.Join(slices.Compact(items), ",")), nil
-		}, options...))
+		merge := func(values [][]byte) ([]byte, error) { return union(values, c.Item), nil }
+		return p.remember(client.Update(ctx, c.Key, merge, options...))
+	case "update_atomic":
+		modify := func(current kv.Found) ([]byte, error) { return union(current.Values, c.Item), nil }
+		return p.remember(client.UpdateAtomic(ctx, c.Key, modify, options...))
+	case "delete_if":
+		_, err := client.DeleteIf(ctx, last)
+		return done, err
 	case "delete":
 		return done, client.Delete(ctx, c.Key, options...)
 	case "ping":
@@ -233,6 +235,16 @@ func (p *program) execute(c call) (answer, error) {
 	return nil, fmt.Errorf("unknown call %q", c.Call)
 }
 
+// union merges comma-separated lists and one more item into a sorted list.
+func union(lists [][]byte, item string) []byte {
+	items := []string{item}
+	for _, list := range lists {
+		items = append(items, strings.Split(string(list), ",")...)
+	}
+	slices.Sort(items)
+	return []byte(strings.Join(slices.Compact(items), ","))
+}
+
 func (p *program) open(c call) (err error) {
 	if p.client != nil {
 		err = p.client.Close()
@@ -303,7 +315,10 @@ func foundOf(found kv.Found) answer {
 	if !found.Expires.IsZero() {
 		expires = found.Expires.UnixMilli()
 	}
-	result := answer{"values": values, "context": string(found.Context), "deleted": found.Deleted, "expires_at_ms": expires}
+	result := answer{
+		"values": values, "context": string(found.Context), "deleted": found.Deleted, "expires_at_ms": expires,
+		"fencing_token": found.FencingToken,
+	}
 	if found.Data != nil {
 		result["data"] = dataOf(found.Data)
 	}
