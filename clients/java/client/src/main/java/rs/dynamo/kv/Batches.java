@@ -26,7 +26,11 @@ final class Batches {
     private static final int KEY_BYTES_MAX = 4096;
 
     /** The request for one key. Retries reuse it, and therefore its idempotency key. */
-    private record Entry<Q>(String key, Q request) {}
+    private record Entry<Q>(String key, Q request, RetryAge retryAge) {
+        Entry(String key, Q request) {
+            this(key, request, new RetryAge());
+        }
+    }
 
     private Batches() {}
 
@@ -52,7 +56,10 @@ final class Batches {
                 return sendDeletes(
                         op,
                         chunk.stream()
-                                .map(key -> new Entry<>(key, Writes.deleteRequest(op, key, ByteString.EMPTY)))
+                                .map(key -> new Entry<>(
+                                        key,
+                                        Writes.deleteRequest(op, key, ByteString.EMPTY)
+                                                .build()))
                                 .toList());
             });
         });
@@ -126,19 +133,28 @@ final class Batches {
     }
 
     private static CompletableFuture<Void> sendPuts(Operation op, List<Entry<Kv.PutRequest>> entries) {
-        var request = Kv.BatchPutRequest.newBuilder();
-        entries.forEach(entry -> request.addRequests(entry.request()));
-        return op.sendWithRetries(Methods.BATCH_PUT, request.build()).thenCompose(reply -> {
-            IntFunction<Failure> failureAt = index -> {
-                var result = index < reply.getResultsCount() ? reply.getResults(index) : null;
-                if (result == null) {
-                    return missingResponse(op);
-                }
-                op.recordPolicyVersion(result.getResponse().getInfo());
-                return result.hasResponse() ? null : Failure.ofEntry(result.getError(), op.node);
-            };
-            return retryFailed(op, entries, failureAt, remaining -> sendPuts(op, remaining));
-        });
+        var writes = entries.stream().map(Entry::retryAge).toList();
+        return op.sendWithRetries(Methods.BATCH_PUT, () -> putRequests(entries), writes)
+                .thenCompose(reply -> {
+                    IntFunction<Failure> failureAt = index -> {
+                        var result = index < reply.getResultsCount() ? reply.getResults(index) : null;
+                        if (result == null) {
+                            return missingResponse(op);
+                        }
+                        op.recordPolicyVersion(result.getResponse().getInfo());
+                        return result.hasResponse() ? null : Failure.ofEntry(result.getError(), op.node);
+                    };
+                    return retryFailed(op, entries, failureAt, remaining -> sendPuts(op, remaining));
+                });
+    }
+
+    private static Kv.BatchPutRequest putRequests(List<Entry<Kv.PutRequest>> entries) {
+        var message = Kv.BatchPutRequest.newBuilder();
+        for (var entry : entries) {
+            message.addRequests(
+                    entry.request().toBuilder().setAttempt(entry.retryAge().nextAttempt()));
+        }
+        return message.build();
     }
 
     private static CompletableFuture<Void> sendDeletes(Operation op, List<Entry<Kv.DeleteRequest>> entries) {
@@ -166,10 +182,12 @@ final class Batches {
     private static Kv.Requests deleteRequests(List<Entry<Kv.DeleteRequest>> entries, Duration timeout) {
         var message = Kv.Requests.newBuilder();
         for (int i = 0; i < entries.size(); i++) {
+            var entry = entries.get(i);
             message.addRequestsBuilder()
                     .setId(i + 1)
                     .setTimeoutMs((int) Math.max(1, Math.min(timeout.toMillis(), Integer.MAX_VALUE)))
-                    .setDelete(entries.get(i).request());
+                    .setDelete(entry.request().toBuilder()
+                            .setAttempt(entry.retryAge().nextAttempt()));
         }
         return message.build();
     }
@@ -196,6 +214,7 @@ final class Batches {
                 op.recordOutcome(Outcome.UNKNOWN);
             }
             if (failure != null) {
+                op.recordAttempt(entries.get(i).retryAge(), failure.outcome());
                 remaining.add(entries.get(i));
                 if (reported == null || priority(failure) > priority(reported)) {
                     reported = failure;

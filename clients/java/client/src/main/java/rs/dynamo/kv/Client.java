@@ -227,7 +227,11 @@ public final class Client extends Values<Found> implements AutoCloseable {
             return add(by, null);
         }
 
-        /** Retries a failed {@link #add(long)}. Deduplicated within the coordinator's last 256 updates of the key. */
+        /**
+         * Retries a failed {@link #add(long)}. The nodes deduplicate the retry for 60 s, or less if they run
+         * out of memory for write receipts. A later retry of an addition that may have been applied fails
+         * with the reason {@code OUTCOME_UNKNOWN}.
+         */
         public long add(long by, DynamoException again) {
             return bucket.await(Crdts.increment(key, by, expiry, again));
         }

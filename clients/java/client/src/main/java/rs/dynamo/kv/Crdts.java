@@ -170,6 +170,8 @@ final class Crdts {
         var request = request(op, expiry);
         if (again != null && !again.details.id().isEmpty()) {
             request.setOpId(again.details.id());
+            // An exception that an older release has serialized has no retry age.
+            op.retryAge = Objects.requireNonNullElse(again.details.retryAge(), op.retryAge);
         }
         op.id = request.getOpId();
         return request;
@@ -193,9 +195,13 @@ final class Crdts {
     }
 
     private static CompletableFuture<Kv.UpdateResponse> send(Operation op, Kv.UpdateRequest.Builder request) {
-        return op.write(Methods.UPDATE, request.build()).thenApply(reply -> {
-            op.recordPolicyVersion(reply.getInfo());
-            return reply;
-        });
+        return op.write(
+                        Methods.UPDATE,
+                        op.retryAge,
+                        attempt -> request.setAttempt(attempt).build())
+                .thenApply(reply -> {
+                    op.recordPolicyVersion(reply.getInfo());
+                    return reply;
+                });
     }
 }

@@ -10,7 +10,11 @@ public abstract sealed class DynamoException extends RuntimeException
         permits ConflictException, DeniedException, InvalidException, UnavailableException {
     private static final long serialVersionUID = 1;
 
-    /** The context of a failure. {@code outcome} is null for reads; {@code id} is the write's idempotency key. */
+    /**
+     * The context of a failure. {@code outcome} is null for reads. {@code id} is the idempotency key of a
+     * write that the caller may retry, and {@code retryAge}, which may be null, tracks the attempts with that
+     * key.
+     */
     record Details(
             String operation,
             String bucket,
@@ -19,12 +23,13 @@ public abstract sealed class DynamoException extends RuntimeException
             String node,
             int attempts,
             Outcome outcome,
-            ByteString id)
+            ByteString id,
+            RetryAge retryAge)
             implements Serializable {
         static final Details NONE = of("", "", "");
 
         static Details of(String operation, String bucket, String key) {
-            return new Details(operation, bucket, key, "", "", 0, null, ByteString.EMPTY);
+            return new Details(operation, bucket, key, "", "", 0, null, ByteString.EMPTY, null);
         }
 
         String describe(String problem) {

@@ -89,6 +89,16 @@ public final class Found implements Event {
         return reply.getContext().toByteArray();
     }
 
+    /**
+     * Returns a number that increases with every conditional write of the key. The result of a conditional
+     * write has that write's token. The result of {@code getLinearizable} and {@link ConflictException#there}
+     * have the token of the conditional write that stored the value. It is 0 in all other cases, and until
+     * the cluster's upgrade is finished.
+     */
+    public long fencingToken() {
+        return reply.getInfo().getFencingToken();
+    }
+
     /** Returns true if a delete was concurrent with one of the values. */
     public boolean deleted() {
         return reply.getDeletedConcurrently();

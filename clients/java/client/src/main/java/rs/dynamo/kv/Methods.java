@@ -17,6 +17,8 @@ final class Methods {
     static final int REPLY_BYTES_MAX = 64 << 20;
 
     static final MethodDescriptor<Kv.GetRequest, Kv.GetResponse> GET = unary("Get", Kv.GetResponse.parser());
+    static final MethodDescriptor<Kv.GetRequest, Kv.GetResponse> GET_LINEARIZABLE =
+            unary("GetLinearizable", Kv.GetResponse.parser());
     static final MethodDescriptor<Kv.BatchGetRequest, Kv.BatchGetResponse> BATCH_GET =
             unary("BatchGet", Kv.BatchGetResponse.parser());
     static final MethodDescriptor<Kv.ReplicaGetRequest, Kv.ReplicaGetResponse> REPLICA_GET =
@@ -33,6 +35,8 @@ final class Methods {
     static final MethodDescriptor<Kv.PutIfRequest, Kv.PutIfResponse> PUT_IF = unary("PutIf", Kv.PutIfResponse.parser());
     static final MethodDescriptor<Kv.DeleteRequest, Kv.DeleteResponse> DELETE =
             unary("Delete", Kv.DeleteResponse.parser());
+    static final MethodDescriptor<Kv.DeleteIfRequest, Kv.DeleteIfResponse> DELETE_IF =
+            unary("DeleteIf", Kv.DeleteIfResponse.parser());
     static final MethodDescriptor<Kv.UpdateRequest, Kv.UpdateResponse> UPDATE =
             unary("Update", Kv.UpdateResponse.parser());
     static final MethodDescriptor<Kv.EnsureBucketRequest, Kv.EnsureBucketResponse> ENSURE_BUCKET =
@@ -42,7 +46,13 @@ final class Methods {
 
     /** Returns true for the unary calls that store nothing. */
     static boolean isRead(MethodDescriptor<?, ?> method) {
-        return method == GET || method == BATCH_GET || method == REPLICA_GET;
+        return method == GET || method == GET_LINEARIZABLE || method == BATCH_GET || method == REPLICA_GET;
+    }
+
+    /** Returns true for the response of a conditional write whose condition failed. */
+    static boolean isConflict(Object reply) {
+        return reply instanceof Kv.PutIfResponse putIf && putIf.hasThere()
+                || reply instanceof Kv.DeleteIfResponse deleteIf && deleteIf.hasThere();
     }
 
     /** Returns the errors of a batch response's entries, with an empty error for each success. */

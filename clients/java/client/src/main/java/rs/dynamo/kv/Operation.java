@@ -23,6 +23,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Function;
+import java.util.function.Supplier;
 import rs.dynamo.kv.DynamoException.Details;
 import rs.dynamo.kv.internal.Kv;
 
@@ -56,6 +57,8 @@ final class Operation {
     String key;
     /** The idempotency key of a write that the caller may retry. */
     ByteString id = ByteString.EMPTY;
+    /** The attempts of the operation's CRDT update, including those of the calls that it retries. */
+    RetryAge retryAge = new RetryAge();
     /** The address of the most recently used node. */
     String node = "";
 
@@ -65,6 +68,7 @@ final class Operation {
     private Map<Node, Integer> attemptsByNode;
     private Backoff backoff;
     private int attempts;
+    private long attemptStartedAt;
     private Outcome outcome;
     private Failure lastFailure;
     private Failure lastFailureWithReason;
@@ -110,7 +114,7 @@ final class Operation {
     /** Sends a request, and retries until it succeeds, fails permanently or times out. */
     <Q, R> CompletableFuture<R> send(MethodDescriptor<Q, R> method, Q request) {
         resetAttempts();
-        return sendWithRetries(method, request);
+        return sendWithRetries(method, () -> request, List.of());
     }
 
     /** Starts counting the attempts of a new request. */
@@ -123,25 +127,43 @@ final class Operation {
         outcome = outcome.worst(next);
     }
 
-    /** Like {@link #send}, but records a successful write in the outcome, because a later step can still fail. */
-    <Q, R> CompletableFuture<R> write(MethodDescriptor<Q, R> method, Q request) {
-        return send(method, request).thenApply(reply -> {
-            boolean isRejected = reply instanceof Kv.PutIfResponse putIf && putIf.hasThere();
-            recordOutcome(isRejected ? Outcome.NOT_APPLIED : Outcome.UNKNOWN);
-            return reply;
-        });
+    /** Records the outcome of the latest attempt for one of the writes that it carried. */
+    void recordAttempt(RetryAge write, Outcome attemptOutcome) {
+        write.recordAttempt(attemptStartedAt, attemptOutcome);
     }
 
-    /** Like {@link #send}, but continues the attempt count of the previous request. */
-    <Q, R> CompletableFuture<R> sendWithRetries(MethodDescriptor<Q, R> method, Q request) {
-        return attempt(method, timeout -> request).thenCompose(result -> {
+    /**
+     * Like {@link #send}, for a write with an idempotency key. {@code request} builds each attempt's request
+     * from its {@code attempt} field. A success is recorded in the outcome, because a later step can still
+     * fail.
+     */
+    <Q, R> CompletableFuture<R> write(MethodDescriptor<Q, R> method, RetryAge write, Function<Kv.Attempt, Q> request) {
+        resetAttempts();
+        return sendWithRetries(method, () -> request.apply(write.nextAttempt()), List.of(write))
+                .thenApply(reply -> {
+                    if (!Methods.isConflict(reply)) {
+                        recordOutcome(Outcome.UNKNOWN);
+                        recordAttempt(write, Outcome.UNKNOWN);
+                    }
+                    return reply;
+                });
+    }
+
+    /**
+     * Like {@link #send}, but continues the attempt count of the previous request. Builds the request again
+     * for each attempt, and records each failed attempt in {@code writes}.
+     */
+    <Q, R> CompletableFuture<R> sendWithRetries(
+            MethodDescriptor<Q, R> method, Supplier<Q> request, List<RetryAge> writes) {
+        return attempt(method, timeout -> request.get()).thenCompose(result -> {
             if (result.failure() == null) {
                 return completedFuture(result.replies().get(0));
             }
             if (outcome != null && !Methods.isRead(method)) {
                 recordOutcome(result.failure().outcome());
             }
-            return pauseOrThrow(result.failure()).thenCompose(paused -> sendWithRetries(method, request));
+            writes.forEach(write -> recordAttempt(write, result.failure().outcome()));
+            return pauseOrThrow(result.failure()).thenCompose(paused -> sendWithRetries(method, request, writes));
         });
     }
 
@@ -238,7 +260,7 @@ final class Operation {
         }
         attempts++;
         node = target.toString();
-        long startedAt = System.nanoTime();
+        attemptStartedAt = System.nanoTime();
         long timeout = Math.min(remainingNanos(), attemptTimeoutNanos);
         return exchange(target, method, request.apply(Duration.ofNanos(timeout)), headers, timeout)
                 .thenApplyAsync(
@@ -253,7 +275,7 @@ final class Operation {
                             } else if (!scope.isCancelled() && !(isTimeout && timeout < attemptTimeoutNanos)) {
                                 // An attempt shortened by the operation's deadline is no evidence that the node is
                                 // unhealthy.
-                                cluster.nodes.recordFailure(target, failure, startedAt);
+                                cluster.nodes.recordFailure(target, failure, attemptStartedAt);
                             }
                             return result;
                         },
@@ -335,7 +357,7 @@ final class Operation {
     }
 
     Details details(String reason, String failedNode) {
-        return new Details(name, bucket.name(), key, reason, failedNode, attempts, outcome, id);
+        return new Details(name, bucket.name(), key, reason, failedNode, attempts, outcome, id, retryAge);
     }
 
     /** Returns the version of the bucket's policy to send in requests. */

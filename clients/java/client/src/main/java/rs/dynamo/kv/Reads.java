@@ -3,6 +3,7 @@ package rs.dynamo.kv;
 import static java.util.concurrent.CompletableFuture.completedFuture;
 
 import com.google.protobuf.ByteString;
+import io.grpc.MethodDescriptor;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Collection;
@@ -37,9 +38,14 @@ final class Reads {
         return of("get", key, found -> found);
     }
 
+    static Call<Found> getLinearizable(String key) {
+        return new Call<>("get_linearizable", Objects.requireNonNull(key, "key"), false, Reads::readLinearizable);
+    }
+
     /** Reads the probe key. Errors do not report that key, because the caller did not choose it. */
     static Call<Void> ping() {
-        return new Call<>("ping", "", false, op -> read(op, PROBE_KEY).thenApply(found -> null));
+        return new Call<>(
+                "ping", "", false, op -> read(op, Methods.GET, PROBE_KEY).thenApply(found -> null));
     }
 
     static <T> Call<T> of(String name, String key, Function<Found, T> convert) {
@@ -48,12 +54,17 @@ final class Reads {
 
     /** Reads the key of an operation. */
     static CompletableFuture<Found> read(Operation op) {
-        return read(op, op.key);
+        return read(op, Methods.GET, op.key);
     }
 
-    private static CompletableFuture<Found> read(Operation op, String key) {
+    static CompletableFuture<Found> readLinearizable(Operation op) {
+        return read(op, Methods.GET_LINEARIZABLE, op.key);
+    }
+
+    private static CompletableFuture<Found> read(
+            Operation op, MethodDescriptor<Kv.GetRequest, Kv.GetResponse> method, String key) {
         var request = request(op, key).setReplyBytesMax(Methods.REPLY_BYTES_MAX).build();
-        return op.send(Methods.GET, request).thenApply(reply -> found(op, key, reply));
+        return op.send(method, request).thenApply(reply -> found(op, key, reply));
     }
 
     private static Kv.GetRequest.Builder request(Operation op, String key) {

@@ -11,7 +11,9 @@ import java.util.function.Function;
 import rs.dynamo.kv.Bucket.Call;
 import rs.dynamo.kv.internal.Kv;
 
-/** The read-modify-write calls: {@code update}, {@code touch} and {@code getAndTouch}. */
+/**
+ * The read-modify-write calls: {@code update}, {@code updateAtomic}, {@code touch} and {@code getAndTouch}.
+ */
 final class Updates {
     /** Rounds of merging siblings. The next update merges any that remain. */
     private static final int MERGE_ROUNDS_MAX = 8;
@@ -35,6 +37,15 @@ final class Updates {
         return Writes.call("update", key, op -> {
             var millis = expiry.toMillis(op);
             return Reads.read(op).thenCompose(first -> new Updates(op).update(first, merge, millis));
+        });
+    }
+
+    static Call<Found> updateAtomic(String key, Function<Found, ByteString> modify, Expiry expiry) {
+        return Writes.call("update_atomic", key, op -> {
+            var updates = new Updates(op);
+            Plan plan = updates.plan(modify, expiry.toMillis(op), true);
+            return Reads.readLinearizable(op)
+                    .thenCompose(first -> updates.swap(1, first, plan, CompletableFuture::completedFuture));
         });
     }
 
@@ -70,27 +81,29 @@ final class Updates {
         // A bucket without a policy keeps siblings.
         boolean hasPolicy = first.reply.getInfo().getBucketVersion() != 0;
         return (hasPolicy ? isLww() : completedFuture(false)).thenCompose(lww -> {
-            Plan merged = found -> {
-                if (found.reply.hasTyped()) {
-                    throw op.invalid("the key holds a CRDT, which needs no merging");
-                }
-                // A concurrent sibling without an expiry must not erase the expiry that an earlier round read.
-                long latest = latestExpiry(found);
-                if (lww || latest > 0) {
-                    expiresAtMs = latest;
-                }
-                ByteString value = merge.apply(found);
-                op.restartTimeout();
-                var request = Writes.putRequest(op, value, found.reply.getContext(), millis.ttl());
-                if (millis.initialTtl() > 0) {
-                    return found.isAbsent()
-                            ? request.setTtlMs(millis.initialTtl())
-                            : request.setExpiresAtMs(expiresAtMs);
-                }
-                return millis.ttl() > 0 ? request : request.setDefaultExpiresAtMs(expiresAtMs);
-            };
-            return lww ? swap(1, first, merged) : mergeSiblings(1, first, merged);
+            Plan merged = plan(merge, millis, lww);
+            return lww ? swap(1, first, merged, current -> readAgain()) : mergeSiblings(1, first, merged);
         });
+    }
+
+    private Plan plan(Function<Found, ByteString> function, Expiry.Millis millis, boolean isConditional) {
+        return found -> {
+            if (found.reply.hasTyped()) {
+                throw op.invalid("the key holds a CRDT, not a plain value; use counter(), set() or a similar handle");
+            }
+            // A concurrent sibling without an expiry must not erase the expiry that an earlier round read.
+            long latest = latestExpiry(found);
+            if (isConditional || latest > 0) {
+                expiresAtMs = latest;
+            }
+            ByteString value = function.apply(found);
+            op.restartTimeout();
+            var request = Writes.putRequest(op, value, found.reply.getContext(), millis.ttl());
+            if (millis.initialTtl() > 0) {
+                return found.isAbsent() ? request.setTtlMs(millis.initialTtl()) : request.setExpiresAtMs(expiresAtMs);
+            }
+            return millis.ttl() > 0 ? request : request.setDefaultExpiresAtMs(expiresAtMs);
+        };
     }
 
     private CompletableFuture<Found> touch(Found seen, long ttlMs) {
@@ -144,18 +157,22 @@ final class Updates {
                 .thenCompose(next -> next);
     }
 
-    /** Runs a compare-and-swap loop. */
-    private CompletableFuture<Found> swap(int round, Found found, Plan plan) {
+    /**
+     * Runs a compare-and-swap loop. {@code refresh} maps a conflict's current value to the next round's
+     * input.
+     */
+    private CompletableFuture<Found> swap(
+            int round, Found found, Plan plan, Function<Found, CompletableFuture<Found>> refresh) {
         var request = plan.apply(found);
         // A conditional write with the context of a deleted or expired value would be rejected.
         return Writes.putIf(op, found.isAbsent() ? request.clearContext() : request)
                 .exceptionallyCompose(error -> {
-                    if (!(Threads.cause(error) instanceof ConflictException) || round == SWAP_ROUNDS_MAX) {
+                    if (!(Threads.cause(error) instanceof ConflictException conflict) || round == SWAP_ROUNDS_MAX) {
                         return failedFuture(error);
                     }
                     return op.pause(backoff.nextNanos())
-                            .thenCompose(paused -> readAgain())
-                            .thenCompose(next -> swap(round + 1, next, plan));
+                            .thenCompose(paused -> refresh.apply(conflict.there()))
+                            .thenCompose(next -> swap(round + 1, next, plan, refresh));
                 });
     }
 

@@ -13,6 +13,10 @@ import rs.dynamo.kv.Bucket.Call;
  * Each write returns the version that it wrote, which a later {@code put}, {@code replace} or {@code delete} can
  * supersede.
  *
+ * <p>The conditional writes ({@code create}, {@code replace}, {@code touch}, {@code deleteIf} and
+ * {@code updateAtomic}) need a majority of the key's primaries. They are linearizable if the key is written
+ * only conditionally and the cluster's upgrade is finished.
+ *
  * @param <R> a {@link Found}, or a future of one
  */
 public abstract sealed class Values<R> permits Client, AsyncClient {
@@ -27,6 +31,15 @@ public abstract sealed class Values<R> permits Client, AsyncClient {
     /** Reads a key, which may be absent. */
     public R get(String key) {
         return run(Reads.get(key));
+    }
+
+    /**
+     * Like {@link #get}, but returns the latest conditional write of the key that has taken effect, and its
+     * {@link Found#fencingToken}. Needs a majority of the key's primaries, and ignores the read quorums.
+     * Fails with {@link InvalidException} until the cluster's upgrade is finished.
+     */
+    public R getLinearizable(String key) {
+        return run(Reads.getLinearizable(key));
     }
 
     /** Replaces the key's current values. */
@@ -80,10 +93,7 @@ public abstract sealed class Values<R> permits Client, AsyncClient {
         return run(Writes.add(key, ByteString.copyFrom(value), ttl));
     }
 
-    /**
-     * Writes if the key has no value, else fails with {@link ConflictException}. Not a lock: two conditional writes can
-     * both succeed around a node restart or during a network partition.
-     */
+    /** Writes if the key has no value, else fails with {@link ConflictException}. */
     public R create(String key, String value) {
         return run(Writes.create(key, ByteString.copyFromUtf8(value), null));
     }
@@ -118,6 +128,15 @@ public abstract sealed class Values<R> permits Client, AsyncClient {
     }
 
     /**
+     * Deletes the key if it is unchanged since {@code seen}, else fails with {@link ConflictException}. If
+     * {@code seen} is absent, fails in the same way and sends no request. The result is absent, and has the
+     * delete's context and fencing token.
+     */
+    public R deleteIf(Found seen) {
+        return run(Writes.deleteIf(seen));
+    }
+
+    /**
      * Sets a new TTL. Fails with {@link ConflictException} if the value is absent, or was changed or touched by another
      * caller. Without a TTL the bucket's TTL restarts; if the bucket has none, the value keeps its expiry.
      */
@@ -140,8 +159,9 @@ public abstract sealed class Values<R> permits Client, AsyncClient {
     /**
      * Reads all values of a key, combines them with {@code merge}, and writes the result.
      *
-     * <p>After a concurrent write, {@code merge} is called again with the current values, which can include its own
-     * result. It must therefore be idempotent: a union is safe, a sum is not. Use a counter for sums.
+     * <p>After a concurrent write, {@code merge} is called again with the current values, which can include
+     * its own result. It must therefore be idempotent: a union is safe, a sum is not. For sums, use a counter
+     * or {@link #updateAtomic(String, Function)}.
      *
      * <p>In an {@link Policy#LWW} bucket the write is conditional, and fails with {@link ConflictException} after
      * losing 32 rounds to other writers. Without a TTL the bucket's TTL restarts; if the bucket has none, the value
@@ -177,6 +197,42 @@ public abstract sealed class Values<R> permits Client, AsyncClient {
     public R updateText(String key, Function<List<String>, String> merge, Duration ttl, Duration initialTtl) {
         return run(Updates.update(
                 key, found -> ByteString.copyFromUtf8(merge.apply(found.texts())), new Expiry(ttl, initialTtl)));
+    }
+
+    /**
+     * Runs an atomic read-modify-write, in any bucket of plain values: reads with {@link #getLinearizable},
+     * calls {@code modify} with the result, writes the new value conditionally, and returns the written
+     * value. After a conflict, {@code modify} is called again with the current value. The 32nd conflict fails
+     * the call with {@link ConflictException}. TTLs work as for
+     * {@link #update(String, Function, Duration, Duration)}.
+     *
+     * <p>At most one result of {@code modify} is written, so it need not be idempotent. The update is atomic
+     * if all writes of the key are conditional. After a failure whose outcome is not
+     * {@link Outcome#NOT_APPLIED}, repeating the call can apply the change a second time.
+     */
+    public R updateAtomic(String key, Function<Found, byte[]> modify) {
+        return updateAtomic(key, modify, null);
+    }
+
+    public R updateAtomic(String key, Function<Found, byte[]> modify, Duration ttl) {
+        return updateAtomic(key, modify, ttl, null);
+    }
+
+    public R updateAtomic(String key, Function<Found, byte[]> modify, Duration ttl, Duration initialTtl) {
+        return run(Updates.updateAtomic(key, modify.andThen(ByteString::copyFrom), new Expiry(ttl, initialTtl)));
+    }
+
+    /** Like {@link #updateAtomic(String, Function)}, for text. */
+    public R updateAtomicText(String key, Function<Found, String> modify) {
+        return updateAtomicText(key, modify, null);
+    }
+
+    public R updateAtomicText(String key, Function<Found, String> modify, Duration ttl) {
+        return updateAtomicText(key, modify, ttl, null);
+    }
+
+    public R updateAtomicText(String key, Function<Found, String> modify, Duration ttl, Duration initialTtl) {
+        return run(Updates.updateAtomic(key, modify.andThen(ByteString::copyFromUtf8), new Expiry(ttl, initialTtl)));
     }
 
     /** Watches a key: delivers its current state, even if absent, and then its changes. Does not block. */

@@ -230,7 +230,7 @@ final class Watcher {
         if (!failure.isRetryable() && !canTryOtherNodes) {
             var id = Details.NONE.id();
             var error = failure.exception(new Details(
-                    operation(), bucket.name(), name, failure.reason(), failure.node(), attempts, null, id));
+                    operation(), bucket.name(), name, failure.reason(), failure.node(), attempts, null, id, null));
             if (!hasBeenReady || !failure.reason().equals("WATCH_TOO_LARGE")) {
                 throw error;
             }

@@ -52,7 +52,9 @@ final class Writes {
     }
 
     static CompletableFuture<Found> store(Operation op, Kv.PutRequest.Builder put) {
-        return op.write(Methods.PUT, put.build()).thenApply(reply -> written(op, put.getValue(), reply));
+        Function<Kv.Attempt, Kv.PutRequest> request =
+                attempt -> put.setAttempt(attempt).build();
+        return op.write(Methods.PUT, new RetryAge(), request).thenApply(reply -> written(op, put.getValue(), reply));
     }
 
     static Kv.PutRequest.Builder putRequest(Operation op, ByteString value, ByteString context, long ttl) {
@@ -73,7 +75,10 @@ final class Writes {
 
     private static Found written(Operation op, ByteString value, Kv.PutResponse reply) {
         var version = Kv.Version.newBuilder().setValue(value);
-        var found = Kv.GetResponse.newBuilder().addVersions(version).setContext(reply.getContext());
+        var found = Kv.GetResponse.newBuilder()
+                .addVersions(version)
+                .setContext(reply.getContext())
+                .setInfo(reply.getInfo());
         op.recordPolicyVersion(reply.getInfo());
         return new Found(op.bucket.name(), op.key, found.build(), true);
     }
@@ -91,7 +96,7 @@ final class Writes {
     }
 
     /** Builds a delete request. An empty context deletes all current values. */
-    static Kv.DeleteRequest deleteRequest(Operation op, String key, ByteString context) {
+    static Kv.DeleteRequest.Builder deleteRequest(Operation op, String key, ByteString context) {
         var request = Kv.DeleteRequest.newBuilder()
                 .setBucket(op.bucket.name())
                 .setBucketVersion(op.policyVersion())
@@ -100,11 +105,14 @@ final class Writes {
                 .setForce(context.isEmpty())
                 .setOpId(newId());
         op.bucket.quorum().applyToWrite(request::setW, request::setPw, request::setDw);
-        return request.build();
+        return request;
     }
 
     private static CompletableFuture<Void> remove(Operation op, ByteString context) {
-        return op.write(Methods.DELETE, deleteRequest(op, op.key, context))
+        var delete = deleteRequest(op, op.key, context);
+        Function<Kv.Attempt, Kv.DeleteRequest> request =
+                attempt -> delete.setAttempt(attempt).build();
+        return op.write(Methods.DELETE, new RetryAge(), request)
                 .thenAccept(reply -> op.recordPolicyVersion(reply.getInfo()))
                 .exceptionallyCompose(
                         error -> hasReason(error, "KEY_NOT_FOUND") ? completedFuture(null) : failedFuture(error));
@@ -124,14 +132,39 @@ final class Writes {
     }
 
     static CompletableFuture<Found> putIf(Operation op, Kv.PutRequest.Builder put) {
-        return op.write(Methods.PUT_IF, Kv.PutIfRequest.newBuilder().setPut(put).build())
-                .thenApply(reply -> {
-                    if (!reply.hasWritten()) {
-                        throw new ConflictException(
-                                Reads.found(op, op.key, reply.getThere()), op.details("CONFLICT", op.node));
-                    }
-                    return written(op, put.getValue(), reply.getWritten());
-                });
+        Function<Kv.Attempt, Kv.PutIfRequest> request = attempt ->
+                Kv.PutIfRequest.newBuilder().setPut(put.setAttempt(attempt)).build();
+        return op.write(Methods.PUT_IF, new RetryAge(), request).thenApply(reply -> {
+            if (!reply.hasWritten()) {
+                throw conflict(op, reply.getThere());
+            }
+            return written(op, put.getValue(), reply.getWritten());
+        });
+    }
+
+    static Call<Found> deleteIf(Found seen) {
+        return call("delete_if", seen.key(), op -> {
+            var delete = deleteRequest(op, op.key, context(op, seen)).setForce(false);
+            if (seen.isAbsent()) {
+                throw new ConflictException(seen, op.details("CONFLICT", ""));
+            }
+            Function<Kv.Attempt, Kv.DeleteIfRequest> request = attempt -> Kv.DeleteIfRequest.newBuilder()
+                    .setDelete(delete.setAttempt(attempt))
+                    .build();
+            return op.write(Methods.DELETE_IF, new RetryAge(), request).thenApply(reply -> {
+                if (!reply.hasWritten()) {
+                    throw conflict(op, reply.getThere());
+                }
+                var absent = Kv.GetResponse.newBuilder()
+                        .setContext(reply.getWritten().getContext())
+                        .setInfo(reply.getWritten().getInfo());
+                return Reads.found(op, op.key, absent.build());
+            });
+        });
+    }
+
+    private static ConflictException conflict(Operation op, Kv.GetResponse current) {
+        return new ConflictException(Reads.found(op, op.key, current), op.details("CONFLICT", op.node));
     }
 
     // --- Buckets
@@ -143,7 +176,7 @@ final class Writes {
                     .setBucket(op.bucket.name())
                     .setConflict(conflict)
                     .setTtlMs(Expiry.toMillis(op, ttl));
-            return op.write(Methods.ENSURE_BUCKET, request.build()).thenAccept(reply -> {
+            return op.send(Methods.ENSURE_BUCKET, request.build()).thenAccept(reply -> {
                 if (reply.hasTtlMs() && reply.getTtlMs() != request.getTtlMs()) {
                     Log.warn(TTL_MISMATCH.formatted(
                             op.bucket.name(), formatTtl(reply.getTtlMs()), formatTtl(request.getTtlMs())));

@@ -53,8 +53,13 @@ class FaultsTest {
         interrupter.join();
         assertEquals("INTERRUPTED", error.reason());
         assertEquals(Optional.of(Outcome.UNKNOWN), error.outcome());
+        assertTrue(error.details.retryAge().nextAttempt().getRetryAgeMs() > 0);
+        // A retry that fails before it is sent still carries the attempts of the first call.
+        var hurried = kv.withTimeouts(Duration.ofNanos(2), TIMEOUT).counter("n");
+        var unsent = assertThrows(UnavailableException.class, () -> hurried.add(1, error));
+        assertTrue(unsent.details.retryAge().nextAttempt().getRetryAgeMs() > 0);
         ring.resume("all");
-        assertEquals(1, kv.counter("n").add(1, error));
+        assertEquals(1, kv.counter("n").add(1, unsent));
     }
 
     @Test

@@ -94,6 +94,9 @@ public final class ReadmeExample {
         try {
             return method.invoke(instance, arguments);
         } catch (ReflectiveOperationException error) {
+            if (error.getCause() instanceof DynamoException failure) {
+                throw failure;
+            }
             throw new AssertionError(type.getName() + "." + name + " failed", error);
         }
     }

@@ -4,6 +4,7 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertNull;
+import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 import static rs.dynamo.kv.Eventually.TIMEOUT;
 import static rs.dynamo.kv.Eventually.until;
@@ -17,7 +18,7 @@ import java.util.Collections;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
-import java.util.UUID;
+import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.IntFunction;
 import java.util.stream.IntStream;
@@ -66,19 +67,21 @@ class ReadmeTest {
     @Test
     void recipesHandleParallelRequestsWithFrozenNode(Client client, LocalRing ring) {
         var kv = client.withTimeouts(TIMEOUT.multipliedBy(4), Duration.ofSeconds(2));
-        checkRecipes(kv, () -> {
-            ring.pause("node-3");
-            // Conditional writes can time out until the other nodes detect the failure.
-            until(() -> canWriteConditionally(kv));
-        });
+        checkRecipes(kv, () -> ring.pause("node-3"));
     }
 
-    private static boolean canWriteConditionally(Client kv) {
-        try {
-            return kv.create(UUID.randomUUID().toString(), "probe").isPresent();
-        } catch (UnavailableException | ConflictException error) {
-            return false;
-        }
+    @Test
+    void holderOfExpiredLeaseIsFencedOff(Client client) {
+        var kv = Eventually.withLongTimeouts(client);
+        var example = examples.get("Leases");
+        Object leases = example.newInstance(kv, Duration.ofHours(1));
+        var expired = (Found) example.call(example.newInstance(kv, Duration.ofMillis(200)), "acquire", "job", "paused");
+        until(() -> kv.getLinearizable("job").isAbsent());
+        var current = (Found) example.call(leases, "acquire", "job", "successor");
+        assertTrue(current.fencingToken() > expired.fencingToken());
+        assertThrows(ConflictException.class, () -> example.call(leases, "renew", expired));
+        assertThrows(ConflictException.class, () -> example.call(leases, "release", expired));
+        example.call(leases, "release", current);
     }
 
     private static void checkRecipes(Client kv, Runnable injectFault) {
@@ -91,6 +94,27 @@ class ReadmeTest {
         checkSessions(examples.get("Sessions"), sessions);
         checkCarts(examples.get("Carts"), carts);
         checkRateLimiter(examples.get("RateLimiter"), limiter, limits);
+        checkLeases(examples.get("Leases"), examples.get("Leases").newInstance(kv, Duration.ofHours(1)));
+    }
+
+    private static void checkLeases(ReadmeExample example, Object leases) {
+        long highest = 0;
+        for (int round = 0; round < 3; round++) {
+            var results = inParallel(i -> {
+                try {
+                    return example.call(leases, "acquire", "job", "worker-" + i);
+                } catch (ConflictException held) {
+                    return null;
+                }
+            });
+            var holders = results.stream().filter(Objects::nonNull).toList();
+            assertEquals(1, holders.size());
+            var lease = (Found) holders.get(0);
+            var renewed = (Found) example.call(leases, "renew", lease);
+            assertTrue(highest < lease.fencingToken() && lease.fencingToken() < renewed.fencingToken());
+            highest = renewed.fencingToken();
+            example.call(leases, "release", renewed);
+        }
     }
 
     private static void checkSessions(ReadmeExample example, Object sessions) {

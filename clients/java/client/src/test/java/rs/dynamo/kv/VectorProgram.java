@@ -91,6 +91,11 @@ final class VectorProgram {
             case "delete" -> done(line.seen() ? () -> kv.delete(lastResults.get(key)) : () -> kv.delete(key));
             case "update" ->
                 found(kv.updateText(key, values -> union(values, line.item()), ttl, duration(line.initial_ttl_ms())));
+            case "get_linearizable" -> found(kv.getLinearizable(key));
+            case "delete_if" -> done(() -> kv.deleteIf(lastResults.get(key)));
+            case "update_atomic" ->
+                found(kv.updateAtomicText(
+                        key, current -> union(current.texts(), line.item()), ttl, duration(line.initial_ttl_ms())));
             case "create" -> found(kv.create(key, line.value(), ttl));
             case "replace" -> found(kv.replace(lastResults.get(key), line.value(), ttl));
             case "touch" -> found(kv.touch(lastResults.get(key), ttl));
@@ -230,6 +235,8 @@ final class VectorProgram {
                 new String(found.context(), UTF_8),
                 "deleted",
                 found.deleted(),
+                "fencing_token",
+                found.fencingToken(),
                 "expires_at_ms",
                 found.expiresAt().map(Instant::toEpochMilli).orElse(0L)));
         found.asCounter().ifPresent(value -> json.put("data", Map.of("counter", value)));
