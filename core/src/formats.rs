@@ -10,10 +10,13 @@
 pub const FORMATS_FIRST: u32 = 1;
 /// The newest format generation that this release can read. Incremented by each release that changes a
 /// format.
-pub const FORMATS: u32 = 3;
+pub const FORMATS: u32 = 4;
 /// The data format generation that a cluster must have finished upgrading to before the markers of deleted
 /// bucket policies may be purged.
 pub const POLICY_PURGE: u32 = 3;
+/// The data format generation that adds [heads](crate::version::Head) to records, and with them linearizable
+/// conditional writes.
+pub const LINEARIZABLE_WRITES: u32 = 4;
 
 /// The format generation of the cluster's last finished upgrade. It never decreases and is the same on all
 /// nodes.

@@ -24,7 +24,8 @@
 //! - [`ring`]: consistent hashing and preference lists (§4.2, §4.3, §6.2).
 //! - [`quorum`]: N, R and W (§4.5).
 //! - [`coordinator`]: the state machines for gets and puts (§4.5, §5).
-//! - [`conditional`]: the rules of conditional writes (compare-and-set).
+//! - [`retry`]: applying a retried write once.
+//! - [`conditional`]: linearizable conditional writes (compare-and-set).
 //! - [`availability`]: determining which partitions are readable and writable.
 //! - [`anti_entropy`]: Merkle trees and replica synchronization (§4.7).
 //! - [`trust`] and [`recovery`]: detecting that the local store may have lost writes, and recovering them.
@@ -54,6 +55,8 @@ pub mod visibility;
 pub mod quorum;
 
 pub mod coordinator;
+
+pub mod retry;
 
 pub mod conditional;
 

@@ -13,7 +13,7 @@ use crate::version::{
     put_actor, read_actor, seal_frame,
 };
 use crate::wire::{DecodeError, Reader, put_varint};
-use crate::{crdt::plain_op_id, is_mutant};
+use crate::{crdt::plain_op_id, is_mutant, retry};
 
 const ENTRY_FORMAT_VERSION: u8 = 1;
 /// The number of siblings at which a delete in a last-write-wins bucket also replaces the tombstones of
@@ -146,7 +146,7 @@ pub struct MergedRecord {
 
 /// Assigns a dot to a client's write and applies the write to the record.
 ///
-/// Drops the siblings that the context covers, adds the context to the record's vector clock, and adds the
+/// Drops the siblings that the context covers and their duplicates from retries, adds the context to the record's vector clock, and adds the
 /// new value under this node's next dot. The dot may be sent to peers before the write is on disk: after a
 /// crash the node has a new incarnation, so the dot is never reused.
 ///
@@ -167,7 +167,7 @@ pub fn coordinate(
     }
     let Update {
         content,
-        context,
+        mut context,
         op_id,
         stamp,
         expires_at_ms,
@@ -183,6 +183,7 @@ pub fn coordinate(
         if adds_sibling {
             caps.check(stored, &sibling)?;
         }
+        retry::cover_other_attempts(stored, &mut context);
     }
     let entry = next_entry(entry, minter, |actor| {
         let stored_max = stored.map_or(0, |stored| stored.seen().counter_max(actor));

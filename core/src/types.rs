@@ -97,7 +97,7 @@ pub fn digest_u64(bytes: &[u8]) -> u64 {
     first_u64(&Sha256::digest(bytes))
 }
 
-fn first_u64(digest: &[u8]) -> u64 {
+pub(crate) fn first_u64(digest: &[u8]) -> u64 {
     digest
         .iter()
         .take(8)

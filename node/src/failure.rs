@@ -45,6 +45,8 @@ pub(crate) enum Reason {
     WriteTimedOut,
     /// DEADLINE_EXCEEDED: this node stalled past the deadline, and the outcome of the request is unknown.
     DeadlineExceeded,
+    /// UNAVAILABLE: a retry is older than the receipts that would show whether an earlier attempt was applied.
+    OutcomeUnknown,
     /// RESOURCE_EXHAUSTED: the put would add a sibling to a key that has too many.
     TooManySiblings,
     /// RESOURCE_EXHAUSTED: this node has too many requests in flight; another node may have capacity.
@@ -119,7 +121,7 @@ pub(crate) enum Reason {
 pub(crate) const UNKNOWN_REASON: &str = "UNKNOWN";
 
 impl Reason {
-    const ALL: [Self; 42] = [
+    const ALL: [Self; 43] = [
         Self::KeyNotFound,
         Self::InvalidArgument,
         Self::InvalidContext,
@@ -131,6 +133,7 @@ impl Reason {
         Self::ReadTimedOut,
         Self::WriteTimedOut,
         Self::DeadlineExceeded,
+        Self::OutcomeUnknown,
         Self::TooManySiblings,
         Self::Overloaded,
         Self::DiskFull,
@@ -173,7 +176,11 @@ impl Reason {
             | Self::RequestTooLarge
             | Self::PutTooLarge
             | Self::WrongKind => Code::InvalidArgument,
-            Self::QuorumNotMet | Self::NotReady | Self::StaleBucket | Self::WatchAgain => Code::Unavailable,
+            Self::QuorumNotMet
+            | Self::OutcomeUnknown
+            | Self::NotReady
+            | Self::StaleBucket
+            | Self::WatchAgain => Code::Unavailable,
             Self::BucketChanged => Code::Aborted,
             Self::ReadTimedOut | Self::WriteTimedOut | Self::DeadlineExceeded => Code::DeadlineExceeded,
             Self::TooManySiblings
@@ -219,6 +226,7 @@ impl Reason {
                 | Self::ReadTimedOut
                 | Self::WriteTimedOut
                 | Self::DeadlineExceeded
+                | Self::OutcomeUnknown
                 | Self::Overloaded
                 | Self::DiskFull
                 | Self::NotReady
@@ -256,6 +264,7 @@ impl Reason {
             Self::ReadTimedOut => "READ_TIMED_OUT",
             Self::WriteTimedOut => "WRITE_TIMED_OUT",
             Self::DeadlineExceeded => "DEADLINE_EXCEEDED",
+            Self::OutcomeUnknown => "OUTCOME_UNKNOWN",
             Self::TooManySiblings => "TOO_MANY_SIBLINGS",
             Self::Overloaded => "OVERLOADED",
             Self::DiskFull => "DISK_FULL",
@@ -374,11 +383,13 @@ impl Failure {
 
     /// Marks the failure as a write that was neither sent to a replica nor stored.
     pub(crate) fn not_applied(self) -> Self {
-        let outcome = v1::WriteOutcome {
-            state: v1::write_outcome::State::NotApplied.into(),
-            ..v1::WriteOutcome::default()
-        };
-        self.with_outcome(outcome)
+        self.with_state(v1::write_outcome::State::NotApplied)
+    }
+
+    /// Sets whether the failed write may have been applied.
+    pub(crate) fn with_state(mut self, state: v1::write_outcome::State) -> Self {
+        self.outcome.get_or_insert_default().set_state(state);
+        self
     }
 
     fn details(&self) -> Vec<prost_types::Any> {
@@ -423,7 +434,8 @@ impl From<Failure> for Status {
             v1::write_outcome::State::Unspecified => None,
             v1::write_outcome::State::Applied => Some("applied"),
             v1::write_outcome::State::Partial => Some(PARTIAL),
-            v1::write_outcome::State::NotApplied => Some("not_applied"),
+            v1::write_outcome::State::NotApplied => Some(NOT_APPLIED),
+            v1::write_outcome::State::Unknown => Some("unknown"),
         });
         if let Some(outcome) = outcome {
             trailers.insert(OUTCOME_TRAILER, MetadataValue::from_static(outcome));
@@ -438,6 +450,41 @@ const REASON_TRAILER: &str = "dynamo-reason";
 /// The trailer that carries the outcome of a failed write.
 const OUTCOME_TRAILER: &str = "dynamo-outcome";
 const PARTIAL: &str = "partial";
+const NOT_APPLIED: &str = "not_applied";
+
+/// Returns true if the status reports that a write was not applied.
+pub(crate) fn is_not_applied(status: &Status) -> bool {
+    status
+        .metadata()
+        .get(OUTCOME_TRAILER)
+        .is_some_and(|outcome| outcome == NOT_APPLIED)
+}
+
+/// Replaces the outcome "not applied" with `state`, because an earlier attempt of the write may have been
+/// applied. Leaves other outcomes unchanged.
+pub(crate) fn retract_not_applied(status: &mut Status, state: v1::write_outcome::State) {
+    if let Some(reason) = reason_of(status).filter(|_| is_not_applied(status)) {
+        let failure = Failure {
+            reason,
+            message: format!("{} (an earlier attempt may have been applied)", status.message()),
+            outcome: None,
+            not_found: None,
+        };
+        *status = failure.with_state(state).into();
+    }
+}
+
+/// Converts the failure of a linearizable get, which runs like a conditional write, to that of a read.
+pub(crate) fn into_read_status(status: Status) -> Status {
+    let reason = match reason_of(&status) {
+        Some(Reason::WriteTimedOut) => Reason::ReadTimedOut,
+        // The name is ambiguous, and a get writes no value.
+        Some(Reason::PutTooLarge) => Reason::ValueTooLarge,
+        Some(reason) => reason,
+        None => return status,
+    };
+    Failure::new(reason, status.message()).into()
+}
 
 /// Disables automatic retries by gRPC libraries if the write may have been applied. Used for writes without
 /// an op ID, whose retries cannot be deduplicated:

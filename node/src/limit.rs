@@ -38,7 +38,7 @@ limits! {
     WideMapUpdate = "wide_map_update",
     CounterRange = "counter_range",
     OpIds = "op_ids",
-    ConditionalResults = "conditional_results",
+    Receipts = "conditional_results",
     BucketPolicies = "bucket_policies",
     CountedBuckets = "counted_buckets",
     Connections = "connections",

@@ -3,7 +3,7 @@
 //! ```text
 //!   data key     key hash, 8 bytes big-endian ‖ bucket name length, 1 byte ‖ bucket ‖ key
 //!   hint key     owner id length, 1 byte ‖ owner ‖ data key (each owner's hints are contiguous)
-//!   meta key     an ASCII name
+//!   meta key     an ASCII name; for promises and receipts, followed by big-endian numbers
 //!   index entry  0, 1 byte ‖ bucket name length, 1 byte ‖ bucket ‖ key hash ‖ key (for listings)
 //! ```
 //!
@@ -404,6 +404,10 @@ fn owner_prefix(owner: &MemberId) -> BytesMut {
 
 /// Keys of [`KeySpace::Meta`](super::KeySpace::Meta).
 pub mod meta {
+    use std::ops::RangeInclusive;
+
+    use bytes::Bytes;
+
     /// Metadata key of the store's format version.
     pub const FORMAT: &[u8] = b"format";
     /// Metadata key of the node's identity: cluster id, member id, zone and weight.
@@ -436,6 +440,24 @@ pub mod meta {
     pub const INDEX_COVERAGE: &[u8] = b"listed";
     /// Metadata key of the number of the backup restore that initialized this store.
     pub const RESTORED: &[u8] = b"restored";
+    /// Prefix of the metadata keys of [promises](crate::promises).
+    pub(crate) const PROMISE: &[u8] = b"promise/";
+
+    /// Returns the metadata key of the promise for a partition, given as its range of key hashes.
+    pub(crate) fn promise(hashes: &RangeInclusive<u64>) -> Bytes {
+        [
+            PROMISE,
+            &hashes.start().to_be_bytes(),
+            &hashes.end().to_be_bytes(),
+        ]
+        .concat()
+        .into()
+    }
+
+    /// Returns the metadata key of a segment of [receipts](crate::receipts). Older releases ignore it.
+    pub(crate) fn receipts(segment: u64) -> Bytes {
+        [&b"receipts/"[..], &segment.to_be_bytes()].concat().into()
+    }
 }
 
 /// Returns the hash prefix of a data key, without validating the key.

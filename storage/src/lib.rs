@@ -18,6 +18,7 @@
 //! - [`rocks`], [`memory`] and [`buffered`]: the store implementations.
 //! - [`run`]: bulk ingestion.
 //! - [`writer`] and [`hints`]: the write path.
+//! - [`receipts`] and [`promises`]: the state behind safe retries and conditional writes.
 //! - [`trees`]: Merkle trees of the records.
 //! - [`observer`]: passes record changes on to the trees, garbage collection and watches.
 //! - [`quarantine`] and [`salvage`]: quarantining unusable stores, and reading them afterwards.
@@ -51,6 +52,10 @@ pub mod buffered;
 pub mod writer;
 
 pub mod hints;
+
+pub mod receipts;
+
+pub mod promises;
 
 pub mod trees;
 

@@ -155,10 +155,11 @@ pub fn collection_target(
 }
 
 /// Returns true if the record is, or will by expiry become, a candidate for garbage collection: it has a
-/// tombstone or an expiring value, or its vector clock has more than `actors_max` entries.
+/// tombstone, an expiring value or no version, or its vector clock has more than `actors_max` entries.
 pub fn can_become_garbage(state: &KeyState, actors_max: usize) -> bool {
     let mut siblings = state.siblings().values();
     siblings.any(|sibling| sibling.value().is_none() || sibling.expires_at_ms.is_some())
+        || state.siblings().is_empty()
         || state.seen().actors().len() > actors_max
 }
 

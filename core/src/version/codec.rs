@@ -2,7 +2,10 @@
 //!
 //! ```text
 //!   frame   = format version (1 byte) ‖ CRC32C of version and body (4 bytes, big-endian) ‖ body
-//!   state   = frame of: seen ‖ number of siblings ‖ sibling*
+//!   state   = frame of: part                          format version 1
+//!           | frame of: part (the base) ‖ head        format version 2
+//!   part    = seen ‖ number of siblings ‖ sibling*
+//!   head    = revision ‖ part (its write) ‖ number ‖ pending receipt* ‖ number ‖ confirmed receipt*
 //!   seen    = number of actors ‖ (actor ‖ number of runs ‖ run*)*                  actors ascending
 //!   actor   = incarnation (8 bytes) ‖ epoch
 //!   run     = gap before the run (minus 1, except for the first run) ‖ length of the run minus 1
@@ -19,14 +22,18 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::dot::{Actor, COUNTER_MAX, Dot};
+use super::head::{Head, Revision};
 use super::hlc::Stamp;
+use super::receipt::Receipt;
 use super::seen::{CounterRange, Seen};
 use super::sibling::{Content, Sibling};
 use super::state::KeyState;
 use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
 
-/// The version of the record encoding that this release writes, on disk and on the wire.
+/// The version of the encoding of records without a head, on disk and on the wire.
 pub const STATE_FORMAT_VERSION: u8 = 1;
+/// The version of the encoding of records with a head.
+const HEAD_FORMAT_VERSION: u8 = 2;
 
 /// The size of the header of an encoded record or context: a format version byte and a 4-byte checksum.
 pub(super) const FRAME_BYTES: usize = 5;
@@ -51,10 +58,14 @@ impl KeyState {
         let mut out = Vec::with_capacity(
             FRAME_BYTES + values + 24 * self.seen().runs().len() + 48 * self.siblings().len(),
         );
-        seal_frame(&mut out, STATE_FORMAT_VERSION, |out| {
-            put_seen(out, self.seen());
-            put_siblings(out, self);
-        });
+        match self.head() {
+            None => seal_frame(&mut out, STATE_FORMAT_VERSION, |out| put_part(out, self)),
+            Some(head) => seal_frame(&mut out, HEAD_FORMAT_VERSION, |out| {
+                out.reserve(self.base().value_bytes() + 32 * (head.pending.len() + head.confirmed.len()));
+                put_part(out, self.base());
+                put_head(out, head);
+            }),
+        }
         out.into()
     }
 
@@ -63,12 +74,63 @@ impl KeyState {
     /// # Errors
     /// If the bytes are not exactly what [`encode`](Self::encode) writes.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new(open_frame(bytes, STATE_FORMAT_VERSION)?);
-        let seen = read_seen(&mut reader)?;
-        let siblings = read_siblings(&mut reader, &seen)?;
+        let has_head = bytes.first() == Some(&HEAD_FORMAT_VERSION);
+        let version = if has_head {
+            HEAD_FORMAT_VERSION
+        } else {
+            STATE_FORMAT_VERSION
+        };
+        let mut reader = Reader::new(open_frame(bytes, version)?);
+        let mut state = read_part(&mut reader)?;
+        if has_head {
+            let head = read_head(&mut reader)?;
+            let versions = head.write.siblings().len();
+            state = state.with_head(head);
+            if state
+                .head()
+                .is_some_and(|head| head.write.siblings().len() < versions)
+            {
+                return Err(DecodeError::Invalid("superseded version in a head"));
+            }
+        }
         reader.finish()?;
-        Ok(Self::from_parts(seen, siblings))
+        Ok(state)
     }
+}
+
+fn put_part(out: &mut Vec<u8>, part: &KeyState) {
+    put_seen(out, part.seen());
+    put_siblings(out, part);
+}
+
+fn read_part(reader: &mut Reader) -> Result<KeyState, DecodeError> {
+    let seen = read_seen(reader)?;
+    let siblings = read_siblings(reader, &seen)?;
+    Ok(KeyState::from_parts(seen, siblings))
+}
+
+fn put_head(out: &mut Vec<u8>, head: &Head) {
+    put_varint(out, head.revision.to_u64());
+    put_part(out, &head.write);
+    for receipts in [&head.pending, &head.confirmed] {
+        put_varint(out, receipts.len() as u64);
+        for receipt in receipts {
+            receipt.put(out);
+        }
+    }
+}
+
+fn read_head(reader: &mut Reader) -> Result<Head, DecodeError> {
+    let read_receipts = |reader: &mut Reader| -> Result<Vec<Receipt>, DecodeError> {
+        let count = reader.count(Receipt::BYTES_MIN)?;
+        (0..count).map(|_| Receipt::read(reader)).collect()
+    };
+    Ok(Head {
+        revision: Revision::from_u64(reader.varint()?).ok_or(DecodeError::Invalid("revision"))?,
+        write: read_part(reader)?,
+        pending: read_receipts(reader)?,
+        confirmed: read_receipts(reader)?,
+    })
 }
 
 /// Appends a frame: the format version, a checksum, and the bytes that `body` writes.

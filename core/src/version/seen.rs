@@ -69,7 +69,7 @@ impl Seen {
     }
 
     /// Adds `last` and all earlier dots of its actor. Adds nothing if the counter is out of range.
-    pub(crate) fn insert_up_to(&mut self, last: Dot) {
+    pub fn insert_up_to(&mut self, last: Dot) {
         if (1..=COUNTER_MAX).contains(&last.counter) {
             let run = CounterRange {
                 first: 1,

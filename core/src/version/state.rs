@@ -1,11 +1,13 @@
 //! The replicated state of a key, and its merge operation.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::dot::Dot;
+use super::dot::{Actor, Dot};
+use super::head::Head;
 use super::seen::Seen;
 use super::sibling::{Content, Sibling};
 use crate::types::digest_u64;
@@ -15,11 +17,17 @@ use crate::types::digest_u64;
 /// Each dot only moves forward through three states: unseen, live, superseded. [`merge`](Self::merge) takes
 /// the later state of every dot, so it is idempotent, commutative and associative. Replicas that have
 /// received the same writes are equal, regardless of delivery order. Paper: §4.4.
+///
+/// A record that was written conditionally consists of a *base*, which is such a state, and a [`Head`]. The
+/// two merge separately. Its vector clock and siblings are then derived: the base merged with the head's
+/// write.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KeyState {
     /// The record's vector clock: all known writes, live or superseded. Contains the dot of every sibling.
     seen: Seen,
     siblings: BTreeMap<Dot, Sibling>,
+    /// The base and the head that `seen` and `siblings` are derived from. `None` if there is no head.
+    parts: Option<Arc<(KeyState, Head)>>,
 }
 
 impl KeyState {
@@ -36,10 +44,42 @@ impl KeyState {
         let mut seen = context.clone();
         seen.insert(dot);
         assert!(seen.contains(&dot), "the counter of dot {dot} is out of range");
-        Self {
-            seen,
-            siblings: BTreeMap::from([(dot, sibling)]),
-        }
+        Self::from_parts(seen, BTreeMap::from([(dot, sibling)]))
+    }
+
+    /// Creates a state that supersedes the versions in `seen` and adds none.
+    pub fn superseding(seen: Seen) -> Self {
+        Self::from_parts(seen, BTreeMap::new())
+    }
+
+    /// Combines the [base](Self::base) of this record with `head`. Drops the head's version if the base has
+    /// superseded it.
+    #[must_use]
+    pub fn with_head(&self, mut head: Head) -> Self {
+        let base = self.base().clone();
+        head.write = head.write.without_head();
+        let is_retained = |dot: &Dot| base.siblings.contains_key(dot) || !base.seen.contains(dot);
+        head.write.siblings.retain(|dot, _| is_retained(dot));
+        let mut state = base.clone();
+        state.merge(&head.write);
+        state.parts = Some(Arc::new((base, head)));
+        state
+    }
+
+    /// Returns the key's latest conditional write, if the record has one.
+    pub fn head(&self) -> Option<&Head> {
+        self.parts.as_deref().map(|(_, head)| head)
+    }
+
+    /// Returns the result of the key's unconditional writes alone.
+    pub fn base(&self) -> &Self {
+        self.parts.as_deref().map_or(self, |(base, _)| base)
+    }
+
+    /// Returns a record with the same vector clock and siblings but no head, which all releases can decode.
+    #[must_use]
+    pub fn without_head(self) -> Self {
+        Self { parts: None, ..self }
     }
 
     /// Returns the vector clock: the dots of all known writes, live or superseded.
@@ -58,6 +98,20 @@ impl KeyState {
     /// A sibling that either state has seen but no longer has is superseded. A merge is never rejected or
     /// capped, so every update is kept (§2.3, §4.4).
     pub fn merge(&mut self, other: &Self) -> bool {
+        let head = match (self.head(), other.head()) {
+            (None, None) => return self.merge_siblings(other),
+            (Some(own), Some(other)) => own.join(other),
+            (Some(head), None) | (None, Some(head)) => head.clone(),
+        };
+        let mut base = self.base().clone();
+        base.merge_siblings(other.base());
+        let merged = base.with_head(head);
+        let changed = merged.parts != self.parts;
+        *self = merged;
+        changed
+    }
+
+    fn merge_siblings(&mut self, other: &Self) -> bool {
         let before = self.siblings.len();
         self.siblings
             .retain(|dot, _| other.siblings.contains_key(dot) || !other.seen.contains(dot));
@@ -151,13 +205,37 @@ impl KeyState {
     /// must never be stored.
     #[must_use]
     pub fn without_values(&self) -> Self {
-        let mut stripped = self.clone();
-        for sibling in stripped.siblings.values_mut() {
-            if sibling.content.bytes().is_some() {
-                sibling.content = Content::Value(Bytes::new());
+        self.map_parts(|part| {
+            let mut stripped = part.clone();
+            for sibling in stripped.siblings.values_mut() {
+                if sibling.content.bytes().is_some() {
+                    sibling.content = Content::Value(Bytes::new());
+                }
             }
+            stripped
+        })
+    }
+
+    /// Returns a copy without the dots and versions of the `dropped` actors.
+    #[must_use]
+    pub fn without_actors(&self, dropped: &BTreeSet<Actor>) -> Self {
+        self.map_parts(|part| {
+            let mut siblings = part.siblings.clone();
+            siblings.retain(|dot, _| !dropped.contains(&dot.actor));
+            Self::from_parts(part.seen.without_actors(dropped), siblings)
+        })
+    }
+
+    /// Applies `change` to the base and to the head's write.
+    fn map_parts(&self, change: impl Fn(&Self) -> Self) -> Self {
+        let base = change(self.base());
+        match self.head() {
+            Some(head) => base.with_head(Head {
+                write: change(&head.write),
+                ..head.clone()
+            }),
+            None => base,
         }
-        stripped
     }
 
     /// Returns a hash of the encoded state, used to compare replicas.
@@ -168,7 +246,12 @@ impl KeyState {
     /// Builds a state from validated parts. `seen` must contain every sibling's dot.
     pub(super) fn from_parts(seen: Seen, siblings: BTreeMap<Dot, Sibling>) -> Self {
         debug_assert!(siblings.keys().all(|dot| seen.contains(dot)));
-        Self { seen, siblings }
+        let parts = None;
+        Self {
+            seen,
+            siblings,
+            parts,
+        }
     }
 }
 

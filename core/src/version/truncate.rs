@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::dot::Actor;
+use super::head::CONDITIONAL_INCARNATION;
 use super::state::KeyState;
 
 /// Returns a copy of the record whose vector clock is truncated to `threshold` actors, or as close to it as
@@ -20,7 +21,9 @@ use super::state::KeyState;
 /// somewhere, it reappears as an extra sibling; no acknowledged write is lost.
 pub fn truncated(state: &KeyState, threshold: usize, is_retired: &dyn Fn(Actor) -> bool) -> Option<KeyState> {
     let excess = state.seen().actors().count().checked_sub(threshold)?;
-    let live: BTreeSet<Actor> = state.siblings().keys().map(|dot| dot.actor).collect();
+    // The base still stores the versions that only the head has superseded.
+    let stored = state.siblings().keys().chain(state.base().siblings().keys());
+    let live: BTreeSet<Actor> = stored.map(|dot| dot.actor).collect();
     let latest: BTreeMap<u64, u64> = state
         .seen()
         .actors()
@@ -34,6 +37,7 @@ pub fn truncated(state: &KeyState, threshold: usize, is_retired: &dyn Fn(Actor) 
     let mut droppable: Vec<Actor> = state
         .seen()
         .actors()
+        .filter(|actor| actor.incarnation != CONDITIONAL_INCARNATION)
         .filter(|actor| !live.contains(actor) && (superseded(actor) || is_retired(*actor)))
         .collect();
     droppable.sort_unstable_by_key(|actor| (actor.epoch, actor.incarnation));
@@ -41,9 +45,7 @@ pub fn truncated(state: &KeyState, threshold: usize, is_retired: &dyn Fn(Actor) 
     if droppable.is_empty() {
         return None;
     }
-    let dropped: BTreeSet<Actor> = droppable.into_iter().collect();
-    let seen = state.seen().without_actors(&dropped);
-    Some(KeyState::from_parts(seen, state.siblings().clone()))
+    Some(state.without_actors(&droppable.into_iter().collect()))
 }
 
 #[cfg(test)]

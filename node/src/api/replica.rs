@@ -2,7 +2,12 @@
 
 use std::sync::Arc;
 
-use dynamo_core::{is_mutant, types::MemberId, version::KeyState};
+use dynamo_core::{
+    conditional::Preempted,
+    is_mutant,
+    types::MemberId,
+    version::{KeyState, WriteId},
+};
 use dynamo_lane::{MuxService, PeerProtocol, StartedRequest, link};
 use dynamo_proto::peer::{
     ReadRequest, ReadResponse, Refusal, ReplicaRequest, ReplicaRequests, ReplicaResponse, WriteRequest,
@@ -16,7 +21,10 @@ use crate::{
     api::Api,
     cluster::peer_check,
     failure::{Failure, Reason},
-    messages::convert,
+    messages::{
+        convert,
+        replica::{ballot_from_proto, decode_receipt, encode_receipt},
+    },
     replica::{LocalReplica, ReadIfChanged},
     security::{RemoteEnd, Requester},
     telemetry::traces,
@@ -80,9 +88,9 @@ impl MuxService for ReplicaService {
     }
 }
 
-/// Returns true if the request is a write to a primary, as opposed to a read or a hint.
+/// Returns true if the request is a write to a primary, as opposed to a read, a hint or a vote.
 fn is_primary_write(request: &ReplicaRequest) -> bool {
-    matches!(&request.request, Some(RequestKind::Write(write)) if write.hint_for.is_empty())
+    matches!(&request.request, Some(RequestKind::Write(write)) if write.hint_for.is_empty() && write.round.is_none())
 }
 
 async fn serve_request(
@@ -135,26 +143,39 @@ async fn read(replica: &LocalReplica, request: &ReadRequest) -> Result<ReadRespo
         );
         return Err(Failure::new(Reason::StaleRing, message));
     }
-    let known_digest = request.known.map(RecordDigest);
-    let read = replica
-        .read_if_changed(&key, known_digest)
-        .await
-        .map_err(|error| {
+    let known = request.known.map(RecordDigest);
+    let (ballot, write_id) = (
+        request.ballot.map(ballot_from_proto),
+        request.write_id.map(WriteId),
+    );
+    let mut response = ReadResponse::default();
+    let read = if ballot.is_none() && write_id.is_none() {
+        replica.read_if_changed(&key, known).await.map_err(|error| {
             let message = format!("key with hash {}: {error}", key.hash());
             Failure::new(Reason::CorruptRecord, message)
-        })?;
-    Ok(match read {
-        ReadIfChanged::Unchanged { suspect } => ReadResponse {
-            state: None,
-            suspect,
-            same: true,
-        },
-        ReadIfChanged::Changed(read) => ReadResponse {
-            state: read.state.map(|state| state.encode()),
-            suspect: read.suspect,
-            same: false,
-        },
-    })
+        })?
+    } else {
+        // Boxed, so that it does not enlarge the future of every other request.
+        match Box::pin(replica.read_with_receipt(&key, known, ballot, write_id)).await? {
+            Ok((read, lookup)) => {
+                response.receipt = encode_receipt(lookup.receipt);
+                response.evicted_age_ms = lookup.evicted_age_ms;
+                response.was_looked_up = lookup.was_looked_up;
+                read
+            }
+            Err(Preempted(round)) => {
+                response.promised_round = Some(round);
+                return Ok(response);
+            }
+        }
+    };
+    match read {
+        ReadIfChanged::Unchanged { suspect } => (response.same, response.suspect) = (true, suspect),
+        ReadIfChanged::Changed(read) => {
+            (response.state, response.suspect) = (read.state.map(|state| state.encode()), read.suspect);
+        }
+    }
+    Ok(response)
 }
 
 /// Merges a write into the local store, or stores it as a hint. A hinted write is merged normally if this
@@ -167,6 +188,18 @@ async fn write(replica: &LocalReplica, request: WriteRequest) -> Result<WriteRes
             key.hash()
         ))
     })?;
+    if let Some(round) = request.round {
+        let vote = Box::pin(replica.vote(&key, state, round)).await?;
+        return Ok(WriteResponse {
+            durable: vote.is_ok(),
+            promised_round: vote.err().map(|Preempted(round)| round),
+        });
+    }
+    let receipt = decode_receipt(&request.receipt).map_err(|error| {
+        Failure::invalid(format!(
+            "replica write rejected: cannot decode its receipt: {error}"
+        ))
+    })?;
     let is_primary = replica
         .cluster
         .rings
@@ -176,8 +209,11 @@ async fn write(replica: &LocalReplica, request: WriteRequest) -> Result<WriteRes
     let hint_for = hint_for
         .transpose()
         .map_err(|error| Failure::invalid(error.to_string()))?;
-    let committed = replica.apply(&key, state, hint_for, request.sync).await?;
+    let committed = replica
+        .apply(&key, state, receipt, hint_for, request.sync)
+        .await?;
     Ok(WriteResponse {
         durable: committed.durable,
+        promised_round: None,
     })
 }

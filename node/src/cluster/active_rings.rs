@@ -1,7 +1,10 @@
 //! Request routing: the active rings, this node's position in them, and preference lists. Every request uses
 //! this module.
 
-use std::sync::{Arc, OnceLock};
+use std::{
+    ops::RangeInclusive,
+    sync::{Arc, OnceLock},
+};
 
 use dynamo_core::{
     bucket::BucketPolicy,
@@ -159,6 +162,11 @@ impl ActiveRings {
         self.placement().ring().partition_of(key.hash())
     }
 
+    /// Returns the key hashes of the key's partition in the base ring.
+    pub(crate) fn partition_range_of(&self, key: &DataKey) -> RangeInclusive<u64> {
+        self.placement().ring().range(self.partition_of(key))
+    }
+
     /// Returns the key's partition in the read ring.
     ///
     /// # Errors
@@ -249,6 +257,18 @@ impl ActiveRings {
             partners,
             fallbacks: Box::new(fallbacks.filter(is_staying)),
         }
+    }
+
+    /// Returns a key's first `replicas` primaries in each ring that receives writes, starting with the base
+    /// ring.
+    pub(crate) fn primaries_by_ring(
+        &self,
+        hash: KeyHash,
+        replicas: Option<u32>,
+    ) -> impl Iterator<Item = Vec<&Member>> {
+        let written = self.layouts.written();
+        written
+            .map(move |placement| split_primaries(placement, placement.ring().partition_of(hash), replicas).0)
     }
 
     /// During a ring transition, returns the key's additional primaries in the proposed rings. Each comes

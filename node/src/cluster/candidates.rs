@@ -56,12 +56,28 @@ impl Cluster {
         self.candidates(rings, rings.write_list(key.hash(), replicas))
     }
 
-    fn candidates(&self, rings: &ActiveRings, list: PreferenceNodes<'_>) -> Candidates {
-        let candidate = |member: &Member| Candidate {
+    /// Returns the replicas that vote on the key's conditional operations: its primaries in each ring that
+    /// receives writes, starting with the base ring.
+    pub(crate) fn voters(&self, rings: &ActiveRings, key: &DataKey) -> Vec<Vec<Candidate>> {
+        let lists = rings.primaries_by_ring(key.hash(), self.bucket(key.bucket()).n);
+        let candidates = |list: Vec<&Member>| {
+            list.into_iter()
+                .map(|member| self.candidate(rings, member))
+                .collect()
+        };
+        lists.map(candidates).collect()
+    }
+
+    fn candidate(&self, rings: &ActiveRings, member: &Member) -> Candidate {
+        Candidate {
             member: member.id.clone(),
             zone: member.zone.clone(),
             reachable: member.id == *rings.me() || self.peers.is_reachable(&member.id),
-        };
+        }
+    }
+
+    fn candidates(&self, rings: &ActiveRings, list: PreferenceNodes<'_>) -> Candidates {
+        let candidate = |member: &Member| self.candidate(rings, member);
         Candidates {
             primaries: list.primaries.into_iter().map(candidate).collect(),
             partners: list

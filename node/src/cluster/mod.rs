@@ -17,6 +17,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use dynamo_core::{
     bucket::BucketPolicy,
     coordinator::{FailureKind, ReplicaFailure},
+    formats::LINEARIZABLE_WRITES,
     membership::RingVersion,
     transition::Transition,
     types::{MemberId, PartitionId},
@@ -118,6 +119,23 @@ impl Cluster {
     pub(crate) fn is_in_transition(&self) -> bool {
         let rings = self.rings.active();
         rings.is_some_and(|rings| rings.layouts().in_transition())
+    }
+
+    /// Returns true if the cluster's last finished upgrade has enabled linearizable conditional writes.
+    pub(crate) fn has_linearizable_writes(&self) -> bool {
+        self.membership.formats().can_write(LINEARIZABLE_WRITES)
+    }
+
+    /// Returns true if more than half of the other members are unreachable.
+    pub(crate) fn is_isolated(&self) -> bool {
+        let unreachable = self
+            .peers
+            .with_detector(|detector| detector.unreachable().count());
+        let members = self
+            .rings
+            .active()
+            .map_or(0, |rings| rings.layouts().members().count());
+        2 * unreachable > members.saturating_sub(1)
     }
 
     /// Returns a member's client address, if known.

@@ -16,14 +16,13 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{
-    coordinator::{Ack, FailureKind, ReplicaFailure, ReplicaRead},
+    coordinator::{FailureKind, ReplicaFailure},
     formats::Formats,
     membership::{FailureDetector, NoResponse},
     types::MemberId,
-    version::{KeyState, STATE_FORMAT_VERSION},
+    version::STATE_FORMAT_VERSION,
 };
 use dynamo_lane::{
     Mux, PeerProtocol, Traffic,
@@ -31,11 +30,9 @@ use dynamo_lane::{
 };
 use dynamo_proto::peer::{
     self, CoordinateRequest, CoordinateResponse, GossipRequest, GossipResponse, HandshakeRequest,
-    HandshakeResponse, Header, ReadRequest, ScanRequest, ScanResponse, Standing, WriteRequest,
-    peer_client::PeerClient, replica_request::Request as RequestKind,
-    replica_response::Response as ResponseKind,
+    HandshakeResponse, Header, ScanRequest, ScanResponse, Standing, peer_client::PeerClient,
+    replica_request::Request as RequestKind, replica_response::Response as ResponseKind,
 };
-use dynamo_storage::{DataKey, records::RecordDigest};
 use futures::TryFutureExt as _;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -46,7 +43,7 @@ use tonic::{
 use tower::service_fn;
 
 use crate::{config::Config, faults::Faults, telemetry::traces};
-use errors::{classify, classify_mux_error, classify_rejection, error_message, mismatched_response};
+use errors::{classify, classify_mux_error, classify_rejection, error_message};
 
 mod changes;
 
@@ -56,10 +53,13 @@ mod errors;
 
 mod identify;
 
+mod replicas;
+
 mod status;
 
 pub(crate) use connect::{Connector, connect_on};
 pub(crate) use errors::CallError;
+pub(crate) use replicas::{KnownRecord, ReplicaWriteOptions};
 
 /// The oldest and newest peer protocol versions that this release supports.
 pub(crate) const PROTOCOL_VERSIONS: (u32, u32) = (1, 1);
@@ -68,22 +68,6 @@ pub(crate) const PROTOCOL_VERSIONS: (u32, u32) = (1, 1);
 const BULK_TIMEOUT_FACTOR: u32 = 4;
 /// A connection is considered dead after this many peer timeouts without a response.
 const IDLE_TIMEOUT_FACTOR: u32 = 2;
-
-/// Options for a write to a replica.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct ReplicaWriteOptions {
-    /// Acknowledge the write only after it is synced to disk.
-    pub(crate) sync: bool,
-    /// Store the write as a hint for this member.
-    pub(crate) hint_for: Option<MemberId>,
-}
-
-/// A record that the caller already has. A peer with the same digest omits the record from its response.
-#[derive(Debug)]
-pub(crate) struct KnownRecord {
-    pub(crate) digest: RecordDigest,
-    pub(crate) state: KeyState,
-}
 
 /// Connections to the other members, and the failure detector that tracks their reachability.
 pub(crate) struct Peers {
@@ -181,110 +165,6 @@ impl Peers {
     ) -> Result<T, CallError> {
         self.call(to, self.call_timeout * BULK_TIMEOUT_FACTOR, request)
             .await
-    }
-
-    /// Returns the timeout of a replica read, which adapts to the peer's recent round-trip times.
-    fn read_timeout(&self, member: &MemberId) -> Duration {
-        Duration::from_millis(self.detector.lock().timeout_ms(member))
-    }
-
-    pub(crate) async fn read(
-        &self,
-        to: &Destination,
-        key: &DataKey,
-        fallback: bool,
-        known: Option<&KnownRecord>,
-    ) -> Result<ReplicaRead, ReplicaFailure> {
-        self.read_within(to, key, fallback, known, self.read_timeout(&to.member))
-            .await
-    }
-
-    pub(crate) async fn read_within(
-        &self,
-        to: &Destination,
-        key: &DataKey,
-        fallback: bool,
-        known: Option<&KnownRecord>,
-        timeout: Duration,
-    ) -> Result<ReplicaRead, ReplicaFailure> {
-        let request = ReadRequest {
-            bucket: key.bucket().to_owned(),
-            key: key.key(),
-            fallback,
-            known: known.map(|known| known.digest.0),
-        };
-        let started = tokio::time::Instant::now();
-        let ResponseKind::Read(response) = self.replica_call(to, timeout, RequestKind::Read(request)).await?
-        else {
-            return Err(mismatched_response(to).into());
-        };
-        let rtt_us = started.elapsed().as_micros() as u64;
-        let now_ms = clock::monotonic_ms();
-        self.detector.lock().record_round_trip(&to.member, rtt_us, now_ms);
-        if response.same {
-            // `same` without a known record is a protocol error, and must not be read as "not found".
-            let known = known.ok_or_else(|| mismatched_response(to))?;
-            let (state, suspect) = (Some(known.state.clone()), response.suspect);
-            return Ok(ReplicaRead { state, suspect });
-        }
-        let state = response
-            .state
-            .map(KeyState::decode)
-            .transpose()
-            .map_err(|error| {
-                tracing::warn!(
-                    peer = %to.member, key_hash = %key.hash(), %error,
-                    "replica read failed: a peer sent a state that cannot be decoded"
-                );
-                ReplicaFailure {
-                    sent: true,
-                    kind: FailureKind::Storage,
-                }
-            })?;
-        Ok(ReplicaRead {
-            state,
-            suspect: response.suspect,
-        })
-    }
-
-    pub(crate) async fn write(
-        &self,
-        to: &Destination,
-        key: &DataKey,
-        state: Bytes,
-        options: ReplicaWriteOptions,
-    ) -> Result<Ack, ReplicaFailure> {
-        self.write_within(to, key, state, options, self.call_timeout)
-            .await
-    }
-
-    pub(crate) async fn write_within(
-        &self,
-        to: &Destination,
-        key: &DataKey,
-        state: Bytes,
-        options: ReplicaWriteOptions,
-        timeout: Duration,
-    ) -> Result<Ack, ReplicaFailure> {
-        let request = WriteRequest {
-            bucket: key.bucket().to_owned(),
-            key: key.key(),
-            state,
-            sync: options.sync,
-            hint_for: options
-                .hint_for
-                .map(|owner| owner.to_string())
-                .unwrap_or_default(),
-        };
-        match self
-            .replica_call(to, timeout, RequestKind::Write(request))
-            .await?
-        {
-            ResponseKind::Write(response) => Ok(Ack {
-                durable: response.durable,
-            }),
-            _ => Err(mismatched_response(to).into()),
-        }
     }
 
     pub(crate) async fn scan(

@@ -2,14 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dynamo_proto::{peer, v1};
+use dynamo_proto::peer;
 use tonic::Status;
 
 use crate::{
-    coordinator::{Coordinator, put_if, write},
+    coordinator::{Coordinator, conditional, write},
     deadline::Deadline,
     failure::{Failure, Reason},
-    messages::write::ClientWrite,
+    messages::{conditional::ConditionalRequest, write::ClientWrite},
 };
 
 /// Coordinates a write that another node has forwarded. Never forwards the write again, so that it takes at
@@ -28,20 +28,31 @@ pub(crate) async fn coordinate(
         .replica
         .rings_for_write()
         .map_err(Failure::not_applied)?;
+    let write_if = |write, permit| async move {
+        let request = ConditionalRequest::from_write(write)?;
+        conditional::coordinate_forwarded(coordinator, request, deadline, permit).await
+    };
     let write = match request.request {
         Some(RequestKind::Put(put)) => ClientWrite::Put(put),
         Some(RequestKind::Delete(delete)) => ClientWrite::Delete(delete),
         Some(RequestKind::Update(update)) => ClientWrite::Update(update),
-        Some(RequestKind::PutIf(v1::PutIfRequest { put: Some(put) })) => {
-            return put_if::coordinate_forwarded(coordinator, ClientWrite::Put(put), deadline, permit).await;
+        Some(RequestKind::PutIf(request)) => {
+            return write_if(request.put.map(ClientWrite::Put), permit).await;
         }
-        Some(RequestKind::UpdateIf(v1::UpdateIfRequest { update: Some(update) })) => {
-            return put_if::coordinate_forwarded(coordinator, ClientWrite::Update(update), deadline, permit)
-                .await;
+        Some(RequestKind::DeleteIf(request)) => {
+            return write_if(request.delete.map(ClientWrite::Delete), permit).await;
         }
-        Some(RequestKind::PutIf(_) | RequestKind::UpdateIf(_)) => {
-            let failure = Failure::invalid("a conditional request must contain a write");
-            return Err(failure.not_applied().into());
+        Some(RequestKind::UpdateIf(request)) => {
+            return write_if(request.update.map(ClientWrite::Update), permit).await;
+        }
+        Some(RequestKind::GetLinearizable(get)) => {
+            return conditional::coordinate_forwarded(
+                coordinator,
+                ConditionalRequest::Get(get),
+                deadline,
+                permit,
+            )
+            .await;
         }
         None => return Err(Failure::invalid("a coordinate request must contain a write").into()),
     };
@@ -59,7 +70,7 @@ pub(crate) async fn coordinate(
         );
         return Err(Failure::new(Reason::StaleRing, message).not_applied().into());
     }
-    let reply = write::coordinate(coordinator, &rings, command, None, deadline).await?;
+    let reply = write::coordinate_once(coordinator, &rings, command, deadline).await?;
     Ok(peer::CoordinateResponse {
         response: Some(match write {
             ClientWrite::Put(_) => ResponseKind::Put(reply.into_put()),

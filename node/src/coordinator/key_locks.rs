@@ -1,71 +1,66 @@
-//! In-memory state of the conditional writes that this node coordinates: per-key locks, and recent successful
-//! results.
+//! Per-key locks for the writes that a coordinator computes outside the storage writer: conditional operations
+//! and contested retries.
 
-use std::{
-    collections::{HashMap, VecDeque},
-    sync::Arc,
-};
+use std::{collections::HashMap, sync::Arc};
 
 use dynamo_clock as clock;
 use dynamo_core::{
+    crdt::{self, DataType, TypedUpdate},
     replica::{EpochEntry, Minter},
-    types::{Incarnation, OpId},
+    types::Incarnation,
+    version::KeyState,
 };
 use dynamo_storage::DataKey;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
-use crate::{limit::Limit, messages::write::WriteReply};
+use crate::{
+    deadline::Deadline,
+    failure::{Failure, Reason},
+    messages::write::VersionedWrite,
+};
 
-/// Maximum number of cached results of conditional writes. The cache lets a retry report success even if
-/// another client has replaced the value since.
-const CACHED_RESULTS_MAX: usize = 4096;
+/// Maximum number of keys whose last dot is remembered.
+const ASSIGNED_KEYS_MAX: usize = 4096;
 
-/// The per-key locks and cached results of a node's conditional writes.
-pub(crate) struct ConditionalWrites {
+/// A node's per-key locks, and the actors under which their holders update CRDTs.
+pub(crate) struct KeyLocks {
     keys: Mutex<HashMap<DataKey, Arc<tokio::sync::Mutex<()>>>>,
-    cached: Mutex<RecentWrites>,
-    /// Assigns dots to conditional CRDT updates, which are computed before they reach the storage writer.
-    pub(super) minter: Mutex<Minter>,
+    minter: Mutex<Minter>,
     /// The last dot that `minter` assigned for each key. The next update continues its counter, because a
     /// record keeps every actor that it has seen. An entry is stored before its dot is published, so no dot
     /// is assigned twice. A key that is evicted from this map gets a new actor.
     last_assigned: Mutex<HashMap<DataKey, EpochEntry>>,
 }
 
-/// Identifies a write by its key, the client's op ID and the digest of its value.
-pub(super) type WriteId = (DataKey, OpId, u64);
-
-#[derive(Default)]
-struct RecentWrites {
-    replies: HashMap<WriteId, WriteReply>,
-    /// The IDs of the writes whose replies are cached, in eviction order: oldest first.
-    order: VecDeque<WriteId>,
-}
-
-/// A guard that excludes other conditional writes to the key on this node.
+/// A guard that excludes the other holders of the key's lock on this node.
 pub(super) struct KeyLock {
-    owner: Arc<ConditionalWrites>,
+    owner: Arc<KeyLocks>,
     key: DataKey,
     guard: Option<OwnedMutexGuard<()>>,
 }
 
-impl Default for ConditionalWrites {
+impl Default for KeyLocks {
     fn default() -> Self {
         let incarnation = Incarnation::first(clock::random_u64());
         Self {
             keys: Mutex::default(),
-            cached: Mutex::default(),
             minter: Mutex::new(Minter::new(incarnation, dynamo_core::trust::EPOCH_FIRST)),
             last_assigned: Mutex::default(),
         }
     }
 }
 
-impl ConditionalWrites {
-    /// Acquires the lock that serializes conditional writes to `key`. Waiters are served in FIFO order.
-    pub(super) async fn acquire(self: &Arc<Self>, key: &DataKey) -> KeyLock {
-        let lock = Arc::clone(self.keys.lock().entry(key.clone()).or_default());
+impl KeyLocks {
+    /// Acquires the lock of `key`. Waiters are served in FIFO order.
+    ///
+    /// # Errors
+    /// DEADLINE_EXCEEDED at the deadline.
+    pub(super) async fn acquire(
+        self: &Arc<Self>,
+        key: &DataKey,
+        deadline: Deadline,
+    ) -> Result<KeyLock, Failure> {
         // Create the guard before waiting, so that the last waiter removes the map entry even if it is
         // cancelled.
         let mut key_lock = KeyLock {
@@ -73,47 +68,48 @@ impl ConditionalWrites {
             key: key.clone(),
             guard: None,
         };
-        key_lock.guard = Some(lock.lock_owned().await);
-        key_lock
-    }
-
-    pub(super) fn last_dot(&self, key: &DataKey) -> Option<EpochEntry> {
-        self.last_assigned.lock().get(key).copied()
-    }
-
-    /// Records the dot (version ID) that was just assigned to a conditional CRDT update of `key`, so that the
-    /// next update continues its counter. Forgets all keys if the map is full.
-    pub(super) fn set_last_dot(&self, key: &DataKey, last: EpochEntry) {
-        let mut last_assigned = self.last_assigned.lock();
-        if last_assigned.len() >= CACHED_RESULTS_MAX && !last_assigned.contains_key(key) {
-            last_assigned.clear();
+        let lock = Arc::clone(self.keys.lock().entry(key.clone()).or_default());
+        tokio::select! {
+            biased;
+            guard = lock.lock_owned() => key_lock.guard = Some(guard),
+            () = deadline.reached() => return Err(timeout_failure(key)),
         }
-        last_assigned.insert(key.clone(), last);
+        Ok(key_lock)
     }
 
-    pub(super) fn cache_reply(&self, write_id: WriteId, reply: &WriteReply) {
-        // Do not cache the value: it may be large, and a retry should return the current value.
-        let reply = WriteReply {
-            typed: None,
-            ..reply.clone()
-        };
-        let mut cached = self.cached.lock();
-        if cached.replies.insert(write_id.clone(), reply).is_some() {
-            return;
+    /// Applies a CRDT update to exactly `state`, and assigns its dot. The caller must hold the key's lock.
+    ///
+    /// # Errors
+    /// If the update is invalid or exceeds a limit.
+    pub(super) fn apply_update(
+        &self,
+        key: &DataKey,
+        data_type: DataType,
+        state: Option<&KeyState>,
+        update: TypedUpdate,
+    ) -> Result<VersionedWrite, Failure> {
+        let context = update.context.clone().unwrap_or_default();
+        let last = self.last_assigned.lock().get(key).copied();
+        let applied = crdt::coordinate(data_type, state, last.as_ref(), &mut self.minter.lock(), update);
+        let applied = applied.map_err(|error| Failure::new(Reason::from(&error), error.to_string()))?;
+        if let Some(last) = applied.entry {
+            let mut last_assigned = self.last_assigned.lock();
+            if last_assigned.len() >= ASSIGNED_KEYS_MAX && !last_assigned.contains_key(key) {
+                last_assigned.clear();
+            }
+            last_assigned.insert(key.clone(), last);
         }
-        cached.order.push_back(write_id);
-        if cached.order.len() > CACHED_RESULTS_MAX
-            && let Some(oldest) = cached.order.pop_front()
-        {
-            cached.replies.remove(&oldest);
-            Limit::ConditionalResults.record();
-        }
+        Ok(VersionedWrite::new(&context, applied.dot, applied.delta, true))
     }
+}
 
-    /// Returns the cached reply of a write that has already succeeded.
-    pub(super) fn cached(&self, write_id: &WriteId) -> Option<WriteReply> {
-        self.cached.lock().replies.get(write_id).cloned()
-    }
+/// Returns the failure of a request that has run out of time behind others for the same key.
+pub(super) fn timeout_failure(key: &DataKey) -> Failure {
+    let message = format!(
+        "the request timed out waiting for earlier writes to the key with hash {}; nothing was written",
+        key.hash()
+    );
+    Failure::new(Reason::WriteTimedOut, message).not_applied()
 }
 
 impl Drop for KeyLock {

@@ -5,9 +5,10 @@
 //!   read ────────────────────────▶ get   quorum read and read repair
 //!   write ─┬─ forwarded to a peer
 //!          └─────────────────────▶ put   quorum write and hinted handoff
-//!   put_if ─ per-key lock ─▶ get ─▶ put
+//!   conditional ─ per-key lock ──▶ promises and votes of a majority
 //! ```
 
+pub(crate) mod conditional;
 pub(crate) mod count;
 pub(crate) mod forwarded;
 pub(crate) mod get;
@@ -17,8 +18,9 @@ pub(crate) mod list;
 pub(crate) mod locate;
 mod offload;
 mod put;
-pub(crate) mod put_if;
 pub(crate) mod read;
+mod receipt_reads;
+mod retry;
 mod searches;
 mod skipped_reads;
 mod task_set;
@@ -37,7 +39,7 @@ use dynamo_core::{
 use dynamo_proto::v1;
 
 use self::{
-    key_locks::ConditionalWrites, limiter::RequestLimiter, searches::SeenSearches,
+    conditional::ConditionalState, key_locks::KeyLocks, limiter::RequestLimiter, searches::SeenSearches,
     skipped_reads::SkippedReads,
 };
 use crate::{
@@ -63,8 +65,8 @@ pub(crate) struct Coordinator {
     pub(crate) skipped_reads: SkippedReads,
     metrics: Arc<Metrics>,
     throttle: Arc<Throttle>,
-    /// Per-key locks and recent results of conditional writes.
-    conditional_writes: Arc<ConditionalWrites>,
+    key_locks: Arc<KeyLocks>,
+    conditional: ConditionalState,
     seen_searches: SeenSearches,
 }
 
@@ -76,7 +78,8 @@ impl Coordinator {
             cluster: Arc::clone(&replica.cluster),
             limiter: RequestLimiter::new(&replica.config),
             skipped_reads: SkippedReads::default(),
-            conditional_writes: Arc::default(),
+            key_locks: Arc::default(),
+            conditional: ConditionalState::default(),
             seen_searches: SeenSearches::default(),
             replica,
             memory,
@@ -173,5 +176,6 @@ fn response_info(served_by: &ServedBy, bucket_version: u64) -> v1::ResponseInfo 
             .map(ToString::to_string)
             .unwrap_or_default(),
         bucket_version,
+        fencing_token: 0,
     }
 }

@@ -10,12 +10,12 @@ use dynamo_core::{
         Ack, FailureKind, PutCoordinator, PutEffect, PutEvent, ReplicaFailure, WriteFailure, WriteOutcome,
         WriteState,
     },
-    crdt::{self, DataType, TypedUpdate, ValueView},
+    crdt::{self, DataType, TypedOperation, TypedUpdate, ValueView},
     is_mutant,
     membership::RingVersion,
     replica::Update,
     types::MemberId,
-    version::{Content, Context, KeyState, Seen},
+    version::{Content, KeyState, Receipt, Seen, Stamp},
 };
 use dynamo_proto::v1;
 use dynamo_storage::{
@@ -35,7 +35,7 @@ use crate::{
     deadline::Deadline,
     failure::{Failure, Reason},
     limit::Limit,
-    messages::write::{Command, VersionedWrite, WriteEffect},
+    messages::write::{Command, VersionedWrite, WriteEffect, reply_context},
     replica::{LocalReplica, Records},
 };
 
@@ -60,6 +60,7 @@ enum PutInput {
     Prepared {
         context: Seen,
         delta: Bytes,
+        receipt: Option<Receipt>,
         value: Option<ValueView>,
         committed: PendingInput,
     },
@@ -103,6 +104,7 @@ pub(crate) async fn coordinate(
         command,
         preassigned,
         prepared: None,
+        receipt: None,
         value: None,
         running: SmallTaskSet::new(),
         deadline,
@@ -138,8 +140,8 @@ impl Drop for FinishOnDrop {
 struct RunningPut {
     replica: Arc<LocalReplica>,
     command: Command,
-    /// A write whose dot (version ID) was assigned in advance, by a conditional write. Taken when the local
-    /// write starts.
+    /// A write whose dot (version ID) was assigned in advance, by a conditional write or an earlier attempt.
+    /// Taken when the local write starts.
     preassigned: Option<Box<VersionedWrite>>,
     machine: PutCoordinator,
     /// Registers the write as in flight. Ring transitions wait until this guard is dropped.
@@ -147,6 +149,8 @@ struct RunningPut {
     rings: Arc<ActiveRings>,
     /// The reply's context and the encoded delta, once the local replica has assigned the dot.
     prepared: Option<(Seen, Bytes)>,
+    /// The receipt for the replicas to log, once the dot is known.
+    receipt: Option<Receipt>,
     /// The resulting CRDT value, if the client requested it and this node has the complete value.
     value: Option<ValueView>,
     /// The local write and the in-flight writes to peers.
@@ -204,11 +208,12 @@ impl RunningPut {
             PutInput::Prepared {
                 context,
                 delta,
+                receipt,
                 value,
                 committed,
             } => {
                 self.prepared = Some((context, delta));
-                self.value = value;
+                (self.receipt, self.value) = (receipt, value);
                 self.running.push(committed);
                 PutEvent::LocalPrepared
             }
@@ -290,15 +295,14 @@ impl RunningPut {
             delta.clone(),
             self.deadline.remaining(),
         );
-        let (key, sync) = (self.command.key.clone(), self.command.quorum.dw > 0);
+        let (key, options) = (self.command.key.clone(), self.write_options(None));
         let (replica, rings) = (Arc::clone(&self.replica), Arc::clone(&self.rings));
         self.running.push(Box::pin(async move {
             let write = |timeout| {
-                let options = ReplicaWriteOptions { sync, hint_for: None };
                 replica
                     .cluster
                     .peers
-                    .write_within(&to, &key, delta.clone(), options, timeout)
+                    .write_within(&to, &key, delta.clone(), options.clone(), timeout)
             };
             let result = recheck(&replica.cluster, &to, remaining, write).await;
             peer_result(&replica.cluster, &rings, member, result).await
@@ -309,7 +313,7 @@ impl RunningPut {
     /// commit, because a node that loses the dot in a crash restarts with a new incarnation.
     fn write_local(&mut self, hint_for: Option<MemberId>) {
         if let Some(preassigned) = self.preassigned.take() {
-            self.write_preassigned(*preassigned);
+            self.write_preassigned(*preassigned, hint_for);
             return;
         }
         let intent = self.command.intent(&self.replica);
@@ -332,17 +336,13 @@ impl RunningPut {
             if is_typed && has_op_id && prepared.dot.counter > crdt::OP_IDS_MAX as u64 {
                 Limit::OpIds.record();
             }
-            let mut context = if is_typed {
-                crdt::reply_context(&client_context, prepared.dot, &prepared.delta)
-            } else {
-                Context::for_reply(&client_context, prepared.dot).seen
-            };
+            let mut context = reply_context(&client_context, prepared.dot, &prepared.delta, is_typed);
             if is_mutant("MergedContextReply")
                 && let Ok(Some(stored)) = replica.records.load(&key).await
             {
                 context.union(stored.seen());
             }
-            let delta = prepared.delta.encode();
+            let (delta, receipt) = (prepared.delta.encode(), prepared.receipt);
             let value = resulting_value(&replica.records, &key, reply_type, &prepared.delta).await;
             let committed = Box::pin(async move {
                 let committed = replica.commit(&key, write).await;
@@ -354,6 +354,7 @@ impl RunningPut {
             PutInput::Prepared {
                 context,
                 delta,
+                receipt,
                 value,
                 committed,
             }
@@ -362,12 +363,14 @@ impl RunningPut {
 
     /// Starts the local write of a delta that already has its dot. The dot is sent to other replicas only
     /// after the local commit.
-    fn write_preassigned(&mut self, VersionedWrite { delta, context }: VersionedWrite) {
+    fn write_preassigned(&mut self, write: VersionedWrite, hint_for: Option<MemberId>) {
+        let VersionedWrite { dot, delta, context } = write;
+        let receipt = self.command.write_id().map(|id| Receipt { id, dot: Some(dot) });
         let (key, replica) = (self.command.key.clone(), Arc::clone(&self.replica));
         let reply_type = self.command.reply_type();
         let sync = self.command.quorum.dw > 0 || replica.config.durability.mode == DurabilityMode::OneOfN;
         self.running.push(Box::pin(async move {
-            let committed = replica.apply(&key, delta.clone(), None, sync).await;
+            let committed = replica.apply(&key, delta.clone(), receipt, hint_for, sync).await;
             let ack = committed.map(|committed| Ack {
                 durable: committed.durable,
             });
@@ -378,18 +381,26 @@ impl RunningPut {
                 context,
                 value: resulting_value(&replica.records, &key, reply_type, &delta).await,
                 delta: delta.encode(),
+                receipt,
                 committed: Box::pin(async move { local_result(&key, ack) }),
             }
         }));
     }
 
+    fn write_options(&self, hint_for: Option<MemberId>) -> ReplicaWriteOptions {
+        ReplicaWriteOptions {
+            sync: self.command.quorum.dw > 0,
+            hint_for,
+            receipt: self.receipt,
+        }
+    }
+
     /// Starts to send the write's encoded `delta` to a peer. With `hint_for`, the peer stores it as a hint
     /// for that member.
     fn write_to(&mut self, to: Destination, delta: Bytes, hint_for: Option<MemberId>) {
-        let (key, sync) = (self.command.key.clone(), self.command.quorum.dw > 0);
+        let (key, options) = (self.command.key.clone(), self.write_options(hint_for));
         let (replica, rings) = (Arc::clone(&self.replica), Arc::clone(&self.rings));
         self.running.push(Box::pin(async move {
-            let options = ReplicaWriteOptions { sync, hint_for };
             let result = replica.cluster.peers.write(&to, &key, delta, options).await;
             peer_result(&replica.cluster, &rings, to.member, result).await
         }));
@@ -427,7 +438,7 @@ async fn resulting_value(
 
 impl Command {
     /// Returns the data type of the value to include in the reply, or `None` if the reply has no value.
-    fn reply_type(&self) -> Option<DataType> {
+    pub(super) fn reply_type(&self) -> Option<DataType> {
         match &self.change {
             WriteEffect::Typed(data_type, _) if self.returns_value => Some(*data_type),
             _ => None,
@@ -458,17 +469,27 @@ impl Command {
             }),
             WriteEffect::Typed(data_type, operation) => WriteIntent::Typed {
                 data_type: *data_type,
-                update: TypedUpdate {
-                    operation: operation.clone(),
-                    context: self.context.clone(),
-                    op_id: self.op_id,
-                    stamp,
-                    expires_at_ms: self.expires_at_ms,
-                    keeps_expiry: self.keeps_expiry,
-                    wall_ms: clock::wall_ms(),
-                    value_bytes_max: replica.config.limits.value_bytes_max,
-                },
+                update: self.typed_update(operation, replica, stamp),
             },
+        }
+    }
+
+    /// Builds the input for applying `operation`, the CRDT operation of this command.
+    pub(super) fn typed_update(
+        &self,
+        operation: &TypedOperation,
+        replica: &LocalReplica,
+        stamp: Stamp,
+    ) -> TypedUpdate {
+        TypedUpdate {
+            operation: operation.clone(),
+            context: self.context.clone(),
+            op_id: self.op_id,
+            stamp,
+            expires_at_ms: self.expires_at_ms,
+            keeps_expiry: self.keeps_expiry,
+            wall_ms: clock::wall_ms(),
+            value_bytes_max: replica.config.limits.value_bytes_max,
         }
     }
 }

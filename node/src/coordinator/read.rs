@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// The default limit of gRPC libraries on the size of a received message.
-const REPLY_BYTES: u32 = 4 << 20;
+pub(super) const REPLY_BYTES: u32 = 4 << 20;
 
 /// Serves a get and records its metrics.
 ///
@@ -106,7 +106,7 @@ pub(crate) async fn replica_get(
         return Err(Failure::new(Reason::NodesOnly, message));
     }
     Ok(v1::ReplicaGetResponse {
-        state: read.state.map(|state| state.encode()),
+        state: read.state.map(|state| state.without_head().encode()),
         suspect: read.suspect,
         ring_epoch: rings.epoch(),
         primary: rings.is_primary(&key),
@@ -306,24 +306,25 @@ pub(crate) fn unavailable(key: &DataKey, result: GetResult) -> Failure {
     Failure::new(reason, message)
 }
 
-/// Builds a get reply with the value that made a conditional write fail. The reply has no value if the key
-/// was deleted.
+/// Builds the reply to a linearizable get, or to a conditional write whose condition failed. The reply has no
+/// value if the key is absent.
 ///
 /// # Errors
-/// If the value does not fit in a reply.
-pub(super) fn conflict_response(
+/// If the value does not fit in `reply_bytes_max`.
+pub(super) fn current_response(
     rings: &ActiveRings,
     key: &DataKey,
     policy: &BucketPolicy,
     state: Option<KeyState>,
     served_by: &ServedBy,
+    reply_bytes_max: u32,
 ) -> Result<v1::GetResponse, Failure> {
     let outcome = GetOutcome {
         acks: served_by.acks,
         fallbacks_counted: served_by.fallbacks_counted,
         result: state.map_or(GetResult::Absent(None), GetResult::Found),
     };
-    let bytes_max = reply_size::value_capacity(REPLY_BYTES);
+    let bytes_max = reply_size::value_capacity(reply_bytes_max);
     not_found_to_empty(build_response(
         rings,
         key,
@@ -361,13 +362,15 @@ fn not_found(
     let context = state.map_or_else(Bytes::new, |state| {
         absent_context(rings, hash, state.context_seen())
     });
+    let info = Some(response_info(served_by, policy.version));
+    not_found_failure(hash, v1::NotFound { context, info })
+}
+
+pub(super) fn not_found_failure(hash: KeyHash, details: v1::NotFound) -> Failure {
     let mut failure = Failure::new(
         Reason::KeyNotFound,
         format!("no value under the key with hash {hash}"),
     );
-    failure.not_found = Some(Box::new(v1::NotFound {
-        context,
-        info: Some(response_info(served_by, policy.version)),
-    }));
+    failure.not_found = Some(Box::new(details));
     failure
 }

@@ -3,18 +3,20 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{
     coordinator::FailureKind,
     is_mutant, replica,
+    retry::Attempt,
     types::{KeyHash, MemberId},
     version::{Content, Context, Seen},
 };
-use dynamo_proto::{peer, v1};
+use dynamo_proto::{peer, v1::write_outcome::State};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::{absent_context, put, read, response_info};
+use super::{absent_context, put, read, response_info, retry};
 use crate::{
     cluster::ActiveRings,
     coordinator::{Coordinator, KeyPermit},
@@ -40,7 +42,7 @@ pub(crate) async fn serve(
 ) -> Result<WriteReply, Status> {
     let started = Instant::now();
     let operation = operation(&write);
-    let has_op_id = !write.op_id().is_empty();
+    let attempt = (!write.op_id().is_empty()).then(|| write.attempt());
     let _key_permit = admit_key(coordinator, &write)?;
     let mut result = route(coordinator, write, deadline).await;
     if let Err(status) = &result
@@ -51,21 +53,28 @@ pub(crate) async fn serve(
     {
         coordinator.metrics.record_quorum_failure(operation);
     }
-    record_result(coordinator, operation, has_op_id, started, &mut result);
+    record_result(coordinator, operation, attempt, started, &mut result);
     result
 }
 
-/// Records the result and latency of a client's write. If the write has no op ID and may have been applied,
-/// marks the status so that gRPC libraries do not retry it.
+/// Records the result and latency of a client's write. `attempt` is `None` if the write has no op ID. If such a
+/// write may have been applied, marks the status so that gRPC libraries do not retry it. The failure of a
+/// retry does not show that the write was not applied, so its outcome becomes "unknown".
 pub(super) fn record_result<T>(
     coordinator: &Coordinator,
     operation: ClientOperation,
-    has_op_id: bool,
+    attempt: Option<Attempt>,
     started: Instant,
     result: &mut Result<T, Status>,
 ) {
-    if let (Err(status), false) = (&mut *result, has_op_id) {
-        failure::disable_retry_if_partial(status);
+    match (&mut *result, attempt) {
+        (Err(status), None) => failure::disable_retry_if_partial(status),
+        (Err(status), Some(attempt))
+            if attempt.may_be_retry() && failure::reason_of(status).is_some_and(Reason::is_server_error) =>
+        {
+            failure::retract_not_applied(status, State::Unknown);
+        }
+        _ => {}
     }
     let label = result.as_ref().map_or_else(failure::reason_label, |_| "ok");
     coordinator.record_request(operation, label, started.elapsed());
@@ -80,11 +89,28 @@ async fn route(
         .replica
         .rings_for_write()
         .map_err(Failure::not_applied)?;
+    let attempt = write.attempt();
     if let ClientWrite::Delete(delete) = &mut write
         && delete.force
         && delete.context.is_empty()
     {
         let context = read::read_context(coordinator, delete, deadline).await;
+        if let Err(Failure {
+            not_found: Some(absent),
+            ..
+        }) = &context
+            && attempt != Attempt::First
+            && let Some(reply) = Box::pin(retry::replay_delete(
+                coordinator,
+                &rings,
+                delete,
+                absent,
+                deadline,
+            ))
+            .await
+        {
+            return Ok(reply);
+        }
         delete.context = context.map_err(Failure::not_applied)?;
     }
     let command = validate(&coordinator.replica, &rings, &write, deadline).await;
@@ -93,7 +119,7 @@ async fn route(
     // The primaries follow the bucket's replication factor, which may be lower than the ring's.
     let mut primaries = candidates.primaries.iter();
     if primaries.any(|primary| primary.member == *rings.me()) {
-        return Ok(coordinate(coordinator, &rings, command, None, deadline).await?);
+        return Ok(coordinate_once(coordinator, &rings, command, deadline).await?);
     }
     let mut rejection = None;
     for candidate in candidates
@@ -102,7 +128,7 @@ async fn route(
         // This node is a new replica of the key, or a fallback that reaches no primary and stores the write
         // as a hint.
         if candidate.member == *rings.me() {
-            return Ok(coordinate(coordinator, &rings, command, None, deadline).await?);
+            return Ok(coordinate_once(coordinator, &rings, command, deadline).await?);
         }
         // Make the coordinator use at least this version of the bucket's policy.
         let request = write.clone().into_forwarded(command.bucket_version);
@@ -137,11 +163,7 @@ pub(super) fn admit_key<'a>(
     coordinator: &'a Coordinator,
     write: &ClientWrite,
 ) -> Result<KeyPermit<'a>, Failure> {
-    let (bucket, key) = match write {
-        ClientWrite::Put(put) => (&put.bucket, &put.key),
-        ClientWrite::Delete(delete) => (&delete.bucket, &delete.key),
-        ClientWrite::Update(update) => (&update.bucket, &update.key),
-    };
+    let (bucket, key) = write.key();
     coordinator.admit_key(bucket, key).map_err(Failure::not_applied)
 }
 
@@ -170,6 +192,43 @@ pub(super) async fn validate(
     })
 }
 
+/// Runs an unconditional write as its coordinator, unless an earlier attempt of it has been applied.
+pub(super) async fn coordinate_once(
+    coordinator: &Arc<Coordinator>,
+    rings: &Arc<ActiveRings>,
+    command: Command,
+    deadline: Deadline,
+) -> Result<WriteReply, Failure> {
+    let replica = &coordinator.replica;
+    let (key, write_id) = (command.key.clone(), command.write_id());
+    let attempt = write_id.map(|id| (id, replica.records.retries.assess(command.attempt)));
+    let prepared = match attempt.filter(|(_, attempt)| attempt.may_be_retry()) {
+        Some((id, attempt)) => {
+            Box::pin(retry::prepare(
+                coordinator,
+                rings,
+                &command,
+                id,
+                attempt,
+                deadline,
+            ))
+            .await?
+        }
+        None => None,
+    };
+    let (preassigned, _key_lock) = prepared.unzip();
+    let result = coordinate(coordinator, rings, command, preassigned, deadline).await;
+    result.map_err(|failure| {
+        let is_not_applied = failure
+            .outcome
+            .is_some_and(|outcome| outcome.state() == State::NotApplied);
+        if is_not_applied && write_id.is_some_and(|id| replica.receipt(&key, id).is_some()) {
+            return failure.with_state(State::Unknown);
+        }
+        failure
+    })
+}
+
 /// Runs a write as its coordinator. The reply's context is the request's context plus the new dot.
 pub(super) async fn coordinate(
     coordinator: &Arc<Coordinator>,
@@ -180,18 +239,18 @@ pub(super) async fn coordinate(
 ) -> Result<WriteReply, Failure> {
     let (key, bucket_version) = (command.key.clone(), command.bucket_version);
     let (returns_value, kind) = (command.returns_value, command.kind);
-    let overwritten = if kind == WriteKind::ObservedLwwDelete {
+    let overwritten = if kind == WriteKind::ObservedLwwDelete && preassigned.is_none() {
         Box::pin(prepare_lww_delete(&coordinator.replica.records, &mut command)).await
     } else {
         Seen::new()
     };
     let write = put::coordinate(&coordinator.replica, rings, command, preassigned, deadline).await?;
-    let context = if kind == WriteKind::Value {
-        let seen = write.context;
-        Context { seen }.encode(rings.cluster_id(), key.hash())
+    let seen = if overwritten.is_empty() {
+        write.context
     } else {
-        absent_context(rings, key.hash(), write.context.without(&overwritten))
+        write.context.without(&overwritten)
     };
+    let context = encode_context(rings, key.hash(), kind, seen);
     let typed = match write.value {
         Some(value) => Some(data_types::typed_value(value)),
         None if returns_value => read::read_value(coordinator, &key, bucket_version, deadline).await,
@@ -203,6 +262,15 @@ pub(super) async fn coordinate(
         info: Some(response_info(&write.served_by, bucket_version)),
         typed,
     })
+}
+
+/// Encodes the context for the reply to a write of this `kind`.
+pub(super) fn encode_context(rings: &ActiveRings, hash: KeyHash, kind: WriteKind, seen: Seen) -> Bytes {
+    if kind == WriteKind::Value {
+        Context { seen }.encode(rings.cluster_id(), hash)
+    } else {
+        absent_context(rings, hash, seen)
+    }
 }
 
 /// Turns a delete in a last-write-wins bucket into a backdated tombstone, which loses against any write made
@@ -274,12 +342,9 @@ pub(super) async fn forward(
                  replicas may have stored the write: retry with the same op id",
                 error.status.message()
             );
-            let outcome = v1::WriteOutcome {
-                state: v1::write_outcome::State::Partial.into(),
-                ..v1::WriteOutcome::default()
-            };
-            let failure = Failure::new(Reason::WriteTimedOut, message);
-            Err(failure.with_outcome(outcome).into())
+            Err(Failure::new(Reason::WriteTimedOut, message)
+                .with_state(State::Partial)
+                .into())
         }
         Err(_) => Ok(Forwarded::NotSent),
     }

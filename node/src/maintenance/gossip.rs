@@ -80,13 +80,14 @@ pub(super) async fn gossip_loop(maintenance: Arc<Maintenance>) {
     }
 }
 
-/// Probes the members that the failure detector has marked as unreachable. Each iteration also reports to
-/// tombstone garbage collection that the process is running and not paused.
+/// Probes the members that the failure detector has marked as unreachable. Each iteration also reports that
+/// the process is running and not paused.
 pub(super) async fn probe_loop(maintenance: Arc<Maintenance>) {
     loop {
-        maintenance.replica.records.garbage.on_tick();
+        let pause = clock::until_next_tick(maintenance.tick());
+        maintenance.replica.on_tick(pause);
         probe_unreachable(&maintenance.cluster);
-        tokio::time::sleep(clock::until_next_tick(maintenance.tick())).await;
+        tokio::time::sleep(pause).await;
     }
 }
 

@@ -66,6 +66,8 @@ mod gossip;
 
 mod idle;
 
+mod inherit;
+
 pub(crate) mod store_health;
 
 pub(crate) mod salvage;

@@ -15,7 +15,7 @@ use dynamo_core::{
 };
 use dynamo_storage::metadata;
 
-use super::{Task, anti_entropy, bulk};
+use super::{Task, anti_entropy, bulk, inherit};
 use crate::{maintenance::Maintenance, replica::LocalReplica};
 
 /// Pulls one partition from another primary to recover a store that may have lost writes, if a pull can start
@@ -70,7 +70,9 @@ pub(crate) async fn step(maintenance: &Arc<Maintenance>) -> bool {
         .await;
     }
     // Records that compared equal may come from local writes that are not synced yet.
-    let synced = !report.merged || maintenance.replica.records.sync().await;
+    let replica = &maintenance.replica;
+    let synced =
+        !report.merged || (inherit::pull(replica, partition, &source).await && replica.records.sync().await);
     let report = if synced { report } else { ExchangeReport::default() };
     let outcome = maintenance.replica.trust.with_recovery(|recovery| {
         let is_newly_suspect = recovery.is_newly_suspect(partition, &source, &report);

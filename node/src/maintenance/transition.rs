@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use dynamo_clock as clock;
 use dynamo_core::{
-    anti_entropy::{ExchangeMode, ExchangeReport},
+    anti_entropy::ExchangeMode,
     is_mutant,
     membership::RingVersion,
     transition::{LocalProgress, Step},
@@ -28,7 +28,7 @@ use dynamo_storage::{
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::{Task, anti_entropy, bulk, gc::unmark, idle};
+use super::{Task, anti_entropy, bulk, gc::unmark, idle, inherit};
 use crate::{
     cluster::{ActiveRings, membership::Membership, step_name},
     gossip,
@@ -171,7 +171,10 @@ async fn pull_next(maintenance: &Arc<Maintenance>) -> bool {
         ExchangeMode::PullOnly,
     )
     .await;
-    let complete = sync_if_complete(&maintenance.replica.records, report).await;
+    // Records that compared equal may come from local writes that are not synced yet.
+    let complete = report.is_some_and(|report| report.complete)
+        && inherit::pull(&maintenance.replica, partition, &member).await
+        && maintenance.replica.records.sync().await;
     maintenance.cluster.rings.with_sync(|sync| {
         // Do not credit the pull to a replacement ring, whose pulls may start only once all members know it.
         if sync.ring() == ring {
@@ -182,13 +185,6 @@ async fn pull_next(maintenance: &Arc<Maintenance>) -> bool {
         maintenance.cluster.wakeups.trigger_transition();
     }
     complete
-}
-
-/// Syncs the store to disk if the anti-entropy exchange pulled all of the peer's records. Returns true if the
-/// exchange was complete and the sync succeeded.
-async fn sync_if_complete(records: &Records, report: Option<ExchangeReport>) -> bool {
-    // Records that compared equal may come from local writes that are not synced yet.
-    report.is_some_and(|report| report.complete) && records.sync().await
 }
 
 /// Runs the loop that finds records in partitions that no ring assigns to this node, hands them off to their

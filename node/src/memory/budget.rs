@@ -40,6 +40,8 @@ pub(crate) struct MemoryBudget {
     /// Bytes allowed for the queue of watched keys that have changed and whose new values are not fetched
     /// yet.
     pub(crate) watch_backlog: usize,
+    /// Bytes allowed for the receipts of recent writes, which identify retries.
+    pub(crate) receipts: usize,
 }
 
 impl MemoryBudget {
@@ -85,11 +87,12 @@ impl MemoryBudget {
             watch_events: share(16, 2 * MIB, 64 * MIB),
             watch_journal: share(128, MIB / 4, 8 * MIB),
             watch_backlog: share(128, MIB / 4, 8 * MIB),
+            receipts: share(32, MIB, 64 * MIB),
         }
     }
 
     /// Returns the bytes that each component may use, with the component's label in metrics.
-    pub(crate) fn shares(&self) -> [(&'static str, usize); 10] {
+    pub(crate) fn shares(&self) -> [(&'static str, usize); 11] {
         [
             ("caches", self.caches),
             ("write_buffers", self.write_buffers),
@@ -101,6 +104,7 @@ impl MemoryBudget {
             ("watch_events", self.watch_events),
             ("watch_journal", self.watch_journal),
             ("watch_backlog", self.watch_backlog),
+            ("receipts", self.receipts),
         ]
     }
 }

@@ -1,9 +1,11 @@
 //! Conversions between the core's types and protobuf messages.
 
+pub(crate) mod conditional;
 pub(crate) mod convert;
 
 pub(crate) mod data_types;
 
+pub(crate) mod replica;
 pub(crate) mod reply_size;
 
 pub(crate) mod gossip;

@@ -7,8 +7,9 @@ use dynamo_core::{
     bucket::{BucketPolicy, Conflict},
     crdt::{self, DataType, OperationError, TypedOperation},
     quorum::{Quorum, QuorumOverrides},
+    retry::Attempt,
     types::{ClusterId, OpId},
-    version::{Content, Context, KeyState, Seen, Stamp, TOMBSTONE_EXPIRY_MS},
+    version::{Content, Context, Dot, KeyState, Seen, Stamp, TOMBSTONE_EXPIRY_MS, WriteId},
 };
 use dynamo_proto::{peer, v1};
 use dynamo_storage::DataKey;
@@ -30,6 +31,7 @@ pub(crate) struct Command {
     pub(crate) context: Option<Seen>,
     pub(crate) kind: WriteKind,
     pub(crate) op_id: Option<OpId>,
+    pub(crate) attempt: Attempt,
     /// The time at which the written value expires, in Unix milliseconds. `None` sets no expiry.
     pub(crate) expires_at_ms: Option<u64>,
     /// If true, an existing CRDT keeps its expiry, and `expires_at_ms` applies only to a new one.
@@ -70,6 +72,7 @@ pub(crate) enum WriteEffect {
 /// merge.
 #[derive(Debug, Clone)]
 pub(crate) struct VersionedWrite {
+    pub(crate) dot: Dot,
     pub(crate) delta: KeyState,
     /// The causal context to return to the client.
     pub(crate) context: Seen,
@@ -102,13 +105,50 @@ pub(crate) struct WriteReply {
     pub(crate) typed: Option<v1::TypedValue>,
 }
 
-/// The result of a conditional write.
-#[derive(Debug, Clone)]
-pub(crate) enum ConditionalReply {
-    Written(WriteReply),
-    /// The conditional write was not applied, because its condition did not hold. Carries the key's current
-    /// value.
-    ConditionFailed(v1::GetResponse),
+impl Command {
+    /// Returns the ID that identifies the write's retries, or `None` if the write has no op ID.
+    pub(crate) fn write_id(&self) -> Option<WriteId> {
+        Some(self.change.write_id(&self.op_id?, self.expires_at_ms))
+    }
+}
+
+impl WriteEffect {
+    /// Returns the ID of the write that makes this change with the given op ID and expiry.
+    pub(crate) fn write_id(&self, op_id: &OpId, expires_at_ms: Option<u64>) -> WriteId {
+        match self.content() {
+            Some(content) => WriteId::of_content(op_id, content, expires_at_ms),
+            None => WriteId::of_update(op_id),
+        }
+    }
+
+    /// Returns the value or tombstone to write, or `None` for a CRDT operation.
+    pub(crate) fn content(&self) -> Option<&Content> {
+        match self {
+            Self::Siblings(content) | Self::Lww(content) | Self::Stamped(content, _) => Some(content),
+            Self::Typed(..) => None,
+        }
+    }
+}
+
+impl VersionedWrite {
+    /// Describes the write `dot`, which `delta` holds, to a client that sent the context `request`.
+    pub(crate) fn new(request: &Seen, dot: Dot, delta: KeyState, is_typed: bool) -> Self {
+        let context = reply_context(request, dot, &delta, is_typed);
+        Self { dot, delta, context }
+    }
+}
+
+/// Returns the causal context for the reply to the write `dot`. `is_typed` is true for a CRDT operation.
+pub(crate) fn reply_context(request: &Seen, dot: Dot, delta: &KeyState, is_typed: bool) -> Seen {
+    // A retry that reads first has a context from after its first attempt, which may cover later values that
+    // the write has not replaced.
+    let empty = Seen::new();
+    let request = if request.contains(&dot) { &empty } else { request };
+    if is_typed {
+        crdt::reply_context(request, dot, delta)
+    } else {
+        Context::for_reply(request, dot).seen
+    }
 }
 
 impl ClientWrite {
@@ -118,6 +158,50 @@ impl ClientWrite {
             Self::Put(put) => &put.op_id,
             Self::Delete(delete) => &delete.op_id,
             Self::Update(update) => &update.op_id,
+        }
+    }
+
+    /// Returns what the client has reported about earlier attempts. Without an op ID, none can be identified.
+    pub(crate) fn attempt(&self) -> Attempt {
+        let attempt = match self {
+            Self::Put(put) => put.attempt,
+            Self::Delete(delete) => delete.attempt,
+            Self::Update(update) => update.attempt,
+        };
+        parse_attempt(attempt.filter(|_| !self.op_id().is_empty()))
+    }
+
+    /// Returns the write with its causal context replaced.
+    pub(crate) fn with_context(self, context: Bytes) -> Self {
+        match self {
+            Self::Put(put) => Self::Put(v1::PutRequest { context, ..put }),
+            Self::Delete(delete) => Self::Delete(v1::DeleteRequest { context, ..delete }),
+            Self::Update(update) => Self::Update(v1::UpdateRequest { context, ..update }),
+        }
+    }
+
+    /// Sets the op ID and the report about earlier attempts.
+    pub(crate) fn set_attempt(&mut self, op_id: OpId, attempt: Attempt) {
+        let fields = match self {
+            Self::Put(put) => (&mut put.op_id, &mut put.attempt),
+            Self::Delete(delete) => (&mut delete.op_id, &mut delete.attempt),
+            Self::Update(update) => (&mut update.op_id, &mut update.attempt),
+        };
+        *fields.0 = Bytes::copy_from_slice(&op_id);
+        *fields.1 = (attempt != Attempt::Unreported).then(|| v1::Attempt {
+            retry_age_ms: attempt
+                .age_ms()
+                .map_or(0, |age_ms| age_ms.try_into().unwrap_or(u32::MAX)),
+            may_be_retry: attempt == Attempt::PossibleRetry,
+        });
+    }
+
+    /// Returns the bucket name and the key, neither validated.
+    pub(crate) fn key(&self) -> (&str, &[u8]) {
+        match self {
+            Self::Put(put) => (&put.bucket, &put.key),
+            Self::Delete(delete) => (&delete.bucket, &delete.key),
+            Self::Update(update) => (&update.bucket, &update.key),
         }
     }
 
@@ -170,70 +254,14 @@ impl ClientWrite {
     }
 }
 
-impl ClientWrite {
-    /// Converts the write to a conditional request for forwarding to a coordinator.
-    pub(crate) fn into_conditional(self, bucket_version: u64) -> peer::coordinate_request::Request {
-        use peer::coordinate_request::Request;
-        match self.into_forwarded(bucket_version) {
-            Request::Put(put) => Request::PutIf(v1::PutIfRequest { put: Some(put) }),
-            Request::Update(update) => Request::UpdateIf(v1::UpdateIfRequest { update: Some(update) }),
-            other => other,
-        }
-    }
-}
-
-impl ConditionalReply {
-    /// Converts the coordinator's response to a forwarded conditional write, and increments the hop count of
-    /// a successful write.
-    pub(crate) fn from_forwarded(response: peer::CoordinateResponse) -> Result<Self, Status> {
-        use peer::coordinate_response::Response;
-        use v1::{put_if_response::Result as OfPut, update_if_response::Result as OfUpdate};
-        let response = match response.response {
-            Some(Response::PutIf(v1::PutIfResponse { result })) => match result {
-                Some(OfPut::There(current)) => return Ok(Self::ConditionFailed(current)),
-                Some(OfPut::Written(written)) => Some(Response::Put(written)),
-                None => None,
-            },
-            Some(Response::UpdateIf(v1::UpdateIfResponse { result })) => match result {
-                Some(OfUpdate::There(current)) => return Ok(Self::ConditionFailed(current)),
-                Some(OfUpdate::Written(written)) => Some(Response::Update(written)),
-                None => None,
-            },
-            _ => None,
-        };
-        WriteReply::from_forwarded(peer::CoordinateResponse { response }).map(Self::Written)
-    }
-
-    pub(crate) fn into_forwarded(self, is_update: bool) -> peer::CoordinateResponse {
-        use peer::coordinate_response::Response;
-        let response = if is_update {
-            Response::UpdateIf(self.into_update_if())
-        } else {
-            Response::PutIf(self.into_put_if())
-        };
-        peer::CoordinateResponse {
-            response: Some(response),
-        }
-    }
-
-    pub(crate) fn into_put_if(self) -> v1::PutIfResponse {
-        use v1::put_if_response::Result as Decision;
-        v1::PutIfResponse {
-            result: Some(match self {
-                Self::Written(written) => Decision::Written(written.into_put()),
-                Self::ConditionFailed(current) => Decision::There(current),
-            }),
-        }
-    }
-
-    pub(crate) fn into_update_if(self) -> v1::UpdateIfResponse {
-        use v1::update_if_response::Result as Decision;
-        v1::UpdateIfResponse {
-            result: Some(match self {
-                Self::Written(written) => Decision::Written(written.into_update()),
-                Self::ConditionFailed(current) => Decision::There(current),
-            }),
-        }
+fn parse_attempt(attempt: Option<v1::Attempt>) -> Attempt {
+    match attempt {
+        None => Attempt::Unreported,
+        Some(attempt) if attempt.retry_age_ms > 0 => Attempt::Retry {
+            age_ms: attempt.retry_age_ms.into(),
+        },
+        Some(attempt) if attempt.may_be_retry => Attempt::PossibleRetry,
+        Some(_) => Attempt::First,
     }
 }
 
@@ -262,6 +290,7 @@ fn put_command(rules: &WriteRules<'_>, put: &v1::PutRequest) -> Result<Command, 
         kind: WriteKind::Value,
         change: change(policy, Content::Value(value)),
         op_id: convert::op_id(&put.op_id)?,
+        attempt: parse_attempt(put.attempt),
         expires_at_ms,
         keeps_expiry: false,
         quorum: convert::quorum(&rules.quorum, &overrides)?,
@@ -296,6 +325,7 @@ fn delete_command(rules: &WriteRules<'_>, delete: &v1::DeleteRequest) -> Result<
         },
         change: change(policy, content),
         op_id: convert::op_id(&delete.op_id)?,
+        attempt: parse_attempt(delete.attempt),
         expires_at_ms,
         keeps_expiry: false,
         quorum: convert::quorum(&rules.quorum, &overrides)?,
@@ -350,6 +380,7 @@ fn update_command(rules: &WriteRules<'_>, update: &v1::UpdateRequest) -> Result<
         context: context(&update.context, rules.cluster, &key)?,
         kind: WriteKind::Value,
         op_id: convert::op_id(&update.op_id)?,
+        attempt: parse_attempt(update.attempt),
         expires_at_ms,
         keeps_expiry,
         quorum: convert::quorum(&rules.quorum, &overrides)?,
@@ -417,7 +448,7 @@ impl WriteReply {
             Some(Response::Put(put)) => (put.context, put.outcome, put.info, None),
             Some(Response::Delete(delete)) => (delete.context, delete.outcome, delete.info, None),
             Some(Response::Update(update)) => (update.context, update.outcome, update.info, update.typed),
-            Some(Response::PutIf(_) | Response::UpdateIf(_)) | None => {
+            _ => {
                 return Err(Status::internal(
                     "the coordinator returned an unexpected response type for a forwarded write",
                 ));
@@ -433,6 +464,21 @@ impl WriteReply {
             info,
             typed,
         })
+    }
+
+    /// Reports the votes of a conditional write: `acks` primaries in `zones` zones have synced it.
+    pub(crate) fn report_votes(&mut self, acks: u32, zones: u32, quorum: &Quorum) {
+        self.outcome = Some(v1::WriteOutcome {
+            state: v1::write_outcome::State::Applied.into(),
+            acks,
+            primaries: acks,
+            durable: acks,
+            fallbacks_counted: 0,
+            zones,
+        });
+        if let Some(info) = &mut self.info {
+            (info.acks, info.quorum) = (acks, Some(convert::effective_quorum(quorum)));
+        }
     }
 
     pub(crate) fn into_put(self) -> v1::PutResponse {

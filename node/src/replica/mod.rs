@@ -14,10 +14,12 @@ mod id_conflicts;
 mod read;
 mod readiness;
 mod records;
+mod retries;
 mod ring_changes;
 pub(crate) mod rollback;
 mod scan;
 mod trust;
+mod votes;
 mod write;
 
 use std::sync::Arc;
@@ -36,6 +38,7 @@ use crate::{
 pub(crate) use corrupt_records::CorruptRecords;
 pub(crate) use read::ReadIfChanged;
 pub(crate) use records::{Records, TRANSFER_BYTES_MAX};
+pub(crate) use retries::RetryState;
 pub(crate) use trust::StoreTrust;
 
 /// This node's copy of the partitions that the rings assign to it.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{
     anti_entropy::{KeyPage, KeySummary, MerkleTree, exchange::KEYS_PER_MESSAGE},
+    conditional::Promises,
     coordinator::{Ack, FailureKind, ReplicaFailure},
     gc::{self, GcMark},
     is_mutant,
@@ -26,7 +27,7 @@ use dynamo_storage::{
 };
 use parking_lot::Mutex;
 
-use super::CorruptRecords;
+use super::{CorruptRecords, RetryState};
 
 /// Maximum record bytes that one page of a scan reads.
 pub(super) const SCAN_BYTES_MAX: usize = 4 << 20;
@@ -46,6 +47,9 @@ pub(crate) struct Records {
     pub(crate) corrupt: CorruptRecords,
     /// Hybrid logical clock that timestamps new versions.
     pub(crate) hlc: Mutex<Hlc>,
+    /// The promises of conditional operations. Locked while a vote or promise is queued for the writer.
+    pub(crate) promises: Mutex<Promises>,
+    pub(crate) retries: RetryState,
 }
 
 impl Records {

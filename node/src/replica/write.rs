@@ -8,7 +8,11 @@
 
 use std::time::Duration;
 
-use dynamo_core::{is_mutant, types::MemberId, version::KeyState};
+use dynamo_core::{
+    is_mutant,
+    types::MemberId,
+    version::{KeyState, Receipt},
+};
 use dynamo_storage::{
     DataKey,
     hints::HintError,
@@ -26,7 +30,7 @@ pub(crate) struct PendingWrite {
 // The futures of hint writes are boxed, so that they do not enlarge the future of every other write.
 impl LocalReplica {
     /// Merges a write that already has its dot into the data store. With `hint_for`, stores it as a hint for
-    /// that member instead.
+    /// that member instead, and does not log its `receipt`.
     ///
     /// # Errors
     /// If the write is rejected or cannot be stored.
@@ -34,6 +38,7 @@ impl LocalReplica {
         &self,
         key: &DataKey,
         delta: KeyState,
+        receipt: Option<Receipt>,
         hint_for: Option<MemberId>,
         sync: bool,
     ) -> Result<Committed, WriteError> {
@@ -43,7 +48,12 @@ impl LocalReplica {
             return result.map_err(HintError::into_write_error);
         }
         let safety_hint = self.safety_hint(&delta);
-        let committed = self.records.writer.merge(key, delta, sync).await?;
+        let committed = self
+            .records
+            .writer
+            .submit_merge(key, delta, receipt.into(), sync)?
+            .wait()
+            .await?;
         self.store_safety_hint(key, safety_hint, committed).await
     }
 
@@ -105,14 +115,14 @@ impl LocalReplica {
 
     /// Returns a copy of `delta` to store as a hint for this node if the store may still turn out to be
     /// rolled back and be quarantined, so that the write survives the quarantine.
-    fn safety_hint(&self, delta: &KeyState) -> Option<Box<KeyState>> {
+    pub(super) fn safety_hint(&self, delta: &KeyState) -> Option<Box<KeyState>> {
         let is_needed = self.trust.may_be_quarantined() && !is_mutant("UnconfirmedStoreKeepsNoHints");
         is_needed.then(|| Box::new(delta.clone()))
     }
 
     /// Stores `hint`, the extra copy of a committed write that survives a quarantine of the store, if it is
     /// still needed. The write still succeeds if the hint store is full.
-    async fn store_safety_hint(
+    pub(super) async fn store_safety_hint(
         &self,
         key: &DataKey,
         hint: Option<Box<KeyState>>,

@@ -7,7 +7,7 @@ use dynamo_core::{
     is_mutant,
     recovery::Recovery,
     replica::{Minter, SiblingCaps},
-    trust::StoreAtStart,
+    trust::{IncarnationOrigin, StoreAtStart},
     types::{Incarnation, digest_u64},
 };
 use dynamo_storage::{
@@ -15,7 +15,9 @@ use dynamo_storage::{
     listing_index::ListingIndex,
     metadata::{self, MetadataError, StartupState},
     observer::{DataObserver, GarbageTracker},
+    promises,
     quarantine::{self, Disposal},
+    receipts::ReceiptLog,
     trees::PartitionTrees,
     writer::{Durability, FailureSignal, SharedMinter, Writer, WriterOptions},
 };
@@ -26,7 +28,7 @@ use crate::{
     faults::Faults,
     host::Stores,
     memory::MemoryBudget,
-    replica::{CorruptRecords, Records, StoreTrust},
+    replica::{CorruptRecords, Records, RetryState, StoreTrust},
     watch::Journal,
 };
 
@@ -68,6 +70,10 @@ pub(super) fn open_storage(
         member = started.identity.as_ref().map(|identity| identity.member.to_string()),
         "store open"
     );
+    let on_load_error = |error: &StoreError| quarantine_if_damaged(&config.data_dir, error);
+    let promises = promises::load(&*data).inspect_err(on_load_error)?;
+    let receipts =
+        ReceiptLog::load(&*data, budget.receipts, clock::monotonic_ms()).inspect_err(on_load_error)?;
     let options = writer_options(config);
     let minter = SharedMinter::new(if is_mutant("PlainCounters") {
         Minter::new(Incarnation::first(digest_u64(peer_address.as_bytes())), 1)
@@ -96,6 +102,7 @@ pub(super) fn open_storage(
         Arc::clone(&journal) as _,
     ));
     let (writer, failure) = Writer::start_with(Arc::clone(&store), minter.clone(), options, Some(observer))?;
+    *writer.receipts() = receipts;
     let (hints, hints_failure) = HintStore::start(hints, minter, options, config.hints.bytes_max)?;
     hints.set_observer(Arc::clone(&journal) as _);
     let records = Records {
@@ -107,6 +114,8 @@ pub(super) fn open_storage(
         garbage,
         corrupt: CorruptRecords::default(),
         hlc: Mutex::default(),
+        promises: Mutex::new(promises),
+        retries: RetryState::new(started.origin != IncarnationOrigin::First),
     };
     let recovery = resume_recovery(&started, config);
     Ok(OpenedStorage {

@@ -411,7 +411,8 @@ impl Planner<'_> {
                     .collect(),
                 partitions: u32::try_from(spec.ring.partitions).unwrap_or(0),
                 factor: u32::try_from(spec.replication.factor).unwrap_or(0),
-                ..pb::BootstrapRequest::default()
+                // A new cluster has no earlier release to return to.
+                upgrade_finished: true,
             },
         };
         let message = format!("{} is creating the first ring", first.label());

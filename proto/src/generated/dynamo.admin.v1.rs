@@ -415,6 +415,10 @@ pub struct StatusResponse {
     /// Omitted by older releases.
     #[prost(message, optional, tag = "33")]
     pub requests: ::core::option::Option<RequestTotals>,
+    /// True until `finish-upgrade` has enabled this release's formats. Conditional writes are best effort until
+    /// then, and linearizable gets are rejected.
+    #[prost(bool, tag = "34")]
+    pub upgrade_unfinished: bool,
 }
 /// Nested message and enum types in `StatusResponse`.
 pub mod status_response {

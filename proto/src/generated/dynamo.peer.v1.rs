@@ -325,6 +325,22 @@ pub struct ReadRequest {
     /// The digest of the sender's state. If the receiver's state is identical, the response can omit it.
     #[prost(fixed64, optional, tag = "4")]
     pub known: ::core::option::Option<u64>,
+    /// Makes this the read of a conditional operation: the receiver first promises durably to reject the votes
+    /// of lower ballots.
+    #[prost(message, optional, tag = "5")]
+    pub ballot: ::core::option::Option<Ballot>,
+    /// The ID of a write whose receipt the receiver should look up. Older releases ignore this field.
+    #[prost(fixed64, optional, tag = "6")]
+    pub write_id: ::core::option::Option<u64>,
+}
+/// A coordinator's claim to order the conditional operations of a partition.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Ballot {
+    #[prost(uint32, tag = "1")]
+    pub round: u32,
+    /// Random. Distinguishes two coordinators that chose the same round.
+    #[prost(fixed64, tag = "2")]
+    pub owner: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadResponse {
@@ -337,6 +353,18 @@ pub struct ReadResponse {
     /// True if the node's state matches `known`. `state` is then absent.
     #[prost(bool, tag = "3")]
     pub same: bool,
+    /// Set if the ballot was rejected: the round that the node has promised instead. No other field is set.
+    #[prost(uint32, optional, tag = "4")]
+    pub promised_round: ::core::option::Option<u32>,
+    /// The encoded receipt of `write_id`. Empty if the node has none.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub receipt: ::prost::bytes::Bytes,
+    /// Set if the node has evicted receipts early: the age in milliseconds of the newest evicted receipt.
+    #[prost(uint64, optional, tag = "6")]
+    pub evicted_age_ms: ::core::option::Option<u64>,
+    /// True if `write_id` has been looked up before, so that another attempt may be in progress.
+    #[prost(bool, tag = "7")]
+    pub was_looked_up: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WriteRequest {
@@ -354,12 +382,60 @@ pub struct WriteRequest {
     /// it merges the write into its store.
     #[prost(string, tag = "5")]
     pub hint_for: ::prost::alloc::string::String,
+    /// The encoded receipt of a client's write that has an op ID. Older releases ignore this field.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub receipt: ::prost::bytes::Bytes,
+    /// Makes this write a vote for a conditional operation. The receiver rejects it if it has promised a higher
+    /// round, and otherwise syncs it.
+    #[prost(uint32, optional, tag = "7")]
+    pub round: ::core::option::Option<u32>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WriteResponse {
     /// True if the write is synced to disk.
     #[prost(bool, tag = "1")]
     pub durable: bool,
+    /// Set if the vote was rejected: the round that the node has promised.
+    #[prost(uint32, optional, tag = "2")]
+    pub promised_round: ::core::option::Option<u32>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InheritRequest {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// First and last key hash of the range.
+    #[prost(uint64, tag = "2")]
+    pub hash_first: u64,
+    #[prost(uint64, tag = "3")]
+    pub hash_last: u64,
+    /// The `next` of the previous response, or 0.
+    #[prost(uint64, tag = "4")]
+    pub position: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct InheritResponse {
+    /// The promises that overlap the range.
+    #[prost(message, repeated, tag = "1")]
+    pub promises: ::prost::alloc::vec::Vec<Promise>,
+    /// Encoded receipts, each preceded by the hash of its key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub receipts: ::prost::bytes::Bytes,
+    /// The position from which to request further receipts. Absent on the last page.
+    #[prost(uint64, optional, tag = "3")]
+    pub next: ::core::option::Option<u64>,
+    /// As in ReadResponse.
+    #[prost(uint64, optional, tag = "4")]
+    pub evicted_age_ms: ::core::option::Option<u64>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Promise {
+    /// First and last key hash of the partition.
+    #[prost(uint64, tag = "1")]
+    pub hash_first: u64,
+    #[prost(uint64, tag = "2")]
+    pub hash_last: u64,
+    #[prost(message, optional, tag = "3")]
+    pub ballot: ::core::option::Option<Ballot>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CoordinateRequest {
@@ -371,7 +447,7 @@ pub struct CoordinateRequest {
     /// As in ReplicaRequest.
     #[prost(string, tag = "6")]
     pub traceparent: ::prost::alloc::string::String,
-    #[prost(oneof = "coordinate_request::Request", tags = "3, 4, 5, 7, 8")]
+    #[prost(oneof = "coordinate_request::Request", tags = "3, 4, 5, 7, 8, 9, 10")]
     pub request: ::core::option::Option<coordinate_request::Request>,
 }
 /// Nested message and enum types in `CoordinateRequest`.
@@ -384,16 +460,20 @@ pub mod coordinate_request {
         Delete(super::super::super::v1::DeleteRequest),
         #[prost(message, tag = "5")]
         Update(super::super::super::v1::UpdateRequest),
-        /// Older releases decode the following two as an empty request, and reject it.
+        /// Releases that predate one of the following decode it as an empty request, and reject it.
         #[prost(message, tag = "7")]
         PutIf(super::super::super::v1::PutIfRequest),
         #[prost(message, tag = "8")]
         UpdateIf(super::super::super::v1::UpdateIfRequest),
+        #[prost(message, tag = "9")]
+        DeleteIf(super::super::super::v1::DeleteIfRequest),
+        #[prost(message, tag = "10")]
+        GetLinearizable(super::super::super::v1::GetRequest),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CoordinateResponse {
-    #[prost(oneof = "coordinate_response::Response", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "coordinate_response::Response", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub response: ::core::option::Option<coordinate_response::Response>,
 }
 /// Nested message and enum types in `CoordinateResponse`.
@@ -410,6 +490,10 @@ pub mod coordinate_response {
         PutIf(super::super::super::v1::PutIfResponse),
         #[prost(message, tag = "5")]
         UpdateIf(super::super::super::v1::UpdateIfResponse),
+        #[prost(message, tag = "6")]
+        DeleteIf(super::super::super::v1::DeleteIfResponse),
+        #[prost(message, tag = "7")]
+        GetLinearizable(super::super::super::v1::GetResponse),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1253,6 +1337,32 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("dynamo.peer.v1.Peer", "Page"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns this node's promises and recent write receipts for a hash range, to a member that is taking over
+        /// or recovering that range. Not implemented by older releases.
+        pub async fn inherit(
+            &mut self,
+            request: impl tonic::IntoRequest<super::InheritRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::InheritResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/dynamo.peer.v1.Peer/Inherit",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("dynamo.peer.v1.Peer", "Inherit"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Merges key states into the local store. Returns once all are synced to disk.
         pub async fn store(
             &mut self,
@@ -1440,6 +1550,12 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::PageRequest>,
         ) -> std::result::Result<tonic::Response<super::PageResponse>, tonic::Status>;
+        /// Returns this node's promises and recent write receipts for a hash range, to a member that is taking over
+        /// or recovering that range. Not implemented by older releases.
+        async fn inherit(
+            &self,
+            request: tonic::Request<super::InheritRequest>,
+        ) -> std::result::Result<tonic::Response<super::InheritResponse>, tonic::Status>;
         /// Merges key states into the local store. Returns once all are synced to disk.
         async fn store(
             &self,
@@ -1958,6 +2074,49 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PageSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/dynamo.peer.v1.Peer/Inherit" => {
+                    #[allow(non_camel_case_types)]
+                    struct InheritSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::InheritRequest>
+                    for InheritSvc<T> {
+                        type Response = super::InheritResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::InheritRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::inherit(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = InheritSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

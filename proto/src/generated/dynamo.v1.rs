@@ -227,6 +227,23 @@ pub struct PutRequest {
     /// passes the expiry that it read, so that the value keeps it. Nodes of older releases ignore this field.
     #[prost(uint64, tag = "13")]
     pub default_expires_at_ms: u64,
+    #[prost(message, optional, tag = "14")]
+    pub attempt: ::core::option::Option<Attempt>,
+}
+/// Whether a write repeats an earlier request with the same `op_id`. Send an empty message with the first
+/// attempt. Without the message, a node checks only its own record of recent writes, unless it has been down
+/// or disconnected in the last minute.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Attempt {
+    /// The milliseconds since the start of the earliest attempt that may have been applied, and at least 1 if
+    /// there is one. The coordinator then searches a majority of the key's primaries for that attempt. If their
+    /// records do not reach back that far, the write fails with UNAVAILABLE, OUTCOME_UNKNOWN.
+    #[prost(uint32, tag = "1")]
+    pub retry_age_ms: u32,
+    /// For callers that cannot tell whether there was an earlier attempt, such as a proxy. The coordinator
+    /// searches as for a retry, and applies the write if it finds none.
+    #[prost(bool, tag = "2")]
+    pub may_be_retry: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutResponse {
@@ -265,6 +282,8 @@ pub struct DeleteRequest {
     /// See GetRequest.
     #[prost(uint64, tag = "10")]
     pub bucket_version: u64,
+    #[prost(message, optional, tag = "11")]
+    pub attempt: ::core::option::Option<Attempt>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteResponse {
@@ -303,6 +322,11 @@ pub struct ResponseInfo {
     /// in later requests, so that no node applies an older policy.
     #[prost(uint64, tag = "8")]
     pub bucket_version: u64,
+    /// For a conditional put or delete, a number that is greater than that of every earlier conditional write of
+    /// the key, and less than 2^48. For a linearizable get or a failed condition, the number of the conditional
+    /// put that wrote the value. 0 in all other cases, and until the cluster's upgrade is finished.
+    #[prost(uint64, tag = "9")]
+    pub fencing_token: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EffectiveQuorum {
@@ -366,6 +390,8 @@ pub mod write_outcome {
         Partial = 2,
         /// Nothing was stored, so a retry is safe.
         NotApplied = 3,
+        /// This attempt stored nothing, but an earlier attempt with the same `op_id` may have been applied.
+        Unknown = 4,
     }
     impl State {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -378,6 +404,7 @@ pub mod write_outcome {
                 Self::Applied => "STATE_APPLIED",
                 Self::Partial => "STATE_PARTIAL",
                 Self::NotApplied => "STATE_NOT_APPLIED",
+                Self::Unknown => "STATE_UNKNOWN",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -387,6 +414,7 @@ pub mod write_outcome {
                 "STATE_APPLIED" => Some(Self::Applied),
                 "STATE_PARTIAL" => Some(Self::Partial),
                 "STATE_NOT_APPLIED" => Some(Self::NotApplied),
+                "STATE_UNKNOWN" => Some(Self::Unknown),
                 _ => None,
             }
         }
@@ -593,6 +621,8 @@ pub struct UpdateRequest {
     /// client libraries always set this field. Nodes of older releases ignore it.
     #[prost(bool, tag = "19")]
     pub keep_expiry: bool,
+    #[prost(message, optional, tag = "20")]
+    pub attempt: ::core::option::Option<Attempt>,
     #[prost(oneof = "update_request::Operation", tags = "3, 4, 5, 6, 7")]
     pub operation: ::core::option::Option<update_request::Operation>,
 }
@@ -706,6 +736,27 @@ pub mod update_if_response {
     pub enum Result {
         #[prost(message, tag = "1")]
         Written(super::UpdateResponse),
+        /// See PutIfResponse.
+        #[prost(message, tag = "2")]
+        There(super::GetResponse),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteIfRequest {
+    #[prost(message, optional, tag = "1")]
+    pub delete: ::core::option::Option<DeleteRequest>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DeleteIfResponse {
+    #[prost(oneof = "delete_if_response::Result", tags = "1, 2")]
+    pub result: ::core::option::Option<delete_if_response::Result>,
+}
+/// Nested message and enum types in `DeleteIfResponse`.
+pub mod delete_if_response {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Result {
+        #[prost(message, tag = "1")]
+        Written(super::DeleteResponse),
         /// See PutIfResponse.
         #[prost(message, tag = "2")]
         There(super::GetResponse),
@@ -1366,10 +1417,10 @@ pub mod key_value_client {
         /// key has no live value. With any other context it succeeds only if the value that was read is still live
         /// and unchanged.
         ///
-        /// The key's first reachable primary checks and writes in one step, and needs a majority of the primaries.
-        /// At most one of several concurrent calls succeeds, provided that the nodes agree on which of them are
-        /// reachable; do not use it for locks. A retry with the same op_id normally reports the first attempt's
-        /// success. A concurrent unconditional put or delete is never overwritten.
+        /// PutIf, UpdateIf, DeleteIf and GetLinearizable need a majority of the key's primaries, and are linearizable
+        /// for a key that is written only conditionally. Until the cluster's upgrade is finished, conditional writes
+        /// are best effort: two can succeed while a node restarts. A concurrent unconditional put or delete is never
+        /// overwritten.
         pub async fn put_if(
             &mut self,
             request: impl tonic::IntoRequest<super::PutIfRequest>,
@@ -1411,6 +1462,56 @@ pub mod key_value_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("dynamo.v1.KeyValue", "UpdateIf"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Conditional delete. Succeeds only if the value that was read is still live and unchanged. The context is
+        /// required, and `force` is not allowed.
+        pub async fn delete_if(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteIfRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteIfResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/dynamo.v1.KeyValue/DeleteIf",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("dynamo.v1.KeyValue", "DeleteIf"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Like Get, but ordered with the key's conditional writes: it returns the latest one that has taken effect,
+        /// and no later call returns an earlier one. `r` and `pr` are ignored. Fails with FAILED_PRECONDITION,
+        /// OLDER_RELEASE until the cluster's upgrade is finished.
+        pub async fn get_linearizable(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetRequest>,
+        ) -> std::result::Result<tonic::Response<super::GetResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/dynamo.v1.KeyValue/GetLinearizable",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("dynamo.v1.KeyValue", "GetLinearizable"));
             self.inner.unary(req, path, codec).await
         }
         /// Creates a bucket's policy if it has none, so that an application can create the buckets it needs. Never
@@ -1565,10 +1666,10 @@ pub mod key_value_server {
         /// key has no live value. With any other context it succeeds only if the value that was read is still live
         /// and unchanged.
         ///
-        /// The key's first reachable primary checks and writes in one step, and needs a majority of the primaries.
-        /// At most one of several concurrent calls succeeds, provided that the nodes agree on which of them are
-        /// reachable; do not use it for locks. A retry with the same op_id normally reports the first attempt's
-        /// success. A concurrent unconditional put or delete is never overwritten.
+        /// PutIf, UpdateIf, DeleteIf and GetLinearizable need a majority of the key's primaries, and are linearizable
+        /// for a key that is written only conditionally. Until the cluster's upgrade is finished, conditional writes
+        /// are best effort: two can succeed while a node restarts. A concurrent unconditional put or delete is never
+        /// overwritten.
         async fn put_if(
             &self,
             request: tonic::Request<super::PutIfRequest>,
@@ -1581,6 +1682,22 @@ pub mod key_value_server {
             tonic::Response<super::UpdateIfResponse>,
             tonic::Status,
         >;
+        /// Conditional delete. Succeeds only if the value that was read is still live and unchanged. The context is
+        /// required, and `force` is not allowed.
+        async fn delete_if(
+            &self,
+            request: tonic::Request<super::DeleteIfRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteIfResponse>,
+            tonic::Status,
+        >;
+        /// Like Get, but ordered with the key's conditional writes: it returns the latest one that has taken effect,
+        /// and no later call returns an earlier one. `r` and `pr` are ignored. Fails with FAILED_PRECONDITION,
+        /// OLDER_RELEASE until the cluster's upgrade is finished.
+        async fn get_linearizable(
+            &self,
+            request: tonic::Request<super::GetRequest>,
+        ) -> std::result::Result<tonic::Response<super::GetResponse>, tonic::Status>;
         /// Creates a bucket's policy if it has none, so that an application can create the buckets it needs. Never
         /// changes a bucket that has a policy or keys: if its conflict rule differs, the call fails with
         /// FAILED_PRECONDITION, OTHER_POLICY. A different TTL is not an error; the response reports the TTL in
@@ -2196,6 +2313,92 @@ pub mod key_value_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = UpdateIfSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/dynamo.v1.KeyValue/DeleteIf" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeleteIfSvc<T: KeyValue>(pub Arc<T>);
+                    impl<T: KeyValue> tonic::server::UnaryService<super::DeleteIfRequest>
+                    for DeleteIfSvc<T> {
+                        type Response = super::DeleteIfResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DeleteIfRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as KeyValue>::delete_if(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeleteIfSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/dynamo.v1.KeyValue/GetLinearizable" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetLinearizableSvc<T: KeyValue>(pub Arc<T>);
+                    impl<T: KeyValue> tonic::server::UnaryService<super::GetRequest>
+                    for GetLinearizableSvc<T> {
+                        type Response = super::GetResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as KeyValue>::get_linearizable(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetLinearizableSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -12,7 +12,8 @@ use dynamo_clock as clock;
 use dynamo_core::{
     is_mutant,
     replica::{self, CoordinatedWrite},
-    version::{Dot, KeyState, Sibling},
+    retry,
+    version::{KeyState, Receipt, WriteId},
 };
 
 use super::{
@@ -26,6 +27,10 @@ use super::{
     reclaim::Reclaimer,
 };
 use crate::{CacheLookup, KeySpace, Store, StoreError, keys::StorageKey, memory::Simulation, records};
+
+mod admission;
+
+mod retries;
 
 pub(super) struct Committer {
     store: Arc<dyn Store>,
@@ -174,7 +179,8 @@ impl Committer {
     ) -> Result<Duration, StoreError> {
         let mut group = Group::default();
         self.prepare_all(operations, &mut group)?;
-        let has_writes = !self.pending.insert(group.into_ready()).batch.is_empty();
+        let ready = self.seal(group);
+        let has_writes = !self.pending.insert(ready).batch.is_empty();
         let simulation = self.store.simulation().filter(|_| has_writes);
         Ok(simulation.map_or(Duration::ZERO, Simulation::write_time))
     }
@@ -191,7 +197,7 @@ impl Committer {
         if group.operations == 0 {
             return Ok(());
         }
-        self.complete(group.into_ready())
+        self.complete(self.seal(group))
     }
 
     /// Commits the group that was prepared earlier but not yet written, if any.
@@ -274,7 +280,7 @@ impl Committer {
             return Ok(TaskOutcome::HandOver(operations));
         }
         self.prepare_all(operations, &mut group)?;
-        let ready = group.into_ready();
+        let ready = self.seal(group);
         if ready.batch.is_empty() {
             return self.notify_waiters(ready, Ok(())).map(|()| TaskOutcome::Done);
         }
@@ -328,6 +334,7 @@ impl Committer {
             WriterOperation::Coordinate {
                 storage_key: key,
                 intent,
+                write_id,
                 stage,
                 sync,
                 prepared,
@@ -336,7 +343,7 @@ impl Committer {
                     |committer: &Self, group: &mut Group| committer.classify_write(&key, &intent, group);
                 let preparation = self
                     .admit(bytes, group, need)
-                    .and_then(|()| self.coordinate(&key, intent, stage, group));
+                    .and_then(|()| self.coordinate(&key, intent, write_id, stage, group));
                 let sync = sync || matches!(self.options.durability, Durability::OneOfN(_));
                 group.sync |= sync && matches!(preparation, Ok(Coordination::Applied(..)));
                 // The write proceeds even if the request was cancelled.
@@ -345,6 +352,7 @@ impl Committer {
             WriterOperation::Merge {
                 storage_key: key,
                 delta,
+                source,
                 sync,
                 done,
             } => {
@@ -352,7 +360,8 @@ impl Committer {
                     |committer: &Self, group: &mut Group| committer.classify_merge(&key, &delta, group);
                 let merged = self
                     .admit(bytes, group, need)
-                    .and_then(|()| self.merge(&key, &delta, group));
+                    .and_then(|()| self.merge(&key, &delta, group))
+                    .inspect(|()| self.log_merge(&key, &delta, source));
                 group.finish(merged, sync, done);
             }
             WriterOperation::Swap { swaps, sync, swapped } => {
@@ -395,96 +404,17 @@ impl Committer {
         Ok(())
     }
 
-    /// Checks that the disk and the observer's size limit allow `bytes` more. `need` classifies the write,
-    /// and is called only if the disk is nearly full.
-    fn admit(
-        &mut self,
-        bytes: u64,
-        group: &mut Group,
-        need: impl FnOnce(&Self, &mut Group) -> Result<SpaceNeed, WriteError>,
-    ) -> Result<(), WriteError> {
-        if self.disk_space.check(&*self.store).is_err() {
-            self.request_compaction();
-            let need = need(self, group)?;
-            self.disk_space.admit(need).inspect_err(|_| {
-                self.shared.counters.disk_full.fetch_add(1, Relaxed);
-            })?;
-        }
-        let counters = &self.shared.counters;
-        let growth = group.growth + bytes;
-        if self
-            .observer
-            .as_ref()
-            .is_some_and(|observer| !observer.can_grow_by(growth))
-        {
-            counters.size_limit_reached.fetch_add(1, Relaxed);
-            return Err(WriteError::SizeLimitReached);
-        }
-        group.growth = growth;
-        Ok(())
-    }
-
-    /// Classifies a client's write for a nearly full disk. A delete is a `Removal` if it covers a local
-    /// value, and a `Tombstone` if it may only cover values on other replicas. A delete that covers nothing
-    /// is useless and counts as `Data`.
-    fn classify_write(
-        &self,
-        key: &StorageKey,
-        intent: &WriteIntent,
-        group: &mut Group,
-    ) -> Result<SpaceNeed, WriteError> {
-        let (update, covers_all) = match intent {
-            WriteIntent::Siblings(update) => (update, false),
-            WriteIntent::Lww { update, .. } => (update, true),
-            WriteIntent::Typed { .. } => return Ok(SpaceNeed::Data),
-        };
-        if !update.is_delete() {
-            return Ok(SpaceNeed::Data);
-        }
-        let state = self.record(key, group)?.state.as_ref();
-        let mut siblings = state.into_iter().flat_map(KeyState::siblings);
-        let removes = siblings
-            .any(|(dot, sibling)| sibling.value().is_some() && (covers_all || update.context.contains(dot)));
-        Ok(if removes {
-            SpaceNeed::Removal
-        } else if update.context.is_empty() {
-            SpaceNeed::Data
-        } else {
-            SpaceNeed::Tombstone
-        })
-    }
-
-    /// Classifies a peer's state for a nearly full disk: it may add values, delete local values, or do
-    /// neither.
-    fn classify_merge(
-        &self,
-        key: &StorageKey,
-        delta: &KeyState,
-        group: &mut Group,
-    ) -> Result<SpaceNeed, WriteError> {
-        let before = self.record(key, group)?.state.clone().unwrap_or_default();
-        let is_new_value =
-            |(dot, sibling): (&Dot, &Sibling)| sibling.value().is_some() && !before.seen().contains(dot);
-        if delta.siblings().iter().any(is_new_value) {
-            return Ok(SpaceNeed::Data);
-        }
-        let values = |state: &KeyState| state.siblings().values().filter_map(Sibling::value).count();
-        let count = values(&before);
-        let merged = replica::merge(Some(before), delta);
-        Ok(if !merged.changed || values(&merged.state) < count {
-            SpaceNeed::Removal
-        } else {
-            SpaceNeed::Tombstone
-        })
-    }
-
     fn coordinate(
         &self,
         key: &StorageKey,
         intent: WriteIntent,
+        write_id: Option<WriteId>,
         stage: UpdateStage,
         group: &mut Group,
     ) -> Preparation {
+        if let Some(replay) = self.replay(key, write_id, group)? {
+            return Ok(replay);
+        }
         let record = self.record(key, group)?;
         read_epoch(key, record, |space| self.store.get(space, key.as_bytes()))
             .map_err(|error| self.on_read_error(error))?;
@@ -550,6 +480,7 @@ impl Committer {
             None => self.count_unchanged(),
         }
         self.notify_applied(record.state.as_ref());
+        self.log(key, write_id.map(|id| Receipt { id, dot: Some(dot) }).as_slice());
         Ok(Coordination::Applied(
             AssignedDot { dot, delta, replayed },
             group.add_waiter(),
@@ -569,7 +500,13 @@ impl Committer {
             record.set(Some(all));
             return Ok(());
         }
-        let merged = replica::merge(record.state.take(), delta);
+        if record.state.is_none() && *delta == KeyState::new() {
+            // The replay of a write whose record has been garbage-collected.
+            return Ok(());
+        }
+        let late = self.late_attempts(key, record.state.as_ref(), delta);
+        let mut merged = replica::merge(record.state.take(), delta);
+        retry::supersede_late_attempts(&mut merged.state, late);
         record.state = Some(merged.state);
         record.changed |= merged.changed;
         record.mark = None;

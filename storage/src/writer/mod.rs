@@ -31,23 +31,26 @@ use std::{
 
 use dynamo_core::{
     replica::{Minter, SiblingCaps},
-    version::{Dot, KeyState},
+    version::{Dot, KeyState, Receipt, WriteId},
 };
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     runtime::Handle,
     sync::{Notify, oneshot},
 };
 
 use super::{Batch, KeySpace, Store, StoreError, keys::StorageKey};
-use crate::metadata::Renewal;
+use crate::{metadata::Renewal, receipts::ReceiptLog};
 use committer::Committer;
+use counters::AtomicCounters;
 use executor::{CommitterSlot, InlineWriter, WriterTask};
 use offload::{Offloader, UpdateStage};
-use operation::{AssignedDot, CommitReceiver, Coordination, PendingReply, Preparation, WriterOperation};
+use operation::{AssignedDot, CommitReceiver, Coordination, Preparation, WriterOperation};
 use queue::WriterQueue;
 
 mod committer;
+
+mod counters;
 
 mod error;
 
@@ -69,12 +72,13 @@ mod disk_space;
 
 mod executor;
 
+pub use counters::WriterCounters;
 pub use disk_space::free_bytes_min;
 pub use disk_space::has_free_space;
 pub use error::{Rejection, WriteError};
 pub use minter::SharedMinter;
 pub use observer::{ChangeObserver, PreviousRecord, RecordChange};
-pub use operation::{Swap, SwapCondition, WriteIntent};
+pub use operation::{MergeSource, PendingReply, Swap, SwapCondition, WriteIntent};
 pub use queue::{GROUP_BYTES_MAX, GROUP_OPERATIONS_MAX, QUEUE_BYTES_MAX, QUEUE_OPERATIONS_MAX};
 
 /// How long an expensive CRDT update waits by default for earlier updates of the same key.
@@ -121,6 +125,8 @@ pub struct PreparedWrite {
     pub delta: KeyState,
     /// True if the record already contains this operation, so nothing new is stored.
     pub replayed: bool,
+    /// The receipt for the other replicas to log. `None` if the write has no op ID.
+    pub receipt: Option<Receipt>,
     reply: PendingReply,
 }
 
@@ -135,31 +141,6 @@ pub struct Committed {
 #[derive(Debug)]
 pub struct FailureSignal {
     failed: oneshot::Receiver<StoreError>,
-}
-
-/// A writer's statistics since it was started.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct WriterCounters {
-    /// The number of group commits. The mean number of operations in one is `operations / groups`.
-    pub groups: u64,
-    /// The number of operations that the writer has committed.
-    pub operations: u64,
-    /// Bytes of keys and values written.
-    pub bytes: u64,
-    /// Syncs of the write-ahead log.
-    pub syncs: u64,
-    /// Operations that changed nothing: retried writes, and merges of known states.
-    pub unchanged: u64,
-    /// Operations that failed because their record could not be read.
-    pub read_errors: u64,
-    /// Operations rejected because the disk was nearly full.
-    pub disk_full: u64,
-    /// Operations rejected because the store's size limit was reached.
-    pub size_limit_reached: u64,
-    /// Damaged records that were replaced.
-    pub repaired: u64,
-    /// The number of operations that are currently waiting in the writer's queue.
-    pub queued: u64,
 }
 
 impl Writer {
@@ -200,6 +181,7 @@ impl Writer {
             queue: WriterQueue::new(runtime.is_some()),
             counters: AtomicCounters::default(),
             synced_sequence: AtomicU64::default(),
+            receipts: Mutex::default(),
             failed: Mutex::new(Some(failed_sender)),
         });
         let committer = Committer::new(store, minter.clone(), options, observer, Arc::clone(&shared));
@@ -261,10 +243,10 @@ impl Writer {
         wait: Duration,
     ) -> Result<PreparedWrite, WriteError> {
         let (storage_key, mut intent, mut stage) = (storage_key.into(), intent.into(), UpdateStage::New);
-        let (mut permit, mut deadline) = (None, None);
+        let (mut permit, mut deadline, write_id) = (None, None, intent.write_id());
         loop {
             (intent, stage) = match self
-                .submit_write(storage_key.clone(), intent, stage, sync)
+                .submit_write(storage_key.clone(), intent, write_id, stage, sync)
                 .await?
             {
                 Coordination::Applied(AssignedDot { dot, delta, replayed }, committed) => {
@@ -273,6 +255,7 @@ impl Writer {
                         dot,
                         delta,
                         replayed,
+                        receipt: write_id.map(|id| Receipt { id, dot: Some(dot) }),
                         reply,
                     });
                 }
@@ -307,6 +290,7 @@ impl Writer {
         &self,
         storage_key: StorageKey,
         intent: WriteIntent,
+        write_id: Option<WriteId>,
         stage: UpdateStage,
         sync: bool,
     ) -> Preparation {
@@ -314,6 +298,7 @@ impl Writer {
         self.push(WriterOperation::Coordinate {
             storage_key,
             intent,
+            write_id,
             stage,
             sync,
             prepared,
@@ -333,14 +318,38 @@ impl Writer {
         delta: KeyState,
         sync: bool,
     ) -> Result<Committed, WriteError> {
+        self.submit_merge(storage_key, delta, MergeSource::Other, sync)?
+            .wait()
+            .await
+    }
+
+    /// Like [`Writer::merge`], and also logs the receipts that `source` implies. The merge is in the queue
+    /// when this returns, so a caller can order it against other operations with a lock.
+    ///
+    /// # Errors
+    /// See [`WriteError`].
+    pub fn submit_merge(
+        &self,
+        storage_key: impl Into<StorageKey>,
+        delta: KeyState,
+        source: MergeSource,
+        sync: bool,
+    ) -> Result<PendingReply, WriteError> {
         let (done, reply) = oneshot::channel();
         self.push(WriterOperation::Merge {
             storage_key: storage_key.into(),
             delta,
+            source,
             sync,
             done,
         })?;
-        self.pending_reply(reply).wait().await
+        Ok(self.pending_reply(reply))
+    }
+
+    /// Locks the receipts of this writer's recent writes, which blocks the writer. No receipts are kept until
+    /// the caller assigns a [loaded](ReceiptLog::load) log.
+    pub fn receipts(&self) -> MutexGuard<'_, ReceiptLog> {
+        self.handle.shared.receipts.lock()
     }
 
     /// Compare-and-swap: applies `swap` if the record still matches `expected`. Returns `None` and writes
@@ -432,7 +441,15 @@ impl Writer {
     /// # Errors
     /// Fails if the batch changes another key space. See also [`WriteError`].
     pub async fn write_meta(&self, batch: Batch, sync: bool) -> Result<Committed, WriteError> {
-        self.submit_meta(batch, sync, None).await
+        self.submit_meta(batch, sync)?.wait().await
+    }
+
+    /// Like [`Writer::write_meta`], but the batch is in the queue when this returns.
+    ///
+    /// # Errors
+    /// As [`Writer::write_meta`].
+    pub fn submit_meta(&self, batch: Batch, sync: bool) -> Result<PendingReply, WriteError> {
+        self.push_meta(batch, sync, None)
     }
 
     /// Switches to a new incarnation: persists it, and uses its epochs for every write submitted later.
@@ -441,7 +458,8 @@ impl Writer {
     /// # Errors
     /// See [`WriteError`].
     pub async fn renew(&self, renewal: &Renewal) -> Result<(), WriteError> {
-        self.submit_meta(renewal.batch(), true, Some(renewal.minter()))
+        self.push_meta(renewal.batch(), true, Some(renewal.minter()))?
+            .wait()
             .await
             .map(drop)
     }
@@ -483,18 +501,7 @@ impl Writer {
     /// Returns the statistics since the writer was started.
     pub fn counters(&self) -> WriterCounters {
         let WriterShared { queue, counters, .. } = &*self.handle.shared;
-        WriterCounters {
-            groups: counters.groups.load(Relaxed),
-            operations: counters.operations.load(Relaxed),
-            bytes: counters.bytes.load(Relaxed),
-            syncs: counters.syncs.load(Relaxed),
-            unchanged: counters.unchanged.load(Relaxed),
-            read_errors: counters.read_errors.load(Relaxed),
-            disk_full: counters.disk_full.load(Relaxed),
-            size_limit_reached: counters.size_limit_reached.load(Relaxed),
-            repaired: counters.repaired.load(Relaxed),
-            queued: queue.length() as u64,
-        }
+        counters.snapshot(queue.length() as u64)
     }
 
     async fn repair(
@@ -511,12 +518,12 @@ impl Writer {
         self.pending_reply(reply).wait().await
     }
 
-    async fn submit_meta(
+    fn push_meta(
         &self,
         batch: Batch,
         sync: bool,
         minter: Option<Minter>,
-    ) -> Result<Committed, WriteError> {
+    ) -> Result<PendingReply, WriteError> {
         if let Some(change) = batch
             .changes()
             .iter()
@@ -531,7 +538,7 @@ impl Writer {
             minter,
             done,
         })?;
-        self.pending_reply(reply).wait().await
+        Ok(self.pending_reply(reply))
     }
 
     fn push(&self, operation: WriterOperation) -> Result<(), WriteError> {
@@ -626,6 +633,7 @@ struct WriterShared {
     queue: WriterQueue,
     counters: AtomicCounters,
     synced_sequence: AtomicU64,
+    receipts: Mutex<ReceiptLog>,
     failed: Mutex<Option<oneshot::Sender<StoreError>>>,
 }
 
@@ -637,19 +645,6 @@ impl WriterShared {
             let _ = failed.send(error);
         }
     }
-}
-
-#[derive(Default)]
-struct AtomicCounters {
-    groups: AtomicU64,
-    operations: AtomicU64,
-    bytes: AtomicU64,
-    syncs: AtomicU64,
-    unchanged: AtomicU64,
-    read_errors: AtomicU64,
-    disk_full: AtomicU64,
-    size_limit_reached: AtomicU64,
-    repaired: AtomicU64,
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use dynamo_core::{
     crdt::{self, DataType, TypedUpdate},
     replica::{self, CoordinatedWrite, EpochEntry, Minter, SiblingCaps, Update},
-    version::{Content, Dot, KeyState},
+    version::{Content, Dot, KeyState, Receipt, WriteId},
 };
 use tokio::sync::oneshot;
 
@@ -59,6 +59,23 @@ pub enum WriteIntent {
     },
 }
 
+/// The origin of a state that is merged, which determines the receipts to log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MergeSource {
+    /// A client's write that has an op ID.
+    Write(Receipt),
+    /// A proposal of a conditional operation. Its head carries confirmed receipts.
+    Vote,
+    /// A repair, or a write without an op ID.
+    Other,
+}
+
+impl From<Option<Receipt>> for MergeSource {
+    fn from(receipt: Option<Receipt>) -> Self {
+        receipt.map_or(Self::Other, Self::Write)
+    }
+}
+
 impl From<Update> for WriteIntent {
     fn from(update: Update) -> Self {
         Self::Siblings(update)
@@ -89,6 +106,16 @@ impl WriteIntent {
         }
     }
 
+    /// Returns the ID that identifies the write's retries, or `None` if the write has no op ID.
+    pub(super) fn write_id(&self) -> Option<WriteId> {
+        Some(match self {
+            Self::Siblings(update) | Self::Lww { update, .. } => {
+                WriteId::of_content(&update.op_id?, &update.content, update.expires_at_ms)
+            }
+            Self::Typed { update, .. } => WriteId::of_update(&update.op_id?),
+        })
+    }
+
     /// Returns the payload size in bytes, for queue accounting.
     fn bytes(&self) -> usize {
         match self {
@@ -105,6 +132,7 @@ pub(super) enum WriterOperation {
     Coordinate {
         storage_key: StorageKey,
         intent: WriteIntent,
+        write_id: Option<WriteId>,
         stage: UpdateStage,
         sync: bool,
         prepared: oneshot::Sender<Preparation>,
@@ -112,6 +140,7 @@ pub(super) enum WriterOperation {
     Merge {
         storage_key: StorageKey,
         delta: KeyState,
+        source: MergeSource,
         sync: bool,
         done: CommitSender,
     },
@@ -200,13 +229,17 @@ impl WriterOperation {
 }
 
 /// A pending commit result. The writer drops the sender if it fails.
-pub(super) struct PendingReply {
+pub struct PendingReply {
     pub(super) committed: CommitReceiver,
     pub(super) shared: Arc<WriterShared>,
 }
 
 impl PendingReply {
-    pub(super) async fn wait(self) -> Result<Committed, WriteError> {
+    /// Waits until the operation is committed.
+    ///
+    /// # Errors
+    /// See [`WriteError`].
+    pub async fn wait(self) -> Result<Committed, WriteError> {
         self.committed
             .await
             .unwrap_or_else(|_| Err(self.shared.queue.closed_error()))

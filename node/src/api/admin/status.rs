@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use dynamo_clock as clock;
-use dynamo_core::{availability::PartitionSet, types::MemberId};
+use dynamo_core::{availability::PartitionSet, formats::FORMATS, types::MemberId};
 use dynamo_proto::admin::{
     Availability, Comparisons, DataStatus, LastCompared, Pulls, StatusResponse, UnreachedMember,
     status_response::State,
@@ -99,6 +99,7 @@ pub(crate) fn local(api: &Api) -> StatusResponse {
         security: api.security.status(),
         data: Some(data_status(&api.replica, rings.as_deref())),
         requests: Some(api.metrics.requests.totals()),
+        upgrade_unfinished: rings.is_some() && !membership.formats().can_write(FORMATS),
         ..StatusResponse::default()
     };
     if let Some(me) = me {

@@ -10,10 +10,10 @@ use dynamo_core::{
 use dynamo_proto::peer::{
     ChangesRequest, ChangesResponse, CompareRequest, CompareResponse, CoordinateRequest, CoordinateResponse,
     CountRequest, CountResponse, FetchRequest, FetchResponse, GossipRequest, GossipResponse,
-    HandshakeRequest, HandshakeResponse, Header, LocateRequest, LocateResponse, LossAccepted, PageRequest,
-    PageResponse, ReapRequest, ReapResponse, ScanRequest, ScanResponse, SeeRequest, SeeResponse,
-    StoreRequest, StoreResponse, TreeHashesRequest, TreeHashesResponse, TreeKeysRequest, TreeKeysResponse,
-    peer_server::Peer,
+    HandshakeRequest, HandshakeResponse, Header, InheritRequest, InheritResponse, LocateRequest,
+    LocateResponse, LossAccepted, PageRequest, PageResponse, ReapRequest, ReapResponse, ScanRequest,
+    ScanResponse, SeeRequest, SeeResponse, StoreRequest, StoreResponse, TreeHashesRequest,
+    TreeHashesResponse, TreeKeysRequest, TreeKeysResponse, peer_server::Peer,
 };
 use tonic::{Request, Response, Status};
 
@@ -199,6 +199,12 @@ impl Peer for PeerService {
         let header = request.header.take();
         self.serve_data(header.as_ref(), self.api.replica.scan_local(request))
             .await
+    }
+
+    async fn inherit(&self, request: Request<InheritRequest>) -> Result<Response<InheritResponse>, Status> {
+        let request = request.into_inner();
+        let response = async { Ok(self.api.replica.export_promises(&request)) };
+        self.serve_data(request.header.as_ref(), response).await
     }
 
     async fn count(&self, request: Request<CountRequest>) -> Result<Response<CountResponse>, Status> {

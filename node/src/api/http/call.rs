@@ -13,8 +13,7 @@ use dynamo_core::{
     version::{Context, Seen},
 };
 use dynamo_proto::v1::{
-    self, ensure_bucket_request, field_update, key_value_server::KeyValue as _, put_if_response,
-    update_if_response, update_request::Operation,
+    self, ensure_bucket_request, field_update, key_value_server::KeyValue as _, update_request::Operation,
 };
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tonic::{
@@ -52,14 +51,12 @@ use crate::{
     security::Requester,
 };
 
-/// The maximum number of attempts for a write with `If-Match: *` that races with other writes.
-const WILDCARD_ATTEMPTS_MAX: usize = 8;
 /// The size above which the context in a write's response is shortened. A response carries the context twice,
 /// in base64, and nginx by default accepts only 4 KiB of response headers.
 const REPLY_CONTEXT_BYTES_MAX: usize = 1024;
 
 pub(super) struct Call<'a> {
-    api: &'a Arc<Api>,
+    pub(super) api: &'a Arc<Api>,
     pub(super) kv: KvService,
     pub(super) head: &'a Parts,
     pub(super) parsed: ParsedRequest,
@@ -131,12 +128,19 @@ impl<'a> Call<'a> {
             pr: self.parsed.replicas("pr")?,
             ..self.get_request(key.clone())
         };
-        let as_json = self.parsed.flag("json")?;
+        let (as_json, is_linearizable) = (self.parsed.flag("json")?, self.parsed.flag("linearizable")?);
         self.parsed.finish()?;
         let if_match = etag::parse_list(&self.head.headers, "if-match")?;
         // Ignoring a malformed `If-None-Match` is safe: the client receives the whole value.
         let if_none_match = etag::parse_list(&self.head.headers, "if-none-match").unwrap_or(None);
-        let current = self.kv.get(self.request(request)).await?.into_inner();
+        let current = if is_linearizable {
+            self.kv
+                .get_linearizable(self.request(request))
+                .await?
+                .into_inner()
+        } else {
+            self.kv.get(self.request(request)).await?.into_inner()
+        };
         // Preconditions apply only if the status would otherwise be 2xx (RFC 9110, section 13.2.1).
         let values = response::value_count(&current);
         if values == 1 || (values > 1 && as_json) {
@@ -367,7 +371,7 @@ impl<'a> Call<'a> {
                     keep_expiry(&mut write, &current);
                 }
                 let mut response = self.send(write, current.context).await?;
-                response::report_fallbacks(&mut response, current.info.as_ref());
+                response::add_info_headers(&mut response, current.info.as_ref());
                 Ok(response)
             }
             (Some(context), None, None) => {
@@ -377,7 +381,7 @@ impl<'a> Call<'a> {
                 self.send(write, context).await
             }
             (None, None, Some(EntityTags::Any)) if !matches!(write, ClientWrite::Delete(_)) => {
-                self.send_if(write, Bytes::new()).await
+                self.create(write).await
             }
             (None, Some(tags), None) => self.write_if_match(key, write, &tags, keeps_ttl).await,
             _ => {
@@ -396,63 +400,7 @@ impl<'a> Call<'a> {
         Ok(read::serve(&self.api.coordinator, self.get_request(key), deadline).await?)
     }
 
-    /// Serves a write with `If-Match`. Reads first, because the condition never holds for a key without a
-    /// value, and because `*` and lists must be resolved to single contexts.
-    async fn write_if_match(
-        &self,
-        key: Bytes,
-        mut write: ClientWrite,
-        tags: &EntityTags,
-        keeps_ttl: bool,
-    ) -> Result<HttpResponse, HttpError> {
-        let mut retries = 1..WILDCARD_ATTEMPTS_MAX;
-        loop {
-            let current = self
-                .kv
-                .get(self.request(self.get_request(key.clone())))
-                .await?
-                .into_inner();
-            let is_delete = matches!(write, ClientWrite::Delete(_));
-            if response::value_count(&current) == 0 || (is_delete && !self.matches(tags, &current)) {
-                return Ok(response::write_precondition_failed(&current));
-            }
-            if is_delete {
-                // Not atomic with the check: the delete removes the versions that were just read.
-                return self.send(write, current.context).await;
-            }
-            if keeps_ttl {
-                keep_expiry(&mut write, &current);
-            }
-            let mut last_failure = None;
-            for context in self.candidates(tags, &current) {
-                let response = self.send_if(write.clone(), context).await?;
-                if response.status().is_success() {
-                    return Ok(response);
-                }
-                last_failure = Some(response);
-            }
-            if *tags != EntityTags::Any || retries.next().is_none() {
-                return Ok(last_failure.unwrap_or_else(|| response::write_precondition_failed(&current)));
-            }
-        }
-    }
-
-    /// Returns the `If-Match` contexts to try a conditional write with, those that cover `current` first. The
-    /// others can still succeed: the write may be a retry, or the tag may come from a blind write.
-    fn candidates(&self, tags: &EntityTags, current: &v1::GetResponse) -> Vec<Bytes> {
-        let EntityTags::Contexts(contexts) = tags else {
-            return vec![current.context.clone()];
-        };
-        // An empty context would turn the write into a create.
-        let valid = contexts
-            .iter()
-            .filter(|context| self.decode_context(context).is_some());
-        let mut candidates: Vec<Bytes> = valid.cloned().collect();
-        candidates.sort_by_cached_key(|context| !self.covers(context, current));
-        candidates
-    }
-
-    async fn send(&self, write: ClientWrite, context: Bytes) -> Result<HttpResponse, HttpError> {
+    pub(super) async fn send(&self, write: ClientWrite, context: Bytes) -> Result<HttpResponse, HttpError> {
         let request_context = context.clone();
         let response = match write {
             ClientWrite::Put(put) => {
@@ -483,55 +431,12 @@ impl<'a> Call<'a> {
         response.map_err(HttpError::from_write_status)
     }
 
-    async fn send_if(&self, write: ClientWrite, context: Bytes) -> Result<HttpResponse, HttpError> {
-        let request_context = context.clone();
-        let response = match write {
-            ClientWrite::Put(put) => {
-                let put = Some(v1::PutRequest { context, ..put });
-                let result = self.kv.put_if(self.request(v1::PutIfRequest { put })).await;
-                result
-                    .map_err(HttpError::from_write_status)?
-                    .into_inner()
-                    .result
-                    .map(|result| match result {
-                        put_if_response::Result::Written(put) => {
-                            self.write_response(&request_context, &put.context, put.info.as_ref())
-                        }
-                        put_if_response::Result::There(current) => {
-                            response::write_precondition_failed(&current)
-                        }
-                    })
-            }
-            ClientWrite::Update(update) => {
-                let update = Some(v1::UpdateRequest { context, ..update });
-                let result = self
-                    .kv
-                    .update_if(self.request(v1::UpdateIfRequest { update }))
-                    .await;
-                result
-                    .map_err(HttpError::from_write_status)?
-                    .into_inner()
-                    .result
-                    .map(|result| match result {
-                        update_if_response::Result::Written(update) => {
-                            self.update_response(&request_context, &update)
-                        }
-                        update_if_response::Result::There(current) => {
-                            response::write_precondition_failed(&current)
-                        }
-                    })
-            }
-            ClientWrite::Delete(_) => None,
-        };
-        response.ok_or_else(|| Failure::invalid("this write cannot have a condition").into())
-    }
-
     /// Builds the response to a plain PUT or DELETE.
     ///
     /// The context of a reply is the request's context plus the new version. It grows with every write if
     /// clients take turns and never read. An oversized context is therefore reduced to the new version, which
     /// already supersedes the rest.
-    fn write_response(
+    pub(super) fn write_response(
         &self,
         request_context: &Bytes,
         reply_context: &Bytes,
@@ -550,7 +455,7 @@ impl<'a> Call<'a> {
         }
         let mut response = response::empty(StatusCode::NO_CONTENT);
         response::set_context(&mut response, &context, self.head.method != Method::DELETE);
-        response::report_fallbacks(&mut response, info);
+        response::add_info_headers(&mut response, info);
         response
     }
 
@@ -558,13 +463,17 @@ impl<'a> Call<'a> {
     ///
     /// If the update was applied on top of versions that the request's context does not cover, the reply
     /// repeats that context. It does not identify the new value, so it is not sent as an `ETag`.
-    fn update_response(&self, request_context: &Bytes, reply: &v1::UpdateResponse) -> HttpResponse {
+    pub(super) fn update_response(
+        &self,
+        request_context: &Bytes,
+        reply: &v1::UpdateResponse,
+    ) -> HttpResponse {
         let value = reply.typed.as_ref();
         let mut response =
             value.map_or_else(|| response::empty(StatusCode::NO_CONTENT), response::from_typed);
         let is_etag = self.added_versions(request_context, &reply.context).is_some();
         response::set_context(&mut response, &reply.context, is_etag);
-        response::report_fallbacks(&mut response, reply.info.as_ref());
+        response::add_info_headers(&mut response, reply.info.as_ref());
         response
     }
 
@@ -581,12 +490,18 @@ impl<'a> Call<'a> {
         let (bucket, op_id) = (self.parsed.bucket.clone(), parse::op_id(&self.head.headers));
         let [w, pw, dw, zones] = ["w", "pw", "dw", "zones"].map(|name| self.parsed.replicas(name));
         let (w, pw, dw, zones) = (w?, pw?, dw?, zones?);
+        // HTTP callers do not mark their retries.
+        let attempt = (!op_id.is_empty()).then_some(v1::Attempt {
+            retry_age_ms: 0,
+            may_be_retry: true,
+        });
         Ok(match change {
             WriteOperation::Put(value) => ClientWrite::Put(v1::PutRequest {
                 bucket,
                 key,
                 value,
                 op_id,
+                attempt,
                 w,
                 pw,
                 dw,
@@ -598,6 +513,7 @@ impl<'a> Call<'a> {
                 bucket,
                 key,
                 op_id,
+                attempt,
                 w,
                 pw,
                 dw,
@@ -612,6 +528,7 @@ impl<'a> Call<'a> {
                 bucket,
                 key,
                 op_id,
+                attempt,
                 w,
                 pw,
                 dw,
@@ -640,7 +557,7 @@ impl<'a> Call<'a> {
     }
 
     /// Returns true if an ETag in `tags` identifies the key's `current` state, which must have a value.
-    fn matches(&self, tags: &EntityTags, current: &v1::GetResponse) -> bool {
+    pub(super) fn matches(&self, tags: &EntityTags, current: &v1::GetResponse) -> bool {
         match tags {
             EntityTags::Any => true,
             EntityTags::Contexts(contexts) => contexts.iter().any(|context| self.covers(context, current)),
@@ -649,7 +566,7 @@ impl<'a> Call<'a> {
 
     /// Returns true if `context` covers every version of `current`. The contexts of a write and of the
     /// next read may differ, so their bytes cannot be compared.
-    fn covers(&self, context: &Bytes, current: &v1::GetResponse) -> bool {
+    pub(super) fn covers(&self, context: &Bytes, current: &v1::GetResponse) -> bool {
         let both = self
             .decode_context(context)
             .zip(self.decode_context(&current.context));
@@ -657,7 +574,7 @@ impl<'a> Call<'a> {
     }
 
     /// Decodes a context. Returns `None` if it is empty, damaged, or belongs to another key or cluster.
-    fn decode_context(&self, context: &Bytes) -> Option<Seen> {
+    pub(super) fn decode_context(&self, context: &Bytes) -> Option<Seen> {
         let (cluster_id, hash) = self.context_scope()?;
         convert::context(context, cluster_id, hash)
             .ok()
@@ -665,7 +582,7 @@ impl<'a> Call<'a> {
     }
 
     /// Returns the cluster and the key that this request's contexts are bound to.
-    fn context_scope(&self) -> Option<(ClusterId, KeyHash)> {
+    pub(super) fn context_scope(&self) -> Option<(ClusterId, KeyHash)> {
         let hash = KeyHash::of(&self.parsed.bucket, self.parsed.key.as_ref()?);
         Some((self.api.cluster.membership.cluster_id()?, hash))
     }
@@ -691,7 +608,7 @@ impl<'a> Call<'a> {
 }
 
 /// For `ttl=keep`: gives a put the latest expiry of the versions in `current`, or none if any has none.
-fn keep_expiry(write: &mut ClientWrite, current: &v1::GetResponse) {
+pub(super) fn keep_expiry(write: &mut ClientWrite, current: &v1::GetResponse) {
     if let ClientWrite::Put(put) = write {
         // 0 means "never", which is later than any time.
         let expiries = current.versions.iter().map(|version| version.expires_at_ms);

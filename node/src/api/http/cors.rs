@@ -9,7 +9,7 @@ use crate::config::CorsConfig;
 /// The response headers that scripts may read, in addition to those that CORS always exposes.
 const EXPOSED_HEADERS: &str = "etag, dynamo-context, dynamo-expires, dynamo-deleted-concurrently, \
                                dynamo-after, dynamo-reason, dynamo-outcome, dynamo-bucket-ttl, \
-                               dynamo-fallbacks-counted, retry-after, www-authenticate";
+                               dynamo-fallbacks-counted, dynamo-fencing-token, retry-after, www-authenticate";
 /// How long a browser may cache a preflight response, in seconds.
 const PREFLIGHT_MAX_AGE_S: &str = "600";
 

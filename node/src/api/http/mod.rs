@@ -17,6 +17,7 @@ mod body;
 
 mod call;
 
+mod conditional;
 mod cors;
 
 mod etag;
@@ -117,7 +118,12 @@ async fn serve(api: Arc<Api>, budget: Arc<ByteBudget>, request: Request<Body>) -
         Box::pin(Call::new(&api, &head, parsed).serve(&mut body, &budget)).await
     };
     let result: Result<_, HttpError> = result.await;
-    let mut response = result.unwrap_or_else(|error| error.into_response(!head.method.is_safe()));
+    let mut response = result.unwrap_or_else(|mut error| {
+        if !parse::op_id(&head.headers).is_empty() {
+            error = error.for_possible_retry();
+        }
+        error.into_response(!head.method.is_safe())
+    });
     body::discard(&head, &mut body).await;
     for (name, value) in HEADERS {
         response

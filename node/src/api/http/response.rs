@@ -71,6 +71,15 @@ impl HttpError {
         )
     }
 
+    /// Adapts the error of a write with an `Idempotency-Key`. If the node could not serve it, an earlier
+    /// attempt may still have been applied.
+    pub(super) fn for_possible_retry(mut self) -> Self {
+        if self.outcome == "not_applied" && (self.is_transient() || self.status.is_server_error()) {
+            self.outcome = "unknown";
+        }
+        self
+    }
+
     pub(super) fn into_response(self, is_write: bool) -> HttpResponse {
         let mut response = with_body(self.status, TEXT, format!("{}: {}\n", self.reason, self.message));
         set_header(&mut response, REASON, self.reason);
@@ -189,7 +198,7 @@ pub(super) fn write_precondition_failed(current: &v1::GetResponse) -> HttpRespon
 
 pub(super) fn add_value_headers(response: &mut HttpResponse, current: &v1::GetResponse) {
     set_context(response, &current.context, value_count(current) > 0);
-    report_fallbacks(response, current.info.as_ref());
+    add_info_headers(response, current.info.as_ref());
     if let Some(at_ms) = expires_at_ms(current) {
         set_header(response, "dynamo-expires", &at_ms.to_string());
     }
@@ -199,8 +208,11 @@ pub(super) fn add_value_headers(response: &mut HttpResponse, current: &v1::GetRe
 }
 
 /// Adds the `Dynamo-Fallbacks-Counted` header if fallback nodes counted towards the request's quorum (a
-/// sloppy quorum).
-pub(super) fn report_fallbacks(response: &mut HttpResponse, info: Option<&v1::ResponseInfo>) {
+/// sloppy quorum), and the `Dynamo-Fencing-Token` header if there is a token.
+pub(super) fn add_info_headers(response: &mut HttpResponse, info: Option<&v1::ResponseInfo>) {
+    if let Some(info) = info.filter(|info| info.fencing_token > 0) {
+        set_header(response, "dynamo-fencing-token", &info.fencing_token.to_string());
+    }
     if let Some(info) = info.filter(|info| info.fallbacks_counted > 0) {
         set_header(
             response,

@@ -59,7 +59,7 @@ pub(super) async fn serve(mut call: Call<'_>, key: Bytes, ttl_ms: u64) -> Result
         match reply.map_err(HttpError::from_write_status)?.into_inner().result {
             Some(Decision::Written(written)) => {
                 current.versions = vec![version];
-                current.context = written.context;
+                (current.context, current.info) = (written.context, written.info);
             }
             Some(Decision::There(latest)) => current = latest,
             None => {}

@@ -189,6 +189,7 @@ async fn copy_hint(
         .destination(target)
         .ok_or_else(failed)?;
     let replication = ReplicaWriteOptions {
+        receipt: None,
         sync: true,
         hint_for: None,
     };

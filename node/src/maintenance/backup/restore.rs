@@ -203,6 +203,7 @@ pub(crate) async fn ingest(
         .acquire(Task::Backup, operations as u32, bytes as u64)
         .await;
     let mut response = TakeInResponse::default();
+    let keeps_heads = maintenance.cluster.has_linearizable_writes();
     let (mut pending, mut incarnations) = (Vec::with_capacity(request.records.len()), BTreeSet::new());
     for StoredRecord { position, state } in request.records {
         let invalid = |cause: String| Status::invalid_argument(format!("invalid backup record: {cause}"));
@@ -213,7 +214,15 @@ pub(crate) async fn ingest(
         }
         response.sum = response.sum.wrapping_add(record_hash(&position, &state));
         incarnations.extend(decoded.seen().actors().map(|actor| actor.incarnation));
-        pending.push((key, decoded));
+        // Until the upgrade is finished, the previous release must be able to read every record.
+        pending.push((
+            key,
+            if keeps_heads {
+                decoded
+            } else {
+                decoded.without_head()
+            },
+        ));
     }
     // A backup of this same cluster may contain current incarnations. Members still write under those, so a
     // cancellation must not remove their writes.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use dynamo_core::version::{CounterRange, Dot, KeyState, Seen, SeenEntry};
+use dynamo_core::version::KeyState;
 use dynamo_storage::{
     DataKey,
     writer::{Swap, SwapCondition, WriteError},
@@ -22,37 +22,11 @@ const SWAP_BATCH_RECORDS: usize = 256;
 
 /// Returns `state` without the writes of `incarnations`, or `None` if it contains no such writes.
 fn without_incarnations(state: &KeyState, incarnations: &BTreeSet<u64>) -> Option<KeyState> {
-    let is_restored = |dot: &Dot| incarnations.contains(&dot.actor.incarnation);
-    if !state
-        .seen()
-        .actors()
-        .any(|actor| incarnations.contains(&actor.incarnation))
-    {
-        return None;
-    }
-    let retained = state
-        .seen()
-        .entries()
-        .filter(|entry| !incarnations.contains(&entry.actor.incarnation));
-    let retained: Seen = retained.flat_map(|entry| dots(&entry)).collect();
-    let siblings = || state.siblings().iter().filter(|(dot, _)| !is_restored(dot));
-    // Keep overwritten dots in the causal history, so that a hint cannot resurrect them.
-    let overwritten = retained.without(&siblings().map(|(dot, _)| *dot).collect());
-    let mut remaining = KeyState::new();
-    for (dot, sibling) in siblings() {
-        remaining.merge(&KeyState::from_write(&overwritten, *dot, sibling.clone()));
-    }
-    Some(remaining)
-}
-
-fn dots(entry: &SeenEntry<'_>) -> impl Iterator<Item = Dot> + use<> {
-    let first = CounterRange {
-        first: 1,
-        last: entry.counter,
-    };
-    let (actor, runs) = (entry.actor, [&[first], entry.beyond].concat());
-    let counters = runs.into_iter().flat_map(|run| run.first..=run.last);
-    counters.map(move |counter| Dot { actor, counter })
+    let actors = state.seen().actors();
+    let restored: BTreeSet<_> = actors
+        .filter(|actor| incarnations.contains(&actor.incarnation))
+        .collect();
+    (!restored.is_empty()).then(|| state.clone().without_head().without_actors(&restored))
 }
 
 /// Undoes a cancelled restore: removes from all records the versions written by `incarnations`, the writers

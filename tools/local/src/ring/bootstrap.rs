@@ -83,7 +83,7 @@ impl LocalRing {
             members: self.nodes.iter().map(Node::to_member).collect(),
             partitions,
             factor,
-            ..BootstrapRequest::default()
+            upgrade_finished: true,
         };
         (self.settings.progress)("bootstrapping the ring");
         let result = admin::bootstrap(self.admin_target(&self.nodes[0]), request).await;

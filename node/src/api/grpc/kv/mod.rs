@@ -19,14 +19,11 @@ use super::{deadline, response_budget::PrechargedBody};
 use crate::{
     api::{Api, admin::buckets},
     config::{BATCH_KEYS_MAX, PAGE_KEYS_MAX},
-    coordinator::{list, put_if, read, write, yield_for_cancellation},
+    coordinator::{conditional, list, read, write, yield_for_cancellation},
     deadline::Deadline,
     failure::{self, Failure, Reason},
     limit::Limit,
-    messages::{
-        convert, reply_size,
-        write::{ClientWrite, ConditionalReply},
-    },
+    messages::{conditional::ConditionalReply, convert, reply_size, write::ClientWrite},
     net::ConnectionInfo,
     security::{Requester, Security},
     watch::{self, EncodedEvents, EventEncoding},
@@ -169,6 +166,30 @@ impl KeyValue for KvService {
         let write = request.update.map(ClientWrite::Update);
         let reply = self.write_conditionally(&requester, write, deadline).await?;
         Ok(Response::new(reply.into_update_if()))
+    }
+
+    async fn delete_if(
+        &self,
+        request: Request<v1::DeleteIfRequest>,
+    ) -> Result<Response<v1::DeleteIfResponse>, Status> {
+        let requester = Requester::from_request(&request);
+        let (deadline, request) = self.begin(request).await;
+        let write = request.delete.map(ClientWrite::Delete);
+        let reply = self.write_conditionally(&requester, write, deadline).await?;
+        Ok(Response::new(reply.into_delete_if()))
+    }
+
+    async fn get_linearizable(
+        &self,
+        request: Request<v1::GetRequest>,
+    ) -> Result<Response<v1::GetResponse>, Status> {
+        let limit = limit::reply_bytes_max(request.get_ref().reply_bytes_max, request.metadata());
+        let requester = Requester::from_request(&request);
+        let (deadline, mut request) = self.begin(request).await;
+        authorize(&self.api.security, &requester, Right::Read, &request.bucket)?;
+        request.reply_bytes_max = limit;
+        let permit = self.api.coordinator.admit()?;
+        self.respond(conditional::serve_get(&self.api.coordinator, request, deadline, permit).await?)
     }
 
     /// An empty placeholder stream. The watch's events are sent already encoded, in a [`PrechargedBody`] that
@@ -367,6 +388,13 @@ impl KeyValue for KvService {
 }
 
 impl KvService {
+    /// Serves a conditional write that arrived over HTTP.
+    pub(crate) async fn write_if(&self, request: Request<ClientWrite>) -> Result<ConditionalReply, Status> {
+        let requester = Requester::from_request(&request);
+        let (deadline, write) = self.begin(request).await;
+        self.write_conditionally(&requester, Some(write), deadline).await
+    }
+
     async fn write_conditionally(
         &self,
         requester: &Requester,
@@ -381,7 +409,7 @@ impl KvService {
             authorize(&self.api.security, requester, right, bucket).map_err(Failure::not_applied)?;
         }
         let permit = self.api.coordinator.admit()?;
-        put_if::serve(&self.api.coordinator, write, deadline, permit).await
+        conditional::serve_write(&self.api.coordinator, write, deadline, permit).await
     }
 
     async fn begin<T>(&self, request: Request<T>) -> (Deadline, T) {

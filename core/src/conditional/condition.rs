@@ -1,14 +1,4 @@
-//! Conditional writes (compare-and-set): a write succeeds only if the key has no value that the client has
-//! not seen.
-//!
-//! ```text
-//!   serialized at            read k primaries ──▶ check ──▶ write to N - k + 1 primaries
-//!   one coordinator                                 └─────▶ reject, and return the current value
-//! ```
-//!
-//! The first reachable primary of a key coordinates all of the key's conditional writes. So at most one of
-//! several concurrent conditional writes succeeds, as long as the nodes agree on which primaries are up.
-//! During a network partition, each side may accept one write, and both values are kept.
+//! The condition of a conditional write: it holds only if the key has no value that the client has not seen.
 //!
 //! Unconditional writes are not blocked. A write that arrives between the read and the conditional write is
 //! concurrent with the conditional write, whose context covers only the versions that were read. Both values
@@ -21,7 +11,7 @@ use crate::coordinator::Candidates;
 use crate::crdt;
 use crate::quorum::Quorum;
 use crate::types::{MemberId, OpId};
-use crate::version::{Dot, KeyState, STAMP_AHEAD_MS_MAX, Seen, Stamp};
+use crate::version::{CONDITIONAL_INCARNATION, Dot, KeyState, STAMP_AHEAD_MS_MAX, Seen, Stamp};
 use crate::visibility;
 
 /// The parts of a conditional write that are needed to evaluate its condition.
@@ -52,8 +42,8 @@ pub enum ConditionVerdict {
     Reject,
 }
 
-/// Returns the coordinator for a key's conditional writes: the first reachable primary. A fallback never
-/// coordinates, because it does not have the key's current value.
+/// Returns the coordinator for a key's best-effort conditional writes: the first reachable primary. A fallback
+/// never coordinates, because it does not have the key's current value.
 pub fn coordinator(candidates: &Candidates) -> Option<&MemberId> {
     let first = candidates.primaries.iter().find(|primary| primary.reachable);
     first.map(|first| &first.member)
@@ -128,6 +118,7 @@ pub fn evaluate(write: &ConditionalWrite<'_>, record: Option<&KeyState>, wall_ms
             };
             let mut visible_dots = record.siblings().keys().filter(|dot| is_visible(dot));
             visible_dots.all(|dot| write.context.contains(dot))
+                && (visible.is_none() || !has_seen_lost_proposal(write.context, record))
         }
     };
     if !can_replace {
@@ -136,6 +127,15 @@ pub fn evaluate(write: &ConditionalWrite<'_>, record: Option<&KeyState>, wall_ms
     let mut superseded = visible.map_or_else(|| record.context_seen(), |visible| visible.context);
     superseded.union(write.context);
     ConditionVerdict::Write(superseded)
+}
+
+/// Returns true if `context` comes from an ordinary get of a conditional write that has not taken effect.
+/// Such a context covers the current version, but the client has read another value.
+fn has_seen_lost_proposal(context: &Seen, record: &KeyState) -> bool {
+    context.actors().any(|actor| {
+        actor.incarnation == CONDITIONAL_INCARNATION
+            && context.counter_max(actor) > record.seen().counter_max(actor)
+    })
 }
 
 /// Returns the dot of an earlier attempt of the same operation, if `record` contains one. An attempt that the

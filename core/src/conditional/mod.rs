@@ -1,0 +1,28 @@
+//! Linearizable conditional writes (compare-and-set) and gets. Each key is a Paxos register, and all keys of a
+//! partition share one ballot. `docs/adr/0028-linearizable-conditional-writes.md` has the safety argument.
+//!
+//! ```text
+//!   coordinator   Ballots ─▶ Round: read a majority ─▶ decide ─▶ propose a head to a majority ─▶ reply
+//!                                     │                  └─ nothing to write ──│───────────────▶ reply
+//!   replica                  Promises: promise the ballot            vote, unless it has promised a higher one
+//! ```
+//!
+//! Any node may coordinate. Nodes prefer the key's first reachable primary only to avoid contention.
+//!
+//! Until a cluster's upgrade is finished, conditional writes are best effort: that primary [evaluates](evaluate)
+//! the condition and sends an ordinary write, without ballots.
+
+mod ballots;
+mod condition;
+mod decide;
+mod promises;
+mod round;
+
+pub use ballots::{Ballot, Ballots};
+pub use condition::{ConditionVerdict, ConditionalWrite, coordinator, evaluate, quorums, stamp};
+pub use decide::{Decision, Observation, Verdict, fencing_token};
+pub use promises::Promises;
+pub use round::{Preempted, Promise, Round, RoundEffect, RoundEvent, RoundFailure};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,247 @@
+//! Applies a retried write once. See `docs/adr/0029-write-receipts.md`.
+//!
+//! Every replica keeps a [`Receipt`] of each recent write that has an op ID. A coordinator always checks its
+//! own receipts. If it may have missed an earlier attempt, it first [searches](ReceiptSearch) the receipts of
+//! a majority. An attempt that surfaces only after its retry is [superseded](late_attempts) by the replicas.
+
+use crate::is_mutant;
+use crate::version::{Dot, KeyState, Receipt, Seen, WriteId};
+
+/// How long a replica keeps a receipt, unless the receipts exceed their memory budget.
+pub const RETRY_WINDOW_MS: u64 = 60_000;
+/// How long after an outage a node may still receive requests that were sent before or during the outage.
+const STALE_REQUESTS_MS: u64 = 2000;
+/// A periodic task that is this late indicates that the process was paused. Shorter than the time after which
+/// the client libraries retry at another node.
+const PAUSE_MS: u64 = 250;
+
+/// What the caller knows about earlier attempts of a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Attempt {
+    /// No earlier attempt can have been applied.
+    First,
+    /// The caller does not report its attempts, and expects the cost of a first attempt.
+    Unreported,
+    /// There may have been an earlier attempt.
+    PossibleRetry,
+    /// An attempt that started `age_ms` ago may have been applied.
+    Retry { age_ms: u64 },
+}
+
+impl Attempt {
+    /// Returns true if the coordinator must search for an earlier attempt, and must not report a failure as
+    /// "not applied" unless it has ruled one out.
+    pub fn may_be_retry(self) -> bool {
+        matches!(self, Self::PossibleRetry | Self::Retry { .. })
+    }
+
+    /// Returns the age of the earlier attempt, if one is known.
+    pub fn age_ms(self) -> Option<u64> {
+        match self {
+            Self::Retry { age_ms } => Some(age_ms),
+            _ => None,
+        }
+    }
+
+    /// Returns the state of this attempt `elapsed_ms` after it arrived. `may_be_applied` is true if the node
+    /// has since tried to execute it, with an unknown result.
+    #[must_use]
+    pub fn after(self, elapsed_ms: u64, may_be_applied: bool) -> Self {
+        match self.age_ms().or(may_be_applied.then_some(1)) {
+            Some(age_ms) => Self::Retry {
+                age_ms: age_ms + elapsed_ms,
+            },
+            None => self,
+        }
+    }
+}
+
+/// A replica's response to a lookup of one write's receipt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ReceiptLookup {
+    pub receipt: Option<Receipt>,
+    /// If the replica has evicted receipts before the end of the retry window, the age of the newest.
+    pub evicted_age_ms: Option<u64>,
+    /// True if the write was looked up before, so that another attempt may be in progress.
+    pub was_looked_up: bool,
+}
+
+impl ReceiptLookup {
+    /// Adds the response of another replica.
+    pub fn merge(&mut self, other: &Self) {
+        self.receipt = self.receipt.or(other.receipt);
+        self.evicted_age_ms = self.evicted_age_ms.into_iter().chain(other.evicted_age_ms).min();
+        self.was_looked_up |= other.was_looked_up;
+    }
+
+    /// Returns true if the replicas may have dropped the receipt of an earlier attempt.
+    pub fn may_have_forgotten(&self, attempt: Attempt) -> bool {
+        let kept_ms = self.evicted_age_ms.unwrap_or(u64::MAX).min(RETRY_WINDOW_MS);
+        attempt.age_ms().is_some_and(|age_ms| age_ms >= kept_ms)
+    }
+}
+
+/// The search of a key's primaries for an earlier attempt of an unconditional write.
+#[derive(Debug, Clone)]
+pub struct ReceiptSearch {
+    /// The number of responses that are missing for a majority.
+    missing: usize,
+    found: ReceiptLookup,
+}
+
+/// The conclusion of a [`ReceiptSearch`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RetryDecision {
+    /// An earlier attempt was applied. Replicate its result, and apply nothing.
+    Replay(Receipt),
+    /// No earlier attempt is known. Apply the write.
+    Apply,
+    /// An earlier attempt may still surface. Apply the write so that it stays recognizable until then.
+    ApplyContested,
+    /// An earlier attempt may have been applied, and its receipt is gone.
+    Forgotten,
+    /// Too few primaries responded to rule out that an increment would count twice.
+    Inconclusive,
+}
+
+impl ReceiptSearch {
+    pub fn new(primaries: usize) -> Self {
+        Self {
+            missing: primaries / 2 + 1,
+            found: ReceiptLookup::default(),
+        }
+    }
+
+    /// Records a primary's response. A suspect store's receipt is valid, but its lack of one proves nothing.
+    pub fn on_response(&mut self, lookup: &ReceiptLookup, is_suspect: bool) {
+        self.found.merge(lookup);
+        self.missing = self.missing.saturating_sub(usize::from(!is_suspect));
+    }
+
+    /// Returns true if further responses are not needed.
+    pub fn is_complete(&self) -> bool {
+        self.missing == 0 || self.found.receipt.is_some()
+    }
+
+    /// Concludes the search. `may_count_twice` is true for a write with increments. Other writes proceed
+    /// without a majority, so that they stay available under a sloppy quorum.
+    pub fn decide(&self, attempt: Attempt, may_count_twice: bool) -> RetryDecision {
+        let is_retry = attempt.age_ms().is_some();
+        match self.found.receipt {
+            Some(receipt) => RetryDecision::Replay(receipt),
+            None if self.found.may_have_forgotten(attempt) => RetryDecision::Forgotten,
+            None if is_retry && may_count_twice && self.missing > 0 => RetryDecision::Inconclusive,
+            None if is_retry || self.found.was_looked_up => RetryDecision::ApplyContested,
+            None => RetryDecision::Apply,
+        }
+    }
+}
+
+/// Tracks when this node was last down, paused or cut off, and so may have missed receipts. Times are
+/// monotonic milliseconds.
+#[derive(Debug, Clone)]
+pub struct Outages {
+    tick_due_ms: u64,
+    /// The end of the latest outage.
+    ended_ms: Option<u64>,
+    /// The end and the duration of the latest pause that outlasted the retry window.
+    long_pause: Option<(u64, u64)>,
+}
+
+impl Outages {
+    /// Creates the tracker of a process that starts at `now_ms`, for the first time unless `is_restart`.
+    pub fn new(now_ms: u64, is_restart: bool) -> Self {
+        Self {
+            tick_due_ms: u64::MAX,
+            ended_ms: is_restart.then_some(now_ms),
+            long_pause: None,
+        }
+    }
+
+    /// Records that the process is running, and will call again within `next_in_ms`. `is_isolated` is true if
+    /// most other members are unreachable.
+    pub fn on_tick(&mut self, now_ms: u64, next_in_ms: u64, is_isolated: bool) {
+        self.detect_pause(now_ms);
+        self.tick_due_ms = now_ms + next_in_ms;
+        if is_isolated {
+            self.ended_ms = Some(now_ms);
+        }
+    }
+
+    /// Returns true if an outage ended so recently that the local records may lack the latest retries.
+    pub fn is_catching_up(&self, now_ms: u64) -> bool {
+        self.has_ended_within(STALE_REQUESTS_MS, now_ms)
+    }
+
+    /// Returns how to treat a write that the caller has sent as `attempt`. After a pause, even a first
+    /// attempt may have waited in a socket while its retry was applied elsewhere.
+    pub fn assess(&mut self, attempt: Attempt, now_ms: u64) -> Attempt {
+        self.detect_pause(now_ms);
+        if let Some((ended_ms, age_ms)) = self.long_pause
+            && now_ms < ended_ms + STALE_REQUESTS_MS
+        {
+            return Attempt::Retry { age_ms };
+        }
+        match attempt {
+            Attempt::First if self.is_catching_up(now_ms) => Attempt::PossibleRetry,
+            Attempt::Unreported if self.has_ended_within(RETRY_WINDOW_MS, now_ms) => Attempt::PossibleRetry,
+            attempt => attempt,
+        }
+    }
+
+    fn has_ended_within(&self, period_ms: u64, now_ms: u64) -> bool {
+        self.ended_ms
+            .is_some_and(|ended_ms| now_ms < ended_ms + period_ms)
+    }
+
+    fn detect_pause(&mut self, now_ms: u64) {
+        let late_ms = now_ms.saturating_sub(self.tick_due_ms);
+        if late_ms >= PAUSE_MS {
+            (self.ended_ms, self.tick_due_ms) = (Some(now_ms), now_ms);
+            if late_ms + STALE_REQUESTS_MS >= RETRY_WINDOW_MS {
+                self.long_pause = Some((now_ms, late_ms + STALE_REQUESTS_MS));
+            }
+        }
+    }
+}
+
+/// Returns the new versions in `incoming` that repeat a write which `stored` has already superseded, so that
+/// merging them would bring back an overwritten value. `dot_of` looks up a write's receipt.
+pub fn late_attempts(
+    stored: &KeyState,
+    incoming: &KeyState,
+    dot_of: impl Fn(WriteId) -> Option<Dot>,
+) -> Seen {
+    let is_superseded = |dot: Dot| stored.seen().contains(&dot) && !stored.siblings().contains_key(&dot);
+    let siblings = incoming.base().siblings().iter();
+    let new = siblings.filter(|(dot, _)| !stored.seen().contains(dot) && !is_mutant("LateAttemptSurvives"));
+    let late = new.filter(|(_, sibling)| {
+        let id = |op_id| WriteId::of_content(&op_id, &sibling.content, sibling.expires_at_ms);
+        sibling.op_id.map(id).and_then(&dot_of).is_some_and(is_superseded)
+    });
+    late.map(|(dot, _)| *dot).collect()
+}
+
+/// Supersedes the [late attempts](late_attempts) in a merged record, unless they are its only versions.
+pub fn supersede_late_attempts(merged: &mut KeyState, late: Seen) {
+    if !late.is_empty() && merged.siblings().keys().any(|dot| !late.contains(dot)) {
+        merged.merge(&KeyState::superseding(late));
+    }
+}
+
+/// Extends a write's context to the other attempts of the writes that it covers. The client knows only the
+/// dot of the attempt that it got a response for.
+pub(crate) fn cover_other_attempts(stored: &KeyState, context: &mut Seen) {
+    for (dot, sibling) in stored.siblings() {
+        let mut others = stored.siblings().iter();
+        if !context.contains(dot)
+            && others
+                .any(|(other_dot, other)| sibling.is_same_operation(other) && context.contains(other_dot))
+        {
+            context.insert(*dot);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

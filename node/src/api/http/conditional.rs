@@ -1,0 +1,124 @@
+//! Translates writes with `If-Match` or `If-None-Match: *` into conditional writes.
+
+use bytes::Bytes;
+use dynamo_core::version::{Actor, Context, Dot, Seen};
+use dynamo_proto::v1::{self, key_value_server::KeyValue as _};
+
+use super::{
+    call::{Call, keep_expiry},
+    etag::EntityTags,
+    response::{self, HttpError, HttpResponse},
+};
+use crate::{
+    failure::Reason,
+    messages::{conditional::ConditionalReply, write::ClientWrite},
+};
+
+/// The maximum number of attempts for a write with `If-Match: *` that races with other writes.
+const WILDCARD_ATTEMPTS_MAX: usize = 8;
+
+/// A version that no key has.
+const UNKNOWN_VERSION: Dot = Dot {
+    actor: Actor {
+        incarnation: 0,
+        epoch: 0,
+    },
+    counter: 1,
+};
+
+impl Call<'_> {
+    /// Serves a write with `If-None-Match: *`.
+    pub(super) async fn create(&self, write: ClientWrite) -> Result<HttpResponse, HttpError> {
+        let result = self.send_if(write, Bytes::new()).await?;
+        Ok(result.unwrap_or_else(|current| response::write_precondition_failed(&current)))
+    }
+
+    /// Serves a write with `If-Match`. Reads first, because `*` and lists must be resolved to single contexts.
+    pub(super) async fn write_if_match(
+        &self,
+        key: Bytes,
+        mut write: ClientWrite,
+        tags: &EntityTags,
+        keeps_ttl: bool,
+    ) -> Result<HttpResponse, HttpError> {
+        let mut current = self
+            .kv
+            .get(self.request(self.get_request(key)))
+            .await?
+            .into_inner();
+        for _ in 0..WILDCARD_ATTEMPTS_MAX {
+            if keeps_ttl {
+                keep_expiry(&mut write, &current);
+            }
+            for context in self.candidates(tags, &current) {
+                match self.send_if(write.clone(), context).await {
+                    Ok(Ok(response)) => return Ok(response),
+                    Ok(Err(latest)) => current = latest,
+                    // The key's coordinator has no conditional delete. Delete the versions that were just read.
+                    Err(error)
+                        if error.reason == Reason::OlderRelease.name()
+                            && matches!(write, ClientWrite::Delete(_)) =>
+                    {
+                        if self.matches(tags, &current) {
+                            return self.send(write, current.context).await;
+                        }
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            if *tags != EntityTags::Any || response::value_count(&current) == 0 {
+                break;
+            }
+        }
+        Ok(response::write_precondition_failed(&current))
+    }
+
+    /// Returns the contexts to try a conditional write with, those that cover `current` first. The others can
+    /// still succeed: the write may be a retry, or the tag may come from a blind write.
+    fn candidates(&self, tags: &EntityTags, current: &v1::GetResponse) -> Vec<Bytes> {
+        let has_value = response::value_count(current) > 0;
+        let is_linearizable = self.api.cluster.has_linearizable_writes();
+        let Some((cluster_id, hash)) = self.context_scope().filter(|_| has_value || is_linearizable) else {
+            return Vec::new();
+        };
+        let mut candidates = match tags {
+            EntityTags::Any => vec![current.context.clone()],
+            EntityTags::Contexts(contexts) => contexts.clone(),
+        };
+        // The context of a missing value would turn the write into a create. Older nodes do not mark it.
+        let absent = self.decode_context(&current.context).filter(|_| !has_value);
+        candidates.retain(|context| {
+            let seen = self.decode_context(context);
+            seen.is_some() && seen != absent && !Context::is_absent(context, cluster_id, hash)
+        });
+        candidates.sort_by_cached_key(|context| !self.covers(context, current));
+        if candidates.is_empty() && is_linearizable {
+            // Let the coordinator reject the write. It recognizes a retry, and its read is linearizable.
+            let seen = Seen::from_iter([UNKNOWN_VERSION]);
+            candidates.push(Context { seen }.encode(cluster_id, hash));
+        }
+        candidates
+    }
+
+    /// Sends a conditional write. The inner error is the key's current value if the condition does not hold.
+    async fn send_if(
+        &self,
+        write: ClientWrite,
+        context: Bytes,
+    ) -> Result<Result<HttpResponse, v1::GetResponse>, HttpError> {
+        let is_update = matches!(write, ClientWrite::Update(_));
+        let reply = self
+            .kv
+            .write_if(self.request(write.with_context(context.clone())))
+            .await;
+        Ok(match reply.map_err(HttpError::from_write_status)? {
+            ConditionalReply::Current(current) => Err(current),
+            ConditionalReply::Written(reply) if is_update => {
+                Ok(self.update_response(&context, &reply.into_update()))
+            }
+            ConditionalReply::Written(reply) => {
+                Ok(self.write_response(&context, &reply.context, reply.info.as_ref()))
+            }
+        })
+    }
+}

@@ -1,0 +1,219 @@
+//! Coordinates a conditional operation: runs rounds under the key's lock until one succeeds.
+
+use std::{sync::Arc, time::Duration};
+
+use dynamo_clock as clock;
+use dynamo_core::{
+    conditional::{self, Ballot, Round, RoundFailure},
+    coordinator::{FailedReplica, FailureKind},
+    retry::Attempt,
+};
+use dynamo_proto::v1::write_outcome::State;
+use tokio::time::{Instant, sleep};
+
+use super::{CheckedRequest, Origin, plan::Planner, round::RunningRound};
+use crate::{
+    coordinator::{
+        Coordinator, format_failed_replicas, key_locks::timeout_failure, offload, task_set::SmallTaskSet,
+    },
+    deadline::Deadline,
+    failure::{Failure, Reason},
+    messages::conditional::ConditionalReply,
+};
+
+/// The pause before another round while this node and a replica use different rings.
+const RING_PAUSE: Duration = Duration::from_millis(20);
+
+/// Executes a conditional operation on this node.
+///
+/// # Errors
+/// The failure's outcome reports whether a write may have been applied.
+pub(super) async fn coordinate(
+    coordinator: &Arc<Coordinator>,
+    checked: &Arc<CheckedRequest>,
+    attempt: Attempt,
+    origin: Origin,
+    deadline: Deadline,
+) -> Result<ConditionalReply, Failure> {
+    let mut operation = RunningOperation {
+        coordinator,
+        checked,
+        attempt,
+        origin,
+        deadline,
+        started: Instant::now(),
+        may_be_applied: false,
+        is_last_try: false,
+    };
+    let _key_lock = coordinator.key_locks.acquire(&checked.key, deadline).await?;
+    loop {
+        match operation.run_round().await {
+            Ok(Some(reply)) => return Ok(reply),
+            Ok(None) => {}
+            Err(failure) if operation.may_be_applied => return Err(failure.with_state(State::Partial)),
+            Err(failure) if failure.outcome.is_none() => return Err(failure.not_applied()),
+            Err(failure) => return Err(failure),
+        }
+    }
+}
+
+struct RunningOperation<'a> {
+    coordinator: &'a Arc<Coordinator>,
+    checked: &'a Arc<CheckedRequest>,
+    attempt: Attempt,
+    origin: Origin,
+    deadline: Deadline,
+    started: Instant,
+    /// True once a round has failed whose proposal includes the write and may be on a replica.
+    may_be_applied: bool,
+    /// True once a round has lacked a quorum. The next round waits for slow primaries until the deadline.
+    is_last_try: bool,
+}
+
+impl RunningOperation<'_> {
+    /// Runs one round. Returns `None` if the operation must start over.
+    async fn run_round(&mut self) -> Result<Option<ConditionalReply>, Failure> {
+        let (coordinator, checked) = (self.coordinator, self.checked);
+        let (replica, key, policy) = (&coordinator.replica, &checked.key, &checked.policy);
+        let partition = *replica.rings_for_read()?.partition_range_of(key).start();
+        let ballot = self.acquire_ballot(partition).await?;
+        let (operation, rings) = coordinator
+            .cluster
+            .rings
+            .begin_operation(&replica.rings_for_read()?);
+        rings.read_placement()?;
+        let bucket_quorum = rings.quorum_of(policy)?;
+        let requested = checked
+            .write
+            .as_ref()
+            .map_or(bucket_quorum, |write| write.command.quorum);
+        let (read_quorum, write_quorum) = conditional::quorums(&bucket_quorum, &requested);
+        let machine = Round::new(ballot, coordinator.cluster.voters(&rings, key), read_quorum.r);
+        let has_quorum = machine.has_reachable_quorum();
+        if !has_quorum && self.origin == Origin::Peer {
+            return Err(self.failure(Reason::QuorumNotMet, &[]));
+        }
+        let peer_timeout = coordinator.cluster.peers.call_timeout();
+        let mut round = RunningRound {
+            coordinator,
+            rings: &rings,
+            key,
+            ballot,
+            machine,
+            operation,
+            timeout: if self.is_last_try && has_quorum {
+                peer_timeout.max(self.deadline.remaining())
+            } else {
+                peer_timeout
+            },
+            deadline: self.deadline,
+            running: SmallTaskSet::new(),
+        };
+        self.is_last_try |= !has_quorum;
+        let stamp = conditional::stamp(policy.conflict, replica.records.stamp());
+        let observation = match round.read(checked.write.as_ref().map(|write| write.id)).await {
+            Ok(observation) => observation,
+            Err(failure) => return self.on_failure(partition, ballot, failure).await.map(|()| None),
+        };
+
+        let cost = offload::decode_cost(policy, observation.record.as_ref());
+        let planner = Planner {
+            coordinator: Arc::clone(coordinator),
+            checked: Arc::clone(checked),
+            rings: Arc::clone(&rings),
+            served_by: rings.served_by(&read_quorum, round.machine.acks().0),
+            attempt: self
+                .attempt
+                .after(self.started.elapsed().as_millis() as u64, self.may_be_applied),
+            partition,
+            ballot,
+            stamp,
+            observation,
+        };
+        let plan = offload::decode(&replica.records, key, cost, move || planner.plan()).await;
+        let Some(mut plan) = plan.flatten()? else {
+            return Ok(None);
+        };
+        let is_write = matches!(plan.reply, Some(ConditionalReply::Written(_)));
+        if let Some(proposal) = &plan.proposal
+            && let Err(failure) = round.propose(proposal, is_write.then_some(write_quorum)).await
+        {
+            let may_be_stored = round.machine.may_be_stored();
+            self.may_be_applied |= is_write && (may_be_stored || plan.is_replay);
+            if may_be_stored && !matches!(failure, RoundFailure::Preempted(_)) {
+                coordinator.conditional.ballots.lock().abandon(partition, ballot);
+            }
+            return self.on_failure(partition, ballot, failure).await.map(|()| None);
+        }
+        if let Some(ConditionalReply::Written(reply)) = &mut plan.reply {
+            let (acks, zones) = round.machine.acks();
+            reply.report_votes(acks, zones, &write_quorum);
+        }
+        Ok(plan.reply)
+    }
+
+    async fn acquire_ballot(&self, partition: u64) -> Result<Ballot, Failure> {
+        let (coordinator, key) = (self.coordinator, &self.checked.key);
+        let promised_round = || coordinator.replica.records.promises.lock().round(key.hash());
+        loop {
+            if self.deadline.remaining().is_zero() {
+                return Err(timeout_failure(key));
+            }
+            let (ballots, now_ms) = (&coordinator.conditional.ballots, clock::monotonic_ms());
+            let acquired = ballots
+                .lock()
+                .acquire(partition, promised_round, now_ms, clock::random_u64);
+            match acquired {
+                Ok(ballot) => return Ok(ballot),
+                Err(pause_ms) => sleep(Duration::from_millis(pause_ms).min(self.deadline.remaining())).await,
+            }
+        }
+    }
+
+    /// Prepares the next round after a failed one, or returns the failure of the operation.
+    async fn on_failure(
+        &mut self,
+        partition: u64,
+        ballot: Ballot,
+        failure: RoundFailure,
+    ) -> Result<(), Failure> {
+        match failure {
+            RoundFailure::Preempted(round) => {
+                let (now_ms, random) = (clock::monotonic_ms(), clock::random_u64());
+                let mut ballots = self.coordinator.conditional.ballots.lock();
+                ballots.on_preempted(partition, ballot, round, now_ms, random);
+            }
+            RoundFailure::Unavailable(failed)
+                if failed
+                    .iter()
+                    .any(|replica| replica.kind == FailureKind::StaleEpoch)
+                    && self.deadline.remaining() > RING_PAUSE =>
+            {
+                self.coordinator.cluster.wakeups.trigger_gossip();
+                sleep(RING_PAUSE).await;
+            }
+            RoundFailure::Unavailable(_) if !self.is_last_try => self.is_last_try = true,
+            RoundFailure::Unavailable(failed) => return Err(self.failure(Reason::QuorumNotMet, &failed)),
+            RoundFailure::TimedOut(failed) => return Err(self.failure(Reason::WriteTimedOut, &failed)),
+        }
+        Ok(())
+    }
+
+    fn failure(&self, reason: Reason, failed: &[FailedReplica]) -> Failure {
+        let (operation, advice) = match (&self.checked.write, self.may_be_applied) {
+            (None, _) => ("linearizable get", "try again"),
+            (Some(_), false) => ("conditional write", "nothing was written: try again"),
+            (Some(_), true) => (
+                "conditional write",
+                "it may still take effect: retry with the same op id",
+            ),
+        };
+        let message = format!(
+            "the {operation} of the key with hash {} needs a majority of the key's primaries, or more if its \
+             quorum settings say so, but too few responded{}; {advice}",
+            self.checked.key.hash(),
+            format_failed_replicas(failed)
+        );
+        Failure::new(reason, message)
+    }
+}

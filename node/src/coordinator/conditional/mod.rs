@@ -1,0 +1,156 @@
+//! Serves conditional writes (compare-and-set) and linearizable gets. [`dynamo_core::conditional`] has the
+//! protocol.
+//!
+//! ```text
+//!   serve ─▶ request (validation) ─┬─▶ route ─▶ linearizable ─▶ round (promises, votes) and plan (the decision)
+//!                                  └─▶ best_effort, until the cluster's upgrade is finished
+//! ```
+
+mod best_effort;
+mod linearizable;
+mod plan;
+mod request;
+mod round;
+mod route;
+
+use std::sync::Arc;
+
+use dynamo_core::conditional::Ballots;
+use dynamo_proto::{peer, v1};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tonic::Status;
+
+use self::{request::CheckedRequest, route::CoordinatorHealth};
+use super::{Coordinator, Permit, read, write};
+use crate::{
+    deadline::Deadline,
+    failure::{self, Failure},
+    messages::{
+        conditional::{ConditionalReply, ConditionalRequest},
+        convert,
+        write::ClientWrite,
+    },
+    telemetry::{metrics::ClientOperation, traces},
+};
+
+/// The state that the conditional operations of one node share.
+#[derive(Default)]
+pub(super) struct ConditionalState {
+    ballots: Mutex<Ballots>,
+    health: CoordinatorHealth,
+}
+
+/// Serves a conditional write and records its metrics.
+///
+/// # Errors
+/// The status's outcome reports whether the write may have been applied.
+pub(crate) async fn serve_write(
+    coordinator: &Arc<Coordinator>,
+    write: ClientWrite,
+    deadline: Deadline,
+    permit: Permit,
+) -> Result<ConditionalReply, Status> {
+    let (started, operation) = (Instant::now(), write::operation(&write));
+    let attempt = (!write.op_id().is_empty()).then(|| write.attempt());
+    let request = ConditionalRequest::Write(write);
+    let mut result = execute(coordinator, request, Origin::Client, deadline, permit).await;
+    write::record_result(coordinator, operation, attempt, started, &mut result);
+    result
+}
+
+/// Serves a linearizable get and records its metrics.
+///
+/// # Errors
+/// As an ordinary get; FAILED_PRECONDITION until the cluster's upgrade is finished.
+pub(crate) async fn serve_get(
+    coordinator: &Arc<Coordinator>,
+    get: v1::GetRequest,
+    deadline: Deadline,
+    permit: Permit,
+) -> Result<v1::GetResponse, Status> {
+    let (started, absent_ok) = (Instant::now(), get.absent_ok);
+    let hash = convert::record_key(&get.bucket, &get.key)?.hash();
+    let result = execute(
+        coordinator,
+        ConditionalRequest::Get(get),
+        Origin::Client,
+        deadline,
+        permit,
+    )
+    .await;
+    let result = result
+        .map(ConditionalReply::into_get)
+        .map_err(failure::into_read_status);
+    let result = result.and_then(|current| {
+        if absent_ok || !current.versions.is_empty() || current.typed.is_some() {
+            return Ok(current);
+        }
+        let (context, info) = (current.context, current.info);
+        Err(read::not_found_failure(hash, v1::NotFound { context, info }).into())
+    });
+    let label = result.as_ref().map_or_else(failure::reason_label, |_| "ok");
+    coordinator.record_request(ClientOperation::Get, label, started.elapsed());
+    result
+}
+
+/// Coordinates a conditional operation that another node has forwarded.
+///
+/// # Errors
+/// As [`serve_write`]. Also if another node is in a better position to coordinate.
+pub(super) async fn coordinate_forwarded(
+    coordinator: &Arc<Coordinator>,
+    request: ConditionalRequest,
+    deadline: Deadline,
+    permit: Permit,
+) -> Result<peer::CoordinateResponse, Status> {
+    let encode = request.response_encoder();
+    let response = Some(encode(
+        execute(coordinator, request, Origin::Peer, deadline, permit).await?,
+    ));
+    Ok(peer::CoordinateResponse { response })
+}
+
+/// The sender of a conditional operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    Client,
+    /// Another node has forwarded the operation, and will try the next coordinator if this one fails.
+    Peer,
+}
+
+/// Runs the operation in its own task, so that a client disconnect cannot cancel it halfway.
+async fn execute(
+    coordinator: &Arc<Coordinator>,
+    request: ConditionalRequest,
+    origin: Origin,
+    deadline: Deadline,
+    permit: Permit,
+) -> Result<ConditionalReply, Status> {
+    // Waiting for the per-key lock is not a sign of overload, and must not lower the concurrency limit.
+    let (coordinator, permit) = (Arc::clone(coordinator), permit.untimed());
+    let task = tokio::spawn(traces::with_trace_context(async move {
+        let (coordinator, _permit) = (&coordinator, permit);
+        let (bucket, key) = request.key();
+        let _key_permit = coordinator.admit_key(bucket, key).map_err(Failure::not_applied)?;
+        let checked = CheckedRequest::new(&coordinator.replica, request, deadline).await;
+        let checked = &Arc::new(checked.map_err(Failure::not_applied)?);
+        match (coordinator.cluster.has_linearizable_writes(), origin) {
+            (true, Origin::Client) => route::route(coordinator, checked, deadline).await,
+            (true, Origin::Peer) => {
+                let coordinated =
+                    linearizable::coordinate(coordinator, checked, checked.attempt, origin, deadline);
+                Ok(Box::pin(coordinated).await?)
+            }
+            (false, Origin::Client) => Box::pin(best_effort::route(coordinator, checked, deadline)).await,
+            (false, Origin::Peer) => {
+                Ok(Box::pin(best_effort::coordinate(coordinator, checked, deadline)).await?)
+            }
+        }
+    }));
+    task.await.unwrap_or_else(|error| {
+        Err(Status::internal(format!(
+            "the conditional operation ended early: {error}"
+        )))
+    })
+}

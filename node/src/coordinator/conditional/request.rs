@@ -1,0 +1,172 @@
+//! Validates conditional operations against their bucket's policy.
+
+use std::sync::Arc;
+
+use dynamo_clock as clock;
+use dynamo_core::{
+    bucket::BucketPolicy,
+    conditional::ConditionalWrite,
+    crdt::{self, TypedUpdate},
+    retry::Attempt,
+    types::OpId,
+    version::{Content, KeyState, Seen, Stamp, WriteId},
+};
+use dynamo_storage::DataKey;
+
+use crate::{
+    coordinator::Coordinator,
+    deadline::Deadline,
+    failure::{Failure, Reason},
+    gossip::policies,
+    messages::{
+        conditional::ConditionalRequest,
+        convert,
+        write::{ClientWrite, Command, VersionedWrite, WriteEffect, WriteKind, WriteRules},
+    },
+    replica::LocalReplica,
+};
+
+/// A validated conditional operation.
+pub(super) struct CheckedRequest {
+    pub(super) request: ConditionalRequest,
+    pub(super) policy: BucketPolicy,
+    pub(super) key: DataKey,
+    /// `None` for a get.
+    pub(super) write: Option<CheckedWrite>,
+    /// What is known about earlier attempts when the operation arrives.
+    pub(super) attempt: Attempt,
+}
+
+/// The write of a validated conditional operation.
+pub(super) struct CheckedWrite {
+    pub(super) command: Command,
+    /// The client's op ID, or a random one. Nodes repeat a write themselves when a coordinator is preempted or
+    /// stops responding, and must recognize its earlier attempts.
+    pub(super) op_id: OpId,
+    pub(super) id: WriteId,
+    /// The versions that the client expects to replace.
+    pub(super) context: Seen,
+    expects_absent: bool,
+}
+
+impl CheckedRequest {
+    pub(super) async fn new(
+        replica: &Arc<LocalReplica>,
+        request: ConditionalRequest,
+        deadline: Deadline,
+    ) -> Result<Self, Failure> {
+        let rings = replica.rings_for_write()?;
+        let (bucket, version) = match &request {
+            ConditionalRequest::Write(write) => write.bucket()?,
+            ConditionalRequest::Get(get) => (convert::bucket_name(&get.bucket)?, get.bucket_version),
+        };
+        let policy = policies::get(replica, bucket, version, deadline).await?;
+        let (key, write, attempt) = match &request {
+            ConditionalRequest::Get(get) => {
+                (convert::record_key(&get.bucket, &get.key)?, None, Attempt::First)
+            }
+            ConditionalRequest::Write(ClientWrite::Delete(delete)) if delete.force => {
+                return Err(Failure::invalid("a conditional delete cannot set force"));
+            }
+            ConditionalRequest::Write(write) => {
+                let command = write.command(&WriteRules {
+                    quorum: rings.quorum_of(&policy)?,
+                    cluster: rings.cluster_id(),
+                    value_bytes_max: replica.config.limits.value_bytes_max,
+                    policy: &policy,
+                })?;
+                let expects_absent = write.expects_absent(rings.cluster_id(), &command.key);
+                let attempt = replica.records.retries.assess(write.attempt());
+                (
+                    command.key.clone(),
+                    Some(CheckedWrite::new(command, expects_absent)),
+                    attempt,
+                )
+            }
+        };
+        Ok(Self {
+            request,
+            policy,
+            key,
+            write,
+            attempt,
+        })
+    }
+
+    /// Returns the write. Fails for a linearizable get, which has no best-effort equivalent.
+    pub(super) fn require_write(&self) -> Result<&CheckedWrite, Failure> {
+        self.write.as_ref().ok_or_else(|| {
+            let message = "linearizable gets are not enabled until the cluster's upgrade is finished; run \
+                           `dynamoctl finish-upgrade`";
+            Failure::new(Reason::OlderRelease, message)
+        })
+    }
+}
+
+impl CheckedWrite {
+    fn new(mut command: Command, expects_absent: bool) -> Self {
+        if command.kind == WriteKind::ObservedLwwDelete {
+            // The condition already protects newer writes.
+            command.kind = WriteKind::Delete;
+        }
+        let random =
+            || (u128::from(clock::random_u64()) << 64 | u128::from(clock::random_u64())).to_be_bytes();
+        let op_id = command.op_id.unwrap_or_else(random);
+        Self {
+            id: command.change.write_id(&op_id, command.expires_at_ms),
+            op_id,
+            context: command.context.clone().unwrap_or_default(),
+            expects_absent,
+            command,
+        }
+    }
+
+    pub(super) fn condition(&self, policy: &BucketPolicy) -> ConditionalWrite<'_> {
+        let value = match self.command.change.content() {
+            Some(Content::Value(value)) if self.command.kind == WriteKind::Value => Some(value),
+            _ => None,
+        };
+        ConditionalWrite {
+            conflict: policy.conflict,
+            context: &self.context,
+            expects_absent: self.expects_absent,
+            op_id: self
+                .command
+                .op_id
+                .filter(|_| self.command.kind == WriteKind::Value),
+            value,
+        }
+    }
+
+    /// Applies the write to exactly `state` if it is a CRDT operation. Returns `None` for a put or delete. The
+    /// caller must hold the key's lock.
+    pub(super) fn apply_update(
+        &self,
+        coordinator: &Coordinator,
+        state: Option<&KeyState>,
+        superseded: &Seen,
+        stamp: Stamp,
+    ) -> Result<Option<VersionedWrite>, Failure> {
+        let WriteEffect::Typed(data_type, operation) = &self.command.change else {
+            return Ok(None);
+        };
+        let update = TypedUpdate {
+            context: Some(superseded.clone()),
+            ..self.command.typed_update(operation, &coordinator.replica, stamp)
+        };
+        let applied = coordinator
+            .key_locks
+            .apply_update(&self.command.key, *data_type, state, update);
+        applied.map(Some)
+    }
+
+    /// Returns the dots that the write supersedes in the record, given the context of a get. The context of a
+    /// CRDT also has dots that are meaningful only inside the value.
+    pub(super) fn superseded_siblings(&self, policy: &BucketPolicy, context: Seen) -> Seen {
+        if self.command.kind == WriteKind::Delete && policy.conflict.data_type().is_some() {
+            crdt::without_folds(&context)
+        } else {
+            context
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! Selects the coordinator of a conditional operation, and fails over to the next if it does not respond.
+//!
+//! Any node may coordinate safely, and all attempts of a write share one op ID. Nodes prefer the key's first
+//! responsive primary, so that they rarely preempt each other's ballots.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use dynamo_core::{retry::Attempt, types::MemberId};
+use dynamo_proto::v1::write_outcome::State;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
+
+use super::{CheckedRequest, Origin, linearizable};
+use crate::{
+    cluster::ActiveRings,
+    coordinator::{
+        Coordinator,
+        write::{self, Forwarded},
+    },
+    deadline::Deadline,
+    failure::{self, Failure, Reason},
+    messages::conditional::{ConditionalReply, ConditionalRequest},
+};
+
+/// A silent coordinator is probed after the peer timeout divided by this, and has as long to respond. The
+/// failure detector needs several peer timeouts, which is longer than a client waits.
+const SILENCE_DIVISOR: u32 = 4;
+/// The number of peer timeouts for which a coordinator is skipped after it has failed a probe.
+const STALL_TIMEOUTS: u32 = 4;
+
+/// Tracks whether the members that this node forwards conditional operations to are responding.
+#[derive(Default)]
+pub(super) struct CoordinatorHealth(Mutex<BTreeMap<MemberId, Responsiveness>>);
+
+#[derive(Clone, Copy)]
+enum Responsiveness {
+    RespondedAt(Instant),
+    StalledUntil(Instant),
+}
+
+impl CoordinatorHealth {
+    fn set(&self, member: &MemberId, state: Responsiveness) {
+        self.0.lock().insert(member.clone(), state);
+    }
+
+    fn is_stalled(&self, member: &MemberId) -> bool {
+        matches!(self.0.lock().get(member), Some(Responsiveness::StalledUntil(end)) if Instant::now() < *end)
+    }
+
+    fn has_responded_within(&self, member: &MemberId, period: Duration) -> bool {
+        matches!(self.0.lock().get(member), Some(Responsiveness::RespondedAt(at)) if at.elapsed() < period)
+    }
+}
+
+/// Executes a client's conditional operation on the first coordinator that can.
+pub(super) async fn route(
+    coordinator: &Arc<Coordinator>,
+    checked: &Arc<CheckedRequest>,
+    deadline: Deadline,
+) -> Result<ConditionalReply, Status> {
+    let rings = coordinator
+        .replica
+        .rings_for_write()
+        .map_err(Failure::not_applied)?;
+    let (started, mut may_be_applied, mut tried) = (Instant::now(), false, Vec::new());
+    let mut status = loop {
+        let attempt = checked
+            .attempt
+            .after(started.elapsed().as_millis() as u64, may_be_applied);
+        let target = next_coordinator(coordinator, &rings, checked, &tried);
+        let result = if target == *rings.me() {
+            let coordinated =
+                linearizable::coordinate(coordinator, checked, attempt, Origin::Client, deadline);
+            Box::pin(coordinated).await.map_err(Status::from)
+        } else {
+            forward(coordinator, checked, attempt, &target, deadline).await
+        };
+        let Err(status) = result else { return result };
+        may_be_applied |= !failure::is_not_applied(&status);
+        tried.push(target);
+        let is_exhausted = tried.contains(&next_coordinator(coordinator, &rings, checked, &tried));
+        if is_exhausted || deadline.remaining().is_zero() || !can_fail_over(&status) {
+            break status;
+        }
+    };
+    if may_be_applied {
+        failure::retract_not_applied(&mut status, State::Partial);
+    } else if let Some(write) = &checked.write
+        && coordinator.replica.has_seen_write(&checked.key, write.id).await
+    {
+        failure::retract_not_applied(&mut status, State::Unknown);
+    }
+    Err(status)
+}
+
+/// Returns the key's first responsive primary that has not been tried, or else this node.
+fn next_coordinator(
+    coordinator: &Coordinator,
+    rings: &ActiveRings,
+    checked: &CheckedRequest,
+    tried: &[MemberId],
+) -> MemberId {
+    let mut primaries = coordinator
+        .cluster
+        .voters(rings, &checked.key)
+        .into_iter()
+        .flatten();
+    let next = primaries.find(|primary| {
+        primary.reachable
+            && !tried.contains(&primary.member)
+            && !rings.is_removal_imminent(&primary.member)
+            && !coordinator.conditional.health.is_stalled(&primary.member)
+    });
+    next.map_or_else(|| rings.me().clone(), |primary| primary.member)
+}
+
+/// Returns true if another coordinator may succeed. An overloaded coordinator is not replaced, because
+/// competing ballots would add to the load.
+fn can_fail_over(status: &Status) -> bool {
+    matches!(
+        failure::reason_of(status),
+        Some(
+            Reason::QuorumNotMet
+                | Reason::WriteTimedOut
+                | Reason::NotReady
+                | Reason::StaleRing
+                | Reason::OlderRelease
+        )
+    )
+}
+
+/// Forwards the operation to `target`, and waits for as long as `target` shows signs of life.
+async fn forward(
+    coordinator: &Coordinator,
+    checked: &CheckedRequest,
+    attempt: Attempt,
+    target: &MemberId,
+    deadline: Deadline,
+) -> Result<ConditionalReply, Status> {
+    let mut request = checked.request.clone();
+    if let (ConditionalRequest::Write(request), Some(write)) = (&mut request, &checked.write) {
+        request.set_attempt(write.op_id, attempt);
+    }
+    let (request, hash) = (request.into_forwarded(checked.policy.version), checked.key.hash());
+    let forwarded = tokio::select! {
+        biased;
+        forwarded = write::forward(&coordinator.replica, request, hash, target, deadline) => forwarded?,
+        () = wait_until_stalled(coordinator, target) => {
+            let message = format!("{target}, the coordinator of the key with hash {hash}, stopped responding");
+            return Err(Failure::new(Reason::WriteTimedOut, message).with_state(State::Partial).into());
+        }
+    };
+    match forwarded {
+        Forwarded::Done(response) => {
+            coordinator
+                .conditional
+                .health
+                .set(target, Responsiveness::RespondedAt(Instant::now()));
+            ConditionalReply::from_forwarded(*response)
+        }
+        Forwarded::DiskFull(status) => Err(status),
+        Forwarded::NotSent => {
+            let message =
+                format!("cannot reach {target}, the coordinator of the key with hash {hash}; try again");
+            Err(Failure::new(Reason::QuorumNotMet, message).not_applied().into())
+        }
+    }
+}
+
+/// Completes once `target` has been silent and has then failed a probe.
+async fn wait_until_stalled(coordinator: &Coordinator, target: &MemberId) {
+    let (cluster, health) = (&coordinator.cluster, &coordinator.conditional.health);
+    let silence = cluster.peers.call_timeout() / SILENCE_DIVISOR;
+    loop {
+        sleep(silence).await;
+        if health.has_responded_within(target, silence / 2) {
+            continue;
+        }
+        let Some(to) = cluster.membership.destination(target) else {
+            return;
+        };
+        if let Ok(Ok(_)) = timeout(silence, Box::pin(cluster.peers.handshake(&to))).await {
+            health.set(target, Responsiveness::RespondedAt(Instant::now()));
+        } else if !health.has_responded_within(target, silence) {
+            let end = Instant::now() + cluster.peers.call_timeout() * STALL_TIMEOUTS;
+            return health.set(target, Responsiveness::StalledUntil(end));
+        }
+    }
+}
