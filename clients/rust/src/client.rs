@@ -288,6 +288,7 @@ impl Client {
             dw: options.dw.or(self.quorums.dw).map(Replicas::encode),
             zones: options.zones.map(Replicas::encode),
             op_id: op_id(options),
+            attempt: Some(v1::Attempt::default()),
             bucket_version: self.bucket_version(),
         };
         let reply = self.shared.call(operation, |stub, attempt_timeout| {
@@ -326,6 +327,7 @@ impl Client {
             pw: options.pw.or(self.quorums.pw).map(Replicas::encode),
             dw: options.dw.or(self.quorums.dw).map(Replicas::encode),
             op_id: op_id(options),
+            attempt: Some(v1::Attempt::default()),
             ttl_ms: ttl_ms(options.ttl)?,
             zones: options.zones.map(Replicas::encode),
             expires_at_ms: 0,

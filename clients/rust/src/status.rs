@@ -152,7 +152,7 @@ impl AttemptFailure {
                     primaries: outcome.primaries,
                     durable: outcome.durable,
                 },
-                v1::write_outcome::State::Unspecified => Outcome::Unknown,
+                v1::write_outcome::State::Unknown | v1::write_outcome::State::Unspecified => Outcome::Unknown,
             };
         }
         let is_not_applied = match self.origin {

@@ -280,6 +280,7 @@ impl<Answer: sealed::Answer> Update<Answer> {
             operation: Some(wire),
             context: self.context.as_bytes().clone(),
             op_id: op_id(options),
+            attempt: Some(v1::Attempt::default()),
             w: options.w.or(quorums.w).map(Replicas::encode),
             pw: options.pw.or(quorums.pw).map(Replicas::encode),
             dw: options.dw.or(quorums.dw).map(Replicas::encode),
