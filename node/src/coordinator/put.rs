@@ -446,7 +446,7 @@ impl Command {
     }
 
     /// Builds the operation for the storage writer, timestamped with this node's clock.
-    fn intent(&self, replica: &LocalReplica) -> WriteIntent {
+    pub(super) fn intent(&self, replica: &LocalReplica) -> WriteIntent {
         let stamp = replica.records.stamp();
         let update = |content: &Content| Update {
             content: content.clone(),

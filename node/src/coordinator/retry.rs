@@ -6,6 +6,7 @@ use std::sync::Arc;
 use dynamo_core::{
     conditional::Promise,
     crdt::{DataType, LeafType},
+    replica::CoordinatedWrite,
     retry::{Attempt, RETRY_WINDOW_MS, ReceiptSearch, RetryDecision},
     version::{Content, KeyState, Receipt, WriteId},
 };
@@ -21,6 +22,7 @@ use crate::{
         convert,
         write::{Command, VersionedWrite, WriteEffect, WriteReply},
     },
+    replica::LocalReplica,
 };
 
 /// A write whose dot is already assigned, and the key's lock if it must be held until the write is committed.
@@ -181,5 +183,20 @@ async fn apply_contested(
     let write = offload::decode(&replica.records, key, cost, apply)
         .await
         .flatten()?;
+    notify_simulator(replica, command, &write);
     Ok(Some((Box::new(write), Some(key_lock))))
+}
+
+/// Reports a dot that was assigned outside the storage writer to the simulator, if the node runs in one.
+fn notify_simulator(replica: &LocalReplica, command: &Command, write: &VersionedWrite) {
+    if let Some(simulation) = replica.records.store.simulation() {
+        let coordinated = CoordinatedWrite {
+            state: write.delta.clone(),
+            entry: None,
+            delta: write.delta.clone(),
+            dot: write.dot,
+            replayed: false,
+        };
+        simulation.on_dot_assigned(&(&command.key).into(), &command.intent(replica), &coordinated);
+    }
 }

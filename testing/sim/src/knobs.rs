@@ -64,6 +64,11 @@ pub struct Knobs {
     /// last-write-wins.
     pub other_clients: usize,
     pub other_keys: usize,
+    /// Number of clients of the `conditional_keys` keys that are written only conditionally.
+    pub conditional_clients: usize,
+    pub conditional_keys: usize,
+    /// Clients mark their retries, as the client libraries do. Older libraries do not.
+    pub reports_attempts: bool,
     /// Maximum number of actors in a record's history before the history is pruned.
     pub actors_max: usize,
     /// Per-mille share of operations that go to the first key.
@@ -120,6 +125,27 @@ pub struct Knobs {
 impl Knobs {
     /// Derives all parameters from a seed.
     pub fn from_seed(seed: u64) -> Self {
+        let knobs = Self::unconditional(seed);
+        if Rng::new(seed, "whether conditional").per_mille(300) {
+            knobs.with_conditional_clients()
+        } else {
+            knobs
+        }
+    }
+
+    /// Adds clients of conditionally written keys. Few keys cause contention, and many keys stay deleted for
+    /// long enough to be garbage collected.
+    #[must_use]
+    pub fn with_conditional_clients(self) -> Self {
+        let mut rng = Rng::new(self.seed, "conditional");
+        Self {
+            conditional_clients: rng.between(3, 6) as usize,
+            conditional_keys: [1, 2, 4, 8, 40][rng.index(5)],
+            ..self
+        }
+    }
+
+    fn unconditional(seed: u64) -> Self {
         let basic = Self {
             observers: Rng::new(seed, "observers").per_mille(700),
             ..Self::basic(seed)
@@ -278,6 +304,9 @@ impl Knobs {
             keys: rng.between(1, 30) as usize,
             other_clients: 0,
             other_keys: 0,
+            conditional_clients: 0,
+            conditional_keys: 0,
+            reports_attempts: Rng::new(seed, "attempts").per_mille(800),
             actors_max: 50,
             hot_key_per_mille: if rng.coin() { rng.below(700) } else { 0 },
             mix,

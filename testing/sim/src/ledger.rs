@@ -275,6 +275,31 @@ impl WriteLedger {
         frontier
     }
 
+    /// Returns true if a version in `frontier` supersedes another attempt of the write that `dot` belongs to.
+    ///
+    /// A node may then have dropped `dot` too, although no client has seen it: a put supersedes all attempts
+    /// that its coordinator holds, and a replica with a receipt supersedes an attempt that arrives late.
+    pub fn has_superseded_attempt(&self, key: KeyIx, dot: &Dot, frontier: &[Dot]) -> bool {
+        let mut superseded = Seen::new();
+        for version in frontier {
+            let mut past = Seen::new();
+            self.add_with_past(key, *version, &mut past);
+            superseded.union(&past.without(&std::iter::once(*version).collect()));
+        }
+        self.has_other_attempt_in(key, dot, &superseded)
+    }
+
+    /// Returns true if `seen` contains another attempt, with the same op id, of the write that `dot` belongs to.
+    pub fn has_other_attempt_in(&self, key: KeyIx, dot: &Dot, seen: &Seen) -> bool {
+        let write = self.write_for_dot(key, dot).filter(|write| write.has_op_id);
+        write.is_some_and(|write| {
+            write
+                .dots
+                .iter()
+                .any(|other| other != dot && seen.contains(other))
+        })
+    }
+
     /// Returns the dots that are accounted for: present in `states`, actually superseded by them, or garbage
     /// collected.
     pub fn accounted_dots<'a>(&self, key: KeyIx, states: impl IntoIterator<Item = &'a KeyState>) -> Seen {

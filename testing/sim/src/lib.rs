@@ -12,7 +12,7 @@
 //! ```
 //!
 //! See `docs/simulation.md` for usage. Modules in reading order: [`host`], [`knobs`], [`nemesis`], [`world`],
-//! [`clients`], [`ledger`], [`oracle`], [`invariants`].
+//! [`clients`], [`ledger`], [`register`], [`oracle`], [`invariants`].
 
 pub mod clients;
 pub mod data_types;
@@ -25,6 +25,7 @@ pub mod ledger;
 pub mod nemesis;
 pub mod operations;
 pub mod oracle;
+pub mod register;
 pub mod report;
 pub mod rng;
 pub mod shrink;

@@ -28,6 +28,9 @@ struct Arguments {
     /// Adds membership churn to every seed: members join, leave and are declared dead.
     #[arg(long)]
     walk: bool,
+    /// Adds conditional writes and linearizable gets to every seed.
+    #[arg(long)]
+    conditional: bool,
     /// Does not shrink the fault plan of a failing seed.
     #[arg(long)]
     no_shrink: bool,
@@ -69,10 +72,15 @@ fn range(text: &str) -> Result<Range<u64>, &'static str> {
 }
 
 fn job(seed: u64, arguments: &Arguments) -> Job {
-    Job::new(if arguments.walk {
+    let knobs = if arguments.walk {
         Knobs::churn_from_seed(seed)
     } else {
         Knobs::from_seed(seed)
+    };
+    Job::new(if arguments.conditional {
+        knobs.with_conditional_clients()
+    } else {
+        knobs
     })
 }
 

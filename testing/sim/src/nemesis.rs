@@ -211,6 +211,13 @@ pub fn plan(knobs: &Knobs) -> FaultPlan {
     }
     if knobs.maintenance {
         plan.extend(maintenance_plan(knobs));
+        if knobs.conditional_keys > 0 {
+            // The conditional clients wait until the upgrade is finished.
+            plan.push((
+                rng.below(knobs.safety_ms / 4),
+                Fault::FinishUpgrade(node(&mut rng)),
+            ));
+        }
     }
     plan.sort_by_key(|(at_ms, _)| *at_ms);
     plan

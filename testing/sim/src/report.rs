@@ -8,7 +8,7 @@ use crate::host::rare::RareCounts;
 /// An invariant violation.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Violation {
-    /// `I1` to `I26`, `panic`, or `start` if a node or the cluster failed to start.
+    /// `I1` to `I30`, `panic`, or `start` if a node or the cluster failed to start.
     pub invariant: String,
     pub at_ms: u64,
     pub message: String,
@@ -93,6 +93,13 @@ pub struct Stats {
     pub downgrades_rejected: u64,
     /// Status checks made while some keys could not be read or written.
     pub outages_checked: u64,
+    /// Conditional writes by outcome: acknowledged, rejected by their condition, and unknown.
+    pub conditional_applied: u64,
+    pub conditional_rejected: u64,
+    pub conditional_unknown: u64,
+    /// Acknowledgements of conditional writes that had been acknowledged before.
+    pub conditional_replays: u64,
+    pub linearizable_reads: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

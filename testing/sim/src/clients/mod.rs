@@ -11,7 +11,9 @@ use dynamo_proto::v1::replicas::{Amount, Level};
 use dynamo_proto::v1::request::Request;
 use dynamo_proto::v1::response::Response;
 use dynamo_proto::v1::write_outcome::State;
-use dynamo_proto::v1::{DeleteRequest, GetRequest, GetResponse, PutRequest, Replicas, UpdateRequest};
+use dynamo_proto::v1::{
+    Attempt, DeleteRequest, GetRequest, GetResponse, PutRequest, Replicas, UpdateRequest,
+};
 use tonic::Code;
 
 use crate::invariants::responses::{self, GetResult};
@@ -21,8 +23,9 @@ use crate::nemesis::FaultClass;
 use crate::oracle::parse_node_index;
 use crate::rng::Rng;
 use crate::world::{CLUSTER, RunPhase, SWEEP_MS, World};
-use crate::{NodeIx, host, operations};
+use crate::{Knobs, NodeIx, host, operations};
 
+pub mod conditional;
 pub mod observers;
 pub mod streams;
 
@@ -47,6 +50,39 @@ enum OperationKind {
 /// Extracts the write number from the first four bytes of a value or an operation id.
 pub fn parse_write_number(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().copied().map(u32::from_be_bytes)
+}
+
+/// Returns the `attempt` field of a write. `unknown_since_ms` is the start of the earliest attempt that may have
+/// been applied.
+fn attempt_field(knobs: &Knobs, unknown_since_ms: Option<u64>) -> Option<Attempt> {
+    let age_ms = unknown_since_ms.map(|since_ms| (host::now_ms() - since_ms).max(1));
+    knobs.reports_attempts.then(|| Attempt {
+        retry_age_ms: age_ms.unwrap_or(0) as u32,
+        may_be_retry: false,
+    })
+}
+
+/// Chooses the node for a request: a random one, usually a primary of the key.
+fn choose_node(world: &World, rng: &mut Rng, key: KeyIx) -> NodeIx {
+    let mut candidates: Vec<NodeIx> = world.oracle().primaries(key);
+    candidates.retain(|node| !world.broken.borrow().contains(node) && world.knobs.avoid != Some(*node));
+    if candidates.is_empty() || (rng.per_mille(400) && world.knobs.avoid.is_none()) {
+        candidates = (0..world.knobs.nodes)
+            .filter(|node| !world.broken.borrow().contains(node))
+            .collect();
+    }
+    candidates[rng.index(candidates.len())]
+}
+
+/// Returns the time within which a running node must respond to a request.
+fn response_wait_ms(knobs: &Knobs) -> u64 {
+    let drift_ms = if knobs.classes.contains(&FaultClass::ClockDrift) {
+        knobs.timeout_ms / 4
+    } else {
+        0
+    };
+    // Allow extra time for connecting, for the round trip, and for one sweep.
+    knobs.timeout_ms + drift_ms + 6 * host::net::CLIENT_DELAY_MS_MAX + SWEEP_MS
 }
 
 pub struct SimulatedClient {
@@ -196,20 +232,23 @@ impl SimulatedClient {
     async fn write(&mut self, kind: OperationKind, context: Bytes, past: Seen) -> Option<()> {
         let (key, began_ms) = (self.key, host::now_ms());
         let (number, must_not_hide) = self.begin_write(kind, past);
-        let mut is_outcome_unknown = false;
+        let mut unknown_since_ms = None;
         let mut status = WriteStatus::Unknown;
         for attempt in 1.. {
-            let request = self.build_request(number, attempt, &context);
+            let sent_ms = host::now_ms();
+            let request = self.build_request(number, attempt, &context, unknown_since_ms);
             let (context, outcome, info) = match self.send(request).await {
                 Some(Response::Put(reply)) => (reply.context, reply.outcome, reply.info),
                 Some(Response::Delete(reply)) => (reply.context, reply.outcome, reply.info),
                 Some(Response::Update(reply)) => (reply.context, reply.outcome, reply.info),
                 other => {
-                    is_outcome_unknown |= !self.was_not_applied(other);
+                    if !self.was_not_applied(other) {
+                        unknown_since_ms.get_or_insert(sent_ms);
+                    }
                     if self.should_retry(attempt).await {
                         continue;
                     }
-                    status = if is_outcome_unknown {
+                    status = if unknown_since_ms.is_some() {
                         WriteStatus::Unknown
                     } else {
                         WriteStatus::NotApplied
@@ -246,7 +285,8 @@ impl SimulatedClient {
         }
         let ledger = &mut self.world.oracle().ledger;
         ledger.writes[number as usize].status = status;
-        ledger.keys[key].extra_siblings += u64::from(is_outcome_unknown && kind != OperationKind::Blind);
+        ledger.keys[key].extra_siblings +=
+            u64::from(unknown_since_ms.is_some() && kind != OperationKind::Blind);
         (status == WriteStatus::Acked)
             .then(|| self.last_write = must_not_hide.map(|must_not_hide| (number, must_not_hide)))
     }
@@ -280,7 +320,13 @@ impl SimulatedClient {
         (number, (conflict == Conflict::Lww).then(dots_that_must_lose))
     }
 
-    fn build_request(&mut self, number: u32, attempt: u32, context: &Bytes) -> Request {
+    fn build_request(
+        &mut self,
+        number: u32,
+        attempt: u32,
+        context: &Bytes,
+        unknown_since_ms: Option<u64>,
+    ) -> Request {
         let oracle = self.world.oracle();
         let (write, storage_key) = (
             oracle.ledger.write(number),
@@ -296,6 +342,7 @@ impl SimulatedClient {
             context.clone(),
         );
         let pw = self.primary_quorum(self.world.knobs.w);
+        let attempt = attempt_field(&self.world.knobs, unknown_since_ms).filter(|_| write.has_op_id);
         match (&write.value, &write.operation) {
             (Some(value), _) => Request::Put(PutRequest {
                 value: value.clone(),
@@ -309,6 +356,7 @@ impl SimulatedClient {
                 key,
                 context,
                 pw,
+                attempt,
                 ..PutRequest::default()
             }),
             (None, Some(operation)) => Request::Update(UpdateRequest {
@@ -318,6 +366,7 @@ impl SimulatedClient {
                 context,
                 op_id,
                 pw,
+                attempt,
                 ..UpdateRequest::default()
             }),
             (None, None) => Request::Delete(DeleteRequest {
@@ -326,6 +375,7 @@ impl SimulatedClient {
                 context,
                 op_id,
                 pw,
+                attempt,
                 ..DeleteRequest::default()
             }),
         }
@@ -390,22 +440,8 @@ impl SimulatedClient {
     /// Sends a request to a random node, usually a primary.
     async fn send(&mut self, request: Request) -> Option<Response> {
         let (world, key) = (&self.world, self.key);
-        let mut candidates: Vec<NodeIx> = world.oracle().primaries(key);
-        candidates.retain(|node| !world.broken.borrow().contains(node) && world.knobs.avoid != Some(*node));
-        if candidates.is_empty() || (self.rng.per_mille(400) && world.knobs.avoid.is_none()) {
-            candidates = (0..world.knobs.nodes)
-                .filter(|node| !world.broken.borrow().contains(node))
-                .collect();
-        }
-        let node = candidates[self.rng.index(candidates.len())];
-        let timeout_ms = world.knobs.timeout_ms;
-        let drift_ms = if world.knobs.classes.contains(&FaultClass::ClockDrift) {
-            timeout_ms / 4
-        } else {
-            0
-        };
-        // Allow extra time for connecting, for the round trip, and for one sweep.
-        let wait_ms = timeout_ms + drift_ms + 6 * host::net::CLIENT_DELAY_MS_MAX + SWEEP_MS;
+        let node = choose_node(world, &mut self.rng, key);
+        let (timeout_ms, wait_ms) = (world.knobs.timeout_ms, response_wait_ms(&world.knobs));
         // If the node was powered off, the stream may still be waiting for a SYN retransmission.
         let since_ms = host::now_ms().saturating_sub(host::net::SYN_RETRANSMIT_MS);
         let was_dead = responses::is_aware_of_own_death(&world.oracle(), node);

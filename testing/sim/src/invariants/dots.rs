@@ -34,6 +34,10 @@ pub fn on_dot_assigned(
     // A delete or an update that lost its operation id cannot be identified here. The check for I2 reports it
     // later.
     let Some(number) = number else { return };
+    // A contested increment is applied outside the writer, and is reported even if the record already has it.
+    if write.entry.is_none() && oracle.ledger.write(number).dots.contains(&dot) {
+        return;
+    }
     tracing::debug!("key {key}: write {number} is assigned dot {dot}");
     // I3: a dot is never assigned to two writes. Paper: §4.4; Riak calls the resulting bug "amnesia".
     if let Some(first) = oracle.ledger.keys[key].dots.get(&dot) {
@@ -80,7 +84,7 @@ fn is_known_dead(oracle: &Oracle, node: NodeIx) -> bool {
 }
 
 /// I17: in an `lww` bucket, a write supersedes only versions that its client had seen, or that have an
-/// earlier or implausible timestamp. Paper: §4.4.
+/// earlier or implausible timestamp, and the other attempts of those writes. Paper: §4.4.
 fn check_supersedes_only_earlier(oracle: &mut Oracle, key: KeyIx, number: u32, dot: Dot) {
     let dot_infos = &oracle.ledger.keys[key].dot_infos;
     let own_info = &dot_infos[&dot];
@@ -89,6 +93,12 @@ fn check_supersedes_only_earlier(oracle: &mut Oracle, key: KeyIx, number: u32, d
     for (older, info) in dot_infos.iter().filter(|(_, info)| older(info.stamp)) {
         supersedable.insert(*older);
         supersedable.union(&info.supersedes);
+    }
+    for (attempt, info) in dot_infos {
+        if oracle.ledger.has_other_attempt_in(key, attempt, &supersedable) {
+            supersedable.insert(*attempt);
+            supersedable.union(&info.supersedes);
+        }
     }
     if !supersedable.descends(&own_info.supersedes) {
         let message = format!(

@@ -164,7 +164,9 @@ fn check_siblings(
         let write = oracle.ledger.write(**number);
         let is_live =
             write.value.is_some() && !write.expires && !dots.iter().all(|dot| entry.collected.contains(dot));
-        is_live && !get_result.writes.contains(number)
+        is_live
+            && !get_result.writes.contains(number)
+            && !oracle.ledger.has_superseded_attempt(key, &dots[0], frontier)
     });
     hidden.map(|(number, _)| {
         (
@@ -184,10 +186,21 @@ fn check_last_write_wins(
 ) -> Option<String> {
     let entry = &oracle.ledger.keys[key];
     let stamp = |dot: &Dot| entry.dot_infos.get(dot).map(|info| info.stamp);
-    let last = frontier.iter().max_by_key(|dot| (stamp(dot), **dot));
-    let last = last.map(|dot| entry.dots[dot]);
-    let expected = last.filter(|number| oracle.ledger.write(*number).value.is_some());
-    (get_result.writes != expected.as_slice()).then(|| format!("the last write is {last:?}"))
+    let mut candidates = frontier.to_vec();
+    candidates.sort_by_key(|dot| (stamp(dot), *dot));
+    loop {
+        let dot = candidates.pop();
+        let last = dot.map(|dot| entry.dots[&dot]);
+        let expected = last.filter(|number| oracle.ledger.write(*number).value.is_some());
+        if get_result.writes == expected.as_slice() {
+            return None;
+        }
+        // The nodes may have dropped a redundant attempt, but never a record's only version.
+        let may_be_dropped = |dot| oracle.ledger.has_superseded_attempt(key, &dot, frontier);
+        if candidates.is_empty() || !dot.is_some_and(may_be_dropped) {
+            return Some(format!("the last write is {last:?}"));
+        }
+    }
 }
 
 /// I17: regardless of clock skew, a client's own acknowledged write is never hidden by a write in

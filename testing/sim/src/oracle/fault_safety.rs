@@ -22,6 +22,7 @@ impl Oracle {
         let none_dead = self.live_nodes().count() == self.knobs.nodes;
         unrecovered <= self.knobs.w.saturating_sub(2) as usize
             && (unrecovered == 0 || none_dead)
+            && self.can_lose_votes(victim)
             && !self.nodes.iter().any(super::ObservedNode::has_corruption)
             && self.has_copies_elsewhere(victim, self.keys.all())
     }
@@ -36,6 +37,7 @@ impl Oracle {
                 .other_live_nodes(victim)
                 .any(|node| self.is_ring_member(node))
             && self.count_unrecovered_except(victim) <= 1
+            && self.can_lose_votes(victim)
     }
 
     /// Returns true if it is safe to corrupt the node's record of `key`.
@@ -47,6 +49,7 @@ impl Oracle {
                 .iter()
                 .all(|node| self.record(*node, key).is_some())
             && self.has_copies_elsewhere(victim, key..key + 1)
+            && (!self.keys.get(key).is_conditional || self.can_lose_votes(victim))
     }
 
     /// Returns true if it is safe to roll back the node's disk. With W = 1 there must be space for hints, in
@@ -138,6 +141,17 @@ impl Oracle {
                 self.ledger.forfeit(number, has_no_copy);
             }
         }
+    }
+
+    /// Returns true if every majority of a key's primaries keeps a node with its promises and votes after the
+    /// victim has lost its data. Conditional writes guarantee nothing otherwise.
+    fn can_lose_votes(&self, victim: NodeIx) -> bool {
+        let has_lost_data = |node: &NodeIx| {
+            let state = &self.nodes[*node];
+            *node == victim || state.is_dead || !state.is_intact() || state.has_corruption()
+        };
+        self.knobs.conditional_keys == 0
+            || (0..self.knobs.nodes).filter(has_lost_data).count() <= self.knobs.n as usize / 2
     }
 
     fn other_live_nodes(&self, victim: NodeIx) -> impl Iterator<Item = NodeIx> {

@@ -26,9 +26,10 @@ use dynamo_storage::{
 use crate::{
     Knobs, NodeIx,
     host::{self, ComputerIx, disk::StoreObserver, node::Volume},
-    invariants::{self, dots, records, rings},
+    invariants::{self, conditional, dots, records, rings},
     keys::{KeyIx, SimulatedKeys},
     ledger::WriteLedger,
+    register::RegisterHistory,
     report::{Stats, Violation},
 };
 
@@ -62,6 +63,10 @@ pub struct Oracle {
     pub knobs: Knobs,
     pub keys: SimulatedKeys,
     pub ledger: WriteLedger,
+    /// The history of each conditionally written key.
+    pub registers: BTreeMap<KeyIx, RegisterHistory>,
+    /// A fault that the guarantees of conditional writes exclude has occurred, so the histories have ended.
+    pub are_registers_void: bool,
     /// The cluster's nodes, followed by copies and nodes of other clusters.
     pub nodes: Vec<ObservedNode>,
     /// Nodes of another cluster.
@@ -115,6 +120,8 @@ impl Oracle {
         let keys = SimulatedKeys::new(&knobs);
         Self {
             ledger: WriteLedger::new(keys.all().len()),
+            registers: BTreeMap::new(),
+            are_registers_void: false,
             replicas: knobs.n,
             replicas_max: knobs.n,
             knobs,
@@ -143,6 +150,11 @@ impl Oracle {
                 message,
             });
         }
+    }
+
+    /// Returns the history of a conditionally written key.
+    pub fn register(&mut self, key: KeyIx) -> &mut RegisterHistory {
+        self.registers.entry(key).or_default()
     }
 
     /// Returns the cluster's nodes that are not permanently lost.
@@ -194,6 +206,9 @@ impl Oracle {
             .value
             .clone()
             .and_then(|value| KeyState::decode(value).ok());
+        if self.keys.get(key).is_conditional {
+            return conditional::on_record_change(self, node, key, after.as_ref());
+        }
         tracing::debug!(
             "key {key}, hint for {owner:?}: {}",
             invariants::format_state(self, key, after.as_ref())

@@ -163,8 +163,11 @@ impl World {
                 let KeyInfo {
                     storage_key,
                     conflict,
+                    is_conditional,
                 } = oracle.keys.get(key);
-                let changed = oracle.changed_rule.filter(|_| *conflict == Conflict::Lww);
+                let changed = oracle
+                    .changed_rule
+                    .filter(|_| *conflict == Conflict::Lww && !is_conditional);
                 (storage_key.bucket().to_owned(), changed.unwrap_or(*conflict))
             };
             oracle.keys.all().map(bucket).collect()

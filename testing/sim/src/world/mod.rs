@@ -23,13 +23,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     Knobs, NodeIx, Report,
-    clients::{SimulatedClient, observers::Observers, streams::NodeStreams},
+    clients::{SimulatedClient, conditional::ConditionalClient, observers::Observers, streams::NodeStreams},
     host::{
         self, disk,
         net::{self, NetworkQuality},
         node::Volume,
         rare,
     },
+    invariants::conditional,
     nemesis::{Fault, FaultPlan},
     oracle::{ObservedNode, Oracle, computer, member, members_of},
     report::Stats,
@@ -53,6 +54,8 @@ pub const SWEEP_MS: u64 = 10;
 const LIVENESS_GRACE_MS: u64 = 1500;
 /// Interval between volume snapshots.
 const SNAPSHOT_MS: u64 = 1000;
+/// Interval between checks of the histories of conditionally written keys.
+const HISTORY_CHECK_MS: u64 = 1000;
 /// I12: the maximum number of tasks and connections of a node, per node and client in the run, under any
 /// fault.
 const TASKS_PER_PEER_MAX: usize = 60;
@@ -236,6 +239,9 @@ impl World {
                     self.start(node);
                 }
             }
+            if tick % (HISTORY_CHECK_MS / Report::TIMELINE_MS) == 0 {
+                conditional::check_histories(&mut self.oracle());
+            }
             if !self.oracle().violations.is_empty() {
                 return;
             }
@@ -246,7 +252,8 @@ impl World {
     /// I12: a node's tasks, connections and hints stay bounded. Paper: §6.5; accumulated hints have brought
     /// down clusters of other systems.
     fn check_bounds(&self, node: NodeIx) {
-        let peer_count = self.knobs.nodes + self.knobs.clients + self.knobs.other_clients;
+        let peer_count =
+            self.knobs.nodes + self.knobs.clients + self.knobs.other_clients + self.knobs.conditional_clients;
         let tasks = self
             .process(node)
             .runtime
@@ -288,8 +295,11 @@ impl World {
         self.oracle().is_rolling_outage = matches!(plan[..], [(_, Fault::Rolling(..))]);
         let observers = self.knobs.observers.then(|| Observers::start(self));
         let clients = 0..self.knobs.clients + self.knobs.other_clients;
+        let conditional_clients = (0..self.knobs.conditional_clients)
+            .map(|client_index| spawn_local(ConditionalClient::new(Rc::clone(self), client_index).run()));
         let clients: Vec<_> = clients
             .map(|client_index| spawn_local(SimulatedClient::new(Rc::clone(self), client_index).run()))
+            .chain(conditional_clients)
             .collect();
         for (at_ms, fault) in plan
             .into_iter()
@@ -319,6 +329,9 @@ impl World {
         self.heal(RunPhase::Quiet).await;
         join_all(clients).await;
         self.await_convergence().await;
+        let last_reader = ConditionalClient::new(Rc::clone(self), self.knobs.conditional_clients);
+        Box::pin(last_reader.read_all_keys()).await;
+        conditional::check_histories(&mut self.oracle());
         if let Some(observers) = observers {
             observers.finish().await;
         }

@@ -95,6 +95,7 @@ impl World {
             if data.stuck.iter().any(|bits| *bits != 0) {
                 tracing::info!("ACCEPTING DATA LOSS at n{node}");
                 self.oracle().stats.accepted_losses += 1;
+                self.oracle().are_registers_void = true;
                 let request = AcceptLossRequest {
                     partitions: Vec::new(),
                     everywhere: true,

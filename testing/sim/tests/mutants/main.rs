@@ -5,6 +5,8 @@
 //! code, so the following seeds are tried too.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+#[path = "../runs/conditional_plans.rs"]
+mod conditional_plans;
 #[allow(dead_code, reason = "shared with the other runs")]
 #[path = "../runs/plans.rs"]
 mod plans;
@@ -160,4 +162,12 @@ mutants! {
     ListingCountsSuspect: plans::observed_rebuild 1, ["I25", "I26"];
     WatchIgnoresGaps: plans::watched_journal_gap 1, ["I26"];
     WatchShowsLastRead: plans::watched_lagging_replicas 0, ["I26"];
+
+    NoFencing: conditional_plans::competing_coordinators 1, ["I27"];
+    PromiseNotPersisted: conditional_plans::power_loss_after_deletes 1, ["I27", "I28"];
+    NoWriteBack: conditional_plans::proposals_on_a_minority 1, ["I27"];
+    RecoveringStoreVotes: conditional_plans::voter_wiped 1, ["I27"];
+    MajorityOfOneRing: conditional_plans::all_voters_replaced 1, ["I27"];
+    PromisesNotInherited: conditional_plans::voters_replaced_after_deletes 1, ["I27", "I28"];
+    FailedBallotReused: conditional_plans::proposals_on_a_minority 1, ["I27"];
 }

@@ -2,12 +2,17 @@
 //! write is lost, all replicas converge, and no hint remains.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+mod conditional_plans;
 mod plans;
 
 #[allow(dead_code, reason = "shared with the mutation tests")]
 mod support;
 
 mod clones;
+
+mod conditional;
+
+mod linearizability;
 
 mod members;
 

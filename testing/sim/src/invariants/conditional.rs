@@ -1,0 +1,61 @@
+//! Checks of the keys that are written only conditionally.
+
+use dynamo_core::formats::LINEARIZABLE_WRITES;
+use dynamo_core::membership::View;
+use dynamo_core::version::KeyState;
+
+use super::linearizability;
+use crate::NodeIx;
+use crate::clients::parse_write_number;
+use crate::keys::KeyIx;
+use crate::oracle::Oracle;
+use crate::register::ConditionalOutcome;
+
+/// Returns true once every node has seen that the upgrade is finished. The guarantees start then.
+pub fn is_upgrade_finished(oracle: &Oracle) -> bool {
+    let is_finished = |view: &View| view.formats().can_write(LINEARIZABLE_WRITES);
+    let mut nodes = oracle.nodes[..oracle.knobs.nodes].iter();
+    nodes.all(|node| node.view.as_ref().is_some_and(is_finished))
+}
+
+/// Returns true if the guarantees apply to a response that arrives now. They end permanently once a node may
+/// have voted from a rolled-back store.
+pub fn is_guaranteed(oracle: &mut Oracle) -> bool {
+    oracle.are_registers_void |= oracle.may_have_read_stale_store();
+    !oracle.are_registers_void
+}
+
+/// Checks I27 to I29 on the histories so far.
+pub fn check_histories(oracle: &mut Oracle) {
+    let mut registers = oracle.registers.iter();
+    let violation = registers.find_map(|(key, history)| Some((*key, linearizability::check(history).err()?)));
+    if let Some((key, (invariant, message))) = violation {
+        oracle.report_violation(invariant, format!("key {key}: {message}"));
+    }
+}
+
+/// I29: no node stores a value that was never written or that was reported as not applied. A rejected write
+/// may be stored, as a proposal that lost.
+pub fn on_record_change(oracle: &mut Oracle, node: NodeIx, key: KeyIx, state: Option<&KeyState>) {
+    let Some(state) = state else {
+        tracing::debug!("key {key}: no record");
+        oracle.stats.garbage_collected += u64::from(oracle.primaries(key).contains(&node));
+        return;
+    };
+    let values = state.siblings().values().filter_map(|sibling| sibling.value());
+    let numbers: Vec<u32> = values
+        .map(|value| parse_write_number(value).unwrap_or(u32::MAX))
+        .collect();
+    let revision = state.head().map(|head| head.revision);
+    tracing::debug!("key {key}: writes {numbers:?} at {revision:?}");
+    let writes = &oracle.register(key).writes;
+    let is_invalid = |number: &u32| {
+        let write = writes.get(*number as usize);
+        write.is_none_or(|write| write.is_delete || write.outcome == ConditionalOutcome::NotApplied)
+    };
+    if let Some(number) = numbers.into_iter().find(is_invalid) {
+        let message =
+            format!("n{node} stores write {number} of key {key}, which is unknown or was not applied");
+        oracle.report_violation("I29", message);
+    }
+}

@@ -1,0 +1,79 @@
+//! Runs with conditional writes and linearizable gets (I27 to I30).
+
+use dynamo_history::case_count;
+use dynamo_sim::report::Stats;
+use dynamo_sim::{Job, Knobs};
+
+use crate::conditional_plans;
+use crate::support::sim_command;
+
+fn run(job: &Job, description: &str) -> Stats {
+    let report = job.run(sim_command()).unwrap();
+    assert_eq!(report.violations, [], "{description} {}", job.knobs.seed);
+    report.stats
+}
+
+fn run_plan(job_for: fn(u64) -> Job) -> Stats {
+    let stats = run(&job_for(1), "seed");
+    assert!(
+        stats.conditional_applied > 20 && stats.faults_skipped == 0,
+        "{stats:?}"
+    );
+    stats
+}
+
+#[test]
+fn histories_are_linearizable_under_random_faults() {
+    let count = case_count(40, 2);
+    let run_seed = |knobs: Knobs, command| run(&Job::new(knobs.with_conditional_clients()), command);
+    let runs = (301..301 + count).flat_map(|seed| {
+        [
+            run_seed(Knobs::from_seed(seed), "dynamo-sim --conditional --seed"),
+            run_seed(
+                Knobs::churn_from_seed(seed + count),
+                "dynamo-sim --conditional --walk --seed",
+            ),
+        ]
+    });
+    let all_stats: Vec<Stats> = runs.collect();
+    let sum = |field: fn(&Stats) -> u64| all_stats.iter().map(field).sum::<u64>();
+    assert!(
+        sum(|stats| stats.conditional_applied) > 100 * count
+            && sum(|stats| stats.linearizable_reads) > 100 * count
+            && sum(|stats| stats.conditional_rejected) > 10 * count
+            && sum(|stats| stats.conditional_replays) > 10 * count
+            && sum(|stats| stats.conditional_unknown) > 0,
+        "{all_stats:?}"
+    );
+}
+
+#[test]
+fn replaced_coordinator_is_fenced() {
+    assert!(run_plan(conditional_plans::competing_coordinators).conditional_rejected > 20);
+}
+
+#[test]
+fn proposal_on_a_minority_is_never_read_and_then_lost() {
+    assert!(run_plan(conditional_plans::proposals_on_a_minority).conditional_unknown > 0);
+}
+
+#[test]
+fn wiped_store_does_not_vote_until_it_has_recovered() {
+    assert_eq!(run_plan(conditional_plans::voter_wiped).recovered, 1);
+}
+
+#[test]
+fn history_stays_linearizable_while_all_primaries_are_replaced() {
+    assert_eq!(run_plan(conditional_plans::all_voters_replaced).transitions, 1);
+}
+
+#[test]
+fn tokens_of_garbage_collected_keys_increase_after_a_power_loss() {
+    assert!(run_plan(conditional_plans::power_loss_after_deletes).garbage_collected > 0);
+}
+
+#[test]
+fn tokens_of_garbage_collected_keys_increase_on_new_primaries() {
+    let stats = run_plan(conditional_plans::voters_replaced_after_deletes);
+    assert!(stats.garbage_collected > 0 && stats.transitions == 1, "{stats:?}");
+}
