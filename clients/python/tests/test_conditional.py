@@ -45,6 +45,29 @@ def test_async_atomic_updates_count_exactly_and_keep_the_expiry(dynamo: Ring) ->
     asyncio.run(use())
 
 
+def test_atomic_update_succeeds_although_the_key_changes_during_every_pause(
+    dynamo: Ring, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kv, pauses = dynamo.client(), []
+
+    def interfere() -> None:
+        kv.replace(kv.get_linearizable("a"), "other")
+
+    def pause(rounds: int) -> float:
+        pauses.append(rounds)
+        interfere()
+        return 0
+
+    def lose_until_the_first_pause(_: Found) -> str:
+        if not pauses:
+            interfere()
+        return "mine"
+
+    kv.create("a", "other")
+    monkeypatch.setattr("dynamo_kv._operations.swap_pause", pause)
+    assert kv.update_atomic("a", lose_until_the_first_pause).text == "mine"
+
+
 def test_an_exception_in_the_function_writes_nothing(dynamo: Ring) -> None:
     kv = dynamo.client()
     created = kv.create("hits", "not a number")

@@ -56,7 +56,9 @@ export async function updateAtomic(
     const result = await tryPutIf(operation, ifUnchanged(current, fields));
     if (result instanceof Found) return result;
     if (round === SWAP_ROUNDS_MAX) throw conflict(operation, result);
-    await pauseAfter(operation, round);
+    // A pause makes the conflict's value stale. The round after it serves as a read, so the next one must follow at
+    // once. Otherwise a busy writer would win every round.
+    if (round % 2 === 0) await pauseAfter(operation, round / 2);
     operation.restartTimeout();
     // A read has a higher size limit than a conflict.
     current = result.leftOut ? await getLinearizable(operation) : result;

@@ -147,12 +147,16 @@ test("with a frozen node, a signal aborts the call, the client reconnects, and a
 test("a retry after the window is rejected", async (t) => {
   const kv = ring.client(LONG_TIMEOUTS);
   await kv.ensureBucket("counter");
-  // A server that accepts connections and closes each at the first request, so that the outcome is unknown.
-  const server = createServer().on("stream", (stream) => stream.session?.destroy());
+  // A server that fails each request with a permanent error whose outcome is unknown.
+  const failure = { "content-type": "application/grpc", "grpc-status": 13, "dynamo-reason": "STORAGE" };
+  const server = createServer().on("stream", (stream) => stream.respond(failure, { endStream: true }));
   await once(server.listen(0, "127.0.0.1"), "listening");
   t.after(() => server.close());
-  await using lossy = new Client({ endpoint: `127.0.0.1:${(server.address() as AddressInfo).port}`, timeoutMs: 1000 });
-  let again: DynamoError = await lossy
+  await using failing = new Client({
+    ...LONG_TIMEOUTS,
+    endpoint: `127.0.0.1:${(server.address() as AddressInfo).port}`,
+  });
+  let again: DynamoError = await failing
     .counter("a")
     .add()
     .catch((error) => error);

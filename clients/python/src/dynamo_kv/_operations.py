@@ -284,7 +284,10 @@ class Operations:
                     return self._write_result(request, reply.written)
                 if rounds == SWAP_ROUNDS_MAX - 1:
                     raise self._conflict(operation, reply.there)
-                yield Pause(swap_pause(rounds))
+                # A pause makes the conflict's value stale. The round after it serves as a read, so the next one must
+                # follow at once. Otherwise a busy writer would win every round.
+                if rounds % 2:
+                    yield Pause(swap_pause(rounds // 2))
                 current, rounds = reply.there, rounds + 1
                 if current.left_out:
                     # A read has a higher size limit than a conflict.
