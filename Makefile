@@ -51,7 +51,7 @@ test-unit: ## run unit tests, property tests and multi-process tests on loopback
 test-clients: ## test the Python, Go, TypeScript and Java clients against real nodes
 	@scripts/test clients
 
-test-processes: ## test crashes, network partitions and disk loss on node processes; needs root
+test-processes: ## test crashes, network partitions, disk loss and linearizability on node processes; needs root
 	@scripts/test processes
 
 test-api: ## test the operator against a real kube-apiserver

@@ -1,0 +1,122 @@
+package linearizability
+
+import (
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/anishathalye/porcupine"
+)
+
+const checkTimeout = time.Minute // Per key.
+
+// These messages match WRONG_VALUE_PATTERN of scripts/test.
+var (
+	errNotLinearizable = errors.New("wrong value: the history is not linearizable")
+	errWrongToken      = errors.New("wrong value: the fencing tokens do not follow the order of the writes")
+)
+
+// A register is the sequential specification of one key: compare-and-set with fencing tokens.
+type register struct {
+	value string
+	token uint64
+	// True if the last write's token is unknown. It is then greater than token.
+	isTokenUnknown bool
+	// True after the end of the history.
+	hasEnded bool
+}
+
+// endOfHistory follows all completed operations. Unknown writes that never took effect are ordered after it.
+// If they could be no-ops at any point, the search would be exponential in their number.
+type endOfHistory struct{}
+
+// step applies op. It returns false if op's result is impossible in this state.
+func (r register) step(op operation, checksTokens bool) (bool, register) {
+	holds := op.method != get && op.expected.value == r.value
+	token := op.result.token
+	isTokenNew := !checksTokens || (token > r.token && token < 1<<48)
+	switch {
+	case op.outcome == unknown && r.hasEnded:
+		return true, r
+	case op.outcome == unknown:
+		return holds, register{value: op.value, token: r.token, isTokenUnknown: true}
+	case op.outcome == written:
+		return holds && isTokenNew, register{value: op.value, token: token}
+	case holds || op.result.value != r.value:
+		return false, r
+	case !checksTokens || r.value == "":
+		return true, r
+	case r.isTokenUnknown:
+		return isTokenNew, register{value: r.value, token: token}
+	default:
+		return token == r.token, r
+	}
+}
+
+// check returns an error unless every key's values and fencing tokens are linearizable. Keys that are not in
+// initial start without a value.
+func check(h history, initial map[string]string) error {
+	var errs []error
+	for key, ops := range h.byKey() {
+		err := checkKey(ops, initial[key], false)
+		if err == nil {
+			err = checkKey(ops, initial[key], true)
+		}
+		if err != nil {
+			errs = append(errs, err)
+		}
+	}
+	if len(errs) == 0 {
+		return nil
+	}
+	return fmt.Errorf("%d keys failed the check, for example:\n%w", len(errs), errors.Join(errs[:min(3, len(errs))]...))
+}
+
+// checkKey checks the history of one key. The error lists the operations around the first contradiction.
+func checkKey(h history, initial string, checksTokens bool) error {
+	h = h.filter(func(op operation) bool { return op.outcome != failed })
+	var ops []porcupine.Operation
+	for _, op := range h {
+		end := int64(op.end)
+		if op.outcome == unknown {
+			end = math.MaxInt64
+		}
+		ops = append(ops, porcupine.Operation{Input: op, Call: int64(op.start), Return: end})
+	}
+	ops = append(ops, porcupine.Operation{Input: endOfHistory{}, Call: math.MaxInt64 - 2, Return: math.MaxInt64 - 1})
+	model := porcupine.Model{
+		Init: func() any { return register{value: initial} },
+		Step: func(state, input, _ any) (bool, any) {
+			if op, ok := input.(operation); ok {
+				return state.(register).step(op, checksTokens)
+			}
+			return true, register{hasEnded: true}
+		},
+	}
+	switch porcupine.CheckOperationsTimeout(model, ops, checkTimeout) {
+	case porcupine.Ok:
+		return nil
+	case porcupine.Unknown:
+		return fmt.Errorf("checking the %d operations of %s timed out", len(h), h[0].key)
+	}
+	err := errNotLinearizable
+	if checksTokens {
+		err = errWrongToken
+	}
+	_, info := porcupine.CheckOperationsVerbose(model, ops, checkTimeout)
+	return fmt.Errorf("%w; %s", err, describeContradiction(h, info.PartialLinearizations()[0]))
+}
+
+// describeContradiction lists the first completed operation that the longest valid order omits, and its
+// neighbours. An order is a list of indexes into h.
+func describeContradiction(h history, orders [][]int) string {
+	longest := slices.MaxFunc(append(orders, nil), func(a, b []int) int { return len(a) - len(b) })
+	for index, op := range h {
+		if op.outcome != unknown && !slices.Contains(longest, index) {
+			return fmt.Sprintf("no valid order includes\n%v\namong\n%v", op, h[max(0, index-8):min(len(h), index+4)])
+		}
+	}
+	return h.String()
+}
