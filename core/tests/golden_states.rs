@@ -1,5 +1,5 @@
-//! Golden files for format version 1. Every later release must read these bytes, and must produce them as
-//! long as it writes version 1.
+//! Golden files of the core's formats. Every later release must read these bytes, and must produce them as
+//! long as it writes their format version.
 //!
 //! `UPDATE_GOLDEN=1 cargo test -p dynamo-core --test golden_states` creates the files for new cases. It never
 //! overwrites a file: a changed format needs a new version and new files.
@@ -20,7 +20,10 @@ use dynamo_core::crdt::{
 use dynamo_core::listing::Position;
 use dynamo_core::replica::{EpochEntry, Minter};
 use dynamo_core::types::{ClusterId, Incarnation, KeyHash};
-use dynamo_core::version::{Actor, COUNTER_MAX, Content, Context, Dot, KeyState, Seen, Sibling, Stamp};
+use dynamo_core::version::{
+    Actor, CONDITIONAL_INCARNATION, COUNTER_MAX, Content, Context, Dot, Head, KeyState, Receipt, Revision,
+    Seen, Sibling, Stamp, WriteId,
+};
 use dynamo_core::wire::DecodeError;
 
 const CLUSTER: ClusterId = ClusterId([
@@ -175,6 +178,32 @@ fn key_states_match_golden_files() {
         let bytes = check_golden(&format!("state-v1-{name}"), &state.encode());
         assert_eq!(KeyState::decode(bytes), Ok(state), "{name}");
     }
+}
+
+#[test]
+fn record_with_a_head_matches_its_golden_file() {
+    let revision = Revision {
+        round: 300,
+        sequence: 7,
+    };
+    let (replaced, written) = (dot(1, 0, 1), dot(CONDITIONAL_INCARNATION, 0, revision.to_u64()));
+    // The ID is stored, so its hash function is part of the format.
+    let id = WriteId::of_content(&[0xab; 16], &value("new").content, None);
+    let state = KeyState::from_write(&Seen::new(), replaced, value("old")).with_head(Head {
+        revision,
+        write: KeyState::from_write(&Seen::from_iter([replaced]), written, value("new")),
+        pending: vec![Receipt {
+            id,
+            dot: Some(written),
+        }],
+        confirmed: vec![Receipt {
+            id: WriteId::of_update(&[0xab; 16]),
+            dot: None,
+        }],
+    });
+    let decoded = KeyState::decode(check_golden("state-v2-head", &state.encode())).unwrap();
+    assert_eq!(decoded, state);
+    assert_eq!(decoded.live(0), [(written, &value("new"))]);
 }
 
 #[test]

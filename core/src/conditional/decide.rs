@@ -91,7 +91,6 @@ impl Observation {
         }
         // Any other condition holds at most once, so if it holds, no earlier attempt was applied.
         let is_create = write.context.is_empty() || write.expects_absent;
-        let is_retry = attempt.age_ms().is_some();
         let decision = match evaluate(write, self.record.as_ref(), wall_ms) {
             ConditionVerdict::Duplicate(dot) => return self.report(Verdict::Applied(dot)),
             ConditionVerdict::Write(superseded) if !is_create => Decision::Write(superseded),
@@ -99,7 +98,7 @@ impl Observation {
             ConditionVerdict::Write(superseded) => Decision::Write(superseded),
             // An earlier attempt must never take effect after this rejection. The receipt stops a create that
             // has yet to be executed, and any head stops a proposal that is still on a minority.
-            ConditionVerdict::Reject if is_retry && (is_create || self.head().is_none()) => {
+            ConditionVerdict::Reject if attempt.may_be_retry() && (is_create || self.head().is_none()) => {
                 Decision::WriteBack(Verdict::Current, is_create.then_some(Receipt { id, dot: None }))
             }
             ConditionVerdict::Reject => return self.report(Verdict::Current),

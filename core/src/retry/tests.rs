@@ -1,1 +1,142 @@
+use bytes::Bytes;
 
+use super::*;
+use crate::version::{Actor, Content, Sibling, Stamp};
+
+const RETRY: Attempt = Attempt::Retry { age_ms: 500 };
+
+fn dot(incarnation: u64) -> Dot {
+    let actor = Actor {
+        incarnation,
+        epoch: 0,
+    };
+    Dot { actor, counter: 1 }
+}
+
+fn write(context: &[Dot], dot: Dot, value: &'static str) -> KeyState {
+    let sibling = Sibling {
+        stamp: Stamp(0),
+        expires_at_ms: None,
+        op_id: Some([value.as_bytes()[0]; 16]),
+        content: Content::Value(Bytes::from_static(value.as_bytes())),
+    };
+    KeyState::from_write(&context.iter().copied().collect(), dot, sibling)
+}
+
+fn search(responses: &[(ReceiptLookup, bool)]) -> ReceiptSearch {
+    let mut search = ReceiptSearch::new(3);
+    for (lookup, is_suspect) in responses {
+        search.on_response(lookup, *is_suspect);
+    }
+    search
+}
+
+#[test]
+fn search_ends_with_a_receipt_or_a_majority_of_intact_stores() {
+    let none = ReceiptLookup::default();
+    let receipt = Receipt {
+        id: WriteId(1),
+        dot: Some(dot(1)),
+    };
+    let found = ReceiptLookup {
+        receipt: Some(receipt),
+        ..none
+    };
+    assert!(search(&[(found, true)]).is_complete());
+    assert_eq!(
+        search(&[(found, true)]).decide(RETRY, true),
+        RetryDecision::Replay(receipt)
+    );
+
+    let minority = search(&[(none, false), (none, true)]);
+    assert!(!minority.is_complete());
+    assert_eq!(minority.decide(RETRY, true), RetryDecision::Inconclusive);
+    assert_eq!(minority.decide(RETRY, false), RetryDecision::ApplyContested);
+
+    let majority = search(&[(none, false), (none, false)]);
+    assert!(majority.is_complete());
+    assert_eq!(majority.decide(RETRY, true), RetryDecision::ApplyContested);
+    assert_eq!(
+        majority.decide(Attempt::PossibleRetry, true),
+        RetryDecision::Apply
+    );
+    let repeated = ReceiptLookup {
+        was_looked_up: true,
+        ..none
+    };
+    let decision = search(&[(none, false), (repeated, false)]).decide(Attempt::PossibleRetry, true);
+    assert_eq!(decision, RetryDecision::ApplyContested);
+}
+
+#[test]
+fn retry_that_is_older_than_the_receipts_is_not_applied() {
+    let none = ReceiptLookup::default();
+    let decide = |evicted_age_ms, age_ms| {
+        let lookup = ReceiptLookup {
+            evicted_age_ms,
+            ..none
+        };
+        search(&[(none, false), (lookup, false)]).decide(Attempt::Retry { age_ms }, false)
+    };
+    assert_eq!(decide(None, RETRY_WINDOW_MS - 1), RetryDecision::ApplyContested);
+    assert_eq!(decide(None, RETRY_WINDOW_MS), RetryDecision::Forgotten);
+    assert_eq!(decide(Some(900), 899), RetryDecision::ApplyContested);
+    assert_eq!(decide(Some(900), 900), RetryDecision::Forgotten);
+}
+
+#[test]
+fn node_searches_for_earlier_attempts_only_after_an_outage() {
+    let assess = |outages: &mut Outages, now_ms| {
+        [Attempt::First, Attempt::Unreported].map(|attempt| outages.assess(attempt, now_ms))
+    };
+    let (trusted, searched) = ([Attempt::First, Attempt::Unreported], [Attempt::PossibleRetry; 2]);
+    assert_eq!(assess(&mut Outages::new(0, false), 10), trusted);
+
+    let mut restarted = Outages::new(0, true);
+    assert_eq!(assess(&mut restarted, 10), searched);
+    assert_eq!(
+        assess(&mut restarted, STALE_REQUESTS_MS),
+        [Attempt::First, Attempt::PossibleRetry]
+    );
+    assert_eq!(assess(&mut restarted, RETRY_WINDOW_MS), trusted);
+
+    let mut isolated = Outages::new(0, false);
+    isolated.on_tick(100, 250, true);
+    assert_eq!(assess(&mut isolated, 200), searched);
+
+    // The request is served before the overdue tick runs.
+    let mut paused = Outages::new(0, false);
+    paused.on_tick(100, 250, false);
+    assert_eq!(assess(&mut paused, 350 + PAUSE_MS - 1), trusted);
+    assert_eq!(assess(&mut paused, 350 + PAUSE_MS), searched);
+    let after_long_pause = paused.assess(Attempt::First, 1000 + RETRY_WINDOW_MS);
+    assert!(ReceiptLookup::default().may_have_forgotten(after_long_pause));
+}
+
+#[test]
+fn late_attempt_does_not_bring_back_an_overwritten_value() {
+    let merge = |stored: &KeyState, incoming: &KeyState| {
+        let late = late_attempts(stored, incoming, |_| Some(dot(2)));
+        let mut merged = stored.clone();
+        merged.merge(incoming);
+        supersede_late_attempts(&mut merged, late);
+        merged.siblings().keys().copied().collect::<Vec<_>>()
+    };
+    let (first_attempt, retry) = (write(&[], dot(1), "x"), write(&[], dot(2), "x"));
+    let overwritten = write(&[dot(2)], dot(3), "y");
+    assert_eq!(merge(&overwritten, &first_attempt), [dot(3)]);
+    // While the retry is live, each replica could drop a different attempt.
+    assert_eq!(merge(&retry, &first_attempt), [dot(1), dot(2)]);
+    // An attempt that has itself replaced the later value is the only version left.
+    assert_eq!(merge(&overwritten, &write(&[dot(3)], dot(1), "x")), [dot(1)]);
+}
+
+#[test]
+fn context_of_one_attempt_covers_the_others() {
+    let mut stored = write(&[], dot(1), "x");
+    stored.merge(&write(&[], dot(2), "x"));
+    stored.merge(&write(&[], dot(3), "y"));
+    let mut context = Seen::from_iter([dot(2)]);
+    cover_other_attempts(&stored, &mut context);
+    assert_eq!(context, Seen::from_iter([dot(1), dot(2)]));
+}

@@ -6,7 +6,7 @@ use dynamo_core::types::Incarnation;
 use dynamo_core::version::{Content, Dot, KeyState, Seen, Stamp};
 use proptest::prelude::*;
 
-use super::strategies::{any_state, config, content, merged, seen, state};
+use super::strategies::{any_state, config, content, merged, seen, state, state_with_head};
 
 fn dots(state: &KeyState) -> Vec<Dot> {
     state.siblings().keys().copied().collect()
@@ -40,6 +40,20 @@ fn put(stored: &KeyState, context: Seen, content: Content) -> replica::Coordinat
 
 proptest! {
     #![proptest_config(config(15_000))]
+
+    #[test]
+    fn records_with_heads_obey_the_merge_laws_and_round_trip(
+        a in state_with_head(),
+        b in state_with_head(),
+        c in state_with_head(),
+    ) {
+        prop_assert_eq!(&merged(&a, &a), &a);
+        prop_assert_eq!(&merged(&a, &b), &merged(&b, &a));
+        let left = merged(&merged(&a, &b), &c);
+        prop_assert_eq!(&left, &merged(&a, &merged(&b, &c)));
+        prop_assert_eq!(a.clone().merge(&b), merged(&a, &b) != a, "reports a change");
+        prop_assert_eq!(KeyState::decode(left.encode()), Ok(left));
+    }
 
     #[test]
     fn merge_is_idempotent_commutative_and_associative(a in any_state(), b in any_state(), c in any_state()) {

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use dynamo_core::version::{Actor, Content, Dot, KeyState, Seen, Sibling, Stamp};
+use dynamo_core::version::{
+    Actor, Content, Dot, Head, KeyState, Receipt, Revision, Seen, Sibling, Stamp, WriteId,
+};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed};
 
@@ -136,6 +138,27 @@ pub(crate) fn any_state() -> impl Strategy<Value = KeyState> {
         prop_oneof![seen(), wide_seen()].prop_filter("few enough dots", |seen| seen.entries().len() < 20);
     (dead, prop::collection::btree_map(dot(), sibling(), 0..5))
         .prop_map(|(dead, siblings)| state_of(&dead, &siblings))
+}
+
+/// Generates records of which most have a head. Heads often have equal revisions.
+pub(crate) fn state_with_head() -> impl Strategy<Value = KeyState> {
+    let receipts = || {
+        let receipt =
+            (any::<u64>(), prop::option::of(dot())).prop_map(|(id, dot)| Receipt { id: WriteId(id), dot });
+        prop::collection::vec(receipt, 0..3)
+    };
+    let head = (1..3u32, 1..3u16, state(), receipts(), receipts()).prop_map(
+        |(round, sequence, write, pending, confirmed)| Head {
+            revision: Revision { round, sequence },
+            write,
+            pending,
+            confirmed,
+        },
+    );
+    (state(), prop::option::weighted(0.8, head)).prop_map(|(base, head)| match head {
+        Some(head) => base.with_head(head),
+        None => base,
+    })
 }
 
 /// Returns the dots of `seen`. For a long run of counters, returns only its first and last dot.

@@ -19,10 +19,9 @@ A node reports a machine-readable reason with every failure. With gRPC, the reas
 const RETRIES: &str = "\
 **Retries.** The column *retry* shows whether the same request may succeed later or at another node, as the \
 Rust client classifies it. A read is always safe to retry. For a write, safety depends on the outcome, not on \
-the reason: `dynamo-outcome` is `not_applied` if nothing was stored, or `partial` if some nodes may have \
-stored the write. Unless it is `not_applied`, retry with the same `op_id` or `Idempotency-Key`, which nodes \
-deduplicate within the limits for [gRPC](../clients.md#limits-of-conditional-writes-and-retries) and \
-[HTTP](../http.md#retries).";
+the reason: `dynamo-outcome` is `not_applied` if nothing was stored, `partial` if some nodes may have stored \
+the write, or `unknown` if an earlier attempt may have been applied. Unless it is `not_applied`, retry with \
+the same `op_id` or `Idempotency-Key`, which nodes deduplicate [within limits](../guarantees.md#retries).";
 
 const GRPC_NOTE: &str = "\
 The column *HTTP* is the status to which the HTTP API maps a reason. Reasons that concern only other nodes, \

@@ -10,7 +10,7 @@ const DEFAULT_CACHE_BYTES: usize = 128 * MIB;
 
 /// The split of a node's memory limit: the bytes that each component, such as a cache or buffer, may use.
 ///
-/// The shares add up to about three quarters of the limit. The rest is for the binary, connections, Merkle
+/// The shares add up to about four fifths of the limit. The rest is for the binary, connections, Merkle
 /// trees, tombstone garbage collection and the allocator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MemoryBudget {

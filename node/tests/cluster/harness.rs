@@ -211,7 +211,7 @@ impl Cluster {
             members: self.members(),
             partitions: self.spec.partitions,
             factor: self.spec.factor,
-            ..BootstrapRequest::default()
+            upgrade_finished: true,
         }
     }
 

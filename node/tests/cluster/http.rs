@@ -1,5 +1,7 @@
 //! Tests of the HTTP API on the client port, using raw HTTP messages.
 
+mod conditional;
+
 mod conformance;
 
 mod cors;

@@ -31,6 +31,8 @@ mod interface;
 
 mod limits;
 
+mod linearizable;
+
 mod listing;
 
 mod membership;
@@ -52,6 +54,8 @@ mod repair;
 mod restart;
 
 mod restores;
+
+mod retries;
 
 mod security;
 

@@ -8,7 +8,26 @@ use tonic::{Code, Status};
 
 use crate::harness::{Cluster, ClusterSpec, reason_of};
 
-async fn finish(cluster: &Cluster, index: usize, dry_run: bool) -> Result<FinishUpgradeResponse, Status> {
+impl Cluster {
+    /// Like [`Cluster::start`], for a cluster that can still be downgraded to the previous release.
+    pub(crate) async fn start_unfinished(spec: ClusterSpec) -> Self {
+        let cluster = Self::unassigned(spec).await;
+        let mut request = cluster.bootstrap_request();
+        request.upgrade_finished = false;
+        cluster.admin(0).bootstrap(request).await.unwrap();
+        for index in 1..cluster.spec.nodes {
+            cluster.join(index).await;
+        }
+        cluster.wait_ready().await;
+        cluster
+    }
+}
+
+pub(crate) async fn finish(
+    cluster: &Cluster,
+    index: usize,
+    dry_run: bool,
+) -> Result<FinishUpgradeResponse, Status> {
     let request = FinishUpgradeRequest { dry_run };
     let finished = cluster.admin(index).finish_upgrade(request).await;
     finished.map(tonic::Response::into_inner)
@@ -38,7 +57,7 @@ async fn call_as_old_release(cluster: &Cluster, index: usize) -> [Result<(), Str
 
 #[tokio::test(flavor = "multi_thread")]
 async fn finish_upgrade_requires_all_members_and_then_rejects_older_nodes() {
-    let mut cluster = Cluster::start(ClusterSpec::fast(3, 0)).await;
+    let mut cluster = Cluster::start_unfinished(ClusterSpec::fast(3, 0)).await;
     cluster.stop_node(2).await;
     let status = finish(&cluster, 0, false).await.unwrap_err();
     assert_eq!(
@@ -72,11 +91,10 @@ async fn finish_upgrade_requires_all_members_and_then_rejects_older_nodes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_cluster_starts_with_upgrade_finished_only_if_requested() {
-    let cluster = Cluster::start(ClusterSpec::new(1, 0).with_factor(1)).await;
+    let cluster = Cluster::start_unfinished(ClusterSpec::new(1, 0).with_factor(1)).await;
     assert!(!finish(&cluster, 0, true).await.unwrap().was_finished);
-    let cluster = Cluster::unassigned(ClusterSpec::new(1, 0).with_factor(1)).await;
-    let mut request = cluster.bootstrap_request();
-    request.upgrade_finished = true;
-    cluster.admin(0).bootstrap(request).await.unwrap();
+    assert!(cluster.status(0).await.upgrade_unfinished);
+    let cluster = Cluster::start(ClusterSpec::new(1, 0).with_factor(1)).await;
+    assert!(!cluster.status(0).await.upgrade_unfinished);
     assert!(finish(&cluster, 0, true).await.unwrap().was_finished);
 }

@@ -12,6 +12,8 @@ mod network;
 
 mod lost_records;
 
+mod retries;
+
 use dynamo_proto::fault::{DropKeyRequest, PeerFault, SetRequest, fault_client::FaultClient};
 use harness::Cluster;
 

@@ -80,10 +80,7 @@ fn retries_are_deduplicated_on_read_to_keep_merge_associative() {
         let live: Vec<Dot> = state.live(0).into_iter().map(|(dot, _)| dot).collect();
         let mut siblings = state.siblings().clone();
         siblings.retain(|dot, _| live.contains(dot));
-        KeyState {
-            seen: state.seen.clone(),
-            siblings,
-        }
+        KeyState::from_parts(state.seen.clone(), siblings)
     };
     let rejected = |a: &KeyState, b: &KeyState| collapse(&merged(a, b));
     assert_ne!(

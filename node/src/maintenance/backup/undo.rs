@@ -110,7 +110,7 @@ async fn remove_from_record(
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use dynamo_core::version::{Actor, Content, Sibling, Stamp};
+    use dynamo_core::version::{Actor, Content, Dot, Sibling, Stamp};
 
     use super::*;
 

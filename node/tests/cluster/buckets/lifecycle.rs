@@ -54,7 +54,7 @@ fn put_into(bucket: &str, key: &str) -> v1::PutRequest {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ensure_does_not_change_a_nonempty_bucket_with_the_default_policy() {
-    let mut cluster = Cluster::start(ClusterSpec::fast(5, 0)).await;
+    let mut cluster = Cluster::start_unfinished(ClusterSpec::fast(5, 0)).await;
     let written = cluster.put_ok(0, put_into("orders", "key")).await;
     // With five nodes, two have no replica of the key.
     for node in 0..5 {
@@ -97,7 +97,7 @@ async fn ensure_does_not_change_a_nonempty_bucket_with_the_default_policy() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn instances_that_ensure_and_write_concurrently_all_succeed() {
-    let cluster = &Cluster::start(ClusterSpec::fast(3, 0)).await;
+    let cluster = &Cluster::start_unfinished(ClusterSpec::fast(3, 0)).await;
     for round in 0..8 {
         let name = &format!("visits-{round}");
         let instance = |index: usize| async move {
@@ -112,7 +112,7 @@ async fn instances_that_ensure_and_write_concurrently_all_succeed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_policy_stays_deleted_after_an_outage_and_restarts() {
-    let mut cluster = Cluster::start(ClusterSpec::fast(3, 0)).await;
+    let mut cluster = Cluster::start_unfinished(ClusterSpec::fast(3, 0)).await;
     finish_upgrade(&cluster).await;
     for name in ["old", "stays"] {
         cluster.set_bucket(bucket(name, Conflict::Counter)).await;
@@ -159,7 +159,7 @@ async fn deleted_policy_stays_deleted_after_an_outage_and_restarts() {
 /// Background repair is off, so only the reads can find the single replica of each key.
 #[tokio::test(flavor = "multi_thread")]
 async fn single_replica_keys_stay_readable_after_forced_policy_deletion() {
-    let cluster = Cluster::start(ClusterSpec {
+    let cluster = Cluster::start_unfinished(ClusterSpec {
         configure: no_repair,
         ..ClusterSpec::new(4, 0)
     })
@@ -203,7 +203,7 @@ async fn single_replica_keys_stay_readable_after_forced_policy_deletion() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn policy_limit_error_names_the_remedy_and_deletion_frees_slots() {
-    let cluster = &Cluster::start(ClusterSpec::fast(1, 0).with_factor(1)).await;
+    let cluster = &Cluster::start_unfinished(ClusterSpec::fast(1, 0).with_factor(1)).await;
     let set = async |name: String| {
         let bucket = Some(bucket(&name, Conflict::Lww));
         cluster

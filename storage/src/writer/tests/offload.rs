@@ -116,7 +116,13 @@ async fn update_that_waits_too_long_is_refused_and_not_applied() {
 
 /// Takes a snapshot for an update, and computes the update without submitting it.
 async fn computed(writer: &Writer, member: &str) -> UpdateStage {
-    let step = writer.submit_write(key("set").into(), add_one(member), UpdateStage::Queued, false);
+    let step = writer.submit_write(
+        key("set").into(),
+        add_one(member),
+        None,
+        UpdateStage::Queued,
+        false,
+    );
     let Coordination::Compute(intent, snapshot) = step.await.unwrap() else {
         panic!("the writer applied a large update itself");
     };
@@ -137,12 +143,12 @@ async fn computed_update_survives_a_merge_but_not_another_local_write() {
         .unwrap();
 
     let first = writer
-        .submit_write(key("set").into(), add_one("first"), first, false)
+        .submit_write(key("set").into(), add_one("first"), None, first, false)
         .await;
     assert!(matches!(first, Ok(Coordination::Applied(..))));
     // The second update has the same dot as the first.
     let second = writer
-        .submit_write(key("set").into(), add_one("second"), second, false)
+        .submit_write(key("set").into(), add_one("second"), None, second, false)
         .await;
     assert!(matches!(second, Ok(Coordination::Queue(..))));
     put(&writer, "other", "v").await.unwrap();
