@@ -171,7 +171,10 @@ func (o *operation) compareAndSwap(
 		if round == swapRounds {
 			return Found{}, o.conflictError(current)
 		}
-		o.pauseAfter(round)
+		// A conflict's value is stale after a pause. Without a new read, the next round serves as that read.
+		if readsAgain || round%2 == 0 {
+			o.pauseAfter(round)
+		}
 		w.id = newID()
 		o.restartTimeout()
 		if readsAgain {

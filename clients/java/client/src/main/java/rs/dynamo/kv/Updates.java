@@ -45,7 +45,7 @@ final class Updates {
             var updates = new Updates(op);
             Plan plan = updates.plan(modify, expiry.toMillis(op), true);
             return Reads.readLinearizable(op)
-                    .thenCompose(first -> updates.swap(1, first, plan, CompletableFuture::completedFuture));
+                    .thenCompose(first -> updates.swap(1, first, plan, false));
         });
     }
 
@@ -82,7 +82,7 @@ final class Updates {
         boolean hasPolicy = first.reply.getInfo().getBucketVersion() != 0;
         return (hasPolicy ? isLww() : completedFuture(false)).thenCompose(lww -> {
             Plan merged = plan(merge, millis, lww);
-            return lww ? swap(1, first, merged, current -> readAgain()) : mergeSiblings(1, first, merged);
+            return lww ? swap(1, first, merged, true) : mergeSiblings(1, first, merged);
         });
     }
 
@@ -158,11 +158,10 @@ final class Updates {
     }
 
     /**
-     * Runs a compare-and-swap loop. {@code refresh} maps a conflict's current value to the next round's
-     * input.
+     * Runs a compare-and-swap loop. Unless {@code readsAgain}, each round starts from the previous
+     * conflict's current value.
      */
-    private CompletableFuture<Found> swap(
-            int round, Found found, Plan plan, Function<Found, CompletableFuture<Found>> refresh) {
+    private CompletableFuture<Found> swap(int round, Found found, Plan plan, boolean readsAgain) {
         var request = plan.apply(found);
         // A conditional write with the context of a deleted or expired value would be rejected.
         return Writes.putIf(op, found.isAbsent() ? request.clearContext() : request)
@@ -170,9 +169,10 @@ final class Updates {
                     if (!(Threads.cause(error) instanceof ConflictException conflict) || round == SWAP_ROUNDS_MAX) {
                         return failedFuture(error);
                     }
-                    return op.pause(backoff.nextNanos())
-                            .thenCompose(paused -> refresh.apply(conflict.there()))
-                            .thenCompose(next -> swap(round + 1, next, plan, refresh));
+                    // That value is stale after a pause, so the round after it serves as a read.
+                    return op.pause(readsAgain || round % 2 == 0 ? backoff.nextNanos() : 0)
+                            .thenCompose(paused -> readsAgain ? readAgain() : completedFuture(conflict.there()))
+                            .thenCompose(next -> swap(round + 1, next, plan, readsAgain));
                 });
     }
 
