@@ -3,10 +3,12 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
 use tonic::Code;
 
 use crate::{
     error::{Detail, Error, Outcome, There},
+    retry_marker::RetryMarker,
     status::{AttemptFailure, Origin},
     types::Found,
 };
@@ -30,6 +32,8 @@ pub(crate) struct Attempts {
     /// The furthest that any failed attempt of the write may have got: not applied, unknown or partly
     /// applied.
     outcome: Outcome,
+    /// The start of the earliest attempt that may have been applied, or else of the latest attempt.
+    started_at: Option<Instant>,
     count: u32,
     count_max: u32,
     /// The number of attempts that ended with a certificate rejection.
@@ -55,6 +59,7 @@ impl Attempts {
         Self {
             is_write,
             outcome: Outcome::NotApplied,
+            started_at: None,
             count: 0,
             count_max: ATTEMPTS_MAX,
             certificate_rejections: 0,
@@ -78,6 +83,16 @@ impl Attempts {
             Some((_, count)) => *count += 1,
             None => self.by_node.push((node, 1)),
         }
+    }
+
+    /// Records that an attempt is sent at `now`, and returns the marker for its request. The attempts of a
+    /// write must not overlap.
+    pub(crate) fn on_send(&mut self, now: Instant) -> RetryMarker {
+        if self.may_have_written() {
+            return RetryMarker::new(self.started_at);
+        }
+        self.started_at = Some(now);
+        RetryMarker::new(None)
     }
 
     /// Exempts the last attempt from the limit on attempts, so that only the deadline bounds its retry.
@@ -159,9 +174,11 @@ impl Attempts {
             (_, Code::NotFound) => Error::NotFound {
                 context: current_state().context,
             },
-            (_, Code::AlreadyExists) if failure.key_state.is_some() => Error::Conflict {
-                found: Box::new(There::new(current_state(), outcome, *detail)),
-            },
+            (_, Code::AlreadyExists) if failure.key_state.is_some() => {
+                let mut found = Box::new(There::new(current_state(), outcome, *detail));
+                found.is_truncated = failure.key_state.as_ref().is_some_and(|state| state.left_out > 0);
+                Error::Conflict { found }
+            }
             // An earlier attempt may have been applied although a later one was rejected. `InvalidArgument`
             // could not report that.
             (_, Code::InvalidArgument) if outcome == Outcome::NotApplied => Error::InvalidArgument { detail },
@@ -341,6 +358,25 @@ mod tests {
         // Reads change nothing.
         let (attempts, _) = run(false, vec![AttemptFailure::timed_out(String::new())]);
         assert_eq!(attempts.error().outcome(), Outcome::NotApplied);
+    }
+
+    #[test]
+    fn retry_age_counts_from_the_earliest_attempt_that_may_have_been_applied() {
+        let (start, mut attempts) = (Instant::now(), Attempts::new(true));
+        let mut age_of_attempt = |at_ms: u64, failure: AttemptFailure| {
+            let now = start + Duration::from_millis(at_ms);
+            attempts.begin(0);
+            let age_ms = attempts.on_send(now).age_ms(now);
+            attempts.on_failure(failure, "n", 0.0);
+            age_ms
+        };
+        let rejected = || node(Code::ResourceExhausted, "OVERLOADED");
+        assert_eq!(age_of_attempt(0, rejected()), 0);
+        assert_eq!(age_of_attempt(100, AttemptFailure::timed_out(String::new())), 0);
+        assert_eq!(age_of_attempt(100, rejected()), 1);
+        assert_eq!(age_of_attempt(350, partial(1)), 250);
+        assert_eq!(age_of_attempt(900, rejected()), 800);
+        assert_eq!(age_of_attempt(1 << 33, rejected()), u32::MAX);
     }
 
     #[test]

@@ -21,6 +21,7 @@ use crate::{
     error::Error,
     limiter::Permit,
     nodes::Node,
+    retry_marker::RetryMarker,
     status::{AttemptFailure, Origin},
     stub::{Stub, with_timeout},
     types::{Context, Found, OpId, ReadOptions, WriteOptions, Written},
@@ -44,7 +45,9 @@ pub struct PutEntry {
     pub value: Bytes,
     /// The context of the versions that this put supersedes.
     pub context: Context,
-    /// The idempotency key; random if `None`. Entries with the same key and id are applied once.
+    /// The idempotency key; random if `None`. Entries with the same key, value and id are applied once; see
+    /// [`OpId`]. Unlike [`WriteOptions::op_id`], it does not make the coordinator search other replicas for
+    /// an earlier call, so a repeated entry can be applied again at a node that has missed the first.
     pub op_id: Option<OpId>,
 }
 
@@ -155,6 +158,8 @@ impl Client {
                 ..*options
             };
             let mut request = self.put_request(entry.key, entry.value, &entry.context, &options)?;
+            // Bulk loads give every entry an op id. A search for each would cost as much as the write.
+            request.attempt = Some(v1::Attempt::default());
             if let Some(expires_at_ms) = expires_at_ms {
                 request.expires_at_ms = expires_at_ms;
                 // Nodes of the first release ignore `expires_at_ms`.
@@ -192,6 +197,11 @@ pub(crate) trait Batched: Message + Clone + Sized {
     fn bucket(&self) -> &str;
 
     fn key(&self) -> &Bytes;
+
+    /// Returns the request as it is to be sent now.
+    fn marked(self, _: RetryMarker) -> Self {
+        self
+    }
 
     /// Sends the requests in one message.
     fn send(
@@ -308,8 +318,11 @@ impl<'a, R: Batched> Batch<'a, R> {
         // Large writes to one node would compete for bandwidth and time out together.
         let is_one_per_node = is_throttled && R::IS_WRITE;
         for chunk in chunks(shared, &mut self.items, is_one_per_node) {
-            let requests = chunk.items.iter().map(|index| self.items[*index].request.clone());
-            let requests = requests.collect();
+            let requests = chunk.items.iter().map(|index| {
+                let item = &mut self.items[*index];
+                (item.request.clone(), item.attempts.on_send(Instant::now()))
+            });
+            let requests: Vec<_> = requests.collect();
             calls.push(async move {
                 let permit = if is_throttled {
                     timeout_at(deadline_at, shared.limiter.acquire()).await.ok()
@@ -322,6 +335,10 @@ impl<'a, R: Batched> Batch<'a, R> {
                 if attempt_timeout.is_zero() {
                     return None;
                 }
+                let requests = requests
+                    .into_iter()
+                    .map(|(request, marker)| request.marked(marker));
+                let requests = requests.collect();
                 let request = R::send(shared.router.nodes.stub(&chunk.node), requests, attempt_timeout);
                 let response = shared
                     .attempt(&chunk.node, attempt_timeout, full_timeout, request)
@@ -524,6 +541,10 @@ impl Batched for v1::PutRequest {
     type Output = Written;
 
     const IS_WRITE: bool = true;
+
+    fn marked(self, marker: RetryMarker) -> Self {
+        marker.mark(self)
+    }
 
     fn key(&self) -> &Bytes {
         &self.key

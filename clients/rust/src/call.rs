@@ -26,6 +26,7 @@ use crate::{
     hedge::{Budget, HEDGE_BUDGET_MAX, Stopwatch},
     limiter::{Limiter, Permit},
     nodes::Node,
+    retry_marker::RetryMarker,
     routing::Router,
     status::{AttemptFailure, Origin},
     stub::{Stub, with_timeout},
@@ -68,7 +69,8 @@ pub(crate) struct Shared {
 pub(crate) struct Operation {
     pub(crate) hash: Option<KeyHash>,
     pub(crate) is_write: bool,
-    /// The operation is a conditional write, which the key's first primary coordinates.
+    /// The operation is a conditional write or a linearizable read, which the key's first primary
+    /// coordinates.
     pub(crate) is_conditional: bool,
     /// The size of a put's request; 0 for other operations.
     pub(crate) bytes: usize,
@@ -76,9 +78,9 @@ pub(crate) struct Operation {
 }
 
 impl Operation {
-    /// Single-key reads may be hedged: they have no side effects, and any replica can serve them.
+    /// Ordinary single-key reads may be hedged: they have no side effects, and any replica can serve them.
     fn is_single_key_read(self) -> bool {
-        !self.is_write && self.hash.is_some()
+        !self.is_write && !self.is_conditional && self.hash.is_some()
     }
 }
 
@@ -122,7 +124,22 @@ impl Shared {
     pub(crate) fn call<T, F>(
         &self,
         operation: Operation,
-        send: impl FnMut(Stub, Duration) -> F,
+        mut send: impl FnMut(Stub, Duration) -> F,
+    ) -> impl Future<Output = Result<T, Error>>
+    where
+        T: Reply,
+        F: Future<Output = Result<T, AttemptFailure>>,
+    {
+        self.call_marked(operation, move |stub, attempt_timeout, _| {
+            send(stub, attempt_timeout)
+        })
+    }
+
+    /// Like [`Shared::call`], for a write with an op id. `send` must mark its request with the marker.
+    pub(crate) fn call_marked<T, F>(
+        &self,
+        operation: Operation,
+        send: impl FnMut(Stub, Duration, RetryMarker) -> F,
     ) -> impl Future<Output = Result<T, Error>>
     where
         T: Reply,
@@ -135,7 +152,7 @@ impl Shared {
     async fn retry_loop<T, F>(
         &self,
         operation: Operation,
-        mut send: impl FnMut(Stub, Duration) -> F,
+        mut send: impl FnMut(Stub, Duration, RetryMarker) -> F,
     ) -> Result<T, Error>
     where
         T: Reply,
@@ -184,7 +201,7 @@ impl Shared {
         deadline_at: Instant,
         mut permit: Option<Permit<'_>>,
         attempts: &mut Attempts,
-        send: &mut impl FnMut(Stub, Duration) -> F,
+        send: &mut impl FnMut(Stub, Duration, RetryMarker) -> F,
     ) -> Result<T, RetryDecision>
     where
         F: Future<Output = Result<T, AttemptFailure>>,
@@ -202,7 +219,8 @@ impl Shared {
                 .saturating_duration_since(Instant::now())
                 .min(full_timeout);
             attempts.begin(next.id);
-            let request = send(self.router.nodes.stub(&next), attempt_timeout);
+            let marker = attempts.on_send(Instant::now());
+            let request = send(self.router.nodes.stub(&next), attempt_timeout, marker);
             running.push(self.timed_attempt(operation, next, attempt_timeout, full_timeout, request));
             next = loop {
                 tokio::select! {
@@ -341,14 +359,14 @@ impl Shared {
         Err(failure)
     }
 
-    /// Returns a write's preferred coordinator: the first primary for a conditional write, otherwise the
-    /// replica that responded first to the key's last read. Paper: §5.
+    /// Returns the preferred coordinator: the first primary for a conditional operation, and for another
+    /// write the replica that responded first to the key's last read. Paper: §5.
     fn preferred_coordinator(&self, operation: Operation) -> Option<MemberId> {
-        let hash = operation.hash.filter(|_| operation.is_write)?;
+        let hash = operation.hash?;
         if operation.is_conditional {
             return self.router.first_primary(hash);
         }
-        self.cache.fastest(hash)
+        operation.is_write.then(|| self.cache.fastest(hash))?
     }
 
     /// Updates the client's counters and its cached bucket policy version after a successful write.

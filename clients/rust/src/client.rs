@@ -17,6 +17,7 @@ use crate::{
     config::{Builder, Coordination},
     coordinate,
     error::Error,
+    retry_marker::first_attempt,
     status::{AttemptFailure, Origin},
     ttl::ttl_ms,
     types::{Context, Found, Quorums, ReadOptions, Replicas, WriteOptions, Written},
@@ -216,7 +217,7 @@ impl Client {
     /// values. A last-write-wins (`lww`) bucket keeps no siblings: the write with the latest timestamp wins,
     /// even without a context.
     ///
-    /// Retries reuse the op id, so that nodes can deduplicate them while the value is still stored.
+    /// Retries reuse the op id, so that nodes can deduplicate them; see [`OpId`](crate::OpId).
     ///
     /// # Errors
     /// [`Error::outcome`] reports whether a failed write may have been applied.
@@ -250,9 +251,11 @@ impl Client {
         let mut operation = self.operation(&message.key, true, deadline);
         operation.bytes = message.encoded_len();
         self.check_size(operation.bytes)?;
-        let reply = self.shared.call(operation, |stub, attempt_timeout| {
-            stub.put(message.clone(), attempt_timeout)
-        });
+        let reply = self
+            .shared
+            .call_marked(operation, |stub, attempt_timeout, marker| {
+                stub.put(marker.mark(message.clone()), attempt_timeout)
+            });
         let reply = Box::pin(reply).await?;
         self.shared.on_write_served(&self.bucket, operation, reply.info());
         Ok(Written::new(reply.context, reply.outcome, reply.info))
@@ -276,24 +279,12 @@ impl Client {
         options: &WriteOptions,
     ) -> Result<Written, Error> {
         let operation = self.operation(key.as_ref(), true, options.deadline);
-        let message = v1::DeleteRequest {
-            bucket: self.bucket.to_string(),
-            key: Bytes::copy_from_slice(key.as_ref()),
-            context: context
-                .map(|context| context.as_bytes().clone())
-                .unwrap_or_default(),
-            force: context.is_none(),
-            w: options.w.or(self.quorums.w).map(Replicas::encode),
-            pw: options.pw.or(self.quorums.pw).map(Replicas::encode),
-            dw: options.dw.or(self.quorums.dw).map(Replicas::encode),
-            zones: options.zones.map(Replicas::encode),
-            op_id: op_id(options),
-            attempt: Some(v1::Attempt::default()),
-            bucket_version: self.bucket_version(),
-        };
-        let reply = self.shared.call(operation, |stub, attempt_timeout| {
-            stub.delete(message.clone(), attempt_timeout)
-        });
+        let message = self.delete_request(key.as_ref(), context, options);
+        let reply = self
+            .shared
+            .call_marked(operation, |stub, attempt_timeout, marker| {
+                stub.delete(marker.mark(message.clone()), attempt_timeout)
+            });
         let reply = Box::pin(reply).await?;
         self.shared.on_write_served(&self.bucket, operation, reply.info());
         Ok(Written::new(reply.context, reply.outcome, reply.info))
@@ -327,13 +318,36 @@ impl Client {
             pw: options.pw.or(self.quorums.pw).map(Replicas::encode),
             dw: options.dw.or(self.quorums.dw).map(Replicas::encode),
             op_id: op_id(options),
-            attempt: Some(v1::Attempt::default()),
+            attempt: Some(first_attempt(options)),
             ttl_ms: ttl_ms(options.ttl)?,
             zones: options.zones.map(Replicas::encode),
             expires_at_ms: 0,
             default_expires_at_ms: 0,
             bucket_version: self.bucket_version(),
         })
+    }
+
+    pub(crate) fn delete_request(
+        &self,
+        key: &[u8],
+        context: Option<&Context>,
+        options: &WriteOptions,
+    ) -> v1::DeleteRequest {
+        v1::DeleteRequest {
+            bucket: self.bucket.to_string(),
+            key: Bytes::copy_from_slice(key),
+            context: context
+                .map(|context| context.as_bytes().clone())
+                .unwrap_or_default(),
+            force: context.is_none(),
+            w: options.w.or(self.quorums.w).map(Replicas::encode),
+            pw: options.pw.or(self.quorums.pw).map(Replicas::encode),
+            dw: options.dw.or(self.quorums.dw).map(Replicas::encode),
+            zones: options.zones.map(Replicas::encode),
+            op_id: op_id(options),
+            attempt: Some(first_attempt(options)),
+            bucket_version: self.bucket_version(),
+        }
     }
 
     /// Returns the latest version of the bucket's policy that this client has seen.

@@ -1,9 +1,9 @@
-//! Conditional writes.
+//! Conditional writes and linearizable reads.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamo_proto::v1::{self, put_if_response, update_if_response};
+use dynamo_proto::v1::{self, delete_if_response, put_if_response, update_if_response};
 use prost::Message as _;
 use tonic::Code;
 
@@ -11,20 +11,22 @@ use crate::{
     call::{Operation, Reply as _},
     client::{Client, invalid_argument},
     error::{Detail, Error, Outcome, There},
+    retry_marker::RetryMarker,
     status::AttemptFailure,
     stub::{Stub, unexpected_response, with_timeout},
     ttl::ttl_ms,
     typed::Typed,
-    types::{Context, Found, WriteOptions, Written},
+    types::{Context, Found, ReadOptions, WriteOptions, Written},
 };
 
 impl Client {
     /// Writes a value conditionally: with [`Context::none`] only if the key has no value, otherwise only if
-    /// it has exactly the versions that the context covers. Normally only one of several concurrent calls
-    /// succeeds.
+    /// it has exactly the versions that the context covers. The result has a
+    /// [fencing token](Written::fencing_token).
     ///
-    /// The write needs a majority of the key's primaries. It is not a lock: two calls can both succeed around
-    /// a node restart, or while the link between two nodes is down. Unconditional puts are not blocked.
+    /// The write needs a majority of the key's primaries. It is linearizable if the key is written only
+    /// conditionally, and the cluster's upgrade is finished (`dynamoctl finish-upgrade`). Until then, two
+    /// calls can both succeed, for example while a node restarts. Unconditional writes are not blocked.
     ///
     /// # Errors
     /// [`Error::Conflict`] with the current values; otherwise see [`Client::put`]. Nodes of older releases do
@@ -69,8 +71,9 @@ impl Client {
             &key,
             options,
             message.encoded_len(),
-            |mut stub, attempt_timeout| {
-                let request = with_timeout(message.clone(), attempt_timeout);
+            |mut stub, attempt_timeout, marker| {
+                let put = message.put.clone().map(|put| marker.mark(put));
+                let request = with_timeout(v1::PutIfRequest { put }, attempt_timeout);
                 async move {
                     match stub.grpc.put_if(request).await?.into_inner().result {
                         Some(put_if_response::Result::Written(written)) => Ok(v1::UpdateResponse {
@@ -87,6 +90,75 @@ impl Client {
         )
         .await
         .map(|(written, _)| written)
+    }
+
+    /// Deletes a value, unless it was changed, deleted or touched since `found` was read, or has expired. The
+    /// guarantees are those of [`Client::put_if`].
+    ///
+    /// # Errors
+    /// See [`Client::put_if`]. If `found` has no value, nothing is sent and the error is [`Error::Conflict`].
+    pub async fn delete_if(&self, key: impl AsRef<[u8]>, found: &Found) -> Result<Written, Error> {
+        if found.is_absent() {
+            return Err(absent_conflict(found, "the key has no value to delete"));
+        }
+        self.delete_if_with(key, &found.context, &WriteOptions::default())
+            .await
+    }
+
+    /// Like [`Client::delete_if`], with options, and with the context of any earlier read or write.
+    ///
+    /// # Errors
+    /// See [`Client::put_if`]. [`Error::InvalidArgument`] for an empty context.
+    pub async fn delete_if_with(
+        &self,
+        key: impl AsRef<[u8]>,
+        context: &Context,
+        options: &WriteOptions,
+    ) -> Result<Written, Error> {
+        let delete = self.delete_request(key.as_ref(), Some(context), options);
+        let send = |mut stub: Stub, attempt_timeout, marker: RetryMarker| {
+            let delete = Some(marker.mark(delete.clone()));
+            let request = with_timeout(v1::DeleteIfRequest { delete }, attempt_timeout);
+            async move {
+                match stub.grpc.delete_if(request).await?.into_inner().result {
+                    Some(delete_if_response::Result::Written(written)) => Ok(v1::UpdateResponse {
+                        context: written.context,
+                        outcome: written.outcome,
+                        info: written.info,
+                        typed: None,
+                    }),
+                    Some(delete_if_response::Result::There(current)) => Err(self.conflict(current)),
+                    None => Err(unexpected_response()),
+                }
+            }
+        };
+        let sent = self.send_conditional(&delete.key, options, delete.encoded_len(), send);
+        Ok(sent.await?.0)
+    }
+
+    /// Reads a key in order with its conditional writes: returns the latest one that has taken effect, and no
+    /// later call returns an earlier one. As for [`Client::find`], an absent key is a result without values.
+    ///
+    /// The read needs a majority of the key's primaries, and ignores the quorums `r` and `pr`. It is not
+    /// ordered with unconditional writes.
+    ///
+    /// # Errors
+    /// See [`Client::find`]. [`Error::Refused`] with the reason `OLDER_RELEASE` until the cluster's upgrade
+    /// is finished. Nodes of older releases do not implement the call.
+    pub async fn get_linearizable(&self, key: impl AsRef<[u8]>) -> Result<Found, Error> {
+        let key = Bytes::copy_from_slice(key.as_ref());
+        let operation = Operation {
+            is_conditional: true,
+            ..self.operation(&key, false, None)
+        };
+        let message = self.get_request(key, &ReadOptions::default(), true);
+        let reply = self.shared.call(operation, |mut stub, attempt_timeout| {
+            let request = with_timeout(message.clone(), attempt_timeout);
+            async move { Ok(stub.grpc.get_linearizable(request).await?.into_inner()) }
+        });
+        let reply: v1::GetResponse = Box::pin(reply).await?;
+        self.shared.cache.served(&self.bucket, reply.info());
+        Ok(reply.into())
     }
 
     /// Sets a new TTL, unless the value was changed, deleted or touched since `found` was read. For sessions
@@ -116,15 +188,7 @@ impl Client {
         options: &WriteOptions,
     ) -> Result<Written, Error> {
         if found.is_absent() {
-            let detail = Detail {
-                code: Code::AlreadyExists,
-                reason: "CONFLICT".to_owned(),
-                message: "the key has no value to renew".to_owned(),
-                node: String::new(),
-                attempts: 0,
-            };
-            let found = Box::new(There::new(found.clone(), Outcome::NotApplied, detail));
-            return Err(Error::Conflict { found });
+            return Err(absent_conflict(found, "the key has no value to renew"));
         }
         let is_only = |value: &&Bytes| found.typed.is_none() && found.values().all(|other| other == *value);
         let Some(value) = found.values().next().filter(is_only) else {
@@ -180,8 +244,9 @@ impl Client {
             &key,
             options,
             message.encoded_len(),
-            |mut stub, attempt_timeout| {
-                let request = with_timeout(message.clone(), attempt_timeout);
+            |mut stub, attempt_timeout, marker| {
+                let update = message.update.clone().map(|update| marker.mark(update));
+                let request = with_timeout(v1::UpdateIfRequest { update }, attempt_timeout);
                 async move {
                     match stub.grpc.update_if(request).await?.into_inner().result {
                         Some(update_if_response::Result::Written(written)) => Ok(written),
@@ -199,7 +264,7 @@ impl Client {
         key: &[u8],
         options: &WriteOptions,
         bytes: usize,
-        send: impl FnMut(Stub, Duration) -> F,
+        send: impl FnMut(Stub, Duration, RetryMarker) -> F,
     ) -> Result<(Written, Option<Typed>), Error> {
         self.check_size(bytes)?;
         let operation = Operation {
@@ -207,7 +272,7 @@ impl Client {
             bytes,
             ..self.operation(key, true, options.deadline)
         };
-        let reply = Box::pin(self.shared.call(operation, send)).await?;
+        let reply = Box::pin(self.shared.call_marked(operation, send)).await?;
         self.shared.on_write_served(&self.bucket, operation, reply.info());
         let typed = reply.typed.and_then(Typed::decode);
         Ok((Written::new(reply.context, reply.outcome, reply.info), typed))
@@ -218,4 +283,17 @@ impl Client {
         self.shared.observe_epoch(current.ring_epoch());
         AttemptFailure::conflict(current)
     }
+}
+
+/// Returns the conflict of a call that needs a value, for a result without one. No request was sent.
+fn absent_conflict(found: &Found, message: &str) -> Error {
+    let detail = Detail {
+        code: Code::AlreadyExists,
+        reason: "CONFLICT".to_owned(),
+        message: message.to_owned(),
+        node: String::new(),
+        attempts: 0,
+    };
+    let found = Box::new(There::new(found.clone(), Outcome::NotApplied, detail));
+    Error::Conflict { found }
 }

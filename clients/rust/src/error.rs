@@ -76,6 +76,8 @@ pub struct There {
     /// The context with which the next attempt replaces the current values.
     pub context: Context,
     found: Found,
+    /// Some siblings did not fit into the response, and the context does not cover them.
+    pub(crate) is_truncated: bool,
     outcome: Outcome,
     detail: Detail,
 }
@@ -191,6 +193,7 @@ impl There {
         Self {
             context: found.context.clone(),
             found,
+            is_truncated: false,
             outcome,
             detail,
         }

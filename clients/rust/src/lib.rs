@@ -15,12 +15,13 @@
 //! Reads are coordinated by a node, or optionally by the client ([`Coordination`]). CRDTs are changed with
 //! handles such as [`Client::counter`], or with [`Client::update`], and never have siblings.
 //!
-//! The public API is in the modules `client`, `conditional`, `update`, `handles`, `resolve`, `batch`, `bulk`,
-//! `listing`, `watch`, `bucket`, `config`, `types`, `typed` and `error`. Internally, `call` runs the retry
-//! loop, `attempts` is the retry policy, `limiter` bounds concurrency, `routing` selects nodes, and `hedge`
-//! times hedged reads. `coordinate` reads from replicas directly, `cache` stores metadata from responses,
-//! `nodes` tracks connections and node health, `dial` connects, `credentials` loads the identity, `stub`
-//! sends requests, and `background` runs the periodic tasks.
+//! The public API is in the modules `client`, `conditional`, `update`, `handles`, `resolve`, `atomic`,
+//! `batch`, `bulk`, `listing`, `watch`, `bucket`, `config`, `types`, `typed` and `error`. Internally, `call`
+//! runs the retry loop, `attempts` is the retry policy, `retry_marker` marks retried writes, `limiter` bounds
+//! concurrency, `routing` selects nodes, and `hedge` times hedged reads. `coordinate` reads from replicas
+//! directly, `cache` stores metadata from responses, `nodes` tracks connections and node health, `dial`
+//! connects, `credentials` loads the identity, `stub` sends requests, and `background` runs the periodic
+//! tasks.
 
 mod client;
 
@@ -31,6 +32,8 @@ mod update;
 mod handles;
 
 mod resolve;
+
+mod atomic;
 
 mod bucket;
 
@@ -57,6 +60,8 @@ mod error;
 mod call;
 
 mod attempts;
+
+mod retry_marker;
 
 mod limiter;
 

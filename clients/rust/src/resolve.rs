@@ -19,12 +19,12 @@ const ROUNDS_MAX: u32 = 8;
 /// key stop colliding.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(10);
 /// The maximum number of compare-and-swap rounds. A round fails only if another writer succeeds.
-const SWAP_ROUNDS_MAX: u32 = 32;
+pub(crate) const SWAP_ROUNDS_MAX: u32 = 32;
 
 /// The last write of a resolution, and the key's state after it.
 type Resolved = (Written, Result<Found, Error>);
 
-/// The TTL options of [`Client::resolve_with`]. Set at most one field.
+/// The TTL options of [`Client::resolve_with`] and [`Client::update_atomic_with`]. Set at most one field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ResolveOptions {
     /// A TTL that restarts with this write.
@@ -34,6 +34,33 @@ pub struct ResolveOptions {
     pub initial_ttl: Option<Duration>,
 }
 
+/// Validated [`ResolveOptions`], in milliseconds. 0 means unset.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ExpiryRule {
+    ttl_ms: u64,
+    initial_ttl_ms: u64,
+}
+
+impl ExpiryRule {
+    pub(crate) fn new(options: &ResolveOptions) -> Result<Self, Error> {
+        let (ttl_ms, initial_ttl_ms) = ttl_pair_ms(options.ttl, options.initial_ttl)?;
+        Ok(Self {
+            ttl_ms,
+            initial_ttl_ms,
+        })
+    }
+
+    /// Sets the expiry of the put that replaces `found`. `expiry` is the current one, in Unix milliseconds.
+    pub(crate) fn apply(self, put: &mut v1::PutRequest, found: &Found, expiry: Option<u64>) {
+        match (self.ttl_ms, self.initial_ttl_ms) {
+            (0, 0) => put.default_expires_at_ms = expiry.unwrap_or(0),
+            (0, _) if found.is_absent() => put.ttl_ms = self.initial_ttl_ms,
+            (0, _) => put.expires_at_ms = expiry.unwrap_or(0),
+            _ => put.ttl_ms = self.ttl_ms,
+        }
+    }
+}
+
 impl Client {
     /// Reads a key, calls `merge` with its siblings (none if the key is absent), and writes the result with
     /// the context of the read. Paper: §4.4, semantic reconciliation.
@@ -41,9 +68,9 @@ impl Client {
     /// A concurrent put does not make the write fail, but becomes its sibling (paper: §4.4, "always
     /// writeable"). So the key is read again, and if it has siblings, `merge` is called with them, including
     /// its own earlier result, up to 8 times in total. `merge` must therefore be idempotent: a union is, an
-    /// increment is not (use [`Client::counter`]).
+    /// increment is not (use [`Client::counter`] or [`Client::update_atomic`]).
     ///
-    /// An `lww` bucket keeps no siblings, so there the write is conditional, with the limits of
+    /// An `lww` bucket keeps no siblings, so there the write is conditional, like
     /// [`Client::put_if`], and fails with [`Error::Conflict`] after losing 32 rounds to other writers.
     ///
     /// The bucket's TTL restarts. In a bucket without a TTL, the value keeps its expiry.
@@ -128,7 +155,7 @@ impl Client {
         options: &ResolveOptions,
         mut merge: impl FnMut(Vec<Bytes>) -> V,
     ) -> Result<Resolved, Error> {
-        let (ttl_ms, initial_ttl_ms) = ttl_pair_ms(options.ttl, options.initial_ttl)?;
+        let rule = ExpiryRule::new(options)?;
         let merged_put = |found: &Found, expiry: Option<u64>| {
             if found.typed.is_some() {
                 let message = "the key holds a CRDT, which has no siblings to resolve; use update";
@@ -139,12 +166,7 @@ impl Client {
                 merge(found.values().cloned().collect()),
             );
             let mut put = self.put_request(key, value.into(), &found.context, &WriteOptions::default())?;
-            match (ttl_ms, initial_ttl_ms) {
-                (0, 0) => put.default_expires_at_ms = expiry.unwrap_or(0),
-                (0, _) if found.is_absent() => put.ttl_ms = initial_ttl_ms,
-                (0, _) => put.expires_at_ms = expiry.unwrap_or(0),
-                _ => put.ttl_ms = ttl_ms,
-            }
+            rule.apply(&mut put, found, expiry);
             Ok(put)
         };
         let found = self.find(key).await?;
@@ -241,7 +263,8 @@ impl Client {
     }
 }
 
-async fn back_off(round: u32) {
+/// Pauses for a random time after the failed round number `round`, which starts at 1.
+pub(crate) async fn back_off(round: u32) {
     let backoff = (BACKOFF_INITIAL * (1 << (round - 1).min(6))).min(Duration::from_millis(500));
     tokio::time::sleep(backoff.mul_f64(rand::random::<f64>())).await;
 }

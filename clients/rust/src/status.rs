@@ -178,7 +178,7 @@ impl AttemptFailure {
             state: match outcome {
                 "not_applied" => State::NotApplied,
                 "partial" | "applied" => State::Partial,
-                _ => State::Unspecified,
+                _ => State::Unknown,
             }
             .into(),
             ..v1::WriteOutcome::default()

@@ -1,6 +1,11 @@
 //! Argument and result types: contexts, values and options.
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::{
+    fmt,
+    hash::{Hash, Hasher},
+    str::FromStr,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use dynamo_core::{quorum::ReplicaCount, types};
@@ -9,6 +14,10 @@ use dynamo_proto::v1;
 use crate::typed::Typed;
 
 /// An idempotency key of 16 random bytes. Retries of a write reuse it, so that nodes can deduplicate them.
+///
+/// Every replica keeps a receipt of a write for 60 s, or less if its memory budget is exhausted. Within that
+/// window, a write with the same op id, key and value is not applied again, whatever its context, even if the
+/// key has since been overwritten or deleted. So each distinct write needs its own op id.
 pub type OpId = types::OpId;
 
 /// The causal context of a read or write. Pass it to the put or delete that supersedes those versions. Paper:
@@ -17,7 +26,16 @@ pub type OpId = types::OpId;
 /// A context is opaque and bound to its cluster and key. A foreign or corrupt one is rejected with
 /// [`Error::InvalidArgument`](crate::Error::InvalidArgument).
 #[derive(Clone, PartialEq, Eq, Hash, Default)]
-pub struct Context(Bytes);
+pub struct Context {
+    bytes: Bytes,
+    fencing_token: FencingToken,
+}
+
+/// The fencing token of the response that a [`Context`] came from. It is stored in the context because
+/// [`Found`], [`Written`] and [`Info`] are exhaustive structs, which cannot gain a field. All tokens compare
+/// equal, so that a context still equals its copy from [`Context::from_bytes`].
+#[derive(Clone, Copy, Default)]
+struct FencingToken(u64);
 
 /// One of the values that a get returned.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -143,7 +161,8 @@ pub struct WriteOptions {
     pub ttl: Option<Duration>,
     /// Overrides the client's deadline.
     pub deadline: Option<Duration>,
-    /// The idempotency key; random if `None`. Set it to repeat a write whose outcome is unknown.
+    /// The idempotency key; random if `None`. Set it to repeat a write whose outcome is unknown. The
+    /// coordinator then first searches a majority of the key's primaries for an earlier attempt.
     pub op_id: Option<OpId>,
 }
 
@@ -156,17 +175,24 @@ impl Context {
 
     /// Restores a context from the result of [`Context::as_bytes`].
     pub fn from_bytes(bytes: impl Into<Bytes>) -> Self {
-        Self(bytes.into())
+        Self::of_response(bytes.into(), None)
+    }
+
+    fn of_response(bytes: Bytes, info: Option<&v1::ResponseInfo>) -> Self {
+        Self {
+            bytes,
+            fencing_token: FencingToken(info.map_or(0, |info| info.fencing_token)),
+        }
     }
 
     /// Returns the opaque bytes, which can be stored or passed on unchanged.
     pub fn as_bytes(&self) -> &Bytes {
-        &self.0
+        &self.bytes
     }
 
     /// Returns true for the empty causal context, with which a write supersedes no versions.
     pub fn is_none(&self) -> bool {
-        self.0.is_empty()
+        self.bytes.is_empty()
     }
 }
 
@@ -217,6 +243,12 @@ impl Found {
         expiries
             .try_fold(0, |latest, expiry| Some(expiry?.max(latest)))
             .filter(|latest| *latest > 0)
+    }
+
+    /// Returns the [fencing token](Written::fencing_token) of the conditional put that wrote the value, if
+    /// this is the result of a linearizable read, of a conditional write or of a conflict. Otherwise 0.
+    pub fn fencing_token(&self) -> u64 {
+        self.context.fencing_token.0
     }
 
     /// Returns the plain values without their metadata.
@@ -295,9 +327,21 @@ impl fmt::Display for Replicas {
     }
 }
 
+impl PartialEq for FencingToken {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for FencingToken {}
+
+impl Hash for FencingToken {
+    fn hash<H: Hasher>(&self, _: &mut H) {}
+}
+
 impl fmt::Debug for Context {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Context({} bytes)", self.0.len())
+        write!(f, "Context({} bytes)", self.bytes.len())
     }
 }
 
@@ -313,7 +357,7 @@ impl From<v1::GetResponse> for Found {
                 })
                 .collect(),
             typed: reply.typed.and_then(Typed::decode),
-            context: Context(reply.context),
+            context: Context::of_response(reply.context, reply.info.as_ref()),
             deleted_concurrently: reply.deleted_concurrently,
             info: reply.info.unwrap_or_default().into(),
         }
@@ -321,6 +365,13 @@ impl From<v1::GetResponse> for Found {
 }
 
 impl Written {
+    /// Returns the fencing token of a conditional put or delete: a number below 2^48 that is greater than
+    /// that of every earlier conditional write of the key. Returns 0 for all other writes, including
+    /// conditional CRDT updates, and until the cluster's upgrade is finished.
+    pub fn fencing_token(&self) -> u64 {
+        self.context.fencing_token.0
+    }
+
     pub(crate) fn new(
         context: Bytes,
         outcome: Option<v1::WriteOutcome>,
@@ -328,7 +379,7 @@ impl Written {
     ) -> Self {
         let outcome = outcome.unwrap_or_default();
         Self {
-            context: Context(context),
+            context: Context::of_response(context, info.as_ref()),
             acks: outcome.acks,
             primaries: outcome.primaries,
             durable: outcome.durable,
@@ -358,5 +409,24 @@ impl From<v1::ResponseInfo> for Info {
                 quorum.zones,
             ],
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    #[test]
+    fn fencing_token_does_not_affect_the_equality_of_contexts() {
+        let info = v1::ResponseInfo {
+            fencing_token: 7,
+            ..v1::ResponseInfo::default()
+        };
+        let written = Written::new("context".into(), None, Some(info));
+        assert_eq!(written.fencing_token(), 7);
+        let stored = Context::from_bytes(written.context.as_bytes().clone());
+        assert!(HashSet::from([stored]).contains(&written.context));
     }
 }

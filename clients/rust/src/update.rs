@@ -11,6 +11,7 @@ use crate::{
     call::{Reply as _, op_id},
     client::{Client, invalid_argument},
     error::Error,
+    retry_marker::first_attempt,
     ttl::ttl_pair_ms,
     typed::Typed,
     types::{Context, Found, Replicas, WriteOptions, Written},
@@ -19,8 +20,8 @@ use crate::{
 /// A builder for an update of one key, created by [`Client::update`]. Set options first, then call one
 /// operation, which sends the update.
 ///
-/// Retries reuse the update's op id, and are deduplicated within the coordinator's last 256 updates of the
-/// key. To retry an update whose outcome was unknown, give it the same [`WriteOptions::op_id`] again.
+/// Retries reuse the update's op id, and are deduplicated for 60 s; see [`OpId`](crate::OpId). To retry an
+/// update whose outcome was unknown, give it the same [`WriteOptions::op_id`] again within that time.
 #[derive(Debug, Clone)]
 #[must_use = "nothing is sent before an operation such as `increment` is awaited"]
 pub struct Update<Answer = Written> {
@@ -280,7 +281,7 @@ impl<Answer: sealed::Answer> Update<Answer> {
             operation: Some(wire),
             context: self.context.as_bytes().clone(),
             op_id: op_id(options),
-            attempt: Some(v1::Attempt::default()),
+            attempt: Some(first_attempt(options)),
             w: options.w.or(quorums.w).map(Replicas::encode),
             pw: options.pw.or(quorums.pw).map(Replicas::encode),
             dw: options.dw.or(quorums.dw).map(Replicas::encode),
@@ -310,9 +311,12 @@ impl<Answer: sealed::Answer> Update<Answer> {
     ) -> Result<(Written, Option<Typed>), Error> {
         self.client.check_size(message.encoded_len())?;
         let operation = self.client.operation(&self.key, true, self.options.deadline);
-        let reply = self.client.shared.call(operation, |stub, attempt_timeout| {
-            stub.update(message.clone(), attempt_timeout)
-        });
+        let reply = self
+            .client
+            .shared
+            .call_marked(operation, |stub, attempt_timeout, marker| {
+                stub.update(marker.mark(message.clone()), attempt_timeout)
+            });
         let reply: v1::UpdateResponse = Box::pin(reply).await?;
         let bucket = self.client.bucket();
         self.client

@@ -158,6 +158,7 @@ impl Driver {
         let put = |written| as_found(line.value.clone().into(), written);
         let found = match line.call.as_str() {
             "get" => client.find(key).await?,
+            "get_linearizable" => client.get_linearizable(key).await?,
             "put" if line.seen => put(client.put_with(key, value, &seen, &options).await?),
             "put" => put(client.overwrite(key, value, &options).await?),
             "add" => put(client.put_with(key, value, &none, &options).await?),
@@ -168,6 +169,15 @@ impl Driver {
                 client
                     .resolve_with(key, &options, |values| merged(&values, &line.item))
                     .await?
+            }
+            "update_atomic" => {
+                let options = ResolveOptions { ttl, initial_ttl };
+                let change = |found: &Found| merged(found.values(), &line.item);
+                client.update_atomic_with(key, &options, change).await?
+            }
+            "delete_if" => {
+                let last = last.ok_or_else(|| unknown(key))?;
+                return client.delete_if(key, last).await.map(done);
             }
             "touch" => {
                 let last = last.ok_or_else(|| unknown(key))?;
@@ -349,7 +359,7 @@ fn as_found(value: Bytes, written: Written) -> Found {
     }
 }
 
-fn merged(values: &[Bytes], item: &str) -> String {
+fn merged<'a>(values: impl IntoIterator<Item = &'a Bytes>, item: &str) -> String {
     let lists = texts(values);
     let items: BTreeSet<&str> = lists
         .iter()
@@ -387,6 +397,7 @@ fn found_json(found: &Found) -> Value {
         "context": String::from_utf8_lossy(found.context.as_bytes()),
         "deleted": found.deleted_concurrently,
         "expires_at_ms": expiry.unwrap_or(0),
+        "fencing_token": found.fencing_token(),
     });
     if let Some(typed) = &found.typed {
         response["data"] = match typed {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::support::{self, Action, Cluster};
-use dynamo_client::{Client, Context, Error, Outcome};
+use dynamo_client::{Client, Context, Error, Outcome, WriteOptions};
 use tonic::Code;
 
 async fn client(cluster: &Cluster) -> Client {
@@ -89,4 +89,58 @@ async fn older_node_rejects_a_conditional_put_and_nothing_is_written() {
         Some(Code::Unimplemented)
     );
     assert!(client.get("key").await.unwrap_err().is_not_found());
+}
+
+#[tokio::test]
+async fn linearizable_read_goes_to_the_first_primary_and_never_falls_back() {
+    let cluster = Cluster::start(4).await;
+    let client = client(&cluster).await;
+    let key = cluster.key_at(2);
+    for _ in 0..4 {
+        let error = client.get_linearizable(&key).await.unwrap_err();
+        assert_eq!(error.reason(), "OLDER_RELEASE");
+    }
+    assert_eq!(
+        (cluster.nodes[2].data_requests().len(), cluster.data_requests()),
+        (4, 4)
+    );
+}
+
+/// Returns `may_be_retry`, and whether `retry_age_ms` is set, for each recorded request.
+fn retry_markers(cluster: &Cluster) -> Vec<(bool, bool)> {
+    let attempts = cluster.state.attempts.lock().unwrap();
+    let attempts = attempts.iter().map(|attempt| attempt.unwrap());
+    attempts
+        .map(|attempt| (attempt.may_be_retry, attempt.retry_age_ms > 0))
+        .collect()
+}
+
+#[tokio::test]
+async fn retry_of_a_conditional_crdt_update_is_marked() {
+    let cluster = Cluster::start(1).await;
+    let client = client(&cluster).await;
+    cluster.nodes[0].script([Action::ServeThenFail(support::partial(1))]);
+    let update = client.update("likes", "page").only_if_unchanged();
+    update.increment(1).await.unwrap();
+    assert_eq!(retry_markers(&cluster), [(false, false), (false, true)]);
+}
+
+#[tokio::test]
+async fn write_with_the_callers_op_id_is_marked_as_a_possible_retry() {
+    let cluster = Cluster::start(1).await;
+    let client = client(&cluster).await;
+    cluster.nodes[0].script([Action::Fail(support::partial(1))]);
+    let options = WriteOptions {
+        op_id: Some([7; 16]),
+        ..WriteOptions::default()
+    };
+    client
+        .put_with("key", "a", &Context::none(), &options)
+        .await
+        .unwrap();
+    client.put("key", "b", &Context::none()).await.unwrap();
+    assert_eq!(
+        retry_markers(&cluster),
+        [(true, false), (true, true), (false, false)]
+    );
 }

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests")]
 
 mod calls;
+mod conditional;
 mod readme;
 
 use std::time::{Duration, Instant};

@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 
-use dynamo_client::{Client, Conflict, Context, Error};
+use dynamo_client::{Conflict, Error};
 use futures::future::join_all;
 
 use crate::{Cluster, wait_until};
@@ -83,6 +83,45 @@ mod rate_limiter {
     }
 }
 
+mod lease {
+    include!(concat!(env!("OUT_DIR"), "/lease.rs"));
+
+    pub(super) const MAIN: super::Main = main;
+
+    pub(super) async fn check_parallel_requests(leases: &Client, name: &str) {
+        let (none, hour) = (Context::none(), Duration::from_hours(1));
+        let owners: Vec<String> = (0..8).map(|index| format!("worker-{index}")).collect();
+        let results =
+            super::join_all(owners.iter().map(|owner| hold(leases, name, owner, &none, hour))).await;
+        let holders = owners.iter().zip(results);
+        let mut holders: Vec<_> = holders
+            .filter_map(|(owner, lease)| Some((owner, lease.unwrap()?)))
+            .collect();
+        assert_eq!(holders.len(), 1, "{holders:?}");
+        let (owner, acquired) = holders.remove(0);
+
+        // The holder renews the lease for a moment, and is then paused until it has expired.
+        let renewal = hold(leases, name, owner, &acquired.context, Duration::from_millis(50));
+        let stale = renewal.await.unwrap().unwrap();
+        assert!(stale.fencing_token() > acquired.fencing_token());
+        let mut resource = Resource::default();
+        assert!(resource.admit(stale.fencing_token()));
+        let mut successor = None;
+        crate::wait_until("the lease has expired", async || {
+            successor = hold(leases, name, "successor", &none, hour).await.unwrap();
+            successor.is_some()
+        })
+        .await;
+        let successor = successor.unwrap();
+        assert!(resource.admit(successor.fencing_token()));
+        assert!(!resource.admit(stale.fencing_token()));
+        assert_eq!(hold(leases, name, owner, &stale.context, hour).await, Ok(None));
+        assert_eq!(release(leases, name, &stale).await, Ok(false));
+        assert_eq!(release(leases, name, &successor).await, Ok(true));
+        assert!(leases.get_linearizable(name).await.unwrap().is_absent());
+    }
+}
+
 mod watch {
     include!(concat!(env!("OUT_DIR"), "/watch.rs"));
 
@@ -96,6 +135,7 @@ async fn every_example_runs() {
         ("session_store", session_store::MAIN),
         ("shopping_cart", shopping_cart::MAIN),
         ("rate_limiter", rate_limiter::MAIN),
+        ("lease", lease::MAIN),
         ("watch", watch::MAIN),
     ];
     assert_eq!(examples.map(|(name, _)| name).join(" "), env!("README_EXAMPLES"));
@@ -129,6 +169,7 @@ async fn recipes_are_correct_with_parallel_requests_and_with_a_frozen_node() {
     let sessions = cluster.bucket("sessions", Conflict::LastWriteWins).await;
     let carts = cluster.bucket("carts", Conflict::Siblings).await;
     let limits = cluster.bucket("limits", Conflict::Counter).await;
+    let leases = cluster.client.with_bucket("leases");
     let check_recipes = async |phase: &str| {
         // Several keys, so that the frozen node is likely to be the first primary of one.
         for index in 0..4 {
@@ -136,25 +177,13 @@ async fn recipes_are_correct_with_parallel_requests_and_with_a_frozen_node() {
             session_store::check_parallel_requests(&sessions, &key).await;
             shopping_cart::check_parallel_requests(&carts, &key).await;
             rate_limiter::check_parallel_requests(&limits, &key).await;
+            lease::check_parallel_requests(&leases, &key).await;
         }
     };
     Box::pin(check_recipes("healthy")).await;
 
     let member = cluster.ring.nodes()[2].member().to_owned();
     cluster.ring.pause(&member).unwrap();
-    // Conditional writes can time out until the nodes have detected the failure.
-    wait_until("conditional writes succeed", async || {
-        let probes = join_all((0..20).map(|index| can_write_conditionally(&sessions, index))).await;
-        probes.into_iter().all(|is_ok| is_ok)
-    })
-    .await;
     Box::pin(check_recipes("frozen")).await;
     cluster.stop().await;
-}
-
-async fn can_write_conditionally(bucket: &Client, index: u32) -> bool {
-    let result = bucket
-        .put_if(format!("probe-{index}"), "x", &Context::none())
-        .await;
-    matches!(result, Ok(_) | Err(Error::Conflict { .. }))
 }

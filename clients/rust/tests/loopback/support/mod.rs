@@ -9,6 +9,8 @@
     reason = "each test binary uses only some helpers"
 )]
 
+mod crdt;
+
 mod service;
 
 mod watcher;
@@ -119,6 +121,8 @@ pub struct State {
     pub fastest: Mutex<String>,
     /// If set, all values expire, each write one millisecond later than the previous one.
     pub expiring: AtomicBool,
+    /// The `attempt` field of each `Put` and `UpdateIf`, in order of arrival.
+    pub attempts: Mutex<Vec<Option<v1::Attempt>>>,
     /// Watches that have begun, and that the test has not taken yet.
     watchers: Mutex<VecDeque<Watcher>>,
 }
@@ -174,6 +178,7 @@ impl Cluster {
             rules: Mutex::new(Some(rules(3, 2, 2))),
             fastest: Mutex::default(),
             expiring: AtomicBool::new(false),
+            attempts: Mutex::default(),
             watchers: Mutex::default(),
         });
         let mut started = Vec::new();

@@ -7,12 +7,12 @@ use std::{
 
 use bytes::Bytes;
 use dynamo_lane::{BackpressureLimits, ClientProtocol, MuxService, ServerStream, StartedRequest};
-use dynamo_proto::v1::{self, key_value_server::KeyValue, typed_value::Value as Kind};
+use dynamo_proto::v1::{self, key_value_server::KeyValue};
 use prost::Message as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::{Action, Inner, SeenRequest, State, Watcher, encode, not_applied, status};
+use super::{Action, Inner, SeenRequest, State, Watcher, crdt::update, encode, not_applied, status};
 
 #[derive(Clone)]
 pub(super) struct Service(pub(super) Arc<Inner>);
@@ -113,6 +113,7 @@ impl Service {
                 zones: 0,
             }),
             bucket_version: 0,
+            fencing_token: 0,
         }
     }
 
@@ -201,77 +202,6 @@ fn applied() -> v1::WriteOutcome {
     }
 }
 
-/// Applies a CRDT operation to a single, unreplicated value.
-fn update(value: &mut v1::TypedValue, request: &v1::UpdateRequest) -> Result<(), Status> {
-    use v1::{field_update, update_request::Operation};
-    let operation = request.operation.clone().unwrap();
-    let removes = match &operation {
-        Operation::Set(set) => !set.remove.is_empty(),
-        Operation::Flag(enabled) => !enabled,
-        _ => false,
-    };
-    if removes && request.context.is_empty() {
-        return Err(status(Code::InvalidArgument, "CONTEXT_REQUIRED", Vec::new()));
-    }
-    let value = &mut value.value;
-    match operation {
-        Operation::Increment(by) => increment(value, by),
-        Operation::Set(set) => change_set(value, set),
-        Operation::Flag(enabled) => *value = Some(Kind::Flag(enabled)),
-        Operation::Register(bytes) => *value = Some(Kind::Register(v1::RegisterValue { value: bytes })),
-        Operation::Map(map) => {
-            let mut fields = match value.take() {
-                Some(Kind::Map(map)) => map.fields,
-                _ => Vec::new(),
-            };
-            for field in map.fields {
-                if fields.iter().all(|existing| existing.name != field.name) {
-                    fields.push(v1::MapField {
-                        name: field.name.clone(),
-                        value: Some(v1::TypedValue::default()),
-                    });
-                }
-                let index = fields
-                    .iter()
-                    .position(|existing| existing.name == field.name)
-                    .unwrap();
-                let value = &mut fields[index].value.as_mut().unwrap().value;
-                match field.operation.unwrap() {
-                    field_update::Operation::Increment(by) => increment(value, by),
-                    field_update::Operation::Set(set) => change_set(value, set),
-                    field_update::Operation::Flag(enabled) => *value = Some(Kind::Flag(enabled)),
-                    field_update::Operation::Register(bytes) => {
-                        *value = Some(Kind::Register(v1::RegisterValue { value: bytes }));
-                    }
-                    field_update::Operation::Remove(_) => drop(fields.remove(index)),
-                }
-            }
-            *value = Some(Kind::Map(v1::MapValue { fields }));
-        }
-    }
-    Ok(())
-}
-
-fn increment(value: &mut Option<Kind>, by: i64) {
-    let number = match value {
-        Some(Kind::Counter(number)) => *number,
-        _ => 0,
-    };
-    *value = Some(Kind::Counter(number + by));
-}
-
-fn change_set(value: &mut Option<Kind>, update: v1::SetUpdate) {
-    let mut set = match value.take() {
-        Some(Kind::Set(set)) => set,
-        _ => v1::SetValue::default(),
-    };
-    set.members.retain(|member| !update.remove.contains(member));
-    set.members.extend(update.add);
-    set.members.sort();
-    set.members.dedup();
-    *value = Some(Kind::Set(set));
-}
-
 fn text(bytes: &Bytes) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
@@ -340,6 +270,7 @@ impl KeyValue for Service {
             ttl_ms: request.ttl_ms,
             zones: request.zones,
         };
+        self.0.state.attempts.lock().unwrap().push(request.attempt);
         let action = self.begin(seen).await;
         if let Some(Action::PutFirst(value)) = &action {
             let storage_key = (request.bucket.clone(), request.key.clone());
@@ -394,10 +325,28 @@ impl KeyValue for Service {
         request: Request<v1::UpdateIfRequest>,
     ) -> Result<Response<v1::UpdateIfResponse>, Status> {
         let update = request.into_inner().update.unwrap();
+        self.0.state.attempts.lock().unwrap().push(update.attempt);
         let written = self.update(Request::new(update)).await?.into_inner();
         Ok(Response::new(v1::UpdateIfResponse {
             result: Some(v1::update_if_response::Result::Written(written)),
         }))
+    }
+
+    /// Responds like a node of an older release. The conformance vectors cover the call.
+    async fn delete_if(
+        &self,
+        _: Request<v1::DeleteIfRequest>,
+    ) -> Result<Response<v1::DeleteIfResponse>, Status> {
+        Err(Status::unimplemented("no such call"))
+    }
+
+    /// Responds like a node whose cluster has not finished its upgrade.
+    async fn get_linearizable(
+        &self,
+        request: Request<v1::GetRequest>,
+    ) -> Result<Response<v1::GetResponse>, Status> {
+        self.begin(SeenRequest::Get(text(&request.get_ref().key))).await;
+        Err(status(Code::FailedPrecondition, "OLDER_RELEASE", Vec::new()))
     }
 
     type WatchStream = ReceiverStream<Result<v1::WatchEvent, Status>>;
