@@ -26,7 +26,7 @@ use tokio::sync::OnceCell;
 
 pub(crate) use self::{
     files::{Export, Import, RecordFormat},
-    kv::{Get, Put, Touch},
+    kv::{Get, Modify, Put, Touch},
 };
 use crate::{failure::Failure, kubernetes::Kubernetes, values};
 
@@ -51,7 +51,7 @@ Examples:
   dynamoctl import words.ndjson --concurrency 16
 
 Exit codes: 0 success, 1 failure, 2 key not found, 3 multiple values (siblings) where one was expected,
-4 condition of a conditional put not met, 64 usage error";
+4 condition of a conditional write not met, 64 usage error";
 
 #[derive(Debug, Args)]
 pub(crate) struct Global {
@@ -109,6 +109,7 @@ pub(crate) enum Format {
 pub(crate) enum Commands {
     Put(Put),
     Get(Get),
+    Modify(Modify),
     Touch(Touch),
     Delete(Delete),
     Keys(Keys),
@@ -172,10 +173,14 @@ pub(crate) struct WriteQuorum {
 /// To delete one key, pass the context from a get, or --force. A concurrently written value is not deleted.
 /// With --prefix or --all, the command counts the keys, shows a sample, and asks for confirmation before
 /// deleting.
+///
+/// With --if-unchanged, only one of several concurrent deletes succeeds, with the guarantees of a conditional
+/// put. The others exit with code 4 and show the current values.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   dynamoctl delete greeting --context TOKEN
+  dynamoctl delete lease --context TOKEN --if-unchanged
   dynamoctl delete greeting --force         # reads the key, then deletes the values it read
   dynamoctl delete --prefix cart:           # shows the keys, asks for confirmation, then deletes them
   dynamoctl delete --all --bucket old --yes")]
@@ -203,6 +208,10 @@ pub(crate) struct Delete {
         conflicts_with = "force"
     )]
     pub(crate) context: Option<String>,
+    /// Delete only if the key has not been written or deleted since the get or put that returned --context,
+    /// and has not expired
+    #[arg(long, requires = "context", conflicts_with_all = ["force", "prefix", "all"])]
+    pub(crate) if_unchanged: bool,
     /// Delete without a context: the coordinator reads the key first and deletes the values it read
     #[arg(long)]
     pub(crate) force: bool,
@@ -409,7 +418,8 @@ pub(crate) struct Bootstrap {
     /// N: replication factor, the number of replicas of each key
     #[arg(long, default_value_t = 3)]
     pub(crate) factor: u32,
-    /// Create the cluster as if `finish-upgrade` had been run, so that it rejects nodes of an older release
+    /// Create the cluster as if `finish-upgrade` had been run, so that its conditional writes are
+    /// linearizable, and it rejects nodes of an older release
     #[arg(long)]
     pub(crate) upgrade_finished: bool,
 }
@@ -556,6 +566,9 @@ mod tests {
             "dynamoctl watch --prefix=",
             "dynamoctl put k - --context dG9rZW4",
             "dynamoctl delete k --force",
+            "dynamoctl delete k --if-unchanged --context t",
+            "dynamoctl get k --linearizable --raw",
+            "dynamoctl modify k --ttl 1h -- jq -o --help",
             "dynamoctl put k v --ttl 30s --zones 2 --pw 1",
             "dynamoctl update counter k",
             "dynamoctl update counter k +2",
@@ -586,6 +599,15 @@ mod tests {
             "dynamoctl watch k --prefix p",
             "dynamoctl delete k",
             "dynamoctl delete k --force --context t",
+            "dynamoctl delete k --if-unchanged",
+            "dynamoctl delete k --if-unchanged --force",
+            "dynamoctl delete --all --if-unchanged",
+            "dynamoctl delete --prefix p --if-unchanged",
+            "dynamoctl get k --linearizable -r all",
+            "dynamoctl get k --linearizable --touch 1m",
+            "dynamoctl modify k",
+            "dynamoctl modify k cat",
+            "dynamoctl modify k --ttl 1h --initial-ttl 1h -- cat",
             "dynamoctl get k -r some",
             "dynamoctl get k --timeout 5",
             "dynamoctl bench-lite --put-percent 101",

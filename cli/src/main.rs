@@ -1,7 +1,7 @@
 //! `dynamoctl`: the command-line client for reading, writing and administering a Dynamo cluster.
 //!
 //! When installed as `kubectl-dynamo`, it runs as `kubectl dynamo`. Exit codes: 0 success, 1 failure, 2 key
-//! not found, 3 siblings where one value was expected, 4 condition of a conditional put not met, 64 usage
+//! not found, 3 siblings where one value was expected, 4 condition of a conditional write not met, 64 usage
 //! error.
 //!
 //! Modules in reading order: `cli` defines the arguments, `commands` runs them, `values` and `formats` parse

@@ -14,7 +14,7 @@ use crate::{cli::Key, failure::Failure};
 
 /// Size limit for a value from a file or standard input: the largest value that a cluster can be configured
 /// to accept.
-const VALUE_BYTES_MAX: u64 = 16 << 20;
+pub(crate) const VALUE_BYTES_MAX: u64 = 16 << 20;
 const DAY_MS: u64 = 86_400_000;
 /// Duration suffixes and their lengths in milliseconds.
 const UNITS: [(&str, u64); 5] = [

@@ -22,8 +22,8 @@ pub(crate) enum RecordFormat {
 /// Import records from a file
 ///
 /// By default nothing is overwritten: if a key already exists, the record becomes a sibling of its values,
-/// unless the same record was imported before. With --overwrite, the import reads each key first and replaces
-/// its values. NDJSON files written by `export` preserve siblings, expiry times and data types.
+/// unless the key already has that value. With --overwrite, the record replaces the key's values. NDJSON
+/// files written by `export` preserve siblings, expiry times and data types.
 ///
 /// Common variants from spreadsheets and other tools are accepted: semicolon or tab delimiters, UTF-16, a
 /// title above the header row, a JSON array, and gzip or zstd compression. So are exports from Redis

@@ -1,6 +1,6 @@
-//! Arguments of `put`, `touch` and `get`.
+//! Arguments of `put`, `modify`, `touch` and `get`.
 
-use std::{path::PathBuf, time::Duration};
+use std::{ffi::OsString, path::PathBuf, time::Duration};
 
 use clap::Args;
 use dynamo_client::Replicas;
@@ -13,9 +13,10 @@ use crate::values;
 /// With --context, the new value replaces the values that the context covers. Without it, the put replaces
 /// nothing: if the key already has values, the new value becomes their sibling.
 ///
-/// With --if-absent or --if-unchanged, normally only one of several concurrent puts succeeds. The others exit
-/// with code 4 and show the current values. This is not a lock: two puts can both succeed during a network
-/// partition, or just after a node has restarted.
+/// With --if-absent or --if-unchanged, only one of several concurrent puts succeeds, and prints a fencing
+/// token. The others exit with code 4 and show the current values. Such puts are linearizable if the key is
+/// written only conditionally. Until the cluster's upgrade is finished (`finish-upgrade`), they are best
+/// effort: two can succeed while a node restarts, and there is no fencing token.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -55,6 +56,36 @@ pub(crate) struct Put {
     pub(crate) quorum: WriteQuorum,
 }
 
+/// Change a value atomically, by piping it through a command
+///
+/// Runs COMMAND without a shell, with the current value on its standard input, which is empty if the key has
+/// no value. Its standard output becomes the new value, byte for byte, unless the key has changed in the
+/// meantime. In that case the command runs again with the new value, so it should have no side effects. At
+/// most one of its outputs is written.
+///
+/// Nothing is written if the command fails (exit code 1), if the key has siblings (exit code 3), or after 32
+/// conflicts with other writers (exit code 4). The change is atomic if the key is written only conditionally.
+/// It needs a majority of the key's primaries, and a cluster whose upgrade is finished (`finish-upgrade`).
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  dynamoctl modify stock -- awk '{ n = $1 } END { print n + 1 }'
+  dynamoctl modify config -- jq -c '.replicas = 5'
+  dynamoctl modify log --ttl 1h -- sh -c 'cat; date'")]
+pub(crate) struct Modify {
+    #[command(flatten)]
+    pub(crate) key: Key,
+    /// Time to live from now, such as 30s, 1h or 7d [default: the bucket's TTL, or else the current expiry]
+    #[arg(long, value_name = "DURATION", value_parser = values::ttl)]
+    pub(crate) ttl: Option<Duration>,
+    /// Time to live that applies only if the key has no value
+    #[arg(long, value_name = "DURATION", value_parser = values::ttl, conflicts_with = "ttl")]
+    pub(crate) initial_ttl: Option<Duration>,
+    /// The command and its arguments; --timeout does not limit its running time
+    #[arg(last = true, required = true)]
+    pub(crate) command: Vec<OsString>,
+}
+
 /// Set a new time to live (TTL) on a value
 ///
 /// The value itself is not changed. A key that was deleted concurrently with its last write is treated as
@@ -81,6 +112,7 @@ Examples:
   dynamoctl get greeting
   dynamoctl get photo --raw > cat.jpg       # exit code 3 if there are siblings
   dynamoctl get greeting -r all
+  dynamoctl get lease --linearizable        # the latest conditional write, and its fencing token
   dynamoctl get session:7 --touch 30m       # exit code 2 if the session has ended
   dynamoctl get greeting --output json | jq -r .context")]
 pub(crate) struct Get {
@@ -92,6 +124,10 @@ pub(crate) struct Get {
     /// Also set this TTL on the value, such as 30m; a deleted or expired value is never revived
     #[arg(long, value_name = "DURATION", value_parser = values::ttl)]
     pub(crate) touch: Option<Duration>,
+    /// Return the latest conditional write of the key; needs a majority of its primaries, and a cluster whose
+    /// upgrade is finished
+    #[arg(long, conflicts_with_all = ["touch", "r", "pr"])]
+    pub(crate) linearizable: bool,
     /// R: replicas that must respond: a number, one, quorum or all [default: the bucket's R]
     #[arg(long, short, value_name = "REPLICAS")]
     pub(crate) r: Option<Replicas>,

@@ -41,7 +41,8 @@ pub(crate) struct UpdateOptions {
     /// Causal context from an earlier get or update of this key; without it, a removal reads the key first
     #[arg(long, value_name = "TOKEN")]
     pub(crate) context: Option<String>,
-    /// Idempotency key, 32 hexadecimal digits: an update repeated with the same id is applied only once
+    /// Idempotency key, 32 hexadecimal digits: an update repeated with the same id within 60 s is applied
+    /// only once
     #[arg(long, value_name = "HEX", value_parser = values::op_id)]
     pub(crate) op_id: Option<OpId>,
     /// Time to live from now, such as 30s, 1h or 7d [default: the bucket's TTL, or else the current expiry]

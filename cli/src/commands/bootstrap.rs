@@ -1,7 +1,7 @@
 //! The `bootstrap` and `join` commands, which set up a cluster manually where there is no operator.
 
 use bytes::Bytes;
-use dynamo_proto::admin::{BootstrapRequest, JoinRequest, Member};
+use dynamo_proto::admin::{BootstrapRequest, JoinRequest, Member, StatusRequest, admin_client::AdminClient};
 use serde_json::json;
 
 use crate::{
@@ -11,6 +11,9 @@ use crate::{
     output::Output,
     values::{ClusterIdArg, show_cluster_id},
 };
+
+const UNFINISHED_NOTE: &str = "note: conditional writes are best effort, because the cluster was created \
+    without --upgrade-finished; once all nodes have joined, run `dynamoctl finish-upgrade`\n";
 
 pub(crate) async fn bootstrap(global: &Global, options: &Bootstrap, output: Output) -> Result<(), Failure> {
     if !options.member.iter().any(|member| member.id == options.member_id) {
@@ -39,14 +42,16 @@ pub(crate) async fn bootstrap(global: &Global, options: &Bootstrap, output: Outp
         upgrade_finished: options.upgrade_finished,
     };
     let admin = Admin::connect_any(global).await?;
-    let send = |mut stub: dynamo_proto::admin::admin_client::AdminClient<_>, request| async move {
-        stub.bootstrap(request).await
-    };
+    let send = |mut stub: AdminClient<_>, request| async move { stub.bootstrap(request).await };
     let reply = admin.call("cannot bootstrap the cluster", request, send).await?;
+    let send = |mut stub: AdminClient<_>, request| async move { stub.status(request).await };
+    // The cluster exists now, so a failure to read its status must not fail the command.
+    let status = admin.call("cannot read the status", StatusRequest {}, send).await;
+    let is_unfinished = status.map_or(!options.upgrade_finished, |status| status.upgrade_unfinished);
     let id = show_cluster_id(&cluster_id);
     let json = json!({
         "cluster_id": id, "ring_epoch": reply.ring_epoch, "ring_hash": format!("{:016x}", reply.ring_hash),
-        "created": reply.created,
+        "created": reply.created, "upgrade_unfinished": is_unfinished,
     });
     output.print(&json, |_| {
         let outcome = if reply.created {
@@ -54,9 +59,11 @@ pub(crate) async fn bootstrap(global: &Global, options: &Bootstrap, output: Outp
         } else {
             "was there already"
         };
+        let note = if is_unfinished { UNFINISHED_NOTE } else { "" };
         format!(
-            "cluster {id}: the ring of epoch {} {outcome}\nnext: for each other node, at its admin port, run: \
-             dynamoctl --admin HOST:7702 join --cluster-id {id} --member-id ID --zone ZONE --seed HOST:7701",
+            "cluster {id}: the ring of epoch {} {outcome}\n{note}next: for each other node, at its admin \
+             port, run: dynamoctl --admin HOST:7702 join --cluster-id {id} --member-id ID --zone ZONE \
+             --seed HOST:7701",
             reply.ring_epoch,
         )
     })
@@ -72,9 +79,7 @@ pub(crate) async fn join(global: &Global, options: &Join, output: Output) -> Res
         seeds: options.seed.clone(),
     };
     let admin = Admin::connect_any(global).await?;
-    let send = |mut stub: dynamo_proto::admin::admin_client::AdminClient<_>, request| async move {
-        stub.join(request).await
-    };
+    let send = |mut stub: AdminClient<_>, request| async move { stub.join(request).await };
     let attempted = format!("cannot join as {:?}", options.member_id);
     let reply = admin.call(attempted, request, send).await?;
     let json = json!({

@@ -246,8 +246,12 @@ fn agree(replicas: &[ReplicaState]) -> Option<bool> {
     readable.then(|| replicas.windows(2).all(same))
 }
 
-/// Formats a dot for display: the low 32 bits of the incarnation id, the epoch and the counter.
+/// Formats a dot for display: the low 32 bits of the incarnation id, the epoch and the counter. The dot of
+/// a conditional write belongs to no node, and its counter is the write's fencing token.
 fn dot(incarnation: u64, epoch: u64, counter: u64) -> String {
+    if incarnation == dynamo_core::version::CONDITIONAL_INCARNATION {
+        return format!("conditional.{epoch}:{counter}");
+    }
     format!("{:08x}.{epoch}:{counter}", incarnation & 0xffff_ffff)
 }
 

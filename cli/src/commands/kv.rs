@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use dynamo_client::{Client, Error, Found, Info, PutEntry, Quorums, Typed, WriteOptions, Written};
+use dynamo_client::{Client, Context, Error, Found, Info, PutEntry, Quorums, Typed, WriteOptions, Written};
 use serde_json::{Map, Value, json};
 
 use crate::{
@@ -58,15 +58,34 @@ pub(crate) async fn put(global: &Global, put: &Put, output: Output) -> Result<()
     } else {
         client.put_with(&key, value, &context, &options).await
     };
-    if let Err(Error::Conflict { found }) = &written {
-        // Ignore output errors, so that the exit code reports the conflict even if the pipe is closed.
-        let _ = output.print(&found_json(&key, found), |output| found_text(found, output));
-    }
-    let written =
-        written.map_err(|error| Failure::client(format!("cannot put {:?}", values::show(&key)), &error))?;
+    let written = written.map_err(|error| write_failure("put", &key, &error, output))?;
     output.print(&written_json(&key, &written), |output| {
         written_text("stored", &written, output)
     })
+}
+
+/// Returns the failure of a write. For a conflict, also prints the key's current values.
+pub(super) fn write_failure(verb: &str, key: &[u8], error: &Error, output: Output) -> Failure {
+    if let Error::Conflict { found } = error {
+        // Ignore output errors, so that the exit code reports the conflict even if the pipe is closed.
+        let _ = output.print(&found_json(key, found), |output| found_text(found, output));
+    }
+    key_failure(verb, key, error)
+}
+
+/// Returns the failure of an operation on one key, with a hint if the cluster does not support it yet.
+fn key_failure(verb: &str, key: &[u8], error: &Error) -> Failure {
+    let failure = Failure::client(format!("cannot {verb} {:?}", values::show(key)), error);
+    if error.reason() == "OLDER_RELEASE" {
+        failure.hint("once all nodes run this release, run `dynamoctl finish-upgrade`")
+    } else if error
+        .detail()
+        .is_some_and(|detail| detail.code == tonic::Code::Unimplemented)
+    {
+        failure.hint("the node runs an older release, which does not support this operation: upgrade it")
+    } else {
+        failure
+    }
 }
 
 /// Reads the key and returns the latest expiry time of its values in Unix milliseconds, or `None` if it has
@@ -120,11 +139,15 @@ pub(crate) async fn delete(
     let key = key.bytes()?;
     let context = delete.context.as_deref().map(values::context).transpose()?;
     let client = connect::single_op_client(global).await?;
-    let written = client
-        .delete_with(&key, context.as_ref(), &options(&delete.quorum))
-        .await;
-    let written = written
-        .map_err(|error| Failure::client(format!("cannot delete {:?}", values::show(&key)), &error))?;
+    let options = options(&delete.quorum);
+    let written = if delete.if_unchanged {
+        client
+            .delete_if_with(&key, &context.unwrap_or_default(), &options)
+            .await
+    } else {
+        client.delete_with(&key, context.as_ref(), &options).await
+    };
+    let written = written.map_err(|error| write_failure("delete", &key, &error, output))?;
     output.print(&written_json(&key, &written), |output| {
         written_text("deleted", &written, output)
     })
@@ -138,13 +161,9 @@ pub(crate) async fn get(global: &Global, get: &Get, output: Output) -> Result<()
         ..Quorums::default()
     });
     let found = match get.touch {
+        None if get.linearizable => client.get_linearizable(&key).await.and_then(require_value),
         None => client.get(&key).await,
-        Some(ttl) => match client.get_and_touch(&key, ttl).await {
-            Ok(found) if found.is_absent() => Err(Error::NotFound {
-                context: found.context,
-            }),
-            result => result,
-        },
+        Some(ttl) => client.get_and_touch(&key, ttl).await.and_then(require_value),
     };
     let found = found.map_err(|error| get_failure(&key, &error))?;
     if found.info.fallbacks_counted > 0 {
@@ -172,8 +191,17 @@ pub(crate) async fn get(global: &Global, get: &Get, output: Output) -> Result<()
     }
 }
 
+fn require_value(found: Found) -> Result<Found, Error> {
+    if found.is_absent() {
+        return Err(Error::NotFound {
+            context: found.context,
+        });
+    }
+    Ok(found)
+}
+
 fn get_failure(key: &[u8], error: &Error) -> Failure {
-    let failure = Failure::client(format!("cannot get {:?}", values::show(key)), error);
+    let failure = key_failure("get", key, error);
     match error {
         Error::NotFound { context } if !context.is_none() => failure.hint(format!(
             "the key was deleted; to put it again, pass --context {}",
@@ -224,8 +252,16 @@ pub(super) fn written_text(action: &str, written: &Written, output: Output) -> S
             written.info.fallbacks_counted, written.acks
         );
     }
-    let _ = write!(text, "\ncontext: {}", values::token(&written.context));
-    text
+    text + &token_lines(written.fencing_token(), &written.context)
+}
+
+/// Returns the last lines of a result, each after a newline: the fencing token, if any, and the context.
+pub(super) fn token_lines(fencing_token: u64, context: &Context) -> String {
+    let context = values::token(context);
+    match fencing_token {
+        0 => format!("\ncontext: {context}"),
+        _ => format!("\nfencing token: {fencing_token}\ncontext: {context}"),
+    }
 }
 
 fn found_text(found: &Found, output: Output) -> String {
@@ -253,8 +289,7 @@ fn found_text(found: &Found, output: Output) -> String {
              seen are kept",
         );
     }
-    let _ = write!(text, "\ncontext: {}", values::token(&found.context));
-    text
+    text + &token_lines(found.fencing_token(), &found.context)
 }
 
 fn versions_table(found: &Found) -> Columns {
@@ -324,6 +359,7 @@ pub(super) fn written_json(key: &[u8], written: &Written) -> Value {
     let mut object = Map::new();
     put_bytes(&mut object, "key", key);
     object.insert("context".to_owned(), values::token(&written.context).into());
+    object.insert("fencing_token".to_owned(), written.fencing_token().into());
     object.insert("acks".to_owned(), written.acks.into());
     object.insert("primaries".to_owned(), written.primaries.into());
     object.insert("durable".to_owned(), written.durable.into());
@@ -347,6 +383,7 @@ pub(super) fn found_json(key: &[u8], found: &Found) -> Value {
         object.insert("typed".to_owned(), to_json(typed).into());
     }
     object.insert("context".to_owned(), values::token(&found.context).into());
+    object.insert("fencing_token".to_owned(), found.fencing_token().into());
     object.insert(
         "deleted_concurrently".to_owned(),
         found.deleted_concurrently.into(),
@@ -355,7 +392,7 @@ pub(super) fn found_json(key: &[u8], found: &Found) -> Value {
     object.into()
 }
 
-fn info_json(info: &Info) -> Value {
+pub(super) fn info_json(info: &Info) -> Value {
     let [n, r, w, pr, pw, dw, zones] = info.quorum;
     json!({
         "ring_epoch": info.ring_epoch,
@@ -370,8 +407,6 @@ fn info_json(info: &Info) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use dynamo_client::Context;
-
     use super::*;
 
     #[test]

@@ -12,6 +12,8 @@ use crate::{
 
 mod kv;
 
+mod modify;
+
 mod update;
 
 mod watch;
@@ -108,6 +110,7 @@ pub(crate) async fn run(cli: &Cli, output: Output) -> Result<ExitCode, Failure> 
     match &cli.command {
         Commands::Put(put) => kv::put(global, put, output).await?,
         Commands::Get(get) => kv::get(global, get, output).await?,
+        Commands::Modify(modify) => modify::modify(global, modify, output).await?,
         Commands::Touch(touch) => kv::touch(global, touch, output).await?,
         Commands::Delete(delete) => match delete.target()? {
             Target::Key(key) => kv::delete(global, &key, delete, output).await?,

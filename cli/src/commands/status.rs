@@ -69,6 +69,7 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
         let mut lines = vec![available_text(worst)];
         lines.extend((!command.is_empty()).then(|| format!("next: {command}")));
         lines.push(status_text(&results, output));
+        lines.extend(upgrade_note(&results));
         lines.extend(quarantine_notes(&results));
         lines.extend(
             operator_warning
@@ -136,6 +137,16 @@ fn available_text(availability: Option<&Availability>) -> String {
             format!("the keys of {count} of {partitions} partitions cannot be read or written now: {failed}")
         }
     }
+}
+
+/// Returns a note if any node reports that the cluster's upgrade is not finished.
+fn upgrade_note(results: &[NodeResult<StatusResponse>]) -> Option<String> {
+    let mut statuses = results.iter().filter_map(|result| result.response.as_ref().ok());
+    statuses.any(|status| status.upgrade_unfinished).then(|| {
+        "note: the cluster's upgrade is not finished: conditional writes are best effort until you run \
+         `dynamoctl finish-upgrade`"
+            .to_owned()
+    })
 }
 
 /// Returns notes about members that have quarantined stores, or deleted keys that may have reappeared.
@@ -206,6 +217,7 @@ fn status_json(status: &StatusResponse) -> Map<String, Value> {
         "hints": status.hints, "partitions_suspect": status.partitions_suspect,
         "confirming": status.confirming, "warning": status.warning,
         "peers_down": status.peers_down, "not_ready_reason": status.not_ready_reason,
+        "upgrade_unfinished": status.upgrade_unfinished,
     });
     match object {
         Value::Object(object) => object,

@@ -22,6 +22,8 @@ mod change;
 
 mod commands;
 
+mod conditional;
+
 mod expiry;
 
 mod files;

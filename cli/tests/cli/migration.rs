@@ -78,9 +78,13 @@ async fn export_compresses_by_extension_and_import_rejects_truncated_files() {
 async fn csv_numbers_round_trip_through_a_counter_bucket() {
     let cluster = Cluster::start(1).await;
     let reject = |reason| Action::Fail(not_applied(Code::InvalidArgument, reason));
-    // The bucket rejects plain values. The import then probes its type: a counter update fails only on its
-    // context.
-    cluster.nodes[0].script([reject("INVALID_ARGUMENT"), reject("INVALID_CONTEXT")]);
+    // The bucket serves the read, but rejects plain values. The import then probes its type: a counter update
+    // fails only on its context.
+    cluster.nodes[0].script([
+        Action::PutFirst("".into()),
+        reject("INVALID_ARGUMENT"),
+        reject("INVALID_CONTEXT"),
+    ]);
     let csv = b"key,value\nhome,120\nabout,7.0\nbad,many\n";
     let extra_args = ["--format", "csv", "--route", "endpoint", "--continue-on-error"];
     let output = import_stdin(&cluster, csv, &extra_args).await;

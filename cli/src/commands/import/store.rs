@@ -197,26 +197,39 @@ impl Loader<'_> {
                 contexts.insert(key, context);
             }
         }
-        for round in rounds(puts, self.overwrite) {
+        for (number, round) in rounds(puts, self.overwrite).into_iter().enumerate() {
+            let is_blind = |put: &Put| {
+                let context = contexts.get(put.key);
+                !self.overwrite && context.is_none_or(|context| context.as_ref().is_ok_and(Context::is_none))
+            };
+            let blind = round.iter().filter(|put| is_blind(put));
+            let blind: Vec<&Bytes> = blind.map(|put| put.key).collect();
+            let found = self.read(&blind).await;
+            let current: HashMap<&Bytes, _> = blind.into_iter().zip(found).collect();
             let mut entries = Vec::with_capacity(round.len());
             let mut sent = Vec::with_capacity(round.len());
             for put in round {
-                match contexts
-                    .get(put.key)
-                    .cloned()
+                let context = contexts.get(put.key).cloned();
+                let entry = context
                     .unwrap_or_else(|| Ok(Context::none()))
-                {
-                    Ok(context) => {
-                        let op_id = op_id(self.client.bucket(), put.key, put.plain, &context);
-                        let entry = PutEntry {
+                    .and_then(|context| {
+                        let basis = match current.get(put.key) {
+                            Some(found) => blind_basis(put.plain, found.clone())?,
+                            None => Some(context.clone()),
+                        };
+                        Ok(basis.map(|basis| PutEntry {
                             key: put.key.clone(),
                             value: put.plain.value.clone(),
                             context,
-                            op_id: Some(op_id),
-                        };
+                            op_id: Some(op_id(self.client.bucket(), put.key, put.plain, &basis, number)),
+                        }))
+                    });
+                match entry {
+                    Ok(Some(entry)) => {
                         entries.push((entry, put.plain.expires_at_ms));
                         sent.push(put);
                     }
+                    Ok(None) => {}
                     Err(error) => outcomes[put.index] = failed(put.key, &error),
                 }
             }
@@ -286,13 +299,44 @@ fn rounds<'a>(puts: &'a [Put<'a>], overwrite: bool) -> Vec<Vec<&'a Put<'a>>> {
     vec![final_puts.map(|(_, put)| put).collect()]
 }
 
-/// Derives the op id from the record, so that a repeated import does not create siblings of the values it
-/// already stored. A non-empty context is included, so each write that supersedes a read gets a new id.
-fn op_id(bucket: &str, key: &[u8], plain: &Plain, context: &Context) -> OpId {
-    let expires_at_ms = plain.expires_at_ms.map(u64::to_be_bytes);
+/// Returns the context from which the op id of a put without a context is derived, given a read of its key.
+/// Returns `None` if the record is already stored.
+///
+/// Nodes skip a write whose op id they have seen in the last minute, even if its value has since been deleted
+/// or replaced. So a record that is imported again after such a change needs a new op id.
+fn blind_basis(plain: &Plain, found: Result<Found, Error>) -> Result<Option<Context>, Error> {
+    let found = match found {
+        Ok(found) => found,
+        Err(Error::NotFound { context }) => return Ok(Some(context)),
+        Err(error) if is_transient(&error) => return Err(error),
+        // The key is invalid, which the put will report, or this client may only write.
+        Err(_) => return Ok(Some(Context::none())),
+    };
+    let stored = || {
+        found
+            .versions
+            .iter()
+            .filter(|version| version.value == plain.value)
+    };
+    if stored().any(|version| version.expires_at_ms == plain.expires_at_ms) {
+        return Ok(None);
+    }
+    // An earlier import may have stored the value with the bucket's TTL. Its op id prevents a duplicate.
+    let is_repeat = plain.expires_at_ms.is_none() && stored().next().is_some();
+    Ok(Some(if is_repeat { Context::none() } else { found.context }))
+}
+
+/// Derives the op id from the record, so that a repeated import does not create siblings of values that it
+/// already stored but cannot read yet. `basis` is the context of the read that preceded the write, and
+/// `round` counts the key's earlier writes in the batch. They give each distinct write its own id.
+fn op_id(bucket: &str, key: &[u8], plain: &Plain, basis: &Context, round: usize) -> OpId {
+    let (expires_at_ms, round_bytes) = (plain.expires_at_ms.map(u64::to_be_bytes), round.to_be_bytes());
     let mut parts = vec![bucket.as_bytes(), key, &plain.value];
     parts.extend(expires_at_ms.as_ref().map(<[u8; 8]>::as_slice));
-    parts.extend((!context.is_none()).then_some(context.as_bytes().as_ref()));
+    if !basis.is_none() {
+        parts.push(basis.as_bytes());
+        parts.extend((round > 0).then_some(round_bytes.as_slice()));
+    }
     derive_op_id(&parts)
 }
 
@@ -319,7 +363,7 @@ mod tests {
                 expires_at_ms,
                 ..Plain::default()
             };
-            op_id(bucket, key.as_bytes(), &plain, &Context::none())
+            op_id(bucket, key.as_bytes(), &plain, &Context::none(), 0)
         };
         let first = id("b", "k", "v", None);
         assert_eq!(first, id("b", "k", "v", None));

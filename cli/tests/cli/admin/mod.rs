@@ -118,6 +118,7 @@ impl Admin for FakeAdmin {
         if request.cluster_id.len() != 16 || request.members.len() != 2 || request.factor != 2 {
             return Err(Status::invalid_argument("unexpected bootstrap request"));
         }
+        *self.finished.lock().unwrap() |= request.upgrade_finished;
         Ok(Response::new(BootstrapResponse {
             ring_epoch: 1,
             ring_hash: 7,
@@ -142,6 +143,7 @@ impl Admin for FakeAdmin {
             release: "0.1.0".into(),
             hints: 12,
             partitions_suspect: 3,
+            upgrade_unfinished: !*self.finished.lock().unwrap(),
             availability: Some(self.availability.clone()),
             data: Some(DataStatus {
                 set_aside: vec![SetAsideStore {
