@@ -206,7 +206,8 @@ impl Outages {
 }
 
 /// Returns the new versions in `incoming` that repeat a write which `stored` has already superseded, so that
-/// merging them would bring back an overwritten value. `dot_of` looks up a write's receipt.
+/// merging them would bring back an overwritten value. `dot_of` looks up a write's receipt. Returns no
+/// version if `incoming` supersedes one that `stored` has not superseded.
 pub fn late_attempts(
     stored: &KeyState,
     incoming: &KeyState,
@@ -219,7 +220,14 @@ pub fn late_attempts(
         let id = |op_id| WriteId::of_content(&op_id, &sibling.content, sibling.expires_at_ms);
         sibling.op_id.map(id).and_then(&dot_of).is_some_and(is_superseded)
     });
-    late.map(|(dot, _)| *dot).collect()
+    let late: Seen = late.map(|(dot, _)| *dot).collect();
+    // If two retried writes have each replaced an attempt of the other, two replicas would drop both writes.
+    let superseded = |state: &KeyState| state.seen().without(&state.siblings().keys().copied().collect());
+    if late.is_empty() || superseded(stored).descends(&superseded(incoming)) {
+        late
+    } else {
+        Seen::new()
+    }
 }
 
 /// Supersedes the [late attempts](late_attempts) in a merged record, unless they are its only versions.

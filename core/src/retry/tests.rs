@@ -127,6 +127,11 @@ fn late_attempt_does_not_bring_back_an_overwritten_value() {
     assert_eq!(merge(&overwritten, &first_attempt), [dot(3)]);
     // While the retry is live, each replica could drop a different attempt.
     assert_eq!(merge(&retry, &first_attempt), [dot(1), dot(2)]);
+    // The late attempt has replaced an attempt of `y`, whose other attempt its coordinator will drop.
+    assert_eq!(
+        merge(&overwritten, &write(&[dot(4)], dot(1), "x")),
+        [dot(1), dot(3)]
+    );
     // An attempt that has itself replaced the later value is the only version left.
     assert_eq!(merge(&overwritten, &write(&[dot(3)], dot(1), "x")), [dot(1)]);
 }

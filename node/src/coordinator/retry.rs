@@ -6,6 +6,7 @@ use std::sync::Arc;
 use dynamo_core::{
     conditional::Promise,
     crdt::{DataType, LeafType},
+    is_mutant,
     replica::CoordinatedWrite,
     retry::{Attempt, RETRY_WINDOW_MS, ReceiptSearch, RetryDecision},
     version::{Content, KeyState, Receipt, WriteId},
@@ -143,7 +144,17 @@ async fn search(
         while !search.is_complete()
             && let Some(result) = reads.next().await
         {
-            if let Ok(Ok(Promise { read, lookup })) = result {
+            if let Ok(Ok(Promise { read, mut lookup })) = result {
+                // A suspect store may withhold or lack the write's record. A replay would then replicate
+                // nothing, and still count the acknowledgements.
+                let has_record = |dot| {
+                    read.state
+                        .as_ref()
+                        .is_some_and(|state| state.seen().contains(&dot))
+                };
+                lookup.receipt.take_if(|receipt| {
+                    read.suspect && !receipt.dot.is_some_and(has_record) && !is_mutant("ReplayWithoutRecord")
+                });
                 search.on_response(&lookup, read.suspect);
                 if let Some(record) = read.state {
                     state.merge(&record);

@@ -1,26 +1,53 @@
 //! Transfers a partition's promises and write receipts to a member that is gaining or recovering it.
+//!
+//! They are fetched before the partition's records and stored after them, so that a replica never has the
+//! receipt of a write that it lacks.
 
 use dynamo_core::types::{MemberId, PartitionId};
-use dynamo_proto::peer::InheritRequest;
+use dynamo_proto::peer::{InheritRequest, InheritResponse};
 
 use crate::replica::LocalReplica;
 
-/// Pulls the promises and receipts of a base ring partition from `member`. Returns false if that fails. They
-/// are durable after the next sync.
-pub(super) async fn pull(replica: &LocalReplica, partition: PartitionId, member: &MemberId) -> bool {
-    let result = try_pull(replica, partition, member).await;
-    let result = result.inspect_err(|error| {
-        tracing::debug!(partition = partition.0, peer = %member, error, "failed to pull promises and receipts");
-    });
-    result.is_ok()
+/// The promises and receipts of one partition, or the reason why they could not be fetched.
+pub(super) struct Inheritance(Result<Vec<InheritResponse>, String>);
+
+impl Inheritance {
+    /// Fetches the promises and receipts of a base ring partition from `member`.
+    pub(super) async fn fetch(replica: &LocalReplica, partition: PartitionId, member: &MemberId) -> Self {
+        Self(fetch_pages(replica, partition, member).await)
+    }
+
+    /// Stores the promises and receipts, and syncs the store. Returns false if that or the fetch has failed.
+    pub(super) async fn store(self, replica: &LocalReplica) -> bool {
+        let import = async {
+            for page in self.0? {
+                replica
+                    .import_promises(page)
+                    .await
+                    .map_err(|failure| failure.message)?;
+            }
+            Ok(())
+        };
+        let result = import.await.inspect_err(|error: &String| {
+            tracing::debug!(
+                error,
+                "failed to transfer the promises and receipts of a partition"
+            );
+        });
+        result.is_ok() && replica.records.sync().await
+    }
 }
 
-async fn try_pull(replica: &LocalReplica, partition: PartitionId, member: &MemberId) -> Result<(), String> {
+async fn fetch_pages(
+    replica: &LocalReplica,
+    partition: PartitionId,
+    member: &MemberId,
+) -> Result<Vec<InheritResponse>, String> {
     let cluster = &replica.cluster;
     let (rings, to) = (cluster.rings.active(), cluster.membership.destination(member));
     let (rings, to) = rings.zip(to).ok_or("the ring or the peer's address is unknown")?;
     let hashes = rings.placement().ring().range(partition);
-    let mut next = Some(0);
+    let (mut pages, mut next) = (Vec::new(), Some(0));
     while let Some(position) = next {
         let request = InheritRequest {
             header: Some(to.header()),
@@ -28,13 +55,10 @@ async fn try_pull(replica: &LocalReplica, partition: PartitionId, member: &Membe
             hash_last: *hashes.end(),
             position,
         };
-        let response = cluster.peers.inherit(&to, request).await;
-        let response = response.map_err(|error| error.status.message().to_owned())?;
-        next = response.next;
-        replica
-            .import_promises(response)
-            .await
-            .map_err(|failure| failure.message)?;
+        let page = cluster.peers.inherit(&to, request).await;
+        let page = page.map_err(|error| format!("{member}: {}", error.status.message()))?;
+        next = page.next;
+        pages.push(page);
     }
-    Ok(())
+    Ok(pages)
 }

@@ -28,7 +28,7 @@ use dynamo_storage::{
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::{Task, anti_entropy, bulk, gc::unmark, idle, inherit};
+use super::{Task, anti_entropy, bulk, gc::unmark, idle, inherit::Inheritance};
 use crate::{
     cluster::{ActiveRings, membership::Membership, step_name},
     gossip,
@@ -162,6 +162,7 @@ async fn pull_next(maintenance: &Arc<Maintenance>) -> bool {
         return false;
     };
     maintenance.cluster.rings.on_pull_started();
+    let inheritance = Inheritance::fetch(&maintenance.replica, partition, &member).await;
     bulk::copy_partition(maintenance, Task::Transfer, partition, &member).await;
     let report = anti_entropy::run(
         maintenance,
@@ -172,9 +173,8 @@ async fn pull_next(maintenance: &Arc<Maintenance>) -> bool {
     )
     .await;
     // Records that compared equal may come from local writes that are not synced yet.
-    let complete = report.is_some_and(|report| report.complete)
-        && inherit::pull(&maintenance.replica, partition, &member).await
-        && maintenance.replica.records.sync().await;
+    let complete =
+        report.is_some_and(|report| report.complete) && inheritance.store(&maintenance.replica).await;
     maintenance.cluster.rings.with_sync(|sync| {
         // Do not credit the pull to a replacement ring, whose pulls may start only once all members know it.
         if sync.ring() == ring {

@@ -16,6 +16,7 @@ use dynamo_core::{
     version::{KeyState, Receipt, WriteId},
 };
 
+use self::cold_reads::ColdReads;
 use super::{
     Committed, Durability, WriteError, WriterOptions, WriterShared,
     disk_space::{DiskSpaceMonitor, SpaceNeed},
@@ -30,6 +31,8 @@ use crate::{CacheLookup, KeySpace, Store, StoreError, keys::StorageKey, memory::
 
 mod admission;
 
+mod cold_reads;
+
 mod retries;
 
 pub(super) struct Committer {
@@ -40,6 +43,7 @@ pub(super) struct Committer {
     shared: Arc<WriterShared>,
     disk_space: DiskSpaceMonitor,
     reclaimer: Reclaimer,
+    cold_reads: ColdReads,
     /// Upper bound on the number of records marked for garbage collection. It is usually 0, which avoids the
     /// mark lookups.
     mark_count: u64,
@@ -73,8 +77,7 @@ pub(super) struct SyncCoverage {
     at_ms: u64,
 }
 
-/// The error when a record is not cached or is damaged, so the writer thread must read it instead of the
-/// async task.
+/// The error when a record is not cached or is damaged, so it must be read from the disk.
 struct NeedsDisk;
 
 impl From<StoreError> for NeedsDisk {
@@ -96,6 +99,7 @@ impl Committer {
         shared.synced_sequence.store(store.sequence(), Relaxed);
         let mut committer = Self {
             reclaimer: Reclaimer::new(Arc::clone(&store)),
+            cold_reads: ColdReads::new(&*store),
             store,
             minter,
             disk_space: DiskSpaceMonitor::new(options.free_bytes_min),
@@ -187,8 +191,7 @@ impl Committer {
 
     fn prepare_all(&mut self, operations: Vec<WriterOperation>, group: &mut Group) -> Result<(), StoreError> {
         for operation in operations {
-            self.prepare(operation, group)?;
-            group.operations += 1;
+            self.prepare_or_defer(operation, group)?;
         }
         Ok(())
     }
@@ -301,19 +304,23 @@ impl Committer {
     /// Returns true if an operation needs no disk I/O: it requires no sync, and everything it reads is
     /// cached. Loads the cached data into `group`.
     fn can_commit_without_disk(&self, operation: &WriterOperation, group: &mut Group) -> bool {
-        let (key, is_coordinated) = match operation {
-            WriterOperation::Coordinate {
-                storage_key: key,
-                sync: false,
-                ..
-            } => (key, true),
-            WriterOperation::Merge {
-                storage_key: key,
-                sync: false,
-                ..
-            } => (key, false),
-            _ => return false,
+        let is_unsynced = matches!(
+            operation,
+            WriterOperation::Coordinate { sync: false, .. } | WriterOperation::Merge { sync: false, .. }
+        );
+        is_unsynced
+            && operation
+                .written_key()
+                .is_some_and(|key| !self.cold_reads.is_waiting(key))
+            && self.load_cached(operation, group)
+    }
+
+    /// Loads the data that a write or merge reads into `group`. Returns false if some of it is not cached.
+    fn load_cached(&self, operation: &WriterOperation, group: &mut Group) -> bool {
+        let Some(key) = operation.written_key() else {
+            return false;
         };
+        let is_coordinated = matches!(operation, WriterOperation::Coordinate { .. });
         let load = |space| match self.store.get_cached(space, key.as_bytes()) {
             Ok(CacheLookup::Hit(value)) => Ok(value),
             Ok(CacheLookup::Miss) | Err(_) => Err(NeedsDisk),
@@ -400,7 +407,9 @@ impl Committer {
                 self.finish(std::mem::take(group))?;
                 inspect(&*self.store);
             }
+            WriterOperation::Loaded(key) => return self.resume(&key, group),
         }
+        group.operations += 1;
         Ok(())
     }
 

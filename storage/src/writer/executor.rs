@@ -107,6 +107,8 @@ fn commit_until_closed(slot: &CommitterSlot) -> Option<()> {
             committer.complete_pending()?;
             if let ThreadWork::Group(operations) = work {
                 committer.commit(operations)?;
+            } else if closed {
+                committer.commit_waiting()?;
             }
             Ok(committer.due_sync(closed))
         })?;

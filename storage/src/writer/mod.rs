@@ -12,9 +12,10 @@
 //! new incarnation.
 //!
 //! Writes to one key take effect in submission order, and later writes in a group see earlier ones. The
-//! exception is an expensive data type update, which later writes may overtake (`offload.rs`). A write is
-//! acknowledged only after its batch is written. It is acknowledged as durable only after a sync that started
-//! after the batch was written.
+//! exception is an expensive data type update, which later writes may overtake (`offload.rs`). A write to an
+//! uncached key waits for a read on another thread, and other operations overtake it
+//! (`committer/cold_reads.rs`). A write is acknowledged only after its batch is written. It is acknowledged as
+//! durable only after a sync that started after the batch was written.
 //!
 //! A write or sync error stops the writer permanently: see rule 6 of [`Store`]. An error while *reading* a
 //! record fails only the operation that needed the record. `executor.rs` describes how the writer runs.
@@ -420,8 +421,8 @@ impl Writer {
         self.repair(storage_key.into(), None).await
     }
 
-    /// Runs `read` on the writer thread, after all earlier operations are committed and with no concurrent
-    /// writes. Keep it short, because it blocks all writes.
+    /// Runs `read` on the writer thread, with no concurrent writes, and after all earlier operations are
+    /// committed, except writes that wait for an uncached record. Keep it short, because it blocks all writes.
     ///
     /// # Errors
     /// Fails with `Overloaded`, or if the writer has stopped or failed.

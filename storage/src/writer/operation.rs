@@ -161,6 +161,8 @@ pub(super) enum WriterOperation {
         done: CommitSender,
     },
     Inspect(Inspection),
+    /// The record has been read into the cache, so the writes that wait for it can continue.
+    Loaded(StorageKey),
 }
 
 /// A closure that runs on the writer thread and sends its own reply.
@@ -193,6 +195,14 @@ pub(super) struct AssignedDot {
 const OPERATION_BYTES: usize = 512;
 
 impl WriterOperation {
+    /// Returns the key of a client's write or of a merge.
+    pub(super) fn written_key(&self) -> Option<&StorageKey> {
+        match self {
+            Self::Coordinate { storage_key, .. } | Self::Merge { storage_key, .. } => Some(storage_key),
+            _ => None,
+        }
+    }
+
     /// Returns the operation's approximate memory usage in bytes, for queue accounting.
     pub(super) fn bytes(&self) -> usize {
         let content = match self {
@@ -222,7 +232,7 @@ impl WriterOperation {
                 storage_key, state, ..
             } => storage_key.as_bytes().len() + state.as_ref().map_or(0, KeyState::value_bytes),
             Self::Meta { batch, .. } => batch.bytes(),
-            Self::Inspect(_) => 0,
+            Self::Inspect(_) | Self::Loaded(_) => 0,
         };
         OPERATION_BYTES + content
     }

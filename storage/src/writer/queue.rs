@@ -6,11 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::{WriteError, WriterOperation};
-use crate::{StoreError, writer::Rejection};
+use crate::{StoreError, keys::StorageKey, writer::Rejection};
 
 /// Maximum number of queued operations. Further operations are rejected immediately.
 pub const QUEUE_OPERATIONS_MAX: usize = 4096;
@@ -91,7 +91,7 @@ impl WriterQueue {
     }
 
     pub(super) fn push(&self, operation: WriterOperation) -> Result<(), WriteError> {
-        let mut state = self.state.lock();
+        let state = self.state.lock();
         if state.closed {
             return Err(state.closed_error());
         }
@@ -103,6 +103,22 @@ impl WriterQueue {
             Rejection::QueueFull.record();
             return Err(WriteError::Overloaded);
         }
+        self.enqueue(state, operation, bytes);
+        Ok(())
+    }
+
+    /// Reports that the record of `key` has been read for waiting writes. Accepted even if the queue is full.
+    /// A closed queue ignores it, because the writer then resumes all waiting writes.
+    pub(super) fn push_loaded(&self, key: StorageKey) {
+        let (state, operation) = (self.state.lock(), WriterOperation::Loaded(key));
+        if !state.closed {
+            let bytes = operation.bytes();
+            self.enqueue(state, operation, bytes);
+        }
+    }
+
+    fn enqueue(&self, mut state: MutexGuard<'_, QueueState>, operation: WriterOperation, bytes: usize) {
+        let was_empty = state.operations.is_empty();
         state.bytes += bytes;
         state.operations.push_back(operation);
         let runner = state.runner;
@@ -112,7 +128,6 @@ impl WriterQueue {
             ActiveRunner::Task | ActiveRunner::TaskCommitting if was_empty => self.submitted.notify_one(),
             ActiveRunner::Task | ActiveRunner::TaskCommitting => {}
         }
-        Ok(())
     }
 
     /// Waits until operations may be available for the writer's async task. Wakeups can be spurious.

@@ -27,6 +27,8 @@ mod task;
 
 mod bounds;
 
+mod cold_reads;
+
 mod full_disk;
 
 mod offload;
@@ -69,6 +71,9 @@ struct ControlState {
     syncs: u64,
     /// Records and epoch entries that miss the cache.
     on_disk: BTreeSet<(KeySpace, Bytes)>,
+    /// Blocks the reads of `on_disk` entries.
+    holds_reads: bool,
+    held_reads: usize,
     /// Simulates a write stall.
     stalls: bool,
     last_writer: Option<ThreadId>,
@@ -145,13 +150,17 @@ fn io_error(attempted: &str) -> StoreError {
 
 impl Store for TestStore {
     fn get(&self, space: KeySpace, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let damaged = self
-            .control
-            .state
-            .lock()
-            .damaged
-            .contains(&(space, Bytes::copy_from_slice(key)));
-        if damaged {
+        let (mut state, entry) = (self.control.state.lock(), (space, Bytes::copy_from_slice(key)));
+        if state.holds_reads && state.on_disk.contains(&entry) {
+            state.held_reads += 1;
+            // The timeout lets a failed test end.
+            self.control.changed.wait_while_for(
+                &mut state,
+                |state| state.holds_reads,
+                Duration::from_mins(1),
+            );
+        }
+        if state.damaged.contains(&entry) {
             Err(io_error("reading"))
         } else {
             self.memory.get(space, key)

@@ -7,6 +7,7 @@
 //! ```
 
 mod best_effort;
+mod health;
 mod linearizable;
 mod plan;
 mod request;
@@ -21,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 
-use self::{request::CheckedRequest, route::CoordinatorHealth};
+use self::{health::CoordinatorHealth, request::CheckedRequest};
 use super::{Coordinator, Permit, read, write};
 use crate::{
     deadline::Deadline,

@@ -3,15 +3,14 @@
 //! Any node may coordinate safely, and all attempts of a write share one op ID. Nodes prefer the key's first
 //! responsive primary, so that they rarely preempt each other's ballots.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use dynamo_core::{retry::Attempt, types::MemberId};
 use dynamo_proto::v1::write_outcome::State;
-use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::Instant;
 use tonic::Status;
 
-use super::{CheckedRequest, Origin, linearizable};
+use super::{CheckedRequest, Origin, health::wait_until_stalled, linearizable};
 use crate::{
     cluster::ActiveRings,
     coordinator::{
@@ -22,36 +21,6 @@ use crate::{
     failure::{self, Failure, Reason},
     messages::conditional::{ConditionalReply, ConditionalRequest},
 };
-
-/// A silent coordinator is probed after the peer timeout divided by this, and has as long to respond. The
-/// failure detector needs several peer timeouts, which is longer than a client waits.
-const SILENCE_DIVISOR: u32 = 4;
-/// The number of peer timeouts for which a coordinator is skipped after it has failed a probe.
-const STALL_TIMEOUTS: u32 = 4;
-
-/// Tracks whether the members that this node forwards conditional operations to are responding.
-#[derive(Default)]
-pub(super) struct CoordinatorHealth(Mutex<BTreeMap<MemberId, Responsiveness>>);
-
-#[derive(Clone, Copy)]
-enum Responsiveness {
-    RespondedAt(Instant),
-    StalledUntil(Instant),
-}
-
-impl CoordinatorHealth {
-    fn set(&self, member: &MemberId, state: Responsiveness) {
-        self.0.lock().insert(member.clone(), state);
-    }
-
-    fn is_stalled(&self, member: &MemberId) -> bool {
-        matches!(self.0.lock().get(member), Some(Responsiveness::StalledUntil(end)) if Instant::now() < *end)
-    }
-
-    fn has_responded_within(&self, member: &MemberId, period: Duration) -> bool {
-        matches!(self.0.lock().get(member), Some(Responsiveness::RespondedAt(at)) if at.elapsed() < period)
-    }
-}
 
 /// Executes a client's conditional operation on the first coordinator that can.
 pub(super) async fn route(
@@ -132,7 +101,7 @@ fn can_fail_over(status: &Status) -> bool {
 
 /// Forwards the operation to `target`, and waits for as long as `target` shows signs of life.
 async fn forward(
-    coordinator: &Coordinator,
+    coordinator: &Arc<Coordinator>,
     checked: &CheckedRequest,
     attempt: Attempt,
     target: &MemberId,
@@ -153,10 +122,7 @@ async fn forward(
     };
     match forwarded {
         Forwarded::Done(response) => {
-            coordinator
-                .conditional
-                .health
-                .set(target, Responsiveness::RespondedAt(Instant::now()));
+            coordinator.conditional.health.on_response(target);
             ConditionalReply::from_forwarded(*response)
         }
         Forwarded::DiskFull(status) => Err(status),
@@ -164,27 +130,6 @@ async fn forward(
             let message =
                 format!("cannot reach {target}, the coordinator of the key with hash {hash}; try again");
             Err(Failure::new(Reason::QuorumNotMet, message).not_applied().into())
-        }
-    }
-}
-
-/// Completes once `target` has been silent and has then failed a probe.
-async fn wait_until_stalled(coordinator: &Coordinator, target: &MemberId) {
-    let (cluster, health) = (&coordinator.cluster, &coordinator.conditional.health);
-    let silence = cluster.peers.call_timeout() / SILENCE_DIVISOR;
-    loop {
-        sleep(silence).await;
-        if health.has_responded_within(target, silence / 2) {
-            continue;
-        }
-        let Some(to) = cluster.membership.destination(target) else {
-            return;
-        };
-        if let Ok(Ok(_)) = timeout(silence, Box::pin(cluster.peers.handshake(&to))).await {
-            health.set(target, Responsiveness::RespondedAt(Instant::now()));
-        } else if !health.has_responded_within(target, silence) {
-            let end = Instant::now() + cluster.peers.call_timeout() * STALL_TIMEOUTS;
-            return health.set(target, Responsiveness::StalledUntil(end));
         }
     }
 }
