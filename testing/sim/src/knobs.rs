@@ -359,6 +359,12 @@ impl Knobs {
         self.timeout_ms + self.call_timeout_ms + SEGMENT_LIFETIME_MS
     }
 
+    /// Returns true if a round trip can take a quarter of the peer timeout. Nodes then fail over from healthy
+    /// coordinators of conditional writes, whose ballots preempt each other.
+    pub fn has_slow_network(&self) -> bool {
+        8 * self.quality.delay_mean_us > 1000 * self.call_timeout_ms / 4
+    }
+
     pub fn zone(&self, node: NodeIx) -> String {
         format!("z{}", node % self.zones)
     }

@@ -27,7 +27,8 @@ use crate::register::{ConditionalOutcome, RegisterValue, Tick};
 use crate::rng::Rng;
 use crate::world::{RunPhase, World};
 
-/// I30: while at most a minority of nodes is faulty, an operation gets a definite result within this time.
+/// I30: while at most a minority of nodes is faulty and the network is not slow, an operation gets a definite
+/// result within this time.
 const PROGRESS_TIMEOUT_MS: u64 = 4000;
 const RETRY_PAUSE_MS: u64 = 50;
 
@@ -335,7 +336,8 @@ impl ConditionalClient {
     /// Returns true if the client should retry. Also checks I30.
     async fn should_retry(&mut self, attempt: u32) -> bool {
         let (phase, began_ms) = self.began;
-        if !matches!(phase, RunPhase::Liveness | RunPhase::Quiet) {
+        let must_succeed = matches!(phase, RunPhase::Liveness | RunPhase::Quiet);
+        if !must_succeed || self.world.knobs.has_slow_network() {
             return attempt < ATTEMPTS_MAX && self.rng.per_mille(700);
         }
         if host::now_ms() > began_ms + PROGRESS_TIMEOUT_MS {

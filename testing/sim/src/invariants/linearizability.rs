@@ -154,8 +154,8 @@ fn check_real_time(history: &RegisterHistory, order: &[u32]) -> Result<(), Findi
         now = now.max(step.earliest);
         if now > step.latest {
             let message = format!(
-                "write {} follows write {previous:?}, so it cannot take effect before tick {now}, but it or a \
-                 later write was visible by tick {}",
+                "in the order of conditions and tokens, write {} follows write {previous:?} and cannot take \
+                 effect before tick {now}, but it or a later write was visible by tick {}",
                 step.number, step.latest
             );
             return Err(("I27", message));

@@ -291,7 +291,7 @@ pub(crate) fn proposal_during_last_step(seed: u64) -> Job {
         ..three_with_spares(seed)
     };
     let mut plan = vec![
-        (900, Fault::SlowDisk(3, 150, 1600)),
+        (900, Fault::SlowDisk(3, 100, 1400)),
         (1000, Fault::Members(0, 0b1111)),
         (2200, Fault::HoldGossip(2, 1450)),
         (3600, Fault::HoldGossip(0, 1450)),

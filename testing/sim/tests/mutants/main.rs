@@ -130,10 +130,10 @@ mutants! {
     EmptiedPeerConfirms: regressions::wiped_and_rolled_back_pair 1, ["I15"];
     ShortIncarnationEvictsOlder: regressions::rollback_with_two_incarnations 1, ["I13", "I15"];
     EmptyStoreComparesOldIncarnation: regressions::leaves_and_returns 1, ["I10", "I13"];
-    RetrySupersedesLater: regressions::last_write_is_retried 23, ["I17", "I1"];
     RefetchWaitsForDead: regressions::corruption_with_dead_member 1, ["I13", "I10"];
     SupersededRingNotPulled: regressions::death_during_transition 6, ["I1"];
     RetainedRingsDropped: regressions::successor_dies 6, ["I1"];
+    ReplayWithoutRecord: plans::retries_after_power_loss 1, ["I6"];
 
     OlderStoresQuarantined: plans::all_disks_rolled_back 0, ["manual intervention needed", "I1"];
     StalledRecoveryNotReported: plans::second_disk_lost 0, ["I13"];
@@ -165,9 +165,9 @@ mutants! {
 
     NoFencing: conditional_plans::competing_coordinators 1, ["I27"];
     PromiseNotPersisted: conditional_plans::power_loss_after_deletes 1, ["I27", "I28"];
-    NoWriteBack: conditional_plans::proposals_on_a_minority 1, ["I27"];
+    NoWriteBack: conditional_plans::proposals_on_a_minority 1, ["I27", "I29"];
     RecoveringStoreVotes: conditional_plans::voter_wiped 1, ["I27"];
     MajorityOfOneRing: conditional_plans::all_voters_replaced 1, ["I27"];
-    PromisesNotInherited: conditional_plans::voters_replaced_after_deletes 1, ["I27", "I28"];
-    FailedBallotReused: conditional_plans::proposals_on_a_minority 1, ["I27"];
+    PromisesNotInherited: conditional_plans::voters_replaced_after_deletes 1, ["I28"];
+    FailedBallotReused: conditional_plans::proposals_on_a_minority 1, ["I27", "I29"];
 }

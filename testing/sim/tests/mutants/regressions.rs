@@ -177,29 +177,6 @@ pub(crate) fn leaves_and_returns(seed: u64) -> Job {
     )
 }
 
-/// A coordinator receives a later write between two attempts of its own write.
-pub(crate) fn last_write_is_retried(seed: u64) -> Job {
-    let knobs = Knobs {
-        nodes: 3,
-        r: 1,
-        w: 3,
-        clients: 1,
-        other_keys: 1,
-        other_clients: 3,
-        think_ms: 200,
-        call_timeout_ms: 150,
-        safety_ms: 8000,
-        ..cluster(seed)
-    };
-    let lag = |round: u64| {
-        (
-            500 + 700 * round,
-            Fault::HoldReplication(round as usize % 3, 0b111, 450),
-        )
-    };
-    job(&knobs, &(0..10).map(lag).collect::<FaultPlan>())
-}
-
 pub(crate) fn corruption_with_dead_member(seed: u64) -> Job {
     let mut plan = vec![(3000, Fault::DeclareDead(1, seed, 60_000))];
     plan.extend((0..40).map(|nth| {

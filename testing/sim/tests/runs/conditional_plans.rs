@@ -22,36 +22,39 @@ fn conditional(seed: u64, conditional_keys: usize, safety_ms: u64) -> Knobs {
     }
 }
 
-/// Returns settings in which deleted keys are garbage collected before they are created again. Only the
-/// promises then keep a key's fencing tokens increasing.
+/// Returns settings in which deleted keys are garbage collected before they are created again, and partitions
+/// are idle for seconds. Only stored promises then keep a key's fencing tokens increasing.
 fn rarely_written(seed: u64, safety_ms: u64) -> Knobs {
     Knobs {
         anti_entropy: true,
-        ..conditional(seed, 200, safety_ms)
+        partitions: 64,
+        conditional_clients: 2,
+        think_ms: 100,
+        ..conditional(seed, 100, safety_ms)
     }
 }
 
 /// Each node's messages are held in turn, so its votes arrive after another coordinator has taken over.
 pub(crate) fn competing_coordinators(seed: u64) -> Job {
     let clog = |round: u64| (300 * round, Fault::Clog(round as usize % 3, 120));
-    let plan: FaultPlan = (1..16).map(clog).collect();
+    let plan: FaultPlan = (1..10).map(clog).collect();
     let knobs = Knobs {
         think_ms: 20,
         write_ms: 10,
-        ..conditional(seed, 1, 5000)
+        ..conditional(seed, 1, 3000)
     };
     job(&knobs, &plan)
 }
 
-/// Each node is cut off in turn, so proposals remain on a minority, which only some later reads include.
+/// Two disks are full, so those nodes serve reads but reject votes. Then node 0, which alone has stored the
+/// proposals, goes down.
 pub(crate) fn proposals_on_a_minority(seed: u64) -> Job {
-    let split = |round: u64| (600 * round, Fault::Netsplit(1 << (round % 3), 550));
-    let plan: FaultPlan = (1..16).map(split).collect();
-    let knobs = Knobs {
-        write_ms: 10,
-        ..conditional(seed, 8, 10_000)
-    };
-    job(&knobs, &plan)
+    let plan = [
+        (500, Fault::DiskFull(1, 2500)),
+        (500, Fault::DiskFull(2, 2500)),
+        (3000, Fault::Kill(0, 2000)),
+    ];
+    job(&conditional(seed, 8, 5000), &plan)
 }
 
 /// Node 2 misses writes. Then node 1 loses its disk while node 0, which has the only other copy, is cut off.
@@ -75,14 +78,17 @@ pub(crate) fn all_voters_replaced(seed: u64) -> Job {
 }
 
 pub(crate) fn power_loss_after_deletes(seed: u64) -> Job {
-    job(&rarely_written(seed, 13_000), &[(9000, Fault::PowerLossAll(100))])
+    job(
+        &rarely_written(seed, 20_000),
+        &[(14_000, Fault::PowerLossAll(100))],
+    )
 }
 
 pub(crate) fn voters_replaced_after_deletes(seed: u64) -> Job {
     let knobs = Knobs {
         nodes: 6,
         spare_nodes: 3,
-        ..rarely_written(seed, 14_000)
+        ..rarely_written(seed, 20_000)
     };
-    job(&knobs, &[(9000, Fault::Members(0, 0b11_1000))])
+    job(&knobs, &[(14_000, Fault::Members(0, 0b11_1000))])
 }

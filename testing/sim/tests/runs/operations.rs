@@ -179,3 +179,8 @@ fn scale_in_under_load_causes_no_partial_writes() {
         );
     }
 }
+
+#[test]
+fn retry_after_a_power_loss_is_acknowledged_only_by_nodes_that_store_the_write() {
+    run_seeds(plans::retries_after_power_loss, 1..=case_count(20, 1));
+}

@@ -494,3 +494,20 @@ pub(crate) fn observed_rebuild(seed: u64) -> Job {
     };
     job(&knobs, &[(1500, Fault::WipeDisk(0, 50))])
 }
+
+/// Writes are in flight when all nodes lose power, so their retries reach nodes that have a receipt but still
+/// withhold their records.
+pub(crate) fn retries_after_power_loss(seed: u64) -> Job {
+    let knobs = Knobs {
+        nodes: 3,
+        clients: 16,
+        think_ms: 20,
+        write_ms: 10,
+        safety_ms: 4000,
+        ..cluster(seed)
+    };
+    let plan: Vec<_> = (1..8)
+        .map(|round| (500 * round, Fault::PowerLossAll(1)))
+        .collect();
+    job(&knobs, &plan)
+}
