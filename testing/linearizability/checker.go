@@ -32,6 +32,11 @@ type register struct {
 // If they could be no-ops at any point, the search would be exponential in their number.
 type endOfHistory struct{}
 
+// valueExists is the first half of a rejected create that returned no value. A retry, by the client or by a
+// node, repeats the rejection of an earlier attempt but reads the key again. The key must then have had a
+// value during the operation, and also no value.
+type valueExists struct{}
+
 // step applies op. It returns false if op's result is impossible in this state.
 func (r register) step(op operation, checksTokens bool) (bool, register) {
 	holds := op.method != get && op.expected.value == r.value
@@ -77,22 +82,32 @@ func check(h history, initial map[string]string) error {
 // checkKey checks the history of one key. The error lists the operations around the first contradiction.
 func checkKey(h history, initial string, checksTokens bool) error {
 	h = h.filter(func(op operation) bool { return op.outcome != failed })
-	var ops []porcupine.Operation
+	var ops, firstHalves []porcupine.Operation
 	for _, op := range h {
 		end := int64(op.end)
 		if op.outcome == unknown {
 			end = math.MaxInt64
 		}
+		if op.method == create && op.outcome == observed && op.result.value == "" {
+			op.method = get
+			half := porcupine.Operation{Input: valueExists{}, Call: int64(op.start), Return: end}
+			firstHalves = append(firstHalves, half)
+		}
 		ops = append(ops, porcupine.Operation{Input: op, Call: int64(op.start), Return: end})
 	}
+	ops = append(ops, firstHalves...)
 	ops = append(ops, porcupine.Operation{Input: endOfHistory{}, Call: math.MaxInt64 - 2, Return: math.MaxInt64 - 1})
 	model := porcupine.Model{
 		Init: func() any { return register{value: initial} },
 		Step: func(state, input, _ any) (bool, any) {
-			if op, ok := input.(operation); ok {
+			switch op := input.(type) {
+			case operation:
 				return state.(register).step(op, checksTokens)
+			case valueExists:
+				return state.(register).value != "", state
+			default:
+				return true, register{hasEnded: true}
 			}
-			return true, register{hasEnded: true}
 		},
 	}
 	switch porcupine.CheckOperationsTimeout(model, ops, checkTimeout) {

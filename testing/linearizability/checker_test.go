@@ -21,6 +21,11 @@ func TestCheckerClassifiesKnownHistories(t *testing.T) {
 		op.result.value = current
 		return op
 	}
+	rejectCreate := func(at time.Duration) operation {
+		op := reject(at, "", "", 0)
+		op.method = create
+		return op
+	}
 	open := write(1, "a", "b", unknown, 0)
 	// Each history follows a write of "a" with the token 5.
 	for name, test := range map[string]struct {
@@ -30,6 +35,8 @@ func TestCheckerClassifiesKnownHistories(t *testing.T) {
 		"one winner":           {history{reject(1, "a", "b", 6), write(1, "a", "b", written, 6)}, nil},
 		"unknown, never":       {history{open, read(2, "a", 5)}, nil},
 		"unknown, late":        {history{open, read(2, "a", 5), read(3, "b", 6)}, nil},
+		"repeated rejection":   {history{rejectCreate(1), write(1, "a", "", written, 6)}, nil},
+		"rejection if absent":  {history{write(1, "a", "", written, 6), rejectCreate(2)}, errNotLinearizable},
 		"two winners":          {history{write(1, "a", "b", written, 6), write(1, "a", "c", written, 7)}, errNotLinearizable},
 		"two deletes":          {history{write(1, "a", "", written, 6), write(1, "a", "", written, 7)}, errNotLinearizable},
 		"stale read":           {history{write(1, "a", "b", written, 6), read(2, "a", 5)}, errNotLinearizable},
