@@ -289,7 +289,8 @@ impl WriteLedger {
         self.has_other_attempt_in(key, dot, &superseded)
     }
 
-    /// Returns true if `seen` contains another attempt, with the same op id, of the write that `dot` belongs to.
+    /// Returns true if `seen` contains another attempt, with the same op id, of the write that `dot` belongs
+    /// to.
     pub fn has_other_attempt_in(&self, key: KeyIx, dot: &Dot, seen: &Seen) -> bool {
         let write = self.write_for_dot(key, dot).filter(|write| write.has_op_id);
         write.is_some_and(|write| {

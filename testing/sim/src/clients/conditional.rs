@@ -232,8 +232,8 @@ impl ConditionalClient {
     fn record_rejection(&self, number: u32, condition: &Condition, current: &Condition, is_retry: bool) {
         let (key, oracle) = (self.key, &mut self.world.oracle());
         tracing::debug!("k{} key {key}: write {number} is rejected", self.client_index);
-        // A create can fail on an absent key: its context may predate the last delete, and a retry repeats the
-        // verdict of an earlier attempt.
+        // A create can fail on an absent key: its context may predate the last delete, and a retry repeats
+        // the verdict of an earlier attempt.
         if condition.is_exact && condition.value.is_some() && condition.value == current.value {
             let message = format!("key {key}: write {number} was rejected although its condition holds");
             oracle.report_violation("I27", message);

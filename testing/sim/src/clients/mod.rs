@@ -52,8 +52,8 @@ pub fn parse_write_number(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().copied().map(u32::from_be_bytes)
 }
 
-/// Returns the `attempt` field of a write. `unknown_since_ms` is the start of the earliest attempt that may have
-/// been applied.
+/// Returns the `attempt` field of a write. `unknown_since_ms` is the start of the earliest attempt that may
+/// have been applied.
 fn attempt_field(knobs: &Knobs, unknown_since_ms: Option<u64>) -> Option<Attempt> {
     let age_ms = unknown_since_ms.map(|since_ms| (host::now_ms() - since_ms).max(1));
     knobs.reports_attempts.then(|| Attempt {

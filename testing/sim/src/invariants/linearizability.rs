@@ -1,9 +1,9 @@
-//! Checks the [history](RegisterHistory) of a conditionally written key: linearizability (I27), fencing tokens
-//! (I28), and the reported outcomes of writes (I29).
+//! Checks the [history](RegisterHistory) of a conditionally written key: linearizability (I27), fencing
+//! tokens (I28), and the reported outcomes of writes (I29).
 //!
-//! No search is needed. Values are unique and every write names the value that it replaces, so the writes that
-//! took effect form *chains*, each from a create to a delete. Fencing tokens order the chains. It remains to
-//! check that this one order agrees with real time.
+//! No search is needed. Values are unique and every write names the value that it replaces, so the writes
+//! that took effect form *chains*, each from a create to a delete. Fencing tokens order the chains. It
+//! remains to check that this one order agrees with real time.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,6 +4,7 @@
 use std::rc::Rc;
 
 use dynamo_core::formats::FORMATS;
+use dynamo_node::Host as _;
 use dynamo_proto::admin::FinishUpgradeRequest;
 
 use super::World;
@@ -29,7 +30,8 @@ impl World {
 
     /// I23, first part: an upgrade cannot be finished while a member runs the previous release.
     pub(super) async fn finish_upgrade(&self, node: NodeIx) {
-        if self.process(node).runs_previous_release {
+        // The request may reach the node's next process.
+        if self.process(node).runs_previous_release || self.volume(node).formats() < FORMATS {
             return self.skip_fault();
         }
         let began_ms = host::now_ms();

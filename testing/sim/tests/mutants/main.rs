@@ -107,11 +107,11 @@ mutants! {
     SyncsBeforeAllAreKnown: classic::delayed_proposal 1, ["I15", "I1"];
     SuspectsAreSources: classic::wiped_handoff_source 1, ["I15", "I1"];
     BaseLeftTooEarly: classic::gossip_held_mid_transition 2, ["I15", "I1"];
-    SupersededRingDropped: classic::superseded_proposal 2, ["I15", "I1"];
+    SupersededRingDropped: classic::superseded_proposal 6, ["I15", "I1"];
     StrayErasedEarly: classic::owner_missed_writes 1, ["I9", "I1"];
     RecoveryEndsEarly: classic::disk_loss_during_write 1, ["I15"];
     ProposesWhileReading: classic::proposal_during_last_step 1, ["I15", "I18"];
-    ForgottenRingNotFenced: classic::rollback_loses_proposal 5, ["I15", "I1"];
+    ForgottenRingNotFenced: classic::rollback_loses_proposal 6, ["I15", "I1"];
     SuspectPeerConfirms: classic::rollback_with_wiped_peer 1, ["I15"];
 
     EmptiedStoreAgesAtStop: regressions::wiped_and_stopped 1, ["I15", "I1", "store quarantined"];
@@ -127,11 +127,11 @@ mutants! {
     LargerIdHidesLoss: regressions::two_wiped_disks 3, ["I15"];
     RivalIncarnationForgotten: regressions::two_wiped_disks 6, ["I15"];
     RingComesWithoutRivals: regressions::two_wiped_disks 6, ["I15"];
-    EmptiedPeerConfirms: regressions::wiped_and_rolled_back_pair 1, ["I15"];
+    EmptiedPeerConfirms: regressions::wiped_and_rolled_back_pair 2, ["I15"];
     ShortIncarnationEvictsOlder: regressions::rollback_with_two_incarnations 1, ["I13", "I15"];
     EmptyStoreComparesOldIncarnation: regressions::leaves_and_returns 1, ["I10", "I13"];
     RefetchWaitsForDead: regressions::corruption_with_dead_member 1, ["I13", "I10"];
-    SupersededRingNotPulled: regressions::death_during_transition 6, ["I1"];
+    SupersededRingNotPulled: regressions::death_during_transition 9, ["I1"];
     RetainedRingsDropped: regressions::successor_dies 6, ["I1"];
     ReplayWithoutRecord: plans::retries_after_power_loss 1, ["I6"];
 
@@ -152,7 +152,7 @@ mutants! {
     CancelledRestoreStays: plans::restore_replaced 1, ["I22"];
     OlderReleaseStarts: plans::two_releases 1, ["I23"];
     ForwardedToLeavers: plans::scaled_down_under_load 1, ["partial writes"];
-    LeaverSkipsAnnouncement: plans::scaled_down_under_load 2, ["partial writes"];
+    LeaverSkipsAnnouncement: plans::scaled_down_under_load 16, ["partial writes"];
     UpgradeSkipsMemberCheck: plans::two_releases 1, ["I23"];
 
     ReadCountsFallbackEarly: plans::rolling_outage 0, ["I15"];

@@ -1,4 +1,5 @@
-//! Fault plans that each depend on one safety mechanism of conditional writes. Shared with the mutation tests.
+//! Fault plans that each depend on one safety mechanism of conditional writes. Shared with the mutation
+//! tests.
 
 use dynamo_sim::nemesis::{Fault, FaultPlan};
 use dynamo_sim::{Job, Knobs};
