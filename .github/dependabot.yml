@@ -15,7 +15,7 @@ updates:
       - dependency-name: librocksdb-sys
 
   - package-ecosystem: gomod
-    directories: [/clients/go, /e2e/kind/tools]
+    directories: [/clients/go, /e2e/kind/tools, /testing/linearizability]
     schedule: {interval: monthly}
     groups:
       go: {update-types: [minor, patch]}

@@ -389,6 +389,6 @@ fn every_state_and_context_golden_file_has_a_test_case() {
 fn unknown_format_version_is_rejected() {
     let (_, state) = states().swap_remove(1);
     let mut later = state.encode().to_vec();
-    later[0] = 2;
-    assert_eq!(KeyState::decode(later.into()), Err(DecodeError::UnknownFormat(2)));
+    later[0] = 3;
+    assert_eq!(KeyState::decode(later.into()), Err(DecodeError::UnknownFormat(3)));
 }

@@ -2,7 +2,7 @@
 //! (`--security-dir`). Without that directory, there is no authentication and every request is allowed.
 //!
 //! ```text
-//!   directory ─▶ poll every 2 s ─▶ Revision: certificates, grants, token signing keys
+//!   directory ─▶ poll every 2 s ─▶ SecurityRevision: certificates, grants, token signing keys
 //!                                     ▲                ▲
 //!   net: TLS handshake ───────────────┘                │
 //!   api: authorization ─▶ Requester ───────────────────┘
@@ -51,7 +51,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) struct Security {
     /// The security directory. If `None`, every request is allowed.
     dir: Option<PathBuf>,
-    current: ArcSwapOption<Revision>,
+    current: ArcSwapOption<SecurityRevision>,
     /// The reason why the last reload of the security directory failed, which left the previous configuration
     /// in effect. Empty if the reload succeeded.
     rejected: Mutex<String>,
@@ -61,7 +61,7 @@ pub(crate) struct Security {
 }
 
 /// One parsed version of the security directory's content.
-struct Revision {
+struct SecurityRevision {
     /// Numbers the versions of the security directory that this process has loaded. A change invalidates the
     /// cached identities of callers.
     number: u64,
@@ -174,12 +174,12 @@ impl Security {
         }
     }
 
-    fn parse_revision(&self, files: &Files) -> anyhow::Result<Revision> {
+    fn parse_revision(&self, files: &Files) -> anyhow::Result<SecurityRevision> {
         let clock: Arc<dyn TimeProvider> = Arc::new(Clock);
         let loaded = LoadedSecurity::new(files, &clock)?;
         let (_, certificate) = X509Certificate::from_der(&loaded.certificate).context(CERTIFICATE)?;
         let not_after_s = certificate.validity().not_after.timestamp();
-        Ok(Revision {
+        Ok(SecurityRevision {
             number: self.revisions.fetch_add(1, Ordering::Relaxed),
             access: access(&loaded.policy).context(POLICY)?,
             tokens: Tokens::of(&loaded.policy).context(POLICY)?,

@@ -222,6 +222,24 @@ impl History {
         )
         .unwrap();
         let operation = update.stamp.0 as u8;
+        // A write that supersedes one stored attempt of an operation supersedes its other stored attempts too.
+        let mut context = BTreeSet::from_iter(all_dots(&update.context));
+        if !outcome.replayed {
+            let stored = before.siblings();
+            let is_covered = |(dot, _): &(&Dot, _)| update.context.contains(dot);
+            for (_, covered) in stored.iter().filter(is_covered) {
+                let attempts = stored
+                    .iter()
+                    .filter(|(_, other)| other.is_same_operation(covered));
+                context.extend(attempts.map(|(dot, _)| *dot));
+            }
+        }
+        for dot in before.siblings().keys().filter(|dot| !context.contains(dot)) {
+            assert!(
+                outcome.state.siblings().contains_key(dot),
+                "{dot} was not seen and is gone"
+            );
+        }
         if outcome.replayed {
             assert_eq!(
                 self.oracle.writes[&outcome.dot].1, operation,
@@ -229,22 +247,11 @@ impl History {
             );
             assert_eq!((&outcome.state, outcome.entry), (&before, None));
         } else {
-            let context = BTreeSet::from_iter(all_dots(&update.context));
             let first = self.oracle.writes.insert(outcome.dot, (context, operation));
             assert_eq!(first, None, "dot {} was issued twice", outcome.dot);
             assert!(!before.seen().contains(&outcome.dot) && !update.context.contains(&outcome.dot));
             coordinator.entry = outcome.entry;
             coordinator.log.insert(outcome.dot);
-        }
-        for (dot, _) in before
-            .siblings()
-            .iter()
-            .filter(|(dot, _)| !update.context.contains(dot))
-        {
-            assert!(
-                outcome.state.siblings().contains_key(dot),
-                "{dot} was not seen and is gone"
-            );
         }
         coordinator.record = Some(outcome.state);
         for (index, other) in self.nodes.iter_mut().enumerate() {

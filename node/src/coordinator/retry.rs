@@ -75,7 +75,8 @@ pub(super) async fn prepare(
             // This node's last increments may have been retried elsewhere. Their op IDs must meet those of the
             // retries before further increments evict them.
             if has_increments && coordinator.replica.records.retries.is_catching_up() {
-                let _ = coordinator.replica.records.merge(key.clone(), state, false).await;
+                let merge = coordinator.replica.records.merge(key.clone(), state, false);
+                let _ = tokio::time::timeout(deadline.remaining() / 4, merge).await;
             }
             Ok(None)
         }

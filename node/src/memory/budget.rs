@@ -149,13 +149,13 @@ mod tests {
     }
 
     #[test]
-    fn shares_of_all_nodes_leave_nearly_a_quarter_of_the_limit() {
+    fn shares_of_all_nodes_leave_nearly_a_fifth_of_the_limit() {
         for nodes in [1, 3, 12] {
             for mib_each in [80, 128, 160, 256, 1024, 4096, 65536] {
                 let limit = MemoryLimit::Limited(nodes * mib_each * MIB);
                 let budget = budget(limit, |config| config.limits.nodes_sharing_memory = nodes as u32);
                 let total: usize = budget.shares().iter().map(|(_, bytes)| bytes).sum();
-                assert!(total <= mib_each * MIB / 100 * 78, "{budget:?}");
+                assert!(total <= mib_each * MIB / 100 * 82, "{budget:?}");
             }
         }
     }

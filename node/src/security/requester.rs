@@ -10,7 +10,7 @@ use prometheus::IntGauge;
 use tonic::codegen::http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
 
-use super::{Revision, Security, now, now_s, plaintext::PlaintextConnection};
+use super::{Security, SecurityRevision, now, now_s, plaintext::PlaintextConnection};
 use crate::failure::{Failure, Reason};
 
 /// The authentication state of a connection's remote end: whether it uses TLS, its certificates, and its
@@ -102,7 +102,7 @@ impl Requester {
     ///
     /// # Errors
     /// If the certificate or token is invalid, or the connection is plaintext and TLS is required.
-    fn authenticate(&self, revision: &Revision) -> Result<Arc<CachedPrincipal>, Failure> {
+    fn authenticate(&self, revision: &SecurityRevision) -> Result<Arc<CachedPrincipal>, Failure> {
         let cached = self.remote.as_ref().and_then(|remote| remote.cached.load_full());
         if let Some(cached) = cached
             && cached.revision == revision.number
@@ -125,7 +125,7 @@ impl Requester {
     }
 
     /// Authenticates the sender. Returns its identity and the expiry of its credentials in Unix seconds.
-    fn identify(&self, revision: &Revision) -> Result<(Principal, u64), Failure> {
+    fn identify(&self, revision: &SecurityRevision) -> Result<(Principal, u64), Failure> {
         let (tls, chain) = match &self.remote {
             Some(remote) => (remote.tls, remote.chain.as_slice()),
             None => (false, &[][..]),

@@ -377,6 +377,7 @@ impl Cluster {
             cluster_id: Bytes::copy_from_slice(&CLUSTER_ID),
             member_id: Self::id(from),
             recipient: Self::id(index),
+            formats_read: dynamo_core::formats::FORMATS,
             ..Header::default()
         };
         (

@@ -325,6 +325,7 @@ async fn node_of_another_cluster_is_rejected() {
             member_id: sender.into(),
             ring_epoch: 1,
             recipient: recipient.into(),
+            formats_read: dynamo_core::formats::FORMATS,
             ..peer::Header::default()
         })
     };

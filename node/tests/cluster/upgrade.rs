@@ -35,7 +35,8 @@ pub(crate) async fn finish(
 
 /// Sends a handshake and a gossip request as a node of the first release would. Returns both results.
 async fn call_as_old_release(cluster: &Cluster, index: usize) -> [Result<(), String>; 2] {
-    let (mut peer, header) = cluster.peer(index, 0);
+    let (mut peer, mut header) = cluster.peer(index, 0);
+    header.formats_read = 0;
     let header = Some(header);
     let hello = HandshakeRequest {
         header: header.clone(),

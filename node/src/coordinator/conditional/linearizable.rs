@@ -11,7 +11,7 @@ use dynamo_core::{
 use dynamo_proto::v1::write_outcome::State;
 use tokio::time::{Instant, sleep};
 
-use super::{CheckedRequest, Origin, plan::Planner, round::RunningRound};
+use super::{CheckedRequest, Origin, plan::Planner, round::RoundDriver};
 use crate::{
     coordinator::{
         Coordinator, format_failed_replicas, key_locks::timeout_failure, offload, task_set::SmallTaskSet,
@@ -94,7 +94,7 @@ impl RunningOperation<'_> {
             return Err(self.failure(Reason::QuorumNotMet, &[]));
         }
         let peer_timeout = coordinator.cluster.peers.call_timeout();
-        let mut round = RunningRound {
+        let mut round = RoundDriver {
             coordinator,
             rings: &rings,
             key,

@@ -22,7 +22,7 @@ use crate::{
 
 /// A round in progress. When it is dropped, its outstanding requests continue in the background, so that slow
 /// primaries also receive the proposal.
-pub(super) struct RunningRound<'a> {
+pub(super) struct RoundDriver<'a> {
     pub(super) coordinator: &'a Coordinator,
     pub(super) rings: &'a Arc<ActiveRings>,
     pub(super) key: &'a DataKey,
@@ -36,7 +36,7 @@ pub(super) struct RunningRound<'a> {
     pub(super) running: SmallTaskSet<RoundEvent>,
 }
 
-impl RunningRound<'_> {
+impl RoundDriver<'_> {
     /// Collects a majority of promises, with the key's record and the receipt of `write_id`.
     pub(super) async fn read(&mut self, write_id: Option<WriteId>) -> Result<Box<Observation>, RoundFailure> {
         let mut effect = self.machine.step(RoundEvent::Start);
@@ -139,7 +139,7 @@ impl RunningRound<'_> {
     }
 }
 
-impl Drop for RunningRound<'_> {
+impl Drop for RoundDriver<'_> {
     fn drop(&mut self) {
         if self.running.is_empty() {
             return;
