@@ -164,7 +164,7 @@ async fn gossip(cluster: &Cluster, observer: usize) -> GossipResponse {
 }
 
 /// Returns the entry that `observer` has for `member`.
-async fn member_entry(cluster: &Cluster, observer: usize, member: usize) -> MemberEntry {
+pub(crate) async fn member_entry(cluster: &Cluster, observer: usize, member: usize) -> MemberEntry {
     let mut entries = gossip(cluster, observer).await.delta.unwrap().members.into_iter();
     entries
         .find(|entry| entry.member_id == Cluster::id(member))

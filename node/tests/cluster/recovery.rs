@@ -3,13 +3,13 @@
 
 use bytes::Bytes;
 use dynamo_history::assert_read;
-use dynamo_proto::{
-    peer::{GossipDigest, GossipRequest},
-    v1,
-};
+use dynamo_proto::v1;
 use tonic::Code;
 
-use crate::harness::{Cluster, ClusterSpec, count, fast, get, put, until, values};
+use crate::{
+    harness::{Cluster, ClusterSpec, count, fast, get, put, until, values},
+    rebuilds::member_entry,
+};
 
 fn put_to_all(key: &str, value: &str, context: &Bytes) -> v1::PutRequest {
     v1::PutRequest {
@@ -209,12 +209,21 @@ async fn check_rollback_is_quarantined(keep_ports: bool) {
         !present
     })
     .await;
+    let announced = member_entry(&cluster, 2, 2).await.synced;
     let lost = cluster
         .kv(2)
         .put(put_to_all("lost", "value", &Bytes::new()))
         .await
         .unwrap();
     assert_eq!(lost.into_inner().outcome.unwrap().acks, 3);
+    // A peer that knows no sync position after the snapshot would confirm the copy, which then serves its data
+    // until the other peer responds. After a move, the peers know the new incarnation instead.
+    for peer in [0, 1].into_iter().filter(|_| keep_ports) {
+        until("the peer knows a later sync position", || async {
+            member_entry(&cluster, peer, 2).await.synced > announced
+        })
+        .await;
+    }
     let before = cluster.status(2).await;
     cluster.stop_node(2).await;
 
@@ -256,10 +265,16 @@ async fn check_rollback_is_quarantined(keep_ports: bool) {
     assert_eq!(unknown.code(), Code::InvalidArgument);
     assert!(unknown.message().contains("set-aside-1"), "{}", unknown.message());
     let dry_run = cluster.salvage(2, "set-aside-1", true).await.unwrap();
-    assert_eq!((dry_run.records, dry_run.merged, dry_run.percent), (2, 0, 100));
+    // The copy may have received "lost" through anti-entropy before it was quarantined.
+    let records = dry_run.records;
+    assert!(matches!(records, 2 | 3), "{records}");
+    assert_eq!((dry_run.merged, dry_run.percent), (0, 100));
     assert_read!(cluster.read(0, "deleted").await, None);
     let salvaged = cluster.salvage(2, "set-aside-1", false).await.unwrap();
-    assert_eq!((salvaged.records, salvaged.merged, salvaged.damaged), (2, 2, 0));
+    assert_eq!(
+        (salvaged.records, salvaged.merged, salvaged.damaged),
+        (records, records, 0)
+    );
     for index in 0..3 {
         assert_read!(cluster.local_values(index, "deleted").await, ["value"]);
         assert_read!(
@@ -268,22 +283,6 @@ async fn check_rollback_is_quarantined(keep_ports: bool) {
             "salvage removes no data"
         );
     }
-}
-
-/// Returns the start count of node 2, as known to `peer`.
-async fn starts_of_node_2(cluster: &Cluster, peer: usize) -> u64 {
-    let (mut peer, header) = cluster.peer(peer, 0);
-    let request = GossipRequest {
-        header: Some(header),
-        digest: Some(GossipDigest::default()),
-        ..GossipRequest::default()
-    };
-    let response = peer.gossip(request).await.unwrap().into_inner();
-    let mut entries = response.delta.unwrap().members.into_iter();
-    entries
-        .find(|entry| entry.member_id == Cluster::id(2))
-        .unwrap()
-        .starts
 }
 
 /// A write accepted before any peer has detected the rollback survives the store's quarantine, even if only
@@ -299,7 +298,7 @@ async fn write_accepted_only_by_a_rolled_back_node_survives_quarantine() {
     cluster.wait_ready().await;
     for peer in [0, 1] {
         until("peers have the latest start count", || async {
-            starts_of_node_2(&cluster, peer).await == 3
+            member_entry(&cluster, peer, 2).await.starts == 3
         })
         .await;
     }
