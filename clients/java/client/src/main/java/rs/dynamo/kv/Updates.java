@@ -44,8 +44,7 @@ final class Updates {
         return Writes.call("update_atomic", key, op -> {
             var updates = new Updates(op);
             Plan plan = updates.plan(modify, expiry.toMillis(op), true);
-            return Reads.readLinearizable(op)
-                    .thenCompose(first -> updates.swap(1, first, plan, false));
+            return Reads.readLinearizable(op).thenCompose(first -> updates.swap(1, first, plan, false));
         });
     }
 
