@@ -39,7 +39,7 @@ mod runs;
 pub use open::{OpenError, ReadOnlyStore};
 pub use options::RocksOptions;
 
-use open::{check_column_families, directory_error, open_error, prepare_directory};
+use open::{check_column_families, directory_error, format_error, open_error, prepare_directory};
 use options::{
     CompactionSizes, database_options, family_name, family_options, no_stall_write_options, write_options,
 };
@@ -121,10 +121,7 @@ impl RocksStore {
             buffers_bytes: options.write_buffer_bytes as u64,
             sizes: CompactionSizes::for_reserve(reserve),
         };
-        format::check_or_initialize(&store).map_err(|source| OpenError::Format {
-            path: path.to_owned(),
-            source,
-        })?;
+        format::check_or_initialize(&store).map_err(|source| format_error(path, source))?;
         Ok(store)
     }
 

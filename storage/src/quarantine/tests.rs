@@ -144,6 +144,19 @@ fn corrupt_store_is_quarantined_and_replaced_by_a_suspect_store() {
     assert_eq!(started.suspect.as_deref(), Some(&b""[..]));
 }
 
+#[test]
+fn store_with_a_corrupt_format_marker_is_quarantined() {
+    let directory = populated_directory();
+    let (store, _) = reopen(directory.path());
+    let mut batch = Batch::new();
+    batch.put(KeySpace::Meta, meta::FORMAT, &b"\x01corrupt"[..]);
+    store.write(batch, true).unwrap();
+    drop(store);
+    let (store, outcome) = reopen(directory.path());
+    assert_eq!(outcome.unwrap().path, directory.path().join("set-aside-1"));
+    assert!(!has_data(&store));
+}
+
 /// With a corrupt manifest no metadata is readable. The node loses its identity, but its store is still
 /// marked suspect.
 #[test]

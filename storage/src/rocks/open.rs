@@ -11,7 +11,7 @@ use rocksdb::{DB, Direction, ErrorKind, IteratorMode, Options};
 
 use super::{corruption, options::family_name};
 use crate::{
-    KeySpace,
+    KeySpace, StoreError,
     format::{self, FormatError},
     keys::meta,
 };
@@ -137,6 +137,15 @@ pub(super) fn directory_error(path: &Path, error: &io::Error) -> OpenError {
             path,
             reason: error.to_string(),
         },
+    }
+}
+
+/// Classifies a failed check of the format marker. A corrupt marker makes the store subject to quarantine.
+pub(super) fn format_error(path: &Path, source: FormatError) -> OpenError {
+    let path = path.to_owned();
+    match source {
+        FormatError::Store(StoreError::Damaged { reason, .. }) => OpenError::Damaged { path, reason },
+        source => OpenError::Format { path, source },
     }
 }
 
