@@ -186,7 +186,7 @@ pub(crate) struct Pair {
     /// Metrics to compare, separated by commas; latencies cannot be mixed with other metrics
     #[arg(long, value_enum, value_delimiter = ',', required = true)]
     pub(crate) metric: Vec<Metric>,
-    /// Mix of operations [default: the workload that the first metric implies, or workload a]
+    /// Mix of operations [default: puts for put metrics and gets for get metrics, in turn; otherwise a]
     #[arg(long, value_enum)]
     pub(crate) workload: Option<Workload>,
     /// Number of pairs of runs
@@ -411,9 +411,33 @@ impl Pair {
         }
     }
 
+    /// Returns the first workload.
     pub(crate) fn workload(&self) -> Workload {
         let implied = self.metric.first().map(|metric| metric.workload());
         self.workload.or(implied).unwrap_or(Workload::A)
+    }
+
+    /// Returns the workloads to run in turn, each with its metrics. Metrics that apply to any workload belong
+    /// to the first. Fails if one `--workload` would have to yield both put and get metrics.
+    pub(crate) fn stages(&self) -> Result<Vec<(Workload, Vec<Metric>)>, anyhow::Error> {
+        let implies = |workload| self.metric.iter().any(|metric| metric.workload() == workload);
+        if self.workload.is_some() {
+            anyhow::ensure!(
+                !(implies(Workload::Put) && implies(Workload::Get)),
+                "put and get metrics need separate workloads: remove --workload"
+            );
+            return Ok(vec![(self.workload(), self.metric.clone())]);
+        }
+        let mut stages = vec![(self.workload(), Vec::new())];
+        for &metric in &self.metric {
+            let implied = metric.workload();
+            let mut known = stages.iter_mut();
+            match known.find(|(workload, _)| implied == Workload::A || implied == *workload) {
+                Some((_, metrics)) => metrics.push(metric),
+                None => stages.push((implied, vec![metric])),
+            }
+        }
+        Ok(stages)
     }
 
     /// Returns whether a higher or a lower ratio is better for `metric`.
@@ -508,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn latency_and_cpu_metrics_cannot_be_mixed() {
+    fn incompatible_metrics_cannot_be_mixed() {
         let pair = |metrics: &str| match parse(&format!("kvbench pair --a ours --b ours --metric {metrics}"))
             .map(|cli| cli.command)
         {
@@ -523,6 +547,7 @@ mod tests {
         assert_eq!(pair("put-per-cpu,cpu-per-put").workload(), Workload::Put);
         assert!(pair("mean,cpu-per-put").is_latency().is_err());
         assert!(parse("kvbench pair --a ours --b ours").is_err());
+        assert!(pair("put-per-cpu,get-per-cpu --workload a").stages().is_err());
     }
 
     #[test]

@@ -116,7 +116,8 @@ pub(crate) enum Route {
 pub(crate) enum Conflict {
     /// The last write wins, as in all the other stores except Garage.
     Lww,
-    /// Concurrent values are kept as siblings; a put passes the context of the last operation on its key.
+    /// Concurrent values are kept as siblings; a put passes the context of the last operation on its key, or
+    /// reads the key first if another put is using that context.
     Siblings,
 }
 

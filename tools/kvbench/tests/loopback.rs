@@ -115,3 +115,25 @@ fn pair_command_compares_all_metrics_from_the_same_runs() {
             .contains("put-per-cpu of echo / echo-link")
     );
 }
+
+#[test]
+fn pair_command_measures_put_and_get_metrics_under_their_own_workloads() {
+    let dir = tempfile::tempdir().unwrap();
+    let json = dir.path().join("pair.json");
+    let line = "pair --a echo --b echo --metric put-per-cpu,get-per-cpu,cpu-per-put --one-at-a-time --pairs 1 --secs 0.3 \
+                --nodes 1 --closed 8 --records 100 --warm-up 100 --settle-secs 0 --idle-secs 0 --foreign-max 1024 --json";
+    kvbench(&line.split_whitespace().chain(json.to_str()).collect::<Vec<_>>());
+    let report: Value = serde_json::from_str(&fs::read_to_string(json).unwrap()).unwrap();
+    let (puts, gets) = (&report["outcome"], &report["then"][0]["outcome"]);
+    let metrics = |outcome: &Value| -> Value {
+        let judged = outcome["judged"].as_array().unwrap();
+        judged.iter().map(|judged| judged["name"].clone()).collect()
+    };
+    assert_eq!(metrics(puts), serde_json::json!(["put-per-cpu", "cpu-per-put"]));
+    assert_eq!(metrics(gets), serde_json::json!(["get-per-cpu"]));
+    for side in ["a", "b"] {
+        let has =
+            |outcome: &Value| ["reads", "writes"].map(|kind| !outcome["pairs"][0][side][kind].is_null());
+        assert_eq!([has(puts), has(gets)], [[false, true], [true, false]]);
+    }
+}

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::{best, rounds::BenchmarkResult};
 use crate::{
     cli::{self, Concurrency, Metric},
-    load::drive::Pace,
+    load::{drive::Pace, workload::Workload},
     report::{self, svg},
     stats::{Better, Thresholds},
     system::SystemConfig,
@@ -40,7 +40,7 @@ pub(crate) struct Comparison {
     pub(crate) ratio: f64,
 }
 
-/// The results of all pairs.
+/// The results of all pairs of one workload.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Outcome {
     pub(crate) pairs: Vec<Pair>,
@@ -50,13 +50,81 @@ pub(crate) struct Outcome {
 }
 
 pub(crate) async fn run(options: &cli::Pair) -> Result<()> {
+    let stages = options.stages()?;
     let mut a = prepare(options, Side::A).await?;
     let mut b = prepare(options, Side::B).await?;
     measure_idle(options, &mut a, &mut b).await?;
-    let paces = paces(options, &a, &b).await?;
+    let (names, guarantees) = (
+        names(&a, &b),
+        [a.guarantee().to_owned(), b.guarantee().to_owned()],
+    );
+    let mut report = json!({
+        "foreign_max": options.bench.foreign_max,
+        "a": { "target": a.kind, "shape": a.shape, "guarantee": guarantees[0], "warm_up": a.warm, "idle_parts": a.idle_parts },
+        "b": { "target": b.kind, "shape": b.shape, "guarantee": guarantees[1], "warm_up": b.warm, "idle_parts": b.idle_parts },
+        "plan": options.bench.plan(options.workload()),
+    });
+    let mut outcomes = Vec::new();
+    for (workload, metrics) in &stages {
+        for bed in [&mut a, &mut b] {
+            switch_workload(options, bed, *workload).await?;
+        }
+        let mut outcome = Outcome::new(measure_pairs(options, &a, &b, metrics).await?, options, metrics);
+        if outcomes.is_empty() && options.idle_thresholds() != Thresholds::default() {
+            outcome.judged.push(judge_idle_cpu(&a, options.idle_thresholds()));
+        }
+        println!("{}", report::pair_table(&names, &guarantees, &outcome));
+        outcomes.push(outcome);
+    }
+    let later = stages.iter().zip(&outcomes).skip(1);
+    report["outcome"] = json!(outcomes[0]);
+    report["then"] = later
+        .map(|((workload, _), outcome)| json!({ "workload": workload, "outcome": outcome }))
+        .collect();
+    report::write_json(options.bench.json.as_deref(), "pair", report)?;
+    report::write(options.svg.as_deref(), || plot(options, &names, &outcomes[0]))?;
+    if options.one_at_a_time {
+        a.resume().await?;
+        b.resume().await?;
+    }
+    a.stop().await?;
+    b.stop().await?;
+    let mut judged = outcomes.iter().flat_map(|outcome| &outcome.judged);
+    ensure!(
+        judged.all(|judged| judged.ratio.is_some()),
+        "no valid pair of runs; see the reasons above"
+    );
+    Ok(())
+}
+
+/// Warms `bed` up for `workload`, unless it already runs that workload.
+async fn switch_workload(options: &cli::Pair, bed: &mut TestBed, workload: Workload) -> Result<()> {
+    if bed.load().plan.workload == workload {
+        return Ok(());
+    }
+    if options.one_at_a_time {
+        bed.resume().await?;
+    }
+    bed.switch_to(workload, &options.bench).await?;
+    if options.one_at_a_time {
+        bed.pause()?;
+    }
+    Ok(())
+}
+
+/// Measures both systems alternately under their current workload.
+async fn measure_pairs(
+    options: &cli::Pair,
+    a: &TestBed,
+    b: &TestBed,
+    metrics: &[Metric],
+) -> Result<Vec<Pair>> {
+    let paces = paces(options, a, b).await?;
     let mut pairs = Vec::new();
     for number in 1..=options.pairs {
-        let pair = pair(options, &a, &b, paces).await?;
+        let result_a = measure(options, a, b, paces[0]).await?;
+        let result_b = measure(options, b, a, paces[1]).await?;
+        let pair = Pair::new(result_a, result_b, metrics, options.bench.foreign_max);
         let ratios: Vec<String> = pair
             .compared
             .iter()
@@ -69,30 +137,7 @@ pub(crate) async fn run(options: &cli::Pair) -> Result<()> {
         ));
         pairs.push(pair);
     }
-    let outcome = Outcome::new(pairs, options, &a);
-    let (names, guarantees) = (
-        names(&a, &b),
-        [a.guarantee().to_owned(), b.guarantee().to_owned()],
-    );
-    println!("{}", report::pair_table(&names, &guarantees, &outcome));
-    let report = json!({
-        "foreign_max": options.bench.foreign_max,
-        "a": { "target": a.kind, "shape": a.shape, "guarantee": guarantees[0], "warm_up": a.warm, "idle_parts": a.idle_parts },
-        "b": { "target": b.kind, "shape": b.shape, "guarantee": guarantees[1], "warm_up": b.warm, "idle_parts": b.idle_parts },
-        "plan": options.bench.plan(options.workload()),
-        "outcome": outcome,
-    });
-    report::write_json(options.bench.json.as_deref(), "pair", report)?;
-    report::write(options.svg.as_deref(), || plot(options, &names, &outcome))?;
-    if options.one_at_a_time {
-        a.resume().await?;
-        b.resume().await?;
-    }
-    a.stop().await?;
-    b.stop().await?;
-    let has_all_results = outcome.judged.iter().all(|judged| judged.ratio.is_some());
-    ensure!(has_all_results, "no valid pair of runs; see the reasons above");
-    Ok(())
+    Ok(pairs)
 }
 
 /// Plots the ratios of the first metric.
@@ -226,17 +271,6 @@ async fn closed_loop_pace(
     }))
 }
 
-async fn pair(options: &cli::Pair, a: &TestBed, b: &TestBed, paces: [Pace; 2]) -> Result<Pair> {
-    let result_a = measure(options, a, b, paces[0]).await?;
-    let result_b = measure(options, b, a, paces[1]).await?;
-    Ok(Pair::new(
-        result_a,
-        result_b,
-        &options.metric,
-        options.bench.foreign_max,
-    ))
-}
-
 impl Pair {
     fn new(a: RunResult, b: RunResult, metrics: &[Metric], foreign_max: f64) -> Self {
         let compared: Vec<Comparison> = metrics
@@ -272,9 +306,9 @@ impl Comparison {
 }
 
 impl Outcome {
-    fn new(pairs: Vec<Pair>, options: &cli::Pair, a: &TestBed) -> Self {
-        let metrics = options.metric.iter().enumerate();
-        let mut judged: Vec<BenchmarkResult> = metrics
+    fn new(pairs: Vec<Pair>, options: &cli::Pair, metrics: &[Metric]) -> Self {
+        let metrics = metrics.iter().enumerate();
+        let judged: Vec<BenchmarkResult> = metrics
             .map(|(index, &metric)| {
                 let valid = pairs.iter().filter(|pair| pair.dropped.is_none());
                 let ratios: Vec<f64> = valid.map(|pair| pair.compared[index].ratio).collect();
@@ -287,9 +321,6 @@ impl Outcome {
                 )
             })
             .collect();
-        if options.idle_thresholds() != Thresholds::default() {
-            judged.push(judge_idle_cpu(a, options.idle_thresholds()));
-        }
         Self { pairs, judged }
     }
 }

@@ -110,8 +110,11 @@ impl DynamoTarget {
 
 impl Target for DynamoTarget {
     fn put(&self, key: Bytes, value: Bytes) -> BoxFuture<'_, Result<()>> {
-        let context = self.contexts.as_ref().and_then(|contexts| contexts.get(&key));
-        async move { self.write(key, value, &context.unwrap_or_default()).await }.boxed()
+        let taken = self.contexts.as_ref().map(|contexts| contexts.take(&key));
+        match taken.unwrap_or_else(|| Some(Context::default())) {
+            Some(context) => async move { self.write(key, value, &context).await }.boxed(),
+            None => self.read_modify_write(key, value),
+        }
     }
 
     fn get(&self, key: Bytes) -> BoxFuture<'_, Result<Option<Bytes>>> {
@@ -144,10 +147,11 @@ impl Target for DynamoTarget {
     }
 }
 
-/// The latest causal context of each key.
+/// The latest causal context of each key. Each context serves one put: concurrent puts that shared it would
+/// leave siblings that no later put supersedes, until the key reaches the sibling limit.
 struct Contexts {
     hasher: RandomState,
-    shards: Vec<Mutex<HashMap<Bytes, Context>>>,
+    shards: Vec<Mutex<HashMap<Bytes, Option<Context>>>>,
 }
 
 impl Default for Contexts {
@@ -160,15 +164,33 @@ impl Default for Contexts {
 }
 
 impl Contexts {
-    fn get(&self, key: &Bytes) -> Option<Context> {
-        self.shard(key).lock().get(key).cloned()
+    /// Takes the key's context, which is empty for a new key. Returns `None` if another put has taken it; the
+    /// caller must then read the key.
+    fn take(&self, key: &Bytes) -> Option<Context> {
+        let previous = self.shard(key).lock().insert(key.clone(), None);
+        previous.unwrap_or_else(|| Some(Context::default()))
     }
 
     fn put(&self, key: Bytes, context: Context) {
-        self.shard(&key).lock().insert(key, context);
+        self.shard(&key).lock().insert(key, Some(context));
     }
 
-    fn shard(&self, key: &Bytes) -> &Mutex<HashMap<Bytes, Context>> {
+    fn shard(&self, key: &Bytes) -> &Mutex<HashMap<Bytes, Option<Context>>> {
         &self.shards[self.hasher.hash_one(key) as usize % SHARDS]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn concurrent_puts_do_not_share_a_context() {
+        let (contexts, key) = (Contexts::default(), Bytes::from_static(b"key"));
+        assert_eq!(contexts.take(&key), Some(Context::default()));
+        assert_eq!(contexts.take(&key), None);
+        contexts.put(key.clone(), Context::default());
+        assert_eq!(contexts.take(&key), Some(Context::default()));
+        assert_eq!(contexts.take(&key), None);
     }
 }
