@@ -58,13 +58,21 @@ enum Step {
     },
 }
 
+/// A fact that a node has learned.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Event {
+    Write(Dot),
+    /// A coordinator superseded this attempt of an operation, because a client had seen another attempt.
+    AttemptSuperseded(Dot),
+}
+
 /// One node's state for the record, plus the oracle's log for that node.
 struct Node {
     minter: Minter,
     record: Option<KeyState>,
     entry: Option<EpochEntry>,
-    /// All writes that have been merged into the record.
-    log: BTreeSet<Dot>,
+    /// All events that have been merged into the record.
+    log: BTreeSet<Event>,
 }
 
 #[derive(Default)]
@@ -89,18 +97,31 @@ struct History {
 }
 
 impl Oracle {
-    fn seen(&self, log: &BTreeSet<Dot>) -> BTreeSet<Dot> {
-        log.iter()
-            .flat_map(|dot| self.writes[dot].0.iter().copied().chain([*dot]))
-            .collect()
+    fn written(log: &BTreeSet<Event>) -> BTreeSet<Dot> {
+        let dot_of = |event: &Event| match event {
+            Event::Write(dot) => Some(*dot),
+            Event::AttemptSuperseded(_) => None,
+        };
+        log.iter().filter_map(dot_of).collect()
     }
 
-    fn live(&self, log: &BTreeSet<Dot>) -> BTreeSet<Dot> {
-        let superseded = |dot: &Dot| log.iter().any(|other| self.writes[other].0.contains(dot));
-        log.iter().filter(|dot| !superseded(dot)).copied().collect()
+    fn superseded(&self, log: &BTreeSet<Event>) -> BTreeSet<Dot> {
+        let dots_of = |event: &Event| match event {
+            Event::Write(dot) => self.writes[dot].0.clone(),
+            Event::AttemptSuperseded(dot) => BTreeSet::from([*dot]),
+        };
+        log.iter().flat_map(dots_of).collect()
     }
 
-    fn check(&self, log: &BTreeSet<Dot>, state: &KeyState) {
+    fn seen(&self, log: &BTreeSet<Event>) -> BTreeSet<Dot> {
+        &Self::written(log) | &self.superseded(log)
+    }
+
+    fn live(&self, log: &BTreeSet<Event>) -> BTreeSet<Dot> {
+        &Self::written(log) - &self.superseded(log)
+    }
+
+    fn check(&self, log: &BTreeSet<Event>, state: &KeyState) {
         assert_eq!(
             BTreeSet::from_iter(all_dots(state.seen())),
             self.seen(log),
@@ -132,9 +153,9 @@ impl Node {
         }
     }
 
-    fn merge(&mut self, incoming: &KeyState, new_writes: &BTreeSet<Dot>) {
+    fn merge(&mut self, incoming: &KeyState, events: &BTreeSet<Event>) {
         self.record = Some(replica::merge(self.record.take(), incoming).state);
-        self.log.extend(new_writes);
+        self.log.extend(events);
     }
 }
 
@@ -222,19 +243,16 @@ impl History {
         )
         .unwrap();
         let operation = update.stamp.0 as u8;
-        // A write that supersedes one stored attempt of an operation supersedes its other stored attempts too.
-        let mut context = BTreeSet::from_iter(all_dots(&update.context));
-        if !outcome.replayed {
-            let stored = before.siblings();
-            let is_covered = |(dot, _): &(&Dot, _)| update.context.contains(dot);
-            for (_, covered) in stored.iter().filter(is_covered) {
-                let attempts = stored
-                    .iter()
-                    .filter(|(_, other)| other.is_same_operation(covered));
-                context.extend(attempts.map(|(dot, _)| *dot));
+        let mut events = BTreeSet::from([Event::Write(outcome.dot)]);
+        let stored = before.siblings();
+        for (dot, sibling) in stored.iter().filter(|(dot, _)| !update.context.contains(dot)) {
+            let is_other_attempt = stored
+                .iter()
+                .any(|(seen, other)| update.context.contains(seen) && other.is_same_operation(sibling));
+            if is_other_attempt && !outcome.replayed {
+                events.insert(Event::AttemptSuperseded(*dot));
+                continue;
             }
-        }
-        for dot in before.siblings().keys().filter(|dot| !context.contains(dot)) {
             assert!(
                 outcome.state.siblings().contains_key(dot),
                 "{dot} was not seen and is gone"
@@ -247,16 +265,17 @@ impl History {
             );
             assert_eq!((&outcome.state, outcome.entry), (&before, None));
         } else {
+            let context = BTreeSet::from_iter(all_dots(&update.context));
             let first = self.oracle.writes.insert(outcome.dot, (context, operation));
             assert_eq!(first, None, "dot {} was issued twice", outcome.dot);
             assert!(!before.seen().contains(&outcome.dot) && !update.context.contains(&outcome.dot));
             coordinator.entry = outcome.entry;
-            coordinator.log.insert(outcome.dot);
+            coordinator.log.extend(&events);
         }
         coordinator.record = Some(outcome.state);
         for (index, other) in self.nodes.iter_mut().enumerate() {
             if index != node && recipients & (1 << index) != 0 {
-                other.merge(&outcome.delta, &BTreeSet::from([outcome.dot]));
+                other.merge(&outcome.delta, &events);
             }
         }
         let client = &mut self.clients[client];
