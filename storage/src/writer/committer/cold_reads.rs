@@ -74,19 +74,7 @@ impl Committer {
         operation: WriterOperation,
         group: &mut Group,
     ) -> Result<(), StoreError> {
-        if matches!(operation, WriterOperation::Meta { .. }) {
-            // A promise must not overtake the votes that were accepted before it.
-            let is_vote = |operation: &WriterOperation| {
-                matches!(
-                    operation,
-                    WriterOperation::Merge {
-                        source: MergeSource::Vote,
-                        ..
-                    }
-                )
-            };
-            self.resume_where(|operations| operations.iter().any(is_vote), group)?;
-        }
+        self.resume_predecessors(&operation, group)?;
         let (Some(runtime), Some(key)) = (&self.cold_reads.runtime, operation.written_key()) else {
             return self.prepare(operation, group);
         };
@@ -121,6 +109,34 @@ impl Committer {
         self.cold_reads.bytes += operation.bytes();
         self.cold_reads.waiting.entry(key).or_default().push(operation);
         Ok(())
+    }
+
+    /// Prepares the waiting writes that `operation`, which never waits, must not overtake.
+    fn resume_predecessors(
+        &mut self,
+        operation: &WriterOperation,
+        group: &mut Group,
+    ) -> Result<(), StoreError> {
+        match operation {
+            // A promise must follow the votes that were accepted before it.
+            WriterOperation::Meta { .. } => {
+                let is_vote = |operation: &WriterOperation| {
+                    matches!(
+                        operation,
+                        WriterOperation::Merge {
+                            source: MergeSource::Vote,
+                            ..
+                        }
+                    )
+                };
+                self.resume_where(|operations| operations.iter().any(is_vote), group)
+            }
+            WriterOperation::Swap { swaps, .. } => {
+                swaps.iter().try_for_each(|(key, ..)| self.resume(key, group))
+            }
+            WriterOperation::Repair { storage_key, .. } => self.resume(storage_key, group),
+            _ => Ok(()),
+        }
     }
 
     /// Prepares the writes that are waiting for `key`. Blocks if the record is not cached.

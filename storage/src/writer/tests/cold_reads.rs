@@ -93,3 +93,20 @@ async fn metadata_write_does_not_overtake_a_waiting_vote() {
     release_reads(&store);
     assert_eq!(stored, Some(delta("vote", 1)));
 }
+
+#[tokio::test]
+async fn swap_does_not_overtake_a_waiting_write_of_its_key() {
+    let store = store_with_slow_keys(&["cold".to_owned()]);
+    let (writer, _failure) = start(&store, Durability::Every);
+    let (merger, state) = (writer.clone(), delta("peer", 1));
+    let digest = state.digest();
+    let merge = submit(async move { merger.merge(key("cold"), state, true).await }).await;
+    until_reads_are_held(&store, 1).await;
+    store.set(|state| state.on_disk.clear());
+    let expected = SwapCondition { digest, mark: None };
+    let swapped = writer.swap(key("cold"), expected, Swap::Delete, true).await;
+    release_reads(&store);
+    merge.await.unwrap().unwrap();
+    assert!(swapped.unwrap().is_some());
+    assert_eq!(records::read(&store.memory, &key("cold")).unwrap(), None);
+}
