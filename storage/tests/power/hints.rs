@@ -31,7 +31,12 @@ fn power_loss_neither_loses_durable_hints_nor_resurrects_removed_hints() {
     let seed = env_number("DYNAMO_TEST_SEED", 1);
     let mut rng = StdRng::seed_from_u64(seed);
     let machine = Machine::new();
-    let mut history = History::new();
+    // One history per hint, because a write that waits for an uncached hint does not delay the others.
+    let owners = OWNERS.map(|owner| MemberId::new(owner).unwrap());
+    let ids = owners
+        .iter()
+        .flat_map(|owner| (0..KEYS).map(|key| (owner.clone(), key)));
+    let mut histories: BTreeMap<HintId, History<()>> = ids.map(|id| (id, History::new())).collect();
     let (mut lost, mut removed, mut numbers) = (0, 0, 0);
     for incarnation in 1..=power_loss_count() / 5 {
         let store: Arc<dyn Store> = Arc::new(machine.open().unwrap());
@@ -42,20 +47,23 @@ fn power_loss_neither_loses_durable_hints_nor_resurrects_removed_hints() {
             let (hints, _failure) =
                 HintStore::start(Arc::clone(&store), shared_minter, options, HINT_BYTES_MAX).unwrap();
             let mut stored = scan_all(&hints).await;
-            let recovered = stored.iter().map(|(id, hint)| (id.clone(), number(&hint.state)));
-            lost += history.check_recovery(&recovered.collect(), &format!("seed {seed}, life {incarnation}"));
+            for (id, history) in &mut histories {
+                let recovered = stored.get(id).map(|hint| ((), number(&hint.state)));
+                let context = format!("seed {seed}, life {incarnation}, {id:?}");
+                lost += history.check_recovery(&recovered.into_iter().collect(), &context);
+            }
 
             machine.fs.fail_after(Fault::PowerOff, rng.random_range(0..120));
             let mut other = minter(1_000_000 + incarnation);
             let mut replies = Vec::new();
             for _ in 0..100 {
-                let owner = MemberId::new(OWNERS[rng.random_range(0..2)]).unwrap();
-                let id = (owner, rng.random_range(0..KEYS));
+                let id = (owners[rng.random_range(0..2)].clone(), rng.random_range(0..KEYS));
+                let history = histories.get_mut(&id).unwrap();
                 if rng.random_ratio(1, 4) {
                     let Some(hint) = stored.remove(&id) else {
                         continue;
                     };
-                    let write = history.record_write(id.clone(), None);
+                    let write = history.record_write((), None);
                     let done = hints.remove_if(&id.0, &hint.key, hint.digest).await;
                     if done == Ok(true) {
                         history.mark_durable(write);
@@ -71,10 +79,10 @@ fn power_loss_neither_loses_durable_hints_nor_resurrects_removed_hints() {
                 let delta = delta(&mut state, &mut other, numbers, rng.random_range(0..2000));
                 let (state, data_key) = (state.unwrap(), key(id.1));
                 let digest = state.digest();
-                let write = history.record_write(id.clone(), Some(numbers));
+                let write = history.record_write((), Some(numbers));
                 let (hint_store, owner, for_key) = (hints.clone(), id.0.clone(), data_key.clone());
                 let add_hint = async move { hint_store.add(&owner, &for_key, delta, true).await };
-                replies.push((write, submit(add_hint).await));
+                replies.push((id.clone(), write, submit(add_hint).await));
                 stored.insert(
                     id,
                     Hint {
@@ -84,10 +92,10 @@ fn power_loss_neither_loses_durable_hints_nor_resurrects_removed_hints() {
                     },
                 );
             }
-            for (write, reply) in replies {
+            for (id, write, reply) in replies {
                 if let Ok(committed) = reply.await.unwrap() {
                     assert!(committed.durable);
-                    history.mark_durable(write);
+                    histories.get_mut(&id).unwrap().mark_durable(write);
                 }
             }
         });
