@@ -135,6 +135,8 @@ impl Committer {
                 swaps.iter().try_for_each(|(key, ..)| self.resume(key, group))
             }
             WriterOperation::Repair { storage_key, .. } => self.resume(storage_key, group),
+            // An inspection sees all writes that were queued before it.
+            WriterOperation::Inspect(_) => self.resume_where(|_| true, group),
             _ => Ok(()),
         }
     }

@@ -110,3 +110,16 @@ async fn swap_does_not_overtake_a_waiting_write_of_its_key() {
     assert!(swapped.unwrap().is_some());
     assert_eq!(records::read(&store.memory, &key("cold")).unwrap(), None);
 }
+
+#[tokio::test]
+async fn inspection_sees_a_waiting_write() {
+    let store = store_with_slow_keys(&["cold".to_owned()]);
+    let (writer, _failure) = start(&store, Durability::Every);
+    let write = submit_put(&writer, "cold").await;
+    until_reads_are_held(&store, 1).await;
+    store.set(|state| state.on_disk.clear());
+    let stored = writer.inspect(|store| records::read(store, &key("cold"))).await;
+    release_reads(&store);
+    write.await.unwrap().unwrap();
+    assert!(stored.unwrap().unwrap().is_some());
+}
