@@ -67,22 +67,7 @@ async fn conditional_commands_print_fencing_tokens_and_report_conflicts() {
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_modifications_count_exactly() {
     let (ring, _dir) = ring(3, 3, 3, 8).await;
-    let arguments = [
-        "modify",
-        "n",
-        "-o",
-        "json",
-        "--timeout",
-        "1m",
-        "--",
-        "awk",
-        INCREMENT,
-    ];
-    let results = join_all((0..8).map(|_| ctl(&ring, &arguments))).await;
-    let mut results: Vec<Value> = results
-        .into_iter()
-        .map(|result| result.success().json())
-        .collect();
+    let mut results = join_all((0..8).map(|_| increment(&ring, "n"))).await;
     results.sort_by_key(token);
     for (index, result) in results.iter().enumerate() {
         assert_eq!(result["value"], format!("{}\n", index + 1), "{results:?}");
@@ -144,6 +129,22 @@ async fn modify_writes_nothing_if_the_command_fails_or_the_key_has_siblings() {
     assert_eq!(values(&client(&ring).await, "k").await, ["old", "other"]);
 }
 
+/// Increments a number with `modify`, and returns the command's JSON output.
+async fn increment(ring: &LocalRing, key: &str) -> Value {
+    let arguments = [
+        "modify",
+        key,
+        "-o",
+        "json",
+        "--timeout",
+        "1m",
+        "--",
+        "awk",
+        INCREMENT,
+    ];
+    ctl(ring, &arguments).await.success().json()
+}
+
 #[tokio::test]
 async fn unsupported_commands_name_the_remedy() {
     let cluster = Cluster::start(1).await;
@@ -191,20 +192,6 @@ async fn status_and_bootstrap_report_an_unfinished_upgrade() {
 #[tokio::test(flavor = "multi_thread")]
 async fn conditional_writes_continue_with_greater_tokens_after_a_restore() {
     let (mut old, _old_dir) = ring(3, 3, 3, 8).await;
-    let increment = async |ring: &LocalRing, key: &str| {
-        let arguments = [
-            "modify",
-            key,
-            "-o",
-            "json",
-            "--timeout",
-            "1m",
-            "--",
-            "awk",
-            INCREMENT,
-        ];
-        ctl(ring, &arguments).await.success().json()
-    };
     // Restarts raise the tokens beyond those with which a new cluster starts.
     for _ in 0..2 {
         increment(&old, "count").await;

@@ -316,7 +316,7 @@ impl RunningPut {
             self.write_preassigned(*preassigned, hint_for);
             return;
         }
-        let intent = self.command.intent(&self.replica);
+        let (intent, write_id) = (self.command.intent(&self.replica), self.command.write_id());
         let is_typed = matches!(self.command.change, WriteEffect::Typed(..));
         let has_op_id = self.command.op_id.is_some();
         // A fallback node or a node with a suspect store may not have the complete value.
@@ -328,7 +328,10 @@ impl RunningPut {
         // computing and replicating the write.
         let (replica, wait) = (Arc::clone(&self.replica), self.deadline.remaining() / 2);
         self.running.push(Box::pin(async move {
-            let write = match replica.prepare(&key, intent, hint_for, sync, wait).await {
+            let write = match replica
+                .prepare(&key, intent, write_id, hint_for, sync, wait)
+                .await
+            {
                 Ok(write) => write,
                 Err(error) => return local_result(&key, Err(error)),
             };

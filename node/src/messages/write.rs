@@ -15,7 +15,7 @@ use dynamo_proto::{peer, v1};
 use dynamo_storage::DataKey;
 use tonic::Status;
 
-use super::{convert, data_types};
+use super::{convert, data_types, old_import::is_old_import};
 use crate::{
     failure::{Failure, Reason},
     limit::Limit,
@@ -32,6 +32,8 @@ pub(crate) struct Command {
     pub(crate) kind: WriteKind,
     pub(crate) op_id: Option<OpId>,
     pub(crate) attempt: Attempt,
+    /// If true, the op ID is reused for later writes of the same value, so the write gets no receipt.
+    pub(crate) reuses_op_id: bool,
     /// The time at which the written value expires, in Unix milliseconds. `None` sets no expiry.
     pub(crate) expires_at_ms: Option<u64>,
     /// If true, an existing CRDT keeps its expiry, and `expires_at_ms` applies only to a new one.
@@ -106,9 +108,10 @@ pub(crate) struct WriteReply {
 }
 
 impl Command {
-    /// Returns the ID that identifies the write's retries, or `None` if the write has no op ID.
+    /// Returns the ID that identifies the write's retries, or `None` if the write has no unique op ID.
     pub(crate) fn write_id(&self) -> Option<WriteId> {
-        Some(self.change.write_id(&self.op_id?, self.expires_at_ms))
+        let op_id = self.op_id.filter(|_| !self.reuses_op_id)?;
+        Some(self.change.write_id(&op_id, self.expires_at_ms))
     }
 }
 
@@ -291,6 +294,7 @@ fn put_command(rules: &WriteRules<'_>, put: &v1::PutRequest) -> Result<Command, 
         change: change(policy, Content::Value(value)),
         op_id: convert::op_id(&put.op_id)?,
         attempt: parse_attempt(put.attempt),
+        reuses_op_id: is_old_import(put),
         expires_at_ms,
         keeps_expiry: false,
         quorum: convert::quorum(&rules.quorum, &overrides)?,
@@ -326,6 +330,7 @@ fn delete_command(rules: &WriteRules<'_>, delete: &v1::DeleteRequest) -> Result<
         change: change(policy, content),
         op_id: convert::op_id(&delete.op_id)?,
         attempt: parse_attempt(delete.attempt),
+        reuses_op_id: false,
         expires_at_ms,
         keeps_expiry: false,
         quorum: convert::quorum(&rules.quorum, &overrides)?,
@@ -381,6 +386,7 @@ fn update_command(rules: &WriteRules<'_>, update: &v1::UpdateRequest) -> Result<
         kind: WriteKind::Value,
         op_id: convert::op_id(&update.op_id)?,
         attempt: parse_attempt(update.attempt),
+        reuses_op_id: false,
         expires_at_ms,
         keeps_expiry,
         quorum: convert::quorum(&rules.quorum, &overrides)?,

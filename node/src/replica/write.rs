@@ -11,7 +11,7 @@ use std::time::Duration;
 use dynamo_core::{
     is_mutant,
     types::MemberId,
-    version::{KeyState, Receipt},
+    version::{KeyState, Receipt, WriteId},
 };
 use dynamo_storage::{
     DataKey,
@@ -60,7 +60,7 @@ impl LocalReplica {
     /// Assigns a dot (version ID) to a write that this node coordinates, and queues the write for the data
     /// store. With `hint_for`, queues the write as a hint for that member instead. With `sync`, the commit
     /// waits for an fsync. CRDT updates of a large or frequently updated key are serialized, and wait at most
-    /// `lock_timeout` for earlier updates of that key.
+    /// `lock_timeout` for earlier updates of that key. With `write_id`, the data store logs a receipt.
     ///
     /// # Errors
     /// If the write queue, disk or hint store is full, `lock_timeout` expires, the update is invalid or
@@ -69,6 +69,7 @@ impl LocalReplica {
         &self,
         key: &DataKey,
         intent: WriteIntent,
+        write_id: Option<WriteId>,
         hint_for: Option<MemberId>,
         sync: bool,
         lock_timeout: Duration,
@@ -79,7 +80,9 @@ impl LocalReplica {
             (result.map_err(HintError::into_write_error)?, None)
         } else {
             let writer = &self.records.writer;
-            let prepared = writer.coordinate_within(key, intent, sync, lock_timeout).await?;
+            let prepared = writer
+                .coordinate_within(key, intent, write_id, sync, lock_timeout)
+                .await?;
             let safety_hint = self.safety_hint(&prepared.delta);
             (prepared, safety_hint)
         };

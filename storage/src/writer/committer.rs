@@ -1,14 +1,12 @@
-//! Group commit: computes the changes of a group of operations, writes them as one batch, and replies to the
-//! callers.
+//! Group commit: computes the changes of a group of operations. `committer/commit.rs` writes them as one batch,
+//! and replies to the callers.
 
 use std::{
     collections::btree_map::Entry,
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
 };
 
 use bytes::Bytes;
-use dynamo_clock as clock;
 use dynamo_core::{
     is_mutant,
     replica::{self, CoordinatedWrite},
@@ -16,9 +14,10 @@ use dynamo_core::{
     version::{KeyState, Receipt, WriteId},
 };
 
-use self::cold_reads::ColdReads;
+pub(super) use self::commit::{DueSync, DueWrite};
+use self::{cold_reads::ColdReads, commit::PendingGroup};
 use super::{
-    Committed, Durability, WriteError, WriterOptions, WriterShared,
+    Durability, WriteError, WriterOptions, WriterShared,
     disk_space::{DiskSpaceMonitor, SpaceNeed},
     group::{Epoch, Group, ReadyGroup, Record},
     minter::SharedMinter,
@@ -27,11 +26,13 @@ use super::{
     operation::{AssignedDot, Coordination, Preparation, WriteIntent, WriterOperation},
     reclaim::Reclaimer,
 };
-use crate::{CacheLookup, KeySpace, Store, StoreError, keys::StorageKey, memory::Simulation, records};
+use crate::{CacheLookup, KeySpace, Store, StoreError, keys::StorageKey, records};
 
 mod admission;
 
 mod cold_reads;
+
+mod commit;
 
 mod retries;
 
@@ -51,30 +52,10 @@ pub(super) struct Committer {
     unsynced_since_ms: Option<u64>,
     /// Batches written without a sync.
     unsynced_batches: u64,
-    /// A group of writes that is prepared but not yet written. Either the async task would have stalled on it
-    /// and left it to the writer thread, or the simulated disk latency has not elapsed.
-    pending: Option<ReadyGroup>,
-}
-
-pub(super) enum TaskOutcome {
-    Done,
-    /// The writer's async task cannot commit without blocking. The writer thread must run these operations,
-    /// and write [`Committer::pending`] if it is set.
-    HandOver(Vec<WriterOperation>),
-}
-
-/// A sync of the write-ahead log that is due. It runs without the committer's lock, so writes can continue.
-pub(super) struct DueSync {
-    pub(super) store: Arc<dyn Store>,
-    pub(super) coverage: SyncCoverage,
-}
-
-/// The writes that a sync covers, captured when the sync starts.
-#[derive(Clone, Copy)]
-pub(super) struct SyncCoverage {
-    sequence: u64,
-    unsynced_batches: u64,
-    at_ms: u64,
+    /// The group that newly prepared operations join.
+    open: Group,
+    /// The preceding group, until its write has finished.
+    pending: Option<PendingGroup>,
 }
 
 /// The error when a record is not cached or is damaged, so it must be read from the disk.
@@ -109,6 +90,7 @@ impl Committer {
             shared,
             unsynced_since_ms: None,
             unsynced_batches: 0,
+            open: Group::default(),
             pending: None,
         };
         // The disk may still be full of data that was deleted before this start.
@@ -125,194 +107,40 @@ impl Committer {
         }
     }
 
-    /// Returns the time until the next sync is due, or `None` if all writes are synced.
-    pub(super) fn next_sync_delay(&self) -> Option<Duration> {
-        let since = self.unsynced_since_ms?;
-        let interval = match self.options.durability {
-            Durability::Every => return Some(Duration::ZERO),
-            Durability::Interval(interval) | Durability::OneOfN(interval) => interval,
-        };
-        Some(interval.saturating_sub(Duration::from_millis(clock::monotonic_ms().saturating_sub(since))))
-    }
-
-    /// Returns a sync if one is due. With `force`, returns a sync if any write is unsynced.
-    pub(super) fn due_sync(&self, force: bool) -> Option<DueSync> {
-        let next_sync_delay = self.next_sync_delay()?;
-        (force || next_sync_delay.is_zero()).then(|| DueSync {
-            store: Arc::clone(&self.store),
-            coverage: self.current_coverage(),
-        })
-    }
-
-    fn current_coverage(&self) -> SyncCoverage {
-        SyncCoverage {
-            sequence: self.store.sequence(),
-            unsynced_batches: self.unsynced_batches,
-            at_ms: clock::monotonic_ms(),
-        }
-    }
-
-    /// Records that a sync has completed for the writes in `coverage`.
-    pub(super) fn on_synced(&mut self, coverage: SyncCoverage) {
-        let has_newer_writes = self.unsynced_batches > coverage.unsynced_batches;
-        self.unsynced_since_ms = has_newer_writes.then_some(coverage.at_ms);
-        self.shared.counters.syncs.fetch_add(1, Relaxed);
-        self.shared.synced_sequence.store(coverage.sequence, Relaxed);
-    }
-
-    pub(super) fn sync(&mut self) -> Result<(), StoreError> {
-        if self.unsynced_since_ms.is_some() {
-            self.store.sync()?;
-            self.on_synced(self.current_coverage());
-        }
-        Ok(())
-    }
-
-    /// Prepares and commits a group of operations. May block on disk I/O.
-    pub(super) fn commit(&mut self, operations: Vec<WriterOperation>) -> Result<(), StoreError> {
-        let mut group = Group::default();
-        self.prepare_all(operations, &mut group)?;
-        self.finish(group)
-    }
-
-    /// Prepares a group of operations on a simulated store, without writing it. Returns the simulated disk
-    /// latency to wait before [`Committer::complete_pending`] writes the group.
-    pub(super) fn prepare_simulated(
-        &mut self,
-        operations: Vec<WriterOperation>,
-    ) -> Result<Duration, StoreError> {
-        let mut group = Group::default();
-        self.prepare_all(operations, &mut group)?;
-        let ready = self.seal(group);
-        let has_writes = !self.pending.insert(ready).batch.is_empty();
-        let simulation = self.store.simulation().filter(|_| has_writes);
-        Ok(simulation.map_or(Duration::ZERO, Simulation::write_time))
-    }
-
-    fn prepare_all(&mut self, operations: Vec<WriterOperation>, group: &mut Group) -> Result<(), StoreError> {
+    /// Prepares operations, which join the open group. May block on disk I/O.
+    pub(super) fn prepare_all(&mut self, operations: Vec<WriterOperation>) -> Result<(), StoreError> {
+        self.complete_pending()?;
+        let mut group = std::mem::take(&mut self.open);
         for operation in operations {
-            self.prepare_or_defer(operation, group)?;
+            if group.is_full() {
+                self.commit(std::mem::take(&mut group))?;
+            }
+            self.prepare_or_defer(operation, &mut group)?;
         }
+        self.open = group;
         Ok(())
     }
 
-    fn finish(&mut self, group: Group) -> Result<(), StoreError> {
-        if group.operations == 0 {
-            return Ok(());
-        }
-        self.complete(self.seal(group))
-    }
-
-    /// Commits the group that was prepared earlier but not yet written, if any.
-    pub(super) fn complete_pending(&mut self) -> Result<(), StoreError> {
-        self.pending.take().map_or(Ok(()), |ready| self.complete(ready))
-    }
-
-    fn complete(&mut self, mut ready: ReadyGroup) -> Result<(), StoreError> {
-        let result = self.write(&mut ready);
-        let result = if is_mutant("IgnoreFailedSync") {
-            Ok(())
-        } else {
-            result
-        };
-        self.notify_waiters(ready, result)
-    }
-
-    /// Writes a group's batch, and syncs if the durability mode or any of the group's operations requires it.
-    fn write(&mut self, ready: &mut ReadyGroup) -> Result<(), StoreError> {
-        let sync = ready.sync || self.options.durability == Durability::Every;
-        if ready.batch.is_empty() {
-            return if sync { self.sync() } else { Ok(()) };
-        }
-        let batch = std::mem::take(&mut ready.batch);
-        let bytes = batch.bytes();
-        self.store.write(batch, sync && !is_mutant("AckBeforeSync"))?;
-        self.on_written(ready, bytes);
-        if sync {
-            self.on_synced(self.current_coverage());
-        }
-        Ok(())
-    }
-
-    fn on_written(&mut self, ready: &ReadyGroup, bytes: usize) {
-        self.mark_count = self.mark_count.saturating_add_signed(ready.mark_count_change);
-        self.disk_space.on_written(bytes);
-        self.reclaimer.on_write(ready.obsolete_bytes, ready.size_change);
-        if ready.obsolete_bytes > 0 && self.disk_space.check(&*self.store).is_err() {
-            self.request_compaction();
-        }
-        self.shared.counters.bytes.fetch_add(bytes as u64, Relaxed);
-        self.unsynced_batches += 1;
-        self.unsynced_since_ms.get_or_insert_with(clock::monotonic_ms);
-        if let Some(observer) = &self.observer {
-            observer.on_committed(&ready.changes);
-        }
-    }
-
-    /// Sends the commit result to a group's waiters.
-    fn notify_waiters(&self, ready: ReadyGroup, result: Result<(), StoreError>) -> Result<(), StoreError> {
-        if let Err(error) = result {
-            // Record the error before the waiters are dropped, because they then read it from the queue.
-            self.shared.queue.fail(error.clone());
-            return Err(error);
-        }
-        let counters = &self.shared.counters;
-        counters.groups.fetch_add(1, Relaxed);
-        counters.operations.fetch_add(ready.operations, Relaxed);
-        let committed = Committed {
-            durable: self.unsynced_since_ms.is_none(),
-        };
-        for waiter in ready.waiters {
-            let _ = waiter.send(Ok(committed));
-        }
-        Ok(())
-    }
-
-    /// Commits a group of operations on the async task if that needs no blocking disk I/O, and otherwise
-    /// returns it for the writer thread. Afterwards, [`Committer::next_sync_delay`] shows whether a sync must
-    /// be scheduled.
-    pub(super) fn commit_in_task(
+    /// Prepares the leading operations that need no blocking disk I/O, and returns the others. With
+    /// `may_write`, also commits them if that cannot block and the writer thread has no group to write.
+    pub(super) fn prepare_in_task(
         &mut self,
         operations: Vec<WriterOperation>,
-    ) -> Result<TaskOutcome, StoreError> {
-        let mut group = Group::default();
-        if !operations
-            .iter()
-            .all(|operation| self.can_commit_without_disk(operation, &mut group))
+        may_write: bool,
+    ) -> Result<Vec<WriterOperation>, StoreError> {
+        let may_write = may_write && !self.has_unwritten();
+        let (mut group, mut operations) = (std::mem::take(&mut self.open), operations.into_iter().peekable());
+        while let Some(operation) =
+            operations.next_if(|operation| self.can_prepare_without_disk(operation, &mut group))
         {
-            return Ok(TaskOutcome::HandOver(operations));
+            self.prepare_or_defer(operation, &mut group)?;
         }
-        self.prepare_all(operations, &mut group)?;
-        let ready = self.seal(group);
-        if ready.batch.is_empty() {
-            return self.notify_waiters(ready, Ok(())).map(|()| TaskOutcome::Done);
+        if may_write && !self.needs_sync(&group) {
+            self.try_commit(group)?;
+        } else {
+            self.open = group;
         }
-        let result = match self.store.try_write(&ready.batch) {
-            Ok(true) => {
-                self.on_written(&ready, ready.batch.bytes());
-                Ok(())
-            }
-            Ok(false) => {
-                self.pending = Some(ready);
-                return Ok(TaskOutcome::HandOver(Vec::new()));
-            }
-            Err(error) => Err(error),
-        };
-        self.notify_waiters(ready, result).map(|()| TaskOutcome::Done)
-    }
-
-    /// Returns true if an operation needs no disk I/O: it requires no sync, and everything it reads is
-    /// cached. Loads the cached data into `group`.
-    fn can_commit_without_disk(&self, operation: &WriterOperation, group: &mut Group) -> bool {
-        let is_unsynced = matches!(
-            operation,
-            WriterOperation::Coordinate { sync: false, .. } | WriterOperation::Merge { sync: false, .. }
-        );
-        is_unsynced
-            && operation
-                .written_key()
-                .is_some_and(|key| !self.cold_reads.is_waiting(key))
-            && self.load_cached(operation, group)
+        Ok(operations.collect())
     }
 
     /// Loads the data that a write or merge reads into `group`. Returns false if some of it is not cached.
@@ -321,7 +149,7 @@ impl Committer {
             return false;
         };
         let is_coordinated = matches!(operation, WriterOperation::Coordinate { .. });
-        let load = |space| match self.store.get_cached(space, key.as_bytes()) {
+        let load = |space| match self.get_cached(space, key) {
             Ok(CacheLookup::Hit(value)) => Ok(value),
             Ok(CacheLookup::Miss) | Err(_) => Err(NeedsDisk),
         };
@@ -404,7 +232,7 @@ impl Committer {
             }
             WriterOperation::Inspect(inspect) => {
                 // Commit first, so that the closure sees all operations submitted before it.
-                self.finish(std::mem::take(group))?;
+                self.commit(std::mem::take(group))?;
                 inspect(&*self.store);
             }
             WriterOperation::Loaded(key) => return self.resume(&key, group),

@@ -1,18 +1,16 @@
 //! The writer's executors. Each takes groups from the same queue and passes them to the same [`Committer`],
 //! which only one executor holds at a time. `Writer::start_with` chooses:
 //!
-//! | store | durability | executor |
-//! |---|---|---|
-//! | may block | any but `Interval` | [`run_thread`], on a thread that may block on disk I/O |
-//! | may block | `Interval` | a [`WriterTask`] on the tokio runtime, together with the same thread |
-//! | never blocks | any | an [`InlineWriter`], in the call that submits the operation |
-//! | simulated | any | [`run_simulated`], a task that emulates the thread |
+//! | store | executor |
+//! |---|---|
+//! | may block | [`run_thread`] on a dedicated thread, and a [`WriterTask`] if there is a tokio runtime |
+//! | never blocks | an [`InlineWriter`], in the call that submits the operation |
+//! | simulated | [`run_simulated`], a task that emulates the thread |
 //!
-//! The task exists because handing a write to another thread costs about as much as the write itself
-//! (`docs/adr/0016-commit-writes-on-the-async-runtime.md`). It commits a group only if that needs no disk I/O: all records are
-//! cached, no sync is required, and the store does not stall. Otherwise it hands the group to the thread,
-//! which continues until the queue is empty and then returns control to the task. The thread performs all
-//! syncs.
+//! The task prepares puts and merges, also while the thread writes and syncs the preceding group. It writes a
+//! group itself if that needs no sync and the store does not stall, because handing a write to another thread
+//! costs about as much as the write (`docs/adr/0016-commit-writes-on-the-async-runtime.md`). The thread
+//! prepares the operations that may block.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,8 +19,8 @@ use tokio::sync::{Notify, oneshot};
 
 use super::{
     WriterShared,
-    committer::{Committer, DueSync, TaskOutcome},
-    queue::ThreadWork,
+    committer::{Committer, DueSync, DueWrite},
+    queue::{TASK_GROUP_OPERATIONS_MAX, ThreadWork},
 };
 use crate::StoreError;
 
@@ -55,6 +53,14 @@ impl CommitterSlot {
                 None
             }
         }
+    }
+
+    /// Writes a group without holding the committer's lock, so that the next group can be prepared. Returns
+    /// `None` if the write failed or the writer has stopped.
+    fn write(&self, due: DueWrite) -> Option<()> {
+        let _panic_guard = PanicGuard(self);
+        let result = due.run();
+        self.with(|committer| committer.on_write_finished(result))
     }
 
     /// Syncs the store without holding the committer's lock, so that writes can continue. Returns `None` if
@@ -99,20 +105,27 @@ pub(super) fn run_thread(slot: &CommitterSlot, ended: oneshot::Sender<()>) {
 }
 
 fn commit_until_closed(slot: &CommitterSlot) -> Option<()> {
+    let queue = &slot.shared.queue;
     loop {
-        let wait = slot.with(|committer| Ok(committer.next_sync_delay()))?;
-        let work = slot.shared.queue.take(wait);
-        let closed = matches!(work, ThreadWork::Closed);
-        let due = slot.with(|committer| {
-            committer.complete_pending()?;
-            if let ThreadWork::Group(operations) = work {
-                committer.commit(operations)?;
-            } else if closed {
-                committer.commit_waiting()?;
-            }
-            Ok(committer.due_sync(closed))
+        let wait = slot.with(|committer| {
+            let now = committer.has_unwritten().then_some(Duration::ZERO);
+            Ok(now.or_else(|| committer.next_sync_delay()))
         })?;
-        if let Some(due) = due {
+        let work = queue.take(wait);
+        let closed = matches!(work, ThreadWork::Closed);
+        let write = slot.with(|committer| {
+            match work {
+                ThreadWork::Group(operations) => committer.prepare_all(operations)?,
+                ThreadWork::Closed => committer.commit_waiting()?,
+                ThreadWork::Idle => {}
+            }
+            Ok(committer.start_write())
+        })?;
+        queue.on_thread_prepared();
+        if let Some(write) = write {
+            slot.write(write)?;
+        }
+        if let Some(due) = slot.with(|committer| Ok(committer.due_sync(closed)))? {
             slot.sync(due)?;
         }
         if closed {
@@ -137,7 +150,8 @@ pub(super) async fn run_simulated(
         let work = queue.take(Some(Duration::ZERO));
         let closed = matches!(work, ThreadWork::Closed);
         if let ThreadWork::Group(operations) = work {
-            tokio::time::sleep(slot.with(|committer| committer.prepare_simulated(operations))?).await;
+            slot.with(|committer| committer.prepare_all(operations))?;
+            tokio::time::sleep(slot.with(|committer| Ok(committer.seal_simulated()))?).await;
         }
         let due = slot.with(|committer| committer.complete_pending().map(|()| committer.due_sync(closed)))?;
         if let Some(due) = due {
@@ -150,30 +164,30 @@ pub(super) async fn run_simulated(
     }
 }
 
-/// The writer's async task, which commits the groups of writes that need no blocking disk I/O. Dropping it
-/// leaves all work to the writer thread, even if the task never ran.
+/// The writer's async task, which handles the writes that need no blocking disk I/O. Dropping it leaves
+/// all work to the writer thread, even if the task never ran.
 pub(super) struct WriterTask(pub(super) Arc<CommitterSlot>);
 
 impl WriterTask {
-    /// Commits queued writes that need no blocking disk I/O, and hands the others to the writer thread, until
-    /// the queue is closed or the store fails.
+    /// Prepares queued writes that need no blocking disk I/O, and hands other operations to the writer thread,
+    /// until the queue is closed or the store fails.
     pub(super) async fn run(self) {
         let Self(slot) = &self;
         let queue = &slot.shared.queue;
         while !queue.is_closed() {
             queue.submitted().await;
             while let Some(operations) = queue.take_for_task() {
+                // With a backlog, the thread writes while this task prepares the next group.
+                let may_write = operations.len() < TASK_GROUP_OPERATIONS_MAX;
                 let result = slot.with(|committer| {
-                    let synced = committer.next_sync_delay().is_none();
-                    let result = committer.commit_in_task(operations)?;
-                    Ok((result, synced && committer.next_sync_delay().is_some()))
+                    let was_synced = committer.next_sync_delay().is_none();
+                    let blocking = committer.prepare_in_task(operations, may_write)?;
+                    let is_first_unsynced = was_synced && committer.next_sync_delay().is_some();
+                    Ok((blocking, is_first_unsynced || committer.has_unwritten()))
                 });
                 match result {
-                    // After the first unsynced write, wake the thread to schedule a sync.
-                    Some((TaskOutcome::Done, is_first_unsynced)) => {
-                        queue.on_task_committed(is_first_unsynced);
-                    }
-                    Some((TaskOutcome::HandOver(operations), _)) => queue.hand_over(operations),
+                    Some((blocking, wake)) if blocking.is_empty() => queue.on_task_prepared(wake),
+                    Some((blocking, _)) => queue.hand_over(blocking),
                     None => return,
                 }
                 tokio::task::yield_now().await;
@@ -201,7 +215,10 @@ impl InlineWriter {
         let closed = self.slot.with(|committer| {
             loop {
                 match queue.take(Some(Duration::ZERO)) {
-                    ThreadWork::Group(operations) => committer.commit(operations)?,
+                    ThreadWork::Group(operations) => {
+                        committer.prepare_all(operations)?;
+                        committer.write_next()?;
+                    }
                     ThreadWork::Idle => return committer.sync().map(|()| false),
                     ThreadWork::Closed => return committer.sync().map(|()| true),
                 }

@@ -7,7 +7,7 @@ use dynamo_core::{replica::EpochEntry, version::KeyState};
 use tokio::sync::oneshot;
 
 use super::{
-    WriteError,
+    GROUP_BYTES_MAX, GROUP_OPERATIONS_MAX, WriteError,
     observer::{PreviousRecord, RecordChange},
     operation::{CommitReceiver, CommitSender, Swap, SwapCondition},
 };
@@ -36,6 +36,8 @@ pub(super) struct ReadyGroup {
     pub(super) obsolete_bytes: u64,
     /// Net change of the records' total size, in bytes.
     pub(super) size_change: i64,
+    /// See [`Group::growth`].
+    pub(super) growth: u64,
     pub(super) sync: bool,
     pub(super) operations: u64,
     pub(super) waiters: Vec<CommitSender>,
@@ -119,6 +121,11 @@ impl Record {
 }
 
 impl Group {
+    /// Returns true if the group must be written before more operations are prepared.
+    pub(super) fn is_full(&self) -> bool {
+        self.operations >= GROUP_OPERATIONS_MAX as u64 || self.growth >= GROUP_BYTES_MAX as u64
+    }
+
     /// Returns a receiver that resolves when the group is committed.
     pub(super) fn add_waiter(&mut self) -> CommitReceiver {
         let (done, committed) = oneshot::channel();
@@ -148,6 +155,7 @@ impl Group {
             changes: Vec::new(),
             obsolete_bytes: 0,
             size_change: 0,
+            growth: self.growth,
             sync: self.sync,
             operations: self.operations,
             waiters: self.waiters,
@@ -182,7 +190,7 @@ impl Record {
         let size =
             |record: Option<&Bytes>| record.map_or(0, |record| storage_key.as_bytes().len() + record.len());
         let stored_bytes = size(stored.as_ref());
-        let mut after = stored;
+        let mut after = stored.clone();
         if self.changed {
             after = self.state.as_ref().map(KeyState::encode);
             let existed = matches!(self.stored, PreviousRecord::Known(Some(_)));
@@ -197,7 +205,7 @@ impl Record {
                 (_, None) => {}
             }
             match &after {
-                Some(state) => batch.put(KeySpace::Data, key, state.clone()),
+                Some(state) => batch.replace_record(key, stored, state.clone()),
                 None => batch.delete(KeySpace::Data, key),
             }
         }

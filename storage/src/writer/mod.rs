@@ -159,10 +159,10 @@ impl Writer {
         Self::start_with(store, SharedMinter::new(minter), options, None)
     }
 
-    /// Starts the writer. It gets a dedicated thread if the store may block. In a tokio runtime with
-    /// [`Durability::Interval`], it also gets a task that commits the writes that need no disk I/O. `minter`
-    /// issues the current incarnation's epochs and is shared by all writers of a node. `observer` is notified
-    /// of every record change.
+    /// Starts the writer. It gets a dedicated thread if the store may block. In a tokio runtime, it also gets
+    /// a task that prepares writes while the thread waits for the disk. `minter` issues the current
+    /// incarnation's epochs and is shared by all writers of a node. `observer` is notified of every record
+    /// change.
     ///
     /// # Errors
     /// Fails if the writer thread cannot be spawned.
@@ -175,9 +175,7 @@ impl Writer {
         let (failed_sender, failed) = oneshot::channel();
         let (ended_sender, ended) = oneshot::channel();
         let (is_blocking, simulated) = (store.is_blocking(), store.simulation().is_some());
-        let runtime = Handle::try_current().ok();
-        let runtime =
-            runtime.filter(|_| is_blocking && matches!(options.durability, Durability::Interval(_)));
+        let runtime = Handle::try_current().ok().filter(|_| is_blocking);
         let shared = Arc::new(WriterShared {
             queue: WriterQueue::new(runtime.is_some()),
             counters: AtomicCounters::default(),
@@ -228,11 +226,14 @@ impl Writer {
         intent: impl Into<WriteIntent>,
         sync: bool,
     ) -> Result<PreparedWrite, WriteError> {
-        self.coordinate_within(storage_key, intent, sync, KEY_WAIT_TIMEOUT)
+        let intent = intent.into();
+        let write_id = intent.write_id();
+        self.coordinate_within(storage_key, intent, write_id, sync, KEY_WAIT_TIMEOUT)
             .await
     }
 
     /// Like [`Writer::coordinate`]. An expensive update waits at most `wait` for earlier updates of its key.
+    /// The write gets a receipt, and is recognized as a retry, only with a `write_id`.
     ///
     /// # Errors
     /// [`WriteError::KeyBusy`] after that time; otherwise as [`Writer::coordinate`].
@@ -240,11 +241,12 @@ impl Writer {
         &self,
         storage_key: impl Into<StorageKey>,
         intent: impl Into<WriteIntent>,
+        write_id: Option<WriteId>,
         sync: bool,
         wait: Duration,
     ) -> Result<PreparedWrite, WriteError> {
         let (storage_key, mut intent, mut stage) = (storage_key.into(), intent.into(), UpdateStage::New);
-        let (mut permit, mut deadline, write_id) = (None, None, intent.write_id());
+        let (mut permit, mut deadline) = (None, None);
         loop {
             (intent, stage) = match self
                 .submit_write(storage_key.clone(), intent, write_id, stage, sync)
@@ -422,7 +424,7 @@ impl Writer {
     }
 
     /// Runs `read` on the writer thread, with no concurrent writes, and after all earlier operations are
-    /// committed, except writes that wait for an uncached record. Keep it short, because it blocks all writes.
+    /// committed. Keep it short, because it blocks all writes.
     ///
     /// # Errors
     /// Fails with `Overloaded`, or if the writer has stopped or failed.

@@ -21,9 +21,9 @@ pub const GROUP_OPERATIONS_MAX: usize = 1024;
 /// A group commit takes no more operations once their total size reaches this many bytes.
 pub const GROUP_BYTES_MAX: usize = 4 << 20;
 
-/// Maximum number of operations that the writer's async task commits before it yields to other tasks.
-const TASK_GROUP_OPERATIONS_MAX: usize = 64;
-/// A group commit on the writer's async task takes no more operations once they total this many bytes.
+/// Maximum number of operations that the writer's async task takes before it yields to other tasks.
+pub(super) const TASK_GROUP_OPERATIONS_MAX: usize = 64;
+/// The writer's async task takes no more operations once they total this many bytes.
 const TASK_GROUP_BYTES_MAX: usize = 256 << 10;
 
 pub(super) struct WriterQueue {
@@ -38,7 +38,7 @@ struct QueueState {
     operations: VecDeque<WriterOperation>,
     bytes: usize,
     runner: ActiveRunner,
-    /// True if the writer thread has work that is not in the queue: a sync to schedule, or a batch that the
+    /// True if the writer thread has work that is not in the queue: a sync to schedule, or a group that the
     /// async task prepared.
     wake_thread: bool,
     closed: bool,
@@ -52,12 +52,11 @@ enum ActiveRunner {
     /// Only the writer thread takes operations, because there is no async task or it has ended. An inline
     /// writer counts as the thread.
     ThreadOnly,
-    /// The async task has handed a group of writes to the writer thread, which continues until the queue is
-    /// empty.
+    /// The writer thread prepares the next operations, because they may block or the task has a backlog.
     Thread,
     Task,
-    /// The writer's async task has taken a group of operations and is still committing it.
-    TaskCommitting,
+    /// The writer's async task has taken a group of operations and is still preparing it.
+    TaskPreparing,
 }
 
 /// The next step for the writer thread.
@@ -125,8 +124,8 @@ impl WriterQueue {
         drop(state);
         match runner {
             ActiveRunner::Thread | ActiveRunner::ThreadOnly => drop(self.thread_wakeup.notify_one()),
-            ActiveRunner::Task | ActiveRunner::TaskCommitting if was_empty => self.submitted.notify_one(),
-            ActiveRunner::Task | ActiveRunner::TaskCommitting => {}
+            ActiveRunner::Task | ActiveRunner::TaskPreparing if was_empty => self.submitted.notify_one(),
+            ActiveRunner::Task | ActiveRunner::TaskPreparing => {}
         }
     }
 
@@ -135,7 +134,7 @@ impl WriterQueue {
         self.submitted.notified().await;
     }
 
-    /// Takes the next group for the task, which must then call [`WriterQueue::on_task_committed`] or
+    /// Takes the next group for the task, which must then call [`WriterQueue::on_task_prepared`] or
     /// [`WriterQueue::hand_over`]. Returns `None` if the queue is empty or closed, or the thread is the
     /// active runner.
     pub(super) fn take_for_task(&self) -> Option<Vec<WriterOperation>> {
@@ -143,13 +142,13 @@ impl WriterQueue {
         if state.runner != ActiveRunner::Task || state.closed || state.operations.is_empty() {
             return None;
         }
-        state.runner = ActiveRunner::TaskCommitting;
+        state.runner = ActiveRunner::TaskPreparing;
         Some(state.take_group(TASK_GROUP_OPERATIONS_MAX, TASK_GROUP_BYTES_MAX))
     }
 
-    /// Records that the writer's async task has committed its group. `wake` is true if the writer thread must
-    /// schedule a sync.
-    pub(super) fn on_task_committed(&self, wake: bool) {
+    /// Records that the writer's async task has prepared its operations. `wake` is true if the writer thread
+    /// must write them, or schedule a sync.
+    pub(super) fn on_task_prepared(&self, wake: bool) {
         let mut state = self.state.lock();
         state.runner = ActiveRunner::Task;
         state.wake_thread |= wake;
@@ -158,7 +157,18 @@ impl WriterQueue {
         }
     }
 
-    /// Returns operations that the async task cannot commit without blocking to the front of the queue, and
+    /// Records that the writer thread has prepared its operations, so that the async task can take the next.
+    pub(super) fn on_thread_prepared(&self) {
+        let mut state = self.state.lock();
+        if state.runner == ActiveRunner::Thread {
+            state.runner = ActiveRunner::Task;
+            if !state.operations.is_empty() {
+                self.submitted.notify_one();
+            }
+        }
+    }
+
+    /// Returns operations that the async task cannot prepare without blocking to the front of the queue, and
     /// lets the writer thread take over.
     pub(super) fn hand_over(&self, group: Vec<WriterOperation>) {
         let mut state = self.state.lock();
@@ -187,6 +197,9 @@ impl WriterQueue {
             if state.closed && state.runner == ActiveRunner::Task {
                 state.runner = ActiveRunner::ThreadOnly;
             }
+            if state.runner == ActiveRunner::Task && state.operations.len() > TASK_GROUP_OPERATIONS_MAX {
+                state.runner = ActiveRunner::Thread;
+            }
             let is_thread_active = matches!(state.runner, ActiveRunner::Thread | ActiveRunner::ThreadOnly);
             if is_thread_active && !state.operations.is_empty() {
                 break;
@@ -196,9 +209,6 @@ impl WriterQueue {
             }
             if std::mem::take(&mut state.wake_thread) || timed_out {
                 return ThreadWork::Idle;
-            }
-            if state.runner == ActiveRunner::Thread {
-                state.runner = ActiveRunner::Task;
             }
             slept = true;
             match deadline {

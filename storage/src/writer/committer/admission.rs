@@ -31,7 +31,7 @@ impl Committer {
         if self
             .observer
             .as_ref()
-            .is_some_and(|observer| !observer.can_grow_by(growth))
+            .is_some_and(|observer| !observer.can_grow_by(self.pending_growth() + growth))
         {
             counters.size_limit_reached.fetch_add(1, Relaxed);
             return Err(WriteError::SizeLimitReached);

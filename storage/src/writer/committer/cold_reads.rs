@@ -49,7 +49,7 @@ impl ColdReads {
         }
     }
 
-    pub(super) fn is_waiting(&self, key: &StorageKey) -> bool {
+    fn is_waiting(&self, key: &StorageKey) -> bool {
         self.waiting.contains_key(key)
     }
 
@@ -68,6 +68,22 @@ impl ColdReads {
 }
 
 impl Committer {
+    /// Returns true if [`Committer::prepare_or_defer`] can handle an operation without blocking. May load the
+    /// operation's cached data into `group`.
+    pub(super) fn can_prepare_without_disk(&self, operation: &WriterOperation, group: &mut Group) -> bool {
+        if group.is_full() {
+            return false;
+        }
+        let reads = &self.cold_reads;
+        if let WriterOperation::Loaded(key) = operation {
+            let mut waiting = reads.waiting.get(key).into_iter().flatten();
+            return waiting.all(|operation| self.load_cached(operation, group));
+        }
+        operation.written_key().is_some_and(|key| {
+            reads.has_room(key) || (!reads.is_waiting(key) && self.load_cached(operation, group))
+        })
+    }
+
     /// Prepares an operation, or sets it aside until its record has been read.
     pub(super) fn prepare_or_defer(
         &mut self,
@@ -149,11 +165,12 @@ impl Committer {
             .try_for_each(|operation| self.prepare(operation, group))
     }
 
-    /// Commits all waiting writes, before the writer stops.
+    /// Commits all prepared and waiting writes, before the writer stops.
     pub(in crate::writer) fn commit_waiting(&mut self) -> Result<(), StoreError> {
-        let mut group = Group::default();
+        self.complete_pending()?;
+        let mut group = std::mem::take(&mut self.open);
         self.resume_where(|_| true, &mut group)?;
-        self.finish(group)
+        self.commit(group)
     }
 
     fn resume_where(

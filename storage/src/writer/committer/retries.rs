@@ -6,7 +6,7 @@ use dynamo_core::{
     version::{KeyState, Receipt, Seen, WriteId},
 };
 
-use super::{AssignedDot, Committer, Coordination, Group, ReadyGroup, WriteError};
+use super::{AssignedDot, Committer, Coordination, Group, WriteError};
 use crate::{keys::StorageKey, writer::MergeSource};
 
 impl Committer {
@@ -68,14 +68,5 @@ impl Committer {
         for receipt in receipts {
             log.add(key.hash(), *receipt, now_ms);
         }
-    }
-
-    /// Builds a group's batch, which also saves the receipts of its writes.
-    pub(super) fn seal(&self, mut group: Group) -> ReadyGroup {
-        self.shared
-            .receipts
-            .lock()
-            .save(&mut group.meta, clock::monotonic_ms());
-        group.into_ready()
     }
 }

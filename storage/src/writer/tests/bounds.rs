@@ -9,6 +9,11 @@ async fn full_queue_rejects_writes_immediately() {
     store.pause();
     let mut tasks = vec![submit_put(&writer, "first").await];
     until("the first write syncs", || store.is_waiting()).await;
+    // The task prepares one more group during the sync.
+    for _ in 0..GROUP_OPERATIONS_MAX {
+        tasks.push(submit_put(&writer, "k").await);
+    }
+    until("the next group is full", || writer.counters().queued == 0).await;
     for _ in 0..QUEUE_OPERATIONS_MAX {
         tasks.push(submit_put(&writer, "k").await);
     }
@@ -27,10 +32,14 @@ async fn full_queue_rejects_writes_immediately() {
             Err(error) => panic!("{error}"),
         }
     }
-    assert_eq!(refused, QUEUE_OPERATIONS_MAX - 100, "siblings of one key");
+    assert_eq!(
+        refused,
+        GROUP_OPERATIONS_MAX + QUEUE_OPERATIONS_MAX - 100,
+        "siblings of one key"
+    );
     let counters = writer.counters();
     assert!(
-        counters.groups <= 1 + (QUEUE_OPERATIONS_MAX / GROUP_OPERATIONS_MAX) as u64,
+        counters.groups <= 2 + (QUEUE_OPERATIONS_MAX / GROUP_OPERATIONS_MAX) as u64,
         "{counters:?}"
     );
 }

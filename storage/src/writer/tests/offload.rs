@@ -28,7 +28,9 @@ fn add_one(member: &str) -> WriteIntent {
 
 async fn apply(writer: Writer, intent: WriteIntent) -> Result<Dot, WriteError> {
     let wait = Duration::from_mins(1);
-    let prepared = writer.coordinate_within(key("set"), intent, false, wait).await?;
+    let prepared = writer
+        .coordinate_within(key("set"), intent, None, false, wait)
+        .await?;
     let dot = prepared.dot;
     prepared.committed().await.map(|_| dot)
 }
@@ -107,7 +109,8 @@ async fn hot_key_gets_only_its_share_of_a_group() {
 async fn update_that_waits_too_long_is_refused_and_not_applied() {
     let (store, writer, _failure) = with_set(100).await;
     let occupied = occupy(&writer).await;
-    let refused = writer.coordinate_within(key("set"), add_one("late"), false, Duration::from_millis(1));
+    let refused =
+        writer.coordinate_within(key("set"), add_one("late"), None, false, Duration::from_millis(1));
     assert_eq!(refused.await.unwrap_err(), WriteError::KeyBusy);
     drop(occupied);
     apply(writer.clone(), add_one("next")).await.unwrap();
