@@ -20,8 +20,10 @@ use crate::types::{KeyHash, MemberId, PartitionId};
 use crate::version::{Actor, Content, Dot, KeyState, Seen, Sibling, Stamp};
 
 mod summary;
+mod vantage;
 
 use summary::{Findings, RejectedRequests};
+pub use vantage::{Vantage, group_by_vantage};
 
 /// The failure that a simulated request to a member returns if the member did not report its status.
 const UNREACHABLE: ReplicaFailure = ReplicaFailure {

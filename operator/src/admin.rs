@@ -4,7 +4,10 @@
 use std::{future::Future, net::IpAddr, sync::Arc, time::Duration};
 
 use dynamo_core::{ring::Placement, types::ClusterId};
-use dynamo_proto::admin::{self as pb, admin_client::AdminClient, backup_client::BackupClient};
+use dynamo_proto::{
+    admin::{self as pb, admin_client::AdminClient, backup_client::BackupClient},
+    brief,
+};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::ring::{self, RingReadError};
@@ -55,6 +58,18 @@ pub struct NodeReport {
     /// Read and write availability of the key space, from this node's view of all members. `None` while the
     /// node has no ring.
     pub availability: Option<pb::Availability>,
+}
+
+/// The status that a node reports without querying other members.
+#[derive(Clone, Debug, PartialEq)]
+pub struct BriefReport {
+    /// The status, in which `availability` is only the node's local estimate. Older releases do not support
+    /// brief responses, and report the cluster-wide availability.
+    pub report: NodeReport,
+    /// The members that the node's failure detector considers unreachable.
+    pub unreached: Vec<String>,
+    /// True if the node knows of a ring transition in progress.
+    pub is_in_transition: bool,
 }
 
 /// The lifecycle state of a node.
@@ -115,7 +130,18 @@ pub trait Admin: Send + Sync + 'static {
     /// Returns a copy of this client that uses `credentials`.
     #[must_use]
     fn with_credentials(&self, credentials: Option<Arc<Credentials>>) -> Self;
-    /// Returns the node's identity and health.
+    /// Returns the node's identity and health, without making it query other members. The default
+    /// implementation returns the full status, as older releases do.
+    fn brief_status(&self, node: IpAddr) -> impl Future<Output = Result<BriefReport, AdminError>> + Send {
+        async move {
+            Ok(BriefReport {
+                report: self.status(node).await?,
+                unreached: Vec::new(),
+                is_in_transition: false,
+            })
+        }
+    }
+    /// Returns the node's identity and health. The node queries all members to compute the availability.
     fn status(&self, node: IpAddr) -> impl Future<Output = Result<NodeReport, AdminError>> + Send;
     /// Returns the ring that the node uses.
     fn ring(&self, node: IpAddr) -> impl Future<Output = Result<Arc<Placement>, AdminError>> + Send;
@@ -137,6 +163,13 @@ pub trait Admin: Send + Sync + 'static {
         &self,
         node: IpAddr,
     ) -> impl Future<Output = Result<pb::TransitionResponse, AdminError>> + Send;
+    /// Like [`transition`](Self::transition), but the response may omit the members of the rings.
+    fn brief_transition(
+        &self,
+        node: IpAddr,
+    ) -> impl Future<Output = Result<pb::TransitionResponse, AdminError>> + Send {
+        self.transition(node)
+    }
     /// Previews a ring change without applying it.
     fn plan(
         &self,
@@ -184,16 +217,21 @@ impl Admin for GrpcAdmin {
         Self { credentials }
     }
 
+    async fn brief_status(&self, node: IpAddr) -> Result<BriefReport, AdminError> {
+        let mut status = self
+            .request_status(node, brief::request(pb::StatusRequest {}))
+            .await?;
+        let unreached = std::mem::take(&mut status.unreached).into_iter();
+        Ok(BriefReport {
+            unreached: unreached.map(|member| member.member_id).collect(),
+            is_in_transition: status.transition.is_some(),
+            report: parse_report(node, status)?,
+        })
+    }
+
     async fn status(&self, node: IpAddr) -> Result<NodeReport, AdminError> {
-        let call = async { self.connect(node).await?.status(pb::StatusRequest {}).await };
-        match call_with_timeout(node, "Status", CALL_TIMEOUT, call).await {
-            Err(AdminError::NoResponse { .. })
-                if self.requires_tls(node) && responds_in_plaintext(node).await =>
-            {
-                Err(AdminError::NoTls { address: node })
-            }
-            status => parse_report(node, status?),
-        }
+        let request = tonic::Request::new(pb::StatusRequest {});
+        parse_report(node, self.request_status(node, request).await?)
     }
 
     async fn ring(&self, node: IpAddr) -> Result<Arc<Placement>, AdminError> {
@@ -226,6 +264,12 @@ impl Admin for GrpcAdmin {
                 .transition(pb::TransitionRequest {})
                 .await
         };
+        call_with_timeout(node, "Transition", CALL_TIMEOUT, call).await
+    }
+
+    async fn brief_transition(&self, node: IpAddr) -> Result<pb::TransitionResponse, AdminError> {
+        let request = brief::request(pb::TransitionRequest {});
+        let call = async { self.connect(node).await?.transition(request).await };
         call_with_timeout(node, "Transition", CALL_TIMEOUT, call).await
     }
 
@@ -285,6 +329,22 @@ impl Admin for GrpcAdmin {
 }
 
 impl GrpcAdmin {
+    async fn request_status(
+        &self,
+        node: IpAddr,
+        request: tonic::Request<pb::StatusRequest>,
+    ) -> Result<pb::StatusResponse, AdminError> {
+        let call = async { self.connect(node).await?.status(request).await };
+        match call_with_timeout(node, "Status", CALL_TIMEOUT, call).await {
+            Err(AdminError::NoResponse { .. })
+                if self.requires_tls(node) && responds_in_plaintext(node).await =>
+            {
+                Err(AdminError::NoTls { address: node })
+            }
+            status => status,
+        }
+    }
+
     /// Returns true if the node must use TLS, with no plaintext fallback.
     fn requires_tls(&self, node: IpAddr) -> bool {
         let credentials = self
@@ -325,7 +385,7 @@ async fn responds_in_plaintext(node: IpAddr) -> bool {
         GrpcAdmin::default()
             .connect(node)
             .await?
-            .status(pb::StatusRequest {})
+            .status(brief::request(pb::StatusRequest {}))
             .await
     };
     call_with_timeout(node, "Status", CALL_TIMEOUT, call)

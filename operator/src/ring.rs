@@ -107,14 +107,14 @@ pub fn partitions_that_need(
     is_intact: impl Fn(&str) -> bool,
 ) -> u32 {
     let members = placement.ring().members();
-    let id = |index: &u16| members[usize::from(*index)].id.as_str();
+    let Some(own) = members.iter().position(|listed| listed.id.as_str() == member) else {
+        return 0;
+    };
     let needs_member = |partition: &u32| {
         let primaries = placement.primaries(PartitionId(*partition));
-        let others = primaries
-            .iter()
-            .map(id)
-            .filter(|id| *id != member && is_intact(id));
-        primaries.iter().map(id).any(|id| id == member)
+        let primaries = || primaries.iter().map(|index| usize::from(*index));
+        let others = primaries().filter(|index| *index != own && is_intact(members[*index].id.as_str()));
+        primaries().any(|index| index == own)
             && u32::try_from(others.count()).is_ok_and(|count| count < replicas_min)
     };
     (0..placement.ring().partitions()).filter(needs_member).count() as u32

@@ -43,6 +43,8 @@ pub use dynamo::peer::v1 as peer;
 /// The client API: package `dynamo.v1`.
 pub use dynamo::v1;
 
+pub mod brief;
+
 /// The encoded descriptors of all packages but `dynamo.fault.v1`, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
 

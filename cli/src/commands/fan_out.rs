@@ -2,14 +2,17 @@
 
 use std::process::ExitCode;
 
-use dynamo_proto::admin::{PeersRequest, PeersResponse};
+use dynamo_proto::{
+    admin::{PeersRequest, PeersResponse, admin_client::AdminClient},
+    brief,
+};
 use futures::{StreamExt as _, stream};
 use serde_json::{Map, Value, json};
 
 use crate::{cli::Global, connect::Admin, failure::Failure};
 
 /// Maximum number of nodes queried concurrently.
-const CONCURRENCY: usize = 32;
+pub(super) const CONCURRENCY: usize = 32;
 
 /// One node's response or error.
 #[derive(Debug)]
@@ -63,11 +66,15 @@ where
     Ok(stream::iter(calls).buffered(CONCURRENCY).collect().await)
 }
 
-/// Returns one node's view of the membership.
+/// Returns one node's view of the membership, without the members' statuses.
 pub(super) async fn peers(admin: &Admin) -> Result<PeersResponse, Failure> {
-    let send = |mut stub: dynamo_proto::admin::admin_client::AdminClient<_>, request| async move {
-        stub.peers(request).await
-    };
+    let send = |mut stub: AdminClient<_>, request| async move { stub.peers(brief::mark(request)).await };
+    admin.call("cannot list the members", PeersRequest {}, send).await
+}
+
+/// Like [`peers`], but the node also queries and relays the status of every member.
+pub(super) async fn peers_with_statuses(admin: &Admin) -> Result<PeersResponse, Failure> {
+    let send = |mut stub: AdminClient<_>, request| async move { stub.peers(request).await };
     admin.call("cannot list the members", PeersRequest {}, send).await
 }
 

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use dynamo_proto::admin::{
     DeleteSetAsideRequest, SetAsideStore, StatusRequest, StatusResponse, admin_client::AdminClient,
 };
+use dynamo_proto::brief;
 use jiff::{Timestamp, Unit};
 use serde_json::{Map, Value, json};
 
@@ -51,7 +52,7 @@ async fn list(global: &Global, all: bool, output: Output) -> Result<ExitCode, Fa
 }
 
 async fn stores(admin: &Admin) -> Result<Vec<SetAsideStore>, Failure> {
-    let send = |mut stub: AdminClient<_>, request| async move { stub.status(request).await };
+    let send = |mut stub: AdminClient<_>, request| async move { stub.status(brief::mark(request)).await };
     let attempted = "cannot list quarantined stores";
     let status: StatusResponse = admin.call(attempted, StatusRequest {}, send).await?;
     let data = status.data.ok_or_else(|| {

@@ -6,6 +6,7 @@ use dynamo_proto::admin::{
     Availability, DataStatus, StatusRequest, StatusResponse, admin_client::AdminClient,
     status_response::State,
 };
+use dynamo_proto::brief;
 use serde_json::{Map, Value, json};
 
 use crate::{
@@ -17,21 +18,26 @@ use crate::{
     values,
 };
 
+mod availability;
+
 /// Prints the status. The exit code is 1 if a node is unreachable or not ready, or if some keys cannot be
 /// read or written.
 pub(crate) async fn status(global: &Global, options: &Status, output: Output) -> Result<ExitCode, Failure> {
-    let query = |admin: Admin| async move {
-        let send = |mut stub: AdminClient<_>, request| async move { stub.status(request).await };
-        admin.call("cannot read the status", StatusRequest {}, send).await
-    };
+    let query = |admin: Admin| request_status(admin, options.all);
     let mut results = fan_out::query(global, options.all, query).await?;
+    if options.all {
+        let full_status = |address: String| async move {
+            request_status(fan_out::connect_to_member(global, &address).await?, false).await
+        };
+        availability::complete(&mut results, full_status).await;
+    }
     for result in &mut results {
         if let Ok(status) = &result.response {
             result.member.clone_from(&status.member_id);
         }
     }
     if results.iter().any(|result| result.response.is_err()) {
-        fill_from_relay(global, &mut results, query).await?;
+        fill_from_relay(global, &mut results).await?;
     }
     let statuses = results.iter().filter_map(|result| result.response.as_ref().ok());
     let availability = statuses.filter_map(|status| status.availability.as_ref());
@@ -85,19 +91,21 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
     })
 }
 
+/// Requests a node's status. With `is_brief`, the node does not query the other members.
+async fn request_status(admin: Admin, is_brief: bool) -> Result<StatusResponse, Failure> {
+    let send = |mut stub: AdminClient<_>, request| async move {
+        let request = if is_brief { brief::mark(request) } else { request };
+        stub.status(request).await
+    };
+    admin.call("cannot read the status", StatusRequest {}, send).await
+}
+
 /// Fills in the status of unreachable members from the statuses that the first reachable node relays. Behind
 /// `kubectl port-forward`, no member is reachable at its advertised address.
-async fn fill_from_relay<F>(
-    global: &Global,
-    results: &mut [NodeResult<StatusResponse>],
-    query: impl Fn(Admin) -> F,
-) -> Result<(), Failure>
-where
-    F: Future<Output = Result<StatusResponse, Failure>>,
-{
+async fn fill_from_relay(global: &Global, results: &mut [NodeResult<StatusResponse>]) -> Result<(), Failure> {
     let admin = Admin::connect_any(global).await?;
-    let peers = fan_out::peers(&admin).await?.peers;
-    let own = query(admin).await?;
+    let peers = fan_out::peers_with_statuses(&admin).await?.peers;
+    let own = request_status(admin, false).await?;
     let others = peers.into_iter().filter_map(|peer| peer.status);
     // Drop the relayed availability, which only a node that has queried all members can compute.
     let others = others.map(|status| StatusResponse {

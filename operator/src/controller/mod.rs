@@ -12,6 +12,8 @@ pub mod model;
 
 pub mod k8s;
 
+pub mod survey;
+
 pub mod cache;
 
 pub mod context;

@@ -24,7 +24,7 @@ use super::{
         objects::{ContainerStatus, PodInfo, PvcInfo, StatefulSetInfo, controller_uid},
         observed::{Observed, Preview},
     },
-    names,
+    names, survey,
 };
 use crate::{
     admin::{Admin, AdminError, NodeReport},
@@ -213,14 +213,15 @@ async fn fetch_statuses<A: Admin>(
     admin: &A,
     pods: &BTreeMap<String, PodInfo>,
 ) -> (Reports, BTreeSet<String>) {
-    let calls = pods.iter().filter_map(|(name, pod)| {
+    let running = pods.iter().filter_map(|(name, pod)| {
         let ip = pod
             .ip
             .filter(|_| !matches!(pod.container, ContainerStatus::Stopped(_)))?;
-        Some(async move { (name.clone(), pod.mounts_certificates, admin.status(ip).await) })
+        Some(((name, pod.mounts_certificates), ip))
     });
+    let (running, ips): (Vec<_>, Vec<_>) = running.unzip();
     let (mut reports, mut without_tls_support) = (Reports::new(), BTreeSet::new());
-    for (name, mounted, response) in futures::future::join_all(calls).await {
+    for ((name, mounted), response) in running.into_iter().zip(survey::statuses(admin, &ips).await) {
         let lacks_tls = match &response {
             Ok(report) => report.security.is_none(),
             Err(error) => matches!(error, AdminError::NoTls { .. }),
@@ -228,7 +229,7 @@ async fn fetch_statuses<A: Admin>(
         if mounted && lacks_tls {
             without_tls_support.insert(name.clone());
         }
-        reports.insert(name, response.map_err(|error| error.to_string()));
+        reports.insert(name.clone(), response.map_err(|error| error.to_string()));
     }
     (reports, without_tls_support)
 }
@@ -270,16 +271,11 @@ async fn fetch_transitions<A: Admin>(
         .iter()
         .filter_map(|(name, response)| Some((name, response.as_ref().ok()?)))
         .filter(|(_, report)| report.ring_epoch > 0 && report.cluster_id == cluster_id);
-    let calls = holders.filter_map(|(name, _)| {
-        let ip = pods.get(name)?.ip?;
-        Some(async move {
-            (
-                name.clone(),
-                admin.transition(ip).await.map_err(|error| error.to_string()),
-            )
-        })
-    });
-    futures::future::join_all(calls).await.into_iter().collect()
+    let holders = holders.filter_map(|(name, _)| Some((name.clone(), pods.get(name)?.ip?)));
+    let (names, ips): (Vec<_>, Vec<_>) = holders.unzip();
+    let responses = survey::transitions(admin, &ips).await.into_iter();
+    let responses = responses.map(|response| response.map_err(|error| error.to_string()));
+    names.into_iter().zip(responses).collect()
 }
 
 /// Maximum number of nodes from which the operator requests the preview of a ring change in one pass.

@@ -38,6 +38,7 @@
 //! | a cluster migrates to TLS and back; its Secrets are deleted or belong to another cluster | `security` |
 //!
 //! A cluster in steady state causes no API server writes (`api_server/install`) and few reads (`idle_load`).
+//! The cost of a pass is linear in the number of members (`pass_cost`).
 
 #![allow(
     clippy::unwrap_used,
@@ -58,6 +59,7 @@ mod events;
 mod faults;
 mod idle_load;
 mod loss;
+mod pass_cost;
 mod rejections;
 mod replica_loss;
 mod resources;

@@ -155,7 +155,7 @@ async fn cluster_of_older_nodes_is_not_ready_after_losing_two_volumes() {
     assert_eq!((statuses, status.ready_members), (["False", "False"], 1));
 }
 
-async fn lose_two_volumes(world: &World, operator: &Operator) {
+pub(crate) async fn lose_two_volumes(world: &World, operator: &Operator) {
     for member in &MEMBERS[..2] {
         world.delete_pvc(member).await;
         world.delete_pod(member).await;

@@ -1368,7 +1368,9 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("dynamo.admin.v1.Admin", "Moved"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns this node's identity, state and health.
+        /// Returns this node's identity, state and health. The node queries all members to compute `availability`.
+        /// With the request metadata `dynamo-brief: true` it queries none, and `availability` is a local estimate
+        /// without a `sentence`. Older releases ignore that metadata.
         pub async fn status(
             &mut self,
             request: impl tonic::IntoRequest<super::StatusRequest>,
@@ -1513,7 +1515,7 @@ pub mod admin_client {
             self.inner.unary(req, path, codec).await
         }
         /// Returns the members known to this node, with their reachability according to its local failure detector
-        /// (§4.8.3).
+        /// (§4.8.3). With the request metadata `dynamo-brief: true`, the node does not query the members' statuses.
         pub async fn peers(
             &mut self,
             request: impl tonic::IntoRequest<super::PeersRequest>,
@@ -1954,7 +1956,8 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("dynamo.admin.v1.Admin", "Commit"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the progress of the current ring transition.
+        /// Returns the progress of the current ring transition. With the request metadata `dynamo-brief: true`, the
+        /// response omits `base_members` and `next_members`.
         pub async fn transition(
             &mut self,
             request: impl tonic::IntoRequest<super::TransitionRequest>,
@@ -2026,7 +2029,9 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::MovedRequest>,
         ) -> std::result::Result<tonic::Response<super::MovedResponse>, tonic::Status>;
-        /// Returns this node's identity, state and health.
+        /// Returns this node's identity, state and health. The node queries all members to compute `availability`.
+        /// With the request metadata `dynamo-brief: true` it queries none, and `availability` is a local estimate
+        /// without a `sentence`. Older releases ignore that metadata.
         async fn status(
             &self,
             request: tonic::Request<super::StatusRequest>,
@@ -2066,7 +2071,7 @@ pub mod admin_server {
             tonic::Status,
         >;
         /// Returns the members known to this node, with their reachability according to its local failure detector
-        /// (§4.8.3).
+        /// (§4.8.3). With the request metadata `dynamo-brief: true`, the node does not query the members' statuses.
         async fn peers(
             &self,
             request: tonic::Request<super::PeersRequest>,
@@ -2210,7 +2215,8 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::CommitRequest>,
         ) -> std::result::Result<tonic::Response<super::CommitResponse>, tonic::Status>;
-        /// Returns the progress of the current ring transition.
+        /// Returns the progress of the current ring transition. With the request metadata `dynamo-brief: true`, the
+        /// response omits `base_members` and `next_members`.
         async fn transition(
             &self,
             request: tonic::Request<super::TransitionRequest>,

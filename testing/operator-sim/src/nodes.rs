@@ -11,7 +11,7 @@ use dynamo_core::{
     ring::{Member, Placement, Ring},
     types::{ClusterId, MemberId, Zone},
 };
-use dynamo_operator::admin::{Admin, AdminError, Credentials, NodeReport, NodeState};
+use dynamo_operator::admin::{Admin, AdminError, BriefReport, Credentials, NodeReport, NodeState};
 use dynamo_proto::admin as pb;
 use dynamo_tls::{files::Files, nodes::TlsStep};
 
@@ -58,6 +58,10 @@ pub(super) struct State {
     pub(super) rebuild_turns: u32,
     /// See [`Nodes::simulate_older_release`].
     pub(super) is_older_release: bool,
+    /// See [`Nodes::ignore_brief_requests`].
+    ignores_brief: bool,
+    /// See [`Nodes::break_links`].
+    broken_links: BTreeMap<IpAddr, Vec<String>>,
     pub(super) losses_accepted: u32,
 }
 
@@ -75,6 +79,8 @@ impl Default for State {
             known_members: BTreeSet::new(),
             rebuild_turns: REBUILD_TURNS,
             is_older_release: false,
+            ignores_brief: false,
+            broken_links: BTreeMap::new(),
             losses_accepted: 0,
         }
     }
@@ -148,9 +154,22 @@ impl Nodes {
         self.0.lock().unwrap().isolated.insert(ip);
     }
 
+    /// Makes `members` unreachable from the node at `ip` only, which then reports all keys as unwritable.
+    pub fn break_links(&self, ip: IpAddr, members: &[&str]) {
+        let members = members.iter().map(|member| (*member).to_owned()).collect();
+        self.0.lock().unwrap().broken_links.insert(ip, members);
+    }
+
+    /// Makes all nodes send full responses to requests for brief ones, as older releases do.
+    pub fn ignore_brief_requests(&self) {
+        self.0.lock().unwrap().ignores_brief = true;
+    }
+
     /// Makes all nodes reachable again.
     pub fn heal(&self) {
-        self.0.lock().unwrap().isolated.clear();
+        let mut state = self.0.lock().unwrap();
+        state.isolated.clear();
+        state.broken_links.clear();
     }
 
     /// Replaces the contents of a volume.
@@ -212,6 +231,14 @@ impl State {
         };
         let listed = ring.is_some_and(|ring| ring.members().iter().any(|m| m.id.as_str() == member_id));
         let suspect = Self::suspect_partitions(&volume);
+        let mut availability = volume.ring.as_ref().and_then(|ring| self.availability(ring));
+        if let Some(availability) = availability
+            .as_mut()
+            .filter(|_| self.broken_links.contains_key(&ip))
+        {
+            availability.unwritable = availability.partitions;
+            availability.sentence = format!("{member_id} does not reach enough members");
+        }
         Ok(NodeReport {
             state: match (cluster_id, listed) {
                 (None, _) => NodeState::Unassigned,
@@ -235,7 +262,7 @@ impl State {
             partitions_suspect: suspect,
             data_bytes: volume.data_bytes,
             security: self.tls_dirs.get(&ip).map(TlsDir::status),
-            availability: volume.ring.as_ref().and_then(|ring| self.availability(ring)),
+            availability,
         })
     }
 
@@ -406,6 +433,25 @@ impl Admin for FakeAdmin {
         self.call(node, "status", false, |state| state.report(node)).await
     }
 
+    async fn brief_status(&self, node: IpAddr) -> Result<BriefReport, AdminError> {
+        let respond = |state: &mut State| {
+            let mut report = state.report(node)?;
+            if !state.ignores_brief {
+                // A local estimate includes no other member's recovery state, and no summary.
+                report.availability = report.availability.map(|availability| pb::Availability {
+                    partitions: availability.partitions,
+                    ..pb::Availability::default()
+                });
+            }
+            Ok(BriefReport {
+                report,
+                unreached: state.broken_links.get(&node).cloned().unwrap_or_default(),
+                is_in_transition: false,
+            })
+        };
+        self.call(node, "brief status", false, respond).await
+    }
+
     async fn ring(&self, node: IpAddr) -> Result<Arc<Placement>, AdminError> {
         let ring = |state: &mut State| {
             let ring = state.volume(node)?.ring.clone();
@@ -434,6 +480,19 @@ impl Admin for FakeAdmin {
             Ok(state.transition_response(&volume))
         };
         self.call(node, "transition", false, respond).await
+    }
+
+    async fn brief_transition(&self, node: IpAddr) -> Result<pb::TransitionResponse, AdminError> {
+        let respond = |state: &mut State| {
+            let volume = state.volume(node)?.clone();
+            let mut response = state.transition_response(&volume);
+            if !state.ignores_brief {
+                response.base_members.clear();
+                response.next_members.clear();
+            }
+            Ok(response)
+        };
+        self.call(node, "brief transition", false, respond).await
     }
 
     async fn plan(&self, node: IpAddr, target: pb::RingTarget) -> Result<pb::PlanResponse, AdminError> {

@@ -6,6 +6,7 @@ use dynamo_proto::admin::{
     BootstrapRequest, JoinRequest, Member, PeerInfo, PeersRequest, StatusRequest, StatusResponse,
     admin_client::AdminClient,
 };
+use dynamo_proto::brief;
 use dynamo_tls::Credentials;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
@@ -39,9 +40,21 @@ pub(crate) async fn status(target: AdminTarget<'_>) -> Result<StatusResponse, Fa
         .map_err(|status| describe_status(&status))
 }
 
-/// Fetches the node's view of all members, including itself.
+/// Like [`status`], but the node does not query the other members for the cluster-wide availability.
+pub(crate) async fn brief_status(target: AdminTarget<'_>) -> Result<StatusResponse, Failure> {
+    let request = brief::request(StatusRequest {});
+    let response = connect(target).await?.status(request).await;
+    response
+        .map(tonic::Response::into_inner)
+        .map_err(|status| describe_status(&status))
+}
+
+/// Fetches the node's view of all members, including itself, without their statuses.
 pub(crate) async fn peers(target: AdminTarget<'_>) -> Result<Vec<PeerInfo>, Failure> {
-    let response = connect(target).await?.peers(PeersRequest {}).await;
+    let response = connect(target)
+        .await?
+        .peers(brief::request(PeersRequest {}))
+        .await;
     response
         .map(|response| response.into_inner().peers)
         .map_err(|status| describe_status(&status))

@@ -3,7 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use dynamo_proto::admin::{StatusRequest, admin_client::AdminClient};
+use dynamo_proto::{
+    admin::{StatusRequest, admin_client::AdminClient},
+    brief,
+};
 use futures::future::join_all;
 
 use crate::{cli::Global, commands::fan_out, connect::Admin, failure::Failure};
@@ -37,7 +40,7 @@ pub(super) async fn members_out_of_space(
 
 async fn write_rejection_reason(global: &Global, address: &str) -> Result<String, Failure> {
     let admin = fan_out::connect_to_member(global, address).await?;
-    let send = |mut stub: AdminClient<_>, request| async move { stub.status(request).await };
+    let send = |mut stub: AdminClient<_>, request| async move { stub.status(brief::mark(request)).await };
     let status = admin
         .call("cannot query the member", StatusRequest {}, send)
         .await?;

@@ -169,12 +169,15 @@ async fn apply_and_announce(replica: &Arc<LocalReplica>) {
 /// # Errors
 /// FAILED_PRECONDITION if this node has no ring yet.
 pub(crate) fn transition(cluster: &Cluster) -> Result<TransitionResponse, Failure> {
+    transition_response(cluster, false)
+}
+
+/// Like [`transition`], but with `is_brief` omits the members of the rings.
+pub(crate) fn transition_response(cluster: &Cluster, is_brief: bool) -> Result<TransitionResponse, Failure> {
     let transition = current_transition(&cluster.membership)?;
     let names = |ring: &Ring| {
-        ring.members()
-            .iter()
-            .map(|member| member.id.to_string())
-            .collect()
+        let members = if is_brief { &[] } else { ring.members() };
+        members.iter().map(|member| member.id.to_string()).collect()
     };
     let base = transition.base();
     let mut response = TransitionResponse {

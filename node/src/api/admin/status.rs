@@ -6,8 +6,8 @@ use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{availability::PartitionSet, formats::FORMATS, types::MemberId};
 use dynamo_proto::admin::{
-    Availability, Comparisons, DataStatus, LastCompared, Pulls, StatusResponse, UnreachedMember,
-    status_response::State,
+    Availability, Comparisons, DataStatus, LastCompared, Pulls, SetAsideStore, StatusResponse,
+    UnreachedMember, status_response::State,
 };
 use futures::future::join_all;
 
@@ -22,18 +22,28 @@ use crate::{
 /// the operator wait for this node's status.
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// Returns the node's full status: the result of [`local`], plus the quarantined stores on disk and the
-/// cluster's availability, for which it queries all members.
+/// Returns the node's full status: the result of [`brief`], plus the cluster's availability, for which it
+/// queries all members.
 pub(crate) async fn full(api: &Api) -> StatusResponse {
     let (quarantined, availability) = tokio::join!(quarantine::list_stores(&api.replica), availability(api));
+    StatusResponse {
+        availability,
+        ..local_with_stores(api, quarantined)
+    }
+}
+
+/// Returns the result of [`local`], plus the quarantined stores on disk. Contacts no other member.
+pub(crate) async fn brief(api: &Api) -> StatusResponse {
+    let quarantined = quarantine::list_stores(&api.replica).await;
+    local_with_stores(api, quarantined)
+}
+
+fn local_with_stores(api: &Api, quarantined: Vec<SetAsideStore>) -> StatusResponse {
     let mut status = local(api);
     if let Some(data) = &mut status.data {
         data.set_aside = quarantined;
     }
-    StatusResponse {
-        availability,
-        ..status
-    }
+    status
 }
 
 /// Queries all members to determine which keys can currently be read and written. Returns `None` if this node

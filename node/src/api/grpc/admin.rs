@@ -23,6 +23,7 @@ use dynamo_proto::admin::{
     SalvageRequest, SetBucketRequest, SetBucketResponse, StatusRequest, StatusResponse, TasksRequest,
     TasksResponse, TransitionRequest, TransitionResponse, admin_server::Admin,
 };
+use dynamo_proto::brief;
 use futures::future::join_all;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -205,8 +206,12 @@ impl Admin for AdminService {
         Ok(Response::new(MovedResponse { moved }))
     }
 
-    async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        Ok(Response::new(status::full(&self.api).await))
+    async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
+        Ok(Response::new(if brief::is_requested(&request) {
+            status::brief(&self.api).await
+        } else {
+            status::full(&self.api).await
+        }))
     }
 
     async fn ring(&self, _: Request<RingRequest>) -> Result<Response<RingResponse>, Status> {
@@ -458,9 +463,13 @@ impl Admin for AdminService {
 
     async fn transition(
         &self,
-        _: Request<TransitionRequest>,
+        request: Request<TransitionRequest>,
     ) -> Result<Response<TransitionResponse>, Status> {
-        Ok(Response::new(ring_change::transition(&self.api.cluster)?))
+        let is_brief = brief::is_requested(&request);
+        Ok(Response::new(ring_change::transition_response(
+            &self.api.cluster,
+            is_brief,
+        )?))
     }
 
     async fn membership_log(
@@ -483,11 +492,16 @@ impl Admin for AdminService {
         }))
     }
 
-    async fn peers(&self, _: Request<PeersRequest>) -> Result<Response<PeersResponse>, Status> {
+    async fn peers(&self, request: Request<PeersRequest>) -> Result<Response<PeersResponse>, Status> {
         let active_rings = self.api.cluster.rings.active();
         let me = self.api.cluster.membership.me().map(|me| me.member);
         let entries = self.api.cluster.membership.entries();
-        let members = entries.iter().map(|entry| entry.member.clone());
+        let queried = if brief::is_requested(&request) {
+            &[]
+        } else {
+            entries.as_slice()
+        };
+        let members = queried.iter().map(|entry| entry.member.clone());
         let mut statuses = status::request_all(&self.api, members, status::STATUS_TIMEOUT).await;
         let peers = entries.into_iter().map(|entry| {
             let is_member = active_rings

@@ -10,13 +10,12 @@ use std::{
 };
 
 use dynamo_proto::admin as pb;
-use futures::future::join_all;
 use kube::{ResourceExt as _, runtime::reflector::ObjectRef};
 use tokio::time::Instant;
 
 use crate::{
     admin::{Admin, Credentials, NodeReport},
-    controller::model::observed::Observed,
+    controller::{model::observed::Observed, survey},
     crd::DynamoCluster,
 };
 
@@ -124,11 +123,14 @@ impl StableClusters {
             return false;
         }
         let admin = &admin.with_credentials(stable.credentials.clone());
-        let polls = stable.members.iter().map(|(ip, before)| async move {
-            let response = admin.status(*ip).await;
-            response.is_ok_and(|report| without_volatile_fields(report) == *before)
-        });
-        join_all(polls).await.into_iter().all(|same| same)
+        let ips: Vec<IpAddr> = stable.members.iter().map(|(ip, _)| *ip).collect();
+        let responses = survey::statuses(admin, &ips).await;
+        responses
+            .into_iter()
+            .zip(&stable.members)
+            .all(|(response, (_, before))| {
+                response.is_ok_and(|report| without_volatile_fields(report) == *before)
+            })
     }
 }
 

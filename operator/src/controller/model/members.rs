@@ -142,8 +142,8 @@ pub fn members<'a>(cluster: &'a ValidatedCluster, observed: &'a Observed) -> Vec
             let pod = observed.pods.get(&id);
             let (state, mut message, report) = state(cluster, observed, &id, zone);
             if let Some(host) = pod
-                .and_then(|pod| unreachable_k8s_node(observed, pod))
                 .filter(|_| state != MemberState::Valid)
+                .and_then(|pod| unreachable_k8s_node(observed, pod))
             {
                 message = format!(
                     "Kubernetes node {host} is unreachable. If it is permanently down, delete it or run \

@@ -41,7 +41,8 @@ pub struct Observed {
     pub reports: BTreeMap<String, Result<NodeReport, String>>,
     /// The newest ring that a node returned.
     pub ring: Option<Arc<Placement>>,
-    /// The ring transition state reported by each node that has a ring, by pod name.
+    /// The ring transition state reported by each node that has a ring, by pod name. A response may omit the
+    /// members of its rings if another response lists them.
     pub transitions: BTreeMap<String, Result<pb::TransitionResponse, String>>,
     /// The cluster's TLS Secrets, or `None` if the cluster does not use TLS.
     pub secrets: Option<TlsSecrets>,

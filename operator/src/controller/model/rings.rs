@@ -19,24 +19,52 @@ pub struct RingSummary {
     pub members: BTreeSet<String>,
 }
 
+/// A ring's epoch and hash.
+type Version = (u64, u64);
+
+/// The members of each reported ring. Brief responses identify their rings only by version.
+struct MemberLists<'a>(BTreeMap<Version, &'a [String]>);
+
+impl<'a> MemberLists<'a> {
+    fn new(observed: &'a Observed) -> Self {
+        let lists = observed.transitions.values().flatten().flat_map(|report| {
+            [
+                (base_version(report), report.base_members.as_slice()),
+                (next_version(report), report.next_members.as_slice()),
+            ]
+        });
+        Self(lists.filter(|(_, members)| !members.is_empty()).collect())
+    }
+
+    /// Returns true if the members of the report's rings are known.
+    fn covers(&self, report: &pb::TransitionResponse) -> bool {
+        let is_known = |version| self.0.contains_key(&version);
+        is_known(base_version(report)) && (report.next_epoch == 0 || is_known(next_version(report)))
+    }
+
+    fn members(&self, version: Version) -> impl Iterator<Item = String> {
+        self.0.get(&version).copied().unwrap_or_default().iter().cloned()
+    }
+
+    fn summary(&self, (epoch, hash): Version) -> RingSummary {
+        RingSummary {
+            epoch,
+            hash,
+            members: self.members((epoch, hash)).collect(),
+        }
+    }
+}
+
+fn base_version(report: &pb::TransitionResponse) -> Version {
+    (report.base_epoch, report.base_hash)
+}
+
+fn next_version(report: &pb::TransitionResponse) -> Version {
+    (report.next_epoch, report.next_hash)
+}
+
 impl RingSummary {
-    fn base(report: &pb::TransitionResponse) -> Self {
-        Self {
-            epoch: report.base_epoch,
-            hash: report.base_hash,
-            members: report.base_members.iter().cloned().collect(),
-        }
-    }
-
-    fn next(report: &pb::TransitionResponse) -> Self {
-        Self {
-            epoch: report.next_epoch,
-            hash: report.next_hash,
-            members: report.next_members.iter().cloned().collect(),
-        }
-    }
-
-    fn version(&self) -> (u64, u64) {
+    fn version(&self) -> Version {
         (self.epoch, self.hash)
     }
 }
@@ -84,10 +112,13 @@ impl Rings {
     /// Combines the observed transition states of the cluster's members.
     pub fn of(observed: &Observed, cluster: ClusterId) -> Self {
         let report = transition_reports(observed, cluster);
-        let bases = report.values().map(|report| RingSummary::base(report));
-        let Some(base) = bases.max_by_key(RingSummary::version) else {
+        let lists = MemberLists::new(observed);
+        let newest = report.values().map(|report| base_version(report)).max();
+        // A ring with unknown members could list any member, which is the same as having no reports.
+        let Some(base) = newest.filter(|_| report.values().all(|report| lists.covers(report))) else {
             return Self::default();
         };
+        let base = lists.summary(base);
         // Ignore members that have left the ring, because their view stopped updating when they left.
         let base_reports: Vec<&pb::TransitionResponse> = report
             .iter()
@@ -95,20 +126,18 @@ impl Rings {
             .map(|(_, report)| *report)
             .collect();
         let agrees = |report: &&pb::TransitionResponse| {
-            (report.base_epoch, report.base_hash) == base.version() && report.next_epoch == 0
+            base_version(report) == base.version() && report.next_epoch == 0
         };
         let mut listed = base.members.clone();
+        let mut versions = BTreeSet::new();
         for report in &base_reports {
-            let report = report
-                .base_members
-                .iter()
-                .chain(&report.next_members)
-                .chain(&report.kept_members);
-            listed.extend(report.cloned());
+            versions.extend([base_version(report), next_version(report)]);
+            listed.extend(report.kept_members.iter().cloned());
         }
+        listed.extend(versions.into_iter().flat_map(|version| lists.members(version)));
         Self {
             settled: base_reports.len() > base.members.len() / 2 && base_reports.iter().all(agrees),
-            change: change(&report, &base),
+            change: change(&report, &base, &lists),
             listed,
             base: Some(base),
         }
@@ -173,14 +202,16 @@ fn transition_reports(observed: &Observed, cluster: ClusterId) -> BTreeMap<&str,
 
 /// Merges the reports about the newest proposed ring. Progress is monotonic, so the most advanced step is the
 /// current one, and a member has completed the step if any report no longer lists it as pending.
-fn change(report: &BTreeMap<&str, &pb::TransitionResponse>, base: &RingSummary) -> Option<RingChange> {
+fn change(
+    report: &BTreeMap<&str, &pb::TransitionResponse>,
+    base: &RingSummary,
+    lists: &MemberLists<'_>,
+) -> Option<RingChange> {
     let proposed = report.values().filter(|report| report.next_epoch > base.epoch);
-    let ring = proposed
-        .map(|report| RingSummary::next(report))
-        .max_by_key(RingSummary::version)?;
+    let ring = lists.summary(proposed.map(|report| next_version(report)).max()?);
     let current_reports: Vec<_> = report
         .values()
-        .filter(|report| (report.next_epoch, report.next_hash) == ring.version())
+        .filter(|report| next_version(report) == ring.version())
         .collect();
     let rank = |step: &str| STEPS.iter().position(|known| *known == step);
     let step = current_reports
@@ -293,6 +324,25 @@ mod tests {
         // A stale report from a member that is not in the base ring does not prevent the release.
         let stale_non_member = transition((1, FOUR), None);
         assert!(rings(&[("a", without_d()), ("b", without_d()), ("d", stale_non_member)]).is_released("d"));
+    }
+
+    #[test]
+    fn brief_reports_count_like_full_reports_of_the_same_rings() {
+        let brief = |full: &pb::TransitionResponse| pb::TransitionResponse {
+            base_members: Vec::new(),
+            next_members: Vec::new(),
+            ..full.clone()
+        };
+        let current = transition((2, THREE), None);
+        let stale = transition((1, FOUR), Some((2, THREE)));
+        assert!(rings(&[("a", current.clone()), ("b", brief(&current))]).is_released("d"));
+        // Only a node outside the base ring lists the members of the ring that member c reports.
+        let with = |c| rings(&[("a", current.clone()), ("c", c), ("d", stale.clone())]);
+        assert_eq!(with(brief(&stale)), with(stale.clone()));
+        assert!(with(brief(&stale)).lists("d"));
+        // No report lists the members of the newest ring.
+        let unknown = rings(&[("a", brief(&current)), ("b", brief(&current))]);
+        assert!(unknown.may_hold_data("d") && !unknown.is_released("d"));
     }
 
     #[test]

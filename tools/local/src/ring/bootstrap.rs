@@ -23,7 +23,7 @@ impl LocalRing {
             if !matches!(self.nodes[index].process_state(), ProcessState::Running { .. }) {
                 continue;
             }
-            match admin::status(self.admin_target(&self.nodes[index])).await {
+            match admin::brief_status(self.admin_target(&self.nodes[index])).await {
                 // Do not wait for recovery: a node with suspect partitions already coordinates requests, and
                 // its recovery may need nodes that are down.
                 Ok(status) if status.state() == State::Valid && !status.confirming => {
