@@ -2,11 +2,16 @@
 //! §4.8.1, §4.8.2.
 
 use super::{FailureDetector, View};
-use crate::types::MemberId;
+use crate::{transition::Transition, types::MemberId};
 
 /// On average, one in this many gossip rounds goes to a seed, so that groups of nodes that are unaware of
-/// each other merge.
+/// each other merge. With more than this many peers per seed, such rounds are rarer, so that each seed
+/// receives about one of them per gossip interval, whatever the size of the cluster.
 pub const SEED_ROUND_EVERY: u64 = 10;
+
+/// Maximum number of additional partners in one gossip round of a member that lost its transition state.
+/// Later rounds contact the remaining members.
+pub const CATCH_UP_PARTNERS_MAX: usize = 16;
 
 /// Selects gossip partners among the known members and the configured seeds.
 #[derive(Clone, Copy, Debug, Default)]
@@ -30,7 +35,7 @@ impl Gossip {
     }
 
     /// Returns the partner for the next gossip round: a random reachable peer. Returns a seed instead in one
-    /// of [`SEED_ROUND_EVERY`] rounds, and whenever no peer is reachable.
+    /// of [`SEED_ROUND_EVERY`] or more rounds, and whenever no peer is reachable.
     ///
     /// A member that [lost its transition state](crate::transition) prefers peers that have not responded to
     /// it yet. A node with no seeds and no reachable peer tries any peer. `random` must be 64 fresh random
@@ -44,15 +49,11 @@ impl Gossip {
         };
         let (seed_draw, pick) = (random >> 32, random & 0xffff_ffff);
         let reachable: Vec<&MemberId> = others().filter(|member| detector.is_reachable(member)).collect();
-        if self.seeds > 0 && (reachable.is_empty() || seed_draw % SEED_ROUND_EVERY == 0) {
+        let seed_round_every = SEED_ROUND_EVERY.max((reachable.len() / self.seeds.max(1)) as u64);
+        if self.seeds > 0 && (reachable.is_empty() || seed_draw % seed_round_every == 0) {
             return Some(GossipPartner::Seed((pick % self.seeds as u64) as usize));
         }
-        let awaited_members: Vec<&MemberId> = view.transition().map_or_else(Vec::new, |transition| {
-            let awaited_members = transition.awaited_members().into_iter();
-            awaited_members
-                .filter(|member| reachable.contains(member))
-                .collect()
-        });
+        let awaited_members = reachable_awaited_members(view, detector);
         let candidates = if !awaited_members.is_empty() {
             awaited_members
         } else if reachable.is_empty() {
@@ -65,4 +66,31 @@ impl Gossip {
             .get(index)
             .map(|member| GossipPartner::Member((*member).clone()))
     }
+
+    /// Returns the members to gossip with concurrently, in addition to the round's partner.
+    ///
+    /// A member that is new or [lost its transition state](crate::transition) needs a response from every
+    /// member before a ring transition can finish. With one partner per round, that would take as many rounds
+    /// as there are members. Returns no members if the regular rounds reach all remaining members soon.
+    pub fn catch_up_partners(view: &View, detector: &FailureDetector) -> Vec<MemberId> {
+        let mut awaited_members = reachable_awaited_members(view, detector);
+        if awaited_members.len() <= CATCH_UP_PARTNERS_MAX / 2 {
+            return Vec::new();
+        }
+        // Start after this member, so that the members of a new cluster do not all select the same partners.
+        let start = awaited_members.partition_point(|member| **member < view.me().member);
+        awaited_members.rotate_left(start);
+        let partners = awaited_members.into_iter().take(CATCH_UP_PARTNERS_MAX);
+        partners.cloned().collect()
+    }
+}
+
+/// Returns the reachable members with a known address that have not responded since this member lost its
+/// transition state, in ascending order.
+fn reachable_awaited_members<'a>(view: &'a View, detector: &FailureDetector) -> Vec<&'a MemberId> {
+    let mut members = view
+        .transition()
+        .map_or_else(Vec::new, Transition::awaited_members);
+    members.retain(|member| view.get(member).is_some() && detector.is_reachable(member));
+    members
 }

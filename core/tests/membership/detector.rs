@@ -1,10 +1,10 @@
 //! Tests of the failure detector, with explicit timestamps.
 
 use dynamo_core::membership::detector::{LATENCY_TTL_MS, PROBE_INTERVAL_MS, REASON_BYTES_MAX};
-use dynamo_core::membership::{FailureDetector, Gossip, GossipPartner, NoResponse};
+use dynamo_core::membership::{FailureDetector, Gossip, GossipPartner, NoResponse, View};
 use dynamo_core::types::MemberId;
 
-use super::support::{exchange, id, view};
+use super::support::{CLUSTER, entry, exchange, id, ring, view};
 
 /// Returns a detector with a maximum request timeout of 400 ms.
 fn detector() -> FailureDetector {
@@ -184,6 +184,41 @@ fn gossip_prefers_reachable_peers_and_falls_back_to_seeds() {
         4,
         "without seeds, unreachable members are tried"
     );
+}
+
+/// Returns the view of member `me`, which has just received its first ring and knows all `members`.
+fn view_of_new_member(me: usize, members: usize) -> View {
+    let mut view = View::new(CLUSTER, entry(me), Some(ring(members, 1).into()));
+    for number in (0..members).filter(|number| *number != me) {
+        exchange(&mut super::support::view(number), &mut view);
+    }
+    view
+}
+
+#[test]
+fn seed_receives_about_one_round_per_interval_in_a_large_cluster() {
+    let (view, detector) = (view_of_new_member(0, 61), detector());
+    let mut random = super::support::Random::new(7);
+    let targets = (0..6000).map(|_| Gossip::new(1).next_target(&view, &detector, random.next()));
+    let seed_rounds = targets.filter(|target| *target == Some(GossipPartner::Seed(0)));
+    let seed_rounds = seed_rounds.count();
+    assert!((70..130).contains(&seed_rounds), "one round of 60: {seed_rounds}");
+}
+
+#[test]
+fn new_member_catches_up_with_several_reachable_members_per_round() {
+    let (mut view, mut detector) = (view_of_new_member(30, 41), detector());
+    detector.on_failure(&id(31), NoResponse::Refused, (0, 1), "connection refused".into());
+    let mut round = || {
+        let partners = Gossip::catch_up_partners(&view, &detector);
+        for partner in &partners {
+            view.on_response_from(partner);
+        }
+        partners
+    };
+    assert_eq!(round(), (32..41).chain(0..7).map(id).collect::<Vec<_>>());
+    assert_eq!(round(), (7..23).map(id).collect::<Vec<_>>());
+    assert_eq!(round(), [], "the regular rounds reach the last seven");
 }
 
 #[test]

@@ -18,8 +18,8 @@ use dynamo_core::{
     bucket::Buckets,
     is_mutant,
     membership::{
-        Announcer, Delta, DeltaRejection, DeltaRequest, DigestReply, FailureDetector, Gossip, GossipPartner,
-        LogEntry, MemberEntry, PolicyEntryError, RingVersion, SelfHistory, View, ViewChanges, ViewDigest,
+        Announcer, Delta, DeltaRejection, DeltaRequest, DigestReply, LogEntry, MemberEntry, PolicyEntryError,
+        RingVersion, SelfHistory, View, ViewChanges, ViewDigest,
     },
     ring::{Member, Ring, WEIGHT_MAX},
     transition::{LocalProgress, ProposeRejected, StepMark, Transition},
@@ -46,6 +46,8 @@ mod assign;
 mod inactive;
 
 pub(crate) use inactive::InactiveStore;
+
+mod partners;
 
 mod settings;
 
@@ -525,16 +527,6 @@ impl Membership {
                 format!("failed to persist the membership: {error}"),
             )
         })
-    }
-
-    /// Selects the partner for the next gossip round.
-    pub(crate) fn gossip_target(&self, detector: &FailureDetector) -> Option<GossipTarget> {
-        let state = self.state.lock();
-        let view = state.view.as_ref()?;
-        match Gossip::new(state.seeds.len()).next_target(view, detector, clock::random_u64())? {
-            GossipPartner::Member(member) => Some(GossipTarget::Member(member)),
-            GossipPartner::Seed(index) => state.seeds.get(index).cloned().map(GossipTarget::Seed),
-        }
     }
 
     pub(crate) fn digest(&self) -> Option<ViewDigest> {

@@ -9,6 +9,7 @@ use dynamo_core::{
     trust::Trust,
 };
 use dynamo_storage::{metadata, read_store};
+use futures::future::join_all;
 
 use crate::{
     cluster::{Cluster, membership::GossipTarget},
@@ -91,15 +92,14 @@ pub(super) async fn probe_loop(maintenance: Arc<Maintenance>) {
     }
 }
 
-/// Runs one gossip exchange with a random peer or seed.
+/// Runs one gossip exchange with a random peer or seed. A node that needs a response from every member
+/// concurrently runs exchanges with some of those members.
 async fn gossip_round(replica: &Arc<LocalReplica>) {
-    let target = replica
+    let targets = replica
         .cluster
         .peers
-        .with_detector(|detector| replica.cluster.membership.gossip_target(detector));
-    if let Some(target) = target {
-        gossip_with(replica, target).await;
-    }
+        .with_detector(|detector| replica.cluster.membership.gossip_targets(detector));
+    join_all(targets.into_iter().map(|target| gossip_with(replica, target))).await;
 }
 
 fn probe_unreachable(cluster: &Arc<Cluster>) {
