@@ -94,6 +94,7 @@ pub(super) struct Network {
     rng: Rng,
     trace_hash: u64,
     segments: u64,
+    bytes_sent: u64,
 }
 
 pub fn set_quality(quality: NetworkQuality) {
@@ -150,6 +151,11 @@ pub fn trace_hash() -> (u64, u64) {
     with_scheduler(|scheduler| (scheduler.network.trace_hash, scheduler.network.segments))
 }
 
+/// Returns the number of bytes that all computers have written to their sockets so far.
+pub fn bytes_sent() -> u64 {
+    with_scheduler(|scheduler| scheduler.network.bytes_sent)
+}
+
 /// Connects to an address of the form `name:port`.
 pub async fn connect(address: String) -> io::Result<SimulatedSocket> {
     let (name, port) = address.rsplit_once(':').ok_or(ErrorKind::InvalidInput)?;
@@ -199,6 +205,7 @@ impl Network {
             rng: Rng::new(seed, "network"),
             trace_hash: 0,
             segments: 0,
+            bytes_sent: 0,
         }
     }
 
@@ -410,6 +417,7 @@ impl AsyncWrite for SimulatedSocket {
             if scheduler.rare.should_take(RarePath::Reset) {
                 scheduler.reset(self.0);
             }
+            scheduler.network.bytes_sent += bytes.len() as u64;
             scheduler.send(self.0 ^ 1, Segment::Data(bytes.to_vec()));
             Poll::Ready(Ok(bytes.len()))
         })
