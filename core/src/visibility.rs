@@ -36,6 +36,19 @@ struct MergedSiblings {
 /// if the key is not found. In a last-write-wins bucket, only the winning value is returned.
 pub fn visible_record(conflict: Conflict, state: &KeyState, wall_ms: u64) -> Option<VisibleRecord<'_>> {
     let mut context = state.context_seen();
+    let scan = |data_type| crdt::resolve(data_type, state, wall_ms).scan_sole_value();
+    if let Some((view, seen)) = conflict.data_type().and_then(scan) {
+        context.union(&seen);
+        let live = state.live(wall_ms).into_iter();
+        let expiries: Option<Vec<u64>> = live.map(|(_, sibling)| sibling.expires_at_ms).collect();
+        let expires_ms = expiries.and_then(|expiries| expiries.into_iter().max());
+        return Some(VisibleRecord {
+            plain: Vec::new(),
+            typed: Some(view),
+            typed_expires_at_ms: expires_ms.filter(|expires_ms| *expires_ms < u64::MAX),
+            context,
+        });
+    }
     let mut plain = Vec::new();
     let mut typed: BTreeMap<DataType, MergedSiblings> = BTreeMap::new();
     for (dot, sibling) in state.live(wall_ms) {
@@ -49,7 +62,7 @@ pub fn visible_record(conflict: Conflict, state: &KeyState, wall_ms: u64) -> Opt
             dots: Seen::new(),
             expires_ms: 0,
         });
-        merged.value.merge(&value);
+        merged.value.absorb(value);
         merged.dots.insert(dot);
         // The merged value expires with its last sibling.
         merged.expires_ms = merged.expires_ms.max(sibling.expires_at_ms.unwrap_or(u64::MAX));

@@ -40,6 +40,31 @@ pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
+/// Removes a varint from the start of `input`. Unlike [`Reader::varint`], does not check that it is canonical.
+#[inline]
+pub(crate) fn split_varint(input: &mut &[u8]) -> Option<u64> {
+    let (mut value, mut shift) = (0, 0_u32);
+    loop {
+        let byte = *input.split_off_first()?;
+        value |= u64::from(byte & 0x7f).wrapping_shl(shift);
+        if byte < 0x80 {
+            return Some(value);
+        }
+        shift = shift.wrapping_add(7);
+    }
+}
+
+/// Returns the number of bytes with which both `left` and `right` begin.
+pub(crate) fn common_prefix(left: &[u8], right: &[u8]) -> usize {
+    // Comparing whole chunks uses the vectorized `memcmp`.
+    [1024, 32, 1].into_iter().fold(0, |equal, chunk| {
+        let chunks = left[equal..]
+            .chunks_exact(chunk)
+            .zip(right[equal..].chunks_exact(chunk));
+        equal + chunk * chunks.take_while(|(left, right)| left == right).count()
+    })
+}
+
 /// A sequential, zero-copy field reader: returned byte strings share the input's memory.
 #[derive(Debug)]
 pub struct Reader {

@@ -291,7 +291,7 @@ fn typed(data_type: DataType, first: TypedOperation, second: TypedOperation) -> 
             .unwrap()
             .state;
     }
-    crdt::resolve(data_type, &state, 0)
+    crdt::resolve(data_type, &state, 0).decode()
 }
 
 #[test]

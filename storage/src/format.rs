@@ -14,8 +14,10 @@ use super::{Batch, KeySpace, ScanLimit, Store, StoreError, keys::meta};
 
 /// Version of the store's overall layout: key spaces, keys and envelopes. It is incremented when older
 /// releases can no longer read the store. Format 2 differs from format 1 only by adding the `marks` key
-/// space.
-pub const STORE_FORMAT: u8 = 2;
+/// space. Format 3 adds patches of large records.
+pub const STORE_FORMAT: u8 = 3;
+/// The format of a store until it writes its first patch. Older releases can open such a store.
+const INITIAL_FORMAT: u8 = 2;
 
 const HEADER_BYTES: usize = 5;
 
@@ -102,7 +104,7 @@ pub fn open(
     }
 }
 
-/// Checks that this release supports the store's format. Writes the current format marker if the store is
+/// Checks that this release supports the store's format. Writes the initial format marker if the store is
 /// empty or has an older format.
 ///
 /// # Errors
@@ -115,7 +117,7 @@ pub fn check_or_initialize(store: &dyn Store) -> Result<(), FormatError> {
         let known = STORE_FORMAT;
         return match checked.version {
             found if found > known => Err(FormatError::Newer { found, known }),
-            found if found < known => write_marker(store),
+            found if found < INITIAL_FORMAT => write_marker(store),
             _ => Ok(()),
         };
     }
@@ -138,7 +140,7 @@ pub fn check_or_initialize(store: &dyn Store) -> Result<(), FormatError> {
 
 fn write_marker(store: &dyn Store) -> Result<(), FormatError> {
     let mut batch = Batch::new();
-    batch.put(KeySpace::Meta, meta::FORMAT, encode_marker(STORE_FORMAT));
+    batch.put(KeySpace::Meta, meta::FORMAT, encode_marker(INITIAL_FORMAT));
     Ok(store.write(batch, true)?)
 }
 
@@ -223,7 +225,7 @@ mod tests {
         store.crash();
         assert_eq!(
             store.get(KeySpace::Meta, meta::FORMAT).unwrap(),
-            Some(encode_marker(STORE_FORMAT))
+            Some(encode_marker(INITIAL_FORMAT))
         );
         check_or_initialize(&store).unwrap();
     }
@@ -238,7 +240,7 @@ mod tests {
         store.crash();
         assert_eq!(
             store.get(KeySpace::Meta, meta::FORMAT).unwrap(),
-            Some(encode_marker(STORE_FORMAT))
+            Some(encode_marker(INITIAL_FORMAT))
         );
     }
 

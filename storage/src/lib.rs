@@ -109,6 +109,10 @@ pub trait Store: Send + Sync + 'static {
         Ok(false)
     }
 
+    /// Allows the store to write [replaced records](Batch::replace_record) as patches, which older releases
+    /// cannot read. Lasts until the store is closed.
+    fn enable_patches(&self) {}
+
     /// Makes all earlier writes durable. Concurrent writes are allowed.
     fn sync(&self) -> Result<(), StoreError>;
 
@@ -254,6 +258,8 @@ pub enum CacheLookup {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Batch {
     changes: Vec<KeyChange>,
+    /// The values that some changes replace, by ascending index of the change.
+    bases: Vec<(usize, Bytes)>,
     bytes: usize,
 }
 
@@ -279,6 +285,25 @@ impl Batch {
         });
     }
 
+    /// Puts an encoded record into [`KeySpace::Data`]. `previous` must be the key's value immediately before
+    /// this change, or `None` if that is unknown. A store may then write only the difference.
+    pub fn replace_record(&mut self, key: Bytes, previous: Option<Bytes>, record: Bytes) {
+        if let Some(previous) = previous.filter(|_| dynamo_core::patch::is_patchable(&record)) {
+            self.bases.push((self.changes.len(), previous));
+        }
+        self.put(KeySpace::Data, key, record);
+    }
+
+    fn has_bases(&self) -> bool {
+        !self.bases.is_empty()
+    }
+
+    /// Returns the value that the change at `index` replaces, if the change can be written as a patch.
+    fn base_of(&self, index: usize) -> Option<&Bytes> {
+        let position = self.bases.binary_search_by_key(&index, |(index, _)| *index);
+        Some(&self.bases[position.ok()?].1)
+    }
+
     /// Deletes a key. Deleting a missing key is not an error.
     pub fn delete(&mut self, space: KeySpace, key: impl Into<Bytes>) {
         self.push(KeyChange {
@@ -290,6 +315,9 @@ impl Batch {
 
     /// Appends all changes of `other` to this batch.
     pub fn append(&mut self, other: Self) {
+        let (offset, bases) = (self.changes.len(), other.bases.into_iter());
+        self.bases
+            .extend(bases.map(|(index, base)| (offset + index, base)));
         self.bytes += other.bytes;
         self.changes.extend(other.changes);
     }

@@ -30,6 +30,8 @@ mod open;
 
 mod options;
 
+mod patches;
+
 mod reclaim;
 
 mod record_cache;
@@ -43,6 +45,7 @@ use open::{check_column_families, directory_error, format_error, open_error, pre
 use options::{
     CompactionSizes, database_options, family_name, family_options, no_stall_write_options, write_options,
 };
+use patches::{FENCE_FAMILY, PatchGate};
 use record_cache::RecordCache;
 use runs::RunFiles;
 
@@ -61,6 +64,7 @@ pub struct RocksStore {
     unsynced_options: WriteOptions,
     no_stall_options: WriteOptions,
     runs: RunFiles,
+    patches: PatchGate,
     /// Maximum total size of the memtables, which is also the space that a new write-ahead log preallocates.
     buffers_bytes: u64,
     sizes: CompactionSizes,
@@ -101,11 +105,17 @@ impl RocksStore {
             database.set_env(env);
             runs.set_env(env);
         }
-        check_column_families(path, &database)?;
-        let families: Result<Vec<_>, OpenError> = KeySpace::ALL
-            .into_iter()
-            .map(|space| Ok(ColumnFamilyDescriptor::new(family_name(space), family(space)?)))
-            .collect();
+        let has_fence = check_column_families(path, &database)?;
+        let descriptor = |space| {
+            let mut options = family(space)?;
+            if space == KeySpace::Data {
+                patches::set_merge_operator(&mut options);
+            }
+            Ok(ColumnFamilyDescriptor::new(family_name(space), options))
+        };
+        let fence = has_fence.then(|| Ok(ColumnFamilyDescriptor::new(FENCE_FAMILY, Options::default())));
+        let families: Result<Vec<_>, OpenError> =
+            KeySpace::ALL.into_iter().map(descriptor).chain(fence).collect();
         let db =
             DB::open_cf_descriptors(&database, path, families?).map_err(|error| open_error(path, &error))?;
         let store = Self {
@@ -118,6 +128,7 @@ impl RocksStore {
             unsynced_options: write_options(false),
             no_stall_options: no_stall_write_options(),
             runs: RunFiles::open(path, runs).map_err(|error| directory_error(path, &error))?,
+            patches: PatchGate::new(has_fence),
             buffers_bytes: options.write_buffer_bytes as u64,
             sizes: CompactionSizes::for_reserve(reserve),
         };
@@ -136,11 +147,12 @@ impl RocksStore {
 
     fn encode(&self, batch: &Batch) -> Result<WriteBatch, StoreError> {
         let mut writes = WriteBatch::default();
-        for change in batch.changes() {
+        for (index, change) in batch.changes().iter().enumerate() {
             let family = self.family(change.space)?;
-            match &change.value {
-                Some(value) => writes.put_cf(family, &change.key, value),
-                None => writes.delete_cf(family, &change.key),
+            match (self.patches.patch(batch, index, change), &change.value) {
+                (Some(patch), _) => writes.merge_cf(family, &change.key, patch),
+                (None, Some(value)) => writes.put_cf(family, &change.key, value),
+                (None, None) => writes.delete_cf(family, &change.key),
             }
         }
         Ok(writes)
@@ -191,6 +203,9 @@ impl Store for RocksStore {
         } else {
             &self.unsynced_options
         };
+        if self.patches.needs_fence(&batch) {
+            self.create_fence()?;
+        }
         let writes = self.encode(&batch)?;
         let written = self
             .record_cache
@@ -199,6 +214,9 @@ impl Store for RocksStore {
     }
 
     fn try_write(&self, batch: &Batch) -> Result<bool, StoreError> {
+        if self.patches.needs_fence(batch) {
+            return Ok(false);
+        }
         let writes = self.encode(batch)?;
         match self
             .record_cache
@@ -208,6 +226,10 @@ impl Store for RocksStore {
             Err(error) if error.kind() == ErrorKind::Incomplete => Ok(false),
             Err(error) => Err(write_error(batch, false, &error)),
         }
+    }
+
+    fn enable_patches(&self) {
+        self.patches.enable();
     }
 
     fn sync(&self) -> Result<(), StoreError> {

@@ -97,7 +97,7 @@ impl Counter {
 
     /// Returns the counter's value, the sum of all increments, clamped to the range of `i64`.
     pub(super) fn value(&self) -> i64 {
-        self.sum().clamp(i128::from(i64::MIN), i128::from(i64::MAX)) as i64
+        clamp_sum(self.sum())
     }
 
     pub(super) fn read(reader: &mut Reader, dot_index: &DotIndex) -> Result<Self, DecodeError> {
@@ -137,6 +137,11 @@ impl DotStore for Counter {
         self.totals.put(out, dot_index);
         self.increments.put(out, dot_index);
     }
+}
+
+/// Clamps the sum of a counter's increments to the range of `i64`.
+pub(super) fn clamp_sum(sum: i128) -> i64 {
+    sum.clamp(i128::from(i64::MIN), i128::from(i64::MAX)) as i64
 }
 
 fn marks_of_actor(marks: &DotMap<i64>, actor: Actor) -> impl Iterator<Item = (Dot, i64)> + '_ {

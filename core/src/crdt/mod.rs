@@ -18,6 +18,9 @@
 //! sibling under a new dot, whose causal context is *the whole vector clock of the local record*. The new
 //! sibling therefore supersedes exactly the siblings that were merged into it.
 //!
+//! Of a set or map, only the entries that the write can change are decoded. The others are copied as bytes
+//! (`partial.rs`).
+//!
 //! The client's context does not supersede siblings, because that would lose increments that this node has
 //! not received yet. The context only determines the scope of a removal: the *marks* (per-write entries)
 //! whose dots it covers. If it covers a write that has not arrived yet, the value stores a *deferred removal*
@@ -70,8 +73,12 @@ mod counter;
 mod fold;
 mod leaf;
 mod operation;
+mod partial;
+mod read;
+mod scan;
 mod store;
 mod value;
+mod view;
 mod write;
 
 pub use fold::{FOLD_WINDOW, without_folds};
@@ -79,7 +86,8 @@ pub use operation::{
     DataType, ELEMENT_BYTES_MAX, FIELD_BYTES_MAX, Field, FieldOperation, LeafOperation, LeafType,
     OPERATION_PARTS_MAX, OperationError, TypedOperation,
 };
+pub(crate) use read::apply_deletes;
+pub use read::{Resolved, resolve};
 pub(crate) use value::plain_op_id;
 pub use value::{OP_IDS_MAX, Value, ValueView};
-pub(crate) use write::apply_deletes;
-pub use write::{TypedUpdate, TypedUpdateError, coordinate, is_wide, reply_context, resolve, tombstone};
+pub use write::{TypedUpdate, TypedUpdateError, coordinate, is_wide, reply_context, tombstone};

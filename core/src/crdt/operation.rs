@@ -217,7 +217,7 @@ impl FieldOperation {
 }
 
 impl LeafType {
-    const ALL: [Self; 4] = [Self::Counter, Self::Set, Self::Flag, Self::Register];
+    pub(super) const ALL: [Self; 4] = [Self::Counter, Self::Set, Self::Flag, Self::Register];
     const MAP_BYTE: u8 = 4;
 }
 

@@ -73,6 +73,12 @@ impl<'a> DotIndex<'a> {
         }
     }
 
+    /// Creates an index for dots that were encoded as indices into `actors`, a superset of `seen`'s actors.
+    pub(super) fn with_actors(seen: &'a Seen, actors: &[Actor]) -> Self {
+        let actors = actors.to_vec();
+        Self { seen, actors }
+    }
+
     fn put(&self, out: &mut Vec<u8>, dot: Dot) {
         let actor_index = self.actors.binary_search(&dot.actor).unwrap_or_default();
         put_varint(out, actor_index as u64);
@@ -308,9 +314,12 @@ impl DotValue for i64 {
     }
 
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let zigzag = reader.varint()?;
-        Ok((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
+        reader.varint().map(from_zigzag)
     }
+}
+
+pub(super) fn from_zigzag(zigzag: u64) -> i64 {
+    (zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed()
 }
 
 impl DotValue for OpId {

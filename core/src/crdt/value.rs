@@ -1,6 +1,7 @@
 //! The CRDT value stored in one sibling: its contents, its causal history, and the op ids retained for
 //! deduplication.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -9,9 +10,12 @@ use super::counter::{Counter, Overflow};
 use super::fold::{covered_folds, fold_dot, pending_folds, without_folds};
 use super::leaf::{Leaf, LeafWriter};
 use super::operation::{DataType, Field, FieldOperation, LeafOperation, LeafType, TypedOperation};
+use super::scan::EntryKind;
 use super::store::{DotIndex, DotMap, DotMapKey, DotStore, KeyedStores};
 use crate::types::{OpId, digest_u64};
-use crate::version::{Actor, Content, Dot, Seen, Sibling, open_frame, put_seen, read_seen, seal_frame};
+use crate::version::{
+    Actor, Content, Dot, FRAME_BYTES, Seen, Sibling, open_frame, put_seen, read_seen, seal_frame,
+};
 use crate::wire::{DecodeError, Reader, put_varint};
 
 /// The number of idempotency keys (op ids) that a CRDT value retains per actor (writer) to deduplicate
@@ -100,6 +104,15 @@ impl Value {
         Self::decode(value.clone()).ok()
     }
 
+    /// Returns true if a sibling's first bytes are those of a set or map. Plain bytes can match by chance.
+    pub(crate) fn looks_keyed(sibling: &Sibling) -> bool {
+        let header = sibling
+            .value()
+            .and_then(|value| value.first_chunk::<{ FRAME_BYTES + 1 }>());
+        matches!(header, Some(&[FORMAT_VERSION, .., data_type])
+            if DataType::from_byte(data_type).ok().and_then(EntryKind::of).is_some())
+    }
+
     /// Returns the CRDT value that represents a delete: an empty value that has seen `context`. Merging it
     /// into another value removes the effects of the writes in `context` and keeps all others.
     pub(super) fn deletion(data_type: DataType, context: &Seen) -> Self {
@@ -172,10 +185,21 @@ impl Value {
         self.apply_deferred_removals();
     }
 
+    /// Like [`merge`](Self::merge), but avoids copying `other` if this value is still empty.
+    pub(crate) fn absorb(&mut self, other: Self) {
+        if self.seen.is_empty() && self.deferred_removals.is_empty() {
+            *self = other;
+        } else {
+            self.merge(&other);
+        }
+    }
+
     /// Returns the client-visible view. A retried increment that two coordinators have applied counts once.
     pub fn view(&self) -> ValueView {
-        let mut deduplicated = self.clone();
-        deduplicated.remove_duplicates();
+        let mut deduplicated = Cow::Borrowed(self);
+        if self.has_duplicate_increments() {
+            deduplicated.to_mut().remove_duplicates();
+        }
         match &deduplicated.contents {
             ValueContents::Leaf(leaf) => leaf.view(),
             ValueContents::Map(fields) => ValueView::Map(
@@ -197,23 +221,41 @@ impl Value {
 
     /// Encodes the value for storage in a sibling.
     pub fn encode(&self) -> Bytes {
+        self.encode_with_contents(0, |out| self.put_contents(out))
+    }
+
+    /// Encodes the value with the contents that `put_contents` appends, which take about `contents_bytes`.
+    pub(super) fn encode_with_contents(
+        &self,
+        contents_bytes: usize,
+        put_contents: impl FnOnce(&mut Vec<u8>),
+    ) -> Bytes {
+        let mut removals = Vec::new();
+        put_varint(&mut removals, self.deferred_removals.len() as u64);
+        for (target, removed_dots) in &self.deferred_removals {
+            target.put(&mut removals);
+            put_seen(&mut removals, removed_dots);
+        }
         let mut out = Vec::with_capacity(256);
-        let dot_index = DotIndex::new(&self.seen);
         seal_frame(&mut out, FORMAT_VERSION, |out| {
             out.push(self.data_type().to_byte());
             put_seen(out, &self.seen);
-            self.op_ids.put(out, &dot_index);
-            match &self.contents {
-                ValueContents::Leaf(leaf) => leaf.put(out, &dot_index),
-                ValueContents::Map(fields) => fields.put(out, &dot_index),
-            }
-            put_varint(out, self.deferred_removals.len() as u64);
-            for (target, removed_dots) in &self.deferred_removals {
-                target.put(out);
-                put_seen(out, removed_dots);
-            }
+            self.op_ids.put(out, &DotIndex::new(&self.seen));
+            // The margin is for counts that become longer.
+            out.reserve(contents_bytes + removals.len() + 32);
+            put_contents(out);
+            out.extend_from_slice(&removals);
         });
         out.into()
+    }
+
+    /// Appends the encoding of the value's contents.
+    pub(super) fn put_contents(&self, out: &mut Vec<u8>) {
+        let dot_index = DotIndex::new(&self.seen);
+        match &self.contents {
+            ValueContents::Leaf(leaf) => leaf.put(out, &dot_index),
+            ValueContents::Map(fields) => fields.put(out, &dot_index),
+        }
     }
 
     /// Decodes a value of any data type.
@@ -221,37 +263,61 @@ impl Value {
     /// # Errors
     /// If the bytes are not exactly what [`encode`](Self::encode) writes.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
+        let (mut value, body) = Self::decode_header(bytes)?;
+        let actors: Vec<Actor> = value.seen.actors().collect();
+        value.read_body(Reader::new(body), &actors)?;
+        Ok(value)
+    }
+
+    /// Verifies a value's checksum, and decodes its type, clock and op ids. Returns a value without contents,
+    /// and the *body*: the encoded contents and deferred removals.
+    pub(super) fn decode_header(bytes: Bytes) -> Result<(Self, Bytes), DecodeError> {
         let mut reader = Reader::new(open_frame(bytes, FORMAT_VERSION)?);
-        let data_type = DataType::from_byte(reader.byte()?)?;
-        let seen = read_seen(&mut reader)?;
-        let dot_index = DotIndex::new(&seen);
-        let op_ids = DotMap::read(&mut reader, &dot_index)?;
-        let contents = match data_type {
+        let mut value = Self::new(DataType::from_byte(reader.byte()?)?);
+        value.seen = read_seen(&mut reader)?;
+        value.op_ids = DotMap::read(&mut reader, &DotIndex::new(&value.seen))?;
+        Ok((value, reader.take(reader.remaining())?))
+    }
+
+    /// Replaces the contents and deferred removals with those of an encoded body, whose dots are indices into
+    /// `actors`.
+    pub(super) fn read_body(&mut self, mut reader: Reader, actors: &[Actor]) -> Result<(), DecodeError> {
+        let dot_index = DotIndex::with_actors(&self.seen, actors);
+        self.contents = match self.data_type() {
             DataType::Leaf(leaf_type) => ValueContents::Leaf(Leaf::read(&mut reader, leaf_type, &dot_index)?),
             DataType::Map => ValueContents::Map(KeyedStores::read(&mut reader, |reader, field: &Field| {
                 Leaf::read(reader, field.leaf_type, &dot_index)
             })?),
         };
-        let deferred_removals = read_deferred_removals(&mut reader, &seen)?;
-        reader.finish()?;
-        Ok(Self {
-            seen,
-            op_ids,
-            contents,
-            deferred_removals,
-        })
+        self.deferred_removals = read_deferred_removals(&mut reader, &self.seen)?;
+        reader.finish()
     }
 
-    /// Removes duplicate increments caused by retries. Among dots with the same op id, the smallest dot is
-    /// kept.
+    /// Returns the map field and the set element that each deferred removal applies to.
+    pub(super) fn deferred_removal_targets(&self) -> impl Iterator<Item = (Option<&Field>, Option<&Bytes>)> {
+        let targets = self.deferred_removals.keys();
+        targets.map(|target| (target.field.as_ref(), target.element.as_ref()))
+    }
+
+    /// Returns the dots of the retries that were applied twice: among dots with the same op id, all but the
+    /// smallest.
+    pub(super) fn duplicates(&self) -> Vec<Dot> {
+        let mut writes: Vec<(u128, Dot)> = (self.op_ids.iter())
+            .map(|(dot, op_id)| (u128::from_ne_bytes(*op_id), *dot))
+            .collect();
+        writes.sort_unstable();
+        let repeats = writes.windows(2).filter(|pair| pair[0].0 == pair[1].0);
+        repeats.map(|pair| pair[1].1).collect()
+    }
+
+    /// Returns true if the value may count a retried increment twice until its duplicates are removed.
+    pub(super) fn has_duplicate_increments(&self) -> bool {
+        self.can_hold_counters() && !self.duplicates().is_empty()
+    }
+
+    /// Removes the op ids and increments of the [duplicates](Self::duplicates).
     pub(super) fn remove_duplicates(&mut self) {
-        let mut first: BTreeMap<OpId, Dot> = BTreeMap::new();
-        let mut duplicates = Vec::new();
-        for (dot, op_id) in self.op_ids.iter() {
-            if *first.entry(*op_id).or_insert(*dot) != *dot {
-                duplicates.push(*dot);
-            }
-        }
+        let duplicates = self.duplicates();
         if duplicates.is_empty() {
             return;
         }

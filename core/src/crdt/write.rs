@@ -1,9 +1,11 @@
-//! Applies CRDT operations at the coordinator, and merges CRDT siblings for readers.
+//! Applies CRDT operations at the coordinator.
 
 use super::counter::IncrementStorage;
 use super::fold::without_folds;
 use super::leaf::LeafWriter;
 use super::operation::{DataType, OperationError, TypedOperation};
+use super::partial::{self, UntouchedEntries};
+use super::read::{EncodedSiblings, OtherType, resolve};
 use super::value::Value;
 use crate::replica::{CoordinatedWrite, EpochEntry, Minter, merge, next_entry};
 use crate::types::OpId;
@@ -97,7 +99,68 @@ pub fn coordinate(
     }
     let empty_record = KeyState::new();
     let record = stored.unwrap_or(&empty_record);
-    let (mut value, other_types) = split_by_type(data_type, record, update.wall_ms);
+    let decoded = DecodedRecord::partial(data_type, record, entry, &update)
+        .unwrap_or_else(|| DecodedRecord::full(data_type, record, update.wall_ms));
+    apply_update(decoded, record, entry, minter, update)
+}
+
+/// The live siblings of a record, as input to an update.
+pub(super) struct DecodedRecord {
+    /// The merged value of the bucket's type, without the entries in `untouched`.
+    value: Value,
+    untouched: Option<UntouchedEntries>,
+    other_types: Vec<OtherType>,
+}
+
+impl DecodedRecord {
+    /// Decodes all siblings that are live at `wall_ms`.
+    pub(super) fn full(data_type: DataType, record: &KeyState, wall_ms: u64) -> Self {
+        let (value, other_types) = resolve(data_type, record, wall_ms).decode_with_other_types();
+        Self {
+            value,
+            untouched: None,
+            other_types,
+        }
+    }
+
+    /// Decodes only the entries that `update` can change. Returns `None` if the record needs full decoding.
+    pub(super) fn partial(
+        data_type: DataType,
+        record: &KeyState,
+        entry: Option<&EpochEntry>,
+        update: &TypedUpdate,
+    ) -> Option<Self> {
+        let EncodedSiblings {
+            kind,
+            values,
+            other_types,
+        } = resolve(data_type, record, update.wall_ms).encoded()?;
+        let next_dot = entry.map(|entry| Dot {
+            actor: entry.actor,
+            counter: entry.counter + 1,
+        });
+        let (value, untouched) = partial::split(kind, values, Some(&update.operation), next_dot)?;
+        Some(Self {
+            value,
+            untouched: Some(untouched),
+            other_types,
+        })
+    }
+}
+
+/// Applies a validated update to `record`, whose siblings are in `decoded`.
+pub(super) fn apply_update(
+    decoded: DecodedRecord,
+    record: &KeyState,
+    entry: Option<&EpochEntry>,
+    minter: &mut Minter,
+    update: TypedUpdate,
+) -> Result<CoordinatedWrite, TypedUpdateError> {
+    let DecodedRecord {
+        mut value,
+        untouched,
+        other_types,
+    } = decoded;
     if let Some(dot) = update.op_id.and_then(|op_id| value.find_write(&op_id)) {
         return Ok(CoordinatedWrite {
             state: record.clone(),
@@ -145,7 +208,7 @@ pub fn coordinate(
     value
         .apply(&update.operation, &writer, update.op_id)
         .map_err(|_| TypedUpdateError::Overflow)?;
-    let content = value.encode();
+    let content = untouched.map_or_else(|| value.encode(), |untouched| untouched.encode_with(&value));
     let allowance = if update.operation.is_removal() {
         record.value_bytes() + REMOVAL_BYTES
     } else {
@@ -165,7 +228,7 @@ pub fn coordinate(
         content: Content::Value(content),
     };
     let delta = KeyState::from_write(&superseded, dot, sibling);
-    let state = merge(stored.cloned(), &delta).state;
+    let state = merge(Some(record.clone()), &delta).state;
     Ok(CoordinatedWrite {
         entry: Some(entry),
         // Also send the kept values of other types: a replica may hold an older version of them, which the
@@ -184,7 +247,7 @@ pub fn coordinate(
 /// write that set it.
 fn retained_expiry(
     record: &KeyState,
-    other_types: &[(Dot, Seen)],
+    other_types: &[OtherType],
     wall_ms: u64,
     initial: Option<u64>,
 ) -> Option<u64> {
@@ -226,39 +289,6 @@ pub fn reply_context(request: &Seen, dot: Dot, delta: &KeyState) -> Seen {
         seen
     } else {
         request.clone()
-    }
-}
-
-/// Returns the merged CRDT value of a record's siblings of `data_type`, with deletes applied. Siblings that
-/// have expired by `wall_ms`, the current time in Unix milliseconds, are ignored.
-pub fn resolve(data_type: DataType, state: &KeyState, wall_ms: u64) -> Value {
-    split_by_type(data_type, state, wall_ms).0
-}
-
-/// Merges a record's live CRDT siblings of `data_type` like [`resolve`], and also returns the live siblings
-/// of other types, each with the writes that it [holds](Value::content_dots).
-fn split_by_type(data_type: DataType, state: &KeyState, wall_ms: u64) -> (Value, Vec<(Dot, Seen)>) {
-    let (mut merged, mut other_types) = (Value::new(data_type), Vec::new());
-    for (dot, sibling) in state
-        .siblings()
-        .iter()
-        .filter(|(_, sibling)| sibling.is_live(wall_ms))
-    {
-        match Value::from_sibling(sibling) {
-            Some(value) if value.data_type() == data_type => merged.merge(&value),
-            other => other_types.push((*dot, other.map_or_else(Seen::new, |value| value.content_dots()))),
-        }
-    }
-    apply_deletes(&mut merged, state);
-    (merged, other_types)
-}
-
-/// Removes from `value` the writes that the record's [tombstones](tombstone) have deleted.
-pub(crate) fn apply_deletes(value: &mut Value, state: &KeyState) {
-    for deletion in state.siblings().values().filter_map(Value::from_tombstone) {
-        if deletion.data_type() == value.data_type() {
-            value.merge(&deletion);
-        }
     }
 }
 

@@ -36,7 +36,7 @@ pub const STATE_FORMAT_VERSION: u8 = 1;
 const HEAD_FORMAT_VERSION: u8 = 2;
 
 /// The size of the header of an encoded record or context: a format version byte and a 4-byte checksum.
-pub(super) const FRAME_BYTES: usize = 5;
+pub(crate) const FRAME_BYTES: usize = 5;
 
 const RUN_BYTES_MIN: usize = 2;
 const ACTOR_BYTES_MIN: usize = 9;
@@ -95,6 +95,14 @@ impl KeyState {
         }
         reader.finish()?;
         Ok(state)
+    }
+
+    /// Decodes the [base](Self::base) of a record without verifying its checksum. The result must never be
+    /// served or stored.
+    pub(crate) fn peek_base(bytes: &Bytes) -> Option<Self> {
+        let mut reader = Reader::new(bytes.clone());
+        reader.array::<FRAME_BYTES>().ok()?;
+        read_part(&mut reader).ok()
     }
 }
 

@@ -26,6 +26,7 @@ mod sibling;
 mod state;
 mod truncate;
 
+pub(crate) use codec::FRAME_BYTES;
 pub use codec::STATE_FORMAT_VERSION;
 pub(crate) use codec::{open_frame, put_actor, put_seen, read_actor, read_seen, seal_frame};
 pub use context::{CONTEXT_BYTES_MAX, Context, ContextError};

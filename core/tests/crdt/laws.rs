@@ -90,7 +90,7 @@ fn values(data_type: DataType, writes: &[Write]) -> Vec<Value> {
     }
     nodes
         .iter()
-        .map(|node| resolve(data_type, &node.state(), 0))
+        .map(|node| resolve(data_type, &node.state(), 0).decode())
         .collect()
 }
 

@@ -147,7 +147,7 @@ fn typed(random: &mut XorShift) -> Bytes {
             state.merge(&outcome.delta);
         }
     }
-    crdt::resolve(data_type, &state, 0).encode()
+    crdt::resolve(data_type, &state, 0).decode().encode()
 }
 
 fn policy(random: &mut XorShift, name: &str) -> BucketPolicy {

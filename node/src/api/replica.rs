@@ -106,7 +106,9 @@ async fn serve_request(
         admission?;
         match request.request {
             Some(RequestKind::Read(asked)) => read(&api.replica, &asked).await.map(ResponseKind::Read),
-            Some(RequestKind::Write(asked)) => write(&api.replica, asked).await.map(ResponseKind::Write),
+            Some(RequestKind::Write(asked)) => {
+                write(&api.replica, sender, asked).await.map(ResponseKind::Write)
+            }
             None => Err(Failure::invalid("a replica request must contain an operation")),
         }
     };
@@ -180,9 +182,19 @@ async fn read(replica: &LocalReplica, request: &ReadRequest) -> Result<ReadRespo
 
 /// Merges a write into the local store, or stores it as a hint. A hinted write is merged normally if this
 /// node is a primary of the key.
-async fn write(replica: &LocalReplica, request: WriteRequest) -> Result<WriteResponse, Failure> {
+async fn write(
+    replica: &LocalReplica,
+    sender: &str,
+    request: WriteRequest,
+) -> Result<WriteResponse, Failure> {
     let key = convert::record_key(&request.bucket, &request.key)?;
-    let state = KeyState::decode(request.state).map_err(|error| {
+    let Some(state) = replica.cluster.peers.receive_state(sender, &key, &request) else {
+        return Ok(WriteResponse {
+            base_missing: true,
+            ..WriteResponse::default()
+        });
+    };
+    let state = KeyState::decode(state).map_err(|error| {
         Failure::invalid(format!(
             "replica write rejected: cannot decode the state of the key with hash {}: {error}",
             key.hash()
@@ -193,6 +205,7 @@ async fn write(replica: &LocalReplica, request: WriteRequest) -> Result<WriteRes
         return Ok(WriteResponse {
             durable: vote.is_ok(),
             promised_round: vote.err().map(|Preempted(round)| round),
+            base_missing: false,
         });
     }
     let receipt = decode_receipt(&request.receipt).map_err(|error| {
@@ -214,6 +227,6 @@ async fn write(replica: &LocalReplica, request: WriteRequest) -> Result<WriteRes
         .await?;
     Ok(WriteResponse {
         durable: committed.durable,
-        promised_round: None,
+        ..WriteResponse::default()
     })
 }

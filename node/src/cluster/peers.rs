@@ -53,6 +53,8 @@ mod errors;
 
 mod identify;
 
+mod patches;
+
 mod replicas;
 
 mod status;
@@ -74,6 +76,7 @@ pub(crate) struct Peers {
     connect: Connector,
     channels: Mutex<BTreeMap<MemberId, Arc<Peer>>>,
     detector: Mutex<FailureDetector>,
+    bases: Mutex<patches::PatchBases>,
     faults: Faults,
     traffic: Arc<Traffic>,
     call_timeout: Duration,
@@ -92,6 +95,7 @@ impl Peers {
         Self {
             connect,
             channels: Mutex::default(),
+            bases: Mutex::default(),
             faults,
             traffic: Arc::default(),
             detector: Mutex::new(FailureDetector::new(config.limits.peer_timeout_ms)),

@@ -372,7 +372,7 @@ pub struct WriteRequest {
     pub bucket: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "2")]
     pub key: ::prost::bytes::Bytes,
-    /// An encoded key state.
+    /// An encoded key state, or a patch; see `encoding`.
     #[prost(bytes = "bytes", tag = "3")]
     pub state: ::prost::bytes::Bytes,
     /// Respond only after the write is synced to disk, regardless of the durability mode.
@@ -389,6 +389,54 @@ pub struct WriteRequest {
     /// round, and otherwise syncs it.
     #[prost(uint32, optional, tag = "7")]
     pub round: ::core::option::Option<u32>,
+    #[prost(enumeration = "write_request::Encoding", tag = "8")]
+    pub encoding: i32,
+}
+/// Nested message and enum types in `WriteRequest`.
+pub mod write_request {
+    /// Set only after the upgrade to format generation 4 is finished.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Encoding {
+        /// `state` is a whole state.
+        Unspecified = 0,
+        /// `state` is a whole state, which the receiver caches as the base of this sender's next patch of the key.
+        Base = 1,
+        /// `state` is a patch of the cached base. The result becomes the next base.
+        Patch = 2,
+    }
+    impl Encoding {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "ENCODING_UNSPECIFIED",
+                Self::Base => "ENCODING_BASE",
+                Self::Patch => "ENCODING_PATCH",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ENCODING_UNSPECIFIED" => Some(Self::Unspecified),
+                "ENCODING_BASE" => Some(Self::Base),
+                "ENCODING_PATCH" => Some(Self::Patch),
+                _ => None,
+            }
+        }
+    }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WriteResponse {
@@ -398,6 +446,9 @@ pub struct WriteResponse {
     /// Set if the vote was rejected: the round that the node has promised.
     #[prost(uint32, optional, tag = "2")]
     pub promised_round: ::core::option::Option<u32>,
+    /// True if nothing was written because the node lacks the base of the patch. Send the whole state.
+    #[prost(bool, tag = "3")]
+    pub base_missing: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InheritRequest {

@@ -38,3 +38,26 @@ pub fn get_without_disk<'a>(
 ) -> Option<Result<Option<DBPinnableSlice<'a>>, Error>> {
     None
 }
+
+/// Durably creates an empty column family in an open database, without registering a handle for it.
+/// [`DB::create_cf`] needs exclusive access to the database, although RocksDB itself does not.
+///
+/// # Errors
+/// Returns RocksDB's message if the column family exists or cannot be created.
+pub fn create_unused_family(db: &DB, name: &str) -> Result<(), String> {
+    let name = std::ffi::CString::new(name).map_err(|error| error.to_string())?;
+    let (options, mut error) = (Options::default(), std::ptr::null_mut());
+    // SAFETY: `db`, `options` and `name` outlive the call, which is thread-safe. RocksDB returns either a
+    // handle or a NUL-terminated message. Each is freed once, and destroying a handle keeps its column family.
+    unsafe {
+        let (db, options) = (db.as_raw_ptr(), options.as_raw_ptr());
+        let handle = librocksdb_sys::rocksdb_create_column_family(db, options, name.as_ptr(), &raw mut error);
+        if error.is_null() {
+            librocksdb_sys::rocksdb_column_family_handle_destroy(handle);
+            return Ok(());
+        }
+        let message = std::ffi::CStr::from_ptr(error).to_string_lossy().into_owned();
+        librocksdb_sys::rocksdb_free(error.cast());
+        Err(message)
+    }
+}

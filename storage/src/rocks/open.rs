@@ -9,7 +9,11 @@ use std::{
 use bytes::Bytes;
 use rocksdb::{DB, Direction, ErrorKind, IteratorMode, Options};
 
-use super::{corruption, options::family_name};
+use super::{
+    corruption,
+    options::family_name,
+    patches::{self, FENCE_FAMILY},
+};
 use crate::{
     KeySpace, StoreError,
     format::{self, FormatError},
@@ -155,15 +159,18 @@ fn permission_error(path: PathBuf, reason: String) -> OpenError {
 }
 
 /// Rejects a database with unknown column families. RocksDB would reject it too, but its error does not
-/// distinguish a newer release from another application.
-pub(super) fn check_column_families(path: &Path, database: &Options) -> Result<(), OpenError> {
+/// distinguish a newer release from another application. Returns true if the database has the [`FENCE_FAMILY`].
+pub(super) fn check_column_families(path: &Path, database: &Options) -> Result<bool, OpenError> {
     if !path.join("CURRENT").exists() {
-        return Ok(());
+        return Ok(false);
     }
     let families = DB::list_cf(database, path).map_err(|error| open_error(path, &error))?;
     let known = KeySpace::ALL.map(family_name);
-    if families.iter().all(|name| known.contains(&name.as_str())) {
-        return Ok(());
+    if families
+        .iter()
+        .all(|name| name == FENCE_FAMILY || known.contains(&name.as_str()))
+    {
+        return Ok(families.iter().any(|name| name == FENCE_FAMILY));
     }
     Err(OpenError::Format {
         path: path.to_owned(),
@@ -213,8 +220,10 @@ impl ReadOnlyStore {
         let mut options = read_only_options();
         // Skip unreadable data instead of failing to open the store.
         options.set_paranoid_checks(false);
-        let families = spaces.iter().map(|space| family_name(*space));
-        let db = DB::open_cf_for_read_only(&options, path, families, false)
+        let mut family = Options::default();
+        patches::set_merge_operator(&mut family);
+        let families = spaces.iter().map(|space| (family_name(*space), family.clone()));
+        let db = DB::open_cf_with_opts_for_read_only(&options, path, families, false)
             .map_err(|error| open_error(path, &error))?;
         Ok(Self { db })
     }

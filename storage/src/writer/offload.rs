@@ -1,7 +1,7 @@
 //! Keeps expensive work on one key from delaying other keys.
 //!
-//! An update of a data type decodes and re-encodes the whole value, which takes about 0.1 s for the largest
-//! set. The writer runs such an update itself only while it is cheap:
+//! An update of a data type scans the whole value, and sometimes decodes it, which takes about 0.1 s for the
+//! largest set. The writer runs such an update itself only while it is cheap:
 //!
 //! | the record's values | what happens |
 //! |---|---|

@@ -521,10 +521,11 @@ impl<'a> Call<'a> {
                 ..v1::DeleteRequest::default()
             }),
             WriteOperation::Update(operation) => ClientWrite::Update(v1::UpdateRequest {
-                return_value: self
-                    .api
-                    .security
-                    .allows(&self.requester(), Action::Bucket(Right::Read, &bucket)),
+                return_value: !parse::prefers_minimal(&self.head.headers)
+                    && self
+                        .api
+                        .security
+                        .allows(&self.requester(), Action::Bucket(Right::Read, &bucket)),
                 bucket,
                 key,
                 op_id,

@@ -25,6 +25,7 @@ mod etag;
 mod origin;
 
 mod touch;
+mod typed_json;
 mod watch;
 
 use std::{

@@ -159,6 +159,20 @@ pub(super) fn decode_token(text: &str) -> Option<Bytes> {
     URL_SAFE_NO_PAD.decode(text).ok().map(Bytes::from)
 }
 
+/// Returns true if the request has the preference `return=minimal` (RFC 7240, section 4.2).
+pub(super) fn prefers_minimal(headers: &HeaderMap) -> bool {
+    let values = headers
+        .get_all("prefer")
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',')).any(|preference| {
+        let without_parameters = preference.split(';').next().unwrap_or_default();
+        without_parameters.split_once('=').is_some_and(|(name, value)| {
+            name.trim().eq_ignore_ascii_case("return") && value.trim().trim_matches('"') == "minimal"
+        })
+    })
+}
+
 /// Derives the op id by hashing the `Idempotency-Key` header, which may be any text. Returns empty bytes if
 /// the header is absent.
 pub(super) fn op_id(headers: &HeaderMap) -> Bytes {

@@ -235,7 +235,7 @@ pub(super) fn set_context(response: &mut HttpResponse, context: &[u8], is_etag: 
 pub(super) fn from_typed(typed: &v1::TypedValue) -> HttpResponse {
     match &typed.value {
         Some(Typed::Register(register)) => raw(&register.value),
-        _ => with_body(StatusCode::OK, JSON, format!("{}\n", typed_json(typed))),
+        _ => with_body(StatusCode::OK, JSON, super::typed_json::to_line(typed)),
     }
 }
 
@@ -271,7 +271,7 @@ pub(super) fn get_response_json(current: &v1::GetResponse) -> Value {
     json
 }
 
-fn typed_json(typed: &v1::TypedValue) -> Value {
+pub(super) fn typed_json(typed: &v1::TypedValue) -> Value {
     match &typed.value {
         Some(Typed::Counter(sum)) => (*sum).into(),
         Some(Typed::Set(set)) => set.members.iter().map(|member| bytes_json(member)).collect(),

@@ -19,7 +19,7 @@ use tonic::Code;
 
 use super::{
     BULK_TIMEOUT_FACTOR, CallError, Destination, Peers, RequestKind, ResponseKind, classify,
-    errors::mismatched_response,
+    errors::mismatched_response, patches::should_patch,
 };
 use crate::messages::replica::{ballot_to_proto, decode_receipt, encode_receipt};
 
@@ -147,7 +147,13 @@ impl Peers {
             receipt: encode_receipt(options.receipt),
             ..write_request(key, state)
         };
-        let durable = self.send_write(to, request, timeout).await?.durable;
+        let response = if should_patch(to, &request.state) {
+            // Boxed, so that it does not enlarge the future of every other write.
+            Box::pin(self.send_patched(to, key, request, timeout)).await
+        } else {
+            self.send_write(to, request, timeout).await
+        };
+        let durable = response?.durable;
         Ok(Ack { durable })
     }
 
@@ -168,7 +174,7 @@ impl Peers {
         Ok(response.promised_round.map(Preempted).map_or(Ok(()), Err))
     }
 
-    async fn send_write(
+    pub(super) async fn send_write(
         &self,
         to: &Destination,
         request: WriteRequest,

@@ -1,0 +1,92 @@
+//! Stores a small change of a large record as a [patch](dynamo_core::patch), in a RocksDB merge operand. RocksDB
+//! applies the patches when it reads, flushes or compacts the record, so all readers get whole records.
+//!
+//! An older release has no merge operator. It would treat a patch in the write-ahead log as corruption and
+//! discard the rest of the log. Before its first patch, a store therefore gets a *fence*: an empty column
+//! family. Older releases reject a store with an unknown column family before they open it.
+
+use std::sync::atomic::{
+    AtomicBool,
+    Ordering::{Acquire, Relaxed, Release},
+};
+
+use bytes::Bytes;
+use dynamo_core::patch;
+use rocksdb::{MergeOperands, Options};
+
+use super::{RocksStore, store_error, write_options};
+use crate::{Batch, KeyChange, StoreError, format, keys::meta};
+
+/// The name of the column family that keeps older releases from opening the store.
+pub(super) const FENCE_FAMILY: &str = "patches";
+/// On average, one in this many versions of a record is stored whole. This bounds the number of patches that
+/// a read applies.
+const WHOLE_RECORD_INTERVAL: u8 = 64;
+
+/// The conditions under which a store writes patches.
+pub(super) struct PatchGate {
+    /// True once the cluster's upgrade is finished.
+    is_enabled: AtomicBool,
+    has_fence: AtomicBool,
+}
+
+impl PatchGate {
+    pub(super) fn new(has_fence: bool) -> Self {
+        Self {
+            is_enabled: AtomicBool::new(false),
+            has_fence: AtomicBool::new(has_fence),
+        }
+    }
+
+    pub(super) fn enable(&self) {
+        self.is_enabled.store(true, Relaxed);
+    }
+
+    /// Returns true if `batch` could contain patches, but the store has no fence yet.
+    pub(super) fn needs_fence(&self, batch: &Batch) -> bool {
+        batch.has_bases() && self.is_enabled.load(Relaxed) && !self.has_fence.load(Acquire)
+    }
+
+    /// Returns the patch to store for the change at `index` of `batch`, or `None` to store the whole value.
+    pub(super) fn patch(&self, batch: &Batch, index: usize, change: &KeyChange) -> Option<Bytes> {
+        let (base, record) = (batch.base_of(index)?, change.value.as_ref()?);
+        // The second byte of a record belongs to its checksum, so the choice needs no state.
+        let is_due_whole = record.get(1)?.is_multiple_of(WHOLE_RECORD_INTERVAL);
+        let is_allowed = self.is_enabled.load(Relaxed) && self.has_fence.load(Acquire);
+        (is_allowed && !is_due_whole).then(|| patch::diff(base, record))?
+    }
+}
+
+impl RocksStore {
+    /// Durably makes the store unreadable for releases that cannot apply patches.
+    pub(super) fn create_fence(&self) -> Result<(), StoreError> {
+        let operation = || "enabling patches of large records".to_owned();
+        // The marker comes first, so that an older release reports the store as newer and not as foreign.
+        let marker = format::encode_marker(format::STORE_FORMAT);
+        self.db
+            .put_opt(meta::FORMAT, marker, &write_options(true))
+            .map_err(|error| store_error(operation(), &error))?;
+        rocksdb::create_unused_family(&self.db, FENCE_FAMILY).map_err(|reason| StoreError::Io {
+            operation: operation(),
+            reason,
+        })?;
+        self.patches.has_fence.store(true, Release);
+        Ok(())
+    }
+}
+
+/// Lets a column family with these options read patches.
+pub(super) fn set_merge_operator(options: &mut Options) {
+    // A failed merge would fail a compaction, and with it the store. An empty value is instead reported as a
+    // corrupt record when it is decoded, and is then repaired from another replica.
+    let apply = |_: &[u8], base: Option<&[u8]>, patches: &MergeOperands| {
+        let record = base.and_then(|base| patch::apply(base, patches, u32::MAX as usize));
+        Some(record.unwrap_or_default())
+    };
+    // Patches are not combined without their base.
+    let combine = |_: &[u8], _: Option<&[u8]>, _: &MergeOperands| None;
+    options.set_merge_operator("dynamo.patch", apply, combine);
+}
+
+#[cfg(test)]
+mod tests;
