@@ -110,15 +110,22 @@ pub(crate) fn open(path: &Path) -> RocksStore {
     RocksStore::open(path, RocksOptions::default()).unwrap()
 }
 
+/// Copies the files of an open store. Starts again if a concurrent compaction adds or deletes a file.
 pub(crate) fn copy_directory(path: &Path) -> tempfile::TempDir {
-    let image = tempfile::tempdir().unwrap();
-    for entry in std::fs::read_dir(path).unwrap() {
-        let entry = entry.unwrap();
-        if entry.file_type().unwrap().is_file() && entry.file_name() != "LOCK" {
-            std::fs::copy(entry.path(), image.path().join(entry.file_name())).unwrap();
+    let list_files = || -> std::collections::BTreeSet<_> {
+        let entries = std::fs::read_dir(path).unwrap().map(Result::unwrap);
+        let files = entries.filter(|entry| !entry.path().is_dir() && entry.file_name() != "LOCK");
+        files.map(|entry| entry.file_name()).collect()
+    };
+    loop {
+        let (image, names) = (tempfile::tempdir().unwrap(), list_files());
+        let copy = |name| std::fs::copy(path.join(name), image.path().join(name)).map(drop);
+        let copied = names.iter().try_for_each(copy);
+        if names == list_files() {
+            copied.unwrap();
+            return image;
         }
     }
-    image
 }
 
 macro_rules! suite {

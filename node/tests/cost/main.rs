@@ -52,8 +52,8 @@ const COSTS: &[Cost] = &[
     ("changes written",           [     7,      4,      0],   0),
     ("log bytes",                 [  3534,   3402,      0],   0),
     ("log syncs",                 [     3,      3,      0],   0),
-    ("allocations",               [   161,    159,     69],   1),
-    ("bytes allocated",           [ 63415,  65844,  26093], 200),
+    ("allocations",               [   167,    165,     69],   1),
+    ("bytes allocated",           [ 66999,  69428,  26149], 200),
 ];
 
 /// A row of [`COSTS`]: the figure's name, its values (put of a new key, overwriting put with a context, get),

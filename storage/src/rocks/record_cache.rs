@@ -1,7 +1,10 @@
 //! A cache of recently read or written records. A RocksDB lookup costs several times as much, because it
 //! searches a memtable and a block, with CPU cache misses at each step.
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicU64, Ordering::SeqCst},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use quick_cache::{
@@ -22,8 +25,19 @@ const RESERVED_MAX: usize = 1 << 16;
 /// A cache of the most used values of [`KeySpace::Data`] and [`KeySpace::Epochs`]. A miss does not mean that the
 /// key is absent from the store.
 pub(super) struct RecordCache {
-    values: Cache<CacheKey, Bytes, Weight>,
+    values: Cache<CacheKey, Cached, Weight>,
     digests: DigestCache,
+    /// The number of times that records were added without passing through the cache.
+    ingestions: AtomicU64,
+}
+
+#[derive(Clone)]
+enum Cached {
+    Value(Bytes),
+    /// The key did not exist. Valid until the next ingestion.
+    Absent {
+        ingestions: u64,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -42,9 +56,13 @@ impl Equivalent<CacheKey> for CacheKeyRef<'_> {
 #[derive(Clone)]
 struct Weight;
 
-impl Weighter<CacheKey, Bytes> for Weight {
-    fn weight(&self, key: &CacheKey, value: &Bytes) -> u64 {
-        (ENTRY_BYTES + key.1.len() + value.len()) as u64
+impl Weighter<CacheKey, Cached> for Weight {
+    fn weight(&self, key: &CacheKey, cached: &Cached) -> u64 {
+        let value_bytes = match cached {
+            Cached::Value(value) => value.len(),
+            Cached::Absent { .. } => 0,
+        };
+        (ENTRY_BYTES + key.1.len() + value_bytes) as u64
     }
 }
 
@@ -56,7 +74,16 @@ impl RecordCache {
         let values = Cache::with_weighter(bytes / TYPICAL_RECORD_BYTES, bytes as u64, Weight);
         // Preallocate, so that writes do not stall while the table grows.
         values.reserve((bytes / TYPICAL_RECORD_BYTES).min(RESERVED_MAX));
-        Self { values, digests }
+        Self {
+            values,
+            digests,
+            ingestions: AtomicU64::new(0),
+        }
+    }
+
+    /// Forgets which keys are absent. Must be called after records were added other than by [`Self::write`].
+    pub(super) fn on_ingested(&self) {
+        self.ingestions.fetch_add(1, SeqCst);
     }
 
     pub(super) fn digest(&self, key: &[u8]) -> Option<u64> {
@@ -74,23 +101,28 @@ impl RecordCache {
         if !is_cached_space(space) {
             return load();
         }
-        if let Some(value) = self.values.get(&CacheKeyRef(space, key)) {
-            return Ok(Some(value));
+        let ingestions = self.ingestions.load(SeqCst);
+        match self.values.get(&CacheKeyRef(space, key)) {
+            Some(Cached::Value(value)) => return Ok(Some(value)),
+            Some(Cached::Absent { ingestions: then }) if then == ingestions => return Ok(None),
+            Some(Cached::Absent { .. }) => drop(self.values.remove(&CacheKeyRef(space, key))),
+            None => {}
         }
         let key = CacheKey(space, Bytes::copy_from_slice(key));
         // With a zero timeout, concurrent readers of the same key never wait for each other.
         let guard = match self.values.get_value_or_guard(&key, Some(Duration::ZERO)) {
-            GuardResult::Value(value) => return Ok(Some(value)),
+            GuardResult::Value(Cached::Value(value)) => return Ok(Some(value)),
             GuardResult::Guard(guard) => Some(guard),
-            GuardResult::Timeout => None,
+            GuardResult::Value(Cached::Absent { .. }) | GuardResult::Timeout => None,
         };
         let loaded = match space {
             KeySpace::Data => self.digests.read(&key.1, load)?,
             _ => load()?,
         };
-        if let (Some(guard), Some(value)) = (guard, &loaded) {
+        if let Some(guard) = guard {
             // The insert fails if the key was written after the guard was taken.
-            let _ = guard.insert(value.clone());
+            let absent = Cached::Absent { ingestions };
+            let _ = guard.insert(loaded.clone().map_or(absent, Cached::Value));
         }
         Ok(loaded)
     }
@@ -133,7 +165,7 @@ impl RecordCache {
         {
             let key = CacheKey(change.space, change.key.clone());
             match &change.value {
-                Some(value) => self.values.insert(key, value.clone()),
+                Some(value) => self.values.insert(key, Cached::Value(value.clone())),
                 None => drop(self.values.remove(&key)),
             }
             if change.space == KeySpace::Data {
@@ -183,6 +215,8 @@ mod tests {
     fn written_and_read_records_are_served_from_the_cache() {
         let cache = RecordCache::new(BYTES);
         assert_eq!(read(&cache, None), None);
+        assert_eq!(read(&cache, Some("not looked at")), None);
+        cache.on_ingested();
         assert_eq!(read(&cache, Some("1")).unwrap(), "1");
         assert_eq!(read(&cache, Some("not looked at")).unwrap(), "1");
         cache.on_written(&batch(&[Some("2")]));
@@ -201,6 +235,23 @@ mod tests {
             });
             assert_eq!(loaded.unwrap().unwrap(), "old", "it began before the write ended");
             assert_eq!(read(&cache, newer), newer.map(Bytes::from));
+        }
+    }
+
+    #[test]
+    fn read_racing_a_write_or_an_ingestion_does_not_cache_the_key_as_absent() {
+        let races: [fn(&RecordCache); 2] = [
+            |cache| cache.on_written(&batch(&[Some("new")])),
+            RecordCache::on_ingested,
+        ];
+        for race in races {
+            let cache = RecordCache::new(BYTES);
+            let load = || {
+                race(&cache);
+                Ok::<_, Infallible>(None)
+            };
+            assert_eq!(cache.get(KeySpace::Data, b"k", load), Ok(None));
+            assert_eq!(read(&cache, Some("new")).unwrap(), "new");
         }
     }
 

@@ -104,8 +104,9 @@ impl RocksStore {
         let existing = self.runs.write_file(&mut existing.entries.into_iter())?;
         // Ingest the index first: it may refer to missing records, but must never lack a record.
         self.ingest_files(KeySpace::Meta, &[run.entries()])?;
-        self.ingest_files(KeySpace::Data, &[Some(run), existing.as_ref()])?;
-        Ok(Some(keys))
+        let ingested = self.ingest_files(KeySpace::Data, &[Some(run), existing.as_ref()]);
+        self.record_cache.on_ingested();
+        ingested.map(|()| Some(keys))
     }
 
     /// Ingests the files atomically and durably.

@@ -23,7 +23,7 @@
 use std::{
     io,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     thread::JoinHandle,
@@ -183,6 +183,7 @@ impl Writer {
             receipts: Mutex::default(),
             failed: Mutex::new(Some(failed_sender)),
         });
+        let prefetch_from = is_blocking.then(|| Arc::downgrade(&store));
         let committer = Committer::new(store, minter.clone(), options, observer, Arc::clone(&shared));
         let slot = CommitterSlot::new(committer, Arc::clone(&shared));
         let executor = if is_blocking {
@@ -208,6 +209,7 @@ impl Writer {
             minter,
             ended: Mutex::new(Some(ended)),
             executor,
+            prefetch_from,
             offloader: Offloader::new(is_blocking),
         });
         Ok((Self { handle }, FailureSignal { failed }))
@@ -545,6 +547,9 @@ impl Writer {
     }
 
     fn push(&self, operation: WriterOperation) -> Result<(), WriteError> {
+        if let Some(store) = self.handle.prefetch_from.as_ref().and_then(Weak::upgrade) {
+            operation.prefetch(&*store);
+        }
         self.handle.shared.queue.push(operation)?;
         self.handle.wake_executor();
         Ok(())
@@ -592,6 +597,8 @@ struct WriterInner {
     minter: SharedMinter,
     ended: Mutex<Option<oneshot::Receiver<()>>>,
     executor: Executor,
+    /// The store, if its reads are expensive. The reference is weak, so that a stopped writer releases it.
+    prefetch_from: Option<Weak<dyn Store>>,
     offloader: Offloader,
 }
 

@@ -14,7 +14,7 @@ use super::{
     Committed, WriteError, WriterShared,
     offload::{UpdateSnapshot, UpdateStage},
 };
-use crate::{Batch, Store, keys::StorageKey};
+use crate::{Batch, CacheLookup, KeySpace, Store, keys::StorageKey};
 
 /// The precondition of a [`Swap`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -200,6 +200,17 @@ impl WriterOperation {
         match self {
             Self::Coordinate { storage_key, .. } | Self::Merge { storage_key, .. } => Some(storage_key),
             _ => None,
+        }
+    }
+
+    /// Loads the entries that a client's write or a merge reads into the store's cache, as far as that needs no
+    /// disk I/O. Callers do this in parallel, which leaves the writer only a cache lookup.
+    pub(super) fn prefetch(&self, store: &dyn Store) {
+        let Some(key) = self.written_key() else { return };
+        // The writer repeats the reads, and handles any error.
+        let record = store.get_cached(KeySpace::Data, key.as_bytes());
+        if matches!((self, record), (Self::Coordinate { .. }, Ok(CacheLookup::Hit(_)))) {
+            let _ = store.get_cached(KeySpace::Epochs, key.as_bytes());
         }
     }
 
