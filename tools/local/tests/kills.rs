@@ -1,12 +1,17 @@
-//! Nodes killed at random moments under load lose no acknowledged write.
+//! Nodes that are killed under load lose no acknowledged write, and count no retried write twice.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test")]
 
 mod support;
 
-use std::time::{Duration, Instant};
+use std::{
+    cell::Cell,
+    time::{Duration, Instant},
+};
 
+use dynamo_client::{Client, Conflict};
 use dynamo_local::LocalRing;
+use futures::future::join_all;
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use support::{Writers, check_history, client, settings, temp_dir, wait_for_hint_delivery};
 
@@ -73,6 +78,68 @@ async fn kills_lose_no_acknowledged_write() {
         acked >= ACKED_PER_KILL * kills,
         "seed {seed}: only {acked} writes were acknowledged: {:?}",
         results.failures
+    );
+    ring.stop("all").await.unwrap();
+}
+
+/// Increments in flight. Those at a node that is frozen or killed are retried at another node.
+const INCREMENTERS: usize = 128;
+/// Increments to complete during each fault, and after it. A counter itself retains only 256 op IDs per node.
+const INCREMENTS_PER_STEP: i64 = 2000;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn busy_counter_counts_each_increment_once_while_nodes_freeze_and_crash() {
+    let dir = temp_dir();
+    let mut ring = LocalRing::start(settings(dir.path(), 3, 3)).await.unwrap();
+    let builder = Client::builder().endpoints(ring.endpoints());
+    let client = builder.deadline(Duration::from_secs(30)).connect().await.unwrap();
+    let client = client.with_bucket("visits");
+    client.ensure_bucket(Conflict::Counter, None).await.unwrap();
+
+    let (acked, progress) = tokio::sync::watch::channel(0);
+    let (is_done, failed, start) = (Cell::new(false), Cell::new(0), Instant::now());
+    let increment = async || {
+        while !is_done.get() {
+            match client.update("visits", "home").increment(1).await {
+                Ok(_) => acked.send_modify(|acked| *acked += 1),
+                Err(error) if error.outcome() == dynamo_client::Outcome::NotApplied => {}
+                Err(_) => failed.set(failed.get() + 1),
+            }
+        }
+    };
+    let step = async || {
+        let (mut progress, target) = (progress.clone(), *progress.borrow() + INCREMENTS_PER_STEP);
+        let reached = tokio::time::timeout(
+            Duration::from_mins(1),
+            progress.wait_for(|acked| *acked >= target),
+        );
+        reached.await.expect("increments continue").unwrap();
+    };
+    let faults = async {
+        for node in ["node-1", "node-2", "node-3"] {
+            ring.pause(node).unwrap();
+            step().await;
+            ring.resume(node).unwrap();
+            step().await;
+            ring.kill(node).await.unwrap();
+            step().await;
+            ring.start_nodes(node).await.unwrap();
+            step().await;
+        }
+        is_done.set(true);
+    };
+    tokio::join!(faults, join_all((0..INCREMENTERS).map(|_| increment())));
+    let (acked, failed) = (*progress.borrow(), failed.get());
+    let rate = acked as f64 / start.elapsed().as_secs_f64();
+
+    wait_for_hint_delivery(&ring).await;
+    let total = client.counter("home").get().await.unwrap();
+    println!(
+        "{acked} increments acknowledged at {rate:.0} per second, {failed} unknown; the counter is {total}"
+    );
+    assert!(
+        (acked..=acked + failed).contains(&total),
+        "{total} after {acked} increments and {failed} unknown"
     );
     ring.stop("all").await.unwrap();
 }
