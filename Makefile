@@ -33,8 +33,8 @@ run: ## start 6 local nodes in 3 zones, with a prompt; Ctrl-C stops them and kee
 tour: ## run the guided tour non-interactively on a temporary cluster
 	@scripts/start dynamo-local --temporary --tour $(FLAGS)
 
-bench: ## benchmark against other stores; without PEER= or BAR=, list the choices (flags: BENCH=)
-	@scripts/bench $(or $(BAR),$(PEER)) $(if $(BAR)$(PEER),$(BENCH))
+bench: ## run benchmarks; without CASE= or PEER=, list the choices (flags: BENCH=)
+	@scripts/bench $(or $(CASE),$(BAR),$(PEER)) $(if $(CASE)$(BAR)$(PEER),$(BENCH))
 
 bench-lite: ## measure put and get throughput and latency on a temporary cluster
 	@scripts/start dynamo-local --temporary --log-level warn $(FLAGS) -- dynamoctl bench-lite $(BENCH)

@@ -2,7 +2,7 @@
 
 mod benchmarks;
 
-pub(crate) use benchmarks::{Join, Restart, Stall, Sync, Trees};
+pub(crate) use benchmarks::{Join, Paper, Restart, Scenario};
 
 use std::{path::PathBuf, str::FromStr, time::Duration};
 
@@ -14,12 +14,17 @@ use crate::{
         drive::Pace,
         workload::{Distribution, Plan, Workload},
     },
-    servers::Kind,
-    stats::{Better, Thresholds},
-    system::{Background, Conflict, Durability, RedisWait, Route, SystemConfig},
+    servers::{Kind, dynamo::NodeOptions},
+    system::{Background, Conflict, Durability, Route, SystemConfig},
+    volume::{Volume, VolumeLatency},
 };
 
-/// Measures the cost of an operation in Dynamo, in other stores, and in bare gRPC and RocksDB.
+/// Default size of a node's caches on the network volume, in MiB. The records must not fit.
+const NETWORK_CACHE_MIB: u32 = 16;
+/// Default number of warm-up operations on the network volume, which is enough to fill the small caches.
+const NETWORK_WARM_UP: u64 = 20_000;
+
+/// Measures the cost of an operation in Dynamo, in other stores, and in bare RocksDB.
 ///
 /// The main metric is the total server CPU time per operation, which depends little on other load on the
 /// machine. Everything runs on loopback, in temporary directories.
@@ -34,14 +39,15 @@ const EXAMPLES: &str = "\
 Examples:
   kvbench run --target ours --workload put --closed 64
   kvbench run --target ours --workload a --rate 2000 --secs 120 --json ours.json --svg ours.svg
-  kvbench pair --a ours --b cassandra --metric put-per-cpu --floor 3 --aim 10
+  kvbench run --target ours --workload put --then get --durability synced --volume network --dist uniform
+  kvbench pair --a ours --b cassandra --workload get,put,f --durability synced --conflict siblings
+  kvbench pair --a ours --b ours --b-node-binary old/dynamo-node --workload put-if,put-if-new
   kvbench pair --a ours --route client --b ours --b-route random --nodes 6 --metric mean,p999
-  kvbench best --target etcd --workload put
-  kvbench parts
   kvbench join
+  kvbench paper --out results
 
 In arguments and output, `ours` is Dynamo, and a `peer` is another store.
-Exit code: 0 if the benchmark produced a result, even one that misses its threshold; 1 if it produced none.";
+Exit code: 0 if the benchmark produced a result, otherwise 1.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -49,28 +55,13 @@ pub(crate) enum Command {
     Run(Run),
     /// Compare two systems: measure them alternately, several times, and print the ratio of a metric
     Pair(Pair),
-    /// Find the concurrency at which a system uses the least CPU time per operation
-    Best(Best),
-    /// Measure the cost of bare gRPC and RocksDB, and Dynamo's overhead for a put and a get
-    Parts(Parts),
-    /// Compare Dynamo's synced puts with the disk's sync rate for a single writer
-    Sync(Sync),
     /// Compare Dynamo's latency during a node join and hinted handoff with its baseline latency
     Join(Join),
-    /// Measure the share of a Dynamo put's cost that is spent on Merkle trees
-    Trees(Trees),
     /// Compare Dynamo with another store: time from kill -9 of a node to its first get, and memory usage
     Restart(Restart),
-    /// Compare Dynamo's read latency while one node is paused for 100 ms per second with its baseline latency
-    Stall(Stall),
-    /// Run an echo server until standard input is closed
-    #[command(hide = true)]
-    ServeEcho {
-        /// Use the inter-node protocol instead of gRPC
-        #[arg(long)]
-        links: bool,
-    },
-    /// Benchmark a storage engine in this process; the job and the results are JSON
+    /// Repeat and plot the measurements of the Dynamo paper, on the local disk and on a network volume
+    Paper(Paper),
+    /// Benchmark RocksDB in this process; the job and the results are JSON
     #[command(hide = true)]
     DriveStore {
         /// The job, as JSON
@@ -108,7 +99,8 @@ pub(crate) struct Bench {
     /// Seed of the random keys and values
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Number of warm-up operations [default: 200000 or more, until the cost per operation stops falling]
+    /// Number of warm-up operations [default: 200000 or more, until the cost per operation stops falling;
+    /// 20000 with --volume network]
     #[arg(long, value_name = "COUNT")]
     pub(crate) warm_up: Option<u64>,
     /// Number of request threads per Dynamo node [default: the node's share of the CPU cores]
@@ -117,13 +109,26 @@ pub(crate) struct Bench {
     /// Throttling of background work on Dynamo nodes
     #[arg(long, value_enum, default_value_t = Background::Default)]
     pub(crate) background: Background,
-    /// Whether each write to Redis has its own WAIT
-    #[arg(long, value_enum, default_value_t = RedisWait::Each)]
-    pub(crate) redis_wait: RedisWait,
+    /// The dynamo-node binary to measure [default: the one next to kvbench]
+    #[arg(long, value_name = "FILE")]
+    pub(crate) node_binary: Option<PathBuf>,
+    /// Disk of the Dynamo nodes, once the records are loaded
+    #[arg(long, value_enum, default_value_t = Volume::Local)]
+    pub(crate) volume: Volume,
+    /// Milliseconds per read of a table file on the network volume
+    #[arg(long, default_value_t = 1.0, value_name = "MS", value_parser = milliseconds)]
+    pub(crate) read_latency_ms: f64,
+    /// Milliseconds per sync on the network volume
+    #[arg(long, default_value_t = 2.0, value_name = "MS", value_parser = milliseconds)]
+    pub(crate) sync_latency_ms: f64,
+    /// Size of each Dynamo node's caches in MiB [default: the node's default; 16 with --volume network]
+    #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
+    pub(crate) cache_mib: Option<u32>,
     /// Number of tasks that load the records and warm up
     #[arg(long, default_value_t = 64, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub(crate) load_tasks: u32,
-    /// Seconds between warm-up and measurement, for the servers to finish pending work
+    /// Seconds without load before the idle measurement and between workloads; repeated up to 12 times while
+    /// the servers are busy
     #[arg(long, default_value_t = 5.0, value_name = "S", value_parser = seconds)]
     pub(crate) settle_secs: f64,
     /// Seconds to measure the CPU usage of idle servers; 0 assumes that they use none
@@ -184,11 +189,12 @@ pub(crate) struct Pair {
     #[arg(long, value_enum)]
     pub(crate) b: Kind,
     /// Metrics to compare, separated by commas; latencies cannot be mixed with other metrics
-    #[arg(long, value_enum, value_delimiter = ',', required = true)]
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "cpu-per-op")]
     pub(crate) metric: Vec<Metric>,
-    /// Mix of operations [default: puts for put metrics and gets for get metrics, in turn; otherwise a]
-    #[arg(long, value_enum)]
-    pub(crate) workload: Option<Workload>,
+    /// Workloads, separated by commas; each is warmed up and measured in turn on the same servers [default:
+    /// put for put metrics and get for get metrics; otherwise a]
+    #[arg(long, value_enum, value_delimiter = ',', action = clap::ArgAction::Set)]
+    pub(crate) workload: Vec<Workload>,
     /// Number of pairs of runs
     #[arg(long, visible_alias = "rounds", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) pairs: u32,
@@ -220,21 +226,9 @@ pub(crate) struct Pair {
     /// Like --nodes, for system b only
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub(crate) b_nodes: Option<u16>,
-    /// Threshold that the ratio must reach
-    #[arg(long)]
-    pub(crate) floor: Option<f64>,
-    /// Target that the ratio should reach
-    #[arg(long)]
-    pub(crate) aim: Option<f64>,
-    /// Count a higher ratio of latencies as better, to measure how much faster b is than a
-    #[arg(long)]
-    pub(crate) more_is_better: bool,
-    /// Threshold for the CPU usage of an idle server of system a, in percent of a core
-    #[arg(long, value_name = "PERCENT")]
-    pub(crate) idle_floor: Option<f64>,
-    /// Target for the CPU usage of an idle server of system a, in percent of a core
-    #[arg(long, value_name = "PERCENT")]
-    pub(crate) idle_aim: Option<f64>,
+    /// Like --node-binary, for system b only; use it to compare two builds
+    #[arg(long, value_name = "FILE")]
+    pub(crate) b_node_binary: Option<PathBuf>,
     /// Stop the system that is not being measured with SIGSTOP, instead of leaving it idle
     #[arg(long)]
     pub(crate) one_at_a_time: bool,
@@ -243,33 +237,6 @@ pub(crate) struct Pair {
     /// File to write a plot of the ratios of the first metric to, as SVG
     #[arg(long, value_name = "FILE")]
     pub(crate) svg: Option<PathBuf>,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Best {
-    /// System to measure
-    #[arg(long, value_enum)]
-    pub(crate) target: Kind,
-    /// Mix of operations
-    #[arg(long, value_enum, default_value_t = Workload::Put)]
-    pub(crate) workload: Workload,
-    /// Seconds of each step
-    #[arg(long, default_value_t = 10.0, value_name = "S", value_parser = seconds)]
-    pub(crate) secs: f64,
-    #[command(flatten)]
-    pub(crate) bench: Bench,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Parts {
-    /// Number of rounds; each measures everything once
-    #[arg(long, visible_alias = "pairs", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
-    pub(crate) rounds: u32,
-    /// Seconds of each run
-    #[arg(long, default_value_t = 5.0, value_name = "S", value_parser = seconds)]
-    pub(crate) secs: f64,
-    #[command(flatten)]
-    pub(crate) bench: Bench,
 }
 
 /// The metric that is compared.
@@ -304,15 +271,6 @@ pub(crate) enum Concurrency {
 }
 
 impl Metric {
-    pub(crate) fn better(self) -> Better {
-        match self {
-            Self::PutPerCpu | Self::GetPerCpu | Self::OpsPerCpu => Better::Higher,
-            Self::CpuPerPut | Self::CpuPerOp | Self::Mean | Self::P50 | Self::P99 | Self::P999 => {
-                Better::Lower
-            }
-        }
-    }
-
     /// Returns true for latency metrics, which are measured in an open loop.
     pub(crate) fn is_latency(self) -> bool {
         matches!(self, Self::Mean | Self::P50 | Self::P99 | Self::P999)
@@ -373,8 +331,26 @@ impl Bench {
             threads: self.threads,
             background: self.background,
             tls: false,
-            redis_wait: self.redis_wait,
+            volume: self.volume,
         }
+    }
+
+    pub(crate) fn node_options(&self) -> NodeOptions {
+        let default_cache = (self.volume == Volume::Network).then_some(NETWORK_CACHE_MIB);
+        NodeOptions {
+            binary: self.node_binary.clone(),
+            cache_mib: self.cache_mib.or(default_cache),
+            latency: VolumeLatency {
+                read: Duration::from_secs_f64(self.read_latency_ms / 1e3),
+                sync: Duration::from_secs_f64(self.sync_latency_ms / 1e3),
+            },
+        }
+    }
+
+    /// Returns the number of warm-up operations, or `None` to warm up until the cost stops falling.
+    pub(crate) fn warm_up(&self) -> Option<u64> {
+        self.warm_up
+            .or((self.volume == Volume::Network).then_some(NETWORK_WARM_UP))
     }
 
     pub(crate) fn settle(&self) -> Duration {
@@ -397,36 +373,29 @@ impl Pacing {
 }
 
 impl Pair {
-    pub(crate) fn thresholds(&self) -> Thresholds {
-        Thresholds {
-            floor: self.floor,
-            aim: self.aim,
-        }
-    }
-
-    pub(crate) fn idle_thresholds(&self) -> Thresholds {
-        Thresholds {
-            floor: self.idle_floor,
-            aim: self.idle_aim,
-        }
-    }
-
     /// Returns the first workload.
     pub(crate) fn workload(&self) -> Workload {
         let implied = self.metric.first().map(|metric| metric.workload());
-        self.workload.or(implied).unwrap_or(Workload::A)
+        self.workload.first().copied().or(implied).unwrap_or(Workload::A)
     }
 
-    /// Returns the workloads to run in turn, each with its metrics. Metrics that apply to any workload belong
-    /// to the first. Fails if one `--workload` would have to yield both put and get metrics.
+    /// Returns the workloads to run in turn, each with its metrics. Without `--workload`, metrics that apply
+    /// to any workload belong to the first. Fails if a put or get metric would describe another workload.
     pub(crate) fn stages(&self) -> Result<Vec<(Workload, Vec<Metric>)>, anyhow::Error> {
-        let implies = |workload| self.metric.iter().any(|metric| metric.workload() == workload);
-        if self.workload.is_some() {
+        if !self.workload.is_empty() {
+            let applies_to_all = |metric: &Metric| {
+                let implied = metric.workload();
+                implied == Workload::A || self.workload.iter().all(|workload| *workload == implied)
+            };
             anyhow::ensure!(
-                !(implies(Workload::Put) && implies(Workload::Get)),
-                "put and get metrics need separate workloads: remove --workload"
+                self.metric.iter().all(applies_to_all),
+                "put and get metrics select their own workloads: remove --workload, or use --metric cpu-per-op"
             );
-            return Ok(vec![(self.workload(), self.metric.clone())]);
+            let stages = self
+                .workload
+                .iter()
+                .map(|&workload| (workload, self.metric.clone()));
+            return Ok(stages.collect());
         }
         let mut stages = vec![(self.workload(), Vec::new())];
         for &metric in &self.metric {
@@ -438,15 +407,6 @@ impl Pair {
             }
         }
         Ok(stages)
-    }
-
-    /// Returns whether a higher or a lower ratio is better for `metric`.
-    pub(crate) fn better(&self, metric: Metric) -> Better {
-        if self.more_is_better {
-            Better::Higher
-        } else {
-            metric.better()
-        }
     }
 
     /// Returns true if the metrics are latencies. Fails if latencies (open loop) are mixed with other metrics
@@ -463,6 +423,10 @@ impl Pair {
 
 fn seconds(text: &str) -> Result<f64, String> {
     number(text, 0.0..=86_400.0)
+}
+
+fn milliseconds(text: &str) -> Result<f64, String> {
+    number(text, 0.0..=1000.0)
 }
 
 fn cores(text: &str) -> Result<f64, String> {
@@ -502,17 +466,17 @@ mod tests {
             Ok(Command::Run(run)) => Some(run.pacing.pace()),
             _ => None,
         };
-        assert_eq!(pace("kvbench run --target echo"), Some(Pace::Closed(64)));
+        assert_eq!(pace("kvbench run --target ours"), Some(Pace::Closed(64)));
         assert_eq!(
-            pace("kvbench run --target echo --closed 3"),
+            pace("kvbench run --target ours --closed 3"),
             Some(Pace::Closed(3))
         );
         assert_eq!(
-            pace("kvbench run --target echo --rate 50.5"),
+            pace("kvbench run --target ours --rate 50.5"),
             Some(Pace::Rate(50.5))
         );
-        assert_eq!(pace("kvbench run --target echo --rate 50 --closed 3"), None);
-        assert_eq!(pace("kvbench run --target echo --rate 0"), None);
+        assert_eq!(pace("kvbench run --target ours --rate 50 --closed 3"), None);
+        assert_eq!(pace("kvbench run --target ours --rate 0"), None);
     }
 
     #[test]
@@ -524,7 +488,7 @@ mod tests {
 
     #[test]
     fn last_value_of_a_repeated_flag_wins() {
-        let line = "kvbench run --target echo --secs 120 --records 1 --secs 5";
+        let line = "kvbench run --target ours --secs 120 --records 1 --secs 5";
         let Ok(Command::Run(run)) = parse(line).map(|cli| cli.command) else {
             panic!("scripts/bench relies on repeated flags");
         };
@@ -546,7 +510,7 @@ mod tests {
         assert!(!pair("put-per-cpu").is_latency().unwrap());
         assert_eq!(pair("put-per-cpu,cpu-per-put").workload(), Workload::Put);
         assert!(pair("mean,cpu-per-put").is_latency().is_err());
-        assert!(parse("kvbench pair --a ours --b ours").is_err());
+        assert!(pair("put-per-cpu --workload put,f").stages().is_err());
         assert!(pair("put-per-cpu,get-per-cpu --workload a").stages().is_err());
     }
 

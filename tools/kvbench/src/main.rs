@@ -2,7 +2,7 @@
 //! the method.
 //!
 //! Modules in reading order: [`system`] defines a system under test, which `servers` and `target` implement.
-//! `storage_bench` and `disk` measure storage without servers. `load` generates requests, and `measure` and
+//! `storage_bench` measures RocksDB without servers. `load` generates requests, and `measure` and
 //! `stats` turn runs into results. [`testbed`] is a running system with its records. `commands` and `report`
 //! tie everything together.
 
@@ -13,8 +13,6 @@ mod rng;
 mod cli;
 
 mod commands;
-
-mod disk;
 
 mod storage_bench;
 
@@ -32,17 +30,7 @@ mod system;
 
 mod target;
 
-/// Generated code of the echo service.
-#[allow(
-    missing_docs,
-    unreachable_pub,
-    unused_qualifications,
-    clippy::pedantic,
-    reason = "generated"
-)]
-mod proto {
-    tonic::include_proto!("kvbench");
-}
+mod volume;
 
 use std::process::ExitCode;
 

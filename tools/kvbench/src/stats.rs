@@ -1,4 +1,4 @@
-//! Computes confidence intervals and verdicts from measured ratios.
+//! Computes confidence intervals from measured ratios.
 
 use serde::Serialize;
 
@@ -14,37 +14,6 @@ pub(crate) struct Interval {
     pub(crate) low: f64,
     pub(crate) median: f64,
     pub(crate) high: f64,
-}
-
-/// Whether higher or lower values are better.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum Better {
-    Higher,
-    Lower,
-}
-
-/// The threshold and target of a benchmark.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
-pub(crate) struct Thresholds {
-    /// The threshold that the result must reach.
-    pub(crate) floor: Option<f64>,
-    /// The target that the result should reach.
-    pub(crate) aim: Option<f64>,
-}
-
-/// How a result compares with its threshold and target.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum Verdict {
-    /// The target is reached.
-    Aim,
-    /// The threshold is reached, but not the target.
-    Floor,
-    /// The threshold is not reached.
-    Miss,
-    /// The benchmark has no threshold or target.
-    None,
 }
 
 /// Returns the median, or `None` if `values` is empty.
@@ -74,22 +43,6 @@ pub(crate) fn bootstrap(ratios: &[f64]) -> Option<Interval> {
         median: median_of_all,
         high: medians[RESAMPLES - 1 - RESAMPLES / 40],
     })
-}
-
-impl Interval {
-    /// Returns the verdict for the worse end of the interval.
-    pub(crate) fn judge(&self, better: Better, thresholds: Thresholds) -> Verdict {
-        let reached = |threshold: f64| match better {
-            Better::Higher => self.low >= threshold,
-            Better::Lower => self.high <= threshold,
-        };
-        match (thresholds.floor, thresholds.aim) {
-            (None, None) => Verdict::None,
-            (_, Some(aim)) if reached(aim) => Verdict::Aim,
-            (Some(floor), _) if reached(floor) => Verdict::Floor,
-            _ => Verdict::Miss,
-        }
-    }
 }
 
 #[cfg(test)]
@@ -129,33 +82,5 @@ mod tests {
         });
         let covered = covered.count();
         assert!((180..=200).contains(&covered), "{covered} of 200");
-    }
-
-    #[test]
-    fn verdict_uses_the_worse_bound_of_the_interval() {
-        let interval = Interval {
-            low: 2.9,
-            median: 4.0,
-            high: 5.0,
-        };
-        let thresholds = |floor, aim| Thresholds {
-            floor: Some(floor),
-            aim: Some(aim),
-        };
-        assert_eq!(
-            interval.judge(Better::Higher, thresholds(3.0, 10.0)),
-            Verdict::Miss
-        );
-        assert_eq!(
-            interval.judge(Better::Higher, thresholds(2.5, 10.0)),
-            Verdict::Floor
-        );
-        assert_eq!(interval.judge(Better::Higher, thresholds(2.0, 2.5)), Verdict::Aim);
-        assert_eq!(interval.judge(Better::Lower, thresholds(4.5, 1.0)), Verdict::Miss);
-        assert_eq!(interval.judge(Better::Lower, thresholds(6.0, 5.0)), Verdict::Aim);
-        assert_eq!(
-            interval.judge(Better::Higher, Thresholds::default()),
-            Verdict::None
-        );
     }
 }

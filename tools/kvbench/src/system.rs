@@ -1,13 +1,16 @@
 //! The interface of a system under test: local servers and a client for them.
 
-use std::{path::Path, sync::Arc};
+use std::sync::Arc;
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
 use clap::ValueEnum;
+use dynamo_client::Context;
 use dynamo_local::LocalRing;
 use futures::future::BoxFuture;
 use serde::Serialize;
+
+use crate::volume::Volume;
 
 /// A client of running servers, shared by all tasks of a load.
 pub(crate) trait Target: Send + Sync {
@@ -26,37 +29,54 @@ pub(crate) trait Target: Send + Sync {
         })
     }
 
+    /// Writes a value if the key has exactly the versions that `context` covers, and returns the context of
+    /// the write. A conflict is an error.
+    fn put_if(&self, _key: Bytes, _value: Bytes, _context: Context) -> BoxFuture<'_, Result<Context>> {
+        Box::pin(async { bail!("this system does not support conditional puts") })
+    }
+
     /// Returns the number of hedged requests (requests beyond one per operation), or `None` if the client
     /// does not hedge.
     fn hedges(&self) -> Option<u64> {
         None
     }
 
-    /// Returns the counts of values and of non-empty reads, or `None` if the system has no siblings.
-    fn siblings(&self) -> Option<MeanCounter> {
-        None
-    }
-
-    /// Returns the counts of operations and of messages, or `None` if the client does not batch.
-    fn batches(&self) -> Option<MeanCounter> {
+    /// Returns the reads since the client connected, or `None` if the system has no siblings.
+    fn siblings(&self) -> Option<SiblingCounts> {
         None
     }
 }
 
-/// Two counters for computing a mean, cumulative since the client connected.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct MeanCounter {
-    /// The numerator: values or operations.
-    pub(crate) sum: u64,
-    /// The denominator: reads or messages.
-    pub(crate) count: u64,
+/// Counts of the reads that found a key, by the number of versions that they returned.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+pub(crate) struct SiblingCounts {
+    /// Reads that returned one, two, three, and four or more versions.
+    pub(crate) reads: [u64; 4],
+    /// Total number of versions returned.
+    pub(crate) versions: u64,
 }
 
-impl MeanCounter {
-    /// Returns the mean between `self` and `later`, or `None` if `count` did not increase.
-    pub(crate) fn mean_until(self, later: Self) -> Option<f64> {
-        let count = later.count - self.count;
-        (count > 0).then(|| (later.sum - self.sum) as f64 / count as f64)
+impl SiblingCounts {
+    pub(crate) fn record(&mut self, versions: usize) {
+        self.reads[versions.clamp(1, self.reads.len()) - 1] += 1;
+        self.versions += versions as u64;
+    }
+
+    /// Returns the reads between `self` and `later`.
+    pub(crate) fn until(self, later: Self) -> Self {
+        Self {
+            reads: std::array::from_fn(|index| later.reads[index] - self.reads[index]),
+            versions: later.versions - self.versions,
+        }
+    }
+
+    pub(crate) fn total(self) -> u64 {
+        self.reads.iter().sum()
+    }
+
+    /// Returns the mean number of versions per read, or `None` without reads.
+    pub(crate) fn mean(self) -> Option<f64> {
+        (self.total() > 0).then(|| self.versions as f64 / self.total() as f64)
     }
 }
 
@@ -76,7 +96,7 @@ pub(crate) enum Durability {
 }
 
 impl Durability {
-    /// Distinguishes `Synced` from `Written`, the only modes of the other stores. `Kind::start` rejects the
+    /// Distinguishes `Synced` from `Written`, the only modes of the other stores. `Kind::check` rejects the
     /// rest for them.
     pub(crate) fn is_synced(self) -> bool {
         self == Self::Synced
@@ -86,16 +106,6 @@ impl Durability {
     pub(crate) fn is_common(self) -> bool {
         matches!(self, Self::Written | Self::Synced)
     }
-}
-
-/// How Redis writes use WAIT.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum RedisWait {
-    /// Every SET has its own WAIT, as if each client waited for its own acknowledgement.
-    Each,
-    /// Concurrent SETs share a pipeline and a WAIT, as they could behind a single proxy.
-    Shared,
 }
 
 /// How the coordinator is chosen in Dynamo. Paper: §6.4.
@@ -148,8 +158,15 @@ pub(crate) struct SystemConfig {
     pub(crate) background: Background,
     /// Whether the servers and the client use TLS. Dynamo and etcd only.
     pub(crate) tls: bool,
-    /// Redis only.
-    pub(crate) redis_wait: RedisWait,
+    /// Dynamo only.
+    pub(crate) volume: Volume,
+}
+
+impl SystemConfig {
+    /// Returns the number of copies of each record.
+    pub(crate) fn replicas(self) -> u16 {
+        self.nodes.min(3)
+    }
 }
 
 #[cfg(test)]
@@ -164,7 +181,7 @@ impl SystemConfig {
             threads: None,
             background: Background::Default,
             tls: false,
-            redis_wait: RedisWait::Each,
+            volume: Volume::Local,
         }
     }
 }
@@ -192,6 +209,20 @@ pub(crate) trait Servers: Send {
         bail!("this system does not support killing and restarting a server")
     }
 
+    /// Switches the simulated network volume on or off. Servers start on the local disk.
+    fn set_volume(&self, volume: Volume) -> Result<()> {
+        match volume {
+            Volume::Local => Ok(()),
+            Volume::Network => bail!("this system does not support the simulated network volume"),
+        }
+    }
+
+    /// Applies the route and the durability of `shape`, and keeps the data. A change of the durability
+    /// restarts the servers. The route applies to clients that connect later.
+    fn reconfigure(self: Box<Self>, _: SystemConfig) -> BoxFuture<'static, Result<Box<dyn Servers>>> {
+        Box::pin(async { bail!("this system does not support reconfiguration") })
+    }
+
     /// Returns the Dynamo cluster, for admin requests, or `None` for other systems.
     fn ring(&self) -> Option<&LocalRing> {
         None
@@ -204,18 +235,20 @@ pub(crate) trait Servers: Send {
     fn stop(self: Box<Self>) -> BoxFuture<'static, Result<()>>;
 }
 
-/// Starts servers with their files below `dir` and waits until they serve.
-pub(crate) type StartFn =
-    for<'a> fn(dir: &'a Path, shape: SystemConfig) -> BoxFuture<'a, Result<Box<dyn Servers>>>;
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn mean_covers_only_the_interval_between_two_tallies() {
-        let counter = |sum, count| MeanCounter { sum, count };
-        assert_eq!(counter(90, 10).mean_until(counter(120, 30)), Some(1.5));
-        assert_eq!(counter(90, 10).mean_until(counter(90, 10)), None);
+    fn sibling_counts_cover_only_the_interval_between_two_samples() {
+        let mut counts = SiblingCounts::default();
+        counts.record(2);
+        let earlier = counts;
+        for versions in [1, 1, 3, 7] {
+            counts.record(versions);
+        }
+        let interval = earlier.until(counts);
+        assert_eq!((interval.reads, interval.mean()), ([2, 0, 1, 1], Some(3.0)));
+        assert_eq!(counts.until(counts).mean(), None);
     }
 }

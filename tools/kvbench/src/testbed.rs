@@ -19,21 +19,27 @@ use crate::{
         drive::{self, Pace, StopCondition, drive},
         recorder::{Latency, Recorder, latency},
         warm::{WarmUp, warm_up},
-        workload::{Load, Workload},
+        workload::{Distribution, Load, Workload},
     },
     measure::{
         Clocks, Cores,
         machine::load_average,
         process::{Memory, memory, set_paused},
+        storage::{StorageUse, disk_bytes, written_bytes},
     },
     servers::Kind,
-    system::{MeanCounter, Servers, SystemConfig, Target},
+    system::{Servers, SiblingCounts, SystemConfig, Target},
+    volume::Volume,
 };
 
 /// Duration of a closed-loop run that determines a system's throughput.
 pub(crate) const PROBE_DURATION: Duration = Duration::from_secs(10);
 /// Number of samples into which the idle measurement is split, to get a confidence interval.
 const IDLE_SAMPLES: u32 = 5;
+/// CPU usage per server, in cores, below which the servers have finished their compactions.
+const QUIET_CORES: f64 = 0.05;
+/// Maximum number of `--settle-secs` intervals to wait for the servers to become quiet.
+const SETTLE_INTERVALS_MAX: u32 = 12;
 /// Consecutive reads that must succeed after a paused system is resumed.
 const RESUME_READS: u32 = 100;
 /// Timeout for [`RESUME_READS`] consecutive reads to succeed.
@@ -53,7 +59,7 @@ pub(crate) struct TestBed {
     target: Arc<dyn Target>,
     servers: Box<dyn Servers>,
     // Declared after `servers`, so that the servers are dropped before their directory.
-    _data_dir: DataDir,
+    data_dir: DataDir,
 }
 
 enum DataDir {
@@ -92,8 +98,8 @@ pub(crate) struct RunResult {
     pub(crate) memory: Vec<Memory>,
     /// Mean number of values per read; 1 without siblings.
     pub(crate) siblings_per_read: Option<f64>,
-    /// Mean batch size, for clients that batch operations.
-    pub(crate) operations_per_message: Option<f64>,
+    /// `None` for bare RocksDB.
+    pub(crate) storage: Option<StorageUse>,
     /// Hedged requests: client requests beyond one per operation.
     pub(crate) hedges: Option<u64>,
 }
@@ -108,10 +114,10 @@ impl TestBed {
     ) -> Result<Self> {
         let plan = bench.plan(workload);
         plan.check()?;
-        let start = kind.start(shape)?;
+        kind.check(shape, &[workload])?;
         let data_dir = DataDir::new(kind, bench)?;
         log_progress(&format!("{kind}: starting {} servers", shape.nodes));
-        let servers = start(data_dir.path(), shape).await?;
+        let servers = kind.start(data_dir.path(), shape, &bench.node_options()).await?;
         let target = servers
             .connect()
             .await
@@ -119,6 +125,7 @@ impl TestBed {
         let load = Load::new(plan);
         log_progress(&format!("{kind}: loading {} records", bench.records));
         drive::fill(&target, &load, bench.load_tasks as usize).await?;
+        servers.set_volume(shape.volume)?;
         let pids = servers.pids();
         let warm = warm(kind, &target, &load, &pids, bench).await?;
         Ok(Self {
@@ -131,23 +138,72 @@ impl TestBed {
             load,
             target,
             servers,
-            _data_dir: data_dir,
+            data_dir,
         })
     }
 
     /// Switches to `workload` and warms up again. Does nothing if the workload is unchanged.
     pub(crate) async fn switch_to(&mut self, workload: Workload, bench: &Bench) -> Result<()> {
         if workload != self.load.plan.workload {
-            self.load = self.load.followed_by(workload);
-            self.warm = warm(self.kind, &self.target, &self.load, &self.pids, bench).await?;
-            sleep(bench.settle()).await;
+            self.set_workload(workload, self.load.plan.distribution);
+            self.settle(bench).await?;
+            self.warm_up(bench).await?;
         }
+        Ok(())
+    }
+
+    /// Warms the servers up for the current workload.
+    pub(crate) async fn warm_up(&mut self, bench: &Bench) -> Result<()> {
+        self.warm = warm(self.kind, &self.target, &self.load, &self.pids, bench).await?;
+        Ok(())
+    }
+
+    /// Switches the workload without a warm-up.
+    pub(crate) fn set_workload(&mut self, workload: Workload, distribution: Distribution) {
+        self.load = self.load.followed_by(workload, distribution);
+    }
+
+    /// Switches the simulated network volume on or off. The servers must have been started with it.
+    pub(crate) fn set_volume(&self, volume: Volume) -> Result<()> {
+        self.servers.set_volume(volume)
+    }
+
+    /// Applies the route and the durability of `shape`, and connects a new client. Keeps the records.
+    pub(crate) async fn reconfigure(mut self, shape: SystemConfig) -> Result<Self> {
+        drop(self.target);
+        self.servers = self.servers.reconfigure(shape).await?;
+        self.target = self.servers.connect().await.context("cannot reconnect")?;
+        self.pids = self.servers.pids();
+        self.shape = shape;
+        Ok(self)
+    }
+
+    /// Waits until the servers have finished the compactions of earlier writes, which would otherwise count
+    /// as idle CPU usage or as the cost of the next workload.
+    pub(crate) async fn settle(&self, bench: &Bench) -> Result<()> {
+        if bench.settle().is_zero() {
+            return Ok(());
+        }
+        for _ in 0..SETTLE_INTERVALS_MAX {
+            let before = Clocks::read(&self.pids, &[])?;
+            sleep(bench.settle()).await;
+            let cores = before.until(&Clocks::read(&self.pids, &[])?).servers;
+            if cores < QUIET_CORES * self.pids.len() as f64 {
+                return Ok(());
+            }
+        }
+        log_progress(&format!(
+            "{}: STILL BUSY without load; increase --settle-secs",
+            self.kind
+        ));
         Ok(())
     }
 
     /// Lets the systems settle, then measures their idle CPU usage.
     pub(crate) async fn measure_idle(beds: &mut [&mut Self], bench: &Bench) -> Result<()> {
-        sleep(bench.settle()).await;
+        for bed in &*beds {
+            bed.settle(bench).await?;
+        }
         if bench.idle().is_zero() {
             return Ok(());
         }
@@ -177,46 +233,54 @@ impl TestBed {
         elapsed: Duration,
         bystanders: &[u32],
     ) -> Result<RunResult> {
-        self.measure_load(&self.load, pace, elapsed, bystanders).await
-    }
-
-    /// Like [`Self::measure`], with a different load on the same records.
-    pub(crate) async fn measure_load(
-        &self,
-        load: &Arc<Load>,
-        pace: Pace,
-        elapsed: Duration,
-        bystanders: &[u32],
-    ) -> Result<RunResult> {
-        self.measure_until(load, pace, StopCondition::Elapsed(elapsed), bystanders)
+        self.measure_until(pace, StopCondition::Elapsed(elapsed), bystanders)
             .await
     }
 
-    /// Like [`Self::measure_load`], with an arbitrary stop condition.
+    /// Like [`Self::measure`], with an arbitrary stop condition.
     pub(crate) async fn measure_until(
         &self,
-        load: &Arc<Load>,
         pace: Pace,
         until: StopCondition,
         bystanders: &[u32],
     ) -> Result<RunResult> {
-        let counters = || [self.target.siblings(), self.target.batches()];
-        let (earlier, hedges) = (counters(), self.target.hedges());
+        let (siblings, hedges) = (self.siblings(), self.target.hedges());
+        let written_before = written_bytes(&self.pids);
         let before = Clocks::read(&self.pids, bystanders)?;
-        let recorder = drive(&self.target, load, pace, until).await?;
+        let recorder = self.drive(pace, until).await?;
         let cores = before.until(&Clocks::read(&self.pids, bystanders)?);
-        let later = counters();
-        let mean = |index: usize| -> Option<f64> { MeanCounter::mean_until(earlier[index]?, later[index]?) };
         Ok(RunResult {
             load_average: load_average()?,
             memory: memory(&self.pids)?,
-            siblings_per_read: mean(0),
-            operations_per_message: mean(1),
+            siblings_per_read: siblings.until(self.siblings()).mean(),
+            storage: Some(self.storage_use(written_before, recorder.writes.len())),
             hedges: hedges
                 .zip(self.target.hedges())
                 .map(|(earlier, later)| later - earlier),
             ..RunResult::from_recorder(&recorder, pace, cores, self.idle)
         })
+    }
+
+    /// Returns the storage use after a run that wrote `values` values. `written_before` is the servers' count
+    /// of written bytes at the start of the run.
+    fn storage_use(&self, written_before: Option<u64>, values: u64) -> StorageUse {
+        let replicated_bytes = self.load.plan.value_bytes as f64 * f64::from(self.shape.replicas());
+        let amplification =
+            |bytes: u64, values: u64| (values > 0).then(|| bytes as f64 / (values as f64 * replicated_bytes));
+        let written = written_bytes(&self.pids);
+        StorageUse {
+            write_amplification: written
+                .zip(written_before)
+                .and_then(|(after, before)| amplification(after.saturating_sub(before), values)),
+            total_write_amplification: written
+                .and_then(|bytes| amplification(bytes, self.load.values_written())),
+            disk_bytes: disk_bytes(self.data_dir.path()),
+        }
+    }
+
+    /// Returns the reads since the client connected. The counts are zero for a system without siblings.
+    pub(crate) fn siblings(&self) -> SiblingCounts {
+        self.target.siblings().unwrap_or_default()
     }
 
     /// Returns the request rate: `requested` if set, or else the fraction `share` of the throughput of a
@@ -234,10 +298,9 @@ impl TestBed {
         Ok(rate)
     }
 
-    /// Runs the current workload without measuring it.
-    pub(crate) async fn drive(&self, pace: Pace, elapsed: Duration) -> Result<()> {
-        drive(&self.target, &self.load, pace, StopCondition::Elapsed(elapsed)).await?;
-        Ok(())
+    /// Runs the current workload without measuring the servers, which may therefore exit during the run.
+    pub(crate) async fn drive(&self, pace: Pace, until: StopCondition) -> Result<Recorder> {
+        drive(&self.target, &self.load, pace, until).await
     }
 
     /// Returns the current workload.
@@ -337,7 +400,7 @@ impl RunResult {
             load_average: 0.0,
             memory: Vec::new(),
             siblings_per_read: None,
-            operations_per_message: None,
+            storage: None,
             hedges: None,
         }
     }
@@ -375,10 +438,10 @@ async fn warm(
     bench: &Bench,
 ) -> Result<WarmUp> {
     log_progress(&format!("{kind}: warming up"));
-    let warm = warm_up(target, load, bench.load_tasks, pids, bench.warm_up).await?;
+    let warm = warm_up(target, load, bench.load_tasks, pids, bench.warm_up()).await?;
     log_progress(&format!(
         "{kind}: {}",
-        describe_warm_up(&warm, bench.warm_up.is_some())
+        describe_warm_up(&warm, bench.warm_up().is_some())
     ));
     Ok(warm)
 }
@@ -386,7 +449,7 @@ async fn warm(
 fn describe_warm_up(warm: &WarmUp, is_fixed: bool) -> String {
     let last = warm.us_per_operation.last().copied().unwrap_or_default();
     let settled = match (is_fixed, warm.settled) {
-        (true, _) => "fixed by --warm-up",
+        (true, _) => "fixed number",
         (false, true) => "cost is stable",
         (false, false) => "COST IS STILL FALLING",
     };

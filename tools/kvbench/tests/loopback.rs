@@ -1,139 +1,211 @@
-//! Runs the `kvbench` binary against its own servers. These tests make no assertions about performance.
+//! Runs the `kvbench` binary against real `dynamo-node` processes. These tests make no assertions about
+//! performance.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "all of it is tests")]
 
-use std::{fs, process::Command};
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt as _,
+    process::{Command, Output},
+};
 
-use serde_json::Value;
+use serde_json::{Value, json};
+use tempfile::TempDir;
 
-fn kvbench(arguments: &[&str]) {
-    let output = Command::new(env!("CARGO_BIN_EXE_kvbench"))
-        .args(arguments)
+/// Flags that keep a benchmark short, and valid on a busy machine.
+const QUICK: &str = "--records 100 --warm-up 100 --settle-secs 0 --idle-secs 0 --foreign-max 1024";
+
+/// Runs `kvbench` in `dir`. The flags in `line` override [`QUICK`].
+fn execute(dir: &TempDir, line: &str) -> Output {
+    let (command, flags) = line.split_once(' ').unwrap();
+    let line = format!("{command} {QUICK} --json report.json {flags}");
+    Command::new(env!("CARGO_BIN_EXE_kvbench"))
+        .args(line.split_whitespace())
+        .current_dir(dir)
         .output()
-        .unwrap();
-    let (out, err) = (
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr),
-    );
-    assert!(output.status.success(), "{out}\n{err}");
+        .unwrap()
+}
+
+/// Runs a benchmark that must succeed, and returns its JSON report and its standard output.
+fn kvbench(dir: &TempDir, line: &str) -> (Value, String) {
+    let output = execute(dir, line);
+    let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+    assert!(output.status.success(), "{stdout}\n{stderr}");
+    (serde_json::from_str(&read(dir, "report.json")).unwrap(), stdout)
+}
+
+fn read(dir: &TempDir, name: &str) -> String {
+    fs::read_to_string(dir.path().join(name)).unwrap()
+}
+
+fn number(value: &Value, path: &str) -> f64 {
+    let number = value.pointer(path).and_then(Value::as_f64);
+    assert!(number.is_some(), "no number at {path} in {value}");
+    number.unwrap()
 }
 
 #[test]
-fn echo_run_produces_a_complete_report() {
-    let dir = tempfile::tempdir().unwrap();
-    let (json, svg) = (dir.path().join("run.json"), dir.path().join("run.svg"));
-    kvbench(&[
-        "run",
-        "--target",
-        "echo",
-        "--workload",
-        "f",
-        "--then",
-        "put",
-        "--rate",
-        "200",
-        "--secs",
-        "1",
-        "--nodes",
-        "2",
-        "--records",
-        "100",
-        "--warm-up",
-        "100",
-        "--settle-secs",
-        "0",
-        "--idle-secs",
-        "0.1",
-        "--json",
-        json.to_str().unwrap(),
-        "--svg",
-        svg.to_str().unwrap(),
-    ]);
-    let report: Value = serde_json::from_str(&fs::read_to_string(json).unwrap()).unwrap();
+fn run_produces_a_complete_report() {
+    // Not in the system's temporary directory, because writes to a tmpfs do not count as disk writes.
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let line =
+        "run --target ours --workload f --then put --rate 200 --secs 1 --nodes 2 --svg run.svg --dir .";
+    let (report, _) = kvbench(&dir, line);
     assert_eq!(
-        (&report["command"], &report["target"]),
-        (&"run".into(), &"echo".into())
+        json!([report["command"], report["target"]]),
+        json!(["run", "ours"])
     );
-    assert_eq!(report["plan"]["value_bytes"], 1024);
     let figures = &report["figures"];
     assert_eq!(
-        (&figures["operations"], &figures["failed"]),
-        (&200.into(), &0.into()),
+        json!([figures["operations"], figures["failed"]]),
+        json!([200, 0]),
         "{figures}"
     );
-    assert_eq!(figures["pace"]["rate"], 200.0);
     assert_eq!(figures["slip"]["samples"], 200);
     let samples = |kind: &str| figures[kind]["samples"].as_u64().unwrap();
     assert_eq!(samples("reads") + samples("writes"), samples("latency"));
-    let at = |path: &str| figures.pointer(path).and_then(Value::as_f64).unwrap();
+    let at = |path: &str| number(figures, path);
     assert!(0.0 < at("/latency/p50_us") && at("/latency/p50_us") <= at("/latency/p999_us"));
-    assert!(at("/latency/p999_us") <= at("/latency/max_us"));
     assert!(at("/server_us_per_operation") > 0.0 && at("/cores/client") > 0.0);
-    assert_eq!(
-        figures["memory"].as_array().unwrap().len(),
-        2,
-        "one entry per server"
-    );
+    assert_eq!(figures["memory"].as_array().unwrap().len(), 2, "one per server");
     assert!(at("/memory/0/pss_bytes") > 0.0);
     let puts = &report["then"][0]["figures"];
     assert_eq!(
-        (&puts["reads"], &puts["writes"]["samples"]),
-        (&Value::Null, &200.into())
+        json!([puts["reads"], puts["writes"]["samples"]]),
+        json!([null, 200])
     );
-    assert!(fs::read_to_string(svg).unwrap().ends_with("</svg>\n"));
-}
-
-#[test]
-fn pair_command_compares_all_metrics_from_the_same_runs() {
-    let dir = tempfile::tempdir().unwrap();
-    let (json, svg) = (dir.path().join("pair.json"), dir.path().join("pair.svg"));
-    let line = "pair --a echo --b echo-link --metric put-per-cpu,cpu-per-put --pairs 2 --secs 0.5 --nodes 1 --closed 8 --floor 0 \
-                --idle-floor 100 --records 100 --warm-up 100 --settle-secs 0 --idle-secs 0.5 --foreign-max 1024";
-    let files = ["--json", json.to_str().unwrap(), "--svg", svg.to_str().unwrap()];
-    kvbench(&line.split_whitespace().chain(files).collect::<Vec<_>>());
-    let report: Value = serde_json::from_str(&fs::read_to_string(json).unwrap()).unwrap();
-    let outcome = &report["outcome"];
-    let pairs = outcome["pairs"].as_array().unwrap();
-    assert_eq!(pairs.len(), 2);
-    for pair in pairs {
-        let ratio = |metric: usize| pair["compared"][metric]["ratio"].as_f64().unwrap();
-        // The two metrics come from the same runs, so they are exact inverses.
-        assert!((ratio(0) * ratio(1) - 1.0).abs() < 1e-9, "{pair}");
-    }
-    let judged: Vec<&str> = outcome["judged"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|judged| judged["name"].as_str().unwrap())
-        .collect();
-    assert_eq!(judged, ["put-per-cpu", "cpu-per-put", "idle"]);
-    assert_eq!(report["a"]["idle_parts"].as_array().unwrap().len(), 5);
-    assert_eq!(report["a"]["warm_up"]["operations"], 100);
+    // Each replica logs each value. The margin is for replicas that write after the run has ended.
+    assert!(number(puts, "/storage/write_amplification") > 0.9, "{puts}");
+    assert!(number(puts, "/storage/total_write_amplification") > 0.9, "{puts}");
     assert!(
-        fs::read_to_string(svg)
-            .unwrap()
-            .contains("put-per-cpu of echo / echo-link")
+        number(puts, "/storage/disk_bytes") > 2.0 * 100.0 * 1024.0,
+        "{puts}"
     );
+    assert!(read(&dir, "run.svg").ends_with("</svg>\n"));
 }
 
 #[test]
-fn pair_command_measures_put_and_get_metrics_under_their_own_workloads() {
+fn pair_measures_put_and_get_metrics_under_their_own_workloads() {
     let dir = tempfile::tempdir().unwrap();
-    let json = dir.path().join("pair.json");
-    let line = "pair --a echo --b echo --metric put-per-cpu,get-per-cpu,cpu-per-put --one-at-a-time --pairs 1 --secs 0.3 \
-                --nodes 1 --closed 8 --records 100 --warm-up 100 --settle-secs 0 --idle-secs 0 --foreign-max 1024 --json";
-    kvbench(&line.split_whitespace().chain(json.to_str()).collect::<Vec<_>>());
-    let report: Value = serde_json::from_str(&fs::read_to_string(json).unwrap()).unwrap();
-    let (puts, gets) = (&report["outcome"], &report["then"][0]["outcome"]);
+    let line = "pair --a ours --b ours --metric put-per-cpu,get-per-cpu,cpu-per-put --one-at-a-time --pairs 1 \
+                --secs 0.3 --nodes 1 --closed 8 --svg pair.svg";
+    let (report, _) = kvbench(&dir, line);
+    let (puts, gets) = (&report["outcomes"][0], &report["outcomes"][1]);
     let metrics = |outcome: &Value| -> Value {
-        let judged = outcome["judged"].as_array().unwrap();
-        judged.iter().map(|judged| judged["name"].clone()).collect()
+        let results = outcome["results"].as_array().unwrap();
+        results.iter().map(|result| result["name"].clone()).collect()
     };
-    assert_eq!(metrics(puts), serde_json::json!(["put-per-cpu", "cpu-per-put"]));
-    assert_eq!(metrics(gets), serde_json::json!(["get-per-cpu"]));
+    assert_eq!(metrics(puts), json!(["put-per-cpu", "cpu-per-put"]));
+    assert_eq!(metrics(gets), json!(["get-per-cpu"]));
+    // The two put metrics come from the same runs, so they are exact inverses.
+    let product = number(puts, "/pairs/0/compared/0/ratio") * number(puts, "/pairs/0/compared/1/ratio");
+    assert!((product - 1.0).abs() < 1e-9, "{puts}");
     for side in ["a", "b"] {
         let has =
             |outcome: &Value| ["reads", "writes"].map(|kind| !outcome["pairs"][0][side][kind].is_null());
         assert_eq!([has(puts), has(gets)], [[false, true], [true, false]]);
+    }
+    assert!(read(&dir, "pair.svg").contains("put-per-cpu of ours (a) / ours (b)"));
+}
+
+#[test]
+fn pair_runs_each_workload_with_the_default_settings_on_two_binaries() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = dynamo_local::find_binary("dynamo-node", None).unwrap();
+    let wrapper = dir.path().join("other-node");
+    let script = format!(
+        "#!/bin/sh\necho started >>\"$0.log\"\nexec '{}' \"$@\"\n",
+        node.display()
+    );
+    fs::write(&wrapper, script).unwrap();
+    fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).unwrap();
+    let workloads = ["get", "put", "f", "put-if", "put-if-new"];
+    let line = format!(
+        "pair --a ours --b ours --b-node-binary other-node --workload {} --durability synced \
+         --conflict siblings --pairs 1 --secs 0.3 --nodes 1 --closed 8",
+        workloads.join(",")
+    );
+    let (report, stdout) = kvbench(&dir, &line);
+    assert_eq!(read(&dir, "other-node.log"), "started\n", "only system b");
+    for (index, workload) in workloads.into_iter().enumerate() {
+        let outcome = &report["outcomes"][index];
+        assert_eq!(outcome["workload"], workload);
+        for (side, warm_up) in ["a", "b"].into_iter().zip(outcome["warm_up"].as_array().unwrap()) {
+            assert_eq!(json!([warm_up["operations"], warm_up["failed"]]), json!([100, 0]));
+            assert_eq!(outcome["pairs"][0][side]["failures"], json!({}), "{workload}");
+        }
+        assert!(
+            stdout.contains(&format!("| {workload} | cpu-per-op, us |")),
+            "{stdout}"
+        );
+    }
+}
+
+#[test]
+fn network_volume_delays_the_reads_and_syncs_of_a_node() {
+    let dir = tempfile::tempdir().unwrap();
+    // 128 MiB of values, so that most are in table files instead of memtables.
+    let line = "run --target ours --nodes 1 --volume network --read-latency-ms 100 --sync-latency-ms 200 \
+                --durability synced --records 4096 --value-bytes 32768 --cache-mib 1 --dist uniform \
+                --warm-up 0 --workload get --then put-if-new --rate 50 --secs 1";
+    let (report, _) = kvbench(&dir, line);
+    assert!(number(&report, "/figures/reads/p90_us") >= 100e3, "{report}");
+    assert!(
+        number(&report, "/then/0/figures/writes/p50_us") >= 200e3,
+        "{report}"
+    );
+}
+
+#[test]
+fn unsupported_options_are_rejected_before_any_server_starts() {
+    let dir = tempfile::tempdir().unwrap();
+    for (flags, message) in [
+        ("--volume network", "--volume network is not supported for etcd"),
+        (
+            "--workload get,put-if",
+            "conditional puts are not supported for etcd",
+        ),
+    ] {
+        let output = execute(&dir, &format!("pair --a ours --b etcd {flags}"));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success(), "{stderr}");
+        assert!(
+            stderr.contains(message) && !stderr.contains("starting"),
+            "{stderr}"
+        );
+    }
+}
+
+#[test]
+fn paper_reports_and_plots_the_selected_scenarios_on_both_volumes() {
+    let dir = tempfile::tempdir().unwrap();
+    let line = "paper --out out --scenarios steady,buffered,node-down --nodes 4 --rate 100 --secs 0.5 \
+                --sync-latency-ms 50";
+    let (report, stdout) = kvbench(&dir, line);
+    let samples = report["samples"].as_array().unwrap();
+    let runs: Value = samples
+        .iter()
+        .map(|sample| json!([sample["scenario"], sample["volume"]]))
+        .collect();
+    let expected = ["buffered", "steady", "node-down"].map(|name| [[name, "local"], [name, "network"]]);
+    assert_eq!(runs, json!(expected.concat()));
+    let steady = &samples[3];
+    // The nodes were restarted with synced writes, and are still on the simulated volume.
+    assert!(number(steady, "/writes/p50_us") >= 50e3, "{steady}");
+    assert!(
+        number(steady, "/siblings/reads/0") > 0.0 && number(steady, "/node_requests/3") > 0.0,
+        "{steady}"
+    );
+    assert!(stdout.contains("| one node down | network |"), "{stdout}");
+    assert_eq!(read(&dir, "out/paper.md").trim(), stdout.trim());
+    for plot in [
+        "latency",
+        "buffering",
+        "imbalance",
+        "efficiency",
+        "siblings",
+        "coordination",
+    ] {
+        assert!(read(&dir, &format!("out/paper-{plot}.svg")).ends_with("</svg>\n"));
     }
 }

@@ -1,44 +1,17 @@
-//! `kvbench best`: finds the concurrency with the most operations per second of server CPU time. Higher
+//! `--closed best`: finds the concurrency with the most operations per second of server CPU time. Higher
 //! concurrency improves batching but adds queueing.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use serde_json::json;
 
 use crate::{
-    cli,
     load::drive::Pace,
-    report,
     testbed::{RunResult, TestBed, log_progress},
 };
 
 /// Number of concurrency levels: 1, 2, 4, ..., 256.
 const STEPS: u32 = 9;
-
-pub(crate) async fn run(options: &cli::Best) -> Result<()> {
-    let bench = &options.bench;
-    let shape = bench.shape(options.workload);
-    let mut bed = TestBed::prepare(options.target, shape, options.workload, bench).await?;
-    TestBed::measure_idle(&mut [&mut bed], bench).await?;
-    let steps = steps(&bed, Duration::from_secs_f64(options.secs), &[]).await?;
-    let best = best(&steps)?;
-    let guarantee = bed.guarantee().to_owned();
-    bed.stop().await?;
-    println!(
-        "{}",
-        report::steps_table(options.target, &guarantee, &steps, best)
-    );
-    let report = json!({
-        "target": options.target,
-        "shape": shape,
-        "guarantee": guarantee,
-        "plan": bench.plan(options.workload),
-        "best": { "closed": steps[best].0, "operations_per_cpu_s": steps[best].1.operations_per_cpu_s },
-        "steps": steps.iter().map(|(_, result)| result).collect::<Vec<_>>(),
-    });
-    report::write_json(bench.json.as_deref(), "best", report)
-}
 
 /// Measures every concurrency level.
 pub(crate) async fn steps(

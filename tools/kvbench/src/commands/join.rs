@@ -8,7 +8,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use dynamo_proto::admin::PlanResponse;
 use futures::future;
 use serde_json::json;
@@ -17,7 +17,6 @@ use tokio::{sync::watch, time::sleep};
 use super::rounds::{Benchmark, Round, Section, measure, publish};
 use crate::{
     cli,
-    disk::copy_bytes_per_s,
     load::{
         drive::{Pace, StopCondition},
         workload::Workload,
@@ -30,7 +29,6 @@ use crate::{
             transition::{commit, hints, wait_for_transition},
         },
     },
-    stats::{Better, Thresholds},
     system::SystemConfig,
     testbed::{RunResult, TestBed, log_progress},
 };
@@ -46,28 +44,11 @@ const HINTS_TIMEOUT: Duration = Duration::from_mins(10);
 /// Index of the node that is killed, so that its peers store hints.
 const VICTIM: usize = 0;
 
-const BENCHMARKS: [Benchmark; 2] = [
-    Benchmark {
-        name: "G13",
-        description: "p99.9 latency during node join, hinted handoff and anti-entropy / baseline",
-        better: Better::Lower,
-        thresholds: Thresholds {
-            floor: Some(2.0),
-            aim: Some(1.2),
-        },
-        compute: |round| round.ratio("busy, p99.9 us", "idle, p99.9 us"),
-    },
-    Benchmark {
-        name: "G14",
-        description: "partition replicas moved by the join / theoretical minimum",
-        better: Better::Lower,
-        thresholds: Thresholds {
-            floor: Some(1.1),
-            aim: Some(1.01),
-        },
-        compute: |round| round.ratio("partitions moved", "partitions moved, minimum"),
-    },
-];
+const BENCHMARKS: [Benchmark; 1] = [Benchmark {
+    name: "scale-out",
+    description: "p99.9 latency during node join, hinted handoff and anti-entropy / baseline",
+    compute: |round| round.ratio("busy, p99.9 us", "idle, p99.9 us"),
+}];
 
 pub(crate) async fn run(options: &cli::Join) -> Result<()> {
     let bench = &options.bench;
@@ -108,12 +89,17 @@ async fn remove_last_node(bed: &mut TestBed, members: usize) -> Result<()> {
     let ring = bed.ring()?;
     let plan = commit(ring, members).await?;
     wait_for_transition(ring, members, &plan).await?;
-    let removed = member(members);
+    restart_removed_node(bed, members).await
+}
+
+/// Waits until the node with the given index has left the ring and exited, and restarts it as a spare node.
+pub(super) async fn restart_removed_node(bed: &mut TestBed, index: usize) -> Result<()> {
+    let (ring, removed) = (bed.ring()?, member(index));
     let has_exited = async || Ok(ring.status(&removed).await.is_err());
     wait_until(&format!("{removed} has exited"), NODE_TIMEOUT, has_exited).await?;
     // Reap the exited process.
-    bed.kill(members).await?;
-    bed.restart(members)
+    bed.kill(index).await?;
+    bed.restart(index)
 }
 
 async fn round(options: &cli::Join, bed: &mut TestBed, members: usize, rate: f64) -> Result<Round> {
@@ -127,7 +113,7 @@ async fn round(options: &cli::Join, bed: &mut TestBed, members: usize, rate: f64
 
     let before = Metrics::read(bed.ring()?).await?;
     let (stop_tx, stop_rx) = watch::channel(false);
-    let load = bed.measure_until(bed.load(), Pace::Rate(rate), StopCondition::Signal(stop_rx), &[]);
+    let load = bed.measure_until(Pace::Rate(rate), StopCondition::Signal(stop_rx), &[]);
     let (busy, joined) = future::join(load, async {
         let joined = join(bed, members + 1).await;
         // Fails only if the load has already ended.
@@ -139,23 +125,21 @@ async fn round(options: &cli::Join, bed: &mut TestBed, members: usize, rate: f64
     let after = Metrics::read(bed.ring()?).await?;
     record_run("busy", &busy, foreign_max, &mut round);
     record_transfer(&before, &after, &plan, duration, &mut round);
-    if let Some(bytes_per_s) = measure_copy_speed(bed, members).await? {
-        round.set(
-            "raw copy of the new node's files over loopback, MB / s",
-            bytes_per_s / 1e6,
-        );
-    }
     Ok(round)
 }
 
 /// Kills a node, writes while it is down, and restarts it.
 async fn write_while_node_is_down(options: &cli::Join, bed: &mut TestBed, rate: f64) -> Result<()> {
     bed.kill(VICTIM).await?;
-    // This load is not measured, because the killed process has no CPU clock to read.
-    bed.drive(Pace::Rate(rate), Duration::from_secs_f64(options.down_secs))
-        .await?;
-    bed.restart(VICTIM)?;
-    let (ring, member) = (bed.ring()?, member(VICTIM));
+    let until = StopCondition::Elapsed(Duration::from_secs_f64(options.down_secs));
+    bed.drive(Pace::Rate(rate), until).await?;
+    restart_killed_node(bed, VICTIM).await
+}
+
+/// Restarts the killed node with the given index, and waits until it serves requests.
+pub(super) async fn restart_killed_node(bed: &mut TestBed, index: usize) -> Result<()> {
+    bed.restart(index)?;
+    let (ring, member) = (bed.ring()?, member(index));
     let is_serving = async || {
         let status = ring.status(&member).await;
         Ok(status.is_ok_and(|status| status.not_ready_reason.is_empty()))
@@ -170,9 +154,15 @@ async fn join(bed: &TestBed, members: usize) -> Result<(PlanResponse, Duration)>
     let plan = commit(ring, members).await?;
     wait_for_transition(ring, members, &plan).await?;
     let duration = start_time.elapsed();
-    let delivered = async || Ok(hints(ring).await? == 0);
-    wait_until("all hints are delivered", HINTS_TIMEOUT, delivered).await?;
+    wait_for_hints(bed, HINTS_TIMEOUT).await?;
     Ok((plan, duration))
+}
+
+/// Waits until all hints are delivered.
+pub(super) async fn wait_for_hints(bed: &TestBed, limit: Duration) -> Result<()> {
+    let ring = bed.ring()?;
+    let delivered = async || Ok(hints(ring).await? == 0);
+    wait_until("all hints are delivered", limit, delivered).await
 }
 
 async fn wait_until(
@@ -205,7 +195,7 @@ fn record_transfer(
     duration: Duration,
     round: &mut Round,
 ) {
-    let increase = |name: &str| before.increase(after, name, "");
+    let increase = |name: &str| before.increase(after, name);
     let pulled = increase("dynamo_pulled_bytes_total");
     round.set("join, s", duration.as_secs_f64());
     round.set("join, MB pulled", pulled / 1e6);
@@ -215,15 +205,4 @@ fn record_transfer(
     round.set("partitions moved, minimum", f64::from(plan.moves_min));
     round.set("hints delivered", increase("dynamo_hints_delivered_total"));
     round.set("exchanges", increase("dynamo_exchanges_total"));
-}
-
-/// Returns the raw copy speed of the joined node's files in bytes per second, as a baseline.
-async fn measure_copy_speed(bed: &TestBed, joined: usize) -> Result<Option<f64>> {
-    let ring = bed.ring()?;
-    let (store, dir) = (ring.nodes()[joined].data(), ring.dir().to_owned());
-    let copying = tokio::task::spawn_blocking(move || copy_bytes_per_s(&store, &dir));
-    copying
-        .await
-        .context("the copying thread panicked")?
-        .context("cannot copy files")
 }

@@ -1,6 +1,5 @@
-//! The subcommands. `run` measures one system, `pair` compares two, `best` sweeps the concurrency, and
-//! `parts` breaks down Dynamo's cost. The others each run one specific benchmark and share the code in
-//! `rounds`.
+//! The subcommands. `run` measures one system, and `pair` compares two. `join` and `restart` each run one
+//! specific benchmark and share the code in `rounds`. `paper` repeats the measurements of the Dynamo paper.
 
 mod best;
 
@@ -8,7 +7,7 @@ mod join;
 
 mod pair;
 
-mod parts;
+mod paper;
 
 mod restart;
 
@@ -16,17 +15,11 @@ mod rounds;
 
 mod run;
 
-mod stall;
-
-mod sync;
-
-mod trees;
-
 use anyhow::Result;
 
 use crate::{
     cli::{Cli, Command},
-    servers, storage_bench,
+    storage_bench,
 };
 
 pub(crate) use pair::{Comparison, Outcome};
@@ -36,14 +29,9 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
     match cli.command {
         Command::Run(options) => run::run(&options).await,
         Command::Pair(options) => pair::run(&options).await,
-        Command::Best(options) => best::run(&options).await,
-        Command::Parts(options) => parts::run(&options).await,
-        Command::Sync(options) => sync::run(&options).await,
         Command::Join(options) => join::run(&options).await,
-        Command::Trees(options) => trees::run(&options).await,
+        Command::Paper(options) => paper::run(&options).await,
         Command::Restart(options) => restart::run(&options).await,
-        Command::Stall(options) => stall::run(&options).await,
-        Command::ServeEcho { links } => servers::echo::serve(links).await,
         Command::DriveStore { job } => storage_bench::drive_store(&job).await,
     }
 }

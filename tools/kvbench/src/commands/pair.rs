@@ -1,6 +1,6 @@
 //! `kvbench pair`: measures two systems alternately on one machine, so that noise affects both alike.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use anyhow::{Result, ensure};
 use serde::Serialize;
@@ -9,9 +9,8 @@ use serde_json::json;
 use super::{best, rounds::BenchmarkResult};
 use crate::{
     cli::{self, Concurrency, Metric},
-    load::{drive::Pace, workload::Workload},
+    load::{drive::Pace, warm::WarmUp, workload::Workload},
     report::{self, svg},
-    stats::{Better, Thresholds},
     system::SystemConfig,
     testbed::{PROBE_DURATION, RunResult, TestBed, log_progress},
 };
@@ -43,25 +42,43 @@ pub(crate) struct Comparison {
 /// The results of all pairs of one workload.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Outcome {
+    pub(crate) workload: Workload,
+    /// The warm-up of systems a and b for this workload.
+    pub(crate) warm_up: [WarmUp; 2],
     pub(crate) pairs: Vec<Pair>,
-    /// One verdict per metric, from the valid pairs, plus one for idle CPU usage if that has a threshold or
-    /// target.
-    pub(crate) judged: Vec<BenchmarkResult>,
+    /// The ratio of each metric, from the valid pairs.
+    pub(crate) results: Vec<BenchmarkResult>,
 }
 
 pub(crate) async fn run(options: &cli::Pair) -> Result<()> {
     let stages = options.stages()?;
+    options.is_latency()?;
+    // Reject unsupported options before the first system is loaded, which takes minutes.
+    let workloads: Vec<Workload> = stages.iter().map(|(workload, _)| *workload).collect();
+    options.a.check(shape(options, Side::A), &workloads)?;
+    options.b.check(shape(options, Side::B), &workloads)?;
     let mut a = prepare(options, Side::A).await?;
     let mut b = prepare(options, Side::B).await?;
     measure_idle(options, &mut a, &mut b).await?;
     let (names, guarantees) = (
-        names(&a, &b),
+        names(options, &a, &b),
         [a.guarantee().to_owned(), b.guarantee().to_owned()],
     );
+    let idle = [idle_cpu(&names[0], &a), idle_cpu(&names[1], &b)];
+    let system = |bed: &TestBed, side: Side| {
+        json!({
+            "target": bed.kind,
+            "shape": bed.shape,
+            "node_binary": node_binary(options, side),
+            "guarantee": bed.guarantee(),
+            "idle_parts": bed.idle_parts,
+        })
+    };
     let mut report = json!({
         "foreign_max": options.bench.foreign_max,
-        "a": { "target": a.kind, "shape": a.shape, "guarantee": guarantees[0], "warm_up": a.warm, "idle_parts": a.idle_parts },
-        "b": { "target": b.kind, "shape": b.shape, "guarantee": guarantees[1], "warm_up": b.warm, "idle_parts": b.idle_parts },
+        "a": system(&a, Side::A),
+        "b": system(&b, Side::B),
+        "idle": idle,
         "plan": options.bench.plan(options.workload()),
     });
     let mut outcomes = Vec::new();
@@ -69,29 +86,28 @@ pub(crate) async fn run(options: &cli::Pair) -> Result<()> {
         for bed in [&mut a, &mut b] {
             switch_workload(options, bed, *workload).await?;
         }
-        let mut outcome = Outcome::new(measure_pairs(options, &a, &b, metrics).await?, options, metrics);
-        if outcomes.is_empty() && options.idle_thresholds() != Thresholds::default() {
-            outcome.judged.push(judge_idle_cpu(&a, options.idle_thresholds()));
-        }
-        println!("{}", report::pair_table(&names, &guarantees, &outcome));
+        let pairs = measure_pairs(options, &a, &b, metrics).await?;
+        let outcome = Outcome::new(*workload, [a.warm.clone(), b.warm.clone()], pairs, metrics);
+        println!("{}\n", report::pair_table(&names, &guarantees, &outcome));
         outcomes.push(outcome);
+        // Written after every workload, so that a later failure loses no result.
+        report["outcomes"] = json!(outcomes);
+        report::write_json(options.bench.json.as_deref(), "pair", report.clone())?;
     }
-    let later = stages.iter().zip(&outcomes).skip(1);
-    report["outcome"] = json!(outcomes[0]);
-    report["then"] = later
-        .map(|((workload, _), outcome)| json!({ "workload": workload, "outcome": outcome }))
-        .collect();
-    report::write_json(options.bench.json.as_deref(), "pair", report)?;
-    report::write(options.svg.as_deref(), || plot(options, &names, &outcomes[0]))?;
+    if !options.bench.idle().is_zero() {
+        println!("{}\n", report::results(&idle));
+    }
+    println!("{}", report::summary::pair_summary(&names, &outcomes));
+    report::write(options.svg.as_deref(), || plot(&names, &outcomes[0]))?;
     if options.one_at_a_time {
         a.resume().await?;
         b.resume().await?;
     }
     a.stop().await?;
     b.stop().await?;
-    let mut judged = outcomes.iter().flat_map(|outcome| &outcome.judged);
+    let mut results = outcomes.iter().flat_map(|outcome| &outcome.results);
     ensure!(
-        judged.all(|judged| judged.ratio.is_some()),
+        results.all(|result| result.value.is_some()),
         "no valid pair of runs; see the reasons above"
     );
     Ok(())
@@ -141,9 +157,9 @@ async fn measure_pairs(
 }
 
 /// Plots the ratios of the first metric.
-fn plot(options: &cli::Pair, names: &[String; 2], outcome: &Outcome) -> String {
-    let first = outcome.judged.first();
-    let metric = first.map_or("", |judged| &judged.name);
+fn plot(names: &[String; 2], outcome: &Outcome) -> String {
+    let first = outcome.results.first();
+    let metric = first.map_or("", |result| &result.name);
     let point = |pair: &Pair| {
         let ratio = pair
             .compared
@@ -152,9 +168,9 @@ fn plot(options: &cli::Pair, names: &[String; 2], outcome: &Outcome) -> String {
         (ratio, pair.dropped.is_none())
     };
     let points: Vec<(f64, bool)> = outcome.pairs.iter().map(point).collect();
-    let interval = first.and_then(|judged| judged.ratio);
+    let interval = first.and_then(|result| result.value);
     let title = format!("{metric} of {} / {}", names[0], names[1]);
-    svg::ratios(&title, &points, interval, options.thresholds())
+    svg::ratios(&title, &points, interval)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -163,29 +179,34 @@ enum Side {
     B,
 }
 
+fn shape(options: &cli::Pair, side: Side) -> SystemConfig {
+    let shape = options.bench.shape(options.workload());
+    match side {
+        Side::A => SystemConfig {
+            tls: options.a_tls,
+            ..shape
+        },
+        Side::B => SystemConfig {
+            route: options.b_route.unwrap_or(shape.route),
+            durability: options.b_durability.unwrap_or(shape.durability),
+            nodes: options.b_nodes.unwrap_or(shape.nodes),
+            ..shape
+        },
+    }
+}
+
+fn node_binary(options: &cli::Pair, side: Side) -> Option<PathBuf> {
+    let own = options.b_node_binary.clone().filter(|_| side == Side::B);
+    own.or_else(|| options.bench.node_binary.clone())
+}
+
 async fn prepare(options: &cli::Pair, side: Side) -> Result<TestBed> {
-    options.is_latency()?;
-    let workload = options.workload();
-    let shape = options.bench.shape(workload);
-    let (kind, shape) = match side {
-        Side::A => (
-            options.a,
-            SystemConfig {
-                tls: options.a_tls,
-                ..shape
-            },
-        ),
-        Side::B => (
-            options.b,
-            SystemConfig {
-                route: options.b_route.unwrap_or(shape.route),
-                durability: options.b_durability.unwrap_or(shape.durability),
-                nodes: options.b_nodes.unwrap_or(shape.nodes),
-                ..shape
-            },
-        ),
+    let kind = if side == Side::A { options.a } else { options.b };
+    let bench = cli::Bench {
+        node_binary: node_binary(options, side),
+        ..options.bench.clone()
     };
-    let bed = TestBed::prepare(kind, shape, workload, &options.bench).await?;
+    let bed = TestBed::prepare(kind, shape(options, side), options.workload(), &bench).await?;
     if options.one_at_a_time {
         bed.pause()?;
     }
@@ -306,34 +327,36 @@ impl Comparison {
 }
 
 impl Outcome {
-    fn new(pairs: Vec<Pair>, options: &cli::Pair, metrics: &[Metric]) -> Self {
+    fn new(workload: Workload, warm_up: [WarmUp; 2], pairs: Vec<Pair>, metrics: &[Metric]) -> Self {
         let metrics = metrics.iter().enumerate();
-        let judged: Vec<BenchmarkResult> = metrics
+        let results = metrics
             .map(|(index, &metric)| {
                 let valid = pairs.iter().filter(|pair| pair.dropped.is_none());
                 let ratios: Vec<f64> = valid.map(|pair| pair.compared[index].ratio).collect();
-                BenchmarkResult::new(
-                    &report::name(metric),
-                    "",
-                    options.better(metric),
-                    options.thresholds(),
-                    &ratios,
-                )
+                BenchmarkResult::new(&report::name(metric), "", &ratios)
             })
             .collect();
-        Self { pairs, judged }
+        Self {
+            workload,
+            warm_up,
+            pairs,
+            results,
+        }
     }
 }
 
-fn judge_idle_cpu(bed: &TestBed, thresholds: Thresholds) -> BenchmarkResult {
+fn idle_cpu(name: &str, bed: &TestBed) -> BenchmarkResult {
     let servers = f64::from(bed.shape.nodes);
     let percents: Vec<f64> = bed
         .idle_parts
         .iter()
         .map(|cores| cores * 100.0 / servers)
         .collect();
-    let description = format!("idle CPU usage per server ({servers} servers), in percent of a core");
-    BenchmarkResult::new("idle", &description, Better::Lower, thresholds, &percents)
+    BenchmarkResult::new(
+        &format!("{name}, idle CPU per server, % of a core"),
+        "",
+        &percents,
+    )
 }
 
 fn metric_value(figures: &RunResult, metric: Metric) -> f64 {
@@ -351,23 +374,28 @@ fn metric_value(figures: &RunResult, metric: Metric) -> f64 {
 }
 
 /// Returns labels for the two systems: their kinds or, if those are equal, the settings that differ.
-fn names(a: &TestBed, b: &TestBed) -> [String; 2] {
-    let name = |bed: &TestBed| {
-        if a.kind != b.kind {
-            return bed.kind.to_string();
-        }
-        let SystemConfig {
-            nodes,
-            route,
-            durability,
-            tls,
-            ..
-        } = bed.shape;
-        let (route, durability) = (report::name(route), report::name(durability));
-        let tls = if tls { ", TLS" } else { "" };
-        format!("{} ({nodes} nodes, {route}, {durability}{tls})", bed.kind)
+fn names(options: &cli::Pair, a: &TestBed, b: &TestBed) -> [String; 2] {
+    if a.kind != b.kind {
+        return [a.kind.to_string(), b.kind.to_string()];
+    }
+    let settings = |bed: &TestBed, side: Side| {
+        [
+            format!("{} nodes", bed.shape.nodes),
+            report::name(bed.shape.route),
+            report::name(bed.shape.durability),
+            if bed.shape.tls { "TLS" } else { "no TLS" }.to_owned(),
+            node_binary(options, side).map_or("default binary".to_owned(), |path| path.display().to_string()),
+        ]
     };
-    [name(a), name(b)]
+    let pairs = settings(a, Side::A).into_iter().zip(settings(b, Side::B));
+    let (of_a, of_b): (Vec<String>, Vec<String>) = pairs.filter(|(of_a, of_b)| of_a != of_b).unzip();
+    [("a", of_a), ("b", of_b)].map(|(side, differences)| {
+        if differences.is_empty() {
+            format!("{} ({side})", a.kind)
+        } else {
+            format!("{} ({})", a.kind, differences.join(", "))
+        }
+    })
 }
 
 #[cfg(test)]

@@ -14,7 +14,6 @@ use super::rounds::{Benchmark, Round, Section, measure, publish};
 use crate::{
     cli,
     load::workload::Workload,
-    stats::{Better, Thresholds},
     system::Target,
     testbed::{TestBed, log_progress},
 };
@@ -32,30 +31,21 @@ const DYNAMO_MIB: &str = "ours, MiB (PSS)";
 const PEER_MIB: &str = "peer, MiB (PSS)";
 
 const RESTART: [Benchmark; 1] = [Benchmark {
-    name: "G25",
+    name: "restart-time",
     description: "time from kill -9 of a node to its first successful get, ours / peer",
-    better: Better::Lower,
-    thresholds: Thresholds {
-        floor: Some(0.3),
-        aim: Some(0.1),
-    },
     compute: |round| round.ratio(DYNAMO_DOWNTIME, PEER_DOWNTIME),
 }];
 
 const MEMORY: [Benchmark; 1] = [Benchmark {
-    name: "G28",
+    name: "memory",
     description: "memory of a node (PSS) with all records loaded and warm, ours / peer",
-    better: Better::Lower,
-    thresholds: Thresholds {
-        floor: Some(0.25),
-        aim: Some(0.1),
-    },
     compute: |round| round.ratio(DYNAMO_MIB, PEER_MIB),
 }];
 
 pub(crate) async fn run(options: &cli::Restart) -> Result<()> {
     let bench = &options.bench;
     let shape = bench.shape(Workload::A);
+    options.peer.check(shape, &[])?;
     let mut beds = [
         TestBed::prepare(crate::servers::Kind::Ours, shape, Workload::A, bench).await?,
         TestBed::prepare(options.peer, shape, Workload::A, bench).await?,

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::{
     cli::Bench,
     report,
-    stats::{Better, Interval, Thresholds, Verdict, bootstrap},
+    stats::{Interval, bootstrap},
     testbed::{RunResult, log_progress},
 };
 
@@ -21,24 +21,19 @@ pub(crate) struct Round {
     pub(crate) dropped: Option<String>,
 }
 
-/// A benchmark: its threshold and target, and the function that computes its value from a round.
+/// A benchmark, with the function that computes its value from a round.
 pub(crate) struct Benchmark {
     pub(crate) name: &'static str,
     pub(crate) description: &'static str,
-    pub(crate) better: Better,
-    pub(crate) thresholds: Thresholds,
     pub(crate) compute: fn(&Round) -> Option<f64>,
 }
 
-/// The result of a benchmark, with its verdict.
+/// The result of a benchmark: the median of its samples, or `None` without a valid sample.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct BenchmarkResult {
     pub(crate) name: String,
-    pub(crate) what: String,
-    pub(crate) bars: Thresholds,
-    pub(crate) better: Better,
-    pub(crate) ratio: Option<Interval>,
-    pub(crate) verdict: Verdict,
+    pub(crate) description: String,
+    pub(crate) value: Option<Interval>,
 }
 
 /// A report section: rounds and the benchmarks computed from them.
@@ -88,24 +83,19 @@ impl Round {
 }
 
 impl Benchmark {
-    pub(crate) fn judge(&self, rounds: &[Round]) -> BenchmarkResult {
+    pub(crate) fn summarize(&self, rounds: &[Round]) -> BenchmarkResult {
         let valid = rounds.iter().filter(|round| round.dropped.is_none());
         let ratios: Vec<f64> = valid.filter_map(self.compute).collect();
-        BenchmarkResult::new(self.name, self.description, self.better, self.thresholds, &ratios)
+        BenchmarkResult::new(self.name, self.description, &ratios)
     }
 }
 
 impl BenchmarkResult {
-    /// Computes the verdict from the worse end of the ratios' confidence interval.
-    pub(crate) fn new(name: &str, what: &str, better: Better, bars: Thresholds, ratios: &[f64]) -> Self {
-        let ratio = bootstrap(ratios);
+    pub(crate) fn new(name: &str, description: &str, samples: &[f64]) -> Self {
         Self {
             name: name.to_owned(),
-            what: what.to_owned(),
-            bars,
-            better,
-            ratio,
-            verdict: ratio.map_or(Verdict::None, |ratio| ratio.judge(better, bars)),
+            description: description.to_owned(),
+            value: bootstrap(samples),
         }
     }
 }
@@ -125,31 +115,31 @@ pub(crate) async fn measure(
     Ok(rounds)
 }
 
-/// Prints the tables and verdicts, and writes the JSON report including `metadata`. Fails if a benchmark has
+/// Prints the tables and results, and writes the JSON report including `metadata`. Fails if a benchmark has
 /// no result.
 pub(crate) fn publish(command: &str, bench: &Bench, metadata: Value, sections: &[Section<'_>]) -> Result<()> {
     let mut reports = Vec::new();
     let mut missing = None;
     for section in sections {
-        let judged: Vec<BenchmarkResult> = section
+        let results: Vec<BenchmarkResult> = section
             .benchmarks
             .iter()
-            .map(|benchmark| benchmark.judge(&section.rounds))
+            .map(|benchmark| benchmark.summarize(&section.rounds))
             .collect();
         println!(
             "{}",
-            report::rounds_table(&section.note, &section.rounds, &judged)
+            report::rounds_table(&section.note, &section.rounds, &results)
         );
         missing = missing.or_else(|| {
             Some(
-                judged
+                results
                     .iter()
-                    .find(|benchmark| benchmark.ratio.is_none())?
+                    .find(|benchmark| benchmark.value.is_none())?
                     .name
                     .clone(),
             )
         });
-        reports.push(json!({ "note": section.note, "rounds": section.rounds, "bars": judged }));
+        reports.push(json!({ "note": section.note, "rounds": section.rounds, "results": results }));
     }
     let mut report = json!({ "foreign_max": bench.foreign_max, "sections": reports });
     if let (Some(report), Value::Object(metadata)) = (report.as_object_mut(), metadata) {
@@ -169,13 +159,8 @@ mod tests {
     use super::*;
 
     const BENCHMARK: Benchmark = Benchmark {
-        name: "G0",
+        name: "example",
         description: "a / b",
-        better: Better::Lower,
-        thresholds: Thresholds {
-            floor: Some(2.0),
-            aim: Some(1.2),
-        },
         compute: |round| round.ratio("a", "b"),
     };
 
@@ -187,20 +172,19 @@ mod tests {
     }
 
     #[test]
-    fn verdict_ignores_dropped_rounds() {
+    fn result_ignores_dropped_rounds() {
         let mut disturbed = round(90.0, 1.0);
         disturbed.dropped = Some("a: other processes used 0.50 cores".to_owned());
-        let judged = BENCHMARK.judge(&[round(3.0, 2.0), disturbed, round(3.0, 2.0)]);
-        let ratio = judged.ratio.unwrap();
+        let results = BENCHMARK.summarize(&[round(3.0, 2.0), disturbed, round(3.0, 2.0)]);
+        let ratio = results.value.unwrap();
         assert!((ratio.low - 1.5).abs() < 1e-9 && (ratio.high - 1.5).abs() < 1e-9);
-        assert_eq!(judged.verdict, Verdict::Floor);
     }
 
     #[test]
-    fn missing_measurements_yield_no_verdict() {
+    fn missing_measurements_yield_no_result() {
         for rounds in [vec![], vec![Round::default()], vec![round(1.0, 0.0)]] {
-            let judged = BENCHMARK.judge(&rounds);
-            assert_eq!((judged.ratio, judged.verdict), (None, Verdict::None));
+            let results = BENCHMARK.summarize(&rounds);
+            assert_eq!(results.value, None);
         }
     }
 }

@@ -10,12 +10,16 @@ use crate::{
     load::drive::Pace,
     report::{self, svg},
     servers::Kind,
-    storage_bench::{Engine, Job},
+    storage_bench::Job,
     system::Durability,
     testbed::TestBed,
 };
 
 pub(crate) async fn run(options: &cli::Run) -> Result<()> {
+    let workloads = [&[options.workload][..], &options.then[..]].concat();
+    options
+        .target
+        .check(options.bench.shape(options.workload), &workloads)?;
     let (mut runs, guarantee) = if options.target == Kind::Rocks {
         run_on_rocksdb(options).await?
     } else {
@@ -27,6 +31,7 @@ pub(crate) async fn run(options: &cli::Run) -> Result<()> {
         "target": options.target,
         "shape": options.bench.shape(options.workload),
         "guarantee": guarantee,
+        "node_binary": options.bench.node_binary,
         "plan": options.bench.plan(options.workload),
         "figures": figures,
         "then": then.map(|(workload, figures)| json!({ "workload": workload, "figures": figures })).collect::<Value>(),
@@ -71,7 +76,6 @@ async fn run_on_rocksdb(options: &cli::Run) -> Result<(Vec<Value>, String)> {
     plan.check()?;
     let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
     let job = Job {
-        engine: Engine::Rocks,
         dir: dir.path().to_owned(),
         plan,
         tasks,
@@ -84,7 +88,7 @@ async fn run_on_rocksdb(options: &cli::Run) -> Result<(Vec<Value>, String)> {
     } else {
         "single process, written to the log"
     };
-    let figures = job.run().await?.figures;
+    let figures = job.run().await?;
     println!("{}", report::run_table(options.target, guarantee, &figures));
     Ok((vec![figures], guarantee.to_owned()))
 }

@@ -11,6 +11,7 @@ use std::{
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use clap::ValueEnum;
+use dynamo_client::Context;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +22,8 @@ use crate::{rng::Rng, system::Target};
 const KEY_BYTES_MIN: usize = 24;
 /// Size of the incompressible random buffer from which values are sliced.
 const RANDOM_BYTES: usize = 1 << 20;
+/// Number of the first record that conditional puts create, far above the loaded and inserted records.
+const CONDITIONAL_RECORDS_START: u64 = 1 << 48;
 
 /// A mix of operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
@@ -42,9 +45,14 @@ pub(crate) enum Workload {
     Get,
     /// Read-modify-writes of one key
     Siblings,
+    /// Conditional puts without contention: each task has its own key and passes the context of the key's
+    /// last write; Dynamo only
+    PutIf,
+    /// Conditional puts that each create a new key; Dynamo only
+    PutIfNew,
 }
 
-/// The key distribution. Workloads d and siblings ignore it.
+/// The key distribution. Workloads d, siblings, put-if and put-if-new ignore it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Distribution {
@@ -72,6 +80,10 @@ pub(crate) enum Operation {
     Write(u64),
     Insert(u64),
     Modify(u64),
+    /// A conditional put on a key that no other operation is using.
+    PutIf,
+    /// A conditional put that creates a key.
+    PutIfNew,
 }
 
 /// The result of an operation that did not fail.
@@ -89,6 +101,18 @@ pub(crate) struct Load {
     inserted: Frontier,
     /// Number of random number streams allocated so far.
     streams: AtomicU64,
+    totals: Arc<Totals>,
+    /// Conditionally written records that no operation is using, each with the context of its last write.
+    idle_records: Mutex<Vec<(u64, Context)>>,
+}
+
+/// Counters that span all successive loads on the same servers.
+#[derive(Default)]
+struct Totals {
+    /// Successful writes after the initial load.
+    writes: AtomicU64,
+    /// Records that conditional puts have allocated.
+    conditional_records: AtomicU64,
 }
 
 /// The operation generator of one task.
@@ -117,19 +141,27 @@ impl Plan {
 }
 
 impl Workload {
+    pub(crate) fn is_conditional(self) -> bool {
+        matches!(self, Self::PutIf | Self::PutIfNew)
+    }
+
     /// Returns the percentage of read-only operations.
     fn reads_percent(self) -> u64 {
         match self {
             Self::A | Self::F => 50,
             Self::B | Self::D => 95,
             Self::C | Self::Get => 100,
-            Self::Put | Self::Siblings => 0,
+            Self::Put | Self::Siblings | Self::PutIf | Self::PutIfNew => 0,
         }
     }
 }
 
 impl Load {
     pub(crate) fn new(plan: Plan) -> Arc<Self> {
+        Self::with_totals(plan, Arc::default())
+    }
+
+    fn with_totals(plan: Plan, totals: Arc<Totals>) -> Arc<Self> {
         let mut rng = Rng::stream(plan.seed, u64::MAX);
         let random = (0..(RANDOM_BYTES + plan.value_bytes).div_ceil(8))
             .flat_map(|_| rng.next().to_le_bytes())
@@ -140,16 +172,20 @@ impl Load {
             random,
             inserted,
             streams: AtomicU64::default(),
+            totals,
+            idle_records: Mutex::default(),
         })
     }
 
     /// Returns a load with another workload on the same records. It does not repeat this load's key sequence,
     /// which may still be cached.
-    pub(crate) fn followed_by(&self, workload: Workload) -> Arc<Self> {
-        let next = Self::new(Plan {
+    pub(crate) fn followed_by(&self, workload: Workload, distribution: Distribution) -> Arc<Self> {
+        let plan = Plan {
             workload,
+            distribution,
             ..self.plan
-        });
+        };
+        let next = Self::with_totals(plan, Arc::clone(&self.totals));
         next.streams.store(self.streams(0), Ordering::Relaxed);
         next
     }
@@ -182,6 +218,11 @@ impl Load {
         self.random.slice(begin..begin + self.plan.value_bytes)
     }
 
+    /// Returns the number of values written so far, including the initial load and earlier workloads.
+    pub(crate) fn values_written(&self) -> u64 {
+        self.plan.records + self.totals.writes.load(Ordering::Relaxed)
+    }
+
     /// Performs one operation.
     pub(crate) async fn perform(
         &self,
@@ -192,24 +233,37 @@ impl Load {
         match operation {
             Operation::Read(record) => {
                 let found = target.get(self.key(record)).await?;
-                Ok(found.map_or(Outcome::Missing, |_| Outcome::Done))
+                return Ok(found.map_or(Outcome::Missing, |_| Outcome::Done));
             }
-            Operation::Write(record) => {
-                target.put(self.key(record), value).await?;
-                Ok(Outcome::Done)
-            }
+            Operation::Write(record) => target.put(self.key(record), value).await?,
             Operation::Insert(record) => {
                 let result = target.put(self.key(record), value).await;
                 // Mark failed inserts as done too, or the frontier would stall. Reads of such a record count
                 // as missing.
                 self.inserted.complete(record);
-                result.map(|()| Outcome::Done)
+                result?;
             }
-            Operation::Modify(record) => {
-                target.read_modify_write(self.key(record), value).await?;
-                Ok(Outcome::Done)
+            Operation::Modify(record) => target.read_modify_write(self.key(record), value).await?,
+            Operation::PutIf => {
+                let idle = self.idle_records.lock().pop();
+                let (record, context) = idle.unwrap_or_else(|| self.allocate_conditional_record());
+                // A failed write abandons its record, because the record's context is then unknown.
+                let context = target.put_if(self.key(record), value, context).await?;
+                self.idle_records.lock().push((record, context));
+            }
+            Operation::PutIfNew => {
+                let (record, context) = self.allocate_conditional_record();
+                target.put_if(self.key(record), value, context).await?;
             }
         }
+        self.totals.writes.fetch_add(1, Ordering::Relaxed);
+        Ok(Outcome::Done)
+    }
+
+    /// Returns a record that does not exist yet, and the context that creates it.
+    fn allocate_conditional_record(&self) -> (u64, Context) {
+        let number = self.totals.conditional_records.fetch_add(1, Ordering::Relaxed);
+        (CONDITIONAL_RECORDS_START + number, Context::none())
     }
 }
 
@@ -219,6 +273,8 @@ impl OperationGenerator {
         let reads = self.rng.below(100) < workload.reads_percent();
         let operation = match (workload, reads) {
             (Workload::Siblings, _) => Operation::Modify(0),
+            (Workload::PutIf, _) => Operation::PutIf,
+            (Workload::PutIfNew, _) => Operation::PutIfNew,
             (Workload::D, true) => Operation::Read(self.recent()),
             (Workload::D, false) => Operation::Insert(self.load.inserted.allocate()),
             (_, true) => Operation::Read(self.record()),
@@ -232,7 +288,8 @@ impl OperationGenerator {
         (operation, value)
     }
 
-    fn record(&mut self) -> u64 {
+    /// Draws a loaded record from the key distribution.
+    pub(crate) fn record(&mut self) -> u64 {
         match self.load.plan.distribution {
             Distribution::Zipf => self.popular.record(&mut self.rng),
             Distribution::Uniform => self.rng.below(self.load.plan.records),
@@ -311,7 +368,7 @@ mod tests {
         for _ in 0..10_000 {
             let kind = match source.next().0 {
                 Operation::Read(_) => 0,
-                Operation::Write(_) => 1,
+                Operation::Write(_) | Operation::PutIf | Operation::PutIfNew => 1,
                 Operation::Insert(_) => 2,
                 Operation::Modify(_) => 3,
             };

@@ -1,8 +1,10 @@
-//! Measures the cost of a run: CPU time, memory, and other activity on the machine.
+//! Measures the cost of a run: CPU time, memory, disk writes, and other activity on the machine.
 
 pub(crate) mod machine;
 
 pub(crate) mod process;
+
+pub(crate) mod storage;
 
 use std::time::{Duration, Instant};
 

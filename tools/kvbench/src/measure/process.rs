@@ -40,26 +40,6 @@ pub(crate) fn own_cpu() -> Result<Duration> {
     Ok(time.context("cannot read the CPU clock of kvbench")?.into())
 }
 
-/// Returns the CPU time of this process's threads whose names start with `name`.
-pub(crate) fn own_threads_cpu(name: &str) -> Result<Duration> {
-    let mut sum = Duration::ZERO;
-    for thread in std::fs::read_dir("/proc/self/task").context("cannot list /proc/self/task")? {
-        let thread = thread?.path();
-        // A thread may exit concurrently.
-        let read = |file| std::fs::read_to_string(thread.join(file)).unwrap_or_default();
-        if read("comm").starts_with(name) {
-            sum += parse_schedstat(&read("schedstat"));
-        }
-    }
-    Ok(sum)
-}
-
-/// Parses the CPU time, which is the first field of `/proc/.../schedstat`.
-fn parse_schedstat(schedstat: &str) -> Duration {
-    let ns = schedstat.split_whitespace().next();
-    Duration::from_nanos(ns.and_then(|ns| ns.parse().ok()).unwrap_or_default())
-}
-
 /// Returns the memory usage of each process.
 pub(crate) fn memory(pids: &[u32]) -> Result<Vec<Memory>> {
     let read = |&pid: &u32| {
@@ -122,18 +102,6 @@ mod tests {
             assert_ne!(rng.next(), 0);
         }
         assert!(own_cpu().unwrap() >= before + Duration::from_millis(5));
-    }
-
-    #[test]
-    fn thread_cpu_time_is_filtered_by_thread_name() {
-        assert_eq!(parse_schedstat("1500 20 3\n"), Duration::from_nanos(1500));
-        assert_eq!(parse_schedstat(""), Duration::ZERO);
-        let spin = || {
-            while own_threads_cpu("test-spin:").unwrap() < Duration::from_millis(1) {}
-            own_threads_cpu("test-none:").unwrap()
-        };
-        let thread = std::thread::Builder::new().name("test-spin:1".into());
-        assert_eq!(thread.spawn(spin).unwrap().join().unwrap(), Duration::ZERO);
     }
 
     #[test]

@@ -1,5 +1,9 @@
 //! Reports results as tables on stdout, as JSON and as SVG plots.
 
+pub(crate) mod bars;
+
+pub(crate) mod summary;
+
 pub(crate) mod svg;
 
 use std::{collections::BTreeSet, fmt::Write as _, fs, path::Path};
@@ -14,12 +18,12 @@ use crate::{
     commands::{BenchmarkResult, Comparison, Outcome, Round},
     measure::machine::Machine,
     servers::Kind,
-    stats::{Better, Interval, Verdict, median},
+    stats::{Interval, median},
     testbed::{RunResult, log_progress},
 };
 
 /// Version of the JSON format. Increment it when a field changes its meaning.
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 3;
 
 /// Returns the name that an enum value has in JSON and on the command line.
 pub(crate) fn name(value: impl Serialize) -> String {
@@ -55,11 +59,24 @@ pub(crate) fn run_table(target: Kind, guarantee: &str, figures: &Value) -> Strin
         (p999_label(figures), number("/latency/p999_us", 0)),
         ("latency, max, us", number("/latency/max_us", 0)),
         ("send delay, p99, us", number("/slip/p99_us", 0)),
-        ("operations per message", number("/operations_per_message", 1)),
         ("values per read", number("/siblings_per_read", 4)),
         (
             "memory of all servers, PSS, MiB",
             Some(format!("{:.0}", mebibytes(figures))),
+        ),
+        (
+            "write amplification of this run",
+            number("/storage/write_amplification", 2),
+        ),
+        (
+            "write amplification since the start",
+            number("/storage/total_write_amplification", 2),
+        ),
+        (
+            "disk use of all servers, MiB",
+            figures["storage"]["disk_bytes"]
+                .as_u64()
+                .map(|bytes| (bytes >> 20).to_string()),
         ),
         ("others' CPU, cores", number("/cores/foreign", 2)),
         ("interrupts, cores", number("/cores/interrupts", 2)),
@@ -81,40 +98,7 @@ pub(crate) fn run_table(target: Kind, guarantee: &str, figures: &Value) -> Strin
     text
 }
 
-/// Formats all steps of `kvbench best`.
-pub(crate) fn steps_table(target: Kind, guarantee: &str, steps: &[(u32, RunResult)], best: usize) -> String {
-    let mut table = table([
-        "in flight",
-        "ops/CPU-s",
-        "us/op",
-        "ops/s",
-        "p50 us",
-        "p99 us",
-        "others' CPU",
-        "",
-    ]);
-    for (index, (tasks, figures)) in steps.iter().enumerate() {
-        let latency = figures.latency.as_ref();
-        let note = match &figures.void {
-            Some(reason) => format!("invalid: {reason}"),
-            None if index == best => "best".to_owned(),
-            None => String::new(),
-        };
-        table.add_row([
-            right_aligned(tasks.to_string()),
-            right_aligned(format!("{:.0}", figures.operations_per_cpu_s)),
-            right_aligned(format!("{:.1}", figures.server_us_per_operation)),
-            right_aligned(format!("{:.0}", figures.operations_per_s)),
-            right_aligned(latency.map_or(String::new(), |latency| format!("{:.0}", latency.p50_us))),
-            right_aligned(latency.map_or(String::new(), |latency| format!("{:.0}", latency.p99_us))),
-            right_aligned(format!("{:.2}", figures.cores.foreign)),
-            Cell::new(note),
-        ]);
-    }
-    format!("{target}: {guarantee}\n{table}")
-}
-
-/// Formats all pairs and their verdicts.
+/// Formats all pairs of one workload and their results.
 pub(crate) fn pair_table(names: &[String; 2], guarantees: &[String; 2], outcome: &Outcome) -> String {
     let metrics = outcome.pairs.first().map_or(&[][..], |pair| &pair.compared);
     let mut headers = vec!["pair".to_owned()];
@@ -140,12 +124,21 @@ pub(crate) fn pair_table(names: &[String; 2], guarantees: &[String; 2], outcome:
         table.add_row(cells);
     }
     let mut text = format!(
-        "{}: {}\n{}: {}\n{table}\n",
-        names[0], guarantees[0], names[1], guarantees[1]
+        "workload {}\n{}: {}\n{}: {}\n{table}\n",
+        name(outcome.workload),
+        names[0],
+        guarantees[0],
+        names[1],
+        guarantees[1]
     );
     for (number, pair) in outcome.pairs.iter().enumerate() {
         if let Some(reason) = &pair.dropped {
             let _ = writeln!(text, "pair {} is dropped: {reason}", number + 1);
+        }
+        for (name, run) in names.iter().zip([&pair.a, &pair.b]) {
+            for (failure, count) in &run.failures {
+                let _ = writeln!(text, "pair {}, {name}: {count} x {failure}", number + 1);
+            }
         }
     }
     if let Some(pair) = outcome.pairs.first() {
@@ -171,11 +164,11 @@ pub(crate) fn pair_table(names: &[String; 2], guarantees: &[String; 2], outcome:
     {
         text.push_str("p99.9 is unreliable with fewer than 100,000 samples: increase --secs\n");
     }
-    text + &verdicts(&outcome.judged)
+    text + &results(&outcome.results)
 }
 
-/// Formats the measurements of all rounds and the benchmarks' verdicts.
-pub(crate) fn rounds_table(note: &str, rounds: &[Round], judged: &[BenchmarkResult]) -> String {
+/// Formats the measurements of all rounds and the benchmarks' results.
+pub(crate) fn rounds_table(note: &str, rounds: &[Round], benchmarks: &[BenchmarkResult]) -> String {
     let numbers = (1..=rounds.len()).map(|number| format!("round {number}"));
     let mut table = table(["metric", "median"].map(str::to_owned).into_iter().chain(numbers));
     let names: BTreeSet<&String> = rounds.iter().flat_map(|round| round.figures.keys()).collect();
@@ -193,66 +186,46 @@ pub(crate) fn rounds_table(note: &str, rounds: &[Round], judged: &[BenchmarkResu
             let _ = writeln!(text, "round {} is dropped: {reason}", number + 1);
         }
     }
-    text + &verdicts(judged)
+    text + &results(benchmarks)
 }
 
 /// Formats a value with a precision that suits its magnitude.
-fn significant(value: f64) -> String {
+pub(crate) fn significant(value: f64) -> String {
     match value.abs() {
         magnitude if magnitude >= 100.0 => format!("{value:.0}"),
         magnitude if magnitude >= 10.0 => format!("{value:.1}"),
         magnitude if magnitude >= 1.0 => format!("{value:.2}"),
+        magnitude if magnitude >= 0.1 => format!("{value:.3}"),
         _ => format!("{value:.4}"),
     }
 }
 
-fn verdicts(judged: &[BenchmarkResult]) -> String {
-    let lines = judged.iter().map(|benchmark| {
-        let thresholds = (benchmark.bars.floor, benchmark.bars.aim);
-        let line = verdict(
-            &benchmark.name,
-            benchmark.ratio,
-            benchmark.better,
-            thresholds,
-            benchmark.verdict,
-        );
-        if benchmark.what.is_empty() {
-            line
-        } else {
-            format!("{line}\n  {}", benchmark.what)
+/// Formats the median and the confidence interval of each benchmark.
+pub(crate) fn results(benchmarks: &[BenchmarkResult]) -> String {
+    let mut lines = Vec::new();
+    for benchmark in benchmarks {
+        lines.push(format!("{}: {}", benchmark.name, interval(benchmark.value)));
+        if !benchmark.description.is_empty() {
+            lines.push(format!("  {}", benchmark.description));
         }
-    });
-    lines.collect::<Vec<_>>().join("\n")
+    }
+    lines.join("\n")
 }
 
-fn verdict(
-    label: &str,
-    ratio: Option<Interval>,
-    better: Better,
-    (floor, aim): (Option<f64>, Option<f64>),
-    verdict: Verdict,
-) -> String {
-    let Some(Interval { low, median, high }) = ratio else {
-        return format!("{label}: no result");
-    };
-    let sign = match better {
-        Better::Higher => ">=",
-        Better::Lower => "<=",
-    };
-    let threshold = |name: &str, threshold: Option<f64>| {
-        threshold.map_or(String::new(), |threshold| format!(", {name} {sign} {threshold}"))
-    };
-    let verdict = match verdict {
-        Verdict::Aim => ": target reached",
-        Verdict::Floor => ": threshold reached",
-        Verdict::Miss => ": MISSED",
-        Verdict::None => "",
-    };
-    format!(
-        "{label}: {median:.3} (95 %: {low:.3} to {high:.3}){}{}{verdict}",
-        threshold("threshold", floor),
-        threshold("target", aim)
-    )
+fn interval(value: Option<Interval>) -> String {
+    value.map_or("no result".to_owned(), |value| {
+        let [median, low, high] = [value.median, value.low, value.high].map(significant);
+        format!("{median} (95%: {low} to {high})")
+    })
+}
+
+/// Formats a Markdown table.
+pub(crate) fn markdown_table(headers: &[&str], rows: &[Vec<String>]) -> String {
+    let mut text = format!("| {} |\n|{}\n", headers.join(" | "), "---|".repeat(headers.len()));
+    for row in rows {
+        let _ = writeln!(text, "| {} |", row.join(" | "));
+    }
+    text
 }
 
 /// Writes a JSON report, adding the machine description and the time.
@@ -315,26 +288,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn verdict_line_shows_interval_and_thresholds() {
-        let interval = Some(Interval {
-            low: 2.9,
-            median: 4.0,
-            high: 5.25,
-        });
-        let text = verdict(
-            "put-per-cpu",
-            interval,
-            Better::Higher,
-            (Some(3.0), Some(10.0)),
-            Verdict::Miss,
-        );
+    fn results_show_the_median_and_the_interval() {
+        let benchmarks = [
+            BenchmarkResult::new("put-per-cpu", "", &[2.9, 4.0, 5.25]),
+            BenchmarkResult::new("x", "a / b", &[]),
+        ];
         assert_eq!(
-            text,
-            "put-per-cpu: 4.000 (95 %: 2.900 to 5.250), threshold >= 3, target >= 10: MISSED"
-        );
-        assert_eq!(
-            verdict("x", None, Better::Lower, (None, None), Verdict::None),
-            "x: no result"
+            results(&benchmarks),
+            "put-per-cpu: 4.00 (95%: 2.90 to 5.25)\nx: no result\n  a / b"
         );
     }
 
@@ -368,9 +329,9 @@ mod tests {
 
     #[test]
     fn report_includes_format_target_and_machine() {
-        let report = add_metadata("run", json!({ "target": Kind::EchoLink }));
+        let report = add_metadata("run", json!({ "target": Kind::Etcd }));
         assert_eq!(report["format"], FORMAT);
-        assert_eq!(report["target"], "echo-link");
+        assert_eq!(report["target"], "etcd");
         assert!(report["machine"]["processors"].as_u64() > Some(0), "{report}");
     }
 

@@ -2,14 +2,14 @@
 
 use std::fmt::Write as _;
 
-use crate::stats::{Interval, Thresholds};
+use crate::stats::Interval;
 
-const WIDTH: f64 = 720.0;
-const HEIGHT: f64 = 400.0;
+pub(super) const WIDTH: f64 = 720.0;
+pub(super) const HEIGHT: f64 = 400.0;
 /// Margin around the plot, for labels.
-const MARGIN: f64 = 64.0;
+pub(super) const MARGIN: f64 = 64.0;
 /// Series colours, from the colour-blind-safe palette of Okabe and Ito.
-const COLOURS: [&str; 4] = ["#0072b2", "#d55e00", "#009e73", "#cc79a7"];
+pub(super) const COLOURS: [&str; 4] = ["#0072b2", "#d55e00", "#009e73", "#cc79a7"];
 /// Upper end of the percentile axis, in nines: 99.999 %.
 const NINES_MAX: f64 = 5.0;
 
@@ -71,20 +71,14 @@ pub(crate) fn latencies(series: &[(String, Vec<(f64, f64)>)]) -> String {
 }
 
 /// Plots each pair's ratio as a point, which is hollow if the pair is discarded. The median's confidence
-/// interval is a band, and the threshold and target are labelled lines.
-pub(crate) fn ratios(
-    title: &str,
-    points: &[(f64, bool)],
-    interval: Option<Interval>,
-    thresholds: Thresholds,
-) -> String {
+/// interval is a band.
+pub(crate) fn ratios(title: &str, points: &[(f64, bool)], interval: Option<Interval>) -> String {
     let finite = points
         .iter()
         .map(|(ratio, _)| *ratio)
         .filter(|ratio| ratio.is_finite());
     let top = interval.map(|interval| interval.high);
-    let levels = [top, thresholds.floor, thresholds.aim].into_iter().flatten();
-    let high = finite.chain(levels).fold(0.0, f64::max).max(1e-9) * 1.1;
+    let high = finite.chain(top).fold(0.0, f64::max).max(1e-9) * 1.1;
     let y = |ratio: f64| vertical((ratio / high).clamp(0.0, 1.0));
     let step = (WIDTH - 2.0 * MARGIN) / (points.len() as f64 + 1.0);
     let (left, right) = (MARGIN, WIDTH - MARGIN);
@@ -114,12 +108,6 @@ pub(crate) fn ratios(
             (right, y(interval.median)),
             COLOURS[0],
         );
-    }
-    for (name, threshold) in [("threshold", thresholds.floor), ("target", thresholds.aim)] {
-        if let Some(threshold) = threshold {
-            line(&mut svg, (left, y(threshold)), (right, y(threshold)), COLOURS[1]);
-            text(&mut svg, (right + 6.0, y(threshold) + 4.0), "start", name);
-        }
     }
     for (number, &(ratio, is_valid)) in points.iter().enumerate() {
         let x = left + step * (number as f64 + 1.0);
@@ -160,11 +148,11 @@ fn duration(us: f64) -> String {
     }
 }
 
-fn vertical(share: f64) -> f64 {
+pub(super) fn vertical(share: f64) -> f64 {
     HEIGHT - MARGIN - share * (HEIGHT - 2.0 * MARGIN)
 }
 
-fn begin(title: &str) -> String {
+pub(super) fn begin(title: &str) -> String {
     let mut svg = format!(
         r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" font-family="sans-serif" font-size="12">
 <rect width="{WIDTH}" height="{HEIGHT}" fill="white"/>
@@ -174,7 +162,7 @@ fn begin(title: &str) -> String {
     svg
 }
 
-fn line(svg: &mut String, from: (f64, f64), to: (f64, f64), colour: &str) {
+pub(super) fn line(svg: &mut String, from: (f64, f64), to: (f64, f64), colour: &str) {
     polyline(svg, &[from, to], colour);
 }
 
@@ -190,7 +178,7 @@ fn polyline(svg: &mut String, points: &[(f64, f64)], colour: &str) {
     );
 }
 
-fn text(svg: &mut String, (x, y): (f64, f64), anchor: &str, text: &str) {
+pub(super) fn text(svg: &mut String, (x, y): (f64, f64), anchor: &str, text: &str) {
     let text = text.replace('&', "&amp;").replace('<', "&lt;");
     let _ = writeln!(
         svg,
@@ -226,10 +214,7 @@ mod tests {
 
     #[test]
     fn empty_data_produces_a_valid_plot() {
-        for svg in [
-            latencies(&[]),
-            ratios("nothing", &[], None, Thresholds::default()),
-        ] {
+        for svg in [latencies(&[]), ratios("nothing", &[], None)] {
             assert!(
                 svg.ends_with("</svg>\n") && !svg.contains("NaN") && !svg.contains("inf"),
                 "{svg}"

@@ -1,9 +1,14 @@
 //! Runs a Dynamo cluster of `dynamo-node` processes with `dynamo-local`.
 
-use std::{path::Path, sync::Arc};
+use std::{
+    fmt::Write as _,
+    net::Ipv4Addr,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
-use anyhow::{Context as _, Error, Result};
-use dynamo_local::{LocalRing, ProcessState, RequestedLayout, Settings, find_binary};
+use anyhow::{Context as _, Error, Result, bail};
+use dynamo_local::{LocalRing, NetworkLocation, ProcessState, RequestedLayout, Settings, find_binary};
 use dynamo_proto::admin::{Bucket, SetBucketRequest, bucket};
 use futures::{FutureExt as _, future::BoxFuture};
 
@@ -13,64 +18,106 @@ pub(crate) mod metrics;
 
 use crate::{
     system::{Background, Conflict, Durability, Servers, SystemConfig, Target},
-    target,
+    target::{self, dynamo::Contexts},
+    volume::{NetworkVolume, Volume, VolumeLatency},
 };
 
 /// The bucket that holds the benchmark's records.
 pub(crate) const BUCKET: &str = "kvbench";
 
+/// The node settings that have no counterpart in other stores.
+#[derive(Debug, Clone)]
+pub(crate) struct NodeOptions {
+    /// `None` uses the `dynamo-node` next to `kvbench`.
+    pub(crate) binary: Option<PathBuf>,
+    /// Size of the record and block caches in MiB. `None` uses the node's default.
+    pub(crate) cache_mib: Option<u32>,
+    pub(crate) latency: VolumeLatency,
+}
+
 struct DynamoServers {
     ring: LocalRing,
+    /// Kept for restarting the ring with another durability.
+    settings: Settings,
     shape: SystemConfig,
     guarantee: String,
+    contexts: Arc<Contexts>,
+    /// `None` if the nodes were started for the local disk only.
+    volume: Option<NetworkVolume>,
 }
 
-pub(crate) fn start(dir: &Path, shape: SystemConfig) -> BoxFuture<'_, Result<Box<dyn Servers>>> {
-    async move {
-        let durability = match shape.durability {
-            Durability::Written => "interval",
-            Durability::Synced => "every",
-            Durability::OneOfN => "one-of-n",
-            Durability::Buffered => "buffered",
-        };
-        let options = match shape.background {
-            Background::Default => Vec::new(),
-            Background::Free => vec!["--config".to_owned(), write_unthrottled_config(dir)?],
-        };
-        let settings = Settings {
-            options,
-            layout: RequestedLayout {
-                nodes: Some(u32::from(shape.nodes)),
-                ..RequestedLayout::default()
-            },
-            durability: Some(durability.to_owned()),
-            tls: shape.tls,
-            threads: shape.threads.map(usize::from),
-            log_level: "warn".to_owned(),
-            ..Settings::new(dir.join("ring"), find_binary("dynamo-node", None)?)
-        };
-        let ring = LocalRing::start(settings)
-            .await
-            .context("cannot start the Dynamo nodes")?;
-        set_bucket(&ring, shape.conflict).await?;
-        let guarantee = guarantee(&ring, shape);
-        let servers: Box<dyn Servers> = Box::new(DynamoServers {
-            ring,
-            shape,
-            guarantee,
-        });
-        Ok(servers)
+pub(crate) async fn start(dir: &Path, shape: SystemConfig, node: &NodeOptions) -> Result<Box<dyn Servers>> {
+    let binary = match &node.binary {
+        Some(binary) => binary
+            .canonicalize()
+            .with_context(|| format!("cannot find the node binary {}", binary.display()))?,
+        None => find_binary("dynamo-node", None)?,
+    };
+    let volume = match shape.volume {
+        Volume::Local => None,
+        Volume::Network => Some(NetworkVolume::create(dir, node.latency)?),
+    };
+    let location = NetworkLocation {
+        ip: Ipv4Addr::LOCALHOST,
+        command_prefix: volume
+            .as_ref()
+            .map(NetworkVolume::command_prefix)
+            .unwrap_or_default(),
+    };
+    let settings = Settings {
+        options: config_flags(dir, shape.background, node.cache_mib)?,
+        layout: RequestedLayout {
+            nodes: Some(u32::from(shape.nodes)),
+            ..RequestedLayout::default()
+        },
+        locations: vec![location; usize::from(shape.nodes)],
+        tls: shape.tls,
+        threads: shape.threads.map(usize::from),
+        log_level: "warn".to_owned(),
+        ..Settings::new(dir.join("ring"), binary)
+    };
+    let ring = start_ring(&settings, shape.durability).await?;
+    set_bucket(&ring, shape.conflict).await?;
+    Ok(Box::new(DynamoServers {
+        guarantee: guarantee(&ring, shape),
+        ring,
+        settings,
+        shape,
+        contexts: Arc::default(),
+        volume,
+    }))
+}
+
+async fn start_ring(settings: &Settings, durability: Durability) -> Result<LocalRing> {
+    let mode = match durability {
+        Durability::Written => "interval",
+        Durability::Synced => "every",
+        Durability::OneOfN => "one-of-n",
+        Durability::Buffered => "buffered",
+    };
+    let settings = Settings {
+        durability: Some(mode.to_owned()),
+        ..settings.clone()
+    };
+    let ring = LocalRing::start(settings).await;
+    ring.context("cannot start the Dynamo nodes")
+}
+
+/// Writes a configuration file for the settings that have no flag, and returns the flags that load it.
+fn config_flags(dir: &Path, background: Background, cache_mib: Option<u32>) -> Result<Vec<String>> {
+    let mut text = String::new();
+    if background == Background::Free {
+        text.push_str("background:\n  operationsPerSMax: 1000000\n  p99TargetMs: 30000\n");
     }
-    .boxed()
-}
-
-/// Writes a configuration file that lifts the throttling of background work, which has no flag. Returns its
-/// path.
-fn write_unthrottled_config(dir: &Path) -> Result<String> {
-    let path = dir.join("background.yaml");
-    let text = "background:\n  operationsPerSMax: 1000000\n  p99TargetMs: 30000\n";
+    if let Some(mib) = cache_mib {
+        writeln!(text, "limits:\n  blockCacheBytes: {}", u64::from(mib) << 20)?;
+    }
+    if text.is_empty() {
+        return Ok(Vec::new());
+    }
+    let path = dir.join("node.yaml");
     std::fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
-    Ok(path.display().to_string())
+    Ok(vec!["--config".to_owned(), path.display().to_string()])
 }
 
 fn guarantee(ring: &LocalRing, shape: SystemConfig) -> String {
@@ -87,7 +134,11 @@ fn guarantee(ring: &LocalRing, shape: SystemConfig) -> String {
         Conflict::Lww => "the last write wins",
         Conflict::Siblings => "siblings are kept",
     };
-    format!("N={factor} R={r} W={w}; {durability}; {conflict}")
+    let volume = match shape.volume {
+        Volume::Local => "",
+        Volume::Network => "; simulated network volume",
+    };
+    format!("N={factor} R={r} W={w}; {durability}; {conflict}{volume}")
 }
 
 /// Sets the bucket policy on every node, so that the benchmark need not wait for it to propagate.
@@ -129,14 +180,22 @@ impl Servers for DynamoServers {
     }
 
     fn connect(&self) -> BoxFuture<'_, Result<Arc<dyn Target>>> {
-        target::dynamo::connect(self.ring.endpoints(), self.ring.credentials(), self.shape).boxed()
+        let contexts = Arc::clone(&self.contexts);
+        target::dynamo::connect(
+            self.ring.endpoints(),
+            self.ring.credentials(),
+            self.shape,
+            contexts,
+        )
+        .boxed()
     }
 
     fn connect_to(&self, index: usize) -> BoxFuture<'_, Result<Arc<dyn Target>>> {
         async move {
             let node = self.ring.nodes().get(index).context("there is no such node")?;
             let endpoint = node.addresses().client.to_string();
-            target::dynamo::connect_to(endpoint, self.ring.credentials(), self.shape).await
+            let contexts = Arc::clone(&self.contexts);
+            target::dynamo::connect_to(endpoint, self.ring.credentials(), self.shape, contexts).await
         }
         .boxed()
     }
@@ -147,6 +206,32 @@ impl Servers for DynamoServers {
 
     fn restart(&mut self, index: usize) -> Result<()> {
         self.ring.launch(&member(index)).context("cannot restart a node")
+    }
+
+    fn set_volume(&self, volume: Volume) -> Result<()> {
+        match (&self.volume, volume) {
+            (Some(simulated), _) => simulated.set_enabled(volume == Volume::Network),
+            (None, Volume::Local) => Ok(()),
+            (None, Volume::Network) => bail!("the nodes were started without the simulated network volume"),
+        }
+    }
+
+    fn reconfigure(mut self: Box<Self>, shape: SystemConfig) -> BoxFuture<'static, Result<Box<dyn Servers>>> {
+        async move {
+            if shape.durability != self.shape.durability {
+                self.ring
+                    .stop("all")
+                    .await
+                    .context("cannot stop the Dynamo nodes")?;
+                // Releases the locks on the directory and the ports.
+                drop(self.ring);
+                self.ring = start_ring(&self.settings, shape.durability).await?;
+            }
+            self.shape = shape;
+            self.guarantee = guarantee(&self.ring, shape);
+            Ok(self as Box<dyn Servers>)
+        }
+        .boxed()
     }
 
     fn ring(&self) -> Option<&LocalRing> {

@@ -4,23 +4,26 @@ pub(crate) mod cassandra;
 
 pub(crate) mod child;
 
-pub(crate) mod echo;
-
 pub(crate) mod etcd;
 
 pub(crate) mod garage;
 
 pub(crate) mod dynamo;
 
-pub(crate) mod redis;
-
-use std::fmt::{self, Display};
+use std::{
+    fmt::{self, Display},
+    path::Path,
+};
 
 use anyhow::{Result, bail, ensure};
 use clap::ValueEnum;
 use serde::Serialize;
 
-use crate::system::{StartFn, SystemConfig};
+use crate::{
+    load::workload::Workload,
+    system::{Servers, SystemConfig},
+    volume::Volume,
+};
 
 /// A system under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
@@ -30,23 +33,17 @@ pub(crate) enum Kind {
     Ours,
     /// Apache Cassandra, reads and writes at QUORUM
     Cassandra,
-    /// Redis, WAIT 1 after each SET; GET from one node
-    Redis,
     /// etcd, linearizable reads
     Etcd,
     /// Garage K2V
     Garage,
-    /// Bare gRPC, one call per operation, without storage
-    Echo,
-    /// The inter-node protocol, with batched operations, without storage
-    EchoLink,
     /// Bare RocksDB with Dynamo's settings, without a network
     Rocks,
 }
 
 impl Kind {
-    /// Returns the function that starts the system. Fails if the system does not support `shape`.
-    pub(crate) fn start(self, shape: SystemConfig) -> Result<StartFn> {
+    /// Fails if the system does not support `shape` or one of the workloads.
+    pub(crate) fn check(self, shape: SystemConfig, workloads: &[Workload]) -> Result<()> {
         ensure!(
             self == Self::Ours || shape.durability.is_common(),
             "{self} supports only --durability written and synced"
@@ -55,18 +52,32 @@ impl Kind {
             !shape.tls || matches!(self, Self::Ours | Self::Etcd),
             "TLS is not supported for {self}, only for ours and etcd"
         );
-        Ok(match self {
-            Self::Ours => dynamo::start,
-            Self::Echo => echo::start_calls,
-            Self::EchoLink => echo::start_links,
-            Self::Cassandra => cassandra::start,
-            Self::Redis => redis::start,
-            Self::Etcd => etcd::start,
-            Self::Garage => garage::start,
-            Self::Rocks => {
-                bail!("rocks has no servers: use `kvbench run` or `kvbench parts`")
-            }
-        })
+        ensure!(
+            self == Self::Ours || shape.volume == Volume::Local,
+            "--volume network is not supported for {self}, only for ours"
+        );
+        ensure!(
+            self == Self::Ours || !workloads.iter().any(|workload| workload.is_conditional()),
+            "conditional puts are not supported for {self}, only for ours"
+        );
+        Ok(())
+    }
+
+    /// Starts the servers with their files below `dir`, and waits until they serve requests. Only Dynamo uses
+    /// `node`.
+    pub(crate) async fn start(
+        self,
+        dir: &Path,
+        shape: SystemConfig,
+        node: &dynamo::NodeOptions,
+    ) -> Result<Box<dyn Servers>> {
+        match self {
+            Self::Ours => dynamo::start(dir, shape, node).await,
+            Self::Cassandra => cassandra::start(dir, shape).await,
+            Self::Etcd => etcd::start(dir, shape).await,
+            Self::Garage => garage::start(dir, shape).await,
+            Self::Rocks => bail!("rocks has no servers: use `kvbench run`"),
+        }
     }
 }
 

@@ -4,10 +4,7 @@ use std::{
     collections::{HashMap, hash_map::RandomState},
     hash::BuildHasher as _,
     path::Path,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::Arc,
     time::Duration,
 };
 
@@ -19,7 +16,7 @@ use parking_lot::Mutex;
 
 use crate::{
     servers::dynamo::BUCKET,
-    system::{Conflict, MeanCounter, Route, SystemConfig, Target},
+    system::{Conflict, Route, SiblingCounts, SystemConfig, Target},
 };
 
 /// Number of lock shards of the context cache.
@@ -32,15 +29,15 @@ const STARTUP_DEADLINE: Duration = Duration::from_millis(100);
 struct DynamoTarget {
     client: Client,
     /// `None` with last-write-wins.
-    contexts: Option<Contexts>,
-    reads: AtomicU64,
-    values: AtomicU64,
+    contexts: Option<Arc<Contexts>>,
+    siblings: Mutex<SiblingCounts>,
 }
 
 pub(crate) async fn connect(
     endpoints: Vec<String>,
     credentials: Option<&Path>,
     shape: SystemConfig,
+    contexts: Arc<Contexts>,
 ) -> Result<Arc<dyn Target>> {
     let coordination = match shape.route {
         Route::Client => Coordination::Client,
@@ -50,7 +47,7 @@ pub(crate) async fn connect(
         .endpoints(endpoints)
         .ring_aware(shape.route != Route::Random)
         .coordination(coordination);
-    build_target(builder, credentials, shape).await
+    build_target(builder, credentials, shape, contexts).await
 }
 
 /// Connects to a single node, which may still be starting.
@@ -58,18 +55,20 @@ pub(crate) async fn connect_to(
     endpoint: String,
     credentials: Option<&Path>,
     shape: SystemConfig,
+    contexts: Arc<Contexts>,
 ) -> Result<Arc<dyn Target>> {
     let builder = Client::builder()
         .endpoint(endpoint)
         .ring_aware(false)
         .deadline(STARTUP_DEADLINE);
-    build_target(builder, credentials, shape).await
+    build_target(builder, credentials, shape, contexts).await
 }
 
 async fn build_target(
     mut builder: Builder,
     credentials: Option<&Path>,
     shape: SystemConfig,
+    contexts: Arc<Contexts>,
 ) -> Result<Arc<dyn Target>> {
     if let Some(dir) = credentials {
         builder = builder.credentials(dir);
@@ -77,9 +76,8 @@ async fn build_target(
     let client = builder.connect().await?.with_bucket(BUCKET);
     Ok(Arc::new(DynamoTarget {
         client,
-        contexts: (shape.conflict == Conflict::Siblings).then(Contexts::default),
-        reads: AtomicU64::default(),
-        values: AtomicU64::default(),
+        contexts: (shape.conflict == Conflict::Siblings).then_some(contexts),
+        siblings: Mutex::default(),
     }))
 }
 
@@ -90,9 +88,7 @@ impl DynamoTarget {
             Err(Error::NotFound { .. }) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        self.reads.fetch_add(1, Ordering::Relaxed);
-        self.values
-            .fetch_add(found.versions.len() as u64, Ordering::Relaxed);
+        self.siblings.lock().record(found.versions.len());
         if let Some(contexts) = &self.contexts {
             contexts.put(key.clone(), found.context.clone());
         }
@@ -135,21 +131,23 @@ impl Target for DynamoTarget {
         .boxed()
     }
 
+    fn put_if(&self, key: Bytes, value: Bytes, context: Context) -> BoxFuture<'_, Result<Context>> {
+        async move { Ok(self.client.put_if(&key, value, &context).await?.context) }.boxed()
+    }
+
     fn hedges(&self) -> Option<u64> {
         Some(self.client.stats().hedged)
     }
 
-    fn siblings(&self) -> Option<MeanCounter> {
-        Some(MeanCounter {
-            sum: self.values.load(Ordering::Relaxed),
-            count: self.reads.load(Ordering::Relaxed),
-        })
+    fn siblings(&self) -> Option<SiblingCounts> {
+        Some(*self.siblings.lock())
     }
 }
 
 /// The latest causal context of each key. Each context serves one put: concurrent puts that shared it would
-/// leave siblings that no later put supersedes, until the key reaches the sibling limit.
-struct Contexts {
+/// leave siblings that no later put supersedes, until the key reaches the sibling limit. All clients of a
+/// cluster share the contexts.
+pub(crate) struct Contexts {
     hasher: RandomState,
     shards: Vec<Mutex<HashMap<Bytes, Option<Context>>>>,
 }

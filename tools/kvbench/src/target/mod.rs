@@ -2,12 +2,8 @@
 
 pub(crate) mod cassandra;
 
-pub(crate) mod echo;
-
 pub(crate) mod etcd;
 
 pub(crate) mod garage;
 
 pub(crate) mod dynamo;
-
-pub(crate) mod redis;

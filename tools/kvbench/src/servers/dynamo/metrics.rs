@@ -24,15 +24,17 @@ impl Metrics {
         Ok(Self(pages))
     }
 
-    /// Sums a metric over all nodes and all series whose labels contain the substring `label`. Returns 0 if
-    /// no series matches.
-    pub(crate) fn sum(&self, name: &str, label: &str) -> f64 {
-        self.0.iter().map(|page| sum(page, name, label)).sum()
+    /// Returns the increase of a counter from `self` to `later`, summed over all nodes.
+    pub(crate) fn increase(&self, later: &Self, name: &str) -> f64 {
+        self.increase_by_node(later, name, &[]).iter().sum()
     }
 
-    /// Returns the increase of a counter from `self` to `later`.
-    pub(crate) fn increase(&self, later: &Self, name: &str, label: &str) -> f64 {
-        later.sum(name, label) - self.sum(name, label)
+    /// Returns each node's increase of a counter, summed over the series that have all the `labels`.
+    pub(crate) fn increase_by_node(&self, later: &Self, name: &str, labels: &[&str]) -> Vec<f64> {
+        let pages = self.0.iter().zip(&later.0);
+        pages
+            .map(|(before, after)| sum(after, name, labels) - sum(before, name, labels))
+            .collect()
     }
 }
 
@@ -51,12 +53,13 @@ async fn page(address: SocketAddr) -> Result<String> {
     Ok(body.to_owned())
 }
 
-fn sum(page: &str, name: &str, label: &str) -> f64 {
+fn sum(page: &str, name: &str, labels: &[&str]) -> f64 {
     let parse_value = |line: &str| {
         let (series, value) = line.rsplit_once(' ')?;
         let rest = series.strip_prefix(name)?;
         let name_matches = rest.is_empty() || rest.starts_with('{');
-        (name_matches && rest.contains(label)).then(|| value.parse::<f64>().ok())?
+        (name_matches && labels.iter().all(|label| rest.contains(label)))
+            .then(|| value.parse::<f64>().ok())?
     };
     // `sum` would return negative zero for an empty iterator.
     page.lines()
@@ -73,16 +76,16 @@ mod tests {
 
     #[test]
     fn series_are_summed_by_name_and_label() {
-        assert_eq!(sum(PAGE, "pulled", "by=\"run\"").to_bits(), 100_f64.to_bits());
-        assert_eq!(sum(PAGE, "pulled", "").to_bits(), 120_f64.to_bits());
-        assert_eq!(sum(PAGE, "hints", "").to_bits(), 3_f64.to_bits());
-        assert_eq!(sum(PAGE, "exchanges", "").to_bits(), 0_f64.to_bits());
+        assert_eq!(sum(PAGE, "pulled", &["by=\"run\""]).to_bits(), 100_f64.to_bits());
+        assert_eq!(sum(PAGE, "pulled", &[]).to_bits(), 120_f64.to_bits());
+        assert_eq!(sum(PAGE, "hints", &[]).to_bits(), 3_f64.to_bits());
+        assert_eq!(sum(PAGE, "exchanges", &[]).to_bits(), 0_f64.to_bits());
     }
 
     #[test]
     fn counter_increase_is_summed_across_nodes() {
         let earlier = Metrics(vec![PAGE.to_owned(), "hints 1\n".to_owned()]);
         let later = Metrics(vec![PAGE.to_owned(), "hints 9\n".to_owned()]);
-        assert_eq!(earlier.increase(&later, "hints", "").to_bits(), 8_f64.to_bits());
+        assert_eq!(earlier.increase(&later, "hints").to_bits(), 8_f64.to_bits());
     }
 }
