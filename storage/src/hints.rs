@@ -345,7 +345,8 @@ impl ChangeObserver for HintAccounting {
             let before = match before {
                 PreviousRecord::Known(before) => before.as_ref(),
                 // The old size is unknown, so it stays in the totals until the next start recounts them.
-                PreviousRecord::Unreadable => None,
+                // Hints are never overwritten without a read.
+                PreviousRecord::Unreadable | PreviousRecord::Summarized(_) => None,
             };
             let count = counts.entry(owner.clone()).or_default();
             if let Some(state) = before {

@@ -210,6 +210,9 @@ impl ChangeObserver for PartitionTrees {
                 (PreviousRecord::Known(before), Ok(position)) => {
                     trees.on_record_changed(&position, before.as_deref(), after.as_deref());
                 }
+                (PreviousRecord::Summarized(before), Ok(position)) => {
+                    trees.on_record_replaced(&position, before.tree_hash, after.as_deref());
+                }
                 _ => trees.rebuild(partition),
             }
         }

@@ -148,20 +148,28 @@ impl MerkleTrees {
     ///
     /// Computes no hashes unless a tree covers the record.
     pub fn on_record_changed(&mut self, position: &Position, old: Option<&[u8]>, new: Option<&[u8]>) {
-        let hash = position.hash();
-        let Some(entry) = self.trees.get_mut(&self.shape.partition_of(hash)) else {
-            return;
-        };
-        let in_tree = match &entry.progress {
+        if let Some(tree) = self.tree_covering(position) {
+            let record_hash = |state| record_hash(position.as_bytes(), state);
+            tree.update(position.hash(), old.map(record_hash), new.map(record_hash));
+        }
+    }
+
+    /// Like [`Self::on_record_changed`], for an old state of which only the [`record_hash`] is known.
+    pub fn on_record_replaced(&mut self, position: &Position, old_hash: u64, new: Option<&[u8]>) {
+        if let Some(tree) = self.tree_covering(position) {
+            let new_hash = new.map(|state| record_hash(position.as_bytes(), state));
+            tree.update(position.hash(), Some(old_hash), new_hash);
+        }
+    }
+
+    /// Returns the tree of the record's partition, unless the tree's build has not reached the record.
+    fn tree_covering(&mut self, position: &Position) -> Option<&mut MerkleTree> {
+        let entry = self.trees.get_mut(&self.shape.partition_of(position.hash()))?;
+        let is_covered = match &entry.progress {
             BuildProgress::Ready => true,
             BuildProgress::UpTo(up_to) => up_to.as_ref().is_some_and(|last| position <= last),
         };
-        if in_tree {
-            let record_hash = |state| record_hash(position.as_bytes(), state);
-            entry
-                .tree
-                .update(hash, old.map(record_hash), new.map(record_hash));
-        }
+        is_covered.then_some(&mut entry.tree)
     }
 
     /// Adds records that did not exist before to a partition's Merkle tree, given as [`record_hash`]es. If

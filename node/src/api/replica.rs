@@ -23,7 +23,7 @@ use crate::{
     failure::{Failure, Reason},
     messages::{
         convert,
-        replica::{ballot_from_proto, decode_receipt, encode_receipt},
+        replica::{ballot_from_proto, decode_receipt, encode_receipt, summary_from_proto},
     },
     replica::{LocalReplica, ReadIfChanged},
     security::{RemoteEnd, Requester},
@@ -222,8 +222,9 @@ async fn write(
     let hint_for = hint_for
         .transpose()
         .map_err(|error| Failure::invalid(error.to_string()))?;
+    let replaced = request.replaced.map(summary_from_proto);
     let committed = replica
-        .apply(&key, state, receipt, hint_for, request.sync)
+        .apply(&key, state, receipt, replaced, hint_for, request.sync)
         .await?;
     Ok(WriteResponse {
         durable: committed.durable,

@@ -20,7 +20,7 @@ use dynamo_core::{
 use dynamo_proto::v1;
 use dynamo_storage::{
     DataKey,
-    writer::{WriteError, WriteIntent},
+    writer::{RecordSummary, WriteError, WriteIntent},
 };
 use futures::future::BoxFuture;
 
@@ -61,6 +61,7 @@ enum PutInput {
         context: Seen,
         delta: Bytes,
         receipt: Option<Receipt>,
+        replaced: Option<RecordSummary>,
         value: Option<ValueView>,
         committed: PendingInput,
     },
@@ -105,6 +106,7 @@ pub(crate) async fn coordinate(
         preassigned,
         prepared: None,
         receipt: None,
+        replaced: None,
         value: None,
         running: SmallTaskSet::new(),
         deadline,
@@ -151,6 +153,8 @@ struct RunningPut {
     prepared: Option<(Seen, Bytes)>,
     /// The receipt for the replicas to log, once the dot is known.
     receipt: Option<Receipt>,
+    /// The local replica's previous record, if the write supersedes it completely.
+    replaced: Option<RecordSummary>,
     /// The resulting CRDT value, if the client requested it and this node has the complete value.
     value: Option<ValueView>,
     /// The local write and the in-flight writes to peers.
@@ -209,11 +213,12 @@ impl RunningPut {
                 context,
                 delta,
                 receipt,
+                replaced,
                 value,
                 committed,
             } => {
                 self.prepared = Some((context, delta));
-                (self.receipt, self.value) = (receipt, value);
+                (self.receipt, self.replaced, self.value) = (receipt, replaced, value);
                 self.running.push(committed);
                 PutEvent::LocalPrepared
             }
@@ -345,7 +350,7 @@ impl RunningPut {
             {
                 context.union(stored.seen());
             }
-            let (delta, receipt) = (prepared.delta.encode(), prepared.receipt);
+            let (delta, receipt, replaced) = (prepared.delta.encode(), prepared.receipt, prepared.replaced);
             let value = resulting_value(&replica.records, &key, reply_type, &prepared.delta).await;
             let committed = Box::pin(async move {
                 let committed = replica.commit(&key, write).await;
@@ -358,6 +363,7 @@ impl RunningPut {
                 context,
                 delta,
                 receipt,
+                replaced,
                 value,
                 committed,
             }
@@ -373,7 +379,9 @@ impl RunningPut {
         let reply_type = self.command.reply_type();
         let sync = self.command.quorum.dw > 0 || replica.config.durability.mode == DurabilityMode::OneOfN;
         self.running.push(Box::pin(async move {
-            let committed = replica.apply(&key, delta.clone(), receipt, hint_for, sync).await;
+            let committed = replica
+                .apply(&key, delta.clone(), receipt, None, hint_for, sync)
+                .await;
             let ack = committed.map(|committed| Ack {
                 durable: committed.durable,
             });
@@ -385,6 +393,7 @@ impl RunningPut {
                 value: resulting_value(&replica.records, &key, reply_type, &delta).await,
                 delta: delta.encode(),
                 receipt,
+                replaced: None,
                 committed: Box::pin(async move { local_result(&key, ack) }),
             }
         }));
@@ -395,6 +404,7 @@ impl RunningPut {
             sync: self.command.quorum.dw > 0,
             hint_for,
             receipt: self.receipt,
+            replaced: self.replaced,
         }
     }
 

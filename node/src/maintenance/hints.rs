@@ -194,9 +194,8 @@ pub(super) async fn write_durably(
         }
         maintenance.throttle.acquire(task, 1, bytes.len() as u64).await;
         let replication = ReplicaWriteOptions {
-            receipt: None,
             sync: true,
-            hint_for: None,
+            ..ReplicaWriteOptions::default()
         };
         match maintenance
             .cluster

@@ -69,7 +69,7 @@ impl MemoryBudget {
         Self {
             limit,
             caches: share(4, 8 * MIB, caches),
-            write_buffers: share(8, 8 * MIB, 64 * MIB),
+            write_buffers: share(8, 8 * MIB, (caches / 4).clamp(64 * MIB, 128 * MIB)),
             hint_caches: share(128, MIB, 4 * MIB),
             hint_write_buffers: share(128, 2 * MIB, 8 * MIB),
             durability_buffer: setting(

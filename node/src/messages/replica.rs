@@ -1,4 +1,4 @@
-//! Converts the ballots and receipts in requests between replicas.
+//! Converts the ballots, receipts and record summaries in requests between replicas.
 
 use bytes::Bytes;
 use dynamo_core::{
@@ -7,6 +7,7 @@ use dynamo_core::{
     wire::{DecodeError, Reader},
 };
 use dynamo_proto::peer;
+use dynamo_storage::writer::RecordSummary;
 
 pub(crate) fn ballot_to_proto(Ballot { round, owner }: Ballot) -> peer::Ballot {
     peer::Ballot { round, owner }
@@ -34,4 +35,30 @@ pub(crate) fn decode_receipt(bytes: &Bytes) -> Result<Option<Receipt>, DecodeErr
     let receipt = Receipt::read(&mut reader)?;
     reader.finish()?;
     Ok(Some(receipt))
+}
+
+pub(crate) fn summary_to_proto(summary: RecordSummary) -> peer::RecordSummary {
+    let RecordSummary {
+        digest,
+        tree_hash,
+        bytes,
+    } = summary;
+    peer::RecordSummary {
+        digest,
+        tree_hash,
+        bytes,
+    }
+}
+
+pub(crate) fn summary_from_proto(summary: peer::RecordSummary) -> RecordSummary {
+    let peer::RecordSummary {
+        digest,
+        tree_hash,
+        bytes,
+    } = summary;
+    RecordSummary {
+        digest,
+        tree_hash,
+        bytes,
+    }
 }

@@ -16,7 +16,7 @@ use dynamo_core::{
 use dynamo_storage::{
     DataKey,
     hints::HintError,
-    writer::{Committed, PreparedWrite, WriteError, WriteIntent},
+    writer::{Committed, PreparedWrite, RecordSummary, WriteError, WriteIntent},
 };
 
 use crate::replica::LocalReplica;
@@ -30,7 +30,8 @@ pub(crate) struct PendingWrite {
 // The futures of hint writes are boxed, so that they do not enlarge the future of every other write.
 impl LocalReplica {
     /// Merges a write that already has its dot into the data store. With `hint_for`, stores it as a hint for
-    /// that member instead, and does not log its `receipt`.
+    /// that member instead, and does not log its `receipt`. `replaced` is a record that `delta` supersedes
+    /// completely.
     ///
     /// # Errors
     /// If the write is rejected or cannot be stored.
@@ -39,6 +40,7 @@ impl LocalReplica {
         key: &DataKey,
         delta: KeyState,
         receipt: Option<Receipt>,
+        replaced: Option<RecordSummary>,
         hint_for: Option<MemberId>,
         sync: bool,
     ) -> Result<Committed, WriteError> {
@@ -51,7 +53,7 @@ impl LocalReplica {
         let committed = self
             .records
             .writer
-            .submit_merge(key, delta, receipt.into(), sync)?
+            .submit_overwrite(key, delta, receipt.into(), replaced, sync)?
             .wait()
             .await?;
         self.store_safety_hint(key, safety_hint, committed).await

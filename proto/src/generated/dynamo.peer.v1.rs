@@ -391,6 +391,10 @@ pub struct WriteRequest {
     pub round: ::core::option::Option<u32>,
     #[prost(enumeration = "write_request::Encoding", tag = "8")]
     pub encoding: i32,
+    /// The sender's previous record, if `state` supersedes it completely. A receiver that has the same record
+    /// need not read it.
+    #[prost(message, optional, tag = "9")]
+    pub replaced: ::core::option::Option<RecordSummary>,
 }
 /// Nested message and enum types in `WriteRequest`.
 pub mod write_request {
@@ -437,6 +441,18 @@ pub mod write_request {
             }
         }
     }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordSummary {
+    /// As in `ReadRequest`.
+    #[prost(fixed64, tag = "1")]
+    pub digest: u64,
+    /// The hash that the record contributes to its Merkle tree.
+    #[prost(fixed64, tag = "2")]
+    pub tree_hash: u64,
+    /// The size of the encoded record.
+    #[prost(uint32, tag = "3")]
+    pub bytes: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WriteResponse {

@@ -1,4 +1,4 @@
-//! A cache of recently read or written records. A RocksDB lookup costs several times as much, because it
+//! A cache of recently read records. A RocksDB lookup costs several times as much, because it
 //! searches a memtable and a block, with CPU cache misses at each step.
 
 use std::{
@@ -156,17 +156,22 @@ impl RecordCache {
         }
     }
 
-    /// Applies a batch that the store has written to the cache.
+    /// Applies a batch that the store has written to the cache. Adds no keys: a record that was written without
+    /// a read belongs to another coordinator, and this node needs only its digest.
     fn on_written(&self, batch: &Batch) {
         for change in batch
             .changes()
             .iter()
             .filter(|change| is_cached_space(change.space))
         {
-            let key = CacheKey(change.space, change.key.clone());
+            let key = CacheKeyRef(change.space, &change.key);
             match &change.value {
-                Some(value) => self.values.insert(key, Cached::Value(value.clone())),
-                None => drop(self.values.remove(&key)),
+                Some(value) if self.values.contains_key(&key) => {
+                    let key = CacheKey(change.space, change.key.clone());
+                    self.values.insert(key, Cached::Value(value.clone()));
+                }
+                // This also invalidates the guard of a reader that is about to insert the old value.
+                _ => drop(self.values.remove(&key)),
             }
             if change.space == KeySpace::Data {
                 self.digests.on_written(&change.key, change.value.as_deref());
@@ -226,6 +231,14 @@ mod tests {
     }
 
     #[test]
+    fn write_of_an_uncached_record_caches_only_its_digest() {
+        let cache = RecordCache::new(BYTES);
+        cache.on_written(&batch(&[Some("1")]));
+        assert_eq!(cache.digest(b"k"), Some(crate::records::digest(b"1")));
+        assert_eq!(cache.values.len(), 0);
+    }
+
+    #[test]
     fn read_racing_a_write_does_not_cache_a_stale_value() {
         for newer in [Some("new"), None] {
             let cache = RecordCache::new(BYTES);
@@ -258,7 +271,7 @@ mod tests {
     #[test]
     fn record_being_removed_bypasses_the_cache() {
         let cache = RecordCache::new(BYTES);
-        cache.on_written(&batch(&[Some("1")]));
+        assert_eq!(read(&cache, Some("1")).unwrap(), "1");
         let removal = batch(&[None]);
         let guards = cache.lock_deleted_keys(&removal);
         assert_eq!(read(&cache, Some("still there")).unwrap(), "still there");
@@ -272,9 +285,8 @@ mod tests {
     fn record_cache_stays_within_its_capacity() {
         let cache = RecordCache::new(BYTES);
         for number in 0..10_000_u32 {
-            let mut batch = Batch::new();
-            batch.put(KeySpace::Data, number.to_be_bytes().to_vec(), vec![0; 1024]);
-            cache.on_written(&batch);
+            let load = || Ok::<_, Infallible>(Some(vec![0; 1024].into()));
+            cache.get(KeySpace::Data, &number.to_be_bytes(), load).unwrap();
         }
         let bytes = cache.bytes() as usize;
         assert!((BYTES / 2..=BYTES).contains(&bytes), "{bytes}");

@@ -34,6 +34,8 @@ mod cold_reads;
 
 mod commit;
 
+mod overwrite;
+
 mod retries;
 
 pub(super) struct Committer {
@@ -190,6 +192,7 @@ impl Committer {
                 source,
                 sync,
                 done,
+                ..
             } => {
                 let need =
                     |committer: &Self, group: &mut Group| committer.classify_merge(&key, &delta, group);
@@ -309,6 +312,7 @@ impl Committer {
             replayed,
         } = coordinated;
         record.mark = None;
+        let replaced = overwrite::replaced_record(record, &state, &delta);
         match entry {
             Some(entry) => {
                 record.set(Some(state));
@@ -319,7 +323,12 @@ impl Committer {
         self.notify_applied(record.state.as_ref());
         self.log(key, write_id.map(|id| Receipt { id, dot: Some(dot) }).as_slice());
         Ok(Coordination::Applied(
-            AssignedDot { dot, delta, replayed },
+            AssignedDot {
+                dot,
+                delta,
+                replayed,
+                replaced,
+            },
             group.add_waiter(),
         ))
     }

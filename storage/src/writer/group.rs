@@ -92,6 +92,14 @@ impl Record {
         }
     }
 
+    /// Returns the record's stored encoding, if the record exists and the group has not changed it.
+    pub(super) fn unchanged_encoding(&self) -> Option<&Bytes> {
+        match &self.stored {
+            PreviousRecord::Known(stored) if !self.changed => stored.as_ref(),
+            _ => None,
+        }
+    }
+
     /// Applies the swap if the record is still the expected one, and returns whether it was.
     pub(super) fn swap_if(&mut self, expected: &SwapCondition, swap: Swap) -> bool {
         let SwapCondition { digest, mark } = expected;
@@ -185,16 +193,18 @@ impl Record {
         }
         let stored = match &self.stored {
             PreviousRecord::Known(stored) => stored.clone(),
-            PreviousRecord::Unreadable => None,
+            PreviousRecord::Unreadable | PreviousRecord::Summarized(_) => None,
         };
         let size =
             |record: Option<&Bytes>| record.map_or(0, |record| storage_key.as_bytes().len() + record.len());
-        let stored_bytes = size(stored.as_ref());
+        let stored_bytes = match self.stored {
+            PreviousRecord::Summarized(summary) => storage_key.as_bytes().len() + summary.bytes as usize,
+            _ => size(stored.as_ref()),
+        };
         let mut after = stored.clone();
         if self.changed {
             after = self.state.as_ref().map(KeyState::encode);
-            let existed = matches!(self.stored, PreviousRecord::Known(Some(_)));
-            let entry = if existed && after.is_some() {
+            let entry = if stored_bytes > 0 && after.is_some() {
                 None
             } else {
                 storage_key.to_index_entry()

@@ -78,7 +78,7 @@ pub use disk_space::free_bytes_min;
 pub use disk_space::has_free_space;
 pub use error::{Rejection, WriteError};
 pub use minter::SharedMinter;
-pub use observer::{ChangeObserver, PreviousRecord, RecordChange};
+pub use observer::{ChangeObserver, PreviousRecord, RecordChange, RecordSummary};
 pub use operation::{MergeSource, PendingReply, Swap, SwapCondition, WriteIntent};
 pub use queue::{GROUP_BYTES_MAX, GROUP_OPERATIONS_MAX, QUEUE_BYTES_MAX, QUEUE_OPERATIONS_MAX};
 
@@ -128,6 +128,8 @@ pub struct PreparedWrite {
     pub replayed: bool,
     /// The receipt for the other replicas to log. `None` if the write has no op ID.
     pub receipt: Option<Receipt>,
+    /// The previous record, if `delta` supersedes it completely. See [`Writer::submit_overwrite`].
+    pub replaced: Option<RecordSummary>,
     reply: PendingReply,
 }
 
@@ -254,13 +256,22 @@ impl Writer {
                 .submit_write(storage_key.clone(), intent, write_id, stage, sync)
                 .await?
             {
-                Coordination::Applied(AssignedDot { dot, delta, replayed }, committed) => {
+                Coordination::Applied(
+                    AssignedDot {
+                        dot,
+                        delta,
+                        replayed,
+                        replaced,
+                    },
+                    committed,
+                ) => {
                     let reply = self.pending_reply(committed);
                     return Ok(PreparedWrite {
                         dot,
                         delta,
                         replayed,
                         receipt: write_id.map(|id| Receipt { id, dot: Some(dot) }),
+                        replaced: replaced.map(|encoded| RecordSummary::new(&storage_key, &encoded)),
                         reply,
                     });
                 }
@@ -340,11 +351,28 @@ impl Writer {
         source: MergeSource,
         sync: bool,
     ) -> Result<PendingReply, WriteError> {
+        self.submit_overwrite(storage_key, delta, source, None, sync)
+    }
+
+    /// Like [`Writer::submit_merge`], for a `delta` that supersedes the record `replaced` completely. The result
+    /// is the same, but the writer skips the read if it knows that the store holds that record.
+    ///
+    /// # Errors
+    /// See [`WriteError`].
+    pub fn submit_overwrite(
+        &self,
+        storage_key: impl Into<StorageKey>,
+        delta: KeyState,
+        source: MergeSource,
+        replaced: Option<RecordSummary>,
+        sync: bool,
+    ) -> Result<PendingReply, WriteError> {
         let (done, reply) = oneshot::channel();
         self.push(WriterOperation::Merge {
             storage_key: storage_key.into(),
             delta,
             source,
+            replaced,
             sync,
             done,
         })?;

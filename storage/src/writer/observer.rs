@@ -1,9 +1,9 @@
 //! The observer interface for record changes.
 
 use bytes::Bytes;
-use dynamo_core::version::KeyState;
+use dynamo_core::{anti_entropy::record_hash, version::KeyState};
 
-use crate::keys::StorageKey;
+use crate::{keys::StorageKey, records};
 
 /// An observer of a store. It is notified of every change after the write, on the writing thread, in log
 /// order.
@@ -37,4 +37,27 @@ pub enum PreviousRecord {
     Known(Option<Bytes>),
     /// The record was corrupt, so its previous state is unknown.
     Unreadable,
+    /// The record existed, and was overwritten without being read.
+    Summarized(RecordSummary),
+}
+
+/// The facts about an encoded record that a replica needs in order to overwrite it without reading it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RecordSummary {
+    /// The record's [digest](records::digest), which identifies it.
+    pub digest: u64,
+    /// The [hash](record_hash) that the record contributes to its Merkle tree.
+    pub tree_hash: u64,
+    /// The size of the encoded record.
+    pub bytes: u32,
+}
+
+impl RecordSummary {
+    pub(super) fn new(key: &StorageKey, encoded: &[u8]) -> Self {
+        Self {
+            digest: records::digest(encoded),
+            tree_hash: record_hash(key.data_key().as_bytes(), encoded),
+            bytes: encoded.len() as u32,
+        }
+    }
 }

@@ -11,7 +11,7 @@ use dynamo_core::{
 use tokio::sync::oneshot;
 
 use super::{
-    Committed, WriteError, WriterShared,
+    Committed, RecordSummary, WriteError, WriterShared,
     offload::{UpdateSnapshot, UpdateStage},
 };
 use crate::{Batch, CacheLookup, KeySpace, Store, keys::StorageKey};
@@ -141,6 +141,8 @@ pub(super) enum WriterOperation {
         storage_key: StorageKey,
         delta: KeyState,
         source: MergeSource,
+        /// A record that `delta` supersedes completely.
+        replaced: Option<RecordSummary>,
         sync: bool,
         done: CommitSender,
     },
@@ -189,6 +191,8 @@ pub(super) struct AssignedDot {
     pub(super) dot: Dot,
     pub(super) delta: KeyState,
     pub(super) replayed: bool,
+    /// The previous encoded record, if `delta` supersedes it completely.
+    pub(super) replaced: Option<Bytes>,
 }
 
 /// Approximate memory overhead of an operation, excluding its key and values.
@@ -203,10 +207,26 @@ impl WriterOperation {
         }
     }
 
+    /// Returns the record that a merge supersedes completely, if `store` is known to hold exactly that record.
+    pub(super) fn overwritten_record(&self, store: &dyn Store) -> Option<RecordSummary> {
+        let Self::Merge {
+            storage_key,
+            replaced,
+            ..
+        } = self
+        else {
+            return None;
+        };
+        replaced.filter(|replaced| store.digest(storage_key.as_bytes()) == Some(replaced.digest))
+    }
+
     /// Loads the entries that a client's write or a merge reads into the store's cache, as far as that needs no
     /// disk I/O. Callers do this in parallel, which leaves the writer only a cache lookup.
     pub(super) fn prefetch(&self, store: &dyn Store) {
         let Some(key) = self.written_key() else { return };
+        if self.overwritten_record(store).is_some() {
+            return;
+        }
         // The writer repeats the reads, and handles any error.
         let record = store.get_cached(KeySpace::Data, key.as_bytes());
         if matches!((self, record), (Self::Coordinate { .. }, Ok(CacheLookup::Hit(_)))) {

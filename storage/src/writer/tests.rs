@@ -37,6 +37,8 @@ mod incarnations;
 
 mod modes;
 
+mod overwrite;
+
 mod pipeline;
 
 mod power_loss;

@@ -80,7 +80,7 @@ impl Replica {
 
     /// Reads and applies `update` with both kinds of decoding, and checks that the results are equal.
     /// Returns true if partial decoding was possible.
-    fn update(&mut self, data_type: DataType, update: TypedUpdate) -> bool {
+    fn update(&mut self, data_type: DataType, update: &TypedUpdate) -> bool {
         let (record, entry) = (&self.record, self.entry.as_ref());
         let (resolved, op_id) = (
             resolve(data_type, record, update.wall_ms),
@@ -168,7 +168,7 @@ fn check_history(data_type: DataType, seed: u64) {
             wall_ms: step,
             ..update(rng.operation(data_type, names))
         };
-        partial_updates += u64::from(replica.update(data_type, update));
+        partial_updates += u64::from(replica.update(data_type, &update));
         let record = replica.record.clone();
         for replica in &mut replicas {
             if rng.one_in(1 + seed % 4) {
@@ -195,7 +195,7 @@ fn actor_indices_that_grow_to_two_bytes_are_rewritten() {
     for incarnation in (1..140).rev() {
         replica.minter = Minter::new(Incarnation::first(incarnation), 1);
         assert_eq!(
-            replica.update(SET, add(&incarnation.to_string())),
+            replica.update(SET, &add(&incarnation.to_string())),
             incarnation < 139
         );
     }
@@ -207,6 +207,6 @@ fn plain_bytes_with_the_header_of_a_set_stay_a_plain_value() {
     let imitation = Value::new(SET).encode_with_contents(0, |out| out.extend([1, 1, b'x', 1, 0, 1]));
     let mut replica = Replica::new(1);
     replica.put(Content::Value(imitation), Seen::new(), None);
-    replica.update(SET, add("a"));
+    replica.update(SET, &add("a"));
     assert_eq!(replica.record.siblings().len(), 2);
 }

@@ -14,14 +14,14 @@ use dynamo_core::{
 use dynamo_proto::peer::{
     InheritRequest, InheritResponse, ReadRequest, ReadResponse, WriteRequest, WriteResponse,
 };
-use dynamo_storage::{DataKey, records::RecordDigest};
+use dynamo_storage::{DataKey, records::RecordDigest, writer::RecordSummary};
 use tonic::Code;
 
 use super::{
     BULK_TIMEOUT_FACTOR, CallError, Destination, Peers, RequestKind, ResponseKind, classify,
     errors::mismatched_response, patches::should_patch,
 };
-use crate::messages::replica::{ballot_to_proto, decode_receipt, encode_receipt};
+use crate::messages::replica::{ballot_to_proto, decode_receipt, encode_receipt, summary_to_proto};
 
 /// Options for a write to a replica.
 #[derive(Debug, Clone, Default)]
@@ -32,6 +32,8 @@ pub(crate) struct ReplicaWriteOptions {
     pub(crate) hint_for: Option<MemberId>,
     /// The receipt for the replica to log.
     pub(crate) receipt: Option<Receipt>,
+    /// The coordinator's previous record, if the write supersedes it completely.
+    pub(crate) replaced: Option<RecordSummary>,
 }
 
 /// A record that the caller already has. A peer with the same digest omits the record from its response.
@@ -145,6 +147,7 @@ impl Peers {
                 .map(|owner| owner.to_string())
                 .unwrap_or_default(),
             receipt: encode_receipt(options.receipt),
+            replaced: options.replaced.map(summary_to_proto),
             ..write_request(key, state)
         };
         let response = if should_patch(to, &request.state) {

@@ -189,9 +189,8 @@ async fn copy_hint(
         .destination(target)
         .ok_or_else(failed)?;
     let replication = ReplicaWriteOptions {
-        receipt: None,
         sync: true,
-        hint_for: None,
+        ..ReplicaWriteOptions::default()
     };
     match replica
         .cluster

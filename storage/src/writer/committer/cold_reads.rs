@@ -49,7 +49,7 @@ impl ColdReads {
         }
     }
 
-    fn is_waiting(&self, key: &StorageKey) -> bool {
+    pub(super) fn is_waiting(&self, key: &StorageKey) -> bool {
         self.waiting.contains_key(key)
     }
 
@@ -91,6 +91,9 @@ impl Committer {
         group: &mut Group,
     ) -> Result<(), StoreError> {
         self.resume_predecessors(&operation, group)?;
+        let Some(operation) = self.try_overwrite(operation, group) else {
+            return Ok(());
+        };
         let (Some(runtime), Some(key)) = (&self.cold_reads.runtime, operation.written_key()) else {
             return self.prepare(operation, group);
         };

@@ -81,6 +81,14 @@ impl Committer {
         self.pending.as_ref().map_or(0, |pending| pending.ready.growth)
     }
 
+    /// Returns true if the pending group changes the record.
+    pub(super) fn is_pending(&self, key: &StorageKey) -> bool {
+        let entry = (KeySpace::Data, key.as_bytes().clone());
+        self.pending
+            .as_ref()
+            .is_some_and(|pending| pending.values.contains_key(&entry))
+    }
+
     /// Looks up an entry as the pending group leaves it, without blocking.
     pub(super) fn get_cached(&self, space: KeySpace, key: &StorageKey) -> Result<CacheLookup, StoreError> {
         let pending = self.pending.as_ref();

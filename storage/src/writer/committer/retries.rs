@@ -33,7 +33,12 @@ impl Committer {
         self.count_unchanged();
         self.notify_applied(record.state.as_ref());
         let (delta, replayed) = (record.state.clone().unwrap_or_default(), true);
-        let assigned = AssignedDot { dot, delta, replayed };
+        let assigned = AssignedDot {
+            dot,
+            delta,
+            replayed,
+            replaced: None,
+        };
         Ok(Some(Coordination::Applied(assigned, group.add_waiter())))
     }
 
