@@ -353,6 +353,14 @@ impl Default for HintsConfig {
     }
 }
 
+impl LimitsConfig {
+    /// Returns the number of threads that serve requests.
+    pub fn thread_count(&self) -> usize {
+        let cpu_count = || std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        self.threads.unwrap_or_else(cpu_count)
+    }
+}
+
 impl Default for LimitsConfig {
     fn default() -> Self {
         Self {
@@ -589,108 +597,4 @@ impl Config {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn flags(args: &[&str]) -> Flags {
-        Flags::parse_from(std::iter::once(&"dynamo-node").chain(args))
-    }
-
-    #[test]
-    fn flag_overrides_file_and_file_overrides_default() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("node.yaml");
-        std::fs::write(
-            &path,
-            "listen: {client: 127.0.0.1:1}\nreplication: {readQuorum: 2}\nshutdownGraceS: 7\n",
-        )
-        .unwrap();
-        let path = path.to_str().unwrap();
-        let config = Config::load(&flags(&["--config", path, "--shutdown-grace-s", "8"])).unwrap();
-        assert_eq!(config.listen.client.port(), 1);
-        assert_eq!(config.listen.peer.port(), 7701);
-        assert_eq!(config.replication.read_quorum, Some(2));
-        assert_eq!(config.shutdown_grace_s, 8);
-    }
-
-    #[test]
-    fn validation_reports_every_invalid_setting() {
-        let config = Config {
-            durability: DurabilityConfig {
-                interval_ms: 0,
-                ..DurabilityConfig::default()
-            },
-            advertise_host: "host:1".into(),
-            seeds: vec!["nowhere".into()],
-            ..Config::default()
-        };
-        let text = config.validate().unwrap_err().to_string();
-        for part in [
-            "durability.intervalMs is 0",
-            "advertiseHost is \"host:1\"",
-            "seed \"nowhere\"",
-        ] {
-            assert!(text.contains(part), "{part} is missing in: {text}");
-        }
-    }
-
-    #[test]
-    fn unknown_key_error_lists_the_valid_keys() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("node.yaml");
-        std::fs::write(&path, "dataDri: /tmp\n").unwrap();
-        let error = Config::load(&flags(&["--config", path.to_str().unwrap()]))
-            .unwrap_err()
-            .to_string();
-        assert!(
-            error.contains("`dataDri`") && error.contains("`dataDir`"),
-            "{error}"
-        );
-    }
-
-    /// Collects the path and the formatted default of every leaf in a tree of settings.
-    fn collect_defaults(path: &str, value: &serde_yaml::Value, defaults: &mut Vec<(String, String)>) {
-        match value {
-            serde_yaml::Value::Mapping(settings) => {
-                for (name, value) in settings {
-                    let name = name.as_str().unwrap();
-                    let dot = if path.is_empty() { "" } else { "." };
-                    collect_defaults(&format!("{path}{dot}{name}"), value, defaults);
-                }
-            }
-            // The docs describe the defaults of optional and list settings in prose.
-            serde_yaml::Value::Null | serde_yaml::Value::Sequence(_) => {
-                defaults.push((path.to_owned(), String::new()));
-            }
-            value => {
-                let value = serde_yaml::to_string(value).unwrap();
-                defaults.push((path.to_owned(), format!("`{}` |", value.trim())));
-            }
-        }
-    }
-
-    #[test]
-    fn every_setting_is_documented_with_its_default() {
-        let page = include_str!("../../docs/configuration.md");
-        let mut settings = Vec::new();
-        collect_defaults(
-            "",
-            &serde_yaml::to_value(Config::default()).unwrap(),
-            &mut settings,
-        );
-        assert!(settings.len() > 30);
-        for (path, default) in settings {
-            let row = format!("| `{path}` | {default}");
-            assert!(
-                page.contains(&row),
-                "docs/configuration.md has no row that begins with {row}"
-            );
-        }
-    }
-
-    #[test]
-    fn the_printed_configuration_can_be_read_back() {
-        let text = serde_yaml::to_string(&Config::default()).unwrap();
-        assert_eq!(serde_yaml::from_str::<Config>(&text).unwrap(), Config::default());
-    }
-}
+mod tests;

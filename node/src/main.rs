@@ -1,6 +1,6 @@
 //! `dynamo-node`: loads the configuration, initializes logging, runs the node, and sets the exit code.
 
-use std::{num::NonZero, process::ExitCode};
+use std::process::ExitCode;
 
 use clap::Parser as _;
 use dynamo_node::{Config, ExitReason, Flags, init_logging, init_traces, run};
@@ -35,7 +35,7 @@ fn main() -> ExitCode {
         eprintln!("dynamo-node: {error:#}");
         return ExitCode::FAILURE;
     }
-    let runtime = match build_runtime(config.limits.threads) {
+    let runtime = match build_runtime(config.limits.thread_count()) {
         Ok(runtime) => runtime,
         Err(error) => {
             tracing::error!(%error, "cannot start the runtime");
@@ -65,11 +65,10 @@ fn main() -> ExitCode {
     }
 }
 
-/// Builds the tokio runtime, by default with one thread per CPU. With a single thread, the current-thread
-/// runtime avoids locking and cross-thread wakeups.
-fn build_runtime(threads: Option<usize>) -> std::io::Result<Runtime> {
-    let cpu_count = || std::thread::available_parallelism().map_or(1, NonZero::get);
-    match threads.unwrap_or_else(cpu_count) {
+/// Builds the tokio runtime. With a single thread, the current-thread runtime avoids locking and cross-thread
+/// wakeups.
+fn build_runtime(threads: usize) -> std::io::Result<Runtime> {
+    match threads {
         1 => Builder::new_current_thread().enable_all().build(),
         threads => Builder::new_multi_thread()
             .worker_threads(threads)

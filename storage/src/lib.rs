@@ -79,8 +79,8 @@ pub use writer::Writer;
 /// Methods block on disk I/O. Every implementation must follow these rules, which `conformance` tests:
 ///
 /// 1. A batch is atomic across all its key spaces: readers and crash recovery see all of it or none of it.
-/// 2. Batches take effect in the order of the `write` calls. A read that starts after `write` returns sees
-///    the batch.
+/// 2. Batches take effect in the order of the `write` calls. Concurrent calls have no keys in common, and take
+///    effect in some order. A read that starts after `write` returns sees the batch.
 /// 3. A crash leaves a *prefix* of that order: a batch never survives without all earlier batches.
 /// 4. Once `write(.., sync: true)` or `sync()` returns, all batches up to that point survive a power failure.
 ///    An unsynced batch survives a process crash, but not a power failure.

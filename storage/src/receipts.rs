@@ -11,7 +11,7 @@
 //! Times are on the log's own clock, which stands still while the node is down. No wall clock is involved.
 
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::{BTreeMap, HashMap, VecDeque},
     ops::{Bound, RangeInclusive},
 };
 
@@ -23,7 +23,7 @@ use dynamo_core::{
     wire::{DecodeError, Reader, put_varint},
 };
 
-use crate::{Batch, KeySpace, ScanLimit, Store, StoreError, format, keys::meta};
+use crate::{Batch, KeySpace, ScanLimit, Store, StoreError, format, keys::meta, writer::HashShard};
 
 /// The memory that one receipt needs, including its share of the index and of unused capacity.
 pub const RECEIPT_BYTES: usize = 128;
@@ -51,10 +51,15 @@ pub struct ReceiptLog {
     dropped: u64,
     /// The positions of the receipts, by fingerprint.
     index: Vec<HashMap<u64, u64>>,
-    /// Oldest first. The receipts after the last segment are not saved yet.
+    /// Oldest first. Each covers the positions up to its `end`, and determines when they expire from memory.
     segments: VecDeque<Segment>,
-    /// The numbers of expired segments that are still on disk.
-    expired: Vec<u64>,
+    /// The numbers of expired segments that are still on disk, by the shard that wrote them. Only that shard may
+    /// overwrite one, because the writes of different shards are not ordered.
+    expired: BTreeMap<usize, Vec<u64>>,
+    /// The position up to which each shard has saved its receipts, if that is after `loaded`.
+    saved: BTreeMap<usize, u64>,
+    /// The position after the receipts that were loaded from the store.
+    loaded: u64,
     next_number: u64,
     /// The difference between the log's clock and the monotonic clock, modulo 2^64.
     clock_offset_ms: u64,
@@ -66,6 +71,8 @@ pub struct ReceiptLog {
 #[derive(Debug, Clone, Copy)]
 struct Segment {
     number: u64,
+    /// The index of the shard that wrote the segment, or 0 for a segment that was loaded.
+    shard: usize,
     /// The position after the segment's last receipt.
     end: u64,
     at_ms: u64,
@@ -106,7 +113,7 @@ impl ReceiptLog {
                     stored.push((at_ms, number, receipts));
                 } else {
                     has_lost_receipts = true;
-                    log.expired.push(number);
+                    log.expired.entry(0).or_default().push(number);
                 }
                 from = key;
             }
@@ -121,9 +128,15 @@ impl ReceiptLog {
         for (at_ms, number, receipts) in stored {
             has_lost_receipts |= log.add_encoded(receipts).is_err();
             let end = log.end();
-            log.segments.push_back(Segment { number, end, at_ms });
+            log.segments.push_back(Segment {
+                number,
+                shard: 0,
+                end,
+                at_ms,
+            });
             log.trim(newest_ms, usize::MAX);
         }
+        log.loaded = log.end();
         if has_lost_receipts {
             log.evicted_ms = Some(newest_ms);
         }
@@ -193,31 +206,43 @@ impl ReceiptLog {
         Ok(())
     }
 
-    /// Adds the unsaved receipts to `batch` as one segment, and drops expired and excess receipts.
-    pub(crate) fn save(&mut self, batch: &mut Batch, now_ms: u64) {
-        let start = self.segments.back().map_or(self.dropped, |segment| segment.end);
-        if start == self.end() {
+    /// Adds the unsaved receipts of one writer shard to `batch` as one segment, and drops expired and excess
+    /// receipts. The other shards' receipts must not be saved before their writes.
+    pub(crate) fn save(&mut self, batch: &mut Batch, shard: HashShard, now_ms: u64) {
+        let end = self.end();
+        let start = self.saved.insert(shard.index, end).unwrap_or(self.loaded);
+        let unsaved = self.receipts.range(start.saturating_sub(self.dropped) as usize..);
+        let mut entries = Vec::with_capacity(32 * unsaved.len() / shard.count);
+        for entry in unsaved.filter(|(hash, _)| shard.contains(*hash)) {
+            put_entry(&mut entries, entry);
+        }
+        if entries.is_empty() {
             return;
         }
-        let at_ms = self.time(now_ms);
+        let newest_ms = self.segments.back().map_or(0, |segment| segment.at_ms);
+        let at_ms = self.time(now_ms).max(newest_ms);
         self.trim(at_ms, EXPIRED_PER_COMMIT);
-        let unsaved = self.receipts.range((start - self.dropped) as usize..);
-        let mut payload = Vec::with_capacity(16 + 32 * unsaved.len());
+        let mut payload = Vec::with_capacity(16 + entries.len());
         put_varint(&mut payload, at_ms);
         put_varint(&mut payload, self.evicted_ms.unwrap_or(0));
-        unsaved.for_each(|entry| put_entry(&mut payload, entry));
-        let number = self.expired.pop().unwrap_or_else(|| {
+        payload.append(&mut entries);
+        let expired = self.expired.entry(shard.index).or_default();
+        let number = expired.pop().unwrap_or_else(|| {
             self.next_number += 1;
             self.next_number
         });
         let key = meta::receipts(number);
         let value = format::seal(SEGMENT_FORMAT, &key, &payload);
         batch.put(KeySpace::Meta, key, value);
-        let end = self.end();
-        self.segments.push_back(Segment { number, end, at_ms });
+        self.segments.push_back(Segment {
+            number,
+            shard: shard.index,
+            end,
+            at_ms,
+        });
         // Shrinks the copy on disk after the write rate has fallen.
-        if self.expired.len() > self.segments.len() {
-            let surplus = self.expired.pop();
+        if expired.len() > self.segments.len() / shard.count {
+            let surplus = expired.pop();
             surplus.inspect(|number| batch.delete(KeySpace::Meta, meta::receipts(*number)));
         }
     }
@@ -240,7 +265,13 @@ impl ReceiptLog {
 
     /// Drops up to `expired_max` segments that have expired at `time_ms`, and any beyond the capacity.
     fn trim(&mut self, time_ms: u64, mut expired_max: usize) {
-        while let Some(&Segment { number, end, at_ms }) = self.segments.front() {
+        while let Some(&Segment {
+            number,
+            shard: writer,
+            end,
+            at_ms,
+        }) = self.segments.front()
+        {
             let is_expired = at_ms + RETRY_WINDOW_MS < time_ms;
             if self.receipts.len() <= self.capacity && (!is_expired || expired_max == 0) {
                 return;
@@ -259,7 +290,7 @@ impl ReceiptLog {
                 self.dropped += 1;
             }
             self.segments.pop_front();
-            self.expired.push(number);
+            self.expired.entry(writer).or_default().push(number);
         }
     }
 

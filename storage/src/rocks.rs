@@ -95,7 +95,7 @@ impl RocksStore {
         // Some file systems do not report their size.
         let reserve = if reserve == 0 { u64::MAX } else { reserve };
         let options = options.fit_to_reserve(reserve);
-        let mut database = database_options(options, reserve);
+        let mut database = database_options(options, reserve).map_err(|error| open_error(path, &error))?;
         let block_cache = Cache::new_hyper_clock_cache(options.block_cache_bytes, 0);
         let family = |space| {
             family_options(space, options, reserve, &block_cache).map_err(|error| open_error(path, &error))

@@ -11,11 +11,12 @@ import (
 )
 
 // nodeConfig shortens background intervals from minutes to seconds, so that hinted handoff, anti-entropy and
-// tombstone garbage collection happen during a run. Request and peer timeouts keep their defaults.
+// tombstone garbage collection happen during a run. Request and peer timeouts keep their defaults. Eight
+// threads give the writer two shards.
 const nodeConfig = `
 background: {hintsIntervalMs: 300, exchangeIntervalMs: 2000, reapIntervalMs: 1000, reapGraceMs: 1000,
   recoveryDelayMs: 2000, p99TargetMs: 30000}
-limits: {blockCacheBytes: 4194304}
+limits: {blockCacheBytes: 4194304, threads: 8}
 log: {format: text}
 shutdownGraceS: 5
 leaveS: 0

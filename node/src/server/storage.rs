@@ -101,7 +101,14 @@ pub(super) fn open_storage(
         Arc::clone(&garbage),
         Arc::clone(&journal) as _,
     ));
-    let (writer, failure) = Writer::start_with(Arc::clone(&store), minter.clone(), options, Some(observer))?;
+    let shards = (config.limits.thread_count() / THREADS_PER_WRITER_SHARD).clamp(1, WRITER_SHARDS_MAX);
+    let (writer, failure) = Writer::start_sharded(
+        Arc::clone(&store),
+        minter.clone(),
+        options,
+        Some(observer),
+        shards,
+    )?;
     *writer.receipts() = receipts;
     let (hints, hints_failure) = HintStore::start(hints, minter, options, config.hints.bytes_max)?;
     hints.set_observer(Arc::clone(&journal) as _);
@@ -155,6 +162,11 @@ fn resume_recovery(started: &StartupState, config: &Config) -> Option<Recovery> 
     let decoded = Recovery::decode(progress, now_ms, delay_ms);
     Some(decoded.unwrap_or_else(|_| Recovery::begin(now_ms, delay_ms)))
 }
+
+/// One writer shard keeps up with about this many request threads that serve only puts.
+const THREADS_PER_WRITER_SHARD: usize = 4;
+/// With more shards, the write-ahead log that they share would limit the write rate.
+const WRITER_SHARDS_MAX: usize = 8;
 
 fn writer_options(config: &Config) -> WriterOptions {
     let interval = Duration::from_millis(config.durability.interval_ms);

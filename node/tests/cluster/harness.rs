@@ -293,6 +293,7 @@ impl Cluster {
         config.shutdown_grace_s = 5;
         config.leave_s = 0;
         config.limits.block_cache_bytes = Some(1 << 20);
+        config.limits.threads = Some([8, 1][index % 2]); // Two writer shards on every other node.
         let in_security = |dir| self.spec.security.as_ref().map(|security| security.join(dir));
         self.credentials[index] = in_security("user");
         config.security_dir = in_security("nodes");

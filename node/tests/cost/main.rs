@@ -43,7 +43,7 @@ const COSTS: &[Cost] = &[
     ("read repairs",              [     0,      0,      0],   0),
     ("requests to replicas",      [     2,      2,      1],   0),
     ("messages with requests",    [     2,      2,      1],   0),
-    ("bytes of requests",         [  2354,   2354,    124],   0),
+    ("bytes of requests",         [  2354,   2400,    124],   0),
     ("messages with answers",     [     2,      2,      1],   0),
     ("bytes of answers",          [    18,     18,      9],   0),
     ("look-ups in stores",        [     4,      0,      0],   0),
@@ -52,8 +52,8 @@ const COSTS: &[Cost] = &[
     ("changes written",           [     7,      4,      0],   0),
     ("log bytes",                 [  3534,   3402,      0],   0),
     ("log syncs",                 [     3,      3,      0],   0),
-    ("allocations",               [   167,    165,     69],   1),
-    ("bytes allocated",           [ 66999,  69428,  26149], 200),
+    ("allocations",               [   169,    167,     70],   1),
+    ("bytes allocated",           [ 70375,  72804,  27517], 200),
 ];
 
 /// A row of [`COSTS`]: the figure's name, its values (put of a new key, overwriting put with a context, get),

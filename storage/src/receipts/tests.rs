@@ -25,7 +25,7 @@ fn commit(log: &mut ReceiptLog, store: &MemoryStore, numbers: RangeInclusive<u64
         log.add(KeyHash(number), receipt(number), now_ms);
     }
     let mut batch = Batch::new();
-    log.save(&mut batch, now_ms);
+    log.save(&mut batch, HashShard { index: 0, count: 1 }, now_ms);
     store.write(batch, true).unwrap();
 }
 
@@ -135,4 +135,22 @@ fn export_transfers_exactly_one_hash_range_in_pages() {
     }
     let imported = (1..=count).filter(|number| has(&target, *number, 0));
     assert!(pages == 2 && imported.eq(10..=count - 10));
+}
+
+#[test]
+fn shard_saves_only_the_receipts_of_its_own_keys() {
+    let store = MemoryStore::new();
+    let mut log = ReceiptLog::load(&store, AMPLE_BYTES, 0).unwrap();
+    let (hashes, receipt) = ([1, u64::MAX].map(KeyHash), receipt(1));
+    for hash in hashes {
+        log.add(hash, receipt, 0);
+    }
+    for (index, expected) in [(1, [false, true]), (0, [true, true])] {
+        let mut batch = Batch::new();
+        log.save(&mut batch, HashShard { index, count: 2 }, 0);
+        store.write(batch, true).unwrap();
+        let loaded = ReceiptLog::load(&store, AMPLE_BYTES, 0).unwrap();
+        let is_saved = |hash| loaded.get(hash, receipt.id, 0) == Some(receipt);
+        assert_eq!(hashes.map(is_saved), expected);
+    }
 }

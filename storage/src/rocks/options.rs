@@ -97,9 +97,16 @@ impl CompactionSizes {
     }
 }
 
+/// Lets the batches of all writer shards share one log write and sync. RocksDB adds an eighth of this size to a
+/// small batch (`WriteThread::EnterAsBatchGroupLeader`); the default is 1 MiB. The Rust binding has no setter.
+const GROUP_ALL_SHARDS: &str = "max_write_batch_group_size_bytes=268435456";
+
 /// Returns the database-wide options. `reserve` is the disk space that writes leave free, in bytes.
-pub(super) fn database_options(options: RocksOptions, reserve: u64) -> Options {
-    let mut database = Options::default();
+///
+/// # Errors
+/// Fails if RocksDB does not recognize an option.
+pub(super) fn database_options(options: RocksOptions, reserve: u64) -> Result<Options, Error> {
+    let mut database = Options::default().get_options_from_string(GROUP_ALL_SHARDS)?;
     database.create_if_missing(true);
     database.create_missing_column_families(true);
     // Recovery stops at the first torn log record, which leaves a prefix of the writes. RocksDB flushes the
@@ -127,7 +134,7 @@ pub(super) fn database_options(options: RocksOptions, reserve: u64) -> Options {
     database.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
     database.set_stats_dump_period_sec(0);
     database.set_stats_persist_period_sec(0);
-    database
+    Ok(database)
 }
 
 /// Adds flushed blocks to the block cache. Recently written data is often read next, so each flush would

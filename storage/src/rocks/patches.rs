@@ -12,6 +12,7 @@ use std::sync::atomic::{
 
 use bytes::Bytes;
 use dynamo_core::patch;
+use parking_lot::Mutex;
 use rocksdb::{MergeOperands, Options};
 
 use super::{RocksStore, store_error, write_options};
@@ -28,6 +29,8 @@ pub(super) struct PatchGate {
     /// True once the cluster's upgrade is finished.
     is_enabled: AtomicBool,
     has_fence: AtomicBool,
+    /// Held while the fence is created, because several writer shards may need it at once.
+    fence_lock: Mutex<()>,
 }
 
 impl PatchGate {
@@ -35,6 +38,7 @@ impl PatchGate {
         Self {
             is_enabled: AtomicBool::new(false),
             has_fence: AtomicBool::new(has_fence),
+            fence_lock: Mutex::default(),
         }
     }
 
@@ -60,6 +64,10 @@ impl PatchGate {
 impl RocksStore {
     /// Durably makes the store unreadable for releases that cannot apply patches.
     pub(super) fn create_fence(&self) -> Result<(), StoreError> {
+        let _guard = self.patches.fence_lock.lock();
+        if self.patches.has_fence.load(Acquire) {
+            return Ok(());
+        }
         let operation = || "enabling patches of large records".to_owned();
         // The marker comes first, so that an older release reports the store as newer and not as foreign.
         let marker = format::encode_marker(format::STORE_FORMAT);

@@ -13,6 +13,7 @@ use dynamo_core::{
     retry,
     version::{KeyState, Receipt, WriteId},
 };
+use parking_lot::Mutex;
 
 pub(super) use self::commit::{DueSync, DueWrite};
 use self::{cold_reads::ColdReads, commit::PendingGroup};
@@ -30,6 +31,8 @@ use crate::{CacheLookup, KeySpace, Store, StoreError, keys::StorageKey, records}
 
 mod admission;
 
+mod barrier;
+
 mod cold_reads;
 
 mod commit;
@@ -45,7 +48,7 @@ pub(super) struct Committer {
     observer: Option<Arc<dyn ChangeObserver>>,
     shared: Arc<WriterShared>,
     disk_space: DiskSpaceMonitor,
-    reclaimer: Reclaimer,
+    reclaimer: Arc<Mutex<Reclaimer>>,
     cold_reads: ColdReads,
     /// Upper bound on the number of records marked for garbage collection. It is usually 0, which avoids the
     /// mark lookups.
@@ -76,13 +79,12 @@ impl Committer {
         options: WriterOptions,
         observer: Option<Arc<dyn ChangeObserver>>,
         shared: Arc<WriterShared>,
+        reclaimer: Arc<Mutex<Reclaimer>>,
     ) -> Self {
         let mark_count = records::count_marks(&*store).unwrap_or(u64::MAX);
-        // Everything in a newly opened store is durable.
-        shared.synced_sequence.store(store.sequence(), Relaxed);
         let mut committer = Self {
-            reclaimer: Reclaimer::new(Arc::clone(&store)),
-            cold_reads: ColdReads::new(&*store),
+            reclaimer,
+            cold_reads: ColdReads::new(&*store, shared.shard.count),
             store,
             minter,
             disk_space: DiskSpaceMonitor::new(options.free_bytes_min),
@@ -105,7 +107,7 @@ impl Committer {
     /// Requests a compaction to reclaim the space of deleted values, if the disk is too full to accept data.
     fn request_compaction(&mut self) {
         if let Some(shortfall) = self.disk_space.shortfall() {
-            self.reclaimer.on_disk_full(shortfall);
+            self.reclaimer.lock().on_disk_full(shortfall);
         }
     }
 
@@ -239,6 +241,7 @@ impl Committer {
                 inspect(&*self.store);
             }
             WriterOperation::Loaded(key) => return self.resume(&key, group),
+            WriterOperation::Barrier(step) => return self.run_barrier_step(step, group),
         }
         group.operations += 1;
         Ok(())

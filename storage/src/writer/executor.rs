@@ -1,5 +1,5 @@
 //! The writer's executors. Each takes groups from the same queue and passes them to the same [`Committer`],
-//! which only one executor holds at a time. `Writer::start_with` chooses:
+//! which only one executor holds at a time. `shards.rs` chooses, for each shard:
 //!
 //! | store | executor |
 //! |---|---|
@@ -44,7 +44,10 @@ impl CommitterSlot {
     fn with<T>(&self, work: impl FnOnce(&mut Committer) -> Result<T, StoreError>) -> Option<T> {
         let _panic_guard = PanicGuard(self);
         let mut committer = self.committer.lock();
-        match work(committer.as_mut()?) {
+        // Another shard may have failed.
+        let failure = self.shared.failure();
+        let running = committer.as_mut()?;
+        match failure.map_or_else(|| work(running), Err) {
             Ok(value) => Some(value),
             Err(error) => {
                 *committer = None;
@@ -105,7 +108,7 @@ pub(super) fn run_thread(slot: &CommitterSlot, ended: oneshot::Sender<()>) {
 }
 
 fn commit_until_closed(slot: &CommitterSlot) -> Option<()> {
-    let queue = &slot.shared.queue;
+    let queue = slot.shared.queue();
     loop {
         let wait = slot.with(|committer| {
             let now = committer.has_unwritten().then_some(Duration::ZERO);
@@ -141,7 +144,7 @@ pub(super) async fn run_simulated(
     wakeup: Arc<Notify>,
     ended: oneshot::Sender<()>,
 ) -> Option<()> {
-    let queue = &slot.shared.queue;
+    let queue = slot.shared.queue();
     loop {
         let wait = slot.with(|committer| Ok(committer.next_sync_delay()))?;
         if queue.length() == 0 && !queue.is_closed() {
@@ -173,12 +176,13 @@ impl WriterTask {
     /// until the queue is closed or the store fails.
     pub(super) async fn run(self) {
         let Self(slot) = &self;
-        let queue = &slot.shared.queue;
+        let queue = slot.shared.queue();
         while !queue.is_closed() {
             queue.submitted().await;
             while let Some(operations) = queue.take_for_task() {
                 // With a backlog, the thread writes while this task prepares the next group.
-                let may_write = operations.len() < TASK_GROUP_OPERATIONS_MAX;
+                // With several shards, a write may wait in RocksDB for another shard's sync.
+                let may_write = operations.len() < TASK_GROUP_OPERATIONS_MAX && slot.shared.shard.count == 1;
                 let result = slot.with(|committer| {
                     let was_synced = committer.next_sync_delay().is_none();
                     let blocking = committer.prepare_in_task(operations, may_write)?;
@@ -198,7 +202,7 @@ impl WriterTask {
 
 impl Drop for WriterTask {
     fn drop(&mut self) {
-        self.0.shared.queue.on_task_ended();
+        self.0.shared.queue().on_task_ended();
     }
 }
 
@@ -211,7 +215,7 @@ pub(super) struct InlineWriter {
 impl InlineWriter {
     /// Commits all queued operations and syncs.
     pub(super) fn run(&self) {
-        let queue = &self.slot.shared.queue;
+        let queue = self.slot.shared.queue();
         let closed = self.slot.with(|committer| {
             loop {
                 match queue.take(Some(Duration::ZERO)) {

@@ -1,5 +1,6 @@
-//! The single writer: the only code that modifies data. It commits one group of operations at a time, so that
-//! many writes share one sync (group commit).
+//! The writer: the only code that modifies data. It commits one group of operations at a time, so that many
+//! writes share one sync (group commit). On a node with many cores, each range of keys has its own queue and
+//! groups (`shards.rs`).
 //!
 //! ```text
 //!   coordinate ─▶ ┌───────┐    for each operation: read the record, then coordinate or merge
@@ -21,12 +22,9 @@
 //! record fails only the operation that needed the record. `executor.rs` describes how the writer runs.
 
 use std::{
+    collections::BTreeMap,
     io,
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
-    thread::JoinHandle,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
@@ -34,20 +32,14 @@ use dynamo_core::{
     replica::{Minter, SiblingCaps},
     version::{Dot, KeyState, Receipt, WriteId},
 };
-use parking_lot::{Mutex, MutexGuard};
-use tokio::{
-    runtime::Handle,
-    sync::{Notify, oneshot},
-};
+use parking_lot::MutexGuard;
+use tokio::sync::oneshot;
 
 use super::{Batch, KeySpace, Store, StoreError, keys::StorageKey};
 use crate::{metadata::Renewal, receipts::ReceiptLog};
-use committer::Committer;
-use counters::AtomicCounters;
-use executor::{CommitterSlot, InlineWriter, WriterTask};
 use offload::{Offloader, UpdateStage};
 use operation::{AssignedDot, CommitReceiver, Coordination, Preparation, WriterOperation};
-use queue::WriterQueue;
+use shards::{Shards, WriterShared};
 
 mod committer;
 
@@ -73,6 +65,8 @@ mod disk_space;
 
 mod executor;
 
+mod shards;
+
 pub use counters::WriterCounters;
 pub use disk_space::free_bytes_min;
 pub use disk_space::has_free_space;
@@ -81,6 +75,7 @@ pub use minter::SharedMinter;
 pub use observer::{ChangeObserver, PreviousRecord, RecordChange, RecordSummary};
 pub use operation::{MergeSource, PendingReply, Swap, SwapCondition, WriteIntent};
 pub use queue::{GROUP_BYTES_MAX, GROUP_OPERATIONS_MAX, QUEUE_BYTES_MAX, QUEUE_OPERATIONS_MAX};
+pub(crate) use shards::HashShard;
 
 /// How long an expensive CRDT update waits by default for earlier updates of the same key.
 const KEY_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -174,47 +169,32 @@ impl Writer {
         options: WriterOptions,
         observer: Option<Arc<dyn ChangeObserver>>,
     ) -> io::Result<(Self, FailureSignal)> {
-        let (failed_sender, failed) = oneshot::channel();
-        let (ended_sender, ended) = oneshot::channel();
-        let (is_blocking, simulated) = (store.is_blocking(), store.simulation().is_some());
-        let runtime = Handle::try_current().ok().filter(|_| is_blocking);
-        let shared = Arc::new(WriterShared {
-            queue: WriterQueue::new(runtime.is_some()),
-            counters: AtomicCounters::default(),
-            synced_sequence: AtomicU64::default(),
-            receipts: Mutex::default(),
-            failed: Mutex::new(Some(failed_sender)),
-        });
-        let prefetch_from = is_blocking.then(|| Arc::downgrade(&store));
-        let committer = Committer::new(store, minter.clone(), options, observer, Arc::clone(&shared));
-        let slot = CommitterSlot::new(committer, Arc::clone(&shared));
-        let executor = if is_blocking {
-            let slot = Arc::new(slot);
-            let for_thread = Arc::clone(&slot);
-            let join_handle = std::thread::Builder::new()
-                .name("dynamo-writer".to_owned())
-                .spawn(move || executor::run_thread(&for_thread, ended_sender))?;
-            if let Some(runtime) = runtime {
-                runtime.spawn(WriterTask(slot).run());
-            }
-            Executor::Thread(Mutex::new(Some(join_handle)))
-        } else if simulated {
-            let wakeup = Arc::new(Notify::new());
-            tokio::spawn(executor::run_simulated(slot, Arc::clone(&wakeup), ended_sender));
-            Executor::Simulated(wakeup)
-        } else {
-            let ended = Mutex::new(Some(ended_sender));
-            Executor::Inline(Box::new(InlineWriter { slot, ended }))
-        };
+        Self::start_sharded(store, minter, options, observer, 1)
+    }
+
+    /// Like [`Writer::start_with`], with `shards` threads that each write one range of key hashes. The observer
+    /// is called from all of them concurrently, and must not limit the store's size.
+    ///
+    /// # Errors
+    /// Fails if a writer thread cannot be spawned.
+    #[expect(
+        clippy::needless_pass_by_value,
+        reason = "the writer keeps the store and the observer"
+    )]
+    pub fn start_sharded(
+        store: Arc<dyn Store>,
+        minter: SharedMinter,
+        options: WriterOptions,
+        observer: Option<Arc<dyn ChangeObserver>>,
+        shards: usize,
+    ) -> io::Result<(Self, FailureSignal)> {
+        let (shards, failure) = Shards::start(&store, &minter, options, observer.as_ref(), shards)?;
         let handle = Arc::new(WriterInner {
-            shared,
+            shards,
             minter,
-            ended: Mutex::new(Some(ended)),
-            executor,
-            prefetch_from,
-            offloader: Offloader::new(is_blocking),
+            offloader: Offloader::new(store.is_blocking()),
         });
-        Ok((Self { handle }, FailureSignal { failed }))
+        Ok((Self { handle }, failure))
     }
 
     /// Coordinates a client's write: assigns it a dot, and stores the record and its epoch entry atomically.
@@ -319,7 +299,7 @@ impl Writer {
             sync,
             prepared,
         })?;
-        reply.await.map_err(|_| self.handle.shared.queue.closed_error())?
+        reply.await.map_err(|_| self.shared().closed_error())?
     }
 
     /// Merges a state received from another node. A merge is never rejected for its content. The result
@@ -382,7 +362,7 @@ impl Writer {
     /// Locks the receipts of this writer's recent writes, which blocks the writer. No receipts are kept until
     /// the caller assigns a [loaded](ReceiptLog::load) log.
     pub fn receipts(&self) -> MutexGuard<'_, ReceiptLog> {
-        self.handle.shared.receipts.lock()
+        self.shared().receipts.lock()
     }
 
     /// Compare-and-swap: applies `swap` if the record still matches `expected`. Returns `None` and writes
@@ -404,11 +384,11 @@ impl Writer {
         Ok(committed)
     }
 
-    /// Like [`Writer::swap`] for many records, as one entry of the queue. Returns whether each swap was
-    /// applied, or why its record could not be read.
+    /// Like [`Writer::swap`] for many records, as one entry of each shard's queue. Returns whether each swap
+    /// was applied, or why its record could not be read.
     ///
     /// # Errors
-    /// See [`WriteError`].
+    /// See [`WriteError`]. Some of the swaps may have been applied.
     pub async fn swap_all(
         &self,
         swaps: Vec<(StorageKey, SwapCondition, Swap)>,
@@ -422,13 +402,31 @@ impl Writer {
         swaps: Vec<(StorageKey, SwapCondition, Swap)>,
         sync: bool,
     ) -> Result<(Vec<Result<bool, WriteError>>, Option<Committed>), WriteError> {
-        let (swapped, reply) = oneshot::channel();
-        self.push(WriterOperation::Swap { swaps, sync, swapped })?;
-        let (results, committed) = reply.await.map_err(|_| self.handle.shared.queue.closed_error())?;
-        match committed {
-            Some(committed) => Ok((results, Some(self.pending_reply(committed).wait().await?))),
-            None => Ok((results, None)),
+        let mut results = vec![Ok(false); swaps.len()];
+        let mut by_shard = BTreeMap::<usize, (Vec<usize>, Vec<_>)>::new();
+        for (position, swap) in swaps.into_iter().enumerate() {
+            let (positions, swaps) = by_shard.entry(self.handle.shards.index_of(&swap.0)).or_default();
+            positions.push(position);
+            swaps.push(swap);
         }
+        let mut replies = Vec::new();
+        for (positions, swaps) in by_shard.into_values() {
+            let (swapped, reply) = oneshot::channel();
+            self.push(WriterOperation::Swap { swaps, sync, swapped })?;
+            replies.push((positions, reply));
+        }
+        let mut all_committed: Option<Committed> = None;
+        for (positions, reply) in replies {
+            let (shard_results, committed) = reply.await.map_err(|_| self.shared().closed_error())?;
+            for (position, result) in positions.into_iter().zip(shard_results) {
+                results[position] = result;
+            }
+            if let Some(committed) = committed {
+                let durable = self.pending_reply(committed).wait().await?.durable;
+                all_committed.get_or_insert(Committed { durable }).durable &= durable;
+            }
+        }
+        Ok((results, all_committed))
     }
 
     /// Replaces a record that fails its checksum with `state` from other replicas. If the record is readable,
@@ -466,7 +464,7 @@ impl Writer {
         self.push(WriterOperation::Inspect(Box::new(move |store| {
             let _ = sender.send(read(store));
         })))?;
-        reply.await.map_err(|_| self.handle.shared.queue.closed_error())
+        reply.await.map_err(|_| self.shared().closed_error())
     }
 
     /// Writes metadata records to [`KeySpace::Meta`].
@@ -515,26 +513,20 @@ impl Writer {
     /// # Errors
     /// Same as [`Writer::stop`].
     pub async fn close(&self) -> Result<(), WriteError> {
-        let queue = &self.handle.shared.queue;
-        queue.close();
-        self.handle.wake_executor();
-        let ended = self.handle.ended.lock().take();
-        match ended {
-            Some(ended) => ended.await.map_err(|_| queue.closed_error()),
-            None => Err(queue.closed_error()),
-        }
+        self.handle.shards.close().await
     }
 
     /// Returns the store's [`Store::sequence`] at the last sync. All changes up to it survive a power
     /// failure.
     pub fn synced_sequence(&self) -> u64 {
-        self.handle.shared.synced_sequence.load(Relaxed)
+        self.shared().synced_sequence.load(Relaxed)
     }
 
     /// Returns the statistics since the writer was started.
     pub fn counters(&self) -> WriterCounters {
-        let WriterShared { queue, counters, .. } = &*self.handle.shared;
-        counters.snapshot(queue.length() as u64)
+        self.shared()
+            .counters
+            .snapshot(self.handle.shards.queued() as u64)
     }
 
     async fn repair(
@@ -575,18 +567,17 @@ impl Writer {
     }
 
     fn push(&self, operation: WriterOperation) -> Result<(), WriteError> {
-        if let Some(store) = self.handle.prefetch_from.as_ref().and_then(Weak::upgrade) {
-            operation.prefetch(&*store);
-        }
-        self.handle.shared.queue.push(operation)?;
-        self.handle.wake_executor();
-        Ok(())
+        self.handle.shards.push(operation)
+    }
+
+    fn shared(&self) -> &Arc<WriterShared> {
+        &self.handle.shards.shared
     }
 
     fn pending_reply(&self, committed: CommitReceiver) -> PendingReply {
         PendingReply {
             committed,
-            shared: Arc::clone(&self.handle.shared),
+            shared: Arc::clone(self.shared()),
         }
     }
 }
@@ -621,68 +612,9 @@ impl std::fmt::Debug for Writer {
 }
 
 struct WriterInner {
-    shared: Arc<WriterShared>,
+    shards: Shards,
     minter: SharedMinter,
-    ended: Mutex<Option<oneshot::Receiver<()>>>,
-    executor: Executor,
-    /// The store, if its reads are expensive. The reference is weak, so that a stopped writer releases it.
-    prefetch_from: Option<Weak<dyn Store>>,
     offloader: Offloader,
-}
-
-/// The execution context of the writer's operations. See `executor.rs`.
-enum Executor {
-    /// The writer runs on a dedicated thread, optionally helped by an async task for writes that need no disk
-    /// I/O.
-    Thread(Mutex<Option<JoinHandle<()>>>),
-    Inline(Box<InlineWriter>),
-    /// The writer runs as a task of the simulator, which this `Notify` wakes.
-    Simulated(Arc<Notify>),
-}
-
-impl WriterInner {
-    /// Runs or wakes the executor. The queue itself wakes the dedicated thread and its task.
-    fn wake_executor(&self) {
-        match &self.executor {
-            Executor::Thread(_) => {}
-            Executor::Inline(inline) => inline.run(),
-            Executor::Simulated(wakeup) => wakeup.notify_one(),
-        }
-    }
-}
-
-impl Drop for WriterInner {
-    /// Joins the thread, and so waits for its last sync. The process must not exit while the store is
-    /// closing.
-    fn drop(&mut self) {
-        self.shared.queue.close();
-        self.wake_executor();
-        if let Executor::Thread(thread) = &self.executor
-            && let Some(thread) = thread.lock().take()
-        {
-            // A panic in the thread was already reported through the failure signal.
-            let _ = thread.join();
-        }
-    }
-}
-
-/// State shared between the writer's handles and the committer.
-struct WriterShared {
-    queue: WriterQueue,
-    counters: AtomicCounters,
-    synced_sequence: AtomicU64,
-    receipts: Mutex<ReceiptLog>,
-    failed: Mutex<Option<oneshot::Sender<StoreError>>>,
-}
-
-impl WriterShared {
-    /// Fails all queued and future operations, and triggers the failure signal.
-    fn fail(&self, error: StoreError) {
-        self.queue.fail(error.clone());
-        if let Some(failed) = self.failed.lock().take() {
-            let _ = failed.send(error);
-        }
-    }
 }
 
 #[cfg(test)]

@@ -5,8 +5,8 @@ use dynamo_core::{anti_entropy::record_hash, version::KeyState};
 
 use crate::{keys::StorageKey, records};
 
-/// An observer of a store. It is notified of every change after the write, on the writing thread, in log
-/// order.
+/// An observer of a store. It is notified of every change after the write, on the writing thread. The changes
+/// of one key arrive in log order.
 pub trait ChangeObserver: Send + Sync {
     /// Returns true if the records may grow by the given number of bytes, which is an upper bound.
     fn can_grow_by(&self, _bytes: u64) -> bool {

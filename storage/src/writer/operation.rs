@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 use super::{
     Committed, RecordSummary, WriteError, WriterShared,
     offload::{UpdateSnapshot, UpdateStage},
+    shards::BarrierStep,
 };
 use crate::{Batch, CacheLookup, KeySpace, Store, keys::StorageKey};
 
@@ -165,6 +166,7 @@ pub(super) enum WriterOperation {
     Inspect(Inspection),
     /// The record has been read into the cache, so the writes that wait for it can continue.
     Loaded(StorageKey),
+    Barrier(BarrierStep),
 }
 
 /// A closure that runs on the writer thread and sends its own reply.
@@ -204,6 +206,15 @@ impl WriterOperation {
         match self {
             Self::Coordinate { storage_key, .. } | Self::Merge { storage_key, .. } => Some(storage_key),
             _ => None,
+        }
+    }
+
+    /// Returns the key that selects the operation's shard, or `None` if the operation concerns all shards.
+    pub(super) fn first_key(&self) -> Option<&StorageKey> {
+        match self {
+            Self::Swap { swaps, .. } => swaps.first().map(|(key, ..)| key),
+            Self::Repair { storage_key, .. } => Some(storage_key),
+            _ => self.written_key(),
         }
     }
 
@@ -263,7 +274,7 @@ impl WriterOperation {
                 storage_key, state, ..
             } => storage_key.as_bytes().len() + state.as_ref().map_or(0, KeyState::value_bytes),
             Self::Meta { batch, .. } => batch.bytes(),
-            Self::Inspect(_) | Self::Loaded(_) => 0,
+            Self::Inspect(_) | Self::Loaded(_) | Self::Barrier(_) => 0,
         };
         OPERATION_BYTES + content
     }
@@ -283,7 +294,7 @@ impl PendingReply {
     pub async fn wait(self) -> Result<Committed, WriteError> {
         self.committed
             .await
-            .unwrap_or_else(|_| Err(self.shared.queue.closed_error()))
+            .unwrap_or_else(|_| Err(self.shared.closed_error()))
     }
 }
 

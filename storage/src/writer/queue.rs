@@ -10,7 +10,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::{WriteError, WriterOperation};
-use crate::{StoreError, keys::StorageKey, writer::Rejection};
+use crate::{StoreError, writer::Rejection};
 
 /// Maximum number of queued operations. Further operations are rejected immediately.
 pub const QUEUE_OPERATIONS_MAX: usize = 4096;
@@ -106,10 +106,9 @@ impl WriterQueue {
         Ok(())
     }
 
-    /// Reports that the record of `key` has been read for waiting writes. Accepted even if the queue is full.
-    /// A closed queue ignores it, because the writer then resumes all waiting writes.
-    pub(super) fn push_loaded(&self, key: StorageKey) {
-        let (state, operation) = (self.state.lock(), WriterOperation::Loaded(key));
+    /// Queues an operation even if the queue is full. A closed queue drops the operation.
+    pub(super) fn push_unbounded(&self, operation: WriterOperation) {
+        let state = self.state.lock();
         if !state.closed {
             let bytes = operation.bytes();
             self.enqueue(state, operation, bytes);
@@ -248,7 +247,13 @@ impl WriterQueue {
         // Unlock first: dropping the operations wakes their waiters, which lock the state to read the error.
         drop(state);
         drop(dropped);
+        self.thread_wakeup.notify_all();
         self.submitted.notify_one();
+    }
+
+    /// Returns the error that has failed the writer, if any.
+    pub(super) fn failure(&self) -> Option<StoreError> {
+        self.state.lock().failed.clone()
     }
 
     /// Returns true if the queue rejects new operations.

@@ -13,6 +13,7 @@ use dynamo_core::{
     types::Incarnation,
     version::{Content, Seen, Stamp},
 };
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use super::*;
@@ -42,6 +43,8 @@ mod overwrite;
 mod pipeline;
 
 mod power_loss;
+
+mod shards;
 
 mod swaps;
 

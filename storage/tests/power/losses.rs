@@ -77,7 +77,9 @@ struct Node {
     durability: Durability,
     /// Whether unsynced writes are buffered in memory.
     buffered: bool,
-    history: History<u8>,
+    shards: usize,
+    /// One history of all keys. With several writer shards, one history per key, because shards are not ordered.
+    histories: Vec<History<u8>>,
     /// Every dot ever issued, with its key, mapped to the number written.
     dots: BTreeMap<(u8, Dot), u64>,
     numbers: u64,
@@ -95,7 +97,8 @@ enum Stop {
     MaybeConsumed(Incarnation),
 }
 
-type Replies = Vec<(usize, JoinHandle<Result<bool, WriteError>>)>;
+/// The key and the ID of each write, with its reply.
+type Replies = Vec<(u8, usize, JoinHandle<Result<bool, WriteError>>)>;
 
 impl Node {
     fn new(seed: u64, round: u64) -> Self {
@@ -106,14 +109,18 @@ impl Node {
             _ => Durability::Every,
         };
         let buffered = rng.random_ratio(1, 4);
+        let shards = [1, 3][round as usize % 2];
         Self {
             machine: Machine::new(),
-            name: format!("seed {seed}, round {round}, {durability:?}, buffered {buffered}"),
+            name: format!("seed {seed}, round {round}, {durability:?}, buffered {buffered}, {shards} shards"),
             rng,
             run: 0,
             durability,
             buffered,
-            history: History::new(),
+            shards,
+            histories: (0..if shards == 1 { 1 } else { KEYS })
+                .map(|_| History::new())
+                .collect(),
             dots: BTreeMap::new(),
             numbers: 0,
             synced: 0,
@@ -141,6 +148,11 @@ impl Node {
         drop(runtime);
         close(store);
         self.lose_power(totals);
+    }
+
+    fn history(&mut self, key: u8) -> &mut History<u8> {
+        let index = usize::from(key) % self.histories.len();
+        &mut self.histories[index]
     }
 
     fn lose_power(&mut self, totals: &mut Totals) {
@@ -190,12 +202,15 @@ impl Node {
 
     fn check(&mut self, store: &RocksStore) -> (BTreeMap<u8, KeyState>, usize) {
         let recovered = states(store, KEYS);
-        let numbers = recovered
-            .iter()
-            .map(|(key, state)| (*key, number(state)))
-            .collect();
         let context = format!("{}, run {}", self.name, self.run);
-        let lost = self.history.check_recovery(&numbers, &context);
+        let (count, mut lost) = (self.histories.len(), 0);
+        for (index, history) in self.histories.iter_mut().enumerate() {
+            let states = recovered
+                .iter()
+                .filter(|(key, _)| usize::from(**key) % count == index);
+            let numbers = states.map(|(key, state)| (*key, number(state))).collect();
+            lost += history.check_recovery(&numbers, &context);
+        }
         (recovered, lost)
     }
 
@@ -236,11 +251,12 @@ impl Node {
         totals: &mut Totals,
     ) {
         let options = options(self.durability);
-        let (writer, _failure) = Writer::start_with(
+        let (writer, _failure) = Writer::start_sharded(
             Arc::clone(store),
             SharedMinter::new(started.minter()),
             options,
             None,
+            self.shards,
         )
         .unwrap();
         let mut other = minter(1_000_000 + self.run * 100);
@@ -260,9 +276,9 @@ impl Node {
                 tokio::task::yield_now().await;
             }
         }
-        for (write, reply) in replies {
+        for (key, write, reply) in replies {
             if reply.await.unwrap() == Ok(true) {
-                self.history.mark_durable(write);
+                self.history(key).mark_durable(write);
                 totals.durable_writes += 1;
             }
         }
@@ -271,7 +287,7 @@ impl Node {
             let minter = writer.stop().await.unwrap();
             metadata::stop(&**store, &minter).unwrap();
             totals.clean_stops += 1;
-            self.history.mark_all_durable();
+            self.histories.iter_mut().for_each(History::mark_all_durable);
             self.stop = Stop::Clean(started.incarnation);
         }
     }
@@ -288,7 +304,7 @@ impl Node {
         let context = known
             .get(&key_number)
             .map_or_else(Seen::new, |state| state.seen().clone());
-        let write = self.history.record_write(key_number, Some(number));
+        let write = self.history(key_number).record_write(key_number, Some(number));
         let Ok(prepared) = writer
             .coordinate(key(key_number), update(number, length, context), sync)
             .await
@@ -305,7 +321,7 @@ impl Node {
         );
         known.entry(key_number).or_default().merge(&prepared.delta);
         let committed = async move { prepared.committed().await.map(|committed| committed.durable) };
-        replies.push((write, submit(committed).await));
+        replies.push((key_number, write, submit(committed).await));
         true
     }
 
@@ -321,13 +337,13 @@ impl Node {
         let mut state = known.remove(&key_number);
         let delta = delta(&mut state, other, number, length);
         known.extend(state.map(|state| (key_number, state)));
-        let write = self.history.record_write(key_number, Some(number));
+        let write = self.history(key_number).record_write(key_number, Some(number));
         let writer = writer.clone();
         let committed = async move {
             let committed = writer.merge(key(key_number), delta, sync).await?;
             Ok(committed.durable)
         };
-        replies.push((write, submit(committed).await));
+        replies.push((key_number, write, submit(committed).await));
         !self.machine.fs.is_failing()
     }
 

@@ -95,7 +95,7 @@ impl Replica {
                 .map(|conflict| visible_record(conflict, record, update.wall_ms));
             assert_eq!(scanned, decoded);
         }
-        let is_partial = DecodedRecord::partial(data_type, record, entry, &update).is_some();
+        let is_partial = DecodedRecord::partial(data_type, record, entry, update).is_some();
         let mut minter = Minter::new(self.minter.incarnation(), self.minter.next_epoch());
         let decoded = DecodedRecord::full(data_type, record, update.wall_ms);
         let expected = apply_update(decoded, record, entry, &mut minter, update.clone()).unwrap();

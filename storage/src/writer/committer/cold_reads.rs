@@ -14,7 +14,7 @@ use super::{Committer, Group, WriterOperation, WriterShared};
 use crate::{
     KeySpace, Store, StoreError,
     keys::StorageKey,
-    writer::{MergeSource, QUEUE_BYTES_MAX, QUEUE_OPERATIONS_MAX},
+    writer::{MergeSource, QUEUE_BYTES_MAX, QUEUE_OPERATIONS_MAX, shards::BarrierStep},
 };
 
 /// Maximum number of records that are being read for waiting writes. Beyond it, the writer reads records
@@ -26,6 +26,8 @@ pub(super) struct ColdReads {
     /// Runs the reads. `None` if the store never blocks, or the writer was started outside a runtime.
     runtime: Option<Handle>,
     waiting: BTreeMap<StorageKey, Vec<WriterOperation>>,
+    /// This shard's share of [`COLD_KEYS_MAX`].
+    keys_max: usize,
     operations: usize,
     bytes: usize,
 }
@@ -35,15 +37,19 @@ struct LoadedOnDrop(Arc<WriterShared>, StorageKey);
 
 impl Drop for LoadedOnDrop {
     fn drop(&mut self) {
-        self.0.queue.push_loaded(self.1.clone());
+        // A closed queue ignores this, because the writer then resumes all waiting writes.
+        self.0
+            .queue()
+            .push_unbounded(WriterOperation::Loaded(self.1.clone()));
     }
 }
 
 impl ColdReads {
-    pub(super) fn new(store: &dyn Store) -> Self {
+    pub(super) fn new(store: &dyn Store, shards: usize) -> Self {
         Self {
             runtime: Handle::try_current().ok().filter(|_| store.is_blocking()),
             waiting: BTreeMap::new(),
+            keys_max: COLD_KEYS_MAX.div_ceil(shards),
             operations: 0,
             bytes: 0,
         }
@@ -54,7 +60,7 @@ impl ColdReads {
     }
 
     fn has_room(&self, key: &StorageKey) -> bool {
-        (self.waiting.len() < COLD_KEYS_MAX || self.is_waiting(key))
+        (self.waiting.len() < self.keys_max || self.is_waiting(key))
             && self.operations < QUEUE_OPERATIONS_MAX
             && self.bytes < QUEUE_BYTES_MAX
     }
@@ -138,7 +144,10 @@ impl Committer {
     ) -> Result<(), StoreError> {
         match operation {
             // A promise must follow the votes that were accepted before it.
-            WriterOperation::Meta { .. } => {
+            WriterOperation::Meta { .. }
+            | WriterOperation::Barrier(BarrierStep::Pause {
+                is_inspection: false, ..
+            }) => {
                 let is_vote = |operation: &WriterOperation| {
                     matches!(
                         operation,
@@ -155,7 +164,10 @@ impl Committer {
             }
             WriterOperation::Repair { storage_key, .. } => self.resume(storage_key, group),
             // An inspection sees all writes that were queued before it.
-            WriterOperation::Inspect(_) => self.resume_where(|_| true, group),
+            WriterOperation::Inspect(_)
+            | WriterOperation::Barrier(BarrierStep::Pause {
+                is_inspection: true, ..
+            }) => self.resume_where(|_| true, group),
             _ => Ok(()),
         }
     }

@@ -31,6 +31,8 @@ pub(super) struct PendingGroup {
     ready: ReadyGroup,
     /// The size of the group's batch.
     bytes: usize,
+    /// The store's sequence number that the group's write reaches at least.
+    sequence: u64,
     /// The new values of the entries that the group changes, with `None` for a deleted entry.
     values: BTreeMap<(KeySpace, Bytes), Option<Bytes>>,
 }
@@ -111,7 +113,10 @@ impl Committer {
         }
         group.sync = self.needs_sync(&group);
         let now_ms = clock::monotonic_ms();
-        self.shared.receipts.lock().save(&mut group.meta, now_ms);
+        self.shared
+            .receipts
+            .lock()
+            .save(&mut group.meta, self.shared.shard, now_ms);
         let ready = group.into_ready();
         self.mark_count = self.mark_count.saturating_add_signed(ready.mark_count_change);
         Some(ready)
@@ -124,7 +129,13 @@ impl Committer {
             .map(|change| ((change.space, change.key.clone()), change.value.clone()))
             .collect();
         let bytes = ready.batch.bytes();
-        self.pending = Some(PendingGroup { ready, bytes, values });
+        let sequence = self.store.sequence() + ready.batch.changes().len() as u64;
+        self.pending = Some(PendingGroup {
+            ready,
+            bytes,
+            sequence,
+            values,
+        });
     }
 
     /// Seals the open group, unless it is empty or another group is pending.
@@ -155,7 +166,12 @@ impl Committer {
         result: Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         match self.pending.take() {
-            Some(PendingGroup { ready, bytes, .. }) => self.complete(ready, bytes, result),
+            Some(PendingGroup {
+                ready,
+                bytes,
+                sequence,
+                ..
+            }) => self.complete(ready, bytes, sequence, result),
             None => result,
         }
     }
@@ -195,7 +211,7 @@ impl Committer {
             return Ok(());
         }
         let bytes = ready.batch.bytes();
-        self.complete(ready, bytes, is_written.map(drop))
+        self.complete(ready, bytes, 0, is_written.map(drop))
     }
 
     /// Seals the open group of a simulated store. Returns the simulated disk latency to wait before
@@ -208,10 +224,12 @@ impl Committer {
     }
 
     /// Accounts for the write of a group's batch of `bytes` bytes, and sends the result to its waiters.
+    /// If the group is synced, so is the store up to `sequence`.
     fn complete(
         &mut self,
         ready: ReadyGroup,
         bytes: usize,
+        sequence: u64,
         result: Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         match result {
@@ -220,13 +238,16 @@ impl Committer {
                     self.on_written(&ready, bytes);
                 }
                 if ready.sync && self.unsynced_since_ms.is_some() {
-                    self.on_synced(self.current_coverage());
+                    // The current sequence number may include other shards' writes from after the sync.
+                    let mut coverage = self.current_coverage();
+                    coverage.sequence = coverage.sequence.min(sequence);
+                    self.on_synced(coverage);
                 }
             }
             Err(_) if is_mutant("IgnoreFailedSync") => {}
             Err(error) => {
                 // Record the error before the waiters are dropped, because they then read it from the queue.
-                self.shared.queue.fail(error.clone());
+                self.shared.fail_queues(&error);
                 return Err(error);
             }
         }
@@ -243,8 +264,11 @@ impl Committer {
     }
 
     fn on_written(&mut self, ready: &ReadyGroup, bytes: usize) {
-        self.disk_space.on_written(bytes);
-        self.reclaimer.on_write(ready.obsolete_bytes, ready.size_change);
+        // The other shards probably write as much.
+        self.disk_space.on_written(bytes * self.shared.shard.count);
+        self.reclaimer
+            .lock()
+            .on_write(ready.obsolete_bytes, ready.size_change);
         if ready.obsolete_bytes > 0 && self.disk_space.check(&*self.store).is_err() {
             self.request_compaction();
         }
@@ -288,13 +312,14 @@ impl Committer {
         let has_newer_writes = self.unsynced_batches > coverage.unsynced_batches;
         self.unsynced_since_ms = has_newer_writes.then_some(coverage.at_ms);
         self.shared.counters.syncs.fetch_add(1, Relaxed);
-        self.shared.synced_sequence.store(coverage.sequence, Relaxed);
+        self.shared.synced_sequence.fetch_max(coverage.sequence, Relaxed);
     }
 
     pub(in crate::writer) fn sync(&mut self) -> Result<(), StoreError> {
         if self.unsynced_since_ms.is_some() {
+            let coverage = self.current_coverage();
             self.store.sync()?;
-            self.on_synced(self.current_coverage());
+            self.on_synced(coverage);
         }
         Ok(())
     }

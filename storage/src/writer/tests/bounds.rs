@@ -38,8 +38,9 @@ async fn full_queue_rejects_writes_immediately() {
         "siblings of one key"
     );
     let counters = writer.counters();
+    // The thread and the task compete for the backlog, and the task's groups are the smaller ones.
     assert!(
-        counters.groups <= 2 + (QUEUE_OPERATIONS_MAX / GROUP_OPERATIONS_MAX) as u64,
+        counters.groups <= 2 + (QUEUE_OPERATIONS_MAX / queue::TASK_GROUP_OPERATIONS_MAX) as u64,
         "{counters:?}"
     );
 }

@@ -1,5 +1,7 @@
 //! Tests of compare-and-swap operations, repairs, and observer notifications.
 
+use std::sync::atomic::AtomicU64;
+
 use super::*;
 use crate::writer::observer::RecordChange;
 

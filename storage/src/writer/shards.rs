@@ -1,0 +1,302 @@
+//! Starts the writer's shards, and routes operations to them (`docs/adr/0032-sharded-writer.md`).
+//!
+//! Each shard owns a range of key hashes, and has its own queue, committer and executor. An operation without
+//! a key runs on the first shard, inside a *barrier* that gives it the same order as a single writer would:
+//!
+//! ```text
+//!   first shard    … earlier operations │ Gather │ the operation │ Release │ later operations …
+//!   other shards   … earlier operations │ Pause: commit, then wait         │ later operations …
+//! ```
+
+use std::{
+    io,
+    sync::{Arc, Weak, atomic::AtomicU64, mpsc},
+    thread::JoinHandle,
+};
+
+use dynamo_core::types::KeyHash;
+use parking_lot::Mutex;
+use tokio::{
+    runtime::Handle,
+    sync::{Notify, oneshot},
+};
+
+use super::{
+    ChangeObserver, FailureSignal, SharedMinter, WriteError, WriterOptions,
+    committer::Committer,
+    counters::AtomicCounters,
+    executor::{self, CommitterSlot, InlineWriter, WriterTask},
+    operation::WriterOperation,
+    queue::WriterQueue,
+    reclaim::Reclaimer,
+};
+use crate::{Store, StoreError, keys::StorageKey, receipts::ReceiptLog};
+
+/// One of `count` equal ranges of key hashes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct HashShard {
+    pub(crate) index: usize,
+    pub(crate) count: usize,
+}
+
+impl HashShard {
+    pub(crate) fn contains(self, hash: KeyHash) -> bool {
+        shard_index(hash, self.count) == self.index
+    }
+}
+
+fn shard_index(hash: KeyHash, count: usize) -> usize {
+    ((u128::from(hash.0) * count as u128) >> u64::BITS) as usize
+}
+
+/// One shard's view of the state that all shards share with the writer's handles.
+#[derive(Clone)]
+pub(super) struct WriterShared {
+    pub(super) shard: HashShard,
+    queues: Arc<[WriterQueue]>,
+    pub(super) counters: Arc<AtomicCounters>,
+    pub(super) synced_sequence: Arc<AtomicU64>,
+    pub(super) receipts: Arc<Mutex<ReceiptLog>>,
+    failed: Arc<Mutex<Option<oneshot::Sender<StoreError>>>>,
+}
+
+impl WriterShared {
+    pub(super) fn queue(&self) -> &WriterQueue {
+        &self.queues[self.shard.index]
+    }
+
+    /// Returns the error for an operation that was dropped or rejected because the writer has stopped.
+    pub(super) fn closed_error(&self) -> WriteError {
+        self.queues[0].closed_error()
+    }
+
+    /// Returns the first error of any shard.
+    pub(super) fn failure(&self) -> Option<StoreError> {
+        self.queues[0].failure()
+    }
+
+    /// Fails all queued and future operations of every shard.
+    pub(super) fn fail_queues(&self, error: &StoreError) {
+        self.queues.iter().for_each(|queue| queue.fail(error.clone()));
+    }
+
+    /// Like [`Self::fail_queues`], and triggers the failure signal with the first error of any shard.
+    pub(super) fn fail(&self, error: StoreError) {
+        self.fail_queues(&error);
+        if let Some(failed) = self.failed.lock().take() {
+            let _ = failed.send(self.failure().unwrap_or(error));
+        }
+    }
+}
+
+/// A step of a barrier. Dropping a step ends every wait for it, so a failed shard blocks no other.
+pub(super) enum BarrierStep {
+    /// Commits the shard's earlier operations, reports that, and waits until `release` is closed.
+    Pause {
+        /// True to also sync the shard's earlier writes.
+        sync: bool,
+        /// True if the barrier is for an inspection, and false for a metadata write.
+        is_inspection: bool,
+        arrived: mpsc::Sender<()>,
+        release: mpsc::Receiver<()>,
+    },
+    /// Waits until all other shards have paused.
+    Gather(mpsc::Receiver<()>),
+    /// Commits the first shard's operations, and lets the other shards continue.
+    Release(Vec<mpsc::Sender<()>>),
+}
+
+/// The running shards of one writer.
+pub(super) struct Shards {
+    /// The first shard's view.
+    pub(super) shared: Arc<WriterShared>,
+    executors: Vec<Executor>,
+    ended: Mutex<Option<Vec<oneshot::Receiver<()>>>>,
+    /// Held while a barrier is queued or the queues are closed. All shards therefore get the same barriers in
+    /// the same order, which prevents deadlocks.
+    barrier_order: Mutex<()>,
+    /// The store, if its reads are expensive. The reference is weak, so that a stopped writer releases it.
+    prefetch_from: Option<Weak<dyn Store>>,
+}
+
+/// The execution context of a shard's operations. See `executor.rs`.
+enum Executor {
+    /// A dedicated thread, optionally helped by an async task for writes that need no disk I/O.
+    Thread(Option<JoinHandle<()>>),
+    Inline(Box<InlineWriter>),
+    /// A task of the simulator, which this `Notify` wakes.
+    Simulated(Arc<Notify>),
+}
+
+impl Shards {
+    /// Starts `count` shards, or one if the store never blocks.
+    pub(super) fn start(
+        store: &Arc<dyn Store>,
+        minter: &SharedMinter,
+        options: WriterOptions,
+        observer: Option<&Arc<dyn ChangeObserver>>,
+        count: usize,
+    ) -> io::Result<(Self, FailureSignal)> {
+        let is_blocking = store.is_blocking();
+        let count = if is_blocking { count.max(1) } else { 1 };
+        let runtime = Handle::try_current().ok().filter(|_| is_blocking);
+        let (failed_sender, failed) = oneshot::channel();
+        let mut shards = Self {
+            shared: Arc::new(WriterShared {
+                shard: HashShard { index: 0, count },
+                queues: (0..count).map(|_| WriterQueue::new(runtime.is_some())).collect(),
+                counters: Arc::default(),
+                // Everything in a newly opened store is durable.
+                synced_sequence: Arc::new(AtomicU64::new(store.sequence())),
+                receipts: Arc::default(),
+                failed: Arc::new(Mutex::new(Some(failed_sender))),
+            }),
+            executors: Vec::new(),
+            ended: Mutex::default(),
+            barrier_order: Mutex::default(),
+            prefetch_from: is_blocking.then(|| Arc::downgrade(store)),
+        };
+        let reclaimer = Arc::new(Mutex::new(Reclaimer::new(Arc::clone(store))));
+        for index in 0..count {
+            let shared = Arc::new(WriterShared {
+                shard: HashShard { index, count },
+                ..WriterShared::clone(&shards.shared)
+            });
+            let committer = Committer::new(
+                Arc::clone(store),
+                minter.clone(),
+                options,
+                observer.cloned(),
+                Arc::clone(&shared),
+                Arc::clone(&reclaimer),
+            );
+            let (ended_sender, ended) = oneshot::channel();
+            let slot = CommitterSlot::new(committer, shared);
+            shards
+                .executors
+                .push(Executor::start(&**store, slot, runtime.as_ref(), ended_sender)?);
+            shards.ended.get_mut().get_or_insert_default().push(ended);
+        }
+        Ok((shards, FailureSignal { failed }))
+    }
+
+    /// Returns the index of the shard that owns `key`.
+    pub(super) fn index_of(&self, key: &StorageKey) -> usize {
+        shard_index(key.hash(), self.executors.len())
+    }
+
+    /// Queues an operation on the shard of its key, or inside a barrier if it has no key. All keys of a
+    /// [`WriterOperation::Swap`] must belong to one shard.
+    pub(super) fn push(&self, operation: WriterOperation) -> Result<(), WriteError> {
+        if let Some(store) = self.prefetch_from.as_ref().and_then(Weak::upgrade) {
+            operation.prefetch(&*store);
+        }
+        let index = match operation.first_key() {
+            Some(key) => self.index_of(key),
+            None if self.executors.len() == 1 => 0,
+            None => return self.push_in_barrier(operation),
+        };
+        self.shared.queues[index].push(operation)?;
+        self.executors[index].wake();
+        Ok(())
+    }
+
+    fn push_in_barrier(&self, operation: WriterOperation) -> Result<(), WriteError> {
+        let (first, others) = (&self.shared.queues[0], &self.shared.queues[1..]);
+        let sync = matches!(operation, WriterOperation::Meta { sync: true, .. });
+        let is_inspection = matches!(operation, WriterOperation::Inspect(_));
+        let (arrived, arrivals) = mpsc::channel();
+        let _order = self.barrier_order.lock();
+        // Only this step can be rejected. The first queue's limit therefore bounds the number of barriers.
+        first.push(WriterOperation::Barrier(BarrierStep::Gather(arrivals)))?;
+        let pause = |queue: &WriterQueue| {
+            let ((sender, release), arrived) = (mpsc::channel(), arrived.clone());
+            queue.push_unbounded(WriterOperation::Barrier(BarrierStep::Pause {
+                sync,
+                is_inspection,
+                arrived,
+                release,
+            }));
+            sender
+        };
+        let releases = others.iter().map(pause).collect();
+        first.push_unbounded(operation);
+        first.push_unbounded(WriterOperation::Barrier(BarrierStep::Release(releases)));
+        Ok(())
+    }
+
+    /// Returns the number of queued operations.
+    pub(super) fn queued(&self) -> usize {
+        self.shared.queues.iter().map(WriterQueue::length).sum()
+    }
+
+    /// Rejects new operations, and waits until every shard has committed its queued ones and released the store.
+    pub(super) async fn close(&self) -> Result<(), WriteError> {
+        self.close_queues();
+        let ended = self.ended.lock().take();
+        let mut is_clean = ended.is_some();
+        for ended in ended.into_iter().flatten() {
+            is_clean &= ended.await.is_ok();
+        }
+        is_clean.then_some(()).ok_or_else(|| self.shared.closed_error())
+    }
+
+    fn close_queues(&self) {
+        let _order = self.barrier_order.lock();
+        self.shared.queues.iter().for_each(WriterQueue::close);
+        self.executors.iter().for_each(Executor::wake);
+    }
+}
+
+impl Drop for Shards {
+    /// Joins the threads, and so waits for their last syncs. The process must not exit while the store is
+    /// closing.
+    fn drop(&mut self) {
+        self.close_queues();
+        for executor in &mut self.executors {
+            if let Executor::Thread(thread) = executor
+                && let Some(thread) = thread.take()
+            {
+                // A panic in the thread was already reported through the failure signal.
+                let _ = thread.join();
+            }
+        }
+    }
+}
+
+impl Executor {
+    fn start(
+        store: &dyn Store,
+        slot: CommitterSlot,
+        runtime: Option<&Handle>,
+        ended: oneshot::Sender<()>,
+    ) -> io::Result<Self> {
+        if store.is_blocking() {
+            let slot = Arc::new(slot);
+            let for_thread = Arc::clone(&slot);
+            let thread = std::thread::Builder::new()
+                .name("dynamo-writer".to_owned())
+                .spawn(move || executor::run_thread(&for_thread, ended))?;
+            if let Some(runtime) = runtime {
+                runtime.spawn(WriterTask(slot).run());
+            }
+            Ok(Self::Thread(Some(thread)))
+        } else if store.simulation().is_some() {
+            let wakeup = Arc::new(Notify::new());
+            tokio::spawn(executor::run_simulated(slot, Arc::clone(&wakeup), ended));
+            Ok(Self::Simulated(wakeup))
+        } else {
+            let ended = Mutex::new(Some(ended));
+            Ok(Self::Inline(Box::new(InlineWriter { slot, ended })))
+        }
+    }
+
+    /// Runs or wakes the executor. The queue itself wakes a dedicated thread and its task.
+    fn wake(&self) {
+        match self {
+            Self::Thread(_) => {}
+            Self::Inline(inline) => inline.run(),
+            Self::Simulated(wakeup) => wakeup.notify_one(),
+        }
+    }
+}
