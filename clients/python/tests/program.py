@@ -117,6 +117,8 @@ class Program:
         elif seen is not None:
             key = seen
         found = await self.wait(getattr(kv, call)(key, **line))
+        if call == "delete_if":
+            return None
         if isinstance(found, Found):
             self.last[found.key] = found
         return found

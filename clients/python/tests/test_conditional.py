@@ -104,6 +104,14 @@ def test_one_of_many_concurrent_conditional_deletes_succeeds(dynamo: Ring) -> No
             assert not kv.get_linearizable("ticket")
 
 
+def test_conditional_delete_returns_its_fencing_token(dynamo: Ring) -> None:
+    kv = dynamo.client()
+    created = kv.create("a", "x")
+    deleted = kv.delete_if(created)
+    assert not deleted
+    assert created.fencing_token < deleted.fencing_token < kv.replace(deleted, "y").fencing_token
+
+
 def test_conditional_delete_keeps_a_newer_value(dynamo: Ring) -> None:
     kv = dynamo.client()
     old = kv.create("a", "old")

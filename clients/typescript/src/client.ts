@@ -268,9 +268,13 @@ export class Client implements AsyncDisposable {
     return await this.#putIf("replace", foundIn(found).key, found.context, value, options);
   }
 
-  /** Deletes the value of `found`. Rejects with `Conflict` if the key has changed since, or if `found` is absent. */
-  async deleteIf(found: Found, options: CallOptions = {}): Promise<void> {
-    await this.#write("delete_if", foundIn(found).key, options, (operation) => writes.deleteIf(operation, found));
+  /**
+   * Deletes the value of `found`, and returns an absent result with the delete's context and fencing token.
+   * Rejects with `Conflict` if the key has changed since, or if `found` is absent.
+   */
+  async deleteIf(found: Found, options: CallOptions = {}): Promise<Found> {
+    const { key } = foundIn(found);
+    return await this.#write("delete_if", key, options, (operation) => writes.deleteIf(operation, found));
   }
 
   /**

@@ -4,7 +4,13 @@ import { randomUUID } from "node:crypto";
 import { foundOut, nameOut } from "./convert.js";
 import { Conflict, DynamoError, Invalid } from "./errors.js";
 import { Found } from "./found.js";
-import { type GetResponse, KeyValue, type PutResponse, EnsureBucketRequest_Conflict as Rule } from "./kv_pb.js";
+import {
+  type DeleteResponse,
+  type GetResponse,
+  KeyValue,
+  type PutResponse,
+  EnsureBucketRequest_Conflict as Rule,
+} from "./kv_pb.js";
 import type { Operation } from "./operation.js";
 import { get } from "./reads.js";
 import type { Policy } from "./types.js";
@@ -44,16 +50,20 @@ export function writeFields(operation: Operation) {
   };
 }
 
-function writeResult({ settings, key }: Operation, value: Uint8Array, { context, info }: PutResponse): Found {
+function writeResult(
+  { settings, key }: Operation,
+  values: Uint8Array[],
+  { context, info }: PutResponse | DeleteResponse,
+): Found {
   const fencingToken = Number(info?.fencingToken ?? 0n);
-  return new Found({ bucket: settings.bucket, key: nameOut(key), values: [value], context, fencingToken });
+  return new Found({ bucket: settings.bucket, key: nameOut(key), values, context, fencingToken });
 }
 
 /** Replaces the versions that the context covers. */
 export async function put(operation: Operation, fields: Put): Promise<Found> {
   const request = { ...writeFields(operation), ...fields };
   const reply = await operation.write(KeyValue.method.put, (attempt) => ({ ...request, attempt }));
-  return writeResult(operation, fields.value, reply);
+  return writeResult(operation, [fields.value], reply);
 }
 
 /** Replaces all current versions. */
@@ -82,11 +92,11 @@ export async function tryPutIf(operation: Operation, fields: Put): Promise<Found
     (reply) => reply.result.case === "there",
   );
   if (!result.case) throw new Invalid("the node's response is empty", operation.details());
-  return result.case === "written" ? writeResult(operation, fields.value, result.value) : result.value;
+  return result.case === "written" ? writeResult(operation, [fields.value], result.value) : result.value;
 }
 
 /** Deletes the key if it is unchanged since `found`. Throws `Conflict` otherwise. */
-export async function deleteIf(operation: Operation, found: Found): Promise<void> {
+export async function deleteIf(operation: Operation, found: Found): Promise<Found> {
   if (!found.exists) throw new Conflict(found, operation.details());
   const request = { ...writeFields(operation), context: found.context };
   const { result } = await operation.write(
@@ -96,6 +106,7 @@ export async function deleteIf(operation: Operation, found: Found): Promise<void
   );
   if (!result.case) throw new Invalid("the node's response is empty", operation.details());
   if (result.case === "there") throw conflict(operation, result.value);
+  return writeResult(operation, [], result.value);
 }
 
 export function conflict(operation: Operation, there: GetResponse): Conflict {

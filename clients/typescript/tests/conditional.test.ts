@@ -50,10 +50,20 @@ test("one of many concurrent conditional deletes succeeds", async () => {
   const kv = ring.client(LONG_TIMEOUTS);
   for (const _ of numbers(10)) {
     const ticket = await kv.create("ticket", "x");
-    const results = await Promise.all(numbers(6).map(() => kv.deleteIf(ticket).catch((error) => error.name)));
-    assert.deepEqual(results.sort(), [...Array(5).fill("Conflict"), undefined]);
+    const results = await Promise.allSettled(numbers(6).map(() => kv.deleteIf(ticket)));
+    const errors = results.flatMap((result) => (result.status === "rejected" ? [result.reason.name] : []));
+    assert.deepEqual(errors, Array(5).fill("Conflict"));
     assert(!(await kv.getLinearizable("ticket")).exists);
   }
+});
+
+test("a conditional delete returns its fencing token", async () => {
+  const kv = ring.client(LONG_TIMEOUTS);
+  const created = await kv.create("a", "x");
+  const deleted = await kv.deleteIf(created);
+  assert(!deleted.exists);
+  assert(created.fencingToken < deleted.fencingToken);
+  assert(deleted.fencingToken < (await kv.replace(deleted, "y")).fencingToken);
 });
 
 test("a conditional delete keeps a newer value", async () => {

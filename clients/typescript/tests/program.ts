@@ -135,7 +135,7 @@ async function execute(line: Line): Promise<unknown> {
     case "get_linearizable":
       return kv.getLinearizable(key);
     case "delete_if":
-      return kv.deleteIf(found);
+      return kv.deleteIf(found).then(() => undefined);
     case "create":
       return kv.create(key, value, options);
     case "replace":

@@ -191,10 +191,11 @@ class AsyncClient:
         """Writes if the key is unchanged since ``found`` (compare-and-swap), else raises ``Conflict``."""
         return await self._driver.run(self._ops.replace(found, value, ttl))
 
-    async def delete_if(self, found: Found) -> None:
+    async def delete_if(self, found: Found) -> Found:
         """Deletes the key if it is unchanged since ``found``, else raises ``Conflict``.
 
-        If ``found`` is absent, no request is sent, and the ``Conflict`` is also an ``Absent``.
+        Returns an absent result with the delete's context and fencing token. If ``found`` is absent, no request is
+        sent, and the ``Conflict`` is also an ``Absent``.
         """
         return await self._driver.run(self._ops.delete_if(found))
 

@@ -254,7 +254,7 @@ class Operations:
         with self.start("replace", key).as_write() as operation:
             return (yield from self._put_if(operation, self.put_request(key, data, found.context, encode_ttl(ttl))))
 
-    def delete_if(self, found: Found) -> Steps[None]:
+    def delete_if(self, found: Found) -> Steps[Found]:
         """Deletes if the key is unchanged."""
         if not isinstance(found, Found):
             raise TypeError(f"delete_if() takes the result of a read or a write, not {type(found).__name__}")
@@ -265,6 +265,8 @@ class Operations:
             reply = yield from operation.send(DELETE_IF, request)
             if not reply.HasField("written"):
                 raise self._conflict(operation, reply.there)
+            absent = kv.GetResponse(context=reply.written.context, info=reply.written.info)
+            return decode_found(self.bucket, key, absent)
 
     def update_atomic(self, name: Key, function: Callable[[Found], Value], ttl: Ttl, initial_ttl: Ttl) -> Steps[Found]:
         """Runs a compare-and-swap loop that starts with a linearizable read, and continues from each conflict."""
