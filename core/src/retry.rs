@@ -4,6 +4,8 @@
 //! own receipts. If it may have missed an earlier attempt, it first [searches](ReceiptSearch) the receipts of
 //! a majority. An attempt that surfaces only after its retry is [superseded](late_attempts) by the replicas.
 
+use std::collections::VecDeque;
+
 use crate::is_mutant;
 use crate::version::{Dot, KeyState, Receipt, Seen, WriteId};
 
@@ -84,8 +86,12 @@ impl ReceiptLookup {
 /// The search of a key's primaries for an earlier attempt of an unconditional write.
 #[derive(Debug, Clone)]
 pub struct ReceiptSearch {
-    /// The number of responses that are missing for a majority.
-    missing: usize,
+    attempt: Attempt,
+    /// True for a write with increments.
+    may_count_twice: bool,
+    primaries: usize,
+    /// The number of responses from stores that are not suspect.
+    responses: usize,
     found: ReceiptLookup,
 }
 
@@ -105,9 +111,13 @@ pub enum RetryDecision {
 }
 
 impl ReceiptSearch {
-    pub fn new(primaries: usize) -> Self {
+    /// Starts a search. `may_count_twice` is true for a write with increments.
+    pub fn new(primaries: usize, attempt: Attempt, may_count_twice: bool) -> Self {
         Self {
-            missing: primaries / 2 + 1,
+            attempt,
+            may_count_twice,
+            primaries,
+            responses: 0,
             found: ReceiptLookup::default(),
         }
     }
@@ -115,25 +125,73 @@ impl ReceiptSearch {
     /// Records a primary's response. A suspect store's receipt is valid, but its lack of one proves nothing.
     pub fn on_response(&mut self, lookup: &ReceiptLookup, is_suspect: bool) {
         self.found.merge(lookup);
-        self.missing = self.missing.saturating_sub(usize::from(!is_suspect));
+        self.responses += usize::from(!is_suspect);
     }
 
-    /// Returns true if further responses are not needed.
+    /// Returns true if further responses are not needed. The retry of an increment waits for all primaries,
+    /// because a first attempt that failed may be on its coordinator only.
     pub fn is_complete(&self) -> bool {
-        self.missing == 0 || self.found.receipt.is_some()
+        let needs_all = self.may_count_twice && self.is_contested();
+        self.found.receipt.is_some() || self.is_exhaustive() || (self.has_majority() && !needs_all)
     }
 
-    /// Concludes the search. `may_count_twice` is true for a write with increments. Other writes proceed
-    /// without a majority, so that they stay available under a sloppy quorum.
-    pub fn decide(&self, attempt: Attempt, may_count_twice: bool) -> RetryDecision {
-        let is_retry = attempt.age_ms().is_some();
+    /// Returns true if all primaries have responded.
+    pub fn is_exhaustive(&self) -> bool {
+        self.responses >= self.primaries
+    }
+
+    /// Concludes the search. Writes without increments proceed without a majority, so that they stay available
+    /// under a sloppy quorum.
+    pub fn decide(&self) -> RetryDecision {
+        let needs_majority = self.may_count_twice && self.attempt.age_ms().is_some();
         match self.found.receipt {
             Some(receipt) => RetryDecision::Replay(receipt),
-            None if self.found.may_have_forgotten(attempt) => RetryDecision::Forgotten,
-            None if is_retry && may_count_twice && self.missing > 0 => RetryDecision::Inconclusive,
-            None if is_retry || self.found.was_looked_up => RetryDecision::ApplyContested,
+            None if self.found.may_have_forgotten(self.attempt) => RetryDecision::Forgotten,
+            None if needs_majority && !self.has_majority() => RetryDecision::Inconclusive,
+            None if self.is_contested() => RetryDecision::ApplyContested,
             None => RetryDecision::Apply,
         }
+    }
+
+    fn has_majority(&self) -> bool {
+        self.responses > self.primaries / 2
+    }
+
+    /// Returns true if the write is known to have another attempt.
+    fn is_contested(&self) -> bool {
+        self.attempt.age_ms().is_some() || self.found.was_looked_up
+    }
+}
+
+/// The retried increments of one key that a coordinator has applied while a primary did not respond. That
+/// primary may hold their first attempts, so the value must retain their op IDs until the primary returns or
+/// the retry window ends.
+#[derive(Debug, Clone, Default)]
+pub struct UnverifiedRetries {
+    /// Monotonic milliseconds, oldest first.
+    applied_ms: VecDeque<u64>,
+}
+
+impl UnverifiedRetries {
+    /// Records another retry. Returns false if it would evict the op ID of an earlier one from a value that
+    /// retains `capacity` op IDs per actor. The retry must not be applied then.
+    ///
+    /// `verified_ms` is the start of the retry's search, if all primaries responded. The retry then merges
+    /// their records, which removes the duplicates of all retries before that time.
+    #[must_use]
+    pub fn try_add(&mut self, now_ms: u64, verified_ms: Option<u64>, capacity: usize) -> bool {
+        let settled = self.applied_ms.partition_point(|&applied_ms| {
+            applied_ms + RETRY_WINDOW_MS <= now_ms || Some(applied_ms) < verified_ms
+        });
+        self.applied_ms.drain(..settled);
+        if verified_ms.is_some() && self.applied_ms.is_empty() {
+            return true;
+        }
+        let has_capacity = self.applied_ms.len() < capacity;
+        if has_capacity {
+            self.applied_ms.push_back(now_ms);
+        }
+        has_capacity
     }
 }
 

@@ -38,6 +38,7 @@ limits! {
     WideMapUpdate = "wide_map_update",
     CounterRange = "counter_range",
     OpIds = "op_ids",
+    UnverifiedRetries = "unverified_retries",
     Receipts = "conditional_results",
     BucketPolicies = "bucket_policies",
     CountedBuckets = "counted_buckets",

@@ -145,8 +145,5 @@ pub(super) fn clamp_sum(sum: i128) -> i64 {
 }
 
 fn marks_of_actor(marks: &DotMap<i64>, actor: Actor) -> impl Iterator<Item = (Dot, i64)> + '_ {
-    marks
-        .iter()
-        .filter(move |(dot, _)| dot.actor == actor)
-        .map(|(dot, amount)| (*dot, *amount))
+    marks.of_actor(actor).iter().copied()
 }

@@ -16,8 +16,10 @@ use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
 
 /// The entries (marks) of a CRDT, each keyed by the dot (id) of the write that created it. Every dot is in
 /// the value's `seen`.
+///
+/// A vector sorted by dot, because each update decodes, merges and encodes all marks but changes only a few.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct DotMap<M>(BTreeMap<Dot, M>);
+pub(super) struct DotMap<M>(Vec<(Dot, M)>);
 
 /// The elements of a CRDT set or the fields of a CRDT map, each with the store of the writes that created it.
 /// No store is empty.
@@ -79,93 +81,115 @@ impl<'a> DotIndex<'a> {
         Self { seen, actors }
     }
 
-    fn put(&self, out: &mut Vec<u8>, dot: Dot) {
-        let actor_index = self.actors.binary_search(&dot.actor).unwrap_or_default();
-        put_varint(out, actor_index as u64);
-        put_varint(out, dot.counter);
-    }
-
     fn read(&self, reader: &mut Reader) -> Result<Dot, DecodeError> {
-        let actor_index =
-            usize::try_from(reader.varint()?).map_err(|_| DecodeError::Invalid("actor of a mark"))?;
-        let dot = Dot {
-            actor: *self
-                .actors
-                .get(actor_index)
-                .ok_or(DecodeError::Invalid("actor of a mark"))?,
+        let actor_index = usize::try_from(reader.varint()?).ok();
+        let actor = actor_index.and_then(|index| self.actors.get(index));
+        Ok(Dot {
+            actor: *actor.ok_or(DecodeError::Invalid("actor of a mark"))?,
             counter: reader.varint()?,
-        };
-        if self.seen.contains(&dot) {
-            Ok(dot)
-        } else {
-            Err(DecodeError::Invalid("mark that was not seen"))
-        }
+        })
     }
 }
 
 impl<M> Default for DotMap<M> {
     fn default() -> Self {
-        Self(BTreeMap::new())
+        Self(Vec::new())
     }
 }
 
 impl<M: DotValue> DotMap<M> {
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Dot, &M)> {
-        self.0.iter()
+        self.0.iter().map(|(dot, mark)| (dot, mark))
+    }
+
+    /// Returns the marks of one actor, oldest first.
+    pub(super) fn of_actor(&self, actor: Actor) -> &[(Dot, M)] {
+        let from = &self.0[self.0.partition_point(|(dot, _)| dot.actor < actor)..];
+        &from[..from.partition_point(|(dot, _)| dot.actor == actor)]
+    }
+
+    /// Returns the actors that have marks.
+    pub(super) fn actors(&self) -> impl Iterator<Item = Actor> {
+        let runs = self.0.chunk_by(|(left, _), (right, _)| left.actor == right.actor);
+        runs.map(|marks| marks[0].0.actor)
     }
 
     pub(super) fn get(&self, dot: &Dot) -> Option<&M> {
-        self.0.get(dot)
+        self.position(dot).ok().map(|index| &self.0[index].1)
     }
 
     pub(super) fn insert(&mut self, dot: Dot, mark: M) {
-        self.0.insert(dot, mark);
+        match self.position(&dot) {
+            Ok(index) => self.0[index].1 = mark,
+            Err(index) => self.0.insert(index, (dot, mark)),
+        }
     }
 
     pub(super) fn remove(&mut self, dot: &Dot) -> Option<M> {
-        self.0.remove(dot)
+        self.position(dot).ok().map(|index| self.0.remove(index).1)
+    }
+
+    /// Removes all but the latest `count` marks of each actor.
+    pub(super) fn keep_latest(&mut self, count: usize) {
+        let mut start = 0;
+        while let Some((first, _)) = self.0.get(start) {
+            let marks = self.of_actor(first.actor).len();
+            self.0.drain(start..start + marks.saturating_sub(count));
+            start += marks.min(count);
+        }
     }
 
     /// Replaces all entries of this CRDT component with the single entry `mark`, created by the write `dot`.
     pub(super) fn replace(&mut self, dot: Dot, mark: M) {
-        self.0 = BTreeMap::from([(dot, mark)]);
+        self.0 = vec![(dot, mark)];
     }
 
     pub(super) fn read(reader: &mut Reader, dot_index: &DotIndex) -> Result<Self, DecodeError> {
-        let mut marks: BTreeMap<Dot, M> = BTreeMap::new();
-        for _ in 0..reader.count(2 + M::BYTES_MIN)? {
+        let count = reader.count(2 + M::BYTES_MIN)?;
+        let mut marks: Vec<(Dot, M)> = Vec::with_capacity(count);
+        let mut seen = dot_index.seen.cursor();
+        for _ in 0..count {
             let dot = dot_index.read(reader)?;
-            if marks.last_key_value().is_some_and(|(last, _)| *last >= dot) {
+            if !seen.contains(&dot) {
+                return Err(DecodeError::Invalid("mark that was not seen"));
+            }
+            if marks.last().is_some_and(|(last, _)| *last >= dot) {
                 return Err(DecodeError::Invalid("order of marks"));
             }
-            marks.insert(dot, M::read(reader)?);
+            marks.push((dot, M::read(reader)?));
         }
         Ok(Self(marks))
+    }
+
+    fn position(&self, dot: &Dot) -> Result<usize, usize> {
+        self.0.binary_search_by_key(dot, |(dot, _)| *dot)
     }
 }
 
 impl<M: DotValue> DotStore for DotMap<M> {
     fn join(&mut self, seen: &Seen, other: &Self, other_seen: &Seen) {
-        self.0
-            .retain(|dot, _| other.0.contains_key(dot) || !other_seen.contains(dot));
-        for (dot, remote) in &other.0 {
-            match self.0.entry(*dot) {
-                Entry::Vacant(entry) => {
-                    if !seen.contains(dot) {
-                        entry.insert(remote.clone());
-                    }
-                }
-                Entry::Occupied(mut entry) => {
-                    if remote > entry.get() {
-                        entry.insert(remote.clone());
-                    }
+        let (mut seen, mut other_seen) = (seen.cursor(), other_seen.cursor());
+        let mut joined = Vec::with_capacity(self.0.len().max(other.0.len()));
+        let mut remote = other.0.iter().peekable();
+        for (dot, mark) in self.0.drain(..) {
+            while let Some(earlier) = remote.next_if(|(remote_dot, _)| *remote_dot < dot) {
+                if !seen.contains(&earlier.0) {
+                    joined.push(earlier.clone());
                 }
             }
+            match remote.next_if(|(remote_dot, _)| *remote_dot == dot) {
+                Some((_, remote_mark)) if *remote_mark > mark => joined.push((dot, remote_mark.clone())),
+                None if other_seen.contains(&dot) => {}
+                _ => joined.push((dot, mark)),
+            }
         }
+        joined.extend(remote.filter(|(dot, _)| !seen.contains(dot)).cloned());
+        self.0 = joined;
     }
 
     fn drop_covered(&mut self, removed: &Seen) {
-        self.0.retain(|dot, _| !removed.contains(dot));
+        let mut removed = removed.cursor();
+        self.0.retain(|(dot, _)| !removed.contains(dot));
     }
 
     fn is_empty(&self) -> bool {
@@ -173,16 +197,23 @@ impl<M: DotValue> DotStore for DotMap<M> {
     }
 
     fn add_dots(&self, dots: &mut Seen) {
-        for dot in self.0.keys() {
+        for (dot, _) in &self.0 {
             dots.insert(*dot);
         }
     }
 
     fn put(&self, out: &mut Vec<u8>, dot_index: &DotIndex) {
         put_varint(out, self.0.len() as u64);
-        for (dot, mark) in &self.0 {
-            dot_index.put(out, *dot);
-            mark.put(out);
+        for marks in self.0.chunk_by(|(left, _), (right, _)| left.actor == right.actor) {
+            let actor_index = dot_index
+                .actors
+                .binary_search(&marks[0].0.actor)
+                .unwrap_or_default();
+            for (dot, mark) in marks {
+                put_varint(out, actor_index as u64);
+                put_varint(out, dot.counter);
+                mark.put(out);
+            }
         }
     }
 }

@@ -2,7 +2,7 @@
 //! deduplication.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -14,7 +14,7 @@ use super::scan::EntryKind;
 use super::store::{DotIndex, DotMap, DotMapKey, DotStore, KeyedStores};
 use crate::types::{OpId, digest_u64};
 use crate::version::{
-    Actor, Content, Dot, FRAME_BYTES, Seen, Sibling, open_frame, put_seen, read_seen, seal_frame,
+    Actor, Content, Dot, FRAME_BYTES, KeyState, Seen, Sibling, open_frame, put_seen, read_seen, seal_frame,
 };
 use crate::wire::{DecodeError, Reader, put_varint};
 
@@ -489,17 +489,24 @@ impl Value {
 
     /// Evicts the oldest op ids of each actor that exceeds its retention limit.
     fn evict_oldest_op_ids(&mut self) {
-        let mut by_actor: BTreeMap<Actor, Vec<Dot>> = BTreeMap::new();
-        for (dot, _) in self.op_ids.iter() {
-            by_actor.entry(dot.actor).or_default().push(*dot);
-        }
-        let window = (OP_IDS_TOTAL / by_actor.len().max(1)).clamp(OP_IDS_MIN, OP_IDS_MAX);
-        for dots in by_actor.values() {
-            for oldest in dots.iter().take(dots.len().saturating_sub(window)) {
-                self.op_ids.remove(oldest);
-            }
-        }
+        let window = op_ids_per_actor(self.op_ids.actors().count());
+        self.op_ids.keep_latest(window);
     }
+}
+
+fn op_ids_per_actor(actors: usize) -> usize {
+    (OP_IDS_TOTAL / actors.max(1)).clamp(OP_IDS_MIN, OP_IDS_MAX)
+}
+
+/// Returns the number of op ids per actor that the CRDT value of `record` retains, even if `new_actors` more
+/// actors start to write it.
+pub fn op_id_capacity(record: &KeyState, new_actors: usize) -> usize {
+    let mut actors = BTreeSet::new();
+    let values = record.siblings().values().filter_map(Sibling::value);
+    for (value, _) in values.filter_map(|bytes| Value::decode_header(bytes.clone()).ok()) {
+        actors.extend(value.op_ids.actors());
+    }
+    op_ids_per_actor(actors.len() + new_actors)
 }
 
 /// Returns a unique op id if `content` is plain bytes that happen to decode as a CRDT value, and `None`

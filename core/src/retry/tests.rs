@@ -23,8 +23,8 @@ fn write(context: &[Dot], dot: Dot, value: &'static str) -> KeyState {
     KeyState::from_write(&context.iter().copied().collect(), dot, sibling)
 }
 
-fn search(responses: &[(ReceiptLookup, bool)]) -> ReceiptSearch {
-    let mut search = ReceiptSearch::new(3);
+fn search(attempt: Attempt, may_count_twice: bool, responses: &[(ReceiptLookup, bool)]) -> ReceiptSearch {
+    let mut search = ReceiptSearch::new(3, attempt, may_count_twice);
     for (lookup, is_suspect) in responses {
         search.on_response(lookup, *is_suspect);
     }
@@ -42,30 +42,78 @@ fn search_ends_with_a_receipt_or_a_majority_of_intact_stores() {
         receipt: Some(receipt),
         ..none
     };
-    assert!(search(&[(found, true)]).is_complete());
-    assert_eq!(
-        search(&[(found, true)]).decide(RETRY, true),
-        RetryDecision::Replay(receipt)
-    );
-
-    let minority = search(&[(none, false), (none, true)]);
-    assert!(!minority.is_complete());
-    assert_eq!(minority.decide(RETRY, true), RetryDecision::Inconclusive);
-    assert_eq!(minority.decide(RETRY, false), RetryDecision::ApplyContested);
-
-    let majority = search(&[(none, false), (none, false)]);
-    assert!(majority.is_complete());
-    assert_eq!(majority.decide(RETRY, true), RetryDecision::ApplyContested);
-    assert_eq!(
-        majority.decide(Attempt::PossibleRetry, true),
-        RetryDecision::Apply
-    );
     let repeated = ReceiptLookup {
         was_looked_up: true,
         ..none
     };
-    let decision = search(&[(none, false), (repeated, false)]).decide(Attempt::PossibleRetry, true);
-    assert_eq!(decision, RetryDecision::ApplyContested);
+    let result = |attempt, may_count_twice, responses| {
+        let search = search(attempt, may_count_twice, responses);
+        (search.is_complete(), search.decide())
+    };
+    let (suspect_receipt, minority) = ([(found, true)], [(none, false), (none, true)]);
+    assert_eq!(
+        result(RETRY, true, &suspect_receipt[..]),
+        (true, RetryDecision::Replay(receipt))
+    );
+    assert_eq!(
+        result(RETRY, true, &minority),
+        (false, RetryDecision::Inconclusive)
+    );
+    assert_eq!(
+        result(RETRY, false, &minority),
+        (false, RetryDecision::ApplyContested)
+    );
+
+    let (majority, second_search) = ([(none, false); 2], [(none, false), (repeated, false)]);
+    assert_eq!(
+        result(RETRY, false, &majority),
+        (true, RetryDecision::ApplyContested)
+    );
+    assert_eq!(
+        result(Attempt::PossibleRetry, true, &majority),
+        (true, RetryDecision::Apply)
+    );
+    assert_eq!(
+        result(Attempt::PossibleRetry, true, &second_search),
+        (false, RetryDecision::ApplyContested)
+    );
+}
+
+#[test]
+fn retried_increment_waits_for_all_primaries_but_proceeds_with_a_majority() {
+    let none = (ReceiptLookup::default(), false);
+    let majority = search(RETRY, true, &[none; 2]);
+    assert!(!majority.is_complete() && !majority.is_exhaustive());
+    assert_eq!(majority.decide(), RetryDecision::ApplyContested);
+    let all = search(RETRY, true, &[none; 3]);
+    assert!(all.is_complete() && all.is_exhaustive());
+    assert!(!search(RETRY, true, &[none, none, (none.0, true)]).is_exhaustive());
+}
+
+#[test]
+fn unverified_retries_are_limited_until_the_oldest_leaves_the_window() {
+    let mut retries = UnverifiedRetries::default();
+    let times_ms = [
+        0,
+        10,
+        20,
+        RETRY_WINDOW_MS - 1,
+        RETRY_WINDOW_MS,
+        RETRY_WINDOW_MS + 9,
+    ];
+    assert_eq!(
+        times_ms.map(|now_ms| retries.try_add(now_ms, None, 2)),
+        [true, true, false, false, true, false]
+    );
+}
+
+#[test]
+fn search_of_all_primaries_verifies_only_earlier_retries() {
+    let mut retries = UnverifiedRetries::default();
+    assert!(retries.try_add(10, None, 1));
+    assert!(!retries.try_add(20, Some(5), 1));
+    assert!(retries.try_add(30, Some(25), 1));
+    assert!(retries.try_add(40, None, 1), "a verified retry takes no capacity");
 }
 
 #[test]
@@ -76,7 +124,12 @@ fn retry_that_is_older_than_the_receipts_is_not_applied() {
             evicted_age_ms,
             ..none
         };
-        search(&[(none, false), (lookup, false)]).decide(Attempt::Retry { age_ms }, false)
+        search(
+            Attempt::Retry { age_ms },
+            false,
+            &[(none, false), (lookup, false)],
+        )
+        .decide()
     };
     assert_eq!(decide(None, RETRY_WINDOW_MS - 1), RetryDecision::ApplyContested);
     assert_eq!(decide(None, RETRY_WINDOW_MS), RetryDecision::Forgotten);

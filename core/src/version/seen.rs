@@ -36,6 +36,24 @@ pub struct SeenEntry<'a> {
     pub beyond: &'a [CounterRange],
 }
 
+/// Looks up dots in a [`Seen`], and caches the counters of the last actor.
+pub(crate) struct SeenCursor<'a> {
+    seen: &'a Seen,
+    last: Option<(Actor, &'a [CounterRange])>,
+}
+
+impl SeenCursor<'_> {
+    /// Like [`Seen::contains`].
+    pub(crate) fn contains(&mut self, dot: &Dot) -> bool {
+        let runs = match self.last {
+            Some((actor, runs)) if actor == dot.actor => runs,
+            _ => self.seen.actors.get(&dot.actor).map_or(&[][..], Vec::as_slice),
+        };
+        self.last = Some((dot.actor, runs));
+        runs_contain(runs, dot.counter)
+    }
+}
+
 impl Seen {
     pub fn new() -> Self {
         Self::default()
@@ -51,6 +69,14 @@ impl Seen {
         self.actors
             .get(&dot.actor)
             .is_some_and(|runs| runs_contain(runs, dot.counter))
+    }
+
+    /// Returns a cursor for many lookups, most of which have the same actor as the previous one.
+    pub(crate) fn cursor(&self) -> SeenCursor<'_> {
+        SeenCursor {
+            seen: self,
+            last: None,
+        }
     }
 
     /// Adds a dot. Returns false if the dot was already present, or if its counter is outside

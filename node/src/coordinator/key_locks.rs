@@ -7,6 +7,7 @@ use dynamo_clock as clock;
 use dynamo_core::{
     crdt::{self, DataType, TypedUpdate},
     replica::{EpochEntry, Minter},
+    retry::UnverifiedRetries,
     types::Incarnation,
     version::KeyState,
 };
@@ -30,7 +31,14 @@ pub(crate) struct KeyLocks {
     /// The last dot that `minter` assigned for each key. The next update continues its counter, because a
     /// record keeps every actor that it has seen. An entry is stored before its dot is published, so no dot
     /// is assigned twice. A key that is evicted from this map gets a new actor.
-    last_assigned: Mutex<HashMap<DataKey, EpochEntry>>,
+    last_assigned: Mutex<HashMap<DataKey, AssignedDots>>,
+}
+
+/// The updates of one key under the actor of [`KeyLocks`].
+#[derive(Default)]
+struct AssignedDots {
+    last: Option<EpochEntry>,
+    unverified: UnverifiedRetries,
 }
 
 /// A guard that excludes the other holders of the key's lock on this node.
@@ -89,17 +97,29 @@ impl KeyLocks {
         update: TypedUpdate,
     ) -> Result<VersionedWrite, Failure> {
         let context = update.context.clone().unwrap_or_default();
-        let last = self.last_assigned.lock().get(key).copied();
+        let last = self.last_assigned.lock().get(key).and_then(|dots| dots.last);
         let applied = crdt::coordinate(data_type, state, last.as_ref(), &mut self.minter.lock(), update);
         let applied = applied.map_err(|error| Failure::new(Reason::from(&error), error.to_string()))?;
         if let Some(last) = applied.entry {
-            let mut last_assigned = self.last_assigned.lock();
-            if last_assigned.len() >= ASSIGNED_KEYS_MAX && !last_assigned.contains_key(key) {
-                last_assigned.clear();
-            }
-            last_assigned.insert(key.clone(), last);
+            self.with_assigned(key, |dots| dots.last = Some(last));
         }
         Ok(VersionedWrite::new(&context, applied.dot, applied.delta, true))
+    }
+
+    /// Records a retried increment of `key`; see [`UnverifiedRetries::try_add`]. The caller must hold the key's
+    /// lock.
+    #[must_use]
+    pub(super) fn try_add_retry(&self, key: &DataKey, verified_ms: Option<u64>, capacity: usize) -> bool {
+        let now_ms = clock::monotonic_ms();
+        self.with_assigned(key, |dots| dots.unverified.try_add(now_ms, verified_ms, capacity))
+    }
+
+    fn with_assigned<T>(&self, key: &DataKey, access: impl FnOnce(&mut AssignedDots) -> T) -> T {
+        let mut last_assigned = self.last_assigned.lock();
+        if last_assigned.len() >= ASSIGNED_KEYS_MAX && !last_assigned.contains_key(key) {
+            last_assigned.clear();
+        }
+        access(last_assigned.entry(key.clone()).or_default())
     }
 }
 

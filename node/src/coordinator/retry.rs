@@ -3,9 +3,10 @@
 
 use std::sync::Arc;
 
+use dynamo_clock as clock;
 use dynamo_core::{
     conditional::Promise,
-    crdt::{DataType, LeafType},
+    crdt::{self, DataType, LeafType},
     is_mutant,
     replica::CoordinatedWrite,
     retry::{Attempt, RETRY_WINDOW_MS, ReceiptSearch, RetryDecision},
@@ -19,12 +20,17 @@ use crate::{
     cluster::ActiveRings,
     deadline::Deadline,
     failure::{Failure, Reason},
+    limit::Limit,
     messages::{
         convert,
         write::{Command, VersionedWrite, WriteEffect, WriteReply},
     },
     replica::LocalReplica,
 };
+
+/// The number of actors that may start to update a key while one of its primaries is down: the retry actors of
+/// the two others, and the restarted primary's own. Each new actor can lower the number of retained op IDs.
+const NEW_ACTORS: usize = 3;
 
 /// A write whose dot is already assigned, and the key's lock if it must be held until the write is committed.
 pub(super) type PreparedRetry = (Box<VersionedWrite>, Option<KeyLock>);
@@ -41,13 +47,13 @@ pub(super) async fn prepare(
     attempt: Attempt,
     deadline: Deadline,
 ) -> Result<Option<PreparedRetry>, Failure> {
-    let key = &command.key;
-    let (search, state) = search(coordinator, rings, key, id, deadline).await;
+    let (key, started_ms) = (&command.key, clock::monotonic_ms());
     let has_increments = matches!(
         command.change,
         WriteEffect::Typed(DataType::Leaf(LeafType::Counter) | DataType::Map, _)
     );
-    match search.decide(attempt, has_increments) {
+    let (search, state) = search(coordinator, rings, key, id, attempt, has_increments, deadline).await;
+    match search.decide() {
         RetryDecision::Replay(Receipt { dot: Some(dot), .. }) => {
             let (context, is_typed) = (
                 command.context.clone().unwrap_or_default(),
@@ -68,8 +74,8 @@ pub(super) async fn prepare(
             Err(Failure::new(Reason::QuorumNotMet, message).with_state(State::Unknown))
         }
         RetryDecision::ApplyContested if has_increments => {
-            let prepared = apply_contested(coordinator, command, state, deadline).await;
-            prepared.map_err(Failure::not_applied)
+            let verified_ms = search.is_exhaustive().then_some(started_ms);
+            apply_contested(coordinator, command, id, state, verified_ms, deadline).await
         }
         _ => {
             // This node's last increments may have been retried elsewhere. Their op IDs must meet those of the
@@ -94,11 +100,17 @@ pub(super) async fn replay_delete(
 ) -> Option<WriteReply> {
     let id = WriteId::of_content(&convert::op_id(&delete.op_id).ok()??, &Content::Tombstone, None);
     let key = convert::record_key(&delete.bucket, &delete.key).ok()?;
-    let (search, _) = search(coordinator, rings, &key, id, deadline).await;
-    let is_retry = matches!(
-        search.decide(Attempt::PossibleRetry, false),
-        RetryDecision::Replay(_)
-    );
+    let (search, _) = search(
+        coordinator,
+        rings,
+        &key,
+        id,
+        Attempt::PossibleRetry,
+        false,
+        deadline,
+    )
+    .await;
+    let is_retry = matches!(search.decide(), RetryDecision::Replay(_));
     is_retry.then(|| WriteReply {
         context: absent.context.clone(),
         outcome: Some(v1::WriteOutcome {
@@ -121,17 +133,20 @@ pub(super) fn forgotten_failure(key: &DataKey) -> Failure {
     Failure::new(Reason::OutcomeUnknown, message).with_state(State::Unknown)
 }
 
-/// Queries the key's reachable primaries until a receipt is found or a majority has responded. Also returns
-/// the merge of their records. Leaves most of the time until the deadline for the write.
+/// Queries the key's reachable primaries until the search is complete. Also returns the merge of their
+/// records. Leaves most of the time until the deadline for the write.
 async fn search(
     coordinator: &Arc<Coordinator>,
     rings: &Arc<ActiveRings>,
     key: &DataKey,
     id: WriteId,
+    attempt: Attempt,
+    has_increments: bool,
     deadline: Deadline,
 ) -> (ReceiptSearch, KeyState) {
     let primaries = coordinator.cluster.put_candidates(rings, key).primaries;
-    let (mut search, mut state) = (ReceiptSearch::new(primaries.len()), KeyState::new());
+    let mut search = ReceiptSearch::new(primaries.len(), attempt, has_increments);
+    let mut state = KeyState::new();
     let timeout = coordinator.cluster.peers.call_timeout();
     let reader = ReceiptReader::new(coordinator, rings, key, None, Some(id));
     let mut reads = SmallTaskSet::new();
@@ -169,10 +184,13 @@ async fn search(
 
 /// Applies increments whose first attempt may still surface. They are made under an actor that ordinary updates
 /// do not use, so that on a busy key the value retains their op ID until both attempts have met.
+/// `verified_ms` is the start of the search for `state`, if it includes the records of all primaries.
 async fn apply_contested(
     coordinator: &Arc<Coordinator>,
     command: &Command,
+    id: WriteId,
     mut state: KeyState,
+    verified_ms: Option<u64>,
     deadline: Deadline,
 ) -> Result<Option<PreparedRetry>, Failure> {
     let WriteEffect::Typed(data_type, operation) = &command.change else {
@@ -180,9 +198,24 @@ async fn apply_contested(
     };
     let (replica, key) = (&coordinator.replica, &command.key);
     let key_lock = coordinator.key_locks.acquire(key, deadline).await?;
+    // Another attempt may have arrived during the wait. The storage writer replays it.
+    if replica.receipt(key, id).is_some() {
+        return Ok(None);
+    }
     // If the local record is unreadable, the write reports the error.
     if let Ok(Some(local)) = replica.records.load(key).await {
         state.merge(&local);
+    }
+    let capacity = crdt::op_id_capacity(&state, NEW_ACTORS);
+    if !coordinator.key_locks.try_add_retry(key, verified_ms, capacity) {
+        Limit::UnverifiedRetries.record();
+        let message = format!(
+            "cannot tell whether an earlier attempt of this update of the key with hash {} was applied: one of \
+             the key's primaries does not respond, and the key has had too many retries since; retry with the \
+             same op id",
+            key.hash()
+        );
+        return Err(Failure::new(Reason::QuorumNotMet, message).with_state(State::Unknown));
     }
     let (cost, update) = (
         state.value_bytes(),
@@ -194,7 +227,8 @@ async fn apply_contested(
     };
     let write = offload::decode(&replica.records, key, cost, apply)
         .await
-        .flatten()?;
+        .flatten()
+        .map_err(Failure::not_applied)?;
     notify_simulator(replica, command, &write);
     Ok(Some((Box::new(write), Some(key_lock))))
 }

@@ -116,6 +116,10 @@ impl LocalReplica {
         id: WriteId,
     ) -> Result<ReceiptLookup, WriteError> {
         let now_ms = clock::monotonic_ms();
+        if self.records.retries.assess(Attempt::First).may_be_retry() {
+            // Writes from before the outage may still be in the writer's queue.
+            self.records.writer.inspect(|_| ()).await?;
+        }
         let mut lookup = self.records.writer.receipts().lookup(key.hash(), id, now_ms);
         lookup.was_looked_up = self
             .records

@@ -40,20 +40,12 @@ async fn isolate(cluster: &Cluster, index: usize) {
     .await;
 }
 
-/// The first attempt is stored only on its coordinator, and surfaces after the counter has dropped the op IDs
-/// of all ordinary increments from that time.
-#[tokio::test(flavor = "multi_thread")]
-async fn increment_that_surfaces_after_its_retry_counts_once_on_a_busy_counter() {
-    const OTHERS: u16 = 600;
-    let cluster = start().await;
-    cluster
-        .set_bucket(Bucket {
-            name: "visits".into(),
-            conflict: Conflict::Counter.into(),
-            ..Bucket::default()
-        })
-        .await;
-    let increment = |op_id: u16, amount, retry_age_ms| v1::UpdateRequest {
+/// The amount of the increment whose first attempt is hidden.
+const HIDDEN: i64 = 1_000_000;
+
+/// Returns an increment that is a first attempt if `retry_age_ms` is 0.
+fn increment(op_id: u16, amount: i64, retry_age_ms: u32) -> v1::UpdateRequest {
+    v1::UpdateRequest {
         bucket: "visits".into(),
         key: "home".into(),
         operation: Some(Operation::Increment(amount)),
@@ -63,38 +55,83 @@ async fn increment_that_surfaces_after_its_retry_counts_once_on_a_busy_counter()
             may_be_retry: false,
         }),
         ..v1::UpdateRequest::default()
-    };
-    isolate(&cluster, 0).await;
+    }
+}
+
+/// Starts a cluster whose isolated node 0 has the first attempt of an increment, and node 1 its retry.
+async fn start_with_hidden_increment() -> Cluster {
+    let cluster = start().await;
     cluster
-        .kv(0)
-        .update(v1::UpdateRequest {
-            w: count(1),
-            ..increment(0, 1_000_000, 0)
+        .set_bucket(Bucket {
+            name: "visits".into(),
+            conflict: Conflict::Counter.into(),
+            ..Bucket::default()
         })
-        .await
-        .unwrap();
-    cluster.kv(1).update(increment(0, 1_000_000, 500)).await.unwrap();
+        .await;
+    isolate(&cluster, 0).await;
+    let first = v1::UpdateRequest {
+        w: count(1),
+        ..increment(0, HIDDEN, 0)
+    };
+    cluster.kv(0).update(first).await.unwrap();
+    cluster.kv(1).update(increment(0, HIDDEN, 500)).await.unwrap();
+    cluster
+}
+
+/// Reads the counter from all replicas.
+async fn total(cluster: &Cluster) -> Option<Value> {
+    let all = v1::GetRequest {
+        bucket: "visits".into(),
+        r: count(3),
+        ..get("home")
+    };
+    let response = cluster.kv(1).get(all).await.unwrap();
+    response.into_inner().typed.unwrap().value
+}
+
+/// The first attempt surfaces after the counter has dropped the op IDs of all ordinary increments from that
+/// time.
+#[tokio::test(flavor = "multi_thread")]
+async fn increment_that_surfaces_after_its_retry_counts_once_on_a_busy_counter() {
+    const OTHERS: u16 = 600;
+    let cluster = start_with_hidden_increment().await;
     let others = stream::iter(1..=OTHERS).for_each_concurrent(16, async |op_id| {
         cluster.kv(1).update(increment(op_id, 1, 0)).await.unwrap();
     });
     others.await;
     heal(&cluster).await;
     cluster.wait_ready().await;
-    let all = v1::GetRequest {
-        bucket: "visits".into(),
-        r: count(3),
-        ..get("home")
-    };
-    let total = cluster
-        .kv(1)
-        .get(all)
-        .await
-        .unwrap()
-        .into_inner()
-        .typed
-        .unwrap()
-        .value;
-    assert_eq!(total, Some(Value::Counter(1_000_000 + i64::from(OTHERS))));
+    assert_eq!(
+        total(&cluster).await,
+        Some(Value::Counter(HIDDEN + i64::from(OTHERS)))
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retries_report_unknown_before_they_evict_the_op_id_of_a_hidden_attempt() {
+    const RETRIES: u16 = 300;
+    let cluster = start_with_hidden_increment().await;
+    cluster.wait_down(1, 0).await;
+    let mut rejected = Vec::new();
+    for op_id in 1..=RETRIES {
+        if let Err(error) = cluster.kv(1).update(increment(op_id, 1, 500)).await {
+            assert_eq!(error.metadata().get("dynamo-outcome").unwrap(), "unknown");
+            rejected.push(op_id);
+        }
+    }
+    assert_eq!(rejected, Vec::from_iter(256..=RETRIES));
+    // First attempts stay available.
+    cluster.kv(1).update(increment(RETRIES + 1, 1, 0)).await.unwrap();
+    heal(&cluster).await;
+    cluster.wait_ready().await;
+    for op_id in rejected {
+        until("the retry is accepted", || async {
+            cluster.kv(1).update(increment(op_id, 1, 500)).await.is_ok()
+        })
+        .await;
+    }
+    let expected = HIDDEN + i64::from(RETRIES) + 1;
+    assert_eq!(total(&cluster).await, Some(Value::Counter(expected)));
 }
 
 #[tokio::test(flavor = "multi_thread")]

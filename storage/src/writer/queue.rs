@@ -251,11 +251,6 @@ impl WriterQueue {
         self.submitted.notify_one();
     }
 
-    /// Returns the error that has failed the writer, if any.
-    pub(super) fn failure(&self) -> Option<StoreError> {
-        self.state.lock().failed.clone()
-    }
-
     /// Returns true if the queue rejects new operations.
     pub(super) fn is_closed(&self) -> bool {
         self.state.lock().closed

@@ -10,7 +10,7 @@
 
 use std::{
     io,
-    sync::{Arc, Weak, atomic::AtomicU64, mpsc},
+    sync::{Arc, OnceLock, Weak, atomic::AtomicU64, mpsc},
     thread::JoinHandle,
 };
 
@@ -57,6 +57,7 @@ pub(super) struct WriterShared {
     pub(super) counters: Arc<AtomicCounters>,
     pub(super) synced_sequence: Arc<AtomicU64>,
     pub(super) receipts: Arc<Mutex<ReceiptLog>>,
+    first_error: Arc<OnceLock<StoreError>>,
     failed: Arc<Mutex<Option<oneshot::Sender<StoreError>>>>,
 }
 
@@ -72,11 +73,12 @@ impl WriterShared {
 
     /// Returns the first error of any shard.
     pub(super) fn failure(&self) -> Option<StoreError> {
-        self.queues[0].failure()
+        self.first_error.get().cloned()
     }
 
     /// Fails all queued and future operations of every shard.
     pub(super) fn fail_queues(&self, error: &StoreError) {
+        let error = self.first_error.get_or_init(|| error.clone());
         self.queues.iter().for_each(|queue| queue.fail(error.clone()));
     }
 
@@ -149,6 +151,7 @@ impl Shards {
                 // Everything in a newly opened store is durable.
                 synced_sequence: Arc::new(AtomicU64::new(store.sequence())),
                 receipts: Arc::default(),
+                first_error: Arc::default(),
                 failed: Arc::new(Mutex::new(Some(failed_sender))),
             }),
             executors: Vec::new(),

@@ -82,11 +82,10 @@ async fn kills_lose_no_acknowledged_write() {
     ring.stop("all").await.unwrap();
 }
 
-/// Increments in flight. Those at a node that is frozen or killed are retried at another node. With 128 on an
-/// overloaded machine, the counter ends too high; `docs/guarantees.md` lists that limit under "Retries".
-const INCREMENTERS: usize = 12;
+/// Increments in flight. Those at a node that is frozen or killed are retried at another node.
+const INCREMENTERS: usize = 128;
 /// Increments to complete during each fault, and after it. A counter itself retains only 256 op IDs per node.
-const INCREMENTS_PER_STEP: i64 = 600;
+const INCREMENTS_PER_STEP: i64 = 2000;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_counter_counts_each_increment_once_while_nodes_freeze_and_crash() {
