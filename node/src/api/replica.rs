@@ -107,10 +107,7 @@ async fn serve_request(
         match request.request {
             Some(RequestKind::Read(asked)) => read(&api.replica, &asked).await.map(ResponseKind::Read),
             Some(RequestKind::Write(asked)) => {
-                // Boxed, so that it does not enlarge the future of every read.
-                Box::pin(write(&api.replica, sender, asked))
-                    .await
-                    .map(ResponseKind::Write)
+                write(&api.replica, sender, asked).await.map(ResponseKind::Write)
             }
             None => Err(Failure::invalid("a replica request must contain an operation")),
         }
