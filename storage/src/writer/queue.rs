@@ -255,11 +255,6 @@ impl WriterQueue {
     pub(super) fn is_closed(&self) -> bool {
         self.state.lock().closed
     }
-
-    /// Returns the error for an operation that was dropped or rejected because the queue is closed.
-    pub(super) fn closed_error(&self) -> WriteError {
-        self.state.lock().closed_error()
-    }
 }
 
 impl QueueState {

@@ -68,7 +68,7 @@ impl WriterShared {
 
     /// Returns the error for an operation that was dropped or rejected because the writer has stopped.
     pub(super) fn closed_error(&self) -> WriteError {
-        self.queues[0].closed_error()
+        self.failure().map_or(WriteError::Stopped, WriteError::Storage)
     }
 
     /// Returns the first error of any shard.

@@ -154,6 +154,10 @@ async fn writes_submitted_during_a_sync_share_the_next_sync() {
     }
     assert_eq!(writer.counters().queued, 100);
     store.resume();
+    // Blocks the runtime, so that the writer's task cannot split the backlog with the thread.
+    while writer.counters().queued > 0 {
+        std::thread::yield_now();
+    }
     for task in tasks {
         assert_eq!(task.await.unwrap(), Ok(Committed { durable: true }));
     }
