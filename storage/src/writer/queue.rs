@@ -244,7 +244,7 @@ impl WriterQueue {
         state.failed.get_or_insert(error);
         state.bytes = 0;
         let dropped = std::mem::take(&mut state.operations);
-        // Unlock first: dropping the operations wakes their waiters, which lock the state to read the error.
+        // Unlock first: dropping the operations wakes their waiters, which may submit again.
         drop(state);
         drop(dropped);
         self.thread_wakeup.notify_all();
