@@ -156,7 +156,7 @@ async fn writes_submitted_during_a_sync_share_the_next_sync() {
     store.resume();
     // Blocks the runtime, so that the writer's task cannot split the backlog with the thread.
     while writer.counters().queued > 0 {
-        std::thread::yield_now();
+        thread::yield_now();
     }
     for task in tasks {
         assert_eq!(task.await.unwrap(), Ok(Committed { durable: true }));
