@@ -12,17 +12,26 @@ use crate::{
     world::{ClusterSpec, World, name, scenario},
 };
 
-/// The maximum resident memory of a node, in KiB.
-const RSS_KIB_MAX: u64 = 256 << 10;
+/// A quarter of the default limit, so that a slow machine can send all values within the client's deadline.
+const VALUE_BYTES: usize = 256 << 10;
+/// The maximum resident memory of a node, in KiB. Two copies of all values would exceed it.
+const RSS_KIB_MAX: u64 = 192 << 10;
 
 /// 500 writers concurrently put a value under one key without a context. The sibling limits reject the
 /// excess, and other keys are unaffected.
 #[test]
 fn hot_key_hits_its_caps_without_affecting_other_keys() {
-    scenario(ClusterSpec::FIVE, async |mut world: World| {
+    let spec = ClusterSpec {
+        configure: |config| {
+            config.limits.value_bytes_max = VALUE_BYTES;
+            config.limits.request_bytes_in_flight_max /= 4;
+        },
+        ..ClusterSpec::FIVE
+    };
+    scenario(spec, async |mut world: World| {
         const WRITERS: usize = 500;
         let client = world.client().await;
-        let value = Bytes::from(vec![7; 1 << 20]);
+        let value = Bytes::from(vec![7; VALUE_BYTES]);
         let context = Context::none();
         let hot = join_all((0..WRITERS).map(|_| client.put("hot", value.clone(), &context)));
         let others = async {
