@@ -9,7 +9,11 @@ use serde_json::json;
 use super::{best, rounds::BenchmarkResult};
 use crate::{
     cli::{self, Concurrency, Metric},
-    load::{drive::Pace, warm::WarmUp, workload::Workload},
+    load::{
+        drive::{Pace, StopCondition},
+        warm::WarmUp,
+        workload::Workload,
+    },
     report::{self, svg},
     system::SystemConfig,
     testbed::{PROBE_DURATION, RunResult, TestBed, log_progress},
@@ -17,6 +21,9 @@ use crate::{
 
 /// Request rate, as a fraction of the slower system's closed-loop throughput.
 const RATE_SHARE: f64 = 0.5;
+/// Unmeasured load after a system is resumed. For 2 s after a pause, a Dynamo node treats every write as a
+/// possible retry, which costs more or fails.
+const RAMP_UP: Duration = Duration::from_secs(3);
 
 /// One run of each system.
 #[derive(Debug, Clone, Serialize)]
@@ -229,6 +236,9 @@ async fn measure_idle(options: &cli::Pair, a: &mut TestBed, b: &mut TestBed) -> 
 async fn measure(options: &cli::Pair, bed: &TestBed, other: &TestBed, pace: Pace) -> Result<RunResult> {
     let elapsed = Duration::from_secs_f64(options.secs);
     run_exclusively(options, bed, async || {
+        if options.one_at_a_time {
+            bed.drive(pace, StopCondition::Elapsed(RAMP_UP)).await?;
+        }
         bed.measure(pace, elapsed, &other.pids).await
     })
     .await
