@@ -198,6 +198,8 @@ async fn start(upgrade_finished: bool) -> Cluster {
     let spec = ClusterSpec {
         configure: |config| {
             no_repair(config);
+            // Reading an uncached record applies its patches, whose number is random.
+            config.limits.block_cache_bytes = Some(256 << 20);
             config.limits.peer_timeout_ms = 30_000;
             config.limits.request_timeout_ms = 30_000;
         },

@@ -144,16 +144,16 @@ fn pair_runs_each_workload_with_the_default_settings_on_two_binaries() {
 #[test]
 fn network_volume_delays_the_reads_and_syncs_of_a_node() {
     let dir = tempfile::tempdir().unwrap();
+    let run =
+        "run --target ours --nodes 1 --volume network --durability synced --warm-up 0 --rate 50 --secs 1";
     // 128 MiB of values, so that most are in table files instead of memtables.
-    let line = "run --target ours --nodes 1 --volume network --read-latency-ms 100 --sync-latency-ms 200 \
-                --durability synced --records 4096 --value-bytes 32768 --cache-mib 1 --dist uniform \
-                --warm-up 0 --workload get --then put-if-new --rate 50 --secs 1";
-    let (report, _) = kvbench(&dir, line);
+    let reads = "--workload get --read-latency-ms 100 --records 4096 --value-bytes 32768 --cache-mib 1 \
+                 --dist uniform";
+    let (report, _) = kvbench(&dir, &format!("{run} {reads}"));
     assert!(number(&report, "/figures/reads/p90_us") >= 100e3, "{report}");
-    assert!(
-        number(&report, "/then/0/figures/writes/p50_us") >= 200e3,
-        "{report}"
-    );
+    // A separate run with little data, because flushes with such slow syncs would stall the writes.
+    let (report, _) = kvbench(&dir, &format!("{run} --workload put --sync-latency-ms 100"));
+    assert!(number(&report, "/figures/writes/p50_us") >= 100e3, "{report}");
 }
 
 #[test]
