@@ -28,6 +28,7 @@ use crate::{
         storage::{StorageUse, disk_bytes, written_bytes},
     },
     servers::Kind,
+    stats::median,
     system::{Servers, SiblingCounts, SystemConfig, Target},
     volume::Volume,
 };
@@ -210,8 +211,7 @@ impl TestBed {
         let clocks = |beds: &[&mut Self]| -> Result<Vec<Clocks>> {
             beds.iter().map(|bed| Clocks::read(&bed.pids, &[])).collect()
         };
-        let first = clocks(beds)?;
-        let mut before = first.clone();
+        let mut before = clocks(beds)?;
         for _ in 0..IDLE_SAMPLES {
             sleep(bench.idle() / IDLE_SAMPLES).await;
             let after = clocks(beds)?;
@@ -220,8 +220,9 @@ impl TestBed {
             }
             before = after;
         }
-        for (bed, (first, last)) in beds.iter_mut().zip(first.iter().zip(&before)) {
-            bed.idle = first.until(last).servers;
+        for bed in beds {
+            // A compaction that ends during the measurement would raise the mean.
+            bed.idle = median(&bed.idle_parts).unwrap_or(0.0);
         }
         Ok(())
     }
