@@ -21,6 +21,8 @@ const ENTRY_BYTES: usize = 192;
 const TYPICAL_RECORD_BYTES: usize = 1024;
 /// Maximum number of preallocated entries, so that a large but unused cache takes little memory.
 const RESERVED_MAX: usize = 1 << 16;
+/// Share of the capacity up to which writes add records. A full cache stays slightly below its capacity.
+const FILL_PERCENT: u64 = 90;
 
 /// A cache of the most used values of [`KeySpace::Data`] and [`KeySpace::Epochs`]. A miss does not mean that the
 /// key is absent from the store.
@@ -156,9 +158,11 @@ impl RecordCache {
         }
     }
 
-    /// Applies a batch that the store has written to the cache. Adds no keys: a record that was written without
-    /// a read belongs to another coordinator, and this node needs only its digest.
+    /// Applies a batch that the store has written to the cache. Adds keys only while the cache has free space, so
+    /// that a write never evicts a record that was read: a record that was written without a read usually belongs
+    /// to another coordinator, and this node needs only its digest.
     fn on_written(&self, batch: &Batch) {
+        let has_free_space = self.values.weight() < self.values.capacity() / 100 * FILL_PERCENT;
         for change in batch
             .changes()
             .iter()
@@ -166,7 +170,7 @@ impl RecordCache {
         {
             let key = CacheKeyRef(change.space, &change.key);
             match &change.value {
-                Some(value) if self.values.contains_key(&key) => {
+                Some(value) if has_free_space || self.values.contains_key(&key) => {
                     let key = CacheKey(change.space, change.key.clone());
                     self.values.insert(key, Cached::Value(value.clone()));
                 }
@@ -216,6 +220,15 @@ mod tests {
         cache.get(KeySpace::Data, b"k", load).unwrap()
     }
 
+    fn full_cache() -> RecordCache {
+        let cache = RecordCache::new(BYTES);
+        for number in 0..10_000_u32 {
+            let load = || Ok::<_, Infallible>(Some(vec![0; 1024].into()));
+            cache.get(KeySpace::Data, &number.to_be_bytes(), load).unwrap();
+        }
+        cache
+    }
+
     #[test]
     fn written_and_read_records_are_served_from_the_cache() {
         let cache = RecordCache::new(BYTES);
@@ -231,11 +244,18 @@ mod tests {
     }
 
     #[test]
-    fn write_of_an_uncached_record_caches_only_its_digest() {
+    fn written_record_is_cached_while_there_is_free_space() {
         let cache = RecordCache::new(BYTES);
         cache.on_written(&batch(&[Some("1")]));
+        assert_eq!(read(&cache, Some("not looked at")).unwrap(), "1");
+    }
+
+    #[test]
+    fn write_to_a_full_cache_caches_only_the_digest() {
+        let cache = full_cache();
+        cache.on_written(&batch(&[Some("1")]));
         assert_eq!(cache.digest(b"k"), Some(crate::records::digest(b"1")));
-        assert_eq!(cache.values.len(), 0);
+        assert_eq!(read(&cache, Some("from the store")).unwrap(), "from the store");
     }
 
     #[test]
@@ -283,12 +303,7 @@ mod tests {
 
     #[test]
     fn record_cache_stays_within_its_capacity() {
-        let cache = RecordCache::new(BYTES);
-        for number in 0..10_000_u32 {
-            let load = || Ok::<_, Infallible>(Some(vec![0; 1024].into()));
-            cache.get(KeySpace::Data, &number.to_be_bytes(), load).unwrap();
-        }
-        let bytes = cache.bytes() as usize;
+        let bytes = full_cache().bytes() as usize;
         assert!((BYTES / 2..=BYTES).contains(&bytes), "{bytes}");
     }
 }
