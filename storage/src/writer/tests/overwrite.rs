@@ -4,7 +4,7 @@ use dynamo_core::{anti_entropy::MerkleTree, types::PartitionId};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
-use crate::{Batch, KeySpace, trees::PartitionTrees};
+use crate::{Batch, KeySpace, rocks::RocksOptions, trees::PartitionTrees};
 
 const ALL: ScanLimit = ScanLimit {
     entries: usize::MAX,
@@ -85,7 +85,16 @@ impl Replica {
 #[tokio::test]
 async fn replica_with_the_same_record_reads_nothing() {
     let (coordinator, replica, key) = (Replica::start(1).await, Replica::start(2).await, key("k"));
-    // A write that bypasses the writer leaves only the digest in the cache.
+    // Once the record cache is full, a write that bypasses the writer leaves only the digest in the cache.
+    let mut filler = Batch::new();
+    for number in 0..RocksOptions::default().record_cache_bytes / 1024 {
+        filler.put(
+            KeySpace::Data,
+            Bytes::from(format!("filler {number}")),
+            vec![0; 1024],
+        );
+    }
+    replica.subject.store().write(filler, false).unwrap();
     let mut batch = Batch::new();
     batch.put(
         KeySpace::Data,
