@@ -17,6 +17,9 @@ pub const POLICY_PURGE: u32 = 3;
 /// The data format generation that adds [heads](crate::version::Head) to records, and with them linearizable
 /// conditional writes.
 pub const LINEARIZABLE_WRITES: u32 = 4;
+/// The data format generation that adds the gossiped [region state](crate::regions::Roster), and records with
+/// one head per region.
+pub const REGIONS: u32 = 4;
 
 /// The format generation of the cluster's last finished upgrade. It never decreases and is the same on all
 /// nodes.

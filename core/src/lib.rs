@@ -35,6 +35,7 @@
 //! - [`membership`]: gossip and failure detection (§4.8).
 //! - [`transition`]: ring transitions, for adding and removing members (§4.9).
 //! - [`formats`]: format compatibility during a rolling upgrade.
+//! - [`regions`]: replication between the clusters of several regions.
 //! - [`patch`]: binary patches between versions of a large record.
 //! - [`access`]: authorization of clients and peers.
 //! - [`splitmix`]: a seeded random number generator.
@@ -84,6 +85,8 @@ pub mod membership;
 pub mod transition;
 
 pub mod formats;
+
+pub mod regions;
 
 pub mod patch;
 

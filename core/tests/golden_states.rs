@@ -190,6 +190,7 @@ fn record_with_a_head_matches_its_golden_file() {
     // The ID is stored, so its hash function is part of the format.
     let id = WriteId::of_content(&[0xab; 16], &value("new").content, None);
     let state = KeyState::from_write(&Seen::new(), replaced, value("old")).with_head(Head {
+        region: 0,
         revision,
         write: KeyState::from_write(&Seen::from_iter([replaced]), written, value("new")),
         pending: vec![Receipt {
@@ -204,6 +205,30 @@ fn record_with_a_head_matches_its_golden_file() {
     let decoded = KeyState::decode(check_golden("state-v2-head", &state.encode())).unwrap();
     assert_eq!(decoded, state);
     assert_eq!(decoded.live(0), [(written, &value("new"))]);
+}
+
+#[test]
+fn record_with_heads_of_two_regions_matches_its_golden_file() {
+    let head = |region, content| Head {
+        region,
+        revision: Revision {
+            round: 1,
+            sequence: 1,
+        },
+        write: KeyState::from_write(
+            &Seen::new(),
+            dot(CONDITIONAL_INCARNATION, region, 65_537),
+            value(content),
+        ),
+        pending: Vec::new(),
+        confirmed: Vec::new(),
+    };
+    let mut state = KeyState::new().with_head(head(1 << 47, "us"));
+    state.merge(&KeyState::new().with_head(head(0, "eu")));
+    let decoded = KeyState::decode(check_golden("state-v3-heads", &state.encode())).unwrap();
+    assert_eq!(decoded, state);
+    let live: Vec<&Sibling> = decoded.live(0).into_iter().map(|(_, sibling)| sibling).collect();
+    assert_eq!(live, [&value("eu"), &value("us")]);
 }
 
 #[test]
@@ -389,6 +414,6 @@ fn every_state_and_context_golden_file_has_a_test_case() {
 fn unknown_format_version_is_rejected() {
     let (_, state) = states().swap_remove(1);
     let mut later = state.encode().to_vec();
-    later[0] = 3;
-    assert_eq!(KeyState::decode(later.into()), Err(DecodeError::UnknownFormat(3)));
+    later[0] = 4;
+    assert_eq!(KeyState::decode(later.into()), Err(DecodeError::UnknownFormat(4)));
 }

@@ -10,10 +10,12 @@ use serde::{Deserialize, Serialize};
 
 mod background;
 mod cors;
+mod regions;
 mod ui;
 
 pub use background::BackgroundConfig;
 pub use cors::CorsConfig;
+pub use regions::RegionsConfig;
 pub use ui::{UiConfig, UiMode};
 
 /// A Dynamo storage node.
@@ -45,6 +47,9 @@ pub struct Flags {
     /// Address to listen on for probes and metrics (HTTP) [default: `[::]:9700`].
     #[arg(long, env = "DYNAMO_HTTP_LISTEN", value_name = "IP:PORT")]
     pub http_listen: Option<SocketAddr>,
+    /// Address to listen on for other regions, usually `[::]:7704`; needs --security-dir [default: none].
+    #[arg(long, env = "DYNAMO_REGION_LISTEN", value_name = "IP:PORT")]
+    pub region_listen: Option<SocketAddr>,
     /// Peer address of a seed node, which is contacted to discover the cluster; repeatable, at most 100.
     #[arg(
         long = "seed",
@@ -186,6 +191,9 @@ pub struct Config {
     /// variable.
     #[serde(skip)]
     pub security_dir: Option<PathBuf>,
+    /// Multi-region replication. Not part of the configuration file, for the same reason.
+    #[serde(skip)]
+    pub regions: RegionsConfig,
 }
 
 /// Addresses to listen on. Port 0 selects a free port, and `[::]` means all IPv4 and IPv6 addresses.
@@ -321,6 +329,7 @@ impl Default for Config {
             drain_s: 0,
             leave_s: 8,
             security_dir: None,
+            regions: RegionsConfig::default(),
         }
     }
 }
@@ -458,6 +467,7 @@ impl Config {
         set(&mut self.drain_s, flags.drain_s.as_ref());
         set(&mut self.leave_s, flags.leave_s.as_ref());
         self.security_dir.clone_from(&flags.security_dir);
+        self.regions.listen = flags.region_listen;
         self.limits.threads = flags.threads.or(self.limits.threads);
         set(
             &mut self.limits.nodes_sharing_memory,

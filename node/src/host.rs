@@ -17,6 +17,7 @@ use dynamo_storage::{
     quarantine::{self, StoreKind},
     rocks::RocksOptions,
 };
+use dynamo_tls::regions::RegionList;
 use rustix::net::sockopt::set_ipv6_v6only;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
@@ -64,6 +65,12 @@ pub trait Host: Send + Sync + 'static {
     /// override it to emulate an older release.
     fn formats(&self) -> u32 {
         FORMATS
+    }
+
+    /// Returns the region list of a node without a security directory, which is polled while the node has a
+    /// region port. Only a simulated host may override this, because the regions then use plaintext.
+    fn regions(&self) -> Option<RegionList> {
+        None
     }
 }
 

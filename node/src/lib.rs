@@ -60,6 +60,7 @@ mod server;
 pub use cluster::membership::ReleaseTooOld;
 pub use config::{Config, Flags};
 pub use dynamo_clock::{SimulatedClock, simulate};
+pub use dynamo_tls::regions::{ListedRegion, RegionList};
 pub use host::{Host, Machine, Stores};
 pub use server::{ExitReason, RunningNode, run, start, start_on};
 pub use telemetry::{init_logging, traces::init_traces};

@@ -12,6 +12,8 @@ mod requester;
 
 mod plaintext;
 
+mod regions;
+
 mod token;
 
 use std::{
@@ -32,6 +34,7 @@ use dynamo_tls::{
     LoadedSecurity,
     files::{self, Files},
     nodes::{CERTIFICATE, Grant, POLICY, Policy, TlsStep, revision},
+    regions::LIST,
     rustls::{self, ClientConfig, ServerConfig, pki_types::UnixTime, time_provider::TimeProvider},
 };
 use parking_lot::Mutex;
@@ -41,6 +44,7 @@ use crate::telemetry::security::SecurityMetrics;
 use plaintext::PlaintextClients;
 use token::Tokens;
 
+pub(crate) use regions::{RegionEndpoint, RegionSettings};
 pub(crate) use requester::{RemoteEnd, Requester};
 
 /// The polling interval of the security directory. File system notifications can get lost:
@@ -69,6 +73,7 @@ struct SecurityRevision {
     access: Access,
     tokens: Tokens,
     not_after_s: u64,
+    regions: Option<Arc<RegionSettings>>,
 }
 
 /// A port that accepts TLS.
@@ -77,6 +82,7 @@ pub(crate) enum Port {
     Clients,
     Peers,
     Administrators,
+    Regions,
 }
 
 impl Port {
@@ -86,6 +92,7 @@ impl Port {
             Self::Clients => "clients",
             Self::Peers => "peers",
             Self::Administrators => "administrators",
+            Self::Regions => "regions",
         }
     }
 }
@@ -177,13 +184,14 @@ impl Security {
     fn parse_revision(&self, files: &Files) -> anyhow::Result<SecurityRevision> {
         let clock: Arc<dyn TimeProvider> = Arc::new(Clock);
         let loaded = LoadedSecurity::new(files, &clock)?;
-        let (_, certificate) = X509Certificate::from_der(&loaded.certificate).context(CERTIFICATE)?;
-        let not_after_s = certificate.validity().not_after.timestamp();
+        let regions = loaded.regions.as_ref();
+        let regions = regions.map(|list| RegionSettings::new(list, Some(&loaded.region_clients)));
         Ok(SecurityRevision {
             number: self.revisions.fetch_add(1, Ordering::Relaxed),
             access: access(&loaded.policy).context(POLICY)?,
             tokens: Tokens::of(&loaded.policy).context(POLICY)?,
-            not_after_s: u64::try_from(not_after_s).unwrap_or_default(),
+            not_after_s: not_after_s(&loaded.certificate).context(CERTIFICATE)?,
+            regions: regions.transpose().context(LIST)?.map(Arc::new),
             loaded,
         })
     }
@@ -195,7 +203,19 @@ impl Security {
         Some(Arc::clone(match port {
             Port::Peers => &loaded.peer_server,
             Port::Clients | Port::Administrators => &loaded.public_server,
+            Port::Regions => &loaded.region_port.as_ref()?.server,
         }))
+    }
+
+    /// Returns the region list, or `None` if the security directory has none.
+    pub(crate) fn regions(&self) -> Option<Arc<RegionSettings>> {
+        self.current.load().as_ref()?.regions.clone()
+    }
+
+    /// Returns the expiry of the region port's certificate in Unix seconds, if there is one.
+    pub(crate) fn region_not_after_s(&self) -> Option<u64> {
+        let revision = self.current.load();
+        not_after_s(&revision.as_ref()?.loaded.region_port.as_ref()?.certificate).ok()
     }
 
     /// Returns the TLS client configuration for connecting to peers, or `None` if plaintext is to be used.
@@ -233,6 +253,12 @@ impl Security {
         let keys_age_s = (read_s > 0).then(|| now_s().saturating_sub(read_s));
         self.metrics.encode(revision.not_after_s, keys_age_s)
     }
+}
+
+/// Returns a certificate's expiry in Unix seconds.
+fn not_after_s(certificate: &[u8]) -> anyhow::Result<u64> {
+    let (_, certificate) = X509Certificate::from_der(certificate)?;
+    Ok(u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or_default())
 }
 
 /// Builds the access control list from the policy's grants.

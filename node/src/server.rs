@@ -16,7 +16,7 @@ use dynamo_clock as clock;
 use dynamo_lane::{CLIENT_MESSAGE_BYTES_MAX, link};
 use dynamo_proto::{
     admin::admin_server::{self, AdminServer},
-    peer::peer_server::PeerServer,
+    peer::{peer_server::PeerServer, region_server::RegionServer},
     v1::key_value_server::{self, KeyValueServer},
 };
 use dynamo_storage::{metadata, run_blocking, writer::FailureSignal};
@@ -39,6 +39,7 @@ use crate::{
             guard::{AllowedCallers, GuardedService},
             kv::{ClusterIdCheck, KvService},
             peer::PeerService,
+            region::RegionService,
             request_budget::{RequestBudgetService, SpecialMethods},
             response_budget::ResponseMeter,
             standard_services::StandardServices,
@@ -52,6 +53,7 @@ use crate::{
         Cluster,
         membership::{Addresses, Membership},
         peers::{Peers, connect_on},
+        regions::Regions,
     },
     config::Config,
     coordinator::Coordinator,
@@ -103,6 +105,8 @@ pub struct RunningNode {
     pub peer: SocketAddr,
     pub admin: SocketAddr,
     pub http: SocketAddr,
+    /// The bound address of the region port, if the node has one.
+    pub region: Option<SocketAddr>,
     api: Arc<Api>,
     failure: FailureSignal,
     hints_failure: FailureSignal,
@@ -124,6 +128,10 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> anyhow::Resu
 /// # Errors
 /// If an address is in use or the data directory cannot be used.
 pub async fn start(mut config: Config) -> anyhow::Result<RunningNode> {
+    anyhow::ensure!(
+        config.regions.listen.is_none() || config.security_dir.is_some(),
+        "--region-listen needs --security-dir, because regions authenticate each other with TLS"
+    );
     limits::cap_connections(&mut config.limits);
     start_on(Machine, config).await
 }
@@ -138,6 +146,10 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
     let peer = listen(&host, "peers", config.listen.peer).await?;
     let admin = listen(&host, "administrators", config.listen.admin).await?;
     let http = listen(&host, "probes and metrics", config.listen.http).await?;
+    let region = match config.regions.listen {
+        Some(address) => Some(listen(&host, "other regions", address).await?),
+        None => None,
+    };
     let addresses = Addresses {
         client: advertised_address(&config, &client)?,
         peer: advertised_address(&config, &peer)?,
@@ -155,9 +167,10 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
     })
     .await??;
     let membership = Membership::new(&opened.started, addresses, &config.seeds, host.formats())?;
-    let connect = connect_on(host, Arc::clone(&security));
+    let host = Arc::new(host);
+    let connect = connect_on(Arc::clone(&host), Arc::clone(&security));
     let peers = Peers::new(&config, opened.faults.clone(), connect);
-    let cluster = Cluster::new(membership, peers);
+    let cluster = Cluster::new(membership, peers, Regions::new(host, Arc::clone(&security)));
     let (api, failure, hints_failure) = wire(config, security, cluster, opened, budget)?;
 
     let running = RunningNode {
@@ -165,6 +178,7 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
         peer: local_connect_address(&peer)?,
         admin: local_connect_address(&admin)?,
         http: local_connect_address(&http)?,
+        region: region.as_ref().map(local_connect_address).transpose()?,
         api,
         failure,
         hints_failure,
@@ -176,6 +190,7 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
         peer,
         admin,
         http,
+        region,
     })?;
     running.publish_addresses()?;
     Ok(running)
@@ -243,6 +258,7 @@ struct Listeners<L> {
     peer: L,
     admin: L,
     http: L,
+    region: Option<L>,
 }
 
 async fn listen<H: Host>(host: &H, port_name: &str, address: SocketAddr) -> anyhow::Result<H::Listener> {
@@ -355,6 +371,9 @@ impl RunningNode {
         let incoming = self.bounded(Port::Administrators.name(), listeners.admin, shutdown);
         let incoming = incoming.incoming(security(), Port::Administrators);
         self.spawn(admins.serve_with_incoming_shutdown(incoming, shutdown.clone().cancelled_owned()));
+        if let Some(listener) = listeners.region {
+            self.serve_regions(listener);
+        }
 
         let http = self.bounded("probes and metrics", listeners.http, shutdown);
         let probes = health::serve(http, Arc::clone(api), self.shutdown.clone());
@@ -366,11 +385,26 @@ impl RunningNode {
         self.publish_readiness(is_ready);
         maintenance::start(&api.maintenance, &api.coordinator, &self.tracker, &self.shutdown);
         let cluster = Arc::clone(&api.cluster);
-        let reloads =
-            Arc::clone(&api.security).reload_periodically(move || cluster.peers.reset_connections());
+        let reloads = Arc::clone(&api.security).reload_periodically(move || {
+            cluster.peers.reset_connections();
+            cluster.regions.refresh();
+        });
         self.tracker
             .spawn(self.shutdown.clone().run_until_cancelled_owned(reloads));
         Ok(())
+    }
+
+    fn serve_regions(&self, listener: impl Listener<Addr = SocketAddr>) {
+        let (api, shutdown) = (&self.api, &self.shutdown);
+        let bytes_max = api.config.peer_message_bytes_max();
+        let service = RegionServer::new(RegionService::new(Arc::clone(api)))
+            .max_decoding_message_size(bytes_max)
+            .max_encoding_message_size(bytes_max);
+        let service = GuardedService::new(service, &api.security, AllowedCallers::Regions);
+        let incoming = self.bounded(Port::Regions.name(), listener, shutdown);
+        let incoming = incoming.incoming(Arc::clone(&api.security), Port::Regions);
+        let regions = server().add_service(service);
+        self.spawn(regions.serve_with_incoming_shutdown(incoming, shutdown.clone().cancelled_owned()));
     }
 
     fn bounded<L>(
@@ -422,8 +456,12 @@ impl RunningNode {
             ..
         } = self;
         tracing::info!(%client, %peer, %admin, %http, "listening");
+        let region = self
+            .region
+            .map(|region| format!(",\"region\":\"{region}\""))
+            .unwrap_or_default();
         let text = format!(
-            "{{\"client\":\"{client}\",\"peer\":\"{peer}\",\"admin\":\"{admin}\",\"http\":\"{http}\"}}\n"
+            "{{\"client\":\"{client}\",\"peer\":\"{peer}\",\"admin\":\"{admin}\",\"http\":\"{http}\"{region}}}\n"
         );
         write_atomically(&self.api.config.data_dir.join("addresses.json"), &text)
     }

@@ -7,6 +7,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
         "dynamo/v1/kv.proto",
         "dynamo/peer/v1/peer.proto",
+        "dynamo/peer/v1/region.proto",
         "dynamo/admin/v1/admin.proto",
         "dynamo/admin/v1/backup.proto",
         "dynamo/fault/v1/fault.proto",

@@ -16,6 +16,8 @@ const PENDING_RECEIPTS: usize = 4;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Observation {
     pub(super) ballot: Ballot,
+    /// The [number](crate::regions::Roster::head_region) of this region.
+    pub(super) region: u64,
     /// The merge of the replicas' records.
     pub record: Option<KeyState>,
     lookup: ReceiptLookup,
@@ -50,6 +52,7 @@ impl Observation {
     pub(super) fn new(ballot: Ballot) -> Self {
         Self {
             ballot,
+            region: 0,
             record: None,
             lookup: ReceiptLookup::default(),
             is_divergent: false,
@@ -120,7 +123,7 @@ impl Observation {
         let mut dot = Dot {
             actor: Actor {
                 incarnation: CONDITIONAL_INCARNATION,
-                epoch: 0,
+                epoch: self.region,
             },
             counter: revision.to_u64(),
         };
@@ -138,9 +141,9 @@ impl Observation {
     /// Returns the record to propose: the observed record with `write` applied, and `receipt` added. For a
     /// write-back, `write` is empty.
     pub fn proposal(&self, revision: Revision, write: KeyState, receipt: Option<Receipt>) -> KeyState {
-        let record = self.record.as_ref();
-        let mut base = record.map(KeyState::base).cloned().unwrap_or_default();
+        let mut record = self.record.clone().unwrap_or_default();
         let mut head = self.head().cloned().unwrap_or_else(|| Head {
+            region: self.region,
             revision,
             write: KeyState::new(),
             pending: Vec::new(),
@@ -149,18 +152,27 @@ impl Observation {
         if self.is_settled() {
             // The previous head has taken effect, and its voters have logged its confirmed receipts.
             head.confirmed = std::mem::take(&mut head.pending);
-            let is_hidden = |dot: &&Dot| record.is_some_and(|record| !record.siblings().contains_key(dot));
-            let hidden = base.siblings().keys().filter(is_hidden).copied().collect();
-            base.merge(&KeyState::superseding(hidden));
+            let parts = record
+                .heads()
+                .iter()
+                .map(|head| &head.write)
+                .chain([record.base()]);
+            let stored = parts.flat_map(|part| part.siblings().keys());
+            let is_hidden =
+                |dot: &&Dot| head.write.seen().contains(dot) && !head.write.siblings().contains_key(dot);
+            let hidden: Seen = stored.filter(is_hidden).copied().collect();
+            if !hidden.is_empty() {
+                record.merge(&KeyState::superseding(hidden));
+            }
         }
         head.revision = revision;
         head.write.merge(&write.without_head());
         head.pending.extend(receipt);
-        base.with_head(head)
+        record.with_head(head)
     }
 
-    fn head(&self) -> Option<&Head> {
-        self.record.as_ref()?.head()
+    pub(super) fn head(&self) -> Option<&Head> {
+        self.record.as_ref()?.head(self.region)
     }
 
     /// Returns true if no later operation can observe an older or a rival state.

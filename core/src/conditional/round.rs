@@ -16,7 +16,6 @@ use crate::is_mutant;
 use crate::quorum::Quorum;
 use crate::retry::ReceiptLookup;
 use crate::types::MemberId;
-use crate::version::KeyState;
 
 /// A replica's rejection of a ballot, with the round that the replica has promised instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,6 +104,14 @@ impl Round {
             may_store: 0,
             observation: Observation::new(ballot),
         }
+    }
+
+    /// Sets the [number](crate::regions::Roster::head_region) of the region whose head the round reads and
+    /// replaces. The heads of other regions count as unconditional writes.
+    #[must_use]
+    pub fn in_region(mut self, region: u64) -> Self {
+        self.observation.region = region;
+        self
     }
 
     /// Processes an event. Ignores responses of an earlier phase.
@@ -232,7 +239,7 @@ impl Round {
             return Some(RoundEffect::Chosen);
         }
         let ballot = self.observation.ballot;
-        let head = self.observation.record.as_ref().and_then(KeyState::head);
+        let head = self.observation.head();
         // A head of a higher round comes from a newer coordinator, or from a restored backup.
         if let Some(round) = head
             .map(|head| head.revision.round)

@@ -181,7 +181,7 @@ impl Register {
             let replica = &mut self.replicas[*index];
             let vote = replica.promises.check_vote(KEY, ballot.round).map(|()| {
                 replica.record.get_or_insert_default().merge(&proposal);
-                replica.receipts.extend(&proposal.head().unwrap().confirmed);
+                replica.receipts.extend(&proposal.head(0).unwrap().confirmed);
             });
             is_chosen |=
                 round.step(RoundEvent::VoteDone(member(*index), Ok(vote))) == Some(RoundEffect::Chosen);
@@ -283,7 +283,7 @@ fn receipts_survive_a_chain_of_takeovers_and_the_head_stays_small() {
         };
         dots.push(Some(register.applied(links, dots[index], name)));
         let record = register.replicas[1].record.as_ref().unwrap();
-        assert!(record.head().unwrap().pending.len() <= 4 && record.seen().actors().len() == 1);
+        assert!(record.head(0).unwrap().pending.len() <= 4 && record.seen().actors().len() == 1);
     }
     for (index, name) in names.into_iter().enumerate() {
         let retry = register.put((0, &[0, 2], &[0, 2]), dots[index], name, RETRY);

@@ -58,6 +58,10 @@
 //! - *A ring transition.* All responses are sent under the round's ring epoch, with no transition in
 //!   progress. A later owner gets its data from the primaries and hints of this epoch, none of which is
 //!   dangerous.
+//! - *A pull from another region.* Each linked region takes part as one primary and one member, and
+//!   [combines](combine_votes) the votes of its own, so "all primaries" includes theirs. A pulled record was
+//!   read from a primary, and is merged within half a grace period of the request, or never. So the argument
+//!   for read repair applies. Notifications carry no values.
 //!
 //! # Liveness: collection terminates
 //! Marked records are excluded from anti-entropy, and read repair does not spread them. So a primary that has
@@ -95,11 +99,13 @@ use crate::wire::{DecodeError, Reader, put_varint};
 mod coordinator;
 mod credit;
 mod quiet;
+mod region;
 mod replica;
 
 pub use coordinator::{GcCoordinator, GcEffect, GcEvent, GcParticipants, GcReport};
 pub use credit::{CreditAccount, credit_for_write};
 pub use quiet::QuietTable;
+pub use region::{combine_commits, combine_votes};
 pub use replica::{
     ForeignData, GcReplicaState, NodeCondition, Removal, agree, clear, commit, is_visible_to_exchange,
     prepare,

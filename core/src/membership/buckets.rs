@@ -20,7 +20,7 @@ use crate::wire::DecodeError;
 
 /// Returns the gossip entry that marks a bucket's policy as deleted (a tombstone): the default policy, under
 /// an entry whose version is one less than the policy's. In every other entry the two versions are equal.
-fn tombstone(name: &str, version: u64) -> PolicyEntry {
+pub(super) fn tombstone(name: &str, version: u64) -> PolicyEntry {
     let policy = BucketPolicy {
         version,
         ..BucketPolicy::default_for(name)

@@ -35,6 +35,8 @@ pub mod policies;
 
 mod buckets;
 
+mod regions;
+
 pub mod message;
 
 pub mod view;

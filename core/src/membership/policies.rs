@@ -1,5 +1,5 @@
 //! Named cluster-wide entries that gossip replicates: the bucket policies and, under names that no bucket can
-//! have, two settings. The merge treats their contents as opaque.
+//! have, settings. The merge treats their contents as opaque.
 //!
 //! Gossip always carries the whole set. For each name the larger (version, bytes) wins. A name that is
 //! missing from a set counts as deleted up to that set's *floor*. So a purged policy needs no tombstone, and
@@ -21,6 +21,10 @@ pub const FORMATS_NAME: &str = "!formats";
 /// Name of the gossiped setting whose version is the floor: a bucket policy up to that version counts as
 /// deleted if a peer lacks it. Written only from format generation [`POLICY_PURGE`].
 pub const FLOOR_NAME: &str = "!floor";
+/// The prefix of the settings that hold the [region state](crate::regions::Roster).
+pub(super) const REGION_PREFIX: &str = "!region";
+/// An upper bound on the number of settings: two per region name, and a margin for concurrent registrations.
+const SETTINGS_BOUND: usize = 4 * crate::regions::REGISTRATIONS_MAX;
 /// Number of bucket policies at which a node stops creating more.
 pub const POLICIES_MAX: usize = 1000;
 /// Number of bucket policies that a view keeps when nodes have concurrently created more than
@@ -37,7 +41,7 @@ pub const POLICY_BYTES_MAX: usize = 512;
 /// Returns true for the reserved name of a cluster-wide setting, which is gossiped with the bucket policies
 /// but does not count towards their limit.
 pub(super) fn is_setting(name: &str) -> bool {
-    [FORMATS_NAME, FLOOR_NAME].contains(&name)
+    [FORMATS_NAME, FLOOR_NAME].contains(&name) || name.starts_with(REGION_PREFIX)
 }
 
 /// A versioned bucket policy or setting. The higher (version, bytes) wins a merge.
@@ -164,6 +168,13 @@ impl Policies {
         }
     }
 
+    /// Returns a copy without the region state, which applies only to the cluster that wrote it.
+    pub(super) fn without_region_state(&self) -> Self {
+        let mut policies = self.clone();
+        policies.0.retain(|name, _| !name.starts_with(REGION_PREFIX));
+        policies
+    }
+
     /// Splits the bucket policies for storage. Older releases refuse to load a view with more than
     /// [`POLICIES_MAX`] policies, so until the upgrade is finished the excess, returned second, is stored
     /// separately.
@@ -204,7 +215,7 @@ impl Policies {
 
     pub(super) fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let count = reader.count(4)?;
-        if count > POLICIES_MERGED_MAX + 2 {
+        if count > POLICIES_MERGED_MAX + SETTINGS_BOUND {
             return Err(DecodeError::Invalid("number of policies"));
         }
         let mut policies = BTreeMap::new();

@@ -3,7 +3,8 @@
 //! ```text
 //!   frame   = format version (1 byte) ‖ CRC32C of version and body (4 bytes, big-endian) ‖ body
 //!   state   = frame of: part                          format version 1
-//!           | frame of: part (the base) ‖ head        format version 2
+//!           | frame of: part (the base) ‖ head        format version 2: one head, of region 0
+//!           | frame of: part ‖ number ‖ (region ‖ head)*   format version 3: other heads; regions ascending
 //!   part    = seen ‖ number of siblings ‖ sibling*
 //!   head    = revision ‖ part (its write) ‖ number ‖ pending receipt* ‖ number ‖ confirmed receipt*
 //!   seen    = number of actors ‖ (actor ‖ number of runs ‖ run*)*                  actors ascending
@@ -32,13 +33,16 @@ use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
 
 /// The version of the encoding of records without a head, on disk and on the wire.
 pub const STATE_FORMAT_VERSION: u8 = 1;
-/// The version of the encoding of records with a head.
+/// The version of the encoding of records whose only head is that of region 0.
 const HEAD_FORMAT_VERSION: u8 = 2;
+/// The version of the encoding of records with a head of another region.
+const HEADS_FORMAT_VERSION: u8 = 3;
 
 /// The size of the header of an encoded record or context: a format version byte and a 4-byte checksum.
 pub(crate) const FRAME_BYTES: usize = 5;
 
 const RUN_BYTES_MIN: usize = 2;
+const HEAD_BYTES_MIN: usize = 6;
 const ACTOR_BYTES_MIN: usize = 9;
 const SIBLING_BYTES_MIN: usize = 11;
 
@@ -58,12 +62,20 @@ impl KeyState {
         let mut out = Vec::with_capacity(
             FRAME_BYTES + values + 24 * self.seen().runs().len() + 48 * self.siblings().len(),
         );
-        match self.head() {
-            None => seal_frame(&mut out, STATE_FORMAT_VERSION, |out| put_part(out, self)),
-            Some(head) => seal_frame(&mut out, HEAD_FORMAT_VERSION, |out| {
+        match self.heads() {
+            [] => seal_frame(&mut out, STATE_FORMAT_VERSION, |out| put_part(out, self)),
+            [head] if head.region == 0 => seal_frame(&mut out, HEAD_FORMAT_VERSION, |out| {
                 out.reserve(self.base().value_bytes() + 32 * (head.pending.len() + head.confirmed.len()));
                 put_part(out, self.base());
                 put_head(out, head);
+            }),
+            heads => seal_frame(&mut out, HEADS_FORMAT_VERSION, |out| {
+                put_part(out, self.base());
+                put_varint(out, heads.len() as u64);
+                for head in heads {
+                    put_varint(out, head.region);
+                    put_head(out, head);
+                }
             }),
         }
         out.into()
@@ -74,22 +86,27 @@ impl KeyState {
     /// # Errors
     /// If the bytes are not exactly what [`encode`](Self::encode) writes.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let has_head = bytes.first() == Some(&HEAD_FORMAT_VERSION);
-        let version = if has_head {
-            HEAD_FORMAT_VERSION
-        } else {
-            STATE_FORMAT_VERSION
+        let version = match bytes.first() {
+            Some(version @ (&HEAD_FORMAT_VERSION | &HEADS_FORMAT_VERSION)) => *version,
+            _ => STATE_FORMAT_VERSION,
         };
         let mut reader = Reader::new(open_frame(bytes, version)?);
         let mut state = read_part(&mut reader)?;
-        if has_head {
-            let head = read_head(&mut reader)?;
-            let versions = head.write.siblings().len();
-            state = state.with_head(head);
-            if state
-                .head()
-                .is_some_and(|head| head.write.siblings().len() < versions)
-            {
+        if version != STATE_FORMAT_VERSION {
+            let heads = if version == HEAD_FORMAT_VERSION {
+                vec![read_head(&mut reader, 0)?]
+            } else {
+                read_heads(&mut reader)?
+            };
+            let count_versions = |heads: &[Head]| {
+                heads
+                    .iter()
+                    .map(|head| head.write.siblings().len())
+                    .sum::<usize>()
+            };
+            let versions = count_versions(&heads);
+            state = state.with_heads(heads);
+            if count_versions(state.heads()) < versions {
                 return Err(DecodeError::Invalid("superseded version in a head"));
             }
         }
@@ -128,12 +145,28 @@ fn put_head(out: &mut Vec<u8>, head: &Head) {
     }
 }
 
-fn read_head(reader: &mut Reader) -> Result<Head, DecodeError> {
+fn read_heads(reader: &mut Reader) -> Result<Vec<Head>, DecodeError> {
+    let mut heads: Vec<Head> = Vec::new();
+    for _ in 0..reader.count(HEAD_BYTES_MIN)? {
+        let region = reader.varint()?;
+        if heads.last().is_some_and(|last| last.region >= region) {
+            return Err(DecodeError::Invalid("order of heads"));
+        }
+        heads.push(read_head(reader, region)?);
+    }
+    if heads.last().is_none_or(|last| last.region == 0) {
+        return Err(DecodeError::Invalid("heads that have a shorter encoding"));
+    }
+    Ok(heads)
+}
+
+fn read_head(reader: &mut Reader, region: u64) -> Result<Head, DecodeError> {
     let read_receipts = |reader: &mut Reader| -> Result<Vec<Receipt>, DecodeError> {
         let count = reader.count(Receipt::BYTES_MIN)?;
         (0..count).map(|_| Receipt::read(reader)).collect()
     };
     Ok(Head {
+        region,
         revision: Revision::from_u64(reader.varint()?).ok_or(DecodeError::Invalid("revision"))?,
         write: read_part(reader)?,
         pending: read_receipts(reader)?,

@@ -33,6 +33,22 @@ pub struct Context {
     pub seen: Seen,
 }
 
+/// The IDs that a cluster's contexts are bound to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ContextScope {
+    /// The ID in new contexts. All regions of a database use that of its first cluster.
+    pub database: ClusterId,
+    /// The ID in the contexts that the cluster issued before it joined the database, which stay valid.
+    pub cluster: ClusterId,
+}
+
+impl From<ClusterId> for ContextScope {
+    fn from(cluster: ClusterId) -> Self {
+        let database = cluster;
+        Self { database, cluster }
+    }
+}
+
 /// The reason why a client's causal context is invalid for this key. The request is rejected without any
 /// effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -64,30 +80,30 @@ impl Context {
         Self { seen }
     }
 
-    /// Encodes the context for the client, bound to `cluster` and `key`.
+    /// Encodes the context for the client, bound to `scope` and `key`.
     ///
     /// The result can exceed [`CONTEXT_BYTES_MAX`] after thousands of puts by several clients that never
     /// read. Such a context is rejected when it is passed back, with an error that advises reading the key.
-    pub fn encode(&self, cluster: ClusterId, key: KeyHash) -> Bytes {
+    pub fn encode(&self, scope: impl Into<ContextScope>, key: KeyHash) -> Bytes {
         // Nodes of older releases store the `ABSENT` marker in the record. It must not leak into a reader's
         // context.
         if self.seen.contains(&ABSENT) {
-            return Self::without_absent_marker(&self.seen).encode(cluster, key);
+            return Self::without_absent_marker(&self.seen).encode(scope, key);
         }
-        Self::seal(&self.seen, cluster, key)
+        Self::seal(&self.seen, scope, key)
     }
 
     /// Encodes the context of a read that found no value, or of a delete. A conditional write with this
     /// context may create the key; with any other non-empty context it needs a live value.
-    pub fn encode_absent(&self, cluster: ClusterId, key: KeyHash) -> Bytes {
+    pub fn encode_absent(&self, scope: impl Into<ContextScope>, key: KeyHash) -> Bytes {
         let mut seen = self.seen.clone();
         seen.insert(ABSENT);
-        Self::seal(&seen, cluster, key)
+        Self::seal(&seen, scope, key)
     }
 
     /// Returns true if `bytes` came from [`encode_absent`](Self::encode_absent) for this cluster and key.
-    pub fn is_absent(bytes: &Bytes, cluster: ClusterId, key: KeyHash) -> bool {
-        Self::open(bytes, cluster, key).is_ok_and(|seen| seen.contains(&ABSENT))
+    pub fn is_absent(bytes: &Bytes, scope: impl Into<ContextScope>, key: KeyHash) -> bool {
+        Self::open(bytes, scope, key).is_ok_and(|seen| seen.contains(&ABSENT))
     }
 
     fn without_absent_marker(seen: &Seen) -> Self {
@@ -96,22 +112,22 @@ impl Context {
         }
     }
 
-    fn seal(seen: &Seen, cluster: ClusterId, key: KeyHash) -> Bytes {
+    fn seal(seen: &Seen, scope: impl Into<ContextScope>, key: KeyHash) -> Bytes {
         let mut out = Vec::with_capacity(HEADER_BYTES + 16);
         seal_frame(&mut out, FORMAT_VERSION, |out| {
-            out.extend_from_slice(&cluster.0);
+            out.extend_from_slice(&scope.into().database.0);
             out.extend_from_slice(&key.0.to_be_bytes());
             put_seen(out, seen);
         });
         out.into()
     }
 
-    /// Decodes a context that a client passed for `key` in `cluster`.
+    /// Decodes a context that a client passed for `key` in `scope`.
     ///
     /// # Errors
     /// If the context is corrupt or too long, or was issued for another key or cluster.
-    pub fn decode(bytes: &Bytes, cluster: ClusterId, key: KeyHash) -> Result<Self, ContextError> {
-        let seen = Self::open(bytes, cluster, key)?;
+    pub fn decode(bytes: &Bytes, scope: impl Into<ContextScope>, key: KeyHash) -> Result<Self, ContextError> {
+        let seen = Self::open(bytes, scope, key)?;
         Ok(if seen.contains(&ABSENT) {
             Self::without_absent_marker(&seen)
         } else {
@@ -119,13 +135,14 @@ impl Context {
         })
     }
 
-    fn open(bytes: &Bytes, cluster: ClusterId, key: KeyHash) -> Result<Seen, ContextError> {
+    fn open(bytes: &Bytes, scope: impl Into<ContextScope>, key: KeyHash) -> Result<Seen, ContextError> {
         if bytes.len() > CONTEXT_BYTES_MAX {
             return Err(ContextError::TooLong(bytes.len()));
         }
         let body = open_frame(bytes.clone(), FORMAT_VERSION)?;
         let mut reader = Reader::new(body);
-        if reader.array()? != cluster.0 {
+        let (issuer, scope) = (ClusterId(reader.array()?), scope.into());
+        if issuer != scope.database && issuer != scope.cluster {
             return Err(ContextError::ForeignCluster);
         }
         if reader.fixed_u64()? != key.0 {

@@ -16,10 +16,13 @@ pub struct Revision {
     pub sequence: u16,
 }
 
-/// A key's latest conditional write. A merge keeps the head with the highest revision and discards the other
-/// head entirely, so a proposal that lost leaves no trace.
+/// A key's latest conditional write in one region. A merge keeps each region's head with the highest revision
+/// and discards the other head entirely, so a proposal that lost leaves no trace.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Head {
+    /// The [number](crate::regions::Roster::head_region) of the region that ordered the write; 0 without
+    /// regions. The revisions of two regions are not comparable.
+    pub region: u64,
     pub revision: Revision,
     /// The written version, and the dots that it supersedes. Has no head itself.
     pub write: KeyState,
@@ -61,6 +64,7 @@ impl Head {
         let mut write = self.write.clone();
         write.merge(&other.write);
         Self {
+            region: self.region,
             revision: self.revision,
             write,
             pending: (&self.pending).max(&other.pending).clone(),

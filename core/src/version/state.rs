@@ -18,16 +18,16 @@ use crate::types::digest_u64;
 /// the later state of every dot, so it is idempotent, commutative and associative. Replicas that have
 /// received the same writes are equal, regardless of delivery order. Paper: §4.4.
 ///
-/// A record that was written conditionally consists of a *base*, which is such a state, and a [`Head`]. The
-/// two merge separately. Its vector clock and siblings are then derived: the base merged with the head's
-/// write.
+/// A record that was written conditionally consists of a *base*, which is such a state, and one [`Head`] for
+/// each region that wrote it so. They merge separately. Its vector clock and siblings are then derived: the
+/// base merged with the heads' writes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KeyState {
     /// The record's vector clock: all known writes, live or superseded. Contains the dot of every sibling.
     seen: Seen,
     siblings: BTreeMap<Dot, Sibling>,
-    /// The base and the head that `seen` and `siblings` are derived from. `None` if there is no head.
-    parts: Option<Arc<(KeyState, Head)>>,
+    /// The base and the heads that `seen` and `siblings` are derived from. `None` if there is no head.
+    parts: Option<Arc<(KeyState, Vec<Head>)>>,
 }
 
 impl KeyState {
@@ -52,23 +52,42 @@ impl KeyState {
         Self::from_parts(seen, BTreeMap::new())
     }
 
-    /// Combines the [base](Self::base) of this record with `head`. Drops the head's version if the base has
-    /// superseded it.
+    /// Returns this record with `head` in place of the head of the same region.
     #[must_use]
-    pub fn with_head(&self, mut head: Head) -> Self {
+    pub fn with_head(&self, head: Head) -> Self {
+        let region = head.region;
+        let others = self.heads().iter().filter(|other| other.region != region);
+        self.with_heads(others.cloned().chain([head]).collect())
+    }
+
+    /// Combines the [base](Self::base) of this record with `heads`, which must be of distinct regions. Drops a
+    /// head's version if the base has superseded it.
+    #[must_use]
+    pub fn with_heads(&self, mut heads: Vec<Head>) -> Self {
         let base = self.base().clone();
-        head.write = head.write.without_head();
+        if heads.is_empty() {
+            return base;
+        }
+        heads.sort_unstable_by_key(|head| head.region);
         let is_retained = |dot: &Dot| base.siblings.contains_key(dot) || !base.seen.contains(dot);
-        head.write.siblings.retain(|dot, _| is_retained(dot));
         let mut state = base.clone();
-        state.merge(&head.write);
-        state.parts = Some(Arc::new((base, head)));
+        for head in &mut heads {
+            head.write.parts = None;
+            head.write.siblings.retain(|dot, _| is_retained(dot));
+            state.merge_siblings(&head.write);
+        }
+        state.parts = Some(Arc::new((base, heads)));
         state
     }
 
-    /// Returns the key's latest conditional write, if the record has one.
-    pub fn head(&self) -> Option<&Head> {
-        self.parts.as_deref().map(|(_, head)| head)
+    /// Returns the key's latest conditional write in each region that has one, in ascending order of region.
+    pub fn heads(&self) -> &[Head] {
+        self.parts.as_deref().map_or(&[], |(_, heads)| heads)
+    }
+
+    /// Returns the key's latest conditional write in `region`.
+    pub fn head(&self, region: u64) -> Option<&Head> {
+        self.heads().iter().find(|head| head.region == region)
     }
 
     /// Returns the result of the key's unconditional writes alone.
@@ -98,14 +117,22 @@ impl KeyState {
     /// A sibling that either state has seen but no longer has is superseded. A merge is never rejected or
     /// capped, so every update is kept (§2.3, §4.4).
     pub fn merge(&mut self, other: &Self) -> bool {
-        let head = match (self.head(), other.head()) {
-            (None, None) => return self.merge_siblings(other),
-            (Some(own), Some(other)) => own.join(other),
-            (Some(head), None) | (None, Some(head)) => head.clone(),
+        if self.parts.is_none() && other.parts.is_none() {
+            return self.merge_siblings(other);
+        }
+        let join = |own: &Head| {
+            other
+                .head(own.region)
+                .map_or_else(|| own.clone(), |other| own.join(other))
         };
+        let added = other
+            .heads()
+            .iter()
+            .filter(|head| self.head(head.region).is_none());
+        let heads = self.heads().iter().map(join).chain(added.cloned()).collect();
         let mut base = self.base().clone();
         base.merge_siblings(other.base());
-        let merged = base.with_head(head);
+        let merged = base.with_heads(heads);
         let changed = merged.parts != self.parts;
         *self = merged;
         changed
@@ -226,16 +253,17 @@ impl KeyState {
         })
     }
 
-    /// Applies `change` to the base and to the head's write.
+    /// Applies `change` to the base and to the heads' writes.
     fn map_parts(&self, change: impl Fn(&Self) -> Self) -> Self {
         let base = change(self.base());
-        match self.head() {
-            Some(head) => base.with_head(Head {
-                write: change(&head.write),
-                ..head.clone()
-            }),
-            None => base,
+        if self.parts.is_none() {
+            return base;
         }
+        let change_head = |head: &Head| Head {
+            write: change(&head.write),
+            ..head.clone()
+        };
+        base.with_heads(self.heads().iter().map(change_head).collect())
     }
 
     /// Returns a hash of the encoded state, used to compare replicas.

@@ -21,8 +21,9 @@ use super::state::KeyState;
 /// somewhere, it reappears as an extra sibling; no acknowledged write is lost.
 pub fn truncated(state: &KeyState, threshold: usize, is_retired: &dyn Fn(Actor) -> bool) -> Option<KeyState> {
     let excess = state.seen().actors().count().checked_sub(threshold)?;
-    // The base still stores the versions that only the head has superseded.
-    let stored = state.siblings().keys().chain(state.base().siblings().keys());
+    // The base and the heads still store the versions that only another head has superseded.
+    let parts = state.heads().iter().map(|head| &head.write).chain([state.base()]);
+    let stored = parts.flat_map(|part| part.siblings().keys());
     let live: BTreeSet<Actor> = stored.map(|dot| dot.actor).collect();
     let latest: BTreeMap<u64, u64> = state
         .seen()

@@ -140,24 +140,26 @@ pub(crate) fn any_state() -> impl Strategy<Value = KeyState> {
         .prop_map(|(dead, siblings)| state_of(&dead, &siblings))
 }
 
-/// Generates records of which most have a head. Heads often have equal revisions.
+/// Generates records of which most have heads, of up to three regions. Heads often have equal revisions.
 pub(crate) fn state_with_head() -> impl Strategy<Value = KeyState> {
     let receipts = || {
         let receipt =
             (any::<u64>(), prop::option::of(dot())).prop_map(|(id, dot)| Receipt { id: WriteId(id), dot });
         prop::collection::vec(receipt, 0..3)
     };
-    let head = (1..3u32, 1..3u16, state(), receipts(), receipts()).prop_map(
-        |(round, sequence, write, pending, confirmed)| Head {
+    let head = (0..3u64, 1..3u32, 1..3u16, state(), receipts(), receipts()).prop_map(
+        |(region, round, sequence, write, pending, confirmed)| Head {
+            region,
             revision: Revision { round, sequence },
             write,
             pending,
             confirmed,
         },
     );
-    (state(), prop::option::weighted(0.8, head)).prop_map(|(base, head)| match head {
-        Some(head) => base.with_head(head),
-        None => base,
+    (state(), prop::collection::vec(head, 0..4)).prop_map(|(base, heads)| {
+        heads
+            .into_iter()
+            .fold(base, |record, head| record.with_head(head))
     })
 }
 

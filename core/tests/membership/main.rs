@@ -10,5 +10,6 @@ mod copy_check;
 mod detector;
 mod encoding;
 mod history;
+mod regions;
 mod support;
 mod view;

@@ -1,7 +1,10 @@
 //! The plaintext HTTP port: the unauthenticated `/livez`, `/readyz` and `/metrics` endpoints, and the web UI
 //! ([`ui`](crate::api::ui)).
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
 use axum::{
     Router,
@@ -16,7 +19,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     api::{Api, admin::status, ui},
-    telemetry::metrics::Snapshot,
+    maintenance::regions,
+    telemetry::{
+        metrics::Snapshot,
+        regions::{self as region_metrics, LinkTotals},
+    },
 };
 
 /// Serves the health probes, the metrics and the web UI over HTTP until `shutdown` is cancelled.
@@ -82,6 +89,7 @@ async fn readyz(State(api): State<Arc<Api>>, RawQuery(query): RawQuery) -> (Stat
 async fn metrics(State(api): State<Arc<Api>>) -> (StatusCode, String) {
     let encoded = api.metrics.encode(&snapshot(&api));
     let encoded = encoded.and_then(|text| Ok(text + &encode_usage_metrics(&api)?));
+    let encoded = encoded.and_then(|text| Ok(text + &encode_region_metrics(&api)?));
     match encoded.and_then(|text| Ok(text + &api.security.encode_metrics()?)) {
         Ok(text) => (StatusCode::OK, text),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
@@ -159,4 +167,23 @@ fn encode_usage_metrics(api: &Api) -> anyhow::Result<String> {
         .memory
         .metrics
         .encode(used, api.watches.buckets())?)
+}
+
+/// Returns the metrics of multi-region replication in Prometheus' text format, or nothing without regions.
+fn encode_region_metrics(api: &Api) -> anyhow::Result<String> {
+    let Some(status) = regions::status::local(&api.replica) else {
+        return Ok(String::new());
+    };
+    let links = api.cluster.regions.links();
+    let totals = links.iter().map(|link| LinkTotals {
+        region: link.name.to_string(),
+        pulled_records: link.pulled_records.load(Relaxed),
+        pulled_bytes: link.pulled_bytes.load(Relaxed),
+        dropped_notifications: link.dropped_notifications.load(Relaxed),
+    });
+    region_metrics::encode(
+        &status,
+        &totals.collect::<Vec<_>>(),
+        api.security.region_not_after_s(),
+    )
 }

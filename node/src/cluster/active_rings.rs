@@ -14,11 +14,12 @@ use dynamo_core::{
     ring::{Member, Placement},
     transition::Layouts,
     types::{ClusterId, KeyHash, MemberId, PartitionId},
+    version::ContextScope,
 };
 use dynamo_storage::DataKey;
 
 use crate::{
-    cluster::peers::Destination,
+    cluster::{membership::SharedRoster, peers::Destination},
     failure::{Failure, not_ready},
     messages::gossip::ring_version_to_proto,
 };
@@ -33,6 +34,7 @@ pub(crate) struct ActiveRings {
     /// This node's member index in the base ring. `None` while the node is joining.
     me_index: Option<u16>,
     quorum: Quorum,
+    roster: Arc<SharedRoster>,
 }
 
 /// The coordinator of a request and the quorum that it reached.
@@ -58,7 +60,7 @@ pub(crate) struct PreferenceNodes<'a> {
 }
 
 impl ActiveRings {
-    pub(crate) fn new(layouts: Layouts, me: MemberId, quorum: Quorum) -> Self {
+    pub(crate) fn new(layouts: Layouts, me: MemberId, quorum: Quorum, roster: Arc<SharedRoster>) -> Self {
         let ring = layouts.base().ring();
         let partitions = ring.partitions() as usize;
         Self {
@@ -67,6 +69,7 @@ impl ActiveRings {
             me,
             quorum,
             layouts,
+            roster,
         }
     }
 
@@ -322,6 +325,11 @@ impl ActiveRings {
 
     pub(crate) fn cluster_id(&self) -> ClusterId {
         self.placement().ring().cluster_id()
+    }
+
+    /// Returns the IDs that causal contexts are bound to.
+    pub(crate) fn context_scope(&self) -> ContextScope {
+        self.roster.context_scope(self.cluster_id())
     }
 
     /// Returns true if this node is a primary of the key in any ring that receives writes.

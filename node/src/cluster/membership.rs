@@ -43,11 +43,17 @@ use inactive::InactiveView;
 
 mod assign;
 
+pub(crate) use assign::InitialSettings;
+
 mod inactive;
 
 pub(crate) use inactive::InactiveStore;
 
 mod partners;
+
+mod roster;
+
+pub(crate) use roster::SharedRoster;
 
 mod settings;
 
@@ -74,6 +80,7 @@ pub(crate) struct Addresses {
 pub(crate) struct Membership {
     addresses: Addresses,
     starts: u64,
+    pub(crate) roster: Arc<SharedRoster>,
     state: Mutex<MembershipState>,
     /// Held while a change is applied and persisted, so that an older view never overwrites a newer one on
     /// disk.
@@ -94,6 +101,7 @@ struct MembershipState {
     previous_address: Option<String>,
     /// The view's bucket policies, decoded.
     buckets: Buckets,
+    buckets_digest: u64,
     seeds: Vec<String>,
     formats_read: u32,
 }
@@ -149,15 +157,6 @@ impl MembershipState {
             formats_written: view.formats().generation(),
         })
     }
-
-    /// Decodes the view's bucket policies again. A policy that cannot be decoded is logged and left out.
-    fn reload_policies(&mut self) {
-        let (buckets, unreadable) = self.view.as_ref().map(View::buckets).unwrap_or_default();
-        for (name, error) in unreadable {
-            tracing::warn!(bucket = name, %error, "failed to decode a bucket policy");
-        }
-        self.buckets = buckets;
-    }
 }
 
 /// The result of merging a gossip message.
@@ -197,6 +196,7 @@ impl Membership {
         }
         let membership = Self {
             starts: startup.starts,
+            roster: Arc::default(),
             state: Mutex::new(MembershipState {
                 incarnation: startup.incarnation,
                 view: ViewSnapshot::default(),
@@ -206,6 +206,7 @@ impl Membership {
                     .as_ref()
                     .map(|home| String::from_utf8_lossy(home).into_owned()),
                 buckets: Buckets::new(),
+                buckets_digest: 0,
                 seeds: deduplicate(seeds),
                 formats_read,
             }),
@@ -258,7 +259,7 @@ impl Membership {
                 state.inactive = Some(InactiveView { view, home, is_copy });
             } else {
                 state.view.set(view);
-                state.reload_policies();
+                membership.reload_settings(&mut state);
             }
             drop(state);
         }
@@ -558,7 +559,7 @@ impl Membership {
             };
             let changes = view.merge(delta);
             if !changes.policies.is_empty() {
-                state.reload_policies();
+                self.reload_settings(&mut state);
             }
             changes
         };

@@ -9,6 +9,7 @@ mod operations;
 pub(crate) mod peer_check;
 pub(crate) mod peers;
 pub(crate) mod recheck;
+pub(crate) mod regions;
 mod rings;
 mod wakeups;
 
@@ -28,7 +29,7 @@ use tokio::time::Instant;
 
 use self::{recheck::SharedProbes, rings::Rings, wakeups::Wakeups};
 use crate::{
-    cluster::{membership::Membership, peers::Peers},
+    cluster::{membership::Membership, peers::Peers, regions::Regions},
     failure::{Failure, not_ready},
     process::Process,
 };
@@ -41,6 +42,7 @@ pub(crate) use rings::step_name;
 pub(crate) struct Cluster {
     pub(crate) membership: Membership,
     pub(crate) peers: Peers,
+    pub(crate) regions: Regions,
     pub(crate) rings: Rings,
     pub(crate) wakeups: Wakeups,
     /// Whether this node is serving, leaving or stopping.
@@ -52,10 +54,11 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Creates the cluster state without active rings. The local replica installs them when it is created.
-    pub(crate) fn new(membership: Membership, peers: Peers) -> Self {
+    pub(crate) fn new(membership: Membership, peers: Peers, regions: Regions) -> Self {
         Self {
             membership,
             peers,
+            regions,
             rings: Rings::default(),
             wakeups: Wakeups::default(),
             process: Process::new(),
@@ -126,6 +129,14 @@ impl Cluster {
         self.membership.formats().can_write(LINEARIZABLE_WRITES)
     }
 
+    /// Returns true if the cluster is a new region that has not copied all data of its database yet.
+    pub(crate) fn is_incomplete_region(&self) -> bool {
+        self.membership
+            .roster
+            .satisfies(|roster| roster.stage.is_incomplete())
+            && !self.regions.links().is_empty()
+    }
+
     /// Returns true if more than half of the other members are unreachable.
     pub(crate) fn is_isolated(&self) -> bool {
         let unreachable = self
@@ -151,10 +162,11 @@ impl Cluster {
     }
 
     /// Returns a predicate that is true for actors whose incarnation has ended according to this node's view.
-    /// Such actors issue no more dots.
-    pub(crate) fn retired_actors(&self) -> impl Fn(Actor) -> bool + use<> {
+    /// Such actors issue no more dots. `foreign` are the current incarnation IDs of other regions' members.
+    pub(crate) fn retired_actors(&self, foreign: &[u64]) -> impl Fn(Actor) -> bool + use<> {
         let entries = self.membership.entries();
-        let alive: BTreeSet<u64> = entries.iter().map(|entry| entry.incarnation.id).collect();
+        let own = entries.iter().map(|entry| entry.incarnation.id);
+        let alive: BTreeSet<u64> = own.chain(foreign.iter().copied()).collect();
         move |actor: Actor| !alive.contains(&actor.incarnation)
     }
 
@@ -169,7 +181,7 @@ impl Cluster {
             partition: partition.0,
             level: 0,
             nodes: vec![0],
-            unmark: false,
+            ..TreeHashesRequest::default()
         };
         let response = self.peers.tree_hashes(&to, root).await;
         response.is_ok_and(|response| !response.suspect && !response.not_ready)

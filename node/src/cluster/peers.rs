@@ -59,7 +59,7 @@ mod replicas;
 
 mod status;
 
-pub(crate) use connect::{Connector, connect_on};
+pub(crate) use connect::{Connector, Socket, connect_on};
 pub(crate) use errors::CallError;
 pub(crate) use replicas::{KnownRecord, ReplicaWriteOptions};
 

@@ -57,6 +57,7 @@ async fn run(
     bucket: &str,
     reports: &CountReports,
 ) -> Result<(), Failure> {
+    replica.check_region_complete()?;
     let partitions = rings.read_placement()?.ring().partitions();
     let mut report = CountBucketsResponse {
         partitions,

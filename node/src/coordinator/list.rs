@@ -12,8 +12,8 @@ use dynamo_clock::wall_ms;
 use dynamo_core::{
     bucket::Conflict,
     listing::{ListingStep, Position, PrefixSet, RangeListing, ScannedKey},
-    types::{ClusterId, PartitionId},
-    version::Context,
+    types::PartitionId,
+    version::{Context, ContextScope},
 };
 use dynamo_proto::v1;
 use futures::{FutureExt as _, Stream, StreamExt as _, stream::once};
@@ -68,13 +68,14 @@ type PageSender = mpsc::Sender<Result<v1::ListKeysResponse, Status>>;
 /// Starts a listing. It holds its concurrency `permit` until it ends or the client stops reading.
 ///
 /// # Errors
-/// INVALID_ARGUMENT if the page token is malformed.
+/// INVALID_ARGUMENT if the page token is malformed. UNAVAILABLE in a new region that lacks data.
 pub(crate) fn stream(
     coordinator: Arc<Coordinator>,
     rings: Arc<ActiveRings>,
     listing: Listing,
     permit: Permit,
 ) -> Result<impl Stream<Item = Result<v1::ListKeysResponse, Status>> + Send + 'static, Failure> {
+    coordinator.replica.check_region_complete()?;
     let after = match &listing.page_token {
         token if token.is_empty() => None,
         token => Some(
@@ -91,7 +92,7 @@ pub(crate) fn stream(
             is_stalled: false,
             pages: page_sender,
             page: v1::ListKeysResponse::default(),
-            cluster_id: rings.cluster_id(),
+            scope: rings.context_scope(),
             bytes: 0,
             last_sent_at: started,
             last: after,
@@ -125,7 +126,7 @@ struct Pager {
     is_stalled: bool,
     pages: PageSender,
     page: v1::ListKeysResponse,
-    cluster_id: ClusterId,
+    scope: ContextScope,
     /// The total size of the keys and contexts in `page`.
     bytes: usize,
     /// When the listing last sent a page to the client. Determines when a keepalive page is due.
@@ -170,7 +171,7 @@ impl Pager {
         self.page.keys.push(key);
         if self.listing.with_contexts {
             let seen = state.context_seen();
-            let context = Context { seen }.encode(self.cluster_id, position.hash());
+            let context = Context { seen }.encode(self.scope, position.hash());
             self.bytes += context.len();
             self.page.contexts.push(context);
         }

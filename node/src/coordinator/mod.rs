@@ -158,7 +158,7 @@ pub(crate) fn format_failed_replicas(failed: &[FailedReplica]) -> String {
 
 /// Encodes the causal context for a key that has no value, after a read that found none or a delete.
 fn absent_context(rings: &ActiveRings, hash: KeyHash, seen: Seen) -> Bytes {
-    Context { seen }.encode_absent(rings.cluster_id(), hash)
+    Context { seen }.encode_absent(rings.context_scope(), hash)
 }
 
 /// Builds the response metadata that identifies the coordinator and describes the quorum.

@@ -236,7 +236,12 @@ impl RunningPut {
                 }
                 PutEvent::PeerDone { member, result }
             }
-            PutInput::Event(event) => event,
+            PutInput::Event(event) => {
+                if matches!(event, PutEvent::LocalDone(Ok(_))) {
+                    self.replica.cluster.regions.on_write(&self.command.key);
+                }
+                event
+            }
         };
         self.machine.step(event, effects);
         Ok(())

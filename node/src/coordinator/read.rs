@@ -8,8 +8,8 @@ use dynamo_core::{
     bucket::{BucketPolicy, Conflict, ReadRepair},
     coordinator::{GetOutcome, GetResult},
     quorum::QuorumOverrides,
-    types::{ClusterId, KeyHash},
-    version::{Context, KeyState},
+    types::KeyHash,
+    version::{Context, ContextScope, KeyState},
     visibility::{self, VisibleRecord},
 };
 use dynamo_proto::v1;
@@ -49,7 +49,7 @@ pub(crate) async fn serve(
     let started = Instant::now();
     let _key_permit = coordinator.admit_key(&request.bucket, &request.key)?;
     let absent_ok = request.absent_ok;
-    let result = read(coordinator, request, ContextScope::Visible, deadline).await;
+    let result = read(coordinator, request, ContextCoverage::Visible, deadline).await;
     let label = match &result {
         Ok(response) => {
             coordinator.metrics.siblings(response.versions.len());
@@ -78,6 +78,7 @@ pub(crate) async fn replica_get(
     replica: &Arc<LocalReplica>,
     request: v1::ReplicaGetRequest,
 ) -> Result<v1::ReplicaGetResponse, Failure> {
+    replica.check_region_complete()?;
     let rings = replica.cluster.serving_rings()?;
     if let Some(me) = replica.cluster.membership.me()
         && !request.member_id.is_empty()
@@ -141,7 +142,9 @@ pub(super) async fn read_context(
         bucket_version: delete.bucket_version,
         ..v1::GetRequest::default()
     };
-    Ok(read(coordinator, get, ContextScope::All, deadline).await?.context)
+    Ok(read(coordinator, get, ContextCoverage::All, deadline)
+        .await?
+        .context)
 }
 
 /// Reads the CRDT value after a write whose coordinator does not have the complete value. The write has
@@ -158,7 +161,7 @@ pub(super) async fn read_value(
         bucket_version,
         ..v1::GetRequest::default()
     };
-    read(coordinator, get, ContextScope::Visible, deadline)
+    read(coordinator, get, ContextCoverage::Visible, deadline)
         .await
         .ok()?
         .typed
@@ -166,7 +169,7 @@ pub(super) async fn read_value(
 
 /// The versions that the context of a get covers.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ContextScope {
+enum ContextCoverage {
     /// The causal context covers only the versions that the reply includes.
     Visible,
     /// The causal context covers all stored versions, so that a forced delete supersedes them all.
@@ -176,7 +179,7 @@ enum ContextScope {
 async fn read(
     coordinator: &Arc<Coordinator>,
     request: v1::GetRequest,
-    scope: ContextScope,
+    coverage: ContextCoverage,
     deadline: Deadline,
 ) -> Result<v1::GetResponse, Failure> {
     let rings = coordinator.replica.rings_for_read()?;
@@ -206,7 +209,7 @@ async fn read(
         _ => None,
     };
     let (cost, offload_key) = (offload::decode_cost(&policy, state), key.clone());
-    let response = move || build_response(&rings, &key, &policy, scope, bytes_max, outcome, &served_by);
+    let response = move || build_response(&rings, &key, &policy, coverage, bytes_max, outcome, &served_by);
     let response = offload::decode(&coordinator.replica.records, &offload_key, cost, response);
     tokio::select! {
         biased;
@@ -222,7 +225,7 @@ fn build_response(
     rings: &ActiveRings,
     key: &DataKey,
     policy: &BucketPolicy,
-    scope: ContextScope,
+    coverage: ContextCoverage,
     bytes_max: usize,
     outcome: GetOutcome,
     served_by: &ServedBy,
@@ -233,12 +236,12 @@ fn build_response(
             else {
                 return Err(not_found(rings, key, policy, Some(state), served_by));
             };
-            if scope == ContextScope::All {
+            if coverage == ContextCoverage::All {
                 visible.context.union(&state.context_seen());
             }
             Ok(v1::GetResponse {
                 info: Some(response_info(served_by, policy.version)),
-                ..found_response(rings.cluster_id(), key.hash(), &state, visible, bytes_max)?
+                ..found_response(rings.context_scope(), key.hash(), &state, visible, bytes_max)?
             })
         }
         GetResult::Absent(state) => Err(not_found(rings, key, policy, state, served_by)),
@@ -252,7 +255,7 @@ fn build_response(
 /// # Errors
 /// If not even one value fits.
 pub(crate) fn found_response(
-    cluster_id: ClusterId,
+    scope: ContextScope,
     hash: KeyHash,
     state: &KeyState,
     visible: VisibleRecord<'_>,
@@ -276,7 +279,7 @@ pub(crate) fn found_response(
         typed,
         typed_expires_at_ms: visible.typed_expires_at_ms.unwrap_or(0),
         left_out: omitted_count,
-        context: Context { seen }.encode(cluster_id, hash),
+        context: Context { seen }.encode(scope, hash),
         deleted_concurrently: state.has_tombstone(),
         info: None,
     })
@@ -329,7 +332,7 @@ pub(super) fn current_response(
         rings,
         key,
         policy,
-        ContextScope::Visible,
+        ContextCoverage::Visible,
         bytes_max,
         outcome,
         served_by,

@@ -186,7 +186,7 @@ pub(super) async fn validate(
     let policy = policies::get(replica, bucket, version, deadline).await?;
     write.command(&WriteRules {
         quorum: rings.quorum_of(&policy)?,
-        cluster: rings.cluster_id(),
+        scope: rings.context_scope(),
         value_bytes_max: replica.config.limits.value_bytes_max,
         policy: &policy,
     })
@@ -267,7 +267,7 @@ pub(super) async fn coordinate(
 /// Encodes the context for the reply to a write of this `kind`.
 pub(super) fn encode_context(rings: &ActiveRings, hash: KeyHash, kind: WriteKind, seen: Seen) -> Bytes {
     if kind == WriteKind::Value {
-        Context { seen }.encode(rings.cluster_id(), hash)
+        Context { seen }.encode(rings.context_scope(), hash)
     } else {
         absent_context(rings, hash, seen)
     }

@@ -10,6 +10,7 @@ use dynamo_core::{
     bucket::{BucketPolicy, PolicyError},
     formats::POLICY_PURGE,
     membership::DeltaRequest,
+    regions::Roster,
     types::MemberId,
 };
 use dynamo_proto::peer::GossipRequest;
@@ -102,7 +103,7 @@ async fn announce_and_purge(replica: &Arc<LocalReplica>) -> Result<BTreeSet<Memb
     let unreachable = announce(replica).await;
     // A member that was added during the exchange has not taken part in it.
     let all_responded = unreachable.is_empty() && replica.cluster.other_members().is_subset(&members);
-    if tombstones > 0 && all_responded && replica.cluster.membership.formats().can_write(POLICY_PURGE) {
+    if tombstones > 0 && all_responded && purge_blocker(&replica.cluster.membership, &unreachable).is_none() {
         replica
             .cluster
             .membership
@@ -118,6 +119,9 @@ async fn announce_and_purge(replica: &Arc<LocalReplica>) -> Result<BTreeSet<Memb
 pub(crate) fn purge_blocker(membership: &Membership, unreachable: &BTreeSet<MemberId>) -> Option<String> {
     if !membership.formats().can_write(POLICY_PURGE) {
         return Some("`dynamoctl finish-upgrade --yes` has been run, which rules out a rollback".to_owned());
+    }
+    if membership.roster.satisfies(Roster::is_linked) {
+        return Some("the cluster is no longer linked to other regions".to_owned());
     }
     let members: Vec<&str> = unreachable.iter().map(MemberId::as_str).collect();
     (!members.is_empty()).then(|| format!("these members are reachable or removed: {}", members.join(", ")))

@@ -136,6 +136,7 @@ impl ExchangeContext {
             level,
             nodes,
             unmark: level == 0 && matches!(self.task, Task::Recovery | Task::Transfer),
+            relayed: false,
         };
         match self
             .maintenance
@@ -177,30 +178,9 @@ impl ExchangeContext {
                 .map(|position| position.as_bytes().clone())
                 .unwrap_or_default(),
         };
-        let response = match self.maintenance.cluster.peers.tree_keys(&self.to, request).await {
-            Ok(response) if response.not_ready => {
-                let suspect = response.suspect;
-                return ExchangeEvent::PeerNotReady { suspect };
-            }
-            Ok(response) => response,
-            Err(error) => return self.on_call_failed("listing keys", &error),
-        };
-        let mut keys = Vec::with_capacity(response.keys.len());
-        for key in response.keys {
-            let Ok(data_key) = DataKey::parse(key.position) else {
-                return ExchangeEvent::Failed;
-            };
-            keys.push(KeySummary {
-                position: data_key.position(),
-                hash: key.hash,
-            });
-        }
-        ExchangeEvent::PeerKeys {
-            page: KeyPage {
-                keys,
-                more: response.more,
-            },
-            suspect: response.suspect,
+        match self.maintenance.cluster.peers.tree_keys(&self.to, request).await {
+            Ok(response) => keys_to_event(response),
+            Err(error) => self.on_call_failed("listing keys", &error),
         }
     }
 
@@ -233,12 +213,7 @@ impl ExchangeContext {
             if known.is_none() && newer_local_ms > 0 {
                 absent.push(position.clone());
             }
-            let hash_of = |state: &KeyState| record_hash(position.as_bytes(), &state.encode());
-            keys.push(peer::FetchKey {
-                position: position.as_bytes().clone(),
-                known_hash: known.as_ref().map(hash_of).unwrap_or_default(),
-                known: known.map(|state| state.without_values().encode()),
-            });
+            keys.push(fetch_key(position, known));
         }
         self.maintenance
             .throttle
@@ -377,6 +352,38 @@ impl ExchangeContext {
             "anti-entropy failed while {operation}"
         );
         ExchangeEvent::Failed
+    }
+}
+
+/// Converts a peer's page of keys into an event for the exchange.
+pub(super) fn keys_to_event(response: peer::TreeKeysResponse) -> ExchangeEvent {
+    let (suspect, more) = (response.suspect, response.more);
+    if response.not_ready {
+        return ExchangeEvent::PeerNotReady { suspect };
+    }
+    let summary = |key: peer::TreeKey| {
+        let position = DataKey::parse(key.position).ok()?.position();
+        Some(KeySummary {
+            position,
+            hash: key.hash,
+        })
+    };
+    match response.keys.into_iter().map(summary).collect() {
+        Some(keys) => ExchangeEvent::PeerKeys {
+            page: KeyPage { keys, more },
+            suspect,
+        },
+        None => ExchangeEvent::Failed,
+    }
+}
+
+/// Builds the request for a record of which this node has the state `known`.
+pub(super) fn fetch_key(position: &Position, known: Option<KeyState>) -> peer::FetchKey {
+    let hash_of = |state: &KeyState| record_hash(position.as_bytes(), &state.encode());
+    peer::FetchKey {
+        position: position.as_bytes().clone(),
+        known_hash: known.as_ref().map(hash_of).unwrap_or_default(),
+        known: known.map(|state| state.without_values().encode()),
     }
 }
 

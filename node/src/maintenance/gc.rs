@@ -30,6 +30,7 @@ use dynamo_storage::{
 use tokio::sync::mpsc;
 
 use self::responder::GcStep;
+use super::regions::{self, gc::GcRegions};
 use crate::{cluster::ActiveRings, replica::LocalReplica};
 
 pub(crate) mod responder;
@@ -40,6 +41,8 @@ pub(super) use scan::run;
 
 /// Timeout of a tombstone garbage collection round, as a multiple of the peer timeout.
 const ROUND_TIMEOUT_FACTOR: u32 = 20;
+/// Timeout of a round in which other regions take part.
+const REGIONS_ROUND_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Drops the garbage collection marks left by abandoned rounds or older rings, so that the marked records
 /// take part in anti-entropy again.
@@ -142,6 +145,7 @@ struct GcCandidate {
 async fn run_round(
     replica: &Arc<LocalReplica>,
     rings: &Arc<ActiveRings>,
+    regions: Arc<GcRegions>,
     partition: PartitionId,
     candidates: BTreeMap<Bytes, GcCandidate>,
 ) -> GcReport {
@@ -158,6 +162,7 @@ async fn run_round(
         target: candidate.target,
     });
     let mut participants = GcParticipants::for_partition(rings.layouts(), partition, rings.me());
+    participants.primaries.extend(regions.by_id.keys().cloned());
     if is_mutant("GcByTimeOnly") {
         participants.primaries.retain(|member| member == rings.me());
         participants.members.retain(|member| member == rings.me());
@@ -170,14 +175,20 @@ async fn run_round(
     }
     let mut machine = GcCoordinator::new(round, participants, proposals.collect());
     let (event_sender, mut events) = mpsc::channel(64);
+    let timeout = if regions.by_id.is_empty() {
+        replica.cluster.peers.call_timeout() * ROUND_TIMEOUT_FACTOR
+    } else {
+        REGIONS_ROUND_TIMEOUT
+    };
     let run = RunningRound {
+        regions,
         replica: Arc::clone(replica),
         partition,
         round,
         candidates: Arc::new(candidates),
         events: event_sender,
     };
-    let deadline = tokio::time::Instant::now() + replica.cluster.peers.call_timeout() * ROUND_TIMEOUT_FACTOR;
+    let deadline = tokio::time::Instant::now() + timeout;
     let mut effects = machine.step(GcEvent::Start);
     loop {
         for effect in std::mem::take(&mut effects) {
@@ -201,6 +212,7 @@ async fn run_round(
 }
 
 struct RunningRound {
+    regions: Arc<GcRegions>,
     replica: Arc<LocalReplica>,
     partition: PartitionId,
     round: GcRound,
@@ -219,17 +231,25 @@ impl RunningRound {
         }
     }
 
-    /// Sends one step of the garbage collection round to a member, which may be this node. A failed call is
+    /// Sends one step of the garbage collection round to a member, which may be this node, or to a region. A failed call is
     /// treated as an empty response.
     fn send_step(&self, member: MemberId, step: GcStep, proposals: Vec<GcProposal>) {
         let positions: Vec<Bytes> = proposals
             .iter()
             .map(|proposal| proposal.position.clone())
             .collect();
-        let request = responder::build_request(self.partition, self.round, step, self.keys(step, proposals));
+        let request = peer::ReapRequest {
+            regions_digest: self.regions.digest,
+            ..responder::build_request(self.partition, self.round, step, self.keys(step, proposals))
+        };
+        let region = self.regions.by_id.get(&member).cloned();
         let (replica, events) = (Arc::clone(&self.replica), self.events.clone());
         tokio::spawn(async move {
-            let response = call_member(&replica, &member, request).await.unwrap_or_default();
+            let response = match region {
+                Some((link, epoch)) => regions::gc::request(&replica, &link, epoch, request).await,
+                None => call_member(&replica, &member, request).await,
+            };
+            let response = response.unwrap_or_default();
             let _ = events
                 .send(response_to_event(member, step, &positions, &response))
                 .await;
@@ -254,7 +274,7 @@ impl RunningRound {
     }
 }
 
-async fn call_member(
+pub(super) async fn call_member(
     replica: &LocalReplica,
     member: &MemberId,
     mut request: peer::ReapRequest,

@@ -7,6 +7,7 @@
 //!   copy check      detects a node on a copy of another's volume    see `gossip::copy_check`
 //!   disk space      reports a full disk, evicts quarantined stores  every 5 seconds
 //!   read repair     compares primaries that gets skipped (§5)       soon after the gets
+//!   regions         replicates writes to other regions              see `regions`
 //!   ------------------------------------------ throttled ------------------------------------------
 //!   rebuild         builds Merkle trees from the records            at startup
 //!                   and the listing index                           if it is incomplete
@@ -30,7 +31,7 @@ use dynamo_clock as clock;
 use dynamo_core::{anti_entropy::schedule, is_mutant, trust::Trust, types::MemberId};
 use dynamo_storage::{ScanLimit, writer::has_free_space};
 use futures::future::BoxFuture;
-use tokio::sync::RwLock;
+use tokio::sync::{RwLock, Semaphore};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
@@ -53,6 +54,8 @@ pub(crate) mod gc;
 pub(crate) mod recovery;
 
 pub(crate) mod refetch;
+
+pub(crate) mod regions;
 
 mod rollback;
 
@@ -102,6 +105,8 @@ pub(crate) struct Maintenance {
     metrics: Arc<Metrics>,
     /// Each running salvage holds a read lock, and deleting a quarantined store takes the write lock.
     quarantined_stores: Arc<RwLock<()>>,
+    /// Bounds the notifications from other regions that are served concurrently.
+    region_pulls: Semaphore,
 }
 
 impl Maintenance {
@@ -111,6 +116,7 @@ impl Maintenance {
             metrics: Arc::clone(&replica.metrics),
             cluster: Arc::clone(&replica.cluster),
             quarantined_stores: Arc::default(),
+            region_pulls: Semaphore::new(regions::notify::CONCURRENT_PULLS),
             replica,
             throttle,
         }
@@ -149,6 +155,7 @@ pub(crate) fn start(
     spawn(Box::pin(read_repair::run(Arc::clone(coordinator))));
     spawn(Box::pin(cloned_volumes::compare(Arc::clone(maintenance))));
     spawn(Box::pin(disk_space::monitor(Arc::clone(maintenance))));
+    spawn(Box::pin(regions::run(Arc::clone(maintenance))));
 }
 
 /// Sleeps until the next poll of a task that has no work.

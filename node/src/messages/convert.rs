@@ -5,8 +5,8 @@ use dynamo_core::{
     bucket::BUCKET_NAME_BYTES_MAX,
     quorum::{Quorum, QuorumOverrides, ReplicaCount},
     ring::Ring,
-    types::{ClusterId, KeyHash, OpId},
-    version::{CONTEXT_BYTES_MAX, Context, KeyState, Seen, Sibling},
+    types::{KeyHash, OpId},
+    version::{CONTEXT_BYTES_MAX, Context, ContextScope, KeyState, Seen, Sibling},
 };
 use dynamo_proto::v1;
 use dynamo_storage::DataKey;
@@ -91,14 +91,14 @@ pub(crate) fn op_id(bytes: &Bytes) -> Result<Option<OpId>, Failure> {
 ///
 /// # Errors
 /// INVALID_ARGUMENT if the context is corrupt, or belongs to another key or cluster.
-pub(crate) fn context(bytes: &Bytes, cluster: ClusterId, hash: KeyHash) -> Result<Seen, Failure> {
+pub(crate) fn context(bytes: &Bytes, scope: ContextScope, hash: KeyHash) -> Result<Seen, Failure> {
     if bytes.is_empty() {
         return Ok(Seen::new());
     }
     if bytes.len() > CONTEXT_BYTES_MAX {
         Limit::ContextBytes.record();
     }
-    match Context::decode(bytes, cluster, hash) {
+    match Context::decode(bytes, scope, hash) {
         Ok(context) => Ok(context.seen),
         Err(error) => Err(Failure::new(
             Reason::InvalidContext,

@@ -12,4 +12,6 @@ pub(crate) mod reply_size;
 
 pub(crate) mod gossip;
 
+pub(crate) mod regions;
+
 pub(crate) mod write;

@@ -8,8 +8,8 @@ use dynamo_core::{
     crdt::{self, DataType, OperationError, TypedOperation},
     quorum::{Quorum, QuorumOverrides},
     retry::Attempt,
-    types::{ClusterId, OpId},
-    version::{Content, Context, Dot, KeyState, Seen, Stamp, TOMBSTONE_EXPIRY_MS, WriteId},
+    types::OpId,
+    version::{Content, Context, ContextScope, Dot, KeyState, Seen, Stamp, TOMBSTONE_EXPIRY_MS, WriteId},
 };
 use dynamo_proto::{peer, v1};
 use dynamo_storage::DataKey;
@@ -85,7 +85,7 @@ pub(crate) struct WriteRules<'a> {
     pub(crate) policy: &'a BucketPolicy,
     /// The bucket's default quorum, which the request may override.
     pub(crate) quorum: Quorum,
-    pub(crate) cluster: ClusterId,
+    pub(crate) scope: ContextScope,
     pub(crate) value_bytes_max: usize,
 }
 
@@ -220,13 +220,13 @@ impl ClientWrite {
 
     /// Returns true if the client expects the key to have no value: the write's causal context comes from a
     /// read that found none, or from a delete.
-    pub(crate) fn expects_absent(&self, cluster: ClusterId, key: &DataKey) -> bool {
+    pub(crate) fn expects_absent(&self, scope: ContextScope, key: &DataKey) -> bool {
         let context = match self {
             Self::Put(put) => &put.context,
             Self::Delete(delete) => &delete.context,
             Self::Update(update) => &update.context,
         };
-        Context::is_absent(context, cluster, key.hash())
+        Context::is_absent(context, scope, key.hash())
     }
 
     pub(crate) fn command(&self, rules: &WriteRules<'_>) -> Result<Command, Failure> {
@@ -289,7 +289,7 @@ fn put_command(rules: &WriteRules<'_>, put: &v1::PutRequest) -> Result<Command, 
     };
     let overrides = overrides(put.w, put.pw, put.dw, put.zones);
     Ok(Command {
-        context: context(&put.context, rules.cluster, &key)?,
+        context: context(&put.context, rules.scope, &key)?,
         kind: WriteKind::Value,
         change: change(policy, Content::Value(value)),
         op_id: convert::op_id(&put.op_id)?,
@@ -315,7 +315,7 @@ fn delete_command(rules: &WriteRules<'_>, delete: &v1::DeleteRequest) -> Result<
         ));
     }
     let overrides = overrides(delete.w, delete.pw, delete.dw, delete.zones);
-    let seen = convert::context(&delete.context, rules.cluster, key.hash())?;
+    let seen = convert::context(&delete.context, rules.scope, key.hash())?;
     let ((content, seen), expires_at_ms) = match policy.conflict.data_type() {
         Some(data_type) => (crdt::tombstone(data_type, &seen), Some(TOMBSTONE_EXPIRY_MS)),
         None => ((Content::Tombstone, seen), None),
@@ -382,7 +382,7 @@ fn update_command(rules: &WriteRules<'_>, update: &v1::UpdateRequest) -> Result<
     let (expires_at_ms, keeps_expiry) = update_expiry(policy, update)?;
     Ok(Command {
         change: WriteEffect::Typed(data_type, operation),
-        context: context(&update.context, rules.cluster, &key)?,
+        context: context(&update.context, rules.scope, &key)?,
         kind: WriteKind::Value,
         op_id: convert::op_id(&update.op_id)?,
         attempt: parse_attempt(update.attempt),
@@ -418,9 +418,9 @@ fn update_expiry(policy: &BucketPolicy, update: &v1::UpdateRequest) -> Result<(O
 }
 
 /// Decodes the client's context. Returns `None` if the client sent no context.
-fn context(bytes: &Bytes, cluster: ClusterId, key: &DataKey) -> Result<Option<Seen>, Failure> {
+fn context(bytes: &Bytes, scope: ContextScope, key: &DataKey) -> Result<Option<Seen>, Failure> {
     let sent = !bytes.is_empty();
-    let seen = convert::context(bytes, cluster, key.hash())?;
+    let seen = convert::context(bytes, scope, key.hash())?;
     Ok(sent.then_some(seen))
 }
 

@@ -130,6 +130,9 @@ impl Handshaker {
             .server_config(self.port)
             .filter(|_| first_byte == [TLS_HANDSHAKE_BYTE]);
         let Some(config) = config else {
+            if self.port == Port::Regions {
+                return Err(io::Error::other("the region port requires TLS and a region list"));
+            }
             let client = (self.port != Port::Peers).then_some(connection.remote_ip);
             connection.info.remote = Some(self.security.on_plaintext_connection(client));
             return Ok(connection.map(Either::Left));

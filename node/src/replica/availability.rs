@@ -48,7 +48,15 @@ impl LocalReplica {
             };
             (member.clone(), report)
         });
-        availability_to_proto(self.evaluate_availability(rings, &report.collect()))
+        let mut availability = self.evaluate_availability(rings, &report.collect());
+        if self.cluster.is_incomplete_region() {
+            // The counts describe only the members, because they decide whether a member may restart.
+            availability.summary = format!(
+                "no key can be read until this new region has copied the database; after that, {}",
+                availability.summary
+            );
+        }
+        availability_to_proto(availability)
     }
 
     /// Returns the availability as this node alone estimates it: the partitions for which it would reject

@@ -31,7 +31,7 @@ use self::former_policies::FormerPolicyState;
 use crate::{
     cluster::{ActiveRings, Cluster},
     config::Config,
-    failure::{Failure, not_ready},
+    failure::{Failure, Reason, not_ready},
     telemetry::metrics::Metrics,
 };
 
@@ -90,12 +90,32 @@ impl LocalReplica {
         self.cluster.serving_rings()
     }
 
-    /// Like [`Cluster::serving_rings`], for coordinating a read. A rolled-back disk may hold an outdated
-    /// ring, so other nodes must coordinate until a peer has had the chance to report a newer one.
+    /// Like [`confirmed_rings`](Self::confirmed_rings), for coordinating a read.
+    ///
+    /// # Errors
+    /// As `confirmed_rings` and [`check_region_complete`](Self::check_region_complete).
+    pub(crate) fn rings_for_read(&self) -> Result<Arc<ActiveRings>, Failure> {
+        self.check_region_complete()?;
+        self.confirmed_rings()
+    }
+
+    /// # Errors
+    /// UNAVAILABLE if the cluster is a new region that has not copied all data yet.
+    pub(crate) fn check_region_complete(&self) -> Result<(), Failure> {
+        if !self.cluster.is_incomplete_region() {
+            return Ok(());
+        }
+        let message = "this region is new, and rejects reads until it has copied all data from another region; \
+             `dynamoctl status` shows the progress";
+        Err(Failure::new(Reason::NotReady, message))
+    }
+
+    /// Like [`Cluster::serving_rings`], but a rolled-back disk may hold an outdated ring, so this fails until a
+    /// peer has had the chance to report a newer one.
     ///
     /// # Errors
     /// As `serving_rings`, and at startup until a peer has confirmed that the local store is not stale.
-    pub(crate) fn rings_for_read(&self) -> Result<Arc<ActiveRings>, Failure> {
+    pub(crate) fn confirmed_rings(&self) -> Result<Arc<ActiveRings>, Failure> {
         if self.trust.blocks_reads() {
             return Err(not_ready(
                 "waiting for a peer to confirm that local data is not stale",

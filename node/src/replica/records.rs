@@ -255,7 +255,7 @@ impl Records {
     }
 
     /// Returns true if the data store contains any record.
-    pub(super) fn has_any(&self) -> bool {
+    pub(crate) fn has_any(&self) -> bool {
         records::has_any(self.store.as_ref(), &HashRange::all(&(0..=u64::MAX))).unwrap_or(false)
     }
 

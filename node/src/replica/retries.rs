@@ -99,10 +99,8 @@ impl LocalReplica {
             return true;
         }
         let record = self.records.load(key).await.ok().flatten();
-        record
-            .as_ref()
-            .and_then(KeyState::head)
-            .is_some_and(|head| head.receipt(id).is_some())
+        let mut heads = record.iter().flat_map(KeyState::heads);
+        heads.any(|head| head.receipt(id).is_some())
     }
 
     /// Looks up the receipt of an unconditional write for a coordinator's search. If there is one, the record

@@ -83,9 +83,12 @@ impl LocalReplica {
         } else {
             self.cluster.rings.plan_sync(&layouts, &me);
         }
-        self.cluster
-            .rings
-            .set_active(Some(ActiveRings::new(layouts, me, quorum)));
+        self.cluster.rings.set_active(Some(ActiveRings::new(
+            layouts,
+            me,
+            quorum,
+            Arc::clone(&self.cluster.membership.roster),
+        )));
         self.cluster.wakeups.trigger_transition();
     }
 

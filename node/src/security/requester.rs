@@ -38,6 +38,8 @@ struct CachedPrincipal {
 enum Principal {
     /// A holder of a certificate from the peer CA: a node, or the operator. Every action is allowed.
     Peer,
+    /// A holder of a certificate from the region CA. It may use only the region port.
+    Region,
     Caller(Caller),
     Anonymous,
 }
@@ -159,6 +161,7 @@ impl Requester {
         let expires_s = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or_default();
         let principal = match signer {
             CaKind::Peer => Principal::Peer,
+            CaKind::Region => Principal::Region,
             CaKind::Client => {
                 let name = certificate.subject().iter_common_name().next();
                 let name = name.and_then(|name| name.as_str().ok()).ok_or_else(stale)?;
@@ -204,6 +207,10 @@ impl Security {
         requester.authenticate(revision).and_then(|identity| {
             let caller = match &identity.principal {
                 Principal::Peer => return Ok(()),
+                Principal::Region => {
+                    let message = "a region's certificate is valid only for the region port";
+                    return Err(Failure::new(Reason::NotGranted, message));
+                }
                 Principal::Caller(caller) => Some(caller),
                 Principal::Anonymous => None,
             };
@@ -218,6 +225,28 @@ impl Security {
             };
             Err(Failure::new(reason, denial_message(caller, action)))
         })
+    }
+
+    /// Checks that the sender's certificate is still valid for the region port. The CA may have been replaced
+    /// since the handshake.
+    ///
+    /// # Errors
+    /// If the sender is not authenticated as another region.
+    pub(crate) fn check_region(&self, requester: &Requester) -> Result<(), Failure> {
+        let revision = self.current.load();
+        let Some(revision) = revision.as_ref() else {
+            return Ok(());
+        };
+        let result = requester
+            .authenticate(revision)
+            .and_then(|identity| match identity.principal {
+                Principal::Region => Ok(()),
+                _ => Err(Failure::new(
+                    Reason::NoIdentity,
+                    "this port is for other regions, and the caller presented no region certificate",
+                )),
+            });
+        result.inspect_err(|failure| self.metrics.denied(failure.reason.name()))
     }
 
     /// Checks that the sender is a node of this cluster. While TLS is being enabled, any plaintext connection

@@ -1,6 +1,7 @@
 //! Observability: logs, metrics and traces.
 
 pub(crate) mod metrics;
+pub(crate) mod regions;
 pub(crate) mod security;
 pub(crate) mod traces;
 

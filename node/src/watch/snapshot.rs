@@ -13,8 +13,8 @@ use bytes::Bytes;
 use dynamo_core::{
     anti_entropy::record_hash,
     bucket::Conflict,
-    types::{ClusterId, KeyHash},
-    version::{Context, KeyState},
+    types::KeyHash,
+    version::{Context, ContextScope, KeyState},
     visibility::{self, VisibleRecord},
     watch,
 };
@@ -30,7 +30,7 @@ const ENTRY_BYTES: usize = 750;
 /// The parameters for converting a record into a client response.
 #[derive(Clone)]
 pub(super) struct DisplayRules {
-    pub(super) cluster_id: ClusterId,
+    pub(super) scope: ContextScope,
     pub(super) bucket: String,
     pub(super) conflict: Conflict,
 }
@@ -121,13 +121,13 @@ impl DisplayRules {
         let Some(visible) = visible else {
             let seen = state.context_seen();
             return v1::GetResponse {
-                context: Context { seen }.encode_absent(self.cluster_id, hash),
+                context: Context { seen }.encode_absent(self.scope, hash),
                 ..v1::GetResponse::default()
             };
         };
         let left_out = visible.plain.len() as u32 + u32::from(visible.typed.is_some());
         // Omit an oversized value instead of failing, so that it cannot end the watch for all other keys.
-        read::found_response(self.cluster_id, hash, state, visible, bytes_max).unwrap_or_else(|_| {
+        read::found_response(self.scope, hash, state, visible, bytes_max).unwrap_or_else(|_| {
             v1::GetResponse {
                 left_out,
                 ..v1::GetResponse::default()
@@ -412,7 +412,7 @@ mod tests {
     #[test]
     fn a_watcher_that_lags_gets_the_latest_values_and_never_misses_a_delete() {
         let mut snapshot = TopicSnapshot::new(DisplayRules {
-            cluster_id: ClusterId([7; 16]),
+            scope: dynamo_core::types::ClusterId([7; 16]).into(),
             bucket: "flags".to_owned(),
             conflict: Conflict::Siblings,
         });

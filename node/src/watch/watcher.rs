@@ -109,7 +109,7 @@ pub(crate) async fn open(
         }
     };
     let rules = DisplayRules {
-        cluster_id: watches.replica.rings_for_read()?.cluster_id(),
+        scope: watches.replica.rings_for_read()?.context_scope(),
         bucket: bucket.to_owned(),
         conflict: watches.cluster.bucket(bucket).conflict,
     };

@@ -57,6 +57,7 @@ impl Cluster {
             }],
         };
         let request = peer::ReapRequest {
+            regions_digest: 0,
             header: Some(peer::Header {
                 ring_epoch: 1,
                 ..header

@@ -49,6 +49,8 @@ mod rebuilds;
 
 mod recovery;
 
+mod regions;
+
 mod repair;
 
 mod restart;

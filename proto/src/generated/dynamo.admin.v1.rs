@@ -225,6 +225,145 @@ pub struct DeleteSetAsideResponse {
     #[prost(message, repeated, tag = "1")]
     pub deleted: ::prost::alloc::vec::Vec<SetAsideStore>,
 }
+/// One node's view of the replication between its region and the others.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RegionsStatus {
+    /// The name of the node's region. Empty if the node has no region list any more.
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// The ID of the database that the regions share, which is the ID of its first cluster. Empty until the
+    /// cluster has joined a database.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub database_id: ::prost::bytes::Bytes,
+    /// True while the cluster rejects reads, because it is a new region that has not copied all data yet.
+    #[prost(bool, tag = "3")]
+    pub rejects_reads: bool,
+    /// One link for each other listed region, and for each removed region that still sends requests.
+    #[prost(message, repeated, tag = "4")]
+    pub links: ::prost::alloc::vec::Vec<RegionLink>,
+    /// Regions that were removed from the list and still block tombstone garbage collection.
+    #[prost(message, repeated, tag = "5")]
+    pub removed: ::prost::alloc::vec::Vec<RemovedRegion>,
+    /// While the cluster is first configured as a region: whether this node stores any record or hint.
+    #[prost(bool, optional, tag = "6")]
+    pub has_data: ::core::option::Option<bool>,
+    /// While a new region copies the database: a bitmap of the partitions that this node has copied.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub copied_partitions: ::prost::bytes::Bytes,
+}
+/// The state of replication with one other region.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegionLink {
+    /// The name of the other region.
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// Its host:port. Empty if unknown.
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(enumeration = "region_link::State", tag = "3")]
+    pub state: i32,
+    /// The cause and the remedy. Empty in STATE_LINKED.
+    #[prost(string, tag = "4")]
+    pub message: ::prost::alloc::string::String,
+    /// The age of this node's oldest write that the other region has not acknowledged. 0 if there is none.
+    #[prost(uint64, tag = "5")]
+    pub lag_ms: u64,
+    /// The number of keys whose notifications the other region has not acknowledged.
+    #[prost(uint64, tag = "6")]
+    pub queued_keys: u64,
+    /// The number of this node's partitions that anti-entropy has not compared since the link came up. The sum
+    /// over all members is the cluster's total.
+    #[prost(uint32, tag = "7")]
+    pub partitions_left: u32,
+    /// The time since this node last finished anti-entropy for all its partitions. Absent if it never has.
+    #[prost(uint64, optional, tag = "8")]
+    pub exchange_age_ms: ::core::option::Option<u64>,
+}
+/// Nested message and enum types in `RegionLink`.
+pub mod region_link {
+    /// The states of a link, from best to worst.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        Unspecified = 0,
+        /// Writes replicate within seconds.
+        Linked = 1,
+        /// Writes replicate, but the regions' clocks are more than a second apart.
+        ClockSkew = 2,
+        /// Writes arrive faster than the other region pulls them.
+        Lagging = 3,
+        /// A new region is joining, or anti-entropy has not finished since the link came up.
+        CatchingUp = 4,
+        /// The other region does not respond, or its address or credentials are missing.
+        RegionUnreachable = 5,
+        /// One of the regions has not run `dynamoctl finish-upgrade`.
+        UpgradeUnfinished = 6,
+        /// The regions' lists or settings differ.
+        RegionsDiffer = 7,
+        /// One of the regions was restored from old volume snapshots.
+        RolledBack = 8,
+        /// One of the regions was permanently removed or replaced.
+        Unlinked = 9,
+        /// Both clusters had data before they were linked.
+        HasData = 10,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "STATE_UNSPECIFIED",
+                Self::Linked => "STATE_LINKED",
+                Self::ClockSkew => "STATE_CLOCK_SKEW",
+                Self::Lagging => "STATE_LAGGING",
+                Self::CatchingUp => "STATE_CATCHING_UP",
+                Self::RegionUnreachable => "STATE_REGION_UNREACHABLE",
+                Self::UpgradeUnfinished => "STATE_UPGRADE_UNFINISHED",
+                Self::RegionsDiffer => "STATE_REGIONS_DIFFER",
+                Self::RolledBack => "STATE_ROLLED_BACK",
+                Self::Unlinked => "STATE_UNLINKED",
+                Self::HasData => "STATE_HAS_DATA",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "STATE_UNSPECIFIED" => Some(Self::Unspecified),
+                "STATE_LINKED" => Some(Self::Linked),
+                "STATE_CLOCK_SKEW" => Some(Self::ClockSkew),
+                "STATE_LAGGING" => Some(Self::Lagging),
+                "STATE_CATCHING_UP" => Some(Self::CatchingUp),
+                "STATE_REGION_UNREACHABLE" => Some(Self::RegionUnreachable),
+                "STATE_UPGRADE_UNFINISHED" => Some(Self::UpgradeUnfinished),
+                "STATE_REGIONS_DIFFER" => Some(Self::RegionsDiffer),
+                "STATE_ROLLED_BACK" => Some(Self::RolledBack),
+                "STATE_UNLINKED" => Some(Self::Unlinked),
+                "STATE_HAS_DATA" => Some(Self::HasData),
+                _ => None,
+            }
+        }
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemovedRegion {
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// The time until the region is permanently unlinked.
+    #[prost(uint64, tag = "2")]
+    pub remaining_ms: u64,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Member {
     /// The member's identity, independent of its address: 1..=63 characters of \[a-z0-9.-\].
@@ -419,6 +558,9 @@ pub struct StatusResponse {
     /// then, and linearizable gets are rejected.
     #[prost(bool, tag = "34")]
     pub upgrade_unfinished: bool,
+    /// Absent unless the cluster is a region, or still waits for a removed region.
+    #[prost(message, optional, tag = "35")]
+    pub regions: ::core::option::Option<RegionsStatus>,
 }
 /// Nested message and enum types in `StatusResponse`.
 pub mod status_response {

@@ -676,6 +676,10 @@ pub struct TreeHashesRequest {
     /// clears its garbage collection marks, so that the marked records are included again.
     #[prost(bool, tag = "5")]
     pub unmark: bool,
+    /// Set if the sender relays the request for another region. Such an exchange only reads, so it may run
+    /// concurrently with another exchange of the partition.
+    #[prost(bool, tag = "6")]
+    pub relayed: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TreeHashesResponse {
@@ -760,6 +764,9 @@ pub struct FetchResponse {
     /// As in TreeHashesResponse.
     #[prost(bool, tag = "2")]
     pub suspect: bool,
+    /// True if the node's store may have been rolled back, so that its records must not leave the region.
+    #[prost(bool, tag = "3")]
+    pub may_be_stale: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Fetched {
@@ -828,6 +835,9 @@ pub struct ReapRequest {
     pub epoch: u64,
     #[prost(fixed64, tag = "4")]
     pub round: u64,
+    /// A digest of the regions that take part, which all participants must agree on. 0 without other regions.
+    #[prost(fixed64, tag = "9")]
+    pub regions_digest: u64,
     #[prost(oneof = "reap_request::Step", tags = "5, 6, 7, 8")]
     pub step: ::core::option::Option<reap_request::Step>,
 }
@@ -2451,6 +2461,528 @@ pub mod peer_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "dynamo.peer.v1.Peer";
     impl<T> tonic::server::NamedService for PeerServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// The identity and settings of a region.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RegionHeader {
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// The names in the region's list, including its own.
+    #[prost(string, repeated, tag = "2")]
+    pub regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    #[prost(enumeration = "region_header::Stage", tag = "4")]
+    pub stage: i32,
+    /// 16 bytes, or empty before STAGE_COPYING.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub database_id: ::prost::bytes::Bytes,
+    #[prost(message, repeated, tag = "6")]
+    pub registrations: ::prost::alloc::vec::Vec<RegionRegistration>,
+    #[prost(uint32, tag = "7")]
+    pub factor: u32,
+    #[prost(uint32, tag = "8")]
+    pub partitions: u32,
+    #[prost(uint64, tag = "9")]
+    pub reap_grace_ms: u64,
+    /// As in Header.
+    #[prost(uint32, tag = "10")]
+    pub formats_written: u32,
+    #[prost(uint64, tag = "11")]
+    pub ring_epoch: u64,
+    /// Equal digests imply equal bucket policies.
+    #[prost(fixed64, tag = "12")]
+    pub policies_digest: u64,
+}
+/// Nested message and enum types in `RegionHeader`.
+pub mod region_header {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Stage {
+        /// The cluster has not yet determined whether it has data.
+        Unspecified = 0,
+        /// The cluster was empty, and has not joined a database.
+        New = 1,
+        /// The cluster is copying the database.
+        Copying = 2,
+        /// The cluster has the whole database.
+        Complete = 3,
+    }
+    impl Stage {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "STAGE_UNSPECIFIED",
+                Self::New => "STAGE_NEW",
+                Self::Copying => "STAGE_COPYING",
+                Self::Complete => "STAGE_COMPLETE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "STAGE_UNSPECIFIED" => Some(Self::Unspecified),
+                "STAGE_NEW" => Some(Self::New),
+                "STAGE_COPYING" => Some(Self::Copying),
+                "STAGE_COMPLETE" => Some(Self::Complete),
+                _ => None,
+            }
+        }
+    }
+}
+/// The cluster that holds, or last held, a region name.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegionRegistration {
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// Increases each time that another cluster takes the name.
+    #[prost(uint32, tag = "2")]
+    pub generation: u32,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "4")]
+    pub unlinked: bool,
+    /// The highest value of the region's heartbeat counter that the sender knows.
+    #[prost(uint64, tag = "5")]
+    pub heartbeat: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RegionRequest {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<RegionHeader>,
+    /// The member of the callee's cluster that should serve `tree_hashes`, `tree_keys` or `fetch`. If empty, the
+    /// callee chooses a primary of the partition.
+    #[prost(string, tag = "2")]
+    pub member_id: ::prost::alloc::string::String,
+    #[prost(oneof = "region_request::Step", tags = "3, 4, 5, 6, 7, 8, 9")]
+    pub step: ::core::option::Option<region_request::Step>,
+}
+/// Nested message and enum types in `RegionRequest`.
+pub mod region_request {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Step {
+        #[prost(message, tag = "3")]
+        Handshake(super::RegionHandshakeRequest),
+        #[prost(message, tag = "4")]
+        Notify(super::NotifyRequest),
+        /// The headers of the next four requests are empty.
+        #[prost(message, tag = "5")]
+        TreeHashes(super::TreeHashesRequest),
+        #[prost(message, tag = "6")]
+        TreeKeys(super::TreeKeysRequest),
+        #[prost(message, tag = "7")]
+        Fetch(super::FetchRequest),
+        /// The callee collects the votes of its primaries or members, and returns the worst vote.
+        #[prost(message, tag = "8")]
+        Reap(super::ReapRequest),
+        #[prost(message, tag = "9")]
+        UpgradeCheck(super::UpgradeCheckRequest),
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RegionResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<RegionHeader>,
+    /// The member that served `tree_hashes`, `tree_keys` or `fetch`.
+    #[prost(string, tag = "2")]
+    pub member_id: ::prost::alloc::string::String,
+    /// Absent if the two regions may not exchange data. The headers show the reason.
+    #[prost(oneof = "region_response::Step", tags = "3, 4, 5, 6, 7, 8, 9")]
+    pub step: ::core::option::Option<region_response::Step>,
+}
+/// Nested message and enum types in `RegionResponse`.
+pub mod region_response {
+    /// Absent if the two regions may not exchange data. The headers show the reason.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Step {
+        #[prost(message, tag = "3")]
+        Handshake(super::RegionHandshakeResponse),
+        #[prost(message, tag = "4")]
+        Notify(super::NotifyResponse),
+        #[prost(message, tag = "5")]
+        TreeHashes(super::TreeHashesResponse),
+        #[prost(message, tag = "6")]
+        TreeKeys(super::TreeKeysResponse),
+        #[prost(message, tag = "7")]
+        Fetch(super::FetchResponse),
+        #[prost(message, tag = "8")]
+        Reap(super::ReapResponse),
+        #[prost(message, tag = "9")]
+        UpgradeCheck(super::UpgradeCheckResponse),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegionHandshakeRequest {
+    /// Set by a new cluster that requests to be registered under its region's name: the ID of the callee's
+    /// cluster.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub join: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RegionHandshakeResponse {
+    /// The callee's wall clock in Unix milliseconds.
+    #[prost(uint64, tag = "1")]
+    pub time_ms: u64,
+    /// The incarnation IDs of the callee's members, whose version vector entries must not be pruned.
+    #[prost(fixed64, repeated, tag = "2")]
+    pub incarnations: ::prost::alloc::vec::Vec<u64>,
+    /// The total number of process starts of the callee's members. A restart loses queued notifications.
+    #[prost(uint64, tag = "3")]
+    pub starts: u64,
+    /// True if the digests of the bucket policies differ. The next two fields are then set.
+    #[prost(bool, tag = "6")]
+    pub has_policies: bool,
+    /// All bucket policies of the callee.
+    #[prost(message, repeated, tag = "4")]
+    pub policies: ::prost::alloc::vec::Vec<Policy>,
+    /// The version up to which the callee ignores bucket policies that it does not have.
+    #[prost(uint64, tag = "5")]
+    pub policy_floor: u64,
+}
+/// Reports keys that clients have written. The callee responds once it has fetched and stored their records.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NotifyRequest {
+    /// The member that has the records.
+    #[prost(string, tag = "1")]
+    pub member_id: ::prost::alloc::string::String,
+    /// At most 256.
+    #[prost(message, repeated, tag = "2")]
+    pub keys: ::prost::alloc::vec::Vec<NotifiedKey>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NotifiedKey {
+    /// The storage key: hash, bucket and key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub position: ::prost::bytes::Bytes,
+    /// As in ReadRequest.known. Set if the notification is old enough for anti-entropy to have copied the record.
+    #[prost(fixed64, optional, tag = "2")]
+    pub digest: ::core::option::Option<u64>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NotifyResponse {}
+/// Served even if the regions may not exchange data.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpgradeCheckRequest {
+    /// The format generation that the caller is about to write.
+    #[prost(uint32, tag = "1")]
+    pub formats: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpgradeCheckResponse {
+    /// One description for each member that cannot read that generation or did not respond.
+    #[prost(string, repeated, tag = "1")]
+    pub blockers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Generated client implementations.
+pub mod region_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    #[derive(Debug, Clone)]
+    pub struct RegionClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl RegionClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> RegionClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> RegionClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            RegionClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Runs one step of replication. The request and the response both describe their sender. The callee serves
+        /// the step only if the two regions may exchange data, and the caller checks that again before it uses the
+        /// response.
+        pub async fn call(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RegionRequest>,
+        ) -> std::result::Result<tonic::Response<super::RegionResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/dynamo.peer.v1.Region/Call",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("dynamo.peer.v1.Region", "Call"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod region_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with RegionServer.
+    #[async_trait]
+    pub trait Region: std::marker::Send + std::marker::Sync + 'static {
+        /// Runs one step of replication. The request and the response both describe their sender. The callee serves
+        /// the step only if the two regions may exchange data, and the caller checks that again before it uses the
+        /// response.
+        async fn call(
+            &self,
+            request: tonic::Request<super::RegionRequest>,
+        ) -> std::result::Result<tonic::Response<super::RegionResponse>, tonic::Status>;
+    }
+    #[derive(Debug)]
+    pub struct RegionServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> RegionServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for RegionServer<T>
+    where
+        T: Region,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/dynamo.peer.v1.Region/Call" => {
+                    #[allow(non_camel_case_types)]
+                    struct CallSvc<T: Region>(pub Arc<T>);
+                    impl<T: Region> tonic::server::UnaryService<super::RegionRequest>
+                    for CallSvc<T> {
+                        type Response = super::RegionResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RegionRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Region>::call(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CallSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for RegionServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "dynamo.peer.v1.Region";
+    impl<T> tonic::server::NamedService for RegionServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -5,6 +5,7 @@
 //! - [`files`] reads a consistent snapshot of a directory.
 //! - [`nodes`] defines the nodes' security directory, which on Kubernetes is a Secret written by the
 //!   operator.
+//! - [`regions`] defines the files that multi-region replication adds to that directory.
 //! - [`LoadedSecurity`] is the parsed and validated form of that directory.
 //! - [`Credentials`] is a client's credentials directory.
 //!
@@ -15,6 +16,8 @@ pub mod files;
 
 pub mod nodes;
 
+pub mod regions;
+
 mod config;
 
 mod credentials;
@@ -23,7 +26,7 @@ mod loaded;
 
 pub use config::{TlsRejection, connect, connect_and_await_acceptance, find_rejection};
 pub use credentials::{CREDENTIALS_DIR, Credentials};
-pub use loaded::{CaKind, LoadedSecurity};
+pub use loaded::{CaKind, LoadedSecurity, RegionPort};
 pub use rustls;
 pub use tokio_rustls;
 

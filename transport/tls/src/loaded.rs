@@ -1,7 +1,7 @@
 //! Builds a node's TLS configurations from its security directory ([`nodes`](crate::nodes)). All files are
 //! validated together before any of them is used.
 
-use std::{fmt, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
@@ -23,7 +23,12 @@ use crate::{
         CERTIFICATE, CLIENTS_CA, KEY, PEER_NAME, PEERS_CA, PUBLIC_CERTIFICATE, PUBLIC_KEY, Policy, policy,
         revision,
     },
+    regions::{self, RegionList},
 };
+
+mod region;
+
+pub use region::RegionPort;
 
 /// A node's TLS configurations and access policy, parsed and validated from its security directory.
 pub struct LoadedSecurity {
@@ -41,6 +46,12 @@ pub struct LoadedSecurity {
     pub peer_server: Arc<ServerConfig>,
     /// The client configuration for connecting to peers.
     pub peer_client: Arc<ClientConfig>,
+    /// The region list. `None` if the cluster is not a region.
+    pub regions: Option<RegionList>,
+    /// The TLS configuration of the region port. `None` if the directory has no certificate for that port.
+    pub region_port: Option<RegionPort>,
+    /// The client configuration for each other listed region, or the reason why its credentials are unusable.
+    pub region_clients: BTreeMap<String, Result<Arc<ClientConfig>, SecurityFileError>>,
     peer_verifier: Arc<dyn ClientCertVerifier>,
     client_verifier: Option<Arc<dyn ClientCertVerifier>>,
 }
@@ -52,6 +63,8 @@ pub enum CaKind {
     Peer,
     /// The CA of clients.
     Client,
+    /// The CA of the certificates that other regions present.
+    Region,
 }
 
 impl LoadedSecurity {
@@ -76,6 +89,12 @@ impl LoadedSecurity {
         } else {
             None
         };
+        let regions = regions::list(files)?;
+        let region_port = RegionPort::load(files, regions.is_some(), clock)?;
+        if let Some(port) = &region_port {
+            // A region's certificate then gets an authorization error that names the cause.
+            all_roots.extend(port.roots.roots.iter().cloned());
+        }
         let public = if files.contains_key(PUBLIC_CERTIFICATE) || files.contains_key(PUBLIC_KEY) {
             let chain = files::parse_certificates(files, PUBLIC_CERTIFICATE)?;
             Some(load_certified_key(files, &chain, PUBLIC_KEY)?)
@@ -106,6 +125,9 @@ impl LoadedSecurity {
             public_server: build_server_config(optional_verifier, resolver(public), &HTTP_1, clock)?,
             peer_server: build_server_config(Arc::clone(&peer_verifier), resolver(None), &[], clock)?,
             peer_client: without_resumption(peer_client),
+            region_clients: region::load_clients(files, regions.as_ref(), clock),
+            regions,
+            region_port,
             peer_verifier,
             client_verifier,
         })
@@ -120,8 +142,10 @@ impl LoadedSecurity {
         if is_valid_for(&*self.peer_verifier) {
             return Some(CaKind::Peer);
         }
-        let clients = self.client_verifier.as_deref()?;
-        is_valid_for(clients).then_some(CaKind::Client)
+        if self.client_verifier.as_deref().is_some_and(is_valid_for) {
+            return Some(CaKind::Client);
+        }
+        is_valid_for(&*self.region_port.as_ref()?.verifier).then_some(CaKind::Region)
     }
 }
 

@@ -52,7 +52,7 @@ impl View {
             .map(|transition| transition.with_cluster_id(cluster));
         let mut view = Self {
             transition,
-            policies: self.policies.clone(),
+            policies: self.policies.without_region_state(),
             ..Self::new(cluster, self.me().clone(), None)
         };
         view.log_base_ring();

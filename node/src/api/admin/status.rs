@@ -15,6 +15,7 @@ use super::{maintenance, quarantine};
 use crate::{
     api::Api,
     cluster::ActiveRings,
+    maintenance::regions,
     replica::{LocalReplica, availability::MemberStatusResult, cloned_volumes},
 };
 
@@ -109,6 +110,7 @@ pub(crate) fn local(api: &Api) -> StatusResponse {
         security: api.security.status(),
         data: Some(data_status(&api.replica, rings.as_deref())),
         requests: Some(api.metrics.requests.totals()),
+        regions: regions::status::local(&api.replica),
         upgrade_unfinished: rings.is_some() && !membership.formats().can_write(FORMATS),
         ..StatusResponse::default()
     };

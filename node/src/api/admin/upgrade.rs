@@ -3,20 +3,25 @@
 use std::sync::Arc;
 
 use dynamo_core::{formats::FORMATS, is_mutant, types::MemberId};
-use dynamo_proto::admin::FinishUpgradeResponse;
+use dynamo_proto::{
+    admin::FinishUpgradeResponse,
+    peer::{UpgradeCheckRequest, region_request, region_response},
+};
 use futures::future::join_all;
 
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, regions::RemoteRegion},
     failure::{Failure, Reason},
     gossip::policies,
+    maintenance::regions,
     replica::LocalReplica,
 };
 
-/// Finishes the upgrade to this node's release, if every member runs that release or a newer one.
+/// Finishes the upgrade to this node's release, if every member of every region runs that release or a newer
+/// one.
 ///
 /// # Errors
-/// FAILED_PRECONDITION, listing the members that run an older release or do not respond.
+/// FAILED_PRECONDITION, listing the members and regions that run an older release or do not respond.
 pub(crate) async fn finish(
     replica: &Arc<LocalReplica>,
     dry_run: bool,
@@ -31,11 +36,10 @@ pub(crate) async fn finish(
     let was_finished = membership.formats().can_write(FORMATS);
     let mut unreached = Vec::new();
     if !was_finished {
-        let others = replica.cluster.other_members();
-        let checks = others
-            .iter()
-            .map(|member| upgrade_blocker(&replica.cluster, member));
-        let blockers: Vec<String> = join_all(checks).await.into_iter().flatten().collect();
+        let mut blockers = member_blockers(&replica.cluster, FORMATS).await;
+        let links = replica.cluster.regions.links();
+        let checks = links.iter().map(|link| region_blocker(replica, link));
+        blockers.extend(join_all(checks).await.into_iter().flatten());
         if !blockers.is_empty() && !is_mutant("UpgradeSkipsMemberCheck") {
             let message = format!("the upgrade cannot be finished: {}", blockers.join("; "));
             return Err(Failure::new(Reason::OlderRelease, message));
@@ -57,8 +61,48 @@ pub(crate) async fn finish(
     })
 }
 
+/// Returns the reason why a region blocks finishing the upgrade, or `None` if it does not.
+async fn region_blocker(replica: &LocalReplica, link: &RemoteRegion) -> Option<String> {
+    let request = region_request::Step::UpgradeCheck(UpgradeCheckRequest { formats: FORMATS });
+    let blockers = match regions::send(replica, link, "", request)
+        .await
+        .map(|reply| reply.step)
+    {
+        Ok(Some(region_response::Step::UpgradeCheck(response))) => response.blockers,
+        Ok(_) => vec!["it sent an invalid response".to_owned()],
+        Err(problem) => vec![format!("it may run an older release ({problem})")],
+    };
+    (!blockers.is_empty()).then(|| format!("region {} does not consent: {}", link.name, blockers.join(", ")))
+}
+
+/// Returns a description of each member of this cluster that cannot read the format generation `formats`, or
+/// does not respond.
+pub(crate) async fn member_blockers(cluster: &Cluster, formats: u32) -> Vec<String> {
+    let own = cluster
+        .membership
+        .header("")
+        .filter(|header| header.formats_read < formats);
+    let own = own.map(|header| {
+        format!(
+            "{} runs an older release ({})",
+            header.member_id,
+            env!("CARGO_PKG_VERSION")
+        )
+    });
+    let others = cluster.other_members();
+    let checks = others
+        .iter()
+        .map(|member| upgrade_blocker(cluster, member, formats));
+    join_all(checks)
+        .await
+        .into_iter()
+        .chain([own])
+        .flatten()
+        .collect()
+}
+
 /// Returns the reason why `member` blocks finishing the upgrade, or `None` if it does not.
-async fn upgrade_blocker(cluster: &Cluster, member: &MemberId) -> Option<String> {
+async fn upgrade_blocker(cluster: &Cluster, member: &MemberId, formats: u32) -> Option<String> {
     let Some(peer) = cluster.membership.destination(member) else {
         return Some(format!("the address of {member} is not known yet"));
     };
@@ -67,7 +111,7 @@ async fn upgrade_blocker(cluster: &Cluster, member: &MemberId) -> Option<String>
             if response
                 .header
                 .as_ref()
-                .is_some_and(|header| header.formats_read >= FORMATS) =>
+                .is_some_and(|header| header.formats_read >= formats) =>
         {
             None
         }

@@ -33,7 +33,10 @@ use crate::{
         Api,
         admin::{buckets, maintenance, quarantine, replicas, ring_change, status, upgrade},
     },
-    cluster::{ActiveRings, membership::parse_member},
+    cluster::{
+        ActiveRings,
+        membership::{InitialSettings, parse_member},
+    },
     config::REQUEST_TIMEOUT_MS_MAX,
     coordinator::count,
     deadline::Deadline,
@@ -140,7 +143,10 @@ impl Admin for AdminService {
                 ring,
                 &me,
                 seeds,
-                request.upgrade_finished,
+                InitialSettings {
+                    upgrade_finished: request.upgrade_finished,
+                    is_region: !self.api.cluster.regions.links().is_empty(),
+                },
             )
             .await?;
         if outcome.created {

@@ -1,4 +1,4 @@
-//! Port-level authorization: rejects unauthorized callers of the peer and admin services before the request
+//! Port-level authorization: rejects unauthorized callers of the peer, admin and region services before the request
 //! body is read.
 
 use std::{
@@ -31,6 +31,7 @@ const PER_BUCKET_METHODS: [&str; 3] = [
 pub(crate) enum AllowedCallers {
     Peers,
     Administrators,
+    Regions,
 }
 
 #[derive(Clone)]
@@ -72,6 +73,7 @@ where
         let (security, requester) = (&self.security, Requester::from_http(&request));
         let result = match self.allowed {
             AllowedCallers::Peers => security.check_peer(&requester),
+            AllowedCallers::Regions => security.check_region(&requester),
             AllowedCallers::Administrators if PER_BUCKET_METHODS.contains(&request.uri().path()) => Ok(()),
             AllowedCallers::Administrators => security.check(&requester, Action::Administer),
         };

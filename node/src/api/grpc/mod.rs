@@ -19,6 +19,8 @@ pub(crate) mod traced;
 
 pub(crate) mod peer;
 
+pub(crate) mod region;
+
 pub(crate) mod standard_services;
 
 /// Returns true if the user agent is that of a Rust (tonic) client. Released Rust clients accept 64 MiB

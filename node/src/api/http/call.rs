@@ -9,8 +9,8 @@ use dynamo_core::{
     access::{Action, Right},
     bucket::Conflict,
     coordinator::GetResult,
-    types::{ClusterId, KeyHash},
-    version::{Context, Seen},
+    types::KeyHash,
+    version::{Context, ContextScope, Seen},
 };
 use dynamo_proto::v1::{
     self, ensure_bucket_request, field_update, key_value_server::KeyValue as _, update_request::Operation,
@@ -445,12 +445,12 @@ impl<'a> Call<'a> {
         let mut context = reply_context.clone();
         if context.len() > REPLY_CONTEXT_BYTES_MAX
             && let Some(seen) = self.added_versions(request_context, reply_context)
-            && let Some((cluster_id, hash)) = self.context_scope()
+            && let Some((scope, hash)) = self.context_scope()
         {
-            context = if Context::is_absent(reply_context, cluster_id, hash) {
-                Context { seen }.encode_absent(cluster_id, hash)
+            context = if Context::is_absent(reply_context, scope, hash) {
+                Context { seen }.encode_absent(scope, hash)
             } else {
-                Context { seen }.encode(cluster_id, hash)
+                Context { seen }.encode(scope, hash)
             };
         }
         let mut response = response::empty(StatusCode::NO_CONTENT);
@@ -576,16 +576,16 @@ impl<'a> Call<'a> {
 
     /// Decodes a context. Returns `None` if it is empty, damaged, or belongs to another key or cluster.
     pub(super) fn decode_context(&self, context: &Bytes) -> Option<Seen> {
-        let (cluster_id, hash) = self.context_scope()?;
-        convert::context(context, cluster_id, hash)
+        let (scope, hash) = self.context_scope()?;
+        convert::context(context, scope, hash)
             .ok()
             .filter(|seen| !seen.is_empty())
     }
 
     /// Returns the cluster and the key that this request's contexts are bound to.
-    pub(super) fn context_scope(&self) -> Option<(ClusterId, KeyHash)> {
+    pub(super) fn context_scope(&self) -> Option<(ContextScope, KeyHash)> {
         let hash = KeyHash::of(&self.parsed.bucket, self.parsed.key.as_ref()?);
-        Some((self.api.cluster.membership.cluster_id()?, hash))
+        Some((self.api.cluster.rings.active()?.context_scope(), hash))
     }
 
     fn authorize(&self, right: Right) -> Result<(), Failure> {

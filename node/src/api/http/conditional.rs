@@ -78,7 +78,7 @@ impl Call<'_> {
     fn candidates(&self, tags: &EntityTags, current: &v1::GetResponse) -> Vec<Bytes> {
         let has_value = response::value_count(current) > 0;
         let is_linearizable = self.api.cluster.has_linearizable_writes();
-        let Some((cluster_id, hash)) = self.context_scope().filter(|_| has_value || is_linearizable) else {
+        let Some((scope, hash)) = self.context_scope().filter(|_| has_value || is_linearizable) else {
             return Vec::new();
         };
         let mut candidates = match tags {
@@ -89,13 +89,13 @@ impl Call<'_> {
         let absent = self.decode_context(&current.context).filter(|_| !has_value);
         candidates.retain(|context| {
             let seen = self.decode_context(context);
-            seen.is_some() && seen != absent && !Context::is_absent(context, cluster_id, hash)
+            seen.is_some() && seen != absent && !Context::is_absent(context, scope, hash)
         });
         candidates.sort_by_cached_key(|context| !self.covers(context, current));
         if candidates.is_empty() && is_linearizable {
             // Let the coordinator reject the write. It recognizes a retry, and its read is linearizable.
             let seen = Seen::from_iter([UNKNOWN_VERSION]);
-            candidates.push(Context { seen }.encode(cluster_id, hash));
+            candidates.push(Context { seen }.encode(scope, hash));
         }
         candidates
     }

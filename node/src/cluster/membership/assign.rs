@@ -17,9 +17,17 @@ use dynamo_storage::{
 use super::{Bootstrapped, Membership, deduplicate};
 use crate::failure::{Failure, Reason};
 
+/// The initial settings of a cluster that is being bootstrapped.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct InitialSettings {
+    /// The cluster writes this release's formats from the start.
+    pub(crate) upgrade_finished: bool,
+    /// The cluster is a new region, and rejects reads until it has joined or founded a database.
+    pub(crate) is_region: bool,
+}
+
 impl Membership {
-    /// Installs a cluster's initial ring and makes this node its member `me`. Idempotent. With
-    /// `upgrade_finished`, the cluster writes this release's formats from the start.
+    /// Installs a cluster's initial ring and makes this node its member `me`. Idempotent.
     ///
     /// # Errors
     /// ALREADY_EXISTS if the node belongs to another cluster, or to this cluster with a different initial
@@ -30,7 +38,7 @@ impl Membership {
         ring: Ring,
         me: &Member,
         seeds: Vec<String>,
-        upgrade_finished: bool,
+        settings: InitialSettings,
     ) -> Result<Bootstrapped, Failure> {
         let _guard = self.change_lock.lock().await;
         self.reject_if_inactive()?;
@@ -60,7 +68,7 @@ impl Membership {
                         ring.cluster_id(),
                         Some(Arc::clone(&ring)),
                         seeds,
-                        upgrade_finished,
+                        settings,
                     )
                     .await?;
                     Ok(Bootstrapped { ring, created: true })
@@ -81,7 +89,7 @@ impl Membership {
             ring.cluster_id(),
             Some(Arc::clone(&ring)),
             seeds,
-            upgrade_finished,
+            settings,
         )
         .await?;
         Ok(Bootstrapped { ring, created: true })
@@ -121,7 +129,7 @@ impl Membership {
                 ),
             ));
         }
-        self.assign_identity(writer, me, cluster_id, None, seeds, false)
+        self.assign_identity(writer, me, cluster_id, None, seeds, InitialSettings::default())
             .await?;
         Ok(true)
     }
@@ -133,7 +141,7 @@ impl Membership {
         cluster_id: ClusterId,
         ring: Option<Arc<Ring>>,
         seeds: Vec<String>,
-        upgrade_finished: bool,
+        settings: InitialSettings,
     ) -> Result<(), Failure> {
         let identity = Identity {
             cluster: cluster_id,
@@ -142,8 +150,11 @@ impl Membership {
             weight: me.weight,
         };
         let mut view = View::new(cluster_id, self.new_entry(&identity), ring);
-        if upgrade_finished {
+        if settings.upgrade_finished {
             view.finish_upgrade(FORMATS);
+        }
+        if settings.is_region {
+            view.update_roster(|roster| roster.decide(false));
         }
         let mut batch = metadata::identity_batch(&identity);
         batch.append(metadata::encoded_view_batch(&view.encode()));
@@ -151,6 +162,7 @@ impl Membership {
         self.persist(writer, batch).await?;
         let mut state = self.state.lock();
         state.view.set(view);
+        self.reload_settings(&mut state);
         let mut all_seeds = std::mem::take(&mut state.seeds);
         all_seeds.extend(seeds);
         state.seeds = deduplicate(all_seeds);

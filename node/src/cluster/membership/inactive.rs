@@ -216,7 +216,7 @@ impl Membership {
         state.inactive = None;
         state.previous_address = previous_address;
         state.view.set(view);
-        state.reload_policies();
+        self.reload_settings(&mut state);
         drop(state);
         self.activated.notify_one();
     }

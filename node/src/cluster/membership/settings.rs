@@ -7,7 +7,7 @@ use dynamo_core::{
 };
 use dynamo_storage::writer::Writer;
 
-use super::Membership;
+use super::{Membership, MembershipState};
 use crate::failure::Failure;
 
 impl Membership {
@@ -67,13 +67,25 @@ impl Membership {
         self.change_policies(writer, purge).await
     }
 
-    async fn change_policies<T>(
+    /// Decodes the view's bucket policies and region state again. A policy that cannot be decoded is logged and
+    /// left out.
+    pub(super) fn reload_settings(&self, state: &mut MembershipState) {
+        let Some(view) = state.view.as_ref() else { return };
+        let (buckets, unreadable) = view.buckets();
+        for (name, error) in unreadable {
+            tracing::warn!(bucket = name, %error, "failed to decode a bucket policy");
+        }
+        self.roster.reload(view);
+        (state.buckets, state.buckets_digest) = (buckets, view.buckets_digest());
+    }
+
+    pub(super) async fn change_policies<T>(
         &self,
         writer: &Writer,
         change: impl Fn(&mut View) -> T,
     ) -> Result<T, Failure> {
         let result = self.change_view(writer, |view| Ok(change(view))).await?;
-        self.state.lock().reload_policies();
+        self.reload_settings(&mut self.state.lock());
         Ok(result)
     }
 

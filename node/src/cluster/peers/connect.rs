@@ -17,7 +17,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
 
 /// Returns a connector that dials through `host`, using TLS if the cluster's current security settings enable
 /// it for outgoing connections.
-pub(crate) fn connect_on(host: impl Host, security: Arc<Security>) -> Connector {
+pub(crate) fn connect_on(host: Arc<impl Host>, security: Arc<Security>) -> Connector {
     Arc::new(move |address| {
         let (connecting, tls) = (host.connect(address), security.client_config());
         let connected = async move {

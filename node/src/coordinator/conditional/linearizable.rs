@@ -88,7 +88,9 @@ impl RunningOperation<'_> {
             .as_ref()
             .map_or(bucket_quorum, |write| write.command.quorum);
         let (read_quorum, write_quorum) = conditional::quorums(&bucket_quorum, &requested);
-        let machine = Round::new(ballot, coordinator.cluster.voters(&rings, key), read_quorum.r);
+        let roster = coordinator.cluster.membership.roster.get();
+        let machine = Round::new(ballot, coordinator.cluster.voters(&rings, key), read_quorum.r)
+            .in_region(roster.map_or(0, |roster| roster.head_region()));
         let has_quorum = machine.has_reachable_quorum();
         if !has_quorum && self.origin == Origin::Peer {
             return Err(self.failure(Reason::QuorumNotMet, &[]));
@@ -108,6 +110,7 @@ impl RunningOperation<'_> {
             },
             deadline: self.deadline,
             running: SmallTaskSet::new(),
+            is_chosen: false,
         };
         self.is_last_try |= !has_quorum;
         let stamp = conditional::stamp(policy.conflict, replica.records.stamp());

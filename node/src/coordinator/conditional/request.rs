@@ -71,11 +71,11 @@ impl CheckedRequest {
             ConditionalRequest::Write(write) => {
                 let command = write.command(&WriteRules {
                     quorum: rings.quorum_of(&policy)?,
-                    cluster: rings.cluster_id(),
+                    scope: rings.context_scope(),
                     value_bytes_max: replica.config.limits.value_bytes_max,
                     policy: &policy,
                 })?;
-                let expects_absent = write.expects_absent(rings.cluster_id(), &command.key);
+                let expects_absent = write.expects_absent(rings.context_scope(), &command.key);
                 let attempt = replica.records.retries.assess(write.attempt());
                 (
                     command.key.clone(),

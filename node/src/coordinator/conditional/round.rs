@@ -34,6 +34,8 @@ pub(super) struct RoundDriver<'a> {
     pub(super) timeout: Duration,
     pub(super) deadline: Deadline,
     pub(super) running: SmallTaskSet<RoundEvent>,
+    /// True once a majority has voted for the proposal.
+    pub(super) is_chosen: bool,
 }
 
 impl RoundDriver<'_> {
@@ -81,7 +83,10 @@ impl RoundDriver<'_> {
                         self.request_vote(member, proposal, &encoded);
                     }
                 }
-                Some(RoundEffect::Chosen) => return Ok(()),
+                Some(RoundEffect::Chosen) => {
+                    self.is_chosen = true;
+                    return Ok(());
+                }
                 Some(RoundEffect::Failed(failure)) => return Err(failure),
                 _ => {}
             }
@@ -141,14 +146,24 @@ impl RoundDriver<'_> {
 
 impl Drop for RoundDriver<'_> {
     fn drop(&mut self) {
+        // Other regions pull from this node, so they are notified only once its own vote has finished.
+        let chosen = self
+            .is_chosen
+            .then(|| (Arc::clone(&self.coordinator.cluster), self.key.clone()));
+        let notify_regions = move || {
+            if let Some((cluster, key)) = chosen {
+                cluster.regions.on_write(&key);
+            }
+        };
         if self.running.is_empty() {
-            return;
+            return notify_regions();
         }
         let mut running = std::mem::replace(&mut self.running, SmallTaskSet::new());
         let operation = Arc::clone(&self.operation);
         tokio::spawn(async move {
             while running.next().await.is_some() {}
             drop(operation);
+            notify_regions();
         });
     }
 }

@@ -40,7 +40,8 @@ pub(crate) fn tree_hashes(
         replica.trust.read(Trust::reported_snapshot_ms),
     );
     let tree = replica.records.tree(partition);
-    let Some(tree) = tree.filter(|_| request.level == 0 || try_admit_sender(replica, request, partition))
+    let Some(tree) = tree
+        .filter(|_| request.level == 0 || request.relayed || try_admit_sender(replica, request, partition))
     else {
         return Ok(TreeHashesResponse {
             not_ready: true,
@@ -137,7 +138,10 @@ pub(crate) async fn compare(
 /// Returns the requested records that contain versions the requester lacks, as many as fit in one message.
 pub(crate) async fn fetch(replica: &LocalReplica, request: FetchRequest) -> Result<FetchResponse, Failure> {
     check_count("keys", request.keys.len(), RECORDS_PER_TRANSFER)?;
-    let mut response = FetchResponse::default();
+    let mut response = FetchResponse {
+        may_be_stale: replica.trust.blocks_reads(),
+        ..FetchResponse::default()
+    };
     let mut bytes = 0;
     for key in request.keys {
         if bytes > TRANSFER_BYTES_MAX {

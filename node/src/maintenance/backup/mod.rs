@@ -225,6 +225,7 @@ pub(crate) async fn pull_partition(
             "the hash range is outside the partition",
         ));
     }
+    maintenance.replica.check_region_complete()?;
     if maintenance.replica.is_suspect(partition) || maintenance.replica.trust.may_be_quarantined() {
         return Err(Status::failed_precondition(
             "cannot back up from this node: the node's store is suspect or unconfirmed, so it may lack \

@@ -7,7 +7,8 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use dynamo_clock as clock;
 use dynamo_core::{
-    anti_entropy::record_hash, is_mutant, recovery::Recovery, trust::Trust, version::KeyState,
+    anti_entropy::record_hash, is_mutant, recovery::Recovery, regions::Roster, trust::Trust,
+    version::KeyState,
 };
 use dynamo_proto::admin::{
     CallOffRequest, CallOffResponse, RestoreRequest, RestoreResponse, RestoredRequest, RestoredResponse,
@@ -109,7 +110,20 @@ pub(crate) async fn begin(
             return Err(Status::failed_precondition("the node already holds data"));
         }
     }
+    let membership = &replica.cluster.membership;
+    if membership.roster.satisfies(Roster::is_linked) {
+        return Err(Status::failed_precondition(
+            "the cluster is linked to other regions, where a restore would resurrect deleted keys; restore into \
+             a new cluster before linking it, or use `dynamoctl backup restore --only BUCKET`",
+        ));
+    }
     if !request.dry_run {
+        if replica.cluster.regions.settings().is_some() {
+            // A restored cluster has data, and must not join the database of another region.
+            membership
+                .update_roster(&replica.records.writer, Roster::found_database)
+                .await?;
+        }
         tracker
             .update(&replica.records, |info| {
                 *info = RestoreInfo {

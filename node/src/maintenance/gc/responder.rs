@@ -2,8 +2,10 @@
 //! records.
 
 use bytes::Bytes;
+use dynamo_clock as clock;
 use dynamo_core::{
     gc::{self, GcProposal, GcRejection, GcReplicaState, GcRound, GcTarget, GcVote, ROUND_KEYS_MAX, Removal},
+    is_mutant,
     types::PartitionId,
     version::KeyState,
 };
@@ -42,6 +44,7 @@ pub(crate) fn build_request(
         partition: partition.0,
         epoch: round.epoch,
         round: round.id,
+        regions_digest: 0,
         step: Some(match step {
             GcStep::Agree => reap_request::Step::Agree(keys),
             GcStep::Clear => reap_request::Step::Clear(ReapClear {}),
@@ -62,11 +65,20 @@ pub(crate) async fn serve(replica: &LocalReplica, request: ReapRequest) -> Resul
         id: request.round,
     };
     let partition = PartitionId(request.partition);
+    let rejection = check_regions(replica, request.regions_digest).err();
     let (step, keys) = match request.step {
         Some(reap_request::Step::Agree(keys)) => (GcStep::Agree, keys.keys),
         Some(reap_request::Step::Prepare(keys)) => (GcStep::Prepare, keys.keys),
         Some(reap_request::Step::Commit(keys)) => (GcStep::Commit, keys.keys),
-        Some(reap_request::Step::Clear(_)) => return clear(replica, round, partition).await,
+        Some(reap_request::Step::Clear(_)) => {
+            let Some(rejection) = rejection else {
+                return clear(replica, round, partition).await;
+            };
+            return Ok(ReapResponse {
+                clear: rejection_to_proto(rejection).into(),
+                ..ReapResponse::default()
+            });
+        }
         None => return Err(Failure::invalid("the garbage collection request has no step")),
     };
     if keys.len() > ROUND_KEYS_MAX {
@@ -80,11 +92,32 @@ pub(crate) async fn serve(replica: &LocalReplica, request: ReapRequest) -> Resul
         .rings
         .active()
         .map(|rings| replica.cluster.rings.begin_operation(&rings));
-    let votes = vote_on_keys(replica, round, step, keys).await.into_iter();
+    let votes = match rejection.filter(|_| step != GcStep::Commit) {
+        Some(rejection) => vec![GcVote::Rejects(rejection); keys.len()],
+        None => vote_on_keys(replica, round, step, keys).await,
+    };
     Ok(ReapResponse {
-        opinions: votes.map(|vote| vote_to_proto(vote).into()).collect(),
+        opinions: votes.into_iter().map(|vote| vote_to_proto(vote).into()).collect(),
         ..ReapResponse::default()
     })
+}
+
+/// Checks that a round includes all regions that this node knows, and that a later rollback of this region to
+/// a state before the round's tombstones would be detected.
+fn check_regions(replica: &LocalReplica, regions_digest: u64) -> Result<(), GcRejection> {
+    let roster = replica.cluster.membership.roster.get();
+    if roster.as_ref().map_or(0, |roster| roster.digest()) != regions_digest {
+        return Err(GcRejection::OtherEpoch);
+    }
+    let Some(roster) = roster.filter(|roster| roster.is_linked() && !is_mutant("GcIgnoresRegions")) else {
+        return Ok(());
+    };
+    if roster.stage.is_incomplete() {
+        return Err(GcRejection::Suspect);
+    }
+    let heartbeats = replica.cluster.regions.heartbeats.lock();
+    let is_steady = heartbeats.is_steady(clock::monotonic_ms(), replica.config.background.reap_grace_ms);
+    is_steady.then_some(()).ok_or(GcRejection::NotQuiet)
 }
 
 async fn clear(
@@ -236,7 +269,7 @@ pub(crate) fn vote_from_proto(vote: ReapOpinion) -> GcVote {
     })
 }
 
-fn vote_to_proto(vote: GcVote) -> ReapOpinion {
+pub(crate) fn vote_to_proto(vote: GcVote) -> ReapOpinion {
     match vote {
         GcVote::Agrees { marked: false } => ReapOpinion::Yes,
         GcVote::Agrees { marked: true } => ReapOpinion::Marked,

@@ -22,7 +22,10 @@ use tokio::{sync::Semaphore, task::JoinSet};
 use super::GcCandidate;
 use crate::{
     cluster::ActiveRings,
-    maintenance::{Maintenance, RECORDS_PER_OPERATION, Task},
+    maintenance::{
+        Maintenance, RECORDS_PER_OPERATION, Task,
+        regions::gc::{self as regions, GcRegions, GcRole},
+    },
 };
 
 /// Maximum number of records that the garbage collection scan reads at once.
@@ -53,7 +56,11 @@ pub(crate) async fn run(maintenance: Arc<Maintenance>) {
             Some(rings) if rings.layouts().in_transition() => continue,
             Some(rings) => {
                 super::drop_stale_marks(&maintenance.replica).await;
-                Scan::new(&maintenance, rings).run().await
+                match regions::role(&maintenance.replica) {
+                    GcRole::Coordinator(regions) => Scan::new(&maintenance, rings, Some(regions)).run().await,
+                    GcRole::Blocked => Scan::new(&maintenance, rings, None).run().await,
+                    GcRole::Participant => (0, true),
+                }
             }
         };
         metrics.set_backlog(backlog);
@@ -67,6 +74,8 @@ pub(crate) async fn run(maintenance: Arc<Maintenance>) {
 struct Scan {
     maintenance: Arc<Maintenance>,
     rings: Arc<ActiveRings>,
+    /// The other regions that take part. `None` if one cannot, so that the scan only counts the backlog.
+    regions: Option<Arc<GcRegions>>,
     credit: CreditAccount,
     in_flight_bytes: Arc<Semaphore>,
     rounds: JoinSet<RoundResult>,
@@ -93,10 +102,11 @@ struct RoundResult {
 }
 
 impl Scan {
-    fn new(maintenance: &Arc<Maintenance>, rings: Arc<ActiveRings>) -> Self {
+    fn new(maintenance: &Arc<Maintenance>, rings: Arc<ActiveRings>, regions: Option<Arc<GcRegions>>) -> Self {
         Self {
             maintenance: Arc::clone(maintenance),
             rings,
+            regions,
             credit: CreditAccount::default(),
             in_flight_bytes: Arc::new(Semaphore::new(IN_FLIGHT_BYTES)),
             rounds: JoinSet::new(),
@@ -161,7 +171,11 @@ impl Scan {
     /// Returns the records that this node would agree to garbage-collect, as (key, candidate, whether the
     /// removal is overdue, value bytes).
     fn candidates(&mut self, entries: Vec<(DataKey, KeyState)>) -> Vec<(DataKey, GcCandidate, bool, usize)> {
-        let (wall_ms, retired) = (clock::wall_ms(), self.maintenance.cluster.retired_actors());
+        let foreign = self
+            .regions
+            .as_ref()
+            .map_or(&[][..], |regions| &regions.incarnations);
+        let (wall_ms, retired) = (clock::wall_ms(), self.maintenance.cluster.retired_actors(foreign));
         let settings = &self.maintenance.config.background;
         let candidates = entries.into_iter().filter_map(|(key, state)| {
             let (target, replacement) =
@@ -191,15 +205,20 @@ impl Scan {
         while let Some(result) = self.rounds.try_join_next() {
             self.on_round_finished(result.ok());
         }
-        if self.blocked.contains(&partition) {
+        let Some(regions) = self
+            .regions
+            .clone()
+            .filter(|_| !self.blocked.contains(&partition))
+        else {
             self.backlog += batch.overdue;
             return;
-        }
+        };
         let keys = batch.candidates.len() as u64;
         self.acquire_budget(keys).await;
         let (maintenance, rings) = (Arc::clone(&self.maintenance), Arc::clone(&self.rings));
         self.rounds.spawn(async move {
-            let report = super::run_round(&maintenance.replica, &rings, partition, batch.candidates).await;
+            let report =
+                super::run_round(&maintenance.replica, &rings, regions, partition, batch.candidates).await;
             drop(permit);
             RoundResult {
                 partition,

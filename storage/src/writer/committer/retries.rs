@@ -61,10 +61,12 @@ impl Committer {
 
     /// Logs the receipts that come with a merged state.
     pub(super) fn log_merge(&self, key: &StorageKey, delta: &KeyState, source: MergeSource) {
-        match (source, delta.head()) {
-            (MergeSource::Write(receipt), _) => self.log(key, &[receipt]),
-            (MergeSource::Vote, Some(head)) => self.log(key, &head.confirmed),
-            _ => {}
+        if let MergeSource::Write(receipt) = source {
+            self.log(key, &[receipt]);
+        } else if matches!(source, MergeSource::Vote) {
+            for head in delta.heads() {
+                self.log(key, &head.confirmed);
+            }
         }
     }
 

@@ -1,0 +1,253 @@
+//! Decides whether two regions may exchange data, and which database a new region joins.
+
+use std::collections::BTreeMap;
+
+use super::{
+    REGISTRATIONS_MAX, RegionName, RegionNames, RegionStage, Registration, heartbeat::BEATS_TOLERATED,
+};
+use crate::formats::{Formats, REGIONS};
+use crate::types::ClusterId;
+
+/// The identity and settings of a region, as one of its nodes knows them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RegionProfile {
+    pub names: RegionNames,
+    pub cluster: ClusterId,
+    pub stage: RegionStage,
+    pub registrations: BTreeMap<RegionName, Registration>,
+    /// The replication factor, N.
+    pub factor: u32,
+    pub partitions: u32,
+    /// The grace period of tombstone garbage collection.
+    pub grace_ms: u64,
+    pub formats: Formats,
+    pub ring_epoch: u64,
+    /// Equal digests imply equal bucket policies.
+    pub policies_digest: u64,
+}
+
+/// The states of the link to another region, from best to worst. `regions.proto` describes them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LinkState {
+    Linked,
+    ClockSkew,
+    Lagging,
+    CatchingUp,
+    RegionUnreachable,
+    UpgradeUnfinished,
+    RegionsDiffer,
+    RolledBack,
+    Unlinked,
+    HasData,
+}
+
+/// The reason why a link is not healthy.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct LinkProblem {
+    pub state: LinkState,
+    /// The cause and the remedy.
+    pub message: String,
+}
+
+/// The next step of a region that has no database.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum JoinStep {
+    Wait,
+    /// All regions are new, and this one founds the database.
+    Found,
+    /// Request to be registered by this region.
+    Join(RegionName),
+}
+
+impl LinkProblem {
+    pub fn new(state: LinkState, message: impl Into<String>) -> Self {
+        let message = message.into();
+        Self { state, message }
+    }
+}
+
+impl RegionProfile {
+    fn name(&self) -> &RegionName {
+        self.names.own()
+    }
+
+    /// Checks that `other` has the same list and settings, which is a precondition of joining its database.
+    pub fn check_settings(&self, other: &Self) -> Result<(), LinkProblem> {
+        let (name, other_name) = (self.name(), other.name());
+        let differ = |message| Err(LinkProblem::new(LinkState::RegionsDiffer, message));
+        if name == other_name {
+            return differ(format!(
+                "both ends of the link are region {name}; check `region` in both clusters, and the addresses"
+            ));
+        }
+        if self.names.all() != other.names.all() {
+            return differ(format!(
+                "region {name} lists the regions {}, but {other_name} lists {}; use the same list everywhere",
+                self.names, other.names
+            ));
+        }
+        let behind = if self.formats <= other.formats {
+            self
+        } else {
+            other
+        };
+        if self.formats != other.formats || !behind.formats.can_write(REGIONS) {
+            let message = format!(
+                "the upgrade of region {} is not finished; run `dynamoctl finish-upgrade --yes` there",
+                behind.name()
+            );
+            return Err(LinkProblem::new(LinkState::UpgradeUnfinished, message));
+        }
+        let settings = [
+            (
+                "the replication factor",
+                u64::from(self.factor),
+                u64::from(other.factor),
+            ),
+            ("background.reapGraceMs", self.grace_ms, other.grace_ms),
+        ];
+        match settings.into_iter().find(|(_, own, others)| own != others) {
+            Some((setting, own, others)) => differ(format!(
+                "{setting} is {own} in region {name}, but {others} in {other_name}; use the same value everywhere"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that this region recognizes `other` as the current, intact holder of its name.
+    fn check_registration(&self, other: &Self) -> Result<(), LinkProblem> {
+        let (name, other_name) = (self.name(), other.name());
+        let claimed = other.registrations.get(other_name);
+        let claimed = claimed.filter(|claimed| claimed.is_held_by(other.cluster));
+        match (self.registrations.get(other_name), claimed) {
+            (Some(known), Some(claimed)) if known.is_held_by(other.cluster) => {
+                if claimed.heartbeat + BEATS_TOLERATED >= known.heartbeat {
+                    return Ok(());
+                }
+                let message = format!(
+                    "region {other_name} has older data than {name} has seen there (heartbeat {} instead of {}), \
+                     so it was restored from snapshots and may hold deleted keys; export any new data, then \
+                     recreate {other_name} with empty volumes",
+                    claimed.heartbeat, known.heartbeat
+                );
+                Err(LinkProblem::new(LinkState::RolledBack, message))
+            }
+            (Some(known), Some(claimed)) if known.generation >= claimed.generation => {
+                let message = format!(
+                    "region {name} has permanently unlinked cluster {} of region {other_name}, which was removed \
+                     or replaced and may hold deleted keys; export its new data, then recreate it with empty \
+                     volumes",
+                    other.cluster
+                );
+                Err(LinkProblem::new(LinkState::Unlinked, message))
+            }
+            _ => {
+                let message = format!(
+                    "region {name} has no registration of cluster {} as region {other_name}. A new region is \
+                     recognized once {name} reaches the region that it joined through. A linked region cannot be \
+                     renamed",
+                    other.cluster
+                );
+                Err(LinkProblem::new(LinkState::RegionsDiffer, message))
+            }
+        }
+    }
+
+    /// Describes what this region, which has no database, is waiting for.
+    fn describe_wait(&self, other: &Self) -> String {
+        let name = self.name();
+        match other.registrations.get(name) {
+            _ if self.stage == RegionStage::Undecided => {
+                format!("region {name} is checking whether it has data, which needs all its members")
+            }
+            Some(holder) if !holder.is_unlinked && holder.cluster != self.cluster => format!(
+                "the name {name} is held by cluster {}; the new cluster takes it over once that one has been \
+                 silent for {} s",
+                holder.cluster,
+                self.grace_ms / 1000
+            ),
+            None if other.registrations.len() >= REGISTRATIONS_MAX => {
+                format!("the database has used {REGISTRATIONS_MAX} region names; give {name} an earlier name")
+            }
+            _ if other.stage.database().is_some() => format!("region {name} is joining the database"),
+            _ => format!("region {name} is new, and is waiting until all listed regions respond"),
+        }
+    }
+}
+
+/// Checks that two regions may exchange data. Both regions reach the same verdict.
+pub fn check_link(local: &RegionProfile, remote: &RegionProfile) -> Result<(), LinkProblem> {
+    local.check_settings(remote)?;
+    match (local.stage.database(), remote.stage.database()) {
+        (None, _) => Err(LinkProblem::new(
+            LinkState::CatchingUp,
+            local.describe_wait(remote),
+        )),
+        (_, None) => Err(LinkProblem::new(
+            LinkState::CatchingUp,
+            remote.describe_wait(local),
+        )),
+        (Some(own), Some(other)) if own != other => {
+            let message = format!(
+                "regions {} and {} both had data before they were linked; keep one, recreate the other with \
+                 empty volumes, and import its export",
+                local.name(),
+                remote.name()
+            );
+            Err(LinkProblem::new(LinkState::HasData, message))
+        }
+        (Some(_), Some(_)) => {
+            let verdicts = [local.check_registration(remote), remote.check_registration(local)];
+            let problems = verdicts.into_iter().filter_map(Result::err);
+            problems.max_by_key(|problem| problem.state).map_or(Ok(()), Err)
+        }
+    }
+}
+
+/// Checks that two regions can run anti-entropy and garbage collection, which work on partitions.
+pub fn check_partitions(local: &RegionProfile, remote: &RegionProfile) -> Result<(), LinkProblem> {
+    if local.partitions == remote.partitions {
+        return Ok(());
+    }
+    let message = format!(
+        "region {} has {} partitions, but {} has {}; new writes replicate, but anti-entropy and tombstone \
+         garbage collection need the same number",
+        local.name(),
+        local.partitions,
+        remote.name(),
+        remote.partitions
+    );
+    Err(LinkProblem::new(LinkState::RegionsDiffer, message))
+}
+
+/// Returns the next step of the new region `local`. `remotes` are the regions that currently respond.
+pub fn choose_join_step(local: &RegionProfile, remotes: &[&RegionProfile]) -> JoinStep {
+    let can_join = local.stage == RegionStage::New && !local.names.is_alone();
+    if !can_join || remotes.iter().any(|remote| local.check_settings(remote).is_err()) {
+        return JoinStep::Wait;
+    }
+    let with_database = || remotes.iter().filter(|remote| remote.stage.database().is_some());
+    let Some(first) = with_database().next() else {
+        // A region that does not respond may have data.
+        let are_all_new = remotes.len() == local.names.others().count()
+            && remotes.iter().all(|remote| remote.stage == RegionStage::New);
+        let is_first = local.names.all().first() == Some(local.name());
+        return if are_all_new && is_first {
+            JoinStep::Found
+        } else {
+            JoinStep::Wait
+        };
+    };
+    if with_database().any(|remote| remote.stage.database() != first.stage.database()) {
+        return JoinStep::Wait;
+    }
+    // A region that another region rejects may hold deleted keys.
+    let is_rejected = |candidate: &RegionProfile| {
+        let others = with_database().filter(|other| other.name() != candidate.name());
+        let mut problems = others.filter_map(|other| other.check_registration(candidate).err());
+        problems.any(|problem| problem.state >= LinkState::RolledBack)
+    };
+    let sponsor = with_database().find(|remote| !is_rejected(remote));
+    sponsor.map_or(JoinStep::Wait, |sponsor| JoinStep::Join(sponsor.name().clone()))
+}

@@ -1,0 +1,254 @@
+//! Pull-only anti-entropy with the other regions. It repairs whatever notifications have missed, and copies the
+//! database to a new region.
+
+use std::sync::Arc;
+
+use dynamo_clock as clock;
+use dynamo_core::{
+    anti_entropy::{Exchange, ExchangeEffect, ExchangeEvent, ExchangeMode},
+    listing::Position,
+    regions::RegionStage,
+    types::{MemberId, PartitionId},
+};
+use dynamo_proto::peer::{TreeHashesRequest, TreeKeysRequest};
+use dynamo_storage::DataKey;
+use futures::{StreamExt as _, stream};
+
+use super::{Request, Response, call, poll_interval, pull::pull};
+use crate::{
+    cluster::{ActiveRings, regions::RemoteRegion},
+    maintenance::{Maintenance, Task, anti_entropy},
+    replica::LocalReplica,
+};
+
+/// The number of partitions that a node compares concurrently, to hide the latency between regions.
+const CONCURRENT_EXCHANGES: usize = 8;
+
+pub(super) async fn run(maintenance: Arc<Maintenance>) {
+    let replica = &maintenance.replica;
+    loop {
+        tokio::time::sleep(poll_interval(replica)).await;
+        let links = &replica.cluster.regions.links();
+        let Some(rings) = replica.cluster.rings.active().filter(|_| !links.is_empty()) else {
+            continue;
+        };
+        let partitions = stream::iter(assigned_partitions(replica, &rings));
+        let (maintenance, rings) = (&maintenance, &rings);
+        partitions
+            .for_each_concurrent(CONCURRENT_EXCHANGES, |partition| async move {
+                // One region after the other, so that a record that both have is pulled once.
+                for link in links.iter() {
+                    Box::pin(exchange_if_due(maintenance, rings, link, partition)).await;
+                }
+            })
+            .await;
+    }
+}
+
+/// Returns the partitions of which this node is the first primary that is reachable and has lost no writes.
+pub(super) fn assigned_partitions(replica: &LocalReplica, rings: &ActiveRings) -> Vec<PartitionId> {
+    let is_assigned = |partition: &PartitionId| {
+        let is_available = |member: &&MemberId| {
+            if *member == rings.me() {
+                return !replica.is_suspect(*partition);
+            }
+            replica.cluster.peers.is_reachable(member)
+                && !replica.with_schedule(|schedule| schedule.is_suspect(*partition, member))
+        };
+        rings.is_partition_primary(*partition)
+            && rings.primaries_of(*partition).find(is_available) == Some(rings.me())
+    };
+    (0..rings.placement().ring().partitions())
+        .map(PartitionId)
+        .filter(is_assigned)
+        .collect()
+}
+
+async fn exchange_if_due(
+    maintenance: &Arc<Maintenance>,
+    rings: &ActiveRings,
+    link: &RemoteRegion,
+    partition: PartitionId,
+) {
+    let (replica, regions) = (&maintenance.replica, &maintenance.cluster.regions);
+    let partitions = rings.placement().ring().partitions();
+    let Some(remote) = link
+        .profile_if_up()
+        .filter(|remote| remote.partitions == partitions)
+    else {
+        return;
+    };
+    let is_copy = matches!(remote.stage, RegionStage::Complete(_))
+        && replica
+            .cluster
+            .membership
+            .roster
+            .satisfies(|roster| roster.stage.is_incomplete())
+        && !regions.copied.lock().contains(&partition);
+    let started_ms = clock::monotonic_ms();
+    let is_recent = {
+        let progress = link.progress.lock();
+        let interval_ms = replica.config.background.region_exchange_interval_ms();
+        progress.has_exchanged_since(
+            partition,
+            progress.missed_ms.max(started_ms.saturating_sub(interval_ms)),
+        )
+    };
+    if is_recent && !is_copy {
+        return;
+    }
+    let mut exchange = RegionExchange {
+        maintenance,
+        link,
+        partition,
+        is_copy,
+        member: String::new(),
+    };
+    if !exchange.run().await {
+        return;
+    }
+    if is_copy {
+        if !spread(maintenance, partition).await {
+            return;
+        }
+        regions.copied.lock().insert(partition);
+    }
+    link.progress.lock().exchanged_ms.insert(partition, started_ms);
+}
+
+/// Makes sure that a copied partition is on all its reachable primaries, and on a majority of them.
+async fn spread(maintenance: &Arc<Maintenance>, partition: PartitionId) -> bool {
+    let cluster = &maintenance.cluster;
+    let Some(rings) = cluster.rings.active() else {
+        return false;
+    };
+    let others = rings
+        .primaries_of(partition)
+        .filter(|member| *member != rings.me());
+    let others: Vec<&MemberId> = others
+        .filter(|member| cluster.peers.is_reachable(member))
+        .collect();
+    if 2 * (others.len() + 1) <= rings.placement().ring().factor() as usize {
+        return false;
+    }
+    for member in others {
+        let report =
+            anti_entropy::run(maintenance, Task::Exchange, partition, member, ExchangeMode::Both).await;
+        if !report.is_some_and(|report| report.finished) {
+            return false;
+        }
+    }
+    maintenance.replica.records.sync().await
+}
+
+/// One exchange of one partition with one region.
+struct RegionExchange<'a> {
+    maintenance: &'a Maintenance,
+    link: &'a RemoteRegion,
+    partition: PartitionId,
+    /// True if a new region is copying the partition, and needs the records that are marked for collection too.
+    is_copy: bool,
+    /// The member that the other region has chosen for the exchange. Empty until the first response.
+    member: String,
+}
+
+impl RegionExchange<'_> {
+    /// Returns true if all records that the other region had at the start are now stored locally.
+    async fn run(&mut self) -> bool {
+        let Some(tree) = self.maintenance.replica.records.tree(self.partition) else {
+            return false;
+        };
+        let mut machine = Exchange::new(tree, ExchangeMode::PullOnly);
+        let mut event = ExchangeEvent::Start;
+        loop {
+            let effect = machine.step(event);
+            self.maintenance.throttle.acquire(Task::Exchange, 1, 0).await;
+            let result = match effect {
+                ExchangeEffect::RequestHashes { level, nodes } => self.request_hashes(level, nodes).await,
+                ExchangeEffect::RequestKeys { leaves, after } => self.request_keys(leaves, after).await,
+                ExchangeEffect::LocalKeys { leaves, after } => {
+                    let page = self
+                        .maintenance
+                        .replica
+                        .records
+                        .keys_of_leaves(self.partition, leaves, after);
+                    page.await
+                        .map(ExchangeEvent::LocalKeys)
+                        .map_err(|error| error.to_string())
+                }
+                ExchangeEffect::Pull { positions } => self.pull(&positions).await,
+                ExchangeEffect::Push { .. } => Ok(ExchangeEvent::Failed),
+                ExchangeEffect::Done(report) => return report.complete,
+            };
+            event = result.unwrap_or_else(|cause| {
+                let (region, partition) = (&self.link.name, self.partition.0);
+                tracing::debug!(%region, partition, cause, "anti-entropy with a region failed");
+                ExchangeEvent::Failed
+            });
+        }
+    }
+
+    async fn call(&mut self, request: Request) -> Result<Option<Response>, String> {
+        let reply = call(&self.maintenance.replica, self.link, &self.member, request).await;
+        let reply = reply.map_err(|problem| problem.message)?;
+        self.member = reply.member;
+        Ok(reply.step)
+    }
+
+    async fn request_hashes(&mut self, level: u32, nodes: Vec<u32>) -> Result<ExchangeEvent, String> {
+        let request = TreeHashesRequest {
+            partition: self.partition.0,
+            level,
+            nodes,
+            unmark: level == 0 && self.is_copy,
+            ..TreeHashesRequest::default()
+        };
+        Ok(match self.call(Request::TreeHashes(request)).await? {
+            Some(Response::TreeHashes(response)) if !response.not_ready => ExchangeEvent::PeerHashes {
+                hashes: response.hashes,
+                suspect: response.suspect,
+            },
+            _ => ExchangeEvent::Failed,
+        })
+    }
+
+    async fn request_keys(
+        &mut self,
+        leaves: Vec<u32>,
+        after: Option<Position>,
+    ) -> Result<ExchangeEvent, String> {
+        let request = TreeKeysRequest {
+            header: None,
+            partition: self.partition.0,
+            leaves,
+            after: after
+                .map(|position| position.as_bytes().clone())
+                .unwrap_or_default(),
+        };
+        Ok(match self.call(Request::TreeKeys(request)).await? {
+            Some(Response::TreeKeys(response)) => anti_entropy::keys_to_event(response),
+            _ => ExchangeEvent::Failed,
+        })
+    }
+
+    async fn pull(&self, positions: &[Position]) -> Result<ExchangeEvent, String> {
+        let (replica, throttle) = (&self.maintenance.replica, &self.maintenance.throttle);
+        throttle.acquire(Task::Exchange, positions.len() as u32, 0).await;
+        let mut keys = Vec::with_capacity(positions.len());
+        for position in positions {
+            let key = DataKey::parse(position.as_bytes().clone()).map_err(|error| error.to_string())?;
+            let known = replica
+                .records
+                .load(&key)
+                .await
+                .map_err(|error| error.to_string())?;
+            keys.push(anti_entropy::fetch_key(position, known));
+        }
+        let pulled = pull(replica, self.link, &self.member, &keys).await?;
+        throttle.acquire(Task::Exchange, 0, pulled.bytes).await;
+        Ok(ExchangeEvent::Pulled {
+            results: pulled.results,
+            suspect: pulled.is_source_suspect,
+        })
+    }
+}

@@ -1,0 +1,191 @@
+//! Multi-region replication. The rules are in [`dynamo_core::regions`].
+//!
+//! ```text
+//!   every node       handshake   checks each link, merges registrations and bucket policies
+//!                    notify      reports the keys that its clients wrote; the callee pulls them
+//!                    exchange    anti-entropy for the partitions of which it is the first available primary
+//!   one node         steward     advances the roster: joining, heartbeats, unlinking
+//!   any callee       relay       passes a region's reads to the members that have the data
+//!                    gc          collects this region's votes on tombstone garbage collection
+//! ```
+
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use dynamo_clock as clock;
+use dynamo_core::regions::{LinkProblem, LinkState, RegionProfile, check_link};
+use dynamo_proto::peer::{RegionRequest, region_request::Step as Request, region_response::Step as Response};
+use tokio::task::JoinSet;
+
+use crate::{
+    cluster::regions::RemoteRegion,
+    failure::{Failure, not_ready},
+    maintenance::Maintenance,
+    messages::regions::{profile_from_proto, profile_to_proto},
+    replica::LocalReplica,
+};
+
+mod exchange;
+pub(crate) mod gc;
+pub(crate) mod handshake;
+pub(crate) mod notify;
+mod pull;
+pub(crate) mod relay;
+pub(crate) mod status;
+mod steward;
+
+/// The longest pause of the tasks that poll for work.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs the tasks of multi-region replication. Does nothing until the cluster becomes a region.
+pub(super) async fn run(maintenance: Arc<Maintenance>) {
+    let (regions, roster) = (
+        &maintenance.cluster.regions,
+        &maintenance.cluster.membership.roster,
+    );
+    while maintenance.config.regions.listen.is_none()
+        && regions.settings().is_none()
+        && roster.get().is_none()
+    {
+        tokio::select! {
+            biased;
+            () = regions.changed.notified() => {}
+            () = roster.changed.notified() => {}
+        }
+    }
+    let mut tasks = JoinSet::new();
+    tasks.spawn(steward::run(Arc::clone(&maintenance)));
+    tasks.spawn(exchange::run(Arc::clone(&maintenance)));
+    let mut previous = roster.get();
+    loop {
+        regions.refresh();
+        for link in regions
+            .links()
+            .iter()
+            .filter(|link| !link.has_tasks.swap(true, Relaxed))
+        {
+            let handshakes = handshake::run(Arc::clone(&maintenance.replica), Arc::clone(link));
+            let notifications = notify::run(Arc::clone(&maintenance.replica), Arc::clone(link));
+            let both = Box::pin(futures::future::join(handshakes, notifications));
+            let removed = link.removed.clone();
+            tasks.spawn(async move {
+                removed.run_until_cancelled(both).await;
+            });
+        }
+        while tasks.try_join_next().is_some() {}
+        let current = roster.get();
+        if let Some(current) = &current {
+            let own = regions
+                .settings()
+                .and_then(|settings| current.heartbeat(settings.names.own()));
+            regions.heartbeats.lock().observe(own, clock::monotonic_ms());
+            // A region's heartbeat reaches every node by gossip, whereas its requests may reach only some.
+            for (name, registration) in current.linked() {
+                let before = previous
+                    .as_ref()
+                    .and_then(|previous| previous.registrations.get(name));
+                if before != Some(registration) && previous.is_some() {
+                    regions.on_activity(name);
+                }
+            }
+        }
+        previous = current;
+        let _ = tokio::time::timeout(poll_interval(&maintenance.replica), roster.changed.notified()).await;
+    }
+}
+
+fn poll_interval(replica: &LocalReplica) -> Duration {
+    POLL_INTERVAL.min(replica.config.background.region_handshake_interval())
+}
+
+/// Returns this region's profile.
+///
+/// # Errors
+/// UNAVAILABLE if the node has no region list or no ring, or if its view of the cluster may be outdated.
+pub(crate) fn local_profile(replica: &LocalReplica) -> Result<RegionProfile, Failure> {
+    let (cluster, rings) = (&replica.cluster, replica.confirmed_rings()?);
+    let settings = cluster
+        .regions
+        .settings()
+        .ok_or_else(|| not_ready("it has no region list"))?;
+    let (roster, ring) = (cluster.membership.roster.get(), rings.placement().ring());
+    Ok(RegionProfile {
+        names: settings.names.clone(),
+        cluster: ring.cluster_id(),
+        stage: roster.as_ref().map(|roster| roster.stage).unwrap_or_default(),
+        registrations: roster
+            .map(|roster| roster.registrations.clone())
+            .unwrap_or_default(),
+        factor: ring.factor(),
+        partitions: ring.partitions(),
+        grace_ms: replica.config.background.reap_grace_ms,
+        formats: cluster.membership.formats(),
+        ring_epoch: ring.epoch(),
+        policies_digest: cluster.membership.buckets_digest(),
+    })
+}
+
+/// A region's response.
+pub(crate) struct RegionReply {
+    pub(crate) remote: RegionProfile,
+    /// The member that served a relayed request.
+    pub(crate) member: String,
+    pub(crate) step: Option<Response>,
+}
+
+/// Sends one request to a region, whether or not the regions may exchange data.
+pub(crate) async fn send(
+    replica: &LocalReplica,
+    link: &RemoteRegion,
+    member: &str,
+    step: Request,
+) -> Result<RegionReply, LinkProblem> {
+    let name = &link.name;
+    let request = RegionRequest {
+        header: Some(profile_to_proto(&profile_for_call(replica)?)),
+        member_id: member.to_owned(),
+        step: Some(step),
+    };
+    let unreachable = |cause| {
+        LinkProblem::new(
+            LinkState::RegionUnreachable,
+            format!("cannot reach region {name}: {cause}"),
+        )
+    };
+    let response = link
+        .client
+        .call(request, replica.config.peer_message_bytes_max())
+        .await;
+    let response = response.map_err(unreachable)?;
+    let remote = profile_from_proto(response.header.as_ref()).map_err(unreachable)?;
+    if remote.names.own() != name {
+        let message = format!(
+            "the address of region {name} leads to region {}",
+            remote.names.own()
+        );
+        return Err(LinkProblem::new(LinkState::RegionsDiffer, message));
+    }
+    Ok(RegionReply {
+        remote,
+        member: response.member_id,
+        step: response.step,
+    })
+}
+
+/// Like [`send`], but fails unless the regions may exchange data when the response arrives.
+async fn call(
+    replica: &LocalReplica,
+    link: &RemoteRegion,
+    member: &str,
+    step: Request,
+) -> Result<RegionReply, LinkProblem> {
+    let reply = send(replica, link, member, step).await?;
+    check_link(&profile_for_call(replica)?, &reply.remote)?;
+    Ok(reply)
+}
+
+fn profile_for_call(replica: &LocalReplica) -> Result<RegionProfile, LinkProblem> {
+    local_profile(replica).map_err(|failure| LinkProblem::new(LinkState::CatchingUp, failure.message))
+}

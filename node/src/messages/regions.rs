@@ -1,0 +1,110 @@
+//! Converts the headers of messages between regions, and link states.
+
+use bytes::Bytes;
+use dynamo_core::{
+    formats::Formats,
+    regions::{
+        LinkState, REGISTRATIONS_MAX, RegionName, RegionNames, RegionProfile, RegionStage, Registration,
+    },
+    types::ClusterId,
+};
+use dynamo_proto::{
+    admin::region_link::State,
+    peer::{RegionHeader, RegionRegistration, region_header::Stage},
+};
+
+pub(crate) fn cluster_id_to_proto(id: ClusterId) -> Bytes {
+    Bytes::copy_from_slice(&id.0)
+}
+
+pub(crate) fn profile_to_proto(profile: &RegionProfile) -> RegionHeader {
+    let stage = match profile.stage {
+        RegionStage::Undecided => Stage::Unspecified,
+        RegionStage::New => Stage::New,
+        RegionStage::Copying(_) => Stage::Copying,
+        RegionStage::Complete(_) => Stage::Complete,
+    };
+    let registration = |(name, registration): (&RegionName, &Registration)| RegionRegistration {
+        region: name.to_string(),
+        generation: registration.generation,
+        cluster_id: cluster_id_to_proto(registration.cluster),
+        unlinked: registration.is_unlinked,
+        heartbeat: registration.heartbeat,
+    };
+    RegionHeader {
+        region: profile.names.own().to_string(),
+        regions: profile.names.all().iter().map(ToString::to_string).collect(),
+        cluster_id: cluster_id_to_proto(profile.cluster),
+        stage: stage.into(),
+        database_id: profile
+            .stage
+            .database()
+            .map(cluster_id_to_proto)
+            .unwrap_or_default(),
+        registrations: profile.registrations.iter().map(registration).collect(),
+        factor: profile.factor,
+        partitions: profile.partitions,
+        reap_grace_ms: profile.grace_ms,
+        formats_written: profile.formats.generation(),
+        ring_epoch: profile.ring_epoch,
+        policies_digest: profile.policies_digest,
+    }
+}
+
+/// Reverses [`profile_to_proto`]. The error describes the invalid field.
+pub(crate) fn profile_from_proto(header: Option<&RegionHeader>) -> Result<RegionProfile, String> {
+    let header = header.ok_or("the message has no region header")?;
+    let cluster_id = |bytes: &Bytes| match bytes[..].try_into() {
+        Ok(id) => Ok(ClusterId(id)),
+        Err(_) => Err(format!("a cluster ID has {} bytes instead of 16", bytes.len())),
+    };
+    if header.registrations.len() > 2 * REGISTRATIONS_MAX {
+        return Err(format!(
+            "the header has {} registrations",
+            header.registrations.len()
+        ));
+    }
+    let registrations = header.registrations.iter().map(|entry| {
+        let registration = Registration {
+            generation: entry.generation,
+            is_unlinked: entry.unlinked,
+            cluster: cluster_id(&entry.cluster_id)?,
+            heartbeat: entry.heartbeat,
+        };
+        let name = RegionName::new(&entry.region).map_err(|error| error.to_string())?;
+        Ok((name, registration))
+    });
+    let names = RegionNames::new(&header.region, header.regions.iter().map(String::as_str));
+    Ok(RegionProfile {
+        names: names.map_err(|error| error.to_string())?,
+        cluster: cluster_id(&header.cluster_id)?,
+        stage: match header.stage() {
+            Stage::Unspecified => RegionStage::Undecided,
+            Stage::New => RegionStage::New,
+            Stage::Copying => RegionStage::Copying(cluster_id(&header.database_id)?),
+            Stage::Complete => RegionStage::Complete(cluster_id(&header.database_id)?),
+        },
+        registrations: registrations.collect::<Result<_, String>>()?,
+        factor: header.factor,
+        partitions: header.partitions,
+        grace_ms: header.reap_grace_ms,
+        formats: Formats::finished(header.formats_written),
+        ring_epoch: header.ring_epoch,
+        policies_digest: header.policies_digest,
+    })
+}
+
+pub(crate) fn link_state_to_proto(state: LinkState) -> State {
+    match state {
+        LinkState::Linked => State::Linked,
+        LinkState::ClockSkew => State::ClockSkew,
+        LinkState::Lagging => State::Lagging,
+        LinkState::CatchingUp => State::CatchingUp,
+        LinkState::RegionUnreachable => State::RegionUnreachable,
+        LinkState::UpgradeUnfinished => State::UpgradeUnfinished,
+        LinkState::RegionsDiffer => State::RegionsDiffer,
+        LinkState::RolledBack => State::RolledBack,
+        LinkState::Unlinked => State::Unlinked,
+        LinkState::HasData => State::HasData,
+    }
+}
