@@ -152,7 +152,7 @@ export function analyze(overview) {
     pulled: sum(transitions.map(({ pulled }) => pulled)),
     remainingMs: Math.max(0, ...transitions.map((transition) => toNumber(transition.remaining_ms))),
   };
-  return { ...cluster, headline: buildHeadline(cluster) };
+  return { ...cluster, headline: withRegions(buildHeadline(cluster), overview.regions) };
 }
 
 /**
@@ -254,6 +254,23 @@ function buildHeadline({ overview, members, zones, hints, joins, leaves, pulls, 
     detail: availabilityNote + (overview.change ? ` ${transitionNote}${progressNote}.` : '') + hintsNote,
     affected: joins,
   };
+}
+
+/**
+ * Adds a new region's rejection of reads, and the links that are not `Linked`, to a headline.
+ * @param {{state: State, title: string, detail: string}} headline @param {object} [regions]
+ */
+function withRegions(headline, { links = [], rejects_reads: rejectsReads } = {}) {
+  const notes = links
+    .filter(({ state }) => state !== 'Linked')
+    .map(({ region, state }) => ` Link to region ${formatName(region)}: ${state}.`)
+    .join('');
+  if (rejectsReads) {
+    const title = 'This region is new and rejects reads until it has copied the database.';
+    return { ...headline, state: 'starting', title, detail: headline.title + notes };
+  }
+  const state = notes && headline.state === 'up' ? 'disputed' : headline.state;
+  return { ...headline, state, detail: headline.detail + notes };
 }
 
 /** Returns the headline of a node that has no ring yet. @param {string} cause */

@@ -18,6 +18,7 @@ import {
 } from './cluster.js';
 import { $, element, setText, syncChildren } from './dom.js';
 import { initLookup, refreshLookup, renderLookupAge } from './lookup.js';
+import { renderRegions } from './regions.js';
 import { Ring, svgElement, zoneColorClass } from './ring.js';
 import { Traffic } from './traffic.js';
 
@@ -79,6 +80,7 @@ function render(overview) {
     renderCaption();
     renderPartition();
     renderTiles();
+    renderRegions(overview.regions);
     renderMembers();
     traffic.record(cluster.members, receivedAt);
     renderTraffic();

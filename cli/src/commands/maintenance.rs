@@ -142,7 +142,7 @@ fn peers_table(results: &[NodeResult<ExchangesResponse>]) -> Columns {
 }
 
 /// Formats an age in milliseconds with a single coarse unit, such as `2m`.
-fn age(ms: u64) -> String {
+pub(super) fn age(ms: u64) -> String {
     match ms / 1000 {
         0 => format!("{ms}ms"),
         s @ 1..=119 => format!("{s}s"),

@@ -1,4 +1,4 @@
-//! The `status` command, which shows node state and cluster availability.
+//! The `status` command, which shows node state, cluster availability and replication with other regions.
 
 use std::process::ExitCode;
 
@@ -20,8 +20,10 @@ use crate::{
 
 mod availability;
 
+mod regions;
+
 /// Prints the status. The exit code is 1 if a node is unreachable or not ready, or if some keys cannot be
-/// read or written.
+/// read or written. The state of the links to other regions does not affect it.
 pub(crate) async fn status(global: &Global, options: &Status, output: Output) -> Result<ExitCode, Failure> {
     let query = |admin: Admin| request_status(admin, options.all);
     let mut results = fan_out::query(global, options.all, query).await?;
@@ -52,7 +54,11 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
         let response = result.response.as_ref();
         response.is_ok_and(|status| status.state() == State::Valid)
     };
-    let ready = results.iter().all(is_valid) && worst.is_none_or(is_available);
+    let replication = regions::collect(global, &results, options.all).await;
+    let rejects_reads = replication
+        .as_ref()
+        .is_some_and(regions::ReplicationReport::rejects_reads);
+    let ready = results.iter().all(is_valid) && worst.is_none_or(is_available) && !rejects_reads;
     let nodes = results.iter().map(|result| result.json(status_json));
     let command = worst
         .map(|availability| with_connection_options(global, &availability.command))
@@ -71,6 +77,9 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
     if let Some(warning) = &operator_warning {
         json["warning"] = warning.as_str().into();
     }
+    if let Some(replication) = &replication {
+        json["regions"] = replication.json();
+    }
     output.print(&json, |output| {
         let mut lines = vec![available_text(worst)];
         lines.extend((!command.is_empty()).then(|| format!("next: {command}")));
@@ -81,6 +90,11 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
             operator_warning
                 .iter()
                 .map(|warning| format!("warning: {warning}")),
+        );
+        lines.extend(
+            replication
+                .iter()
+                .map(|report| format!("\n{}", report.text(output))),
         );
         lines.join("\n")
     })?;

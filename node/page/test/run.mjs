@@ -345,6 +345,47 @@ const tests = {
     await screenshot('healthy-dark');
   },
 
+  'links to other regions show their state, lag and cause': async () => {
+    const isHidden = () => browser.evaluate("document.getElementById('regions').hidden");
+    await open('healthy');
+    assert.equal(await isHidden(), true);
+    await open('regions');
+    assert.equal(await isHidden(), false);
+    assert.equal(
+      await textOf('link-rows'),
+      'apRegionUnreachabledb-ap.example.net:77047 min48,2110–' +
+        'cannot connect to db-ap.example.net:7704: connection refused' +
+        'usLinkeddb-us.example.net:7704140 ms1203 min ago',
+    );
+    await waitForText('region-status', 'sa blocks tombstone garbage collection for another 23 h.');
+    await waitForText('detail', 'Link to region ap: RegionUnreachable.');
+    assert.equal(await browser.evaluate('document.title'), '▲ All 6 members are up.');
+    await screenshot('regions');
+
+    const overview = lastOverview('regions');
+    overview.regions.links[0] = { ...overview.regions.links[1], region: 'ap' };
+    server.overrides.set('regions', overview);
+    await browser.until("document.title.startsWith('●') && !document.querySelector('#regions .details')");
+    overview.regions.rejects_reads = true;
+    await waitForHeadline('This region is new and rejects reads');
+    server.overrides.clear();
+    await open('regions', { width: 390, height: 844 });
+    await screenshot('regions-phone');
+  },
+
+  'text from other regions is not parsed as markup': async () => {
+    const markup = '<img src=x onerror="window.broken=1">';
+    const overview = lastOverview('regions');
+    const { regions } = overview;
+    Object.assign(regions.links[0], { region: markup, address: markup, message: markup });
+    regions.removed[0].region = markup;
+    server.overrides.set('regions', overview);
+    await open('regions');
+    assert.equal((await textOf('regions')).split(markup).length - 1, 4);
+    assert.ok((await textOf('detail')).includes(markup));
+    assert.equal(await browser.evaluate("document.querySelectorAll('img').length"), 0);
+  },
+
   'a node without a ring shows the bootstrap command': async () => {
     await open('no-ring');
     check((await textOf('command')).includes('dynamoctl bootstrap'), 'the bootstrap command is missing');

@@ -240,6 +240,7 @@ async fn page_rejects_foreign_hosts_and_origins() {
         ("/traffic.js", "text/javascript"),
         ("/buckets.js", "text/javascript"),
         ("/lookup.js", "text/javascript"),
+        ("/regions.js", "text/javascript"),
         ("/ui/v1/cluster", "application/json"),
     ] {
         let get = format!("GET {path}");

@@ -6,11 +6,14 @@ use dynamo_core::{
     ring::Placement,
     types::{MemberId, PartitionId},
 };
-use dynamo_proto::admin::{StatusResponse, status_response::State};
+use dynamo_proto::{
+    admin::{RegionsStatus, StatusResponse, status_response::State},
+    regions,
+};
 
 use super::json::{
-    AvailabilityJson, ClusterJson, ExchangesJson, MemberJson, MemberStatusJson, Number, RequestsJson,
-    RingChange, RingJson, TransitionJson,
+    AvailabilityJson, ClusterJson, ExchangesJson, MemberJson, MemberStatusJson, Number, RegionLinkJson,
+    RegionsJson, RemovedRegionJson, RequestsJson, RingChange, RingJson, TransitionJson,
 };
 use crate::{
     api::{
@@ -65,6 +68,8 @@ pub(super) async fn collect(api: &Api) -> ClusterJson {
 
     let indexes = MemberIndexes(members.keys().map(ToString::to_string).zip(0..).collect());
     let me = api.cluster.membership.me();
+    let responses = statuses.values().flatten().flatten();
+    let regions = regions::combine(responses.filter_map(|status| status.regions.as_ref()));
     let indexed_statuses = statuses.into_values().enumerate();
     ClusterJson {
         mode: super::mode(api),
@@ -84,6 +89,7 @@ pub(super) async fn collect(api: &Api) -> ClusterJson {
         change: rings
             .as_ref()
             .and_then(|rings| ring_change(&api.cluster, rings, &indexes)),
+        regions: regions.map(regions_to_json),
         answers: indexed_statuses
             .filter_map(|(index, status)| Some(status_to_json(index, status.ok()??, &indexes)))
             .collect(),
@@ -162,6 +168,29 @@ fn primaries(placement: &Placement, indexes: &MemberIndexes) -> Vec<usize> {
         .flat_map(|partition| placement.primaries(PartitionId(partition)))
         .map(|primary| members[usize::from(*primary)])
         .collect()
+}
+
+fn regions_to_json(status: RegionsStatus) -> RegionsJson {
+    let links = status.links.into_iter().map(|link| RegionLinkJson {
+        state: regions::state_name(link.state()),
+        region: link.region,
+        address: link.address,
+        message: link.message,
+        lag_ms: link.lag_ms,
+        queued_keys: link.queued_keys,
+        partitions_left: link.partitions_left,
+        exchange_age_ms: link.exchange_age_ms,
+    });
+    let removed = status.removed.into_iter().map(|removed| RemovedRegionJson {
+        region: removed.region,
+        remaining_ms: removed.remaining_ms,
+    });
+    RegionsJson {
+        region: status.region,
+        rejects_reads: status.rejects_reads,
+        links: links.collect(),
+        removed: removed.collect(),
+    }
 }
 
 fn status_to_json(index: usize, status: StatusResponse, indexes: &MemberIndexes) -> MemberStatusJson {

@@ -39,6 +39,8 @@ pub(super) struct ClusterJson {
     pub(super) ring: Option<RingJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) change: Option<RingChange>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) regions: Option<RegionsJson>,
     pub(super) members: Vec<MemberJson>,
     pub(super) answers: Vec<MemberStatusJson>,
 }
@@ -60,6 +62,37 @@ pub(super) struct RingChange {
     pub(super) joins: Vec<usize>,
     pub(super) leaves: Vec<usize>,
     pub(super) primaries: Vec<usize>,
+}
+
+/// The replication with other regions, combined from all members' statuses.
+#[derive(Debug, Serialize)]
+pub(super) struct RegionsJson {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) region: String,
+    pub(super) rejects_reads: bool,
+    pub(super) links: Vec<RegionLinkJson>,
+    pub(super) removed: Vec<RemovedRegionJson>,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct RegionLinkJson {
+    pub(super) region: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) address: String,
+    pub(super) state: &'static str,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) message: String,
+    pub(super) lag_ms: u64,
+    pub(super) queued_keys: u64,
+    pub(super) partitions_left: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) exchange_age_ms: Option<u64>,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct RemovedRegionJson {
+    pub(super) region: String,
+    pub(super) remaining_ms: u64,
 }
 
 #[derive(Debug, Serialize)]

@@ -96,6 +96,10 @@ pub(crate) fn routes(api: &Arc<Api>) -> Router<Arc<Api>> {
             "/lookup.js",
             file(SCRIPT, include_str!("../../../page/lookup.js")),
         )
+        .route(
+            "/regions.js",
+            file(SCRIPT, include_str!("../../../page/regions.js")),
+        )
         .route("/ui/v1/cluster", get(get_cluster))
         .route("/ui/v1/buckets", get(buckets.clone()).post(buckets))
         .route("/ui/v1/key", post(find))
