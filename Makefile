@@ -8,7 +8,8 @@ export CARGO_TARGET_DIR ?= $(CACHE)/target
 # Maps the variables of `make run` to flags. Unset variables use the binary's default or the stored ring.
 FLAGS = $(if $(NODES),--nodes $(NODES)) $(if $(ZONES),--zones $(ZONES)) $(if $(N),--factor $(N)) \
 	$(if $(R),--read-quorum $(R)) $(if $(W),--write-quorum $(W)) $(if $(PARTITIONS),--partitions $(PARTITIONS)) \
-	$(if $(DURABILITY),--durability $(DURABILITY)) $(if $(PORT),--port-base $(PORT)) $(if $(TLS),--tls)
+	$(if $(DURABILITY),--durability $(DURABILITY)) $(if $(PORT),--port-base $(PORT)) $(if $(TLS),--tls) \
+	$(if $(REGIONS),--regions $(REGIONS))
 
 .DEFAULT_GOAL := help
 .PHONY: help build run tour bench bench-lite profile test test-unit test-clients test-processes test-api test-e2e test-monitoring test-mutants test-outside soak sim lint advisories docs crates images release release-build release-publish compat cross-check test-release kube-up kube-down crds reference protos clean
@@ -21,8 +22,9 @@ help: ## print this list
 	@echo
 	@echo 'Variables of run, tour and bench-lite, with their defaults: NODES=6 ZONES=3 N=3 R= W= PARTITIONS=256 PORT=7700'
 	@echo 'DURABILITY=every (or interval, one-of-n, buffered). TLS=1 enables TLS and restricts access to you.'
+	@echo 'REGIONS=2 (up to 5) starts linked regions with TLS; NODES then defaults to 3 in each region.'
 	@echo 'Only for run: DATA=<directory>. By default, data is stored in'
-	@echo '~/.local/share/dynamo-kubernetes/local, where each combination of NODES and ZONES has its own directory.'
+	@echo '~/.local/share/dynamo-kubernetes/local, where each combination of NODES, ZONES and REGIONS has its own directory.'
 
 build: ## install build dependencies and build all binaries
 	@scripts/build

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Parser, ValueEnum};
-use dynamo_local::{Layout, RequestedLayout, Settings};
+use dynamo_local::{Layout, RequestedLayout, Settings, regions};
 use tempfile::TempDir;
 
 /// Starts a small Dynamo cluster on this machine's loopback interface, for trying Dynamo out.
@@ -13,12 +13,19 @@ use tempfile::TempDir;
 #[derive(Debug, Parser)]
 #[command(name = "dynamo-local", version, after_help = EXAMPLES)]
 pub(crate) struct Cli {
-    /// Number of nodes, 1..=64 [default: 6]
+    /// Number of nodes, 1..=64 [default: 6, or 3 in each region]
     #[arg(long, value_name = "COUNT")]
     nodes: Option<u32>,
     /// Number of zones; nodes are assigned round-robin [default: 3, or fewer with fewer nodes]
     #[arg(long, value_name = "COUNT")]
     zones: Option<u32>,
+    /// Start this many linked regions, 2..=5, named eu, us, ap, sa and af; implies --tls
+    ///
+    /// Each region is a cluster with its own subdirectory, ports and credentials, and the other options apply
+    /// to each region. The tour and COMMAND use eu. COMMAND also gets every region's variables, such as
+    /// DYNAMO_US_ENDPOINT, DYNAMO_US_ADMIN and DYNAMO_US_CREDENTIALS.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(2..=5))]
+    pub(crate) regions: Option<u8>,
     /// N: number of replicas of every key [default: 3, or fewer with fewer nodes]
     #[arg(long, value_name = "N")]
     factor: Option<u32>,
@@ -48,11 +55,13 @@ pub(crate) struct Cli {
     /// First port [default: the first free block from 7700]
     ///
     /// Each node uses four consecutive ports. Node 1 starts at PORT, node 2 at PORT + 10, and so on.
+    /// With --regions, each node uses five, a region's load balancer uses its first port + 5, and the next
+    /// region starts at the next multiple of 100.
     #[arg(long, value_name = "PORT")]
     port_base: Option<u16>,
     /// Directory for data and logs [default: in ~/.local/share/dynamo-kubernetes/local]
     ///
-    /// By default, each combination of node count and zone count has its own directory.
+    /// By default, each combination of node count, zone count and region count has its own directory.
     #[arg(long, value_name = "DIR", conflicts_with = "temporary")]
     data: Option<PathBuf>,
     /// Keep the data in a temporary directory that is removed on exit
@@ -76,6 +85,7 @@ const EXAMPLES: &str = "\
 Examples:
   dynamo-local                                      # 6 nodes in 3 zones; type `help` for the commands
   dynamo-local --nodes 4 --zones 2 --data /tmp/ring
+  dynamo-local --regions 2                          # the regions eu and us, with 3 nodes each
   dynamo-local --temporary --tour
   dynamo-local --temporary -- dynamoctl bench-lite";
 
@@ -112,7 +122,7 @@ pub(crate) enum DataDirError {
 }
 
 impl Cli {
-    /// Returns the requested directory, or the default directory for this number of nodes and zones.
+    /// Returns the requested directory, or the default directory for this number of nodes, zones and regions.
     pub(crate) fn data_dir(&self) -> Result<DataDir, DataDirError> {
         if self.temporary {
             let dir = tempfile::Builder::new().prefix("dynamo-local.").tempdir();
@@ -123,10 +133,16 @@ impl Cli {
         }
         // Each layout has its own directory, so that `make run` and `make run ZONES=2 NODES=4` both keep
         // their data.
-        let Layout { nodes, zones, .. } = self.requested_layout().to_layout()?;
+        let mut layout = self.requested_layout();
+        layout.nodes = layout.nodes.or(self.regions.map(|_| regions::NODES_DEFAULT));
+        let Layout { nodes, zones, .. } = layout.to_layout()?;
+        let prefix = self
+            .regions
+            .map(|count| format!("{count}-regions-"))
+            .unwrap_or_default();
         let dir = data_home().ok_or(DataDirError::NoHome)?;
         Ok(DataDir::Persistent(dir.join(format!(
-            "dynamo-kubernetes/local/{nodes}-nodes-{zones}-zones"
+            "dynamo-kubernetes/local/{prefix}{nodes}-nodes-{zones}-zones"
         ))))
     }
 
@@ -214,6 +230,11 @@ mod tests {
             data_dir(&["--nodes", "4", "--zones", "2"])
                 .unwrap()
                 .ends_with("/4-nodes-2-zones")
+        );
+        assert!(
+            data_dir(&["--regions", "2"])
+                .unwrap()
+                .ends_with("/2-regions-3-nodes-3-zones")
         );
         assert_eq!(data_dir(&["--data", "/x/y"]).unwrap(), "/x/y");
         assert!(matches!(

@@ -9,12 +9,16 @@ use std::{
     time::Duration,
 };
 
-use dynamo_local::{Error, LocalRing, ProcessState};
-use dynamo_proto::admin::status_response::State;
+use dynamo_local::{Error, LocalRing, ProcessState, regions};
+use dynamo_proto::{
+    admin::{RegionsStatus, status_response::State},
+    regions::state_name as link_state_name,
+};
 use tokio::sync::mpsc;
 
 use crate::{
     output::{self, print_line},
+    targets::{self, Action},
     tour::{Ctl, Pace, Tour, TourEnd},
 };
 
@@ -38,11 +42,7 @@ pub(crate) enum ConsoleExit {
 /// A parsed input line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Command {
-    Kill(String),
-    Stop(String),
-    Start(String),
-    Pause(String),
-    Resume(String),
+    Apply(Action, String),
     Status,
     Tour,
     Help,
@@ -59,6 +59,10 @@ const HELP: &str = "\
   pause TARGET     freeze (SIGSTOP): connections stay open but get no response
   resume TARGET    continue after a pause (SIGCONT)
   quit             stop all nodes and exit (like Ctrl-C); the data is kept";
+
+const REGIONS_HELP: &str = "\
+With regions, TARGET is a region (eu), a node or zone in a region (eu/node-1, eu/zone-a), or all.
+`status` also shows the links between the regions, and `tour` runs in eu.";
 
 impl Console {
     /// Starts reading standard input in the background.
@@ -85,16 +89,16 @@ impl Console {
 
     /// Executes commands until the user quits. End of input on a pipe does not quit: the ring then runs until
     /// the process receives a signal.
-    pub(crate) async fn run(&mut self, ring: &mut LocalRing, ctl: Ctl) -> ConsoleExit {
+    pub(crate) async fn run(&mut self, rings: &mut [LocalRing], ctl: Ctl) -> ConsoleExit {
         let mut exit_checks = tokio::time::interval(EXIT_CHECK_INTERVAL);
         let mut is_input_open = true;
         self.prompt();
         loop {
             tokio::select! {
-                _ = exit_checks.tick() => self.report_exited_nodes(ring),
+                _ = exit_checks.tick() => self.report_exited_nodes(rings),
                 line = self.lines.recv(), if is_input_open => match line {
                     Some(line) => {
-                        if self.execute(&line, ring, &ctl).await {
+                        if self.execute(&line, rings, &ctl).await {
                             return ConsoleExit::Quit;
                         }
                         self.prompt();
@@ -107,7 +111,7 @@ impl Console {
     }
 
     /// Executes one input line. Returns true if the command was `quit`.
-    async fn execute(&mut self, line: &str, ring: &mut LocalRing, ctl: &Ctl) -> bool {
+    async fn execute(&mut self, line: &str, rings: &mut [LocalRing], ctl: &Ctl) -> bool {
         let result = match parse(line) {
             Err(problem) => {
                 print_line(problem);
@@ -117,10 +121,13 @@ impl Console {
             Ok(Command::Empty) => Ok(()),
             Ok(Command::Help) => {
                 print_line(HELP);
+                if rings.len() > 1 {
+                    print_line(REGIONS_HELP);
+                }
                 Ok(())
             }
             Ok(Command::Status) => {
-                print_line(status(ring).await);
+                print_line(status(rings).await);
                 Ok(())
             }
             Ok(Command::Tour) => {
@@ -129,27 +136,12 @@ impl Console {
                 } else {
                     Pace::Unattended
                 };
-                report(Tour::new(ring, ctl.clone(), pace).run().await);
+                report(Tour::new(&mut rings[0], ctl.clone(), pace).run().await);
                 Ok(())
             }
-            Ok(Command::Kill(target)) => ring
-                .kill(&target)
+            Ok(Command::Apply(action, target)) => targets::apply(rings, action, &target)
                 .await
-                .map(|()| print_line(format!("killed {target}"))),
-            Ok(Command::Stop(target)) => ring
-                .stop(&target)
-                .await
-                .map(|()| print_line(format!("stopped {target}"))),
-            Ok(Command::Start(target)) => ring
-                .start_nodes(&target)
-                .await
-                .map(|()| print_line(format!("{target} runs and serves"))),
-            Ok(Command::Pause(target)) => ring
-                .pause(&target)
-                .map(|()| print_line(format!("paused {target}"))),
-            Ok(Command::Resume(target)) => ring
-                .resume(&target)
-                .map(|()| print_line(format!("resumed {target}"))),
+                .map(|()| print_line(action.confirmation(&target))),
         };
         if let Err(error) = result {
             output::print_error(&error);
@@ -157,16 +149,19 @@ impl Console {
         false
     }
 
-    fn report_exited_nodes(&self, ring: &mut LocalRing) {
-        let exited = ring.exited();
-        for error in &exited {
-            output::print_error(error);
-            if let Error::Exited { member, .. } = error {
-                print_line(format!("type `start {member}` to restart the node"));
+    fn report_exited_nodes(&self, rings: &mut [LocalRing]) {
+        for ring in rings {
+            let exited = ring.exited();
+            for error in &exited {
+                output::print_error(error);
+                if let Error::Exited { member, .. } = error {
+                    let target = targets::qualify(ring, member);
+                    print_line(format!("type `start {target}` to restart the node"));
+                }
             }
-        }
-        if !exited.is_empty() {
-            self.prompt();
+            if !exited.is_empty() {
+                self.prompt();
+            }
         }
     }
 
@@ -204,11 +199,11 @@ fn parse(line: &str) -> Result<Command, String> {
         [verb, target] => {
             let target = (*target).to_owned();
             match *verb {
-                "kill" => Some(Command::Kill(target)),
-                "stop" => Some(Command::Stop(target)),
-                "start" => Some(Command::Start(target)),
-                "pause" => Some(Command::Pause(target)),
-                "resume" => Some(Command::Resume(target)),
+                "kill" => Some(Command::Apply(Action::Kill, target)),
+                "stop" => Some(Command::Apply(Action::Stop, target)),
+                "start" => Some(Command::Apply(Action::Start, target)),
+                "pause" => Some(Command::Apply(Action::Pause, target)),
+                "resume" => Some(Command::Apply(Action::Resume, target)),
                 _ => None,
             }
         }
@@ -222,7 +217,31 @@ fn parse(line: &str) -> Result<Command, String> {
     })
 }
 
-async fn status(ring: &LocalRing) -> String {
+/// Returns a table of all nodes, followed by a table of the links if there are regions.
+async fn status(rings: &[LocalRing]) -> String {
+    let nodes = node_table(rings).await;
+    let mut statuses = Vec::new();
+    for ring in rings.iter().filter(|ring| ring.region().is_some()) {
+        statuses.extend(regions::status(ring).await);
+    }
+    if statuses.is_empty() {
+        return nodes;
+    }
+    format!("{nodes}\n\n{}", link_table(&statuses))
+}
+
+fn link_table(statuses: &[RegionsStatus]) -> String {
+    let mut rows = vec![["FROM", "TO", "LINK", "LAG", "NOTE"].map(str::to_owned)];
+    for status in statuses {
+        rows.extend(status.links.iter().map(|link| {
+            let (state, lag) = (link_state_name(link.state()), format!("{} ms", link.lag_ms));
+            [status.region.as_str(), &link.region, state, &lag, &link.message].map(str::to_owned)
+        }));
+    }
+    output::columns(&rows)
+}
+
+async fn node_table(rings: &[LocalRing]) -> String {
     let header = [
         "MEMBER",
         "ZONE",
@@ -234,13 +253,17 @@ async fn status(ring: &LocalRing) -> String {
     ]
     .map(str::to_owned);
     let mut rows = vec![header];
-    for node in ring.nodes() {
+    let nodes = rings
+        .iter()
+        .flat_map(|ring| ring.nodes().iter().map(move |node| (ring, node)));
+    for (ring, node) in nodes {
         let process = match node.process_state() {
             ProcessState::Running { pid } => pid.to_string(),
             ProcessState::Paused { pid } => format!("{pid} paused"),
             ProcessState::Stopped => "down".to_owned(),
         };
-        let mut row = [node.member(), node.zone(), &process, "-", "-", "-", "-"].map(str::to_owned);
+        let member = targets::qualify(ring, node.member());
+        let mut row = [member.as_str(), node.zone(), &process, "-", "-", "-", "-"].map(str::to_owned);
         if matches!(node.process_state(), ProcessState::Running { .. }) {
             match ring.status(node.member()).await {
                 Ok(status) => {
@@ -277,11 +300,17 @@ mod tests {
     fn console_commands_are_parsed() {
         let cases = [
             ("", Command::Empty),
-            ("  kill   zone-a ", Command::Kill("zone-a".to_owned())),
-            ("start node-2", Command::Start("node-2".to_owned())),
-            ("stop all", Command::Stop("all".to_owned())),
-            ("pause node-1", Command::Pause("node-1".to_owned())),
-            ("resume node-1", Command::Resume("node-1".to_owned())),
+            (
+                "  kill   zone-a ",
+                Command::Apply(Action::Kill, "zone-a".to_owned()),
+            ),
+            ("start node-2", Command::Apply(Action::Start, "node-2".to_owned())),
+            ("stop all", Command::Apply(Action::Stop, "all".to_owned())),
+            ("pause node-1", Command::Apply(Action::Pause, "node-1".to_owned())),
+            (
+                "resume node-1",
+                Command::Apply(Action::Resume, "node-1".to_owned()),
+            ),
             ("status", Command::Status),
             ("tour", Command::Tour),
             ("?", Command::Help),

@@ -60,6 +60,26 @@ pub enum Error {
         /// The ring's directory.
         dir: PathBuf,
     },
+    /// The number of regions is invalid, or does not fit the directory's contents.
+    #[error("cannot start {count} regions in {}: {reason}", dir.display())]
+    Regions {
+        /// The requested number of regions.
+        count: usize,
+        /// The directory of all regions.
+        dir: PathBuf,
+        /// The cause and the remedy.
+        reason: String,
+    },
+    /// A region did not link to the others in time.
+    #[error("region {region} is not linked after {waited_s} s: {reason}")]
+    NotLinked {
+        /// The region's name.
+        region: &'static str,
+        /// The time waited, in seconds.
+        waited_s: u64,
+        /// The most recent reason why the region was not linked.
+        reason: String,
+    },
     /// The TLS certificates could not be created.
     #[error("cannot create certificates for the ring: {0}")]
     Security(String),

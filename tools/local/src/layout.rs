@@ -135,6 +135,17 @@ impl RequestedLayout {
     }
 }
 
+impl From<Layout> for RequestedLayout {
+    fn from(layout: Layout) -> Self {
+        Self {
+            nodes: Some(layout.nodes),
+            zones: Some(layout.zones),
+            factor: Some(layout.factor),
+            partitions: Some(layout.partitions),
+        }
+    }
+}
+
 impl Layout {
     /// Returns the members, assigned to zones round-robin so that zone sizes differ by at most one.
     pub fn members(&self) -> Vec<PlannedMember> {

@@ -21,6 +21,7 @@
 //! - `admin`: calls to a node's admin API.
 //! - [`certificates`], `tls`: TLS setup.
 //! - `settings`, `node`, `ring`: [`LocalRing`] and its parts.
+//! - `forwarder`, [`regions`]: several rings as linked regions.
 
 mod layout;
 
@@ -43,6 +44,10 @@ mod settings;
 mod node;
 
 mod ring;
+
+mod forwarder;
+
+pub mod regions;
 
 mod error;
 

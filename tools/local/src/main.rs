@@ -1,5 +1,5 @@
-//! `dynamo-local`, the binary behind `make run`. Starts a ring, prints how to connect to it, runs the prompt,
-//! and shuts the ring down cleanly.
+//! `dynamo-local`, the binary behind `make run`. Starts a ring or several regions, prints how to connect,
+//! runs the prompt, and shuts the nodes down cleanly.
 
 mod cli;
 
@@ -7,18 +7,21 @@ mod console;
 
 mod output;
 
+mod targets;
+
 mod tour;
 
 use std::{process::ExitCode, time::Instant};
 
 use clap::Parser as _;
-use dynamo_local::{Error, LocalRing, Settings, find_binary};
+use dynamo_local::{Error, LocalRing, Settings, find_binary, regions};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::{
     cli::{Cli, DataDir},
     console::{Console, ConsoleExit},
     output::print_line,
+    targets::Action,
     tour::{Ctl, Pace, Tour},
 };
 
@@ -59,33 +62,54 @@ async fn run(cli: Cli) -> Result<ExitCode, Failure> {
     };
     let start = Instant::now();
     output::progress(&format!("starting nodes in {}", data_dir.dir().display()));
-    let mut ring = tokio::select! {
-        ring = LocalRing::start(settings) => ring?,
+    let (mut rings, are_linked) = tokio::select! {
+        result = start_rings(&cli, settings) => result?,
         name = signals.next() => {
             output::progress(&format!("{name} while starting the local ring: nothing is left running"));
             return Ok(ExitCode::FAILURE);
         }
     };
-    print_line(output::banner(&ring, start.elapsed()));
-    let code = serve(&cli, &mut ring, Ctl::new(cli.programs.clone()), &mut signals).await;
-    let is_clean = stop(ring, &data_dir, &mut signals).await;
+    print_line(match rings.as_slice() {
+        [ring] => output::banner(ring, start.elapsed()),
+        rings => output::regions_banner(rings, are_linked, start.elapsed()),
+    });
+    let code = serve(&cli, &mut rings, Ctl::new(cli.programs.clone()), &mut signals).await;
+    let is_clean = stop(rings, &data_dir, &mut signals).await;
     drop(data_dir);
     let code = code?;
     Ok(if is_clean { code } else { ExitCode::FAILURE })
 }
 
-/// Runs the user's command, the tour or the prompt. Returns when the ring should stop.
+/// Starts one ring, or one ring for each region. The flag is false if some regions are not linked.
+async fn start_rings(cli: &Cli, settings: Settings) -> Result<(Vec<LocalRing>, bool), Error> {
+    let requested_count = cli.regions.map(usize::from);
+    let Some(count) = requested_count.or_else(|| regions::stored_count(&settings.dir)) else {
+        return Ok((vec![LocalRing::start(settings).await?], true));
+    };
+    let mut rings = regions::start(settings, count).await?;
+    match regions::wait_until_linked(&mut rings).await {
+        Ok(()) => Ok((rings, true)),
+        // Keep running, so that the user can investigate at the prompt or wait for a replaced region.
+        Err(error @ Error::NotLinked { .. }) if cli.command.is_empty() && !cli.tour => {
+            output::print_error(&error);
+            Ok((rings, false))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Runs the user's command, the tour or the prompt. Returns when the rings should stop.
 async fn serve(
     cli: &Cli,
-    ring: &mut LocalRing,
+    rings: &mut [LocalRing],
     ctl: Ctl,
     signals: &mut Signals,
 ) -> Result<ExitCode, Failure> {
     if !cli.command.is_empty() {
-        return run_command(cli, ring, &ctl, signals).await;
+        return run_command(cli, rings, &ctl, signals).await;
     }
     if cli.tour {
-        let mut tour = Tour::new(ring, ctl, Pace::Unattended);
+        let mut tour = Tour::new(&mut rings[0], ctl, Pace::Unattended);
         return tokio::select! {
             outcome = tour.run() => Ok(console::report(outcome)),
             name = signals.next() => {
@@ -101,7 +125,7 @@ async fn serve(
         output::manual_tour()
     });
     tokio::select! {
-        outcome = console.run(ring, ctl) => match outcome {
+        outcome = console.run(rings, ctl) => match outcome {
             ConsoleExit::Quit => {}
         },
         // The terminal has echoed ^C, so start a new line.
@@ -113,7 +137,7 @@ async fn serve(
 /// Runs the command given after `--`, with the ring's addresses in its environment. Returns its exit code.
 async fn run_command(
     cli: &Cli,
-    ring: &mut LocalRing,
+    rings: &[LocalRing],
     ctl: &Ctl,
     signals: &mut Signals,
 ) -> Result<ExitCode, Failure> {
@@ -123,7 +147,7 @@ async fn run_command(
     let mut command = tokio::process::Command::new(name);
     command
         .args(arguments)
-        .envs(ctl.environment(ring))
+        .envs(ctl.environment_of_all(rings))
         .kill_on_drop(true);
     let failed = |source| Failure::Command {
         program: name.clone(),
@@ -143,11 +167,12 @@ async fn run_command(
 }
 
 /// Stops all nodes. Returns false if the shutdown was not clean.
-async fn stop(mut ring: LocalRing, data_dir: &DataDir, signals: &mut Signals) -> bool {
+async fn stop(mut rings: Vec<LocalRing>, data_dir: &DataDir, signals: &mut Signals) -> bool {
     let start = Instant::now();
-    output::progress(&format!("stopping {} nodes", ring.nodes().len()));
+    let node_count: usize = rings.iter().map(|ring| ring.nodes().len()).sum();
+    output::progress(&format!("stopping {node_count} nodes"));
     let result = tokio::select! {
-        result = ring.stop("all") => result,
+        result = targets::apply(&mut rings, Action::Stop, "all") => result,
         name = signals.next() => {
             output::progress(&format!("{name} during shutdown: killing the nodes"));
             return false;
@@ -157,7 +182,7 @@ async fn stop(mut ring: LocalRing, data_dir: &DataDir, signals: &mut Signals) ->
         output::print_error(error);
     }
     let data_note = match data_dir {
-        DataDir::Persistent(_) => format!("data and logs are kept in {}", ring.dir().display()),
+        DataDir::Persistent(_) => format!("data and logs are kept in {}", output::root_dir(&rings).display()),
         DataDir::Temporary(_) => "the temporary data is removed".to_owned(),
     };
     output::progress(&format!(

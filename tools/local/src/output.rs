@@ -1,6 +1,6 @@
 //! Terminal output: the startup banner, tables, and progress and error messages.
 
-use std::{fmt::Display, io::Write as _, time::Duration};
+use std::{fmt::Display, io::Write as _, path::Path, time::Duration};
 
 use dynamo_local::{LocalRing, ProcessState};
 
@@ -34,10 +34,7 @@ pub(crate) fn banner(ring: &LocalRing, elapsed: Duration) -> String {
         .map(|addresses| (addresses.client.to_string(), addresses.http.to_string()))
         .unzip();
     let (client, http) = (client.unwrap_or_default(), http.unwrap_or_default());
-    let binary_dir = std::env::current_exe()
-        .ok()
-        .and_then(|exe| Some(exe.parent()?.display().to_string()));
-    let binary_dir = binary_dir.unwrap_or_default();
+    let binary_dir = binary_dir();
     let (endpoints, admins) = (ring.endpoints().join(","), admins(ring));
     let credentials_dir = ring
         .credentials()
@@ -75,6 +72,57 @@ pub(crate) fn banner(ring: &LocalRing, elapsed: Duration) -> String {
     )
 }
 
+/// Returns the startup banner for several regions, which lists each region's nodes and connection settings.
+pub(crate) fn regions_banner(rings: &[LocalRing], are_linked: bool, elapsed: Duration) -> String {
+    let sections: Vec<String> = rings.iter().map(region_section).collect();
+    let note = quorum_note(&rings[0]).map_or_else(String::new, |note| format!("\n{note}\n"));
+    format!(
+        "\n{} regions, each with {}: {} after {:.1} s. Data and logs: {}\n\n{}\n\n\
+         Open one terminal for each region, paste its variables, and try:\n\
+         \x20 export PATH={}:$PATH\n\
+         \x20 dynamoctl put cart milk    # in eu\n\
+         \x20 dynamoctl get cart         # in us\n\
+         \x20 dynamoctl status           # shows the links and the replication lag\n\
+         To try a failover, enter `kill eu` here, write in us, and enter `start eu`.\n{note}",
+        rings.len(),
+        rings[0].layout(),
+        if are_linked { "linked" } else { "not linked" },
+        elapsed.as_secs_f32(),
+        root_dir(rings).display(),
+        sections.join("\n\n"),
+        binary_dir(),
+    )
+}
+
+fn region_section(ring: &LocalRing) -> String {
+    format!(
+        "Region {} ({}). See it in a browser: http://{}/\n{}\n\
+         \x20 export DYNAMO_ENDPOINT={}\n\
+         \x20 export DYNAMO_ADMIN={}\n\
+         \x20 export DYNAMO_CREDENTIALS={}",
+        ring.region().unwrap_or_default(),
+        if ring.created() { "new" } else { "existing" },
+        ring.nodes()[0].addresses().http,
+        table(ring),
+        ring.endpoints().join(","),
+        admins(ring),
+        ring.credentials().unwrap_or(Path::new("")).display(),
+    )
+}
+
+/// Returns the directory that holds the data and logs of all rings.
+pub(crate) fn root_dir(rings: &[LocalRing]) -> &Path {
+    let dir = rings[0].dir();
+    rings[0].region().and(dir.parent()).unwrap_or(dir)
+}
+
+/// Returns the directory of this binary, which also holds `dynamoctl`.
+fn binary_dir() -> String {
+    let executable = std::env::current_exe().ok();
+    let dir = executable.and_then(|exe| Some(exe.parent()?.display().to_string()));
+    dir.unwrap_or_default()
+}
+
 /// Formats the nodes as a table.
 pub(crate) fn table(ring: &LocalRing) -> String {
     let header = ["MEMBER", "ZONE", "CLIENTS", "ADMIN", "HTTP", "PID", "LOG"].map(str::to_owned);
@@ -86,7 +134,11 @@ pub(crate) fn table(ring: &LocalRing) -> String {
             ProcessState::Stopped => "down".to_owned(),
         };
         let log = node.log();
-        let log = log.strip_prefix(ring.dir()).unwrap_or(&log).display().to_string();
+        let log = log
+            .strip_prefix(root_dir(std::slice::from_ref(ring)))
+            .unwrap_or(&log)
+            .display()
+            .to_string();
         let [client, admin, http] =
             [addresses.client, addresses.admin, addresses.http].map(|address| address.to_string());
         [

@@ -10,7 +10,10 @@ use std::{
 /// Port stride between nodes. Node 1 starts at the base and node 2 at base + 10, which is easy to remember.
 const PORTS_PER_NODE: u16 = 10;
 /// Ports that each node uses: client, peer, admin and HTTP.
-const PORTS_USED: u16 = 4;
+pub(crate) const PORTS_USED: u16 = 4;
+/// Ports that each node of a region reserves. The fifth is its region port. The first node's sixth is the
+/// region's load balancer.
+pub(crate) const PORTS_USED_IN_REGION: u16 = 6;
 /// Alignment of automatically chosen blocks, and the number of ports that one lock file reserves.
 const PORTS_PER_LOCK: u16 = 100;
 /// The base port that is tried first.
@@ -36,6 +39,7 @@ pub struct Addresses {
 #[derive(Debug)]
 pub(crate) struct PortBlock {
     base: u16,
+    last: u16,
     _locks: Vec<File>,
 }
 
@@ -92,6 +96,11 @@ pub enum PortError {
 }
 
 impl Addresses {
+    /// Returns the address of the node's region port, on which it listens only if its ring is a region.
+    pub(crate) fn region(self) -> SocketAddr {
+        (self.http.ip(), self.http.port() + 1).into()
+    }
+
     /// Returns listen addresses for all interfaces; a node treats `[::]` as including IPv4. The peer address
     /// is unchanged, because all peers are on this machine.
     pub(crate) fn exposed(self) -> Self {
@@ -106,23 +115,23 @@ impl Addresses {
 }
 
 impl PortBlock {
-    /// Reserves the first block whose ports are all free.
-    pub(crate) fn find(nodes: u32) -> Result<Self, PortError> {
+    /// Reserves the first block whose ports are all free. `used` is the number of ports per node.
+    pub(crate) fn find(nodes: u32, used: u16) -> Result<Self, PortError> {
         let mut base = BASE_FIRST;
-        while let Ok(()) = check_range(base, nodes) {
-            if let Ok(block) = Self::reserve(base, nodes, "") {
+        while let Ok(()) = check_range(base, nodes, used) {
+            if let Ok(block) = Self::reserve(base, nodes, used, "") {
                 return Ok(block);
             }
             base += PORTS_PER_LOCK;
         }
-        Err(PortError::NoneFree(count(nodes)))
+        Err(PortError::NoneFree(count(nodes, used)))
     }
 
-    /// Reserves the ports for `nodes` nodes, starting at `base`. `remedy` is the advice on choosing other
-    /// ports that error messages include.
-    pub(crate) fn reserve(base: u16, nodes: u32, remedy: &'static str) -> Result<Self, PortError> {
-        check_range(base, nodes)?;
-        let last = base + (count(nodes) - 1) as u16;
+    /// Reserves `used` ports for each of `nodes` nodes, starting at `base`. `remedy` is the advice on
+    /// choosing other ports that error messages include.
+    pub(crate) fn reserve(base: u16, nodes: u32, used: u16, remedy: &'static str) -> Result<Self, PortError> {
+        check_range(base, nodes, used)?;
+        let last = base + (count(nodes, used) - 1) as u16;
         let mut locks = Vec::new();
         for cell in base / PORTS_PER_LOCK..=last / PORTS_PER_LOCK {
             match lock(cell) {
@@ -131,7 +140,7 @@ impl PortBlock {
             }
         }
         for index in 0..nodes {
-            for offset in 0..PORTS_USED {
+            for offset in 0..used {
                 let port = base + index as u16 * PORTS_PER_NODE + offset;
                 if TcpListener::bind(loopback(port)).is_err() {
                     let member = format!("node-{}", index + 1);
@@ -139,11 +148,25 @@ impl PortBlock {
                 }
             }
         }
-        Ok(Self { base, _locks: locks })
+        Ok(Self {
+            base,
+            last,
+            _locks: locks,
+        })
     }
 
     pub(crate) fn base(&self) -> u16 {
         self.base
+    }
+
+    /// Returns the lowest base port whose block shares no lock file with this block.
+    pub(crate) fn next_base(&self) -> u16 {
+        (self.last + 1).next_multiple_of(PORTS_PER_LOCK)
+    }
+
+    /// Returns the address of a region's load balancer.
+    pub(crate) fn forwarder_address(&self) -> SocketAddr {
+        loopback(self.base + PORTS_USED_IN_REGION - 1)
     }
 
     /// Returns the addresses of the node with this zero-based index.
@@ -177,12 +200,12 @@ fn lock(cell: u16) -> Result<Option<File>, LockHeld> {
     }
 }
 
-fn count(nodes: u32) -> u32 {
-    nodes.saturating_sub(1) * u32::from(PORTS_PER_NODE) + u32::from(PORTS_USED)
+fn count(nodes: u32, used: u16) -> u32 {
+    nodes.saturating_sub(1) * u32::from(PORTS_PER_NODE) + u32::from(used)
 }
 
-fn check_range(base: u16, nodes: u32) -> Result<(), PortError> {
-    let count = count(nodes);
+fn check_range(base: u16, nodes: u32, used: u16) -> Result<(), PortError> {
+    let count = count(nodes, used);
     let last = u32::from(base) + count - 1;
     if base == 0 || last > u32::from(PORT_LAST) {
         return Err(PortError::OutOfRange { base, nodes, count });
@@ -202,7 +225,7 @@ mod tests {
     /// concurrently.
     fn with_free_block(check: impl Fn(PortBlock) -> Result<(), PortError>) {
         for _ in 0..100 {
-            match check(PortBlock::find(12).unwrap()) {
+            match check(PortBlock::find(12, PORTS_USED).unwrap()) {
                 Ok(()) => return,
                 Err(PortError::Reserved { .. } | PortError::Taken { .. }) => {}
                 Err(error) => panic!("{error}"),
@@ -213,14 +236,15 @@ mod tests {
 
     #[test]
     fn two_rings_never_share_ports() {
-        let first = PortBlock::find(12).unwrap();
-        let second = PortBlock::find(12).unwrap();
+        let first = PortBlock::find(12, PORTS_USED).unwrap();
+        let second = PortBlock::find(12, PORTS_USED).unwrap();
         // 12 nodes take 114 ports, so the blocks are two cells apart at least.
         assert!(
             first.base().abs_diff(second.base()) >= 2 * PORTS_PER_LOCK,
             "{first:?} {second:?}"
         );
-        let error = PortBlock::reserve(first.base() + PORTS_PER_LOCK, 1, "PORT=...").unwrap_err();
+        assert_eq!(first.next_base(), first.base() + 2 * PORTS_PER_LOCK);
+        let error = PortBlock::reserve(first.base() + PORTS_PER_LOCK, 1, PORTS_USED, "PORT=...").unwrap_err();
         assert!(matches!(error, PortError::Reserved { .. }), "{error}");
     }
 
@@ -229,7 +253,7 @@ mod tests {
         with_free_block(|block| {
             let base = block.base();
             drop(block);
-            PortBlock::reserve(base, 12, "PORT=...").map(|again| assert_eq!(again.base(), base))
+            PortBlock::reserve(base, 12, PORTS_USED, "PORT=...").map(|again| assert_eq!(again.base(), base))
         });
     }
 
@@ -241,7 +265,9 @@ mod tests {
             drop(block);
             let _listener =
                 TcpListener::bind(loopback(taken)).map_err(|_| PortError::Reserved { base, remedy: "" })?;
-            let Err(error @ PortError::Taken { port, .. }) = PortBlock::reserve(base, 3, "PORT=9000") else {
+            let Err(error @ PortError::Taken { port, .. }) =
+                PortBlock::reserve(base, 3, PORTS_USED, "PORT=9000")
+            else {
                 return Err(PortError::Reserved { base, remedy: "" });
             };
             if port != taken {
@@ -259,9 +285,18 @@ mod tests {
 
     #[test]
     fn blocks_end_below_the_ephemeral_ports() {
-        assert!(check_range(32764, 1).is_ok());
-        assert!(matches!(check_range(32764, 2), Err(PortError::OutOfRange { .. })));
-        assert!(matches!(check_range(65535, 1), Err(PortError::OutOfRange { .. })));
-        assert!(matches!(check_range(0, 1), Err(PortError::OutOfRange { .. })));
+        assert!(check_range(32764, 1, PORTS_USED).is_ok());
+        assert!(matches!(
+            check_range(32764, 2, PORTS_USED),
+            Err(PortError::OutOfRange { .. })
+        ));
+        assert!(matches!(
+            check_range(65535, 1, PORTS_USED),
+            Err(PortError::OutOfRange { .. })
+        ));
+        assert!(matches!(
+            check_range(0, 1, PORTS_USED),
+            Err(PortError::OutOfRange { .. })
+        ));
     }
 }

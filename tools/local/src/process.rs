@@ -32,7 +32,7 @@ pub(crate) struct StartOptions<'a> {
     pub(crate) addresses: Addresses,
     pub(crate) seeds: &'a [String],
     pub(crate) options: &'a [String],
-    /// Number of nodes in the ring.
+    /// Number of nodes that share the machine's memory.
     pub(crate) nodes: usize,
 }
 

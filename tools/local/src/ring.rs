@@ -3,6 +3,8 @@
 
 mod bootstrap;
 
+mod region;
+
 use std::{num::NonZero, path::Path, process::ExitStatus, time::Duration};
 
 use dynamo_proto::admin::{StatusResponse, admin_client::AdminClient};
@@ -10,13 +12,15 @@ use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
+use self::region::LocalRegion;
+pub(crate) use self::region::RegionSlot;
 use crate::{
     admin::{self, AdminTarget},
     directory::{Description, Directory},
     error::Error,
     layout::Layout,
     node::Node,
-    ports::PortBlock,
+    ports::{PORTS_USED, PORTS_USED_IN_REGION, PortBlock},
     process::{Process, StartOptions, log_path, log_tail},
     settings::{NetworkLocation, Settings},
     tls::TlsFiles,
@@ -51,6 +55,7 @@ pub struct LocalRing {
     created: bool,
     ports: PortBlock,
     tls_files: Option<TlsFiles>,
+    region: Option<LocalRegion>,
     // Declared before `watchdog`, so that the children are dropped first.
     nodes: Vec<Node>,
     watchdog: Watchdog,
@@ -64,6 +69,13 @@ impl LocalRing {
     /// If the layout is invalid, the directory or the ports are unavailable, or a node exits or does not
     /// become ready in time. No process is left running, and existing data is kept.
     pub async fn start(settings: Settings) -> Result<Self, Error> {
+        let mut ring = Self::prepare(settings, None).await?;
+        ring.launch_and_connect().await?;
+        Ok(ring)
+    }
+
+    /// Locks the ring's directory, reserves its ports and writes its TLS files. Starts no node.
+    pub(crate) async fn prepare(settings: Settings, slot: Option<RegionSlot>) -> Result<Self, Error> {
         if !Directory::has_ring(&settings.dir) {
             // Validate before creating anything, so that an invalid layout leaves no directory behind.
             settings.layout.to_layout()?;
@@ -74,13 +86,15 @@ impl LocalRing {
         for (kind, quorum) in [("read", settings.read_quorum), ("write", settings.write_quorum)] {
             quorum.map_or(Ok(()), |quorum| layout.check_quorum(kind, quorum))?;
         }
+        let ports_used = slot.map_or(PORTS_USED, |_| PORTS_USED_IN_REGION);
         let ports = match settings.port_base.or(description.port_base) {
             Some(base) => PortBlock::reserve(
                 base,
                 layout.nodes,
+                ports_used,
                 "another base port, such as --port-base 9000 (make run: PORT=9000)",
             )?,
-            None => PortBlock::find(layout.nodes)?,
+            None => PortBlock::find(layout.nodes, ports_used)?,
         };
         description.port_base = Some(ports.base());
         directory.save(&description)?;
@@ -104,22 +118,30 @@ impl LocalRing {
         let tls_files = settings
             .tls
             .then(|| TlsFiles::write(directory.path(), &endpoints(&nodes).join(",")));
+        let region = match slot {
+            Some(slot) => Some(LocalRegion::start(slot, &ports, &nodes).await?),
+            None => None,
+        };
         let watchdog = Watchdog::start()?;
-        let mut ring = Self {
+        Ok(Self {
             settings,
             directory,
             description,
             created,
             ports,
             tls_files: tls_files.transpose()?,
+            region,
             nodes,
             watchdog,
-        };
-        ring.launch("all")?;
+        })
+    }
+
+    /// Starts all nodes, and waits until they are ready and reach each other.
+    pub(crate) async fn launch_and_connect(&mut self) -> Result<(), Error> {
+        self.launch("all")?;
         // A peer that was contacted before it listened counts as unreachable until the next probe. Wait for
         // that probe, or the first writes would go to fallback nodes.
-        ring.wait(WaitCondition::Connected).await?;
-        Ok(ring)
+        self.wait(WaitCondition::Connected).await
     }
 
     /// Returns the nodes, ordered by number.
@@ -315,7 +337,7 @@ impl LocalRing {
                     self.nodes.len(),
                     self.nodes[*index].member
                 );
-                (self.settings.progress)(&text);
+                self.report_progress(&text);
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -335,8 +357,14 @@ impl LocalRing {
         }
     }
 
+    /// Like [`LocalRing::status`], but the node does not query the other members.
+    pub(crate) async fn brief_status(&self, node: &Node) -> Result<StatusResponse, String> {
+        admin::brief_status(self.admin_target(node)).await
+    }
+
     fn launch_node(&mut self, index: usize) -> Result<(), Error> {
-        let (seeds, options, nodes) = (self.seeds(index), self.options(), self.nodes.len());
+        let (seeds, options, nodes) = (self.seeds(index), self.options(index), self.nodes_on_machine());
+        self.set_backend_paused(index, false);
         let node = &mut self.nodes[index];
         let start = StartOptions {
             binary: &self.settings.node_binary,
@@ -357,7 +385,7 @@ impl LocalRing {
         Ok(())
     }
 
-    fn options(&self) -> Vec<String> {
+    fn options(&self, index: usize) -> Vec<String> {
         let Settings {
             read_quorum,
             write_quorum,
@@ -367,12 +395,15 @@ impl LocalRing {
         } = &self.settings;
         // The nodes share this machine's CPUs.
         let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
-        let share = (cpus / self.nodes.len().max(1)).max(1);
+        let share = (cpus / self.nodes_on_machine().max(1)).max(1);
         let threads = self.settings.threads.unwrap_or(share);
         let security_dir = self
             .tls_files
             .as_ref()
             .map(|tls_files| tls_files.nodes.display().to_string());
+        let region_address = self
+            .region()
+            .map(|_| self.nodes[index].addresses.region().to_string());
         let pairs = [
             ("--threads", Some(threads.to_string())),
             ("--read-quorum", read_quorum.map(|quorum| quorum.to_string())),
@@ -380,6 +411,7 @@ impl LocalRing {
             ("--durability", durability.clone()),
             ("--log-level", Some(log_level.clone())),
             ("--security-dir", security_dir),
+            ("--region-listen", region_address),
         ];
         let flags = pairs
             .into_iter()
@@ -417,6 +449,7 @@ impl LocalRing {
             self.signal_node(index, if paused { Signal::STOP } else { Signal::CONT })?;
             if let Some(process) = &mut self.nodes[index].process {
                 process.paused = paused;
+                self.set_backend_paused(index, paused);
             }
         }
         Ok(())

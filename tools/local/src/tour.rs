@@ -67,6 +67,22 @@ impl Ctl {
         Self { dir }
     }
 
+    /// Returns the first ring's [`Ctl::environment`], and each region's under names such as
+    /// `DYNAMO_US_ADMIN`.
+    pub(crate) fn environment_of_all(&self, rings: &[LocalRing]) -> Vec<(String, String)> {
+        let mut variables = Vec::new();
+        for (index, ring) in rings.iter().enumerate() {
+            for (name, value) in self.environment(ring) {
+                if let Some(region) = ring.region() {
+                    let prefix = format!("DYNAMO_{}", region.to_uppercase());
+                    variables.push((name.replacen("DYNAMO", &prefix, 1), value.clone()));
+                }
+                variables.extend((index == 0).then(|| (name.to_owned(), value)));
+            }
+        }
+        variables
+    }
+
     /// Returns the environment variables with which a client or `dynamoctl` connects to the ring.
     #[expect(clippy::unused_self, reason = "dynamoctl defines these variables")]
     pub(crate) fn environment(&self, ring: &LocalRing) -> Vec<(&'static str, String)> {

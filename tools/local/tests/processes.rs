@@ -340,6 +340,14 @@ impl Launcher {
     }
 }
 
+/// Ends the launcher after a failed test. Its watchdog then stops the nodes.
+impl Drop for Launcher {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
 /// SIGINT (Ctrl-C) and SIGTERM both stop the nodes cleanly, and a second start needs no layout arguments.
 #[tokio::test(flavor = "multi_thread")]
 async fn sigint_and_sigterm_stop_launcher_and_nodes_cleanly() {
@@ -388,6 +396,102 @@ async fn console_kills_and_restarts_a_zone() {
     launcher.wait_for_line("node-2  zone-b  down");
     launcher.send_line("start zone-b");
     launcher.wait_for_line("zone-b runs and serves");
+    launcher.send_line("quit");
+    assert_eq!(launcher.child.wait().unwrap().code(), Some(0));
+}
+
+/// Connects to a region with the variables that the banner prints for it.
+async fn region_client(launcher: &Launcher, region: &str) -> Client {
+    let title = format!("Region {region} ");
+    let variable = |name: &str| {
+        let mut section = launcher.lines.iter().skip_while(|line| !line.starts_with(&title));
+        let prefix = format!("  export {name}=");
+        section.find_map(|line| line.strip_prefix(&prefix)).unwrap()
+    };
+    let builder = Client::builder()
+        .endpoints(variable("DYNAMO_ENDPOINT").split(','))
+        .credentials(variable("DYNAMO_CREDENTIALS"));
+    builder.connect().await.unwrap()
+}
+
+/// Waits until `value` is the key's only value, and returns its context.
+async fn wait_for_value(client: &Client, key: &str, value: &str) -> Context {
+    let start = Instant::now();
+    loop {
+        match client.get(key).await {
+            Ok(found) if found.values().eq([value]) => return found.context,
+            other => assert!(start.elapsed() < WAIT_TIMEOUT, "{key} is not {value}: {other:?}"),
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// Returns the `regions` object of the web page's overview, from the URL that the banner prints.
+fn page_regions(launcher: &Launcher, region: &str) -> serde_json::Value {
+    let title = format!("Region {region} ");
+    let line = launcher
+        .lines
+        .iter()
+        .find(|line| line.starts_with(&title))
+        .unwrap();
+    let address = line.split_once("http://").unwrap().1.trim_end_matches('/');
+    let overview = http_get(address.parse().unwrap(), "/ui/v1/cluster");
+    serde_json::from_str::<serde_json::Value>(&overview).unwrap()["regions"].take()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn regions_replicate_fail_over_and_stay_linked_after_restart() {
+    let _exclusive = lock_exclusive().await;
+    let dir = temp_dir();
+    let mut launcher = Launcher::start(dir.path(), &["--regions", "2", "--partitions", "16"]);
+    launcher.wait_for_line("2 regions, each with 3 nodes in 3 zones, N=3, Q=16: linked after");
+    launcher.wait_for_line("Ctrl-C or SIGTERM stops");
+    let page = page_regions(&launcher, "us");
+    assert!(page["links"][0]["exchange_age_ms"].is_u64(), "{page}");
+    let expected = serde_json::json!({"region": "us", "rejects_reads": false, "removed": [], "links": [{
+        "region": "eu", "address": page["links"][0]["address"], "state": "Linked", "lag_ms": 0,
+        "queued_keys": 0, "partitions_left": 0, "exchange_age_ms": page["links"][0]["exchange_age_ms"],
+    }]});
+    assert_eq!(page, expected);
+    let (eu, us) = (
+        region_client(&launcher, "eu").await,
+        region_client(&launcher, "us").await,
+    );
+    eu.put("cart", "milk", &Context::none()).await.unwrap();
+    let context = wait_for_value(&us, "cart", "milk").await;
+
+    launcher.send_line("kill eu");
+    launcher.wait_for_line("killed eu");
+    us.put("cart", "milk,bread", &context).await.unwrap();
+    eventually("the page of us shows the outage", || {
+        let link = &page_regions(&launcher, "us")["links"][0];
+        link["state"] == "RegionUnreachable" && link["message"].is_string()
+    })
+    .await;
+    launcher.send_line("status");
+    launcher.wait_for_line("eu/node-3  zone-c  down");
+    launcher.wait_for_line("us    eu  RegionUnreachable");
+    // A region's address does not depend on its first node.
+    launcher.send_line("stop us/node-1");
+    launcher.send_line("status");
+    launcher.wait_for_line("us/node-1  zone-a  down");
+    launcher.send_line("start eu");
+    launcher.wait_for_line("eu runs and serves");
+    wait_for_value(&eu, "cart", "milk,bread").await;
+    launcher.send_line("quit");
+    assert_eq!(launcher.child.wait().unwrap().code(), Some(0));
+
+    // Like the layout, the number of regions is stored.
+    let mut launcher = Launcher::start(dir.path(), &[]);
+    launcher.wait_for_line("Q=16: linked after");
+    launcher.wait_for_line("Ctrl-C or SIGTERM stops");
+    let (eu, us) = (
+        region_client(&launcher, "eu").await,
+        region_client(&launcher, "us").await,
+    );
+    let context = wait_for_value(&eu, "cart", "milk,bread").await;
+    us.put("cart", "eggs", &context).await.unwrap();
+    wait_for_value(&eu, "cart", "eggs").await;
     launcher.send_line("quit");
     assert_eq!(launcher.child.wait().unwrap().code(), Some(0));
 }

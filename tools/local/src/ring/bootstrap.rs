@@ -85,7 +85,7 @@ impl LocalRing {
             factor,
             upgrade_finished: true,
         };
-        (self.settings.progress)("bootstrapping the ring");
+        self.report_progress("bootstrapping the ring");
         let result = admin::bootstrap(self.admin_target(&self.nodes[0]), request).await;
         result.map_err(|reason| self.rejected(0, "Bootstrap", reason))
     }
