@@ -10,6 +10,8 @@ mod files;
 
 mod kv;
 
+pub(crate) mod region;
+
 pub(crate) mod set_aside;
 
 pub(crate) mod precedence;
@@ -132,6 +134,7 @@ pub(crate) enum Commands {
     Bucket(admin::Bucket),
     Change(change::Change),
     Backup(backup::Backup),
+    Region(region::Region),
     BenchLite(BenchLite),
     Import(Import),
     Export(Export),

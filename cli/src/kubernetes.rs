@@ -1,14 +1,16 @@
 //! Access to a cluster on Kubernetes using only the user's kubeconfig.
 //!
 //! Modules in reading order: `server` connects to the API server, `forward` port-forwards through it to the
-//! pods, `identity` obtains credentials for the nodes, and `operator` checks that an operator manages the
-//! cluster.
+//! pods, `identity` obtains credentials for the nodes, `operator` checks that an operator manages the
+//! cluster, and `region` copies Secrets between regions.
 
 mod forward;
 
 mod identity;
 
 mod operator;
+
+mod region;
 
 mod server;
 
@@ -23,8 +25,11 @@ use kube::{
 };
 use tokio::sync::OnceCell;
 
-pub(crate) use self::identity::Purpose;
 use self::{forward::Forward, identity::Identities, server::Server};
+pub(crate) use self::{
+    identity::Purpose,
+    region::{RegionCluster, RegionSecret},
+};
 use crate::failure::Failure;
 
 /// A cluster on Kubernetes, as reported by the API server when the command started.

@@ -90,6 +90,15 @@ impl Cluster {
         Self { name, ..self.clone() }
     }
 
+    /// Returns a handle to the DynamoCluster of the same name in another namespace.
+    #[must_use]
+    pub fn with_namespace(&self, namespace: &'static str) -> Self {
+        Self {
+            namespace,
+            ..self.clone()
+        }
+    }
+
     /// Returns the name of the kind cluster, for faults that need access to its containers.
     ///
     /// # Errors

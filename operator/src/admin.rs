@@ -58,6 +58,9 @@ pub struct NodeReport {
     /// Read and write availability of the key space, from this node's view of all members. `None` while the
     /// node has no ring.
     pub availability: Option<pb::Availability>,
+    /// The node's view of the replication with other regions. `None` if the node has not loaded a region
+    /// list.
+    pub regions: Option<pb::RegionsStatus>,
 }
 
 /// The status that a node reports without querying other members.
@@ -481,5 +484,6 @@ fn parse_report(node: IpAddr, status: pb::StatusResponse) -> Result<NodeReport, 
         data_bytes: status.data_bytes,
         security: status.security,
         availability: status.availability,
+        regions: status.regions,
     })
 }

@@ -160,7 +160,7 @@ fn golden_rules() -> Value {
         "resourcequotas: list",
         "secrets: create delete get list update",
         "serviceaccounts: create get list patch watch",
-        "services: create get list patch watch",
+        "services: create delete get list patch watch",
     ])
 }
 
@@ -453,8 +453,14 @@ fn exported_metrics() -> BTreeMap<String, BTreeSet<String>> {
     // A test in the node crate keeps this list up to date.
     let nodes = file("../../node/src/telemetry/metrics.txt");
     let series = nodes.lines().map(ToOwned::to_owned).chain(operator);
-    // The list comes from a node without TLS, which lacks this metric.
-    let series = series.chain(["dynamo_token_keys_age_seconds".to_owned()]);
+    // The list comes from a node without TLS and regions, which lacks these metrics.
+    let optional = [
+        "dynamo_token_keys_age_seconds",
+        "dynamo_region_certificate_not_after_seconds",
+        "dynamo_region_lag_seconds{region=}",
+        "dynamo_region_link_state{region=,state=}",
+    ];
+    let series = series.chain(optional.map(ToOwned::to_owned));
     let labels = |line: String| {
         let (name, labels) = line.split_once('{').unwrap_or((&line, ""));
         let labels = labels

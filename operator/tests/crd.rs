@@ -216,7 +216,7 @@ fn crd_has_expected_names_scale_subresource_and_columns() {
     assert_eq!(
         narrow,
         [
-            "Ready", "Members", "Status", "Epoch", "Progress", "Version", "Age"
+            "Ready", "Members", "Status", "Epoch", "Progress", "Version", "Regions", "Age"
         ]
     );
 }

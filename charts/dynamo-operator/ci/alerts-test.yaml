@@ -225,3 +225,51 @@ tests:
             exp_annotations:
               summary: demo has no complete backup from the last 2 scheduled runs. Clients are unaffected.
               description: "`kubectl -n shop describe dynamobackup nightly` shows the cause."
+
+  - name: a region is added, falls behind briefly, and is down for an hour while no client writes
+    input_series:
+      - {series: 'dynamo_region_link_state{region="us", state="RegionsDiffer"}', values: "1x10 0x229"}
+      - {series: 'dynamo_region_link_state{region="us", state="Linked"}', values: "0x10 1x89 0x119 1x19"}
+      - {series: 'dynamo_region_link_state{region="us", state="RegionUnreachable"}', values: "0x100 1x119 0x19"}
+      - {series: 'dynamo_region_lag_seconds{region="us"}', values: "0x30 90x10 0x198"}
+      - {series: 'dynamo_region_certificate_not_after_seconds', values: "315360000x239"}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[2h])', eval_time: 2h, exp_samples: []}
+
+  - name: one node's writes reach a region too slowly
+    input_series:
+      - {series: 'dynamo_region_lag_seconds{pod="a", region="us"}', values: "0+30x40"}
+      - {series: 'dynamo_region_lag_seconds{pod="b", region="us"}', values: "0x40"}
+      - {series: 'dynamo_region_lag_seconds{pod="a", region="ap"}', values: "1x40"}
+    promql_expr_test:
+      - expr: count by (alertname, region) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="RegionLagging", region="us"}', value: 1}]
+
+  - name: two clusters with data are linked
+    input_series:
+      - {series: 'dynamo_region_link_state{pod="a", region="us", state="HasData"}', values: "1x40"}
+      - {series: 'dynamo_region_link_state{pod="b", region="us", state="HasData"}', values: "1x40"}
+      - {series: 'dynamo_region_link_state{pod="a", region="us", state="Unlinked"}', values: "0x40"}
+    promql_expr_test:
+      - expr: count by (alertname, state) (ALERTS{alertstate="firing"})
+        eval_time: 16m
+        exp_samples: [{labels: '{alertname="RegionNeedsAction", state="HasData"}', value: 1}]
+
+  - name: a region is down for more than a day
+    input_series:
+      - {series: 'dynamo_region_link_state{region="us", state="RegionUnreachable"}', values: "1x3000"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 23h, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 24h5m
+        exp_samples: [{labels: '{alertname="RegionUnreachable"}', value: 1}]
+
+  - name: the region certificate has thirty days and ten minutes left
+    input_series:
+      - {series: 'dynamo_region_certificate_not_after_seconds', values: "2592600x40"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 9m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 11m
+        exp_samples: [{labels: '{alertname="RegionCertificateExpiring"}', value: 1}]

@@ -216,3 +216,58 @@ groups:
             Clients are unaffected.
           description: >-
             `kubectl -n {{ $labels.namespace }} describe dynamobackup {{ $labels.backup }}` shows the cause.
+      # The label `region` is the other region. This alert also fires during an outage of that region, if
+      # clients write.
+      - alert: RegionLagging
+        expr: max by (namespace, dynamo_cluster, region) (dynamo_region_lag_seconds) > 60
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Replication from {{ $labels.dynamo_cluster }} to region {{ $labels.region }} is
+            {{ $value | humanizeDuration }} behind. Losing this region would lose the writes of that period.
+          description: >-
+            `kubectl -n {{ $labels.namespace }} describe dync {{ $labels.dynamo_cluster }}` shows the cause in
+            the condition Linked.
+      # The regions' lists differ for a few minutes whenever a region is added or removed.
+      - alert: RegionNeedsAction
+        expr: |-
+          max by (namespace, dynamo_cluster, region, state) (
+            dynamo_region_link_state{state=~"UpgradeUnfinished|RegionsDiffer|RolledBack|Unlinked|HasData"}
+          ) == 1
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            The link between {{ $labels.dynamo_cluster }} and region {{ $labels.region }} needs an
+            administrator: {{ $labels.state }}.
+          description: >-
+            `kubectl -n {{ $labels.namespace }} describe dync {{ $labels.dynamo_cluster }}` shows the remedy
+            in the condition Linked.
+      - alert: RegionUnreachable
+        expr: |-
+          max by (namespace, dynamo_cluster, region) (dynamo_region_link_state{state="RegionUnreachable"}) == 1
+        for: 1d
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            {{ $labels.dynamo_cluster }} has not reached region {{ $labels.region }} for a day. Tombstones
+            accumulate in all regions.
+          description: >-
+            `kubectl -n {{ $labels.namespace }} describe dync {{ $labels.dynamo_cluster }}` shows the cause.
+            If the region is permanently lost, remove it from spec.regions.
+      - alert: RegionCertificateExpiring
+        expr: |-
+          min by (namespace, dynamo_cluster) (dynamo_region_certificate_not_after_seconds) - time() < 30 * 86400
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The region certificate of {{ $labels.dynamo_cluster }} expires in {{ $value | humanizeDuration }}.
+            Replication stops then.
+          description: >-
+            Delete the Secret {{ $labels.dynamo_cluster }}-region-REGION of this cluster's own region, then
+            run `dynamoctl region link`.

@@ -62,8 +62,12 @@ was not created, and pod logs to get the result of a backup. */}}
   resources: [jobs]
   verbs: [get, list, create, delete]
 - apiGroups: [""]
-  resources: [serviceaccounts, services]
+  resources: [serviceaccounts]
   verbs: [get, list, watch, create, patch]
+- apiGroups: [""]
+  resources: [services]
+  # delete is used only for the region Service, when spec.regions is removed.
+  verbs: [get, list, watch, create, patch, delete]
 - apiGroups: [""]
   resources: [configmaps]
   verbs: [get, list, watch, create, patch, delete]

@@ -44,6 +44,8 @@ mod change;
 
 mod backup;
 
+mod region;
+
 mod throttle;
 
 mod import;
@@ -136,6 +138,7 @@ pub(crate) async fn run(cli: &Cli, output: Output) -> Result<ExitCode, Failure> 
         Commands::Bucket(bucket) => return buckets::bucket(global, bucket, output).await,
         Commands::Change(change) => return change::change(global, change, output).await,
         Commands::Backup(backup) => return backup::backup(global, backup, output).await,
+        Commands::Region(options) => region::region(global, options, output).await?,
         Commands::BenchLite(bench) => bench::run(global, bench, output).await?,
         Commands::Import(import) => return import::run(global, import, output).await,
         Commands::Export(export) => return export::run(global, export, output).await,

@@ -22,6 +22,8 @@ pub(super) struct Server {
     pub(super) address: String,
     /// The namespace of the kubeconfig context.
     pub(super) namespace: String,
+    /// The hint for a forbidden request, which lists the permissions that the command needs.
+    pub(super) rbac_hint: &'static str,
     timeout: Duration,
 }
 
@@ -52,6 +54,7 @@ impl Server {
             client,
             address,
             namespace,
+            rbac_hint: RBAC_HINT,
             timeout,
         })
     }
@@ -80,7 +83,7 @@ impl Server {
             Ok(Err(error)) => {
                 let failure = Failure::new(&attempted, error_message(&error));
                 Err(if is_forbidden(&error) {
-                    failure.hint(RBAC_HINT)
+                    failure.hint(self.rbac_hint)
                 } else {
                     failure
                 })

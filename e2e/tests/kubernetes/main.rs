@@ -18,6 +18,7 @@ mod install;
 mod lab_lifecycle;
 mod outages;
 mod placement;
+mod regions;
 mod remote_cli;
 mod scaling;
 mod security;
@@ -80,7 +81,7 @@ macro_rules! scenario {
     };
 }
 
-const SCENARIOS: [Scenario; 35] = [
+const SCENARIOS: [Scenario; 36] = [
     scenario!(upgrade::older_release_is_upgraded_under_load, Named),
     scenario!(install::helm_installs_the_operator, Needed),
     scenario!(install::sample_manifest_creates_ready_cluster, Needed),
@@ -105,6 +106,7 @@ const SCENARIOS: [Scenario; 35] = [
     ),
     scenario!(security::client_pod_is_authorized_by_service_account),
     scenario!(remote_cli::dynamoctl_needs_only_a_kubeconfig),
+    scenario!(regions::linked_regions_replicate_writes_and_share_contexts),
     scenario!(
         security::tls_is_enabled_and_certificates_are_renewed_under_load,
         Whole

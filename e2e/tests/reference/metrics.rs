@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use dynamo_local::{LocalRing, Settings, find_binary};
+use dynamo_local::{LocalRing, Settings, find_binary, regions};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -27,7 +27,8 @@ all of them are exported from startup. Those counters start at 0, so that their 
 
 const NODE_NOTE: &str = "\
 The metrics of connections, TLS, tokens and authorization are exported only by nodes with a \
-[security directory](../security.md).";
+[security directory](../security.md). The `dynamo_region_` metrics are exported only by the nodes of a \
+[region](../regions.md); their label `region` is the other region.";
 
 /// The metrics whose label values depend on the cluster, the release or the traffic, or have their own page.
 const UNLISTED_LABEL_VALUES: [&str; 6] = [
@@ -41,6 +42,8 @@ const UNLISTED_LABEL_VALUES: [&str; 6] = [
 
 /// String literals in the source that look like metric names: two log targets and a label.
 const NOT_METRICS: [&str; 3] = ["dynamo_node", "dynamo_storage", "dynamo_cluster"];
+
+const REGION_PREFIX: &str = "dynamo_region_";
 
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -61,11 +64,27 @@ async fn metrics_page_is_current() {
     page.push(INTRODUCTION);
     page.push("## Node");
     page.push(NODE_NOTE);
-    let has_fixed_values = |name: &str| !UNLISTED_LABEL_VALUES.contains(&name);
+    let has_fixed_values =
+        |name: &str| !UNLISTED_LABEL_VALUES.contains(&name) && !name.starts_with(REGION_PREFIX);
     page.push_table(header, &rows(&node_metrics().await, has_fixed_values));
     page.push("## Operator");
     page.push_table(header, &rows(&operator_metrics(), |_| false));
     page.check("metrics");
+}
+
+/// Runs two linked regions of one node each, and scrapes the first for the region metrics.
+async fn region_metrics(names: &BTreeSet<String>) -> Metrics {
+    let dir = tempfile::tempdir().unwrap();
+    let mut settings = Settings::new(dir.path(), find_binary("dynamo-node", None).unwrap());
+    settings.layout.nodes = Some(1);
+    settings.layout.partitions = Some(8);
+    let mut rings = regions::start(settings, 2).await.unwrap();
+    let mut metrics = scrape_until_exported(rings[0].nodes()[0].addresses().http, names).await;
+    metrics.retain(|name, _| name.starts_with(REGION_PREFIX));
+    for ring in &mut rings {
+        ring.stop("all").await.unwrap();
+    }
+    metrics
 }
 
 /// Runs two nodes, gives every metric a value, and scrapes the first node.
@@ -88,8 +107,11 @@ async fn node_metrics() -> Metrics {
     dynamoctl(&ring, &["get", "key", "-r", "1"]).await;
     dynamoctl(&ring, &["change", "commit", "--double-partitions", "--yes"]).await;
 
-    let metrics = scrape_until_exported(node.http, &names_in_source("node/src")).await;
+    let names = names_in_source("node/src").into_iter();
+    let (region_names, names) = names.partition(|name| name.starts_with(REGION_PREFIX));
+    let mut metrics = scrape_until_exported(node.http, &names).await;
     ring.stop("all").await.unwrap();
+    metrics.extend(region_metrics(&region_names).await);
     metrics
 }
 

@@ -99,6 +99,10 @@ pub const SECURITY_DIR: &str = "/etc/dynamo-security";
 /// The environment variable that passes the certificate directory to nodes. It is not a setting in the
 /// configuration file, because older nodes refuse to start with unknown settings.
 pub const SECURITY_VARIABLE: &str = "DYNAMO_SECURITY_DIR";
+/// The environment variable that makes nodes serve the region port.
+pub const REGION_LISTEN_VARIABLE: &str = "DYNAMO_REGION_LISTEN";
+/// Name of the region port, in the node's container and in the region Service.
+pub const REGION_PORT: &str = "region";
 
 /// Maximum length of a StatefulSet's name. Its pods get a label with the name plus 11 characters, and label
 /// values are limited to 63.
@@ -125,6 +129,11 @@ pub fn nodes_service(cluster: &str) -> String {
 
 pub fn client_service(cluster: &str) -> String {
     format!("{cluster}-client")
+}
+
+/// Returns the name of the Service that other regions connect to.
+pub fn region_service(cluster: &str) -> String {
+    format!("{cluster}-region")
 }
 
 pub fn config_map(cluster: &str) -> String {
@@ -164,6 +173,17 @@ pub fn operator_secret(cluster: &str) -> String {
 /// Returns the name of the Secret with the certificate of a client outside Kubernetes.
 pub fn client_secret(cluster: &str, client: &str) -> String {
     format!("{cluster}-client-{client}")
+}
+
+/// Returns the name of the Secret with the address and the credentials for connecting to `region`. The
+/// operator publishes this Secret for the cluster's own region, and reads copies for the other regions.
+pub fn region_secret(cluster: &str, region: &str) -> String {
+    format!("{cluster}-region-{region}")
+}
+
+/// Returns the name of the Secret with the region port's server certificate and key.
+pub fn region_server_secret(cluster: &str) -> String {
+    format!("{cluster}-region")
 }
 
 pub fn client_config_map(cluster: &str) -> String {

@@ -31,6 +31,7 @@ use crate::{
     crd::DynamoCluster,
 };
 
+mod regions;
 pub mod secrets;
 mod volumes;
 
@@ -90,6 +91,7 @@ pub async fn observe<A: Admin>(
     volumes::find_lost(client, &pods, &mut pvcs, k8s_nodes.as_deref()).await?;
     let at = (context.now)();
     if let Some(tls_secrets) = &mut tls_secrets {
+        tls_secrets.regions = regions::read(client, cluster).await?;
         tls_secrets.tokens = context.tokens.get(client, at).await;
     }
     Ok(Observed {

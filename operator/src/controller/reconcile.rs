@@ -189,6 +189,7 @@ async fn run_pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Res
         members::worst_availability(&plan.members).map_or(0, |availability| availability.stuck),
     );
     status::add_security_status(&source, &cluster, &observed, renewal.as_ref(), &mut status);
+    status::add_regions_status(&source, &cluster, &observed, &plan.members, &mut status);
     restore::advance(context, &source, &cluster, &mut status).await;
     let cluster_events = status::events(&source, &status, &done);
     apply::patch_status(client, &source, &status).await?;

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::runtime::events::EventType;
 
-use self::health::{balanced, quorum, ready, reconciling, stalled};
+use self::health::{balanced, for_new_region, quorum, ready, reconciling, stalled};
 use super::{
     apply::{ApplyError, CompletedAction},
     layout::LayoutError,
@@ -30,9 +30,11 @@ use crate::{
 };
 
 mod health;
+mod regions;
 mod security;
 mod transition;
 
+pub use regions::add_regions_status;
 pub use security::add_security_status;
 
 /// A Kubernetes event about a DynamoCluster.
@@ -126,8 +128,14 @@ pub fn status(
     let valid = |member: &&MemberView| member.state == MemberState::Valid && member.counts_for_health();
     let stall_problem = stall_problem(plan, errors);
     let quorum = quorum(cluster, plan, &old);
+    let ready = ready(cluster, plan, stall_problem.as_ref(), &quorum);
+    let (ready, quorum) = if regions::rejects_reads(&plan.members) {
+        for_new_region(ready, quorum)
+    } else {
+        (ready, quorum)
+    };
     let updates = [
-        ready(cluster, plan, stall_problem.as_ref(), &quorum),
+        ready,
         reconciling(&plan.state, stall_problem.as_ref(), errors),
         stalled(stall_problem.as_ref()),
         quorum,
@@ -159,6 +167,8 @@ pub fn status(
         ring: plan.ring.as_deref().map(ring_status).or(old.ring),
         security: None,
         restored: old.restored,
+        linked_regions: None,
+        regions: Vec::new(),
         hints: reports(plan).fold(0, |sum, report| {
             sum.saturating_add(i64::try_from(report.hints).unwrap_or(i64::MAX))
         }),
@@ -212,10 +222,11 @@ pub fn events(
     events.extend(shared_hosts(&old, new));
     events.extend(upgrade(&old, new));
     events.extend(security::warning_event(&old, new));
+    events.extend(regions::link_event(&old, new));
     let find = conditions::find;
     if let Some(condition) = find(&new.conditions, conditions::QUORUM_AVAILABLE) {
-        let before = find(&old.conditions, conditions::QUORUM_AVAILABLE).map(|c| c.status.as_str());
-        match (before, condition.status.as_str()) {
+        let before = find(&old.conditions, conditions::QUORUM_AVAILABLE).map(quorum_status);
+        match (before, quorum_status(condition)) {
             (Some("True" | "Unknown"), "False") => events.push(warning("QuorumLost", condition)),
             (Some("False"), "True") => events.push(normal("QuorumRestored", condition)),
             _ => {}
@@ -258,6 +269,16 @@ pub fn events(
         }
     }
     events
+}
+
+/// Returns the status of the `QuorumAvailable` condition for events. A new region has a quorum although it
+/// rejects reads.
+fn quorum_status(condition: &Condition) -> &str {
+    if condition.reason == regions::NEW_REGION {
+        "True"
+    } else {
+        &condition.status
+    }
 }
 
 fn action_event(done: &CompletedAction, status: &DynamoClusterStatus) -> ClusterEvent {
@@ -541,6 +562,23 @@ fn node_status(member: &MemberView<'_>, ring: Option<&Placement>) -> NodeStatus 
         state: member.display_state().into(),
         owned: count(owned.unwrap_or(0) as usize),
         message: truncate(member.message.clone(), 256),
+    }
+}
+
+/// Formats Unix seconds as a UTC timestamp.
+fn time(seconds: i64) -> String {
+    Timestamp::from_second(seconds)
+        .unwrap_or(Timestamp::MAX)
+        .to_string()
+}
+
+/// Returns the value of a fluctuating figure to show in the status: the old value, unless either value is
+/// zero or they differ by more than a factor of two. Otherwise every change would cause a status write.
+fn dampen(new: u64, old: Option<i64>) -> i64 {
+    let new = i64::try_from(new).unwrap_or(i64::MAX);
+    match old {
+        Some(old) if new > 0 && old > 0 && new / 2 <= old && old / 2 <= new => old,
+        _ => new,
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use dynamo_core::{is_mutant, ring::MEMBERS_MAX, types::ClusterId};
+use dynamo_core::{is_mutant, regions::RegionNames, ring::MEMBERS_MAX, types::ClusterId};
 use jiff::Timestamp;
 use kube::{Resource as _, ResourceExt as _};
 
@@ -21,11 +21,12 @@ use super::{
         cluster::{Defaults, RestoreState, ValidatedCluster, ValidatedZone, ZoneLayout},
         objects::StatefulSetInfo,
         observed::Observed,
+        regions::parse_address,
         rings::Rings,
     },
     names, restore_state,
 };
-use crate::crd::{DynamoCluster, DynamoClusterSpec, Grant};
+use crate::crd::{DynamoCluster, DynamoClusterSpec, Grant, Tls};
 
 /// The reason why a cluster failed validation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -247,6 +248,33 @@ fn spec_violations(spec: &DynamoClusterSpec) -> Vec<String> {
                 security.ca.overlap
             ),
         );
+    }
+    violations.extend(region_violations(spec));
+    violations
+}
+
+fn region_violations(spec: &DynamoClusterSpec) -> Vec<String> {
+    let (own, regions) = match (&spec.region, &spec.regions) {
+        (None, None) => return Vec::new(),
+        (Some(own), Some(regions)) => (own, regions),
+        _ => return vec!["region and regions must be set together".into()],
+    };
+    let mut violations = Vec::new();
+    if let Err(error) = RegionNames::new(own, regions.iter().map(|region| region.name.as_str())) {
+        violations.push(format!("regions cannot be used: {error}"));
+    }
+    if spec.security.as_ref().and_then(|security| security.tls) != Some(Tls::Required) {
+        violations.push("regions needs security.tls: Required".into());
+    }
+    for region in regions {
+        let address = region.address.as_ref();
+        if let Some(address) = address.filter(|address| parse_address(address).is_none()) {
+            violations.push(format!(
+                "the address of region {} is {address:?} but must be a DNS name or an IP address with an \
+                 optional port, such as db.example.net:7704",
+                region.name
+            ));
+        }
     }
     violations
 }

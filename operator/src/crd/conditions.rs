@@ -20,6 +20,9 @@ pub const SECURED: &str = "Secured";
 /// The cluster was restored from the backup in `spec.restore`. Set only on clusters that specify a restore.
 pub const RESTORED: &str = "Restored";
 
+/// Writes replicate to all other regions, and this region serves reads. Set only on clusters with regions.
+pub const LINKED: &str = "Linked";
+
 /// The `status` value of a condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConditionStatus {

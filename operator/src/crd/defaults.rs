@@ -1,8 +1,10 @@
 //! Default values of omitted spec fields. The CRD schema declares the same defaults.
 
+use std::collections::BTreeMap;
+
 use super::{
-    AntiEntropy, Ca, Durability, Grant, Hints, Limits, Quantity, Reaping, Replication, ResourceAmounts,
-    Resources, Ring, Storage, WhenDeleted,
+    AntiEntropy, Ca, Durability, Grant, Hints, Limits, Quantity, Reaping, RegionService, Replication,
+    ResourceAmounts, Resources, Ring, ServiceType, Storage, WhenDeleted,
 };
 
 /// Default number of members.
@@ -52,6 +54,10 @@ pub(super) fn anti_entropy_interval_seconds() -> i32 {
 
 pub(super) fn reaping_interval_seconds() -> i32 {
     300
+}
+
+pub(super) fn region_service_type() -> ServiceType {
+    ServiceType::LoadBalancer
 }
 
 pub(super) fn reaping_grace_seconds() -> i32 {
@@ -161,6 +167,15 @@ impl Default for AntiEntropy {
     fn default() -> Self {
         Self {
             interval_seconds: anti_entropy_interval_seconds(),
+        }
+    }
+}
+
+impl Default for RegionService {
+    fn default() -> Self {
+        Self {
+            type_: region_service_type(),
+            annotations: BTreeMap::new(),
         }
     }
 }

@@ -25,9 +25,10 @@ pub use pods::{
     TaintEffect, Toleration, TolerationOperator,
 };
 pub use quantity::Quantity;
+pub use regions::{Region, RegionService};
 pub use security::{Ca, Grant, Security, Tls};
 pub use status::{
-    CertificateStatus, DynamoClusterStatus, NodeStatus, PlanStatus, PlannedMember, RingStatus,
+    CertificateStatus, DynamoClusterStatus, NodeStatus, PlanStatus, PlannedMember, RegionStatus, RingStatus,
     SecurityStatus, TransitionStatus, ZoneStatus,
 };
 pub use ui::{Ui, UiMode};
@@ -40,6 +41,7 @@ pub mod defaults;
 pub mod definition;
 mod pods;
 pub mod quantity;
+mod regions;
 mod schemas;
 mod security;
 mod status;
@@ -98,6 +100,12 @@ mod ui;
         type_ = "string",
         description = "Version that the nodes run.",
         json_path = ".status.version"
+    ),
+    printcolumn(
+        name = "Regions",
+        type_ = "string",
+        description = "Number of linked regions out of the listed regions. Empty without regions.",
+        json_path = ".status.linkedRegions"
     ),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     printcolumn(
@@ -163,6 +171,19 @@ mod ui;
     validation = Rule::new("has(self.zones) || !has(oldSelf.zones)").message(
         "zones cannot be removed once set: edit the list instead, and the data moves to the listed zones"
     ).field_path(".zones"),
+    validation = Rule::new("has(self.region) == has(self.regions)").message(
+        "region and regions must be set together: region is this cluster's name in the list regions"
+    ).field_path(".region"),
+    validation = Rule::new("!has(self.region) || !has(self.regions) || self.regions.exists(entry, entry.name == self.region)").message(
+        "regions must include region, because it lists all regions, including this cluster's"
+    ).field_path(".regions"),
+    validation = Rule::new("!has(self.regions) || (has(self.security) && has(self.security.tls) && self.security.tls == 'Required')").message(
+        "regions needs security.tls: Required, because regions authenticate each other with mutual TLS"
+    ).field_path(".regions"),
+    validation = Rule::new("!has(self.region) || !has(oldSelf.region) || self.region == oldSelf.region").message(
+        "region cannot be changed, because the other regions know this cluster by that name: check that the \
+         manifest is meant for this Kubernetes cluster"
+    ).field_path(".region"),
 )]
 pub struct DynamoClusterSpec {
     /// Number of members (storage nodes) in the ring, 1 to 100 and at least replication.factor. Default: 3.
@@ -252,6 +273,22 @@ pub struct DynamoClusterSpec {
     /// TLS, and every client that can reach it has full access.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub security: Option<Security>,
+    /// Name of this cluster's region, which regions must list: 1 to 30 characters of a-z, 0-9 and '-'.
+    /// Default: none. It is set and removed together with regions, and cannot be changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 30))]
+    pub region: Option<String>,
+    /// All regions that replicate the database, including this cluster's, 1 to 5. Every region must list the
+    /// same names, and needs security.tls: Required. Default: none; the cluster is independent. Adding or
+    /// removing the field causes a rolling restart. A change to the list takes effect within three minutes,
+    /// without a restart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 5), extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
+    pub regions: Option<Vec<Region>>,
+    /// The Service that other regions connect to, on port 7704. It is named CLUSTER-region, where CLUSTER is
+    /// the cluster's name, and exists only if regions is set. Default: a LoadBalancer without annotations.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub region_service: Option<RegionService>,
     /// The backup to restore into a new cluster. Clients are admitted once the restore has finished. Default:
     /// none; the cluster starts empty. A restore can be requested only when the DynamoCluster is created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -286,6 +323,14 @@ pub struct DynamoClusterSpec {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "schemas::labels")]
     pub pod_labels: BTreeMap<String, String>,
+}
+
+impl DynamoClusterSpec {
+    /// Returns the listed regions other than this cluster's.
+    pub fn other_regions(&self) -> impl Iterator<Item = &Region> {
+        let regions = self.regions.iter().flatten();
+        regions.filter(|region| Some(&region.name) != self.region.as_ref())
+    }
 }
 
 /// A failure domain, such as a data centre or a rack.

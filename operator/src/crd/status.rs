@@ -63,6 +63,14 @@ pub struct DynamoClusterStatus {
     /// The backup that the cluster was restored from. Absent if the cluster started empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<RestoredBackup>,
+    /// Number of linked regions out of the listed regions, such as 2/2. This cluster's region counts once it
+    /// serves reads. Absent for a cluster without regions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub linked_regions: Option<String>,
+    /// The state of replication with each other region.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 32), extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
+    pub regions: Vec<RegionStatus>,
     /// Total number of hints that the members store for each other. Unresponsive members are not counted.
     #[serde(default)]
     pub hints: i64,
@@ -83,7 +91,7 @@ pub struct DynamoClusterStatus {
     /// intervention. QuorumAvailable: all keys can be read and written. RingBalanced: every member owns its
     /// share, and the replicas of every key are spread across the zones. Secured: TLS and grants match
     /// spec.security, and no certificate expires soon. Restored: the backup in spec.restore has been
-    /// restored.
+    /// restored. Linked: writes replicate to all other regions, and this region serves reads.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16), extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,
@@ -143,6 +151,40 @@ pub struct CertificateStatus {
     pub name: String,
     /// Expiry time of the certificate, in UTC.
     pub not_after: String,
+}
+
+/// The state of replication with another region.
+#[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RegionStatus {
+    /// Name of the other region.
+    pub name: String,
+    /// Worst state that a member reports for the link. Linked: writes replicate within seconds. ClockSkew:
+    /// writes replicate, but the regions' clocks differ. Lagging: writes arrive faster than the region pulls
+    /// them. CatchingUp: anti-entropy has not finished since the link came up. RegionUnreachable: the region
+    /// does not respond, or its Secret is missing. UpgradeUnfinished: a region has not finished its upgrade.
+    /// RegionsDiffer: the regions' lists or settings differ. RolledBack: a region was restored from old
+    /// volume snapshots. Unlinked: a region was permanently removed or replaced. HasData: both clusters had
+    /// data before they were linked. Removed: the region is no longer listed. Unknown: members have not
+    /// reported the link yet.
+    pub state: String,
+    /// Cause and remedy if the state is not Linked.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub message: String,
+    /// Address of the region, as host:port. Absent if unknown.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub address: String,
+    /// Replication lag: the age in seconds of the oldest write that the region has not acknowledged, or 0 if
+    /// that is less than 5 seconds. It is updated only when it doubles or halves.
+    #[serde(default)]
+    pub lag_seconds: i64,
+    /// Number of partitions that anti-entropy has not compared since the link came up.
+    #[serde(default)]
+    pub partitions_left: i32,
+    /// Time by which all members had last completed anti-entropy with the region, in UTC and accurate to a
+    /// minute. Absent before the first exchange.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_exchange: Option<String>,
 }
 
 /// A ring transition in progress.

@@ -26,8 +26,18 @@ async fn invalid_specs_are_rejected_with_helpful_messages() {
         .map(|n| (format!("l{n}"), json!("x")))
         .collect::<serde_json::Map<_, _>>()
         .into();
+    let in_eu = |regions: Value| json!({"security": {"tls": "Required"}, "region": "eu", "regions": regions});
     #[rustfmt::skip]
     let table: Vec<(Value, &[&str])> = vec![
+        (json!({"region": "eu"}), &["spec.region", "must be set together"]),
+        (json!({"regions": [{"name": "eu"}], "security": {"tls": "Required"}}), &["spec.region", "must be set together"]),
+        (json!({"region": "eu", "regions": [{"name": "eu"}]}), &["spec.regions", "needs security.tls: Required"]),
+        (json!({"region": "eu", "regions": [{"name": "eu"}], "security": {"tls": "Optional"}}), &["needs security.tls: Required"]),
+        (in_eu(json!([{"name": "us"}])), &["spec.regions", "must include region"]),
+        (in_eu(json!(zones(&["eu", "eu"]))), &["spec.regions[1]", "Duplicate value"]),
+        (in_eu(json!(zones(&["eu", "US"]))), &["spec.regions[1].name", "should match"]),
+        (in_eu(json!(zones(&["eu", "a", "b", "c", "d", "e"]))), &["spec.regions", "at most 5 items"]),
+        (in_eu(json!([{"name": "eu", "address": "https://db"}])), &["spec.regions[0].address", "should match"]),
         (json!({"members": 2}), &["spec.members", "at least replication.factor", "raise members or lower"]),
         (json!({"members": 0, "replication": {"factor": 1}}), &["spec.members", "greater than or equal to 1"]),
         (json!({"members": 101}), &["spec.members", "less than or equal to 100"]),
@@ -421,7 +431,7 @@ async fn kubectl_get_explain_and_wait_work_on_clusters() {
     assert_eq!(
         lines[0],
         [
-            "NAME", "READY", "MEMBERS", "STATUS", "EPOCH", "PROGRESS", "VERSION", "AGE"
+            "NAME", "READY", "MEMBERS", "STATUS", "EPOCH", "PROGRESS", "VERSION", "REGIONS", "AGE"
         ],
         "{text}"
     );
@@ -436,7 +446,7 @@ async fn kubectl_get_explain_and_wait_work_on_clusters() {
     );
     let header: Vec<&str> = text.lines().next().unwrap().split_whitespace().collect();
     assert_eq!(
-        header[8..],
+        header[9..],
         ["FACTOR", "PARTITIONS", "QUORUM", "ENDPOINT", "MESSAGE"],
         "{text}"
     );

@@ -87,6 +87,7 @@ impl Pod {
             data_bytes: 0,
             security: tls_status,
             availability: None,
+            regions: None,
         }
     }
 }

@@ -36,6 +36,7 @@
 //! | Kubernetes nodes are drained, the operator is upgraded, the cluster is stopped | `day_two` |
 //! | backups fail, cannot start, or are forbidden; a new cluster is restored from a backup | `backups` |
 //! | a cluster migrates to TLS and back; its Secrets are deleted or belong to another cluster | `security` |
+//! | a region's Secret is copied or deleted; the operator is killed while it sets up a region | `regions` |
 //!
 //! A cluster in steady state causes no API server writes (`api_server/install`) and few reads (`idle_load`).
 //! The cost of a pass is linear in the number of members (`pass_cost`).
@@ -60,6 +61,7 @@ mod faults;
 mod idle_load;
 mod loss;
 mod pass_cost;
+mod regions;
 mod rejections;
 mod replica_loss;
 mod resources;

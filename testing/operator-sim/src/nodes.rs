@@ -263,6 +263,7 @@ impl State {
             data_bytes: volume.data_bytes,
             security: self.tls_dirs.get(&ip).map(TlsDir::status),
             availability,
+            regions: None,
         })
     }
 

@@ -1,5 +1,6 @@
 //! `--cluster`: reaching a cluster's members through a kubeconfig.
 
+mod regions;
 mod server;
 
 #[path = "../../../../node/tests/support/issuer.rs"]

@@ -39,6 +39,7 @@ pub(super) async fn write_all(
         config_map,
         nodes_service,
         client_service,
+        region_service,
         pdb,
         stateful_sets,
         template_error,
@@ -50,6 +51,11 @@ pub(super) async fn write_all(
     let configured = outcome.record(write(client, cluster, config_map).await).is_some();
     outcome.record(write(client, cluster, nodes_service).await);
     outcome.record(write(client, cluster, client_service).await);
+    // The Service is deleted with the region's Secret (`secrets::remove_unneeded`), so it must not exist
+    // without that Secret.
+    if let Some(service) = region_service.filter(|_| secrets_written) {
+        outcome.record(write(client, cluster, service).await);
+    }
     outcome.record(write(client, cluster, pdb).await);
     let can_update = configured && secrets_written && template_error.is_none();
     if let Some(template_error) = template_error {

@@ -1,4 +1,5 @@
-//! Writes and deletes the Secrets of a cluster with TLS, and the related ConfigMap and NetworkPolicy.
+//! Writes and deletes the Secrets of a cluster with TLS, and the related ConfigMap, NetworkPolicy and
+//! region Service.
 
 use std::fmt::Debug;
 
@@ -6,7 +7,7 @@ use dynamo_tls::nodes::TlsStep;
 use k8s_openapi::{
     NamespaceResourceScope,
     api::{
-        core::v1::{ConfigMap, Secret},
+        core::v1::{ConfigMap, Secret, Service},
         networking::v1::NetworkPolicy,
     },
 };
@@ -76,7 +77,7 @@ pub(super) async fn write_all(
         outcome.done.extend(done);
     }
     for name in &renewal.obsolete {
-        outcome.record(remove(client, cluster, name, &secrets.owned[name]).await);
+        outcome.record(remove_unneeded(client, cluster, name, &secrets.owned[name]).await);
     }
     true
 }
@@ -95,7 +96,7 @@ pub(super) async fn remove_all(
     let policy_gone = outcome.record(remove_if_owned::<NetworkPolicy>(client, cluster, &policy).await);
     if config_gone.is_some() && policy_gone.is_some() {
         for (name, stored) in &secrets.owned {
-            outcome.record(remove(client, cluster, name, stored).await);
+            outcome.record(remove_unneeded(client, cluster, name, stored).await);
         }
     }
 }
@@ -146,6 +147,21 @@ async fn write_secret(
         }
     }
     Err(failed(error))
+}
+
+/// Deletes a Secret that the cluster no longer needs. The region Service is deleted before the Secret with
+/// its certificate, so that the next pass resumes an interrupted cleanup, and clusters without regions never
+/// have to read that Service.
+async fn remove_unneeded(
+    client: &Client,
+    cluster: &ValidatedCluster,
+    name: &str,
+    stored: &StoredSecret,
+) -> Result<(), ApplyError> {
+    if name == names::region_server_secret(&cluster.name) {
+        remove_if_owned::<Service>(client, cluster, &names::region_service(&cluster.name)).await?;
+    }
+    remove(client, cluster, name, stored).await
 }
 
 async fn remove(

@@ -198,6 +198,7 @@ where
                 "Pod" => "pod",
                 "StatefulSet" => "StatefulSet",
                 "Secret" => "Secret",
+                "Service" => "Service",
                 "ConfigMap" => "ConfigMap",
                 "NetworkPolicy" => "NetworkPolicy",
                 _ => "claim",

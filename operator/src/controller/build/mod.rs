@@ -59,6 +59,8 @@ pub struct Desired {
     pub nodes_service: Service,
     /// The Service for clients, which routes to ready pods.
     pub client_service: Service,
+    /// The Service for other regions, if the cluster has regions.
+    pub region_service: Option<Service>,
     /// The disruption budget that limits evictions.
     pub pdb: PodDisruptionBudget,
     /// One StatefulSet per zone, except for removed zones that need no more pods.
@@ -103,6 +105,7 @@ pub fn build(cluster: &ValidatedCluster, budget: &Budget) -> Result<Desired, Bui
         config_map: config_map::config_map(cluster, &config),
         nodes_service: services::nodes(cluster, dual_stack),
         client_service: services::client(cluster, dual_stack),
+        region_service: services::region(cluster, dual_stack),
         pdb: pdb::pdb(cluster, budget),
         stateful_sets,
         template_error: template_errors.into_iter().flatten().next(),
@@ -118,6 +121,7 @@ impl Desired {
             config_map,
             nodes_service,
             client_service,
+            region_service,
             pdb,
             stateful_sets,
             template_error: _,
@@ -127,6 +131,7 @@ impl Desired {
         meta::annotate_hash(config_map)?;
         meta::annotate_hash(nodes_service)?;
         meta::annotate_hash(client_service)?;
+        region_service.iter_mut().try_for_each(meta::annotate_hash)?;
         meta::annotate_hash(pdb)?;
         stateful_sets.iter_mut().try_for_each(meta::annotate_hash)?;
         Ok(self)

@@ -1,5 +1,6 @@
-//! The headless Service of the nodes, and the Service for clients.
+//! The headless Service of the nodes, and the Services for clients and for other regions.
 
+use dynamo_tls::regions;
 use k8s_openapi::{
     api::core::v1::{Service, ServicePort, ServiceSpec},
     apimachinery::pkg::util::intstr::IntOrString,
@@ -68,6 +69,25 @@ pub(super) fn client(cluster: &ValidatedCluster, dual_stack: bool) -> Service {
         }),
         status: None,
     }
+}
+
+/// Builds the Service that other regions connect to. Returns `None` for a cluster without regions.
+pub(super) fn region(cluster: &ValidatedCluster, dual_stack: bool) -> Option<Service> {
+    cluster.spec.regions.as_ref()?;
+    let wanted = cluster.spec.region_service.clone().unwrap_or_default();
+    let mut metadata = meta::owned(cluster, names::region_service(&cluster.name));
+    metadata.annotations = Some(wanted.annotations).filter(|annotations| !annotations.is_empty());
+    Some(Service {
+        metadata,
+        spec: Some(ServiceSpec {
+            type_: Some(wanted.type_.as_str().into()),
+            ip_family_policy: family_policy(dual_stack),
+            selector: Some(names::selector(&cluster.name)),
+            ports: Some(vec![port(names::REGION_PORT, regions::PORT.into(), None)]),
+            ..ServiceSpec::default()
+        }),
+        status: None,
+    })
 }
 
 fn port(name: &str, port: i32, app_protocol: Option<&str>) -> ServicePort {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use dynamo_tls::regions;
 use k8s_openapi::{
     api::{
         apps::v1::{
@@ -323,6 +324,21 @@ fn container(cluster: &ValidatedCluster, pre_stop_s: i64) -> Container {
         });
         volume_mounts.push(mount(names::SECURITY_VOLUME, names::SECURITY_DIR, true));
     }
+    let mut ports = vec![
+        port("client", 7700),
+        port("peer", 7701),
+        port("admin", 7702),
+        port("http", 9700),
+    ];
+    // The region list is in the nodes' Secret, so a change to the list restarts no pod.
+    if cluster.spec.regions.is_some() && mounts_certificates(cluster) {
+        env.push(EnvVar {
+            name: names::REGION_LISTEN_VARIABLE.into(),
+            value: Some(format!("[::]:{}", regions::PORT)),
+            ..EnvVar::default()
+        });
+        ports.push(port(names::REGION_PORT, regions::PORT.into()));
+    }
     Container {
         name: names::CONTAINER.into(),
         image: Some(cluster.image.clone()),
@@ -339,12 +355,7 @@ fn container(cluster: &ValidatedCluster, pre_stop_s: i64) -> Container {
             .into(),
         ),
         env: Some(env),
-        ports: Some(vec![
-            port("client", 7700),
-            port("peer", 7701),
-            port("admin", 7702),
-            port("http", 9700),
-        ]),
+        ports: Some(ports),
         // A node has five minutes to open its store before the liveness probe starts. Readiness is detected
         // within two seconds. A node is restarted after a minute without a response, never because of its
         // peers.

@@ -146,9 +146,21 @@ fn without_volatile_fields(report: NodeReport) -> NodeReport {
         stuck: summary.stuck,
         ..pb::Availability::default()
     });
+    let link_state = |link: pb::RegionLink| pb::RegionLink {
+        region: link.region,
+        state: link.state,
+        ..pb::RegionLink::default()
+    };
+    let regions = report.regions.map(|regions| pb::RegionsStatus {
+        region: regions.region,
+        rejects_reads: regions.rejects_reads,
+        links: regions.links.into_iter().map(link_state).collect(),
+        ..pb::RegionsStatus::default()
+    });
     NodeReport {
         data_bytes: 0,
         availability,
+        regions,
         ..report
     }
 }
@@ -174,5 +186,28 @@ mod tests {
         };
         assert_eq!(report(0, Some(1)), report(0, Some(2)));
         assert_ne!(report(0, None), report(1, None));
+    }
+
+    #[test]
+    fn change_detection_ignores_replication_lag_but_not_link_state() {
+        use pb::region_link::State;
+        let report = |state: State, lag_ms| {
+            let link = pb::RegionLink {
+                state: state.into(),
+                message: format!("{lag_ms} ms behind"),
+                lag_ms,
+                exchange_age_ms: Some(lag_ms),
+                ..pb::RegionLink::default()
+            };
+            without_volatile_fields(NodeReport {
+                regions: Some(pb::RegionsStatus {
+                    links: vec![link],
+                    ..pb::RegionsStatus::default()
+                }),
+                ..crate::controller::tests::unassigned()
+            })
+        };
+        assert_eq!(report(State::Linked, 1), report(State::Linked, 2));
+        assert_ne!(report(State::Linked, 1), report(State::Lagging, 1));
     }
 }

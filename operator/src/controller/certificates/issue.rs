@@ -74,13 +74,23 @@ pub fn certificate(
     signer: &CertificatePair,
     now_s: i64,
 ) -> Result<CertificatePair, IssueError> {
+    certificate_until(profile, signer, now_s, now_s + VALIDITY_S)
+}
+
+/// Issues a certificate with a new key. It is valid until `until_s` in Unix seconds, or until the CA expires
+/// if that is sooner.
+pub fn certificate_until(
+    profile: &CertificateProfile,
+    signer: &CertificatePair,
+    now_s: i64,
+    until_s: i64,
+) -> Result<CertificatePair, IssueError> {
     let ca = CertificateInfo::parse(&signer.certificate)
         .ok_or_else(|| IssueError::Ca("it has no certificate".into()))?;
     if ca.not_after_s < now_s + DAY_S {
         return Err(IssueError::Ca("it has expired or expires within a day".into()));
     }
-    let until_s = ca.not_after_s.min(now_s + VALIDITY_S);
-    let mut params = params(&profile.common_name, now_s, until_s)?;
+    let mut params = params(&profile.common_name, now_s, ca.not_after_s.min(until_s))?;
     let names: Vec<String> = profile.names.iter().cloned().collect();
     params.subject_alt_names = CertificateParams::new(names)?.subject_alt_names;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

@@ -29,6 +29,7 @@ use crate::{
 };
 
 mod public;
+mod regions;
 
 /// A CA is rotated when it has this much validity left, which equals the validity period of the certificates
 /// that it signs.
@@ -131,7 +132,8 @@ pub fn renew(
     let clients = builder.rotate_ca(names::clients_ca_secret(&cluster.name), CLIENTS_CA)?;
     let public = builder.public()?;
     builder.renewal.trusted = peers.trust_bundle() + &public.root;
-    builder.nodes(&peers, &clients, &public.pair)?;
+    let region_files = builder.regions()?;
+    builder.nodes(&peers, &clients, &public.pair, region_files)?;
     builder.operator(&peers)?;
     for grant in security.grants.iter().flatten() {
         if let Some(client) = &grant.certificate {
@@ -323,11 +325,13 @@ impl RenewalBuilder<'_> {
 
     /// Computes the nodes' Secret: certificates, trust bundles and the security policy. `peers` is the CA of
     /// nodes, `clients` the CA of clients, and `public` the optional certificate for custom hostnames.
+    /// `region_files` are added unchanged.
     fn nodes(
         &mut self,
         peers: &RotatingCa,
         clients: &RotatingCa,
         public: &CertificatePair,
+        region_files: Files,
     ) -> Result<(), IssueError> {
         let name = names::nodes_secret(&self.cluster.name);
         let secret_files = self.files(&name);
@@ -384,7 +388,7 @@ impl RenewalBuilder<'_> {
         let mut files: Files = texts
             .map(|(file, text)| (file.to_owned(), text.clone().into_bytes()))
             .collect();
-        files.extend(policy_files);
+        files.extend(policy_files.into_iter().chain(region_files));
         let mut events = Vec::new();
         if step_changed {
             events.push((

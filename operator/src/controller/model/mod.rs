@@ -1,13 +1,14 @@
 //! The data that the stages share. No I/O.
 //!
-//! [`observed`] is the output of the observe stage, and consists of [`objects`] and [`tls`] state.
-//! [`cluster`] is the output of the validate stage. [`rings`] and [`members`] are derived from the nodes'
-//! reports.
+//! [`observed`] is the output of the observe stage, and consists of [`objects`], [`tls`] and [`regions`]
+//! state. [`cluster`] is the output of the validate stage. [`rings`] and [`members`] are derived from the
+//! nodes' reports.
 
 pub mod cluster;
 pub mod members;
 pub mod objects;
 pub mod observed;
+pub mod regions;
 pub mod resize;
 pub mod rings;
 pub mod tls;

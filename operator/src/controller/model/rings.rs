@@ -290,6 +290,7 @@ mod tests {
                 data_bytes: 0,
                 security: None,
                 availability: None,
+                regions: None,
             };
             observed.reports.insert((*member).into(), Ok(report));
             observed

@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
 use serde_json::Value;
 
+use super::regions::RegionObjects;
 use crate::{controller::names, crd::Grant};
 
 /// A Secret as read from the API server.
@@ -44,6 +45,8 @@ pub struct TlsSecrets {
     pub foreign: BTreeMap<String, StoredSecret>,
     /// The user's Secrets that the spec references, if they exist.
     pub user_provided: BTreeMap<String, StoredSecret>,
+    /// The other regions' Secrets, and the address of this region's load balancer.
+    pub regions: RegionObjects,
     /// The API server's token issuer and signing keys, if available.
     pub tokens: Option<TokenKeySet>,
     /// Whether the NetworkPolicy that an earlier operator release created can be deleted, or `None` if it

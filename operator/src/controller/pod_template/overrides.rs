@@ -47,7 +47,15 @@ const FORBIDDEN_FIELDS: [(&str, &str); 9] = [
     ("tolerations", "use placement.tolerations"),
 ];
 const RESERVED_ENTRIES: [(&str, &str, &[&str]); 3] = [
-    ("env", "name", &["POD_NAME", names::SECURITY_VARIABLE]),
+    (
+        "env",
+        "name",
+        &[
+            "POD_NAME",
+            names::SECURITY_VARIABLE,
+            names::REGION_LISTEN_VARIABLE,
+        ],
+    ),
     (
         "volumeMounts",
         "mountPath",

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use super::regions::{NEW_REGION, REJECTS_READS};
 use crate::{
     controller::{
         apply::ApplyError,
@@ -85,6 +86,22 @@ pub(super) fn ready(
             format!("{valid} of {total} members are serving"),
         ),
     }
+}
+
+/// Adjusts the `Ready` and `QuorumAvailable` conditions of a new region that rejects reads. The region stays
+/// ready, because an outage of another region must not block a rollout.
+pub(super) fn for_new_region(
+    mut ready: ConditionUpdate,
+    mut quorum: ConditionUpdate,
+) -> (ConditionUpdate, ConditionUpdate) {
+    if ready.truth == ConditionStatus::True {
+        ready.message = format!("{}; {REJECTS_READS}", ready.message);
+    }
+    if quorum.truth == ConditionStatus::True {
+        let message = format!("{REJECTS_READS}. The condition Linked shows the progress");
+        quorum = ConditionUpdate::new(quorum.type_, ConditionStatus::False, NEW_REGION, message);
+    }
+    (ready, quorum)
 }
 
 const STOPPED: &str = "spec.stopped is true, so the cluster has no pods. Its volumes are retained";

@@ -2,10 +2,9 @@
 //! Performs no I/O.
 
 use dynamo_tls::nodes::TlsStep;
-use jiff::Timestamp;
 use kube::runtime::events::EventType;
 
-use super::ClusterEvent;
+use super::{ClusterEvent, dampen, time};
 use crate::{
     controller::{
         certificates::{
@@ -107,23 +106,6 @@ fn displayed_step(step: TlsStep) -> &'static str {
         step
     }
     .name()
-}
-
-fn time(seconds: i64) -> String {
-    Timestamp::from_second(seconds)
-        .unwrap_or(Timestamp::MAX)
-        .to_string()
-}
-
-/// Returns the connection count to show in the status: the old value, unless either value is zero or they
-/// differ by more than a factor of two. Connection counts fluctuate, and every change would cause a status
-/// write.
-fn dampen(new: u64, old: Option<i64>) -> i64 {
-    let new = i64::try_from(new).unwrap_or(i64::MAX);
-    match old {
-        Some(old) if new > 0 && old > 0 && new / 2 <= old && old / 2 <= new => old,
-        _ => new,
-    }
 }
 
 fn not_secured(reason: &'static str, message: String) -> ConditionUpdate {

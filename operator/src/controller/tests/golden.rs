@@ -46,6 +46,7 @@ fn text(desired: build::Desired) -> String {
         config_map,
         nodes_service,
         client_service,
+        region_service,
         pdb,
         stateful_sets,
         template_error,
@@ -58,6 +59,9 @@ fn text(desired: build::Desired) -> String {
     add(yaml(&config_map));
     add(yaml(&nodes_service));
     add(yaml(&client_service));
+    if let Some(service) = region_service {
+        add(yaml(&service));
+    }
     add(yaml(&pdb));
     for set in stateful_sets {
         add(yaml(&set));

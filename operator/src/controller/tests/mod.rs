@@ -5,6 +5,7 @@ mod disruptions;
 mod golden;
 mod layout;
 mod plan;
+mod regions;
 mod rejections;
 mod replica_safety;
 mod status;
@@ -285,6 +286,7 @@ pub(super) fn unassigned() -> NodeReport {
         data_bytes: 0,
         security: None,
         availability: None,
+        regions: None,
     }
 }
 
@@ -303,6 +305,7 @@ fn valid_report(cluster: &ValidatedCluster, ring: &Ring, id: &str, zone: &str) -
         data_bytes: 0,
         security: None,
         availability: None,
+        regions: None,
     }
 }
 
