@@ -1,14 +1,17 @@
 //! The parameters of a run: everything that the seed determines before the first event, as plain data.
 
+use std::net::Ipv4Addr;
+
 use dynamo_core::coordinator::ReadRepair;
 use dynamo_node::Config;
 use dynamo_node::config::DurabilityMode;
 use serde::{Deserialize, Serialize};
 
-use crate::NodeIx;
 use crate::host::net::NetworkQuality;
 use crate::nemesis::FaultClass;
+use crate::regions::{REGION_PORT, RegionKnobs};
 use crate::rng::Rng;
+use crate::{NodeIx, RegionIx};
 
 /// Maximum time that a network segment is in flight. The nodes' delays are derived from this bound.
 pub const SEGMENT_LIFETIME_MS: u64 = 1500;
@@ -42,9 +45,10 @@ enum ReadRepairName {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Knobs {
     pub seed: u64,
-    /// Number of nodes, 3..=12.
+    /// Number of nodes, 3..=12 without regions. Regions divide the nodes equally.
     pub nodes: usize,
-    /// Number of nodes, counted from the end, that have joined the cluster but are not in the initial ring.
+    /// Number of nodes of each cluster, counted from the end, that have joined the cluster but are not in the
+    /// initial ring.
     pub spare_nodes: usize,
     pub zones: usize,
     pub n: u32,
@@ -120,6 +124,8 @@ pub struct Knobs {
     /// The plan causes one of the stale reads that `docs/guarantees.md` lists as limits of rollback
     /// detection.
     pub expects_stale_reads: bool,
+    /// `None` runs a single cluster that is not a region.
+    pub regions: Option<RegionKnobs>,
 }
 
 impl Knobs {
@@ -345,6 +351,7 @@ impl Knobs {
             leave_s: 0,
             observers: false,
             expects_stale_reads: false,
+            regions: None,
         }
     }
 
@@ -369,12 +376,13 @@ impl Knobs {
         format!("z{}", node % self.zones)
     }
 
-    /// Returns the configuration of the node on the computer `name`. Its seeds are the computers whose names
-    /// have the same first letter.
-    pub fn config(&self, name: &str) -> Config {
+    /// Returns the configuration of the node on the computer `name`. Its seeds are the computers of `region`
+    /// whose names have the same first letter.
+    pub fn config(&self, name: &str, region: RegionIx) -> Config {
         let mut config = Config {
             advertise_host: name.to_owned(),
-            seeds: (0..self.nodes)
+            seeds: self
+                .nodes_of(region)
                 .map(|node| format!("{}{node}:7701", &name[..1]))
                 .collect(),
             shutdown_grace_s: 2,
@@ -389,6 +397,10 @@ impl Knobs {
         // each replica queries the other replicas on reads.
         config.replication.read_quorum = Some(self.r);
         config.replication.write_quorum = Some(self.w);
+        if let Some(regions) = self.regions {
+            config.regions.listen = Some((Ipv4Addr::UNSPECIFIED, REGION_PORT).into());
+            config.regions.removal_ms = regions.removal_ms;
+        }
         config.hints.bytes_max = self.hint_bytes_max;
         config.limits.peer_timeout_ms = self.call_timeout_ms;
         let background = &mut config.background;

@@ -11,8 +11,9 @@ use bytes::Bytes;
 use dynamo_core::crdt::TypedOperation;
 use dynamo_core::version::{Dot, KeyState, Seen, Stamp};
 
-use crate::NodeIx;
 use crate::keys::KeyIx;
+use crate::regions::REGION_COUNT;
+use crate::{NodeIx, RegionIx};
 
 /// A bit set of nodes.
 pub type NodeSet = u64;
@@ -32,6 +33,8 @@ pub enum WriteStatus {
 #[derive(Clone, Debug)]
 pub struct LedgerWrite {
     pub key: KeyIx,
+    /// The region that receives the write's attempts. Only its nodes count towards the write's durability.
+    pub region: RegionIx,
     /// The value. `None` for a delete or a CRDT operation.
     pub value: Option<Bytes>,
     /// The CRDT operation, if the write is one.
@@ -71,8 +74,8 @@ pub struct KeyLedger {
     synced: BTreeMap<NodeIx, Seen>,
     /// Dots that a node lost in a power failure before syncing them.
     dropped: Seen,
-    /// Dots of the writes that every read of R primaries must include from now on.
-    pub guaranteed: Seen,
+    /// For each region, the dots of the writes that every read of R primaries must include from now on.
+    pub guaranteed: [Seen; REGION_COUNT],
     /// Writes that only permanently lost members had. They are no longer required to survive.
     pub forfeited: BTreeSet<u32>,
     /// Dots that no primary had except permanently lost members. Reads need not include them.
@@ -107,11 +110,14 @@ pub struct WriteLedger {
     pub keys: Vec<KeyLedger>,
     /// Nodes that are permanently lost.
     lost_nodes: NodeSet,
+    /// The nodes of each region.
+    region_nodes: [NodeSet; REGION_COUNT],
 }
 
 impl WriteLedger {
-    pub fn new(keys: usize) -> Self {
+    pub fn new(keys: usize, region_nodes: [NodeSet; REGION_COUNT]) -> Self {
         Self {
+            region_nodes,
             keys: vec![KeyLedger::default(); keys],
             ..Self::default()
         }
@@ -125,6 +131,18 @@ impl WriteLedger {
 
     pub fn write(&self, number: u32) -> &LedgerWrite {
         &self.writes[number as usize]
+    }
+
+    /// Returns the nodes of `region` that have ever synced `dot`.
+    pub fn holders_in(&self, region: RegionIx, key: KeyIx, dot: &Dot) -> NodeSet {
+        self.keys[key].holders(dot) & self.region_nodes[region]
+    }
+
+    /// Returns the highest number of nodes of `region` that have ever synced one attempt of a write.
+    pub fn copies_in(&self, region: RegionIx, number: u32) -> u32 {
+        let write = self.write(number);
+        let copies = |dot| self.holders_in(region, write.key, dot).count_ones();
+        write.dots.iter().map(copies).max().unwrap_or_default()
     }
 
     /// Returns the write that `dot` was assigned to.
@@ -156,9 +174,13 @@ impl WriteLedger {
     }
 
     pub fn record_unsynced_loss(&mut self, key: KeyIx, state: &KeyState, node: NodeIx) {
-        let key = &mut self.keys[key];
-        let unsynced = state.seen().without(key.synced.entry(node).or_default());
-        key.dropped.union(&unsynced);
+        let entry = &mut self.keys[key];
+        let unsynced = state.seen().without(entry.synced.entry(node).or_default());
+        // A power loss in one region does not excuse the loss of another region's write.
+        let is_remote = |number: u32| self.region_nodes[self.writes[number as usize].region] >> node & 1 == 0;
+        let remote_dots = entry.dots.iter().filter(|(_, number)| is_remote(**number));
+        let remote_dots: Seen = remote_dots.map(|(dot, _)| *dot).collect();
+        entry.dropped.union(&unsynced.without(&remote_dots));
     }
 
     /// Returns true if an acknowledged write may legitimately be lost: its last copy was deliberately
@@ -179,7 +201,7 @@ impl WriteLedger {
         let write = &self.writes[number as usize];
         let key = &mut self.keys[write.key];
         let dots: Seen = write.dots.iter().copied().collect();
-        key.guaranteed = key.guaranteed.without(&dots);
+        key.guaranteed[write.region] = key.guaranteed[write.region].without(&dots);
         key.unguaranteed.union(&dots);
         key.lost_holders
             .extend(write.dots.iter().map(|dot| (*dot, self.lost_nodes)));
@@ -206,7 +228,8 @@ impl WriteLedger {
         let key = &mut self.keys[write.key];
         let surviving_copies = |dot: &Dot| {
             let lost_nodes = self.lost_nodes | key.lost_holders.get(dot).copied().unwrap_or_default();
-            ((key.holders(dot) & !lost_nodes).count_ones(), *dot)
+            let holders = key.holders(dot) & self.region_nodes[write.region];
+            ((holders & !lost_nodes).count_ones(), *dot)
         };
         let Some((copies, dot)) = write.dots.iter().map(surviving_copies).max() else {
             return;
@@ -218,7 +241,7 @@ impl WriteLedger {
             return self.forfeit(number, copies == 0);
         }
         if is_strict_quorum {
-            key.guaranteed.insert(dot);
+            key.guaranteed[write.region].insert(dot);
         }
     }
 
@@ -227,7 +250,7 @@ impl WriteLedger {
     pub fn must_survive(&self, number: u32, w: u32) -> bool {
         let write = self.write(number);
         let key = &self.keys[write.key];
-        let may_be_acked = || write.dots.iter().any(|dot| key.holders(dot).count_ones() >= w);
+        let may_be_acked = || self.copies_in(write.region, number) >= w;
         let is_required =
             write.status == WriteStatus::Acked || (write.status == WriteStatus::InProgress && may_be_acked());
         is_required && !key.forfeited.contains(&number)

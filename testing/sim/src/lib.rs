@@ -11,8 +11,8 @@
 //!     └ oracle: ground-truth ledger of all writes ─▶ invariants
 //! ```
 //!
-//! See `docs/simulation.md` for usage. Modules in reading order: [`host`], [`knobs`], [`nemesis`], [`world`],
-//! [`clients`], [`ledger`], [`register`], [`oracle`], [`invariants`].
+//! See `docs/simulation.md` for usage. Modules in reading order: [`host`], [`knobs`], [`regions`],
+//! [`nemesis`], [`world`], [`clients`], [`ledger`], [`register`], [`oracle`], [`invariants`].
 
 pub mod clients;
 pub mod data_types;
@@ -25,6 +25,7 @@ pub mod ledger;
 pub mod nemesis;
 pub mod operations;
 pub mod oracle;
+pub mod regions;
 pub mod register;
 pub mod report;
 pub mod rng;
@@ -37,3 +38,6 @@ pub use report::Report;
 
 /// The index of a node. Node `i` has the member id `n{i}` and runs on the host's computer `i + 1`.
 pub type NodeIx = usize;
+
+/// The index of a region. A run without regions has only region 0.
+pub type RegionIx = usize;

@@ -31,6 +31,9 @@ struct Arguments {
     /// Adds conditional writes and linearizable gets to every seed.
     #[arg(long)]
     conditional: bool,
+    /// Runs every seed as two linked regions, with additional faults between the regions.
+    #[arg(long)]
+    regions: bool,
     /// Does not shrink the fault plan of a failing seed.
     #[arg(long)]
     no_shrink: bool,
@@ -77,8 +80,13 @@ fn job(seed: u64, arguments: &Arguments) -> Job {
     } else {
         Knobs::from_seed(seed)
     };
-    Job::new(if arguments.conditional {
+    let knobs = if arguments.conditional {
         knobs.with_conditional_clients()
+    } else {
+        knobs
+    };
+    Job::new(if arguments.regions {
+        knobs.with_regions()
     } else {
         knobs
     })
@@ -97,6 +105,9 @@ fn run_seed(seed: u64, binary: &Path, arguments: &Arguments) -> anyhow::Result<b
     .run(Command::new(binary))?;
     let (trace_hash, segments) = report.trace_hash;
     println!("{:?}", report.stats);
+    if let Some(regions) = &report.regions {
+        println!("{regions:?}");
+    }
     println!(
         "trace hash {trace_hash:016x} over {segments} segments, {} simulated ms",
         report.simulated_ms

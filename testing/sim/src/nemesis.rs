@@ -7,8 +7,9 @@ use dynamo_core::admission::Task;
 use dynamo_core::bucket::Conflict;
 use serde::{Deserialize, Serialize};
 
+use crate::regions::REGION_COUNT;
 use crate::rng::Rng;
-use crate::{Knobs, NodeIx};
+use crate::{Knobs, NodeIx, RegionIx};
 
 /// The kinds of [`Fault`] used in random plans.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -128,6 +129,28 @@ pub enum Fault {
     FinishUpgrade(NodeIx),
     /// Compares the availability that the node reports with the results of actual reads and writes.
     Status(NodeIx),
+    /// Cuts the traffic between the regions. Connections across the cut do not survive.
+    CutRegions(u64),
+    /// The region's traffic to the other region is held and delivered afterwards.
+    ClogRegion(RegionIx, u64),
+    /// Adds this many milliseconds of latency between the regions, in each direction.
+    SlowRegions(u64, u64),
+    /// The other region's load balancer holds the responses on the node's open connections, and delivers them
+    /// afterwards regardless of their age. Requests and new connections are not affected.
+    DelayResponses(NodeIx, u64),
+    /// All computers of the region lose power.
+    RegionOutage(RegionIx, u64),
+    /// The region's list omits the other region. The change reaches one node after the other.
+    Unlist(RegionIx, u64),
+    /// All disks of the region are rolled back by at least this many milliseconds.
+    RollBackRegion(RegionIx, u64, u64),
+    /// A client in the region puts keys of the `siblings` bucket in order, without contexts, at this rate per
+    /// second. The last field is the number of keys.
+    PutKeys(RegionIx, u64, usize),
+    /// A client gets each key of the `siblings` bucket in the first region, and deletes it in the second.
+    DeleteKeys(RegionIx, RegionIx),
+    /// Adds the state of the region's link to the report.
+    LinkStatus(RegionIx),
 }
 
 /// The conflict rules for `Fault::Rule`. A counter bucket rejects puts, but still returns the values written
@@ -219,8 +242,36 @@ pub fn plan(knobs: &Knobs) -> FaultPlan {
             ));
         }
     }
+    if knobs.regions.is_some() {
+        // The oracle cannot assign a foreign node to a region.
+        plan.retain(|(_, fault)| !matches!(fault, Fault::ForeignNode(..)));
+        plan.extend(region_plan(knobs));
+    }
     plan.sort_by_key(|(at_ms, _)| *at_ms);
     plan
+}
+
+/// Generates the faults between regions, from a random subset of their kinds.
+fn region_plan(knobs: &Knobs) -> FaultPlan {
+    const KINDS: usize = 6;
+    let mut rng = Rng::new(knobs.seed, "region faults");
+    let mut kinds: Vec<usize> = (0..KINDS).filter(|_| rng.coin()).collect();
+    kinds.push(rng.index(KINDS));
+    let random_fault = |_| {
+        let region = rng.index(REGION_COUNT);
+        let duration_ms_max = [2000, 3 * knobs.grace_ms][rng.index(2)];
+        let duration_ms = rng.between(50, duration_ms_max);
+        let fault = match kinds[rng.index(kinds.len())] {
+            0 => Fault::CutRegions(duration_ms),
+            1 => Fault::ClogRegion(region, rng.between(50, 3000)),
+            2 => Fault::SlowRegions(rng.between(50, 1000), duration_ms),
+            3 => Fault::DelayResponses(rng.index(knobs.nodes), rng.between(1000, 9500)),
+            4 => Fault::RegionOutage(region, duration_ms),
+            _ => Fault::Unlist(region, duration_ms),
+        };
+        (rng.below(knobs.safety_ms), fault)
+    };
+    (0..knobs.safety_ms / 4000).map(random_fault).collect()
 }
 
 /// Generates routine admin operations (backups, rule changes, downgrades, upgrades) to run among the faults.

@@ -2,13 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::NodeIx;
 use crate::host::rare::RareCounts;
+use crate::regions::REGION_COUNT;
+use crate::{NodeIx, RegionIx};
 
 /// An invariant violation.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Violation {
-    /// `I1` to `I30`, `panic`, or `start` if a node or the cluster failed to start.
+    /// `I1` to `I32`, `panic`, or `start` if a node or the cluster failed to start.
     pub invariant: String,
     pub at_ms: u64,
     pub message: String,
@@ -100,6 +101,40 @@ pub struct Stats {
     /// Acknowledgements of conditional writes that had been acknowledged before.
     pub conditional_replays: u64,
     pub linearizable_reads: u64,
+    /// Acknowledged writes whose context came from a get in another region.
+    pub cross_region_writes: u64,
+    /// The share of `garbage_collected` of each region, without conditionally written keys.
+    pub collected_by_region: [u64; REGION_COUNT],
+    /// Connections on which a load balancer delayed the responses.
+    pub delayed_connections: u64,
+}
+
+/// The distribution of the replication lag: the time from a write's acknowledgement until every read quorum
+/// of the other region includes the write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct LagSummary {
+    /// Number of acknowledged writes that reached the other region.
+    pub writes: u64,
+    pub median_ms: u64,
+    pub p99_ms: u64,
+    pub max_ms: u64,
+}
+
+/// The results that only a run with regions has.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct RegionResults {
+    /// For each `Fault::LinkStatus`, its region and the worst link state that a member reported, such as
+    /// `Linked`.
+    pub link_states: Vec<(RegionIx, String)>,
+    /// For each region, the number of keys of the `siblings` bucket that have a value on any node at the end.
+    pub live_keys: [usize; REGION_COUNT],
+    pub lag: LagSummary,
+}
+
+/// Returns a percentile of the sorted `values`, or 0 if there are none.
+pub fn percentile(values: &[u64], percent: usize) -> u64 {
+    let index = (values.len() * percent / 100).min(values.len().saturating_sub(1));
+    values.get(index).copied().unwrap_or_default()
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -114,11 +149,12 @@ pub struct Report {
     pub simulated_ms: u64,
     /// Time from the end of all faults until the cluster converged.
     pub convergence_ms: u64,
-    /// Members of the ring that serves at the end.
+    /// Members of the rings that serve at the end.
     pub members: Vec<NodeIx>,
     pub rare: RareCounts,
     /// The p99 latency of writes during the fault phase.
     pub put_p99_ms: u64,
+    pub regions: Option<RegionResults>,
 }
 
 impl Report {

@@ -355,7 +355,8 @@ impl ConditionalClient {
     /// Sends a request to a random node. Also checks I11.
     async fn send(&mut self, call: ConditionalCall) -> Result<ConditionalReply, Status> {
         let (world, key) = (&self.world, self.key);
-        let node = choose_node(world, &mut self.rng, key);
+        // Conditional writes are linearizable only within a region, so each key has a fixed region.
+        let node = choose_node(world, &mut self.rng, key % world.knobs.region_count(), key);
         let connect = || {
             let endpoint = Endpoint::from_static("http://node:7700");
             KeyValueClient::new(net::channel(computer(node), &endpoint))

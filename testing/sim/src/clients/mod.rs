@@ -1,5 +1,7 @@
 //! Simulated clients. They perform read-modify-writes, deletes, blind writes and CRDT updates, one operation
 //! at a time. A write that times out has an unknown outcome: it may or may not have been applied.
+//!
+//! With regions, each client has a home region, and sends some of its gets and writes to the other region.
 
 use std::rc::Rc;
 
@@ -23,7 +25,7 @@ use crate::nemesis::FaultClass;
 use crate::oracle::parse_node_index;
 use crate::rng::Rng;
 use crate::world::{CLUSTER, RunPhase, SWEEP_MS, World};
-use crate::{Knobs, NodeIx, host, operations};
+use crate::{Knobs, NodeIx, RegionIx, host, operations};
 
 pub mod conditional;
 pub mod observers;
@@ -62,12 +64,14 @@ fn attempt_field(knobs: &Knobs, unknown_since_ms: Option<u64>) -> Option<Attempt
     })
 }
 
-/// Chooses the node for a request: a random one, usually a primary of the key.
-fn choose_node(world: &World, rng: &mut Rng, key: KeyIx) -> NodeIx {
-    let mut candidates: Vec<NodeIx> = world.oracle().primaries(key);
+/// Chooses the node for a request: a random node of `region`, usually a primary of the key.
+fn choose_node(world: &World, rng: &mut Rng, region: RegionIx, key: KeyIx) -> NodeIx {
+    let mut candidates: Vec<NodeIx> = world.oracle().primaries(region, key);
     candidates.retain(|node| !world.broken.borrow().contains(node) && world.knobs.avoid != Some(*node));
     if candidates.is_empty() || (rng.per_mille(400) && world.knobs.avoid.is_none()) {
-        candidates = (0..world.knobs.nodes)
+        candidates = world
+            .knobs
+            .nodes_of(region)
             .filter(|node| !world.broken.borrow().contains(node))
             .collect();
     }
@@ -94,6 +98,8 @@ pub struct SimulatedClient {
     last_write: Option<(u32, Seen)>,
     /// The key of the current operation.
     key: KeyIx,
+    /// The region of the current get or write, including its retries.
+    region: RegionIx,
     must_succeed_by_ms: Option<u64>,
 }
 
@@ -106,6 +112,7 @@ impl SimulatedClient {
             rng,
             last_write: None,
             key: 0,
+            region: 0,
             must_succeed_by_ms: None,
         }
     }
@@ -130,21 +137,62 @@ impl SimulatedClient {
         }
     }
 
+    /// Puts `key` in `region` without a context.
+    pub async fn put(mut self, key: KeyIx, region: RegionIx) -> Option<()> {
+        (self.key, self.region) = (key, region);
+        self.write(OperationKind::Blind, Bytes::new(), Seen::new()).await
+    }
+
+    /// Gets `key` in `read_region`, and deletes it in `write_region` with the returned context.
+    pub async fn delete(mut self, key: KeyIx, read_region: RegionIx, write_region: RegionIx) -> Option<()> {
+        (self.key, self.region) = (key, read_region);
+        let (response, past) = self.read().await?;
+        self.write_in(write_region, OperationKind::Delete, response.context, past)
+            .await
+    }
+
     async fn run_operation(&mut self) -> Option<()> {
         let kind = self.choose_operation();
+        self.region = self.choose_region();
         if kind == OperationKind::Blind || (kind == OperationKind::CrdtUpdate && self.rng.coin()) {
             return self.write(kind, Bytes::new(), Seen::new()).await;
         }
         let (response, past) = self.read().await?;
-        match kind {
-            OperationKind::Read => Some(()),
-            OperationKind::Delete if response.versions.is_empty() && self.rng.coin() => Some(()),
-            OperationKind::Delete if response.versions.is_empty() => {
-                self.write(OperationKind::ReadModifyWrite, response.context, past)
-                    .await
-            }
-            _ => self.write(kind, response.context, past).await,
+        let kind = match kind {
+            OperationKind::Read => return Some(()),
+            OperationKind::Delete if response.versions.is_empty() && self.rng.coin() => return Some(()),
+            OperationKind::Delete if response.versions.is_empty() => OperationKind::ReadModifyWrite,
+            _ => kind,
+        };
+        let region = self.choose_region();
+        self.write_in(region, kind, response.context, past).await
+    }
+
+    fn choose_region(&mut self) -> RegionIx {
+        let knobs = &self.world.knobs;
+        let home = self.client_index % knobs.region_count();
+        if knobs
+            .regions
+            .is_some_and(|regions| self.rng.per_mille(regions.remote_per_mille))
+        {
+            knobs.next_region(home)
+        } else {
+            home
         }
+    }
+
+    /// Writes in `region` with the context of the preceding get, which may have gone to another region.
+    async fn write_in(
+        &mut self,
+        region: RegionIx,
+        kind: OperationKind,
+        context: Bytes,
+        past: Seen,
+    ) -> Option<()> {
+        let is_cross_region = std::mem::replace(&mut self.region, region) != region && !past.is_empty();
+        self.write(kind, context, past).await?;
+        self.world.oracle().stats.cross_region_writes += u64::from(is_cross_region);
+        Some(())
     }
 
     /// Chooses the key and the kind of the next operation.
@@ -192,7 +240,7 @@ impl SimulatedClient {
             ..GetRequest::default()
         };
         for attempt in 1.. {
-            let guaranteed = self.world.oracle().ledger.keys[key].guaranteed.clone();
+            let guaranteed = self.world.oracle().ledger.keys[key].guaranteed[self.region].clone();
             let response = match self.send(Request::Get(get.clone())).await {
                 Some(Response::Get(response)) => response,
                 Some(Response::Error(error)) if error.code == Code::NotFound as i32 => GetResponse {
@@ -304,6 +352,7 @@ impl SimulatedClient {
         oracle.ledger.keys[key].extra_siblings += u64::from(kind == OperationKind::Blind);
         oracle.ledger.begin(LedgerWrite {
             key,
+            region: self.region,
             value: has_value.then(|| Bytes::copy_from_slice(&number.to_be_bytes())),
             operation,
             past,
@@ -315,7 +364,7 @@ impl SimulatedClient {
         let dots_that_must_lose = || match kind {
             // A delete with a context keeps the writes that its client has not seen.
             OperationKind::Delete => oracle.ledger.write(number).past.clone(),
-            _ => oracle.ledger.keys[key].synced_by_all(&oracle.primaries(key)),
+            _ => oracle.ledger.keys[key].synced_by_all(&oracle.primaries(self.region, key)),
         };
         (number, (conflict == Conflict::Lww).then(dots_that_must_lose))
     }
@@ -440,7 +489,7 @@ impl SimulatedClient {
     /// Sends a request to a random node, usually a primary.
     async fn send(&mut self, request: Request) -> Option<Response> {
         let (world, key) = (&self.world, self.key);
-        let node = choose_node(world, &mut self.rng, key);
+        let node = choose_node(world, &mut self.rng, self.region, key);
         let (timeout_ms, wait_ms) = (world.knobs.timeout_ms, response_wait_ms(&world.knobs));
         // If the node was powered off, the stream may still be waiting for a SYN retransmission.
         let since_ms = host::now_ms().saturating_sub(host::net::SYN_RETRANSMIT_MS);

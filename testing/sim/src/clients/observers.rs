@@ -1,7 +1,7 @@
 //! Clients that list and watch the `siblings` bucket through the public gRPC API.
 //!
 //! One client alternates between listings and short watches. Another keeps a watch of the whole bucket open
-//! through all faults, and reopens it only when it ends.
+//! through all faults, and reopens it only when it ends. With regions, the two clients use different regions.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,7 @@ use crate::keys::KeyIx;
 use crate::oracle::computer;
 use crate::rng::Rng;
 use crate::world::{CLUSTER, RunPhase, World};
-use crate::{NodeIx, host};
+use crate::{NodeIx, RegionIx, host};
 
 const BUCKET: &str = "siblings";
 /// The idle time after which `kv.proto` advises a client to reopen its watch at another node.
@@ -42,6 +42,8 @@ type WatchView = RefCell<Option<BTreeMap<KeyIx, BTreeSet<u32>>>>;
 
 pub struct Observers {
     world: Rc<World>,
+    /// The region of the long watch.
+    region: RegionIx,
     view: Rc<WatchView>,
     long_watch: JoinHandle<()>,
 }
@@ -49,10 +51,14 @@ pub struct Observers {
 impl Observers {
     pub fn start(world: &Rc<World>) -> Self {
         let view = Rc::<WatchView>::default();
-        spawn_local(Observer::new(world, "snapshots").take_snapshots());
+        let region = world.knobs.seed as usize % world.knobs.region_count();
+        spawn_local(Observer::new(world, world.knobs.next_region(region), "snapshots").take_snapshots());
         Self {
             world: Rc::clone(world),
-            long_watch: spawn_local(Observer::new(world, "long watch").run_long_watch(Rc::clone(&view))),
+            region,
+            long_watch: spawn_local(
+                Observer::new(world, region, "long watch").run_long_watch(Rc::clone(&view)),
+            ),
             view,
         }
     }
@@ -73,7 +79,9 @@ impl Observers {
 
     fn difference(&self) -> Option<String> {
         match &*self.view.borrow() {
-            Some(visible_writes) => observers::check_convergence(&self.world.oracle(), visible_writes),
+            Some(visible_writes) => {
+                observers::check_convergence(&self.world.oracle(), self.region, visible_writes)
+            }
             None => Some("no watch is ready".to_owned()),
         }
     }
@@ -81,21 +89,28 @@ impl Observers {
 
 struct Observer {
     world: Rc<World>,
+    region: RegionIx,
     rng: Rng,
 }
 
 impl Observer {
-    fn new(world: &Rc<World>, name: &str) -> Self {
+    fn new(world: &Rc<World>, region: RegionIx, name: &str) -> Self {
         Self {
             world: Rc::clone(world),
+            region,
             rng: Rng::new(world.knobs.seed, name),
         }
+    }
+
+    fn random_node(&mut self) -> NodeIx {
+        let nodes = self.world.knobs.nodes_of(self.region);
+        nodes.start + self.rng.index(nodes.len())
     }
 
     async fn take_snapshots(mut self) {
         while self.world.phase.get() != RunPhase::Quiet {
             host::sleep(1 + self.rng.exponential(PAUSE_MS)).await;
-            let node = self.rng.index(self.world.knobs.nodes);
+            let node = self.random_node();
             let key = Bytes::from(self.rng.index(self.world.knobs.keys).to_string());
             let prefix = key.slice(..self.rng.index(2));
             let scope = match self.rng.index(4) {
@@ -112,7 +127,7 @@ impl Observer {
 
     async fn run_long_watch(mut self, view: Rc<WatchView>) {
         loop {
-            let node = self.rng.index(self.world.knobs.nodes);
+            let node = self.random_node();
             self.watch(node, What::Prefix(Bytes::new()), Some(&view)).await;
             view.take();
             host::sleep(PAUSE_MS).await;
@@ -132,7 +147,7 @@ impl Observer {
         let mut live = LiveKeys::new();
         while self.read_pages(node, &mut request, &mut live).await.is_none() {
             host::sleep(PAUSE_MS).await;
-            node = self.rng.index(self.world.knobs.nodes);
+            node = self.random_node();
         }
         let oracle = &mut self.world.oracle();
         oracle.stats.listings += 1;
@@ -199,7 +214,7 @@ impl Observer {
                     tracing::debug!("a watch at n{node} shows key {key}: {writes:?}");
                     let oracle = &mut self.world.oracle();
                     oracle.stats.watch_events += 1;
-                    let violation = observers::check_order(oracle, key, &writes, delivered);
+                    let violation = observers::check_order(oracle, self.region, key, &writes, delivered);
                     delivered.union(&context);
                     if writes.is_empty() {
                         live.remove(&key);
@@ -256,7 +271,7 @@ impl Observer {
             What::Prefix(prefix) => key.to_string().as_bytes().starts_with(prefix),
         };
         let keys = (0..self.world.knobs.keys).filter(is_in_scope);
-        keys.map(|key| (key, oracle.ledger.keys[key].guaranteed.clone()))
+        keys.map(|key| (key, oracle.ledger.keys[key].guaranteed[self.region].clone()))
             .collect()
     }
 

@@ -51,6 +51,8 @@ pub enum LinkFault {
     Cut,
     /// Adds this many milliseconds of latency.
     Slow(u64),
+    /// Adds this per-mille share of segments that must be retransmitted.
+    Lossy(u64),
 }
 
 enum Segment {
@@ -73,6 +75,10 @@ struct SocketState {
     /// The connection was cut, and no new segments reach this end.
     is_cut: bool,
     is_replica_traffic: bool,
+    /// This end opened the connection through a load balancer.
+    is_balanced: bool,
+    /// The load balancer holds the segments to this end until this time, from which their age counts.
+    held_until_ms: u64,
     reader: Option<Waker>,
 }
 
@@ -86,6 +92,8 @@ struct Backlog {
 
 pub(super) struct Network {
     pub(super) names: BTreeMap<String, ComputerIx>,
+    /// The computers behind each load balancer, by its host name.
+    load_balancers: BTreeMap<String, Vec<ComputerIx>>,
     quality: NetworkQuality,
     link_faults: Vec<(ComputerIx, ComputerIx, LinkFault)>,
     sockets: Vec<SocketState>,
@@ -135,6 +143,29 @@ pub fn redirect(name: &str, to: ComputerIx) {
     });
 }
 
+/// Adds a load balancer with the host name `name`. It passes each new connection to a random running computer
+/// among `backends`.
+pub fn add_load_balancer(name: &str, backends: Vec<ComputerIx>) {
+    with_scheduler(|scheduler| scheduler.network.load_balancers.insert(name.to_owned(), backends));
+}
+
+/// Makes the load balancers hold the responses on a computer's open connections for `ms`. Unlike the network,
+/// a proxy delivers them regardless of their age. Returns the number of connections.
+pub fn delay_responses(computer: ComputerIx, ms: u64) -> u64 {
+    with_scheduler(|scheduler| {
+        let (until_ms, mut count) = (scheduler.now_ms + ms, 0);
+        for socket in 0..scheduler.network.sockets.len() {
+            let state = &mut scheduler.network.sockets[socket];
+            if state.computer == computer && state.open && state.is_balanced {
+                state.held_until_ms = state.held_until_ms.max(until_ms);
+                scheduler.schedule(until_ms, HostEvent::Arrival(socket));
+                count += 1;
+            }
+        }
+        count
+    })
+}
+
 /// Returns the number of a computer's open connections.
 pub fn connection_count(computer: ComputerIx) -> usize {
     with_scheduler(|scheduler| {
@@ -160,7 +191,12 @@ pub fn bytes_sent() -> u64 {
 pub async fn connect(address: String) -> io::Result<SimulatedSocket> {
     let (name, port) = address.rsplit_once(':').ok_or(ErrorKind::InvalidInput)?;
     let port = port.parse().map_err(|_| ErrorKind::InvalidInput)?;
-    connect_to(resolve(name).ok_or(ErrorKind::NotFound)?, port).await
+    let Some(backend) = with_scheduler(|scheduler| scheduler.choose_backend(name)) else {
+        return connect_to(resolve(name).ok_or(ErrorKind::NotFound)?, port).await;
+    };
+    let socket = connect_to(backend, port).await?;
+    with_scheduler(|scheduler| scheduler.network.sockets[socket.0].is_balanced = true);
+    Ok(socket)
 }
 
 pub async fn connect_to(to: ComputerIx, port: u16) -> io::Result<SimulatedSocket> {
@@ -193,6 +229,7 @@ impl Network {
     pub(super) fn new(seed: u64) -> Self {
         Self {
             names: BTreeMap::new(),
+            load_balancers: BTreeMap::new(),
             quality: NetworkQuality {
                 loss: 0,
                 delay_mean_us: 1000,
@@ -238,15 +275,29 @@ impl Scheduler {
         if from == CLIENT || to == CLIENT {
             return network.rng.between(1, CLIENT_DELAY_MS_MAX);
         }
-        let slow = network.faults_between(from, to).map(|fault| match fault {
-            LinkFault::Slow(ms) => ms,
-            _ => 0,
-        });
-        let mut ms = 1 + slow.sum::<u64>() + network.rng.exponential(network.quality.delay_mean_us) / 1000;
-        while network.rng.per_mille(network.quality.loss) {
+        let (mut ms, mut loss) = (1, network.quality.loss);
+        for fault in network.faults_between(from, to) {
+            match fault {
+                LinkFault::Slow(by_ms) => ms += by_ms,
+                LinkFault::Lossy(per_mille) => loss += per_mille,
+                _ => {}
+            }
+        }
+        ms += network.rng.exponential(network.quality.delay_mean_us) / 1000;
+        while network.rng.per_mille(loss) {
             ms += RETRANSMIT_MS;
         }
         ms + 600 * u64::from(self.rare.should_take(RarePath::LateSegment))
+    }
+
+    /// Returns a random backend of the load balancer `name`, a running one if there is any. Returns `None` if
+    /// `name` is not a load balancer.
+    fn choose_backend(&mut self, name: &str) -> Option<ComputerIx> {
+        let backends = self.network.load_balancers.get(name)?;
+        let mut running = backends.clone();
+        running.retain(|computer| self.computers[*computer].is_running);
+        let candidates = if running.is_empty() { backends } else { &running };
+        Some(candidates[self.network.rng.index(candidates.len())])
     }
 
     /// Opens a connection. Returns `None` if the connection attempt gets no response.
@@ -315,14 +366,14 @@ impl Scheduler {
         let is_held = network.has_fault(from, to, LinkFault::Hold) || network.has_fault(from, to, hold_fault);
         let is_to_acceptor = hold_fault == LinkFault::HoldGossip && socket & 1 == 1;
         let is_held = is_held || (is_to_acceptor && network.has_fault(from, to, LinkFault::HoldOwnGossip));
-        if is_held || self.computers[to].is_powered_off {
+        if is_held || now_ms < network.sockets[socket].held_until_ms || self.computers[to].is_powered_off {
             return None;
         }
         let state = &mut network.sockets[socket];
         let mut sends_reset = false;
         while let Some((sent_ms, _, segment)) = state.in_flight.pop_front_if(|(_, at_ms, _)| *at_ms <= now_ms)
         {
-            let too_old = now_ms - sent_ms > network.quality.segment_lifetime_ms;
+            let too_old = now_ms - sent_ms.max(state.held_until_ms) > network.quality.segment_lifetime_ms;
             match segment {
                 _ if state.reset => {}
                 Segment::Data(_) if !state.open || too_old => (state.reset, sends_reset) = (true, true),

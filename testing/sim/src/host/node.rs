@@ -10,7 +10,7 @@ use std::{
 };
 
 use dynamo_core::formats::FORMATS;
-use dynamo_node::{Config, ExitReason, Host, Stores};
+use dynamo_node::{Config, ExitReason, Host, RegionList, Stores};
 use dynamo_storage::{
     Store as _,
     memory::MemoryStore,
@@ -35,6 +35,7 @@ pub struct Volume {
     pub disposals: Arc<Mutex<Vec<Disposal>>>,
     /// The format generation that the next started process supports.
     formats: Arc<AtomicU32>,
+    regions: Arc<Mutex<Option<RegionList>>>,
     /// A directory for the few files outside the stores.
     dir: Arc<TempDir>,
 }
@@ -46,6 +47,7 @@ impl Volume {
             hints: SimulatedStore::new(computer, StoreKind::Hints),
             disposals: Arc::default(),
             formats: Arc::new(FORMATS.into()),
+            regions: Arc::default(),
             dir: Arc::new(tempfile::tempdir()?),
         })
     }
@@ -57,6 +59,11 @@ impl Volume {
     /// From its next start, the node emulates the release that supports this format generation.
     pub fn install_release(&self, formats: u32) {
         self.formats.store(formats, Relaxed);
+    }
+
+    /// Replaces the node's region list. A running node reloads the list.
+    pub fn set_regions(&self, list: RegionList) {
+        *self.regions.lock() = Some(list);
     }
 
     /// Returns a snapshot of the synced contents of both stores.
@@ -95,6 +102,10 @@ impl Host for Volume {
 
     fn formats(&self) -> u32 {
         self.formats.load(Relaxed)
+    }
+
+    fn regions(&self) -> Option<RegionList> {
+        self.regions.lock().clone()
     }
 
     async fn open(&self, config: &Config) -> anyhow::Result<Stores> {

@@ -39,14 +39,15 @@ pub fn check_histories(oracle: &mut Oracle) {
 pub fn on_record_change(oracle: &mut Oracle, node: NodeIx, key: KeyIx, state: Option<&KeyState>) {
     let Some(state) = state else {
         tracing::debug!("key {key}: no record");
-        oracle.stats.garbage_collected += u64::from(oracle.primaries(key).contains(&node));
+        let primaries = oracle.primaries(oracle.knobs.region_of(node), key);
+        oracle.stats.garbage_collected += u64::from(primaries.contains(&node));
         return;
     };
     let values = state.siblings().values().filter_map(|sibling| sibling.value());
     let numbers: Vec<u32> = values
         .map(|value| parse_write_number(value).unwrap_or(u32::MAX))
         .collect();
-    let revision = state.head().map(|head| head.revision);
+    let revision = state.head(0).map(|head| head.revision);
     tracing::debug!("key {key}: writes {numbers:?} at {revision:?}");
     let writes = &oracle.register(key).writes;
     let is_invalid = |number: &u32| {

@@ -80,7 +80,10 @@ fn is_known_dead(oracle: &Oracle, node: NodeIx) -> bool {
         };
         transition.is_some_and(|transition| !transition.write_rings().any(contains_node))
     };
-    oracle.nodes[node].is_dead && oracle.live_nodes().all(has_removed_member)
+    oracle.nodes[node].is_dead
+        && oracle
+            .live_nodes(oracle.knobs.region_of(node))
+            .all(has_removed_member)
 }
 
 /// I17: in an `lww` bucket, a write supersedes only versions that its client had seen, or that have an

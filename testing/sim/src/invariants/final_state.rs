@@ -8,14 +8,15 @@ use dynamo_core::{
 use dynamo_storage::{DataKey, KeySpace, keys::meta, quarantine::StoreKind};
 
 use super::format_state;
-use crate::{NodeIx, ledger::WriteStatus, oracle::Oracle};
+use crate::{NodeIx, RegionIx, ledger::WriteStatus, oracle::Oracle};
 
-/// Returns the first reason why the cluster has not converged, with the invariant that is violated if it
-/// persists. I8: no hints remain (§4.6). I10: all nodes serve the same ring (§4.8.1). I13: all stores have
+/// Returns the first reason why a region's cluster has not converged, with the invariant that is violated if
+/// it persists. I8: no hints remain (§4.6). I10: all nodes serve the same ring (§4.8.1). I13: all stores have
 /// recovered and all replicas are equal (§4.7).
-pub fn find_non_convergence(oracle: &Oracle) -> Option<(&'static str, String)> {
-    let serving = oracle.serving.as_ref()?.ring();
-    for (node, node_state) in oracle.nodes[..oracle.knobs.nodes].iter().enumerate() {
+pub fn find_non_convergence(oracle: &Oracle, region: RegionIx) -> Option<(&'static str, String)> {
+    let serving = oracle.serving(region)?.ring();
+    for node in oracle.knobs.nodes_of(region) {
+        let node_state = &oracle.nodes[node];
         let transition = node_state.transition();
         if transition.is_none_or(|transition| {
             transition.next().is_some() || transition.base().version() != serving.version()
@@ -42,7 +43,7 @@ pub fn find_non_convergence(oracle: &Oracle) -> Option<(&'static str, String)> {
         }
     }
     oracle.keys.all().find_map(|key| {
-        let primaries = oracle.primaries(key);
+        let primaries = oracle.primaries(region, key);
         let first = oracle.record(primaries[0], key);
         if let Some(other) = primaries.iter().find(|node| oracle.record(**node, key) != first) {
             return Some((
@@ -50,19 +51,22 @@ pub fn find_non_convergence(oracle: &Oracle) -> Option<(&'static str, String)> {
                 format!("n{} and n{other} differ on key {key}", primaries[0]),
             ));
         }
-        let mut strays = (0..oracle.knobs.nodes).filter(|node| !primaries.contains(node));
+        let mut strays = oracle
+            .knobs
+            .nodes_of(region)
+            .filter(|node| !primaries.contains(node));
         let stray = strays.find(|node| oracle.record(*node, key).is_some())?;
         (oracle.replicas == oracle.replicas_max)
             .then(|| ("I13", format!("n{stray} has a stray copy of key {key}")))
     })
 }
 
-/// I1: the final siblings include every acknowledged write, or a write that actually superseded it. Paper:
-/// §2.3, §4.4 ("an update is never lost").
-pub fn check_acknowledged_writes_survive(oracle: &mut Oracle) {
+/// I1: a region's final siblings include every write that any region acknowledged, or a write that actually
+/// superseded it. Paper: §2.3, §4.4 ("an update is never lost").
+pub fn check_acknowledged_writes_survive(oracle: &mut Oracle, region: RegionIx) {
     for key in oracle.keys.all() {
         let state = oracle
-            .primaries(key)
+            .primaries(region, key)
             .first()
             .and_then(|node| oracle.record(*node, key));
         let accounted = oracle.ledger.accounted_dots(key, &state);
@@ -88,7 +92,8 @@ pub fn check_acknowledged_writes_survive(oracle: &mut Oracle) {
 /// I13: returns the expected root of a node's Merkle tree for a partition, computed from the stored records.
 /// Paper: §4.7.
 pub fn expected_merkle_root(oracle: &Oracle, node: NodeIx, partition: PartitionId) -> Option<u64> {
-    let (ring, node_state) = (oracle.serving.as_ref()?.ring(), &oracle.nodes[node]);
+    let ring = oracle.serving(oracle.knobs.region_of(node))?.ring();
+    let node_state = &oracle.nodes[node];
     let mut tree = MerkleTree::new(TreeShape::for_partitions(ring.partitions()));
     for (storage_key, value) in node_state.entries(StoreKind::Data) {
         let hash = DataKey::parse(storage_key.clone()).ok()?.hash();

@@ -1,4 +1,4 @@
-//! The invariants I1 to I30, listed in `docs/simulation.md`. Each submodule has the checks for one kind of
+//! The invariants I1 to I32, listed in `docs/simulation.md`. Each submodule has the checks for one kind of
 //! event, and each check names its invariant.
 //!
 //! Some invariants are checked elsewhere. I14 (determinism) is a test, and the host also aborts a run that
@@ -18,6 +18,7 @@ pub mod final_state;
 pub mod linearizability;
 pub mod observers;
 pub mod records;
+pub mod regions;
 pub mod responses;
 pub mod rings;
 

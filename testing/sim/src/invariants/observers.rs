@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dynamo_core::version::Seen;
 
 use super::responses::find_missed_write;
+use crate::RegionIx;
 use crate::keys::KeyIx;
 use crate::oracle::Oracle;
 
@@ -66,11 +67,17 @@ fn removable_writes(oracle: &Oracle, key: KeyIx) -> Seen {
 
 /// Checks a `Changed` event that shows the values of `writes`: none of them was superseded by an acknowledged
 /// write that the same watch has delivered before. `delivered` is the union of the earlier events' contexts.
-pub fn check_order(oracle: &Oracle, key: KeyIx, writes: &BTreeSet<u32>, delivered: &Seen) -> Option<String> {
+pub fn check_order(
+    oracle: &Oracle,
+    region: RegionIx,
+    key: KeyIx,
+    writes: &BTreeSet<u32>,
+    delivered: &Seen,
+) -> Option<String> {
     let (ledger, entry) = (&oracle.ledger, &oracle.ledger.keys[key]);
     let mut superseded = Seen::new();
     for (dot, number) in &entry.dots {
-        if delivered.contains(dot) && entry.guaranteed.contains(dot) {
+        if delivered.contains(dot) && entry.guaranteed[region].contains(dot) {
             superseded.union(&ledger.write(*number).past);
         }
     }
@@ -91,12 +98,16 @@ pub fn check_order(oracle: &Oracle, key: KeyIx, writes: &BTreeSet<u32>, delivere
 
 /// Checks a watch after the replicas have converged: the last event of each key shows the stored values.
 /// Expiring values are ignored, because their visibility depends on each node's clock.
-pub fn check_convergence(oracle: &Oracle, visible_writes: &BTreeMap<KeyIx, BTreeSet<u32>>) -> Option<String> {
+pub fn check_convergence(
+    oracle: &Oracle,
+    region: RegionIx,
+    visible_writes: &BTreeMap<KeyIx, BTreeSet<u32>>,
+) -> Option<String> {
     let ledger = &oracle.ledger;
     let is_permanent = |number: &u32| ledger.write(*number).value.is_some() && !ledger.write(*number).expires;
     (0..oracle.knobs.keys).find_map(|key| {
         let record = oracle
-            .record(*oracle.primaries(key).first()?, key)
+            .record(*oracle.primaries(region, key).first()?, key)
             .unwrap_or_default();
         let stored = record
             .siblings()

@@ -85,11 +85,12 @@ fn count_writes(oracle: &Oracle, key: KeyIx, state: &KeyState) -> u64 {
 }
 
 /// I5: if clients read their own writes, a record has at most one sibling per client, plus abandoned and
-/// blind writes.
+/// blind writes. Across regions, clients do not read their own writes.
 fn find_excess_siblings(oracle: &Oracle, _: NodeIx, key: KeyIx, state: &KeyState) -> Option<String> {
     let entry = &oracle.ledger.keys[key];
     let siblings_max = oracle.knobs.clients as u64 + entry.extra_siblings;
     let is_bounded = oracle.knobs.strict
+        && oracle.knobs.regions.is_none()
         && oracle.knobs.has_overlapping_quorums()
         && oracle.keys.get(key).conflict == Conflict::Siblings
         && entry.unguaranteed.is_empty();
@@ -99,7 +100,7 @@ fn find_excess_siblings(oracle: &Oracle, _: NodeIx, key: KeyIx, state: &KeyState
 
 /// I7: a deleted and garbage-collected value is never resurrected. A tombstone may reappear, because it hides
 /// only what it hid before. Dead members are exempt, because they exchange data until they learn that they
-/// are dead, and so are rolled-back stores, which still have their old data.
+/// are dead, and so are rolled-back stores and rejected regions, which still have their old data.
 fn find_resurrected_value(oracle: &Oracle, node: NodeIx, key: KeyIx, state: &KeyState) -> Option<String> {
     let collected = &oracle.ledger.keys[key].collected;
     let mut values = state
@@ -107,7 +108,9 @@ fn find_resurrected_value(oracle: &Oracle, node: NodeIx, key: KeyIx, state: &Key
         .iter()
         .filter(|(_, sibling)| sibling.value().is_some() && sibling.expires_at_ms.is_none());
     let (dot, _) = values.find(|(dot, _)| collected.contains(dot))?;
-    let is_exempt = oracle.nodes[node].is_dead || oracle.nodes[node].is_rolled_back;
+    let is_exempt = oracle.nodes[node].is_dead
+        || oracle.nodes[node].is_rolled_back
+        || oracle.rejected_region == Some(oracle.knobs.region_of(node));
     (!is_exempt).then(|| format!("{dot} was resurrected after garbage collection"))
 }
 
@@ -129,11 +132,12 @@ pub fn on_hint_deleted(oracle: &mut Oracle, node: NodeIx, owner: &MemberId, key:
     else {
         return;
     };
-    let is_ring_stable = oracle.proposals.is_empty() && oracle.nodes.len() == oracle.knobs.nodes;
+    let region = oracle.knobs.region_of(node);
+    let is_ring_stable =
+        oracle.rings[region].proposals.is_empty() && oracle.nodes.len() == oracle.knobs.nodes;
     let receivers: NodeSet = if is_ring_stable { 1 << owner } else { !(1 << node) };
-    let entry = &oracle.ledger.keys[key];
     let mut dots = hint.siblings().keys();
-    let missing = dots.find(|dot| entry.holders(dot) & receivers == 0);
+    let missing = dots.find(|dot| oracle.ledger.holders_in(region, key, dot) & receivers == 0);
     if let Some(dot) = missing.filter(|_| is_ring_stable || oracle.record(node, key).is_none()) {
         oracle.report_violation(
             "I9",
@@ -153,6 +157,7 @@ pub fn on_record_removed(oracle: &mut Oracle, node: NodeIx, key: KeyIx, state: &
         return on_record_released(oracle, node, &owners, key, state);
     }
     oracle.stats.garbage_collected += 1;
+    oracle.stats.collected_by_region[oracle.knobs.region_of(node)] += 1;
     if state
         .siblings()
         .values()

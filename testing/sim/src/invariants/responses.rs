@@ -247,12 +247,7 @@ pub fn check_acknowledgement(
     for dot in &write.dots {
         true_past.insert(*dot);
     }
-    let synced_count = write
-        .dots
-        .iter()
-        .map(|dot| entry.holders(dot).count_ones())
-        .max()
-        .unwrap_or_default();
+    let synced_count = oracle.ledger.copies_in(write.region, number);
     let reported_count = if oracle.knobs.sync_interval_ms.is_none() {
         outcome.acks
     } else {
@@ -297,4 +292,5 @@ pub fn check_acknowledgement(
     oracle
         .ledger
         .record_acknowledgement(number, w, coordinator, outcome.fallbacks_counted == 0);
+    oracle.start_lag_measurement(number);
 }

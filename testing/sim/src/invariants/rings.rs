@@ -1,6 +1,6 @@
 //! Checks that run when a node persists its view of members and rings.
 
-use std::sync::Arc;
+use std::{collections::btree_map::Entry, sync::Arc};
 
 use dynamo_core::membership::{RingVersion, View};
 use dynamo_core::ring::{Placement, Ring};
@@ -11,11 +11,12 @@ use crate::oracle::{Oracle, members_of};
 pub fn on_view_written(oracle: &mut Oracle, node: NodeIx, view: View) {
     let previous = oracle.nodes[node].view.as_ref().and_then(View::ring).cloned();
     if let Some(transition) = view.transition() {
+        let rings = &mut oracle.rings[oracle.knobs.region_of(node)];
         let base = RingVersion::from(transition.base().as_ref());
         let proposals = &transition.next_rings().proposals;
         for proposal in proposals {
             let version = RingVersion::from(proposal.ring.as_ref());
-            if !oracle.proposals.contains_key(&version) {
+            if let Entry::Vacant(entry) = rings.proposals.entry(version) {
                 tracing::info!(
                     "PROPOSED {version:?} of {:?}, dead {:?}",
                     members_of(&proposal.ring),
@@ -23,7 +24,7 @@ pub fn on_view_written(oracle: &mut Oracle, node: NodeIx, view: View) {
                 );
                 oracle.stats.proposed += 1;
                 oracle.stats.superseded_proposals += u64::from(proposals.len() > 1);
-                oracle.proposals.insert(version, base);
+                entry.insert(base);
             }
         }
     }
@@ -43,28 +44,27 @@ pub fn on_view_written(oracle: &mut Oracle, node: NodeIx, view: View) {
 /// I18: each epoch has only one base ring, and a ring is succeeded only by a ring that was proposed on it.
 /// All guarantees for reads and writes during a transition depend on this.
 fn check_ring_succession(oracle: &mut Oracle, node: NodeIx, previous: Option<&Ring>, ring: &Arc<Ring>) {
-    let epoch = ring.epoch();
-    if *oracle.bases.entry(epoch).or_insert(ring.hash()) != ring.hash() {
+    let (epoch, region) = (ring.epoch(), oracle.knobs.region_of(node));
+    if *oracle.rings[region].bases.entry(epoch).or_insert(ring.hash()) != ring.hash() {
         oracle.report_violation(
             "I18",
             format!("epoch {epoch} has two base rings; n{node} uses the second"),
         );
     }
     if oracle
-        .serving
-        .as_ref()
+        .serving(region)
         .is_none_or(|serving| serving.ring().epoch() < epoch)
     {
         tracing::info!("SERVING ring {epoch} of {:?}", members_of(ring));
-        oracle.stats.transitions += u64::from(oracle.serving.is_some());
-        oracle.serving = Some(Placement::new(Arc::clone(ring)));
+        oracle.stats.transitions += u64::from(oracle.serving(region).is_some());
+        oracle.rings[region].serving = Some(Placement::new(Arc::clone(ring)));
     }
     let Some(previous) = previous.map(RingVersion::from) else {
         return;
     };
     // A node that was offline may have skipped intermediate rings.
     let mut bases = std::iter::successors(Some(RingVersion::from(ring.as_ref())), |version| {
-        oracle.proposals.get(version).copied()
+        oracle.rings[region].proposals.get(version).copied()
     });
     if !bases.any(|base| base == previous) {
         oracle.report_violation(

@@ -1,6 +1,8 @@
 //! Decides which destructive faults are safe to inject. A fault must not destroy the last synced copy of an
 //! acknowledged write or make recovery impossible, so any lost write is a bug. For faults that deliberately
 //! exceed these limits, this module determines which writes are forfeited.
+//!
+//! Replication between regions is asynchronous, so each region must preserve its own clients' writes alone.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -13,13 +15,13 @@ use dynamo_core::{
 use dynamo_storage::{Store as _, keys::meta, memory::MemoryStore};
 
 use super::{Oracle, disks, member};
-use crate::{NodeIx, keys::KeyIx, ledger::WriteStatus};
+use crate::{NodeIx, RegionIx, keys::KeyIx, ledger::WriteStatus};
 
 impl Oracle {
     /// Returns true if it is safe to wipe the node's disk.
     pub fn can_wipe(&self, victim: NodeIx) -> bool {
         let unrecovered = self.count_unrecovered_except(victim);
-        let none_dead = self.live_nodes().count() == self.knobs.nodes;
+        let none_dead = self.cluster_nodes(victim).all(|node| !self.nodes[node].is_dead);
         unrecovered <= self.knobs.w.saturating_sub(2) as usize
             && (unrecovered == 0 || none_dead)
             && self.can_lose_votes(victim)
@@ -42,12 +44,10 @@ impl Oracle {
 
     /// Returns true if it is safe to corrupt the node's record of `key`.
     pub fn can_corrupt(&self, victim: NodeIx, key: KeyIx) -> bool {
+        let primaries = self.primaries(self.knobs.region_of(victim), key);
         self.nodes.iter().all(super::ObservedNode::is_intact)
-            && self.primaries(key).contains(&victim)
-            && self
-                .primaries(key)
-                .iter()
-                .all(|node| self.record(*node, key).is_some())
+            && primaries.contains(&victim)
+            && primaries.iter().all(|node| self.record(*node, key).is_some())
             && self.has_copies_elsewhere(victim, key..key + 1)
             && (!self.keys.get(key).is_conditional || self.can_lose_votes(victim))
     }
@@ -73,14 +73,17 @@ impl Oracle {
         has_meta(meta::CONFIRMED)
             && !has_meta(meta::PREVIOUS_INCARNATION)
             && !has_meta(meta::CLEAN_STOP)
-            && (0..self.knobs.nodes).all(|node| node == victim || knows_later_position(node))
+            && self
+                .cluster_nodes(victim)
+                .all(|node| node == victim || knows_later_position(node))
     }
 
     /// Forfeits the writes that only this node has.
     pub fn forfeit_writes_only_on(&mut self, victim: NodeIx) {
         self.ledger.set_lost(victim, true);
-        if let Some(serving) = self.serving.clone() {
-            self.forfeit_under_placement(victim, &serving, &self.rings_in_use());
+        let region = self.knobs.region_of(victim);
+        if let Some(serving) = self.serving(region).cloned() {
+            self.forfeit_under_placement(victim, &serving, &self.rings_in_use(region));
         }
         // The victim may already read from the next ring, which is the last step of a transition. The others
         // may then retire the base ring and release its holders before they notice the failure.
@@ -107,7 +110,9 @@ impl Oracle {
             anywhere.union(&self.hints_elsewhere(victim, key));
             self.forfeit(key, |oracle, number| {
                 let covers_write = |seen| oracle.ledger.is_covered_by(number, seen);
-                (covers_write(&victim_data) && !covers_write(&primaries)).then(|| !covers_write(&anywhere))
+                let is_local = oracle.ledger.write(number).region == oracle.knobs.region_of(victim);
+                (is_local && covers_write(&victim_data) && !covers_write(&primaries))
+                    .then(|| !covers_write(&anywhere))
             });
         }
     }
@@ -151,11 +156,17 @@ impl Oracle {
             *node == victim || state.is_dead || !state.is_intact() || state.has_corruption()
         };
         self.knobs.conditional_keys == 0
-            || (0..self.knobs.nodes).filter(has_lost_data).count() <= self.knobs.n as usize / 2
+            || self.cluster_nodes(victim).filter(has_lost_data).count() <= self.knobs.n as usize / 2
+    }
+
+    /// Returns the nodes of the victim's cluster, including the victim.
+    fn cluster_nodes(&self, victim: NodeIx) -> std::ops::Range<NodeIx> {
+        self.knobs.nodes_of(self.knobs.region_of(victim))
     }
 
     fn other_live_nodes(&self, victim: NodeIx) -> impl Iterator<Item = NodeIx> {
-        self.live_nodes().filter(move |node| *node != victim)
+        self.live_nodes(self.knobs.region_of(victim))
+            .filter(move |node| *node != victim)
     }
 
     fn count_unrecovered_except(&self, victim: NodeIx) -> usize {
@@ -164,9 +175,9 @@ impl Oracle {
             .count()
     }
 
-    /// Returns the serving ring and the rings that may succeed it.
-    fn rings_in_use(&self) -> Vec<Placement> {
-        let Some(serving) = &self.serving else {
+    /// Returns the region's serving ring and the rings that may succeed it.
+    fn rings_in_use(&self, region: RegionIx) -> Vec<Placement> {
+        let Some(serving) = self.serving(region) else {
             return Vec::new();
         };
         let transitions = self.nodes.iter().filter_map(super::ObservedNode::transition);
@@ -183,17 +194,19 @@ impl Oracle {
     /// hold for the serving ring and for every possible successor in which the victim holds the key. Hints do
     /// not count, because they may be about to be deleted after the victim's acknowledgement.
     fn has_copies_elsewhere(&self, victim: NodeIx, mut keys: std::ops::Range<KeyIx>) -> bool {
-        let rings = self.rings_in_use();
+        let region = self.knobs.region_of(victim);
+        let rings = self.rings_in_use(region);
         keys.all(|key| {
             let preference_lists = rings.iter().map(|ring| self.primaries_in(ring, key));
             let mut preference_lists = preference_lists
                 .filter(|list| list.contains(&victim))
-                .chain([self.primaries(key)]);
+                .chain([self.primaries(region, key)]);
             preference_lists.all(|primaries| {
                 let accounted = self.records_elsewhere(victim, key, primaries);
                 let mut writes = self.ledger.keys[key].writes.iter();
                 writes.all(|number| {
-                    self.ledger.is_covered_by(*number, &accounted)
+                    self.ledger.write(*number).region != region
+                        || self.ledger.is_covered_by(*number, &accounted)
                         || !self.ledger.must_survive(*number, self.knobs.w)
                 })
             })

@@ -24,17 +24,19 @@ use dynamo_storage::{
 };
 
 use crate::{
-    Knobs, NodeIx,
+    Knobs, NodeIx, RegionIx,
     host::{self, ComputerIx, disk::StoreObserver, node::Volume},
     invariants::{self, conditional, dots, records, rings},
     keys::{KeyIx, SimulatedKeys},
     ledger::WriteLedger,
+    regions::REGION_COUNT,
     register::RegisterHistory,
     report::{Stats, Violation},
 };
 
 pub mod disks;
 pub mod fault_safety;
+pub mod lag;
 
 /// Maximum number of violations that a run reports.
 const VIOLATIONS_MAX: usize = 5;
@@ -59,6 +61,17 @@ pub struct ObservedNode {
     pub is_dead: bool,
 }
 
+/// The rings that the nodes of one cluster have persisted.
+#[derive(Default)]
+pub struct ObservedRings {
+    /// The replica placement of the newest base ring on any node.
+    pub serving: Option<Placement>,
+    /// The hash of the base ring of each epoch.
+    pub bases: BTreeMap<u64, u64>,
+    /// Each proposed ring, with the base ring that it was proposed on.
+    pub proposals: BTreeMap<RingVersion, RingVersion>,
+}
+
 pub struct Oracle {
     pub knobs: Knobs,
     pub keys: SimulatedKeys,
@@ -67,19 +80,19 @@ pub struct Oracle {
     pub registers: BTreeMap<KeyIx, RegisterHistory>,
     /// A fault that the guarantees of conditional writes exclude has occurred, so the histories have ended.
     pub are_registers_void: bool,
-    /// The cluster's nodes, followed by copies and nodes of other clusters.
+    /// The nodes of all regions, followed by copies and nodes of other clusters.
     pub nodes: Vec<ObservedNode>,
     /// Nodes of another cluster.
     pub foreign_nodes: BTreeSet<NodeIx>,
-    /// The replica placement of the newest base ring on any node.
-    pub serving: Option<Placement>,
+    /// The rings of each region.
+    pub rings: [ObservedRings; REGION_COUNT],
+    /// A region that the other region must permanently reject, because it was unlinked or rolled back. It
+    /// keeps its old data, and is exempt from the checks of the quiet phase.
+    pub rejected_region: Option<RegionIx>,
+    pub lag: lag::LagMeter,
     /// The current N of all buckets. `replicas_max` is the highest N so far.
     pub replicas: u32,
     pub replicas_max: u32,
-    /// The hash of the base ring of each epoch.
-    pub bases: BTreeMap<u64, u64>,
-    /// Each proposed ring, with the base ring that it was proposed on.
-    pub proposals: BTreeMap<RingVersion, RingVersion>,
     /// Dots that a dead member assigned after all other members knew that it was dead.
     pub dead_member_dots: BTreeSet<(KeyIx, Dot)>,
     /// The conflict rule of the `lww` bucket, once an administrator has changed it. For a while, nodes may
@@ -118,8 +131,9 @@ pub fn members_of(ring: &Ring) -> Vec<NodeIx> {
 impl Oracle {
     pub fn new(knobs: Knobs) -> Self {
         let keys = SimulatedKeys::new(&knobs);
+        let region_nodes = std::array::from_fn(|region| knobs.node_set_of(region));
         Self {
-            ledger: WriteLedger::new(keys.all().len()),
+            ledger: WriteLedger::new(keys.all().len(), region_nodes),
             registers: BTreeMap::new(),
             are_registers_void: false,
             replicas: knobs.n,
@@ -128,9 +142,9 @@ impl Oracle {
             keys,
             nodes: Vec::new(),
             foreign_nodes: BTreeSet::new(),
-            serving: None,
-            bases: BTreeMap::new(),
-            proposals: BTreeMap::new(),
+            rings: Default::default(),
+            rejected_region: None,
+            lag: lag::LagMeter::default(),
             dead_member_dots: BTreeSet::new(),
             changed_rule: None,
             stale_reads_until_ms: 0,
@@ -157,20 +171,33 @@ impl Oracle {
         self.registers.entry(key).or_default()
     }
 
-    /// Returns the cluster's nodes that are not permanently lost.
-    pub fn live_nodes(&self) -> impl Iterator<Item = NodeIx> {
-        (0..self.knobs.nodes).filter(|node| !self.nodes[*node].is_dead)
+    /// Returns the region's nodes that are not permanently lost.
+    pub fn live_nodes(&self, region: RegionIx) -> impl Iterator<Item = NodeIx> {
+        self.knobs
+            .nodes_of(region)
+            .filter(|node| !self.nodes[*node].is_dead)
     }
 
-    /// Returns true if the node is a member of the serving ring.
+    /// Returns all regions except a [rejected](Self::rejected_region) one.
+    pub fn accepted_regions(&self) -> impl Iterator<Item = RegionIx> + use<> {
+        let rejected_region = self.rejected_region;
+        (0..self.knobs.region_count()).filter(move |region| Some(*region) != rejected_region)
+    }
+
+    /// Returns the replica placement of the region's serving ring.
+    pub fn serving(&self, region: RegionIx) -> Option<&Placement> {
+        self.rings[region].serving.as_ref()
+    }
+
+    /// Returns true if the node is a member of its region's serving ring.
     pub fn is_ring_member(&self, node: NodeIx) -> bool {
-        let ring = self.serving.as_ref().map(Placement::ring);
+        let ring = self.serving(self.knobs.region_of(node)).map(Placement::ring);
         ring.is_some_and(|ring| members_of(ring).contains(&node))
     }
 
-    /// Returns the key's primaries in the serving ring.
-    pub fn primaries(&self, key: KeyIx) -> Vec<NodeIx> {
-        let serving = self.serving.as_ref();
+    /// Returns the key's primaries in the region's serving ring.
+    pub fn primaries(&self, region: RegionIx, key: KeyIx) -> Vec<NodeIx> {
+        let serving = self.serving(region);
         serving.map_or_else(Vec::new, |serving| self.primaries_in(serving, key))
     }
 
@@ -234,7 +261,10 @@ impl Oracle {
         match (owner, before, after) {
             (Some(_), None, Some(_)) => self.stats.hints_stored += 1,
             (Some(owner), Some(hint), None) => records::on_hint_deleted(self, node, &owner, key, &hint),
-            (None, None, Some(_)) => self.stats.pulled += u64::from(!self.primaries(key).contains(&node)),
+            (None, None, Some(_)) => {
+                let primaries = self.primaries(self.knobs.region_of(node), key);
+                self.stats.pulled += u64::from(!primaries.contains(&node));
+            }
             (None, Some(before), None) => records::on_record_removed(self, node, key, &before),
             (None, Some(before), Some(after)) if has_gc_mark && !after.seen().descends(before.seen()) => {
                 self.stats.truncated += 1;
@@ -332,6 +362,7 @@ impl StoreObserver for RefCell<Oracle> {
         let (oracle, node) = (&mut *self.borrow_mut(), computer - 1);
         for (key, state) in oracle.records_in(node, kind, batch) {
             oracle.ledger.record_sync(key, &state, node);
+            oracle.measure_lag(key);
         }
     }
 

@@ -12,9 +12,9 @@ use dynamo_proto::admin::{
 use dynamo_storage::keys::meta;
 use tonic::transport::{Channel, Endpoint};
 
-use super::{CLUSTER, RunPhase, World};
+use super::{CLUSTERS, RunPhase, World};
 use crate::{
-    Knobs, NodeIx,
+    Knobs, NodeIx, RegionIx,
     host::{self, net},
     keys::KeyInfo,
     oracle::{computer, member},
@@ -39,36 +39,38 @@ pub(super) fn admin_channel(node: NodeIx) -> Channel {
 }
 
 impl World {
-    pub(super) async fn bootstrap(self: &Rc<Self>) -> anyhow::Result<()> {
-        let member_count = self.knobs.nodes - self.knobs.spare_nodes;
-        self.process(0).held_down = true;
-        self.start(0);
-        self.create_cluster(0, 0, CLUSTER).await?;
-        self.process(0).held_down = false;
-        (1..self.knobs.nodes).for_each(|node| self.start(node));
+    /// Bootstraps the cluster of a region, and waits until its members are ready.
+    pub(super) async fn bootstrap(self: &Rc<Self>, region: RegionIx) -> anyhow::Result<()> {
+        let (nodes, members) = (self.knobs.nodes_of(region), self.knobs.initial_members(region));
+        let (first, deadline_ms) = (nodes.start, host::now_ms() + BOOTSTRAP_MS);
+        self.process(first).held_down = true;
+        self.start(first);
+        self.create_cluster(first, first, CLUSTERS[region]).await?;
+        self.process(first).held_down = false;
+        nodes.clone().skip(1).for_each(|node| self.start(node));
         let knows_all_nodes = |node: NodeIx| {
             let node_state = &self.oracle().nodes[node];
             let known_count = node_state.view.as_ref().map_or(0, |view| view.members().len());
-            known_count == self.knobs.nodes && (node >= member_count || node_state.has_meta(meta::CONFIRMED))
+            known_count == nodes.len() && (node >= members.end || node_state.has_meta(meta::CONFIRMED))
         };
-        while let Some(node) = (0..self.knobs.nodes).find(|node| !knows_all_nodes(*node)) {
+        while let Some(node) = nodes.clone().find(|node| !knows_all_nodes(*node)) {
             ensure!(
-                host::now_ms() < BOOTSTRAP_MS,
+                host::now_ms() < deadline_ms,
                 "bootstrap timed out: n{node} has not discovered all nodes"
             );
             host::sleep(RETRY_MS).await;
         }
         while !self
-            .set_buckets(0, self.knobs.n, self.knobs.r, self.knobs.w)
+            .set_buckets(first, self.knobs.n, self.knobs.r, self.knobs.w)
             .await
         {
             ensure!(
-                host::now_ms() < BOOTSTRAP_MS,
+                host::now_ms() < deadline_ms,
                 "bootstrap timed out setting the bucket policies"
             );
             host::sleep(RETRY_MS).await;
         }
-        for node in 0..member_count {
+        for node in members {
             let mut admin = admin(node);
             while let reason = admin
                 .status(StatusRequest {})
@@ -77,15 +79,15 @@ impl World {
                 .not_ready_reason
                 && !reason.is_empty()
             {
-                ensure!(host::now_ms() < BOOTSTRAP_MS, "n{node} is not ready: {reason}");
+                ensure!(host::now_ms() < deadline_ms, "n{node} is not ready: {reason}");
                 host::sleep(RETRY_MS).await;
             }
         }
         Ok(())
     }
 
-    /// Bootstraps a cluster with the run's initial members on `node`, which takes the identity of
-    /// `as_member`.
+    /// Bootstraps a cluster on `node`, which takes the identity of `as_member`. The cluster has the initial
+    /// members of that member's region.
     pub(super) async fn create_cluster(
         &self,
         node: NodeIx,
@@ -101,7 +103,9 @@ impl World {
         let request = BootstrapRequest {
             cluster_id: Bytes::copy_from_slice(&cluster.0),
             member_id: member(as_member),
-            members: (0..self.knobs.nodes - self.knobs.spare_nodes)
+            members: self
+                .knobs
+                .initial_members(self.knobs.region_of(as_member))
                 .map(member_entry)
                 .collect(),
             partitions: self.knobs.partitions,
@@ -117,12 +121,13 @@ impl World {
 
     /// Joins a node that started with an empty disk, and pauses its anti-entropy if the run disables it.
     pub(super) async fn join_and_configure(self: Rc<Self>, node: NodeIx) {
+        let region = self.knobs.region_of(node);
         let join = JoinRequest {
-            cluster_id: Bytes::copy_from_slice(&CLUSTER.0),
+            cluster_id: Bytes::copy_from_slice(&CLUSTERS[region].0),
             member_id: member(node),
             zone: self.knobs.zone(node),
             weight: 1,
-            seeds: self.knobs.config("n").seeds,
+            seeds: self.knobs.config("n", region).seeds,
         };
         let is_running_member = || node < self.knobs.nodes && host::is_running(computer(node));
         while is_running_member()

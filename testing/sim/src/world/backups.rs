@@ -28,7 +28,7 @@ fn backup_client(holder: &Holder) -> BackupClient<Channel> {
 impl World {
     /// Fetches the holders of each partition from the first member that responds.
     pub(super) async fn fetch_holders(&self) -> Option<HoldersResponse> {
-        let members: Vec<_> = self.oracle().live_nodes().collect();
+        let members: Vec<_> = self.oracle().live_nodes(0).collect();
         for node in members {
             let result = BackupClient::new(admin_channel(node))
                 .holders(HoldersRequest {})

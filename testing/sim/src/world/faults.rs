@@ -150,6 +150,25 @@ impl World {
             Fault::OlderRelease(node, ms) => self.downgrade_temporarily(node, ms).await,
             Fault::FinishUpgrade(node) => self.finish_upgrade(node).await,
             Fault::Status(node) => self.check_status(node).await,
+            Fault::CutRegions(ms) => self.apply_region_fault(LinkFault::Cut, None, ms).await,
+            Fault::ClogRegion(region, ms) => self.apply_region_fault(LinkFault::Hold, Some(region), ms).await,
+            Fault::SlowRegions(by_ms, ms) => self.apply_region_fault(LinkFault::Slow(by_ms), None, ms).await,
+            Fault::DelayResponses(node, ms) => {
+                self.oracle().stats.delayed_connections += net::delay_responses(computer(node), ms);
+            }
+            Fault::RegionOutage(region, ms) => {
+                join_all(
+                    self.knobs
+                        .nodes_of(region)
+                        .map(|node| self.take_down(node, true, ms)),
+                )
+                .await;
+            }
+            Fault::Unlist(region, ms) => self.unlist_other_region(region, ms).await,
+            Fault::RollBackRegion(region, back_ms, ms) => self.roll_back_region(region, back_ms, ms).await,
+            Fault::PutKeys(region, per_s, count) => self.put_keys(region, per_s, count).await,
+            Fault::DeleteKeys(read_region, write_region) => self.delete_keys(read_region, write_region).await,
+            Fault::LinkStatus(region) => self.record_link_state(region).await,
         }
         tracing::info!("FAULT ENDED {fault:?}");
     }
@@ -221,7 +240,7 @@ impl World {
     }
 
     /// Applies a fault for `ms` to each directed link between nodes for which `is_affected` returns true.
-    async fn apply_link_fault(
+    pub(super) async fn apply_link_fault(
         &self,
         fault: LinkFault,
         ms: u64,

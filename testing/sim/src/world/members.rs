@@ -8,10 +8,9 @@ use dynamo_proto::admin::{CommitRequest, RingTarget, TargetMember};
 
 use super::World;
 use super::admin::admin;
-use crate::NodeIx;
-use crate::host;
 use crate::oracle::{Oracle, computer, member, members_of, parse_node_index};
 use crate::rng::Rng;
+use crate::{NodeIx, RegionIx, host};
 
 /// The limit for doubling the partition count Q.
 const PARTITIONS_MAX: u32 = 32;
@@ -27,10 +26,10 @@ pub(super) enum TargetMembers {
 }
 
 impl World {
-    /// Proposes a new ring at the node `first`. If that fails, tries the other nodes in turn.
+    /// Proposes a new ring at the node `first`. If that fails, tries its cluster's other nodes in turn.
     pub(super) async fn commit(&self, first: NodeIx, target_members: TargetMembers) {
-        let count = self.knobs.nodes;
-        for node in (first..first + count).map(|node| node % count) {
+        let nodes = self.knobs.nodes_of(self.knobs.region_of(first));
+        for node in (first..nodes.end).chain(nodes.start..first) {
             let request = commit_request(&self.oracle(), node, target_members);
             if let Some(request) = request.filter(|_| self.has_run_since(node, host::now_ms())) {
                 let response = admin(node).commit(request).await.map(tonic::Response::into_inner);
@@ -84,19 +83,24 @@ impl World {
 
     /// Keeps proposing a ring without the dead member until such a ring serves.
     async fn declare_dead(&self, dead: NodeIx, random: u64) {
+        let region = self.knobs.region_of(dead);
+        let nodes = self.knobs.nodes_of(region);
         while self.oracle().is_ring_member(dead) && self.oracle().nodes[dead].is_dead {
             let is_proposed = {
                 let oracle = self.oracle();
                 let mut next = oracle
-                    .live_nodes()
+                    .live_nodes(region)
                     .filter_map(|node| oracle.nodes[node].transition()?.next());
                 next.any(|next| next.dead.iter().any(|entry| entry.as_str() == member(dead)))
             };
             if !is_proposed {
                 // Vary the node and the target on each attempt, because not every target is a valid ring.
                 let random = random.wrapping_add(host::now_ms());
-                self.commit(random as NodeIx % self.knobs.nodes, TargetMembers::Random(random))
-                    .await;
+                self.commit(
+                    nodes.start + random as NodeIx % nodes.len(),
+                    TargetMembers::Random(random),
+                )
+                .await;
             }
             host::sleep(DECLARE_INTERVAL_MS).await;
         }
@@ -108,12 +112,15 @@ fn commit_request(oracle: &Oracle, node: NodeIx, target_members: TargetMembers) 
     let transition = oracle.nodes[node]
         .transition()
         .filter(|_| !oracle.nodes[node].is_dead && host::is_running(computer(node)))?;
+    let region = oracle.knobs.region_of(node);
     let mut target = match target_members {
         TargetMembers::Random(random) => {
-            random_target(oracle, transition.base(), &mut Rng::new(random, "target"))
+            random_target(oracle, region, transition.base(), &mut Rng::new(random, "target"))
         }
         TargetMembers::Exactly(bits) => RingTarget {
-            members: (0..oracle.knobs.nodes)
+            members: oracle
+                .knobs
+                .nodes_of(region)
                 .filter(|node| bits >> node & 1 == 1)
                 .map(|node| target_member(oracle, node))
                 .collect(),
@@ -142,16 +149,16 @@ fn target_member(oracle: &Oracle, node: NodeIx) -> TargetMember {
 
 /// Returns a random target: add, remove or replace a member, choose arbitrary members, change a weight,
 /// double the partitions, or change nothing.
-fn random_target(oracle: &Oracle, base: &Ring, rng: &mut Rng) -> RingTarget {
+fn random_target(oracle: &Oracle, region: RegionIx, base: &Ring, rng: &mut Rng) -> RingTarget {
     let (current, factor) = (members_of(base), oracle.knobs.n as usize);
     let (mut nodes, mut outside): (Vec<NodeIx>, Vec<NodeIx>) =
-        oracle.live_nodes().partition(|node| current.contains(node));
+        oracle.live_nodes(region).partition(|node| current.contains(node));
     let kind = rng.index(12);
     let (add_count, remove_count) = match kind {
         0..3 => (1, 0),
         3..5 => (0, 1),
         5..8 => (1, 1),
-        8 => (outside.len(), rng.index(oracle.knobs.nodes)),
+        8 => (outside.len(), rng.index(oracle.knobs.nodes_of(region).len())),
         _ => (0, 0),
     };
     for _ in 0..(add_count + factor.saturating_sub(nodes.len())).min(outside.len()) {
@@ -177,7 +184,8 @@ fn random_target(oracle: &Oracle, base: &Ring, rng: &mut Rng) -> RingTarget {
     {
         new.replaces = removed.id.to_string();
     }
-    let doubles = kind == 10 && base.partitions() < PARTITIONS_MAX;
+    // Regions with different partition counts do not converge.
+    let doubles = kind == 10 && base.partitions() < PARTITIONS_MAX && oracle.knobs.regions.is_none();
     RingTarget {
         members,
         dead: Vec::new(),

@@ -22,7 +22,7 @@ use tokio::{sync::Notify, task::spawn_local};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    Knobs, NodeIx, Report,
+    Knobs, NodeIx, RegionIx, Report,
     clients::{SimulatedClient, conditional::ConditionalClient, observers::Observers, streams::NodeStreams},
     host::{
         self, disk,
@@ -33,7 +33,8 @@ use crate::{
     invariants::conditional,
     nemesis::{Fault, FaultPlan},
     oracle::{ObservedNode, Oracle, computer, member, members_of},
-    report::Stats,
+    regions::REGION_COUNT,
+    report::{Stats, percentile},
     rng::Rng,
 };
 
@@ -42,12 +43,16 @@ mod backups;
 mod faults;
 mod members;
 mod quiet;
+mod regions;
 mod releases;
 mod restores;
 mod status;
 mod volumes;
 
+/// The id of the first cluster. Contexts are bound to this id in all regions.
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
+/// The id of each region's cluster.
+const CLUSTERS: [ClusterId; REGION_COUNT] = [CLUSTER, ClusterId([8; 16])];
 /// Interval between sweeps, and thus the maximum delay of a message that a node's timer triggers.
 pub const SWEEP_MS: u64 = 10;
 /// Time for nodes to reconnect and detect failures before operations must succeed.
@@ -102,6 +107,9 @@ pub struct World {
     clock_stepped: Cell<bool>,
     disk_rolled_back: Cell<bool>,
     restores: RefCell<restores::Restores>,
+    /// For each region, whether its list currently omits the other region.
+    is_unlisting: [Cell<bool>; REGION_COUNT],
+    link_states: RefCell<Vec<(RegionIx, String)>>,
     timeline: RefCell<Vec<Stats>>,
     quiet_after_ms: Cell<u64>,
 }
@@ -120,6 +128,8 @@ pub fn run(knobs: Knobs, plan: FaultPlan) -> Report {
         clock_stepped: Cell::new(false),
         disk_rolled_back: Cell::new(false),
         restores: RefCell::default(),
+        is_unlisting: Default::default(),
+        link_states: RefCell::default(),
         timeline: RefCell::default(),
         quiet_after_ms: Cell::new(0),
     });
@@ -193,9 +203,10 @@ impl World {
         }
         host::start(computer(node), async move {
             world.process(node).runtime = Some(tokio::runtime::Handle::current());
-            let end = volume
-                .serve(world.knobs.config(&host::computer_name()), &stop)
-                .await;
+            let config = world
+                .knobs
+                .config(&host::computer_name(), world.knobs.region_of(node));
+            let end = volume.serve(config, &stop).await;
             tracing::info!("EXITED: {end:?}");
             let oracle = &mut world.oracle();
             match end {
@@ -210,12 +221,15 @@ impl World {
         spawn_local(Rc::clone(self).join_and_configure(node));
     }
 
-    /// Bootstraps the cluster and waits until it serves requests.
+    /// Bootstraps the cluster, or the clusters of all regions, and waits until they serve requests.
     async fn start_cluster(self: &Rc<Self>) -> anyhow::Result<()> {
         for node in 0..self.knobs.nodes {
             self.add_node(&member(node))?;
         }
-        self.bootstrap().await?;
+        match self.knobs.regions {
+            None => self.bootstrap(0).await?,
+            Some(regions) => self.bootstrap_regions(regions).await?,
+        }
         net::set_quality(self.knobs.quality);
         rare::set_enabled(self.knobs.rare_paths);
         Ok(())
@@ -317,8 +331,9 @@ impl World {
         if self.oracle().changed_rule.is_some() {
             self.change_rule(Conflict::Lww).await;
         }
-        if self.knobs.liveness_ms > 0 {
+        if self.knobs.liveness_ms > 0 && self.await_late_link().await {
             self.break_minority();
+            self.isolate_regions();
             host::sleep(LIVENESS_GRACE_MS).await;
             if self.are_all_intact() {
                 self.phase.set(RunPhase::Liveness);
@@ -420,16 +435,13 @@ impl World {
             timeline: self.timeline.take(),
             simulated_ms: host::now_ms(),
             convergence_ms: self.quiet_after_ms.get(),
-            members: oracle
-                .serving
-                .as_ref()
-                .map(|serving| members_of(serving.ring()))
-                .unwrap_or_default(),
+            members: (0..self.knobs.region_count())
+                .filter_map(|region| oracle.serving(region))
+                .flat_map(|serving| members_of(serving.ring()))
+                .collect(),
             rare: rare::counts(),
-            put_p99_ms: put_latencies_ms
-                .get(put_latencies_ms.len() * 99 / 100)
-                .copied()
-                .unwrap_or_default(),
+            put_p99_ms: percentile(&put_latencies_ms, 99),
+            regions: self.knobs.regions.map(|_| self.region_results(&oracle)),
         }
     }
 }

@@ -17,7 +17,10 @@ use super::{
     World,
     admin::{admin, pause_task},
 };
-use crate::{NodeIx, host, invariants::final_state};
+use crate::{
+    NodeIx, host,
+    invariants::{final_state, regions},
+};
 
 const CONVERGENCE_TIMEOUT_MS: u64 = 120_000;
 const POLL_MS: u64 = 500;
@@ -30,19 +33,7 @@ impl World {
         }
         // Requests that clients abandoned may still be in flight.
         host::sleep(self.knobs.call_timeout_ms).await;
-        loop {
-            let down = nodes
-                .clone()
-                .find(|node| !self.has_run_since(*node, host::now_ms()));
-            let down = down.map(|node| ("I13", format!("n{node} is down")));
-            let restores = self.restores.borrow().running;
-            let restores = restores.then(|| ("I22", "a restore has not finished".to_owned()));
-            let Some((invariant, message)) = down
-                .or(restores)
-                .or_else(|| final_state::find_non_convergence(&self.oracle()))
-            else {
-                break;
-            };
+        while let Some((invariant, message)) = self.find_pending_work().await {
             if host::now_ms() - began_ms > CONVERGENCE_TIMEOUT_MS {
                 return self
                     .oracle()
@@ -53,12 +44,34 @@ impl World {
             host::sleep(POLL_MS).await;
         }
         self.quiet_after_ms.set(host::now_ms() - began_ms);
-        final_state::check_acknowledged_writes_survive(&mut self.oracle());
+        let accepted_regions = self.oracle().accepted_regions();
+        for region in accepted_regions {
+            final_state::check_acknowledged_writes_survive(&mut self.oracle(), region);
+        }
         join_all(nodes.clone().map(|node| self.check_trees(node))).await;
         self.check_restored().await;
         if self.disk_rolled_back.get() {
             join_all(nodes.map(|node| self.count_resurrected_keys(node))).await;
         }
+    }
+
+    /// Returns the first reason why the quiet phase cannot end yet, with the invariant that is violated if it
+    /// persists.
+    async fn find_pending_work(&self) -> Option<(&'static str, String)> {
+        // The disks are inspected last, so that the final checks see the same state.
+        let broken_link = self.find_broken_link().await;
+        if let Some(node) = (0..self.knobs.nodes).find(|node| !self.has_run_since(*node, host::now_ms())) {
+            return Some(("I13", format!("n{node} is down")));
+        }
+        if self.restores.borrow().running {
+            return Some(("I22", "a restore has not finished".to_owned()));
+        }
+        let oracle = self.oracle();
+        oracle
+            .accepted_regions()
+            .find_map(|region| final_state::find_non_convergence(&oracle, region))
+            .or(broken_link.map(|message| ("I31", message)))
+            .or_else(|| regions::find_non_convergence(&oracle))
     }
 
     /// Reads every corrupt record, because a node detects corruption only on a read.
@@ -109,8 +122,7 @@ impl World {
         let (mut admin, store) = (admin(node), self.volume(node).data);
         let partitions = self
             .oracle()
-            .serving
-            .as_ref()
+            .serving(self.knobs.region_of(node))
             .map_or(0, |serving| serving.ring().partitions());
         for partition in 0..partitions {
             let sequence = store.sequence();

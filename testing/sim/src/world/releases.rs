@@ -46,7 +46,7 @@ impl World {
                 && self.has_run_since(*other, began_ms)
                 && self.oracle().is_ring_member(*other)
         };
-        let members: Vec<NodeIx> = self.oracle().live_nodes().collect();
+        let members: Vec<NodeIx> = self.oracle().live_nodes(self.knobs.region_of(node)).collect();
         if let Some(old_node) = members.into_iter().find(runs_previous_release) {
             let message = format!("n{node} finished the upgrade while n{old_node} runs the previous release");
             self.oracle().report_violation("I23", message);

@@ -8,7 +8,7 @@ use futures::future::join_all;
 
 use super::World;
 use crate::{
-    NodeIx,
+    NodeIx, RegionIx,
     host::{
         self,
         net::{self, LinkFault},
@@ -84,6 +84,18 @@ impl World {
             (node_state.is_unrecovered, node_state.undetected_since_ms) = (false, None);
         }
         self.oracle().forfeit_writes_on_no_disk();
+        join_all(nodes.map(|node| self.restart_after(node, ms))).await;
+    }
+
+    /// Rolls back all disks of a region by at least `age_ms`. The other region must then reject this region.
+    pub(super) async fn roll_back_region(self: &Rc<Self>, region: RegionIx, age_ms: u64, ms: u64) {
+        self.oracle().rejected_region = Some(region);
+        let nodes = self.knobs.nodes_of(region);
+        for node in nodes.clone() {
+            self.crash(node, true);
+            let snapshot = self.find_snapshot(node, age_ms, |_| true);
+            self.replace_disk(node, snapshot.as_ref());
+        }
         join_all(nodes.map(|node| self.restart_after(node, ms))).await;
     }
 

@@ -11,6 +11,9 @@ mod conditional_plans;
 #[path = "../runs/plans.rs"]
 mod plans;
 #[allow(dead_code, reason = "shared with the other runs")]
+#[path = "../runs/region_plans.rs"]
+mod region_plans;
+#[allow(dead_code, reason = "shared with the other runs")]
 #[path = "../runs/support.rs"]
 mod support;
 
@@ -170,4 +173,7 @@ mutants! {
     MajorityOfOneRing: conditional_plans::all_voters_replaced 1, ["I27"];
     PromisesNotInherited: conditional_plans::voters_replaced_after_deletes 1, ["I28"];
     FailedBallotReused: conditional_plans::proposals_on_a_minority 1, ["I27", "I29"];
+
+    GcIgnoresRegions: region_plans::deletes_during_cut 1, ["I7"];
+    StalePullMerged: region_plans::response_delayed_past_gc 1, ["I7"];
 }

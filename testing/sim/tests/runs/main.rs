@@ -4,6 +4,7 @@
 
 mod conditional_plans;
 mod plans;
+mod region_plans;
 
 #[allow(dead_code, reason = "shared with the mutation tests")]
 mod support;
@@ -19,6 +20,8 @@ mod members;
 mod operations;
 
 mod quorums;
+
+mod regions;
 
 mod scenarios;
 

@@ -63,6 +63,25 @@ fn invariants_hold_under_random_membership_churn() {
     );
 }
 
+/// Two regions converge and collect their tombstones, with the faults of a single cluster and faults between
+/// the regions.
+#[test]
+fn invariants_hold_with_two_regions() {
+    let count = case_count(60, 3);
+    let all_stats: Vec<_> = (1..=count)
+        .map(|seed| check_seed(Knobs::from_seed(seed).with_regions(), "--regions ").stats)
+        .collect();
+    let sum = |field: fn(&dynamo_sim::report::Stats) -> u64| all_stats.iter().map(field).sum::<u64>();
+    assert!(
+        sum(|stats| stats.cross_region_writes) > 10 * count,
+        "{all_stats:?}"
+    );
+    assert!(
+        sum(|stats| stats.collected_by_region[0].min(stats.collected_by_region[1])) > 10 * count,
+        "{all_stats:?}"
+    );
+}
+
 /// I14: every network segment has the same bytes and timing in both runs, even if one run is traced.
 #[test]
 fn simulation_is_deterministic_for_a_seed() {

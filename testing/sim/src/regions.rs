@@ -1,0 +1,141 @@
+//! The parameters and the layout of a run with two regions.
+//!
+//! Each region is a cluster with half of the run's nodes. Nodes reach the other region only at the address of
+//! its load balancer. A run without regions has a single cluster, which the simulator treats as region 0.
+
+use std::ops::Range;
+
+use dynamo_node::{ListedRegion, RegionList};
+use serde::{Deserialize, Serialize};
+
+use crate::knobs::OperationMix;
+use crate::ledger::NodeSet;
+use crate::rng::Rng;
+use crate::{Knobs, NodeIx, RegionIx};
+
+pub const REGION_COUNT: usize = 2;
+/// The name of each region, which is also the host name of its load balancer. The first region founds the
+/// database and starts the rounds of tombstone garbage collection, because its name sorts first.
+pub const REGION_NAMES: [&str; REGION_COUNT] = ["eu", "us"];
+pub const REGION_PORT: u16 = 7704;
+/// The shortest grace period that leaves enough time for a pull between regions.
+const GRACE_MS_MIN: u64 = 3000;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RegionKnobs {
+    /// Latency between the regions in each direction, in addition to the latency within a region.
+    pub latency_ms: u64,
+    /// Per-mille share of the segments between the regions that must be retransmitted, in all phases.
+    pub loss: u64,
+    /// Per-mille share of the gets and writes that a client sends to the region that is not its home.
+    pub remote_per_mille: u64,
+    /// Time after which a region that was removed from the list is permanently unlinked.
+    pub removal_ms: u64,
+    /// The first cluster runs alone for this long before it gets a region list, so the second region copies
+    /// the database during the faults. `None` links the regions before the clients start.
+    pub link_after_ms: Option<u64>,
+}
+
+impl Default for RegionKnobs {
+    fn default() -> Self {
+        Self {
+            latency_ms: 20,
+            loss: 0,
+            remote_per_mille: 300,
+            removal_ms: dynamo_node::Config::default().regions.removal_ms,
+            link_after_ms: None,
+        }
+    }
+}
+
+/// Returns the region list of a node in `own`, with the entries of `listed`.
+pub fn region_list(own: RegionIx, listed: impl IntoIterator<Item = RegionIx>) -> RegionList {
+    let entry = |region: RegionIx| ListedRegion {
+        name: REGION_NAMES[region].to_owned(),
+        address: Some(format!("{}:{REGION_PORT}", REGION_NAMES[region])),
+    };
+    RegionList {
+        region: REGION_NAMES[own].to_owned(),
+        regions: listed.into_iter().map(entry).collect(),
+    }
+}
+
+impl Knobs {
+    /// Turns the run into one with two regions, each a smaller version of this run's cluster. In half of the
+    /// seeds, keys stay deleted for long enough to be garbage collected during the faults.
+    #[must_use]
+    pub fn with_regions(self) -> Self {
+        let mut rng = Rng::new(self.seed, "regions");
+        let members = (self.nodes - self.spare_nodes).min(self.n.max(3) as usize + 1);
+        let spare_nodes = self.spare_nodes.min(2);
+        let knobs = Self {
+            regions: Some(RegionKnobs {
+                latency_ms: [1, 20, 100][rng.index(3)],
+                loss: [0, 10][rng.index(2)],
+                remote_per_mille: [50, 300, 500][rng.index(3)],
+                link_after_ms: rng.per_mille(300).then(|| rng.between(1000, 8000)),
+                ..RegionKnobs::default()
+            }),
+            nodes: REGION_COUNT * (members + spare_nodes),
+            spare_nodes,
+            mix: OperationMix {
+                delete: self.mix.delete.max(1),
+                ..self.mix
+            },
+            safety_ms: self.safety_ms.max(12_000),
+            // Anti-entropy between regions runs at a tenth of this rate.
+            exchange_interval_ms: self.exchange_interval_ms.min(2000),
+            grace_ms: self.grace_ms.max(GRACE_MS_MIN),
+            // A new region copies the database by anti-entropy.
+            anti_entropy: true,
+            // Regions can be linked only after the upgrade is finished.
+            maintenance: false,
+            ..self
+        };
+        if rng.coin() {
+            return knobs;
+        }
+        Self {
+            keys: rng.between(60, 200) as usize,
+            mix: OperationMix {
+                delete: 6,
+                ..knobs.mix
+            },
+            grace_ms: GRACE_MS_MIN,
+            fault_gap_ms: 3 * knobs.fault_gap_ms,
+            safety_ms: knobs.safety_ms.max(20_000),
+            ..knobs
+        }
+    }
+
+    pub fn region_count(&self) -> usize {
+        if self.regions.is_some() { REGION_COUNT } else { 1 }
+    }
+
+    /// Returns the other region, or region 0 in a run without regions.
+    pub fn next_region(&self, region: RegionIx) -> RegionIx {
+        (region + 1) % self.region_count()
+    }
+
+    /// Returns a node's region. Copies and foreign nodes exist only in runs without regions.
+    pub fn region_of(&self, node: NodeIx) -> RegionIx {
+        RegionIx::from(self.regions.is_some() && node >= self.nodes / REGION_COUNT)
+    }
+
+    pub fn nodes_of(&self, region: RegionIx) -> Range<NodeIx> {
+        let count = self.nodes / self.region_count();
+        region * count..(region + 1) * count
+    }
+
+    /// Returns the nodes of a region, including copies and foreign nodes, as a bit set.
+    pub fn node_set_of(&self, region: RegionIx) -> NodeSet {
+        let nodes = (0..NodeSet::BITS as NodeIx).filter(|node| self.region_of(*node) == region);
+        nodes.fold(0, |set, node| set | 1 << node)
+    }
+
+    /// Returns the members of a region's first ring.
+    pub fn initial_members(&self, region: RegionIx) -> Range<NodeIx> {
+        let nodes = self.nodes_of(region);
+        nodes.start..nodes.end - self.spare_nodes
+    }
+}

@@ -1,0 +1,203 @@
+//! Links two regions, injects the faults between them, and runs the scripted clients of their plans.
+
+use std::rc::Rc;
+
+use anyhow::bail;
+use dynamo_proto::admin::{StatusRequest, region_link::State};
+use futures::future::join_all;
+use tokio::task::spawn_local;
+
+use super::World;
+use super::admin::admin;
+use crate::clients::SimulatedClient;
+use crate::host::net::{self, LinkFault};
+use crate::invariants::regions::count_live_keys;
+use crate::nemesis::Fault;
+use crate::oracle::{Oracle, computer};
+use crate::regions::{REGION_COUNT, REGION_NAMES, RegionKnobs, region_list};
+use crate::report::RegionResults;
+use crate::rng::Rng;
+use crate::{NodeIx, RegionIx, host};
+
+/// Time within which two new clusters must be linked.
+const LINK_MS: u64 = 30_000;
+const POLL_MS: u64 = 200;
+/// Time between two nodes' updates of their region list. Kubelets update mounted Secrets independently.
+const LIST_UPDATE_GAP_MS: u64 = 100;
+
+impl World {
+    /// Bootstraps a cluster in each region, and links the regions now or after `link_after_ms`.
+    pub(super) async fn bootstrap_regions(self: &Rc<Self>, regions: RegionKnobs) -> anyhow::Result<()> {
+        for (region, name) in REGION_NAMES.into_iter().enumerate() {
+            net::add_load_balancer(name, self.knobs.nodes_of(region).map(computer).collect());
+            for node in self.knobs.nodes_of(region) {
+                if region > 0 || regions.link_after_ms.is_none() {
+                    self.volume(node)
+                        .set_regions(region_list(region, 0..REGION_COUNT));
+                }
+                for remote in self.knobs.nodes_of(self.knobs.next_region(region)) {
+                    for fault in [
+                        LinkFault::Slow(regions.latency_ms),
+                        LinkFault::Lossy(regions.loss),
+                    ] {
+                        net::add_link_fault(computer(node), computer(remote), fault);
+                    }
+                }
+            }
+        }
+        for region in 0..REGION_COUNT {
+            self.bootstrap(region).await?;
+        }
+        if let Some(ms) = regions.link_after_ms {
+            let world = Rc::clone(self);
+            spawn_local(async move {
+                host::sleep(ms).await;
+                tracing::info!("LINKING");
+                world.update_lists(0, &[0, 1]).await;
+            });
+        } else if let Some(reason) = self.await_link().await {
+            bail!("linking timed out: {reason}");
+        }
+        Ok(())
+    }
+
+    /// Waits up to [`LINK_MS`] until all members report a working link. Returns the reason if one does not.
+    async fn await_link(&self) -> Option<String> {
+        let deadline_ms = host::now_ms() + LINK_MS;
+        loop {
+            let reason = self.find_broken_link().await?;
+            if host::now_ms() > deadline_ms {
+                return Some(reason);
+            }
+            host::sleep(POLL_MS).await;
+        }
+    }
+
+    /// Waits for a region that was linked during the faults to copy the database. Returns false if that
+    /// region may still reject reads.
+    pub(super) async fn await_late_link(&self) -> bool {
+        let is_late = self
+            .knobs
+            .regions
+            .is_some_and(|regions| regions.link_after_ms.is_some());
+        !is_late || self.await_link().await.is_none()
+    }
+
+    /// I31: returns a description of a member that does not report a working link. Returns `None` without
+    /// regions, or if a region must be rejected.
+    pub(super) async fn find_broken_link(&self) -> Option<String> {
+        if self.knobs.regions.is_none() || self.oracle().rejected_region.is_some() {
+            return None;
+        }
+        let links = join_all((0..REGION_COUNT).map(|region| self.worst_link(region))).await;
+        let mut links = links.into_iter().flatten();
+        let (state, node, message) =
+            links.find(|(state, ..)| !matches!(state, State::Linked | State::ClockSkew))?;
+        Some(format!("n{node} reports {state:?}: {message}"))
+    }
+
+    pub(super) async fn record_link_state(&self, region: RegionIx) {
+        if let Some((state, node, message)) = self.worst_link(region).await {
+            tracing::info!("n{node} reports {state:?}: {message}");
+            self.link_states.borrow_mut().push((region, format!("{state:?}")));
+        }
+    }
+
+    /// Returns the worst link state that a member of the region reports, with the member and its message.
+    async fn worst_link(&self, region: RegionIx) -> Option<(State, NodeIx, String)> {
+        let members = self
+            .knobs
+            .nodes_of(region)
+            .filter(|node| self.oracle().is_ring_member(*node));
+        let links = join_all(members.map(fetch_link)).await;
+        // A missing report is worse than any state.
+        links
+            .into_iter()
+            .max_by_key(|(state, ..)| (*state == State::Unspecified, *state))
+    }
+
+    /// Applies a fault for `ms` to the links from `source` to the other region, or in both directions if
+    /// `source` is `None`.
+    pub(super) async fn apply_region_fault(&self, fault: LinkFault, source: Option<RegionIx>, ms: u64) {
+        let is_affected = |from, to| {
+            let from = self.knobs.region_of(from);
+            from != self.knobs.region_of(to) && source.is_none_or(|source| source == from)
+        };
+        self.apply_link_fault(fault, ms, is_affected).await;
+    }
+
+    /// In half of the seeds with regions, cuts the link until the next phase. Each region must keep serving
+    /// its clients.
+    pub(super) fn isolate_regions(self: &Rc<Self>) {
+        if self.knobs.regions.is_some() && Rng::new(self.knobs.seed, "isolated regions").coin() {
+            let world = Rc::clone(self);
+            spawn_local(async move { Box::pin(world.inject(Fault::CutRegions(u64::MAX))).await });
+        }
+    }
+
+    /// Removes the other region from the list of `region` for `ms`. If that exceeds `removal_ms`, the other
+    /// region must be rejected afterwards.
+    pub(super) async fn unlist_other_region(&self, region: RegionIx, ms: u64) {
+        // A cluster that has not joined the database yet would start its own.
+        let is_late = |regions: RegionKnobs| regions.link_after_ms.is_some();
+        let may_be_new = region > 0 && self.knobs.regions.is_some_and(is_late);
+        if may_be_new || self.is_unlisting[region].replace(true) {
+            return self.skip_fault();
+        }
+        if self.knobs.regions.is_some_and(|regions| ms > regions.removal_ms) {
+            self.oracle().rejected_region = Some(self.knobs.next_region(region));
+        }
+        self.update_lists(region, &[region]).await;
+        self.wait_unless_healed(ms).await;
+        self.update_lists(region, &[0, 1]).await;
+        self.is_unlisting[region].set(false);
+    }
+
+    async fn update_lists(&self, region: RegionIx, listed: &[RegionIx]) {
+        for node in self.knobs.nodes_of(region) {
+            self.volume(node)
+                .set_regions(region_list(region, listed.iter().copied()));
+            host::sleep(LIST_UPDATE_GAP_MS).await;
+        }
+    }
+
+    /// Puts the first `count` keys at a fixed rate, regardless of the latency of earlier puts.
+    pub(super) async fn put_keys(self: &Rc<Self>, region: RegionIx, per_s: u64, count: usize) {
+        let began_ms = host::now_ms();
+        for key in 0..count {
+            let wait_ms = (began_ms + key as u64 * 1000 / per_s).saturating_sub(host::now_ms());
+            if wait_ms > 0 {
+                host::sleep(wait_ms).await;
+            }
+            spawn_local(SimulatedClient::new(Rc::clone(self), key).put(key, region));
+        }
+    }
+
+    pub(super) async fn delete_keys(self: &Rc<Self>, read_region: RegionIx, write_region: RegionIx) {
+        let delete = |key| SimulatedClient::new(Rc::clone(self), key).delete(key, read_region, write_region);
+        join_all((0..self.knobs.keys).map(delete)).await;
+    }
+
+    pub(super) fn region_results(&self, oracle: &Oracle) -> RegionResults {
+        RegionResults {
+            link_states: self.link_states.take(),
+            live_keys: std::array::from_fn(|region| count_live_keys(oracle, region)),
+            lag: oracle.lag.summary(),
+        }
+    }
+}
+
+/// Returns the state of a node's link, with the node and its message. The state is `Unspecified` if the node
+/// reports no link, and at least `CatchingUp` while the node rejects reads.
+async fn fetch_link(node: NodeIx) -> (State, NodeIx, String) {
+    let response = admin(node).status(StatusRequest {}).await;
+    let status = response.ok().and_then(|response| response.into_inner().regions);
+    let status = status.unwrap_or_default();
+    match status.links.first() {
+        None => (State::Unspecified, node, "no link".to_owned()),
+        Some(link) if status.rejects_reads => {
+            (link.state().max(State::CatchingUp), node, link.message.clone())
+        }
+        Some(link) => (link.state(), node, link.message.clone()),
+    }
+}

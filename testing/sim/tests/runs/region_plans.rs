@@ -1,0 +1,102 @@
+//! Fault plans for two regions. Unless stated otherwise, a plan puts all keys in `eu` and later deletes them.
+
+use dynamo_sim::nemesis::Fault;
+use dynamo_sim::regions::RegionKnobs;
+use dynamo_sim::{Job, Knobs, RegionIx};
+
+use crate::support::{cluster, job};
+
+pub(crate) const EU: RegionIx = 0;
+pub(crate) const US: RegionIx = 1;
+pub(crate) const KEYS: usize = 40;
+/// Stands for the 24 hours for which a removed region blocks tombstone garbage collection.
+const REMOVAL_MS: u64 = 10_000;
+const PUT_ALL: (u64, Fault) = (0, Fault::PutKeys(EU, 1000, KEYS));
+
+/// Returns settings with three nodes in each region, and only scripted clients.
+fn two_regions(seed: u64, safety_ms: u64) -> Knobs {
+    Knobs {
+        regions: Some(RegionKnobs {
+            removal_ms: REMOVAL_MS,
+            ..RegionKnobs::default()
+        }),
+        nodes: 6,
+        clients: 0,
+        keys: KEYS,
+        grace_ms: 3000,
+        safety_ms,
+        ..cluster(seed)
+    }
+}
+
+/// The link is cut at 1 s for more than three grace periods, and the keys are deleted in the meantime.
+pub(crate) fn deletes_during_cut(seed: u64) -> Job {
+    let plan = [
+        PUT_ALL,
+        (1000, Fault::CutRegions(11_000)),
+        (1100, Fault::DeleteKeys(EU, EU)),
+    ];
+    job(&two_regions(seed, 12_000), &plan)
+}
+
+/// A node in `us` pulls some values, but the response arrives only after 9 s, just before the call times out.
+/// By then the keys have been deleted and garbage collected over the other nodes' connections.
+pub(crate) fn response_delayed_past_gc(seed: u64) -> Job {
+    let plan = [
+        (0, Fault::DelayResponses(3 + seed as usize % 3, 9000)),
+        (10, PUT_ALL.1),
+        (300, Fault::DeleteKeys(EU, US)),
+    ];
+    job(&two_regions(seed, 10_000), &plan)
+}
+
+/// At 1 s, `us` is removed from the list of `eu` for `unlisted_ms`. The keys are then deleted in `deleting`.
+fn unlisted(seed: u64, unlisted_ms: u64, deleting: RegionIx) -> Job {
+    let end_ms = unlisted_ms + 5000;
+    let plan = [
+        PUT_ALL,
+        (1000, Fault::Unlist(EU, unlisted_ms)),
+        (2500, Fault::DeleteKeys(deleting, deleting)),
+        (4000, Fault::LinkStatus(US)),
+        (end_ms - 100, Fault::LinkStatus(EU)),
+        (end_ms - 100, Fault::LinkStatus(US)),
+    ];
+    job(&two_regions(seed, end_ms), &plan)
+}
+
+pub(crate) fn listed_again_in_time(seed: u64, deleting: RegionIx) -> Job {
+    unlisted(seed, REMOVAL_MS - 2000, deleting)
+}
+
+pub(crate) fn listed_again_too_late(seed: u64) -> Job {
+    unlisted(seed, REMOVAL_MS + 6000, EU)
+}
+
+/// At 10 s, when the deleted keys have been garbage collected, all volumes of `region` are rolled back to
+/// before the deletion. The link is cut for `cut_ms` from then on. The run continues until the rolled-back
+/// region has run for longer than the time that it lost.
+pub(crate) fn region_rolled_back(seed: u64, region: RegionIx, cut_ms: u64) -> Job {
+    let plan = [
+        PUT_ALL,
+        (2500, Fault::DeleteKeys(EU, EU)),
+        (10_000, Fault::CutRegions(cut_ms)),
+        (10_000, Fault::RollBackRegion(region, 7900, 100)),
+        (33_900, Fault::LinkStatus(EU)),
+        (33_900, Fault::LinkStatus(US)),
+    ];
+    job(&two_regions(seed, 34_000), &plan)
+}
+
+/// Puts `keys` keys in `eu` at 1,000 per second, and deletes none. Without `regions`, `eu` runs alone.
+pub(crate) fn steady_puts(seed: u64, keys: usize, regions: Option<RegionKnobs>) -> Job {
+    let knobs = Knobs {
+        regions,
+        nodes: if regions.is_some() { 6 } else { 3 },
+        keys,
+        // Anti-entropy must not shorten the lag of notifications.
+        exchange_interval_ms: 60_000,
+        grace_ms: 8000,
+        ..two_regions(seed, keys as u64 + 100)
+    };
+    job(&knobs, &[(0, Fault::PutKeys(EU, 1000, keys))])
+}
