@@ -1,7 +1,10 @@
 //! Tests of multi-region replication between clusters of real nodes, which reach each other over TLS through
-//! load balancers. The simulator covers latency, message loss and long outages.
+//! load balancers. The simulator covers message loss and long outages.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use dynamo_history::is_exhaustive;
@@ -10,6 +13,7 @@ use dynamo_proto::{
     v1::{self, typed_value, update_request::Operation, watch_request::What},
 };
 use futures::{StreamExt as _, stream};
+use tokio::task::JoinSet;
 use tonic::Code;
 
 use self::site::{
@@ -94,6 +98,49 @@ async fn writes_reach_gets_and_watches_in_the_other_region_and_contexts_are_vali
         (1, 1),
         "pulled writes are not sent back"
     );
+}
+
+/// Puts 1 KiB values in `eu` at a fixed rate, and cuts the link while the puts continue.
+#[tokio::test(flavor = "multi_thread")]
+async fn loss_of_a_distant_region_loses_only_its_last_seconds_of_writes() {
+    let (eu, us) = linked_pair(notifications_only).await;
+    for balancer in [eu.balancer(&us), us.balancer(&eu)] {
+        balancer.set_delay(Duration::from_millis(100));
+    }
+    eu.put_ok(0, put("connected", "yes", &Bytes::new())).await;
+    us.wait_for_values("connected", &["yes"]).await;
+
+    let per_second = scaled(1000);
+    let (clients, value) = ([0, 1, 2].map(|index| eu.kv(index)), "v".repeat(1024));
+    let mut ticks = tokio::time::interval(Duration::from_secs(1) / per_second as u32);
+    let mut puts = JoinSet::new();
+    for number in 0..10 * per_second {
+        ticks.tick().await;
+        let (request, mut client) = (
+            put(&number.to_string(), &value, &Bytes::new()),
+            clients[number % 3].clone(),
+        );
+        puts.spawn(async move {
+            let key = request.key.clone();
+            client.put(request).await.ok().map(|_| (key, Instant::now()))
+        });
+    }
+    cut(&eu, &us);
+    let cut_at = Instant::now();
+
+    let mut acknowledged: Vec<_> = puts.join_all().await.into_iter().flatten().collect();
+    acknowledged.retain(|(_, at)| *at <= cut_at);
+    assert!(acknowledged.len() > 5 * per_second, "{}", acknowledged.len());
+    let replicated: BTreeSet<Bytes> = us.keys().await.into_iter().collect();
+    let lost = acknowledged.iter().filter(|(key, _)| !replicated.contains(key));
+    let ages: Vec<Duration> = lost.map(|(_, at)| cut_at - *at).collect();
+    let oldest = ages.iter().max().copied().unwrap_or_default();
+    println!(
+        "lost {} of {} writes, the oldest {oldest:?} old",
+        ages.len(),
+        acknowledged.len()
+    );
+    assert!(oldest < Duration::from_secs(5), "{oldest:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

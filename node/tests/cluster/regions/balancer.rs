@@ -1,9 +1,17 @@
-//! A TCP load balancer in front of a region's nodes, which a test can cut.
+//! A TCP load balancer in front of a region's nodes, which a test can cut or slow down.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{
+        TcpListener, TcpStream,
+        tcp::{ReadHalf, WriteHalf},
+    },
+    sync::mpsc,
+    time::{Instant, sleep_until},
+};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 pub(super) struct Balancer {
@@ -15,6 +23,8 @@ pub(super) struct Balancer {
 #[derive(Default)]
 struct Routes {
     backends: Vec<SocketAddr>,
+    /// The delay of new connections, in each direction.
+    delay: Duration,
     /// Cancelled while the balancer is cut.
     cut: CancellationToken,
 }
@@ -29,7 +39,7 @@ impl Balancer {
                 let (client, _) = listener.accept().await.unwrap();
                 let routes = shared.lock();
                 if let Some(index) = number.checked_rem(routes.backends.len()) {
-                    let forwarding = forward(client, routes.backends[index]);
+                    let forwarding = forward(client, routes.backends[index], routes.delay);
                     tokio::spawn(routes.cut.clone().run_until_cancelled_owned(forwarding));
                 }
             }
@@ -50,16 +60,48 @@ impl Balancer {
         self.routes.lock().cut.cancel();
     }
 
+    /// Closes all connections, and delays the data of new ones in each direction.
+    pub(super) fn set_delay(&self, delay: Duration) {
+        let mut routes = self.routes.lock();
+        routes.delay = delay;
+        std::mem::take(&mut routes.cut).cancel();
+    }
+
     pub(super) fn heal(&self) {
         self.routes.lock().cut = CancellationToken::new();
     }
 }
 
-async fn forward(mut client: TcpStream, backend: SocketAddr) -> std::io::Result<()> {
+async fn forward(mut client: TcpStream, backend: SocketAddr, delay: Duration) -> io::Result<()> {
     let mut server = TcpStream::connect(backend).await?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
-    tokio::io::copy_bidirectional(&mut client, &mut server)
-        .await
-        .map(drop)
+    let ((from_client, to_client), (from_server, to_server)) = (client.split(), server.split());
+    tokio::try_join!(
+        copy(from_client, to_server, delay),
+        copy(from_server, to_client, delay)
+    )
+    .map(drop)
+}
+
+async fn copy(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, delay: Duration) -> io::Result<()> {
+    let (sender, mut chunks) = mpsc::unbounded_channel();
+    let read = async move {
+        let mut buffer = vec![0; 1 << 16];
+        while let length @ 1.. = from.read(&mut buffer).await? {
+            let _ = sender.send((Instant::now() + delay, buffer[..length].to_vec()));
+        }
+        Ok(())
+    };
+    let write = async move {
+        while let Some((due, chunk)) = chunks.recv().await {
+            if !delay.is_zero() {
+                // Simulates the latency of the link.
+                sleep_until(due).await;
+            }
+            to.write_all(&chunk).await?;
+        }
+        to.shutdown().await
+    };
+    tokio::try_join!(read, write).map(drop)
 }
