@@ -12,7 +12,7 @@ use dynamo_proto::peer::{FetchKey, FetchRequest, StoreRequest, StoredState, fetc
 use dynamo_storage::DataKey;
 use futures::future::join_all;
 
-use super::{Request, Response, call};
+use super::{Request, Response, call, send};
 use crate::{cluster::regions::RemoteRegion, maintenance::anti_entropy::responder, replica::LocalReplica};
 
 /// The result of one pull.
@@ -37,16 +37,21 @@ pub(super) async fn pull(
         header: None,
         keys: keys.to_vec(),
     });
-    let reply = call(replica, link, member, request)
-        .await
-        .map_err(|problem| problem.message)?;
+    // The link check rejects most old responses too, by the heartbeat in their profile.
+    let accepts_stale = is_mutant("StalePullMerged");
+    let reply = if accepts_stale {
+        send(replica, link, member, request).await
+    } else {
+        call(replica, link, member, request).await
+    };
+    let reply = reply.map_err(|problem| problem.message)?;
     let response = match reply.step {
         Some(Response::Fetch(response)) if !response.fetched.is_empty() => response,
         _ => return Err(format!("region {} sent no records", link.name)),
     };
     // The tombstone that supersedes an older value may have been collected; see `dynamo_core::gc`.
     let age_ms = clock::monotonic_ms().saturating_sub(requested_ms);
-    if age_ms > replica.config.background.reap_grace_ms / 2 && !is_mutant("StalePullMerged") {
+    if age_ms > replica.config.background.reap_grace_ms / 2 && !accepts_stale {
         return Err(format!(
             "dropped a response from region {} that took {age_ms} ms",
             link.name
