@@ -25,7 +25,7 @@ use crate::{
         Clocks, Cores,
         machine::load_average,
         process::{Memory, memory, set_paused},
-        storage::{StorageUse, disk_bytes, written_bytes},
+        storage::{StorageUse, disk_bytes, fill_page_cache, written_bytes},
     },
     servers::Kind,
     stats::median,
@@ -339,6 +339,14 @@ impl TestBed {
 
     pub(crate) fn guarantee(&self) -> &str {
         self.servers.guarantee()
+    }
+
+    /// Reads the servers' files into the page cache. Some VMs reclaim the pages of an idle system, even if they
+    /// have free memory.
+    pub(crate) async fn fill_page_cache(&self) -> Result<()> {
+        let dir = self.data_dir.path().to_owned();
+        tokio::task::spawn_blocking(move || fill_page_cache(&dir)).await?;
+        Ok(())
     }
 
     pub(crate) fn pause(&self) -> Result<()> {

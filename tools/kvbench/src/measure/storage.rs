@@ -1,6 +1,6 @@
-//! Disk writes and disk use of the servers.
+//! Disk writes, disk use and page cache of the servers.
 
-use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
+use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
 
 use serde::Serialize;
 
@@ -46,6 +46,25 @@ pub(crate) fn disk_bytes(dir: &Path) -> u64 {
         .sum()
 }
 
+/// Reads all files below `dir` into the page cache, and returns the number of bytes read. Skips files that are
+/// deleted concurrently.
+pub(crate) fn fill_page_cache(dir: &Path) -> u64 {
+    let read = |path| {
+        io::copy(
+            &mut io::BufReader::with_capacity(1 << 20, fs::File::open(path)?),
+            &mut io::sink(),
+        )
+    };
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries
+        .map(|entry| match entry.file_type() {
+            Ok(kind) if kind.is_dir() => fill_page_cache(&entry.path()),
+            Ok(kind) if kind.is_file() => read(entry.path()).unwrap_or(0),
+            _ => 0,
+        })
+        .sum()
+}
+
 #[cfg(test)]
 mod tests {
     use std::io::Write as _;
@@ -57,6 +76,16 @@ mod tests {
         let text = "wchar: 900\ncancelled_write_bytes: 7\nwrite_bytes: 4096\n";
         assert_eq!(parse_io(text), Some(4096));
         assert_eq!(parse_io("wchar: 900\n"), None);
+    }
+
+    #[test]
+    fn filling_the_page_cache_reads_nested_files_and_skips_sockets() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("nested")).unwrap();
+        fs::write(dir.path().join("nested/table"), vec![1; 3 << 20]).unwrap();
+        fs::write(dir.path().join("log"), "12345").unwrap();
+        let _socket = std::os::unix::net::UnixListener::bind(dir.path().join("socket")).unwrap();
+        assert_eq!(fill_page_cache(dir.path()), (3 << 20) + 5);
     }
 
     #[test]
