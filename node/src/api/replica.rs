@@ -107,7 +107,9 @@ async fn serve_request(
         match request.request {
             Some(RequestKind::Read(asked)) => read(&api.replica, &asked).await.map(ResponseKind::Read),
             Some(RequestKind::Write(asked)) => {
-                write(&api.replica, sender, asked).await.map(ResponseKind::Write)
+                // Boxed, so that it does not enlarge the future of a read.
+                let write = Box::pin(write(&api.replica, sender, asked));
+                write.await.map(ResponseKind::Write)
             }
             None => Err(Failure::invalid("a replica request must contain an operation")),
         }

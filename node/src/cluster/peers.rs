@@ -433,7 +433,8 @@ impl Peers {
     ) -> Result<T, CallError> {
         let call = async {
             if !peer.handshake_done.load(Ordering::Relaxed) {
-                perform_handshake(peer, &to.header)
+                // Boxed, so that it does not enlarge the future of every call.
+                Box::pin(perform_handshake(peer, &to.header))
                     .await
                     .map_err(|status| classify(status, false))?;
                 peer.handshake_done.store(true, Ordering::Relaxed);

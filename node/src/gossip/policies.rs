@@ -174,7 +174,9 @@ pub(crate) async fn get(
         return Ok(policy);
     }
     let is_current = || replica.cluster.bucket(bucket).version >= version_min;
-    let _ = timeout(deadline.remaining() / 2, fetch_until(replica, is_current)).await;
+    // Boxed, so that it does not enlarge the future of every request.
+    let fetch = Box::pin(fetch_until(replica, is_current));
+    let _ = timeout(deadline.remaining() / 2, fetch).await;
     let policy = replica.cluster.bucket(bucket);
     if policy.version >= version_min {
         return Ok(policy);

@@ -158,6 +158,7 @@ async fn serve_write(
     write: ClientWrite,
     deadline: Deadline,
 ) -> Result<WriteReply, Error> {
-    let reply = write::serve(coordinator, write, deadline).await;
+    // Boxed, so that it does not enlarge the future of a get.
+    let reply = Box::pin(write::serve(coordinator, write, deadline)).await;
     reply.map_err(|status| to_error(&status))
 }
