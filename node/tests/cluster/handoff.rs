@@ -119,11 +119,10 @@ async fn w_2_succeeds_and_pw_2_fails_with_two_of_three_primaries_down() {
         (Cluster::id(primaries[2]), 1),
         "the remaining primary coordinates"
     );
-    // Depending on disk speed, the quorum includes the coordinator or consists of the two fallbacks.
-    assert_eq!(
-        (outcome.acks, outcome.primaries + outcome.fallbacks_counted),
-        (2, 2)
-    );
+    // Fallbacks count only once the stopped primaries have been rechecked. By then, any two or all three of the
+    // coordinator and the fallbacks may have acknowledged the write.
+    assert!((2..=3).contains(&outcome.acks), "{outcome:?}");
+    assert_eq!(outcome.acks, outcome.primaries + outcome.fallbacks_counted);
     assert!(outcome.fallbacks_counted >= 1, "{outcome:?}");
     assert_eq!(info.fallbacks_counted, outcome.fallbacks_counted);
     assert_read!(
