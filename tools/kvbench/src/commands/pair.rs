@@ -235,7 +235,7 @@ async fn measure_idle(options: &cli::Pair, a: &mut TestBed, b: &mut TestBed) -> 
 /// Measures `bed` while `other` is idle or paused.
 async fn measure(options: &cli::Pair, bed: &TestBed, other: &TestBed, pace: Pace) -> Result<RunResult> {
     let elapsed = Duration::from_secs_f64(options.secs);
-    // Otherwise the system that was loaded first is at a disadvantage.
+    // The system that was loaded first has been idle for longer, so more of its files may have been evicted.
     bed.fill_page_cache().await?;
     run_exclusively(options, bed, async || {
         if options.one_at_a_time {

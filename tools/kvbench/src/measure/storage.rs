@@ -36,31 +36,29 @@ fn parse_io(text: &str) -> Option<u64> {
 
 /// Returns the allocated bytes of all files below `dir`. Skips files that are deleted concurrently.
 pub(crate) fn disk_bytes(dir: &Path) -> u64 {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries
-        .map(|entry| match entry.metadata() {
-            Ok(metadata) if metadata.is_dir() => disk_bytes(&entry.path()),
-            Ok(metadata) => metadata.blocks() * BLOCK_BYTES,
-            Err(_) => 0,
-        })
-        .sum()
+    sum_over_files(dir, |_, metadata| Ok(metadata.blocks() * BLOCK_BYTES))
 }
 
 /// Reads all files below `dir` into the page cache, and returns the number of bytes read. Skips files that are
 /// deleted concurrently.
 pub(crate) fn fill_page_cache(dir: &Path) -> u64 {
-    let read = |path| {
-        io::copy(
-            &mut io::BufReader::with_capacity(1 << 20, fs::File::open(path)?),
-            &mut io::sink(),
-        )
-    };
+    sum_over_files(dir, |path, metadata| {
+        if !metadata.is_file() {
+            return Ok(0);
+        }
+        let mut file = io::BufReader::with_capacity(1 << 20, fs::File::open(path)?);
+        io::copy(&mut file, &mut io::sink())
+    })
+}
+
+/// Sums `measure` over all entries below `dir` other than directories. An entry that fails counts as 0.
+fn sum_over_files(dir: &Path, measure: fn(&Path, &fs::Metadata) -> io::Result<u64>) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries
-        .map(|entry| match entry.file_type() {
-            Ok(kind) if kind.is_dir() => fill_page_cache(&entry.path()),
-            Ok(kind) if kind.is_file() => read(entry.path()).unwrap_or(0),
-            _ => 0,
+        .map(|entry| match entry.metadata() {
+            Ok(metadata) if metadata.is_dir() => sum_over_files(&entry.path(), measure),
+            Ok(metadata) => measure(&entry.path(), &metadata).unwrap_or(0),
+            Err(_) => 0,
         })
         .sum()
 }
