@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use crate::{config::REQUEST_TIMEOUT_MS_MAX, limit::Limit};
 
 /// The time by which a request must be answered.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
 pub(crate) struct Deadline(Instant);
 
 /// The part of the caller's timeout that is reserved for delivering the response. Capped at a tenth of the

@@ -31,6 +31,7 @@ struct ReadTarget {
     zone: Zone,
     /// The index in `primaries` of this node, or of the primary for which it is a fallback.
     position: usize,
+    is_primary: bool,
     progress: ReadProgress,
     /// The last `version` of `merged` that this node is known to hold in full. `None` if its record has never
     /// equalled `merged`.
@@ -99,7 +100,7 @@ impl ReadTargets {
             };
             nodes.insert(
                 primary.member.clone(),
-                ReadTarget::new(primary.zone, order.len(), progress),
+                ReadTarget::primary(primary.zone, order.len(), progress),
             );
             order.push(primary.member);
         }
@@ -144,13 +145,13 @@ impl ReadTargets {
             latency.is_late || latency.mean_us > 2 * fastest_us + HEDGE_DELAY_US_MIN
         });
         let initial_count = needed.saturating_sub(self.primaries.len() - others.len());
-        let deferred = others.split_off(initial_count);
+        let (initial, deferred) = others.split_at(initial_count);
         for (member, _) in deferred {
-            if let Some(node) = self.nodes.get_mut(member) {
+            if let Some(node) = self.nodes.get_mut(*member) {
                 node.progress = ReadProgress::Deferred;
             }
         }
-        let hedge_delay_us = others.iter().map(|(_, latency)| latency.late_us).max();
+        let hedge_delay_us = initial.iter().map(|(_, latency)| latency.late_us).max();
         Some(hedge_delay_us.unwrap_or_default().max(HEDGE_DELAY_US_MIN))
     }
 
@@ -280,8 +281,8 @@ impl ReadTargets {
     /// Returns the get's counts of received and outstanding responses, for primaries and fallback nodes.
     pub(super) fn tally(&self) -> ReadTally {
         let mut tally = ReadTally::default();
-        for (member, node) in &self.nodes {
-            let primary = self.is_primary(member, node);
+        for node in self.nodes.values() {
+            let primary = node.is_primary;
             match node.progress {
                 ReadProgress::Deferred | ReadProgress::Idle | ReadProgress::Waiting if primary => {
                     tally.primaries_pending += 1;
@@ -400,6 +401,9 @@ impl ReadTargets {
     /// Assigns the next fallback to every failed or suspect primary that has no usable fallback. Fallbacks in
     /// the primary's own zone are assigned first.
     fn assign_fallbacks(&mut self) {
+        if !self.nodes.values().any(|node| node.progress.is_unusable()) {
+            return;
+        }
         let mut covered = vec![false; self.primaries.len()];
         for node in self.nodes.values() {
             if let Some(covered) = covered.get_mut(node.position) {
@@ -427,19 +431,13 @@ impl ReadTargets {
         let Some(fallback) = fallback else {
             return false;
         };
-        self.nodes.insert(
-            fallback.member,
-            ReadTarget::new(fallback.zone, position, ReadProgress::Idle),
-        );
+        self.nodes
+            .insert(fallback.member, ReadTarget::fallback(fallback.zone, position));
         true
     }
 
-    fn is_primary(&self, member: &MemberId, node: &ReadTarget) -> bool {
-        self.primaries.get(node.position) == Some(member)
-    }
-
     fn count_primaries(&self, predicate: impl Fn(&ReadTarget) -> bool) -> u32 {
-        let primaries = self.primaries.iter().filter_map(|member| self.nodes.get(member));
+        let primaries = self.nodes.values().filter(|node| node.is_primary);
         primaries.filter(|node| predicate(node)).count() as u32
     }
 }
@@ -452,10 +450,18 @@ impl ReadProgress {
 }
 
 impl ReadTarget {
-    fn new(zone: Zone, position: usize, progress: ReadProgress) -> Self {
+    fn fallback(zone: Zone, position: usize) -> Self {
+        Self {
+            is_primary: false,
+            ..Self::primary(zone, position, ReadProgress::Idle)
+        }
+    }
+
+    fn primary(zone: Zone, position: usize, progress: ReadProgress) -> Self {
         Self {
             zone,
             position,
+            is_primary: true,
             progress,
             known_version: None,
             repair: Repair::None,

@@ -21,13 +21,20 @@ use crate::types::digest_u64;
 /// A record that was written conditionally consists of a *base*, which is such a state, and one [`Head`] for
 /// each region that wrote it so. They merge separately. Its vector clock and siblings are then derived: the
 /// base merged with the heads' writes.
+///
+/// Cheap to clone: clones share their memory until one of them changes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KeyState {
+    versions: Arc<Versions>,
+    /// The base and the heads that `versions` is derived from. `None` if there is no head.
+    parts: Option<Arc<(KeyState, Vec<Head>)>>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+struct Versions {
     /// The record's vector clock: all known writes, live or superseded. Contains the dot of every sibling.
     seen: Seen,
     siblings: BTreeMap<Dot, Sibling>,
-    /// The base and the heads that `seen` and `siblings` are derived from. `None` if there is no head.
-    parts: Option<Arc<(KeyState, Vec<Head>)>>,
 }
 
 impl KeyState {
@@ -69,12 +76,15 @@ impl KeyState {
             return base;
         }
         heads.sort_unstable_by_key(|head| head.region);
-        let is_retained = |dot: &Dot| base.siblings.contains_key(dot) || !base.seen.contains(dot);
+        let is_retained = |dot: &Dot| base.siblings().contains_key(dot) || !base.seen().contains(dot);
         let mut state = base.clone();
         for head in &mut heads {
             head.write.parts = None;
-            head.write.siblings.retain(|dot, _| is_retained(dot));
-            state.merge_siblings(&head.write);
+            head.write
+                .versions_mut()
+                .siblings
+                .retain(|dot, _| is_retained(dot));
+            state.merge_versions(&head.write);
         }
         state.parts = Some(Arc::new((base, heads)));
         state
@@ -103,12 +113,12 @@ impl KeyState {
 
     /// Returns the vector clock: the dots of all known writes, live or superseded.
     pub fn seen(&self) -> &Seen {
-        &self.seen
+        &self.versions.seen
     }
 
     /// Returns the concurrent values and tombstones, including duplicates from retries.
     pub fn siblings(&self) -> &BTreeMap<Dot, Sibling> {
-        &self.siblings
+        &self.versions.siblings
     }
 
     /// Merges `other` into this state. Returns true if the state changed.
@@ -118,7 +128,7 @@ impl KeyState {
     /// capped, so every update is kept (§2.3, §4.4).
     pub fn merge(&mut self, other: &Self) -> bool {
         if self.parts.is_none() && other.parts.is_none() {
-            return self.merge_siblings(other);
+            return self.merge_versions(other);
         }
         let join = |own: &Head| {
             other
@@ -131,36 +141,24 @@ impl KeyState {
             .filter(|head| self.head(head.region).is_none());
         let heads = self.heads().iter().map(join).chain(added.cloned()).collect();
         let mut base = self.base().clone();
-        base.merge_siblings(other.base());
+        base.merge_versions(other.base());
         let merged = base.with_heads(heads);
         let changed = merged.parts != self.parts;
         *self = merged;
         changed
     }
 
-    fn merge_siblings(&mut self, other: &Self) -> bool {
-        let before = self.siblings.len();
-        self.siblings
-            .retain(|dot, _| other.siblings.contains_key(dot) || !other.seen.contains(dot));
-        let mut changed = self.siblings.len() < before;
-        for (dot, other_sibling) in &other.siblings {
-            match self.siblings.entry(*dot) {
-                Entry::Vacant(entry) => {
-                    if !self.seen.contains(dot) {
-                        entry.insert(other_sibling.clone());
-                        changed = true;
-                    }
-                }
-                Entry::Occupied(mut entry) => {
-                    // Only corruption can put two values under one dot. All nodes pick the same value.
-                    if other_sibling > entry.get() {
-                        entry.insert(other_sibling.clone());
-                        changed = true;
-                    }
-                }
-            }
+    /// Merges the vector clock and siblings of `other`, but not its heads. Returns true if they changed.
+    fn merge_versions(&mut self, other: &Self) -> bool {
+        let is_superseded = other.seen().descends(self.seen())
+            && other.siblings().keys().all(|dot| !self.seen().contains(dot));
+        if !is_superseded {
+            return self.versions_mut().merge(&other.versions);
         }
-        self.seen.union(&other.seen) || changed
+        // Most writes supersede the whole record, so the result can share their memory.
+        let changed = self.versions != other.versions;
+        self.versions = Arc::clone(&other.versions);
+        changed
     }
 
     /// Returns the values that are visible at `wall_ms` (Unix milliseconds), in dot order. Omits tombstones,
@@ -170,8 +168,8 @@ impl KeyState {
     /// Duplicates are removed on read because removing them in a merge would not be associative (see
     /// `docs/adr/0004-deduplicate-retried-writes-on-read.md`).
     pub fn live(&self, wall_ms: u64) -> Vec<(Dot, &Sibling)> {
-        let mut live: Vec<(Dot, &Sibling)> = Vec::with_capacity(self.siblings.len());
-        for (dot, sibling) in &self.siblings {
+        let mut live: Vec<(Dot, &Sibling)> = Vec::with_capacity(self.siblings().len());
+        for (dot, sibling) in self.siblings() {
             let is_duplicate = || live.iter().any(|(_, earlier)| earlier.is_same_operation(sibling));
             if sibling.is_live(wall_ms) && !is_duplicate() {
                 live.push((*dot, sibling));
@@ -187,7 +185,7 @@ impl KeyState {
     /// Replicas with equal records pick the same winner. The losing siblings stay in the record, because a
     /// merge considers only dots.
     pub fn lww_winner(&self, wall_ms: u64) -> Option<(Dot, &Sibling)> {
-        self.siblings
+        self.siblings()
             .iter()
             .map(|(dot, sibling)| (*dot, sibling))
             .max_by_key(|(dot, sibling)| (sibling.stamp, *dot))
@@ -198,7 +196,7 @@ impl KeyState {
     /// An expired value counts as a tombstone. Expiry changes neither the encoding nor the digest, so it
     /// triggers no repairs.
     pub fn is_deleted(&self, wall_ms: u64) -> bool {
-        !self.siblings.values().any(|sibling| sibling.is_live(wall_ms))
+        !self.siblings().values().any(|sibling| sibling.is_live(wall_ms))
     }
 
     /// Returns true if the record is a candidate for tombstone garbage collection: no value is visible at
@@ -210,12 +208,12 @@ impl KeyState {
     /// Returns true if a sibling is a tombstone. A tombstone next to a live value indicates a concurrent
     /// delete. Expired values do not count.
     pub fn has_tombstone(&self) -> bool {
-        self.siblings.values().any(Sibling::is_tombstone)
+        self.siblings().values().any(Sibling::is_tombstone)
     }
 
     /// Returns the total size of the siblings' values, in bytes. Tombstones count as 0.
     pub fn value_bytes(&self) -> usize {
-        self.siblings
+        self.siblings()
             .values()
             .filter_map(Sibling::value)
             .map(Bytes::len)
@@ -225,7 +223,7 @@ impl KeyState {
     /// Returns the causal context for a get of this record: its whole vector clock, which covers every
     /// sibling.
     pub fn context_seen(&self) -> Seen {
-        self.seen.clone()
+        self.seen().clone()
     }
 
     /// Returns a copy with all values emptied, which is enough to determine whether the key is live. The copy
@@ -234,7 +232,7 @@ impl KeyState {
     pub fn without_values(&self) -> Self {
         self.map_parts(|part| {
             let mut stripped = part.clone();
-            for sibling in stripped.siblings.values_mut() {
+            for sibling in stripped.versions_mut().siblings.values_mut() {
                 if sibling.content.bytes().is_some() {
                     sibling.content = Content::Value(Bytes::new());
                 }
@@ -247,9 +245,9 @@ impl KeyState {
     #[must_use]
     pub fn without_actors(&self, dropped: &BTreeSet<Actor>) -> Self {
         self.map_parts(|part| {
-            let mut siblings = part.siblings.clone();
+            let mut siblings = part.siblings().clone();
             siblings.retain(|dot, _| !dropped.contains(&dot.actor));
-            Self::from_parts(part.seen.without_actors(dropped), siblings)
+            Self::from_parts(part.seen().without_actors(dropped), siblings)
         })
     }
 
@@ -274,12 +272,43 @@ impl KeyState {
     /// Builds a state from validated parts. `seen` must contain every sibling's dot.
     pub(super) fn from_parts(seen: Seen, siblings: BTreeMap<Dot, Sibling>) -> Self {
         debug_assert!(siblings.keys().all(|dot| seen.contains(dot)));
-        let parts = None;
         Self {
-            seen,
-            siblings,
-            parts,
+            versions: Arc::new(Versions { seen, siblings }),
+            parts: None,
         }
+    }
+
+    /// Returns the versions for modification, after copying them if a clone shares them.
+    fn versions_mut(&mut self) -> &mut Versions {
+        Arc::make_mut(&mut self.versions)
+    }
+}
+
+impl Versions {
+    /// Applies the rule of [`KeyState::merge`] to each dot. Returns true if anything changed.
+    fn merge(&mut self, other: &Self) -> bool {
+        let before = self.siblings.len();
+        self.siblings
+            .retain(|dot, _| other.siblings.contains_key(dot) || !other.seen.contains(dot));
+        let mut changed = self.siblings.len() < before;
+        for (dot, other_sibling) in &other.siblings {
+            match self.siblings.entry(*dot) {
+                Entry::Vacant(entry) => {
+                    if !self.seen.contains(dot) {
+                        entry.insert(other_sibling.clone());
+                        changed = true;
+                    }
+                }
+                Entry::Occupied(mut entry) => {
+                    // Only corruption can put two values under one dot. All nodes pick the same value.
+                    if other_sibling > entry.get() {
+                        entry.insert(other_sibling.clone());
+                        changed = true;
+                    }
+                }
+            }
+        }
+        self.seen.union(&other.seen) || changed
     }
 }
 

@@ -460,6 +460,11 @@ impl Membership {
         self.state.lock().view.as_ref()?.get(member).cloned()
     }
 
+    /// Returns the newest known incarnation of `member`, without copying its entry.
+    pub(crate) fn incarnation_of(&self, member: &MemberId) -> Option<Incarnation> {
+        Some(self.state.lock().view.as_ref()?.get(member)?.incarnation)
+    }
+
     pub(crate) fn entries(&self) -> Vec<MemberEntry> {
         self.state
             .lock()

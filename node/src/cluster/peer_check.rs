@@ -124,9 +124,9 @@ fn check_sender(
         generation: incarnation.generation,
         id: incarnation.id,
     });
-    let entry = cluster.membership.entry(&member);
-    if let (Some(incarnation), Some(entry)) = (incarnation, entry)
-        && entry.incarnation.generation > incarnation.generation
+    if let Some(incarnation) = incarnation
+        && let Some(current) = cluster.membership.incarnation_of(&member)
+        && current.generation > incarnation.generation
     {
         let message = format!(
             "request rejected: its sender, incarnation {incarnation} of {member}, has been superseded by a \

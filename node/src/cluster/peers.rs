@@ -360,29 +360,29 @@ impl Peers {
     }
 
     /// Sends a replica read or write on the peer's multiplexed stream, batched with concurrent requests.
-    async fn replica_call(
-        &self,
-        to: &Destination,
+    fn replica_call<'a>(
+        &'a self,
+        to: &'a Destination,
         timeout: Duration,
         request: RequestKind,
-    ) -> Result<ResponseKind, CallError> {
+    ) -> impl Future<Output = Result<ResponseKind, CallError>> {
         let name = match &request {
             RequestKind::Read(_) => "replica read",
             RequestKind::Write(_) => "replica write",
         };
-        let send = |traceparent| self.send_on_mux(to, timeout, traceparent, request);
-        traces::in_client_span(name, &to.member, send, error_message).await
+        // Boxed, because each of the nested futures would otherwise hold its own copy of the request.
+        let send = |traceparent| self.send_on_mux(to, timeout, Box::new((traceparent, request)));
+        traces::in_client_span(name, &to.member, send, error_message)
     }
 
-    async fn send_on_mux(
+    fn send_on_mux(
         &self,
         to: &Destination,
         timeout: Duration,
-        traceparent: String,
-        request: RequestKind,
-    ) -> Result<ResponseKind, CallError> {
+        body: Box<(String, RequestKind)>,
+    ) -> impl Future<Output = Result<ResponseKind, CallError>> {
         let header = Arc::clone(&to.header);
-        self.call_and_record(to, timeout, |peer| async move {
+        self.call_and_record(to, timeout, move |peer| async move {
             let open = |outgoing| {
                 let (connecting, limits) = ((self.connect)(&peer.address), self.link_limits());
                 let connecting = tokio::time::timeout(self.call_timeout, connecting);
@@ -396,7 +396,7 @@ impl Peers {
             };
             let response = peer
                 .mux
-                .request(header, (traceparent, request), open)
+                .request(header, *body, open)
                 .await
                 .map_err(classify_mux_error)?;
             match response.response {
@@ -405,7 +405,6 @@ impl Peers {
                 None => Err(classify(Status::internal("the peer's response is empty"), true)),
             }
         })
-        .await
     }
 
     /// Calls a peer and reports the result to the failure detector.

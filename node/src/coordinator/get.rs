@@ -11,7 +11,6 @@ use dynamo_core::{
     version::KeyState,
 };
 use dynamo_storage::DataKey;
-use tokio::time::Instant;
 
 use super::{UNKNOWN_ADDRESS, task_set::SmallTaskSet};
 use crate::{
@@ -78,7 +77,7 @@ pub(crate) async fn coordinate(
         local_read: None,
         known: None,
         running: SmallTaskSet::new(),
-        hedge_at: Instant::now(),
+        hedge_at: None,
         deadline,
     };
     read.read_local_cached();
@@ -115,18 +114,17 @@ struct RunningGet {
     /// The result of reading the local replica from memory, until the get's state machine consumes it.
     local_read: Option<ReplicaRead>,
     /// The local record and its digest, so that replicas with an identical record need not send it.
-    known: Option<Arc<KnownRecord>>,
+    known: Option<KnownRecord>,
     /// In-flight reads and read repairs.
     running: SmallTaskSet<GetEvent>,
     /// The hedging deadline: if the queried primaries have not responded by then, the skipped primaries are
-    /// queried too.
-    hedge_at: Instant,
+    /// queried too. `None` if the get is not hedged, or if its own deadline is earlier.
+    hedge_at: Option<Deadline>,
     deadline: Deadline,
 }
 
 impl RunningGet {
     async fn run_until_reply(&mut self) -> GetOutcome {
-        let mut expired = pin!(self.deadline.reached());
         let mut effects = Vec::new();
         self.machine.step(GetEvent::Start, &mut effects);
         loop {
@@ -135,10 +133,16 @@ impl RunningGet {
                     return outcome;
                 }
             }
+            // One timer serves both deadlines, because registering a timer takes the runtime's timer lock.
+            let hedge_at = self.hedge_at.filter(|_| self.machine.has_deferred_reads());
             let event = tokio::select! {
+                // A response that has already arrived must not trigger a hedge.
+                biased;
                 Some(event) = self.running.next() => event,
-                () = tokio::time::sleep_until(self.hedge_at), if self.machine.has_deferred_reads() => self.on_hedge_deadline(),
-                () = &mut expired => GetEvent::DeadlineReached,
+                () = hedge_at.unwrap_or(self.deadline).reached() => match hedge_at {
+                    Some(_) => self.on_hedge_deadline(),
+                    None => GetEvent::DeadlineReached,
+                },
             };
             self.record_response(&event);
             self.machine.step(event, &mut effects);
@@ -230,7 +234,7 @@ impl RunningGet {
         self.known = digest
             .zip(read.state.clone())
             .filter(|_| !read.suspect)
-            .map(|(digest, state)| Arc::new(KnownRecord { digest, state }));
+            .map(|(digest, state)| KnownRecord { digest, state });
         self.local_read = Some(read);
     }
 
@@ -249,9 +253,9 @@ impl RunningGet {
             self.machine
                 .enable_hedging(Some(&self.me), |member| detector.latency(member, now_ms))
         });
-        if let Some(hedge_delay_us) = hedge_delay_us {
-            self.hedge_at = Instant::now() + Duration::from_micros(hedge_delay_us);
-        }
+        self.hedge_at = hedge_delay_us
+            .map(|delay_us| Deadline::after(Duration::from_micros(delay_us)))
+            .filter(|hedge_at| *hedge_at < self.deadline);
     }
 
     fn read_local(&mut self, effects: &mut Vec<GetEffect>) {
@@ -290,7 +294,7 @@ impl RunningGet {
                         coordinator
                             .cluster
                             .peers
-                            .read(&to, &key, fallback, known.as_deref())
+                            .read(&to, &key, fallback, known.as_ref())
                             .await
                     }
                     None => Err(UNKNOWN_ADDRESS),

@@ -208,9 +208,19 @@ async fn read(
         GetResult::Found(state) => Some(state),
         _ => None,
     };
-    let (cost, offload_key) = (offload::decode_cost(&policy, state), key.clone());
+    let cost = offload::decode_cost(&policy, state);
+    if cost == 0 {
+        return build_response(&rings, &key, &policy, coverage, bytes_max, outcome, &served_by);
+    }
+    let offload_key = key.clone();
     let response = move || build_response(&rings, &key, &policy, coverage, bytes_max, outcome, &served_by);
-    let response = offload::decode(&coordinator.replica.records, &offload_key, cost, response);
+    // Boxed, so that it does not enlarge the future of a get of a plain value.
+    let response = Box::pin(offload::decode(
+        &coordinator.replica.records,
+        &offload_key,
+        cost,
+        response,
+    ));
     tokio::select! {
         biased;
         response = response => response?,

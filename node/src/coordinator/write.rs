@@ -94,7 +94,8 @@ async fn route(
         && delete.force
         && delete.context.is_empty()
     {
-        let context = read::read_context(coordinator, delete, deadline).await;
+        // Boxed, like the other rare paths here, so that it does not enlarge the future of every write.
+        let context = Box::pin(read::read_context(coordinator, delete, deadline)).await;
         if let Err(Failure {
             not_found: Some(absent),
             ..
@@ -132,13 +133,13 @@ async fn route(
         }
         // Make the coordinator use at least this version of the bucket's policy.
         let request = write.clone().into_forwarded(command.bucket_version);
-        match forward(
+        match Box::pin(forward(
             &coordinator.replica,
             request,
             command.key.hash(),
             &candidate.member,
             deadline,
-        )
+        ))
         .await?
         {
             Forwarded::Done(response) => return WriteReply::from_forwarded(*response),
@@ -253,7 +254,9 @@ pub(super) async fn coordinate(
     let context = encode_context(rings, key.hash(), kind, seen);
     let typed = match write.value {
         Some(value) => Some(data_types::typed_value(value)),
-        None if returns_value => read::read_value(coordinator, &key, bucket_version, deadline).await,
+        None if returns_value => {
+            Box::pin(read::read_value(coordinator, &key, bucket_version, deadline)).await
+        }
         None => None,
     };
     Ok(WriteReply {

@@ -8,7 +8,7 @@
 use std::{
     collections::BTreeSet,
     sync::{
-        OnceLock,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
@@ -100,6 +100,11 @@ impl LocalReplica {
         former.has_any.load(Relaxed).then_some(policies)
     }
 
+    /// Returns true if the replaced policy of any bucket still affects reads.
+    pub(super) fn has_former_policies(&self) -> bool {
+        self.former().is_some()
+    }
+
     /// Returns the monotonic time by which all requests under a policy that is replaced now will have ended.
     fn drain_deadline_ms(&self) -> u64 {
         clock::monotonic_ms() + self.config.background.recovery_delay_ms
@@ -154,10 +159,8 @@ impl LocalReplica {
     /// Returns true if the local replica of `key` may lack writes that were made before its bucket's N, R or
     /// W was changed.
     pub(super) fn may_lack_writes(&self, key: &DataKey) -> bool {
-        self.cluster
-            .rings
-            .active()
-            .is_some_and(|rings| self.possible_gap(&rings, key).is_some())
+        let has_gap = |rings: Arc<ActiveRings>| self.possible_gap(&rings, key).is_some();
+        self.has_former_policies() && self.cluster.rings.active().is_some_and(has_gap)
     }
 
     /// Fetches the writes to `key` that the local replica may have missed before its bucket's N, R or W was

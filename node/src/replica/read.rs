@@ -12,7 +12,7 @@ use dynamo_core::{
 };
 use dynamo_storage::{
     CacheLookup, DataKey, KeySpace, StoreError,
-    records::{self, EncodedPage, RecordDigest, RecordPage},
+    records::{EncodedPage, RecordDigest, RecordPage},
 };
 
 use crate::replica::LocalReplica;
@@ -83,7 +83,8 @@ impl LocalReplica {
     /// reading the record: otherwise a recovery that finishes in between would make an incomplete read appear
     /// valid.
     async fn is_suspect_for_read(&self, key: &DataKey) -> bool {
-        let is_complete = self.fetch_missed_writes(key).await;
+        // Boxed, so that it does not enlarge the future of every read.
+        let is_complete = !self.has_former_policies() || Box::pin(self.fetch_missed_writes(key)).await;
         let partition = self.cluster.rings.active().map(|rings| rings.partition_of(key));
         !is_complete || partition.is_some_and(|partition| self.is_suspect(partition))
     }
@@ -139,10 +140,7 @@ impl LocalReplica {
             return None;
         }
         let digest = stored.as_ref().map(RecordDigest::of);
-        let state = stored
-            .map(|stored| records::decode(&key.into(), stored))
-            .transpose()
-            .ok()?;
+        let state = stored.map(KeyState::decode).transpose().ok()?;
         Some((ReplicaRead { state, suspect }, digest))
     }
 

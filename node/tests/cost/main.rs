@@ -52,8 +52,8 @@ const COSTS: &[Cost] = &[
     ("changes written",           [     7,      4,      0],   0),
     ("log bytes",                 [  3534,   3402,      0],   0),
     ("log syncs",                 [     3,      3,      0],   0),
-    ("allocations",               [   172,    170,     70],   1),
-    ("bytes allocated",           [ 69959,  72388,  22341], 200),
+    ("allocations",               [   165,    167,     56],   1),
+    ("bytes allocated",           [ 58851,  64560,  14912], 200),
 ];
 
 /// A row of [`COSTS`]: the figure's name, its values (put of a new key, overwriting put with a context, get),

@@ -2,9 +2,8 @@
 //! coordinator's. A digest takes 20 bytes, so this cache covers far more records than the record cache. See
 //! docs/adr/0018.
 
-use std::collections::HashMap;
-
 use dynamo_core::anti_entropy::record_hash;
+use foldhash::{HashMap, HashMapExt as _};
 use parking_lot::Mutex;
 
 use crate::records;

@@ -1,7 +1,7 @@
 //! The client side of a multiplexed stream: queues and batches requests, and matches responses to them by id.
 
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::VecDeque,
     fmt,
     future::Future,
     pin::Pin,
@@ -9,6 +9,7 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
+use foldhash::HashMap;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -151,7 +152,7 @@ impl<P: Protocol> MuxState<P> {
             next_id: 0,
             queued: VecDeque::new(),
             queued_bytes: 0,
-            in_flight: HashMap::new(),
+            in_flight: HashMap::default(),
             is_running: false,
             generation: 0,
             closed: false,
@@ -205,7 +206,8 @@ impl<P: Protocol> MuxState<P> {
     fn take_batch(&mut self) -> Option<P::Requests> {
         let first = self.queued.pop_front()?;
         let (group, mut bytes) = (first.group, first.bytes);
-        let mut requests = vec![first.request];
+        let mut requests = Vec::with_capacity(MESSAGE_ITEMS_MAX.min(1 + self.queued.len()));
+        requests.push(first.request);
         self.queued_bytes -= first.bytes;
         self.in_flight.insert(first.id, first.response_tx);
         while requests.len() < MESSAGE_ITEMS_MAX

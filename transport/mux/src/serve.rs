@@ -249,7 +249,8 @@ impl<P: Protocol> ReadyResponses<P> {
     /// Takes as many queued responses as fit into one message.
     fn take_batch(&mut self, traffic: &Traffic) -> Option<P::Responses> {
         let (mut bytes, first) = self.responses.pop_front()?;
-        let mut responses = vec![first];
+        let mut responses = Vec::with_capacity(MESSAGE_ITEMS_MAX.min(1 + self.responses.len()));
+        responses.push(first);
         while responses.len() < MESSAGE_ITEMS_MAX
             && let Some((response_bytes, response)) = self
                 .responses

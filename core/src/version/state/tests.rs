@@ -80,7 +80,7 @@ fn retries_are_deduplicated_on_read_to_keep_merge_associative() {
         let live: Vec<Dot> = state.live(0).into_iter().map(|(dot, _)| dot).collect();
         let mut siblings = state.siblings().clone();
         siblings.retain(|dot, _| live.contains(dot));
-        KeyState::from_parts(state.seen.clone(), siblings)
+        KeyState::from_parts(state.seen().clone(), siblings)
     };
     let rejected = |a: &KeyState, b: &KeyState| collapse(&merged(a, b));
     assert_ne!(
@@ -185,4 +185,31 @@ fn decoding_values_is_zero_copy() {
     let decoded = KeyState::decode(bytes.clone()).unwrap();
     let value = decoded.siblings()[&dot(1, 1)].value().unwrap().as_ptr_range();
     assert!(bytes.as_ptr_range().start <= value.start && value.end <= bytes.as_ptr_range().end);
+}
+
+/// Covers every pair of states of three dots, each of which is unseen, live or superseded.
+#[test]
+fn merge_takes_the_later_stage_of_each_dot_and_leaves_clones_unchanged() {
+    let (unseen, live) = (0, 1);
+    let state_of = |stages: [u8; 3]| {
+        let dots = [dot(1, 1), dot(1, 2), dot(2, 1)].into_iter().zip(stages);
+        let seen = dots.clone().filter(|(_, stage)| *stage != unseen);
+        let siblings = dots.filter(|(_, stage)| *stage == live);
+        KeyState::from_parts(
+            seen.map(|(dot, _)| dot).collect(),
+            siblings.map(|(dot, _)| (dot, value("v"))).collect(),
+        )
+    };
+    let all_stages = || (0..27).map(|number| [number % 3, number / 3 % 3, number / 9]);
+    for left in all_stages() {
+        for right in all_stages() {
+            let later = [0, 1, 2].map(|index| left[index].max(right[index]));
+            let (original, incoming) = (state_of(left), state_of(right));
+            let mut state = original.clone();
+            assert_eq!(state.merge(&incoming), later != left, "{left:?} {right:?}");
+            assert_eq!(state, state_of(later), "{left:?} {right:?}");
+            state.merge(&write(&[], dot(3, 1), value("concurrent")));
+            assert_eq!((original, incoming), (state_of(left), state_of(right)));
+        }
+    }
 }

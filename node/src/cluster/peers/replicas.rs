@@ -37,7 +37,7 @@ pub(crate) struct ReplicaWriteOptions {
 }
 
 /// A record that the caller already has. A peer with the same digest omits the record from its response.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct KnownRecord {
     pub(crate) digest: RecordDigest,
     pub(crate) state: KeyState,
@@ -49,15 +49,14 @@ impl Peers {
         Duration::from_millis(self.detector.lock().timeout_ms(member))
     }
 
-    pub(crate) async fn read(
+    pub(crate) fn read(
         &self,
         to: &Destination,
         key: &DataKey,
         fallback: bool,
         known: Option<&KnownRecord>,
-    ) -> Result<ReplicaRead, ReplicaFailure> {
+    ) -> impl Future<Output = Result<ReplicaRead, ReplicaFailure>> {
         self.read_within(to, key, fallback, known, self.read_timeout(&to.member))
-            .await
     }
 
     pub(crate) async fn read_within(
