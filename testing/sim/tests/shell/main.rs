@@ -9,6 +9,8 @@ mod deadlines;
 
 mod drain;
 
+mod hedging;
+
 mod limits;
 
 mod reconnect;
