@@ -17,7 +17,10 @@ fi
 # The host's Rust target triple. Empty if Rust is not installed yet.
 HOST=$(rustc -vV 2>/dev/null | sed -n 's/^host: //p') || true
 # Link the prebuilt RocksDB, or compile it if there is no prebuilt library for this target.
-[[ -n ${ROCKSDB_COMPILE:-} || -z $HOST ]] || grep -q "^$HOST"$'\t' storage/rocksdb/releases.tsv || export ROCKSDB_COMPILE=1
+if [[ -z ${ROCKSDB_COMPILE:-} && -n $HOST ]] && ! grep -q "^$HOST"$'\t' storage/rocksdb/releases.tsv; then
+    # This is a development build, and link-time optimization would add minutes to every binary and test.
+    export ROCKSDB_COMPILE=1 CARGO_PROFILE_DIST_LTO=off
+fi
 # Optimized builds use a separate profile (Cargo.toml), so that switching does not invalidate the other build.
 PROFILE=release
 [[ ${ROCKSDB_COMPILE:-} != 1 ]] || PROFILE=dist
