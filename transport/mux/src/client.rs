@@ -1,7 +1,7 @@
 //! The client side of a multiplexed stream: queues and batches requests, and matches responses to them by id.
 
 use std::{
-    collections::VecDeque,
+    collections::{HashMap, VecDeque},
     fmt,
     future::Future,
     pin::Pin,
@@ -9,7 +9,7 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use foldhash::HashMap;
+use foldhash::fast::FixedState;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -48,7 +48,9 @@ struct MuxState<P: Protocol> {
     next_id: u64,
     queued: VecDeque<QueuedRequest<P>>,
     queued_bytes: usize,
-    in_flight: HashMap<u64, ResponseSender<P>>,
+    /// The sent requests by ID. They fail in iteration order when a stream ends, so the simulator needs a fixed
+    /// seed: foldhash derives its default seed from memory addresses (`gen_per_hasher_seed`).
+    in_flight: HashMap<u64, ResponseSender<P>, FixedState>,
     /// True while a task is driving the stream.
     is_running: bool,
     /// The number of streams that have ended, which identifies the current stream after a reconnect. A stream
