@@ -27,7 +27,7 @@ use dynamo_core::{
 use dynamo_proto::peer::TreeHashesRequest;
 use tokio::time::Instant;
 
-use self::{recheck::SharedProbes, rings::Rings, wakeups::Wakeups};
+use self::{recheck::SharedProbes, wakeups::Wakeups};
 use crate::{
     cluster::{membership::Membership, peers::Peers, regions::Regions},
     failure::{Failure, not_ready},
@@ -36,7 +36,7 @@ use crate::{
 
 pub(crate) use active_rings::{ActiveRings, ServedBy};
 pub(crate) use operations::OperationGuard;
-pub(crate) use rings::step_name;
+pub(crate) use rings::{Rings, step_name};
 
 /// The members and rings of the cluster as this node knows them, and its connections to them.
 pub(crate) struct Cluster {

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use dynamo_core::{
     membership::RingVersion,
     ring::{DesiredRing, Member, Plan, Ring, WEIGHT_MAX, plan},
-    transition::Transition,
+    transition::{Step, Transition},
     types::{MemberId, Zone},
 };
 use dynamo_proto::admin::{
@@ -14,7 +14,7 @@ use dynamo_proto::admin::{
 use dynamo_storage::run_blocking;
 
 use crate::{
-    cluster::{ActiveRings, Cluster, membership::Membership, step_name},
+    cluster::{ActiveRings, Cluster, Rings, membership::Membership, step_name},
     failure::{Failure, Reason},
     gossip,
     limit::Limit,
@@ -174,17 +174,34 @@ pub(crate) fn transition(cluster: &Cluster) -> Result<TransitionResponse, Failur
 
 /// Like [`transition`], but with `is_brief` omits the members of the rings.
 pub(crate) fn transition_response(cluster: &Cluster, is_brief: bool) -> Result<TransitionResponse, Failure> {
+    // The active rings follow the membership view, so they are read first.
+    let active = cluster.rings.active();
     let transition = current_transition(&cluster.membership)?;
+    let progress = describe_transition(&transition, active.as_deref(), &cluster.rings, is_brief);
+    Ok(progress)
+}
+
+/// Describes `transition`, which is in progress on this node until the node has activated its result.
+///
+/// The membership view has a new base ring as soon as the last step is confirmed. The node persists the view
+/// before it routes requests by that ring and schedules the handoff of the partitions that it has lost.
+fn describe_transition(
+    transition: &Transition,
+    active: Option<&ActiveRings>,
+    rings: &Rings,
+    is_brief: bool,
+) -> TransitionResponse {
     let names = |ring: &Ring| {
         let members = if is_brief { &[] } else { ring.members() };
         members.iter().map(|member| member.id.to_string()).collect()
     };
-    let base = transition.base();
+    let outdated = active.filter(|active| active.placement().ring().version() != transition.base().version());
+    let base = outdated.map_or(transition.base(), |active| active.placement().ring());
     let mut response = TransitionResponse {
         base_epoch: base.epoch(),
         base_hash: base.hash(),
         base_members: names(base),
-        strays: cluster.rings.with_strays(|strays| strays.count()) as u32,
+        strays: rings.with_strays(|strays| strays.count()) as u32,
         kept_members: transition
             .retained_members()
             .iter()
@@ -192,12 +209,14 @@ pub(crate) fn transition_response(cluster: &Cluster, is_brief: bool) -> Result<T
             .collect(),
         ..TransitionResponse::default()
     };
-    if let Some(next) = transition.next() {
-        response.next_epoch = next.ring.epoch();
-        response.next_hash = next.ring.hash();
-        response.next_members = names(&next.ring);
-        response.dead = next.dead.iter().map(ToString::to_string).collect();
-        let (progress, remaining_ms) = cluster.rings.pull_progress();
+    let proposed = transition.next().map(|next| (&next.ring, &next.dead));
+    let inactive = outdated.map(|active| (transition.base(), active.layouts().dead()));
+    if let Some((next, dead)) = proposed.or(inactive) {
+        response.next_epoch = next.epoch();
+        response.next_hash = next.hash();
+        response.next_members = names(next);
+        response.dead = dead.iter().map(ToString::to_string).collect();
+        let (progress, remaining_ms) = rings.pull_progress();
         response.remaining_ms = remaining_ms;
         response.pulls = progress.partitions as u32;
         response.pulled = progress.done as u32;
@@ -205,8 +224,11 @@ pub(crate) fn transition_response(cluster: &Cluster, is_brief: bool) -> Result<T
     if let Some((step, members)) = transition.pending_step() {
         step_name(step).clone_into(&mut response.step);
         response.waits_for = members.into_iter().map(ToString::to_string).collect();
+    } else if let Some(active) = outdated {
+        step_name(Step::Reading).clone_into(&mut response.step);
+        response.waits_for = vec![active.me().to_string()];
     }
-    Ok(response)
+    response
 }
 
 fn current_transition(membership: &Membership) -> Result<Transition, Failure> {
@@ -384,4 +406,51 @@ fn warnings(cluster: &Cluster, planned: &PlannedChange) -> Vec<String> {
         }
     }
     warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use dynamo_core::{
+        quorum::Quorum,
+        ring::RingParts,
+        transition::Layouts,
+        types::{ClusterId, Incarnation},
+    };
+
+    use super::*;
+    use crate::cluster::membership::parse_member;
+
+    /// Returns the view of member `n0` once the ring of `epoch` is its base, and the rings that it activates.
+    fn settled(epoch: u64, members: usize) -> (Transition, ActiveRings) {
+        let members = (0..members).map(|index| parse_member(&format!("n{index}"), "", 1).unwrap());
+        let ring = Ring::bootstrap(ClusterId([7; 16]), members.collect(), 16, 3).unwrap();
+        let parts = RingParts {
+            cluster_id: ring.cluster_id(),
+            epoch,
+            factor: ring.factor(),
+            members: ring.members().to_vec(),
+            owners: ring.owners().to_vec(),
+        };
+        let (me, ring) = (MemberId::new("n0").unwrap(), Arc::new(Ring::new(parts).unwrap()));
+        let transition = Transition::new(me.clone(), Incarnation::first(1), ring, false);
+        let layouts = Layouts::from_transition(&transition, None);
+        let active = ActiveRings::new(layouts, me, Quorum::new(3, 2, 2).unwrap(), Arc::default());
+        (transition, active)
+    }
+
+    #[test]
+    fn transition_is_in_progress_until_the_node_has_activated_the_new_ring() {
+        let ((_, old), (transition, new)) = (settled(1, 3), settled(2, 4));
+        let rings = Rings::default();
+        let before = describe_transition(&transition, Some(&old), &rings, false);
+        assert_eq!((before.base_epoch, before.next_epoch), (1, 2));
+        assert_eq!((before.base_members.len(), before.next_members.len()), (3, 4));
+        assert_eq!(before.step, "reading");
+        assert_eq!(before.waits_for, ["n0"]);
+
+        rings.schedule_strays(&old, new.layouts());
+        let after = describe_transition(&transition, Some(&new), &rings, false);
+        assert_eq!((after.base_epoch, after.next_epoch, after.strays), (2, 0, 4));
+        assert!(after.step.is_empty() && after.waits_for.is_empty(), "{after:?}");
+    }
 }
