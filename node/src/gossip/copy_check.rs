@@ -17,7 +17,7 @@ use futures::future::join_all;
 use crate::{
     cluster::{Cluster, membership::InactiveStore},
     failure::{Failure, Reason, not_ready},
-    replica::{LocalReplica, cloned_volumes},
+    replica::LocalReplica,
 };
 
 /// Delay between probes while the node determines whether its member has moved.
@@ -209,6 +209,7 @@ pub(crate) async fn form_new_cluster(
     requested_id: Option<ClusterId>,
     seeds: Vec<String>,
 ) -> Result<(ClusterId, bool), Failure> {
+    let _guard = replica.trust.cloned_volumes.lock_formation().await;
     let membership = &replica.cluster.membership;
     // The node may already have followed the other copies into the new cluster. If it is an original, the
     // request is harmless unless it names a different cluster.
@@ -224,9 +225,6 @@ pub(crate) async fn form_new_cluster(
             return Err(Failure::new(Reason::AlreadyAssigned, message));
         }
         membership.add_seeds(&replica.records.writer, seeds).await?;
-        // The administrator reads the status next, which should include any warning about the snapshot
-        // timestamps.
-        cloned_volumes::wait_for_snapshot_times(replica).await;
         return Ok((current_id, false));
     }
     let is_active = membership.cluster_id().is_some();

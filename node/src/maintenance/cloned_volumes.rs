@@ -18,8 +18,8 @@ use crate::{
 /// Delay before retrying a peer that did not respond or was not ready.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Maximum attempts of an anti-entropy exchange between cloned volumes while their Merkle trees are still
-/// being built. After that, periodic anti-entropy covers the partition.
+/// Maximum attempts of an anti-entropy exchange between cloned volumes, which fails while their Merkle trees
+/// are still being built. After that, periodic anti-entropy covers the partition.
 const EXCHANGE_ATTEMPTS: u32 = 50;
 
 /// Waits until this node has formed a new cluster from cloned volumes, then compares its data with each other
@@ -66,7 +66,7 @@ async fn compare_with(maintenance: &Arc<Maintenance>, member: &MemberId) {
                 ExchangeMode::PullOnly,
             )
             .await;
-            if report.is_some_and(|report| !report.not_ready) {
+            if report.is_some_and(|report| report.finished) {
                 break;
             }
             tokio::time::sleep(RETRY_INTERVAL).await;

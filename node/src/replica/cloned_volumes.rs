@@ -11,28 +11,41 @@ use std::{
 };
 
 use dynamo_core::{recovery::may_resurrect_keys, trust::Trust, types::MemberId};
-use tokio::{sync::watch, time::timeout};
+use tokio::{
+    sync::{Mutex, MutexGuard, watch},
+    time::timeout,
+};
 
 use crate::replica::{LocalReplica, rollback};
 
 /// How long `dynamoctl new-cluster` waits for the other cloned volumes to report their snapshot timestamps.
 const SNAPSHOT_TIMES_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The other members of a cluster that was formed from cloned volumes, each with its volume's snapshot
-/// timestamp once reported. Empty unless the cluster was formed during the lifetime of this process.
+/// The state of forming a new cluster from cloned volumes.
 #[derive(Default)]
-pub(crate) struct ClonedVolumes(watch::Sender<BTreeMap<MemberId, Option<u64>>>);
+pub(crate) struct ClonedVolumes {
+    /// The other members, each with its volume's snapshot timestamp once reported. Empty unless the cluster
+    /// was formed during the lifetime of this process.
+    others: watch::Sender<BTreeMap<MemberId, Option<u64>>>,
+    formation: Mutex<()>,
+}
 
 impl ClonedVolumes {
+    /// Serializes requests to form a new cluster, so that only the first takes effect. An administrator and
+    /// the gossip of every other clone can send them concurrently.
+    pub(crate) async fn lock_formation(&self) -> MutexGuard<'_, ()> {
+        self.formation.lock().await
+    }
+
     /// Records that this node has formed a new cluster with `others`, all from cloned volumes.
     pub(crate) fn on_cluster_formed(&self, others: BTreeSet<MemberId>) {
-        self.0
+        self.others
             .send_replace(others.into_iter().map(|member| (member, None)).collect());
     }
 
     /// Waits until this node has formed a new cluster from cloned volumes, and returns the other members.
     pub(crate) async fn wait_for_members(&self) -> Vec<MemberId> {
-        let mut others = self.0.subscribe();
+        let mut others = self.others.subscribe();
         let others = others.wait_for(|others| !others.is_empty()).await;
         others
             .map(|others| others.keys().cloned().collect())
@@ -41,21 +54,21 @@ impl ClonedVolumes {
 
     /// Records the snapshot timestamp that a member has reported, in Unix milliseconds.
     pub(crate) fn set_snapshot_time(&self, member: &MemberId, snapshot_ms: u64) {
-        self.0.send_modify(|others| {
+        self.others.send_modify(|others| {
             others.insert(member.clone(), Some(snapshot_ms));
         });
     }
 
     /// Returns true if this process has formed a new cluster with other cloned volumes.
     pub(crate) fn has_formed_cluster(&self) -> bool {
-        !self.0.borrow().is_empty()
+        !self.others.borrow().is_empty()
     }
 }
 
 /// Waits until all other members of a cluster that was just formed from cloned volumes have reported their
 /// snapshot timestamps, for at most [`SNAPSHOT_TIMES_TIMEOUT`].
 pub(crate) async fn wait_for_snapshot_times(replica: &LocalReplica) {
-    let mut others = replica.trust.cloned_volumes.0.subscribe();
+    let mut others = replica.trust.cloned_volumes.others.subscribe();
     let all_reported = others.wait_for(|others| others.values().all(Option::is_some));
     let _ = timeout(SNAPSHOT_TIMES_TIMEOUT, all_reported).await;
 }
@@ -63,7 +76,7 @@ pub(crate) async fn wait_for_snapshot_times(replica: &LocalReplica) {
 /// Returns a warning for the administrator if the cloned volumes that formed this cluster were snapshotted
 /// far enough apart for deleted keys to reappear.
 pub(crate) fn warning(replica: &LocalReplica) -> Option<String> {
-    let others = replica.trust.cloned_volumes.0.borrow();
+    let others = replica.trust.cloned_volumes.others.borrow();
     let timestamps = others
         .values()
         .flatten()

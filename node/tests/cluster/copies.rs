@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use dynamo_proto::admin::{MovedRequest, NewClusterRequest};
+use futures::future::join_all;
 use tempfile::TempDir;
 use tokio::sync::Mutex;
 use tonic::Code;
@@ -138,6 +139,31 @@ async fn cluster_cloned_from_distant_snapshots_warns_and_counts_resurrected_keys
         all_warn && resurrected == 1
     })
     .await;
+}
+
+/// The test runs on one thread, so the node receives all requests before it has persisted the first.
+#[tokio::test]
+async fn concurrent_requests_form_the_new_cluster_once() {
+    let spec = ClusterSpec::fast(1, 1).with_factor(1);
+    let mut cluster = Cluster::start(spec.clone()).await;
+    cluster.stop_node(0).await;
+    let volume = cluster.snapshot(0);
+    cluster.start_node(0).await;
+    let copy = Cluster::on_volumes(spec, vec![volume]).await;
+    wait_until_copies(&copy, &[0]).await;
+    let admin = copy.admin(0);
+    let form = async |seeds| {
+        let request = NewClusterRequest {
+            seeds,
+            ..NewClusterRequest::default()
+        };
+        admin.clone().new_cluster(request).await.unwrap().into_inner()
+    };
+    let responses = join_all((0..4).map(|_| form(Vec::new()))).await;
+    let created = responses.iter().filter(|response| response.created);
+    assert_eq!(created.count(), 1, "{responses:?}");
+    // The node still persists changes of its membership.
+    assert!(!form(vec![copy.node(0).peer.to_string()]).await.created);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -45,6 +45,7 @@ use crate::{
     limit::Limit,
     maintenance::salvage,
     messages::convert,
+    replica::cloned_volumes,
     security::Requester,
 };
 
@@ -194,6 +195,11 @@ impl Admin for AdminService {
         }
         let (cluster_id, created) =
             copy_check::form_new_cluster(&self.api.replica, requested_id, request.seeds).await?;
+        if !created {
+            // The administrator reads the status next, which should include any warning about the snapshot
+            // timestamps.
+            cloned_volumes::wait_for_snapshot_times(&self.api.replica).await;
+        }
         Ok(Response::new(NewClusterResponse {
             cluster_id: Bytes::copy_from_slice(&cluster_id.0),
             created,
