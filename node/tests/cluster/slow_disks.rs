@@ -38,6 +38,8 @@ async fn gets_blocked_on_disk_do_not_block_other_requests() {
         ..ClusterSpec::new(1, 1).with_factor(1)
     })
     .await;
+    // The writer reads the records of a Merkle tree that it builds, and would wait for the stalled disk too.
+    cluster.wait_equal_trees().await;
     cluster.put_ok(0, put(COLD, "old", &Bytes::new())).await;
 
     *STALLED.lock() = true;
