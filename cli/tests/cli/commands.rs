@@ -134,15 +134,15 @@ async fn errors_report_the_failed_operation_and_a_remedy() {
         );
     }
     node.script((0..40).map(|_| Action::Fail(partial(1))));
-    let output = run(&cluster, &["put", "k", "v", "--timeout", "200ms", "-o", "json"]).await;
+    let output = run(&cluster, &["put", "k", "v", "--timeout", "2s", "-o", "json"]).await;
     let error: Value = serde_json::from_str(&output.stderr).unwrap();
     assert_eq!(
         (error["outcome"].as_str(), error["reason"].as_str()),
         (Some("partial"), Some("QUORUM_NOT_MET"))
     );
     // The endpoint refuses connections.
-    let unreachable = command(&[support::closed_port().await]);
-    let output = run_with(unreachable, &["get", "k", "--timeout", "200ms"], b"").await;
+    let unreachable = command(&[support::closed_port()]);
+    let output = run_with(unreachable, &["get", "k", "--timeout", "2s"], b"").await;
     assert!(
         output.code == 1 && output.stderr.contains("refused") && output.stderr.contains("--endpoint"),
         "{output}"
@@ -602,7 +602,7 @@ async fn bootstrap_and_join() {
         "{rejected}"
     );
     let mut unreachable = command(&["127.0.0.1:1".to_owned()]);
-    unreachable.env("DYNAMO_ADMIN", support::closed_port().await);
+    unreachable.env("DYNAMO_ADMIN", support::closed_port());
     let output = run_with(unreachable, &["ring"], b"").await;
     assert!(output.code == 1 && output.stderr.contains("--admin"), "{output}");
 }

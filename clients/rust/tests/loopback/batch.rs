@@ -8,6 +8,7 @@ use futures::TryStreamExt as _;
 use tonic::Status;
 
 fn builder(cluster: &Cluster) -> Builder {
+    crate::clock::simulate();
     Client::builder()
         .endpoints(cluster.addresses())
         .attempt_timeout(Duration::from_millis(200))
@@ -81,13 +82,14 @@ async fn a_batch_ends_at_its_deadline() {
     let cluster = Cluster::start(3).await;
     let client = builder(&cluster).connect().await.unwrap();
     cluster.nodes.iter().for_each(|node| node.freeze(true));
-    let start = std::time::Instant::now();
+    let start = tokio::time::Instant::now();
     let options = ReadOptions {
         deadline: Some(Duration::from_millis(300)),
         ..ReadOptions::default()
     };
     let results = client.batch_get(["a", "b"], &options).await;
-    assert!(start.elapsed() < Duration::from_secs(1));
+    let elapsed = start.elapsed();
+    assert!((290..350).contains(&elapsed.as_millis()), "{elapsed:?}");
     assert!(
         results
             .iter()

@@ -7,6 +7,7 @@ use dynamo_client::{Client, Context, Error, Outcome, WriteOptions};
 use tonic::Code;
 
 async fn client(cluster: &Cluster) -> Client {
+    crate::clock::simulate();
     Client::builder()
         .endpoints(cluster.addresses())
         .attempt_timeout(Duration::from_millis(300))

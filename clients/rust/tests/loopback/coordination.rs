@@ -19,6 +19,7 @@ const ALL: ReadOptions = ReadOptions {
 };
 
 fn builder(cluster: &Cluster) -> Builder {
+    crate::clock::simulate();
     Client::builder()
         .endpoints(cluster.addresses())
         .coordination(Coordination::Client)
@@ -238,7 +239,7 @@ async fn read_uses_a_fallback_for_an_unreachable_primary() {
     let key = cluster.key_at(0);
     let primaries = cluster.primaries(&key);
     let mut addresses = cluster.addresses();
-    addresses[primaries[2]] = support::closed_port().await;
+    addresses[primaries[2]] = support::closed_port();
     cluster.set_ring(&Cluster::ring_of(4), &addresses);
     let client = client(&cluster).await;
     let fallback = (0..4).find(|node| !primaries.contains(node)).unwrap();

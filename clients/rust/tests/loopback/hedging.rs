@@ -11,6 +11,7 @@ const READS: usize = 32;
 /// Returns a client that has read a key of n0 `reads` times. Its timeouts are so long that only hedging gets
 /// past a stalled node.
 async fn client_after_reads(reads: usize, cluster: &Cluster, hedge_percent: u32) -> (Client, String) {
+    crate::clock::simulate();
     let client = Client::builder()
         .endpoints(cluster.addresses())
         .attempt_timeout(Duration::from_secs(20))

@@ -3,6 +3,8 @@
 
 mod support;
 
+mod clock;
+
 mod batch;
 
 mod conditional;

@@ -1,14 +1,16 @@
 //! Retries when nodes fail, reject requests or do not respond.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::support::{self, Action, Cluster, not_applied, partial, status};
 use dynamo_client::{Builder, Client, Context, Error, Outcome, WriteOptions};
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(200);
 
 fn builder(cluster: &Cluster) -> Builder {
+    crate::clock::simulate();
     Client::builder()
         .endpoints(cluster.addresses())
         .attempt_timeout(ATTEMPT_TIMEOUT)
@@ -142,10 +144,7 @@ async fn deadline_is_enforced_and_a_timed_out_write_has_an_unknown_outcome() {
         ),
         "{error:?}"
     );
-    assert!(
-        elapsed >= Duration::from_millis(690) && elapsed < Duration::from_millis(1500),
-        "{elapsed:?}"
-    );
+    assert!((690..750).contains(&elapsed.as_millis()), "{elapsed:?}");
     // A shorter deadline for one operation. A read is never applied.
     let start = Instant::now();
     let options = WriteOptions {
@@ -156,7 +155,8 @@ async fn deadline_is_enforced_and_a_timed_out_write_has_an_unknown_outcome() {
         .put_with("k", "v", &Context::none(), &options)
         .await
         .unwrap_err();
-    assert!(start.elapsed() < Duration::from_millis(600));
+    let elapsed = start.elapsed();
+    assert!((40..100).contains(&elapsed.as_millis()), "{elapsed:?}");
     assert!(matches!(error, Error::DeadlineExceeded { .. }), "{error:?}");
     let error = client.get("k").await.unwrap_err();
     assert!(
@@ -222,7 +222,8 @@ async fn a_partial_write_is_reported_as_such() {
 
 #[tokio::test]
 async fn write_to_unreachable_nodes_is_not_applied() {
-    let endpoints = [support::closed_port().await, support::closed_port().await];
+    crate::clock::simulate();
+    let endpoints = [support::closed_port(), support::closed_port()];
     let client = Client::builder()
         .endpoints(endpoints.clone())
         .deadline(Duration::from_millis(300))

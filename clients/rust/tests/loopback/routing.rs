@@ -1,9 +1,6 @@
 //! Request routing: to replicas, around unresponsive nodes, and after ring changes.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 use crate::support::{self, Action, Cluster, SeenRequest, eventually, with_cluster_id, with_epoch};
 use dynamo_client::{Builder, Client, Context};
@@ -11,7 +8,7 @@ use dynamo_core::{
     ring::{Member, Ring},
     types::{ClusterId, KeyHash, MemberId, Zone},
 };
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, time::Instant};
 
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(400);
 
@@ -24,6 +21,7 @@ fn long_timeout_builder(cluster: &Cluster) -> Builder {
 }
 
 fn builder(cluster: &Cluster) -> Builder {
+    crate::clock::simulate();
     Client::builder()
         .endpoint(&cluster.nodes[0].address)
         .attempt_timeout(ATTEMPT_TIMEOUT)
@@ -51,6 +49,7 @@ async fn requests_go_to_the_first_primary_without_a_hop() {
 
 #[tokio::test]
 async fn write_goes_to_the_first_fallback_when_all_primaries_are_down() {
+    crate::clock::simulate();
     let cluster = Cluster::start(6).await;
     let key = cluster.key_at(0);
     let ring = Cluster::ring_of(6);
@@ -58,7 +57,7 @@ async fn write_goes_to_the_first_fallback_when_all_primaries_are_down() {
     let list = ring.preference_list(partition);
     let mut addresses = cluster.addresses();
     for primary in list.primaries {
-        addresses[primary] = support::closed_port().await;
+        addresses[primary] = support::closed_port();
     }
     cluster.set_ring(&ring, &addresses);
     let first = list.fallbacks[0];
@@ -231,6 +230,7 @@ async fn a_port_that_accepts_and_never_answers_costs_one_attempt() {
 
 #[tokio::test]
 async fn no_operation_fails_while_one_zone_of_three_is_a_black_hole() {
+    crate::clock::simulate();
     let cluster = Arc::new(Cluster::start(6).await);
     let client = Client::builder()
         .endpoints(cluster.addresses())
@@ -278,9 +278,10 @@ async fn stopped_node_causes_immediate_failover() {
 
 #[tokio::test]
 async fn unresponsive_endpoints_are_skipped() {
+    crate::clock::simulate();
     let cluster = Cluster::start(3).await;
     let client = Client::builder()
-        .endpoint(support::closed_port().await)
+        .endpoint(support::closed_port())
         .endpoint(support::black_hole().await)
         .endpoint(&cluster.nodes[0].address)
         .attempt_timeout(ATTEMPT_TIMEOUT)
@@ -295,7 +296,7 @@ async fn endpoint_is_used_if_members_are_unreachable() {
     // As behind a port-forward: the ring names addresses of another network, or none yet.
     let cluster = Cluster::start(3).await;
     let addresses = [
-        support::closed_port().await,
+        support::closed_port(),
         String::new(),
         "no such address".to_owned(),
     ];
@@ -335,6 +336,7 @@ async fn hung_request_is_retried_at_the_only_node() {
 
 #[tokio::test]
 async fn dropping_the_last_handle_ends_the_background_work() {
+    crate::clock::simulate();
     let cluster = Cluster::start(3).await;
     let tasks = || Handle::current().metrics().num_alive_tasks();
     let without_client = tasks();

@@ -5,6 +5,7 @@ use dynamo_client::{Client, Context};
 use futures::future::join_all;
 
 async fn client(cluster: &Cluster) -> Client {
+    crate::clock::simulate();
     let builder = Client::builder().endpoints(cluster.addresses());
     builder.connect().await.unwrap()
 }

@@ -425,10 +425,13 @@ pub async fn black_hole() -> String {
     address
 }
 
-/// Returns the address of a port that refuses connections.
-pub async fn closed_port() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    listener.local_addr().unwrap().to_string()
+/// Returns the address of a port that refuses connections. The port stays bound, so no other test gets it.
+pub fn closed_port() -> String {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap().to_string();
+    std::mem::forget(socket);
+    address
 }
 
 /// Returns a status in the format that nodes use.
