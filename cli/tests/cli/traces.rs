@@ -95,8 +95,8 @@ async fn only_traced_puts_emit_coordinator_and_replica_spans() {
     // Nodes export their spans asynchronously.
     wait_until("all nodes have exported their spans", || {
         let spans = collector.0.lock();
-        let has = |name: &str| spans.iter().any(|(_, span)| span.name == name);
-        replicas(&spans) == 2 && has("dynamo.v1.KeyValue/Put")
+        let count = |name: &str| spans.iter().filter(|(_, span)| span.name == name).count();
+        replicas(&spans) == 2 && count("replica write") >= 2 && count("dynamo.v1.KeyValue/Put") > 0
     })
     .await;
     let spans = collector.0.lock().clone();

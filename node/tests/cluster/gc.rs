@@ -66,7 +66,10 @@ async fn replica_that_missed_a_delete_does_not_resurrect_the_key() {
     assert_eq!(cluster.metric_sum("dynamo_reaped_total", "").await, 0);
     cluster.start_node(2).await;
     wait_for_gc(&cluster, "key").await;
-    assert_eq!(cluster.metric_sum("dynamo_reaped_total", "").await, 1);
+    until("the removal is counted", || async {
+        cluster.metric_sum("dynamo_reaped_total", "").await == 1
+    })
+    .await;
     cluster.wait_ready().await;
     // A recreated key is independent of the deleted one.
     cluster
@@ -121,7 +124,14 @@ async fn expired_value_disappears_without_repair_and_is_garbage_collected() {
         ttl_ms: 2000,
         ..put_to_all("key", "value", &Bytes::new())
     };
+    // An exchange during the put could transfer the key to a replica that has not written it yet.
+    for index in 0..3 {
+        cluster.pause(index, "exchange", true).await;
+    }
     cluster.kv(0).put(request).await.unwrap();
+    for index in 0..3 {
+        cluster.pause(index, "exchange", false).await;
+    }
     let response = cluster.kv(1).get(get("key")).await.unwrap().into_inner();
     assert_read!(values(&response), ["value"]);
     assert!(response.versions[0].expires_at_ms > response.versions[0].written_at_ms);

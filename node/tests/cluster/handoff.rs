@@ -45,10 +45,10 @@ async fn hint_survives_holder_restart_and_is_delivered_when_primary_returns() {
     })
     .await;
     assert!(!cluster.has_record(holder, &key).await);
-    assert_eq!(
-        cluster.metric(holder, "dynamo_hints_delivered_total", "").await,
-        1
-    );
+    until("the delivery is counted", || async {
+        cluster.metric(holder, "dynamo_hints_delivered_total", "").await == 1
+    })
+    .await;
     cluster.wait_equal("", &key).await;
 }
 

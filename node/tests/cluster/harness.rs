@@ -93,7 +93,7 @@ impl ClusterSpec {
     }
 }
 
-/// Shortens all background intervals, and sets a peer timeout long enough for a busy machine.
+/// Shortens all background intervals.
 pub(crate) fn fast(config: &mut Config) {
     let background = &mut config.background;
     background.hints_interval_ms = 200;
@@ -102,7 +102,6 @@ pub(crate) fn fast(config: &mut Config) {
     background.reap_grace_ms = 500;
     background.recovery_delay_ms = 500;
     background.p99_target_ms = 30_000;
-    config.limits.peer_timeout_ms = 2000;
 }
 
 /// Like [`fast`], but disables hints and anti-entropy, so that only the test repairs replicas.
@@ -292,6 +291,9 @@ impl Cluster {
         config.seeds.clone_from(&self.seeds);
         config.shutdown_grace_s = 5;
         config.leave_s = 0;
+        // Long enough for a busy machine.
+        config.limits.peer_timeout_ms = 2000;
+        config.limits.request_timeout_ms = 10_000;
         config.limits.block_cache_bytes = Some(1 << 20);
         config.limits.threads = Some([8, 1][index % 2]); // Two writer shards on every other node.
         let in_security = |dir| self.spec.security.as_ref().map(|security| security.join(dir));
@@ -563,6 +565,16 @@ impl Cluster {
             true
         })
         .await;
+    }
+
+    /// Waits until the periodic anti-entropy exchanges that are running have ended and are counted.
+    pub(crate) async fn wait_for_running_exchanges(&self) {
+        for index in self.running() {
+            let ended = || self.metric(index, "dynamo_exchanges_total", "");
+            // A node runs one exchange at a time, and counts the exchange before its keys.
+            let target = ended().await + 2;
+            until("the exchange ends", || async { ended().await >= target }).await;
+        }
     }
 
     /// Returns the sum of all series of a metric whose labels contain `label`.

@@ -153,6 +153,7 @@ async fn buffered_writes_are_readable_before_sync_and_dw_forces_a_sync() {
         config.durability.interval_ms = 60_000;
     })
     .await;
+    crate::rebuilds::wait_until_confirmed(&cluster).await;
     let syncs = cluster.metric_sum("dynamo_writer_syncs", "").await;
     let reply = cluster.put_ok(0, put("key", "value", &Bytes::new())).await;
     let outcome = reply.outcome.unwrap();

@@ -149,6 +149,7 @@ async fn interval_mode_reports_durable_acks_only_when_dw_is_requested() {
         ..ClusterSpec::new(3, 0)
     })
     .await;
+    crate::rebuilds::wait_until_confirmed(&cluster).await;
     let outcome = cluster
         .put_ok(0, put("key", "value", &Bytes::new()))
         .await

@@ -67,10 +67,10 @@ async fn loss_of_two_volumes_is_reported_and_accept_loss_recovers_every_key() {
             exchanges.iter().all(|exchange| exchange.age_ms.is_some())
         })
         .await;
-        let lost_ms = wall_ms();
         for index in [1, 2] {
             cluster.stop_node(index).await;
         }
+        let lost_ms = wall_ms();
         for index in [1, 2] {
             cluster.start_wiped(index).await;
         }
@@ -161,6 +161,17 @@ async fn gossip(cluster: &Cluster, observer: usize) -> GossipResponse {
         ..GossipRequest::default()
     };
     peer.gossip(request).await.unwrap().into_inner()
+}
+
+/// Waits until the nodes of a new cluster have synced the confirmation of their stores, which takes three
+/// seconds. An idle node syncs nothing afterwards.
+pub(crate) async fn wait_until_confirmed(cluster: &Cluster) {
+    for index in cluster.running() {
+        until("the store is confirmed", || async {
+            !gossip(cluster, index).await.fresh
+        })
+        .await;
+    }
 }
 
 /// Returns the entry that `observer` has for `member`.
@@ -366,6 +377,11 @@ pub(crate) async fn snapshot_before_gc() -> (Cluster, TempDir) {
     let mut cluster = Cluster::start(ClusterSpec {
         configure: no_repair,
         ..ClusterSpec::new(3, 3)
+    })
+    .await;
+    // A node persists its snapshot timestamp with this announcement. Until then the age of a copy is unknown.
+    until("node 0 has announced its sync position", || async {
+        member_entry(&cluster, 1, 0).await.synced > 0
     })
     .await;
     for key in ["deleted", "kept"] {

@@ -7,7 +7,7 @@ use dynamo_proto::v1;
 use tonic::Code;
 
 use crate::{
-    harness::{Cluster, ClusterSpec, count, fast, get, put, until, values},
+    harness::{Cluster, ClusterSpec, count, get, put, until, values},
     rebuilds::member_entry,
 };
 
@@ -20,15 +20,7 @@ fn put_to_all(key: &str, value: &str, context: &Bytes) -> v1::PutRequest {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wiped_node_does_not_count_toward_read_quorum_until_recovered() {
-    let mut cluster = Cluster::start(ClusterSpec {
-        configure: |config| {
-            fast(config);
-            // Keep the store suspect long enough to observe it.
-            config.background.recovery_delay_ms = 6000;
-        },
-        ..ClusterSpec::new(3, 3)
-    })
-    .await;
+    let mut cluster = Cluster::start(ClusterSpec::fast(3, 3)).await;
     for number in 0..100 {
         cluster
             .kv(0)
@@ -38,7 +30,10 @@ async fn wiped_node_does_not_count_toward_read_quorum_until_recovered() {
     }
     let before = cluster.status(2).await;
     cluster.stop_node(2).await;
-    cluster.start_wiped(2).await;
+    cluster.replace_volume(2, tempfile::tempdir().unwrap());
+    cluster.start_node(2).await;
+    cluster.pause(2, "recovery", true).await;
+    cluster.join(2).await;
     until("the wiped node is suspect", || async {
         cluster.status(2).await.partitions_suspect == 16
     })
@@ -94,6 +89,7 @@ async fn wiped_node_does_not_count_toward_read_quorum_until_recovered() {
     })
     .await;
     cluster.start_node(0).await;
+    cluster.pause(2, "recovery", false).await;
     until("the node has recovered", || async {
         cluster.http(2, "/readyz").await.0 == 200
     })

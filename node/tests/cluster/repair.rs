@@ -250,6 +250,8 @@ async fn anti_entropy_converges_replicas_and_transfers_only_differences() {
     })
     .await;
     load(&cluster, 0, 0..diverged, "another").await;
+    // An exchange that ran during the load counts its keys when it ends.
+    cluster.wait_for_running_exchanges().await;
     let before = cluster.metric_sum(keys_metric, "").await;
     cluster.start_node(2).await;
     let start_time = Instant::now();

@@ -471,7 +471,6 @@ async fn prefix_watches_that_start_together_share_their_scans() {
     const USERS: u64 = 200;
     let spec = ClusterSpec {
         partitions: 256,
-        configure: |config| config.limits.peer_timeout_ms = 2000,
         ..ClusterSpec::new(3, 0)
     };
     let cluster = &Cluster::start(spec).await;

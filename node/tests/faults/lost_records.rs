@@ -28,6 +28,8 @@ async fn anti_entropy_restores_silently_dropped_records_with_minimal_transfer() 
         cluster.kv(0).batch_put(request).await.unwrap();
     }
     cluster.wait_equal_trees().await;
+    // An exchange counts its keys when it ends.
+    cluster.wait_for_running_exchanges().await;
     let before = cluster.metric_sum("dynamo_exchange_keys_total", "").await;
     for number in 0..60 {
         assert!(drop_key(&cluster, number % 3, &format!("key-{}", number * 33)).await);
@@ -37,6 +39,7 @@ async fn anti_entropy_restores_silently_dropped_records_with_minimal_transfer() 
         let key = format!("key-{}", number * 33);
         assert_read!(cluster.local_values(number % 3, &key).await, ["value"]);
     }
+    cluster.wait_for_running_exchanges().await;
     let transferred = cluster.metric_sum("dynamo_exchange_keys_total", "").await - before;
     assert!((60..=63).contains(&transferred), "{transferred}");
 }

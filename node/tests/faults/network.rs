@@ -71,16 +71,10 @@ async fn one_way_link_failure_affects_only_the_node_that_cannot_send() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_node_is_neither_waited_for_nor_marked_down() {
-    let cluster = Cluster::start(ClusterSpec {
-        configure: |config| {
-            crate::harness::fast(config);
-            config.limits.peer_timeout_ms = 500;
-        },
-        ..ClusterSpec::fast(3, 0)
-    })
-    .await;
+    let cluster = Cluster::start(ClusterSpec::fast(3, 0)).await;
+    // Longer than the peer timeout, and shorter than the timeout of a probe.
     let delayed = PeerFault {
-        delay_ms: 600,
+        delay_ms: 2400,
         ..PeerFault::default()
     };
     set_faults(&cluster, 0, peer_faults([2], &delayed)).await;
@@ -91,7 +85,7 @@ async fn slow_node_is_neither_waited_for_nor_marked_down() {
         // node.
         let with_deadline = |request: v1::PutRequest| {
             let mut request = tonic::Request::new(request);
-            request.set_timeout(std::time::Duration::from_millis(450));
+            request.set_timeout(std::time::Duration::from_millis(1800));
             request
         };
         let request = with_deadline(put(&key, "value", &Bytes::new()));

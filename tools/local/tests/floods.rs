@@ -66,12 +66,10 @@ fn call(path: &str) -> Vec<u8> {
     block
 }
 
-fn connect(address: SocketAddr) -> TcpStream {
+fn connect(address: SocketAddr, write_timeout: Duration) -> TcpStream {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
-    stream
-        .set_write_timeout(Some(Duration::from_millis(500)))
-        .unwrap();
+    stream.set_write_timeout(Some(write_timeout)).unwrap();
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").unwrap();
     stream.write_all(&frame(SETTINGS, 0, 0, &[])).unwrap();
     stream
@@ -91,12 +89,13 @@ enum FloodOutcome {
     Sent,
 }
 
-/// Sends the messages that `next` generates. With `reads_responses`, also discards the responses.
-fn flood(address: SocketAddr, reads_responses: bool, mut next: impl FnMut(u32) -> Vec<u8>) -> FloodOutcome {
-    let mut stream = connect(address);
+/// Sends the messages that `next` generates, for at most `time`. With `reads_responses`, also discards the
+/// responses.
+fn flood(address: SocketAddr, reads_responses: bool, time: Duration, mut next: Frames) -> FloodOutcome {
+    let mut stream = connect(address, time / 2);
     let (start, mut sent, mut buffer) = (Instant::now(), 0, [0; 4 << 10]);
     for number in 0.. {
-        if sent >= FLOOD_BYTES || start.elapsed() >= FLOOD_TIME {
+        if sent >= FLOOD_BYTES || start.elapsed() >= time {
             break;
         }
         let bytes = next(number);
@@ -216,7 +215,9 @@ async fn node_keeps_serving_with_bounded_memory_during_frame_floods() {
             ];
             for (name, next, must_close) in floods {
                 let label = format!("{name} at {path}, listening: {reads_responses}");
-                let end = tokio::task::spawn_blocking(move || flood(port, reads_responses, next));
+                // The node must close the connection within `FLOOD_BYTES`, however slowly it reads.
+                let time = if must_close { 60 * FLOOD_TIME } else { FLOOD_TIME };
+                let end = tokio::task::spawn_blocking(move || flood(port, reads_responses, time, next));
                 // Other clients are served during the flood.
                 assert_serves(&kv, &label).await;
                 let end = end.await.unwrap();

@@ -40,7 +40,7 @@ async fn in_interval_mode_the_timer_syncs() {
         put(&writer, name, "v").await.unwrap();
         until("the timer has synced", || store.memory.unsynced() == 0).await;
     }
-    assert!(writer.counters().syncs >= 2);
+    until("both syncs are counted", || writer.counters().syncs >= 2).await;
 }
 
 #[tokio::test]
