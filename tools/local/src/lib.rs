@@ -55,5 +55,6 @@ pub use error::Error;
 pub use layout::{Layout, LayoutError, PlannedMember, RequestedLayout};
 pub use node::{Node, ProcessState};
 pub use ports::{Addresses, PortError};
+pub use process::wait_until_paused;
 pub use ring::LocalRing;
 pub use settings::{NetworkLocation, Settings, find_binary};

@@ -3,13 +3,13 @@
 use std::{
     ffi::OsStr,
     fs::{File, OpenOptions},
-    io::{Read as _, Seek as _, SeekFrom},
+    io::{ErrorKind, Read as _, Seek as _, SeekFrom},
     path::{Path, PathBuf},
     process::{ExitStatus, Stdio},
     time::{Duration, Instant},
 };
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tokio::process::{Child, Command};
 
 use crate::{error::Error, ports::Addresses, settings::NetworkLocation};
@@ -18,6 +18,8 @@ use crate::{error::Error, ports::Addresses, settings::NetworkLocation};
 const LOG_BYTES_MAX: u64 = 16 << 20;
 /// Time to wait for a killed process to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time to wait for a process to stop after SIGSTOP. A thread stops only after its disk I/O has completed.
+const PAUSE_TIMEOUT: Duration = Duration::from_mins(1);
 /// Number of log lines included in errors.
 const TAIL_LINES: usize = 15;
 /// Number of bytes read from the end of a node's log to find its last lines for an error message.
@@ -113,14 +115,15 @@ impl Process {
     pub(crate) fn signal(&mut self, signal: Signal) -> std::io::Result<()> {
         // The pid of a reaped process may have been reused; `Child::id` returns `None` once the process is
         // reaped.
-        let pid = self
-            .child
-            .id()
-            .and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-        match pid {
-            Some(pid) => Ok(kill_process(pid, signal)?),
+        match self.child.id() {
+            Some(id) => Ok(kill_process(to_pid(id)?, signal)?),
             None => Ok(()),
         }
+    }
+
+    /// Calls [`wait_until_paused`], unless the process has already been reaped.
+    pub(crate) fn wait_until_paused(&self) -> std::io::Result<()> {
+        self.child.id().map_or(Ok(()), wait_until_paused)
     }
 
     /// Sends SIGKILL and waits until the process has exited.
@@ -144,6 +147,31 @@ impl Process {
             .ok()
             .transpose()
     }
+}
+
+/// Blocks until all threads of a child process that was sent SIGSTOP have stopped, or the process has exited.
+/// Signals are delivered asynchronously, so the process can still serve requests after `kill` has returned.
+///
+/// # Errors
+/// If `pid` is not a child of this process, or does not stop within a minute.
+pub fn wait_until_paused(pid: u32) -> std::io::Result<()> {
+    // NOWAIT leaves the status in place, for a repeated call and for the owner of the child.
+    let options =
+        WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT | WaitIdOptions::NOHANG;
+    let deadline = Instant::now() + PAUSE_TIMEOUT;
+    while waitid(WaitId::Pid(to_pid(pid)?), options)?.is_none() {
+        if Instant::now() >= deadline {
+            let message = format!("still running {} s after SIGSTOP", PAUSE_TIMEOUT.as_secs());
+            return Err(std::io::Error::new(ErrorKind::TimedOut, message));
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Ok(())
+}
+
+fn to_pid(id: u32) -> std::io::Result<Pid> {
+    let pid = i32::try_from(id).ok().and_then(Pid::from_raw);
+    pid.ok_or_else(|| ErrorKind::InvalidInput.into())
 }
 
 /// Returns the path of the log file in a node's directory.

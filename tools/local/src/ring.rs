@@ -27,8 +27,6 @@ use crate::{
     watchdog::Watchdog,
 };
 
-/// Timeout for all nodes to become ready. Startup normally takes a second or two.
-const READY_TIMEOUT: Duration = Duration::from_mins(1);
 /// Interval between readiness checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time between SIGTERM and SIGKILL. Longer than the nodes' own 20 s shutdown grace period.
@@ -280,12 +278,22 @@ impl LocalRing {
         result
     }
 
-    /// Pauses the nodes in `target` with SIGSTOP. They keep their connections open but do not respond.
+    /// Pauses the nodes in `target` with SIGSTOP, and blocks until all their threads have stopped. The nodes
+    /// keep their connections open but do not respond.
     ///
     /// # Errors
-    /// If there is no such node or zone, or a process cannot be signalled.
+    /// If there is no such node or zone, or a process cannot be signalled or does not stop.
     pub fn pause(&mut self, target: &str) -> Result<(), Error> {
-        self.set_paused(target, true)
+        self.set_paused(target, true)?;
+        for index in self.resolve(target)? {
+            let node = &self.nodes[index];
+            if let Some(process) = &node.process {
+                process
+                    .wait_until_paused()
+                    .map_err(Error::process("pause", &node.member))?;
+            }
+        }
+        Ok(())
     }
 
     /// Resumes the nodes in `target` with SIGCONT.
@@ -311,7 +319,8 @@ impl LocalRing {
     /// Joins every running node to the ring and waits until all of them serve requests.
     ///
     /// # Errors
-    /// If a node exits or is not ready within 60 s. The error includes the last lines of its log.
+    /// If a node exits or is not ready within [`Settings::ready_timeout`]. The error includes the last lines
+    /// of its log.
     pub async fn ready(&mut self) -> Result<(), Error> {
         self.wait(WaitCondition::Serving).await
     }
@@ -327,7 +336,7 @@ impl LocalRing {
             let Some((index, reason)) = waiting.first() else {
                 return Ok(());
             };
-            if start.elapsed() >= READY_TIMEOUT {
+            if start.elapsed() >= self.settings.ready_timeout {
                 return Err(self.not_ready(*index, reason, start.elapsed()));
             }
             if waiting.len() != reported_count && start.elapsed() > Duration::from_secs(1) {

@@ -3,6 +3,7 @@
 use std::{
     net::Ipv4Addr,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use crate::{error::Error, layout::RequestedLayout};
@@ -38,6 +39,8 @@ pub struct Settings {
     pub locations: Vec<NetworkLocation>,
     /// Log filter of the nodes.
     pub log_level: String,
+    /// Timeout for all nodes to become ready. Startup normally takes a second or two.
+    pub ready_timeout: Duration,
     /// Callback that receives progress messages, one line at a time.
     pub progress: fn(&str),
 }
@@ -77,6 +80,7 @@ impl Settings {
             options: Vec::new(),
             locations: Vec::new(),
             log_level: "info".to_owned(),
+            ready_timeout: Duration::from_mins(1),
             progress: |_| {},
         }
     }

@@ -62,12 +62,18 @@ fn parse_smaps_rollup(pid: u32, text: &str) -> Option<Memory> {
     })
 }
 
-/// Pauses processes with SIGSTOP, or resumes them with SIGCONT.
+/// Pauses child processes with SIGSTOP and blocks until they have stopped, or resumes them with SIGCONT.
 pub(crate) fn set_paused(pids: &[u32], paused: bool) -> Result<()> {
     let signal = if paused { Signal::SIGSTOP } else { Signal::SIGCONT };
     pids.iter().try_for_each(|&pid| {
         kill(to_pid(pid), signal).with_context(|| format!("cannot send {signal} to server {pid}"))
-    })
+    })?;
+    if paused {
+        for &pid in pids {
+            dynamo_local::wait_until_paused(pid).with_context(|| format!("cannot pause server {pid}"))?;
+        }
+    }
+    Ok(())
 }
 
 fn to_pid(pid: u32) -> Pid {
@@ -102,6 +108,21 @@ mod tests {
             assert_ne!(rng.next(), 0);
         }
         assert!(own_cpu().unwrap() >= before + Duration::from_millis(5));
+    }
+
+    #[test]
+    fn pause_returns_only_when_the_server_has_stopped() {
+        let mut command = std::process::Command::new("cat");
+        let mut server = command.stdin(std::process::Stdio::piped()).spawn().unwrap();
+        let pid = server.id();
+        for _ in 0..100 {
+            set_paused(&[pid], true).unwrap();
+            let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+            set_paused(&[pid], false).unwrap();
+            assert!(status.contains("T (stopped)"), "{status}");
+        }
+        // Closes the server's input, which ends it.
+        server.wait().unwrap();
     }
 
     #[test]
