@@ -4,8 +4,6 @@ use bytes::Bytes;
 use dynamo_proto::v1;
 use tonic::Code;
 
-mod page;
-
 use crate::harness::{Cluster, ClusterSpec, count, get, put, reason_of, until, values};
 
 #[tokio::test(flavor = "multi_thread")]
