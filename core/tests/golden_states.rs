@@ -1,11 +1,8 @@
 //! Golden files of the core's formats. Every later release must read these bytes, and must produce them as
 //! long as it writes their format version.
 //!
-//! `UPDATE_GOLDEN=1 cargo test -p dynamo-core --test golden_states` creates the files for new cases. It never
+//! `UPDATE_GOLDEN=1 cargo test -p dynamo-core golden_states::` creates the files for new cases. It never
 //! overwrites a file: a changed format needs a new version and new files.
-
-// Clippy's test exemptions do not cover helper functions in an integration test crate.
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;

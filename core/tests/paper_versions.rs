@@ -1,8 +1,5 @@
 //! Tests of the versioning behavior described in the Dynamo paper (§4.1, §4.4), on in-memory nodes.
 
-// Clippy's test exemptions do not cover helper functions in an integration test crate.
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
-
 use std::collections::BTreeMap;
 
 use bytes::Bytes;

@@ -3,8 +3,6 @@
 //! two steps. The model uses the production state machines. A state that was already visited is counted but
 //! not explored again. Invariant numbers refer to `docs/simulation.md`.
 
-#![allow(clippy::unwrap_used)]
-
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 

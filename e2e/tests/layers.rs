@@ -1,7 +1,5 @@
 //! Checks that the modules of the node and the operator form one-way layers. There are no exceptions.
 
-#![allow(clippy::unwrap_used, reason = "tests")]
-
 use std::{
     collections::BTreeSet,
     fs,

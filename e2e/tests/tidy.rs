@@ -1,7 +1,5 @@
 //! Repository checks that the compiler and lints cannot make. They need no cluster.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "all of it is tests")]
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
@@ -62,22 +60,35 @@ fn crates_depend_on_each_other_in_one_direction() {
     // dependencies, and its additional dev-dependencies.
     let allowed = [
         ("backup", "core proto", ""),
-        ("cli", "backup client core proto tls", "lane local"),
-        ("clients/conformance/rust", "client", "local"),
-        ("clients/rust", "core lane proto tls", ""),
+        (
+            "cli",
+            "backup client core proto tls",
+            "lane local test-cluster test-support",
+        ),
+        ("clients/conformance/rust", "client", "test-cluster test-support"),
+        ("clients/rust", "core lane proto tls", "test-support"),
         ("clock", "", ""),
         ("core", "", "history"),
-        ("e2e", "client core history operator proto", "local"),
+        (
+            "e2e",
+            "client core history operator proto",
+            "local test-cluster test-support",
+        ),
         (
             "node",
             "clock core lane proto storage tls",
-            "client history local",
+            "client history local test-cluster test-support",
         ),
         ("operator", "core proto tls", "history operator-sim"),
         ("proto", "", ""),
         ("proto/generate", "", ""),
-        ("storage", "clock core", "fault-fs history"),
+        ("storage", "clock core", "fault-fs history test-support"),
         ("storage/rocksdb", "", ""),
+        (
+            "testing/cluster",
+            "client history local proto test-support tls",
+            "",
+        ),
         ("testing/fault-fs", "", ""),
         ("testing/history", "", ""),
         ("testing/operator-sim", "core operator proto tls", ""),
@@ -87,25 +98,24 @@ fn crates_depend_on_each_other_in_one_direction() {
             "backup core lane node proto seeded storage",
             "history",
         ),
+        ("testing/support", "", ""),
         (
             "tools/kvbench",
             "client core lane local node proto storage tls",
             "",
         ),
-        ("tools/local", "core proto tls", "client history"),
+        (
+            "tools/local",
+            "core proto tls",
+            "client history test-cluster test-support",
+        ),
         ("transport/mux", "proto", ""),
         ("transport/tls", "", ""),
     ];
-    let members: BTreeSet<String> = manifest("Cargo.toml")
-        .iter()
-        .skip_while(|line| !line.starts_with("members"))
-        .skip(1)
-        .take_while(|line| !line.starts_with(']'))
-        .map(|line| line.trim().trim_matches(['"', ',']).to_owned())
-        .collect();
     let known: BTreeSet<String> = allowed.iter().map(|(dir, ..)| (*dir).to_owned()).collect();
     assert_eq!(
-        members, known,
+        members(),
+        known,
         "a crate without a rule here, or a rule without its crate"
     );
     for (dir, always, in_tests) in allowed {
@@ -305,9 +315,60 @@ fn no_test_is_ignored() {
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
-/// A test that sleeps instead of waiting for a condition is slow or flaky. Sleeping is allowed in polling
-/// helpers and in tests with paused or simulated time. Any other sleep, such as a random pause, needs a
-/// comment just above it that gives the reason.
+/// The manifests disable test executables and doctests that would be empty, and some disable the discovery of
+/// integration tests. A test that is added there would never run.
+#[test]
+fn no_manifest_hides_a_test() {
+    let sources = read_texts(|path| has_extension(path, "rs"));
+    let mut hidden = Vec::new();
+    for dir in members() {
+        let manifest = manifest(&format!("{dir}/Cargo.toml")).join("\n");
+        let is_disabled = |target: &str, setting: &str| {
+            let mut tables = manifest.split("\n[").filter(|table| table.contains(target));
+            tables.any(|table| table.lines().any(|line| line == format!("{setting} = false")))
+        };
+        let test_root = fs::read_to_string(root().join(&dir).join("tests/main.rs")).unwrap_or_default();
+        for (path, text) in &sources {
+            let Ok(file) = path.strip_prefix(&dir) else {
+                continue;
+            };
+            let is_hidden = if let Ok(file) = file.strip_prefix("tests") {
+                let module = file
+                    .iter()
+                    .next()
+                    .unwrap()
+                    .to_str()
+                    .unwrap()
+                    .trim_end_matches(".rs");
+                is_disabled("package]", "autotests")
+                    && !test_root.contains(&format!("mod {module};"))
+                    && !manifest.contains(&format!("\"tests/{module}"))
+            } else {
+                let lines = || text.lines().map(str::trim_start);
+                let has_test = lines().any(|line| line.starts_with("#[") && line.contains("test]"))
+                    || text.contains("#[cfg(test)]");
+                let comments =
+                    lines().filter_map(|line| line.strip_prefix("///").or(line.strip_prefix("//!")));
+                let fences = comments.filter_map(|line| line.trim_start().strip_prefix("```"));
+                let has_doctest = fences.step_by(2).any(|language| language != "text");
+                let binary = format!("path = \"{}\"", file.display());
+                (has_test && (is_disabled("lib]", "test") || is_disabled(&binary, "test")))
+                    || (has_doctest && is_disabled("lib]", "doctest"))
+            };
+            if is_hidden {
+                hidden.push(path);
+            }
+        }
+    }
+    assert!(
+        hidden.is_empty(),
+        "enable these tests in Cargo.toml or tests/main.rs: {hidden:#?}"
+    );
+}
+
+/// A test that sleeps instead of waiting for a condition is slow or flaky; `dynamo-test-support` has the wait
+/// helpers. Sleeping is allowed in polling functions and in tests with paused or simulated time. Any other
+/// sleep, such as a random pause, needs a comment just above it that gives the reason.
 #[test]
 fn tests_wait_for_conditions() {
     let mut violations = Vec::new();
@@ -419,6 +480,17 @@ fn has_extension(path: &Path, extension: &str) -> bool {
 fn manifest(path: &str) -> Vec<String> {
     let text = fs::read_to_string(root().join(path)).unwrap();
     text.lines().map(str::to_owned).collect()
+}
+
+/// Returns the directories of the workspace's crates.
+fn members() -> BTreeSet<String> {
+    manifest("Cargo.toml")
+        .iter()
+        .skip_while(|line| !line.starts_with("members"))
+        .skip(1)
+        .take_while(|line| !line.starts_with(']'))
+        .map(|line| line.trim().trim_matches(['"', ',']).to_owned())
+        .collect()
 }
 
 /// Returns the dependency names in a section of a crate's manifest, including target-specific sections.

@@ -1,5 +1,4 @@
 //! Tests the Helm chart by rendering and linting it with Helm.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use std::{
     collections::{BTreeMap, BTreeSet},

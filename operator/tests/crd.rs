@@ -1,6 +1,5 @@
 //! Checks that the generated CRDs match the committed copies, describe and bound every field, and have no
 //! names that kubectl and Helm would parse as booleans.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use std::path::{Path, PathBuf};
 

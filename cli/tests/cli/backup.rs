@@ -1,23 +1,22 @@
 //! Creates and restores backups of real nodes with `dynamoctl`.
 
 use std::{
+    path::Path,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, SystemTime},
 };
 
 use dynamo_client::Context;
 use dynamo_local::LocalRing;
 use dynamo_proto::admin::{RestoringRequest, backup_client::BackupClient, restoring_response::Stage};
+use dynamo_test_support::{eventually, until_every};
 use serde_json::Value;
 
 use crate::{
-    rings::{
-        WAIT_TIMEOUT, client, ctl, files, put, ring, ring_command, sum_backup_hashes, sum_merkle_roots,
-        values, wait_until,
-    },
+    rings::{client, ctl, files, put, ring, ring_command, sum_backup_hashes, sum_merkle_roots, values},
     runner::{command, run_with},
     s3,
 };
@@ -26,7 +25,7 @@ const KEYS: u32 = 2000;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_taken_during_a_node_crash_restores_into_a_different_topology() {
-    let (mut old, _old_dir) = ring(5, 3, 3, 32).await;
+    let mut old = ring(5, 3, 3, 32).await;
     let writer = client(&old).await;
     let lines: Vec<String> = (0..KEYS)
         .map(|key| format!("{{\"key\":\"k{key}\",\"value\":\"v{key}\"}}\n"))
@@ -71,7 +70,7 @@ async fn backup_taken_during_a_node_crash_restores_into_a_different_topology() {
     let mut create = ring_command(&old);
     create.args(["backup", "create", &location, "-o", "json"]);
     let backup_process = create.stdout(std::process::Stdio::piped()).spawn().unwrap();
-    wait_until("a backup file exists", || {
+    eventually("a backup file exists", || {
         !files(&destination.path().join("files")).is_empty()
     })
     .await;
@@ -90,7 +89,7 @@ async fn backup_taken_during_a_node_crash_restores_into_a_different_topology() {
         .await
         .success();
 
-    let (new, _new_dir) = ring(3, 1, 2, 8).await;
+    let new = ring(3, 1, 2, 8).await;
     ctl(&new, &["backup", "restore", &format!("{location}/1")])
         .await
         .success();
@@ -138,7 +137,7 @@ async fn backup_taken_during_a_node_crash_restores_into_a_different_topology() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bucket_restore_into_a_running_cluster_overwrites_nothing() {
-    let (ring, _dir) = ring(3, 3, 3, 16).await;
+    let ring = ring(3, 3, 3, 16).await;
     let client = client(&ring).await;
     for key in ["user-1", "user-2", "user-3", "other"] {
         put(&client, key, "old", &Context::none()).await;
@@ -246,22 +245,30 @@ async fn bucket_restore_into_a_running_cluster_overwrites_nothing() {
     assert_eq!(listing["backups"][0]["number"], 2, "{listing}");
 }
 
+/// Starts a backup, and kills the command once it has written a file. The first node is paused, so that the
+/// backup does not finish before.
+async fn interrupt_backup(ring: &LocalRing, destination: &Path) {
+    let count_backups_with_files = || files(&destination.join("files")).len();
+    let before = count_backups_with_files();
+    ctl(ring, &["tasks", "pause", "backup"]).await.success();
+    let mut create = ring_command(ring);
+    create.args(["backup", "create", "--concurrency", "32"]);
+    let mut backup_process = create.arg(destination).spawn().unwrap();
+    eventually("a new backup file exists", || count_backups_with_files() > before).await;
+    backup_process.kill().await.unwrap();
+    ctl(ring, &["tasks", "resume", "backup"]).await.success();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_backup_is_not_listed_and_can_be_resumed() {
-    let (ring, _dir) = ring(3, 3, 3, 16).await;
+    let ring = ring(3, 3, 3, 16).await;
     let client = client(&ring).await;
     for key in 0..300 {
         put(&client, &format!("k{key}"), "v", &Context::none()).await;
     }
     let destination = tempfile::tempdir().unwrap();
     let location = destination.path().to_str().unwrap().to_owned();
-    let mut create = ring_command(&ring);
-    let mut backup_process = create.args(["backup", "create", &location]).spawn().unwrap();
-    wait_until("a backup file exists", || {
-        !files(&destination.path().join("files")).is_empty()
-    })
-    .await;
-    backup_process.kill().await.unwrap();
+    interrupt_backup(&ring, destination.path()).await;
     let listing = ctl(&ring, &["backup", "list", &location, "-o", "json"])
         .await
         .success()
@@ -289,7 +296,7 @@ async fn killed_backup_is_not_listed_and_can_be_resumed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_completes_when_s3_throttles_every_third_request() {
-    let (ring, _dir) = ring(3, 3, 3, 16).await;
+    let ring = ring(3, 3, 3, 16).await;
     let client = client(&ring).await;
     for key in 0..20 {
         put(&client, &format!("k{key}"), "v", &Context::none()).await;
@@ -330,31 +337,26 @@ async fn backup_completes_when_s3_throttles_every_third_request() {
 
 /// Starts a restore, and kills the command once the members are loading records.
 async fn interrupt_restore(ring: &LocalRing, backup: &str) {
+    // The restore cannot finish while the first node is paused.
+    ctl(ring, &["tasks", "pause", "backup"]).await.success();
     let mut restore = ring_command(ring);
     let mut restore_process = restore.args(["backup", "restore", backup]).spawn().unwrap();
     let admin = format!("http://{}", ring.nodes()[0].addresses().admin);
     let mut node = BackupClient::connect(admin).await.unwrap();
-    let start = Instant::now();
-    while node
-        .restoring(RestoringRequest {})
-        .await
-        .unwrap()
-        .into_inner()
-        .restore_id
-        == 0
-    {
-        assert!(start.elapsed() < WAIT_TIMEOUT, "the restore did not start");
-        // Polling interval.
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
+    until_every(Duration::from_millis(2), "the restore has started", async || {
+        let progress = node.restoring(RestoringRequest {}).await.unwrap();
+        progress.into_inner().restore_id != 0
+    })
+    .await;
     restore_process.kill().await.unwrap();
+    ctl(ring, &["tasks", "resume", "backup"]).await.success();
     let progress = node.restoring(RestoringRequest {}).await.unwrap().into_inner();
     assert_eq!(progress.stage(), Stage::Filling, "{progress:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_resumes_with_the_same_backup_or_is_cancelled_for_another() {
-    let (old, _old_dir) = ring(3, 3, 3, 16).await;
+    let old = ring(3, 3, 3, 16).await;
     let lines: Vec<String> = (0..5_000)
         .map(|key| format!("{{\"key\":\"k{key}\",\"value\":\"v{key}\"}}\n"))
         .collect();
@@ -374,7 +376,7 @@ async fn restore_resumes_with_the_same_backup_or_is_cancelled_for_another() {
     );
     ctl(&old, &["backup", "create", &location]).await.success();
 
-    let (new, _new_dir) = ring(3, 1, 2, 8).await;
+    let new = ring(3, 1, 2, 8).await;
     interrupt_restore(&new, &latest).await;
     let writer = client(&new).await;
     put(&writer, "meanwhile", "kept", &Context::none()).await;
@@ -391,7 +393,7 @@ async fn restore_resumes_with_the_same_backup_or_is_cancelled_for_another() {
     assert_eq!(values(&writer, "k0").await, ["v0"]);
     assert_eq!(values(&writer, "meanwhile").await, ["kept"]);
 
-    let (changed, _changed_dir) = ring(3, 1, 2, 8).await;
+    let changed = ring(3, 1, 2, 8).await;
     interrupt_restore(&changed, &first).await;
     let writer = client(&changed).await;
     put(&writer, "meanwhile", "kept", &Context::none()).await;
@@ -401,7 +403,7 @@ async fn restore_resumes_with_the_same_backup_or_is_cancelled_for_another() {
     assert_eq!(values(&writer, "k0").await, ["later", "v0"]);
     assert_eq!(values(&writer, "meanwhile").await, ["kept"]);
 
-    let (third, _third_dir) = ring(3, 1, 2, 8).await;
+    let third = ring(3, 1, 2, 8).await;
     interrupt_restore(&third, &first).await;
     let rejected = ctl(&third, &["backup", "cancel-restore"]).await;
     assert!(
@@ -424,7 +426,7 @@ async fn restore_resumes_with_the_same_backup_or_is_cancelled_for_another() {
 /// One file is missing, and another has a corrupt byte.
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_reports_corrupt_files_and_loses_only_their_records() {
-    let (old, _old_dir) = ring(3, 3, 3, 16).await;
+    let old = ring(3, 3, 3, 16).await;
     let writer = client(&old).await;
     for key in 0..400 {
         put(&writer, &format!("k{key}"), "v", &Context::none()).await;
@@ -453,7 +455,7 @@ async fn restore_reports_corrupt_files_and_loses_only_their_records() {
     assert!(created.text().contains("400 records"));
     ctl(&old, &["backup", "verify", &second]).await.success();
 
-    let (new, _new_dir) = ring(3, 1, 2, 8).await;
+    let new = ring(3, 1, 2, 8).await;
     let restored = ctl(&new, &["backup", "restore", &first, "-o", "json"]).await;
     assert_eq!(restored.code, 1, "{restored}");
     let report: Value = serde_json::from_slice(&restored.stdout).unwrap();
@@ -473,7 +475,7 @@ async fn restore_reports_corrupt_files_and_loses_only_their_records() {
 /// A backup is killed like this when its pod runs out of memory.
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_backup_does_not_block_deletion_and_its_progress_is_reused() {
-    let (ring, _dir) = ring(3, 3, 3, 16).await;
+    let ring = ring(3, 3, 3, 16).await;
     let client = client(&ring).await;
     for key in 0..300 {
         put(&client, &format!("k{key}"), "v", &Context::none()).await;
@@ -486,13 +488,7 @@ async fn killed_backup_does_not_block_deletion_and_its_progress_is_reused() {
         let context = client.get(format!("k{key}")).await.unwrap().context;
         put(&client, &format!("k{key}"), "w", &context).await;
     }
-    let mut create = ring_command(&ring);
-    let mut backup_process = create.args(["backup", "create", &location]).spawn().unwrap();
-    wait_until("a new backup file exists", || {
-        files(&destination.path().join("files")).len() > 1
-    })
-    .await;
-    backup_process.kill().await.unwrap();
+    interrupt_backup(&ring, destination.path()).await;
     // A backup's lease expires after a minute without a heartbeat, so backdate the lease files.
     let leases = destination.path().join("open");
     for lease in files(&leases) {

@@ -281,7 +281,7 @@ async fn web_identity_assumes_its_role_and_errors_do_not_leak_the_token() {
 /// a checksum.
 #[tokio::test(flavor = "multi_thread")]
 async fn backups_succeed_in_a_bucket_with_a_retention_lock() {
-    let (ring, _dir) = ring(3, 3, 3, 16).await;
+    let ring = ring(3, 3, 3, 16).await;
     let client = client(&ring).await;
     let bucket = s3::start(|request| {
         // <https://github.com/treeverse/lakeFS/issues/1339>
@@ -329,7 +329,7 @@ async fn backups_succeed_in_a_bucket_with_a_retention_lock() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn upload_timeout_is_retried_and_permanent_error_aborts_the_backup() {
-    let (ring, _dir) = ring(3, 3, 3, 16).await;
+    let ring = ring(3, 3, 3, 16).await;
     put(&client(&ring).await, "k", "v", &Context::none()).await;
     // <https://github.com/aws/aws-sdk-js/issues/4573>
     let stalled = "<Error><Code>RequestTimeout</Code><Message>Your socket connection to the server was not read from or written \
@@ -364,7 +364,7 @@ async fn upload_timeout_is_retried_and_permanent_error_aborts_the_backup() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_of_an_unknown_bucket_or_prefix_fails_with_existing_names() {
-    let (ring, _dir) = ring(3, 3, 3, 16).await;
+    let ring = ring(3, 3, 3, 16).await;
     let orders = client(&ring).await.with_bucket("orders");
     put(&orders, "User-1", "v", &Context::none()).await;
     let destination = tempfile::tempdir().unwrap();

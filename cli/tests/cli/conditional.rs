@@ -32,7 +32,7 @@ fn if_unchanged(result: &Value) -> String {
 
 #[tokio::test]
 async fn conditional_commands_print_fencing_tokens_and_report_conflicts() {
-    let (ring, _dir) = ring(1, 1, 1, 8).await;
+    let ring = ring(1, 1, 1, 8).await;
     assert_eq!(run(&ring, "get lease --linearizable").await.code, 2);
     let first = json(&ring, "put lease alice --if-absent").await;
     let second = json(&ring, &format!("put lease bob {}", if_unchanged(&first))).await;
@@ -66,7 +66,7 @@ async fn conditional_commands_print_fencing_tokens_and_report_conflicts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_modifications_count_exactly() {
-    let (ring, _dir) = ring(3, 3, 3, 8).await;
+    let ring = ring(3, 3, 3, 8).await;
     let mut results = join_all((0..8).map(|_| increment(&ring, "n"))).await;
     results.sort_by_key(token);
     for (index, result) in results.iter().enumerate() {
@@ -80,7 +80,7 @@ async fn concurrent_modifications_count_exactly() {
 
 #[tokio::test]
 async fn modify_pipes_bytes_without_a_shell_and_keeps_the_expiry() {
-    let (ring, _dir) = ring(1, 1, 1, 8).await;
+    let ring = ring(1, 1, 1, 8).await;
     let raw = async || run(&ring, "get k --raw").await.success().stdout;
     let expiry = async || {
         json(&ring, "get k").await["versions"][0]["expires_at_ms"]
@@ -109,7 +109,7 @@ async fn modify_pipes_bytes_without_a_shell_and_keeps_the_expiry() {
 
 #[tokio::test]
 async fn modify_writes_nothing_if_the_command_fails_or_the_key_has_siblings() {
-    let (ring, _dir) = ring(1, 1, 1, 8).await;
+    let ring = ring(1, 1, 1, 8).await;
     let before = json(&ring, "put k old --if-absent").await;
     let failures: [(&[&str], &str); 5] = [
         (&["sh", "-c", "echo new; echo broken >&2; exit 4"], "broken"),
@@ -191,7 +191,7 @@ async fn status_and_bootstrap_report_an_unfinished_upgrade() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn conditional_writes_continue_with_greater_tokens_after_a_restore() {
-    let (mut old, _old_dir) = ring(3, 3, 3, 8).await;
+    let mut old = ring(3, 3, 3, 8).await;
     // Restarts raise the tokens beyond those with which a new cluster starts.
     for _ in 0..2 {
         increment(&old, "count").await;
@@ -210,7 +210,7 @@ async fn conditional_writes_continue_with_greater_tokens_after_a_restore() {
     ctl(&old, &["backup", "verify", &latest]).await.success();
     old.kill("all").await.unwrap();
 
-    let (new, _new_dir) = ring(3, 1, 3, 16).await;
+    let new = ring(3, 1, 3, 16).await;
     ctl(&new, &["backup", "restore", &latest]).await.success();
     let restored = json(&new, "get count --linearizable").await;
     assert_eq!(restored["versions"][0]["value"], "3\n");
@@ -235,7 +235,7 @@ async fn conditional_writes_continue_with_greater_tokens_after_a_restore() {
 /// Nodes skip a write whose op id they have seen recently, and an import derives op ids from its records.
 #[tokio::test]
 async fn import_stores_a_record_again_after_it_was_deleted_or_replaced() {
-    let (ring, _dir) = ring(1, 1, 1, 8).await;
+    let ring = ring(1, 1, 1, 8).await;
     let import = async |bucket: &str, values: &[&str]| {
         let csv = format!("key,value\nk,{}\n", values.join("\nk,"));
         let arguments = ["import", "-", "--format", "csv", "-b", bucket];

@@ -12,7 +12,7 @@ fn context_flag(output: &Value) -> String {
 
 #[tokio::test]
 async fn values_are_renewed_or_keep_their_expiry() {
-    let (ring, _dir) = ring(1, 1, 1, 8).await;
+    let ring = ring(1, 1, 1, 8).await;
     let run = async |line: &str| ctl(&ring, &line.split(' ').collect::<Vec<_>>()).await;
     let get = async || run("get 7 -o json").await.success().json();
     let expiry = async || get().await["versions"][0]["expires_at_ms"].as_u64().unwrap();
@@ -41,7 +41,7 @@ async fn values_are_renewed_or_keep_their_expiry() {
 
 #[tokio::test]
 async fn counter_keeps_its_initial_ttl() {
-    let (ring, _dir) = ring(1, 1, 1, 8).await;
+    let ring = ring(1, 1, 1, 8).await;
     let run = async |line: &str| ctl(&ring, &line.split(' ').collect::<Vec<_>>()).await;
     let expiry = async || {
         let record = run("-b limits export").await.success().json();

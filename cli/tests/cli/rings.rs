@@ -1,23 +1,18 @@
-//! Helpers that start clusters of real nodes and run `dynamoctl` against them.
+//! Helpers that run `dynamoctl` against clusters of real nodes.
 #![allow(dead_code, reason = "each test binary uses only some helpers")]
 
-use std::{
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::{path::Path, time::Duration};
 
 use dynamo_client::{Client, Context, Error};
-use dynamo_local::{LocalRing, RequestedLayout, Settings, find_binary};
+use dynamo_local::{LocalRing, Settings};
 use dynamo_proto::admin::{MerkleRootRequest, RingRequest, admin_client::AdminClient};
+use dynamo_test_cluster::ProcessCluster;
+use dynamo_test_support::until_ok;
 use serde_json::Value;
-use tempfile::TempDir;
 
 use crate::runner::{RunOutput, command, run_with};
 
-/// Timeout for all waits.
-pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
-
-pub(crate) async fn ring(nodes: u32, zones: u32, factor: u32, partitions: u32) -> (LocalRing, TempDir) {
+pub(crate) async fn ring(nodes: u32, zones: u32, factor: u32, partitions: u32) -> ProcessCluster {
     ring_with(nodes, zones, factor, partitions, |_| {}).await
 }
 
@@ -27,17 +22,13 @@ pub(crate) async fn ring_with(
     factor: u32,
     partitions: u32,
     configure: impl FnOnce(&mut Settings),
-) -> (LocalRing, TempDir) {
-    let dir = tempfile::tempdir().unwrap();
-    let mut settings = Settings::new(dir.path(), find_binary("dynamo-node", None).unwrap());
-    configure(&mut settings);
-    settings.layout = RequestedLayout {
-        nodes: Some(nodes),
-        zones: Some(zones),
-        factor: Some(factor),
-        partitions: Some(partitions),
-    };
-    (LocalRing::start(settings).await.unwrap(), dir)
+) -> ProcessCluster {
+    ProcessCluster::start_with(nodes, zones, |settings| {
+        settings.layout.factor = Some(factor);
+        settings.layout.partitions = Some(partitions);
+        configure(settings);
+    })
+    .await
 }
 
 pub(crate) async fn client(ring: &LocalRing) -> Client {
@@ -59,20 +50,19 @@ pub(crate) fn ring_command(ring: &LocalRing) -> tokio::process::Command {
 
 /// Retries a put until it is acknowledged, since only acknowledged writes are guaranteed to be readable.
 pub(crate) async fn put(client: &Client, key: &str, value: &str, context: &Context) {
-    let start = Instant::now();
-    while let Err(error) = client.put(key, value.to_owned(), context).await {
-        assert!(start.elapsed() < WAIT_TIMEOUT, "{key}: {error}");
-    }
+    until_ok(&format!("{key} is written"), || {
+        client.put(key, value.to_owned(), context)
+    })
+    .await;
 }
 
 pub(crate) async fn values(client: &Client, key: &str) -> Vec<String> {
-    let start = Instant::now();
-    let found = loop {
-        match client.get(key).await {
-            Ok(found) => break found,
-            Err(Error::NotFound { .. }) => return Vec::new(),
-            Err(error) => assert!(start.elapsed() < WAIT_TIMEOUT, "{key}: {error}"),
-        }
+    let get = async || match client.get(key).await {
+        Err(Error::NotFound { .. }) => Ok(None),
+        result => result.map(Some),
+    };
+    let Some(found) = until_ok(&format!("{key} is read"), get).await else {
+        return Vec::new();
     };
     let values = found
         .values()
@@ -97,22 +87,15 @@ pub(crate) async fn sum_merkle_roots(ring: &LocalRing) -> u64 {
             .ring
             .unwrap();
         for partition in 0..ring.owners.len() as u32 {
-            let start = Instant::now();
-            loop {
-                // A node that is not a primary of the partition rejects the request.
-                let Ok(root) = admin.merkle_root(MerkleRootRequest { partition }).await else {
-                    break;
-                };
-                let root = root.into_inner();
-                if !root.rebuilding {
-                    sum = sum.wrapping_add(root.root);
-                    break;
+            let root = until_ok("the Merkle tree is built", async || {
+                match admin.merkle_root(MerkleRootRequest { partition }).await {
+                    Ok(root) if root.get_ref().rebuilding => Err("rebuilding"),
+                    Ok(root) => Ok(root.into_inner().root),
+                    // A node that is not a primary of the partition rejects the request.
+                    Err(_) => Ok(0),
                 }
-                assert!(
-                    start.elapsed() < WAIT_TIMEOUT,
-                    "a Merkle tree is still rebuilding"
-                );
-            }
+            });
+            sum = sum.wrapping_add(root.await);
         }
     }
     sum
@@ -135,15 +118,4 @@ pub(crate) fn files(dir: &Path) -> Vec<String> {
     entries
         .map(|file| file.unwrap().file_name().into_string().unwrap())
         .collect()
-}
-
-pub(crate) async fn wait_until(description: &str, mut check: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !check() {
-        assert!(
-            start.elapsed() < WAIT_TIMEOUT,
-            "waited {WAIT_TIMEOUT:?} until {description}"
-        );
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
 }

@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeSet, net::Ipv4Addr, sync::Arc};
 
-use dynamo_local::{LocalRing, NetworkLocation, RequestedLayout, Settings, find_binary};
+use dynamo_local::NetworkLocation;
+use dynamo_test_cluster::ProcessCluster;
+use dynamo_test_support::eventually;
 use opentelemetry_proto::tonic::{
     collector::trace::v1::{
         ExportTraceServiceRequest, ExportTraceServiceResponse,
@@ -15,10 +17,7 @@ use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, transport::Server};
 
-use crate::{
-    rings::wait_until,
-    runner::{command, run_with},
-};
+use crate::runner::{command, run_with};
 
 const TRACE: u128 = 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c;
 /// The caller's span ID.
@@ -61,13 +60,6 @@ async fn collector() -> (Collector, String) {
 #[tokio::test]
 async fn only_traced_puts_emit_coordinator_and_replica_spans() {
     let (collector, address) = collector().await;
-    let dir = tempfile::tempdir().unwrap();
-    let mut settings = Settings::new(dir.path(), find_binary("dynamo-node", None).unwrap());
-    settings.layout = RequestedLayout {
-        nodes: Some(3),
-        zones: Some(3),
-        ..RequestedLayout::default()
-    };
     let location = NetworkLocation {
         ip: Ipv4Addr::LOCALHOST,
         command_prefix: vec![
@@ -76,8 +68,7 @@ async fn only_traced_puts_emit_coordinator_and_replica_spans() {
             "OTEL_BSP_SCHEDULE_DELAY=100".to_owned(),
         ],
     };
-    settings.locations = vec![location; 3];
-    let ring = LocalRing::start(settings).await.unwrap();
+    let ring = ProcessCluster::start_with(3, 3, |settings| settings.locations = vec![location; 3]).await;
     let other = run_with(command(&ring.endpoints()), &["put", "other", "secret"], b"");
     other.await.success();
     let mut traced = command(&ring.endpoints());
@@ -93,7 +84,7 @@ async fn only_traced_puts_emit_coordinator_and_replica_spans() {
             .len()
     };
     // Nodes export their spans asynchronously.
-    wait_until("all nodes have exported their spans", || {
+    eventually("all nodes have exported their spans", || {
         let spans = collector.0.lock();
         let count = |name: &str| spans.iter().filter(|(_, span)| span.name == name).count();
         replicas(&spans) == 2 && count("replica write") >= 2 && count("dynamo.v1.KeyValue/Put") > 0

@@ -2,17 +2,17 @@
 
 use std::process::Stdio;
 
+use dynamo_test_support::within_deadline;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncRead, BufReader, Lines},
     process::{Child, ChildStdout, Command},
-    time::timeout,
 };
 use tonic::Code;
 
 use crate::{
-    rings::{WAIT_TIMEOUT, ctl, ring, ring_command},
+    rings::{ctl, ring, ring_command},
     runner::{command, has_line},
     support::{Cluster, status},
 };
@@ -28,18 +28,16 @@ fn start(mut command: Command, arguments: &[&str]) -> (Child, Lines<BufReader<Ch
 }
 
 async fn line(lines: &mut Lines<BufReader<impl AsyncRead + Unpin>>) -> String {
-    timeout(WAIT_TIMEOUT, lines.next_line())
+    within_deadline("dynamoctl prints a line", lines.next_line())
         .await
-        .unwrap()
         .unwrap()
         .unwrap()
 }
 
 /// Waits for the process to exit, and returns its exit code and stderr.
 async fn wait_for_exit(child: Child) -> (Option<i32>, String) {
-    let output = timeout(WAIT_TIMEOUT, child.wait_with_output())
+    let output = within_deadline("dynamoctl exits", child.wait_with_output())
         .await
-        .unwrap()
         .unwrap();
     (output.status.code(), String::from_utf8(output.stderr).unwrap())
 }
@@ -102,7 +100,7 @@ async fn rejected_watch_exits_with_an_error() {
 
 #[tokio::test]
 async fn watch_resumes_after_a_cluster_restart_and_reports_expiry() {
-    let (mut ring, _dir) = ring(3, 3, 3, 8).await;
+    let mut ring = ring(3, 3, 3, 8).await;
     ctl(&ring, &["put", "flag:a", "on", "-w", "all"]).await.success();
     let (_child, mut lines) = start(ring_command(&ring), &["watch", "--prefix", "flag:"]);
     // A change may be delivered twice.
@@ -131,7 +129,7 @@ async fn watch_resumes_after_a_cluster_restart_and_reports_expiry() {
 
 #[tokio::test]
 async fn script_can_ensure_a_bucket_put_conditionally_and_touch_a_key() {
-    let (ring, _dir) = ring(1, 1, 1, 8).await;
+    let ring = ring(1, 1, 1, 8).await;
     let run = async |line: &str| ctl(&ring, &line.split(' ').collect::<Vec<_>>()).await;
     for _ in 0..2 {
         run("bucket ensure sessions --conflict lww --ttl 1h")

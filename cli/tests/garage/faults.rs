@@ -7,17 +7,19 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use dynamo_client::{Context, Error};
 use dynamo_local::LocalRing;
+use dynamo_test_cluster::set_node_config;
+use dynamo_test_support::{eventually, until_ok};
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use serde_json::Value;
 
 use crate::{
     import,
-    rings::{WAIT_TIMEOUT, client, ctl, put, ring, ring_with, values, wait_until},
+    rings::{client, ctl, put, ring, ring_with, values},
     server::Garage,
 };
 
@@ -39,24 +41,21 @@ fn key_names(keys: std::ops::Range<u64>) -> BTreeSet<String> {
 
 /// Commits a ring change, retrying until the members have discovered each other.
 async fn commit_change(ring: &LocalRing, change_args: &[&str]) {
-    let start = Instant::now();
-    loop {
+    until_ok("the ring change is committed", async || {
         let output = ctl(ring, &[&["change", "commit", "--yes"], change_args].concat()).await;
-        if output.code == 0 {
-            return;
-        }
-        assert!(start.elapsed() < WAIT_TIMEOUT, "{output}");
-    }
+        (output.code == 0).then_some(()).ok_or_else(|| output.to_string())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_misses_no_write_when_one_member_crashes_and_another_joins() {
     const KEYS: u64 = 200_000;
     let garage = Garage::start().await;
-    let (mut old, _dir) = ring(6, 3, 3, 64).await;
+    let mut old = ring(6, 3, 3, 64).await;
     commit_change(&old, &["--remove", "node-6", "--wait"]).await;
     // The removed node exits, and is restarted with an empty store.
-    wait_until("node-6 has left", || !old.exited().is_empty()).await;
+    eventually("node-6 has left", || !old.exited().is_empty()).await;
     old.launch("node-6").unwrap();
     import(&old, 0..KEYS, "a", &[]).await;
 
@@ -69,7 +68,7 @@ async fn backup_misses_no_write_when_one_member_crashes_and_another_joins() {
     assert!(created.status.success(), "{created:?}");
     println!("backup: {}", String::from_utf8_lossy(&created.stdout).trim());
 
-    let (new, _dir) = ring(3, 1, 2, 16).await;
+    let new = ring(3, 1, 2, 16).await;
     garage
         .ctl(&new, &["backup", "restore", "s3://acme/demo/1"])
         .await
@@ -84,7 +83,7 @@ async fn backup_misses_no_write_when_one_member_crashes_and_another_joins() {
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_reports_a_lost_zone_and_misses_only_its_unreplicated_writes() {
     let garage = Garage::start().await;
-    let (mut old, _dir) = ring(6, 3, 3, 64).await;
+    let mut old = ring(6, 3, 3, 64).await;
     import(&old, 0..10_000, "a", &[]).await;
     ctl(&old, &["bucket", "set", "lonely", "-w", "1"]).await.success();
     let zones: Vec<(String, String)> = old
@@ -100,7 +99,7 @@ async fn backup_reports_a_lost_zone_and_misses_only_its_unreplicated_writes() {
     let first = old.endpoints().remove(0);
     let single_replica = dynamo_client::Client::builder().endpoints([first]);
     let single_replica = single_replica
-        .deadline(WAIT_TIMEOUT)
+        .deadline(Duration::from_mins(1))
         .connect()
         .await
         .unwrap()
@@ -133,7 +132,7 @@ async fn backup_reports_a_lost_zone_and_misses_only_its_unreplicated_writes() {
         .map(|(member, _)| member)
         .collect();
     assert_eq!(missing_members, dead, "{created}");
-    let (new, _dir) = ring(3, 3, 3, 16).await;
+    let new = ring(3, 3, 3, 16).await;
     garage
         .ctl(&new, &["backup", "restore", "s3://acme/demo/1"])
         .await
@@ -149,17 +148,8 @@ async fn backup_reports_a_lost_zone_and_misses_only_its_unreplicated_writes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_garbage_collected_between_backups_are_not_resurrected() {
     let garage = Garage::start().await;
-    let dir = tempfile::tempdir().unwrap();
-    let settings = dir.path().join("node.yaml");
-    std::fs::write(
-        &settings,
-        "background: {reapGraceMs: 500, reapIntervalMs: 500, exchangeIntervalMs: 1000}\n",
-    )
-    .unwrap();
-    let (old, _dir) = ring_with(3, 3, 3, 16, |ring| {
-        ring.options = vec!["--config".to_owned(), settings.display().to_string()];
-    })
-    .await;
+    let config = "background: {reapGraceMs: 500, reapIntervalMs: 500, exchangeIntervalMs: 1000}";
+    let old = ring_with(3, 3, 3, 16, |settings| set_node_config(settings, config)).await;
     import(&old, 0..20_000, "a", &[]).await;
     garage
         .ctl(&old, &["backup", "create", "s3://acme/demo"])
@@ -169,22 +159,18 @@ async fn keys_garbage_collected_between_backups_are_not_resurrected() {
     ctl(&old, &["delete", "--prefix", "k1", "--yes"]).await.success();
     let remaining = keys(&old, "default").await;
     let start = Instant::now();
-    loop {
-        let created = garage
-            .ctl(&old, &["backup", "create", "s3://acme/demo", "-o", "json"])
-            .await
-            .success()
-            .json();
+    let created = until_ok("tombstone GC is complete", async || {
+        let arguments = ["backup", "create", "s3://acme/demo", "-o", "json"];
+        let created = garage.ctl(&old, &arguments).await.success().json();
         if created["records"] == remaining.len() {
-            println!("after {:.0} s: {created}", start.elapsed().as_secs_f64());
-            break;
+            Ok(created)
+        } else {
+            Err(created)
         }
-        assert!(
-            start.elapsed() < 5 * WAIT_TIMEOUT,
-            "tombstone GC is incomplete: {created}"
-        );
-    }
-    let (new, _dir) = ring(3, 3, 3, 16).await;
+    })
+    .await;
+    println!("after {:.0} s: {created}", start.elapsed().as_secs_f64());
+    let new = ring(3, 3, 3, 16).await;
     garage
         .ctl(&new, &["backup", "restore", "s3://acme/demo/latest"])
         .await
@@ -220,7 +206,7 @@ async fn listed(garage: &Garage, ring: &LocalRing) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_backup_commands_leave_only_intact_backups() {
     let garage = Garage::start().await;
-    let (ring, _dir) = ring(3, 3, 3, 16).await;
+    let ring = ring(3, 3, 3, 16).await;
     let client = client(&ring).await;
     let mut rng = SmallRng::seed_from_u64(70);
     let (mut checked, mut already_deleted) = (0, 0);
@@ -268,7 +254,7 @@ async fn concurrent_backup_commands_leave_only_intact_backups() {
 #[tokio::test(flavor = "multi_thread")]
 async fn partial_restore_loses_no_concurrent_write() {
     let garage = Garage::start().await;
-    let (ring, _dir) = ring(3, 3, 3, 16).await;
+    let ring = ring(3, 3, 3, 16).await;
     import(&ring, 0..2_000, "old", &[]).await;
     garage
         .ctl(&ring, &["backup", "create", "s3://acme/demo"])
@@ -340,7 +326,7 @@ fn all_files(dir: &Path) -> Vec<PathBuf> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn verify_detects_a_thousand_random_byte_corruptions() {
-    let (ring, _dir) = ring(3, 3, 3, 16).await;
+    let ring = ring(3, 3, 3, 16).await;
     import(&ring, 0..2_000, "a", &[]).await;
     let destination = tempfile::tempdir().unwrap();
     let location = destination.path().to_str().unwrap().to_owned();

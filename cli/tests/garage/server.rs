@@ -1,16 +1,17 @@
 //! Runs a Garage server with one empty bucket.
 
 use std::{
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     path::Path,
     process::{Child, Command, Stdio},
 };
 
 use dynamo_local::LocalRing;
+use dynamo_test_support::{eventually, free_address};
 use tempfile::TempDir;
 
 use crate::{
-    rings::{ring_command, wait_until},
+    rings::ring_command,
     runner::{RunOutput, run_with},
 };
 
@@ -33,8 +34,7 @@ impl Garage {
         assert!(installed.status.success(), "Garage cannot be installed");
         let binary = Path::new(String::from_utf8(installed.stdout).unwrap().trim()).join("bin/garage");
         let dir = tempfile::tempdir().unwrap();
-        let [rpc, api] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let [rpc, api] = [rpc, api].map(|listener| listener.local_addr().unwrap());
+        let (rpc, api) = (free_address(), free_address());
         let dir_path = dir.path().display();
         let secret = format!("{:064x}", 1);
         let settings = format!(
@@ -75,7 +75,7 @@ api_bind_addr = "{api}"
             secret,
             _dir: dir,
         };
-        wait_until("Garage accepts connections", || TcpStream::connect(api).is_ok()).await;
+        eventually("Garage accepts connections", || TcpStream::connect(api).is_ok()).await;
         garage
     }
 

@@ -65,7 +65,7 @@ async fn p99(ring: &LocalRing) -> [u64; 2] {
 #[tokio::test(flavor = "multi_thread")]
 async fn million_records_are_backed_up_incrementally_and_restored() {
     let garage = Garage::start().await;
-    let (old, _dir) = ring(6, 3, 3, 64).await;
+    let old = ring(6, 3, 3, 64).await;
     let records = records();
     let start = Instant::now();
     import(&old, 0..records, "a", &[]).await;
@@ -87,7 +87,7 @@ async fn million_records_are_backed_up_incrementally_and_restored() {
     let share = incremental["new_bytes"].as_f64().unwrap() / incremental["bytes"].as_f64().unwrap();
     assert!(share <= 0.02, "{share} of it is new");
 
-    let (new, _dir) = ring(3, 1, 2, 16).await;
+    let new = ring(3, 1, 2, 16).await;
     let start = Instant::now();
     garage
         .ctl(&new, &["backup", "restore", "s3://acme/demo/latest"])
@@ -107,7 +107,7 @@ async fn million_records_are_backed_up_incrementally_and_restored() {
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_raises_client_p99_latency_by_less_than_half() {
     let garage = Garage::start().await;
-    let (old, _dir) = ring(3, 3, 3, 64).await;
+    let old = ring(3, 3, 3, 64).await;
     import(&old, 0..records(), "a", &[]).await;
     let mut ratios = [const { Vec::new() }; 2];
     for round in 0..ROUNDS {

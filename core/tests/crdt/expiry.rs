@@ -2,7 +2,7 @@
 
 use dynamo_core::{crdt::TypedUpdate, visibility};
 
-use crate::replicas::{COUNTER, Replica, cluster, heal, increment, update};
+use super::replicas::{COUNTER, Replica, cluster, heal, increment, update};
 
 /// Increments the counter at `wall_ms`. An existing value keeps its expiry, and a new value expires at
 /// `initial`.

@@ -2,10 +2,10 @@
 
 use std::{process::Command, sync::LazyLock};
 
-use dynamo_local::find_binary;
+use dynamo_test_cluster::binary;
 use regex::Regex;
 
-use crate::{
+use super::{
     markdown::{Page, code, code_list, escape, heading_link},
     source,
 };
@@ -103,7 +103,7 @@ struct Help {
 impl Help {
     /// Runs `--help` for a binary and its subcommands.
     fn of(path: &[&str]) -> Self {
-        let output = Command::new(find_binary(path[0], None).unwrap())
+        let output = Command::new(binary(path[0]))
             .args(&path[1..])
             .arg("--help")
             // The help shows the values of environment variables, and wraps at the terminal's width.

@@ -3,7 +3,7 @@
 use dynamo_operator::crd::definition::definitions;
 use serde_json::Value;
 
-use crate::markdown::{Page, code, code_list, escape, heading_link};
+use super::markdown::{Page, code, code_list, escape, heading_link};
 
 #[test]
 fn crd_pages_are_current() {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use regex::Regex;
 use tonic::codegen::http::StatusCode;
 
-use crate::{
+use super::{
     markdown::{Page, code, escape},
     source::{self, between, captures, has_word},
 };

@@ -4,17 +4,15 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use dynamo_local::{LocalRing, Settings, find_binary, regions};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-    process::Command,
-};
+use dynamo_local::LocalRing;
+use dynamo_test_cluster::{ProcessCluster, binary, http_get};
+use dynamo_test_support::until_ok;
+use tokio::process::Command;
 
-use crate::{
+use super::{
     markdown::{Page, code, code_list, escape},
     source,
 };
@@ -45,8 +43,6 @@ const NOT_METRICS: [&str; 3] = ["dynamo_node", "dynamo_storage", "dynamo_cluster
 
 const REGION_PREFIX: &str = "dynamo_region_";
 
-const SCRAPE_TIMEOUT: Duration = Duration::from_secs(30);
-
 #[derive(Default)]
 struct Metric {
     kind: String,
@@ -74,11 +70,8 @@ async fn metrics_page_is_current() {
 
 /// Runs two linked regions of one node each, and scrapes the first for the region metrics.
 async fn region_metrics(names: &BTreeSet<String>) -> Metrics {
-    let dir = tempfile::tempdir().unwrap();
-    let mut settings = Settings::new(dir.path(), find_binary("dynamo-node", None).unwrap());
-    settings.layout.nodes = Some(1);
-    settings.layout.partitions = Some(8);
-    let mut rings = regions::start(settings, 2).await.unwrap();
+    let mut rings =
+        ProcessCluster::start_regions(2, 1, |settings| settings.layout.partitions = Some(8)).await;
     let mut metrics = scrape_until_exported(rings[0].nodes()[0].addresses().http, names).await;
     metrics.retain(|name, _| name.starts_with(REGION_PREFIX));
     for ring in &mut rings {
@@ -89,16 +82,15 @@ async fn region_metrics(names: &BTreeSet<String>) -> Metrics {
 
 /// Runs two nodes, gives every metric a value, and scrapes the first node.
 async fn node_metrics() -> Metrics {
-    let dir = tempfile::tempdir().unwrap();
-    let mut settings = Settings::new(dir.path(), find_binary("dynamo-node", None).unwrap());
-    settings.layout.nodes = Some(2);
-    settings.layout.partitions = Some(8);
-    settings.tls = true;
-    let mut ring = LocalRing::start(settings).await.unwrap();
+    let mut ring = ProcessCluster::start_with(2, 2, |settings| {
+        settings.layout.partitions = Some(8);
+        settings.tls = true;
+    })
+    .await;
     let node = ring.nodes()[0].addresses();
 
     dynamoctl(&ring, &["put", "key", "value"]).await;
-    http_get(node.client, "/v1/default/denied-without-tls").await;
+    http_get(node.client, "/v1/default/denied-without-tls");
     // The clock offset needs a gossip response from the peer.
     scrape_until_exported(node.http, &["dynamo_clock_ahead_seconds".to_owned()].into()).await;
     // Without the peer, the first node coordinates the get, and the ring transition stays in progress.
@@ -153,21 +145,17 @@ fn check_exported(metrics: &Metrics, names: &BTreeSet<String>) -> Result<(), Str
 }
 
 async fn scrape_until_exported(http: SocketAddr, names: &BTreeSet<String>) -> Metrics {
-    let deadline = Instant::now() + SCRAPE_TIMEOUT;
-    loop {
-        let metrics = parse(&http_get(http, "/metrics").await);
-        match check_exported(&metrics, names) {
-            Ok(()) => return metrics,
-            Err(problem) => assert!(Instant::now() < deadline, "{problem}"),
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    until_ok("the node exports all metrics", async || {
+        let metrics = parse(&http_get(http, "/metrics"));
+        check_exported(&metrics, names).map(|()| metrics)
+    })
+    .await
 }
 
 /// Runs `dynamoctl` against the first node.
 async fn dynamoctl(ring: &LocalRing, args: &[&str]) {
     let node = ring.nodes()[0].addresses();
-    let output = Command::new(find_binary("dynamoctl", None).unwrap())
+    let output = Command::new(binary("dynamoctl"))
         .args(args)
         .args(["--timeout", "30s"])
         .env_clear()
@@ -178,16 +166,6 @@ async fn dynamoctl(ring: &LocalRing, args: &[&str]) {
         .await
         .unwrap();
     assert!(output.status.success(), "dynamoctl {args:?}: {output:?}");
-}
-
-/// Returns the response's body.
-async fn http_get(address: SocketAddr, path: &str) -> String {
-    let mut stream = TcpStream::connect(address).await.unwrap();
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).await.unwrap();
-    response.split_once("\r\n\r\n").unwrap().1.to_owned()
 }
 
 /// Parses Prometheus' text format. Every metric must have a description.

@@ -99,7 +99,7 @@ impl Cluster {
                 expected_epoch: planned.get_ref().expected_epoch,
                 expected_hash: 0,
             };
-            Ok(admin.commit(commit).await?.get_ref().epoch)
+            Ok::<_, tonic::Status>(admin.commit(commit).await?.get_ref().epoch)
         })
         .await
     }

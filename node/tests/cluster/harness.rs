@@ -1,43 +1,35 @@
-//! Test harness that starts nodes, forms a cluster and calls the nodes over raw gRPC and HTTP.
+//! Configures the nodes of an [`InProcessCluster`], and calls them over raw gRPC and HTTP.
 
 use std::{
-    net::SocketAddr,
-    path::{Path, PathBuf},
-    time::Duration,
+    ops::{Deref, DerefMut},
+    path::PathBuf,
 };
 
 use bytes::Bytes;
 use dynamo_node::{Config, RunningNode, config::ListenConfig};
 use dynamo_proto::{
     admin::{
-        BootstrapRequest, Bucket, HintsRequest, HintsResponse, InspectRequest, JoinRequest, LocalGetRequest,
-        LocalGetResponse, Member, MerkleRootRequest, PauseTaskRequest, PeersRequest, PreferenceEntry,
-        SalvageProgress, SalvageRequest, SetBucketRequest, StatusRequest, StatusResponse,
-        admin_client::AdminClient,
+        BootstrapRequest, Bucket, HintsRequest, HintsResponse, InspectRequest, LocalGetRequest,
+        LocalGetResponse, MerkleRootRequest, PauseTaskRequest, PreferenceEntry, SalvageProgress,
+        SalvageRequest, SetBucketRequest,
     },
     peer::{Header, peer_client::PeerClient},
     v1::{self, key_value_client::KeyValueClient},
 };
+use dynamo_test_cluster::in_process::{self, InProcessCluster, NodeRunner, NodeSetup, Topology};
 use futures::{FutureExt as _, future::BoxFuture};
 use tempfile::TempDir;
 use tonic::{Code, IntoRequest, Status, transport::Channel};
 
-use files::copy_all;
-
-#[path = "../support/channels.rs"]
-mod channels;
-#[path = "../support/files.rs"]
-mod files;
 #[path = "../support/messages.rs"]
 mod messages;
-#[path = "../support/waits.rs"]
-mod waits;
 
-pub(crate) use channels::channel;
-pub(crate) use messages::*;
-pub(crate) use waits::*;
-
-pub(crate) const CLUSTER_ID: [u8; 16] = [7; 16];
+#[allow(unused_imports, reason = "each test binary uses only some helpers")]
+pub(crate) use {
+    dynamo_test_cluster::in_process::{CLUSTER_ID, channel},
+    dynamo_test_support::{deadline, until, until_every, until_ok, within_deadline},
+    messages::*,
+};
 
 /// The configuration of a test cluster.
 #[derive(Clone)]
@@ -89,7 +81,55 @@ impl ClusterSpec {
     }
 
     pub(crate) fn weight(index: usize) -> u32 {
-        if index == 0 { 2 } else { 1 }
+        in_process::weight(index)
+    }
+}
+
+impl NodeRunner for ClusterSpec {
+    type Node = RunningNode;
+
+    fn topology(&self) -> Topology {
+        Topology {
+            nodes: self.nodes,
+            ring_size: self.ring_size,
+            zones: self.zones,
+            factor: self.factor,
+            partitions: self.partitions,
+        }
+    }
+
+    fn credentials(&self) -> Option<PathBuf> {
+        self.security.as_ref().map(|dir| dir.join("user"))
+    }
+
+    fn run(&self, setup: NodeSetup) -> impl Future<Output = anyhow::Result<RunningNode>> {
+        // Set RUST_LOG=dynamo=debug to see the nodes' logs.
+        if std::env::var_os("RUST_LOG").is_some() {
+            let filter = tracing_subscriber::EnvFilter::from_default_env();
+            let _ = tracing_subscriber::fmt().with_env_filter(filter).try_init();
+        }
+        let mut config = Config {
+            data_dir: setup.data_dir,
+            listen: ListenConfig {
+                client: setup.addresses.client,
+                peer: setup.addresses.peer,
+                admin: setup.addresses.admin,
+                http: setup.addresses.http,
+            },
+            seeds: setup.seeds,
+            security_dir: self.security.as_ref().map(|dir| dir.join("nodes")),
+            shutdown_grace_s: 5,
+            leave_s: 0,
+            ..Config::default()
+        };
+        // Long enough for a busy machine.
+        config.limits.peer_timeout_ms = 2000;
+        config.limits.request_timeout_ms = 10_000;
+        config.limits.block_cache_bytes = Some(1 << 20);
+        config.limits.threads = Some([8, 1][setup.index % 2]); // Two writer shards on every other node.
+        (self.configure)(&mut config);
+        (self.configure_node)(setup.index, &mut config);
+        (self.start)(config)
     }
 }
 
@@ -111,203 +151,58 @@ pub(crate) fn no_repair(config: &mut Config) {
     config.background.exchange_interval_ms = 3_600_000;
 }
 
-/// The nodes of a test cluster. Their data directories are deleted on drop.
-pub(crate) struct Cluster {
-    pub(crate) spec: ClusterSpec,
-    dirs: Vec<TempDir>,
-    nodes: Vec<Option<RunningNode>>,
-    /// The peer port that each node used last.
-    ports: Vec<u16>,
-    /// Whether all nodes keep their peer port on restart, like pods. If false, only the seed does.
-    pub(crate) keep_ports: bool,
-    /// The seed addresses that nodes are configured with.
-    seeds: Vec<String>,
-    /// The test's credentials for each node that was started with TLS.
-    credentials: Vec<Option<PathBuf>>,
+/// An [`InProcessCluster`] of real nodes, with the requests that tests send.
+pub(crate) struct Cluster(InProcessCluster<ClusterSpec>);
+
+impl Deref for Cluster {
+    type Target = InProcessCluster<ClusterSpec>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl DerefMut for Cluster {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.0
+    }
 }
 
 impl Cluster {
     /// Starts the nodes, bootstraps the first, joins the others and waits until all are ready.
     pub(crate) async fn start(spec: ClusterSpec) -> Self {
         let cluster = Self::unassigned(spec).await;
-        cluster.assign().await;
-        cluster.wait_ready().await;
+        cluster.form(cluster.bootstrap_request()).await;
         cluster
     }
 
-    /// Starts the nodes without forming a cluster.
+    /// Like [`Self::start`], for a cluster that can still be downgraded to the previous release.
+    pub(crate) async fn start_unfinished(spec: ClusterSpec) -> Self {
+        let cluster = Self::unassigned(spec).await;
+        let request = BootstrapRequest {
+            upgrade_finished: false,
+            ..cluster.bootstrap_request()
+        };
+        cluster.form(request).await;
+        cluster
+    }
+
+    /// See [`InProcessCluster::unassigned`].
     pub(crate) async fn unassigned(spec: ClusterSpec) -> Self {
-        let mut cluster = Self {
-            dirs: Vec::new(),
-            nodes: Vec::new(),
-            ports: vec![0; spec.nodes],
-            keep_ports: true,
-            seeds: Vec::new(),
-            credentials: vec![None; spec.nodes],
-            spec,
-        };
-        for index in 0..cluster.spec.nodes {
-            cluster.dirs.push(tempfile::tempdir().unwrap());
-            cluster.nodes.push(None);
-            cluster.start_node(index).await;
-        }
-        cluster
+        Self(InProcessCluster::unassigned(spec).await)
     }
 
-    /// Starts nodes on copied volumes. They use each other as seeds, as pods do through their Service.
+    /// See [`InProcessCluster::on_volumes`].
     pub(crate) async fn on_volumes(spec: ClusterSpec, volumes: Vec<TempDir>) -> Self {
-        // Bind all listeners at once so that the ports are distinct.
-        let sockets = volumes
-            .iter()
-            .map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-        let sockets: Vec<_> = sockets.collect();
-        let ports: Vec<u16> = sockets
-            .iter()
-            .map(|socket| socket.local_addr().unwrap().port())
-            .collect();
-        drop(sockets);
-        let mut cluster = Self {
-            credentials: vec![None; volumes.len()],
-            nodes: volumes.iter().map(|_| None).collect(),
-            seeds: ports.iter().map(|port| format!("127.0.0.1:{port}")).collect(),
-            ports,
-            dirs: volumes,
-            keep_ports: true,
-            spec,
-        };
-        for index in 0..cluster.nodes.len() {
-            cluster.start_node(index).await;
-        }
-        cluster
+        Self(InProcessCluster::on_volumes(spec, volumes).await)
     }
 
     pub(crate) fn id(index: usize) -> String {
-        format!("node-{index}")
-    }
-
-    pub(crate) fn zone(&self, index: usize) -> String {
-        if self.spec.zones == 0 {
-            String::new()
-        } else {
-            format!("zone-{}", index % self.spec.zones)
-        }
-    }
-
-    pub(crate) fn members(&self) -> Vec<Member> {
-        let member = |index| Member {
-            member_id: Self::id(index),
-            zone: self.zone(index),
-            weight: ClusterSpec::weight(index),
-            peer_address: self.node(index).peer.to_string(),
-        };
-        (0..self.spec.ring_size).map(member).collect()
-    }
-
-    pub(crate) fn bootstrap_request(&self) -> BootstrapRequest {
-        BootstrapRequest {
-            cluster_id: Bytes::copy_from_slice(&CLUSTER_ID),
-            member_id: Self::id(0),
-            members: self.members(),
-            partitions: self.spec.partitions,
-            factor: self.spec.factor,
-            upgrade_finished: true,
-        }
-    }
-
-    pub(crate) fn join_request(&self, index: usize) -> JoinRequest {
-        JoinRequest {
-            cluster_id: Bytes::copy_from_slice(&CLUSTER_ID),
-            member_id: Self::id(index),
-            zone: self.zone(index),
-            weight: ClusterSpec::weight(index),
-            seeds: vec![self.node(0).peer.to_string()],
-        }
-    }
-
-    pub(crate) async fn assign(&self) {
-        self.admin(0).bootstrap(self.bootstrap_request()).await.unwrap();
-        for index in 1..self.spec.nodes {
-            self.join(index).await;
-        }
-    }
-
-    /// Sends node `index` the Join request that assigns its identity.
-    pub(crate) async fn join(&self, index: usize) {
-        self.admin(index).join(self.join_request(index)).await.unwrap();
-    }
-
-    /// Waits until every running node is ready and can reach all others at their current addresses.
-    pub(crate) async fn wait_ready(&self) {
-        for index in self
-            .running()
-            .into_iter()
-            .filter(|index| *index < self.spec.ring_size)
-        {
-            until(
-                &format!("node {index} is ready and reaches its peers"),
-                || async move {
-                    let ready = self.status(index).await.not_ready_reason.is_empty();
-                    let peers = self
-                        .admin(index)
-                        .peers(PeersRequest {})
-                        .await
-                        .unwrap()
-                        .into_inner()
-                        .peers;
-                    let reaches = |other: usize| {
-                        let address = self.node(other).peer.to_string();
-                        peers.iter().any(|peer| {
-                            peer.member_id == Self::id(other)
-                                && peer.peer_address == address
-                                && peer.reachable
-                        })
-                    };
-                    ready && self.running().into_iter().all(reaches)
-                },
-            )
-            .await;
-        }
-    }
-
-    pub(crate) fn node(&self, index: usize) -> &RunningNode {
-        self.nodes[index].as_ref().unwrap()
-    }
-
-    pub(crate) async fn start_node(&mut self, index: usize) {
-        let mut config = Config {
-            data_dir: self.dirs[index].path().into(),
-            ..Config::default()
-        };
-        let any_port = "127.0.0.1:0".parse().unwrap();
-        config.listen = ListenConfig {
-            client: any_port,
-            peer: any_port,
-            admin: any_port,
-            http: any_port,
-        };
-        if index == 0 || self.keep_ports {
-            config.listen.peer.set_port(self.ports[index]);
-        }
-        config.seeds.clone_from(&self.seeds);
-        config.shutdown_grace_s = 5;
-        config.leave_s = 0;
-        // Long enough for a busy machine.
-        config.limits.peer_timeout_ms = 2000;
-        config.limits.request_timeout_ms = 10_000;
-        config.limits.block_cache_bytes = Some(1 << 20);
-        config.limits.threads = Some([8, 1][index % 2]); // Two writer shards on every other node.
-        let in_security = |dir| self.spec.security.as_ref().map(|security| security.join(dir));
-        self.credentials[index] = in_security("user");
-        config.security_dir = in_security("nodes");
-        (self.spec.configure)(&mut config);
-        (self.spec.configure_node)(index, &mut config);
-        let running = start_with_retry(self.spec.start, config).await;
-        self.ports[index] = running.peer.port();
-        self.nodes[index] = Some(running);
+        in_process::member_id(index)
     }
 
     pub(crate) async fn stop_node(&mut self, index: usize) {
-        let running = self.nodes[index].take().unwrap();
+        let running = self.take_node(index);
         assert_eq!(running.stop().await.unwrap(), dynamo_node::ExitReason::Stopped);
     }
 
@@ -319,12 +214,7 @@ impl Cluster {
     /// Restarts nodes that have shut themselves down, as a supervisor would.
     pub(crate) async fn restart_exited(&mut self) {
         for index in self.running() {
-            let exit = self.nodes[index]
-                .as_mut()
-                .unwrap()
-                .storage_failed()
-                .now_or_never();
-            if exit.is_some() {
+            if self.node_mut(index).storage_failed().now_or_never().is_some() {
                 self.restart_node(index).await;
             }
         }
@@ -332,46 +222,13 @@ impl Cluster {
 
     /// Waits for node `index` to shut itself down, then cleans it up.
     pub(crate) async fn wait_for_exit(&mut self, index: usize) {
-        let mut running = self.nodes[index].take().unwrap();
-        let result = tokio::time::timeout(deadline(), running.storage_failed()).await;
-        assert!(result.is_ok(), "node {index} did not exit");
+        let mut running = self.take_node(index);
+        within_deadline(&format!("node {index} exits"), running.storage_failed()).await;
         running.stop().await.unwrap();
-    }
-
-    pub(crate) fn dir(&self, index: usize) -> &Path {
-        self.dirs[index].path()
-    }
-
-    /// Starts a stopped node with an empty volume and reassigns its identity.
-    pub(crate) async fn start_wiped(&mut self, index: usize) {
-        self.dirs[index] = tempfile::tempdir().unwrap();
-        self.start_node(index).await;
-        self.join(index).await;
-    }
-
-    /// Copies the volume of a stopped node.
-    pub(crate) fn snapshot(&self, index: usize) -> TempDir {
-        let copy = tempfile::tempdir().unwrap();
-        copy_all(self.dir(index), copy.path());
-        copy
-    }
-
-    /// Replaces the volume of a stopped node.
-    pub(crate) fn replace_volume(&mut self, index: usize, volume: TempDir) {
-        self.dirs[index] = volume;
-    }
-
-    /// Opens a channel with credentials that have all permissions.
-    fn channel(&self, index: usize, address: SocketAddr) -> Channel {
-        channel(address, self.credentials[index].as_deref())
     }
 
     pub(crate) fn kv(&self, index: usize) -> KeyValueClient<Channel> {
         KeyValueClient::new(self.channel(index, self.node(index).client)).max_decoding_message_size(64 << 20)
-    }
-
-    pub(crate) fn admin(&self, index: usize) -> AdminClient<Channel> {
-        AdminClient::new(self.channel(index, self.node(index).admin))
     }
 
     /// Returns a client for the peer port of node `index`, and a header for messages from node `from`.
@@ -387,14 +244,6 @@ impl Cluster {
             PeerClient::new(self.channel(index, self.node(index).peer)),
             header,
         )
-    }
-
-    pub(crate) async fn status(&self, index: usize) -> StatusResponse {
-        self.admin(index)
-            .status(StatusRequest {})
-            .await
-            .unwrap()
-            .into_inner()
     }
 
     /// Sends a put to node `index`. Panics if the put fails.
@@ -490,13 +339,6 @@ impl Cluster {
         let request = SetBucketRequest { bucket: Some(bucket) };
         let response = self.admin(index).set_bucket(request).await.unwrap();
         response.into_inner().unreached
-    }
-
-    /// Returns the indices of the running nodes.
-    pub(crate) fn running(&self) -> Vec<usize> {
-        (0..self.nodes.len())
-            .filter(|index| self.nodes[*index].is_some())
-            .collect()
     }
 
     /// Returns the distinct digests of a key's record on its primaries. An absent record is `None`.
@@ -633,18 +475,14 @@ impl Cluster {
 
     /// Reads `key` with a quorum, retrying on errors. Returns `None` for NOT_FOUND.
     pub(crate) async fn read(&self, index: usize, key: &str) -> Option<Vec<String>> {
-        let start_time = tokio::time::Instant::now();
-        loop {
+        until_ok(&format!("{key} is read"), || async move {
             match self.kv(index).get(get(key)).await {
-                Ok(response) => return Some(values(&response.into_inner())),
-                Err(status) if status.code() == Code::NotFound => return None,
-                Err(status) => {
-                    assert!(start_time.elapsed() < deadline(), "{status}");
-                    // Wait before the next attempt.
-                    tokio::time::sleep(Duration::from_millis(20)).await;
-                }
+                Ok(response) => Ok(Some(values(&response.into_inner()))),
+                Err(status) if status.code() == Code::NotFound => Ok(None),
+                Err(status) => Err(status),
             }
-        }
+        })
+        .await
     }
 
     /// Waits until `observer` reports `other` as down.
@@ -666,7 +504,7 @@ impl Cluster {
             bucket: bucket.to_owned(),
             key: Bytes::copy_from_slice(key),
         };
-        let index = self.nodes.iter().position(Option::is_some).unwrap();
+        let index = self.running()[0];
         let list = self
             .admin(index)
             .preference_list(request)
@@ -677,33 +515,6 @@ impl Cluster {
             list.entries.into_iter().partition(|entry| entry.primary);
         let ids = |entries: Vec<PreferenceEntry>| entries.into_iter().map(|entry| entry.member_id).collect();
         (ids(primaries), ids(fallbacks))
-    }
-}
-
-async fn start_with_retry(
-    start: fn(Config) -> BoxFuture<'static, anyhow::Result<RunningNode>>,
-    config: Config,
-) -> RunningNode {
-    // Set RUST_LOG=dynamo=debug to see the nodes' logs.
-    if std::env::var_os("RUST_LOG").is_some() {
-        let filter = tracing_subscriber::EnvFilter::from_default_env();
-        let _ = tracing_subscriber::fmt().with_env_filter(filter).try_init();
-    }
-    let is_locked = |error: &anyhow::Error| {
-        ["has it open", "in use", "LOG.old"]
-            .iter()
-            .any(|phrase| format!("{error:#}").contains(phrase))
-    };
-    let start_time = tokio::time::Instant::now();
-    loop {
-        match start(config.clone()).await {
-            Ok(running) => return running,
-            Err(error) if start_time.elapsed() < deadline() && is_locked(&error) => {
-                // A stopped node's tasks may briefly hold its store, or its port may be in use.
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-            Err(error) => panic!("{error:#}"),
-        }
     }
 }
 

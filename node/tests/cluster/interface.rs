@@ -282,8 +282,7 @@ async fn client_port_serves_grpc_health_checks() {
         reason_of(&cluster.kv(0).get(get("key")).await.unwrap_err()).1,
         "NOT_READY"
     );
-    cluster.assign().await;
-    cluster.wait_ready().await;
+    cluster.form(cluster.bootstrap_request()).await;
     until("the client service is reported as serving", || {
         let mut health = HealthClient::new(channel.clone());
         async move {

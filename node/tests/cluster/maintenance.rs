@@ -12,7 +12,7 @@ use dynamo_proto::{
 };
 use tonic::Code;
 
-use crate::harness::{Cluster, ClusterSpec, count, fast, put, until};
+use crate::harness::{Cluster, ClusterSpec, count, fast, put, until, until_every};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn locate_finds_every_copy_and_queries_each_node_once() {
@@ -85,17 +85,13 @@ async fn paused_background_task_does_no_work_until_resumed() {
     cluster.pause(0, "exchange", true).await;
     // Running exchanges continue to their next pause point. The count must then stay constant for several
     // intervals.
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
-    let mut last = exchanges().await;
-    loop {
-        tokio::time::sleep(Duration::from_secs(1)).await;
+    let mut previous = None;
+    until_every(Duration::from_secs(1), "exchanges pause", async || {
         let now = exchanges().await;
-        if now == last {
-            break;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "exchanges did not pause");
-        last = now;
-    }
+        previous.replace(now) == Some(now)
+    })
+    .await;
+    let last = previous.unwrap();
     assert!(last.0);
     cluster.pause(0, "exchange", false).await;
     until("exchanges resume", || async { exchanges().await.1 > last.1 }).await;

@@ -8,7 +8,6 @@ use dynamo_proto::{
     admin::{Bucket, CommitRequest, RingTarget, TargetMember, bucket::Conflict},
     v1::PutRequest,
 };
-use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -53,15 +52,15 @@ async fn send(cluster: &Cluster, index: usize, line: &str, headers: &str, body: 
 
 /// Polls `ui/v1/cluster` until the response satisfies the condition.
 async fn until_overview(cluster: &Cluster, description: &str, condition: impl Fn(&Value) -> bool) -> Value {
-    let last = Mutex::new(Value::Null);
-    until(description, || async {
+    until_ok(description, async || {
         let overview = send(cluster, 0, "GET /ui/v1/cluster", LOCAL, "").await.json();
-        let is_met = condition(&overview);
-        *last.lock() = overview;
-        is_met
+        if condition(&overview) {
+            Ok(overview)
+        } else {
+            Err(overview.to_string())
+        }
     })
-    .await;
-    last.into_inner()
+    .await
 }
 
 async fn fetch_copies(cluster: &Cluster, key: &str) -> Value {

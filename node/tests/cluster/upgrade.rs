@@ -8,21 +8,6 @@ use tonic::{Code, Status};
 
 use crate::harness::{Cluster, ClusterSpec, reason_of};
 
-impl Cluster {
-    /// Like [`Cluster::start`], for a cluster that can still be downgraded to the previous release.
-    pub(crate) async fn start_unfinished(spec: ClusterSpec) -> Self {
-        let cluster = Self::unassigned(spec).await;
-        let mut request = cluster.bootstrap_request();
-        request.upgrade_finished = false;
-        cluster.admin(0).bootstrap(request).await.unwrap();
-        for index in 1..cluster.spec.nodes {
-            cluster.join(index).await;
-        }
-        cluster.wait_ready().await;
-        cluster
-    }
-}
-
 pub(crate) async fn finish(
     cluster: &Cluster,
     index: usize,

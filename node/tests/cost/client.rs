@@ -1,20 +1,17 @@
 //! The measuring client, on its own thread and runtime. It runs one operation at a time, and waits for the
 //! servers to become idle between operations.
 
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use alloc_tracker::Session;
 use bytes::Bytes;
 use dynamo_proto::v1::{
     self, Request, Requests, Responses, request::Request as Asked, response::Response as Answer,
 };
+use dynamo_test_support::{eventually, within_deadline};
 use futures::channel::mpsc;
 use prost::Message as _;
-use tokio::{runtime::Handle, time::timeout};
+use tokio::runtime::Handle;
 use tonic::Streaming;
 
 use crate::harness::Cluster;
@@ -27,9 +24,6 @@ const WARM_UP: u64 = 150;
 /// The number of warm-up operations repeated one at a time, to determine the servers' idle task count.
 const REPEATED: u64 = 20;
 const VALUE_BYTES: usize = 1024;
-/// The timeout for a response and for the servers to become idle. It allows for a disk that is busy with
-/// other work.
-const DEADLINE: Duration = Duration::from_mins(5);
 
 /// The kind of operation being measured.
 #[derive(Debug, Clone, Copy)]
@@ -181,23 +175,17 @@ impl Client {
 
     /// Waits until the servers are idle, including any work that follows the last reply.
     async fn wait_until_idle(&mut self) {
-        let start_time = Instant::now();
-        loop {
+        eventually("the servers are idle", || {
             let metrics = self.servers.metrics();
             let tasks = metrics.num_alive_tasks();
             // An odd count means that the worker is parked.
-            let parked = metrics.worker_park_unpark_count(0) % 2 == 1;
-            if parked && tasks <= self.idle_tasks {
+            let is_idle = metrics.worker_park_unpark_count(0) % 2 == 1 && tasks <= self.idle_tasks;
+            if is_idle {
                 self.idle_tasks = tasks;
-                return;
             }
-            assert!(
-                start_time.elapsed() < DEADLINE,
-                "{tasks} tasks are alive, not {}",
-                self.idle_tasks
-            );
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+            is_idle
+        })
+        .await;
     }
 
     /// Sends a request on the multiplexed stream, as clients do. The nodes' timers are paused.
@@ -213,7 +201,7 @@ impl Client {
         };
         self.request_bytes += requests.encoded_len() as u64;
         self.requests.unbounded_send(requests).unwrap();
-        let message = timeout(DEADLINE, self.responses.message()).await.unwrap();
+        let message = within_deadline("the node responds", self.responses.message()).await;
         let mut responses = message.unwrap().unwrap();
         self.response_bytes += responses.encoded_len() as u64;
         assert_eq!(responses.responses.len(), 1);

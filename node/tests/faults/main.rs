@@ -1,5 +1,5 @@
 //! Fault injection tests (feature `faults`) with real nodes in one process: cut and slow links, full disks
-//! and failing reads.
+//! and failing reads. The module `namespaces` runs node processes instead, and needs root.
 #![allow(missing_docs, clippy::unwrap_used, clippy::panic, reason = "tests")]
 
 #[path = "../cluster/harness.rs"]
@@ -13,6 +13,9 @@ mod network;
 mod lost_records;
 
 mod retries;
+
+#[path = "../namespaces/mod.rs"]
+mod namespaces;
 
 use dynamo_proto::fault::{DropKeyRequest, PeerFault, SetRequest, fault_client::FaultClient};
 use harness::Cluster;

@@ -210,11 +210,7 @@ async fn start(upgrade_finished: bool) -> Cluster {
         upgrade_finished,
         ..cluster.bootstrap_request()
     };
-    cluster.admin(0).bootstrap(request).await.unwrap();
-    for node in 1..3 {
-        cluster.join(node).await;
-    }
-    cluster.wait_ready().await;
+    cluster.form(request).await;
     for (name, conflict) in [("sets", Conflict::Set), ("maps", Conflict::Map)] {
         let bucket = Bucket {
             name: name.to_owned(),

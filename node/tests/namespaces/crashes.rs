@@ -5,13 +5,12 @@ use std::{collections::BTreeSet, time::Duration};
 use dynamo_client::{Context, Replicas, WriteOptions};
 use dynamo_history::case_count;
 use dynamo_proto::fault::{PeerFault, SetRequest};
+use dynamo_test_cluster::writers::{Writers, assert_no_lost_writes, numbers};
+use dynamo_test_support::until;
 use futures::future::join_all;
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
 
-use crate::{
-    support::{Writers, assert_no_lost_writes, numbers},
-    world::{ClusterSpec, World, name, scenario, until, w},
-};
+use super::world::{ClusterSpec, World, name, scenario, w};
 
 /// Both other primaries apply a write and are killed before they acknowledge it. The client's retry creates
 /// no second value, and a later put replaces every attempt.

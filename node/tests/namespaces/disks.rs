@@ -6,12 +6,11 @@ use std::{
 
 use dynamo_client::{Context, WriteOptions};
 use dynamo_proto::{admin::LocalGetRequest, fault::SetRequest};
+use dynamo_test_cluster::writers::{WRITE_PAUSE, WriterResults, Writers, assert_no_lost_writes, numbers};
+use dynamo_test_support::until;
 use rand::{RngExt as _, SeedableRng as _, distr::Alphanumeric, rngs::SmallRng};
 
-use crate::{
-    support::{WRITE_PAUSE, WriterResults, Writers, assert_no_lost_writes, numbers},
-    world::{ClusterSpec, World, name, put_all, scenario, until, w},
-};
+use super::world::{ClusterSpec, World, name, put_all, scenario, w};
 
 fn copy(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").args([from, to]).status().unwrap();
@@ -46,7 +45,7 @@ fn rolled_back_volume_overwrites_no_newer_data() {
         let writers = Writers::start(&client, 4, 20, 8);
         put_all(&client, &keys, "1").await;
         world.ring.kill(&name(2)).await.unwrap();
-        let old = world.dir.path().join("old");
+        let old = world.ring.scratch_dir().join("old");
         copy(&world.data(2), &old);
         world.wait_recovered().await;
         put_all(&client, &keys, "2").await;

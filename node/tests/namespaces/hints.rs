@@ -3,8 +3,9 @@
 use std::fs;
 
 use dynamo_client::{Context, WriteOptions};
+use dynamo_test_support::until;
 
-use crate::world::{ClusterSpec, World, name, scenario, until, w};
+use super::world::{ClusterSpec, World, name, scenario, w};
 
 /// A key is deleted while a primary is down. A fallback stores the tombstone as a hint, and is itself down
 /// when the tombstone becomes due for garbage collection. The key is then recreated, and the late hint must

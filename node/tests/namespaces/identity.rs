@@ -1,53 +1,45 @@
 //! Scenarios showing that a node's identity does not depend on its clock, its address or an old volume.
 
-use std::{
-    path::Path,
-    process::{Child, Command},
-    time::Duration,
-};
+use std::{path::Path, time::Duration};
 
 use bytes::Bytes;
 use dynamo_client::{Client, Context};
+use dynamo_local::Addresses;
 use dynamo_proto::{
     admin::{BootstrapRequest, Member, PeersRequest, StatusRequest, admin_client::AdminClient},
     fault::SetRequest,
 };
-
-use crate::{
-    support::{Writers, assert_no_lost_writes},
-    world::{ClusterSpec, World, name, node_binary, put_all, scenario, until},
+use dynamo_test_cluster::{
+    StandaloneNode,
+    writers::{Writers, assert_no_lost_writes},
 };
+use dynamo_test_support::until;
+
+use super::world::{ClusterSpec, World, name, put_all, scenario};
 
 /// A node process outside the cluster that runs at a member's current or former address.
 struct OutsideNode {
-    child: Child,
+    _process: StandaloneNode,
     admin: String,
 }
 
 impl OutsideNode {
     /// Starts the process in the namespace of `node`, with that node's addresses.
-    fn start(world: &World, node: usize, data: &Path, seeds: &[usize]) -> Self {
+    async fn start(world: &World, node: usize, data: &Path, seeds: &[usize]) -> Self {
         let host = &world.network.hosts()[node - 1];
         let first = world.ring.port_base() + 10 * (node as u16 - 1);
-        let listen = |offset: u16| format!("{}:{}", host.ip, first + offset);
-        let seed = |seed: &usize| world.ring.nodes()[seed - 1].addresses().peer.to_string();
-        let child = Command::new(&host.command_prefix[0])
-            .args(&host.command_prefix[1..])
-            // Kill the child when this thread exits.
-            .args(["setpriv", "--pdeathsig", "KILL", "--", &node_binary()])
-            .arg("--data-dir")
-            .arg(data)
-            .args(["--advertise-host", &host.ip.to_string(), "--log-level", "off"])
-            .args(["--client-listen", &listen(0)])
-            .args(["--peer-listen", &listen(1)])
-            .args(["--admin-listen", &listen(2)])
-            .args(["--http-listen", &listen(3)])
-            .args(seeds.iter().flat_map(|node| ["--seed".to_owned(), seed(node)]))
-            .spawn()
-            .unwrap();
+        let [client, peer, admin, http] = [0, 1, 2, 3].map(|offset| (host.ip, first + offset).into());
+        let addresses = Addresses {
+            client,
+            peer,
+            admin,
+            http,
+        };
+        let seed = |seed: &usize| format!("--seed={}", world.ring.nodes()[seed - 1].addresses().peer);
+        let seeds: Vec<String> = seeds.iter().map(seed).collect();
         Self {
-            child,
-            admin: format!("http://{}", listen(2)),
+            _process: StandaloneNode::start(&host.command_prefix, addresses, data, &seeds).await,
+            admin: format!("http://{admin}"),
         }
     }
 
@@ -58,13 +50,6 @@ impl OutsideNode {
         };
         let status = admin.status(StatusRequest {}).await;
         status.map_or_else(|_| String::new(), |status| status.into_inner().not_ready_reason)
-    }
-}
-
-impl Drop for OutsideNode {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -153,12 +138,12 @@ fn node_started_from_a_replaced_volume_waits_and_changes_nothing() {
         // A store is considered new until it has been in use for three seconds.
         tokio::time::sleep(Duration::from_secs(4)).await;
         world.ring.kill(&name(3)).await.unwrap();
-        let old = world.dir.path().join("ghost");
+        let old = world.ring.scratch_dir().join("ghost");
         std::fs::rename(world.data(3), &old).unwrap();
         world.wait_recovered().await;
         world.wait_equal().await;
         put_all(&client, &keys, "2").await;
-        let ghost = OutsideNode::start(&world, 6, &old, &[1, 2]);
+        let ghost = OutsideNode::start(&world, 6, &old, &[1, 2]).await;
         until("the ghost node reports that it is a copy", async || {
             ghost.not_ready_reason().await.starts_with("copy: ")
         })
@@ -190,8 +175,8 @@ fn swapped_or_reused_addresses_do_not_confuse_node_identity() {
         // its cluster.
         let outcome = writers.stop().await;
         world.ring.stop(&name(3)).await.unwrap();
-        let foreign = world.dir.path().join("foreign");
-        let outside_node = OutsideNode::start(&world, 3, &foreign, &[4, 5]);
+        let foreign = world.ring.scratch_dir().join("foreign");
+        let outside_node = OutsideNode::start(&world, 3, &foreign, &[4, 5]).await;
         let address = world.ring.nodes()[2].addresses();
         let request = BootstrapRequest {
             cluster_id: Bytes::from_static(&[7; 16]),

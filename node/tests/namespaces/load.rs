@@ -5,12 +5,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use dynamo_client::{Client, Context};
 use dynamo_proto::fault::SetRequest;
+use dynamo_test_cluster::{peak_kib, writers::numbers};
 use futures::{StreamExt as _, future::join_all, stream};
 
-use crate::{
-    support::{numbers, peak_kib},
-    world::{ClusterSpec, World, name, scenario},
-};
+use super::world::{ClusterSpec, World, name, scenario};
 
 /// A quarter of the default limit, so that a slow machine can send all values within the client's deadline.
 const VALUE_BYTES: usize = 256 << 10;

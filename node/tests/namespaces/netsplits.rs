@@ -11,13 +11,15 @@ use dynamo_proto::{
     admin::{Bucket, bucket},
     fault::{PeerFault, SetRequest},
 };
+use dynamo_test_cluster::{
+    http_get,
+    writers::{Writers, assert_no_lost_writes, numbers},
+};
+use dynamo_test_support::until;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use crate::{
-    support::{Writers, assert_no_lost_writes, http_get, numbers},
-    world::{ClusterSpec, World, name, scenario, until},
-};
+use super::world::{ClusterSpec, World, name, scenario};
 
 /// Performs a blind put, a get, and a put that replaces the values read. Records both writes in `history`.
 async fn put_twice(client: &Client, key: &str, first: u64, history: &mut History) {

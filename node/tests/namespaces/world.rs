@@ -11,7 +11,6 @@ use std::{
 
 use bytes::Bytes;
 use dynamo_client::{Client, Context, Replicas, WriteOptions};
-use dynamo_local::{LocalRing, Settings};
 use dynamo_node::Config;
 use dynamo_proto::{
     admin::{
@@ -21,13 +20,11 @@ use dynamo_proto::{
     },
     fault::{CrashRequest, SetRequest, fault_client::FaultClient},
 };
-use tempfile::TempDir;
+use dynamo_test_cluster::{ProcessCluster, client, set_node_config};
+use dynamo_test_support::{until, until_ok};
 use tonic::{Code, transport::Channel};
 
-use crate::{
-    network::Network,
-    support::{WAIT_TIMEOUT, temp_dir},
-};
+use super::network::Network;
 
 /// The partition count of the test clusters.
 const PARTITIONS: u32 = 32;
@@ -67,23 +64,9 @@ fn fast(config: &mut Config) {
 }
 
 pub(crate) struct World {
-    // Declared first, so that the processes stop before their network and files are dropped.
-    pub(crate) ring: LocalRing,
+    // Declared first, so that the processes stop before their network is dropped.
+    pub(crate) ring: ProcessCluster,
     pub(crate) network: Network,
-    pub(crate) dir: TempDir,
-}
-
-impl Drop for World {
-    /// Keeps the nodes' logs and files if the test failed.
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            self.dir.disable_cleanup(true);
-            println!(
-                "logs and files of the nodes are kept in {}",
-                self.dir.path().display()
-            );
-        }
-    }
 }
 
 /// Runs a scenario on a new cluster. Scenarios run one at a time, because CPU contention would make clients
@@ -114,18 +97,6 @@ pub(crate) fn number(member: &str) -> usize {
     member.strip_prefix("node-").unwrap().parse().unwrap()
 }
 
-/// Polls until `condition` is true. Panics with `description` after `LIMIT`.
-pub(crate) async fn until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let start_time = Instant::now();
-    while !condition().await {
-        assert!(
-            start_time.elapsed() < WAIT_TIMEOUT,
-            "not within {WAIT_TIMEOUT:?}: {description}"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
 /// Returns write options with W = `count`.
 pub(crate) fn w(count: u32) -> WriteOptions {
     WriteOptions {
@@ -148,28 +119,20 @@ pub(crate) async fn put_all(client: &Client, keys: &[String], value: &'static st
     }
 }
 
-/// Returns the path of the node binary with fault injection. The path is read at run time, because it can
-/// change without this test being recompiled.
-pub(crate) fn node_binary() -> String {
-    std::env::var("CARGO_BIN_EXE_dynamo-node").unwrap()
-}
-
 impl World {
     pub(crate) async fn start(spec: ClusterSpec, network: Network) -> Self {
-        let dir = temp_dir();
-        let mut settings = Settings::new(dir.path().join("ring"), node_binary());
-        settings.layout.nodes = Some(spec.nodes as u32);
-        settings.layout.zones = Some(spec.zones);
-        settings.layout.partitions = Some(PARTITIONS);
-        settings.locations = network.hosts();
         let mut config = Config::default();
         fast(&mut config);
         (spec.configure)(&mut config);
-        let file = dir.path().join("node.yaml");
-        std::fs::write(&file, serde_yaml::to_string(&config).unwrap()).unwrap();
-        settings.options = ["--config".to_owned(), file.display().to_string()].to_vec();
-        let ring = LocalRing::start(settings).await.unwrap();
-        let mut world = Self { ring, network, dir };
+        let ring = ProcessCluster::start_with(spec.nodes as u32, spec.zones, |settings| {
+            settings.layout.partitions = Some(PARTITIONS);
+            settings.locations = network.hosts();
+            // Port reservations do not reach beyond this namespace, so `LocalRing` must choose its lock file.
+            settings.port_base = None;
+            set_node_config(settings, &serde_yaml::to_string(&config).unwrap());
+        })
+        .await;
+        let mut world = Self { ring, network };
         world.wait_recovered().await;
         world
     }
@@ -185,7 +148,7 @@ impl World {
 
     /// Returns a client for the whole cluster.
     pub(crate) async fn client(&self) -> Client {
-        crate::support::client(&self.ring).await
+        client(&self.ring).await
     }
 
     /// Returns a client that connects only to `nodes`.
@@ -231,16 +194,13 @@ impl World {
 
     /// Restarts exited nodes, as a supervisor would, until all are ready, reachable and fully recovered.
     pub(crate) async fn wait_recovered(&mut self) {
-        let start_time = Instant::now();
-        loop {
+        until_ok("all nodes have recovered", async || {
             self.ring.launch("all").unwrap();
-            let started = self.ring.ready().await;
-            assert!(start_time.elapsed() < WAIT_TIMEOUT, "{started:?}");
-            if started.is_ok() && self.hints_if_recovered().await.is_some() {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+            self.ring.ready().await.map_err(|error| error.to_string())?;
+            let hints = self.hints_if_recovered().await;
+            hints.ok_or_else(|| "a node is not ready or cannot reach a peer".to_owned())
+        })
+        .await;
     }
 
     /// Returns the total hint count if all nodes are ready, reachable and fully recovered, or `None`

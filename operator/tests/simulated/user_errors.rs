@@ -14,7 +14,7 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-use crate::{
+use super::{
     random::Random,
     replica_loss::{MEMBERS, pin_to_local_disks},
 };

@@ -13,6 +13,7 @@ use dynamo_core::{
     types::Incarnation,
     version::{Content, Seen, Stamp},
 };
+use dynamo_test_support::{eventually, within_deadline};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
@@ -129,18 +130,6 @@ async fn submit_put(writer: &Writer, name: &str) -> JoinHandle<Result<Committed,
     submit(async move { put(&writer, &name, "v").await }).await
 }
 
-async fn until(description: &str, condition: impl Fn() -> bool) {
-    let wait = async {
-        while !condition() {
-            tokio::task::yield_now().await;
-            thread::yield_now();
-        }
-    };
-    tokio::time::timeout(Duration::from_mins(1), wait)
-        .await
-        .expect(description);
-}
-
 /// Group commit: many writes share one sync.
 #[tokio::test]
 async fn writes_submitted_during_a_sync_share_the_next_sync() {
@@ -148,7 +137,7 @@ async fn writes_submitted_during_a_sync_share_the_next_sync() {
     let (writer, _failure) = start(&store, Durability::Every);
     store.pause();
     let mut tasks = vec![submit_put(&writer, "first").await];
-    until("the first write syncs", || store.is_waiting()).await;
+    eventually("the first write syncs", || store.is_waiting()).await;
     for number in 0..100 {
         tasks.push(submit_put(&writer, &format!("{number}")).await);
     }
@@ -182,7 +171,7 @@ async fn queued_read_sees_earlier_writes_but_not_later_ones() {
     let (writer, _failure) = start(&store, Durability::Every);
     store.pause();
     let first = submit_put(&writer, "first").await;
-    until("the first write syncs", || store.is_waiting()).await;
+    eventually("the first write syncs", || store.is_waiting()).await;
     let before = submit_put(&writer, "before").await;
     let reader = writer.clone();
     let read_keys = |store: &dyn Store| {
@@ -207,7 +196,7 @@ async fn nothing_is_acknowledged_before_its_sync_returned() {
     assert_eq!(prepared.dot.counter, 1);
     assert_eq!(prepared.delta.live(0).len(), 1);
     let committed = submit(prepared.committed()).await;
-    until("the write syncs", || store.is_waiting()).await;
+    eventually("the write syncs", || store.is_waiting()).await;
     assert_eq!(store.memory.unsynced(), 1, "written, and not synced");
     let merged = {
         let writer = writer.clone();
@@ -229,7 +218,7 @@ async fn failed_write_or_sync_is_never_acknowledged_or_retried() {
         put(&writer, "before", "v").await.unwrap();
         store.pause();
         let in_sync = submit_put(&writer, "in sync").await;
-        until("the write syncs", || store.is_waiting()).await;
+        eventually("the write syncs", || store.is_waiting()).await;
         let queued = [submit_put(&writer, "1").await, submit_put(&writer, "2").await];
         store.set(|state| state.fails_at = Some(fails_at));
         store.resume();
@@ -275,7 +264,7 @@ async fn writes_to_one_key_in_a_commit_group_apply_in_order() {
     let (writer, _failure) = start(&store, Durability::Every);
     store.pause();
     let first = submit_put(&writer, "first").await;
-    until("the first write syncs", || store.is_waiting()).await;
+    eventually("the first write syncs", || store.is_waiting()).await;
     let mut tasks = Vec::new();
     for value in ["a", "b", "c"] {
         let writer = writer.clone();
@@ -323,7 +312,7 @@ async fn retried_operation_returns_its_original_dot_even_after_restart() {
     let (writer, _failure) = start(&store, Durability::Every);
     store.pause();
     let first = submit_put(&writer, "first").await;
-    until("the first write syncs", || store.is_waiting()).await;
+    eventually("the first write syncs", || store.is_waiting()).await;
     let mut tasks = Vec::new();
     for _ in 0..2 {
         let (writer, operation) = (writer.clone(), operation.clone());
@@ -458,7 +447,7 @@ async fn writer_thread_exits_when_all_handles_are_dropped() {
     let (writer, _failure) = start(&store, Durability::Every);
     put(&writer, "k", "v").await.unwrap();
     drop(writer);
-    until("the thread has ended", || Arc::strong_count(&store.control) == 1).await;
+    eventually("the thread has ended", || Arc::strong_count(&store.control) == 1).await;
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@
 use std::{
     fs,
     os::unix::fs::PermissionsExt as _,
+    path::Path,
     process::{Command, Output},
 };
 
@@ -111,7 +112,7 @@ fn pair_measures_put_and_get_metrics_under_their_own_workloads() {
 #[test]
 fn pair_runs_each_workload_with_the_default_settings_on_two_binaries() {
     let dir = tempfile::tempdir().unwrap();
-    let node = dynamo_local::find_binary("dynamo-node", None).unwrap();
+    let node = Path::new(env!("CARGO_BIN_EXE_kvbench")).with_file_name("dynamo-node");
     let wrapper = dir.path().join("other-node");
     let script = format!(
         "#!/bin/sh\necho started >>\"$0.log\"\nexec '{}' \"$@\"\n",

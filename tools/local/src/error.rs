@@ -84,7 +84,7 @@ pub enum Error {
     #[error("cannot create certificates for the ring: {0}")]
     Security(String),
     /// A required binary was not found.
-    #[error("cannot find the binary {name} in {places}; build it with `cargo build --release --workspace`")]
+    #[error("cannot find the binary {name} in {places}; build it with `cargo build --workspace`")]
     BinaryNotFound {
         /// The name of the binary.
         name: String,

@@ -1,10 +1,6 @@
 //! Floods each port with HTTP/2 frames (resets, headers, pings, settings and others), and runs connection
 //! storms. The node must keep serving other clients, with bounded memory.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test")]
-
-mod support;
-
 use std::{
     io::{ErrorKind, Read as _, Write as _},
     net::{SocketAddr, TcpStream},
@@ -17,8 +13,8 @@ use dynamo_local::{
     LocalRing,
     certificates::{CertificateAuthority, client_params},
 };
+use dynamo_test_cluster::{ProcessCluster, client, lock_exclusive, peak_kib};
 use dynamo_tls::Credentials;
-use support::{client, lock_exclusive, peak_kib, settings, temp_dir};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     sync::oneshot,
@@ -182,8 +178,7 @@ async fn assert_serves(client: &Client, label: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_keeps_serving_with_bounded_memory_during_frame_floods() {
     let _exclusive = lock_exclusive().await;
-    let dir = temp_dir();
-    let mut ring = LocalRing::start(settings(dir.path(), 1, 1)).await.unwrap();
+    let mut ring = ProcessCluster::start(1, 1).await;
     let kv = client(&ring).await;
     assert_serves(&kv, "before").await;
     let before = peak_kib(&ring, 0);
@@ -308,10 +303,7 @@ async fn connection_storms_do_not_lock_out_clients() {
     let _exclusive = lock_exclusive().await;
     let (idle_connections, time) = if is_exhaustive() { (5000, 60) } else { (500, 1) };
     let time = Duration::from_secs(time);
-    let dir = temp_dir();
-    let mut settings = settings(dir.path(), 3, 1);
-    settings.tls = true;
-    let mut ring = LocalRing::start(settings).await.unwrap();
+    let mut ring = ProcessCluster::start_with(3, 1, |settings| settings.tls = true).await;
     let kv = client(&ring).await;
     let node = ring.nodes()[0].addresses().client;
     let baseline = puts(&ring, &kv, time, "baseline").await;
@@ -342,7 +334,7 @@ async fn connection_storms_do_not_lock_out_clients() {
     assert_bounded(puts(&ring, &kv, time, "with silent connections").await);
     storm.end();
 
-    let foreign_dir = dir.path().join("theirs");
+    let foreign_dir = ring.scratch_dir().join("theirs");
     std::fs::create_dir(&foreign_dir).unwrap();
     let foreign = CertificateAuthority::new("foreign")
         .unwrap()

@@ -6,8 +6,6 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test")]
 
-mod support;
-
 use std::{
     path::Path,
     sync::{
@@ -20,7 +18,7 @@ use std::{
 use bytes::Bytes;
 use dynamo_client::{Context, Outcome, WriteOptions};
 use dynamo_local::LocalRing;
-use support::{client, http_get, settings, temp_dir};
+use dynamo_test_cluster::{ProcessCluster, client, http_get, set_node_config};
 use tokio::task::JoinSet;
 
 const CONFIG: &str = "background: {reapGraceMs: 10000, reapIntervalMs: 5000}";
@@ -65,11 +63,7 @@ fn metric(ring: &LocalRing, name: &str) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn disk_usage_levels_off_under_sustained_writes_of_expiring_keys() {
-    let (dir, config) = (temp_dir(), tempfile::NamedTempFile::new().unwrap());
-    std::fs::write(&config, CONFIG).unwrap();
-    let mut settings = settings(dir.path(), 3, 3);
-    settings.options = vec!["--config".to_owned(), config.path().display().to_string()];
-    let mut ring = LocalRing::start(settings).await.unwrap();
+    let mut ring = ProcessCluster::start_with(3, 3, |settings| set_node_config(settings, CONFIG)).await;
 
     let value_bytes = setting("GARBAGE_VALUE_BYTES", 1024);
     let (written, mut writers) = (Arc::new(AtomicU64::new(0)), JoinSet::new());
@@ -107,7 +101,7 @@ async fn disk_usage_levels_off_under_sustained_writes_of_expiring_keys() {
         let sample = Sample {
             written: written.load(Relaxed),
             removed: metric(&ring, "dynamo_reaped_total"),
-            disk_bytes: disk_bytes(dir.path()),
+            disk_bytes: disk_bytes(ring.dir()),
         };
         println!(
             "{:7} {:8} {:8} {:9} {:9} {:9}",

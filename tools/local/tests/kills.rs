@@ -1,19 +1,18 @@
 //! Nodes that are killed under load lose no acknowledged write, and count no retried write twice.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test")]
-
-mod support;
-
 use std::{
     cell::Cell,
     time::{Duration, Instant},
 };
 
 use dynamo_client::{Client, Conflict};
-use dynamo_local::LocalRing;
+use dynamo_test_cluster::{
+    ProcessCluster, client, lock_exclusive, wait_for_hint_delivery,
+    writers::{Writers, check_history},
+};
+use dynamo_test_support::within_deadline;
 use futures::future::join_all;
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
-use support::{Writers, check_history, client, settings, temp_dir, wait_for_hint_delivery};
 
 /// Number of kills in the full test and in a regular test run.
 const KILLS: (u64, u64) = (100, 30);
@@ -36,8 +35,8 @@ async fn kills_lose_no_acknowledged_write() {
         "seed {seed} (set SEED to reuse it; the operating system's scheduling decisions are not replayed)"
     );
     let mut rng = SmallRng::seed_from_u64(seed);
-    let dir = temp_dir();
-    let mut ring = LocalRing::start(settings(dir.path(), NODES, 3)).await.unwrap();
+    let _exclusive = lock_exclusive().await;
+    let mut ring = ProcessCluster::start(NODES, 3).await;
     let client = client(&ring).await;
     let writers = Writers::start(&client, WRITERS, KEYS_PER_WRITER, seed);
 
@@ -89,8 +88,8 @@ const INCREMENTS_PER_STEP: i64 = 2000;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_counter_counts_each_increment_once_while_nodes_freeze_and_crash() {
-    let dir = temp_dir();
-    let mut ring = LocalRing::start(settings(dir.path(), 3, 3)).await.unwrap();
+    let _exclusive = lock_exclusive().await;
+    let mut ring = ProcessCluster::start(3, 3).await;
     let builder = Client::builder().endpoints(ring.endpoints());
     let client = builder.deadline(Duration::from_secs(30)).connect().await.unwrap();
     let client = client.with_bucket("visits");
@@ -109,11 +108,8 @@ async fn busy_counter_counts_each_increment_once_while_nodes_freeze_and_crash() 
     };
     let step = async || {
         let (mut progress, target) = (progress.clone(), *progress.borrow() + INCREMENTS_PER_STEP);
-        let reached = tokio::time::timeout(
-            Duration::from_mins(1),
-            progress.wait_for(|acked| *acked >= target),
-        );
-        reached.await.expect("increments continue").unwrap();
+        let reached = progress.wait_for(|acked| *acked >= target);
+        within_deadline("increments continue", reached).await.unwrap();
     };
     let faults = async {
         for node in ["node-1", "node-2", "node-3"] {

@@ -3,8 +3,6 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test")]
 
-mod support;
-
 use std::{
     env, fs,
     os::unix::fs::{PermissionsExt as _, symlink},
@@ -13,8 +11,7 @@ use std::{
 };
 
 use dynamo_client::Context;
-use dynamo_local::LocalRing;
-use support::{client, settings, temp_dir};
+use dynamo_test_cluster::{ProcessCluster, client, temp_dir};
 
 /// The server address used in the examples.
 const SERVICE: &str = "demo-nodes.shop.svc:7700";
@@ -53,8 +50,7 @@ fn shell(work_dir: &Path, lines: &str) -> String {
 async fn client_examples_in_docs_read_merge_and_write() {
     let page =
         fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/clients.md")).unwrap();
-    let dir = temp_dir();
-    let mut ring = LocalRing::start(settings(dir.path(), 3, 3)).await.unwrap();
+    let mut ring = ProcessCluster::start(3, 3).await;
     let client = client(&ring).await;
     for value in ["potato", "onion"] {
         client.put("cart", value, &Context::none()).await.unwrap();

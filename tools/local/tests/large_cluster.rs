@@ -11,13 +11,11 @@
 )]
 
 use std::{
-    net::{Ipv4Addr, SocketAddr, TcpListener},
-    path::{Path, PathBuf},
-    process::Stdio,
+    net::SocketAddr,
     time::{Duration, Instant},
 };
 
-use dynamo_local::{LocalRing, Node, ProcessState, Settings, find_binary};
+use dynamo_local::{LocalRing, Node, ProcessState};
 use dynamo_proto::{
     admin::{
         CommitRequest, JoinRequest, PeersRequest, RingRequest, RingTarget, StatusRequest, TargetMember,
@@ -26,19 +24,15 @@ use dynamo_proto::{
     brief,
     v1::{GetRequest, PutRequest, key_value_client::KeyValueClient},
 };
+use dynamo_test_cluster::{ProcessCluster, StandaloneNode, binary, free_addresses, http_get};
+use dynamo_test_support::until;
 use futures::future::join_all;
-use tokio::{
-    process::{Child, Command},
-    time::sleep,
-};
+use tokio::{process::Command, time::sleep};
 use tonic::transport::Channel;
-
-mod support;
 
 /// A node polls its background tasks less often after 10 s without client requests.
 const SETTLE_TIME: Duration = Duration::from_secs(12);
 const IDLE_TIME: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const OPERATIONS: usize = 300;
 /// Number of runs over which the CPU time of a status survey is averaged.
 const REPETITIONS: u32 = 3;
@@ -46,26 +40,16 @@ const NEW_MEMBER: &str = "added";
 
 #[tokio::test]
 async fn costs_grow_at_most_linearly_with_the_number_of_nodes() {
-    let binaries = std::env::var_os("DYNAMO_BINARIES").map(PathBuf::from);
-    let binary = |name| find_binary(name, binaries.as_deref()).unwrap();
     let sizes = std::env::var("CLUSTER_SIZES").unwrap_or_else(|_| "6,48".to_owned());
     for nodes in sizes.split(',') {
-        measure(
-            nodes.parse().unwrap(),
-            &binary("dynamo-node"),
-            &binary("dynamoctl"),
-        )
-        .await;
+        measure(nodes.parse().unwrap()).await;
     }
 }
 
-async fn measure(nodes: u32, node_binary: &Path, dynamoctl: &Path) {
+async fn measure(nodes: u32) {
     let report = |name: &str, value: f64, unit: &str| println!("{nodes} nodes: {name}: {value:.2} {unit}");
-    let dir = support::temp_dir();
-    let mut settings = Settings::new(dir.path().join("ring"), node_binary);
-    (settings.layout.nodes, settings.threads) = (Some(nodes), Some(1));
     let start = Instant::now();
-    let ring = LocalRing::start(settings).await.unwrap();
+    let ring = ProcessCluster::start_with(nodes, nodes.min(3), |settings| settings.threads = Some(1)).await;
     report("start until ready", start.elapsed().as_secs_f64(), "s");
 
     // Opens all connections between the nodes, which a cluster has after its first minutes.
@@ -91,7 +75,7 @@ async fn measure(nodes: u32, node_binary: &Path, dynamoctl: &Path) {
     );
 
     let pass_ms = cpu_ms(&ring, idle_cores, async || operator_pass(&ring).await).await;
-    let cli_ms = cpu_ms(&ring, idle_cores, async || status_all(&ring, dynamoctl).await).await;
+    let cli_ms = cpu_ms(&ring, idle_cores, async || status_all(&ring).await).await;
     let full_ms = cpu_ms(&ring, idle_cores, async || full_statuses(&ring).await).await;
     report("node CPU for an operator pass", pass_ms, "ms");
     report("node CPU for dynamoctl status --all", cli_ms, "ms");
@@ -101,7 +85,10 @@ async fn measure(nodes: u32, node_binary: &Path, dynamoctl: &Path) {
     report("peer requests per put", put_requests, "requests");
     report("peer requests per get", get_requests, "requests");
 
-    let (_process, admin) = start_node(&ring, node_binary, &dir.path().join(NEW_MEMBER)).await;
+    let prefix = ["env".to_owned(), format!("DYNAMO_NODES_SHARING_MEMORY={nodes}")];
+    let (addresses, data) = (free_addresses(), ring.scratch_dir().join(NEW_MEMBER));
+    let _new_node = StandaloneNode::start(&prefix, addresses, &data, &["--threads=1".to_owned()]).await;
+    let admin = addresses.admin;
     report("gossip convergence", join(&ring, admin).await.as_secs_f64(), "s");
     report(
         "ring transition",
@@ -200,10 +187,10 @@ async fn full_statuses(ring: &LocalRing) {
     }
 }
 
-async fn status_all(ring: &LocalRing, dynamoctl: &Path) {
+async fn status_all(ring: &LocalRing) {
     let admin = ring.nodes()[0].addresses().admin.to_string();
     let arguments = ["--admin", &admin, "status", "--all", "--output", "json"];
-    let output = Command::new(dynamoctl)
+    let output = Command::new(binary("dynamoctl"))
         .env_clear()
         .args(arguments)
         .output()
@@ -223,7 +210,7 @@ fn peer_requests(ring: &LocalRing) -> u64 {
                 && labels.iter().all(|label| line.contains(label)))
     };
     let count = |node: &Node| -> u64 {
-        let text = support::http_get(node.addresses().http, "/metrics");
+        let text = http_get(node.addresses().http, "/metrics");
         let value = |line: &str| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap();
         text.lines().filter(is_peer_request).map(value).sum()
     };
@@ -260,57 +247,6 @@ async fn requests_per_operation(ring: &LocalRing) -> (f64, f64) {
     )
 }
 
-/// Starts a node outside the ring on free ports. Returns its process and admin address.
-async fn start_node(ring: &LocalRing, binary: &Path, dir: &Path) -> (Child, SocketAddr) {
-    let listeners = [(); 4].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
-    let [client, peer, admin, http] = listeners.map(|listener| listener.local_addr().unwrap());
-    let process = Command::new(binary)
-        .env_clear()
-        .env("DYNAMO_NODES_SHARING_MEMORY", ring.nodes().len().to_string())
-        .args([
-            "--threads",
-            "1",
-            "--advertise-host",
-            "127.0.0.1",
-            "--log-level",
-            "error",
-        ])
-        .args([
-            "--client-listen",
-            &client.to_string(),
-            "--peer-listen",
-            &peer.to_string(),
-        ])
-        .args([
-            "--admin-listen",
-            &admin.to_string(),
-            "--http-listen",
-            &http.to_string(),
-        ])
-        .arg("--data-dir")
-        .arg(dir)
-        .stdin(Stdio::null())
-        .kill_on_drop(true)
-        .spawn()
-        .unwrap();
-    wait_until("the new node listens", async || {
-        std::net::TcpStream::connect(admin).is_ok()
-    })
-    .await;
-    (process, admin)
-}
-
-async fn wait_until(condition: &str, mut is_done: impl AsyncFnMut() -> bool) {
-    let start = Instant::now();
-    while !is_done().await {
-        assert!(
-            start.elapsed() < support::WAIT_TIMEOUT,
-            "timed out waiting until {condition}"
-        );
-        sleep(POLL_INTERVAL).await;
-    }
-}
-
 /// Joins the new node. Returns the time until gossip has spread its entry to every member.
 async fn join(ring: &LocalRing, new_node: SocketAddr) -> Duration {
     let first = &ring.nodes()[0];
@@ -325,7 +261,7 @@ async fn join(ring: &LocalRing, new_node: SocketAddr) -> Duration {
     connect(new_node).await.join(request).await.unwrap();
     for node in ring.nodes() {
         let mut admin = connect(node.addresses().admin).await;
-        wait_until("every member knows the new node", async || {
+        until("every member knows the new node", async || {
             let response = admin.peers(brief::request(PeersRequest {})).await.unwrap();
             response.into_inner().peers.len() > ring.nodes().len()
         })
@@ -354,7 +290,7 @@ async fn add_to_ring(ring: &LocalRing, new_node: SocketAddr) -> Duration {
     connect(admins[0]).await.commit(request).await.unwrap();
     for address in admins.into_iter().chain([new_node]) {
         let mut admin = connect(address).await;
-        wait_until("every node uses the new ring", async || {
+        until("every node uses the new ring", async || {
             let response = admin.transition(brief::request(TransitionRequest {})).await;
             response.is_ok_and(|response| response.into_inner().base_epoch == 2)
         })

@@ -4,8 +4,6 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test")]
 
-mod support;
-
 use std::{
     env, fs,
     os::unix::fs::symlink,
@@ -13,8 +11,7 @@ use std::{
     process::Command,
 };
 
-use dynamo_local::LocalRing;
-use support::{client, lock_exclusive, settings, temp_dir};
+use dynamo_test_cluster::{ProcessCluster, client, lock_exclusive, temp_dir};
 use tempfile::TempDir;
 
 /// The only tools that users need: Rust, plus the C compiler and binutils for linking.
@@ -144,8 +141,7 @@ impl UserEnvironment {
     /// Runs a put and a get with the `dynamoctl` installed under `installed`.
     async fn use_dynamoctl(&self, installed: &str) {
         let binary = self.work_dir.path().join(installed).join("bin/dynamoctl");
-        let dir = temp_dir();
-        let mut ring = LocalRing::start(settings(dir.path(), 3, 3)).await.unwrap();
+        let mut ring = ProcessCluster::start(3, 3).await;
         let dynamoctl = |args: &[&str]| {
             output(
                 self.command(&binary, args)
@@ -250,8 +246,7 @@ async fn readme_example_runs_with_client_as_git_dependency() {
     // Use the dependency versions that are already compiled instead of the newest.
     fs::copy(root().join("Cargo.lock"), shop.join("Cargo.lock")).unwrap();
 
-    let dir = temp_dir();
-    let mut ring = LocalRing::start(settings(dir.path(), 3, 3)).await.unwrap();
+    let mut ring = ProcessCluster::start(3, 3).await;
     let program = block(&readme, "rust,no_run").replace("127.0.0.1:7700", &ring.endpoints()[0]);
     assert!(program.contains(&ring.endpoints()[0]), "{program}");
     fs::write(shop.join("src/main.rs"), program).unwrap();

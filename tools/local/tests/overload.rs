@@ -1,18 +1,15 @@
 //! Overload test with about 8,000 unthrottled writers. The ring sheds the excess load, serves the rest, and
 //! recovers fully afterwards. `OVERLOAD_S` sets the duration in seconds; `make soak` uses one minute.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test")]
-
-mod support;
-
 use std::time::{Duration, Instant};
 
 use dynamo_local::LocalRing;
-use futures::future::join_all;
-use support::{
-    WAIT_TIMEOUT, WriterResults, Writers, assert_no_lost_writes, client, http_get, lock_exclusive, peak_kib,
-    settings, temp_dir, wait_for_hint_delivery,
+use dynamo_test_cluster::{
+    ProcessCluster, client, http_get, lock_exclusive, peak_kib, wait_for_hint_delivery,
+    writers::{WriterResults, Writers, assert_no_lost_writes},
 };
+use dynamo_test_support::until_every;
+use futures::future::join_all;
 
 /// Number of unthrottled writers. Exceeds the nodes' combined admission limit, however fast the nodes are.
 const OVERLOAD_WRITERS: u32 = NODES * 1024 + 2000;
@@ -57,10 +54,13 @@ async fn run_writers(
     let start = Instant::now();
     // This is the measurement period.
     tokio::time::sleep(time).await;
-    while !is_enough() && start.elapsed() < WAIT_TIMEOUT {
-        // Poll slowly, because polling also loads the nodes.
-        tokio::time::sleep(Duration::from_millis(500)).await;
-    }
+    // Poll slowly, because polling also loads the nodes.
+    until_every(
+        Duration::from_millis(500),
+        "the nodes are overloaded",
+        async || is_enough(),
+    )
+    .await;
     let mut results = WriterResults::default();
     // Stop all writers at once. Writers that kept running would delay the others.
     for part in join_all(all.into_iter().map(Writers::stop)).await {
@@ -99,8 +99,7 @@ fn puts(ring: &LocalRing, result: &str) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn overload_is_shed_early_and_cluster_recovers() {
     let _exclusive = lock_exclusive().await;
-    let dir = temp_dir();
-    let mut ring = LocalRing::start(settings(dir.path(), NODES, 3)).await.unwrap();
+    let mut ring = ProcessCluster::start(NODES, 3).await;
     let (baseline, baseline_per_s) =
         run_writers(&ring, 0, BASELINE_WRITERS, Duration::from_secs(2), || true).await;
     assert_eq!(

@@ -47,7 +47,7 @@ async fn fill(client: &Client, keys: u32, value: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn bucket_restore_preserves_concurrent_client_writes() {
     const KEYS: u32 = 2000;
-    let (ring, _dir) = ring(3, 3, 3, 16).await;
+    let ring = ring(3, 3, 3, 16).await;
     ctl(&ring, &["bucket", "set", "sess", "--conflict", "lww"])
         .await
         .success();
@@ -74,7 +74,7 @@ async fn bucket_restore_preserves_concurrent_client_writes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_keeps_the_policy_of_a_bucket_in_use() {
-    let (ring, _dir) = ring(3, 3, 3, 16).await;
+    let ring = ring(3, 3, 3, 16).await;
     for (bucket, conflict) in [("tags", "set"), ("sessions", "lww")] {
         ctl(
             &ring,
@@ -147,7 +147,7 @@ async fn restore_keeps_the_policy_of_a_bucket_in_use() {
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_backup_restores_all_records_of_its_intact_files() {
     const KEYS: u32 = 40;
-    let (ring, _dir) = ring(3, 3, 3, 16).await;
+    let ring = ring(3, 3, 3, 16).await;
     let client = client(&ring).await;
     let backup = {
         // This bucket's only file stays intact.

@@ -8,7 +8,7 @@ mod issuer;
 
 use std::{
     path::{Path, PathBuf},
-    time::{Instant, SystemTime, UNIX_EPOCH},
+    time::{SystemTime, UNIX_EPOCH},
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -16,6 +16,8 @@ use dynamo_local::{
     LocalRing,
     certificates::{CertificateAuthority, client_params, host_params, replace_files},
 };
+use dynamo_test_cluster::ProcessCluster;
+use dynamo_test_support::{eventually, until};
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::process::Command;
@@ -25,7 +27,7 @@ use self::{
     server::{ApiServer, Pod, TOKEN, TlsSetup},
 };
 use crate::{
-    rings::{WAIT_TIMEOUT, ring, ring_with, wait_until},
+    rings::{ring, ring_with},
     runner::{RunOutput, command, has_line, run_with},
 };
 
@@ -86,9 +88,9 @@ async fn run_line(kubeconfig: &Path, line: &str) -> RunOutput {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_warns_when_no_operator_manages_the_cluster() {
-    let (local, dir) = ring(1, 1, 1, 8).await;
+    let local = ring(1, 1, 1, 8).await;
     let server = ApiServer::start(pods(&local), None).await;
-    let config = kubeconfig(dir.path(), &server);
+    let config = kubeconfig(local.scratch_dir(), &server);
     let warning = async || {
         let status = run_line(&config, "--cluster demo status").await.success().text();
         status.split_once("warning: ").unwrap_or_default().1.to_owned()
@@ -114,9 +116,9 @@ async fn status_warns_when_no_operator_manages_the_cluster() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_commands_reach_a_cluster_by_its_name() {
-    let (local, dir) = ring(3, 3, 3, 32).await;
+    let local = ring(3, 3, 3, 32).await;
     let server = ApiServer::start(pods(&local), None).await;
-    let config = kubeconfig(dir.path(), &server);
+    let config = kubeconfig(local.scratch_dir(), &server);
     let run = async |line: &str| run_line(&config, line).await;
 
     let status = run("--cluster demo status --all").await.success().text();
@@ -162,7 +164,7 @@ async fn all_commands_reach_a_cluster_by_its_name() {
         .await
     };
     let disconnecting = async {
-        wait_until("records are loaded", || server.forwarded_bytes() > 2 << 20).await;
+        eventually("records are loaded", || server.forwarded_bytes() > 2 << 20).await;
         server.drop_connections();
     };
     let (loaded, ()) = tokio::join!(loading, disconnecting);
@@ -232,7 +234,7 @@ async fn unreachable_cluster_error_reports_the_cause() {
 
 /// Starts a TLS cluster that enforces the `DynamoCluster`'s grants. Also returns the credentials that the
 /// operator would have written.
-async fn secure_ring() -> (LocalRing, [TempDir; 2], TlsSetup) {
+async fn secure_ring() -> (ProcessCluster, TempDir, TlsSetup) {
     let security = tempfile::tempdir().unwrap();
     let (peers, issuer) = (CertificateAuthority::new("peers").unwrap(), Issuer::new("P-256"));
     let hosts = ["localhost", "127.0.0.1", "*.demo-nodes.shop.svc"];
@@ -264,7 +266,7 @@ async fn secure_ring() -> (LocalRing, [TempDir; 2], TlsSetup) {
         &json!([{"everyone": true, "read": all, "write": all, "admin": all}]),
     );
     let options = vec!["--security-dir".to_owned(), security_dir.display().to_string()];
-    let (local, dir) = ring_with(1, 1, 1, 16, |settings| settings.options = options).await;
+    let local = ring_with(1, 1, 1, 16, |settings| settings.options = options).await;
     write("require", &grants);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let claims = json!({
@@ -278,22 +280,22 @@ async fn secure_ring() -> (LocalRing, [TempDir; 2], TlsSetup) {
         key: STANDARD.encode(operator.key),
         token: issuer.token(&json!({"alg": "ES256", "kid": "key"}), &claims),
     };
-    (local, [security, dir], secured)
+    (local, security, secured)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tls_identity_is_selected_by_kubernetes_rbac_permissions() {
-    let (local, dirs, secured) = secure_ring().await;
+    let (local, dir, secured) = secure_ring().await;
     let server = ApiServer::start(pods(&local), Some(secured)).await;
-    let config = kubeconfig(dirs[0].path(), &server);
+    let config = kubeconfig(dir.path(), &server);
     let run = async |line: &str| run_line(&config, line).await;
 
     // Wait until the node has reloaded its TLS directory.
-    let start = Instant::now();
     let plaintext = format!("--admin http://{} status", local.nodes()[0].addresses().admin);
-    while run(&plaintext).await.code == 0 {
-        assert!(start.elapsed() < WAIT_TIMEOUT, "the node still accepts plaintext");
-    }
+    until("the node rejects plaintext", async || {
+        run(&plaintext).await.code != 0
+    })
+    .await;
     run("--cluster demo put cart potato").await.success();
     assert!(has_line(
         &run("--cluster demo status --all").await.success().text(),

@@ -10,12 +10,13 @@ use axum::{
     extract::State,
     http::{Method, StatusCode, Uri},
 };
+use dynamo_test_support::eventually;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
 use super::run_line;
-use crate::{rings::wait_until, runner::RunOutput};
+use crate::runner::RunOutput;
 
 const LINK: &str = "region link --cluster prod/demo --kube-context eu --kube-context us";
 
@@ -224,7 +225,7 @@ async fn link_waits_for_an_address_unless_the_specs_set_it() {
                 .iter()
                 .any(|key| key == published)
         };
-        wait_until("the Secret was read", was_read).await;
+        eventually("the Secret was read", was_read).await;
         contexts.set(published, "/data", complete.clone());
     };
     tokio::join!(contexts.run(LINK), provision).0.success();

@@ -143,8 +143,7 @@ async fn browser_uses_fetch_and_event_source_from_a_listed_origin_only() {
     // The node has no ring yet. The same EventSource must recover once it has.
     browser.call("evaluate", &format!("watch('{flag}?watch')")).await;
     browser.call("until", "events.includes('NOT_READY')").await;
-    cluster.assign().await;
-    cluster.wait_ready().await;
+    cluster.form(cluster.bootstrap_request()).await;
     send(address, "PUT /v1/visits?conflict=counter", "").await;
 
     let put = "method: 'PUT', body: 'on'";

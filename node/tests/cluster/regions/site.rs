@@ -147,14 +147,10 @@ impl Site {
             upgrade_finished,
             ..self.bootstrap_request()
         };
-        self.admin(0).bootstrap(request).await.unwrap();
-        for index in 1..self.spec.nodes {
-            self.join(index).await;
-        }
-        self.wait_ready().await;
+        self.form(request).await;
     }
 
-    /// Like [`Cluster::join`], with this cluster's ID.
+    /// Sends a node the Join request with this cluster's ID.
     pub(super) async fn join(&self, index: usize) {
         let request = JoinRequest {
             cluster_id: self.id.clone(),
@@ -285,7 +281,7 @@ impl Site {
             while let Some(page) = pages.message().await? {
                 keys.extend(page.keys);
             }
-            Ok(keys)
+            Ok::<_, Status>(keys)
         };
         until_ok("the keys are listed", list).await
     }

@@ -8,12 +8,12 @@ async fn full_queue_rejects_writes_immediately() {
     let (writer, _failure) = start(&store, Durability::Every);
     store.pause();
     let mut tasks = vec![submit_put(&writer, "first").await];
-    until("the first write syncs", || store.is_waiting()).await;
+    eventually("the first write syncs", || store.is_waiting()).await;
     // The task prepares one more group during the sync.
     for _ in 0..GROUP_OPERATIONS_MAX {
         tasks.push(submit_put(&writer, "k").await);
     }
-    until("the next group is full", || writer.counters().queued == 0).await;
+    eventually("the next group is full", || writer.counters().queued == 0).await;
     for _ in 0..QUEUE_OPERATIONS_MAX {
         tasks.push(submit_put(&writer, "k").await);
     }
@@ -51,7 +51,7 @@ async fn the_queue_is_bounded_in_bytes_but_takes_one_operation_of_any_size() {
     let (writer, _failure) = start(&store, Durability::Every);
     store.pause();
     let first = submit_put(&writer, "first").await;
-    until("the first write syncs", || store.is_waiting()).await;
+    eventually("the first write syncs", || store.is_waiting()).await;
     let large = |bytes: usize| {
         let content = Content::Value(vec![0; bytes].into());
         let writer = writer.clone();

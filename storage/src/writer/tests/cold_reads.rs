@@ -20,7 +20,7 @@ fn release_reads(store: &TestStore) {
 }
 
 async fn until_reads_are_held(store: &TestStore, count: usize) {
-    until("the reads have started", || {
+    eventually("the reads have started", || {
         store.control.state.lock().held_reads == count
     })
     .await;

@@ -43,9 +43,7 @@ async fn until_full(writer: &Writer) {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_mins(1), rejection)
-        .await
-        .expect("free space is rechecked");
+    within_deadline("free space is rechecked", rejection).await;
 }
 
 fn filler() -> SwapCondition {
@@ -161,7 +159,7 @@ async fn enough_deletes_on_a_full_disk_trigger_compaction_and_writes_resume() {
     let names: Vec<String> = (0..200).map(|number| number.to_string()).collect();
     let (store, writer, _failure) = start_on_full_disk(&[]).await;
     let reclaim_calls = || store.control.state.lock().reclaim_calls;
-    until("the first compaction runs", || reclaim_calls() == 1).await;
+    eventually("the first compaction runs", || reclaim_calls() == 1).await;
     set_free(&store, RESERVE);
     for name in &names {
         put(&writer, name, large).await.unwrap();
@@ -185,6 +183,6 @@ async fn enough_deletes_on_a_full_disk_trigger_compaction_and_writes_resume() {
         let seen = store.state(&key(name)).seen().clone();
         delete(&writer, name, seen).await.unwrap();
     }
-    until("the second compaction runs", || reclaim_calls() == 2).await;
+    eventually("the second compaction runs", || reclaim_calls() == 2).await;
     assert!(put(&writer, "filler", "v").await.is_ok());
 }

@@ -83,7 +83,7 @@ impl Node {
                     store.set(|state| state.calls_left = Some(0));
                 }
                 drop((writer, hints));
-                until("the threads have ended", || {
+                eventually("the threads have ended", || {
                     [&self.data, &self.hints]
                         .iter()
                         .all(|store| Arc::strong_count(&store.control) == 1)

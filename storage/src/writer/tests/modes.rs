@@ -38,9 +38,9 @@ async fn in_interval_mode_the_timer_syncs() {
     let (writer, _failure) = start(&store, Durability::Interval(Duration::from_millis(1)));
     for name in ["1", "2"] {
         put(&writer, name, "v").await.unwrap();
-        until("the timer has synced", || store.memory.unsynced() == 0).await;
+        eventually("the timer has synced", || store.memory.unsynced() == 0).await;
     }
-    until("both syncs are counted", || writer.counters().syncs >= 2).await;
+    eventually("both syncs are counted", || writer.counters().syncs >= 2).await;
 }
 
 #[tokio::test]
@@ -108,7 +108,7 @@ async fn buffered_mode_acknowledges_writes_from_memory() {
 
     let (writer, _failure) = begin(Durability::Interval(Duration::from_millis(1)));
     put(&writer, "n", "v").await.unwrap();
-    until("the timer has flushed", || store.buffered_bytes() == 0).await;
+    eventually("the timer has flushed", || store.buffered_bytes() == 0).await;
     memory.crash();
     assert!(records::read(&memory, &key("n")).unwrap().is_some());
 }
@@ -145,8 +145,7 @@ async fn nearly_full_disk_rejects_writes_until_space_is_freed() {
             }
         }
     };
-    let refused = tokio::time::timeout(Duration::from_mins(1), refused).await;
-    assert_eq!(refused.expect("free space is rechecked"), full);
+    assert_eq!(within_deadline("free space is rechecked", refused).await, full);
     let merge = writer.merge(key("k"), delta("w", 1), false).await;
     assert_eq!(merge, Err(full.clone()));
     let repair = writer.replace_corrupt(key("k"), delta("w", 1)).await;

@@ -84,7 +84,7 @@ async fn hot_key_gets_only_its_share_of_a_group() {
     let occupied = occupy(&writer).await;
     store.pause();
     let first = submit_put(&writer, "first").await;
-    until("the first write syncs", || store.is_waiting()).await;
+    eventually("the first write syncs", || store.is_waiting()).await;
     let mut updates = Vec::new();
     for member in 0..20 {
         updates.push(submit(apply(writer.clone(), add_one(&member.to_string()))).await);

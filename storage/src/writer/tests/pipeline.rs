@@ -9,14 +9,15 @@ async fn writer_in_sync(store: &TestStore) -> (Writer, PreparedWrite) {
     store.set(|state| state.pauses_before_write = true);
     store.pause();
     let first = writer.coordinate(key("k"), update("first"), false).await;
-    until("the first write syncs", || store.is_waiting()).await;
+    eventually("the first write syncs", || store.is_waiting()).await;
     (writer, first.unwrap())
 }
 
 async fn prepare(writer: &Writer, name: &str, value: &'static str) -> PreparedWrite {
     let prepared = writer.coordinate(key(name), update(value), false);
-    let prepared = tokio::time::timeout(Duration::from_secs(30), prepared).await;
-    prepared.expect("the write is prepared during the sync").unwrap()
+    within_deadline("the write is prepared during the sync", prepared)
+        .await
+        .unwrap()
 }
 
 #[tokio::test]
@@ -48,7 +49,7 @@ async fn merge_that_repeats_a_syncing_write_waits_for_that_sync() {
     let (writer, first) = writer_in_sync(&store).await;
     let (merger, delta) = (writer.clone(), first.delta.clone());
     let merge = submit(async move { merger.merge(key("k"), delta, false).await }).await;
-    until("the merge is prepared", || writer.counters().unchanged == 1).await;
+    eventually("the merge is prepared", || writer.counters().unchanged == 1).await;
     assert!(!merge.is_finished());
     store.resume();
     assert_eq!(merge.await.unwrap(), Ok(Committed { durable: true }));

@@ -91,7 +91,7 @@ async fn run_until_power_loss(
         acknowledged.extend(task.await.unwrap());
     }
     drop(writer);
-    until("the thread has ended", || Arc::strong_count(&store.control) == 1).await;
+    eventually("the thread has ended", || Arc::strong_count(&store.control) == 1).await;
     acknowledged
 }
 

@@ -34,7 +34,7 @@ async fn shards_write_concurrently() {
     for name in names(&writer) {
         puts.push(submit_put(&writer, &name).await);
     }
-    until("every shard is in its sync", || {
+    eventually("every shard is in its sync", || {
         store.counts() == (SHARDS as u64, 0)
     })
     .await;
@@ -90,7 +90,7 @@ async fn metadata_write_follows_a_vote_that_waits_for_the_disk() {
         .submit_merge(&cold, delta("v", 1), MergeSource::Vote, true)
         .unwrap();
     let promise = writer.submit_meta(meta_batch(), true).unwrap();
-    until("the vote's shard reads the record itself", || {
+    eventually("the vote's shard reads the record itself", || {
         store.control.state.lock().held_reads == 2
     })
     .await;
@@ -139,7 +139,7 @@ async fn failure_of_one_shard_fails_the_others_and_their_barrier() {
     let names = names(&writer);
     store.pause();
     let failing = submit_put(&writer, &names[2]).await;
-    until("the write syncs", || store.is_waiting()).await;
+    eventually("the write syncs", || store.is_waiting()).await;
     let meta = writer.submit_meta(meta_batch(), true).unwrap();
     let later = submit_put(&writer, &names[1]).await;
     store.set(|state| state.fails_at = Some(FailsAt::Sync));

@@ -22,10 +22,7 @@ async fn until_written_by_task(writer: &Writer, store: &TestStore) {
             tokio::task::yield_now().await;
         }
     };
-    let limit = Duration::from_secs(30);
-    tokio::time::timeout(limit, written)
-        .await
-        .expect("the task commits again");
+    within_deadline("the task commits again", written).await;
 }
 
 #[tokio::test]
@@ -110,14 +107,14 @@ async fn writes_continue_during_a_sync_and_are_covered_by_the_next_sync() {
     let (writer, _failure) = start(&store, Durability::Interval(Duration::from_millis(1)));
     store.pause();
     put(&writer, "before", "v").await.unwrap();
-    until("the timer syncs", || store.is_waiting()).await;
+    eventually("the timer syncs", || store.is_waiting()).await;
     let synced = writer.synced_sequence();
     let during = put(&writer, "during", "v").await;
     assert_eq!(during, Ok(Committed { durable: false }));
     assert!(store.was_written_by_task());
     assert_eq!(writer.synced_sequence(), synced);
     store.resume();
-    until("the next sync covers the write", || {
+    eventually("the next sync covers the write", || {
         writer.synced_sequence() == store.sequence()
     })
     .await;
@@ -151,7 +148,7 @@ async fn panic_in_inline_write_is_a_storage_failure() {
     ));
     assert!(failure.failed().await.to_string().contains("panicked"));
     drop(writer);
-    until("the store is released", || Arc::strong_count(&store.control) == 1).await;
+    eventually("the store is released", || Arc::strong_count(&store.control) == 1).await;
 }
 
 /// The writer's thread continues without the task.

@@ -5,7 +5,7 @@ use dynamo_history::case_count;
 use dynamo_sim::nemesis::{Fault, FaultPlan};
 use dynamo_sim::{Knobs, Report};
 
-use crate::support::{DELETES, cluster, run_and_check};
+use super::support::{DELETES, cluster, run_and_check};
 
 const ALL: u32 = 0b1_1111;
 /// Longer than any run.

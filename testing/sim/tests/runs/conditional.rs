@@ -4,8 +4,8 @@ use dynamo_history::case_count;
 use dynamo_sim::report::Stats;
 use dynamo_sim::{Job, Knobs};
 
-use crate::conditional_plans;
-use crate::support::sim_command;
+use super::conditional_plans;
+use super::support::sim_command;
 
 fn run(job: &Job, description: &str) -> Stats {
     let report = job.run(sim_command()).unwrap();

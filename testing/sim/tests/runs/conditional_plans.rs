@@ -4,7 +4,7 @@
 use dynamo_sim::nemesis::{Fault, FaultPlan};
 use dynamo_sim::{Job, Knobs};
 
-use crate::support::{job, strict};
+use super::support::{job, strict};
 
 /// Returns settings with three nodes, almost only conditional clients, and no repair.
 fn conditional(seed: u64, conditional_keys: usize, safety_ms: u64) -> Knobs {

@@ -7,7 +7,7 @@ use dynamo_sim::nemesis::{Fault, FaultPlan};
 use dynamo_sim::report::Stats;
 use dynamo_sim::{Knobs, Report};
 
-use crate::support::{DELETES, cluster, five_with_spare, run_and_check, single_replica};
+use super::support::{DELETES, cluster, five_with_spare, run_and_check, single_replica};
 
 const FIVE: u32 = 0b1_1111;
 const SIX: u32 = FIVE | 1 << 5;

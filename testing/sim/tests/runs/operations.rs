@@ -3,8 +3,8 @@
 use dynamo_history::case_count;
 use dynamo_sim::{Job, Report};
 
-use crate::plans;
-use crate::support::run_and_check;
+use super::plans;
+use super::support::run_and_check;
 
 fn run_seeds(plan: fn(u64) -> Job, seeds: impl Iterator<Item = u64>) -> Vec<Report> {
     seeds

@@ -7,7 +7,7 @@ use dynamo_sim::knobs::OperationMix;
 use dynamo_sim::nemesis::{Fault, FaultPlan, RULES};
 use dynamo_sim::{Job, Knobs, Report};
 
-use crate::support::{ANNOUNCED_MS, DELETES, cluster, job, read_one, strict, three_with_short_timeout};
+use super::support::{ANNOUNCED_MS, DELETES, cluster, job, read_one, strict, three_with_short_timeout};
 
 /// Returns settings with N = 3 on three nodes, where every node holds all keys, or on five nodes.
 fn three_or_five_nodes(seed: u64) -> Knobs {

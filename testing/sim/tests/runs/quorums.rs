@@ -4,8 +4,8 @@ use dynamo_history::case_count;
 use dynamo_sim::Knobs;
 use dynamo_sim::nemesis::Fault;
 
-use crate::plans;
-use crate::support::{cluster, run_and_check};
+use super::plans;
+use super::support::{cluster, run_and_check};
 
 #[test]
 fn no_read_is_stale_with_one_node_down_at_a_time() {

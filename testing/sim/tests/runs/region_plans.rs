@@ -4,7 +4,7 @@ use dynamo_sim::nemesis::Fault;
 use dynamo_sim::regions::RegionKnobs;
 use dynamo_sim::{Job, Knobs, RegionIx};
 
-use crate::support::{cluster, job};
+use super::support::{cluster, job};
 
 pub(crate) const EU: RegionIx = 0;
 pub(crate) const US: RegionIx = 1;

@@ -4,8 +4,8 @@ use dynamo_sim::regions::RegionKnobs;
 use dynamo_sim::report::RegionResults;
 use dynamo_sim::{Job, RegionIx, Report};
 
-use crate::region_plans::{self, EU, KEYS, US};
-use crate::support::sim_command;
+use super::region_plans::{self, EU, KEYS, US};
+use super::support::sim_command;
 
 /// The number of records of all keys in one region.
 const RECORDS: u64 = 3 * KEYS as u64;

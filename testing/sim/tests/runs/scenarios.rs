@@ -9,7 +9,7 @@ use dynamo_sim::Knobs;
 use dynamo_sim::knobs::OperationMix;
 use dynamo_sim::nemesis::{Fault, FaultPlan};
 
-use crate::support::{DELETES, cluster, delete_heavy, run_and_check};
+use super::support::{DELETES, cluster, delete_heavy, run_and_check};
 
 /// Both sides of a network partition accept writes to the same keys, and all writes survive.
 #[test]

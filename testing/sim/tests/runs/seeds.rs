@@ -5,7 +5,7 @@ use dynamo_sim::nemesis::Fault;
 use dynamo_sim::shrink::shrink;
 use dynamo_sim::{Job, Knobs, Report};
 
-use crate::support::sim_command;
+use super::support::sim_command;
 
 fn check_seed(knobs: Knobs, flags: &str) -> Report {
     let seed = knobs.seed;

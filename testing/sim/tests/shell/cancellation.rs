@@ -8,7 +8,7 @@ use dynamo_sim::host::net::LinkFault::{Cut, Hold};
 use tokio::time::{Instant, sleep};
 use tonic::transport::Endpoint;
 
-use crate::harness::{
+use super::harness::{
     Cluster, ClusterOptions, World, add_link_fault, connect, connection_count, id, put, remove_link_fault,
     run, wait_until, with_timeout,
 };

@@ -9,7 +9,7 @@ use dynamo_sim::host::net::LinkFault::Hold;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use crate::{
+use super::{
     cancellation::{hold_peer_traffic, long_peer_timeout, release_peer_traffic},
     harness::{
         Cluster, ClusterOptions, add_link_fault, count, detail, get, id, put, reason_of, remove_link_fault,
@@ -126,7 +126,7 @@ async fn converged_values(cluster: &Cluster, key: &str) -> Vec<String> {
     cluster.wait_converged(key).await;
     let mut request = get(key);
     request.r = count(3);
-    crate::harness::values(&cluster.kv(0).get(request).await.unwrap().into_inner())
+    super::harness::values(&cluster.kv(0).get(request).await.unwrap().into_inner())
 }
 
 #[test]

@@ -12,7 +12,7 @@ use tonic::Code;
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 use tonic_reflection::pb::v1::{ServerReflectionRequest, server_reflection_client::ServerReflectionClient};
 
-use crate::{
+use super::{
     cancellation::{hold_peer_traffic, long_peer_timeout, release_peer_traffic, unread_listing},
     harness::{ClusterOptions, World, add_link_fault, channel, get, id, put, run, wait_until, with_timeout},
 };

@@ -7,7 +7,7 @@ use dynamo_sim::host::net::LinkFault::Hold;
 use tokio::time::Instant;
 use tonic::Code;
 
-use crate::{
+use super::{
     cancellation::{hold_peer_traffic, long_peer_timeout},
     harness::{Cluster, add_link_fault, count, get, id, put, reason_of, run, with_timeout},
 };

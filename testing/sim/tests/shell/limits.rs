@@ -11,7 +11,7 @@ use tokio::{
 };
 use tonic::Code;
 
-use crate::{
+use super::{
     cancellation::{hold_peer_traffic, long_peer_timeout, release_peer_traffic},
     harness::{ClusterOptions, computer, count, get, id, put, reason_of, run, wait_until, with_timeout},
 };

@@ -10,7 +10,7 @@ use dynamo_sim::host::net::{
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use crate::harness::{
+use super::harness::{
     Cluster, ClusterOptions, add_link_fault, computer, connection_count, get, id, put, remove_link_fault,
     run, wait_until, with_timeout,
 };

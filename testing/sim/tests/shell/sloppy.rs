@@ -7,7 +7,7 @@ use dynamo_sim::host::net::LinkFault::{Cut, Hold};
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
-use crate::harness::{
+use super::harness::{
     Cluster, ClusterOptions, add_link_fault, count, get, id, put, remove_link_fault, run, wait_until,
 };
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use dynamo_client::{Client, Conflict, Context, Error, Found, ResolveOptions, WriteOptions};
+use dynamo_test_support::deadline;
 use futures::future::join_all;
 
 use crate::Cluster;
@@ -75,7 +76,7 @@ async fn one_of_several_concurrent_conditional_deletes_succeeds() {
     // Without the ring, each client sends to its own node.
     let contenders = cluster.ring.endpoints().into_iter().map(|endpoint| {
         let builder = Client::builder().endpoint(endpoint).ring_aware(false);
-        builder.deadline(crate::TIMEOUT).build().unwrap()
+        builder.deadline(deadline()).build().unwrap()
     });
     let contenders: Vec<Client> = contenders.collect();
     let mut last_token = 0;

@@ -6,44 +6,34 @@ mod calls;
 mod conditional;
 mod readme;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dynamo_client::{Client, Conflict};
-use dynamo_local::{LocalRing, Settings, find_binary};
-use tempfile::TempDir;
-use tokio::sync::{Mutex, MutexGuard};
-
-/// The deadline of every call and of every wait.
-const TIMEOUT: Duration = Duration::from_mins(2);
+use dynamo_test_cluster::{ProcessCluster, lock_exclusive};
+use dynamo_test_support::deadline;
+use tokio::sync::MutexGuard;
 
 /// Three nodes in a temporary directory, and a client with generous timeouts.
 struct Cluster {
-    ring: LocalRing,
+    ring: ProcessCluster,
     client: Client,
-    _directory: TempDir,
     _exclusive: MutexGuard<'static, ()>,
 }
 
 impl Cluster {
     /// Waits until no other test runs a cluster, because clusters compete for CPU time.
     async fn start() -> Self {
-        static EXCLUSIVE: Mutex<()> = Mutex::const_new(());
-        let exclusive = EXCLUSIVE.lock().await;
-        let directory = tempfile::tempdir().unwrap();
-        let mut settings = Settings::new(directory.path(), find_binary("dynamo-node", None).unwrap());
-        settings.layout.nodes = Some(3);
-        settings.layout.zones = Some(3);
-        let ring = LocalRing::start(settings).await.unwrap();
+        let exclusive = lock_exclusive().await;
+        let ring = ProcessCluster::start(3, 3).await;
         let builder = Client::builder()
             .endpoints(ring.endpoints())
             .connect_timeout(Duration::from_secs(5))
             .keepalive(Duration::from_secs(10), Duration::from_secs(10))
             .attempt_timeout(Duration::from_secs(5))
-            .deadline(TIMEOUT);
+            .deadline(deadline());
         Self {
             client: builder.connect().await.unwrap(),
             ring,
-            _directory: directory,
             _exclusive: exclusive,
         }
     }
@@ -56,14 +46,6 @@ impl Cluster {
 
     async fn stop(mut self) {
         self.ring.kill("all").await.unwrap();
-    }
-}
-
-async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let start = Instant::now();
-    while !condition().await {
-        assert!(start.elapsed() < TIMEOUT, "timed out waiting until {description}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 

@@ -3,9 +3,10 @@
 use std::cell::RefCell;
 
 use dynamo_client::{Conflict, Error};
+use dynamo_test_support::until;
 use futures::future::join_all;
 
-use crate::{Cluster, wait_until};
+use crate::Cluster;
 
 type Main = fn() -> Result<(), Error>;
 
@@ -74,7 +75,7 @@ mod rate_limiter {
         assert_eq!(limits.counter(user).get().await.unwrap(), REQUESTS_PER_HOUR);
         assert!(crate::expiry(limits, user).await.is_some());
         // The coordinator may lag behind the other replicas.
-        crate::wait_until("a request is denied", async || {
+        dynamo_test_support::until("a request is denied", async || {
             !is_allowed(limits, user).await.unwrap()
         })
         .await;
@@ -107,7 +108,7 @@ mod lease {
         let mut resource = Resource::default();
         assert!(resource.admit(stale.fencing_token()));
         let mut successor = None;
-        crate::wait_until("the lease has expired", async || {
+        dynamo_test_support::until("the lease has expired", async || {
             successor = hold(leases, name, "successor", &none, hour).await.unwrap();
             successor.is_some()
         })
@@ -142,7 +143,7 @@ async fn every_example_runs() {
     let cluster = Cluster::start().await;
     for (name, main) in examples {
         // The examples use the default deadline of 2 s, which a loaded machine can exceed.
-        wait_until(&format!("{name} finishes within its deadlines"), async || {
+        until(&format!("{name} finishes within its deadlines"), async || {
             let endpoint = cluster.ring.endpoints().remove(0);
             let run = tokio::task::spawn_blocking(move || {
                 ENDPOINT.set(endpoint);

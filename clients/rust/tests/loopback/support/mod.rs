@@ -21,7 +21,6 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
-    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -34,6 +33,7 @@ use dynamo_proto::{
     CLUSTER_METADATA,
     v1::{self, key_value_server::KeyValueServer},
 };
+use dynamo_test_support::free_address;
 use prost::Message as _;
 use tokio::{
     net::TcpListener,
@@ -42,6 +42,7 @@ use tokio::{
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Code, Status, service::interceptor::InterceptedService};
 
+pub use dynamo_test_support::eventually;
 use service::Service;
 pub use watcher::Watcher;
 
@@ -242,7 +243,8 @@ impl Cluster {
 
 impl FakeNode {
     async fn start(member: String, state: Arc<State>) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        // A reserved port keeps refusing connections after the node has stopped.
+        let listener = TcpListener::bind(free_address()).await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let inner = Arc::new(Inner {
             member: member.clone(),
@@ -385,18 +387,6 @@ pub fn with_cluster_id(ring: &Ring, epoch: u64, cluster_id: ClusterId) -> Ring {
         owners: ring.owners().to_vec(),
     })
     .unwrap()
-}
-
-/// Polls until the condition holds.
-pub async fn eventually(description: &str, condition: impl Fn() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(
-            start.elapsed() < Duration::from_secs(20),
-            "timed out waiting for: {description}"
-        );
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
 }
 
 /// Returns the read rules of a bucket with this quorum and no policy.

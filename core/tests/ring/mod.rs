@@ -1,8 +1,5 @@
 //! Black-box tests of the ring: placement, membership changes (also against a slow oracle) and encoding.
 
-// Test helpers may unwrap, like the tests themselves.
-#![allow(clippy::unwrap_used)]
-
 mod changes;
 mod encoding;
 mod least_moves;

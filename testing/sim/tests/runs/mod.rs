@@ -1,6 +1,5 @@
 //! Simulator runs with fixed seeds and scripted fault plans. Every run checks all invariants: no acknowledged
 //! write is lost, all replicas converge, and no hint remains.
-#![allow(clippy::unwrap_used, reason = "tests")]
 
 mod conditional_plans;
 mod plans;

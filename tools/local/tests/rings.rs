@@ -1,24 +1,23 @@
 //! Tests with real processes on loopback: starting and stopping a ring, failing nodes and zones, and
 //! restarting them.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test")]
-
-mod support;
-
 use std::{
     io::{BufRead as _, BufReader, Write as _},
     path::Path,
     process::{Child, Command, Stdio},
+    sync::mpsc::{Receiver, RecvTimeoutError, channel},
     time::{Duration, Instant},
 };
 
 use dynamo_client::{Client, Context};
-use dynamo_local::{Error, LocalRing, ProcessState, RequestedLayout};
-use dynamo_proto::admin::StatusResponse;
-use support::{
-    WAIT_TIMEOUT, Writers, assert_no_lost_writes, client, http_get, lock_exclusive, settings, temp_dir,
+use dynamo_local::{Error, LocalRing, ProcessState, RequestedLayout, Settings};
+use dynamo_test_cluster::{
+    ProcessCluster, binary, client, http_get, lock_exclusive, reserve_ring_ports, ring_settings, temp_dir,
     wait_for_hint_delivery,
+    writers::{Writers, assert_no_lost_writes},
 };
+use dynamo_test_support::{deadline, eventually, until, until_ok};
+use rustix::process::{Pid, Signal, kill_process};
 
 /// Returns a `dynamo-local` command. It finds the workspace's other binaries in its own directory.
 fn dynamo_local(args: &[&str]) -> Command {
@@ -35,28 +34,6 @@ fn is_alive(pid: u32) -> bool {
         .any(|line| line.starts_with("State:") && !line.contains("Z (zombie)"))
 }
 
-async fn eventually(description: &str, mut check: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !check() {
-        assert!(
-            start.elapsed() < WAIT_TIMEOUT,
-            "waited {WAIT_TIMEOUT:?} until {description}"
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
-async fn wait_for_status(ring: &LocalRing, member: &str) -> StatusResponse {
-    let start = Instant::now();
-    loop {
-        match ring.status(member).await {
-            Ok(status) => return status,
-            Err(error) => assert!(start.elapsed() < WAIT_TIMEOUT, "{error}"),
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
 fn pids(ring: &LocalRing) -> Vec<u32> {
     let running = ring.nodes().iter().map(|node| match node.process_state() {
         ProcessState::Running { pid } => pid,
@@ -71,7 +48,8 @@ fn pids(ring: &LocalRing) -> Vec<u32> {
 async fn data_survives_clean_restart_and_crash_of_all_nodes() {
     let _exclusive = lock_exclusive().await;
     let dir = temp_dir();
-    let mut ring = LocalRing::start(settings(dir.path(), 4, 2)).await.unwrap();
+    let settings = ring_settings(dir.path(), 4, 2);
+    let mut ring = LocalRing::start(settings.clone()).await.unwrap();
     assert!(ring.created());
     let (ports, first) = (ring.endpoints(), ring.status("node-2").await.unwrap());
     let kv = client(&ring).await;
@@ -83,7 +61,11 @@ async fn data_survives_clean_restart_and_crash_of_all_nodes() {
     ring.stop("all").await.unwrap();
     drop((kv, ring));
 
-    let mut ring = LocalRing::start(settings(dir.path(), 4, 2)).await.unwrap();
+    let stored_ports = Settings {
+        port_base: None,
+        ..settings
+    };
+    let mut ring = LocalRing::start(stored_ports).await.unwrap();
     assert!(!ring.created());
     assert_eq!(ring.endpoints(), ports);
     let second = ring.status("node-2").await.unwrap();
@@ -119,11 +101,11 @@ async fn keys_values_and_tokens_never_appear_in_logs_or_metrics() {
     const SECRETS: [&str; 3] = ["a-secret-key", "a-secret-value", "a.secret.token"];
     let [key, value, token] = SECRETS;
     let _exclusive = lock_exclusive().await;
-    let dir = temp_dir();
-    let mut settings = settings(dir.path(), 3, 3);
-    settings.tls = true;
-    settings.log_level = "debug".to_owned();
-    let mut ring = LocalRing::start(settings).await.unwrap();
+    let mut ring = ProcessCluster::start_with(3, 3, |settings| {
+        settings.tls = true;
+        settings.log_level = "debug".to_owned();
+    })
+    .await;
     let kv = client(&ring).await;
     let written = kv.put(key, value, &Context::none()).await.unwrap();
     ring.kill("node-3").await.unwrap();
@@ -135,7 +117,7 @@ async fn keys_values_and_tokens_never_appear_in_logs_or_metrics() {
     ring.start_nodes("node-3").await.unwrap();
     wait_for_hint_delivery(&ring).await;
 
-    let foreign_dir = dir.path().join("theirs");
+    let foreign_dir = ring.scratch_dir().join("theirs");
     std::fs::create_dir(&foreign_dir).unwrap();
     std::fs::copy(
         ring.credentials().unwrap().join("ca.crt"),
@@ -167,21 +149,23 @@ async fn keys_values_and_tokens_never_appear_in_logs_or_metrics() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_is_ready_once_it_coordinates_reads() {
     let _exclusive = lock_exclusive().await;
-    let dir = temp_dir();
-    let mut ring = LocalRing::start(settings(dir.path(), 3, 3)).await.unwrap();
-    let start = Instant::now();
-    loop {
+    let mut ring = ProcessCluster::start(3, 3).await;
+    until("node-1 awaits a peer's confirmation", async || {
         ring.kill("all").await.unwrap();
         ring.launch("node-1").unwrap();
-        if wait_for_status(&ring, "node-1").await.confirming {
-            break;
+        if until_ok("node-1 responds", || ring.status("node-1"))
+            .await
+            .confirming
+        {
+            return true;
         }
-        assert!(start.elapsed() < WAIT_TIMEOUT, "no peer confirms node-1");
         // A node whose store was never confirmed does not wait, and in a new ring confirmations do not count
         // for the first 3 s. Run the full ring for longer than that, then retry.
         ring.start_nodes("all").await.unwrap();
         tokio::time::sleep(Duration::from_secs(5)).await;
-    }
+        false
+    })
+    .await;
     ring.ready().await.unwrap();
     assert!(!ring.status("node-1").await.unwrap().confirming);
 }
@@ -191,8 +175,7 @@ async fn a_node_is_ready_once_it_coordinates_reads() {
 #[tokio::test(flavor = "multi_thread")]
 async fn zone_crash_under_load_fails_no_write_and_loses_no_data() {
     let _exclusive = lock_exclusive().await;
-    let dir = temp_dir();
-    let mut ring = LocalRing::start(settings(dir.path(), 6, 3)).await.unwrap();
+    let mut ring = ProcessCluster::start(6, 3).await;
     let epoch = ring.status("node-2").await.unwrap().ring_epoch;
     let kv = client(&ring).await;
     let load = Writers::start(&kv, 4, 50, 1);
@@ -225,8 +208,7 @@ async fn zone_crash_under_load_fails_no_write_and_loses_no_data() {
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_succeed_while_one_node_is_paused() {
     let _exclusive = lock_exclusive().await;
-    let dir = temp_dir();
-    let mut ring = LocalRing::start(settings(dir.path(), 3, 3)).await.unwrap();
+    let mut ring = ProcessCluster::start(3, 3).await;
     let kv = client(&ring).await;
     ring.pause("node-2").unwrap();
     assert!(matches!(
@@ -243,19 +225,55 @@ async fn requests_succeed_while_one_node_is_paused() {
     ring.stop("all").await.unwrap();
 }
 
+/// Returns the state letter of each thread of a process, such as `T` for stopped.
+fn thread_states(pid: u32) -> String {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
+    let stats = threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("stat")).ok());
+    let state = |stat: String| stat.rsplit_once(") ").unwrap().1.chars().next().unwrap();
+    // A thread that was already exiting does not stop.
+    stats.map(state).filter(|state| !"XZ".contains(*state)).collect()
+}
+
+/// SIGSTOP is delivered asynchronously, so a node could otherwise serve a request after `pause` has returned.
+#[tokio::test]
+async fn pause_returns_only_when_all_threads_have_stopped() {
+    let _exclusive = lock_exclusive().await;
+    let mut ring = ProcessCluster::start(1, 1).await;
+    let pid = pids(&ring)[0];
+    for _ in 0..200 {
+        ring.pause("all").unwrap();
+        let states = thread_states(pid);
+        assert!(
+            states.len() > 1 && states.chars().all(|state| state == 'T'),
+            "{states}"
+        );
+        ring.resume("all").unwrap();
+    }
+
+    // Pausing also returns for a node that is already paused, or has exited but is not yet reaped.
+    ring.pause("all").unwrap();
+    ring.pause("all").unwrap();
+    kill_process(Pid::from_raw(pid.cast_signed()).unwrap(), Signal::KILL).unwrap();
+    eventually("the node has exited", || !is_alive(pid)).await;
+    ring.pause("all").unwrap();
+    eventually("the exit is reported", || !ring.exited().is_empty()).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn usage_and_startup_errors_are_reported() {
     let _exclusive = lock_exclusive().await;
     let dir = temp_dir();
-    let mut ring = LocalRing::start(settings(dir.path(), 1, 1)).await.unwrap();
+    let mut ring = LocalRing::start(ring_settings(dir.path(), 1, 1)).await.unwrap();
     let error = ring.kill("node-2").await.unwrap_err().to_string();
     assert!(error.contains("there is no node or zone 'node-2'"), "{error}");
-    let error = LocalRing::start(settings(dir.path(), 1, 1)).await.unwrap_err();
+    let error = LocalRing::start(ring_settings(dir.path(), 1, 1))
+        .await
+        .unwrap_err();
     assert!(matches!(error, Error::AlreadyRunning { .. }), "{error}");
     ring.stop("all").await.unwrap();
     drop(ring);
 
-    let mut other = settings(dir.path(), 2, 1);
+    let mut other = ring_settings(dir.path(), 2, 1);
     let error = LocalRing::start(other.clone()).await.unwrap_err().to_string();
     assert!(error.contains("--nodes 2 (stored: 1)"), "{error}");
     other.layout = RequestedLayout::default();
@@ -275,8 +293,7 @@ async fn usage_and_startup_errors_are_reported() {
 #[tokio::test(flavor = "multi_thread")]
 async fn dropping_ring_kills_its_processes() {
     let _exclusive = lock_exclusive().await;
-    let dir = temp_dir();
-    let ring = LocalRing::start(settings(dir.path(), 3, 3)).await.unwrap();
+    let ring = ProcessCluster::start(3, 3).await;
     let pids = pids(&ring);
     assert!(pids.iter().all(|&pid| is_alive(pid)));
     drop(ring);
@@ -286,7 +303,7 @@ async fn dropping_ring_kills_its_processes() {
 /// A `dynamo-local` process, driven through pipes instead of a terminal.
 struct Launcher {
     child: Child,
-    out: std::io::Lines<BufReader<std::process::ChildStdout>>,
+    out: Receiver<String>,
     lines: Vec<String>,
 }
 
@@ -299,7 +316,9 @@ impl Launcher {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let out = BufReader::new(child.stdout.take().unwrap()).lines();
+        let stdout = BufReader::new(child.stdout.take().unwrap());
+        let (sender, out) = channel();
+        std::thread::spawn(move || stdout.lines().try_for_each(|line| sender.send(line.unwrap())));
         Self {
             child,
             out,
@@ -307,14 +326,35 @@ impl Launcher {
         }
     }
 
+    /// Reads one line. Returns false at the end of the output, and panics with `description` at `expiry`.
+    fn read_line(&mut self, expiry: Instant, description: &str) -> bool {
+        match self
+            .out
+            .recv_timeout(expiry.saturating_duration_since(Instant::now()))
+        {
+            Ok(line) => self.lines.push(line),
+            Err(RecvTimeoutError::Disconnected) => return false,
+            Err(RecvTimeoutError::Timeout) => {
+                panic!("timed out waiting for {description:?}: {:#?}", self.lines)
+            }
+        }
+        true
+    }
+
     /// Reads output until a line contains `text`.
     fn wait_for_line(&mut self, text: &str) {
+        let expiry = Instant::now() + deadline();
         while !self.lines.last().is_some_and(|line| line.contains(text)) {
-            let Some(line) = self.out.next() else {
-                panic!("exited before it printed {text:?}: {:#?}", self.lines)
-            };
-            self.lines.push(line.unwrap());
+            let has_line = self.read_line(expiry, text);
+            assert!(has_line, "exited before it printed {text:?}: {:#?}", self.lines);
         }
+    }
+
+    /// Reads the remaining output, and returns the exit code.
+    fn wait_for_exit(&mut self) -> Option<i32> {
+        let expiry = Instant::now() + deadline();
+        while self.read_line(expiry, "the exit") {}
+        self.child.wait().unwrap().code()
     }
 
     fn send_line(&mut self, line: &str) {
@@ -353,13 +393,15 @@ impl Drop for Launcher {
 async fn sigint_and_sigterm_stop_launcher_and_nodes_cleanly() {
     let _exclusive = lock_exclusive().await;
     let dir = temp_dir();
-    for (signal, args) in [("-INT", &["--nodes", "4", "--zones", "2"][..]), ("-TERM", &[])] {
+    let port_base = reserve_ring_ports(1, 4).to_string();
+    let first_args = ["--nodes", "4", "--zones", "2", "--port-base", &port_base];
+    for (signal, args) in [("-INT", &first_args[..]), ("-TERM", &[])] {
         let mut launcher = Launcher::start(dir.path(), args);
         launcher.wait_for_line("Ctrl-C or SIGTERM stops");
         let nodes = launcher.nodes();
         assert_eq!(nodes.len(), 4);
         launcher.signal(signal);
-        assert_eq!(launcher.child.wait().unwrap().code(), Some(0));
+        assert_eq!(launcher.wait_for_exit(), Some(0));
         assert!(!nodes.iter().any(|&pid| is_alive(pid)));
     }
 }
@@ -374,7 +416,7 @@ async fn nodes_exit_when_launcher_is_killed() {
     let nodes = launcher.nodes();
     assert!(nodes.len() == 3 && nodes.iter().all(|&pid| is_alive(pid)));
     launcher.signal("-KILL");
-    launcher.child.wait().unwrap();
+    launcher.wait_for_exit();
     eventually("the nodes have exited", || {
         !nodes.iter().any(|&pid| is_alive(pid))
     })
@@ -397,7 +439,7 @@ async fn console_kills_and_restarts_a_zone() {
     launcher.send_line("start zone-b");
     launcher.wait_for_line("zone-b runs and serves");
     launcher.send_line("quit");
-    assert_eq!(launcher.child.wait().unwrap().code(), Some(0));
+    assert_eq!(launcher.wait_for_exit(), Some(0));
 }
 
 /// Connects to a region with the variables that the banner prints for it.
@@ -416,14 +458,13 @@ async fn region_client(launcher: &Launcher, region: &str) -> Client {
 
 /// Waits until `value` is the key's only value, and returns its context.
 async fn wait_for_value(client: &Client, key: &str, value: &str) -> Context {
-    let start = Instant::now();
-    loop {
+    until_ok(&format!("{key} is {value}"), async || {
         match client.get(key).await {
-            Ok(found) if found.values().eq([value]) => return found.context,
-            other => assert!(start.elapsed() < WAIT_TIMEOUT, "{key} is not {value}: {other:?}"),
+            Ok(found) if found.values().eq([value]) => Ok(found.context),
+            other => Err(format!("{other:?}")),
         }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    })
+    .await
 }
 
 /// Returns the `regions` object of the web page's overview, from the URL that the banner prints.
@@ -443,7 +484,9 @@ fn page_regions(launcher: &Launcher, region: &str) -> serde_json::Value {
 async fn regions_replicate_fail_over_and_stay_linked_after_restart() {
     let _exclusive = lock_exclusive().await;
     let dir = temp_dir();
-    let mut launcher = Launcher::start(dir.path(), &["--regions", "2", "--partitions", "16"]);
+    let port_base = reserve_ring_ports(2, 3).to_string();
+    let args = ["--regions", "2", "--partitions", "16", "--port-base", &port_base];
+    let mut launcher = Launcher::start(dir.path(), &args);
     launcher.wait_for_line("2 regions, each with 3 nodes in 3 zones, N=3, Q=16: linked after");
     launcher.wait_for_line("Ctrl-C or SIGTERM stops");
     let page = page_regions(&launcher, "us");
@@ -463,7 +506,7 @@ async fn regions_replicate_fail_over_and_stay_linked_after_restart() {
     launcher.send_line("kill eu");
     launcher.wait_for_line("killed eu");
     us.put("cart", "milk,bread", &context).await.unwrap();
-    eventually("the page of us shows the outage", || {
+    until("the page of us shows the outage", async || {
         let link = &page_regions(&launcher, "us")["links"][0];
         link["state"] == "RegionUnreachable" && link["message"].is_string()
     })
@@ -479,7 +522,7 @@ async fn regions_replicate_fail_over_and_stay_linked_after_restart() {
     launcher.wait_for_line("eu runs and serves");
     wait_for_value(&eu, "cart", "milk,bread").await;
     launcher.send_line("quit");
-    assert_eq!(launcher.child.wait().unwrap().code(), Some(0));
+    assert_eq!(launcher.wait_for_exit(), Some(0));
 
     // Like the layout, the number of regions is stored.
     let mut launcher = Launcher::start(dir.path(), &[]);
@@ -493,7 +536,7 @@ async fn regions_replicate_fail_over_and_stay_linked_after_restart() {
     us.put("cart", "eggs", &context).await.unwrap();
     wait_for_value(&eu, "cart", "eggs").await;
     launcher.send_line("quit");
-    assert_eq!(launcher.child.wait().unwrap().code(), Some(0));
+    assert_eq!(launcher.wait_for_exit(), Some(0));
 }
 
 /// Simulates the first `make run`, which compiles `dynamoctl` while the ring is running.
@@ -502,8 +545,7 @@ async fn ring_starts_before_dynamoctl_is_built() {
     let _exclusive = lock_exclusive().await;
     let (dir, binary_dir) = (temp_dir(), temp_dir());
     let link_binary = |name| {
-        let program = dynamo_local::find_binary(name, None).unwrap();
-        std::os::unix::fs::symlink(program, binary_dir.path().join(name)).unwrap();
+        std::os::unix::fs::symlink(binary(name), binary_dir.path().join(name)).unwrap();
     };
     link_binary("dynamo-node");
     let args = ["--nodes", "1", "--programs", binary_dir.path().to_str().unwrap()];
@@ -514,7 +556,7 @@ async fn ring_starts_before_dynamoctl_is_built() {
     program.wait_for_line("milk");
     program.wait_for_line("That was the tour.");
     program.send_line("quit");
-    assert_eq!(program.child.wait().unwrap().code(), Some(0));
+    assert_eq!(program.wait_for_exit(), Some(0));
 }
 
 /// Runs the self-checking tour on rings that tolerate a zone failure, only a node failure, and no failure.
@@ -558,10 +600,7 @@ async fn command_receives_ring_addresses_and_sets_exit_code() {
 async fn expose_opens_all_ports_to_other_addresses_except_peer_port() {
     let _exclusive = lock_exclusive().await;
     for expose in [false, true] {
-        let dir = temp_dir();
-        let mut settings = settings(dir.path(), 1, 1);
-        settings.expose = expose;
-        let ring = LocalRing::start(settings).await.unwrap();
+        let ring = ProcessCluster::start_with(1, 1, |settings| settings.expose = expose).await;
         let addresses = ring.nodes()[0].addresses();
         let listens = [addresses.client, addresses.admin, addresses.http, addresses.peer]
             .map(|address| std::net::TcpStream::connect(("127.0.0.2", address.port())).is_ok());

@@ -4,12 +4,8 @@
 //!
 //! `testing/sim/tests/runs/scenarios.rs` runs many of the same scenarios in the simulator. These tests
 //! require root and the `ip`, `iptables`, `nsenter` and `unshare` binaries.
-#![allow(missing_docs, clippy::unwrap_used, clippy::panic, reason = "tests")]
 
 mod network;
-
-#[path = "../../../tools/local/tests/support/mod.rs"]
-mod support;
 
 mod world;
 

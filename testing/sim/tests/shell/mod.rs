@@ -1,9 +1,10 @@
 //! Tests of connections, deadlines and shutdown on the simulated host, where long timeouts take no real time.
-#![allow(missing_docs, clippy::unwrap_used, clippy::panic, reason = "tests")]
 
 mod harness;
 
 mod cancellation;
+
+mod counters;
 
 mod deadlines;
 

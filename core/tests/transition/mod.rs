@@ -1,9 +1,6 @@
 //! Tests of ring transitions (`dynamo_core::transition`): each rule on its own, and randomized histories of
 //! one partition on six nodes with delayed and lost messages, superseded proposals, crashes and lost disks.
 
-// Test helpers may unwrap, like the tests themselves.
-#![allow(clippy::unwrap_used)]
-
 mod histories;
 mod layouts;
 mod model;

@@ -1,13 +1,6 @@
 //! Generates the pages of `docs/reference/`, and checks that the committed pages match. `make reference`
 //! rewrites them. The tests need the workspace's binaries, but no Kubernetes cluster.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "a panic fails the test"
-)]
-
 mod cli;
 mod crds;
 mod errors;

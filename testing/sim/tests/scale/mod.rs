@@ -2,13 +2,6 @@
 //!
 //! Compares 6 nodes with 48, and in exhaustive runs also with 300, which takes minutes and several GB of
 //! memory. `SIMULATED_NODES=n` selects another size.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    clippy::panic,
-    clippy::cast_precision_loss,
-    reason = "tests"
-)]
 
 mod cluster;
 

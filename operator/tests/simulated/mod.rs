@@ -41,14 +41,6 @@
 //! A cluster in steady state causes no API server writes (`api_server/install`) and few reads (`idle_load`).
 //! The cost of a pass is linear in the number of members (`pass_cost`).
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::large_futures,
-    reason = "tests fail by panicking, and future sizes do not matter"
-)]
-
 mod random;
 mod scenarios;
 

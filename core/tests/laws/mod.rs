@@ -4,14 +4,9 @@
 //! Case counts and seeds are fixed, so failures are reproducible. Set `DYNAMO_TEST_SEED=<number>` to try
 //! other cases.
 
-// Clippy's test exemptions do not cover helper functions in an integration test crate.
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
-
-mod laws {
-    mod contexts;
-    mod decoders;
-    mod histories;
-    mod seen;
-    mod states;
-    mod strategies;
-}
+mod contexts;
+mod decoders;
+mod histories;
+mod seen;
+mod states;
+mod strategies;

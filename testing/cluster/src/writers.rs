@@ -1,105 +1,36 @@
-//! Shared helpers for the tests that run real processes.
-#![allow(
-    dead_code,
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "each test binary uses only some helpers; a panic fails the test"
-)]
+//! Writers that record a history, and the check that no acknowledged write is lost.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{Read as _, Write as _},
-    net::{SocketAddr, TcpStream},
-    path::Path,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use dynamo_client::{Client, Context};
 use dynamo_history::{Findings, History, Outcome, ValueId, Write};
-use dynamo_local::{LocalRing, ProcessState, Settings, find_binary};
 use futures::{StreamExt as _, stream};
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
-use tempfile::TempDir;
-use tokio::sync::{Mutex, MutexGuard, watch};
-
-/// Timeout for every wait.
-pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
+use tokio::sync::watch;
 
 /// Number of concurrent reads when verifying keys. Low enough to add no significant load.
 const READS: usize = 16;
 
-/// Serializes the tests. Concurrent rings would compete for CPU and make clients miss their deadlines.
-pub(crate) async fn lock_exclusive() -> MutexGuard<'static, ()> {
-    static EXCLUSIVE: Mutex<()> = Mutex::const_new(());
-    EXCLUSIVE.lock().await
-}
-
-/// Returns a temporary directory that is removed at the end of the test.
-pub(crate) fn temp_dir() -> TempDir {
-    tempfile::Builder::new()
-        .prefix("dynamo-local-test.")
-        .tempdir()
-        .unwrap()
-}
-
-/// Returns settings for a ring with these node and zone counts, N=3, R=W=2 and durability `every`.
-pub(crate) fn settings(dir: &Path, nodes: u32, zones: u32) -> Settings {
-    let mut settings = Settings::new(dir, find_binary("dynamo-node", None).unwrap());
-    settings.layout.nodes = Some(nodes);
-    settings.layout.zones = Some(zones);
-    settings.durability = Some("every".to_owned());
-    settings
-}
-
-/// Connects a client to the ring, with the deadline that the guarantees are stated for.
-pub(crate) async fn client(ring: &LocalRing) -> Client {
-    let mut builder = Client::builder()
-        .endpoints(ring.endpoints())
-        .deadline(Duration::from_secs(2));
-    if let Some(credentials_dir) = ring.credentials() {
-        builder = builder.credentials(credentials_dir);
-    }
-    builder.connect().await.unwrap()
-}
-
-/// Returns the peak RSS of the node with this index, in KiB.
-pub(crate) fn peak_kib(ring: &LocalRing, index: usize) -> u64 {
-    let node = &ring.nodes()[index];
-    let ProcessState::Running { pid } = node.process_state() else {
-        panic!("{} is not running", node.member())
-    };
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    let line = status.lines().find(|line| line.starts_with("VmHWM:")).unwrap();
-    line.split_whitespace().nth(1).unwrap().parse().unwrap()
-}
-
-/// Sends a GET request to a node's HTTP port and returns the response body.
-pub(crate) fn http_get(http: SocketAddr, path: &str) -> String {
-    let mut stream = TcpStream::connect(http).unwrap();
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {http}\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    response.split_once("\r\n\r\n").unwrap().1.to_owned()
-}
-
 /// The results of a set of writers.
 #[derive(Debug, Default)]
-pub(crate) struct WriterResults {
-    pub(crate) history: History,
+pub struct WriterResults {
+    pub history: History,
     /// The first few errors, for diagnosing a failed test.
-    pub(crate) failures: Vec<String>,
+    pub failures: Vec<String>,
 }
 
 impl WriterResults {
     /// Adds the results of other writers.
-    pub(crate) fn merge(&mut self, other: Self) {
+    pub fn merge(&mut self, other: Self) {
         self.history.merge(other.history);
         self.failures.extend(other.failures);
     }
 
     /// Returns the number of writes that were (acknowledged, of unknown outcome, not applied).
-    pub(crate) fn counts(&self) -> (u64, u64, u64) {
+    pub fn counts(&self) -> (u64, u64, u64) {
         use Outcome::{Acknowledged, NotApplied, Unknown};
         let [acknowledged, unknown, not_applied] =
             [Acknowledged, Unknown, NotApplied].map(|outcome| self.history.count(outcome));
@@ -173,7 +104,7 @@ async fn write_once(
 }
 
 /// Maps the result of a write to its outcome in the history.
-pub(crate) fn outcome(error: Option<&dynamo_client::Error>) -> Outcome {
+pub fn outcome(error: Option<&dynamo_client::Error>) -> Outcome {
     match error.map(dynamo_client::Error::outcome) {
         None => Outcome::Acknowledged,
         Some(dynamo_client::Outcome::NotApplied) => Outcome::NotApplied,
@@ -182,21 +113,22 @@ pub(crate) fn outcome(error: Option<&dynamo_client::Error>) -> Outcome {
 }
 
 /// Pause between a writer's writes. Without it the writers would starve the nodes under test of CPU.
-pub(crate) const WRITE_PAUSE: Duration = Duration::from_millis(5);
+pub const WRITE_PAUSE: Duration = Duration::from_millis(5);
 
 /// Writers that run until [`Writers::stop`].
-pub(crate) struct Writers {
+pub struct Writers {
     stop: watch::Sender<bool>,
     tasks: Vec<tokio::task::JoinHandle<WriterResults>>,
 }
 
 impl Writers {
-    pub(crate) fn start(client: &Client, count: u32, keys: u32, seed: u64) -> Self {
+    /// Starts `count` writers with `keys` keys each.
+    pub fn start(client: &Client, count: u32, keys: u32, seed: u64) -> Self {
         Self::start_from(client, 0, count, keys, seed, WRITE_PAUSE)
     }
 
     /// Starts `count` writers, numbered from `first`, that sleep for `pause` between writes.
-    pub(crate) fn start_from(
+    pub fn start_from(
         client: &Client,
         first: u32,
         count: u32,
@@ -213,7 +145,7 @@ impl Writers {
     }
 
     /// Stops the writers and returns their combined results.
-    pub(crate) async fn stop(self) -> WriterResults {
+    pub async fn stop(self) -> WriterResults {
         self.stop.send(true).unwrap();
         let mut all = WriterResults::default();
         for task in self.tasks {
@@ -223,28 +155,8 @@ impl Writers {
     }
 }
 
-/// Waits until no node holds a hint. Call this before verifying data after a fault, because a quorum read may
-/// miss a write that used a sloppy quorum until its hint is delivered.
-pub(crate) async fn wait_for_hint_delivery(ring: &LocalRing) {
-    let start = Instant::now();
-    loop {
-        let mut hints = 0;
-        for node in ring.nodes() {
-            hints += ring.status(node.member()).await.unwrap().hints;
-        }
-        if hints == 0 {
-            return;
-        }
-        assert!(
-            start.elapsed() < WAIT_TIMEOUT,
-            "{hints} hints are left after {WAIT_TIMEOUT:?}"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
 /// Reads every key at quorum and checks the result against the history.
-pub(crate) async fn check_history(client: &Client, history: &History) -> Findings {
+pub async fn check_history(client: &Client, history: &History) -> Findings {
     let mut findings = Findings::default();
     let read = |key| async move {
         match client.get(key).await {
@@ -261,12 +173,13 @@ pub(crate) async fn check_history(client: &Client, history: &History) -> Finding
 }
 
 /// Asserts that every acknowledged write is present or was superseded.
-pub(crate) async fn assert_no_lost_writes(client: &Client, history: &History) {
+pub async fn assert_no_lost_writes(client: &Client, history: &History) {
     let findings = check_history(client, history).await;
     assert!(findings.is_lossless(), "{findings:#?}");
 }
 
-pub(crate) fn numbers<'a>(values: impl Iterator<Item = &'a bytes::Bytes>) -> BTreeSet<ValueId> {
+/// Parses values that writers have written.
+pub fn numbers<'a>(values: impl Iterator<Item = &'a bytes::Bytes>) -> BTreeSet<ValueId> {
     values
         .map(|value| std::str::from_utf8(value).unwrap().parse().unwrap())
         .collect()

@@ -1,9 +1,6 @@
 //! Black-box tests of membership: view exchange, gossip simulations, the ring log, bucket policies, synced
 //! storage positions, the failure detector and the on-disk encoding.
 
-// Test helpers may unwrap, like the tests themselves.
-#![allow(clippy::unwrap_used)]
-
 mod buckets;
 mod cluster;
 mod copy_check;
