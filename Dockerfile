@@ -12,7 +12,7 @@
 # Stage order matters without BuildKit (Docker 20.10): the legacy builder runs every stage above the target.
 
 # Contains only libc, libstdc++ (for RocksDB), libgcc, CA certificates and the user 65532.
-ARG BASE=gcr.io/distroless/cc-debian12:nonroot
+ARG BASE=gcr.io/distroless/cc-debian13:nonroot
 
 # ---------------------------------------------------------------- from prebuilt binaries
 
@@ -80,7 +80,7 @@ CMD ["--nodes", "1"]
 
 # ---------------------------------------------------------------- from source (needs BuildKit; untested)
 
-# Must be the same Debian release as the base image, or the binaries would need a newer libc.
+# Must not be a newer Debian release than the base image, or the binaries would need a newer libc.
 FROM rust:1.95.0-bookworm AS builder
 RUN apt-get update \
  && apt-get install -y --no-install-recommends g++ libclang-dev \

@@ -1,4 +1,4 @@
-# shellcheck shell=bash
+# shellcheck shell=bash disable=SC2034 # The variables are used by the sourcing scripts.
 # Sourced by every script in this directory: cache layout, logging, locks, the container engine, cluster
 # names.
 
@@ -7,10 +7,16 @@ set -euo pipefail
 SCRIPT_DIR=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 CACHE=${DYNAMO_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/dynamo-kubernetes}
 KUBE_CACHE=$CACHE/kube
-BIN=$KUBE_CACHE/bin # symlink to the current set of tools
+BIN=$KUBE_CACHE/bin # symlink to the tools of scripts/tools
 
-# shellcheck disable=SC2034 # used by node-image and registry
-BASE_IMAGE=dynamo-base:debian12
+# The tools that a composed node image contains.
+NODE_TOOLS=(kubectl kube-apiserver kube-controller-manager kube-scheduler kube-proxy kubeadm kubelet etcd
+    coredns local-path-provisioner)
+
+# The base of the project's images, and the versions of its glibc and libstdc++.
+BASE_IMAGE=dynamo-base:debian13
+BASE_GLIBC=2.41
+BASE_LIBSTDCXX=6.0.33
 
 log() { printf '%s: %s\n' "${0##*/}" "$*" >&2; }
 die() {
@@ -58,17 +64,21 @@ lock() {
 
 digest() { sha256sum | cut -c1-16; }
 
-# The cache key of the tools: a hash of their dependencies, the build script and the architecture.
-tools_key() { cat "$SCRIPT_DIR"/tools/go.{mod,sum} "$SCRIPT_DIR/tools/coredns/main.go" "$SCRIPT_DIR/build-tools" <(uname -sm) | digest; }
-
 # ---- Packages and privileges
 
-# ensure_packages COMMAND=PACKAGE...: installs the packages of missing commands, or exits if it cannot.
+# openSUSE has an apt-get that wraps zypper.
+has_apt() { command -v apt-get >/dev/null && command -v dpkg >/dev/null; }
+can_install_packages() { [[ $(id -u) == 0 ]] && has_apt; }
+
+# ensure_packages COMMAND=PACKAGE...: installs the packages of missing commands, or exits if it cannot. An
+# absolute path in place of COMMAND can name any file.
 ensure_packages() {
     local pair missing=()
-    for pair in "$@"; do command -v "${pair%%=*}" >/dev/null || missing+=("${pair#*=}"); done
+    for pair in "$@"; do
+        [[ $pair == /* && -e ${pair%%=*} ]] || command -v "${pair%%=*}" >/dev/null || missing+=("${pair#*=}")
+    done
     ((${#missing[@]})) || return 0
-    if [[ $(id -u) != 0 ]] || ! command -v apt-get >/dev/null; then
+    if ! can_install_packages; then
         die "missing Debian packages: ${missing[*]}; install them, or run this as root on Debian, or start a Docker engine that can pull images"
     fi
     step "installed ${missing[*]}" apt_install "${missing[@]}"
@@ -76,9 +86,11 @@ ensure_packages() {
 
 apt_install() {
     export DEBIAN_FRONTEND=noninteractive
-    timeout 600 apt-get install -y --no-install-recommends "$@" && return
+    # Another test tier may be installing packages too.
+    local arguments=(-o DPkg::Lock::Timeout=300 install -y --no-install-recommends "$@")
+    timeout 600 apt-get "${arguments[@]}" && return
     timeout 300 apt-get update
-    timeout 600 apt-get install -y --no-install-recommends "$@"
+    timeout 600 apt-get "${arguments[@]}"
 }
 
 # Succeeds if this process lacks CAP_SYS_RESOURCE (24), which sandboxes commonly drop. Such a process cannot
@@ -106,11 +118,8 @@ is_engine_responding() { [[ -n $(timeout 10 docker version --format '{{.Server.V
 # Points `docker` and kind to the private engine if it is running, otherwise to the user's engine. Fails if
 # the engine does not respond.
 connect_engine() {
-    local dir
     # Prefer the distribution's client, whose version matches the engine's.
-    for dir in /usr/bin "$(dirname "$(command -v docker || echo /usr/bin/docker)")"; do
-        [[ -x $dir/docker ]] && PATH=$dir:$PATH && break
-    done
+    [[ ! -x /usr/bin/docker || :$PATH: != *:/usr/bin:* ]] || PATH=/usr/bin:$PATH
     command -v docker >/dev/null || return 1
     if engine_pid >/dev/null; then
         export DOCKER_HOST=unix://$ENGINE_SOCKET
