@@ -3,7 +3,7 @@ name: CI
 
 on:
   pull_request:
-  # Runs on main also fill the cache that pull requests restore.
+  # Runs on main also fill the caches that pull requests restore.
   push:
     branches: [main]
 
@@ -16,10 +16,15 @@ concurrency:
 
 jobs:
   test:
+    name: ${{ matrix.tier }}
+    strategy:
+      fail-fast: false
+      matrix:
+        tier: [lint, logic, unit, clients, processes, api, e2e]
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
-    # Debian 12, because the tests copy locally built binaries into Debian 12 images, and Ubuntu's glibc is
-    # newer. Network namespaces and kind need the privileges. Docker's data directory needs a volume.
+    timeout-minutes: 60
+    # Debian 12 is the tested platform, and the oldest that release binaries support. Network namespaces and
+    # kind need the privileges. Docker's data directory needs a volume.
     container:
       image: rust:1.95.0-bookworm
       options: --privileged --init --cgroupns=host
@@ -31,9 +36,11 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
+        with:
+          cache: ${{ matrix.tier }}
       # Selects the private engine of e2e/kind/engine. A cluster on the runner's engine would listen on a
       # loopback address that this container cannot reach.
-      - run: DOCKER_HOST=unix:///run/dynamo-kind/docker.sock make test
+      - run: DOCKER_HOST=unix:///run/dynamo-kind/docker.sock scripts/test ${{ matrix.tier }}
 
   compat:
     runs-on: ubuntu-24.04
@@ -50,4 +57,6 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/setup
+        with:
+          cache: compat
       - run: make compat cross-check

@@ -29,6 +29,8 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
+        with:
+          cache: soak
       - run: DOCKER_HOST=unix:///run/dynamo-kind/docker.sock make soak
 
   advisories:

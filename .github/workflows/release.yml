@@ -32,6 +32,8 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
+        with:
+          cache: release
       - run: DOCKER_HOST=unix:///run/dynamo-kind/docker.sock make test-release release-build
       - uses: actions/upload-artifact@v4
         with:
@@ -58,6 +60,8 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
+        with:
+          cache: publish
       # Each artifact becomes a subdirectory.
       - uses: actions/download-artifact@v5
         with:

@@ -1,6 +1,13 @@
 name: Set up the test environment
 description: Installs the toolchains and restores the build cache in a rust:*-bookworm job container.
 
+inputs:
+  cache:
+    description: >-
+      The name of the job's cache. A cache is immutable, so jobs that build different things need different
+      names.
+    required: true
+
 runs:
   using: composite
   steps:
@@ -20,7 +27,6 @@ runs:
       with:
         node-version: "20"
     # Omits incremental compilation state and Docker's data, because a repository's caches share 10 GB.
-    # kube/???????????????? matches the directory of the Kubernetes tools, which is named after a hash.
     - uses: actions/cache@v5
       with:
         path: |
@@ -28,12 +34,13 @@ runs:
           /usr/local/cargo/registry/cache
           /cache/tools
           /cache/rocksdb
-          /cache/kube/????????????????
-          /cache/target/release/.fingerprint
-          /cache/target/release/build
-          /cache/target/release/deps
-        key: build-${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'scripts/setup', 'e2e/kind/tools/go.sum', 'e2e/kind/build-tools') }}
-        restore-keys: build-${{ runner.arch }}-
+          /cache/build/*/.fingerprint
+          /cache/build/*/build
+          /cache/build/*/deps
+        key: >-
+          ${{ inputs.cache }}-${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.cargo/*',
+          'rust-toolchain.toml', 'scripts/tools.txt', 'e2e/kind/tools/go.sum') }}
+        restore-keys: ${{ inputs.cache }}-${{ runner.arch }}-
     - name: Install the remaining requirements
       shell: bash
       run: scripts/setup test
