@@ -22,25 +22,26 @@
         - {is: Get, not_at: A, reply: {}}
     - call: {call: get, key: a}
       times: 9
-      requests: [{is: Get, not_at: A, reply: {}}]
+      requests: [{is: Get, avoids: A, reply: {}}]
     - wait_ms: 1100
     - call: {call: get, key: a}
       times: 9
       requests: [{is: Get, reply: {}}]
       reaches: [A]
+      after_probe: true
 
 - name: an unresponsive node costs one attempt, and is then avoided
   nodes: 3
-  options: {attempt_ms: 200}
+  options: {attempt_ms: 2000}
   steps:
     - call: {call: get, key: a}
       requests:
         - {is: Get, at: A, silent: true}
         - {is: Get, not_at: A, reply: {}}
-      took_ms: [190, 1000]
+      took_ms: [1950, 10000]
     - call: {call: get, key: a}
       times: 9
-      requests: [{is: Get, not_at: A, reply: {}}]
+      requests: [{is: Get, avoids: A, reply: {}}]
 
 - name: the only node is retried although it is marked as failed
   steps:
@@ -59,11 +60,12 @@
     - call: {call: get, key: a}
       times: 20
       requests: [{is: Get, reply: {}}]
-      took_ms: [0, 1000]
+      # Less than one attempt timeout.
+      took_ms: [0, 19000]
 
 - name: retries of a write reuse its op_id, and the next write gets a new one
   nodes: 3
-  options: {attempt_ms: 200}
+  options: {attempt_ms: 2000}
   steps:
     - call: {call: add, key: a, value: x}
       requests:
@@ -75,13 +77,13 @@
       requests: [{is: Put, with: {op_id: =second}, reply: {context: c}}]
 
 - name: a write that times out has an unknown outcome
-  options: {operation_ms: 500, attempt_ms: 200}
+  options: {operation_ms: 4500, attempt_ms: 2000}
   steps:
     - call: {call: add, key: a, value: x}
       always: {silent: true}
       at_least: 2
       answer: {error: {kind: unavailable, operation: add, bucket: b, key: a, outcome: unknown}}
-      took_ms: [400, 1500]
+      took_ms: [4400, 13500]
 
 - name: a write is not applied if every attempt reports not_applied
   steps:
@@ -109,16 +111,23 @@
       answer: {error: {kind: invalid, operation: put, outcome: unknown, attempts: 1}}
 
 - name: a write is not applied if the connection is refused
+  down_ms: 500
+  steps:
+    - call: {call: add, key: a, value: x}
+      requests: [{is: Put, fail: {code: INTERNAL, reason: STORAGE, outcome: not_applied}}]
+      answer: {error: {kind: unavailable, operation: add, reason: STORAGE, outcome: not_applied}}
+
+- name: a write fails if every connection is refused
   nodes: 0
   down: 1
   options: {operation_ms: 300}
   steps:
     - call: {call: add, key: a, value: x}
-      answer: {error: {kind: unavailable, operation: add, outcome: not_applied}}
+      answer: {error: {kind: unavailable, operation: add}}
 
 - name: a write that may have arrived stays unknown when a later attempt is rejected
   nodes: 2
-  options: {attempt_ms: 200}
+  options: {attempt_ms: 2000}
   steps:
     - call: {call: add, key: a, value: x}
       requests:
@@ -138,7 +147,7 @@
 
 - name: a node's error takes precedence over later timeouts
   nodes: 2
-  options: {operation_ms: 500, attempt_ms: 200}
+  options: {operation_ms: 4500, attempt_ms: 2000}
   steps:
     - call: {call: get, key: a}
       requests: [{is: Get, at: A, fail: {code: UNAVAILABLE, reason: QUORUM_NOT_MET}}]
@@ -176,7 +185,6 @@
 # The calls are sequential, so no other request is in flight and the budget applies.
 - name: the retry budget prevents a retry storm against an overloaded cluster
   nodes: 3
-  options: {operation_ms: 400}
   steps:
     - call: {call: get, key: a}
       times: 30

@@ -50,7 +50,6 @@
       answer: {done: true}
 
 - name: put_many reads and writes 100 keys at a time
-  options: {operation_ms: 8000, attempt_ms: 4000}
   steps:
     - call: {call: put_many, items: !range {from: 1, to: 101, mapping: true, each: {"k###": "v###"}}}
       requests:
@@ -65,7 +64,6 @@
       answer: {done: true}
 
 - name: put_many sends at most 1 MiB in a request, but at least one entry
-  options: {operation_ms: 8000, attempt_ms: 4000}
   steps:
     - call: {call: put_many, items: {a: !bytes 400000, b: !bytes 400000, c: !bytes 400000}}
       requests:
@@ -118,7 +116,6 @@
       answer: {error: {kind: invalid, operation: put_many, key: a, outcome: not_applied}}
 
 - name: put_many is unknown if a later chunk fails
-  options: {operation_ms: 8000, attempt_ms: 4000}
   steps:
     - call: {call: put_many, items: !range {from: 1, to: 101, mapping: true, each: {"k###": x}}}
       requests:
@@ -148,6 +145,7 @@
 
 - name: delete_many retries a request that gets no response
   serve: true
+  options: {attempt_ms: 2000}
   steps:
     - call: {call: delete_many, keys: [a, c]}
       requests:
@@ -168,7 +166,6 @@
 
 - name: delete_many sends at most 100 keys in a message
   serve: true
-  options: {operation_ms: 8000, attempt_ms: 4000}
   steps:
     - call: {call: delete_many, keys: !range {from: 1, to: 101, each: "k###"}}
       requests: !range {from: 1, to: 101, each: {is: Serve, with: {delete: {key: "k###", op_id: "=###"}}, reply: {delete: {}}}}

@@ -117,7 +117,6 @@
       requests: [{is: DeleteIf, with: {delete: {context: c4}}, reply: {written: {}}}]
 
 - name: update_atomic returns the 32nd conflict
-  options: {operation_ms: 25000}
   steps:
     - call: {call: update_atomic, key: a, item: milk}
       requests: [{is: GetLinearizable, reply: {}}]

@@ -38,7 +38,7 @@
       answer: {found: {values: [], deleted: true}}
 
 - name: session store, an outage is an error and not a logout
-  options: {bucket: sessions, operation_ms: 400}
+  options: {bucket: sessions, operation_ms: 3000}
   steps:
     - call: {call: get_and_touch, key: s1, ttl_ms: 1800000}
       always: {fail: {code: UNAVAILABLE, reason: QUORUM_NOT_MET}}
@@ -59,7 +59,7 @@
 
 - name: cart, a retried addition to a map cart counts once
   nodes: 2
-  options: {bucket: baskets, attempt_ms: 200}
+  options: {bucket: baskets, attempt_ms: 2000}
   steps:
     - call: {call: map_update, key: alice, changes: [{field: milk, increment: 2}]}
       requests:
@@ -68,7 +68,7 @@
       answer: {done: true}
 
 - name: rate limiter, each hit is one request that does not extend the window
-  options: {bucket: limits, attempt_ms: 200}
+  options: {bucket: limits, attempt_ms: 2000}
   steps:
     - call: &hit {call: counter_add, key: alice, by: 1, initial_ttl_ms: 60000}
       requests:
@@ -92,7 +92,7 @@
       answer: {done: true}
 
 - name: ping fails without credentials or a quorum
-  options: {operation_ms: 400}
+  options: {operation_ms: 3000}
   steps:
     - call: {call: ping}
       requests: [{is: Get, fail: {code: UNAUTHENTICATED, reason: INVALID_TOKEN}}]

@@ -26,39 +26,42 @@
       requests: [{is: Put, with: *first, reply: {context: c1}}]
 
 - name: the attempt field counts from the start of the first attempt that timed out
-  options: {attempt_ms: 200}
+  options: {attempt_ms: 2000}
   steps:
     - call: {call: add, key: a, value: x}
       requests:
         - {is: Put, with: *first, silent: true}
-        - {is: Put, with: &timed_out {attempt: {retry_age_ms: !between [180, 2000], may_be_retry: false}}, silent: true}
-        - {is: Put, with: &older {attempt: {retry_age_ms: !between [380, 2000]}}, fail: *not_applied}
+        - is: Put
+          with: &timed_out {attempt: {retry_age_ms: !age {minimum_ms: 1950}, may_be_retry: false}}
+          silent: true
+        - {is: Put, with: &older {attempt: {retry_age_ms: !age {minimum_ms: 3900}}}, fail: *not_applied}
         - {is: Put, with: *older, reply: {context: c1}}
     - call: {call: add, key: a, value: x}
       requests: [{is: Put, with: *first, reply: {context: c2}}]
 
 - name: the attempt field does not count the time of attempts that were not applied
-  options: {operation_ms: 4000, attempt_ms: 1500}
   steps:
     - call: {call: add, key: a, value: x}
       requests:
         - {is: Put, replies: [{wait_ms: 600}], fail: *not_applied}
         - {is: Put, with: *first, fail: &partial {code: UNAVAILABLE, reason: QUORUM_NOT_MET, outcome: partial}}
-        - {is: Put, with: {attempt: {retry_age_ms: !between [1, 550]}}, reply: {context: c1}}
+        - is: Put
+          with: {attempt: {retry_age_ms: !age {minimum_ms: 1, excluded_ms: 600}}}
+          reply: {context: c1}
 
 - name: the attempt field marks the retry of a delete and of a CRDT update
   steps:
     - call: {call: delete, key: a}
       requests:
         - {is: Delete, with: *first, fail: *partial}
-        - {is: Delete, with: &retry {attempt: {retry_age_ms: !between [1, 2000]}}, reply: {}}
+        - {is: Delete, with: &retry {attempt: {retry_age_ms: !age {minimum_ms: 1}}}, reply: {}}
     - call: {call: counter_add, key: a, by: 1}
       requests:
         - {is: Update, with: *first, fail: {code: UNAVAILABLE}}
         - {is: Update, with: *retry, reply: {typed: {counter: 1}}}
 
 - name: the attempt field marks the retry of a conditional write
-  options: {attempt_ms: 200}
+  options: {attempt_ms: 2000}
   steps:
     - call: {call: create, key: a, value: x}
       requests:
@@ -120,6 +123,7 @@
 
 - name: the attempt field of delete_many is tracked for each entry
   serve: true
+  options: {attempt_ms: 2000}
   steps:
     - call: {call: delete_many, keys: [a, b, c]}
       requests:

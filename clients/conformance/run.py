@@ -29,14 +29,15 @@ from google.protobuf.message import Message
 sys.dont_write_bytecode = True
 
 HERE = Path(__file__).resolve().parent
-NODES_MAX = 3
-# A program that takes longer to answer a call is considered hung.
-ANSWER_TIMEOUT_S = 30
-# How far a request's deadline may exceed the attempt timeout, to allow for a loaded machine.
-DEADLINE_SLACK_S = 0.3
+# The fields of `open`. The timeouts are so long that they expire only in the vectors that shorten them.
+TIMEOUTS = {"operation_ms": 60_000, "attempt_ms": 20_000, "silence_ms": 60_000}
+# A program that takes longer to answer a call, or to close a stream, is considered hung.
+HUNG_S = 90
+# How far a request's deadline may exceed the attempt timeout, because gRPC rounds timeouts up.
+DEADLINE_SLACK_S, DEADLINE_SLACK_FACTOR = 0.3, 1.05
+# The shortest time for which a client avoids a failed node.
+EJECTION_MIN_S = 0.75
 HEARTBEAT_INTERVAL_S = 0.1
-# How long a stream may stay open after the client has closed its watch.
-CLOSE_TIMEOUT_S = 2
 # The most requests that a client may put in one message of a Serve stream.
 SERVE_REQUESTS_MAX = 100
 # Failure messages are truncated, because some vectors have large values.
@@ -75,14 +76,14 @@ class Exactly:
 
 
 @dataclass(frozen=True)
-class Between:
-    """An expected integer in a range that includes both bounds."""
+class Age:
+    """An expected `retry_age_ms`, which is at most the call's duration so far, less `excluded_ms`."""
 
-    minimum: int
-    maximum: int
+    minimum_ms: int
+    excluded_ms: int = 0
 
 
-def expand_range(loader: yaml.SafeLoader, node: Any) -> Any:
+def expand_range(loader: Any, node: Any) -> Any:
     """Expands `!range`: a copy of `each` for every number, which replaces `###`. With `mapping`, merges the copies."""
     spec = loader.construct_mapping(node, deep=True)
     template = json.dumps(spec["each"])
@@ -90,22 +91,22 @@ def expand_range(loader: yaml.SafeLoader, node: Any) -> Any:
     return {key: value for copy in copies for key, value in copy.items()} if spec.get("mapping") else copies
 
 
-def construct_exactly(loader: yaml.SafeLoader, node: Any) -> Exactly:
+def construct_exactly(loader: Any, node: Any) -> Exactly:
     return Exactly(loader.construct_mapping(node, deep=True))
 
 
-def construct_between(loader: yaml.SafeLoader, node: Any) -> Between:
-    return Between(*loader.construct_sequence(node))
+def construct_age(loader: Any, node: Any) -> Age:
+    return Age(**loader.construct_mapping(node))
 
 
-class VectorLoader(yaml.SafeLoader):
+class VectorLoader(yaml.CSafeLoader):
     """YAML with the tags that README.md describes."""
 
 
 VectorLoader.add_constructor("!range", expand_range)
 VectorLoader.add_constructor("!bytes", lambda _, node: "x" * int(node.value))
 VectorLoader.add_constructor("!exactly", construct_exactly)
-VectorLoader.add_constructor("!between", construct_between)
+VectorLoader.add_constructor("!age", construct_age)
 
 
 def to_dict(message: Message) -> dict[str, Any]:
@@ -157,12 +158,12 @@ class Bindings:
         return self._values.get(name)
 
 
-def find_difference(expected: Any, actual: Any, op_ids: Bindings, path: str = "") -> str:
+def find_difference(expected: Any, actual: Any, script: Script, path: str = "") -> str:
     """Describes the first part of `expected` that `actual` lacks. Returns an empty string if there is none."""
     if isinstance(expected, dict) and isinstance(actual, dict):
         defaults = {str: "", int: 0, bool: False, list: []}
         differences = (
-            find_difference(value, actual.get(name, defaults.get(type(value))), op_ids, f"{path}.{name}")
+            find_difference(value, actual.get(name, defaults.get(type(value))), script, f"{path}.{name}")
             for name, value in expected.items()
         )
         return next(filter(None, differences), "")
@@ -170,12 +171,15 @@ def find_difference(expected: Any, actual: Any, op_ids: Bindings, path: str = ""
         if len(expected) != len(actual):
             return f"{path[1:]} has {len(actual)} items, expected {len(expected)}: {actual!r}"
         pairs = enumerate(zip(expected, actual, strict=True))
-        return next(filter(None, (find_difference(*pair, op_ids, f"{path}[{index}]") for index, pair in pairs)), "")
+        differences = (find_difference(*pair, script, f"{path}[{index}]") for index, pair in pairs)
+        return next(filter(None, differences), "")
     if isinstance(actual, bytes) and isinstance(expected, str) and expected.startswith("="):
-        matches = len(actual) == 16 and op_ids.bind(expected[1:], actual)
+        matches = len(actual) == 16 and script.cluster.op_ids.bind(expected[1:], actual)
         return "" if matches else f"{path[1:]} is {actual.hex()}, expected the op_id {expected[1:]}"
-    if isinstance(expected, Between):
-        matches = isinstance(actual, int) and expected.minimum <= actual <= expected.maximum
+    if isinstance(expected, Age):
+        maximum_ms = math.ceil(script.elapsed_ms()) - expected.excluded_ms
+        matches = isinstance(actual, int) and expected.minimum_ms <= actual <= maximum_ms
+        expected = f"{expected.minimum_ms} to {maximum_ms}"
     else:
         matches = (expected.value if isinstance(expected, Exactly) else expected) == actual
     return "" if matches else f"{path[1:]} is {actual!r}, expected {expected!r}"
@@ -191,11 +195,12 @@ def has_unmarked_write(request: Any) -> bool:
 class Script:
     """The expected requests of one call, and their responses."""
 
-    def __init__(self, step: dict[str, Any], node_names: Bindings, op_ids: Bindings) -> None:
+    def __init__(self, step: dict[str, Any], cluster: MockCluster) -> None:
+        self.cluster = cluster
+        self._started_at = time.monotonic()
         self._pending: list[dict[str, Any]] = list(step.get("requests", []))
         self._fallback = step.get("always")
         self._any_order = step.get("any_order", False)
-        self._node_names, self._op_ids = node_names, op_ids
         self._lock = threading.Lock()
         self.recipients: list[str] = []
         """The node that received each request."""
@@ -216,13 +221,32 @@ class Script:
                 return self._fallback or self._reject(f"unexpected request {number}: {method} {request}")
             if expected["is"] != method:
                 return self._reject(f"request {number} is {method}, expected {expected['is']}")
-            if difference := find_difference(expected.get("with", {}), request, self._op_ids):
+            if difference := find_difference(expected.get("with", {}), request, self):
                 return self._reject(f"request {number}, {method}: {difference}")
-            if "at" in expected and not self._node_names.bind(expected["at"], node):
-                return self._reject(f"request {number} went to {node}, expected node {expected['at']}")
-            if "not_at" in expected and self._node_names.get(expected["not_at"]) == node:
-                return self._reject(f"request {number} went to node {expected['not_at']} again")
+            if problem := self._check_node(node, expected):
+                return self._reject(f"request {number} went to {problem}")
+            # A client cannot notice the failure earlier than this.
+            if "fail" in expected:
+                self.cluster.failed_at[node] = time.monotonic()
+            elif expected.get("silent"):
+                self.cluster.failed_at[node] = self._started_at + self.cluster.attempt_s
             return expected
+
+    def _check_node(self, node: str, expected: dict[str, Any]) -> str:
+        """Describes why the request must not go to this node. Returns an empty string if it may."""
+        names = self.cluster.node_names
+        if "at" in expected and not names.bind(expected["at"], node):
+            return f"{node}, expected node {expected['at']}"
+        if "not_at" in expected and names.get(expected["not_at"]) == node:
+            return f"node {expected['not_at']} again"
+        if "avoids" in expected and names.get(expected["avoids"]) == node:
+            seconds = time.monotonic() - self.cluster.failed_at[node]
+            if seconds < EJECTION_MIN_S:
+                return f"node {expected['avoids']}, {seconds:.3f} s after its failure"
+        return ""
+
+    def elapsed_ms(self) -> float:
+        return (time.monotonic() - self._started_at) * 1000
 
     def _take_expected(self, method: str, request: dict[str, Any]) -> dict[str, Any] | None:
         for index, expected in enumerate(self._pending):
@@ -247,28 +271,54 @@ class Script:
 
 
 class MockCluster:
-    """gRPC servers on loopback that respond according to the current script."""
+    """The gRPC servers of one vector, on loopback. They respond according to the current script.
 
-    def __init__(self) -> None:
+    Vectors share no server, because the last request of a call that timed out can arrive after the call.
+    """
+
+    def __init__(self, vector: dict[str, Any]) -> None:
+        self.options = TIMEOUTS | {"bucket": "b"} | vector.get("options", {})
+        self.attempt_s: float = self.options["attempt_ms"] / 1000
+        self._deadline_max_s = self.attempt_s * DEADLINE_SLACK_FACTOR + DEADLINE_SLACK_S
+        self.has_serve = vector.get("serve", False)
         self.script: Script | None = None
-        self.attempt_s = 0.5
-        self.has_serve = False
-        self.addresses: list[str] = []
-        self._servers = []
-        for _ in range(NODES_MAX):
-            server = grpc.server(ThreadPoolExecutor(64), options=[("grpc.so_reuseport", 0)])
-            port = server.add_insecure_port("127.0.0.1:0")
-            address = f"127.0.0.1:{port}"
-            server.add_generic_rpc_handlers((_Handler(self, address),))
+        self.node_names, self.op_ids = Bindings(), Bindings()
+        self.failed_at: dict[str, float] = {}
+        self._servers: list[grpc.Server] = []
+        # These sockets reserve the ports. They do not listen, so a port without a server refuses connections.
+        nodes = vector.get("nodes", 1)
+        self._sockets = [socket.socket() for _ in range(nodes + vector.get("down", 0))]
+        for sock in self._sockets:
+            sock.bind(("127.0.0.1", 0))
+        self.addresses = [f"127.0.0.1:{sock.getsockname()[1]}" for sock in self._sockets]
+        self._starter = threading.Timer(vector.get("down_ms", 0) / 1000, self._start_servers, [nodes])
+
+    def __enter__(self) -> MockCluster:
+        self._starter.start()
+        if not self._starter.interval:
+            self._starter.join()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._starter.join()
+        for server in self._servers:
+            server.stop(None)
+        for sock in self._sockets:
+            sock.close()
+
+    def _start_servers(self, count: int) -> None:
+        for sock, address in zip(self._sockets[:count], self.addresses, strict=False):
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+            server = grpc.server(ThreadPoolExecutor(64), [_Handler(self, address)])
+            server.add_insecure_port(address)
             server.start()
-            self.addresses.append(address)
             self._servers.append(server)
 
     def handle(self, node: str, method: str, request: Message, context: grpc.ServicerContext) -> Iterator[Message]:
         """Handles a unary or server-streaming call."""
         script = self._current_script(context)
         remaining = context.time_remaining()
-        default_range = (0, self.attempt_s + DEADLINE_SLACK_S)
+        default_range = (0, self._deadline_max_s)
         minimum, maximum = {"Watch": (3600, math.inf), "ListKeys": (0, math.inf)}.get(method, default_range)
         if not minimum <= (math.inf if remaining is None else remaining) <= maximum:
             script.mismatches.append(f"{method} has a deadline of {remaining} s")
@@ -293,7 +343,7 @@ class MockCluster:
                 script.mismatches.append(f"a Serve message has {len(message.requests)} requests, with {len(ids)} ids")
             # In reverse, to catch a client that matches responses by position instead of by id.
             for request in reversed(message.requests):
-                if not 0 < request.timeout_ms / 1000 <= self.attempt_s + DEADLINE_SLACK_S:
+                if not 0 < request.timeout_ms / 1000 <= self._deadline_max_s:
                     script.mismatches.append(f"a Serve request has a timeout of {request.timeout_ms} ms")
                 response = script.respond(node, "Serve", request)
                 if "fail" in response:
@@ -372,9 +422,9 @@ class Program:
         try:
             self._process.stdin.write(json.dumps(call) + "\n")
             self._process.stdin.flush()
-            line = self._lines.get(timeout=ANSWER_TIMEOUT_S)
+            line = self._lines.get(timeout=HUNG_S)
         except queue.Empty:
-            raise Mismatch(f"no answer after {ANSWER_TIMEOUT_S} s to {call}") from None
+            raise Mismatch(f"no answer after {HUNG_S} s to {call}") from None
         except BrokenPipeError:
             line = ""
         if not line:
@@ -392,60 +442,49 @@ class Program:
             self._process.kill()
 
 
-def run_vector(vector: dict[str, Any], cluster: MockCluster, program: Program) -> None:
+def run_vector(vector: dict[str, Any], program: Program, has_background_probes: bool) -> None:
     """Raises Mismatch if the client deviates from the vector."""
-    options = {"operation_ms": 2000, "attempt_ms": 500, "silence_ms": 6000, "bucket": "b"} | vector.get("options", {})
-    cluster.attempt_s = options["attempt_ms"] / 1000
-    cluster.has_serve = vector.get("serve", False)
-    # These sockets are bound but do not listen, so connections are refused.
-    down = [socket.socket() for _ in range(vector.get("down", 0))]
-    for sock in down:
-        sock.bind(("127.0.0.1", 0))
-    addresses = cluster.addresses[: vector.get("nodes", 1)] + [f"127.0.0.1:{sock.getsockname()[1]}" for sock in down]
-    try:
-        answer = program.call({"call": "open", "endpoint": ",".join(addresses)} | options)
+    with MockCluster(vector) as cluster:
+        answer = program.call({"call": "open", "endpoint": ",".join(cluster.addresses)} | cluster.options)
         if "error" in answer:
             raise Mismatch(f"open: {answer}")
-        node_names, op_ids = Bindings(), Bindings()
         for number, step in enumerate(vector["steps"], 1):
             if "wait_ms" in step:
                 time.sleep(step["wait_ms"] / 1000)
                 continue
-            recipients = []
+            label, recipients = f"step {number}", []
             for _ in range(step.get("times", 1)):
-                recipients += run_step(f"step {number}", step, cluster, program, node_names, op_ids)
+                recipients += run_step(label, step, cluster, program)
             if not step.get("at_least", 0) <= len(recipients) <= step.get("at_most", len(recipients)):
-                raise Mismatch(f"step {number}: {len(recipients)} requests are outside the expected range")
+                raise Mismatch(f"{label}: {len(recipients)} requests are outside the expected range")
+            # The node is used again only when a probe has completed.
+            probe_deadline = time.monotonic() + HUNG_S
             for name in step.get("reaches", []):
-                if node_names.get(name) not in recipients:
-                    raise Mismatch(f"step {number}: no request went to node {name}")
-    finally:
-        cluster.script = None
-        for sock in down:
-            sock.close()
+                while cluster.node_names.get(name) not in recipients:
+                    is_probed = has_background_probes and step.get("after_probe")
+                    if not is_probed or time.monotonic() > probe_deadline:
+                        raise Mismatch(f"{label}: no request went to node {name}")
+                    recipients += run_step(label, step, cluster, program)
 
 
-def run_step(
-    label: str, step: dict[str, Any], cluster: MockCluster, program: Program, node_names: Bindings, op_ids: Bindings
-) -> list[str]:
+def run_step(label: str, step: dict[str, Any], cluster: MockCluster, program: Program) -> list[str]:
     """Makes one call and checks it. Returns the node that received each request."""
-    script = cluster.script = Script(step, node_names, op_ids)
-    start = time.monotonic()
+    script = cluster.script = Script(step, cluster)
     answer = program.call(step["call"])
-    elapsed_ms = (time.monotonic() - start) * 1000
+    elapsed_ms = script.elapsed_ms()
     if script.mismatches:
         raise Mismatch(f"{label}: {script.mismatches[0]}")
     expected = step.get("answer", {})
     error = expected.get("error", {}) if isinstance(expected, dict) else {}
     if "node" in error:
-        expected = expected | {"error": error | {"node": node_names.get(error["node"])}}
+        expected = expected | {"error": error | {"node": cluster.node_names.get(error["node"])}}
     if "error" in answer and not error:
         raise Mismatch(f"{label}: {answer}")
-    if difference := find_difference(expected, answer, op_ids):
+    if difference := find_difference(expected, answer, script):
         raise Mismatch(f"{label}: the answer's {difference}; the whole answer is {answer}")
     if missing := script.count_missing():
         raise Mismatch(f"{label}: {missing} more requests were expected")
-    if not all(ended.wait(CLOSE_TIMEOUT_S) for ended in script.watches):
+    if not all(ended.wait(HUNG_S) for ended in script.watches):
         raise Mismatch(f"{label}: a stream is still open after its watch was closed")
     minimum, maximum = step.get("took_ms", [0, elapsed_ms])
     if not minimum <= elapsed_ms <= maximum:
@@ -453,18 +492,18 @@ def run_step(
     return script.recipients
 
 
-def run_worker(vectors: Iterator[dict[str, Any]], command: list[str]) -> list[dict[str, Any]]:
-    """Runs vectors from a shared iterator, with its own mock cluster and program. Returns the failed vectors."""
-    cluster, program, failed = MockCluster(), Program(command), []
+def run_worker(vectors: Iterator[dict[str, Any]], arguments: argparse.Namespace) -> int:
+    """Runs vectors from a shared iterator, with its own program. Returns the number of failures."""
+    program, failed = Program(arguments.command), 0
     for vector in vectors:
         try:
-            run_vector(vector, cluster, program)
+            run_vector(vector, program, arguments.background_probes)
         except Mismatch as mismatch:
             print(f"{vector['name']}\n    {str(mismatch)[:MESSAGE_CHARS_MAX]}", flush=True)
-            failed.append(vector)
+            failed += 1
             # Restart the program, so that this failure cannot affect the next vector.
             program.close()
-            program = Program(command)
+            program = Program(arguments.command)
     program.close()
     return failed
 
@@ -473,6 +512,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", default="", metavar="TEXT", help="run only vectors whose name contains the text")
     parser.add_argument("--jobs", default=3, type=int, metavar="N", help="programs to run in parallel (default: 3)")
+    parser.add_argument("--background-probes", action="store_true", help="see `after_probe` in README.md")
     parser.add_argument("command", nargs="+", metavar="COMMAND", help="the client's test program, after --")
     arguments = parser.parse_args()
     vectors = [
@@ -481,14 +521,12 @@ def main() -> int:
         for vector in yaml.load(file.read_text(), VectorLoader)
         if arguments.only in vector["name"]
     ]
+    # A program's first call can be slow, so the vectors with short timeouts run last.
+    vectors.sort(key=lambda vector: bool(TIMEOUTS.keys() & vector.get("options", {})))
     jobs, remaining = max(1, min(arguments.jobs, len(vectors))), iter(vectors)
     with ThreadPoolExecutor(jobs) as pool:
-        results = pool.map(run_worker, [remaining] * jobs, [arguments.command] * jobs)
-        failed = [vector for result in results for vector in result]
-    if failed:
-        # Some vectors depend on timing and can fail on a loaded machine. A real bug fails again.
-        failed = run_worker(iter(failed), arguments.command)
-    print(f"{len(vectors) - len(failed)} passed, {len(failed)} failed")
+        failed = sum(pool.map(run_worker, [remaining] * jobs, [arguments] * jobs))
+    print(f"{len(vectors) - failed} passed, {failed} failed")
     return 0 if vectors and not failed else 1
 
 

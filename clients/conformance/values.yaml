@@ -135,7 +135,7 @@
 
 - name: create is retried with the same op_id, and conflicts with an existing value
   nodes: 2
-  options: {attempt_ms: 200}
+  options: {attempt_ms: 2000}
   steps:
     - call: {call: create, key: a, value: x, ttl_ms: 9}
       requests:
@@ -147,7 +147,7 @@
       answer: {error: {kind: conflict, operation: create, bucket: b, key: a, outcome: not_applied, there: {values: [x], context: c1}}}
 
 - name: a conflict after a timed-out attempt has an unknown outcome
-  options: {attempt_ms: 200}
+  options: {attempt_ms: 2000}
   steps:
     - call: {call: create, key: a, value: x}
       requests:

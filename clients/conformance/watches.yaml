@@ -95,7 +95,7 @@
 
 - name: a watch fails over if heartbeats stop
   nodes: 2
-  options: {silence_ms: 500}
+  options: {silence_ms: 2000}
   steps:
     - call: {call: watch, key: a, take: 2}
       requests:
@@ -105,16 +105,20 @@
           alive: {followed: 2, replicas: 3}
           replies: [{changed: {key: a, digest: 1, found: {versions: [{value: x}]}}}, {ready: {}}]
       answer: {told: [{values: []}, {values: [x]}], followed: 2}
-      took_ms: [490, 3000]
+      # Less than the clients' default of 6 s.
+      took_ms: [1950, 5900]
 
 - name: a slow consumer does not cause a failover
-  options: {silence_ms: 500, operation_ms: 300, attempt_ms: 100}
+  options: {silence_ms: 2000, operation_ms: 300, attempt_ms: 100}
   steps:
-    - call: {call: watch, key: a, take: 2, pause_ms: 700}
+    - call: {call: watch, key: a, take: 2, pause_ms: 2200}
       requests:
         - is: Watch
           alive: {followed: 3, replicas: 3}
-          replies: [{ready: {}}, {wait_ms: 1400}, {changed: {key: a, digest: 1, found: {versions: [{value: x}]}}}]
+          replies:
+            - ready: {}
+            - wait_ms: 4400
+            - changed: {key: a, digest: 1, found: {versions: [{value: x}]}}
       answer: {told: [{values: []}, {values: [x]}]}
 
 - name: a watch reads siblings that were omitted from an event
