@@ -31,6 +31,7 @@ export class Ring implements AsyncDisposable {
   readonly #process: ChildProcessWithoutNullStreams;
   readonly #events = new EventEmitter();
   readonly #clients: Client[] = [];
+  #lastCommand: Promise<unknown> = Promise.resolve();
   #output = "";
   #log = "";
   #ended = false;
@@ -95,7 +96,7 @@ export class Ring implements AsyncDisposable {
 
   /** Kills nodes, to simulate a crash. */
   kill(nodes = "all"): Promise<void> {
-    return this.#send(`kill ${nodes}`, "killed");
+    return this.#send(`kill ${nodes}`, `killed ${nodes}`);
   }
 
   /** Starts stopped nodes, and waits until they serve requests. */
@@ -103,13 +104,13 @@ export class Ring implements AsyncDisposable {
     return this.#send(`start ${nodes}`, `${nodes} runs and serves`);
   }
 
-  /** Freezes nodes: their connections stay open, but they do not respond. */
+  /** Freezes nodes and waits until they have stopped. Their connections stay open. */
   pause(nodes = "all"): Promise<void> {
-    return this.#send(`pause ${nodes}`, "paused");
+    return this.#send(`pause ${nodes}`, `paused ${nodes}`);
   }
 
   resume(nodes = "all"): Promise<void> {
-    return this.#send(`resume ${nodes}`, "resumed");
+    return this.#send(`resume ${nodes}`, `resumed ${nodes}`);
   }
 
   /** Stops all nodes and deletes their data. */
@@ -123,10 +124,15 @@ export class Ring implements AsyncDisposable {
     return this.stop();
   }
 
-  async #send(command: string, confirmation: string): Promise<void> {
-    this.#output = "";
-    this.#process.stdin.write(`${command}\n`);
-    await this.#until(command, () => this.#output.includes(confirmation));
+  /** Runs commands one at a time, so that each waits for its own confirmation. */
+  #send(command: string, confirmation: string): Promise<void> {
+    const result = this.#lastCommand.then(async () => {
+      this.#output = "";
+      this.#process.stdin.write(`${command}\n`);
+      await this.#until(command, () => this.#output.includes(`${confirmation}\n`));
+    });
+    this.#lastCommand = result.catch(() => {});
+    return result;
   }
 
   async #until<T>(action: string, condition: () => T | false | undefined): Promise<T> {

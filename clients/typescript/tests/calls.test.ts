@@ -10,7 +10,7 @@ import { trace } from "@opentelemetry/api";
 import { BasicTracerProvider, InMemorySpanExporter, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-base";
 import { Client, Conflict, type DynamoError } from "dynamo-kv";
 import { Ring } from "dynamo-kv/testing";
-import { all, forward, LONG_TIMEOUTS, numbers, until } from "./helpers.js";
+import { all, failureOf, forward, forwardThree, HOUR_MS, LONG_TIMEOUTS, numbers, until } from "./helpers.js";
 
 const ring = await Ring.start();
 after(() => ring.stop());
@@ -130,18 +130,28 @@ test("with a frozen node, a signal aborts the call, the client reconnects, and a
   await kv.ensureBucket("counter");
   await ring.pause();
   t.after(() => ring.resume());
-  const startedAt = performance.now();
-  await assert.rejects(kv.get("a", { signal: AbortSignal.timeout(50) }), { name: "TimeoutError" });
-  assert(performance.now() - startedAt < LONG_TIMEOUTS.attemptTimeoutMs);
-  const impatient = kv.withOptions({ timeoutMs: 500, attemptTimeoutMs: 100 });
-  const again: DynamoError = await impatient
-    .counter("a")
-    .add()
-    .catch((error) => error);
-  assert.equal(again.outcome, "unknown");
+  // Only a signal can end this client's calls within the test's timeout.
+  const patient = kv.withOptions({ timeoutMs: 2 * HOUR_MS, attemptTimeoutMs: HOUR_MS });
+  await assert.rejects(patient.get("a", { signal: AbortSignal.timeout(50) }), { name: "TimeoutError" });
+  // The long key distinguishes a request from other traffic.
+  const [key, bytes, stop] = ["a".repeat(1000), proxy.bytes, new AbortController()];
+  const inFlight = patient.get(key, { signal: stop.signal });
+  await until(() => proxy.bytes > bytes + key.length);
+  stop.abort();
+  await assert.rejects(inFlight, { name: "AbortError" });
+
+  let again: DynamoError | undefined;
+  await failureOf(
+    kv,
+    (impatient) => impatient.counter("a").add(1, { again }),
+    (error) => {
+      again = error;
+      return proxy.connections > 1;
+    },
+  );
+  assert.equal(again?.outcome, "unknown");
   await ring.resume();
   assert.equal(await kv.counter("a").add(1, { again }), 1);
-  assert(proxy.connections > 1);
 });
 
 test("a retry after the window is rejected", async (t) => {
@@ -162,19 +172,17 @@ test("a retry after the window is rejected", async (t) => {
     .catch((error) => error);
   const now = performance.now.bind(performance);
   t.mock.method(performance, "now", () => now() + 120_000);
-  const counter = kv.withOptions({ timeoutMs: 1500 }).counter("a");
+  const retry = (impatient: Client) => impatient.counter("a").add(1, { again });
   // The second round shows that the new error keeps the time of the first attempt.
   for (let round = 0; round < 2; round++) {
-    again = await counter.add(1, { again }).catch((error) => error);
+    again = await failureOf(kv, retry, (error) => error.reason !== "");
     assert.deepEqual([again.reason, again.outcome], ["OUTCOME_UNKNOWN", "unknown"]);
   }
   assert.equal(await kv.counter("a").get(), 0);
 });
 
 test("DNS names are resolved again, and each address has one connection", async (t) => {
-  const first = await forward(t, ring.endpoint);
-  const second = await forward(t, ring.endpoint, "127.0.0.2", first.port);
-  const third = await forward(t, ring.endpoint, "::1", first.port);
+  const [first, second, third] = await forwardThree(t, ring.endpoint);
   let addresses: string[] = [];
   t.mock.method(dns, "lookup", async () => {
     if (addresses.length === 0) throw new Error("no such name");
@@ -184,7 +192,11 @@ test("DNS names are resolved again, and each address has one connection", async 
   let later = 0;
   t.mock.method(performance, "now", () => now() + later);
   const kv = new Client({ ...LONG_TIMEOUTS, endpoint: `http://nodes.test:${first.port}/` });
-  await assert.rejects(kv.withOptions({ timeoutMs: 200 }).get("a"), /cannot resolve nodes.test: no such name/);
+  await failureOf(
+    kv,
+    (impatient) => impatient.get("a"),
+    (error) => error.message.includes("cannot resolve nodes.test: no such name"),
+  );
   addresses = ["127.0.0.1", "127.0.0.2"];
   later += 1000;
   for (const name of numbers(6)) await kv.get(name);

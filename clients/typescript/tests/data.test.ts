@@ -2,9 +2,9 @@
 
 import assert from "node:assert/strict";
 import { after, test } from "node:test";
-import type { Client, DynamoError, Policy } from "dynamo-kv";
+import type { Client, Policy } from "dynamo-kv";
 import { Ring } from "dynamo-kv/testing";
-import { all, assertTtl, HOUR_MS, LONG_TIMEOUTS, numbers } from "./helpers.js";
+import { all, assertTtl, failureOf, HOUR_MS, LONG_TIMEOUTS, numbers } from "./helpers.js";
 
 const ring = await Ring.start({ partitions: 8 });
 after(() => ring.stop());
@@ -106,8 +106,11 @@ test("a map update that is retried with its error counts once", async (t) => {
   const kv = await bucket("map");
   await ring.pause();
   t.after(() => ring.resume());
-  const failing = kv.withOptions({ timeoutMs: 300 }).map("a").increment("f");
-  const again: DynamoError = await failing.catch((error) => error);
+  const again = await failureOf(
+    kv,
+    (impatient) => impatient.map("a").increment("f"),
+    (error) => error.outcome === "unknown",
+  );
   await ring.resume();
   for (const _ of numbers(2)) await kv.map("a").increment("f", 1, { again });
   assert.equal((await kv.map("a").get()).counters.get("f"), 1);

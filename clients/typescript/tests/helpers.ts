@@ -8,10 +8,10 @@ import { join } from "node:path";
 import type { TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
-import type { Found } from "dynamo-kv";
+import type { Client, DynamoError, Found } from "dynamo-kv";
 
 /** Timeouts that a busy machine does not exceed. */
-export const LONG_TIMEOUTS = { timeoutMs: 30_000, attemptTimeoutMs: 10_000 };
+export const LONG_TIMEOUTS = { timeoutMs: 60_000, attemptTimeoutMs: 10_000 };
 
 export const HOUR_MS = 3_600_000;
 
@@ -27,10 +27,29 @@ export function assertTtl(found: Found, ttlMs: number): void {
 }
 
 export async function until(condition: () => unknown): Promise<void> {
-  const end = performance.now() + 30_000;
+  const end = performance.now() + 60_000;
   while (!(await condition())) {
-    assert(performance.now() < end, `condition not met within 30 s: ${condition}`);
+    assert(performance.now() < end, `condition not met within 60 s: ${condition}`);
     await sleep(10);
+  }
+}
+
+/**
+ * Returns the error of a call that must fail. While a timeout ends the call before `hasProgressed` holds,
+ * the call is made again with twice the timeout.
+ */
+export async function failureOf(
+  kv: Client,
+  call: (kv: Client) => Promise<unknown>,
+  hasProgressed: (error: DynamoError) => boolean,
+): Promise<DynamoError> {
+  for (let timeoutMs = 300; ; timeoutMs *= 2) {
+    const error: DynamoError = await call(kv.withOptions({ timeoutMs })).then(
+      () => assert.fail("the call succeeded"),
+      (error) => error,
+    );
+    if (hasProgressed(error)) return error;
+    assert(timeoutMs < 30_000, error);
   }
 }
 
@@ -49,21 +68,24 @@ export function tempDirectory(t: TestContext): string {
 /** Runs a command, and fails unless it exits with status 0 within the timeout. */
 export async function run(command: string[], cwd = ".", env: Record<string, string | undefined> = {}) {
   // With NODE_TEST_CONTEXT the child's tests would report to this process's test runner.
-  const options = { cwd, env: { ...process.env, NODE_TEST_CONTEXT: undefined, ...env }, timeout: 120_000 };
+  const options = { cwd, env: { ...process.env, NODE_TEST_CONTEXT: undefined, ...env }, timeout: 600_000 };
   return await promisify(execFile)(command[0] ?? "", command.slice(1), options).catch((error) => {
     assert.fail(`${error.message}${error.stdout}`);
   });
 }
 
-/** Starts a TCP proxy to a node, which counts connections. */
+/** Starts a TCP proxy to a node, which counts connections and the bytes that clients send. */
 export async function forward(t: TestContext, endpoint: string, host = "127.0.0.1", port = 0) {
   const open = new Set<Socket>();
-  const proxy = { port, connections: 0, open };
+  const proxy = { port, connections: 0, bytes: 0, open };
   const server = createServer((socket) => {
     proxy.connections++;
     open.add(socket);
     const upstream = connect(Number(endpoint.split(":")[1]), "127.0.0.1");
     socket.pipe(upstream).pipe(socket);
+    socket.on("data", (data) => {
+      proxy.bytes += data.length;
+    });
     for (const side of [socket, upstream]) {
       side.setNoDelay().on("error", () => {});
       side.on("close", () => {
@@ -80,4 +102,17 @@ export async function forward(t: TestContext, endpoint: string, host = "127.0.0.
     for (const socket of open) socket.destroy();
   });
   return proxy;
+}
+
+/** Starts proxies on 127.0.0.1, 127.0.0.2 and ::1 that have the same port. */
+export async function forwardThree(t: TestContext, endpoint: string) {
+  for (;;) {
+    const first = await forward(t, endpoint);
+    const on = (host: string) => forward(t, endpoint, host, first.port);
+    try {
+      return [first, await on("127.0.0.2"), await on("::1")] as const;
+    } catch (error) {
+      if ((error as NodeJS.ErrnoException).code !== "EADDRINUSE") throw error;
+    }
+  }
 }

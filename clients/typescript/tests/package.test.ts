@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { copyFileSync, mkdirSync, readFileSync, symlinkSync, writeFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { dirname, join } from "node:path";
-import { test } from "node:test";
+import { type TestContext, test } from "node:test";
 import { fromBinary } from "@bufbuild/protobuf";
 import { type FileDescriptorProto, FileDescriptorSetSchema } from "@bufbuild/protobuf/wkt";
 import { Ring } from "dynamo-kv/testing";
@@ -59,12 +59,26 @@ test("the generated code matches kv.proto", async (t) => {
   assert(shape(file_dynamo_kv_kv.proto) === shape(now), "run clients/typescript/generate");
 });
 
-test("a ring that cannot start reports the cause", async (t) => {
-  await assert.rejects(Ring.start({ nodes: 0 }), /did not start.*0 nodes/s);
+function useDynamoLocal(t: TestContext, path: string): void {
   const before = process.env;
   t.after(() => {
     process.env = before;
   });
-  process.env = { ...before, DYNAMO_LOCAL: join(tempDirectory(t), "absent") };
+  process.env = { ...before, DYNAMO_LOCAL: path };
+}
+
+test("a ring that cannot start reports the cause", async (t) => {
+  await assert.rejects(Ring.start({ nodes: 0 }), /did not start.*0 nodes/s);
+  useDynamoLocal(t, join(tempDirectory(t), "absent"));
   await assert.rejects(Ring.start(), /absent/);
+});
+
+test("concurrent commands of a ring each wait for their own confirmation", async (t) => {
+  const path = join(tempDirectory(t), "confirms-one-command");
+  const script = "echo export DYNAMO_ENDPOINT=127.0.0.1:1; read -r _; echo paused node-1; read -r _";
+  writeFileSync(path, `#!/bin/sh\n${script}\n`, { mode: 0o700 });
+  useDynamoLocal(t, path);
+  await using ring = await Ring.start();
+  const [first, second] = await Promise.allSettled([ring.pause("node-1"), ring.pause("node-2")]);
+  assert.deepEqual([first.status, second.status], ["fulfilled", "rejected"]);
 });

@@ -8,7 +8,7 @@ import { after, test } from "node:test";
 import { rootCertificates } from "node:tls";
 import { Client } from "dynamo-kv";
 import { Ring } from "dynamo-kv/testing";
-import { LONG_TIMEOUTS, run, tempDirectory, until } from "./helpers.js";
+import { failureOf, LONG_TIMEOUTS, run, tempDirectory, until } from "./helpers.js";
 
 const ring = await Ring.start({ nodes: 3, tls: true });
 after(() => ring.stop());
@@ -31,13 +31,18 @@ test("certificates are checked, and reloaded in any text encoding", async (t) =>
   writeFileSync(join(directory, "ca.crt"), "nothing");
   assert.throws(() => new Client({ endpoint, credentials: directory }), /cannot be used/);
   writeFileSync(join(directory, "ca.crt"), rootCertificates[0] ?? "");
-  await using kv = new Client({ endpoint, credentials: directory, timeoutMs: 300 });
-  await assert.rejects(kv.add("a", "x"), { name: "Unavailable", outcome: "not_applied" });
+  await using kv = new Client({ ...LONG_TIMEOUTS, endpoint, credentials: directory });
+  const { name, outcome } = await failureOf(
+    kv,
+    (impatient) => impatient.add("a", "x"),
+    (error) => error.message.includes("certificate"),
+  );
+  assert.deepEqual([name, outcome], ["Unavailable", "not_applied"]);
   for (const name of ["ca.crt", "tls.crt", "tls.key"]) {
     const text = `\ufeff${readFileSync(join(credentials, name))}`;
     writeFileSync(join(directory, name), text, name === "ca.crt" ? "utf16le" : "utf8");
   }
-  await kv.withOptions(LONG_TIMEOUTS).add("a", "x");
+  await kv.add("a", "x");
 });
 
 test("the certificate must match the endpoint's host name", async (t) => {
@@ -45,12 +50,11 @@ test("the certificate must match the endpoint's host name", async (t) => {
   const withHost = (name: string) => endpoint.replaceAll("127.0.0.1", name);
   await using right = new Client({ ...LONG_TIMEOUTS, endpoint: withHost("localhost"), credentials });
   await right.get("a");
-  await using wrong = new Client({ endpoint: withHost("elsewhere.test"), credentials, timeoutMs: 300 });
-  await until(() =>
-    wrong.get("a").then(
-      () => assert.fail("the call succeeded"),
-      (error) => /altnames/.test(error.message),
-    ),
+  await using wrong = new Client({ ...LONG_TIMEOUTS, endpoint: withHost("elsewhere.test"), credentials });
+  await failureOf(
+    wrong,
+    (impatient) => impatient.get("a"),
+    (error) => error.message.includes("altnames"),
   );
 });
 

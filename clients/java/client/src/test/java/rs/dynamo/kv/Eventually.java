@@ -1,14 +1,16 @@
 package rs.dynamo.kv;
 
+import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.time.Duration;
 import java.util.concurrent.locks.LockSupport;
 import java.util.function.BooleanSupplier;
+import java.util.function.Predicate;
 
 /** Waits for conditions, with a timeout that allows for a heavily loaded machine. */
 final class Eventually {
-    static final Duration TIMEOUT = Duration.ofSeconds(30);
+    static final Duration TIMEOUT = Duration.ofSeconds(60);
 
     private Eventually() {}
 
@@ -17,6 +19,18 @@ final class Eventually {
         while (!condition.getAsBoolean()) {
             assertTrue(System.nanoTime() - end < 0, "timed out waiting for the condition");
             LockSupport.parkNanos(Duration.ofMillis(20).toNanos());
+        }
+    }
+
+    /** Waits until a get fails with a matching error. The timeout doubles, in case it hides that error. */
+    static void untilGetFails(Client kv, Predicate<UnavailableException> isExpected) {
+        for (var timeout = Duration.ofMillis(200); ; timeout = timeout.multipliedBy(2)) {
+            var impatient = kv.withTimeouts(timeout, timeout);
+            var error = assertThrows(UnavailableException.class, () -> impatient.get("a"));
+            if (isExpected.test(error)) {
+                return;
+            }
+            assertTrue(timeout.compareTo(TIMEOUT) < 0, error.getMessage());
         }
     }
 

@@ -5,6 +5,7 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 import static rs.dynamo.kv.Eventually.TIMEOUT;
 import static rs.dynamo.kv.Eventually.until;
+import static rs.dynamo.kv.Eventually.untilGetFails;
 
 import java.io.IOException;
 import java.net.InetAddress;
@@ -76,16 +77,11 @@ class FaultsTest {
         };
         try (var kv = builder.open();
                 var unlistened = new Socket()) {
-            var shortTimeouts = kv.withTimeouts(Duration.ofMillis(300), TIMEOUT);
-            until(() -> assertThrows(UnavailableException.class, () -> shortTimeouts.get("a"))
-                    .getMessage()
-                    .contains("cannot resolve my_nodes.test"));
+            untilGetFails(kv, error -> error.getMessage().contains("cannot resolve my_nodes.test"));
             // The socket is bound but not listening, so connections are refused.
             unlistened.bind(new InetSocketAddress("127.0.0.2", port));
             address.set("127.0.0.2");
-            until(() -> assertThrows(UnavailableException.class, () -> shortTimeouts.get("a"))
-                    .node()
-                    .startsWith("127.0.0.2:"));
+            untilGetFails(kv, error -> error.node().startsWith("127.0.0.2:"));
             address.set("127.0.0.1");
             assertTrue(Eventually.withLongTimeouts(kv).get("a").isAbsent());
         }

@@ -3,14 +3,13 @@ package rs.dynamo.kv;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
-import static rs.dynamo.kv.Eventually.until;
+import static rs.dynamo.kv.Eventually.untilGetFails;
 
 import java.io.IOException;
 import java.net.InetAddress;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.nio.file.StandardCopyOption;
-import java.time.Duration;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
 import rs.dynamo.kv.junit.LocalRing;
@@ -49,7 +48,7 @@ class TlsTest {
         // The client certificate is not the CA of the nodes' certificates.
         copy(ring, "tls.crt", "ca.crt");
         try (var kv = ring.builder().credentials(directory).open()) {
-            awaitConnectionError(kv, "PKIX");
+            untilGetFails(kv, error -> error.getMessage().contains("PKIX"));
             for (String name : new String[] {"tls.key", "tls.crt", "ca.crt"}) {
                 copy(ring, name, name);
             }
@@ -65,14 +64,7 @@ class TlsTest {
         try (var right = builder.endpoint("localhost." + port).open();
                 var wrong = builder.endpoint("elsewhere.test" + port).open()) {
             assertTrue(Eventually.withLongTimeouts(right).get("a").isAbsent());
-            awaitConnectionError(wrong, "matching elsewhere.test");
+            untilGetFails(wrong, error -> error.getMessage().contains("matching elsewhere.test"));
         }
-    }
-
-    private static void awaitConnectionError(Client kv, String expectedText) {
-        var shortTimeouts = kv.withTimeouts(Duration.ofMillis(100), Duration.ofMillis(100));
-        until(() -> assertThrows(UnavailableException.class, () -> shortTimeouts.get("a"))
-                .getMessage()
-                .contains(expectedText));
     }
 }

@@ -100,7 +100,7 @@ public final class LocalRing implements AutoCloseable {
         sendCommand("start", nodes);
     }
 
-    /** Freezes nodes: their connections stay open, but they do not respond. */
+    /** Freezes nodes and waits until they have stopped. Their connections stay open. */
     public void pause(String nodes) {
         sendCommand("pause", nodes);
     }
