@@ -11,12 +11,14 @@ from django.conf import settings
 
 from dynamo_kv import AsyncClient, Client
 
+from .helpers import LONG_TIMEOUTS
+
 
 @pytest.fixture
 def time_limit() -> Iterator[None]:
     """Fails a test that hangs, because a watch itself never times out."""
-    previous = signal.signal(signal.SIGALRM, lambda *_: pytest.fail("timed out after 60 s"))
-    signal.alarm(60)
+    previous = signal.signal(signal.SIGALRM, lambda *_: pytest.fail("timed out after 300 s"))
+    signal.alarm(300)
     yield
     signal.alarm(0)
     signal.signal(signal.SIGALRM, previous)
@@ -27,8 +29,8 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raises the clients' default timeouts, so that a busy machine cannot fail a test."""
     for defaults in Client.__init__.__kwdefaults__, AsyncClient.__init__.__kwdefaults__:
         assert defaults
-        monkeypatch.setitem(defaults, "timeout", 60.0)
-        monkeypatch.setitem(defaults, "attempt_timeout", 10.0)
+        for name, seconds in LONG_TIMEOUTS.items():
+            monkeypatch.setitem(defaults, name, seconds)
 
 
 @pytest.fixture(scope="session")

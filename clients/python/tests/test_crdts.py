@@ -13,6 +13,8 @@ import pytest
 from dynamo_kv import Client, Invalid, MapChange, MapValue, Policy, Unavailable
 from dynamo_kv.testing import Ring
 
+from .helpers import single_attempt
+
 pytestmark = pytest.mark.usefixtures("long_timeouts", "time_limit")
 
 # For each policy: a write that takes the TTL options, and the value that it creates.
@@ -76,8 +78,8 @@ def test_concurrent_map_increments_add_up(dynamo: Ring) -> None:
 def test_a_retried_map_update_is_applied_once(dynamo: Ring) -> None:
     kv = bucket(dynamo, "map")
     dynamo.pause("all")
-    with pytest.raises(Unavailable) as raised:
-        kv.with_options(timeout=0.3).map("a").increment("f")
+    with single_attempt(), pytest.raises(Unavailable) as raised:
+        kv.with_options(attempt_timeout=0.3).map("a").increment("f")
     dynamo.resume("all")
     for _ in range(2):
         kv.map("a").increment("f", again=raised.value)

@@ -9,6 +9,7 @@ import unittest
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest import mock
 
 import pytest
 from django.core.cache import cache, caches
@@ -16,7 +17,10 @@ from django.db import connection
 from django.test import SimpleTestCase, override_settings
 
 from dynamo_kv import Client, Conflict, Found, Invalid
+from dynamo_kv.django_cache import Cache
 from dynamo_kv.testing import Ring, new_bucket
+
+from .helpers import wait_until
 
 pytestmark = [pytest.mark.dynamo(nodes=3), pytest.mark.usefixtures("django_suites", "long_timeouts")]
 
@@ -32,9 +36,36 @@ def kv(dynamo: Ring, django_suites: None, long_timeouts: None) -> Iterator[Clien
         yield dynamo.client(bucket)
 
 
+def simulate_clock(suite: Any, kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes timeouts 100 times as long, and makes the suite's ``time.sleep`` shorten the stored TTLs."""
+    factor, get_timeout = 100, Cache.get_backend_timeout
+
+    def stretch(self: Cache, timeout: Any) -> float | None:
+        ttl = get_timeout(self, timeout)
+        return ttl and ttl * factor
+
+    def age(found: Found, seconds: float) -> None:
+        if found.expires_at:
+            remaining = found.expires_at.timestamp() - time.time() - seconds
+            kv.touch(found, ttl=max(remaining, 0.001))
+            wait_until(lambda: remaining > 0 or not kv.get(found.key))
+
+    def sleep(seconds: float) -> None:
+        for key in kv.keys():  # noqa: SIM118 - not a dictionary
+            age(kv.get(key), seconds * factor)
+
+    monkeypatch.setattr(Cache, "get_backend_timeout", stretch)
+    monkeypatch.setattr(suite, "time", mock.Mock(wraps=time, sleep=sleep))
+    # Removes Django's `retry` decorator, which repeats a test after a failure.
+    for name, test in list(vars(suite.BaseCacheTests).items()):
+        if name.startswith("test_") and "retries" in test.__code__.co_freevars:
+            monkeypatch.setattr(suite.BaseCacheTests, name, test.__wrapped__)
+
+
 @pytest.mark.dynamo(nodes=1)
-def test_passes_djangos_base_cache_tests() -> None:
+def test_passes_djangos_base_cache_tests(dynamo: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
     suite: Any = importlib.import_module("cache.tests")
+    simulate_clock(suite, dynamo.client("django-cache"), monkeypatch)
     with connection.schema_editor() as editor:
         editor.create_model(suite.Poll)
     # The store never evicts entries. Django's own Redis and memcached backends exclude the same two caches.

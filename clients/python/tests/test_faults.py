@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import threading
 import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from dynamo_kv import Client, Error, Unavailable
+from dynamo_kv._nodes import Node, Nodes
 from dynamo_kv.testing import Ring
 
+from .helpers import single_attempt, wait_until
 from .network import forward
+
+pytestmark = pytest.mark.usefixtures("long_timeouts")
 
 THREADS = 8
 
@@ -24,7 +26,7 @@ class Load:
 
     def __init__(self, kv: Client) -> None:
         self.kv = kv
-        self.durations: list[float] = []
+        self.calls: list[int] = []
         self.failed: list[Exception] = []
         self._stop = threading.Event()
         self._threads = [threading.Thread(target=self._run, args=(number,)) for number in range(THREADS)]
@@ -32,14 +34,13 @@ class Load:
     def _run(self, number: int) -> None:
         count = 0
         while not self._stop.is_set():
-            started = time.monotonic()
             try:
                 self.kv.put(f"{number}", f"{count}")
                 # A node that was frozen can resurrect an old value as a sibling (docs/guarantees.md).
                 assert f"{count}".encode() in self.kv.get(f"{number}").values
             except (Error, AssertionError) as error:
                 self.failed.append(error)
-            self.durations.append(time.monotonic() - started)
+            self.calls.append(number)
             count += 1
 
     def __enter__(self) -> Load:
@@ -54,22 +55,37 @@ class Load:
 
 
 @pytest.mark.dynamo(nodes=3)
-@pytest.mark.parametrize("seconds", [2, pytest.param(10, marks=pytest.mark.long)])
-def test_a_frozen_node_fails_no_call(dynamo: Ring, seconds: int) -> None:
-    with Load(dynamo.client()) as load:
-        wait_until(lambda: len(load.durations) > 100)
-        before = len(load.durations)
+@pytest.mark.parametrize(
+    ("seconds", "timeout", "attempt_timeout"),
+    # The long test has the default timeouts, and needs an idle machine.
+    [(0, 60, 2), pytest.param(10, 2, 0.5, marks=pytest.mark.long)],
+)
+def test_a_frozen_node_fails_no_call(
+    dynamo: Ring, monkeypatch: pytest.MonkeyPatch, seconds: int, timeout: float, attempt_timeout: float
+) -> None:
+    choose, frozen = Nodes.choose, dynamo.endpoint.split(",")[1]
+    # For each request to the frozen node, whether the client had marked the node as failed.
+    are_probes: list[bool] = []
+
+    def record(self: Nodes, tried: dict[Node, int]) -> Node | None:
+        node = choose(self, tried)
+        if node and str(node.address) == frozen:
+            are_probes.append(node.skip_seconds > 0)
+        return node
+
+    with Load(dynamo.client().with_options(timeout=timeout, attempt_timeout=attempt_timeout)) as load:
+        wait_until(lambda: len(load.calls) > 100)
         dynamo.pause("node-2")
-        # This is the duration of the fault, not a wait for a condition.
-        time.sleep(seconds)
+        paused_at = time.monotonic()
+        monkeypatch.setattr(Nodes, "choose", record)
+        wait_until(lambda: any(are_probes) and time.monotonic() >= paused_at + seconds)
+        before = len(load.calls)
+        wait_until(lambda: len(load.calls) > before + 100)
+        requests, elapsed = len(are_probes), time.monotonic() - paused_at
         dynamo.resume("node-2")
-        during = load.durations[before:]
     assert not load.failed
-    assert len(during) > 100
-    # Every thread can have a request at the node when it freezes. Afterwards, one call at a time probes it.
-    slow = [duration for duration in during if duration > 0.4]
-    print(f"{len(during)} calls, {len(slow)} of them slow")
-    assert len(slow) <= 2 * THREADS + seconds, sorted(slow)
+    # Every thread can send a request before the node is marked as failed. Then one call a second probes it.
+    assert requests <= 2 * THREADS + elapsed
 
 
 @pytest.mark.dynamo(nodes=3)
@@ -84,14 +100,8 @@ def test_calls_succeed_soon_after_all_nodes_return(dynamo: Ring, seconds: int) -
             kv.with_options(timeout=0.5).add("a", "y")
         assert raised.value.outcome in ("not_applied", "unknown")
     dynamo.start()
-
-    def succeeds() -> bool:
-        with contextlib.suppress(Unavailable):
-            return bool(kv.get("a"))
-        return False
-
     restarted = time.monotonic()
-    wait_until(succeeds)
+    wait_until(lambda: kv.get("a"))
     print(f"a call succeeded {time.monotonic() - restarted:.2f} s after the nodes restarted")
 
 
@@ -122,22 +132,31 @@ def test_a_new_address_gets_requests(dynamo: Ring, monkeypatch: pytest.MonkeyPat
 
 def test_failed_dns_resolution_is_retried(dynamo: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
     host, _, port = dynamo.endpoint.partition(":")
-    results: list[object] = [OSError("no such name"), [(2, 1, 6, "", (host, int(port)))]]
-    monkeypatch.setattr("dynamo_kv._driver.resolve", lambda endpoint: results.pop(0))
+    # Only the retry can find the address.
+    monkeypatch.setattr("dynamo_kv._nodes.RESOLVE_S", 3600)
+    result: object = OSError("no such name")
+    monkeypatch.setattr("dynamo_kv._driver.resolve", lambda endpoint: result)
     kv = Client("b", endpoint=f"nodes.test:{port}")
-    with pytest.raises(Unavailable, match=r"cannot resolve nodes\.test: no such name"):
-        kv.with_options(timeout=0.2).get("a")
+
+    def reports_the_lookup() -> bool:
+        with pytest.raises(Unavailable) as raised:
+            kv.with_options(timeout=0.2).get("a")
+        return "cannot resolve nodes.test: no such name" in str(raised.value)
+
+    wait_until(reports_the_lookup)
+    result = [(2, 1, 6, "", (host, int(port)))]
     assert not kv.get("a")
 
 
 def test_an_unresponsive_connection_is_replaced(dynamo: Ring) -> None:
     """A failed host does not close its connections, and another host may have taken over its address."""
     with forward("127.0.0.1", dynamo.endpoint) as proxy:
-        kv = Client("b", endpoint=f"127.0.0.1:{proxy.port}", attempt_timeout=0.2)
+        kv = Client("b", endpoint=f"127.0.0.1:{proxy.port}")
         kv.put("a", "x")
         dynamo.pause("all")
-        with pytest.raises(Unavailable):
-            kv.get("a")
+        for _ in range(2):
+            with single_attempt(), pytest.raises(Unavailable):
+                kv.with_options(attempt_timeout=0.2).get("a")
         dynamo.resume("all")
         assert kv.get("a").text == "x"
         assert proxy.connections > 1
@@ -149,14 +168,13 @@ def test_a_retried_increment_counts_once(dynamo: Ring) -> None:
     visits = kv.counter("home")
     visits.add()
     dynamo.pause("all")
-    with pytest.raises(Unavailable) as raised:
-        visits.add()
+    with single_attempt(), pytest.raises(Unavailable) as raised:
+        kv.with_options(attempt_timeout=0.5).counter("home").add()
     dynamo.resume("all")
     assert raised.value.outcome == "unknown"
     assert visits.add(again=raised.value) == 2
 
 
-@pytest.mark.usefixtures("long_timeouts")
 def test_a_retry_after_the_window_is_rejected(dynamo: Ring) -> None:
     kv = dynamo.client()
     kv.ensure_bucket("counter")
@@ -165,8 +183,8 @@ def test_a_retry_after_the_window_is_rejected(dynamo: Ring) -> None:
     error.op_id, error._uncertain_since = os.urandom(16), time.monotonic() - 120
     # The second round shows that the new error keeps the time of the first attempt.
     for _ in range(2):
-        with pytest.raises(Unavailable) as raised:
-            kv.with_options(timeout=1.5).counter("home").add(again=error)
+        with single_attempt(), pytest.raises(Unavailable) as raised:
+            kv.counter("home").add(again=error)
         error = raised.value
         assert (error.reason, error.outcome) == ("OUTCOME_UNKNOWN", "unknown")
     assert kv.counter("home").get() == 0
@@ -187,10 +205,3 @@ def test_few_of_many_concurrent_calls_are_rejected(dynamo: Ring) -> None:
         accepted = list(pool.map(call, range(800)))
     # On an idle machine, no call is rejected.
     assert sum(accepted) >= 0.9 * len(accepted)
-
-
-def wait_until(condition: Callable[[], object], seconds: float = 60) -> None:
-    end = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < end, f"the condition was not met within {seconds} s"
-        time.sleep(0.01)

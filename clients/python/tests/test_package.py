@@ -20,9 +20,10 @@ from dynamo_kv import Invalid, _kv_pb2
 from dynamo_kv.testing import Ring
 
 from . import generate_async
-from .test_vectors import HERE, RUN
 
-ROOT = Path(__file__).resolve().parents[3]
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[2]
+RUN = ROOT / "clients/conformance/run.py"
 PROTO = ROOT / "proto/proto"
 
 
@@ -93,7 +94,8 @@ def test_installs_without_protoc(dynamo: Ring, tmp_path: Path, source: str, vers
         [wheel] = tmp_path.glob("*.whl")
         package = str(wheel)
     subprocess.run([python, "-m", "pip", "install", "-q", package, *versions], check=True)
-    program = "from dynamo_kv import Client; kv = Client(); kv.put('a', 'x'); assert kv.get('a').text == 'x'"
+    program = "from dynamo_kv import Client; kv = Client(timeout=60)\n"
+    program += "kv.put('a', 'x'); assert kv.get('a').text == 'x'"
     subprocess.run([python, "-c", program], check=True, cwd=tmp_path)
     for option in [[], ["--async"]]:
         subprocess.run([sys.executable, RUN, "--", python, HERE / "program.py", *option], check=True)

@@ -16,19 +16,19 @@ import pytest
 from dynamo_kv import Client, Conflict
 from dynamo_kv.testing import Ring
 
-from .test_faults import wait_until
+from .helpers import LONG_TIMEOUTS, wait_until
 
 README = (Path(__file__).parent.parent / "README.md").read_text()
 EXAMPLES: list[str] = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 PROGRAMS = [example for example in EXAMPLES if "def test_" not in example]
 # Prepended to each example, so that a busy machine cannot fail it.
-LONG_TIMEOUTS = "__import__('dynamo_kv').Client.__init__.__kwdefaults__.update(timeout=60, attempt_timeout=10)\n"
+PRELUDE = f"__import__('dynamo_kv').Client.__init__.__kwdefaults__.update({LONG_TIMEOUTS})\n"
 THREADS = 6
 
 
 @pytest.mark.parametrize("program", PROGRAMS, ids=range(len(PROGRAMS)))
 def test_example_prints_the_output_in_its_comments(dynamo: Ring, program: str) -> None:
-    command = [sys.executable, "-c", LONG_TIMEOUTS + program]
+    command = [sys.executable, "-c", PRELUDE + program]
     output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, timeout=120).stdout
     expected = re.findall(r"print\(.*  # (.*)", program)
     assert expected
@@ -37,9 +37,10 @@ def test_example_prints_the_output_in_its_comments(dynamo: Ring, program: str) -
 
 def test_pytest_example_passes(tmp_path: Path) -> None:
     [example] = set(EXAMPLES) - set(PROGRAMS)
-    (tmp_path / "test_example.py").write_text(LONG_TIMEOUTS + example)
+    (tmp_path / "test_example.py").write_text(PRELUDE + example)
     environment = {name: value for name, value in os.environ.items() if name != "PYTEST_ADDOPTS"}
-    subprocess.run([sys.executable, "-m", "pytest", "-q"], check=True, cwd=tmp_path, env=environment, timeout=240)
+    command = [sys.executable, "-m", "pytest", "-q"]
+    subprocess.run(command, check=True, cwd=tmp_path, env=environment, timeout=240)
 
 
 @pytest.fixture(scope="module", params=["healthy", "frozen"])

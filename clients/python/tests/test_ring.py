@@ -20,6 +20,7 @@ import pytest
 from dynamo_kv import Absent, AsyncClient, Client, Conflict, Denied, Found, Invalid, Policy, Quorum, Unavailable
 from dynamo_kv.testing import Ring
 
+from .helpers import LONG_TIMEOUTS, single_attempt, wait_until
 from .network import forward
 
 pytestmark = pytest.mark.usefixtures("long_timeouts")
@@ -55,9 +56,7 @@ def test_values(dynamo: Ring) -> None:
 def test_values_expire(dynamo: Ring) -> None:
     kv = dynamo.client()
     kv.put("a", "x", ttl=0.3)
-    end = time.monotonic() + 20
-    while kv.get("a"):
-        assert time.monotonic() < end, "the value did not expire"
+    wait_until(lambda: not kv.get("a"))
 
 
 def test_many_keys(dynamo: Ring) -> None:
@@ -309,18 +308,22 @@ def test_a_client_survives_a_fork(dynamo: Ring) -> None:
             assert os.waitpid(child, 0)[1] == 0
             assert kv.get(f"child {number}")
     """
-    subprocess.run([sys.executable, "-c", textwrap.dedent(program)], check=True, timeout=30)
+    subprocess.run([sys.executable, "-c", textwrap.dedent(program)], check=True, timeout=120)
 
 
 @pytest.mark.dynamo(nodes=3)
-@pytest.mark.parametrize("count", [3, pytest.param(40, marks=pytest.mark.long)])
-def test_new_processes_can_write_immediately(dynamo: Ring, count: int) -> None:
-    program = """
+# The long test has the default timeouts, and needs an idle machine.
+@pytest.mark.parametrize(
+    ("count", "options"),
+    [(3, LONG_TIMEOUTS), pytest.param(40, {}, marks=pytest.mark.long)],
+)
+def test_new_processes_can_write_immediately(dynamo: Ring, count: int, options: dict[str, float]) -> None:
+    program = f"""
         import os
         from dynamo_kv import Client
-        kv = Client("fresh")
+        kv = Client("fresh", **{options})
         for number in range(20):
-            kv.put(f"{os.getpid()}:{number}", b"x" * 100_000)
+            kv.put(f"{{os.getpid()}}:{{number}}", b"x" * 100_000)
     """
     command = [sys.executable, "-c", textwrap.dedent(program)]
     processes = [subprocess.Popen(command, stderr=subprocess.PIPE, text=True) for _ in range(count)]
@@ -330,9 +333,10 @@ def test_new_processes_can_write_immediately(dynamo: Ring, count: int) -> None:
 
 
 def test_ipv6_and_endpoint_lists(dynamo: Ring) -> None:
-    with forward("::1", dynamo.endpoint) as proxy, socket.create_server(("127.0.0.1", 0)) as closed:
+    with forward("::1", dynamo.endpoint) as proxy, socket.socket() as closed:
+        # The socket is bound but does not listen, so connections are refused.
+        closed.bind(("127.0.0.1", 0))
         port = closed.getsockname()[1]
-        closed.close()
         kv = Client("b", endpoint=f"http://[::1]:{proxy.port}/, 127.0.0.1:{port}")
         for _ in range(5):
             kv.put("a", "x")
@@ -393,7 +397,7 @@ def test_missing_or_invalid_credentials_are_denied(secure: Ring, tmp_path: Path)
 def test_the_certificate_must_match_the_host_name(secure: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
     host, _, port = secure.endpoint.partition(":")
     monkeypatch.setattr("dynamo_kv._driver.resolve", lambda endpoint: [(2, 1, 6, "", (host, int(port)))])
-    kv = Client("b", endpoint=f"elsewhere.test:{port}", credentials=secure.credentials, timeout=1)
-    with pytest.raises(Unavailable) as raised:
+    kv = Client("b", endpoint=f"elsewhere.test:{port}", credentials=secure.credentials)
+    with single_attempt(), pytest.raises(Unavailable) as raised:
         kv.add("a", "x")
     assert raised.value.outcome == "not_applied"

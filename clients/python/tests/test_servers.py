@@ -39,6 +39,8 @@ def run(program: str, prelude: str = PRELUDE) -> None:
 
 def test_a_fork_with_busy_threads_and_a_watch(dynamo: Ring) -> None:
     run("""
+        import dynamo_kv._process
+        dynamo_kv._process.DRAIN_S = 60
         kv, seen = Client("fork-busy", **LONG_TIMEOUTS), threading.Event()
 
         def write():

@@ -15,7 +15,7 @@ import pytest
 from dynamo_kv import Client, Found, Invalid, Watch
 from dynamo_kv.testing import Ring
 
-from .test_faults import wait_until
+from .helpers import wait_until
 
 pytestmark = pytest.mark.usefixtures("time_limit", "long_timeouts")
 
@@ -33,12 +33,15 @@ def test_a_value_and_its_expiry_are_delivered(dynamo: Ring) -> None:
     kv = dynamo.client()
     with kv.watch("a") as watch:
         assert not next(watch)
-        kv.put("a", "x", ttl=2)
+        kv.put("a", "x", ttl=3600)
         found = next(watch)
         assert (found.key, found.text) == ("a", "x")
-        until(watch)
         assert found.expires_at
-        assert time.time() >= found.expires_at.timestamp()
+        # Nodes count in whole milliseconds.
+        earliest_expiry = time.time() + 0.499
+        kv.touch(found, ttl=0.5)
+        until(watch)
+        assert time.time() >= earliest_expiry
 
 
 def test_a_prefix(dynamo: Ring) -> None:
@@ -82,7 +85,8 @@ def test_a_watch_fails_over(dynamo: Ring, fault: str) -> None:
         while last != {"a": (), "b": (b"y",)}:
             found = next(watch)
             last[found.key] = found.values
-        assert watch.followed > 0
+        # The watch reads heartbeats only while it waits for an event.
+        wait_until(lambda: writer.put("c", str(time.time())) and next(watch) and watch.followed > 0)
 
 
 def test_a_watch_ends_when_dropped_or_closed(dynamo: Ring) -> None:

@@ -75,19 +75,19 @@ class Ring:
 
     def kill(self, nodes: str = "all") -> None:
         """Kills nodes, like a crash. ``nodes`` is ``node-1``, ``zone-a`` or ``all``, here and below."""
-        self._run_command("kill", nodes, "killed")
+        self._run_command("kill", nodes, f"killed {nodes}")
 
     def start(self, nodes: str = "all") -> None:
         """Starts stopped nodes, and waits until they serve requests."""
         self._run_command("start", nodes, f"{nodes} runs and serves")
 
     def pause(self, nodes: str) -> None:
-        """Freezes nodes: they keep their connections open, but do not respond."""
-        self._run_command("pause", nodes, "paused")
+        """Freezes nodes and waits until they have stopped. Their connections stay open."""
+        self._run_command("pause", nodes, f"paused {nodes}")
 
     def resume(self, nodes: str) -> None:
         """Resumes frozen nodes."""
-        self._run_command("resume", nodes, "resumed")
+        self._run_command("resume", nodes, f"resumed {nodes}")
 
     def heal(self) -> None:
         """Resumes and restarts all nodes."""
@@ -119,7 +119,7 @@ class Ring:
         self._has_faults = True
         self._process.stdin.write(f"{verb} {nodes}\n")
         self._process.stdin.flush()
-        self._wait_for(f"({re.escape(confirmation)})", START_S)
+        self._wait_for(f"^({re.escape(confirmation)})$", START_S)
 
     def _read(self) -> None:
         assert self._process.stdout
