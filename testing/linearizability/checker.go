@@ -12,7 +12,6 @@ import (
 
 const checkTimeout = time.Minute // Per key.
 
-// These messages match WRONG_VALUE_PATTERN of scripts/test.
 var (
 	errNotLinearizable = errors.New("wrong value: the history is not linearizable")
 	errWrongToken      = errors.New("wrong value: the fencing tokens do not follow the order of the writes")

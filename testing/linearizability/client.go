@@ -20,7 +20,10 @@ const (
 	attemptTimeout   = 500 * time.Millisecond
 )
 
-const retryPause = 10 * time.Millisecond
+const (
+	retryPause   = 10 * time.Millisecond
+	doublingsMax = 3
+)
 
 // The transport has no proxy, whatever the environment says.
 var transport = &http.Transport{MaxIdleConnsPerHost: 32}
@@ -75,17 +78,20 @@ type client struct {
 	node    int // The argument of cluster.address.
 	// The percentage of writes whose first response is discarded, as if the network had lost it.
 	lostResponses int
+	// The number of times that the timeouts are doubled. It grows with each operation that times out, so that
+	// clients also make progress on an overloaded machine, and is reset by a result.
+	doublings int
 }
 
 // execute runs op with retries, and returns it with its result.
 func (c *client) execute(op operation) operation {
 	op.client, op.start, op.outcome = c.id, now(), failed
 	op.idempotencyKey = uniqueID()
-	deadline := op.start + operationTimeout
+	deadline := op.start + operationTimeout<<c.doublings
 	discardsResponse := op.method != get && rand.N(100) < c.lostResponses
-	for remaining := operationTimeout; remaining > 0; remaining = deadline - now() {
+	for remaining := deadline - op.start; remaining > 0; remaining = deadline - now() {
 		ip := c.cluster.address(c.node)
-		reply, err := attempt(op, ip, min(attemptTimeout, remaining))
+		reply, err := attempt(op, ip, min(attemptTimeout<<c.doublings, remaining))
 		outcome, description := classify(op.method, reply, err)
 		op.attempts = append(op.attempts, ip+" "+description)
 		if discardsResponse && outcome != failed {
@@ -106,6 +112,12 @@ func (c *client) execute(op operation) operation {
 		op.result.value = op.value
 	}
 	op.end = now()
+	if op.isComplete() {
+		c.doublings = 0
+	} else {
+		c.doublings = min(c.doublings+1, doublingsMax)
+		c.cluster.timeouts.Add(1)
+	}
 	return op
 }
 

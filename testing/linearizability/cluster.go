@@ -25,6 +25,7 @@ type cluster struct {
 	nodes     []*node
 	nodeCount int                      // Includes removed nodes.
 	addresses atomic.Pointer[[]string] // The IP addresses of nodes, for clients.
+	timeouts  atomic.Int64             // Operations that ended without a result.
 }
 
 // startCluster starts three nodes. Their logs are kept if the test fails.

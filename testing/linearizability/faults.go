@@ -31,20 +31,23 @@ var (
 		}
 	}}
 	freeze = fault{"freeze", func(c *cluster, target *node, hold func()) {
-		target.signal(syscall.SIGSTOP)
+		target.freeze()
 		hold()
-		stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", target.process.Process.Pid))
-		if !strings.Contains(string(stat), "(dynamo-node) T") {
-			c.t.Fatalf("%s was not frozen: %s %v", target.name, stat, err)
-		}
+		c.must(target.checkFrozen())
 		target.signal(syscall.SIGCONT)
 	}}
 	freezeMajority = fault{"freeze of all other nodes", func(c *cluster, target *node, _ func()) {
 		for _, n := range c.others(target) {
-			n.signal(syscall.SIGSTOP)
+			n.freeze()
 		}
 		// Outlasts the clients' timeout, so that writes are still pending when the nodes resume.
-		time.Sleep(operationTimeout + attemptTimeout)
+		goal := c.timeouts.Load() + clientCount
+		c.await("the clients time out", func() error {
+			if missing := goal - c.timeouts.Load(); missing > 0 {
+				return fmt.Errorf("%d timeouts are missing", missing)
+			}
+			return nil
+		})
 		for _, n := range c.others(target) {
 			n.signal(syscall.SIGCONT)
 		}

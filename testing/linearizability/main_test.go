@@ -69,15 +69,9 @@ func runChecked(c *cluster, initial map[string]string, scenario func(*workload))
 	}()
 	w.awaitProgress(0)
 	scenario(w)
+	w.awaitEveryKind()
 	w.stop()
 	w.readAllKeys()
-	counts := w.history.counts()
-	c.t.Logf("%d operations: %v", len(w.history), counts)
-	for _, label := range []string{"get observed", "create written", "create observed", "replace written",
-		"replace observed", "delete written", "delete observed", "retry written"} {
-		if counts[label] < 10 {
-			c.t.Errorf("too few operations for a meaningful check: %d of the kind %q", counts[label], label)
-		}
-	}
+	c.t.Logf("%d operations: %v", len(w.history), w.history.counts())
 	return w.history
 }

@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"syscall"
 	"time"
 )
@@ -75,6 +76,25 @@ func (n *node) signal(signal syscall.Signal) {
 	if err := n.process.Process.Signal(signal); err != nil {
 		n.cluster.t.Fatalf("%s has exited unexpectedly: %v", n.name, err)
 	}
+}
+
+// freeze sends SIGSTOP and waits until it has taken effect. Until then, threads can still serve requests.
+func (n *node) freeze() {
+	n.signal(syscall.SIGSTOP)
+	n.cluster.await(n.name+" is frozen", n.checkFrozen)
+}
+
+// checkFrozen returns an error unless all threads of the process are stopped.
+func (n *node) checkFrozen() error {
+	tasks := fmt.Sprintf("/proc/%d/task", n.process.Process.Pid)
+	threads, err := os.ReadDir(tasks)
+	for _, thread := range threads {
+		status, _ := os.ReadFile(filepath.Join(tasks, thread.Name(), "status"))
+		if !strings.Contains(string(status), "\nState:\tT") {
+			return fmt.Errorf("thread %s of %s is not stopped", thread.Name(), n.name)
+		}
+	}
+	return err
 }
 
 // stop sends SIGKILL or SIGTERM and waits for the exit, which must be clean after SIGTERM.

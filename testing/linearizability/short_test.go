@@ -11,10 +11,17 @@ func TestHistoryIsLinearizableUnderEveryFault(t *testing.T) {
 	c := startCluster(t, releaseIn(t, "DYNAMO_BINARIES"), "--upgrade-finished")
 	recorded := runEveryFault(c, nil).byKey()[keyName(0)]
 
-	// A control: the same history must be rejected once the result of its last replaced write is altered.
-	writes := recorded.filter(func(op operation) bool { return op.method == replace && op.outcome == written })
-	replaced := writes[len(writes)-1].expected.value
-	index := slices.IndexFunc(recorded, func(op operation) bool { return op.value == replaced })
+	// A control: the same history must be rejected once the result of a replaced write is altered. That write
+	// must be acknowledged, because one with an unknown outcome can take effect after it has ended.
+	index := -1
+	for _, op := range recorded {
+		isReplaced := func(old operation) bool {
+			return old.outcome == written && old.value == op.expected.value
+		}
+		if op.method == replace && op.outcome == written {
+			index = max(index, slices.IndexFunc(recorded, isReplaced))
+		}
+	}
 	for want, wrongOutcome := range map[error]outcome{errNotLinearizable: failed, errWrongToken: written} {
 		altered := slices.Clone(recorded)
 		altered[index].outcome, altered[index].result.token = wrongOutcome, 1

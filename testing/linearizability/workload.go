@@ -121,6 +121,22 @@ func (w *workload) awaitProgress(duration time.Duration) {
 	})
 }
 
+// awaitEveryKind waits until the history has enough operations of each kind for a meaningful check.
+func (w *workload) awaitEveryKind() {
+	w.cluster.await("the history has every kind of operation", func() error {
+		w.mutex.Lock()
+		defer w.mutex.Unlock()
+		counts := w.history.counts()
+		for _, label := range []string{"get observed", "create written", "create observed", "replace written",
+			"replace observed", "delete written", "delete observed", "retry written"} {
+			if counts[label] < 10 {
+				return fmt.Errorf("it has %d of the kind %q", counts[label], label)
+			}
+		}
+		return nil
+	})
+}
+
 // stop ends the clients and returns their history.
 func (w *workload) stop() history {
 	w.isStopping.Store(true)
