@@ -1,6 +1,7 @@
 package kv_test
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"os/exec"
@@ -74,9 +75,14 @@ func extractExamples(t *testing.T, dir string) (names []string) {
 }
 
 func TestREADMEExamples(t *testing.T) {
-	dir := t.TempDir()
+	t.Parallel()
+	// In a directory that persists between runs, Go compiles and links only the examples that have changed.
+	root := cmp.Or(os.Getenv("KV_TEST_BUILD_DIR"), t.TempDir())
+	dir, bin := filepath.Join(root, "src"), filepath.Join(root, "bin")
+	check(t, os.RemoveAll(dir))
+	check(t, os.Mkdir(dir, 0o700))
 	names := extractExamples(t, dir)
-	build := exec.Command("go", "test", "-c", "-ldflags=-s -w", "-o", "bin/", "./...")
+	build := exec.Command("go", "test", "-c", "-ldflags=-s -w", "-o", bin+"/", "./...")
 	build.Dir, build.Env = dir, append(os.Environ(), "GOFLAGS=-mod=mod", "GOWORK=off")
 	runCommand(t, build)
 
@@ -84,7 +90,7 @@ func TestREADMEExamples(t *testing.T) {
 	runAll := func(prefix, pattern string, names []string) {
 		for _, name := range names {
 			t.Run(prefix+name, func(t *testing.T) {
-				command := exec.Command(filepath.Join(dir, "bin", name+".test"), "-test.v", "-test.run", pattern)
+				command := exec.Command(filepath.Join(bin, name+".test"), "-test.v", "-test.run", pattern)
 				command.Env = append(os.Environ(), "DYNAMO_ENDPOINT="+ring.Endpoint)
 				if output := runCommand(t, command); !strings.Contains(output, "--- PASS") {
 					t.Fatalf("no test ran:\n%s", output)
