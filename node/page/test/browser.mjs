@@ -6,6 +6,20 @@ import { join } from 'node:path';
 
 const TIMEOUT_MS = 20_000;
 
+/**
+ * Polls a condition until it holds.
+ * @param {() => unknown} condition @param {string} description @param {number} [timeout] in milliseconds
+ */
+export const until = async (condition, description, timeout = TIMEOUT_MS) => {
+  const deadline = Date.now() + timeout;
+  while (!(await condition())) {
+    if (Date.now() > deadline) throw new Error(`timed out waiting for ${description}`);
+    await new Promise((resolve) => {
+      setTimeout(resolve, 20);
+    });
+  }
+};
+
 export class Browser {
   /** @returns {Promise<Browser>} */
   static async start() {
@@ -84,14 +98,8 @@ export class Browser {
   }
 
   /** @param {string} expression polled until it is truthy @param {number} [timeout] in milliseconds */
-  async until(expression, timeout = TIMEOUT_MS) {
-    const deadline = Date.now() + timeout;
-    while (!(await this.evaluate(`Boolean(${expression})`).catch(() => false))) {
-      if (Date.now() > deadline) throw new Error(`timed out waiting for ${expression}`);
-      await new Promise((resolve) => {
-        setTimeout(resolve, 50);
-      });
-    }
+  until(expression, timeout) {
+    return until(() => this.evaluate(`Boolean(${expression})`).catch(() => false), expression, timeout);
   }
 
   /** @param {string} url @param {{width?: number, height?: number, dark?: boolean}} [options] */

@@ -5,7 +5,7 @@ import { mkdirSync, readFileSync, readdirSync } from 'node:fs';
 import { connect, createServer } from 'node:net';
 import { join } from 'node:path';
 
-import { Browser } from './browser.mjs';
+import { Browser, until } from './browser.mjs';
 
 const UPDATE_TIMEOUT_MS = 5000;
 /** A paused process takes longer to detect, because its connections are not refused. */
@@ -49,6 +49,16 @@ const isRunning = (pid) => {
     return false;
   }
 };
+
+/** SIGSTOP takes effect asynchronously, in each thread. @param {number} pid */
+const isFrozen = (pid) =>
+  readdirSync(`/proc/${pid}/task`).every((thread) => {
+    try {
+      return /^State:\s+T/m.test(readFileSync(`/proc/${pid}/task/${thread}/status`, 'utf8'));
+    } catch {
+      return false;
+    }
+  });
 
 /** Simulates `kubectl port-forward`: one address whose target node can change. */
 const forward = { to: httpPort(0), open: new Set() };
@@ -105,6 +115,7 @@ try {
 
   const pausedPid = findPid('node-2');
   process.kill(pausedPid, 'SIGSTOP');
+  await until(() => isFrozen(pausedPid), 'node-2 to freeze');
   await expect('a member is paused', headline('node-2 is down.'), PAUSE_TIMEOUT_MS);
   dynamoctl('bench-lite', '--put-percent', '100', '--duration', '2s', '--tasks', '4');
   await expect('hints accumulate', `/[1-9]/.test(${hints})`, UPDATE_TIMEOUT_MS);
@@ -118,13 +129,7 @@ try {
   const stoppedPid = findPid('node-1');
   const started = Date.now();
   process.kill(stoppedPid, 'SIGTERM');
-  while (isRunning(stoppedPid)) {
-    if (Date.now() - started > STOP_TIMEOUT_MS)
-      throw new Error(`node-1 still runs ${STOP_TIMEOUT_MS} ms after SIGTERM`);
-    await new Promise((resolve) => {
-      setTimeout(resolve, 10);
-    });
-  }
+  await until(() => !isRunning(stoppedPid), 'node-1 to exit after SIGTERM', STOP_TIMEOUT_MS);
   console.log(`ok    a node exits with its page open: ${((Date.now() - started) / 1000).toFixed(1)} s`);
   await expect('the last state stays', headline('is not responding.'), UPDATE_TIMEOUT_MS);
   forward.to = httpPort(2);

@@ -5,7 +5,7 @@ import { mkdirSync, readFileSync, readdirSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { Traffic } from '../traffic.js';
-import { Browser } from './browser.mjs';
+import { Browser, until } from './browser.mjs';
 import { fixtures, serve } from './serve.mjs';
 
 const BYTES_MAX = 90_000;
@@ -60,14 +60,6 @@ const browserErrors = () =>
     .filter(({ method }) => method === 'Runtime.exceptionThrown' || method === 'Log.entryAdded')
     .map(({ params }) => JSON.stringify(params).slice(0, 300));
 
-/** @param {() => boolean} condition @param {string} message */
-const eventually = async (condition, message) => {
-  const deadline = Date.now() + 20_000;
-  while (!condition()) {
-    check(Date.now() < deadline, message);
-    await sleep(20);
-  }
-};
 /** @param {string} id @param {string} expected the text to wait for */
 const waitForText = (id, expected) =>
   browser.until(`document.getElementById('${id}').textContent.includes(${JSON.stringify(expected)})`);
@@ -533,7 +525,7 @@ const tests = {
     await sleep(3000);
     check(server.requests.length === before, 'polling continues');
     await hide(false);
-    await eventually(() => server.requests.length > before, 'polling does not resume');
+    await until(() => server.requests.length > before, 'polling to resume');
   },
 
   "the page's node dies, and another node takes over": async () => {
