@@ -21,7 +21,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 /// Returns a `dynamo-local` command. It finds the workspace's other binaries in its own directory.
 fn dynamo_local(args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_dynamo-local"));
+    let mut command = Command::new(binary("dynamo-local"));
     command.args(args);
     command
 }

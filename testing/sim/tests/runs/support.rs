@@ -22,7 +22,7 @@ pub(crate) const DELETES: OperationMix = OperationMix {
 };
 
 pub(crate) fn sim_command() -> Command {
-    Command::new(env!("CARGO_BIN_EXE_dynamo-sim"))
+    Command::new(std::env::var_os("CARGO_BIN_EXE_dynamo-sim").unwrap())
 }
 
 pub(crate) fn job(knobs: &Knobs, plan: &[(u64, Fault)]) -> Job {
