@@ -6,11 +6,21 @@
 
 use std::collections::VecDeque;
 
+use crate::crdt::OP_IDS_MIN;
 use crate::is_mutant;
 use crate::version::{Dot, KeyState, Receipt, Seen, WriteId};
 
 /// How long a replica keeps a receipt, unless the receipts exceed their memory budget.
 pub const RETRY_WINDOW_MS: u64 = 60_000;
+/// The number of updates of one counter or map that a coordinator may have applied but not yet acknowledged.
+/// A freeze or crash can hide all of them from their retries, so the value must still retain their op IDs.
+pub const UNACKNOWLEDGED_INCREMENTS_MAX: usize = OP_IDS_MIN;
+/// How long a search that missed a primary justifies applying an increment. That primary may then have returned,
+/// and evicted the op ID of its own attempt.
+pub const PARTIAL_SEARCH_VALID_MS: u64 = 500;
+/// How long after a pause a coordinator evicts no op ID of an increment that it had not acknowledged. Until
+/// then, other coordinators may apply retries after searches that missed this node.
+const SETTLE_MS: u64 = 2 * PARTIAL_SEARCH_VALID_MS;
 /// How long after an outage a node may still receive requests that were sent before or during the outage.
 const STALE_REQUESTS_MS: u64 = 2000;
 /// A periodic task that is this late indicates that the process was paused. Shorter than the time after which
@@ -90,8 +100,11 @@ pub struct ReceiptSearch {
     /// True for a write with increments.
     may_count_twice: bool,
     primaries: usize,
+    /// The number of primaries that the failure detector considers reachable.
+    reachable: usize,
     /// The number of responses from stores that are not suspect.
     responses: usize,
+    suspect_responses: usize,
     found: ReceiptLookup,
 }
 
@@ -112,20 +125,29 @@ pub enum RetryDecision {
 
 impl ReceiptSearch {
     /// Starts a search. `may_count_twice` is true for a write with increments.
-    pub fn new(primaries: usize, attempt: Attempt, may_count_twice: bool) -> Self {
+    pub fn new(primaries: usize, reachable: usize, attempt: Attempt, may_count_twice: bool) -> Self {
         Self {
             attempt,
             may_count_twice,
             primaries,
+            reachable,
             responses: 0,
+            suspect_responses: 0,
             found: ReceiptLookup::default(),
         }
+    }
+
+    /// Returns true if the search must also query the primaries that are considered unreachable. The failure
+    /// detector notices late that a node has returned, and that node may have the only receipt of an increment.
+    pub fn includes_unreachable(&self) -> bool {
+        self.may_count_twice && self.attempt.age_ms().is_some()
     }
 
     /// Records a primary's response. A suspect store's receipt is valid, but its lack of one proves nothing.
     pub fn on_response(&mut self, lookup: &ReceiptLookup, is_suspect: bool) {
         self.found.merge(lookup);
         self.responses += usize::from(!is_suspect);
+        self.suspect_responses += usize::from(is_suspect);
     }
 
     /// Returns true if further responses are not needed. The retry of an increment waits for all primaries,
@@ -138,6 +160,11 @@ impl ReceiptSearch {
     /// Returns true if all primaries have responded.
     pub fn is_exhaustive(&self) -> bool {
         self.responses >= self.primaries
+    }
+
+    /// Returns true if a majority is reachable, but has not responded.
+    pub fn has_missed_reachable_majority(&self) -> bool {
+        self.reachable > self.primaries / 2 && self.responses + self.suspect_responses <= self.primaries / 2
     }
 
     /// Concludes the search. Writes without increments proceed without a majority, so that they stay available
@@ -204,6 +231,8 @@ pub struct Outages {
     ended_ms: Option<u64>,
     /// The end and the duration of the latest pause that outlasted the retry window.
     long_pause: Option<(u64, u64)>,
+    /// The end of the latest pause.
+    resumed_ms: Option<u64>,
 }
 
 impl Outages {
@@ -213,6 +242,7 @@ impl Outages {
             tick_due_ms: u64::MAX,
             ended_ms: is_restart.then_some(now_ms),
             long_pause: None,
+            resumed_ms: None,
         }
     }
 
@@ -229,6 +259,13 @@ impl Outages {
     /// Returns true if an outage ended so recently that the local records may lack the latest retries.
     pub fn is_catching_up(&self, now_ms: u64) -> bool {
         self.has_ended_within(STALE_REQUESTS_MS, now_ms)
+    }
+
+    /// Returns the end of the settling period of the latest pause, which may be in the past. Each pause changes
+    /// the result.
+    pub fn settled_at_ms(&mut self, now_ms: u64) -> Option<u64> {
+        self.detect_pause(now_ms);
+        self.resumed_ms.map(|resumed_ms| resumed_ms + SETTLE_MS)
     }
 
     /// Returns how to treat a write that the caller has sent as `attempt`. After a pause, even a first
@@ -256,6 +293,7 @@ impl Outages {
         let late_ms = now_ms.saturating_sub(self.tick_due_ms);
         if late_ms >= PAUSE_MS {
             (self.ended_ms, self.tick_due_ms) = (Some(now_ms), now_ms);
+            self.resumed_ms = Some(now_ms);
             if late_ms + STALE_REQUESTS_MS >= RETRY_WINDOW_MS {
                 self.long_pause = Some((now_ms, late_ms + STALE_REQUESTS_MS));
             }

@@ -88,6 +88,6 @@ pub use operation::{
 };
 pub(crate) use read::apply_deletes;
 pub use read::{Resolved, resolve};
-pub(crate) use value::plain_op_id;
 pub use value::{OP_IDS_MAX, Value, ValueView, op_id_capacity};
+pub(crate) use value::{OP_IDS_MIN, plain_op_id};
 pub use write::{TypedUpdate, TypedUpdateError, coordinate, is_wide, reply_context, tombstone};

@@ -26,7 +26,7 @@ pub const OP_IDS_MAX: usize = 256;
 const OP_IDS_TOTAL: usize = 8 * OP_IDS_MAX;
 /// The minimum number of idempotency keys (op ids) that a CRDT value retains per actor (writer), regardless
 /// of the number of actors.
-const OP_IDS_MIN: usize = 16;
+pub(crate) const OP_IDS_MIN: usize = 16;
 
 const FORMAT_VERSION: u8 = 1;
 const TARGET_FIELD: u8 = 1;

@@ -24,7 +24,7 @@ fn write(context: &[Dot], dot: Dot, value: &'static str) -> KeyState {
 }
 
 fn search(attempt: Attempt, may_count_twice: bool, responses: &[(ReceiptLookup, bool)]) -> ReceiptSearch {
-    let mut search = ReceiptSearch::new(3, attempt, may_count_twice);
+    let mut search = ReceiptSearch::new(3, 3, attempt, may_count_twice);
     for (lookup, is_suspect) in responses {
         search.on_response(lookup, *is_suspect);
     }
@@ -88,6 +88,41 @@ fn retried_increment_waits_for_all_primaries_but_proceeds_with_a_majority() {
     let all = search(RETRY, true, &[none; 3]);
     assert!(all.is_complete() && all.is_exhaustive());
     assert!(!search(RETRY, true, &[none, none, (none.0, true)]).is_exhaustive());
+}
+
+#[test]
+fn only_known_retries_of_increments_query_unreachable_primaries() {
+    assert!(search(RETRY, true, &[]).includes_unreachable());
+    assert!(!search(RETRY, false, &[]).includes_unreachable());
+    assert!(!search(Attempt::PossibleRetry, true, &[]).includes_unreachable());
+}
+
+#[test]
+fn search_misses_a_majority_only_if_one_is_reachable() {
+    let (none, suspect) = (
+        (ReceiptLookup::default(), false),
+        (ReceiptLookup::default(), true),
+    );
+    assert!(search(Attempt::PossibleRetry, true, &[none]).has_missed_reachable_majority());
+    assert!(!search(Attempt::PossibleRetry, true, &[none, suspect]).has_missed_reachable_majority());
+    assert!(!ReceiptSearch::new(3, 1, Attempt::PossibleRetry, true).has_missed_reachable_majority());
+}
+
+#[test]
+fn each_pause_starts_one_settling_period_but_restarts_and_isolation_do_not() {
+    let mut outages = Outages::new(0, true);
+    outages.on_tick(100, 250, true);
+    let resumed_ms = 350 + PAUSE_MS;
+    assert_eq!(outages.settled_at_ms(resumed_ms - 1), None);
+    assert_eq!(outages.settled_at_ms(resumed_ms), Some(resumed_ms + SETTLE_MS));
+    outages.on_tick(resumed_ms + 1, 250, false);
+    assert_eq!(
+        outages.settled_at_ms(resumed_ms + 2),
+        Some(resumed_ms + SETTLE_MS)
+    );
+    assert_eq!(outages.settled_at_ms(9000), Some(9000 + SETTLE_MS));
+    // The increments that follow the period still merge the records of a majority.
+    assert!(outages.is_catching_up(9000 + SETTLE_MS));
 }
 
 #[test]

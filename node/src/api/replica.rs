@@ -25,7 +25,7 @@ use crate::{
         convert,
         replica::{ballot_from_proto, decode_receipt, encode_receipt, summary_from_proto},
     },
-    replica::{LocalReplica, ReadIfChanged},
+    replica::{LocalReplica, ReadIfChanged, Searcher},
     security::{RemoteEnd, Requester},
     telemetry::traces,
 };
@@ -160,7 +160,7 @@ async fn read(replica: &LocalReplica, request: &ReadRequest) -> Result<ReadRespo
         })?
     } else {
         // Boxed, so that it does not enlarge the future of every other request.
-        match Box::pin(replica.read_with_receipt(&key, known, ballot, write_id)).await? {
+        match Box::pin(replica.read_with_receipt(&key, known, ballot, write_id, Searcher::Peer)).await? {
             Ok((read, lookup)) => {
                 response.receipt = encode_receipt(lookup.receipt);
                 response.evicted_age_ms = lookup.evicted_age_ms;

@@ -1,7 +1,7 @@
 //! Per-key locks for the writes that a coordinator computes outside the storage writer: conditional operations
 //! and contested retries.
 
-use std::{collections::HashMap, sync::Arc};
+use std::collections::HashMap;
 
 use dynamo_clock as clock;
 use dynamo_core::{
@@ -13,8 +13,8 @@ use dynamo_core::{
 };
 use dynamo_storage::DataKey;
 use parking_lot::Mutex;
-use tokio::sync::OwnedMutexGuard;
 
+use super::key_semaphores::{KeySemaphores, KeySlot};
 use crate::{
     deadline::Deadline,
     failure::{Failure, Reason},
@@ -26,7 +26,7 @@ const ASSIGNED_KEYS_MAX: usize = 4096;
 
 /// A node's per-key locks, and the actors under which their holders update CRDTs.
 pub(crate) struct KeyLocks {
-    keys: Mutex<HashMap<DataKey, Arc<tokio::sync::Mutex<()>>>>,
+    locks: KeySemaphores,
     minter: Mutex<Minter>,
     /// The last dot that `minter` assigned for each key. The next update continues its counter, because a
     /// record keeps every actor that it has seen. An entry is stored before its dot is published, so no dot
@@ -41,18 +41,11 @@ struct AssignedDots {
     unverified: UnverifiedRetries,
 }
 
-/// A guard that excludes the other holders of the key's lock on this node.
-pub(super) struct KeyLock {
-    owner: Arc<KeyLocks>,
-    key: DataKey,
-    guard: Option<OwnedMutexGuard<()>>,
-}
-
 impl Default for KeyLocks {
     fn default() -> Self {
         let incarnation = Incarnation::first(clock::random_u64());
         Self {
-            keys: Mutex::default(),
+            locks: KeySemaphores::new(1),
             minter: Mutex::new(Minter::new(incarnation, dynamo_core::trust::EPOCH_FIRST)),
             last_assigned: Mutex::default(),
         }
@@ -64,25 +57,9 @@ impl KeyLocks {
     ///
     /// # Errors
     /// DEADLINE_EXCEEDED at the deadline.
-    pub(super) async fn acquire(
-        self: &Arc<Self>,
-        key: &DataKey,
-        deadline: Deadline,
-    ) -> Result<KeyLock, Failure> {
-        // Create the guard before waiting, so that the last waiter removes the map entry even if it is
-        // cancelled.
-        let mut key_lock = KeyLock {
-            owner: Arc::clone(self),
-            key: key.clone(),
-            guard: None,
-        };
-        let lock = Arc::clone(self.keys.lock().entry(key.clone()).or_default());
-        tokio::select! {
-            biased;
-            guard = lock.lock_owned() => key_lock.guard = Some(guard),
-            () = deadline.reached() => return Err(timeout_failure(key)),
-        }
-        Ok(key_lock)
+    pub(super) async fn acquire(&self, key: &DataKey, deadline: Deadline) -> Result<KeySlot, Failure> {
+        let lock = self.locks.acquire(key, deadline).await;
+        lock.ok_or_else(|| timeout_failure(key))
     }
 
     /// Applies a CRDT update to exactly `state`, and assigns its dot. The caller must hold the key's lock.
@@ -130,18 +107,4 @@ pub(super) fn timeout_failure(key: &DataKey) -> Failure {
         key.hash()
     );
     Failure::new(Reason::WriteTimedOut, message).not_applied()
-}
-
-impl Drop for KeyLock {
-    fn drop(&mut self) {
-        let mut keys = self.owner.keys.lock();
-        drop(self.guard.take());
-        // Remove the entry if the map holds the only reference.
-        if keys
-            .get(&self.key)
-            .is_some_and(|lock| Arc::strong_count(lock) == 1)
-        {
-            keys.remove(&self.key);
-        }
-    }
 }

@@ -12,7 +12,10 @@ pub(crate) mod conditional;
 pub(crate) mod count;
 pub(crate) mod forwarded;
 pub(crate) mod get;
+mod increment_guard;
+mod increments;
 mod key_locks;
+mod key_semaphores;
 mod limiter;
 pub(crate) mod list;
 pub(crate) mod locate;
@@ -33,14 +36,15 @@ use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
 use bytes::Bytes;
 use dynamo_core::{
     coordinator::{FailedReplica, FailureKind, ReplicaFailure},
+    retry::UNACKNOWLEDGED_INCREMENTS_MAX,
     types::KeyHash,
     version::{Context, Seen},
 };
 use dynamo_proto::v1;
 
 use self::{
-    conditional::ConditionalState, key_locks::KeyLocks, limiter::RequestLimiter, searches::SeenSearches,
-    skipped_reads::SkippedReads,
+    conditional::ConditionalState, key_locks::KeyLocks, key_semaphores::KeySemaphores,
+    limiter::RequestLimiter, searches::SeenSearches, skipped_reads::SkippedReads,
 };
 use crate::{
     cluster::{ActiveRings, Cluster, ServedBy},
@@ -66,6 +70,8 @@ pub(crate) struct Coordinator {
     metrics: Arc<Metrics>,
     throttle: Arc<Throttle>,
     key_locks: Arc<KeyLocks>,
+    /// Limits the increments of each key that are applied but not yet acknowledged.
+    increment_slots: KeySemaphores,
     conditional: ConditionalState,
     seen_searches: SeenSearches,
 }
@@ -79,6 +85,7 @@ impl Coordinator {
             limiter: RequestLimiter::new(&replica.config),
             skipped_reads: SkippedReads::default(),
             key_locks: Arc::default(),
+            increment_slots: KeySemaphores::new(UNACKNOWLEDGED_INCREMENTS_MAX),
             conditional: ConditionalState::default(),
             seen_searches: SeenSearches::default(),
             replica,

@@ -10,7 +10,7 @@ use dynamo_core::{
         Ack, FailureKind, PutCoordinator, PutEffect, PutEvent, ReplicaFailure, WriteFailure, WriteOutcome,
         WriteState,
     },
-    crdt::{self, DataType, TypedOperation, TypedUpdate, ValueView},
+    crdt::{self, DataType, LeafType, TypedOperation, TypedUpdate, ValueView},
     is_mutant,
     membership::RingVersion,
     replica::Update,
@@ -24,7 +24,9 @@ use dynamo_storage::{
 };
 use futures::future::BoxFuture;
 
-use super::{UNKNOWN_ADDRESS, format_failed_replicas, offload, task_set::SmallTaskSet};
+use super::{
+    UNKNOWN_ADDRESS, format_failed_replicas, increment_guard::IncrementGuard, offload, task_set::SmallTaskSet,
+};
 use crate::{
     cluster::{
         ActiveRings, Cluster, OperationGuard, ServedBy,
@@ -48,6 +50,23 @@ pub(crate) struct QuorumWrite {
     pub(crate) served_by: ServedBy,
     /// The resulting CRDT value, if the client requested it and this node has the complete value.
     pub(crate) value: Option<ValueView>,
+}
+
+/// The result of the steps that precede a write's replication.
+#[derive(Default)]
+pub(crate) struct Preparation {
+    /// A write that already has its dot, and is replicated unchanged.
+    pub(super) preassigned: Option<Box<VersionedWrite>>,
+    pub(super) guard: Option<Box<IncrementGuard>>,
+}
+
+impl Preparation {
+    pub(super) fn preassigned(write: Option<VersionedWrite>) -> Self {
+        Self {
+            preassigned: write.map(Box::new),
+            guard: None,
+        }
+    }
 }
 
 /// How long a write may continue after its reply, in peer call timeouts: one each for a failing primary, its
@@ -83,7 +102,7 @@ type PendingInput = BoxFuture<'static, PutInput>;
 
 /// Coordinates a write as one of the key's first N reachable nodes. Replica writes that are still in flight
 /// continue in the background after the reply, because a slow primary may still need a hint on a fallback
-/// node. A `preassigned` write already has its dot and is replicated unchanged.
+/// node.
 ///
 /// # Errors
 /// The failure's outcome reports whether the write may have been applied.
@@ -91,7 +110,7 @@ pub(crate) async fn coordinate(
     replica: &Arc<LocalReplica>,
     rings: &Arc<ActiveRings>,
     command: Command,
-    preassigned: Option<Box<VersionedWrite>>,
+    preparation: Preparation,
     deadline: Deadline,
 ) -> Result<QuorumWrite, Failure> {
     let (operation, rings) = &replica.cluster.rings.begin_operation(rings);
@@ -103,7 +122,8 @@ pub(crate) async fn coordinate(
         operation: Arc::clone(operation),
         rings: Arc::clone(rings),
         command,
-        preassigned,
+        preassigned: preparation.preassigned,
+        increment_guard: preparation.guard,
         prepared: None,
         receipt: None,
         replaced: None,
@@ -145,6 +165,7 @@ struct RunningPut {
     /// A write whose dot (version ID) was assigned in advance, by a conditional write or an earlier attempt.
     /// Taken when the local write starts.
     preassigned: Option<Box<VersionedWrite>>,
+    increment_guard: Option<Box<IncrementGuard>>,
     machine: PutCoordinator,
     /// Registers the write as in flight. Ring transitions wait until this guard is dropped.
     operation: Arc<OperationGuard>,
@@ -237,6 +258,9 @@ impl RunningPut {
                 PutEvent::PeerDone { member, result }
             }
             PutInput::Event(event) => {
+                if matches!(event, PutEvent::LocalDone(_)) {
+                    self.increment_guard.take_if(|guard| guard.on_local_done());
+                }
                 if matches!(event, PutEvent::LocalDone(Ok(_))) {
                     self.replica.cluster.regions.on_write(&self.command.key);
                 }
@@ -267,7 +291,10 @@ impl RunningPut {
                 PutEffect::WriteLocal { hint_for } => self.write_local(hint_for),
                 PutEffect::Send { member, hint_for } => self.send(member, hint_for, effects),
                 PutEffect::Recheck { member } => self.recheck(member, effects),
-                PutEffect::Reply(reply) => outcome = Some(reply),
+                PutEffect::Reply(reply) => {
+                    self.increment_guard.take_if(|guard| guard.on_decided());
+                    outcome = Some(reply);
+                }
             }
         }
         outcome
@@ -455,6 +482,14 @@ async fn resulting_value(
 }
 
 impl Command {
+    /// Returns true for an update of a counter or map.
+    pub(super) fn may_have_increments(&self) -> bool {
+        matches!(
+            self.change,
+            WriteEffect::Typed(DataType::Leaf(LeafType::Counter) | DataType::Map, _)
+        )
+    }
+
     /// Returns the data type of the value to include in the reply, or `None` if the reply has no value.
     pub(super) fn reply_type(&self) -> Option<DataType> {
         match &self.change {

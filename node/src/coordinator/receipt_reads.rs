@@ -13,7 +13,7 @@ use dynamo_storage::DataKey;
 use super::{Coordinator, UNKNOWN_ADDRESS};
 use crate::{
     cluster::{ActiveRings, peers::KnownRecord},
-    replica::{LocalReplica, ReadIfChanged},
+    replica::{LocalReplica, ReadIfChanged, Searcher},
 };
 
 /// The parameters that the reads of one request share.
@@ -68,7 +68,7 @@ impl ReceiptReader {
         let digest = known.map(|known| known.digest);
         let result = self
             .replica
-            .read_with_receipt(&self.key, digest, self.ballot, self.write_id)
+            .read_with_receipt(&self.key, digest, self.ballot, self.write_id, Searcher::Local)
             .await;
         let result = result.map_err(|failure| {
             tracing::debug!(key_hash = %self.key.hash(), error = failure.message, "the local read failed");

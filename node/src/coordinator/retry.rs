@@ -1,41 +1,34 @@
 //! Makes a retry of an unconditional write count once, if this node may have missed the first attempt. The
-//! storage writer recognizes all other retries. The rules are in [`dynamo_core::retry`].
+//! storage writer recognizes all other retries. The rules are in [`dynamo_core::retry`]. Increments
+//! have [further rules](super::increments).
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use dynamo_clock as clock;
 use dynamo_core::{
     conditional::Promise,
-    crdt::{self, DataType, LeafType},
     is_mutant,
-    replica::CoordinatedWrite,
     retry::{Attempt, RETRY_WINDOW_MS, ReceiptSearch, RetryDecision},
     version::{Content, KeyState, Receipt, WriteId},
 };
 use dynamo_proto::v1::{self, write_outcome::State};
 use dynamo_storage::DataKey;
+use tokio::time::Instant;
 
-use super::{Coordinator, key_locks::KeyLock, offload, receipt_reads::ReceiptReader, task_set::SmallTaskSet};
+use super::{Coordinator, put::Preparation, receipt_reads::ReceiptReader, task_set::SmallTaskSet};
 use crate::{
     cluster::ActiveRings,
     deadline::Deadline,
     failure::{Failure, Reason},
-    limit::Limit,
     messages::{
         convert,
-        write::{Command, VersionedWrite, WriteEffect, WriteReply},
+        write::{Command, VersionedWrite, WriteReply},
     },
-    replica::LocalReplica,
 };
 
-/// The number of actors that may start to update a key while one of its primaries is down: the retry actors of
-/// the two others, and the restarted primary's own. Each new actor can lower the number of retained op IDs.
-const NEW_ACTORS: usize = 3;
+/// The least time that a search waits for a primary that the failure detector considers unreachable.
+const UNREACHABLE_WAIT_MIN: Duration = Duration::from_millis(20);
 
-/// A write whose dot is already assigned, and the key's lock if it must be held until the write is committed.
-pub(super) type PreparedRetry = (Box<VersionedWrite>, Option<KeyLock>);
-
-/// Searches for an earlier attempt of the write `id`. Returns `None` if the write is to be applied as usual.
+/// Searches for an earlier attempt of the write `id`, which has no increments.
 ///
 /// # Errors
 /// If the search cannot tell whether an earlier attempt was applied.
@@ -46,47 +39,21 @@ pub(super) async fn prepare(
     id: WriteId,
     attempt: Attempt,
     deadline: Deadline,
-) -> Result<Option<PreparedRetry>, Failure> {
-    let (key, started_ms) = (&command.key, clock::monotonic_ms());
-    let has_increments = matches!(
-        command.change,
-        WriteEffect::Typed(DataType::Leaf(LeafType::Counter) | DataType::Map, _)
-    );
-    let (search, state) = search(coordinator, rings, key, id, attempt, has_increments, deadline).await;
+) -> Result<Preparation, Failure> {
+    let (search, state) = search(coordinator, rings, &command.key, id, attempt, false, deadline).await;
     match search.decide() {
-        RetryDecision::Replay(Receipt { dot: Some(dot), .. }) => {
-            let (context, is_typed) = (
-                command.context.clone().unwrap_or_default(),
-                command.change.content().is_none(),
-            );
-            Ok(Some((
-                Box::new(VersionedWrite::new(&context, dot, state, is_typed)),
-                None,
-            )))
-        }
-        RetryDecision::Forgotten => Err(forgotten_failure(key)),
-        RetryDecision::Inconclusive => {
-            let message = format!(
-                "the retry of the update of the key with hash {} needs a majority of the key's primaries, to \
-                 check whether an earlier attempt was applied; retry with the same op id",
-                key.hash()
-            );
-            Err(Failure::new(Reason::QuorumNotMet, message).with_state(State::Unknown))
-        }
-        RetryDecision::ApplyContested if has_increments => {
-            let verified_ms = search.is_exhaustive().then_some(started_ms);
-            apply_contested(coordinator, command, id, state, verified_ms, deadline).await
-        }
-        _ => {
-            // This node's last increments may have been retried elsewhere. Their op IDs must meet those of the
-            // retries before further increments evict them.
-            if has_increments && coordinator.replica.records.retries.is_catching_up() {
-                let merge = coordinator.replica.records.merge(key.clone(), state, false);
-                let _ = tokio::time::timeout(deadline.remaining() / 4, merge).await;
-            }
-            Ok(None)
-        }
+        RetryDecision::Replay(receipt) => Ok(Preparation::preassigned(replay(command, receipt, state))),
+        RetryDecision::Forgotten => Err(forgotten_failure(&command.key)),
+        _ => Ok(Preparation::default()),
     }
+}
+
+/// Returns the write that replicates `state`, which includes the attempt with this receipt. Returns `None` if
+/// that attempt wrote nothing.
+pub(super) fn replay(command: &Command, receipt: Receipt, state: KeyState) -> Option<VersionedWrite> {
+    let context = command.context.clone().unwrap_or_default();
+    let is_typed = command.change.content().is_none();
+    Some(VersionedWrite::new(&context, receipt.dot?, state, is_typed))
 }
 
 /// Returns the reply to a forced delete that found no value because its own earlier attempt had deleted it.
@@ -133,9 +100,9 @@ pub(super) fn forgotten_failure(key: &DataKey) -> Failure {
     Failure::new(Reason::OutcomeUnknown, message).with_state(State::Unknown)
 }
 
-/// Queries the key's reachable primaries until the search is complete. Also returns the merge of their
-/// records. Leaves most of the time until the deadline for the write.
-async fn search(
+/// Queries the key's primaries until the search is complete. Also returns the merge of their records. Leaves
+/// most of the time until the deadline for the write.
+pub(super) async fn search(
     coordinator: &Arc<Coordinator>,
     rings: &Arc<ActiveRings>,
     key: &DataKey,
@@ -145,104 +112,46 @@ async fn search(
     deadline: Deadline,
 ) -> (ReceiptSearch, KeyState) {
     let primaries = coordinator.cluster.put_candidates(rings, key).primaries;
-    let mut search = ReceiptSearch::new(primaries.len(), attempt, has_increments);
+    let mut awaited = primaries.iter().filter(|primary| primary.reachable).count();
+    let mut search = ReceiptSearch::new(primaries.len(), awaited, attempt, has_increments);
     let mut state = KeyState::new();
     let timeout = coordinator.cluster.peers.call_timeout();
     let reader = ReceiptReader::new(coordinator, rings, key, None, Some(id));
     let mut reads = SmallTaskSet::new();
-    for primary in primaries.into_iter().filter(|primary| primary.reachable) {
-        let reader = Arc::clone(&reader);
-        reads.push(Box::pin(
-            async move { reader.read(&primary.member, timeout).await },
-        ));
+    for primary in primaries {
+        if primary.reachable || search.includes_unreachable() {
+            let reader = Arc::clone(&reader);
+            reads.push(Box::pin(async move {
+                (primary.reachable, reader.read(&primary.member, timeout).await)
+            }));
+        }
     }
-    let collect = async {
-        while !search.is_complete()
-            && let Some(result) = reads.next().await
-        {
-            if let Ok(Ok(Promise { read, mut lookup })) = result {
-                // A suspect store may withhold or lack the write's record. A replay would then replicate
-                // nothing, and still count the acknowledgements.
-                let has_record = |dot| {
-                    read.state
-                        .as_ref()
-                        .is_some_and(|state| state.seen().contains(&dot))
-                };
-                lookup.receipt.take_if(|receipt| {
-                    read.suspect && !receipt.dot.is_some_and(has_record) && !is_mutant("ReplayWithoutRecord")
-                });
-                search.on_response(&lookup, read.suspect);
-                if let Some(record) = read.state {
-                    state.merge(&record);
-                }
+    let started = Instant::now();
+    let mut end = started + deadline.remaining() / 4;
+    while !search.is_complete()
+        && let Ok(Some((is_reachable, result))) = tokio::time::timeout_at(end, reads.next()).await
+    {
+        if let Ok(Ok(Promise { read, mut lookup })) = result {
+            // A suspect store may withhold or lack the write's record. A replay would then replicate nothing,
+            // and still count the acknowledgements.
+            let has_record = |dot| {
+                read.state
+                    .as_ref()
+                    .is_some_and(|state| state.seen().contains(&dot))
+            };
+            lookup.receipt.take_if(|receipt| {
+                read.suspect && !receipt.dot.is_some_and(has_record) && !is_mutant("ReplayWithoutRecord")
+            });
+            search.on_response(&lookup, read.suspect);
+            if let Some(record) = read.state {
+                state.merge(&record);
             }
         }
-    };
-    let _ = tokio::time::timeout(deadline.remaining() / 4, collect).await;
+        awaited -= usize::from(is_reachable);
+        if is_reachable && awaited == 0 {
+            // A primary that has returned responds about as quickly as the others.
+            end = end.min(Instant::now() + (2 * started.elapsed()).max(UNREACHABLE_WAIT_MIN));
+        }
+    }
     (search, state)
-}
-
-/// Applies increments whose first attempt may still surface. They are made under an actor that ordinary updates
-/// do not use, so that on a busy key the value retains their op ID until both attempts have met.
-/// `verified_ms` is the start of the search for `state`, if it includes the records of all primaries.
-async fn apply_contested(
-    coordinator: &Arc<Coordinator>,
-    command: &Command,
-    id: WriteId,
-    mut state: KeyState,
-    verified_ms: Option<u64>,
-    deadline: Deadline,
-) -> Result<Option<PreparedRetry>, Failure> {
-    let WriteEffect::Typed(data_type, operation) = &command.change else {
-        return Ok(None);
-    };
-    let (replica, key) = (&coordinator.replica, &command.key);
-    let key_lock = coordinator.key_locks.acquire(key, deadline).await?;
-    // Another attempt may have arrived during the wait. The storage writer replays it.
-    if replica.receipt(key, id).is_some() {
-        return Ok(None);
-    }
-    // If the local record is unreadable, the write reports the error.
-    if let Ok(Some(local)) = replica.records.load(key).await {
-        state.merge(&local);
-    }
-    let capacity = crdt::op_id_capacity(&state, NEW_ACTORS);
-    if !coordinator.key_locks.try_add_retry(key, verified_ms, capacity) {
-        Limit::UnverifiedRetries.record();
-        let message = format!(
-            "cannot tell whether an earlier attempt of this update of the key with hash {} was applied: one of \
-             the key's primaries does not respond, and the key has had too many retries since; retry with the \
-             same op id",
-            key.hash()
-        );
-        return Err(Failure::new(Reason::QuorumNotMet, message).with_state(State::Unknown));
-    }
-    let (cost, update) = (
-        state.value_bytes(),
-        command.typed_update(operation, replica, replica.records.stamp()),
-    );
-    let apply = {
-        let (key_locks, key, data_type) = (Arc::clone(&coordinator.key_locks), key.clone(), *data_type);
-        move || key_locks.apply_update(&key, data_type, Some(&state), update)
-    };
-    let write = offload::decode(&replica.records, key, cost, apply)
-        .await
-        .flatten()
-        .map_err(Failure::not_applied)?;
-    notify_simulator(replica, command, &write);
-    Ok(Some((Box::new(write), Some(key_lock))))
-}
-
-/// Reports a dot that was assigned outside the storage writer to the simulator, if the node runs in one.
-fn notify_simulator(replica: &LocalReplica, command: &Command, write: &VersionedWrite) {
-    if let Some(simulation) = replica.records.store.simulation() {
-        let coordinated = CoordinatedWrite {
-            state: write.delta.clone(),
-            entry: None,
-            delta: write.delta.clone(),
-            dot: write.dot,
-            replayed: false,
-        };
-        simulation.on_dot_assigned(&(&command.key).into(), &command.intent(replica), &coordinated);
-    }
 }

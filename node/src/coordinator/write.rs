@@ -16,7 +16,11 @@ use dynamo_proto::{peer, v1::write_outcome::State};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::{absent_context, put, read, response_info, retry};
+use super::{
+    absent_context, increments,
+    put::{self, Preparation},
+    read, response_info, retry,
+};
 use crate::{
     cluster::ActiveRings,
     coordinator::{Coordinator, KeyPermit},
@@ -25,7 +29,7 @@ use crate::{
     gossip::policies,
     messages::{
         data_types,
-        write::{ClientWrite, Command, VersionedWrite, WriteEffect, WriteKind, WriteReply, WriteRules},
+        write::{ClientWrite, Command, WriteEffect, WriteKind, WriteReply, WriteRules},
     },
     replica::{LocalReplica, Records},
     telemetry::{metrics::ClientOperation, traces},
@@ -203,8 +207,11 @@ pub(super) async fn coordinate_once(
     let replica = &coordinator.replica;
     let (key, write_id) = (command.key.clone(), command.write_id());
     let attempt = write_id.map(|id| (id, replica.records.retries.assess(command.attempt)));
-    let prepared = match attempt.filter(|(_, attempt)| attempt.may_be_retry()) {
-        Some((id, attempt)) => {
+    let preparation = match attempt {
+        Some((id, _)) if command.may_have_increments() => {
+            Box::pin(increments::prepare(coordinator, rings, &command, id, deadline)).await
+        }
+        Some((id, attempt)) if attempt.may_be_retry() => {
             Box::pin(retry::prepare(
                 coordinator,
                 rings,
@@ -213,12 +220,14 @@ pub(super) async fn coordinate_once(
                 attempt,
                 deadline,
             ))
-            .await?
+            .await
         }
-        None => None,
+        _ => Ok(Preparation::default()),
     };
-    let (preassigned, _key_lock) = prepared.unzip();
-    let result = coordinate(coordinator, rings, command, preassigned, deadline).await;
+    let result = match preparation {
+        Ok(preparation) => coordinate(coordinator, rings, command, preparation, deadline).await,
+        Err(failure) => Err(failure),
+    };
     result.map_err(|failure| {
         let is_not_applied = failure
             .outcome
@@ -235,17 +244,17 @@ pub(super) async fn coordinate(
     coordinator: &Arc<Coordinator>,
     rings: &Arc<ActiveRings>,
     mut command: Command,
-    preassigned: Option<Box<VersionedWrite>>,
+    preparation: Preparation,
     deadline: Deadline,
 ) -> Result<WriteReply, Failure> {
     let (key, bucket_version) = (command.key.clone(), command.bucket_version);
     let (returns_value, kind) = (command.returns_value, command.kind);
-    let overwritten = if kind == WriteKind::ObservedLwwDelete && preassigned.is_none() {
+    let overwritten = if kind == WriteKind::ObservedLwwDelete && preparation.preassigned.is_none() {
         Box::pin(prepare_lww_delete(&coordinator.replica.records, &mut command)).await
     } else {
         Seen::new()
     };
-    let write = put::coordinate(&coordinator.replica, rings, command, preassigned, deadline).await?;
+    let write = put::coordinate(&coordinator.replica, rings, command, preparation, deadline).await?;
     let seen = if overwritten.is_empty() {
         write.context
     } else {

@@ -11,6 +11,7 @@ mod data_gaps;
 mod disk;
 mod former_policies;
 mod id_conflicts;
+mod pending_increments;
 mod read;
 mod readiness;
 mod records;
@@ -36,9 +37,10 @@ use crate::{
 };
 
 pub(crate) use corrupt_records::CorruptRecords;
+pub(crate) use pending_increments::PendingIncrement;
 pub(crate) use read::ReadIfChanged;
 pub(crate) use records::{Records, TRANSFER_BYTES_MAX};
-pub(crate) use retries::RetryState;
+pub(crate) use retries::{RetryState, Searcher};
 pub(crate) use trust::StoreTrust;
 
 /// This node's copy of the partitions that the rings assign to it.

@@ -11,15 +11,24 @@ use dynamo_core::{
 use dynamo_storage::{DataKey, writer::WriteError};
 use parking_lot::Mutex;
 
+use super::pending_increments::{PendingIncrement, PendingIncrements};
 use crate::{limit::Limit, replica::LocalReplica};
 
 /// The number of lookups in one generation of [`RecentLookups`].
 const LOOKUPS_PER_GENERATION: usize = 1 << 15;
 
+/// The coordinator that looks up a receipt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Searcher {
+    Local,
+    Peer,
+}
+
 /// The in-memory state that complements the writer's receipt log.
 pub(crate) struct RetryState {
     outages: Mutex<Outages>,
     lookups: Mutex<RecentLookups>,
+    increments: PendingIncrements,
     /// The receipt log's count of early evictions at the last tick.
     evictions: Mutex<u64>,
 }
@@ -39,6 +48,7 @@ impl RetryState {
         Self {
             outages: Mutex::new(Outages::new(clock::monotonic_ms(), is_restart)),
             lookups: Mutex::default(),
+            increments: PendingIncrements::default(),
             evictions: Mutex::default(),
         }
     }
@@ -52,9 +62,43 @@ impl RetryState {
     pub(crate) fn is_catching_up(&self) -> bool {
         self.outages.lock().is_catching_up(clock::monotonic_ms())
     }
+
+    /// See [`Outages::settled_at_ms`].
+    pub(crate) fn settled_at_ms(&self) -> Option<u64> {
+        self.outages.lock().settled_at_ms(clock::monotonic_ms())
+    }
+
+    /// Registers an attempt of an increment, and returns how to treat it. If the write was looked up before,
+    /// even a first attempt has been overtaken by its retry.
+    pub(crate) fn register_increment(
+        &self,
+        key: &DataKey,
+        id: WriteId,
+        attempt: Attempt,
+    ) -> (PendingIncrement, Attempt) {
+        // A lookup takes the same two steps in the opposite order, so at least one side notices the other.
+        let pending = self.increments.register(fingerprint(key, id));
+        let is_overtaken = !attempt.may_be_retry() && self.lookups.lock().contains(fingerprint(key, id));
+        (
+            pending,
+            if is_overtaken {
+                Attempt::PossibleRetry
+            } else {
+                attempt
+            },
+        )
+    }
+}
+
+fn fingerprint(key: &DataKey, id: WriteId) -> u64 {
+    key.hash().0 ^ id.0
 }
 
 impl RecentLookups {
+    fn contains(&self, fingerprint: u64) -> bool {
+        self.current.contains(&fingerprint) || self.previous.contains(&fingerprint)
+    }
+
     /// Records a lookup. Returns true if there was an earlier one for the same write.
     fn insert(&mut self, fingerprint: u64, now_ms: u64) -> bool {
         if self.current.len() >= LOOKUPS_PER_GENERATION || now_ms > self.started_ms + RETRY_WINDOW_MS {
@@ -104,7 +148,8 @@ impl LocalReplica {
     }
 
     /// Looks up the receipt of an unconditional write for a coordinator's search. If there is one, the record
-    /// includes the write when this returns.
+    /// includes the write when this returns. Otherwise, after a peer's lookup, this node applies no attempt of
+    /// an increment that it has already received.
     ///
     /// # Errors
     /// If the writer is overloaded or has stopped.
@@ -112,19 +157,21 @@ impl LocalReplica {
         &self,
         key: &DataKey,
         id: WriteId,
+        searcher: Searcher,
     ) -> Result<ReceiptLookup, WriteError> {
-        let now_ms = clock::monotonic_ms();
-        if self.records.retries.assess(Attempt::First).may_be_retry() {
+        let (retries, now_ms) = (&self.records.retries, clock::monotonic_ms());
+        let was_looked_up = retries.lookups.lock().insert(fingerprint(key, id), now_ms);
+        if searcher == Searcher::Peer {
+            retries.increments.cancel_or_wait(fingerprint(key, id)).await;
+        }
+        if retries.assess(Attempt::First).may_be_retry() {
             // Writes from before the outage may still be in the writer's queue.
             self.records.writer.inspect(|_| ()).await?;
         }
-        let mut lookup = self.records.writer.receipts().lookup(key.hash(), id, now_ms);
-        lookup.was_looked_up = self
-            .records
-            .retries
-            .lookups
-            .lock()
-            .insert(key.hash().0 ^ id.0, now_ms);
+        let lookup = ReceiptLookup {
+            was_looked_up,
+            ..self.records.writer.receipts().lookup(key.hash(), id, now_ms)
+        };
         if lookup.receipt.is_some() {
             // The writer logs a receipt before it commits the write.
             self.records.writer.inspect(|_| ()).await?;

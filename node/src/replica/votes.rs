@@ -21,7 +21,7 @@ use dynamo_storage::{
     writer::{MergeSource, WriteError},
 };
 
-use super::{LocalReplica, ReadIfChanged};
+use super::{LocalReplica, ReadIfChanged, Searcher};
 use crate::{
     cluster::ActiveRings,
     failure::{Failure, Reason},
@@ -40,6 +40,7 @@ impl LocalReplica {
         known: Option<RecordDigest>,
         ballot: Option<Ballot>,
         write_id: Option<WriteId>,
+        searcher: Searcher,
     ) -> Result<Result<(ReadIfChanged, ReceiptLookup), Preempted>, Failure> {
         let mut lookup = ReceiptLookup::default();
         if let Some(ballot) = ballot {
@@ -62,7 +63,7 @@ impl LocalReplica {
                     .lookup(key.hash(), id, clock::monotonic_ms());
             }
         } else if let Some(id) = write_id {
-            lookup = self.search_receipt(key, id).await?;
+            lookup = self.search_receipt(key, id, searcher).await?;
         }
         let mut read = self.read_if_changed(key, known).await.map_err(|error| {
             Failure::new(

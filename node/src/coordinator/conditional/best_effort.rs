@@ -22,7 +22,9 @@ use crate::{
         Coordinator,
         get::{self, Query, ReadFanout},
         key_locks::timeout_failure,
-        offload, read,
+        offload,
+        put::Preparation,
+        read,
         write::{self, Forwarded, forward},
     },
     deadline::Deadline,
@@ -137,7 +139,14 @@ pub(super) async fn coordinate(
     if deadline.remaining() < WRITE_TIME_MIN {
         return Err(timeout_failure(key));
     }
-    let reply = write::coordinate(coordinator, &rings, command, preassigned.map(Box::new), deadline).await?;
+    let reply = write::coordinate(
+        coordinator,
+        &rings,
+        command,
+        Preparation::preassigned(preassigned),
+        deadline,
+    )
+    .await?;
     Ok(ConditionalReply::Written(reply))
 }
 

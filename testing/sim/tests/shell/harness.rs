@@ -372,6 +372,11 @@ impl Cluster {
         assert_eq!(self.nodes[index].exits.take(), [ExitReason::Stopped]);
     }
 
+    /// Blocks the writes to a node's data store for `ms`.
+    pub(crate) fn stall_disk(&self, index: usize, ms: u64) {
+        self.nodes[index].volume.data.faults().stalled_until_ms = host::now_ms() + ms;
+    }
+
     /// Kills a node's process.
     pub(crate) fn kill(&self, index: usize) {
         host::kill(computer(id(index)));

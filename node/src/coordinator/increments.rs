@@ -1,0 +1,218 @@
+//! Makes an update of a counter or map with an op ID count once. Unlike other writes, an increment that two
+//! coordinators have applied is corrected only if both attempts meet in one record while the value still
+//! retains their op IDs. `docs/adr/0029-write-receipts.md` explains how the rules here ensure that.
+
+use std::sync::Arc;
+
+use dynamo_clock as clock;
+use dynamo_core::{
+    crdt,
+    replica::CoordinatedWrite,
+    retry::{Attempt, PARTIAL_SEARCH_VALID_MS, RetryDecision},
+    version::{KeyState, WriteId},
+};
+use dynamo_proto::v1::write_outcome::State;
+use dynamo_storage::DataKey;
+
+use super::{Coordinator, increment_guard::IncrementGuard, offload, put::Preparation, retry};
+use crate::{
+    cluster::ActiveRings,
+    deadline::Deadline,
+    failure::{Failure, Reason},
+    limit::Limit,
+    messages::write::{Command, VersionedWrite, WriteEffect},
+    replica::LocalReplica,
+};
+
+/// The number of actors that may start to update a key while one of its primaries is down: the retry actors of
+/// the two others, and the restarted primary's own. Each new actor can lower the number of retained op IDs.
+const NEW_ACTORS: usize = 3;
+
+/// The result of checking for other attempts of an increment.
+enum Plan {
+    /// An earlier attempt was applied, with this result.
+    Replay(VersionedWrite),
+    /// The storage writer applies the increment.
+    Apply,
+    /// Another attempt may still surface. `state` merges the records of the primaries that responded, and
+    /// `verified_ms` is the start of the search if all of them did.
+    ApplyContested {
+        state: KeyState,
+        verified_ms: Option<u64>,
+    },
+}
+
+/// Waits until the increment `id` may be applied, or finds the result of an earlier attempt.
+///
+/// # Errors
+/// If another attempt may be applied, or earlier updates of the key take too long.
+pub(super) async fn prepare(
+    coordinator: &Arc<Coordinator>,
+    rings: &Arc<ActiveRings>,
+    command: &Command,
+    id: WriteId,
+    deadline: Deadline,
+) -> Result<Preparation, Failure> {
+    let (retries, key) = (&coordinator.replica.records.retries, &command.key);
+    let (mut pending, attempt) = retries.register_increment(key, id, command.attempt);
+    let (plan, slot) = loop {
+        let (settled_at_ms, started_ms) = (retries.settled_at_ms(), clock::monotonic_ms());
+        let attempt = retries.assess(attempt);
+        let plan = plan(coordinator, rings, command, id, attempt, deadline).await?;
+        let planned_ms = clock::monotonic_ms();
+        let slot = match plan {
+            Plan::Replay(write) => return Ok(Preparation::preassigned(Some(write))),
+            Plan::Apply => {
+                // The other half of the time is for computing and replicating the write.
+                let wait = Deadline::after(deadline.remaining() / 2);
+                let slot = coordinator.increment_slots.acquire(key, wait).await;
+                slot.ok_or_else(|| busy_failure(key))?
+            }
+            Plan::ApplyContested { .. } => coordinator.key_locks.acquire(key, deadline).await?,
+        };
+        // Other coordinators may have applied a retry while this process was paused or settling, and a primary
+        // that the search missed may have returned.
+        let now_ms = clock::monotonic_ms();
+        let was_paused = retries.settled_at_ms() != settled_at_ms;
+        let has_settled = settled_at_ms.is_some_and(|at_ms| started_ms < at_ms && at_ms <= now_ms);
+        let is_outdated = matches!(
+            plan,
+            Plan::ApplyContested {
+                verified_ms: None,
+                ..
+            }
+        ) && now_ms > planned_ms + PARTIAL_SEARCH_VALID_MS;
+        if !(was_paused || has_settled || is_outdated) {
+            break (plan, slot);
+        }
+    };
+    if !pending.try_start() {
+        return Err(unknown_failure(key, "another node is processing the same op id"));
+    }
+    let preassigned = match plan {
+        Plan::ApplyContested { state, verified_ms } => {
+            apply_contested(coordinator, command, id, state, verified_ms).await?
+        }
+        Plan::Replay(_) | Plan::Apply => None,
+    };
+    Ok(Preparation {
+        guard: Some(Box::new(IncrementGuard::new(&coordinator.replica, pending, slot))),
+        ..Preparation::preassigned(preassigned)
+    })
+}
+
+async fn plan(
+    coordinator: &Arc<Coordinator>,
+    rings: &Arc<ActiveRings>,
+    command: &Command,
+    id: WriteId,
+    attempt: Attempt,
+    deadline: Deadline,
+) -> Result<Plan, Failure> {
+    if !attempt.may_be_retry() {
+        return Ok(Plan::Apply);
+    }
+    let (records, key, started_ms) = (&coordinator.replica.records, &command.key, clock::monotonic_ms());
+    let is_catching_up = records.retries.is_catching_up();
+    let (search, state) = retry::search(coordinator, rings, key, id, attempt, true, deadline).await;
+    let no_majority = || unknown_failure(key, "a majority of the key's primaries did not respond in time");
+    match search.decide() {
+        RetryDecision::Replay(receipt) => {
+            Ok(retry::replay(command, receipt, state).map_or(Plan::Apply, Plan::Replay))
+        }
+        RetryDecision::Forgotten => Err(retry::forgotten_failure(key)),
+        RetryDecision::Inconclusive => Err(no_majority()),
+        RetryDecision::ApplyContested => Ok(Plan::ApplyContested {
+            state,
+            verified_ms: search.is_exhaustive().then_some(started_ms),
+        }),
+        // This node's last increments may have been retried elsewhere. Their op IDs must meet those of the
+        // retries before further increments evict them.
+        RetryDecision::Apply if is_catching_up => {
+            if search.has_missed_reachable_majority() {
+                return Err(no_majority());
+            }
+            let merge = records.merge(key.clone(), state, false);
+            // The writer keeps its order, so the merge precedes the increment even after a timeout.
+            let _ = tokio::time::timeout(deadline.remaining() / 4, merge).await;
+            Ok(Plan::Apply)
+        }
+        RetryDecision::Apply => Ok(Plan::Apply),
+    }
+}
+
+/// Applies increments whose first attempt may still surface. They are made under an actor that ordinary updates
+/// do not use, so that on a busy key the value retains their op ID until both attempts have met. Returns `None`
+/// if the storage writer is to replay a local attempt instead. The caller must hold the key's lock.
+async fn apply_contested(
+    coordinator: &Arc<Coordinator>,
+    command: &Command,
+    id: WriteId,
+    mut state: KeyState,
+    verified_ms: Option<u64>,
+) -> Result<Option<VersionedWrite>, Failure> {
+    let WriteEffect::Typed(data_type, operation) = &command.change else {
+        return Ok(None);
+    };
+    let (replica, key) = (&coordinator.replica, &command.key);
+    // Another attempt may have arrived during the wait for the lock.
+    if replica.receipt(key, id).is_some() {
+        return Ok(None);
+    }
+    // If the local record is unreadable, the write reports the error.
+    if let Ok(Some(local)) = replica.records.load(key).await {
+        state.merge(&local);
+    }
+    let capacity = crdt::op_id_capacity(&state, NEW_ACTORS);
+    if !coordinator.key_locks.try_add_retry(key, verified_ms, capacity) {
+        Limit::UnverifiedRetries.record();
+        let cause = "one of the key's primaries does not respond, and the key has had too many retries since";
+        return Err(unknown_failure(key, cause));
+    }
+    let (cost, update) = (
+        state.value_bytes(),
+        command.typed_update(operation, replica, replica.records.stamp()),
+    );
+    let apply = {
+        let (key_locks, key, data_type) = (Arc::clone(&coordinator.key_locks), key.clone(), *data_type);
+        move || key_locks.apply_update(&key, data_type, Some(&state), update)
+    };
+    let write = offload::decode(&replica.records, key, cost, apply)
+        .await
+        .flatten()
+        .map_err(Failure::not_applied)?;
+    notify_simulator(replica, command, &write);
+    Ok(Some(write))
+}
+
+fn unknown_failure(key: &DataKey, cause: &str) -> Failure {
+    let message = format!(
+        "cannot tell whether another attempt of this update of the key with hash {} was applied: {cause}; retry \
+         with the same op id",
+        key.hash()
+    );
+    Failure::new(Reason::QuorumNotMet, message).with_state(State::Unknown)
+}
+
+fn busy_failure(key: &DataKey) -> Failure {
+    Limit::HotKey.record();
+    let message = format!(
+        "the update timed out waiting for earlier updates of the key with hash {}; nothing was written",
+        key.hash()
+    );
+    Failure::new(Reason::Overloaded, message).not_applied()
+}
+
+/// Reports a dot that was assigned outside the storage writer to the simulator, if the node runs in one.
+fn notify_simulator(replica: &LocalReplica, command: &Command, write: &VersionedWrite) {
+    if let Some(simulation) = replica.records.store.simulation() {
+        let coordinated = CoordinatedWrite {
+            state: write.delta.clone(),
+            entry: None,
+            delta: write.delta.clone(),
+            dot: write.dot,
+            replayed: false,
+        };
+        simulation.on_dot_assigned(&(&command.key).into(), &command.intent(replica), &coordinated);
+    }
+}
