@@ -1,9 +1,11 @@
 # Entry points for users and developers; `make help` lists them. Longer recipes are scripts in scripts/.
-# Build output goes to ~/.cache/dynamo-kubernetes (override with DYNAMO_CACHE, or CARGO_TARGET_DIR for the
-# binaries).
+# Binaries and tools go to ~/.cache/dynamo-kubernetes, and Cargo's intermediate artifacts to
+# ~/.cargo/build/dynamo-kubernetes. DYNAMO_CACHE overrides both, and CARGO_TARGET_DIR the place of the binaries.
 
 CACHE := $(or $(DYNAMO_CACHE),$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/dynamo-kubernetes)
-export CARGO_TARGET_DIR ?= $(CACHE)/target
+ifdef DYNAMO_CACHE
+export CARGO_BUILD_BUILD_DIR ?= $(DYNAMO_CACHE)/build
+endif
 
 # Maps the variables of `make run` to flags. Unset variables use the binary's default or the stored ring.
 FLAGS = $(if $(NODES),--nodes $(NODES)) $(if $(ZONES),--zones $(ZONES)) $(if $(N),--factor $(N)) \
@@ -12,7 +14,7 @@ FLAGS = $(if $(NODES),--nodes $(NODES)) $(if $(ZONES),--zones $(ZONES)) $(if $(N
 	$(if $(REGIONS),--regions $(REGIONS))
 
 .DEFAULT_GOAL := help
-.PHONY: help build run tour bench bench-lite profile test test-unit test-clients test-processes test-api test-e2e test-monitoring test-mutants test-outside soak sim lint advisories docs crates images release release-build release-publish compat cross-check test-release kube-up kube-down crds reference protos clean
+.PHONY: help build run tour bench bench-lite profile check test test-unit test-clients test-processes test-api test-e2e test-monitoring test-mutants test-outside soak sim lint advisories docs crates images release release-build release-publish compat cross-check test-release kube-up kube-down crds reference protos clean
 # Run one recipe at a time, because each already uses all cores.
 .NOTPARALLEL:
 
@@ -44,11 +46,14 @@ bench-lite: ## measure put and get throughput and latency on a temporary cluster
 profile: ## record a perf flame graph of a node under load; PUTS=100 (%) TASKS=64 DURATION=20 (seconds)
 	@PUTS=$(PUTS) TASKS=$(TASKS) DURATION=$(DURATION) scripts/profile $(if $(NODES),,--nodes 3) $(FLAGS)
 
+check: ## check formatting, and run unit tests and the deterministic tests of crates changed since BASE=
+	@scripts/check $(BASE)
+
 test: ## run the CI suite, from lint to end-to-end tests; takes 30 minutes, or 75 with empty caches
 	@scripts/test
 
 test-unit: ## run unit tests, property tests and multi-process tests on loopback
-	@scripts/test unit logic
+	@scripts/test logic unit
 
 test-clients: ## test the Python, Go, TypeScript and Java clients against real nodes
 	@scripts/test clients
@@ -124,11 +129,11 @@ crds: ## regenerate crds/ and the chart's copy from the Rust types
 
 reference: ## regenerate docs/reference from the source
 	@scripts/build dynamo-node dynamo-operator dynamoctl dynamo-local
-	UPDATE_GENERATED=1 cargo test --release --workspace --test reference
+	UPDATE_GENERATED=1 cargo test --workspace --test repository reference::
 
 protos: ## regenerate proto/src/generated from the .proto files
-	UPDATE_GENERATED=1 cargo test --release --workspace --test generated
+	UPDATE_GENERATED=1 cargo test --workspace --test generated
 
 clean: ## remove cached binaries and images; keep tools, clusters and the data of `make run`
-	cargo clean
-	rm -rf "$(CACHE)/images"
+	cargo clean --target-dir "$(or $(CARGO_TARGET_DIR),$(CACHE)/target)"
+	rm -rf target "$(CACHE)/images"

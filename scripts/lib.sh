@@ -5,8 +5,9 @@ set -euo pipefail
 
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 CACHE=${DYNAMO_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/dynamo-kubernetes}
-# Outside the checkout, so that a fresh clone reuses earlier builds.
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$CACHE/target}
+# Overrides .cargo/config.toml, so that DYNAMO_CACHE moves all build output.
+[[ -z ${DYNAMO_CACHE:-} ]] || export CARGO_BUILD_BUILD_DIR=${CARGO_BUILD_BUILD_DIR:-$DYNAMO_CACHE/build}
 cd "$ROOT"
 
 # If rustup does not have the toolchain of rust-toolchain.toml and cannot install it, use rustup's default.
@@ -22,18 +23,18 @@ if [[ -z ${ROCKSDB_COMPILE:-} && -n $HOST ]] && ! grep -q "^$HOST"$'\t' storage/
     export ROCKSDB_COMPILE=1 CARGO_PROFILE_DIST_LTO=off
 fi
 # Optimized builds use a separate profile (Cargo.toml), so that switching does not invalidate the other build.
-PROFILE=release
-[[ ${ROCKSDB_COMPILE:-} != 1 ]] || PROFILE=dist
-BIN_DIR=$CARGO_TARGET_DIR/$PROFILE
+# PROFILE_DIR is Cargo's output directory for the profile, and BIN_DIR holds the binaries of scripts/build.
+PROFILE=dev PROFILE_DIR=debug BIN_DIR=$CARGO_TARGET_DIR/release
+[[ ${ROCKSDB_COMPILE:-} != 1 ]] || PROFILE=dist PROFILE_DIR=dist BIN_DIR=$CARGO_TARGET_DIR/dist
 # The binaries that users receive. Each is also the name of its package and of an image.
 RELEASE_BINARIES=(dynamo-node dynamo-operator dynamoctl dynamo-local)
 KIND=$ROOT/e2e/kind
 # The pinned tools that scripts/tools has installed.
 TOOLS=$CACHE/tools/bin
-# The environment of test builds. They share intermediate artifacts with other builds but have their own
-# target directory, so that they do not overwrite the binaries of scripts/build.
-TEST_BUILD_ENV=(env "CARGO_BUILD_BUILD_DIR=$CARGO_TARGET_DIR" "CARGO_TARGET_DIR=$CARGO_TARGET_DIR/tests")
-# Cargo arguments for builds with fault injection. They use yet another target directory, because tests with
+# The environment of test builds. Test executables contain the paths of the binaries that they run, so these
+# builds use the same target directory as a plain `cargo test`.
+TEST_BUILD_ENV=(env -u CARGO_TARGET_DIR)
+# Cargo arguments for builds with fault injection. They use their own target directory, because tests with
 # and without the feature run concurrently.
 WITH_FAULTS=(--features dynamo-node/faults --target-dir "$CARGO_TARGET_DIR/faults")
 
@@ -59,15 +60,8 @@ copy_sources() {
     git ls-files -z "${@:2}" | tar -c --null --ignore-failed-read --warning=no-failed-read -T - | tar -x -C "$1"
 }
 
-# Claims the shared target directory for this checkout. Cargo checks freshness by mtime, not by path, so it
-# would reuse artifacts built from another checkout. The workspace's crates are therefore cleaned when the
-# checkout changes.
-claim_target() {
-    local owner=$BIN_DIR/checkout
-    [[ -d $BIN_DIR && $(cat "$owner" 2>/dev/null) != "$ROOT" ]] && cargo clean --quiet --profile "$PROFILE" --workspace
-    mkdir -p "$BIN_DIR"
-    echo "$ROOT" >"$owner"
-}
+# Prints the directory of Cargo's intermediate artifacts.
+build_dir() { echo "${CARGO_BUILD_BUILD_DIR:-${CARGO_HOME:-$HOME/.cargo}/build/dynamo-kubernetes}"; }
 
 # run_group COMMAND...: runs a long command in its own process group, so that a signal to this script can stop
 # the whole group immediately. Bash would otherwise wait for the command before running the trap. stdin is
