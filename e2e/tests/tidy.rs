@@ -79,7 +79,7 @@ fn crates_depend_on_each_other_in_one_direction() {
             "clock core lane proto storage tls",
             "client history local test-cluster test-support",
         ),
-        ("operator", "core proto tls", "history operator-sim"),
+        ("operator", "core proto tls", "history operator-sim test-support"),
         ("proto", "", ""),
         ("proto/generate", "", ""),
         ("storage", "clock core", "fault-fs history test-support"),
@@ -373,7 +373,9 @@ fn no_manifest_hides_a_test() {
 fn tests_wait_for_conditions() {
     let mut violations = Vec::new();
     for (path, text) in read_texts(|path| has_extension(path, "rs") && is_test(path)) {
-        let paused = text.contains("start_paused") || path.starts_with("testing/sim/tests/shell");
+        let paused = text.contains("start_paused")
+            || text.contains("time::pause()")
+            || path.starts_with("testing/sim/tests/shell");
         let mut function = String::new();
         let mut commented = 0;
         for (number, line) in text.lines().enumerate() {
