@@ -236,6 +236,8 @@ async fn anti_entropy_converges_replicas_and_transfers_only_differences() {
         configure: |config| {
             fast(config);
             config.hints.bytes_max = 0;
+            // The load keeps 400 writes in flight.
+            config.limits.peer_timeout_ms = 10_000;
         },
         ..ClusterSpec::new(3, 0)
     })
