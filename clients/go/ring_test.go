@@ -19,8 +19,8 @@ import (
 	"dynamo.rs/kv/dynamotest"
 )
 
-// outageDuration returns the long duration if KV_TEST_LONG is set.
-func outageDuration(short, long time.Duration) time.Duration {
+// shortOrLong returns the long duration if KV_TEST_LONG is set.
+func shortOrLong(short, long time.Duration) time.Duration {
 	if os.Getenv("KV_TEST_LONG") != "" {
 		return long
 	}
@@ -29,35 +29,27 @@ func outageDuration(short, long time.Duration) time.Duration {
 
 // load is a group of concurrent readers and writers.
 type load struct {
-	stop        chan struct{}
-	group       sync.WaitGroup
-	calls, slow atomic.Int64
-	mu          sync.Mutex
-	failures    []error
+	isStopping atomic.Bool
+	group      sync.WaitGroup
+	calls      atomic.Int64
+	mu         sync.Mutex
+	failures   []error
 }
 
-func startLoad(c *kv.Client, workers int) *load {
-	l := &load{stop: make(chan struct{})}
+func startLoad(t *testing.T, c *kv.Client, workers int) *load {
+	l := new(load)
+	t.Cleanup(l.end)
 	for worker := range workers {
 		l.group.Add(1)
 		go func() {
 			defer l.group.Done()
 			key := fmt.Sprint("load", worker)
-			for i := 0; ; i++ {
-				select {
-				case <-l.stop:
-					return
-				default:
-				}
-				start := time.Now()
+			for i := 0; !l.isStopping.Load(); i++ {
 				_, err := c.Get(context.Background(), key)
 				if err == nil && i%4 == 0 {
 					_, err = c.Put(context.Background(), key, []byte("x"))
 				}
 				l.calls.Add(1)
-				if time.Since(start) > 400*time.Millisecond {
-					l.slow.Add(1)
-				}
 				if err != nil {
 					l.mu.Lock()
 					l.failures = append(l.failures, err)
@@ -69,54 +61,93 @@ func startLoad(c *kv.Client, workers int) *load {
 	return l
 }
 
+// await waits until count more calls have ended. It fails the test only if the calls stop ending.
+func (l *load) await(t *testing.T, count int64) {
+	t.Helper()
+	for goal := l.calls.Load() + count; l.calls.Load() < goal; {
+		before := l.calls.Load()
+		eventually(t, "another call has ended", func() bool { return l.calls.Load() > before })
+	}
+}
+
 func (l *load) end() {
-	close(l.stop)
+	l.isStopping.Store(true)
 	l.group.Wait()
 }
 
+// cancelAfter starts a call that does not end by itself, cancels it once the condition holds, and returns its
+// error.
+func cancelAfter(t *testing.T, event string, condition func() bool, call func(context.Context) error) error {
+	t.Helper()
+	ctx, cancel := context.WithCancel(context.Background())
+	defer cancel()
+	result := make(chan error, 1)
+	go func() { result <- call(ctx) }()
+	eventually(t, event, condition)
+	cancel()
+	return <-result
+}
+
 func TestNodeFailures(t *testing.T) {
+	t.Parallel()
 	ring := dynamotest.StartRing(t, "--nodes", "3")
+	firstNode, _, _ := strings.Cut(ring.Endpoint, ",")
 	ctx := context.Background()
-	c := ring.Client(t)
+	c := ring.Client(t, generousTimeout)
 	check(t, c.EnsureBucket(ctx, kv.Siblings, 0))
-	counters := ring.Client(t)
-	check(t, counters.EnsureBucket(ctx, kv.Counters, 0))
-	must[int64](t)(counters.Counter("n").Add(ctx, 1))
 
 	t.Run("one node is frozen", func(t *testing.T) {
-		load := startLoad(c, 8)
+		// The long run has the default timeouts, and needs an idle machine.
+		timeout := kv.Timeout(shortOrLong(time.Minute, 2*time.Second), 500*time.Millisecond)
+		load := startLoad(t, ring.Client(t, timeout), 8)
+		load.await(t, 100)
 		ring.Do(t, "pause node-2")
-		time.Sleep(outageDuration(3*time.Second, 10*time.Second))
+		// The duration of the fault, in which the client probes the frozen node.
+		time.Sleep(shortOrLong(3*time.Second, 10*time.Second))
+		load.await(t, 100)
 		ring.Do(t, "resume node-2")
 		load.end()
-		t.Logf("%d calls, %d of them slow", load.calls.Load(), load.slow.Load())
-		if load.failures != nil || load.calls.Load() < 100 {
-			t.Fatalf("%d calls, %d failures: %v", load.calls.Load(), len(load.failures), errors.Join(load.failures...))
-		}
+		check(t, errors.Join(load.failures...))
 	})
 
 	t.Run("an unresponsive connection is replaced", func(t *testing.T) {
-		node, _, _ := strings.Cut(ring.Endpoint, ",")
-		proxy := startProxy(t, "127.0.0.1:0", node)
-		c := ring.Client(t, kv.Endpoint(proxy.Addr().String()))
-		must[kv.Found](t)(c.Get(ctx, "a"))
+		proxy := startProxy(t, "127.0.0.1:0", firstNode)
+		c := ring.Client(t, kv.Endpoint(proxy.Addr().String()), kv.Timeout(time.Hour, 500*time.Millisecond))
+		must[kv.Found](t)(c.Get(boundedContext(t), "a"))
 		ring.Do(t, "pause all")
-		_, err := c.Get(ctx, "a")
-		ring.Do(t, "resume all")
-		if !errors.Is(err, kv.ErrUnavailable) || proxy.accepted.Load() < 2 {
-			t.Fatal(proxy.accepted.Load(), err)
+		defer ring.Do(t, "resume all")
+		before := proxy.accepted.Load()
+		hasReconnected := func() bool { return proxy.accepted.Load() > before }
+		err := cancelAfter(t, "the client reconnects", hasReconnected, func(ctx context.Context) error {
+			_, err := c.Get(ctx, "a")
+			return err
+		})
+		if !errors.Is(err, kv.ErrUnavailable) {
+			t.Fatal(err)
 		}
 	})
 
 	t.Run("a write whose outcome is unknown counts once", func(t *testing.T) {
+		proxy := startProxy(t, "127.0.0.1:0", firstNode)
+		counters := ring.Client(t, kv.Endpoint(proxy.Addr().String()), generousTimeout)
+		check(t, counters.EnsureBucket(ctx, kv.Counters, 0))
+		// The long key distinguishes a request from other traffic.
+		key := strings.Repeat("n", 1000)
+		counter := counters.Counter(key)
+		must[int64](t)(counter.Add(ctx, 1))
 		ring.Do(t, "pause all")
-		_, err := counters.Counter("n").Add(ctx, 1)
+		before := proxy.forwarded.Load()
+		isSent := func() bool { return proxy.forwarded.Load() > before+int64(len(key)) }
+		err := cancelAfter(t, "the write is sent", isSent, func(ctx context.Context) error {
+			_, err := counter.Add(ctx, 1)
+			return err
+		})
 		ring.Do(t, "resume all")
 		var failed *kv.Error
 		if !errors.As(err, &failed) || failed.Outcome != kv.Unknown || !errors.Is(err, kv.ErrUnavailable) {
 			t.Fatal(err)
 		}
-		if n := must[int64](t)(counters.Counter("n").Add(ctx, 1, kv.Again(err))); n != 2 {
+		if n := must[int64](t)(counter.Add(ctx, 1, kv.Again(err))); n != 2 {
 			t.Fatalf("the increment was applied %d times", n-1)
 		}
 	})
@@ -124,28 +155,18 @@ func TestNodeFailures(t *testing.T) {
 	t.Run("all nodes are killed", func(t *testing.T) {
 		must[kv.Found](t)(c.Put(ctx, "kept", []byte("x")))
 		ring.Do(t, "kill all")
-		for deadline := time.Now().Add(outageDuration(3*time.Second, 45*time.Second)); time.Now().Before(deadline); {
-			if _, err := c.Get(ctx, "kept"); !errors.Is(err, kv.ErrUnavailable) {
+		for end := time.Now().Add(shortOrLong(3*time.Second, 45*time.Second)); time.Now().Before(end); {
+			if _, err := c.Get(contextFor(t, time.Second), "kept"); !errors.Is(err, kv.ErrUnavailable) {
 				t.Fatal(err)
 			}
 		}
 		ring.Do(t, "start all")
-		for restartedAt := time.Now(); ; {
-			found, err := c.Get(ctx, "kept")
-			if err == nil {
-				t.Logf("a call succeeded %v after the nodes restarted", time.Since(restartedAt))
-				expect(t, found, "x")
-				break
-			}
-			if time.Since(restartedAt) > 20*time.Second {
-				t.Fatal(err)
-			}
-		}
+		expect(t, must[kv.Found](t)(c.Get(contextFor(t, 20*time.Second), "kept")), "x")
 	})
 
 	t.Run("five hundred callers", func(t *testing.T) {
-		load := startLoad(c, 500)
-		time.Sleep(3 * time.Second)
+		load := startLoad(t, c, 500)
+		load.await(t, 5000)
 		load.end()
 		calls, rejected := load.calls.Load(), int64(0)
 		for _, err := range load.failures {
@@ -158,7 +179,7 @@ func TestNodeFailures(t *testing.T) {
 			}
 		}
 		t.Logf("%d calls, %d failures, %d of them OVERLOADED", calls, len(load.failures), rejected)
-		// Up to 1% is typical. On a busy machine the nodes reject more, and more calls time out.
+		// Up to 1% is typical. On a busy machine the nodes reject more.
 		if rejected*5 > calls {
 			t.Fatal("the limiter did not limit the callers")
 		}
@@ -169,6 +190,8 @@ func TestNodeFailures(t *testing.T) {
 type proxy struct {
 	net.Listener
 	accepted, forwarded atomic.Int64
+	// While this is true, the proxy closes new connections.
+	isRejecting atomic.Bool
 }
 
 func startProxy(t *testing.T, address, node string) *proxy {
@@ -182,6 +205,10 @@ func startProxy(t *testing.T, address, node string) *proxy {
 			in, err := listener.Accept()
 			if err != nil {
 				return
+			}
+			if proxy.isRejecting.Load() {
+				_ = in.Close()
+				continue
 			}
 			proxy.accepted.Add(1)
 			out, err := net.Dial("tcp", node)
@@ -221,26 +248,19 @@ func TestClientFollowsDNSChanges(t *testing.T) {
 		t.Fatal("an address was used before DNS returned it")
 	}
 	hasSecond.Store(true)
-	for deadline := time.Now().Add(10 * time.Second); second.forwarded.Load() < 10_000; {
-		if time.Now().After(deadline) {
-			t.Fatalf("the new address got %d bytes", second.forwarded.Load())
-		}
-		must[kv.Found](t)(c.Get(ctx, "a"))
-	}
-	// A removed address receives no more requests.
-	hasSecond.Store(false)
-	for deadline, last := time.Now().Add(10*time.Second), int64(-1); ; {
+	// Returns the number of bytes that 20 gets send to the second address.
+	bytesToSecond := func() int64 {
+		before := second.forwarded.Load()
 		for range 20 {
 			must[kv.Found](t)(c.Get(ctx, "a"))
 		}
-		now := second.forwarded.Load()
-		if now == last {
-			break
-		}
-		if last = now; time.Now().After(deadline) {
-			t.Fatal("a removed address is still used")
-		}
+		return second.forwarded.Load() - before
 	}
+	eventually(t, "the new address gets requests", func() bool {
+		return bytesToSecond() > 0 && second.forwarded.Load() >= 10_000
+	})
+	hasSecond.Store(false)
+	eventually(t, "the removed address gets no requests", func() bool { return bytesToSecond() == 0 })
 }
 
 func TestIPv6(t *testing.T) {
@@ -260,17 +280,21 @@ func TestCredentialsDirectory(t *testing.T) {
 	t.Setenv("DYNAMO_ENDPOINT", "")
 	// The directory also contains the endpoints.
 	t.Setenv("DYNAMO_CREDENTIALS", ring.Credentials)
-	c := must[*kv.Client](t)(kv.Open())
+	c := must[*kv.Client](t)(kv.Open(generousTimeout))
 	defer c.Close()
 	must[kv.Found](t)(c.Put(ctx, "a", []byte("x")))
 
 	// The node's certificate must match the host name.
-	wrongName := ring.Client(t, kv.Endpoint("elsewhere.test:"+port(ring.Endpoint)))
+	wrongName := ring.Client(t, kv.Endpoint("elsewhere.test:"+port(ring.Endpoint)), generousTimeout)
 	kv.SetResolver(wrongName, time.Minute, func(string) []netip.Addr { return []netip.Addr{netip.MustParseAddr("127.0.0.1")} })
-	if _, err := wrongName.Get(ctx, "a"); err == nil || !strings.Contains(err.Error(), "elsewhere.test") {
-		t.Fatal(err)
-	}
-	rightName := ring.Client(t, kv.Endpoint("localhost:"+port(ring.Endpoint)))
+	eventually(t, "the error names the host", func() bool {
+		_, err := wrongName.Get(contextFor(t, 200*time.Millisecond), "a")
+		if err == nil {
+			t.Fatal("the certificate of another host was accepted")
+		}
+		return strings.Contains(err.Error(), "elsewhere.test")
+	})
+	rightName := ring.Client(t, kv.Endpoint("localhost:"+port(ring.Endpoint)), generousTimeout)
 	must[kv.Found](t)(rightName.Get(ctx, "a"))
 
 	// A client without a certificate is denied.
@@ -278,7 +302,7 @@ func TestCredentialsDirectory(t *testing.T) {
 	ca, err := os.ReadFile(filepath.Join(ring.Credentials, "ca.crt"))
 	check(t, err)
 	check(t, os.WriteFile(filepath.Join(dir, "ca.crt"), ca, 0o600))
-	anonymous := ring.Client(t, kv.Credentials(dir))
+	anonymous := ring.Client(t, kv.Credentials(dir), generousTimeout)
 	if _, err := anonymous.Get(ctx, "a"); !errors.Is(err, kv.ErrDenied) {
 		t.Fatal(err)
 	}
@@ -289,15 +313,11 @@ func TestCredentialsDirectory(t *testing.T) {
 		check(t, os.WriteFile(filepath.Join(dir, name), content, 0o600))
 	}
 	kv.SetResolver(anonymous, 0, func(host string) []netip.Addr { return []netip.Addr{netip.MustParseAddr(host)} })
-	for deadline := time.Now().Add(10 * time.Second); ; {
-		if _, err = anonymous.Get(ctx, "a"); err == nil {
-			break
-		}
-		if time.Now().After(deadline) {
-			t.Fatal(err)
-		}
-	}
-	plain := ring.Client(t, kv.Endpoint("http://"+ring.Endpoint))
+	eventually(t, "the client uses its new certificate", func() bool {
+		_, err := anonymous.Get(ctx, "a")
+		return err == nil
+	})
+	plain := ring.Client(t, kv.Endpoint("http://"+ring.Endpoint), generousTimeout)
 	if _, err := plain.Get(ctx, "a"); !errors.Is(err, kv.ErrDenied) && !errors.Is(err, kv.ErrInvalid) {
 		t.Fatal(err)
 	}

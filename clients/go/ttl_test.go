@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"os"
 	"os/exec"
 	"regexp"
 	"strconv"
@@ -12,7 +13,6 @@ import (
 	"time"
 
 	"dynamo.rs/kv"
-	"dynamo.rs/kv/dynamotest"
 )
 
 // expectTTL checks that the key "a" expires in the given number of hours, and returns its expiry.
@@ -84,8 +84,7 @@ func TestEnsureBucketWithAnotherTTLLogsAWorkingCommand(t *testing.T) {
 	var logged strings.Builder
 	defer slog.SetDefault(slog.Default())
 	slog.SetDefault(slog.New(slog.NewTextHandler(&logged, nil)))
-	ring := dynamotest.StartRing(t, "--nodes", "1")
-	ctx, c := context.Background(), ring.Client(t, generousTimeout)
+	ctx, c, endpoint := context.Background(), newClient(t), os.Getenv("DYNAMO_ENDPOINT")
 	check(t, c.EnsureBucket(ctx, kv.LastWriteWins, 2*time.Hour))
 	check(t, c.EnsureBucket(ctx, kv.LastWriteWins, 2*time.Hour))
 	expectInvalid(t, c.EnsureBucket(ctx, kv.Sets, 2*time.Hour))
@@ -101,8 +100,8 @@ func TestEnsureBucketWithAnotherTTLLogsAWorkingCommand(t *testing.T) {
 	expectTTL(t, c, 2)
 
 	// The admin port of a dynamo-local node is its client port plus 2.
-	admin := fmt.Sprint("127.0.0.1:", must[int](t)(strconv.Atoi(port(ring.Endpoint)))+2)
-	arguments := append(strings.Fields(match[1]), "--endpoint", ring.Endpoint, "--admin", admin, "--timeout", "1m")
+	admin := fmt.Sprint("127.0.0.1:", must[int](t)(strconv.Atoi(port(endpoint)))+2)
+	arguments := append(strings.Fields(match[1]), "--endpoint", endpoint, "--admin", admin, "--timeout", "1m")
 	runCommand(t, exec.Command("dynamoctl", arguments...))
 	must[kv.Found](t)(c.Put(ctx, "a", nil))
 	expectTTL(t, c, 5)

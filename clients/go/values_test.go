@@ -51,6 +51,23 @@ func check(t testing.TB, err error) {
 	}
 }
 
+// eventually polls until the condition holds, and fails the test after a minute.
+func eventually(t testing.TB, description string, condition func() bool) {
+	t.Helper()
+	for deadline := time.Now().Add(time.Minute); !condition(); time.Sleep(5 * time.Millisecond) {
+		if time.Now().After(deadline) {
+			t.Fatal("timed out waiting until", description)
+		}
+	}
+}
+
+// contextFor returns a context that ends after the timeout, or with the test.
+func contextFor(t testing.TB, timeout time.Duration) context.Context {
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
+	t.Cleanup(cancel)
+	return ctx
+}
+
 func texts(found kv.Found) []string {
 	var all []string
 	for _, value := range found.Values {
@@ -241,11 +258,7 @@ func TestValuesExpire(t *testing.T) {
 		t.Fatal(left)
 	}
 	found(c.Touch(ctx, seen, 50*time.Millisecond))
-	for deadline := time.Now().Add(5 * time.Second); !found(c.Get(ctx, "a")).Absent(); {
-		if time.Now().After(deadline) {
-			t.Fatal("the value did not expire")
-		}
-	}
+	eventually(t, "the value expires", func() bool { return found(c.Get(ctx, "a")).Absent() })
 	if _, err := c.Touch(ctx, found(c.Get(ctx, "a")), time.Hour); !errors.Is(err, kv.ErrConflict) {
 		t.Fatal(err)
 	}

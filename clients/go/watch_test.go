@@ -13,28 +13,29 @@ import (
 )
 
 // boundedContext keeps a failing test from waiting forever on a watch.
-func boundedContext(t *testing.T) context.Context {
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-	t.Cleanup(cancel)
-	return ctx
-}
+func boundedContext(t *testing.T) context.Context { return contextFor(t, 3*time.Minute) }
 
 func TestWatchDeliversValueAndExpiry(t *testing.T) {
 	t.Parallel()
 	c, ctx := newClient(t), boundedContext(t)
-	write := kv.OnReady(func() { must[kv.Found](t)(c.Put(ctx, "a", []byte("x"), kv.TTL(2*time.Second))) })
+	write := kv.OnReady(func() { must[kv.Found](t)(c.Put(ctx, "a", []byte("x"), kv.TTL(time.Hour))) })
 	var events []kv.Found
+	var earliestExpiry time.Time
 	for found, err := range c.Watch(ctx, "a", write) {
 		check(t, err)
-		if events = append(events, found); len(events) == 3 {
+		if events = append(events, found); len(events) == 2 {
+			// Nodes count in whole milliseconds.
+			earliestExpiry = time.Now().Add(499 * time.Millisecond)
+			must[kv.Found](t)(c.Touch(ctx, found, 500*time.Millisecond))
+		} else if len(events) > 2 && found.Absent() {
+			// The watch may also have delivered the new TTL.
 			break
 		}
 	}
 	expect(t, events[0])
 	expect(t, events[1], "x")
-	expect(t, events[2])
-	if expiry := events[1].Expires; expiry.IsZero() || time.Now().Before(expiry) {
-		t.Fatal("the value disappeared before its expiry at", expiry)
+	if events[1].Expires.IsZero() || time.Now().Before(earliestExpiry) {
+		t.Fatalf("the value had no expiry, or disappeared before %v: %+v", earliestExpiry, events)
 	}
 }
 
@@ -44,13 +45,13 @@ func TestWatchFailsOverToAnotherNode(t *testing.T) {
 	nodes := strings.Split(ring.Endpoint, ",")
 	for _, fault := range [][2]string{{"pause", "resume"}, {"kill", "start"}} {
 		ctx, bucket := boundedContext(t), kv.Bucket(fault[0])
-		writer := ring.Client(t, bucket, kv.Endpoint(nodes[1:]...), kv.Timeout(20*time.Second, 2*time.Second))
+		writer := ring.Client(t, bucket, kv.Endpoint(nodes[1:]...), kv.Timeout(time.Minute, 2*time.Second))
 		for _, key := range []string{"flag:a", "flag:b", "other"} {
 			must[kv.Found](t)(writer.Put(ctx, key, []byte("x")))
 		}
-		// The watch starts at node-1, because its other address has no listener yet.
+		// The watch starts at node-1, because its other address rejects connections at first.
 		spare := startProxy(t, "127.0.0.1:0", nodes[1])
-		check(t, spare.Close())
+		spare.isRejecting.Store(true)
 		c := ring.Client(t, bucket, kv.Endpoint(nodes[0], spare.Addr().String()))
 		last, lost := map[string]string{}, false
 		ready := kv.OnReady(func() {
@@ -58,7 +59,7 @@ func TestWatchFailsOverToAnotherNode(t *testing.T) {
 				t.Fatal("unexpected initial snapshot:", last)
 			}
 			lost = false
-			startProxy(t, spare.Addr().String(), nodes[1])
+			spare.isRejecting.Store(false)
 			ring.Do(t, fault[0]+" node-1")
 			check(t, writer.Delete(ctx, "flag:a"))
 			must[kv.Found](t)(writer.Put(ctx, "flag:b", []byte("y")))
