@@ -30,8 +30,6 @@ use crate::{
 
 /// Default timeout for a command.
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
-/// Timeout for applying a manifest.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A Kubernetes cluster, and the namespaces and DynamoCluster that the tests use in it.
 #[derive(Clone)]
@@ -139,7 +137,7 @@ impl Cluster {
     /// If the API server rejects the manifest.
     pub async fn apply(&self, namespace: &str, manifest: &str) -> anyhow::Result<()> {
         let apply = ["-n", namespace, "apply", "-f", "-"];
-        let request = self.kubectl_with(&apply, Some(manifest), APPLY_TIMEOUT);
+        let request = self.kubectl_with(&apply, Some(manifest), COMMAND_TIMEOUT);
         request.await?.expect_success().map(drop)
     }
 

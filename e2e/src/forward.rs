@@ -26,7 +26,7 @@ impl PortForward {
     /// Forwards a free local port to a port of a pod.
     ///
     /// # Errors
-    /// If kubectl does not set up the forward within 15 s.
+    /// If kubectl does not set up the forward within a minute.
     pub async fn open(cluster: &Cluster, pod: &str, port: u16) -> anyhow::Result<Self> {
         let (target, ports) = (format!("pod/{pod}"), format!(":{port}"));
         let mut child = cluster
@@ -45,9 +45,9 @@ impl PortForward {
             .spawn()?;
         let stdout = child.stdout.take().context("kubectl has no output")?;
         let mut lines = BufReader::new(stdout).lines();
-        let line = tokio::time::timeout(Duration::from_secs(15), lines.next_line())
+        let line = tokio::time::timeout(Duration::from_mins(1), lines.next_line())
             .await
-            .with_context(|| format!("kubectl did not forward a port to {pod} within 15 s"))??
+            .with_context(|| format!("kubectl did not forward a port to {pod} within a minute"))??
             .with_context(|| format!("kubectl could not forward a port to {pod}"))?;
         // "Forwarding from 127.0.0.1:36789 -> 7702"
         let local = line.split_whitespace().find_map(|word| {

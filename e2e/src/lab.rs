@@ -2,11 +2,12 @@
 //! injected into it do not affect the main cluster.
 
 use std::{
+    cell::RefCell,
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use dynamo_client::Client;
 use dynamo_proto::{
     admin as pb,
@@ -107,7 +108,7 @@ impl Lab {
     /// If the API request fails or pods are missing.
     pub async fn members(&self) -> anyhow::Result<BTreeMap<String, String>> {
         // A killed pod is briefly absent.
-        wait::until("the lab has all its pods", seconds(15), || async {
+        wait::until("the lab has all its pods", seconds(60), || async {
             let pods = self.cluster.pods().await?;
             if pods.len() != MEMBERS {
                 return Ok(PollResult::NotYet(format!("{} of {MEMBERS}", pods.len())));
@@ -319,32 +320,26 @@ impl Lab {
         let members = self.members().await?;
         let member = members.keys().next().context("no member")?;
         let (_forward, admin) = self.admin(member).await?;
-        let mut remaining: BTreeSet<&String> = keys.iter().collect();
+        let remaining: RefCell<Vec<&String>> = RefCell::new(keys.iter().collect());
         let description = format!("all replicas of {} keys are equal", keys.len());
-        let mut divergent = Vec::new();
-        let deadline = tokio::time::Instant::now() + seconds(60);
-        while !remaining.is_empty() {
-            if tokio::time::Instant::now() > deadline {
-                bail!(
-                    "timed out after 60 s waiting until {description}; {} differ: {divergent:?}",
-                    remaining.len()
-                );
-            }
-            let checks = stream::iter(remaining.clone()).map(|key| {
+        wait::until(&description, seconds(60), || async {
+            let unchecked = remaining.borrow().clone();
+            let checks = stream::iter(unchecked).map(|key| {
                 let admin = admin.clone();
-                async move { anyhow::Ok((key, describe_divergence(admin, bucket, key, present).await?)) }
+                async move {
+                    let reason = describe_divergence(admin, bucket, key, present).await?;
+                    anyhow::Ok(reason.map(|reason| (key, reason)))
+                }
             });
             let checks: Vec<_> = checks.buffer_unordered(CONCURRENCY).try_collect().await?;
-            divergent.clear();
-            for (key, reason) in checks {
-                match reason {
-                    None => drop(remaining.remove(key)),
-                    Some(reason) => divergent.push(format!("{key}: {reason}")),
-                }
-            }
-            divergent.truncate(3);
-        }
-        Ok(())
+            let divergent: Vec<_> = checks.into_iter().flatten().collect();
+            remaining.replace(divergent.iter().map(|(key, _)| *key).collect());
+            Ok(match divergent.len() {
+                0 => PollResult::Done(()),
+                count => PollResult::NotYet(format!("{count} differ: {:?}", &divergent[..count.min(3)])),
+            })
+        })
+        .await
     }
 
     /// Returns the number of records that anti-entropy has pulled and pushed since the member's process

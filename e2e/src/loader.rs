@@ -1,10 +1,17 @@
 //! Builds the image of `dynamo-loader`, runs it as a Job, and reads its output.
 
-use std::{path::Path, time::Duration};
+use std::{
+    path::Path,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
 
 use anyhow::{Context as _, bail};
 use k8s_openapi::api::{batch::v1::Job, core::v1::Pod};
-use kube::{Api, ResourceExt as _, api::ListParams};
+use kube::{
+    Api, ResourceExt as _,
+    api::{DeleteParams, ListParams},
+};
 use serde_json::json;
 
 use crate::{
@@ -19,6 +26,9 @@ use crate::{
 pub const RECORDS_PATH: &str = "/records.tsv";
 /// The default image tag.
 const IMAGE: &str = "dynamo-loader:test";
+
+/// The Jobs whose [`Loader`] has been dropped.
+static ABANDONED_JOBS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// The loader's image.
 #[derive(Clone, Debug)]
@@ -83,6 +93,8 @@ impl<'a> Loader<'a> {
                     "image": image.0,
                     "imagePullPolicy": "IfNotPresent",
                     "args": full_args,
+                    // Without a request, the pod would get almost no CPU time on a busy machine.
+                    "resources": {"requests": {"cpu": "100m"}},
                     "securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}},
                 }],
             }}},
@@ -195,13 +207,37 @@ impl<'a> Loader<'a> {
         let pods = self.cluster.pods().await?;
         let ready = pods.iter().find(|pod| cluster::is_ready(pod));
         let member = ready.context("no member is ready")?.name_any();
-        let (_forward, client) = forward::client(self.cluster, &member).await?;
-        signal::send(&client.with_bucket(bucket), signal::STOP).await?;
+        self.send_signal(&member, bucket, signal::STOP).await?;
         self.wait_for_completion(timeout).await
+    }
+
+    /// Writes a [`signal`] to `bucket` through `member`.
+    ///
+    /// # Errors
+    /// If the signal cannot be written.
+    pub async fn send_signal(&self, member: &str, bucket: &str, signal: &'static str) -> anyhow::Result<()> {
+        let (_forward, client) = forward::client(self.cluster, member).await?;
+        signal::send(&client.with_bucket(bucket), signal).await
+    }
+
+    /// Deletes the Jobs of all dropped loaders. The loader of a failed scenario would otherwise run forever.
+    pub async fn delete_abandoned(cluster: &Cluster) {
+        let names = std::mem::take(&mut *ABANDONED_JOBS.lock().unwrap_or_else(PoisonError::into_inner));
+        let jobs: Api<Job> = Api::namespaced(cluster.client.clone(), cluster.namespace);
+        for name in names {
+            jobs.delete(&name, &DeleteParams::background()).await.ok();
+        }
     }
 
     fn pods(&self) -> Api<Pod> {
         Api::namespaced(self.cluster.client.clone(), self.cluster.namespace)
+    }
+}
+
+impl Drop for Loader<'_> {
+    fn drop(&mut self) {
+        let mut jobs = ABANDONED_JOBS.lock().unwrap_or_else(PoisonError::into_inner);
+        jobs.push(std::mem::take(&mut self.name));
     }
 }
 

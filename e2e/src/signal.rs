@@ -12,6 +12,8 @@ const KEY: &str = "signal";
 pub const GO: &str = "go";
 /// Signal to stop the load.
 pub const STOP: &str = "stop";
+/// Signal to verify the acknowledged writes once, while the load continues.
+pub const VERIFY: &str = "verify";
 /// Signal to check the history.
 pub const CHECK: &str = "judge";
 /// Polling interval.

@@ -1,4 +1,5 @@
-//! Polls conditions with a deadline. Tests use these helpers instead of sleeping.
+//! Polls conditions with a deadline. Tests use these helpers instead of sleeping. A timeout is an error and
+//! not a panic, so that a scenario can still heal its faults and save diagnostics.
 
 use std::time::Duration;
 
@@ -6,7 +7,9 @@ use anyhow::bail;
 use tokio::time::Instant;
 
 /// Polling interval.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between the checks of [`assert_holds`].
+const HOLD_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns a duration of `count` seconds.
 pub const fn seconds(count: u64) -> Duration {
@@ -35,21 +38,20 @@ where
     F: Future<Output = anyhow::Result<PollResult<T>>>,
 {
     let deadline = Instant::now() + timeout;
-    loop {
-        let last = match tokio::time::timeout_at(deadline, check()).await {
+    let mut last = "no check has completed".to_owned();
+    while Instant::now() < deadline {
+        last = match tokio::time::timeout_at(deadline, check()).await {
             Ok(Ok(PollResult::Done(value))) => return Ok(value),
-            Ok(Ok(PollResult::NotYet(last))) => last,
+            Ok(Ok(PollResult::NotYet(state))) => state,
             Ok(Err(error)) => format!("{error:#}"),
-            Err(_) => "the last check timed out".into(),
+            Err(_) => break,
         };
-        if Instant::now() + POLL_INTERVAL >= deadline {
-            bail!(
-                "timed out after {} s waiting until {description}; last: {last}",
-                timeout.as_secs()
-            );
-        }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+    bail!(
+        "timed out after {} s waiting until {description}; last: {last}",
+        timeout.as_secs()
+    )
 }
 
 /// Checks repeatedly that a condition holds until `end`.
@@ -68,7 +70,7 @@ where
         if let Err(error) = check().await {
             return Err(error.context(format!("condition stopped holding: {description}")));
         }
-        tokio::time::sleep_until(end.min(Instant::now() + 4 * POLL_INTERVAL)).await;
+        tokio::time::sleep_until(end.min(Instant::now() + HOLD_INTERVAL)).await;
     }
     Ok(())
 }

@@ -10,7 +10,6 @@ use std::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
 };
 
 use bytes::Bytes;
@@ -21,7 +20,7 @@ use tokio::time::Instant;
 use crate::{
     records::Record,
     report::{Line, now_ms},
-    signal::STOP,
+    signal::{self, STOP, VERIFY},
     stats::{Failure, OpStats},
     worker_pool::{RateLimiter, WorkerPool},
 };
@@ -84,8 +83,8 @@ pub async fn verify(client: &Client, records: &[Record]) -> Line {
 }
 
 /// Runs a steady load until the stop signal, and prints a line for every second and every failure. Verifies
-/// all acknowledged writes at each offset in `verify_at`, and at the end. Returns the summary line.
-pub async fn run_steady(client: Client, pool: WorkerPool, verify_at: Vec<Duration>) -> Line {
+/// all acknowledged writes at the verify signal, and at the end. Returns the summary line.
+pub async fn run_steady(client: Client, pool: WorkerPool) -> Line {
     let shared = Arc::new(Shared {
         client,
         acknowledged: Mutex::default(),
@@ -93,19 +92,15 @@ pub async fn run_steady(client: Client, pool: WorkerPool, verify_at: Vec<Duratio
         updates: AtomicU64::new(0),
     });
     Line::Started { at_ms: now_ms() }.print();
-    let start_time = Instant::now();
-    let verifications = verify_at.into_iter().map(|at| {
-        let shared = shared.clone();
-        async move {
-            tokio::time::sleep_until(start_time + at).await;
-            shared.verify().await;
-        }
-    });
-    let verifications = tokio::spawn(futures::future::join_all(verifications.collect::<Vec<_>>()));
     let worker = |id, limiter| run_worker(shared.clone(), id, limiter);
-    pool.run(&shared.client, &[STOP], &shared.stats, worker).await;
-    if let Err(error) = verifications.await {
-        eprintln!("a task failed: {error}");
+    let verification = async {
+        signal::wait_for(&shared.client, &[VERIFY]).await;
+        shared.verify().await;
+        std::future::pending::<()>().await;
+    };
+    tokio::select! {
+        _ = pool.run(&shared.client, &[STOP], &shared.stats, worker) => {}
+        () = verification => {}
     }
     shared.verify().await;
     shared.stats.summary(shared.acknowledged().count())

@@ -22,9 +22,9 @@ struct Cli {
     /// Client address of any node or of the Service, as host:port.
     #[arg(long)]
     endpoint: String,
-    /// Deadline of one operation in seconds, including retries.
-    #[arg(long, global = true, default_value_t = 2)]
-    deadline_s: u64,
+    /// Deadline of one operation in seconds, including retries [default: 2, or 30 for `load` and `verify`].
+    #[arg(long, global = true)]
+    deadline_s: Option<u64>,
     #[command(subcommand)]
     mode: Mode,
 }
@@ -38,7 +38,8 @@ enum Mode {
     /// Writes, reads and updates at a steady rate until signalled to stop, then verifies all acknowledged
     /// writes.
     Steady {
-        /// Bucket to write to. Set its key `signal` to `stop` to end the load.
+        /// Bucket to write to. Set its key `signal` to `stop` to end the load, or to `verify` for an
+        /// additional verification.
         #[arg(long, default_value = "steady")]
         bucket: String,
         /// Number of operations per second.
@@ -47,10 +48,6 @@ enum Mode {
         /// Number of concurrent operations.
         #[arg(long, default_value_t = 8)]
         workers: u32,
-        /// Additional times at which to verify all acknowledged writes, in seconds after the start, separated
-        /// by commas.
-        #[arg(long, value_delimiter = ',')]
-        verify_at: Vec<u64>,
     },
     /// Like `steady`, but with plain gRPC clients that do not retry failed calls.
     Plain {
@@ -116,19 +113,13 @@ async fn main() -> ExitCode {
 }
 
 async fn run(cli: Cli) -> anyhow::Result<()> {
-    let client = wait::until(
-        "the cluster returns its ring",
-        Duration::from_secs(30),
-        || async {
-            let builder = Client::builder().endpoint(&cli.endpoint);
-            Ok(PollResult::Done(
-                builder
-                    .deadline(Duration::from_secs(cli.deadline_s))
-                    .connect()
-                    .await?,
-            ))
-        },
-    )
+    // `load` and `verify` saturate the machine, and check the data and not the latency.
+    let is_bulk = matches!(cli.mode, Mode::Load(_) | Mode::Verify(_));
+    let deadline = Duration::from_secs(cli.deadline_s.unwrap_or(if is_bulk { 30 } else { 2 }));
+    let client = wait::until("the cluster returns its ring", Duration::from_mins(1), || async {
+        let builder = Client::builder().endpoint(&cli.endpoint);
+        Ok(PollResult::Done(builder.deadline(deadline).connect().await?))
+    })
     .await?;
     match cli.mode {
         Mode::Load(args) => {
@@ -144,16 +135,10 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
             bucket,
             rate,
             workers,
-            verify_at,
         } => {
-            let verify_at = verify_at.into_iter().map(Duration::from_secs).collect();
-            workload::run_steady(
-                client.with_bucket(&bucket),
-                WorkerPool { workers, rate },
-                verify_at,
-            )
-            .await
-            .print();
+            workload::run_steady(client.with_bucket(&bucket), WorkerPool { workers, rate })
+                .await
+                .print();
         }
         Mode::Plain { bucket, ping_s } => {
             let ping = (ping_s > 0).then(|| Duration::from_secs(ping_s));

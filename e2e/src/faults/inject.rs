@@ -5,7 +5,10 @@ use std::time::Duration;
 use dynamo_proto::fault::{CrashRequest, PeerFault, SetRequest};
 
 use super::Fault;
-use crate::{lab::Lab, wait::seconds};
+use crate::{
+    lab::Lab,
+    wait::{self, PollResult, seconds},
+};
 
 /// Timeout for `e2e/kind` and docker scripts.
 const SCRIPT_TIMEOUT: Duration = seconds(60);
@@ -24,7 +27,7 @@ impl Fault {
                 faults.crash(CrashRequest {}).await.ok();
                 Ok(())
             }
-            Self::Pause(member) => signal(lab, member, "STOP").await,
+            Self::Pause(member) => freeze(lab, member).await,
             Self::CutOneWay(from, to) => {
                 let fault = PeerFault {
                     member_id: to.clone(),
@@ -72,7 +75,7 @@ impl Fault {
     pub async fn heal(&self, lab: &Lab) -> anyhow::Result<()> {
         match self {
             Self::Kill(_) | Self::Crash(_) | Self::KillZone(_) => Ok(()),
-            Self::Pause(member) => signal(lab, member, "CONT").await,
+            Self::Pause(member) => signal(lab, member, "CONT").await.map(drop),
             Self::CutOneWay(member, _)
             | Self::Cut(member, _)
             | Self::Isolate(member)
@@ -101,20 +104,33 @@ fn drop_all_traffic(peer: &str) -> PeerFault {
     }
 }
 
-/// Sends a signal to a member's process. Finds it on any kind node by its hostname, which is the pod name.
-async fn signal(lab: &Lab, member: &str, signal: &str) -> anyhow::Result<()> {
+/// Stops a member's process, and waits until all its threads have stopped. Signals are delivered
+/// asynchronously, and the process may still be restarting after an earlier fault.
+async fn freeze(lab: &Lab, member: &str) -> anyhow::Result<()> {
+    wait::until(&format!("{member} is frozen"), SCRIPT_TIMEOUT, || async {
+        let states = signal(lab, member, "STOP").await?;
+        let is_stopped = !states.is_empty() && states.lines().all(|state| state.ends_with("T (stopped)"));
+        Ok(if is_stopped {
+            PollResult::Done(())
+        } else {
+            PollResult::NotYet(format!("thread states: {states:?}"))
+        })
+    })
+    .await
+}
+
+/// Sends a signal to a member's process, and returns the state of each of its threads, one per line. Finds
+/// the process on any kind node by its hostname, which is the pod name.
+async fn signal(lab: &Lab, member: &str, signal: &str) -> anyhow::Result<String> {
     let kind = lab.cluster.kind()?;
     let script = format!(
         "for node in $(docker ps --filter label=io.x-k8s.kind.cluster={kind} --format '{{{{.Names}}}}'); do\n\
-         docker exec \"$node\" sh -c 'for process in /proc/[0-9]*; do\n\
-         grep -qzx HOSTNAME={member} \"$process/environ\" 2>/dev/null || continue\n\
-         grep -qx dynamo-node \"$process/comm\" && kill -{signal} \"${{process#/proc/}}\"\n\
+         docker exec \"$node\" sh -c 'for pid in $(pgrep -x dynamo-node); do\n\
+         grep -qzx HOSTNAME={member} /proc/$pid/environ || continue\n\
+         kill -{signal} $pid && grep -h ^State: /proc/$pid/task/*/status\n\
          done; true'\ndone"
     );
-    lab.cluster
-        .run_with_docker(&script, SCRIPT_TIMEOUT)
-        .await
-        .map(drop)
+    lab.cluster.run_with_docker(&script, SCRIPT_TIMEOUT).await
 }
 
 async fn run_zone_script(lab: &Lab, action: &str, zone: &str) -> anyhow::Result<()> {

@@ -8,7 +8,6 @@ use dynamo_e2e::{
     lab::{Admin, Lab, local_digest, preference_list},
     loader::{Loader, RECORDS_PATH},
     records,
-    report::{Line, now_ms},
     wait::{self, PollResult},
 };
 use dynamo_proto::{admin as pb, fault::DropKeyRequest};
@@ -41,7 +40,7 @@ pub(crate) async fn losing_all_pods_of_a_zone_fails_no_request_and_replicas_conv
     let args = ["steady", "--bucket", "zone-pods"];
     let loader = Loader::start(&lab.cluster, &suite.image, "zone-pods", load_zone, &args).await?;
     loader.wait_for_progress(2, seconds(60)).await?;
-    let (start_time, fault_ms) = (Instant::now(), now_ms());
+    let start_time = Instant::now();
     lab.stop(&victims).await?;
     let outage = wait::assert_holds("the zone stays down", start_time + seconds(OUTAGE_S), || async {
         let up = lab
@@ -62,9 +61,7 @@ pub(crate) async fn losing_all_pods_of_a_zone_fails_no_request_and_replicas_conv
         start_time.elapsed().as_secs_f64()
     ));
     let lines = loader.stop("zone-pods", seconds(90)).await?;
-    let failure = lines.iter().find(|line| matches!(line, Line::Failure { .. }));
-    ensure!(failure.is_none(), "an operation failed: {failure:?}");
-    outages::check_load_report(&lines, fault_ms)?;
+    outages::check_load_report(&lines, None)?;
     lab.wait_for_handoff_and_recovery().await?;
     let (_forward, client) = lab.client(members.keys().next().context("no members")?).await?;
     let keys: Vec<_> = client

@@ -53,7 +53,7 @@ pub(crate) async fn cluster_is_restored_from_object_store_after_total_loss(
     let cluster = &suite.cluster;
     let secret = start_garage(cluster).await?;
     cluster.apply(cluster.namespace, &secret).await?;
-    back_up(suite, "once", "to: 's3://acme/demo', credentials: garage").await?;
+    back_up(suite, "to-garage", "to: 's3://acme/demo', credentials: garage").await?;
     destroy_cluster(cluster).await?;
     let uninstall = [
         "uninstall",

@@ -1,6 +1,6 @@
 //! End-to-end tests on a real Kubernetes cluster: install, serve requests, lose pods and a zone, uninstall.
 //!
-//! Scenarios share one installed cluster and run in the order of [`SCENARIOS`]. Fault tests use a second
+//! Scenarios share one installed cluster and run in the order of [`STAGES`]. Fault tests use a second
 //! `DynamoCluster` with six members, the lab. Its image has fault hooks, which the release image lacks.
 //!
 //! Arguments select scenarios by substring, along with their prerequisites. Without arguments, the scenarios
@@ -29,15 +29,22 @@ mod volume_loss;
 mod zone_loss;
 
 use std::{
+    cell::{Cell, RefCell},
     path::{Path, PathBuf},
     process::ExitCode,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use anyhow::Context as _;
-use dynamo_e2e::{cluster::Cluster, diagnostics, loader::Image, records};
+use dynamo_e2e::{
+    cluster::Cluster,
+    diagnostics,
+    loader::{Image, Loader},
+    records,
+    wait::seconds,
+};
 use dynamo_history::is_exhaustive;
-use futures::future::LocalBoxFuture;
+use futures::future::{LocalBoxFuture, join_all};
 
 /// The lab's anti-entropy interval.
 const ANTI_ENTROPY_S: u32 = 2;
@@ -76,81 +83,109 @@ macro_rules! scenario {
     };
     ($module:ident :: $name:ident, $when:ident) => {
         (stringify!($name), When::$when, |suite| {
-            Box::pin($module::$name(suite))
+            Box::pin(MODULE.scope(stringify!($module), $module::$name(suite)))
         })
     };
 }
 
-const SCENARIOS: [Scenario; 36] = [
-    scenario!(upgrade::older_release_is_upgraded_under_load, Named),
-    scenario!(install::helm_installs_the_operator, Needed),
-    scenario!(install::sample_manifest_creates_ready_cluster, Needed),
-    scenario!(placement::members_and_replicas_are_spread_across_zones),
-    scenario!(placement::node_pods_are_restricted_and_have_no_api_token),
-    scenario!(data::a_job_loads_real_records_and_reads_them_back, Needed),
-    scenario!(specs::kubectl_reports_helpful_errors_for_invalid_specs, Whole),
-    scenario!(outages::killed_pod_restarts_with_same_data_and_ring, Whole),
-    scenario!(zone_loss::zone_outage_keeps_cluster_available_and_loses_no_write),
-    scenario!(outages::cluster_serves_requests_without_operator),
-    scenario!(outages::data_survives_deletion_of_all_pods_at_once, Whole),
-    scenario!(outages::rolling_restart_under_load_fails_no_request),
-    scenario!(volume_loss::accidental_pvc_deletion_loses_no_data, Whole),
-    scenario!(volume_loss::loss_of_two_volumes_is_reported_with_remedy, Whole),
-    scenario!(
-        volume_loss::intact_volume_survives_deletion_of_k8s_node_object,
-        Whole
-    ),
-    scenario!(
-        clients::plain_grpc_clients_see_no_errors_during_planned_changes,
-        Whole
-    ),
-    scenario!(security::client_pod_is_authorized_by_service_account),
-    scenario!(remote_cli::dynamoctl_needs_only_a_kubeconfig),
-    scenario!(regions::linked_regions_replicate_writes_and_share_contexts),
-    scenario!(
-        security::tls_is_enabled_and_certificates_are_renewed_under_load,
-        Whole
-    ),
-    scenario!(
-        lab_lifecycle::lab_cluster_starts_with_six_members_and_fault_hooks,
-        Needed
-    ),
-    scenario!(hooks::the_release_image_has_no_fault_hooks),
-    scenario!(
-        sloppy_quorum::hints_survive_fallback_restart_and_reach_primary,
-        Whole
-    ),
-    scenario!(
-        sloppy_quorum::writes_with_two_primaries_down_report_sloppy_quorum,
-        Whole
-    ),
-    scenario!(
-        sloppy_quorum::one_way_network_partition_affects_only_the_sender,
-        Whole
-    ),
-    scenario!(
-        sloppy_quorum::deleted_keys_stay_deleted_and_tombstones_are_collected,
-        Whole
-    ),
-    scenario!(
-        convergence::losing_all_pods_of_a_zone_fails_no_request_and_replicas_converge,
-        Whole
-    ),
-    scenario!(
-        convergence::anti_entropy_repairs_lost_replicas_among_ten_thousand_keys,
-        Whole
-    ),
-    scenario!(scaling::scale_in_and_scale_out_under_load_fail_no_request),
-    scenario!(drains::draining_one_zone_blocks_drain_of_another),
-    scenario!(lab_lifecycle::deleting_lab_cluster_deletes_its_volumes),
-    scenario!(install::recreated_cluster_adopts_retained_volumes),
-    scenario!(cancelled_restore::cancelled_restore_keeps_only_client_writes),
-    scenario!(
-        disaster::cluster_is_restored_from_object_store_after_total_loss,
-        Named
-    ),
-    scenario!(disaster::lost_cluster_is_restored_with_different_topology),
-    scenario!(install::uninstall_retains_volumes),
+/// Scenarios that run one after another.
+type Sequence = &'static [Scenario];
+
+/// The stages run in order, and the sequences within a stage run concurrently. Concurrent sequences use
+/// different `DynamoCluster`s. A scenario needs a stage with a single sequence if it disrupts Kubernetes
+/// nodes or the operator, or if its load has the two-second deadline.
+const STAGES: &[&[Sequence]] = &[
+    &[&[
+        scenario!(upgrade::older_release_is_upgraded_under_load, Named),
+        scenario!(install::helm_installs_the_operator, Needed),
+        scenario!(install::sample_manifest_creates_ready_cluster, Needed),
+        scenario!(placement::members_and_replicas_are_spread_across_zones),
+        scenario!(placement::node_pods_are_restricted_and_have_no_api_token),
+        scenario!(data::a_job_loads_real_records_and_reads_them_back, Needed),
+        scenario!(specs::kubectl_reports_helpful_errors_for_invalid_specs, Whole),
+        scenario!(outages::killed_pod_restarts_with_same_data_and_ring, Whole),
+        scenario!(zone_loss::zone_outage_keeps_cluster_available_and_loses_no_write),
+        scenario!(outages::cluster_serves_requests_without_operator),
+        scenario!(outages::data_survives_deletion_of_all_pods_at_once, Whole),
+        scenario!(outages::rolling_restart_under_load_fails_no_request),
+        scenario!(volume_loss::accidental_pvc_deletion_loses_no_data, Whole),
+        scenario!(volume_loss::loss_of_two_volumes_is_reported_with_remedy, Whole),
+        scenario!(
+            volume_loss::intact_volume_survives_deletion_of_k8s_node_object,
+            Whole
+        ),
+        scenario!(
+            clients::plain_grpc_clients_see_no_errors_during_planned_changes,
+            Whole
+        ),
+        scenario!(
+            security::tls_is_enabled_and_certificates_are_renewed_under_load,
+            Whole
+        ),
+    ]],
+    &[
+        &[
+            scenario!(security::client_pod_is_authorized_by_service_account),
+            scenario!(remote_cli::dynamoctl_needs_only_a_kubeconfig),
+        ],
+        &[scenario!(
+            regions::linked_regions_replicate_writes_and_share_contexts
+        )],
+        &[scenario!(
+            cancelled_restore::cancelled_restore_keeps_only_client_writes
+        )],
+        &[
+            scenario!(
+                lab_lifecycle::lab_cluster_starts_with_six_members_and_fault_hooks,
+                Needed
+            ),
+            scenario!(hooks::the_release_image_has_no_fault_hooks),
+        ],
+    ],
+    &[&[
+        scenario!(
+            sloppy_quorum::hints_survive_fallback_restart_and_reach_primary,
+            Whole
+        ),
+        scenario!(
+            sloppy_quorum::writes_with_two_primaries_down_report_sloppy_quorum,
+            Whole
+        ),
+        scenario!(
+            sloppy_quorum::one_way_network_partition_affects_only_the_sender,
+            Whole
+        ),
+        scenario!(
+            sloppy_quorum::deleted_keys_stay_deleted_and_tombstones_are_collected,
+            Whole
+        ),
+        scenario!(
+            convergence::losing_all_pods_of_a_zone_fails_no_request_and_replicas_converge,
+            Whole
+        ),
+        scenario!(
+            convergence::anti_entropy_repairs_lost_replicas_among_ten_thousand_keys,
+            Whole
+        ),
+        scenario!(drains::draining_one_zone_blocks_drain_of_another),
+    ]],
+    &[
+        &[
+            scenario!(scaling::scale_in_and_scale_out_under_load_fail_no_request),
+            scenario!(lab_lifecycle::deleting_lab_cluster_deletes_its_volumes),
+        ],
+        &[
+            scenario!(install::recreated_cluster_adopts_retained_volumes),
+            scenario!(disaster::lost_cluster_is_restored_with_different_topology),
+        ],
+    ],
+    &[&[
+        scenario!(
+            disaster::cluster_is_restored_from_object_store_after_total_loss,
+            Named
+        ),
+        scenario!(install::uninstall_retains_volumes),
+    ]],
 ];
 
 #[tokio::main]
@@ -168,21 +203,21 @@ async fn main() -> ExitCode {
         };
         by_name || (filters.is_empty() && by_default)
     };
+    let all: Vec<&Scenario> = STAGES.iter().copied().flatten().copied().flatten().collect();
     if std::env::args().any(|arg| arg == "--list") {
-        SCENARIOS
-            .iter()
+        all.iter()
             .filter(|scenario| is_selected(scenario))
             .for_each(|(name, ..)| println!("{name}: test"));
         return ExitCode::SUCCESS;
     }
-    let last = SCENARIOS.iter().rposition(is_selected);
-    let scenarios: Vec<&Scenario> = SCENARIOS
+    let last = all.iter().copied().rposition(is_selected);
+    let scenarios: Vec<&str> = all
         .iter()
         .enumerate()
         .filter(|(index, scenario)| {
             is_selected(scenario) || (scenario.1 == When::Needed && Some(*index) < last)
         })
-        .map(|(_, scenario)| scenario)
+        .map(|(_, (name, ..))| *name)
         .collect();
     println!("\nrunning {} tests", scenarios.len());
     let start_time = Instant::now();
@@ -198,54 +233,55 @@ async fn main() -> ExitCode {
         "\ntest result: {}. {passed} passed; {} failed; 0 ignored; 0 measured; {} filtered out; finished in {:.2}s\n",
         if failed.is_empty() { "ok" } else { "FAILED" },
         failed.len(),
-        SCENARIOS.len() - scenarios.len(),
+        all.len() - scenarios.len(),
         start_time.elapsed().as_secs_f64()
     );
     ExitCode::from(u8::from(!failed.is_empty()))
 }
 
-/// Runs scenarios in order; returns the names of those that failed.
-async fn run(scenarios: &[&Scenario]) -> Vec<&'static str> {
+/// Runs the named scenarios, and returns the names of those that failed.
+async fn run(selected: &[&'static str]) -> Vec<&'static str> {
     let suite = match prepare().await {
         Ok(suite) => suite,
         Err(error) => {
             println!("cannot prepare: {error:#}");
-            return scenarios.iter().map(|(name, ..)| *name).collect();
+            return selected.to_vec();
         }
     };
-    let mut failed = Vec::new();
-    let mut failed_prerequisite = None;
-    for (name, when, body) in scenarios {
-        if let Some(failed_prerequisite) = failed_prerequisite {
-            println!("test {name} ... FAILED (not run, because {failed_prerequisite} failed)");
-            failed.push(*name);
-            continue;
-        }
-        println!("test {name} ...");
-        let start_time = Instant::now();
-        let result = body(&suite).await;
-        let seconds = start_time.elapsed().as_secs_f64();
-        match result {
-            Ok(()) => println!("test {name} ... ok ({seconds:.1} s)"),
-            Err(error) => {
-                println!("test {name} ... FAILED ({seconds:.1} s)\n    {error:#}");
-                diagnostics::save(&suite.cluster, &diagnostics_dir().join(name)).await;
-                // Delete leftover loader Jobs, which would never receive their stop signal.
-                let jobs = [
-                    "-n",
-                    suite.cluster.namespace,
-                    "delete",
-                    "jobs",
-                    "--all",
-                    "--wait=false",
-                ];
-                suite.cluster.kubectl(&jobs).await.ok();
-                failed.push(*name);
-                failed_prerequisite = (*when == When::Needed).then_some(name);
+    let (failed, failed_prerequisite) = (RefCell::new(Vec::new()), Cell::new(None));
+    let run_sequence = async |sequence: &Sequence| {
+        for (name, when, body) in sequence.iter().filter(|(name, ..)| selected.contains(name)) {
+            if let Some(prerequisite) = failed_prerequisite.get() {
+                println!("test {name} ... FAILED (not run, because {prerequisite} failed)");
+            } else if run_scenario(&suite, name, *body).await {
+                continue;
+            } else if *when == When::Needed {
+                failed_prerequisite.set(Some(*name));
             }
+            failed.borrow_mut().push(*name);
+        }
+    };
+    for stage in STAGES {
+        join_all(stage.iter().map(&run_sequence)).await;
+    }
+    failed.into_inner()
+}
+
+/// Runs a scenario and reports its result. Returns true if it passed.
+async fn run_scenario(suite: &Suite, name: &str, body: ScenarioFn) -> bool {
+    println!("test {name} ...");
+    let start_time = Instant::now();
+    let result = body(suite).await;
+    let seconds = start_time.elapsed().as_secs_f64();
+    match &result {
+        Ok(()) => println!("test {name} ... ok ({seconds:.1} s)"),
+        Err(error) => {
+            println!("test {name} ... FAILED ({seconds:.1} s)\n    {error:#}");
+            diagnostics::save(&suite.cluster, &diagnostics_dir().join(name)).await;
+            Loader::delete_abandoned(&suite.cluster).await;
         }
     }
-    failed
+    result.is_ok()
 }
 
 async fn prepare() -> anyhow::Result<Suite> {
@@ -255,7 +291,7 @@ async fn prepare() -> anyhow::Result<Suite> {
     let (source, records) = records::collect().await?;
     let image = Image::build(
         &cluster,
-        env!("CARGO_BIN_EXE_dynamo-loader"),
+        &std::env::var("CARGO_BIN_EXE_dynamo-loader")?,
         &records::encode(&records),
     )
     .await
@@ -277,11 +313,13 @@ fn diagnostics_dir() -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("e2e-evidence")
 }
 
-/// Prints indented progress output for the running scenario.
-fn log_progress(text: &str) {
-    text.lines().for_each(|line| println!("    {line}"));
+tokio::task_local! {
+    /// The module of the running scenario.
+    static MODULE: &'static str;
 }
 
-const fn seconds(count: u64) -> Duration {
-    Duration::from_secs(count)
+/// Prints indented progress output, labelled with the scenario's module because scenarios overlap.
+fn log_progress(text: &str) {
+    let module = MODULE.try_with(|module| *module).unwrap_or("suite");
+    text.lines().for_each(|line| println!("    {module}: {line}"));
 }

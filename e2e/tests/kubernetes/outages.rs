@@ -1,6 +1,6 @@
 //! Outages: a killed pod, the loss of all pods, a rolling restart, and a missing operator.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
 use anyhow::{Context as _, bail, ensure};
 use dynamo_e2e::{
@@ -8,7 +8,7 @@ use dynamo_e2e::{
     forward,
     loader::{Loader, RECORDS_PATH},
     records,
-    report::Line,
+    report::{Line, now_ms},
     wait::{self, PollResult},
 };
 use dynamo_proto::admin as pb;
@@ -76,7 +76,7 @@ pub(crate) async fn rolling_restart_under_load_fails_no_request(suite: &Suite) -
     let all: Vec<&str> = before.keys().map(String::as_str).collect();
     let args = ["steady", "--bucket", "rolling"];
     let loader = Loader::start(cluster, &suite.image, "rolling", "", &args).await?;
-    loader.wait_for_progress(1, seconds(40)).await?;
+    loader.wait_for_progress(1, seconds(60)).await?;
     let start_time = std::time::Instant::now();
     let selector = format!("--selector=app.kubernetes.io/instance={}", cluster.name);
     let restart = [
@@ -95,10 +95,7 @@ pub(crate) async fn rolling_restart_under_load_fails_no_request(suite: &Suite) -
     ));
     wait_until_ready(cluster).await?;
     let lines = loader.stop("rolling", seconds(90)).await?;
-    let failure = lines.iter().find(|line| matches!(line, Line::Failure { .. }));
-    ensure!(failure.is_none(), "an operation failed: {failure:?}");
-    // There is no fault window in which failures are tolerated.
-    check_load_report(&lines, 0)
+    check_load_report(&lines, None)
 }
 
 /// Requests are served without the operator, even while a pod is lost and returns with a new address.
@@ -117,24 +114,24 @@ async fn check_serving_during_pod_kill(suite: &Suite) -> anyhow::Result<()> {
     let victim = before.keys().next_back().context("there are no pods")?.clone();
     let args = ["steady", "--bucket", "no-operator"];
     let loader = Loader::start(cluster, &suite.image, "no-operator", "", &args).await?;
-    loader.wait_for_progress(1, seconds(40)).await?;
+    loader.wait_for_progress(1, seconds(60)).await?;
+    let before_kill_ms = now_ms();
     kill(cluster, &[&victim]).await?;
-    let killed_ms = dynamo_e2e::report::now_ms();
+    let kill_ms = before_kill_ms..now_ms();
     wait_for_recreation(cluster, &before, &[&victim]).await?;
     let lines = loader.stop("no-operator", seconds(90)).await?;
-    check_load_report(&lines, killed_ms)
+    check_load_report(&lines, Some(kill_ms))
 }
 
-/// Checks that no acknowledged write is missing, and that operations failed only in the 5 s after `fault_ms`.
-pub(crate) fn check_load_report(lines: &[Line], fault_ms: u64) -> anyhow::Result<()> {
+/// Checks that no acknowledged write is missing, and that operations failed only within 5 s of a fault.
+/// `fault_ms` is the period in which the fault was injected, in Unix milliseconds.
+pub(crate) fn check_load_report(lines: &[Line], fault_ms: Option<Range<u64>>) -> anyhow::Result<()> {
+    let tolerated_ms = fault_ms.map_or(0..0, |fault_ms| fault_ms.start..fault_ms.end + 5_000);
     let mut verifications = 0;
     for line in lines {
         match line {
-            Line::Failure { at_ms, .. } if !(fault_ms..fault_ms + 5_000).contains(at_ms) => {
-                bail!(
-                    "an operation failed {} ms after the fault: {line:?}",
-                    i128::from(*at_ms) - i128::from(fault_ms)
-                );
+            Line::Failure { at_ms, .. } if !tolerated_ms.contains(at_ms) => {
+                bail!("an operation failed outside the fault's period {tolerated_ms:?}: {line:?}");
             }
             Line::Verified {
                 missing, unreadable, ..

@@ -104,7 +104,7 @@ pub(crate) async fn node_pods_are_restricted_and_have_no_api_token(suite: &Suite
         ] {
             let args = ["-n", cluster.namespace, "auth", "can-i", verb, resource, &account];
             let is_allowed = cluster
-                .kubectl_with(&args, None, crate::seconds(20))
+                .kubectl_with(&args, None, crate::seconds(60))
                 .await?
                 .expect_failure()
                 .is_err();

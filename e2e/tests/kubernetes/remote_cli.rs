@@ -2,8 +2,7 @@
 
 use std::fmt::Write as _;
 
-use anyhow::ensure;
-use kube::ResourceExt as _;
+use anyhow::{Context as _, ensure};
 
 use crate::{Suite, install, log_progress, outages, seconds};
 
@@ -28,7 +27,8 @@ pub(crate) async fn dynamoctl_needs_only_a_kubeconfig(suite: &Suite) -> anyhow::
     for number in 0..RECORDS {
         writeln!(records, "{{\"key\": \"k{number}\", \"value\": \"{number}\"}}")?;
     }
-    let pod = cluster.pods().await?.remove(0).name_any();
+    let before = outages::pod_uids(&cluster.pods().await?);
+    let pod = before.keys().next().context("there are no pods")?;
     let import = ["import", "--format", "ndjson", "-"];
     let victim = [pod.as_str()];
     let (imported, killed) = tokio::join!(
@@ -39,6 +39,8 @@ pub(crate) async fn dynamoctl_needs_only_a_kubeconfig(suite: &Suite) -> anyhow::
     log_progress(&imported?.expect_success()?);
     let keys = cluster.dynamoctl(&["keys"], None).await?.expect_success()?;
     ensure!(keys.lines().count() == RECORDS, "{} keys", keys.lines().count());
+    // The status can still be Ready from before the kill.
+    outages::wait_for_recreation(&cluster, &before, &victim).await?;
     for command in ["hints", "exchanges"] {
         cluster.wait_until_ready(seconds(180)).await?;
         cluster

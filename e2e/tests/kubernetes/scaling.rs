@@ -1,7 +1,7 @@
 //! Scale-in and scale-out under load.
 
-use anyhow::{Context as _, ensure};
-use dynamo_e2e::{lab::Lab, loader::Loader, report::Line};
+use anyhow::Context as _;
+use dynamo_e2e::{lab::Lab, loader::Loader};
 use tokio::time::Instant;
 
 use crate::{Suite, log_progress, outages, seconds};
@@ -32,8 +32,5 @@ pub(crate) async fn scale_in_and_scale_out_under_load_fail_no_request(suite: &Su
         ));
     }
     let lines = loader.stop("elastic", seconds(90)).await?;
-    let failure = lines.iter().find(|line| matches!(line, Line::Failure { .. }));
-    ensure!(failure.is_none(), "an operation failed: {failure:?}");
-    // There is no fault window in which failures are tolerated.
-    outages::check_load_report(&lines, 0)
+    outages::check_load_report(&lines, None)
 }

@@ -4,14 +4,18 @@ use anyhow::{Context as _, ensure};
 use dynamo_e2e::{
     loader::Loader,
     report::{Line, now_ms},
+    signal,
     wait::{self, PollResult},
 };
 use dynamo_history::case_count;
 use dynamo_operator::crd::conditions;
+use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
 use tokio::time::Instant;
 
 use crate::{Suite, log_progress, outages, seconds};
+
+const BUCKET: &str = "zone-loss";
 
 /// Returns the duration of the outage. In full runs it exceeds the 50 s after which Kubernetes considers the
 /// zone's pods lost.
@@ -30,18 +34,18 @@ pub(crate) async fn zone_outage_keeps_cluster_available_and_loses_no_write(
     log_progress(&format!(
         "the zone to lose is {lost_zone}, the loader is in {load_zone}"
     ));
-    // The loader verifies the acknowledged writes late in the outage, and again when it stops.
-    let verify_at = (outage_s() * 5 / 6).to_string();
-    let args = ["steady", "--bucket", "zone-loss", "--verify-at", &verify_at];
+    let args = ["steady", "--bucket", BUCKET];
     let loader = Loader::start(cluster, &suite.image, "zone-loss", &load_zone, &args).await?;
     loader.wait_for_progress(5, seconds(60)).await?;
 
-    let cut_at = Instant::now();
-    let cut_ms = now_ms();
+    let before_cut_ms = now_ms();
     run_zone_script(suite, "cut", kind, &lost_zone).await?;
-    let result = check_status_during_outage(suite, cut_at, &lost_zone).await;
+    let (cut_at, cut_ms) = (Instant::now(), now_ms());
+    let result = tokio::try_join!(
+        check_status_during_outage(suite, cut_at, &lost_zone),
+        verify_during_outage(suite, &loader, cut_at, &load_zone)
+    );
     run_zone_script(suite, "heal", kind, &lost_zone).await?;
-    let healed_ms = now_ms();
     result?;
 
     let start_time = Instant::now();
@@ -50,15 +54,41 @@ pub(crate) async fn zone_outage_keeps_cluster_available_and_loses_no_write(
         "Ready {:.1} s after the zone is back",
         start_time.elapsed().as_secs_f64()
     ));
-    let lines = loader.stop("zone-loss", seconds(90)).await?;
-    let verified_during_outage = lines.iter().any(
-        |line| matches!(line, Line::Verified { at_ms, checked: 100.., .. } if (cut_ms + outage_s() * 500..healed_ms).contains(at_ms)),
-    );
-    ensure!(
-        verified_during_outage,
-        "acknowledged writes were not verified during the outage"
-    );
-    outages::check_load_report(&lines, cut_ms)
+    let lines = loader.stop(BUCKET, seconds(90)).await?;
+    outages::check_load_report(&lines, Some(before_cut_ms..cut_ms))
+}
+
+/// Makes the loader verify the acknowledged writes late in the outage, and waits until it has done so.
+async fn verify_during_outage(
+    suite: &Suite,
+    loader: &Loader<'_>,
+    cut_at: Instant,
+    load_zone: &str,
+) -> anyhow::Result<()> {
+    let pods = suite.cluster.pods().await?;
+    let is_connected = |pod: &&Pod| {
+        pod.labels()
+            .get("dynamo.rs/zone")
+            .is_some_and(|zone| zone == load_zone)
+    };
+    let member = pods
+        .iter()
+        .find(is_connected)
+        .context("the loader's zone has no member")?;
+    // Most of the verified writes are then from the outage.
+    tokio::time::sleep_until(cut_at + seconds(outage_s() * 2 / 3)).await;
+    loader
+        .send_signal(&member.name_any(), BUCKET, signal::VERIFY)
+        .await?;
+    let is_verified = |line: &Line| matches!(line, Line::Verified { checked: 100.., .. });
+    let description = "acknowledged writes are verified during the outage";
+    // A verification prints one line for the plain keys and one for the carts.
+    loader
+        .wait_for_output(description, seconds(60), |lines| {
+            lines.iter().filter(|line| is_verified(line)).count() >= 2
+        })
+        .await
+        .map(drop)
 }
 
 /// Waits until the status reports the outage, then checks that it keeps doing so while the zone is

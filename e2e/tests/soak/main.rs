@@ -63,7 +63,7 @@ async fn run() -> anyhow::Result<()> {
     let changes = env_number("SOAK_CHANGES")?.unwrap_or(40);
     log_progress(&format!("{minutes} minutes, {changes} changes, seed {seed}"));
     let cluster = Cluster::connect().await?;
-    let image = Image::build(&cluster, env!("CARGO_BIN_EXE_dynamo-loader"), "").await?;
+    let image = Image::build(&cluster, &std::env::var("CARGO_BIN_EXE_dynamo-loader")?, "").await?;
     install::install_operator(&cluster).await?;
     let lab = Lab::new(&cluster);
     let result = soak(&lab, &image, minutes * 60, changes, seed).await;
