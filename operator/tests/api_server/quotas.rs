@@ -3,12 +3,11 @@
 //! No controller manager runs here, so the tests write the status of each quota themselves. Admission reads
 //! only that status. Each of the three pods requests 100m of CPU and 128Mi of memory.
 
-use std::time::Duration;
-
 use dynamo_operator_sim::{
     faults::{Call, CallOutcome, Faults},
     world::{Operator, World, message, ready_reason},
 };
+use dynamo_test_support::until;
 use k8s_openapi::api::{
     core::v1::{LimitRange, PodTemplate, ResourceQuota},
     scheduling::v1::PriorityClass,
@@ -60,13 +59,11 @@ async fn wait_for_quotas(world: &World) {
         dry_run: true,
         ..PostParams::default()
     };
-    for _ in 0..600 {
-        match world.api::<PodTemplate>().create(&params, &probe).await {
-            Err(error) if error.to_string().contains("exceeded quota") => return,
-            _ => tokio::time::sleep(Duration::from_millis(50)).await,
-        }
-    }
-    panic!("admission does not enforce the quotas after 30 s");
+    until("admission enforces the quotas", async || {
+        let response = world.api::<PodTemplate>().create(&params, &probe).await;
+        response.is_err_and(|error| error.to_string().contains("exceeded quota"))
+    })
+    .await;
 }
 
 /// Changes the spec. Returns `Ok` once a pod is evicted, or the message of `Stalled` if none is.

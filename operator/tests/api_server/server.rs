@@ -5,16 +5,16 @@
 //! and no data needs to survive.
 
 use std::{
-    net::TcpListener,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     sync::OnceLock,
-    time::Duration,
 };
 
 use dynamo_operator_sim::world::k8s_node;
+use dynamo_test_support::{free_address, until, until_ok};
 use k8s_openapi::{
     api::{
+        authorization::v1::SubjectAccessReview,
         core::v1::{Namespace, Node},
         rbac::v1::ClusterRole,
     },
@@ -26,7 +26,6 @@ use kube::{
         ApiResource, DynamicObject, GroupVersionKind, ListParams, ObjectMeta, Patch, PatchParams, PostParams,
     },
     core::Selector,
-    runtime::{conditions, wait::await_condition},
 };
 use serde::Deserialize as _;
 use serde_json::{Value, json};
@@ -76,7 +75,7 @@ pub fn tool(name: &str) -> PathBuf {
     let path = bin_dir().join(name);
     assert!(
         path.exists(),
-        "{} is missing: build it with `e2e/kind/build-tools api`",
+        "{} is missing: install it with `e2e/kind/build-tools api`",
         path.display()
     );
     path
@@ -109,7 +108,7 @@ impl Server {
         std::fs::write(dir.join("sa.key"), key.serialize_pem()).unwrap();
         std::fs::write(dir.join("sa.pub"), key.public_key_pem()).unwrap();
         std::fs::write(dir.join("tokens.csv"), "admin,admin,admin,\"system:masters\"\n").unwrap();
-        let [etcd, peer, port] = free_ports();
+        let [etcd, peer, port] = [(); 3].map(|()| free_address().port());
         let url = format!("https://127.0.0.1:{port}");
         let kubeconfig = dir.join("kubeconfig");
         write_kubeconfig(&kubeconfig, &url, "admin");
@@ -120,6 +119,8 @@ impl Server {
             .env("ETCD", format!("http://127.0.0.1:{etcd}"))
             .env("PEER", format!("http://127.0.0.1:{peer}"))
             .env("PORT", port.to_string())
+            // Spends memory to save CPU time, which limits the speed of these tests.
+            .env("GOGC", "400")
             .stdin(Stdio::piped())
             .spawn()
             .unwrap();
@@ -153,25 +154,21 @@ impl Server {
         Client::try_from(self.config()).unwrap()
     }
 
+    async fn get(&self, path: &str) -> kube::Result<String> {
+        let request = http::Request::get(path).body(Vec::new()).unwrap();
+        self.client().request_text(request).await
+    }
+
     pub async fn wait_until_ready(&self) {
-        let client = self.client();
-        let mut last = String::new();
-        for _ in 0..600 {
-            let request = http::Request::get("/readyz").body(Vec::new()).unwrap();
-            match client.request_text(request).await {
-                Ok(text) if text == "ok" => return,
-                Ok(text) => last = text,
-                Err(error) => last = error.to_string(),
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-        let log = self.kubeconfig.with_file_name("api.log");
-        let log = std::fs::read_to_string(log).unwrap_or_default();
-        let tail: Vec<&str> = log.lines().rev().take(20).collect();
-        panic!(
-            "kube-apiserver is not ready after 60 s: {last}\n{}",
-            tail.join("\n")
-        );
+        until_ok("kube-apiserver is ready", async || {
+            self.get("/readyz").await.map_err(|error| {
+                let log = std::fs::read_to_string(self.kubeconfig.with_file_name("api.log"));
+                let log = log.unwrap_or_default();
+                let tail: Vec<String> = log.lines().rev().take(20).map(str::to_owned).collect();
+                (error, tail)
+            })
+        })
+        .await;
     }
 
     pub async fn install_crds(&self, kinds: &[&str]) {
@@ -182,9 +179,13 @@ impl Server {
             let params = PatchParams::apply("test").validation_strict();
             let name = format!("{kind}.dynamo.rs");
             api.patch(&name, &params, &Patch::Apply(crd)).await.unwrap();
-            await_condition(api, &name, conditions::is_crd_established())
-                .await
-                .unwrap();
+            // Discovery and OpenAPI, which kubectl reads, are updated after the CRD is established.
+            for path in ["/apis/dynamo.rs/v1alpha1", "/openapi/v3/apis/dynamo.rs/v1alpha1"] {
+                until(&format!("{path} lists {kind}"), async || {
+                    self.get(path).await.is_ok_and(|text| text.contains(kind))
+                })
+                .await;
+            }
         }
     }
 
@@ -230,6 +231,22 @@ impl Server {
                 self.apply(object).await;
             }
         }
+        self.wait_for_read_access(OPERATOR, "default").await;
+    }
+
+    /// Waits until `user` may list DynamoClusters. The authorizer reads roles and bindings from a cache.
+    pub async fn wait_for_read_access(&self, user: &str, namespace: &str) {
+        let attributes = json!({
+            "verb": "list", "group": "dynamo.rs", "resource": "dynamoclusters", "namespace": namespace,
+        });
+        let review = json!({"metadata": {}, "spec": {"user": user, "resourceAttributes": attributes}});
+        let review: SubjectAccessReview = serde_json::from_value(review).unwrap();
+        let reviews = Api::all(self.client());
+        until(&format!("{user} may list DynamoClusters"), async || {
+            let response = reviews.create(&PostParams::default(), &review).await;
+            response.unwrap().status.unwrap().allowed
+        })
+        .await;
     }
 
     /// Aggregates the view, edit and admin ClusterRoles by label, in place of the controller manager, which
@@ -306,11 +323,4 @@ fn write_kubeconfig(path: &Path, url: &str, token: &str) {
         "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
     }));
     std::fs::write(path, text.unwrap()).unwrap();
-}
-
-/// Returns ports that are currently free.
-fn free_ports<const N: usize>() -> [u16; N] {
-    // Keep all listeners open until the end, so that the ports are distinct.
-    let listeners: [TcpListener; N] = std::array::from_fn(|_| TcpListener::bind("127.0.0.1:0").unwrap());
-    listeners.map(|listener| listener.local_addr().unwrap().port())
 }

@@ -1,9 +1,10 @@
 //! Checks that the simulated API server, on which thousands of test runs rely, responds like the real one.
 
-use std::{fmt::Debug, time::Duration};
+use std::fmt::Debug;
 
 use dynamo_operator::crd::DynamoCluster;
 use dynamo_operator_sim::api_server::ApiServer;
+use dynamo_test_support::within_deadline;
 use futures::StreamExt as _;
 use k8s_openapi::{
     NamespaceResourceScope,
@@ -501,11 +502,9 @@ async fn lists_and_watches(transcript: &mut Transcript) {
     let watch = maps.watch(&params, &version).await.unwrap();
     let mut watch = std::pin::pin!(watch);
     for _ in 0..5 {
-        let event = tokio::time::timeout(Duration::from_secs(10), watch.next()).await;
-        let Ok(Some(event)) = event else {
-            transcript.lines.push("no more".into());
-            break;
-        };
+        let event = within_deadline("the next watch event", watch.next())
+            .await
+            .unwrap();
         transcript.lines.push(match event.unwrap() {
             WatchEvent::Added(map) => format!("added {} {:?}", map.name_any(), map.data),
             WatchEvent::Modified(map) => format!("modified {} {:?}", map.name_any(), map.data),

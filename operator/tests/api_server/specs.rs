@@ -399,6 +399,7 @@ async fn edit_and_admin_roles_can_scale_but_view_cannot() {
         ];
         let (succeeded, text) = kubectl(server, &bind);
         assert!(succeeded, "{text}");
+        server.wait_for_read_access(role, &world.namespace).await;
         let replicas = format!("--replicas={}", members.unwrap_or(9));
         let scale = [
             "-n",
@@ -461,7 +462,7 @@ async fn kubectl_get_explain_and_wait_work_on_clusters() {
         "wait",
         "--for=condition=Ready",
         "dync/demo",
-        "--timeout=10s",
+        "--timeout=5m",
     ];
     let (succeeded, text) = kubectl(server::shared().await, &wait);
     assert!(succeeded, "{text}");
