@@ -14,6 +14,7 @@ use dynamo_local::{
     LocalRing,
     certificates::{CertificateAuthority, host_params},
 };
+use dynamo_test_support::within_deadline;
 use dynamo_tls::{
     rustls::{
         ServerConfig,
@@ -30,9 +31,6 @@ use crate::{
     s3,
 };
 
-/// Timeout for commands that must fail fast instead of retrying for an hour.
-const FAIL_FAST_TIMEOUT: Duration = Duration::from_secs(20);
-
 /// Runs a command with the cloud metadata endpoints pointing to a closed loopback port, unless `variables`
 /// overrides them.
 async fn run(
@@ -46,10 +44,9 @@ async fn run(
         .envs(closed_endpoints)
         .env("GCE_METADATA_HOST", "127.0.0.1:1");
     command.envs(variables.iter().copied());
-    let output = tokio::time::timeout(FAIL_FAST_TIMEOUT, run_with(command, arguments, b""));
-    output
-        .await
-        .unwrap_or_else(|_| panic!("{arguments:?} with {variables:?} takes too long"))
+    // The deadline also catches a command that retries a permanent error, which it would do for an hour.
+    let description = format!("{arguments:?} with {variables:?} ends");
+    within_deadline(&description, run_with(command, arguments, b"")).await
 }
 
 async fn run_without_cluster(variables: &[(&str, &str)], arguments: &[&str]) -> RunOutput {
