@@ -128,7 +128,8 @@ crds: ## regenerate crds/ and the chart's copy from the Rust types
 	@scripts/start dynamo-operator crd --write
 
 reference: ## regenerate docs/reference from the source
-	@scripts/build dynamo-node dynamo-operator dynamoctl dynamo-local
+	@scripts/setup
+	cargo build --workspace --bins --test compatible
 	UPDATE_GENERATED=1 cargo test --workspace --test repository reference::
 
 protos: ## regenerate proto/src/generated from the .proto files

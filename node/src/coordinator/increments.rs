@@ -14,7 +14,7 @@ use dynamo_core::{
 use dynamo_proto::v1::write_outcome::State;
 use dynamo_storage::DataKey;
 
-use super::{Coordinator, increment_guard::IncrementGuard, offload, put::Preparation, retry};
+use super::{Coordinator, increment_guard::IncrementGuard, offload, put::PreparedAttempt, retry};
 use crate::{
     cluster::ActiveRings,
     deadline::Deadline,
@@ -29,7 +29,7 @@ use crate::{
 const NEW_ACTORS: usize = 3;
 
 /// The result of checking for other attempts of an increment.
-enum Plan {
+enum IncrementPlan {
     /// An earlier attempt was applied, with this result.
     Replay(VersionedWrite),
     /// The storage writer applies the increment.
@@ -52,7 +52,7 @@ pub(super) async fn prepare(
     command: &Command,
     id: WriteId,
     deadline: Deadline,
-) -> Result<Preparation, Failure> {
+) -> Result<PreparedAttempt, Failure> {
     let (retries, key) = (&coordinator.replica.records.retries, &command.key);
     let (mut pending, attempt) = retries.register_increment(key, id, command.attempt);
     let (plan, slot) = loop {
@@ -61,14 +61,14 @@ pub(super) async fn prepare(
         let plan = plan(coordinator, rings, command, id, attempt, deadline).await?;
         let planned_ms = clock::monotonic_ms();
         let slot = match plan {
-            Plan::Replay(write) => return Ok(Preparation::preassigned(Some(write))),
-            Plan::Apply => {
+            IncrementPlan::Replay(write) => return Ok(PreparedAttempt::preassigned(Some(write))),
+            IncrementPlan::Apply => {
                 // The other half of the time is for computing and replicating the write.
                 let wait = Deadline::after(deadline.remaining() / 2);
                 let slot = coordinator.increment_slots.acquire(key, wait).await;
                 slot.ok_or_else(|| busy_failure(key))?
             }
-            Plan::ApplyContested { .. } => coordinator.key_locks.acquire(key, deadline).await?,
+            IncrementPlan::ApplyContested { .. } => coordinator.key_locks.acquire(key, deadline).await?,
         };
         // Other coordinators may have applied a retry while this process was paused or settling, and a primary
         // that the search missed may have returned.
@@ -77,7 +77,7 @@ pub(super) async fn prepare(
         let has_settled = settled_at_ms.is_some_and(|at_ms| started_ms < at_ms && at_ms <= now_ms);
         let is_outdated = matches!(
             plan,
-            Plan::ApplyContested {
+            IncrementPlan::ApplyContested {
                 verified_ms: None,
                 ..
             }
@@ -90,14 +90,14 @@ pub(super) async fn prepare(
         return Err(unknown_failure(key, "another node is processing the same op id"));
     }
     let preassigned = match plan {
-        Plan::ApplyContested { state, verified_ms } => {
+        IncrementPlan::ApplyContested { state, verified_ms } => {
             apply_contested(coordinator, command, id, state, verified_ms).await?
         }
-        Plan::Replay(_) | Plan::Apply => None,
+        IncrementPlan::Replay(_) | IncrementPlan::Apply => None,
     };
-    Ok(Preparation {
+    Ok(PreparedAttempt {
         guard: Some(Box::new(IncrementGuard::new(&coordinator.replica, pending, slot))),
-        ..Preparation::preassigned(preassigned)
+        ..PreparedAttempt::preassigned(preassigned)
     })
 }
 
@@ -108,9 +108,9 @@ async fn plan(
     id: WriteId,
     attempt: Attempt,
     deadline: Deadline,
-) -> Result<Plan, Failure> {
+) -> Result<IncrementPlan, Failure> {
     if !attempt.may_be_retry() {
-        return Ok(Plan::Apply);
+        return Ok(IncrementPlan::Apply);
     }
     let (records, key, started_ms) = (&coordinator.replica.records, &command.key, clock::monotonic_ms());
     let is_catching_up = records.retries.is_catching_up();
@@ -118,11 +118,11 @@ async fn plan(
     let no_majority = || unknown_failure(key, "a majority of the key's primaries did not respond in time");
     match search.decide() {
         RetryDecision::Replay(receipt) => {
-            Ok(retry::replay(command, receipt, state).map_or(Plan::Apply, Plan::Replay))
+            Ok(retry::replay(command, receipt, state).map_or(IncrementPlan::Apply, IncrementPlan::Replay))
         }
         RetryDecision::Forgotten => Err(retry::forgotten_failure(key)),
         RetryDecision::Inconclusive => Err(no_majority()),
-        RetryDecision::ApplyContested => Ok(Plan::ApplyContested {
+        RetryDecision::ApplyContested => Ok(IncrementPlan::ApplyContested {
             state,
             verified_ms: search.is_exhaustive().then_some(started_ms),
         }),
@@ -135,9 +135,9 @@ async fn plan(
             let merge = records.merge(key.clone(), state, false);
             // The writer keeps its order, so the merge precedes the increment even after a timeout.
             let _ = tokio::time::timeout(deadline.remaining() / 4, merge).await;
-            Ok(Plan::Apply)
+            Ok(IncrementPlan::Apply)
         }
-        RetryDecision::Apply => Ok(Plan::Apply),
+        RetryDecision::Apply => Ok(IncrementPlan::Apply),
     }
 }
 

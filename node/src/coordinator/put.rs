@@ -54,13 +54,13 @@ pub(crate) struct QuorumWrite {
 
 /// The result of the steps that precede a write's replication.
 #[derive(Default)]
-pub(crate) struct Preparation {
+pub(crate) struct PreparedAttempt {
     /// A write that already has its dot, and is replicated unchanged.
     pub(super) preassigned: Option<Box<VersionedWrite>>,
     pub(super) guard: Option<Box<IncrementGuard>>,
 }
 
-impl Preparation {
+impl PreparedAttempt {
     pub(super) fn preassigned(write: Option<VersionedWrite>) -> Self {
         Self {
             preassigned: write.map(Box::new),
@@ -110,7 +110,7 @@ pub(crate) async fn coordinate(
     replica: &Arc<LocalReplica>,
     rings: &Arc<ActiveRings>,
     command: Command,
-    preparation: Preparation,
+    attempt: PreparedAttempt,
     deadline: Deadline,
 ) -> Result<QuorumWrite, Failure> {
     let (operation, rings) = &replica.cluster.rings.begin_operation(rings);
@@ -122,8 +122,8 @@ pub(crate) async fn coordinate(
         operation: Arc::clone(operation),
         rings: Arc::clone(rings),
         command,
-        preassigned: preparation.preassigned,
-        increment_guard: preparation.guard,
+        preassigned: attempt.preassigned,
+        increment_guard: attempt.guard,
         prepared: None,
         receipt: None,
         replaced: None,

@@ -14,7 +14,7 @@ use dynamo_proto::v1::{self, write_outcome::State};
 use dynamo_storage::DataKey;
 use tokio::time::Instant;
 
-use super::{Coordinator, put::Preparation, receipt_reads::ReceiptReader, task_set::SmallTaskSet};
+use super::{Coordinator, put::PreparedAttempt, receipt_reads::ReceiptReader, task_set::SmallTaskSet};
 use crate::{
     cluster::ActiveRings,
     deadline::Deadline,
@@ -39,12 +39,12 @@ pub(super) async fn prepare(
     id: WriteId,
     attempt: Attempt,
     deadline: Deadline,
-) -> Result<Preparation, Failure> {
+) -> Result<PreparedAttempt, Failure> {
     let (search, state) = search(coordinator, rings, &command.key, id, attempt, false, deadline).await;
     match search.decide() {
-        RetryDecision::Replay(receipt) => Ok(Preparation::preassigned(replay(command, receipt, state))),
+        RetryDecision::Replay(receipt) => Ok(PreparedAttempt::preassigned(replay(command, receipt, state))),
         RetryDecision::Forgotten => Err(forgotten_failure(&command.key)),
-        _ => Ok(Preparation::default()),
+        _ => Ok(PreparedAttempt::default()),
     }
 }
 

@@ -18,7 +18,7 @@ use tonic::Status;
 
 use super::{
     absent_context, increments,
-    put::{self, Preparation},
+    put::{self, PreparedAttempt},
     read, response_info, retry,
 };
 use crate::{
@@ -207,7 +207,7 @@ pub(super) async fn coordinate_once(
     let replica = &coordinator.replica;
     let (key, write_id) = (command.key.clone(), command.write_id());
     let attempt = write_id.map(|id| (id, replica.records.retries.assess(command.attempt)));
-    let preparation = match attempt {
+    let prepared = match attempt {
         Some((id, _)) if command.may_have_increments() => {
             Box::pin(increments::prepare(coordinator, rings, &command, id, deadline)).await
         }
@@ -222,10 +222,10 @@ pub(super) async fn coordinate_once(
             ))
             .await
         }
-        _ => Ok(Preparation::default()),
+        _ => Ok(PreparedAttempt::default()),
     };
-    let result = match preparation {
-        Ok(preparation) => coordinate(coordinator, rings, command, preparation, deadline).await,
+    let result = match prepared {
+        Ok(prepared) => coordinate(coordinator, rings, command, prepared, deadline).await,
         Err(failure) => Err(failure),
     };
     result.map_err(|failure| {
@@ -244,17 +244,17 @@ pub(super) async fn coordinate(
     coordinator: &Arc<Coordinator>,
     rings: &Arc<ActiveRings>,
     mut command: Command,
-    preparation: Preparation,
+    prepared: PreparedAttempt,
     deadline: Deadline,
 ) -> Result<WriteReply, Failure> {
     let (key, bucket_version) = (command.key.clone(), command.bucket_version);
     let (returns_value, kind) = (command.returns_value, command.kind);
-    let overwritten = if kind == WriteKind::ObservedLwwDelete && preparation.preassigned.is_none() {
+    let overwritten = if kind == WriteKind::ObservedLwwDelete && prepared.preassigned.is_none() {
         Box::pin(prepare_lww_delete(&coordinator.replica.records, &mut command)).await
     } else {
         Seen::new()
     };
-    let write = put::coordinate(&coordinator.replica, rings, command, preparation, deadline).await?;
+    let write = put::coordinate(&coordinator.replica, rings, command, prepared, deadline).await?;
     let seen = if overwritten.is_empty() {
         write.context
     } else {

@@ -8,11 +8,11 @@ use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 
 /// The pending increments of a node, by the fingerprint of their key and write ID.
 #[derive(Default, Clone)]
-pub(super) struct PendingIncrements(Arc<Mutex<HashMap<u64, SharedState>>>);
+pub(super) struct PendingIncrements(Arc<Mutex<HashMap<u64, WriteAttempts>>>);
 
 /// The state that the local attempts of one write share.
 #[derive(Default)]
-struct SharedState {
+struct WriteAttempts {
     attempts: usize,
     peer_lookups: u64,
     /// Attempts hold the read lock while they are applied. Lookups wait for the write lock.

@@ -23,7 +23,7 @@ use crate::{
         get::{self, Query, ReadFanout},
         key_locks::timeout_failure,
         offload,
-        put::Preparation,
+        put::PreparedAttempt,
         read,
         write::{self, Forwarded, forward},
     },
@@ -143,7 +143,7 @@ pub(super) async fn coordinate(
         coordinator,
         &rings,
         command,
-        Preparation::preassigned(preassigned),
+        PreparedAttempt::preassigned(preassigned),
         deadline,
     )
     .await?;
