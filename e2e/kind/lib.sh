@@ -166,3 +166,7 @@ eventually() {
         sleep 0.5
     done
 }
+
+# The tests run about 50 pods on four nodes, and each pod and node daemon uses inotify instances. kind
+# recommends this limit (https://kind.sigs.k8s.io/docs/user/known-issues/).
+INOTIFY_INSTANCES=512
