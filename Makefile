@@ -46,7 +46,7 @@ bench-lite: ## measure put and get throughput and latency on a temporary cluster
 profile: ## record a perf flame graph of a node under load; PUTS=100 (%) TASKS=64 DURATION=20 (seconds)
 	@PUTS=$(PUTS) TASKS=$(TASKS) DURATION=$(DURATION) scripts/profile $(if $(NODES),,--nodes 3) $(FLAGS)
 
-check: ## check formatting, and run unit tests and the deterministic tests of crates changed since BASE=
+check: ## check formatting, and run the unit and deterministic tests of crates changed since BASE=
 	@scripts/check $(BASE)
 
 test: ## run the CI suite, from lint to end-to-end tests; takes 30 minutes, or 75 with empty caches

@@ -49,16 +49,27 @@ async fn region_removed_from_one_list_changes_nothing_there_until_it_is_added_ag
     assert_eq!(eu.keys().await.len(), 100);
     assert_eq!(eu.regions().await.removed[0].region, "us");
 
+    // A round of garbage collection that reaches only some replicas makes them pull the tombstones again.
+    let pause_collection = async |is_paused| {
+        for site in [&eu, &us] {
+            for index in site.running() {
+                site.pause(index, "reap", is_paused).await;
+            }
+        }
+    };
+    pause_collection(true).await;
     let pulled_before = us.pulled_records().await;
     eu.set_list(BOTH).await;
-    for site in [&eu, &us] {
-        wait_collected(site, "key", 100).await;
-    }
+    wait_converged(&eu, &us).await;
     assert_eq!(
         us.pulled_records().await,
         pulled_before,
         "nothing is copied again"
     );
+    pause_collection(false).await;
+    for site in [&eu, &us] {
+        wait_collected(site, "key", 100).await;
+    }
     assert_eq!(eu.regions().await.removed, []);
 }
 
