@@ -168,18 +168,10 @@ const STAGES: &[&[Sequence]] = &[
             Whole
         ),
         scenario!(drains::draining_one_zone_blocks_drain_of_another),
-    ]],
-    &[
-        &[
-            scenario!(scaling::scale_in_and_scale_out_under_load_fail_no_request),
-            scenario!(lab_lifecycle::deleting_lab_cluster_deletes_its_volumes),
-        ],
-        &[
-            scenario!(install::recreated_cluster_adopts_retained_volumes),
-            scenario!(disaster::lost_cluster_is_restored_with_different_topology),
-        ],
-    ],
-    &[&[
+        scenario!(scaling::scale_in_and_scale_out_under_load_fail_no_request),
+        scenario!(lab_lifecycle::deleting_lab_cluster_deletes_its_volumes),
+        scenario!(install::recreated_cluster_adopts_retained_volumes),
+        scenario!(disaster::lost_cluster_is_restored_with_different_topology),
         scenario!(
             disaster::cluster_is_restored_from_object_store_after_total_loss,
             Named
