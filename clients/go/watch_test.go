@@ -24,7 +24,7 @@ func TestWatchDeliversValueAndExpiry(t *testing.T) {
 	for found, err := range c.Watch(ctx, "a", write) {
 		check(t, err)
 		if events = append(events, found); len(events) == 2 {
-			// Nodes count in whole milliseconds.
+			// Node timestamps have millisecond precision.
 			earliestExpiry = time.Now().Add(499 * time.Millisecond)
 			must[kv.Found](t)(c.Touch(ctx, found, 500*time.Millisecond))
 		} else if len(events) > 2 && found.Absent() {

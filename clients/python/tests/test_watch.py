@@ -37,7 +37,7 @@ def test_a_value_and_its_expiry_are_delivered(dynamo: Ring) -> None:
         found = next(watch)
         assert (found.key, found.text) == ("a", "x")
         assert found.expires_at
-        # Nodes count in whole milliseconds.
+        # Node timestamps have millisecond precision.
         earliest_expiry = time.time() + 0.499
         kv.touch(found, ttl=0.5)
         until(watch)
