@@ -116,14 +116,14 @@
     - call: {call: delete_if, key: a}
       requests: [{is: DeleteIf, with: {delete: {context: c4}}, reply: {written: {}}}]
 
-- name: update_atomic returns the 32nd conflict
+- name: update_atomic has no limit on the number of conflicts
   steps:
     - call: {call: update_atomic, key: a, item: milk}
-      requests: [{is: GetLinearizable, reply: {}}]
-      always: {reply: {there: {versions: [{value: tea}], context: c1}}}
-      at_least: 33
-      at_most: 33
-      answer: {error: {kind: conflict, operation: update_atomic, outcome: not_applied, there: {values: [tea]}}}
+      requests:
+        - {is: GetLinearizable, reply: {}}
+        - !range {from: 1, to: 50, each: {is: PutIf, reply: {there: {versions: [{value: tea}], context: "c###"}}}}
+        - {is: PutIf, with: {put: {value: "milk,tea", context: c050}}, reply: {written: {context: last}}}
+      answer: {found: {values: ["milk,tea"], context: last}}
 
 - name: update_atomic starts no new round after an error
   steps:

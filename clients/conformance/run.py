@@ -192,13 +192,18 @@ def has_unmarked_write(request: Any) -> bool:
     return isinstance(request, list) and any(map(has_unmarked_write, request))
 
 
+def flatten(requests: Any) -> list[dict[str, Any]]:
+    """Returns the entries of nested lists, such as those of `!range`, as one list."""
+    return [entry for item in requests for entry in flatten(item)] if isinstance(requests, list) else [requests]
+
+
 class Script:
     """The expected requests of one call, and their responses."""
 
     def __init__(self, step: dict[str, Any], cluster: MockCluster) -> None:
         self.cluster = cluster
         self._started_at = time.monotonic()
-        self._pending: list[dict[str, Any]] = list(step.get("requests", []))
+        self._pending: list[dict[str, Any]] = flatten(step.get("requests", []))
         self._fallback = step.get("always")
         self._any_order = step.get("any_order", False)
         self._lock = threading.Lock()

@@ -11,9 +11,7 @@ import (
 
 const (
 	mergeRounds = 8
-	// Rounds of a compare-and-swap loop. A round is lost only if another writer succeeds.
-	swapRounds = 32
-	// The longest pause before the second round. It doubles, so that concurrent writers spread out.
+	// The longest pause before the second round of merging. It doubles, so that concurrent writers spread out.
 	roundPause = 10 * time.Millisecond
 )
 
@@ -21,9 +19,9 @@ const (
 // final state. After a concurrent write merge is called again, possibly with its own result, so it must be
 // idempotent: a union is right, a sum is not (see [Client.Counter] and [Client.UpdateAtomic]).
 //
-// In a [LastWriteWins] bucket the write is conditional, and fails with [ErrConflict] after losing 32 rounds to other
-// writers. Without [TTL] or [InitialTTL] the bucket's TTL restarts; if the bucket has none, the value keeps its
-// expiry.
+// In a [LastWriteWins] bucket the write is conditional, and conflicts are retried for as long as in
+// [Client.UpdateAtomic]. Without [TTL] or [InitialTTL] the bucket's TTL restarts; if the bucket has none, the value
+// keeps its expiry.
 func (c *Client) Update(
 	ctx context.Context, key string, merge func(values [][]byte) ([]byte, error), options ...WriteOption,
 ) (found Found, err error) {
@@ -62,8 +60,11 @@ func (c *Client) Update(
 
 // UpdateAtomic is an atomic read-modify-write, in any bucket of plain values. It reads the key with
 // [Client.GetLinearizable], calls modify with the result, writes the new value conditionally, and returns the
-// written value. After a conflict it calls modify again with the current value, and after 32 conflicts it
-// fails with [ErrConflict]. An error from modify ends the call. TTLs work as for [Client.Update].
+// written value. After a conflict it calls modify again with the current value. An error from modify ends
+// the call. TTLs work as for [Client.Update].
+//
+// Conflicts are retried for 30 s from the first one, or for the client's [Timeout] if that is longer. Then the
+// call fails with [ErrConflict]. The context can end the call sooner.
 //
 // At most one result of modify is written, so modify need not be idempotent. The update is atomic if all
 // writes of the key are conditional. After an error whose outcome is not [NotApplied], repeating the call can
@@ -143,18 +144,19 @@ func (o *operation) mergeSiblings(current *pb.GetResponse, w *write, prepare pre
 		if putErr == nil && (len(current.GetVersions())+int(current.GetLeftOut()) < 2 || round == mergeRounds) {
 			return foundOf(o.key, current), nil
 		}
-		o.pauseAfter(round)
+		o.pause(rand.N(min(roundPause<<(round-1), pauseMax)))
 		w.id = newID()
 	}
 }
 
-// compareAndSwap repeats a conditional write until it succeeds, prepare fails, or swapRounds is reached.
+// compareAndSwap repeats a conditional write until it succeeds, prepare fails, or conflictBackoff gives up.
 // After a conflict it continues from a new read if readsAgain is true, and otherwise from the conflict's
 // current value.
 func (o *operation) compareAndSwap(
 	current *pb.GetResponse, w *write, prepare prepareFunc, readsAgain bool,
 ) (Found, error) {
-	for round := 1; ; round++ {
+	backoff := conflictBackoff{clientTimeout: o.timeout}
+	for {
 		value, err := prepare(current)
 		if err != nil {
 			return Found{}, err
@@ -168,13 +170,11 @@ func (o *operation) compareAndSwap(
 		if written, current, err = o.tryPutIf(value, causalContext, w); current == nil {
 			return written, err
 		}
-		if round == swapRounds {
+		pause, canRetry := backoff.onConflict(time.Now())
+		if !canRetry {
 			return Found{}, o.conflictError(current)
 		}
-		// A conflict's value is stale after a pause. Without a new read, the next round serves as that read.
-		if readsAgain || round%2 == 0 {
-			o.pauseAfter(round)
-		}
+		o.pause(pause)
 		w.id = newID()
 		o.restartTimeout()
 		if readsAgain {
@@ -185,9 +185,9 @@ func (o *operation) compareAndSwap(
 	}
 }
 
-func (o *operation) pauseAfter(round int) {
+func (o *operation) pause(duration time.Duration) {
 	select {
-	case <-time.After(rand.N(min(roundPause<<(round-1), pauseMax))):
+	case <-time.After(duration):
 	case <-o.caller.Done():
 	}
 }

@@ -53,8 +53,8 @@ def test_atomic_update_succeeds_although_the_key_changes_during_every_pause(
     def interfere() -> None:
         kv.replace(kv.get_linearizable("a"), "other")
 
-    def pause(rounds: int) -> float:
-        pauses.append(rounds)
+    def pause(conflicts: int) -> float:
+        pauses.append(conflicts)
         interfere()
         return 0
 
@@ -64,8 +64,26 @@ def test_atomic_update_succeeds_although_the_key_changes_during_every_pause(
         return "mine"
 
     kv.create("a", "other")
-    monkeypatch.setattr("dynamo_kv._operations.swap_pause", pause)
+    monkeypatch.setattr("dynamo_kv._conflict_backoff.random_pause", pause)
     assert kv.update_atomic("a", lose_until_the_first_pause).text == "mine"
+
+
+@pytest.mark.parametrize("call", ["update", "update_atomic"])
+def test_conflicts_are_retried_until_the_deadline(dynamo: Ring, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+    kv = dynamo.client().with_options(timeout=100)
+    kv.ensure_bucket("lww")
+    rounds = list[Found]()
+
+    def lose(_: object) -> str:
+        rounds.append(kv.replace(kv.get_linearizable("a"), "other"))
+        return "mine"
+
+    kv.create("a", "other")
+    # Each round takes 50 s.
+    monkeypatch.setattr("dynamo_kv._conflict_backoff.monotonic", lambda: 50 * len(rounds))
+    with pytest.raises(Conflict) as raised:
+        getattr(kv, call)("a", lose)
+    assert (len(rounds), raised.value.outcome, raised.value.there.text) == (3, "not_applied", "other")
 
 
 def test_an_exception_in_the_function_writes_nothing(dynamo: Ring) -> None:

@@ -142,19 +142,15 @@ def test_touch_accepts_a_concurrent_timeout_after_two_conflicts(kv: Client, monk
     assert expiry.timestamp() == pytest.approx(time.time() + 2000, abs=300)
 
 
-def test_touch_fails_after_a_bounded_number_of_conflicts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_touch_retries_conflicts_until_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     cache.set("hits", 0, timeout=600)
-    pauses = list[int]()
-
-    def record_pause(rounds: int) -> float:
-        pauses.append(rounds)
-        return 0
-
-    monkeypatch.setattr("dynamo_kv.django_cache.swap_pause", record_pause)
-    race_with_touch(monkeypatch, lambda number: number < 40 and cache.incr("hits"))
+    rounds = race_with_touch(monkeypatch, lambda number: number < 50 and cache.incr("hits"))
+    # The deadline passes in the 40th round.
+    monkeypatch.setattr("dynamo_kv._conflict_backoff.monotonic", lambda: 0 if len(rounds) < 40 else 3600)
+    monkeypatch.setattr("dynamo_kv._conflict_backoff.random_pause", lambda _: 0)
     with pytest.raises(Conflict):
         cache.touch("hits", timeout=9000)
-    assert (cache.get("hits"), pauses) == (32, list(range(31)))
+    assert cache.get("hits") == 40
 
 
 def test_touch_returns_false_after_a_concurrent_delete(monkeypatch: pytest.MonkeyPatch) -> None:

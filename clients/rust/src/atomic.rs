@@ -6,8 +6,9 @@ use bytes::Bytes;
 
 use crate::{
     client::{Client, invalid_argument},
+    conflict_backoff::ConflictBackoff,
     error::Error,
-    resolve::{ExpiryRule, ResolveOptions, SWAP_ROUNDS_MAX, back_off},
+    resolve::{ExpiryRule, ResolveOptions},
     types::{Context, Found, WriteOptions},
 };
 
@@ -18,6 +19,10 @@ impl Client {
     /// The call reads the key with [`Client::get_linearizable`], passes the result to `change`, and writes
     /// with [`Client::put_if`]. After a conflict, it calls `change` again with the new value. At most one of
     /// its results is written, so unlike the function of [`Client::resolve`], it need not be idempotent.
+    ///
+    /// Conflicts are retried for 30 s from the first one, or for the client's
+    /// [deadline](crate::Builder::deadline) if that is longer. Dropping the future ends the call sooner, but
+    /// a write in flight may still take effect.
     ///
     /// The bucket's TTL restarts. In a bucket without a TTL, the value keeps its expiry.
     ///
@@ -33,9 +38,9 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Conflict`] after losing 32 rounds to other writers. [`Error::InvalidArgument`] if the key
-    /// holds a CRDT. Otherwise see [`Client::get_linearizable`] and [`Client::put`]: after an error whose
-    /// [outcome](Error::outcome) is unknown or partial, the update may still take effect.
+    /// [`Error::Conflict`] if other writers win every round in that time. [`Error::InvalidArgument`] if the
+    /// key holds a CRDT. Otherwise see [`Client::get_linearizable`] and [`Client::put`]: after an error
+    /// whose [outcome](Error::outcome) is unknown or partial, the update may still take effect.
     pub async fn update_atomic<V: Into<Bytes>>(
         &self,
         key: impl AsRef<[u8]>,
@@ -79,7 +84,7 @@ impl Client {
         // Without an op id in the options, each round gets a new one.
         let write_options = WriteOptions::default();
         let mut found = self.get_linearizable(&key).await?;
-        let mut round = 1;
+        let mut backoff = ConflictBackoff::new(self.shared.settings.deadline);
         loop {
             if found.typed.is_some() {
                 let message = "the key holds a CRDT, which cannot be replaced atomically; use update";
@@ -94,15 +99,12 @@ impl Client {
             let current = match self.send_put_if(put, &write_options).await {
                 Ok(written) => return Ok(Found::from_write(value, written)),
                 // A node reports a conflict only after it has ruled out that an earlier attempt was applied.
-                Err(Error::Conflict { found }) if round < SWAP_ROUNDS_MAX => found,
+                Err(Error::Conflict { found }) => found,
                 Err(error) => return Err(error.into()),
             };
-            // A pause makes the conflict's value stale, so the next round mostly serves as a read. The round
-            // after that must follow at once, or a busy key would starve this call.
-            if round % 2 == 0 {
-                back_off(round / 2).await;
+            if !backoff.wait_for_retry().await {
+                return Err(Error::Conflict { found: current }.into());
             }
-            round += 1;
             // A read has a higher size limit than a conflict.
             found = if current.is_truncated {
                 self.get_linearizable(&key).await?

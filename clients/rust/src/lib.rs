@@ -20,8 +20,8 @@
 //! runs the retry loop, `attempts` is the retry policy, `retry_marker` marks retried writes, `limiter` bounds
 //! concurrency, `routing` selects nodes, and `hedge` times hedged reads. `coordinate` reads from replicas
 //! directly, `cache` stores metadata from responses, `nodes` tracks connections and node health, `dial`
-//! connects, `credentials` loads the identity, `stub` sends requests, and `background` runs the periodic
-//! tasks.
+//! connects, `credentials` loads the identity, `stub` sends requests, `conflict_backoff` paces
+//! compare-and-swap loops, and `background` runs the periodic tasks.
 
 mod client;
 
@@ -34,6 +34,8 @@ mod handles;
 mod resolve;
 
 mod atomic;
+
+mod conflict_backoff;
 
 mod bucket;
 

@@ -7,6 +7,7 @@ use dynamo_proto::v1;
 
 use crate::{
     client::{Client, PROBE_KEY, ReadResult, invalid_argument},
+    conflict_backoff::ConflictBackoff,
     error::Error,
     ttl::{ttl_ms, ttl_pair_ms},
     types::{Context, Found, ReadOptions, WriteOptions, Written},
@@ -18,8 +19,6 @@ const ROUNDS_MAX: u32 = 8;
 /// The maximum backoff before the second round. It doubles with each round, so that concurrent resolvers of a
 /// key stop colliding.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(10);
-/// The maximum number of compare-and-swap rounds. A round fails only if another writer succeeds.
-pub(crate) const SWAP_ROUNDS_MAX: u32 = 32;
 
 /// The last write of a resolution, and the key's state after it.
 type Resolved = (Written, Result<Found, Error>);
@@ -71,7 +70,7 @@ impl Client {
     /// increment is not (use [`Client::counter`] or [`Client::update_atomic`]).
     ///
     /// An `lww` bucket keeps no siblings, so there the write is conditional, like
-    /// [`Client::put_if`], and fails with [`Error::Conflict`] after losing 32 rounds to other writers.
+    /// [`Client::put_if`], and conflicts are retried for as long as in [`Client::update_atomic`].
     ///
     /// The bucket's TTL restarts. In a bucket without a TTL, the value keeps its expiry.
     ///
@@ -243,7 +242,7 @@ impl Client {
         mut found: Found,
         mut merged_put: impl FnMut(&Found, Option<u64>) -> Result<v1::PutRequest, Error>,
     ) -> Result<Resolved, Error> {
-        let mut round = 1;
+        let mut backoff = ConflictBackoff::new(self.shared.settings.deadline);
         loop {
             if found.is_absent() {
                 // Older nodes reject a conditional write with the context of a deleted or expired value.
@@ -251,20 +250,21 @@ impl Client {
             }
             let put = merged_put(&found, found.expires_at_ms())?;
             let value = put.value.clone();
-            match self.send_put_if(put, &WriteOptions::default()).await {
+            let conflict = match self.send_put_if(put, &WriteOptions::default()).await {
                 Ok(written) => return Ok((written.clone(), Ok(Found::from_write(value, written)))),
-                Err(Error::Conflict { .. }) if round < SWAP_ROUNDS_MAX => {}
+                Err(Error::Conflict { found }) => found,
                 Err(error) => return Err(error),
+            };
+            if !backoff.wait_for_retry().await {
+                return Err(Error::Conflict { found: conflict });
             }
-            back_off(round).await;
-            round += 1;
             found = self.find(key).await?;
         }
     }
 }
 
 /// Pauses for a random time after the failed round number `round`, which starts at 1.
-pub(crate) async fn back_off(round: u32) {
+async fn back_off(round: u32) {
     let backoff = (BACKOFF_INITIAL * (1 << (round - 1).min(6))).min(Duration::from_millis(500));
     tokio::time::sleep(backoff.mul_f64(rand::random::<f64>())).await;
 }

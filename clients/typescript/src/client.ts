@@ -233,7 +233,7 @@ export class Client implements AsyncDisposable {
    * After a concurrent write, `merge` runs again on the current values, which can include its own earlier result. It
    * must therefore be idempotent, like a set union. For sums, use `counter` or `updateAtomic`.
    *
-   * In an `lww` bucket the write is conditional, and rejects with `Conflict` after losing 32 rounds to other writers.
+   * In an `lww` bucket the write is conditional, and conflicts are retried for as long as in `updateAtomic`.
    * Without a TTL option the bucket's TTL restarts; if the bucket has none, the value keeps its expiry.
    */
   async update(
@@ -281,8 +281,11 @@ export class Client implements AsyncDisposable {
    * Atomically replaces a key's value with the result of `change`, and returns the written value.
    *
    * After a conflict, `change` runs again on the new value, and at most one of its results is written. It need not be
-   * idempotent, but should have no side effects. The call rejects with the 32nd `Conflict`. After an error with the
-   * outcome `unknown` or `partial`, the update may take effect.
+   * idempotent, but should have no side effects. After an error with the outcome `unknown` or `partial`, the update may
+   * take effect.
+   *
+   * Conflicts are retried for 30 s from the first one, or for `timeoutMs` if that is longer. Then the call rejects with
+   * `Conflict`. A `signal` can end the call sooner.
    *
    * The conditions are those of `create` and `getLinearizable`. TTLs work as in `update`.
    */

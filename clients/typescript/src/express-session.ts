@@ -2,11 +2,11 @@
 
 import session, { type SessionData } from "express-session";
 import { Client } from "./client.js";
+import { ConflictBackoff } from "./conflict-backoff.js";
 import { checkOptions, ttlIn } from "./convert.js";
 import { Conflict, Invalid } from "./errors.js";
 import type { Found } from "./found.js";
 import { clearPrefix, scanPrefix } from "./prefix.js";
-import { SWAP_ROUNDS_MAX } from "./updates.js";
 
 const ID_BYTES_MAX = 1024;
 const DEFAULT_TTL_MS = 24 * 60 * 60_000;
@@ -118,16 +118,18 @@ export class DynamoStore extends session.Store {
 
   /** Saves with a conditional write, which cannot revive a deleted or expired key. */
   async #replaceIfLive(key: string, json: string, ttlMs: number): Promise<void> {
+    const backoff = new ConflictBackoff();
     for (let found = await this.#client.get(key), round = 1; isLive(found); round++) {
       try {
         await this.#client.replace(found, json, { ttlMs });
         return;
       } catch (error) {
-        if (!(error instanceof Conflict) || round === SWAP_ROUNDS_MAX) throw error;
+        if (!(error instanceof Conflict)) throw error;
         // If the data changed between two conflicts, a concurrent save succeeded, and counts as the later save. The
         // first conflict proves nothing, because the read may have been stale. A touch does not change the data.
         if (round > 1 && error.there.text() !== found.text()) return;
         found = error.there;
+        if (isLive(found) && !(await backoff.waitForRetry())) throw error;
       }
     }
   }

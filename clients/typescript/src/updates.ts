@@ -1,6 +1,7 @@
 // Read-modify-write operations: `update`, `updateAtomic`, `touch` and `getAndTouch`.
 
 import { wait } from "./abort.js";
+import { ConflictBackoff } from "./conflict-backoff.js";
 import { type Expiry, foundOut, latestExpiry, readExpiries, valueIn } from "./convert.js";
 import { Conflict, DynamoError, Invalid } from "./errors.js";
 import { Found } from "./found.js";
@@ -12,9 +13,7 @@ import { conflict, type Put, put, putIf, tryPutIf } from "./writes.js";
 
 /** Rounds of merging siblings. The next update merges any that remain. */
 const MERGE_ROUNDS_MAX = 8;
-/** Rounds of a compare-and-swap loop. A round is lost only if another writer succeeds. */
-export const SWAP_ROUNDS_MAX = 32;
-/** The longest pause before the second round. It doubles, so that concurrent writers spread out. */
+/** The longest pause before the second round of merging. It doubles, so that concurrent writers spread out. */
 const ROUND_PAUSE_MS = 10;
 
 /** Computes the write of one round from its read. */
@@ -48,17 +47,15 @@ export async function updateAtomic(
   change: (current: Found) => Value | Promise<Value>,
   expiry: Expiry,
 ): Promise<Found> {
-  for (let current = await getLinearizable(operation), round = 1; ; round++) {
+  const backoff = new ConflictBackoff(operation.settings.timeoutMs);
+  for (let current = await getLinearizable(operation); ; ) {
     rejectCrdt(operation, current);
     const value = valueIn(await change(foundOut(operation.settings.bucket, operation.key, current)));
     operation.restartTimeout();
     const fields = { value, ...expiryFields(current, expiry, latestExpiry(current)) };
     const result = await tryPutIf(operation, ifUnchanged(current, fields));
     if (result instanceof Found) return result;
-    if (round === SWAP_ROUNDS_MAX) throw conflict(operation, result);
-    // A pause makes the conflict's value stale. The round after it serves as a read, so the next one must follow at
-    // once. Otherwise a busy writer would win every round.
-    if (round % 2 === 0) await pauseAfter(operation, round / 2);
+    if (!(await backoff.waitForRetry(operation.signal))) throw conflict(operation, result);
     operation.restartTimeout();
     // A read has a higher size limit than a conflict.
     current = result.leftOut ? await getLinearizable(operation) : result;
@@ -142,14 +139,14 @@ async function mergeSiblings(operation: Operation, first: GetResponse, plan: Pla
 }
 
 async function compareAndSwap(operation: Operation, first: GetResponse, plan: Plan): Promise<Found> {
-  for (let current = first, round = 1; ; round++) {
+  const backoff = new ConflictBackoff(operation.settings.timeoutMs);
+  for (let current = first; ; ) {
     const fields = await plan(current);
     try {
       return await putIf(operation, ifUnchanged(current, fields));
     } catch (error) {
-      if (!(error instanceof Conflict) || round === SWAP_ROUNDS_MAX) throw error;
+      if (!(error instanceof Conflict) || !(await backoff.waitForRetry(operation.signal))) throw error;
     }
-    await pauseAfter(operation, round);
     operation.restartTimeout();
     current = await get(operation);
   }

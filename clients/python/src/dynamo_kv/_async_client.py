@@ -170,7 +170,7 @@ class AsyncClient:
         After a concurrent write, ``merge`` runs again on the new values, which can include its own result. It must
         therefore be idempotent: a union is correct, a sum is not. Use ``counter`` or ``update_atomic`` for sums.
 
-        In an ``lww`` bucket the write is conditional, and raises ``Conflict`` after losing 32 rounds to other writers.
+        In an ``lww`` bucket the write is conditional, and conflicts are retried for as long as in ``update_atomic``.
 
         ``ttl`` restarts with every update; ``initial_ttl`` applies only if the key has no value. Without either, the
         bucket's TTL restarts; if the bucket has none, the value keeps its expiry.
@@ -205,8 +205,11 @@ class AsyncClient:
         """Atomically replaces a key's value with ``function(current)``, and returns the written value.
 
         ``current`` is falsy if the key is absent. After a conflict, ``function`` runs again on the new value, and at
-        most one of its results is written. It need not be idempotent, but should have no side effects. The 32nd
-        conflict is raised. After an error with the outcome ``unknown`` or ``partial``, the update may take effect.
+        most one of its results is written. It need not be idempotent, but should have no side effects. After an
+        error with the outcome ``unknown`` or ``partial``, the update may take effect.
+
+        Conflicts are retried for 30 s from the first one, or for the client's ``timeout`` if that is longer. Then the
+        call raises ``Conflict``. An exception from ``function`` ends the call sooner, and nothing is written.
 
         The conditions are those of ``create`` and ``get_linearizable``. TTLs work as in ``update``.
         """

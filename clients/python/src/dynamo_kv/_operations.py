@@ -10,7 +10,8 @@ from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
 from . import _kv_pb2 as kv
-from ._attempts import PAUSE_MAX_S, Operation, Shared
+from ._attempts import Operation, Shared
+from ._conflict_backoff import ConflictBackoff
 from ._errors import Conflict, Error, Invalid
 from ._found import (
     AbsentConflict,
@@ -39,8 +40,6 @@ Plan = Callable[[kv.GetResponse], kv.PutRequest]
 ROUNDS_MAX = 8
 # The maximum pause before the second round. It doubles, so that concurrent updaters stop colliding.
 ROUND_PAUSE_S = 0.01
-# Rounds of a compare-and-swap loop. A round is lost only if another writer succeeds.
-SWAP_ROUNDS_MAX = 32
 # For requests that work with any key. An unused key avoids transferring a value.
 PROBE_KEY = b"\0"
 # Keys per listing request, and its timeouts. A node reports its progress every 0.5 s.
@@ -224,7 +223,7 @@ class Operations:
 
     def _compare_and_swap(self, operation: Operation, key: bytes, current: kv.GetResponse, plan: Plan) -> Steps[Found]:
         """Writes conditionally, and reads again after each conflict."""
-        rounds = 0
+        backoff = ConflictBackoff(self.timeout)
         while True:
             request = plan(current)
             if not current.versions:
@@ -233,10 +232,10 @@ class Operations:
             try:
                 return (yield from self._put_if(operation, request))
             except Conflict:
-                if rounds == SWAP_ROUNDS_MAX - 1:
+                if (pause := backoff.on_conflict()) is None:
                     raise
-            yield Pause(swap_pause(rounds))
-            rounds += 1
+            if pause:
+                yield Pause(pause)
             operation.reset_deadline()
             current = yield from self.read(operation, key)
 
@@ -274,7 +273,7 @@ class Operations:
         with self.start("update_atomic", key).as_write() as operation:
             ttl_ms, initial_ttl_ms = encode_ttls(ttl, initial_ttl)
             current = yield from self._read_linearizable(operation, key)
-            rounds = 0
+            backoff = ConflictBackoff(self.timeout)
             while True:
                 reject_crdt(operation, current)
                 value = encode_value(function(decode_found(self.bucket, key, current)))
@@ -284,13 +283,11 @@ class Operations:
                 reply = yield from operation.send(PUT_IF, kv.PutIfRequest(put=request))
                 if reply.HasField("written"):
                     return self._write_result(request, reply.written)
-                if rounds == SWAP_ROUNDS_MAX - 1:
+                if (pause := backoff.on_conflict()) is None:
                     raise self._conflict(operation, reply.there)
-                # A pause makes the conflict's value stale. The round after it serves as a read, so the next one must
-                # follow at once. Otherwise a busy writer would win every round.
-                if rounds % 2:
-                    yield Pause(swap_pause(rounds // 2))
-                current, rounds = reply.there, rounds + 1
+                if pause:
+                    yield Pause(pause)
+                current = reply.there
                 if current.left_out:
                     # A read has a higher size limit than a conflict.
                     operation.reset_deadline()
@@ -380,11 +377,6 @@ def with_expiry(request: kv.PutRequest, current: kv.GetResponse, expiry: int, in
     elif not request.ttl_ms:
         request.default_expires_at_ms = expiry
     return request
-
-
-def swap_pause(rounds: int) -> float:
-    """Returns the backoff in seconds after a compare-and-swap conflict, given the number of earlier rounds."""
-    return random.uniform(0, min(ROUND_PAUSE_S * 2**rounds, PAUSE_MAX_S))
 
 
 def format_ttl(milliseconds: int) -> str:

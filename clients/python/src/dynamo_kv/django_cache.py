@@ -17,7 +17,7 @@ from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from . import Client, Conflict, Found
-from ._operations import SWAP_ROUNDS_MAX, swap_pause
+from ._conflict_backoff import ConflictBackoff
 
 # The number of keys that `clear` holds in memory.
 CLEAR_KEYS = 10_000
@@ -108,11 +108,12 @@ class Cache(BaseCache):
         return True
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        """Sets a new timeout. Returns false if the entry does not exist. Raises ``Conflict`` after 32 lost races."""
+        """Sets a new timeout. Returns false if the entry does not exist. Retries conflicts as ``incr`` does."""
         ttl = self.get_backend_timeout(timeout)
         if _is_expired(ttl):
             return self.delete(key, version)
-        name, rounds = self.make_and_validate_key(key, version), 0
+        name = self.make_and_validate_key(key, version)
+        backoff = ConflictBackoff(self._options.get("timeout", 0))
         previous: Found | None = None
         while found := self._client.get(name):
             try:
@@ -127,12 +128,12 @@ class Cache(BaseCache):
                 is_superseded = previous is not None and previous.expires_at != current.expires_at
                 if is_superseded or (ttl is None and current.expires_at is None):
                     return True
-                if rounds == SWAP_ROUNDS_MAX - 1:
+                if (pause := backoff.on_conflict()) is None:
                     raise
             else:
                 return True
-            time.sleep(swap_pause(rounds))
-            previous, rounds = current, rounds + 1
+            time.sleep(pause)
+            previous = current
         return False
 
     def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:

@@ -17,16 +17,10 @@ fn number(found: &Found) -> u32 {
 
 /// Adds 1 to a key, and returns the written value.
 async fn increment(bucket: Client) -> Found {
-    loop {
-        match bucket
-            .update_atomic("count", |found| (number(found) + 1).to_string())
-            .await
-        {
-            // The call has lost all its rounds, and has written nothing.
-            Err(Error::Conflict { .. }) => {}
-            result => return result.unwrap(),
-        }
-    }
+    bucket
+        .update_atomic("count", |found| (number(found) + 1).to_string())
+        .await
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -17,12 +17,12 @@ import rs.dynamo.kv.internal.Kv;
 final class Updates {
     /** Rounds of merging siblings. The next update merges any that remain. */
     private static final int MERGE_ROUNDS_MAX = 8;
-    /** Rounds of a compare-and-swap loop. A round is lost only if another writer succeeds. */
-    private static final int SWAP_ROUNDS_MAX = 32;
 
     private final Operation op;
-    /** Pauses between rounds, so that concurrent writers spread out. */
+    /** Pauses between rounds of merging, so that concurrent writers spread out. */
     private final Backoff backoff = new Backoff(10, 500);
+    /** Paces the rounds of a compare-and-swap loop. */
+    private final ConflictBackoff conflictBackoff;
     /** The expiry to keep, in Unix milliseconds, or 0 for none. */
     private long expiresAtMs;
 
@@ -31,6 +31,7 @@ final class Updates {
 
     private Updates(Operation op) {
         this.op = op;
+        conflictBackoff = new ConflictBackoff(op.bucket.timeout());
     }
 
     static Call<Found> update(String key, Function<Found, ByteString> merge, Expiry expiry) {
@@ -44,7 +45,7 @@ final class Updates {
         return Writes.call("update_atomic", key, op -> {
             var updates = new Updates(op);
             Plan plan = updates.plan(modify, expiry.toMillis(op), true);
-            return Reads.readLinearizable(op).thenCompose(first -> updates.swap(1, first, plan, false));
+            return Reads.readLinearizable(op).thenCompose(first -> updates.swap(first, plan, false));
         });
     }
 
@@ -81,7 +82,7 @@ final class Updates {
         boolean hasPolicy = first.reply.getInfo().getBucketVersion() != 0;
         return (hasPolicy ? isLww() : completedFuture(false)).thenCompose(lww -> {
             Plan merged = plan(merge, millis, lww);
-            return lww ? swap(1, first, merged, true) : mergeSiblings(1, first, merged);
+            return lww ? swap(first, merged, true) : mergeSiblings(1, first, merged);
         });
     }
 
@@ -160,18 +161,21 @@ final class Updates {
      * Runs a compare-and-swap loop. Unless {@code readsAgain}, each round starts from the previous
      * conflict's current value.
      */
-    private CompletableFuture<Found> swap(int round, Found found, Plan plan, boolean readsAgain) {
+    private CompletableFuture<Found> swap(Found found, Plan plan, boolean readsAgain) {
         var request = plan.apply(found);
         // A conditional write with the context of a deleted or expired value would be rejected.
         return Writes.putIf(op, found.isAbsent() ? request.clearContext() : request)
                 .exceptionallyCompose(error -> {
-                    if (!(Threads.cause(error) instanceof ConflictException conflict) || round == SWAP_ROUNDS_MAX) {
+                    if (!(Threads.cause(error) instanceof ConflictException conflict)) {
                         return failedFuture(error);
                     }
-                    // That value is stale after a pause, so the round after it serves as a read.
-                    return op.pause(readsAgain || round % 2 == 0 ? backoff.nextNanos() : 0)
+                    var pause = conflictBackoff.onConflict(System.nanoTime());
+                    if (pause.isEmpty()) {
+                        return failedFuture(error);
+                    }
+                    return op.pause(pause.getAsLong())
                             .thenCompose(paused -> readsAgain ? readAgain() : completedFuture(conflict.there()))
-                            .thenCompose(next -> swap(round + 1, next, plan, readsAgain));
+                            .thenCompose(next -> swap(next, plan, readsAgain));
                 });
     }
 

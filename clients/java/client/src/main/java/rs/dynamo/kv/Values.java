@@ -163,9 +163,9 @@ public abstract sealed class Values<R> permits Client, AsyncClient {
      * its own result. It must therefore be idempotent: a union is safe, a sum is not. For sums, use a counter
      * or {@link #updateAtomic(String, Function)}.
      *
-     * <p>In an {@link Policy#LWW} bucket the write is conditional, and fails with {@link ConflictException} after
-     * losing 32 rounds to other writers. Without a TTL the bucket's TTL restarts; if the bucket has none, the value
-     * keeps its expiry.
+     * <p>In an {@link Policy#LWW} bucket the write is conditional, and conflicts are retried for as long as in
+     * {@link #updateAtomic(String, Function)}. Without a TTL the bucket's TTL restarts; if the bucket has none, the
+     * value keeps its expiry.
      */
     public R update(String key, Function<List<byte[]>, byte[]> merge) {
         return update(key, merge, null);
@@ -202,9 +202,12 @@ public abstract sealed class Values<R> permits Client, AsyncClient {
     /**
      * Runs an atomic read-modify-write, in any bucket of plain values: reads with {@link #getLinearizable},
      * calls {@code modify} with the result, writes the new value conditionally, and returns the written
-     * value. After a conflict, {@code modify} is called again with the current value. The 32nd conflict fails
-     * the call with {@link ConflictException}. TTLs work as for
+     * value. After a conflict, {@code modify} is called again with the current value. TTLs work as for
      * {@link #update(String, Function, Duration, Duration)}.
+     *
+     * <p>Conflicts are retried for 30 s from the first one, or for the client's timeout if that is longer. Then
+     * the call fails with {@link ConflictException}. An exception from {@code modify} ends the call sooner, and
+     * nothing is written.
      *
      * <p>At most one result of {@code modify} is written, so it need not be idempotent. The update is atomic
      * if all writes of the key are conditional. After a failure whose outcome is not
