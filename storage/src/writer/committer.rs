@@ -241,7 +241,7 @@ impl Committer {
                 inspect(&*self.store);
             }
             WriterOperation::Loaded(key) => return self.resume(&key, group),
-            WriterOperation::Barrier(step) => return self.run_barrier_step(step, group),
+            WriterOperation::Barrier(step) => return self.start_barrier_step(step, group)?.block(),
         }
         group.operations += 1;
         Ok(())

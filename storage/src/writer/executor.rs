@@ -5,7 +5,7 @@
 //! |---|---|
 //! | may block | [`run_thread`] on a dedicated thread, and a [`WriterTask`] if there is a tokio runtime |
 //! | never blocks | an [`InlineWriter`], in the call that submits the operation |
-//! | simulated | [`run_simulated`], a task that emulates the thread |
+//! | simulated | [`run_simulated`], a task that does the thread's work, and a [`WriterTask`] |
 //!
 //! The task prepares puts and merges, also while the thread writes and syncs the preceding group. It writes a
 //! group itself if that needs no sync and the store does not stall, because handing a write to another thread
@@ -15,10 +15,10 @@
 use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 
 use super::{
-    WriterShared,
+    WriterOperation, WriterShared,
     committer::{Committer, DueSync, DueWrite},
     queue::{TASK_GROUP_OPERATIONS_MAX, ThreadWork},
 };
@@ -56,6 +56,47 @@ impl CommitterSlot {
                 None
             }
         }
+    }
+
+    /// Returns how long the writer thread may wait for work. The inner `None` means indefinitely.
+    #[expect(
+        clippy::option_option,
+        reason = "the outer `None` means that the writer has stopped"
+    )]
+    fn next_wait(&self) -> Option<Option<Duration>> {
+        self.with(|committer| {
+            let now = committer.has_unwritten().then_some(Duration::ZERO);
+            Ok(now.or_else(|| committer.next_sync_delay()))
+        })
+    }
+
+    /// Prepares the writer thread's `work`, and returns the write that is due, if there is one.
+    #[expect(
+        clippy::option_option,
+        reason = "the outer `None` means that the writer has stopped"
+    )]
+    fn prepare(&self, work: ThreadWork) -> Option<Option<DueWrite>> {
+        let write = self.with(|committer| {
+            match work {
+                ThreadWork::Group(operations) => committer.prepare_all(operations)?,
+                ThreadWork::Closed => committer.commit_waiting()?,
+                ThreadWork::Idle => {}
+            }
+            Ok(committer.start_write())
+        })?;
+        self.shared.queue().on_thread_prepared();
+        Some(write)
+    }
+
+    /// Runs `write`, and then syncs if that is due or the queue is `closed`.
+    fn write_and_sync(&self, write: Option<DueWrite>, closed: bool) -> Option<()> {
+        if let Some(write) = write {
+            self.write(write)?;
+        }
+        if let Some(due) = self.with(|committer| Ok(committer.due_sync(closed)))? {
+            self.sync(due)?;
+        }
+        Some(())
     }
 
     /// Writes a group without holding the committer's lock, so that the next group can be prepared. Returns
@@ -108,63 +149,58 @@ pub(super) fn run_thread(slot: &CommitterSlot, ended: oneshot::Sender<()>) {
 }
 
 fn commit_until_closed(slot: &CommitterSlot) -> Option<()> {
-    let queue = slot.shared.queue();
     loop {
-        let wait = slot.with(|committer| {
-            let now = committer.has_unwritten().then_some(Duration::ZERO);
-            Ok(now.or_else(|| committer.next_sync_delay()))
-        })?;
-        let work = queue.take(wait);
+        let work = slot.shared.queue().take(slot.next_wait()?);
         let closed = matches!(work, ThreadWork::Closed);
-        let write = slot.with(|committer| {
-            match work {
-                ThreadWork::Group(operations) => committer.prepare_all(operations)?,
-                ThreadWork::Closed => committer.commit_waiting()?,
-                ThreadWork::Idle => {}
-            }
-            Ok(committer.start_write())
-        })?;
-        queue.on_thread_prepared();
-        if let Some(write) = write {
-            slot.write(write)?;
-        }
-        if let Some(due) = slot.with(|committer| Ok(committer.due_sync(closed)))? {
-            slot.sync(due)?;
-        }
+        let write = slot.prepare(work)?;
+        slot.write_and_sync(write, closed)?;
         if closed {
             return Some(());
         }
     }
 }
 
-/// The writer's main loop in the simulator, like [`run_thread`]. The simulated disk latency elapses after a
-/// group's versions are assigned and before the group is written. Returns `None` if the store fails.
-pub(super) async fn run_simulated(
-    slot: CommitterSlot,
-    wakeup: Arc<Notify>,
-    ended: oneshot::Sender<()>,
-) -> Option<()> {
-    let queue = slot.shared.queue();
+/// Does the work of [`run_thread`] in the simulator. The simulated disk latency elapses after a group's versions
+/// are assigned and before the group is written. Returns `None` if the store fails.
+pub(super) async fn run_simulated(slot: Arc<CommitterSlot>, ended: oneshot::Sender<()>) -> Option<()> {
     loop {
-        let wait = slot.with(|committer| Ok(committer.next_sync_delay()))?;
-        if queue.length() == 0 && !queue.is_closed() {
-            let _ = tokio::time::timeout(wait.unwrap_or(Duration::MAX), wakeup.notified()).await;
-        }
-        let work = queue.take(Some(Duration::ZERO));
+        let mut work = slot.shared.queue().take_simulated(slot.next_wait()?).await;
         let closed = matches!(work, ThreadWork::Closed);
         if let ThreadWork::Group(operations) = work {
-            slot.with(|committer| committer.prepare_all(operations))?;
-            tokio::time::sleep(slot.with(|committer| Ok(committer.seal_simulated()))?).await;
+            work = ThreadWork::Group(pass_barriers(&slot, operations).await?);
         }
-        let due = slot.with(|committer| committer.complete_pending().map(|()| committer.due_sync(closed)))?;
-        if let Some(due) = due {
-            slot.sync(due)?;
+        let write = slot.prepare(work)?;
+        if let Some(write) = &write {
+            tokio::time::sleep(write.simulated_latency()).await;
         }
+        slot.write_and_sync(write, closed)?;
         if closed {
             slot.end(ended);
             return Some(());
         }
     }
+}
+
+/// Prepares `operations` up to their last barrier step, and returns the rest. A step would block the
+/// simulator's only thread, so this waits for the other shards asynchronously.
+async fn pass_barriers(
+    slot: &CommitterSlot,
+    operations: Vec<WriterOperation>,
+) -> Option<Vec<WriterOperation>> {
+    let mut rest = Vec::new();
+    for operation in operations {
+        let WriterOperation::Barrier(step) = operation else {
+            rest.push(operation);
+            continue;
+        };
+        let signals = slot.with(|committer| {
+            committer.prepare_all(std::mem::take(&mut rest))?;
+            committer.start_simulated_barrier_step(step)
+        })?;
+        let result = signals.wait().await;
+        slot.with(|_| result)?;
+    }
+    Some(rest)
 }
 
 /// The writer's async task, which handles the writes that need no blocking disk I/O. Dropping it leaves

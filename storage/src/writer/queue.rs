@@ -30,6 +30,8 @@ pub(super) struct WriterQueue {
     state: Mutex<QueueState>,
     /// Wakes the writer thread when it has work, or the queue is closed.
     thread_wakeup: Condvar,
+    /// Replaces `thread_wakeup` in the simulator, where a task does the thread's work.
+    simulated_wakeup: Option<Notify>,
     /// Wakes the writer's async task when operations are submitted, or the queue is closed.
     submitted: Notify,
 }
@@ -70,7 +72,7 @@ pub(super) enum ThreadWork {
 impl WriterQueue {
     /// Creates an empty write queue. `with_task` is true if an async task serves it in addition to the writer
     /// thread.
-    pub(super) fn new(with_task: bool) -> Self {
+    pub(super) fn new(with_task: bool, is_simulated: bool) -> Self {
         Self {
             state: Mutex::new(QueueState {
                 operations: VecDeque::new(),
@@ -85,6 +87,7 @@ impl WriterQueue {
                 failed: None,
             }),
             thread_wakeup: Condvar::new(),
+            simulated_wakeup: is_simulated.then(Notify::new),
             submitted: Notify::new(),
         }
     }
@@ -122,9 +125,16 @@ impl WriterQueue {
         let runner = state.runner;
         drop(state);
         match runner {
-            ActiveRunner::Thread | ActiveRunner::ThreadOnly => drop(self.thread_wakeup.notify_one()),
+            ActiveRunner::Thread | ActiveRunner::ThreadOnly => self.wake_thread(),
             ActiveRunner::Task | ActiveRunner::TaskPreparing if was_empty => self.submitted.notify_one(),
             ActiveRunner::Task | ActiveRunner::TaskPreparing => {}
+        }
+    }
+
+    fn wake_thread(&self) {
+        match &self.simulated_wakeup {
+            Some(wakeup) => wakeup.notify_one(),
+            None => drop(self.thread_wakeup.notify_one()),
         }
     }
 
@@ -152,7 +162,7 @@ impl WriterQueue {
         state.runner = ActiveRunner::Task;
         state.wake_thread |= wake;
         if wake || state.closed {
-            self.thread_wakeup.notify_one();
+            self.wake_thread();
         }
     }
 
@@ -177,13 +187,13 @@ impl WriterQueue {
         for operation in group.into_iter().rev() {
             state.operations.push_front(operation);
         }
-        self.thread_wakeup.notify_one();
+        self.wake_thread();
     }
 
     /// Records that the writer's async task has exited, which leaves all operations to the writer thread.
     pub(super) fn on_task_ended(&self) {
         self.state.lock().runner = ActiveRunner::ThreadOnly;
-        self.thread_wakeup.notify_one();
+        self.wake_thread();
     }
 
     /// Waits at most `wait` for operations, and takes as many as fit into one group. Returns `Closed` once
@@ -192,37 +202,38 @@ impl WriterQueue {
         let deadline = wait.map(|wait| Instant::now() + wait);
         let mut state = self.state.lock();
         let (mut slept, mut timed_out) = (false, false);
-        loop {
-            if state.closed && state.runner == ActiveRunner::Task {
-                state.runner = ActiveRunner::ThreadOnly;
-            }
-            if state.runner == ActiveRunner::Task && state.operations.len() > TASK_GROUP_OPERATIONS_MAX {
-                state.runner = ActiveRunner::Thread;
-            }
-            let is_thread_active = matches!(state.runner, ActiveRunner::Thread | ActiveRunner::ThreadOnly);
-            if is_thread_active && !state.operations.is_empty() {
-                break;
-            }
-            if is_thread_active && state.closed {
-                return ThreadWork::Closed;
-            }
-            if std::mem::take(&mut state.wake_thread) || timed_out {
-                return ThreadWork::Idle;
-            }
+        while !state.has_thread_work() && !timed_out {
             slept = true;
             match deadline {
                 None => self.thread_wakeup.wait(&mut state),
                 Some(deadline) => timed_out = self.thread_wakeup.wait_until(&mut state, deadline).timed_out(),
             }
         }
-        if slept {
+        if slept && state.is_thread_active() && !state.operations.is_empty() {
             // The caller that woke this thread may submit more operations if it gets the CPU, and one group
             // commit is cheaper than a commit for each.
             drop(state);
             std::thread::yield_now();
             state = self.state.lock();
         }
-        ThreadWork::Group(state.take_group(GROUP_OPERATIONS_MAX, GROUP_BYTES_MAX))
+        state.take_thread_work()
+    }
+
+    /// Like [`take`](Self::take), but waits in simulated time.
+    pub(super) async fn take_simulated(&self, wait: Option<Duration>) -> ThreadWork {
+        if let Some(wakeup) = self
+            .simulated_wakeup
+            .as_ref()
+            .filter(|_| wait != Some(Duration::ZERO))
+        {
+            let work = async {
+                while !self.state.lock().has_thread_work() {
+                    wakeup.notified().await;
+                }
+            };
+            let _ = tokio::time::timeout(wait.unwrap_or(Duration::MAX), work).await;
+        }
+        self.state.lock().take_thread_work()
     }
 
     /// Returns the number of queued operations.
@@ -233,7 +244,7 @@ impl WriterQueue {
     /// Rejects new operations. Queued operations still run.
     pub(super) fn close(&self) {
         self.state.lock().closed = true;
-        self.thread_wakeup.notify_all();
+        self.wake_thread();
         self.submitted.notify_one();
     }
 
@@ -247,7 +258,7 @@ impl WriterQueue {
         // Unlock first: dropping the operations wakes their waiters, which may submit again.
         drop(state);
         drop(dropped);
-        self.thread_wakeup.notify_all();
+        self.wake_thread();
         self.submitted.notify_one();
     }
 
@@ -258,6 +269,32 @@ impl WriterQueue {
 }
 
 impl QueueState {
+    /// Returns true if the writer thread may take operations. Makes it the active runner if the queue is closed,
+    /// or if the task has a backlog.
+    fn is_thread_active(&mut self) -> bool {
+        if self.runner == ActiveRunner::Task && self.closed {
+            self.runner = ActiveRunner::ThreadOnly;
+        } else if self.runner == ActiveRunner::Task && self.operations.len() > TASK_GROUP_OPERATIONS_MAX {
+            self.runner = ActiveRunner::Thread;
+        }
+        matches!(self.runner, ActiveRunner::Thread | ActiveRunner::ThreadOnly)
+    }
+
+    fn has_thread_work(&mut self) -> bool {
+        (self.is_thread_active() && (self.closed || !self.operations.is_empty())) || self.wake_thread
+    }
+
+    fn take_thread_work(&mut self) -> ThreadWork {
+        if self.is_thread_active() && !self.operations.is_empty() {
+            ThreadWork::Group(self.take_group(GROUP_OPERATIONS_MAX, GROUP_BYTES_MAX))
+        } else if self.is_thread_active() && self.closed {
+            ThreadWork::Closed
+        } else {
+            self.wake_thread = false;
+            ThreadWork::Idle
+        }
+    }
+
     fn take_group(&mut self, operations_max: usize, bytes_max: usize) -> Vec<WriterOperation> {
         let mut group = Vec::new();
         let mut bytes = 0;

@@ -10,16 +10,13 @@
 
 use std::{
     io,
-    sync::{Arc, OnceLock, Weak, atomic::AtomicU64, mpsc},
+    sync::{Arc, OnceLock, Weak, atomic::AtomicU64},
     thread::JoinHandle,
 };
 
 use dynamo_core::types::KeyHash;
 use parking_lot::Mutex;
-use tokio::{
-    runtime::Handle,
-    sync::{Notify, oneshot},
-};
+use tokio::{runtime::Handle, sync::oneshot};
 
 use super::{
     ChangeObserver, FailureSignal, SharedMinter, WriteError, WriterOptions,
@@ -93,19 +90,19 @@ impl WriterShared {
 
 /// A step of a barrier. Dropping a step ends every wait for it, so a failed shard blocks no other.
 pub(super) enum BarrierStep {
-    /// Commits the shard's earlier operations, reports that, and waits until `release` is closed.
+    /// Commits the shard's earlier operations, reports that, and waits for `release`.
     Pause {
         /// True to also sync the shard's earlier writes.
         sync: bool,
         /// True if the barrier is for an inspection, and false for a metadata write.
         is_inspection: bool,
-        arrived: mpsc::Sender<()>,
-        release: mpsc::Receiver<()>,
+        arrived: oneshot::Sender<()>,
+        release: oneshot::Receiver<()>,
     },
     /// Waits until all other shards have paused.
-    Gather(mpsc::Receiver<()>),
+    Gather(Vec<oneshot::Receiver<()>>),
     /// Commits the first shard's operations, and lets the other shards continue.
-    Release(Vec<mpsc::Sender<()>>),
+    Release(Vec<oneshot::Sender<()>>),
 }
 
 /// The running shards of one writer.
@@ -126,12 +123,12 @@ enum Executor {
     /// A dedicated thread, optionally helped by an async task for writes that need no disk I/O.
     Thread(Option<JoinHandle<()>>),
     Inline(Box<InlineWriter>),
-    /// A task of the simulator, which this `Notify` wakes.
-    Simulated(Arc<Notify>),
+    /// Tasks of the simulator.
+    Simulated,
 }
 
 impl Shards {
-    /// Starts `count` shards, or one if the store never blocks.
+    /// Starts `count` shards, or one if the store neither blocks nor is simulated.
     pub(super) fn start(
         store: &Arc<dyn Store>,
         minter: &SharedMinter,
@@ -139,14 +136,20 @@ impl Shards {
         observer: Option<&Arc<dyn ChangeObserver>>,
         count: usize,
     ) -> io::Result<(Self, FailureSignal)> {
-        let is_blocking = store.is_blocking();
-        let count = if is_blocking { count.max(1) } else { 1 };
-        let runtime = Handle::try_current().ok().filter(|_| is_blocking);
+        let (is_blocking, is_simulated) = (store.is_blocking(), store.simulation().is_some());
+        let count = if is_blocking || is_simulated {
+            count.max(1)
+        } else {
+            1
+        };
+        let runtime = Handle::try_current().ok().filter(|_| is_blocking || is_simulated);
         let (failed_sender, failed) = oneshot::channel();
         let mut shards = Self {
             shared: Arc::new(WriterShared {
                 shard: HashShard { index: 0, count },
-                queues: (0..count).map(|_| WriterQueue::new(runtime.is_some())).collect(),
+                queues: (0..count)
+                    .map(|_| WriterQueue::new(runtime.is_some(), is_simulated))
+                    .collect(),
                 counters: Arc::default(),
                 // Everything in a newly opened store is durable.
                 synced_sequence: Arc::new(AtomicU64::new(store.sequence())),
@@ -208,12 +211,12 @@ impl Shards {
         let (first, others) = (&self.shared.queues[0], &self.shared.queues[1..]);
         let sync = matches!(operation, WriterOperation::Meta { sync: true, .. });
         let is_inspection = matches!(operation, WriterOperation::Inspect(_));
-        let (arrived, arrivals) = mpsc::channel();
+        let (arrived, arrivals): (Vec<_>, Vec<_>) = others.iter().map(|_| oneshot::channel()).unzip();
         let _order = self.barrier_order.lock();
         // Only this step can be rejected. The first queue's limit therefore bounds the number of barriers.
         first.push(WriterOperation::Barrier(BarrierStep::Gather(arrivals)))?;
-        let pause = |queue: &WriterQueue| {
-            let ((sender, release), arrived) = (mpsc::channel(), arrived.clone());
+        let pause = |(queue, arrived): (&WriterQueue, _)| {
+            let (sender, release) = oneshot::channel();
             queue.push_unbounded(WriterOperation::Barrier(BarrierStep::Pause {
                 sync,
                 is_inspection,
@@ -222,7 +225,7 @@ impl Shards {
             }));
             sender
         };
-        let releases = others.iter().map(pause).collect();
+        let releases = others.iter().zip(arrived).map(pause).collect();
         first.push_unbounded(operation);
         first.push_unbounded(WriterOperation::Barrier(BarrierStep::Release(releases)));
         Ok(())
@@ -285,21 +288,20 @@ impl Executor {
             }
             Ok(Self::Thread(Some(thread)))
         } else if store.simulation().is_some() {
-            let wakeup = Arc::new(Notify::new());
-            tokio::spawn(executor::run_simulated(slot, Arc::clone(&wakeup), ended));
-            Ok(Self::Simulated(wakeup))
+            let slot = Arc::new(slot);
+            tokio::spawn(executor::run_simulated(Arc::clone(&slot), ended));
+            tokio::spawn(WriterTask(slot).run());
+            Ok(Self::Simulated)
         } else {
             let ended = Mutex::new(Some(ended));
             Ok(Self::Inline(Box::new(InlineWriter { slot, ended })))
         }
     }
 
-    /// Runs or wakes the executor. The queue itself wakes a dedicated thread and its task.
+    /// Runs an inline executor. The queue itself wakes the others.
     fn wake(&self) {
-        match self {
-            Self::Thread(_) => {}
-            Self::Inline(inline) => inline.run(),
-            Self::Simulated(wakeup) => wakeup.notify_one(),
+        if let Self::Inline(inline) = self {
+            inline.run();
         }
     }
 }

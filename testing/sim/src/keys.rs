@@ -20,42 +20,67 @@ const OTHER_KINDS: [Conflict; 7] = [
     Conflict::Register,
 ];
 
+const MIXED_KINDS: [Conflict; 8] = [
+    Conflict::Siblings,
+    Conflict::Lww,
+    Conflict::Register,
+    Conflict::Counter,
+    Conflict::Counter,
+    Conflict::Set,
+    Conflict::Set,
+    Conflict::Map,
+];
+
+/// The model that a key's operations are checked against. Keys of all models share the same buckets.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum KeyModel {
+    /// Unconditional writes, whose dots are tracked in the [ledger](crate::ledger).
+    Ledger,
+    /// Conditional writes only, which must form a [linearizable history](crate::register).
+    Register,
+    /// Writes of every kind, which are checked by their [effects](crate::mixed_history).
+    Mixed,
+}
+
 #[derive(Clone, Debug)]
 pub struct KeyInfo {
     pub storage_key: DataKey,
     /// The conflict rule of the key's bucket. The bucket is named after the rule.
     pub conflict: Conflict,
-    /// The key is written only conditionally. It has a [history](crate::register) instead of ledger entries.
-    pub is_conditional: bool,
+    pub model: KeyModel,
 }
 
-/// All keys of a run: first those of the `siblings` bucket, then those of the other buckets, then the
-/// conditionally written keys.
+/// All keys of a run, ordered by their model. The ledger's keys of the `siblings` bucket come first.
 #[derive(Clone, Debug)]
 pub struct SimulatedKeys(Vec<KeyInfo>);
 
 impl SimulatedKeys {
     pub fn new(knobs: &Knobs) -> Self {
         let mut rng = Rng::new(knobs.seed, "keys");
+        let first_register = knobs.keys + knobs.other_keys;
+        let first_mixed = first_register + knobs.conditional_keys;
         let info = |key: KeyIx| {
-            let is_conditional = key >= knobs.keys + knobs.other_keys;
-            let conflict = match key.checked_sub(knobs.keys) {
-                Some(_) if is_conditional => [Conflict::Siblings, Conflict::Lww][rng.index(2)],
-                None => Conflict::Siblings,
-                Some(0) => Conflict::Lww,
-                Some(_) => OTHER_KINDS[rng.index(OTHER_KINDS.len())],
+            let (model, kinds): (_, &[Conflict]) = match key {
+                _ if key >= first_mixed => (KeyModel::Mixed, &MIXED_KINDS),
+                _ if key >= first_register => (KeyModel::Register, &[Conflict::Siblings, Conflict::Lww]),
+                _ if key > knobs.keys => (KeyModel::Ledger, &OTHER_KINDS),
+                _ if key == knobs.keys => (KeyModel::Ledger, &[Conflict::Lww]),
+                _ => (KeyModel::Ledger, &[Conflict::Siblings]),
             };
-            let prefix = if is_conditional { "conditional-" } else { "" };
-            let bucket = format!("{prefix}{conflict:?}").to_lowercase();
+            let conflict = kinds[if kinds.len() > 1 {
+                rng.index(kinds.len())
+            } else {
+                0
+            }];
+            let bucket = format!("{conflict:?}").to_lowercase();
             let storage_key = DataKey::new(&bucket, key.to_string().as_bytes()).ok()?;
             Some(KeyInfo {
                 storage_key,
                 conflict,
-                is_conditional,
+                model,
             })
         };
-        let count = knobs.keys + knobs.other_keys + knobs.conditional_keys;
-        Self((0..count).filter_map(info).collect())
+        Self((0..first_mixed + knobs.mixed_keys).filter_map(info).collect())
     }
 
     pub fn get(&self, key: KeyIx) -> &KeyInfo {
@@ -67,9 +92,8 @@ impl SimulatedKeys {
         (self.0.get(key)?.storage_key == *storage_key).then_some(key)
     }
 
-    /// Returns the keys that are written only conditionally.
-    pub fn conditional(&self) -> Range<KeyIx> {
-        self.0.partition_point(|key| !key.is_conditional)..self.0.len()
+    pub fn with_model(&self, model: KeyModel) -> Range<KeyIx> {
+        self.0.partition_point(|key| key.model < model)..self.0.partition_point(|key| key.model <= model)
     }
 
     pub fn all(&self) -> Range<KeyIx> {

@@ -71,6 +71,14 @@ pub struct Knobs {
     /// Number of clients of the `conditional_keys` keys that are written only conditionally.
     pub conditional_clients: usize,
     pub conditional_keys: usize,
+    /// Number of keys that HTTP clients write both conditionally and unconditionally, one key after the other.
+    pub mixed_keys: usize,
+    /// The HTTP clients give their writes a TTL that outlasts the run.
+    pub long_ttls: bool,
+    /// The HTTP clients make their sets large enough to be replicated as patches.
+    pub large_sets: bool,
+    /// At the end of the run, a client repeats a write after its receipt has expired.
+    pub outlasts_receipts: bool,
     /// Clients mark their retries, as the client libraries do. Older libraries do not.
     pub reports_attempts: bool,
     /// Maximum number of actors in a record's history before the history is pruned.
@@ -114,12 +122,22 @@ pub struct Knobs {
     pub delayed_gossip: bool,
     /// Enables anti-entropy throughout the run. Otherwise it is paused until the quiet phase.
     pub anti_entropy: bool,
-    /// Starts the cluster with its upgrade unfinished, and adds backups, conflict rule changes and downgrades
-    /// to the plan.
+    /// Adds backups and changes of a bucket's conflict rule to the plan.
     pub maintenance: bool,
+    /// Starts the cluster with its upgrade unfinished, and adds downgrades to the plan.
+    pub upgrade: bool,
+    /// Adds changes of all buckets' N to the plan.
+    pub changes_replicas: bool,
+    /// The time in the plan at which the cluster is backed up and destroyed. The backup is restored into a new
+    /// cluster, where the plan and all histories continue.
+    pub restore_after_ms: Option<u64>,
+    /// The only node whose clock is stepped. `None` allows all.
+    pub wrong_clock: Option<NodeIx>,
+    /// Number of shards of each node's storage writer.
+    pub writer_shards: usize,
     /// How long a leaving member keeps serving its clients.
     pub leave_s: u64,
-    /// Additional clients list and watch the `siblings` bucket.
+    /// Additional clients list and watch the buckets.
     pub observers: bool,
     /// The plan causes one of the stale reads that `docs/guarantees.md` lists as limits of rollback
     /// detection.
@@ -129,16 +147,6 @@ pub struct Knobs {
 }
 
 impl Knobs {
-    /// Derives all parameters from a seed.
-    pub fn from_seed(seed: u64) -> Self {
-        let knobs = Self::unconditional(seed);
-        if Rng::new(seed, "whether conditional").per_mille(300) {
-            knobs.with_conditional_clients()
-        } else {
-            knobs
-        }
-    }
-
     /// Adds clients of conditionally written keys. Few keys cause contention, and many keys stay deleted for
     /// long enough to be garbage collected.
     #[must_use]
@@ -151,16 +159,11 @@ impl Knobs {
         }
     }
 
-    fn unconditional(seed: u64) -> Self {
-        let basic = Self {
-            observers: Rng::new(seed, "observers").per_mille(700),
-            ..Self::basic(seed)
-        };
-        let mut rng = Rng::new(seed, "buckets");
-        if rng.coin() {
-            return basic;
-        }
-        let varied = Self {
+    /// Adds clients of buckets with other conflict rules than `siblings`.
+    #[must_use]
+    pub fn with_other_buckets(self) -> Self {
+        let mut rng = Rng::new(self.seed, "buckets");
+        Self {
             other_keys: rng.between(1, 8) as usize,
             other_clients: rng.between(1, 5) as usize,
             actors_max: if rng.coin() {
@@ -168,31 +171,13 @@ impl Knobs {
             } else {
                 50
             },
-            rare_paths: rng.coin(),
-            maintenance: Rng::new(seed, "whether upkeep").coin(),
-            background_per_s: rng.coin().then(|| [3000, 5000][rng.index(2)]),
-            ..basic
-        };
-        if rng.coin() { varied.with_churn() } else { varied }
-    }
-
-    /// Like [`from_seed`](Self::from_seed), but every seed has membership churn, and half of the seeds
-    /// declare members dead.
-    pub fn churn_from_seed(seed: u64) -> Self {
-        let knobs = Self::from_seed(seed);
-        let churn = if knobs.ring_changes > 0 {
-            knobs
-        } else {
-            knobs.with_churn()
-        };
-        Self {
-            dead: [0, 0, 1, 2][Rng::new(seed, "how many dead").index(4)],
-            ..churn
+            ..self
         }
     }
 
     /// Adds membership churn. Half of the seeds also disable all repair.
-    fn with_churn(self) -> Self {
+    #[must_use]
+    pub fn with_churn(self) -> Self {
         let mut rng = Rng::new(self.seed, "walk");
         if rng.coin() {
             return self.without_repair();
@@ -312,6 +297,10 @@ impl Knobs {
             other_keys: 0,
             conditional_clients: 0,
             conditional_keys: 0,
+            mixed_keys: 0,
+            long_ttls: false,
+            large_sets: false,
+            outlasts_receipts: false,
             reports_attempts: Rng::new(seed, "attempts").per_mille(800),
             actors_max: 50,
             hot_key_per_mille: if rng.coin() { rng.below(700) } else { 0 },
@@ -348,6 +337,11 @@ impl Knobs {
             delayed_gossip: false,
             anti_entropy: true,
             maintenance: false,
+            upgrade: false,
+            changes_replicas: false,
+            restore_after_ms: None,
+            wrong_clock: None,
+            writer_shards: 1,
             leave_s: 0,
             observers: false,
             expects_stale_reads: false,
@@ -358,6 +352,10 @@ impl Knobs {
     /// Returns true if acknowledged writes are durable and any R primaries include one that has each of them.
     pub fn has_overlapping_quorums(&self) -> bool {
         self.r + self.w > self.n && self.sync_interval_ms.is_none() && !self.expects_stale_reads
+    }
+
+    pub fn has_conditional_writes(&self) -> bool {
+        self.conditional_keys + self.mixed_keys > 0
     }
 
     /// Returns the maximum time that an operation's messages can be in flight: the request timeout, plus a
@@ -402,6 +400,8 @@ impl Knobs {
             config.regions.removal_ms = regions.removal_ms;
         }
         config.hints.bytes_max = self.hint_bytes_max;
+        // A node starts one writer shard for every four threads.
+        config.limits.threads = Some(4 * self.writer_shards);
         config.limits.peer_timeout_ms = self.call_timeout_ms;
         let background = &mut config.background;
         background.hints_interval_ms = 500;

@@ -11,17 +11,20 @@
 //!     └ oracle: ground-truth ledger of all writes ─▶ invariants
 //! ```
 //!
-//! See `docs/simulation.md` for usage. Modules in reading order: [`host`], [`knobs`], [`regions`],
-//! [`nemesis`], [`world`], [`clients`], [`ledger`], [`register`], [`oracle`], [`invariants`].
+//! See `docs/simulation.md` for usage. Modules in reading order: [`host`], [`knobs`], [`features`],
+//! [`regions`], [`nemesis`], [`world`], [`clients`], [`ledger`], [`register`], [`mixed_history`], [`oracle`],
+//! [`invariants`].
 
 pub mod clients;
 pub mod data_types;
+pub mod features;
 pub mod host;
 pub mod invariants;
 pub mod job;
 pub mod keys;
 pub mod knobs;
 pub mod ledger;
+pub mod mixed_history;
 pub mod nemesis;
 pub mod operations;
 pub mod oracle;

@@ -6,6 +6,7 @@ use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use clap::Parser;
+use dynamo_sim::features::{Coverage, Feature};
 use dynamo_sim::host::rare::{RareCounts, RarePath};
 use dynamo_sim::shrink::shrink;
 use dynamo_sim::{Job, Knobs};
@@ -25,13 +26,16 @@ struct Arguments {
     /// Logs node, client, disk and fault activity to standard error, for --seed or a failing seed.
     #[arg(long)]
     trace: bool,
-    /// Adds membership churn to every seed: members join, leave and are declared dead.
+    /// Enables these features in every seed, in addition to its random ones.
+    #[arg(long, value_name = "FEATURE", value_delimiter = ',')]
+    with: Vec<Feature>,
+    /// The same as `--with churn`.
     #[arg(long)]
     walk: bool,
-    /// Adds conditional writes and linearizable gets to every seed.
+    /// The same as `--with conditional`.
     #[arg(long)]
     conditional: bool,
-    /// Runs every seed as two linked regions, with additional faults between the regions.
+    /// The same as `--with regions`.
     #[arg(long)]
     regions: bool,
     /// Does not shrink the fault plan of a failing seed.
@@ -75,26 +79,21 @@ fn range(text: &str) -> Result<Range<u64>, &'static str> {
 }
 
 fn job(seed: u64, arguments: &Arguments) -> Job {
-    let knobs = if arguments.walk {
-        Knobs::churn_from_seed(seed)
-    } else {
-        Knobs::from_seed(seed)
-    };
-    let knobs = if arguments.conditional {
-        knobs.with_conditional_clients()
-    } else {
-        knobs
-    };
-    Job::new(if arguments.regions {
-        knobs.with_regions()
-    } else {
-        knobs
-    })
+    let flags = [
+        (arguments.walk, Feature::Churn),
+        (arguments.conditional, Feature::Conditional),
+        (arguments.regions, Feature::Regions),
+    ];
+    let flagged = flags
+        .into_iter()
+        .filter_map(|(is_set, feature)| is_set.then_some(feature));
+    let forced: Vec<Feature> = flagged.chain(arguments.with.iter().copied()).collect();
+    Job::new(Knobs::with_features(seed, &forced))
 }
 
 fn run_seed(seed: u64, binary: &Path, arguments: &Arguments) -> anyhow::Result<bool> {
     let job = job(seed, arguments);
-    println!("{:?}", job.knobs);
+    println!("{:?}\n{:?}", job.knobs.features(), job.knobs);
     for (at_ms, fault) in &job.plan {
         println!("  {at_ms:>6} ms {fault:?}");
     }
@@ -144,9 +143,11 @@ fn run_seeds(
     println!("running seeds starting at {}", seeds.start);
     let began = Instant::now();
     let (mut runs, mut failed, mut operations, mut faults, mut simulated_ms) = (0, 0, 0, 0, 0);
-    let mut rare = RareCounts::default();
+    let (mut rare, mut coverage) = (RareCounts::default(), Coverage::default());
     for seed in seeds.take_while(|_| began.elapsed() < limit) {
-        let report = job(seed, arguments).run(Command::new(binary))?;
+        let job = job(seed, arguments);
+        coverage.add(&job.knobs);
+        let report = job.run(Command::new(binary))?;
         runs += 1;
         operations += report.stats.operations;
         faults += report.stats.faults - report.stats.faults_skipped;
@@ -179,6 +180,7 @@ fn run_seeds(
         .filter(|path| rare[*path as usize] == 0)
         .collect();
     println!("rare paths never taken: {untaken:?}");
+    println!("pairs of features never reached: {:?}", coverage.missing_pairs());
     Ok(failed == 0)
 }
 

@@ -234,13 +234,14 @@ pub fn plan(knobs: &Knobs) -> FaultPlan {
     }
     if knobs.maintenance {
         plan.extend(maintenance_plan(knobs));
-        if knobs.conditional_keys > 0 {
-            // The conditional clients wait until the upgrade is finished.
-            plan.push((
-                rng.below(knobs.safety_ms / 4),
-                Fault::FinishUpgrade(node(&mut rng)),
-            ));
-        }
+    }
+    if knobs.upgrade {
+        plan.extend(upgrade_plan(knobs));
+    }
+    for _ in 0..2 * u32::from(knobs.changes_replicas) {
+        let at_ms = rng.below(knobs.safety_ms);
+        plan.push((at_ms, Fault::Replicas(knobs.n - 1)));
+        plan.push((at_ms + rng.below(4000), Fault::Replicas(knobs.n)));
     }
     if knobs.regions.is_some() {
         // The oracle cannot assign a foreign node to a region.
@@ -274,20 +275,40 @@ fn region_plan(knobs: &Knobs) -> FaultPlan {
     (0..knobs.safety_ms / 4000).map(random_fault).collect()
 }
 
-/// Generates routine admin operations (backups, rule changes, downgrades, upgrades) to run among the faults.
+/// Generates backups and changes of a conflict rule.
 fn maintenance_plan(knobs: &Knobs) -> FaultPlan {
-    let mut rng = Rng::new(knobs.seed, "upkeep");
+    let mut rng = Rng::new(knobs.seed, "maintenance");
     let random_operation = |_| {
-        let node = rng.index(knobs.nodes);
-        let fault = match rng.index(6) {
-            0 | 1 => Fault::Backup(rng.below(300)),
-            2 | 3 => Fault::Rule(rng.index(RULES.len())),
-            4 => Fault::OlderRelease(node, rng.between(500, 5000)),
-            _ => Fault::FinishUpgrade(node),
+        let fault = if rng.coin() {
+            Fault::Backup(rng.below(300))
+        } else {
+            Fault::Rule(rng.index(RULES.len()))
         };
         (rng.below(knobs.safety_ms), fault)
     };
-    (0..8).map(random_operation).collect()
+    (0..5).map(random_operation).collect()
+}
+
+/// Generates downgrades of single nodes, and attempts to finish the upgrade.
+fn upgrade_plan(knobs: &Knobs) -> FaultPlan {
+    let mut rng = Rng::new(knobs.seed, "upgrade");
+    let mut plan = FaultPlan::new();
+    for _ in 0..2 {
+        let downgrade = Fault::OlderRelease(rng.index(knobs.nodes), rng.between(500, 5000));
+        plan.push((rng.below(knobs.safety_ms), downgrade));
+        plan.push((
+            rng.below(knobs.safety_ms),
+            Fault::FinishUpgrade(rng.index(knobs.nodes)),
+        ));
+    }
+    // Clients of conditional writes wait until their cluster's upgrade is finished.
+    if knobs.has_conditional_writes() {
+        for start_ms in [0].into_iter().chain(knobs.restore_after_ms) {
+            let finish = Fault::FinishUpgrade(rng.index(knobs.nodes));
+            plan.push((start_ms + rng.below(knobs.safety_ms / 4), finish));
+        }
+    }
+    plan
 }
 
 fn random_fault(class: FaultClass, knobs: &Knobs, rng: &mut Rng) -> Fault {
@@ -314,7 +335,7 @@ fn random_fault(class: FaultClass, knobs: &Knobs, rng: &mut Rng) -> Fault {
         FaultClass::ClockStep => {
             let step_ms_max = if rng.coin() { 10_000 } else { 315_576_000_000 };
             Fault::ClockStep(
-                node,
+                knobs.wrong_clock.unwrap_or(node),
                 rng.below(2 * step_ms_max).cast_signed() - step_ms_max.cast_signed(),
             )
         }

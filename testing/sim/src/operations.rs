@@ -124,13 +124,20 @@ pub fn from_proto(value: TypedValue) -> Option<ValueView> {
         typed_value::Value::Register(register) => ValueView::Register(Some(register.value)),
         typed_value::Value::Map(map) => {
             let fields = map.fields.into_iter().map(|field| {
-                let leaf_type = *FIELDS.get(str::from_utf8(&field.name).ok()?.parse::<usize>().ok()?)?;
+                let view = from_proto(field.value?)?;
+                let leaf_type = match view {
+                    ValueView::Counter(_) => LeafType::Counter,
+                    ValueView::Set(_) => LeafType::Set,
+                    ValueView::Flag(_) => LeafType::Flag,
+                    ValueView::Register(_) => LeafType::Register,
+                    ValueView::Map(_) => return None,
+                };
                 Some((
                     Field {
                         leaf_type,
                         name: field.name,
                     },
-                    from_proto(field.value?)?,
+                    view,
                 ))
             });
             ValueView::Map(fields.collect::<Option<_>>()?)

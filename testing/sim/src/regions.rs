@@ -89,7 +89,7 @@ impl Knobs {
             // A new region copies the database by anti-entropy.
             anti_entropy: true,
             // Regions can be linked only after the upgrade is finished.
-            maintenance: false,
+            upgrade: false,
             ..self
         };
         if rng.coin() {

@@ -59,6 +59,12 @@ pub(in crate::writer) struct SyncCoverage {
 }
 
 impl DueWrite {
+    /// Returns the disk latency that the simulator waits for before it runs the write.
+    pub(in crate::writer) fn simulated_latency(&self) -> Duration {
+        let simulation = self.store.simulation().filter(|_| !self.batch.is_empty());
+        simulation.map_or(Duration::ZERO, Simulation::write_time)
+    }
+
     /// Writes and syncs. The caller must pass the result to [`Committer::on_write_finished`].
     pub(in crate::writer) fn run(self) -> Result<(), StoreError> {
         if !self.batch.is_empty() {
@@ -212,15 +218,6 @@ impl Committer {
         }
         let bytes = ready.batch.bytes();
         self.complete(ready, bytes, 0, is_written.map(drop))
-    }
-
-    /// Seals the open group of a simulated store. Returns the simulated disk latency to wait before
-    /// [`Committer::complete_pending`] writes the group.
-    pub(in crate::writer) fn seal_simulated(&mut self) -> Duration {
-        self.advance();
-        let has_writes = self.pending.as_ref().is_some_and(|pending| pending.bytes > 0);
-        let simulation = self.store.simulation().filter(|_| has_writes);
-        simulation.map_or(Duration::ZERO, Simulation::write_time)
     }
 
     /// Accounts for the write of a group's batch of `bytes` bytes, and sends the result to its waiters.

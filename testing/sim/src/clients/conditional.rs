@@ -21,7 +21,7 @@ use super::{ATTEMPTS_MAX, attempt_field, choose_node, parse_write_number, respon
 use crate::NodeIx;
 use crate::host::{self, net};
 use crate::invariants::conditional::{is_guaranteed, is_upgrade_finished};
-use crate::keys::KeyIx;
+use crate::keys::{KeyIx, KeyModel};
 use crate::oracle::computer;
 use crate::register::{ConditionalOutcome, RegisterValue, Tick};
 use crate::rng::Rng;
@@ -82,7 +82,7 @@ impl ConditionalClient {
 
     /// Performs operations from the end of the upgrade until the quiet phase begins.
     pub async fn run(mut self) {
-        let (keys, mut has_started) = (self.world.oracle().keys.conditional(), false);
+        let (keys, mut has_started) = (self.world.oracle().keys.with_model(KeyModel::Register), false);
         loop {
             host::sleep(1 + self.rng.exponential(self.world.knobs.think_ms)).await;
             if self.world.phase.get() == RunPhase::Quiet {
@@ -355,8 +355,8 @@ impl ConditionalClient {
     /// Sends a request to a random node. Also checks I11.
     async fn send(&mut self, call: ConditionalCall) -> Result<ConditionalReply, Status> {
         let (world, key) = (&self.world, self.key);
-        // Conditional writes are linearizable only within a region, so each key has a fixed region.
-        let node = choose_node(world, &mut self.rng, key % world.knobs.region_count(), key);
+        let region = world.oracle().home_region(key);
+        let node = choose_node(world, &mut self.rng, region, key);
         let connect = || {
             let endpoint = Endpoint::from_static("http://node:7700");
             KeyValueClient::new(net::channel(computer(node), &endpoint))
@@ -425,7 +425,7 @@ impl ConditionalCall {
     }
 }
 
-fn timed<T>(message: T, timeout: Duration) -> tonic::Request<T> {
+pub(super) fn timed<T>(message: T, timeout: Duration) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(timeout);
     request

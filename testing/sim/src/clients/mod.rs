@@ -22,12 +22,14 @@ use crate::invariants::responses::{self, GetResult};
 use crate::keys::KeyIx;
 use crate::ledger::{LedgerWrite, WriteStatus};
 use crate::nemesis::FaultClass;
-use crate::oracle::parse_node_index;
+use crate::oracle::{Oracle, parse_node_index};
 use crate::rng::Rng;
-use crate::world::{CLUSTER, RunPhase, SWEEP_MS, World};
+use crate::world::{RunPhase, SWEEP_MS, World};
 use crate::{Knobs, NodeIx, RegionIx, host, operations};
 
 pub mod conditional;
+mod http;
+pub mod mixed;
 pub mod observers;
 pub mod streams;
 
@@ -52,6 +54,16 @@ enum OperationKind {
 /// Extracts the write number from the first four bytes of a value or an operation id.
 pub fn parse_write_number(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().copied().map(u32::from_be_bytes)
+}
+
+/// Returns the dots of writes in a context that a node returned for `key`.
+fn decode_context(oracle: &Oracle, key: KeyIx, context: &Bytes) -> Seen {
+    let hash = oracle.keys.get(key).storage_key.hash();
+    without_folds(
+        &Context::decode(context, oracle.cluster_id(0), hash)
+            .unwrap_or_default()
+            .seen,
+    )
 }
 
 /// Returns the `attempt` field of a write. `unknown_since_ms` is the start of the earliest attempt that may
@@ -460,8 +472,7 @@ impl SimulatedClient {
     }
 
     fn decode_context(&self, context: &Bytes) -> Seen {
-        let hash = self.world.oracle().keys.get(self.key).storage_key.hash();
-        without_folds(&Context::decode(context, CLUSTER, hash).unwrap_or_default().seen)
+        decode_context(&self.world.oracle(), self.key, context)
     }
 
     /// Returns true if the client should retry. Also checks the liveness part of I15: while a minority is

@@ -1,15 +1,15 @@
-//! Clients that list and watch the `siblings` bucket through the public gRPC API.
+//! Clients that list and watch the buckets through the public gRPC API.
 //!
-//! One client alternates between listings and short watches. Another keeps a watch of the whole bucket open
+//! One client alternates between listings and short watches. Another keeps a watch of one whole bucket open
 //! through all faults, and reopens it only when it ends. With regions, the two clients use different regions.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamo_core::version::{Context, Seen};
+use dynamo_core::version::Seen;
 use dynamo_proto::v1::key_value_client::KeyValueClient;
 use dynamo_proto::v1::watch_event::Event;
 use dynamo_proto::v1::watch_request::What;
@@ -19,16 +19,15 @@ use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 
-use super::parse_write_number;
+use super::{decode_context, parse_write_number};
 use crate::host::net;
-use crate::invariants::observers::{self, GuaranteedWrites, LiveKeys};
-use crate::keys::KeyIx;
+use crate::invariants::observers::{self, GuaranteedWrites, LiveKeys, PermanentValues};
+use crate::keys::{KeyIx, KeyModel};
 use crate::oracle::computer;
 use crate::rng::Rng;
-use crate::world::{CLUSTER, RunPhase, World};
+use crate::world::{RunPhase, World};
 use crate::{NodeIx, RegionIx, host};
 
-const BUCKET: &str = "siblings";
 /// The idle time after which `kv.proto` advises a client to reopen its watch at another node.
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 /// The time after which a listing or a short watch is abandoned.
@@ -37,13 +36,14 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3);
 const CONVERGENCE_MS: u64 = 30_000;
 const PAUSE_MS: u64 = 200;
 
-/// The writes whose values a watch currently shows, by key. `None` until the watch is `Ready`.
-type WatchView = RefCell<Option<BTreeMap<KeyIx, BTreeSet<u32>>>>;
+/// The values that a watch currently shows, by key. `None` until the watch is `Ready`.
+type WatchView = RefCell<Option<BTreeMap<KeyIx, PermanentValues>>>;
 
 pub struct Observers {
     world: Rc<World>,
-    /// The region of the long watch.
+    /// The region and the bucket of the long watch.
     region: RegionIx,
+    bucket: String,
     view: Rc<WatchView>,
     long_watch: JoinHandle<()>,
 }
@@ -53,12 +53,13 @@ impl Observers {
         let view = Rc::<WatchView>::default();
         let region = world.knobs.seed as usize % world.knobs.region_count();
         spawn_local(Observer::new(world, world.knobs.next_region(region), "snapshots").take_snapshots());
+        let mut watcher = Observer::new(world, region, "long watch");
+        watcher.choose_bucket();
         Self {
             world: Rc::clone(world),
             region,
-            long_watch: spawn_local(
-                Observer::new(world, region, "long watch").run_long_watch(Rc::clone(&view)),
-            ),
+            bucket: watcher.bucket.clone(),
+            long_watch: spawn_local(watcher.run_long_watch(Rc::clone(&view))),
             view,
         }
     }
@@ -79,8 +80,8 @@ impl Observers {
 
     fn difference(&self) -> Option<String> {
         match &*self.view.borrow() {
-            Some(visible_writes) => {
-                observers::check_convergence(&self.world.oracle(), self.region, visible_writes)
+            Some(shown) => {
+                observers::check_convergence(&self.world.oracle(), self.region, &self.bucket, shown)
             }
             None => Some("no watch is ready".to_owned()),
         }
@@ -90,6 +91,7 @@ impl Observers {
 struct Observer {
     world: Rc<World>,
     region: RegionIx,
+    bucket: String,
     rng: Rng,
 }
 
@@ -98,8 +100,26 @@ impl Observer {
         Self {
             world: Rc::clone(world),
             region,
+            bucket: String::new(),
             rng: Rng::new(world.knobs.seed, name),
         }
+    }
+
+    /// Switches to the bucket of a random key, and returns that key. Prefers the ledger's keys, whose
+    /// checks are the strictest.
+    fn choose_bucket(&mut self) -> Bytes {
+        let keys = &self.world.oracle().keys;
+        let other_keys = self.world.knobs.keys..keys.with_model(KeyModel::Ledger).end;
+        let candidates = match self.rng.index(3) {
+            0 => keys.all(),
+            1 if !other_keys.is_empty() => other_keys,
+            _ => keys.with_model(KeyModel::Ledger),
+        };
+        let storage_key = &keys
+            .get(candidates.start + self.rng.index(candidates.len()))
+            .storage_key;
+        storage_key.bucket().clone_into(&mut self.bucket);
+        storage_key.key()
     }
 
     fn random_node(&mut self) -> NodeIx {
@@ -111,7 +131,7 @@ impl Observer {
         while self.world.phase.get() != RunPhase::Quiet {
             host::sleep(1 + self.rng.exponential(PAUSE_MS)).await;
             let node = self.random_node();
-            let key = Bytes::from(self.rng.index(self.world.knobs.keys).to_string());
+            let key = self.choose_bucket();
             let prefix = key.slice(..self.rng.index(2));
             let scope = match self.rng.index(4) {
                 0 => What::Key(key),
@@ -138,7 +158,7 @@ impl Observer {
     async fn list(&mut self, mut node: NodeIx, prefix: Bytes) {
         let guaranteed = self.guaranteed_writes(&What::Prefix(prefix.clone()));
         let mut request = ListKeysRequest {
-            bucket: BUCKET.to_owned(),
+            bucket: self.bucket.clone(),
             prefix,
             page_size: [2, 0][self.rng.index(2)],
             with_contexts: true,
@@ -185,14 +205,14 @@ impl Observer {
     async fn watch(&self, node: NodeIx, scope: What, view: Option<&WatchView>) -> Option<()> {
         let (guaranteed, began_ms) = (self.guaranteed_writes(&scope), host::now_ms());
         let request = WatchRequest {
-            bucket: BUCKET.to_owned(),
+            bucket: self.bucket.clone(),
             what: Some(scope),
             ..WatchRequest::default()
         };
         let result = timeout(WATCH_IDLE_TIMEOUT, connect(node).watch(request)).await;
         let mut events = result.ok()?.ok()?.into_inner();
         let (mut live, mut delivered) = (LiveKeys::new(), BTreeMap::<KeyIx, Seen>::new());
-        let (mut visible_writes, mut is_ready) = (BTreeMap::new(), false);
+        let (mut shown, mut is_ready) = (BTreeMap::new(), false);
         loop {
             let violation = match timeout(WATCH_IDLE_TIMEOUT, events.message())
                 .await
@@ -216,12 +236,12 @@ impl Observer {
                     oracle.stats.watch_events += 1;
                     let violation = observers::check_order(oracle, self.region, key, &writes, delivered);
                     delivered.union(&context);
-                    if writes.is_empty() {
+                    if response.versions.is_empty() && response.typed.is_none() {
                         live.remove(&key);
                     } else {
                         live.insert(key, context);
                     }
-                    visible_writes.insert(key, writes);
+                    shown.insert(key, PermanentValues::from_response(response));
                     violation
                 }
                 Event::Ready(_) => {
@@ -238,7 +258,7 @@ impl Observer {
                     .report_violation("I26", format!("a watch at n{node}: {message}"));
             }
             if is_ready {
-                view?.replace(Some(visible_writes.clone()));
+                view?.replace(Some(shown.clone()));
             }
         }
     }
@@ -270,18 +290,15 @@ impl Observer {
             What::Key(name) => key.to_string().as_bytes() == name,
             What::Prefix(prefix) => key.to_string().as_bytes().starts_with(prefix),
         };
-        let keys = (0..self.world.knobs.keys).filter(is_in_scope);
+        let is_in_bucket = |key: &KeyIx| oracle.keys.get(*key).storage_key.bucket() == self.bucket;
+        let keys = oracle.keys.all().filter(is_in_bucket).filter(is_in_scope);
         keys.map(|key| (key, oracle.ledger.keys[key].guaranteed[self.region].clone()))
             .collect()
     }
 
     fn decode(&self, name: &[u8], context: &Bytes) -> Option<(KeyIx, Seen)> {
         let key = str::from_utf8(name).ok()?.parse().ok()?;
-        let hash = self.world.oracle().keys.get(key).storage_key.hash();
-        Some((
-            key,
-            Context::decode(context, CLUSTER, hash).unwrap_or_default().seen,
-        ))
+        Some((key, decode_context(&self.world.oracle(), key, context)))
     }
 }
 

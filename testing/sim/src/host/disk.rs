@@ -11,6 +11,7 @@ use dynamo_storage::{
     keys::StorageKey,
     memory::{MemoryStore, Simulation},
     quarantine::StoreKind,
+    records,
     writer::WriteIntent,
 };
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
@@ -153,6 +154,17 @@ impl Store for SimulatedStore {
 
     fn get_cached(&self, space: KeySpace, key: &[u8]) -> Result<CacheLookup, StoreError> {
         self.get(space, key).map(CacheLookup::Hit)
+    }
+
+    fn digest(&self, key: &[u8]) -> Option<u64> {
+        Some(records::digest(&self.memory().get(KeySpace::Data, key).ok()??))
+    }
+
+    fn try_write(&self, batch: &Batch) -> Result<bool, StoreError> {
+        if self.faults().stalled_until_ms > super::now_ms() {
+            return Ok(false);
+        }
+        self.write(batch.clone(), false).map(|()| true)
     }
 
     fn write(&self, batch: Batch, sync: bool) -> Result<(), StoreError> {

@@ -241,6 +241,11 @@ pub fn step_clock(computer: ComputerIx, by_ms: i64) {
     });
 }
 
+/// Returns the sum of the steps of a computer's wall clock.
+pub fn clock_skew_ms(computer: ComputerIx) -> i64 {
+    with_scheduler(|scheduler| scheduler.computers[computer].skew_ms)
+}
+
 /// Sets the rate of a computer's clocks, in millionths, from its next start.
 pub fn set_clock_rate(computer: ComputerIx, rate: u64) {
     with_scheduler(|scheduler| scheduler.computers[computer].rate = Some(rate));

@@ -62,8 +62,8 @@ impl Volume {
     }
 
     /// Replaces the node's region list. A running node reloads the list.
-    pub fn set_regions(&self, list: RegionList) {
-        *self.regions.lock() = Some(list);
+    pub fn set_regions(&self, list: impl Into<Option<RegionList>>) {
+        *self.regions.lock() = list.into();
     }
 
     /// Returns a snapshot of the synced contents of both stores.
@@ -83,6 +83,8 @@ impl Volume {
     /// own.
     pub async fn serve(&self, mut config: Config, stop: &Notify) -> anyhow::Result<ExitReason> {
         config.data_dir = self.dir.path().to_owned();
+        // The default depends on the machine that runs the simulator.
+        config.limits.threads.get_or_insert(1);
         config.validate()?;
         let running = Box::pin(dynamo_node::start_on(self.clone(), config)).await?;
         running.run_until(stop.notified()).await

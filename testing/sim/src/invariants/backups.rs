@@ -9,11 +9,14 @@ use crate::keys::KeyIx;
 use crate::ledger::WriteStatus;
 use crate::oracle::Oracle;
 
-/// Returns the writes that a backup starting now must contain.
+/// Returns the writes that a backup of region 0 starting now must contain.
 pub fn required_writes(oracle: &Oracle) -> Vec<u32> {
     let numbers = 0..oracle.ledger.writes.len() as u32;
     numbers
-        .filter(|number| oracle.ledger.write(*number).status == WriteStatus::Acked)
+        .filter(|number| {
+            let write = oracle.ledger.write(*number);
+            write.status == WriteStatus::Acked && write.region == 0
+        })
         .collect()
 }
 

@@ -1,10 +1,10 @@
-//! Checks of the keys that are written only conditionally.
+//! Checks of the keys that are written conditionally.
 
 use dynamo_core::formats::LINEARIZABLE_WRITES;
 use dynamo_core::membership::View;
 use dynamo_core::version::KeyState;
 
-use super::linearizability;
+use super::{linearizability, mixed};
 use crate::NodeIx;
 use crate::clients::parse_write_number;
 use crate::keys::KeyIx;
@@ -31,6 +31,24 @@ pub fn check_histories(oracle: &mut Oracle) {
     let violation = registers.find_map(|(key, history)| Some((*key, linearizability::check(history).err()?)));
     if let Some((key, (invariant, message))) = violation {
         oracle.report_violation(invariant, format!("key {key}: {message}"));
+    }
+}
+
+/// Checks I33 to I36 on the histories of the mixed keys. Call this when no client is running.
+pub fn check_mixed_histories(oracle: &mut Oracle) {
+    let violation = oracle.mixed.iter().find_map(|(key, history)| {
+        let conditions = mixed::Conditions {
+            conflict: oracle.keys.get(*key).conflict,
+            has_fresh_reads: oracle.knobs.has_overlapping_quorums(),
+        };
+        Some((*key, mixed::check(history, conditions).err()?))
+    });
+    let may_have_expired = oracle.knobs.long_ttls && oracle.had_wrong_clock_majority;
+    if let Some((key, (invariant, message))) =
+        violation.filter(|_| !may_have_expired && is_guaranteed(oracle))
+    {
+        let conflict = oracle.keys.get(key).conflict;
+        oracle.report_violation(invariant, format!("key {key} ({conflict:?}): {message}"));
     }
 }
 

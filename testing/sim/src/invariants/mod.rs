@@ -1,4 +1,4 @@
-//! The invariants I1 to I32, listed in `docs/simulation.md`. Each submodule has the checks for one kind of
+//! The invariants I1 to I37, listed in `docs/simulation.md`. Each submodule has the checks for one kind of
 //! event, and each check names its invariant.
 //!
 //! Some invariants are checked elsewhere. I14 (determinism) is a test, and the host also aborts a run that
@@ -16,6 +16,7 @@ pub mod conditional;
 pub mod dots;
 pub mod final_state;
 pub mod linearizability;
+pub mod mixed;
 pub mod observers;
 pub mod records;
 pub mod regions;

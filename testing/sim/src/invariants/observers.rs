@@ -1,13 +1,18 @@
-//! Checks of listings (I25) and watches (I26) of the `siblings` bucket.
+//! Checks of listings (I25) and watches (I26).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dynamo_core::version::Seen;
+use bytes::Bytes;
+use dynamo_core::bucket::Conflict;
+use dynamo_core::crdt::ValueView;
+use dynamo_core::version::{KeyState, Seen};
+use dynamo_core::visibility::visible_record;
+use dynamo_proto::v1::GetResponse;
 
 use super::responses::find_missed_write;
-use crate::RegionIx;
-use crate::keys::KeyIx;
+use crate::keys::{KeyIx, KeyModel};
 use crate::oracle::Oracle;
+use crate::{RegionIx, operations};
 
 /// The keys that a listing or a watch reports as having a value, each with its causal context.
 pub type LiveKeys = BTreeMap<KeyIx, Seen>;
@@ -15,6 +20,43 @@ pub type LiveKeys = BTreeMap<KeyIx, Seen>;
 /// The writes that were acknowledged without a fallback before a listing or a watch began, for each key in
 /// its scope.
 pub type GuaranteedWrites = BTreeMap<KeyIx, Seen>;
+
+/// The values of a key that never expire. The visibility of other values depends on the time.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct PermanentValues {
+    plain: BTreeSet<Bytes>,
+    typed: Option<ValueView>,
+}
+
+impl PermanentValues {
+    pub fn from_response(response: GetResponse) -> Self {
+        let plain = response
+            .versions
+            .into_iter()
+            .filter(|version| version.expires_at_ms == 0);
+        let typed = response.typed.filter(|_| response.typed_expires_at_ms == 0);
+        Self {
+            plain: plain.map(|version| version.value).collect(),
+            typed: typed.and_then(operations::from_proto),
+        }
+    }
+
+    fn from_record(conflict: Conflict, record: &KeyState) -> Self {
+        let Some(visible) = visible_record(conflict, record, 1) else {
+            return Self::default();
+        };
+        let plain = visible
+            .plain
+            .iter()
+            .filter(|(_, sibling)| sibling.expires_at_ms.is_none());
+        Self {
+            plain: plain
+                .filter_map(|(_, sibling)| sibling.value().cloned())
+                .collect(),
+            typed: visible.typed.filter(|_| visible.typed_expires_at_ms.is_none()),
+        }
+    }
+}
 
 /// Returns true if the run's settings and faults allow no stale read. A rolled-back store that was trusted
 /// (ADR 6) can affect a watch for as long as the node caches its response.
@@ -33,7 +75,10 @@ pub fn check_snapshot(oracle: &Oracle, live: &LiveKeys, guaranteed: &GuaranteedW
     if !is_guaranteed(oracle) {
         return None;
     }
-    guaranteed.iter().find_map(|(key, guaranteed)| {
+    let mut tracked = guaranteed
+        .iter()
+        .filter(|(key, _)| oracle.keys.get(**key).model == KeyModel::Ledger);
+    tracked.find_map(|(key, guaranteed)| {
         let Some(context) = live.get(key) else {
             let (_, number) = find_missed_write(oracle, *key, &removable_writes(oracle, *key), guaranteed)?;
             return Some(format!(
@@ -48,17 +93,22 @@ pub fn check_snapshot(oracle: &Oracle, live: &LiveKeys, guaranteed: &GuaranteedW
         let ledger = &oracle.ledger;
         let frontier = ledger.frontier(*key, context);
         let mut writes = frontier.iter().filter_map(|dot| ledger.write_for_dot(*key, dot));
-        (!writes.any(|write| write.value.is_some())).then(|| format!("deleted key {key} was returned"))
+        (!writes.any(|write| write.value.is_some() || write.operation.is_some()))
+            .then(|| format!("deleted key {key} was returned"))
     })
 }
 
 /// Returns the writes after which a key may have no value: deletes and expiring writes, whether
-/// acknowledged or not, and everything that they supersede.
+/// acknowledged or not, and everything that they supersede. In an `lww` bucket, a delete can also hide
+/// concurrent writes.
 fn removable_writes(oracle: &Oracle, key: KeyIx) -> Seen {
     let mut removable_writes = Seen::new();
     for (dot, number) in &oracle.ledger.keys[key].dots {
         let write = oracle.ledger.write(*number);
-        if write.value.is_none() || write.expires {
+        if (write.value.is_none() && write.operation.is_none()) || write.expires {
+            if oracle.keys.get(key).conflict == Conflict::Lww {
+                return oracle.ledger.keys[key].dots.keys().copied().collect();
+            }
             oracle.ledger.add_with_past(key, *dot, &mut removable_writes);
         }
     }
@@ -74,6 +124,7 @@ pub fn check_order(
     writes: &BTreeSet<u32>,
     delivered: &Seen,
 ) -> Option<String> {
+    (oracle.keys.get(key).model == KeyModel::Ledger).then_some(())?;
     let (ledger, entry) = (&oracle.ledger, &oracle.ledger.keys[key]);
     let mut superseded = Seen::new();
     for (dot, number) in &entry.dots {
@@ -96,32 +147,22 @@ pub fn check_order(
     Some(format!("key {key} regresses to superseded write {number}"))
 }
 
-/// Checks a watch after the replicas have converged: the last event of each key shows the stored values.
-/// Expiring values are ignored, because their visibility depends on each node's clock.
+/// Checks a watch of `bucket` after the replicas have converged: the last event of each key shows the stored
+/// values.
 pub fn check_convergence(
     oracle: &Oracle,
     region: RegionIx,
-    visible_writes: &BTreeMap<KeyIx, BTreeSet<u32>>,
+    bucket: &str,
+    shown: &BTreeMap<KeyIx, PermanentValues>,
 ) -> Option<String> {
-    let ledger = &oracle.ledger;
-    let is_permanent = |number: &u32| ledger.write(*number).value.is_some() && !ledger.write(*number).expires;
-    (0..oracle.knobs.keys).find_map(|key| {
-        let record = oracle
-            .record(*oracle.primaries(region, key).first()?, key)
-            .unwrap_or_default();
-        let stored = record
-            .siblings()
-            .keys()
-            .filter_map(|dot| ledger.keys[key].dots.get(dot));
-        let stored: BTreeSet<u32> = stored.copied().filter(is_permanent).collect();
-        let visible_writes: BTreeSet<u32> = visible_writes
-            .get(&key)
-            .into_iter()
-            .flatten()
-            .copied()
-            .filter(is_permanent)
-            .collect();
-        (visible_writes != stored)
-            .then(|| format!("key {key} shows the writes {visible_writes:?}, but {stored:?} are stored"))
+    let mut keys = oracle
+        .keys
+        .all()
+        .filter(|key| oracle.keys.get(*key).storage_key.bucket() == bucket);
+    keys.find_map(|key| {
+        let record = oracle.record(*oracle.primaries(region, key).first()?, key);
+        let stored = PermanentValues::from_record(oracle.keys.get(key).conflict, &record.unwrap_or_default());
+        let shown = shown.get(&key).cloned().unwrap_or_default();
+        (shown != stored).then(|| format!("key {key} shows {shown:?}, but {stored:?} is stored"))
     })
 }

@@ -15,7 +15,11 @@ use dynamo_core::{
 use dynamo_storage::{Store as _, keys::meta, memory::MemoryStore};
 
 use super::{Oracle, disks, member};
-use crate::{NodeIx, RegionIx, keys::KeyIx, ledger::WriteStatus};
+use crate::{
+    NodeIx, RegionIx,
+    keys::{KeyIx, KeyModel},
+    ledger::WriteStatus,
+};
 
 impl Oracle {
     /// Returns true if it is safe to wipe the node's disk.
@@ -49,7 +53,7 @@ impl Oracle {
             && primaries.contains(&victim)
             && primaries.iter().all(|node| self.record(*node, key).is_some())
             && self.has_copies_elsewhere(victim, key..key + 1)
-            && (!self.keys.get(key).is_conditional || self.can_lose_votes(victim))
+            && (self.keys.get(key).model == KeyModel::Ledger || self.can_lose_votes(victim))
     }
 
     /// Returns true if it is safe to roll back the node's disk. With W = 1 there must be space for hints, in
@@ -155,8 +159,9 @@ impl Oracle {
             let state = &self.nodes[*node];
             *node == victim || state.is_dead || !state.is_intact() || state.has_corruption()
         };
-        self.knobs.conditional_keys == 0
-            || self.cluster_nodes(victim).filter(has_lost_data).count() <= self.knobs.n as usize / 2
+        let lowest_n = self.knobs.n - u32::from(self.knobs.changes_replicas);
+        !(self.knobs.has_conditional_writes() || self.knobs.changes_replicas)
+            || self.cluster_nodes(victim).filter(has_lost_data).count() <= lowest_n as usize / 2
     }
 
     /// Returns the nodes of the victim's cluster, including the victim.

@@ -13,7 +13,7 @@ use dynamo_core::{
     membership::{RingVersion, View},
     replica::CoordinatedWrite,
     ring::{Placement, Ring},
-    types::{KeyHash, MemberId},
+    types::{ClusterId, KeyHash, MemberId},
     version::{Dot, KeyState, Seen},
 };
 use dynamo_storage::{
@@ -27,8 +27,9 @@ use crate::{
     Knobs, NodeIx, RegionIx,
     host::{self, ComputerIx, disk::StoreObserver, node::Volume},
     invariants::{self, conditional, dots, records, rings},
-    keys::{KeyIx, SimulatedKeys},
+    keys::{KeyIx, KeyModel, SimulatedKeys},
     ledger::WriteLedger,
+    mixed_history::MixedHistory,
     regions::REGION_COUNT,
     register::RegisterHistory,
     report::{Stats, Violation},
@@ -78,6 +79,12 @@ pub struct Oracle {
     pub ledger: WriteLedger,
     /// The history of each conditionally written key.
     pub registers: BTreeMap<KeyIx, RegisterHistory>,
+    /// The history of each key with mixed writes.
+    pub mixed: BTreeMap<KeyIx, MixedHistory>,
+    /// The clocks of half of some ring's members may have been wrong at once, so any TTL may have expired.
+    pub had_wrong_clock_majority: bool,
+    /// The number of times that the database was restored into a new cluster.
+    pub restore_count: u8,
     /// A fault that the guarantees of conditional writes exclude has occurred, so the histories have ended.
     pub are_registers_void: bool,
     /// The nodes of all regions, followed by copies and nodes of other clusters.
@@ -135,6 +142,9 @@ impl Oracle {
         Self {
             ledger: WriteLedger::new(keys.all().len(), region_nodes),
             registers: BTreeMap::new(),
+            mixed: BTreeMap::new(),
+            had_wrong_clock_majority: false,
+            restore_count: 0,
             are_registers_void: false,
             replicas: knobs.n,
             replicas_max: knobs.n,
@@ -169,6 +179,26 @@ impl Oracle {
     /// Returns the history of a conditionally written key.
     pub fn register(&mut self, key: KeyIx) -> &mut RegisterHistory {
         self.registers.entry(key).or_default()
+    }
+
+    /// Returns the history of a key with mixed writes.
+    pub fn mixed(&mut self, key: KeyIx) -> &mut MixedHistory {
+        self.mixed.entry(key).or_default()
+    }
+
+    /// Returns the ID of a region's cluster. Contexts are bound to the ID of region 0 in all regions.
+    pub fn cluster_id(&self, region: RegionIx) -> ClusterId {
+        ClusterId([7 + region as u8 + 16 * self.restore_count; 16])
+    }
+
+    /// Returns the region that receives a key's conditional writes, which are linearizable only within a
+    /// region. A restore concerns region 0, so all keys move there.
+    pub fn home_region(&self, key: KeyIx) -> RegionIx {
+        if self.restore_count > 0 {
+            0
+        } else {
+            key % self.knobs.region_count()
+        }
     }
 
     /// Returns the region's nodes that are not permanently lost.
@@ -233,8 +263,10 @@ impl Oracle {
             .value
             .clone()
             .and_then(|value| KeyState::decode(value).ok());
-        if self.keys.get(key).is_conditional {
-            return conditional::on_record_change(self, node, key, after.as_ref());
+        match self.keys.get(key).model {
+            KeyModel::Ledger => {}
+            KeyModel::Register => return conditional::on_record_change(self, node, key, after.as_ref()),
+            KeyModel::Mixed => return tracing::debug!("key {key}, hint for {owner:?}: {after:?}"),
         }
         tracing::debug!(
             "key {key}, hint for {owner:?}: {}",
@@ -341,6 +373,7 @@ impl StoreObserver for RefCell<Oracle> {
         if let Some(key) = oracle.keys.find(&location.data_key())
             && !oracle.foreign_nodes.contains(&node)
             && !write.replayed
+            && oracle.keys.get(key).model == KeyModel::Ledger
         {
             dots::on_dot_assigned(oracle, node, key, intent, write);
         }

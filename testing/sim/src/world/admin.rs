@@ -12,9 +12,9 @@ use dynamo_proto::admin::{
 use dynamo_storage::keys::meta;
 use tonic::transport::{Channel, Endpoint};
 
-use super::{CLUSTERS, RunPhase, World};
+use super::{RunPhase, World};
 use crate::{
-    Knobs, NodeIx, RegionIx,
+    NodeIx, RegionIx,
     host::{self, net},
     keys::KeyInfo,
     oracle::{computer, member},
@@ -23,7 +23,6 @@ use crate::{
 /// Time within which a new cluster must serve requests.
 const BOOTSTRAP_MS: u64 = 10_000;
 const RETRY_MS: u64 = 50;
-const RULE_ATTEMPTS: usize = 40;
 
 pub(super) fn admin(node: NodeIx) -> AdminClient<Channel> {
     AdminClient::new(admin_channel(node))
@@ -45,8 +44,11 @@ impl World {
         let (first, deadline_ms) = (nodes.start, host::now_ms() + BOOTSTRAP_MS);
         self.process(first).held_down = true;
         self.start(first);
-        self.create_cluster(first, first, CLUSTERS[region]).await?;
-        self.process(first).held_down = false;
+        let cluster_id = self.oracle().cluster_id(region);
+        self.create_cluster(first, first, cluster_id).await?;
+        nodes
+            .clone()
+            .for_each(|node| self.process(node).held_down = false);
         nodes.clone().skip(1).for_each(|node| self.start(node));
         let knows_all_nodes = |node: NodeIx| {
             let node_state = &self.oracle().nodes[node];
@@ -110,7 +112,7 @@ impl World {
                 .collect(),
             partitions: self.knobs.partitions,
             factor: self.knobs.n,
-            upgrade_finished: !self.knobs.maintenance,
+            upgrade_finished: !self.knobs.upgrade,
         };
         admin(node)
             .bootstrap(request)
@@ -123,7 +125,7 @@ impl World {
     pub(super) async fn join_and_configure(self: Rc<Self>, node: NodeIx) {
         let region = self.knobs.region_of(node);
         let join = JoinRequest {
-            cluster_id: Bytes::copy_from_slice(&CLUSTERS[region].0),
+            cluster_id: Bytes::copy_from_slice(&self.oracle().cluster_id(region).0),
             member_id: member(node),
             zone: self.knobs.zone(node),
             weight: 1,
@@ -143,20 +145,37 @@ impl World {
         }
     }
 
-    /// Sets the conflict rule of the `lww` bucket, trying one member after another until one accepts.
-    pub(super) async fn change_rule(&self, rule: Conflict) {
-        self.oracle().changed_rule = Some(rule);
-        let Knobs { n, r, w, nodes, .. } = self.knobs;
-        for node in (0..nodes)
-            .cycle()
-            .skip(host::now_ms() as usize % nodes)
-            .take(RULE_ATTEMPTS)
-        {
+    /// Changes the conflict rule of the `lww` bucket, or the N of all buckets, or both. Tries one member of
+    /// region 0 after another until one accepts. A lower N than the initial one gets majority quorums.
+    pub(super) async fn change_policies(&self, rule: Option<Conflict>, replicas: Option<u32>) {
+        let _guard = self.policy_lock.lock().await;
+        let n = replicas.unwrap_or(self.oracle().replicas);
+        let (r, w) = if n == self.knobs.n {
+            (self.knobs.r, self.knobs.w)
+        } else {
+            (n / 2 + 1, n / 2 + 1)
+        };
+        let changed_rule = rule.or(self.oracle().changed_rule);
+        self.oracle().changed_rule = changed_rule;
+        let nodes = self.knobs.nodes_of(0);
+        for node in nodes.clone().cycle().skip(host::now_ms() as usize % nodes.len()) {
             let is_member = self.oracle().is_ring_member(node) && !self.oracle().nodes[node].is_dead;
             if is_member && self.set_buckets(node, n, r, w).await {
-                return;
+                break;
             }
             host::sleep(RETRY_MS).await;
+        }
+        let mut oracle = self.oracle();
+        (oracle.replicas, oracle.replicas_max) = (n, oracle.replicas_max.max(n));
+    }
+
+    /// Undoes the policy changes of a random plan.
+    pub(super) async fn reset_policies(&self) {
+        drop(self.policy_lock.lock().await);
+        let rule = self.oracle().changed_rule.map(|_| Conflict::Lww);
+        let replicas = self.knobs.changes_replicas.then_some(self.knobs.n);
+        if rule.is_some() || replicas.is_some() {
+            self.change_policies(rule, replicas).await;
         }
     }
 
@@ -168,11 +187,9 @@ impl World {
                 let KeyInfo {
                     storage_key,
                     conflict,
-                    is_conditional,
+                    ..
                 } = oracle.keys.get(key);
-                let changed = oracle
-                    .changed_rule
-                    .filter(|_| *conflict == Conflict::Lww && !is_conditional);
+                let changed = oracle.changed_rule.filter(|_| *conflict == Conflict::Lww);
                 (storage_key.bucket().to_owned(), changed.unwrap_or(*conflict))
             };
             oracle.keys.all().map(bucket).collect()

@@ -67,7 +67,7 @@ impl World {
 
     /// Backs up one partition. Returns its last hash and its records. The records are `None` if a member was
     /// missing.
-    async fn back_up_partition(
+    pub(super) async fn back_up_partition(
         &self,
         hash_first: u64,
         pause_ms: u64,

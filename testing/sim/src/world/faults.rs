@@ -14,6 +14,7 @@ use super::{
 };
 use crate::{
     NodeIx,
+    clients::mixed::LONG_TTL_MS,
     host::{
         self,
         disk::{DISK_BYTES, DiskFaults},
@@ -114,10 +115,7 @@ impl World {
                 self.start_copies(bits, can_reach_cluster, ms).await;
             }
             Fault::ClockStep(..) if self.disk_rolled_back.get() => self.skip_fault(),
-            Fault::ClockStep(node, by_ms) => {
-                self.clock_stepped.set(true);
-                host::step_clock(computer(node), by_ms);
-            }
+            Fault::ClockStep(node, by_ms) => self.step_clock(node, by_ms),
             Fault::ClockDrift(node, rate) => host::set_clock_rate(computer(node), rate),
             Fault::Commit(node, random) => self.commit(node, TargetMembers::Random(random)).await,
             Fault::Members(node, bits) => self.commit(node, TargetMembers::Exactly(bits)).await,
@@ -136,14 +134,8 @@ impl World {
                 );
                 pause_task(node, Task::ALL[task], false).await;
             }
-            Fault::Replicas(n) => {
-                while !self.set_buckets(0, n, n / 2 + 1, n / 2 + 1).await {
-                    host::sleep(100).await;
-                }
-                let mut oracle = self.oracle();
-                (oracle.replicas, oracle.replicas_max) = (n, oracle.replicas_max.max(n));
-            }
-            Fault::Rule(index) => self.change_rule(RULES[index]).await,
+            Fault::Replicas(n) => self.change_policies(None, Some(n)).await,
+            Fault::Rule(index) => self.change_policies(Some(RULES[index]), None).await,
             Fault::Backup(pause_ms) => self.back_up(pause_ms).await,
             Fault::Restore(backup, pause_ms) => self.restore(backup, pause_ms).await,
             Fault::CancelRestore => self.restore(0, 0).await,
@@ -186,6 +178,20 @@ impl World {
             }
             self.oracle().stats.rolling_outages += 1;
         }
+    }
+
+    fn step_clock(&self, node: NodeIx, by_ms: i64) {
+        self.clock_stepped.set(true);
+        host::step_clock(computer(node), by_ms);
+        let (knobs, region) = (&self.knobs, self.knobs.region_of(node));
+        let is_wrong = |node: &NodeIx| host::clock_skew_ms(computer(*node)).unsigned_abs() > LONG_TTL_MS / 4;
+        let smallest_ring = if knobs.ring_changes + knobs.dead > 0 {
+            knobs.n as usize
+        } else {
+            knobs.initial_members(region).len()
+        };
+        self.oracle().had_wrong_clock_majority |=
+            2 * knobs.nodes_of(region).filter(is_wrong).count() >= smallest_ring;
     }
 
     /// Records that a fault was skipped.

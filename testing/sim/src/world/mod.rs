@@ -1,11 +1,4 @@
-//! Drives one run through its phases, and manages the node processes.
-//!
-//! ```text
-//!   safety      clients run while the plan's faults are injected
-//!   liveness    all but a minority of nodes recover; requests to the recovered nodes must succeed
-//!   quiet       all nodes recover and clients stop; hints drain and replicas converge in bounded time
-//!   end         every acknowledged write must be present
-//! ```
+//! The state of one run, and the management of its node processes. `phases.rs` drives the run.
 
 use std::{
     cell::{Cell, RefCell, RefMut},
@@ -14,34 +7,29 @@ use std::{
 };
 
 use anyhow::Context as _;
-use dynamo_core::{bucket::Conflict, coordinator::ReadRepair, formats::FORMATS, types::ClusterId};
+use dynamo_core::formats::FORMATS;
 use dynamo_node::{ExitReason, Host as _};
 use dynamo_storage::{memory::MemoryStore, quarantine::Disposal};
-use futures::future::join_all;
 use tokio::{sync::Notify, task::spawn_local};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     Knobs, NodeIx, RegionIx, Report,
-    clients::{SimulatedClient, conditional::ConditionalClient, observers::Observers, streams::NodeStreams},
-    host::{
-        self, disk,
-        net::{self, NetworkQuality},
-        node::Volume,
-        rare,
-    },
+    clients::streams::NodeStreams,
+    host::{self, disk, net, node::Volume, rare},
     invariants::conditional,
-    nemesis::{Fault, FaultPlan},
+    nemesis::FaultPlan,
     oracle::{ObservedNode, Oracle, computer, member, members_of},
     regions::REGION_COUNT,
     report::{Stats, percentile},
-    rng::Rng,
 };
 
 mod admin;
 mod backups;
+mod disaster_recovery;
 mod faults;
 mod members;
+mod phases;
 mod quiet;
 mod regions;
 mod releases;
@@ -49,14 +37,8 @@ mod restores;
 mod status;
 mod volumes;
 
-/// The id of the first cluster. Contexts are bound to this id in all regions.
-pub const CLUSTER: ClusterId = ClusterId([7; 16]);
-/// The id of each region's cluster.
-const CLUSTERS: [ClusterId; REGION_COUNT] = [CLUSTER, ClusterId([8; 16])];
 /// Interval between sweeps, and thus the maximum delay of a message that a node's timer triggers.
 pub const SWEEP_MS: u64 = 10;
-/// Time for nodes to reconnect and detect failures before operations must succeed.
-const LIVENESS_GRACE_MS: u64 = 1500;
 /// Interval between volume snapshots.
 const SNAPSHOT_MS: u64 = 1000;
 /// Interval between checks of the histories of conditionally written keys.
@@ -107,6 +89,8 @@ pub struct World {
     clock_stepped: Cell<bool>,
     disk_rolled_back: Cell<bool>,
     restores: RefCell<restores::Restores>,
+    /// Held while the administrator changes the bucket policies.
+    policy_lock: tokio::sync::Mutex<()>,
     /// For each region, whether its list currently omits the other region.
     is_unlisting: [Cell<bool>; REGION_COUNT],
     link_states: RefCell<Vec<(RegionIx, String)>>,
@@ -128,6 +112,7 @@ pub fn run(knobs: Knobs, plan: FaultPlan) -> Report {
         clock_stepped: Cell::new(false),
         disk_rolled_back: Cell::new(false),
         restores: RefCell::default(),
+        policy_lock: tokio::sync::Mutex::default(),
         is_unlisting: Default::default(),
         link_states: RefCell::default(),
         timeline: RefCell::default(),
@@ -139,10 +124,9 @@ pub fn run(knobs: Knobs, plan: FaultPlan) -> Report {
         Box::pin(running.start_cluster()).await?;
         tokio::select! {
             biased;
-            () = running.supervise() => {}
-            () = Box::pin(running.run_phases(plan)) => {}
+            () = running.supervise() => Ok(()),
+            result = Box::pin(running.run_plan(plan)) => result,
         }
-        anyhow::Ok(())
     });
     match result {
         Ok(Ok(())) => {}
@@ -227,12 +211,9 @@ impl World {
             self.add_node(&member(node))?;
         }
         match self.knobs.regions {
-            None => self.bootstrap(0).await?,
-            Some(regions) => self.bootstrap_regions(regions).await?,
+            None => self.bootstrap(0).await,
+            Some(regions) => self.bootstrap_regions(regions).await,
         }
-        net::set_quality(self.knobs.quality);
-        rare::set_enabled(self.knobs.rare_paths);
-        Ok(())
     }
 
     /// Restarts nodes that have exited, as Kubernetes does, and samples statistics and volume snapshots.
@@ -303,69 +284,6 @@ impl World {
         }
     }
 
-    async fn run_phases(self: &Rc<Self>, plan: FaultPlan) {
-        self.restores.borrow_mut().is_awaited =
-            plan.iter().any(|(_, fault)| matches!(fault, Fault::Restore(..)));
-        self.oracle().is_rolling_outage = matches!(plan[..], [(_, Fault::Rolling(..))]);
-        let observers = self.knobs.observers.then(|| Observers::start(self));
-        let clients = 0..self.knobs.clients + self.knobs.other_clients;
-        let conditional_clients = (0..self.knobs.conditional_clients)
-            .map(|client_index| spawn_local(ConditionalClient::new(Rc::clone(self), client_index).run()));
-        let clients: Vec<_> = clients
-            .map(|client_index| spawn_local(SimulatedClient::new(Rc::clone(self), client_index).run()))
-            .chain(conditional_clients)
-            .collect();
-        for (at_ms, fault) in plan
-            .into_iter()
-            .filter(|(at_ms, _)| *at_ms < self.knobs.safety_ms)
-        {
-            let world = Rc::clone(self);
-            spawn_local(async move {
-                host::sleep(at_ms).await;
-                world.oracle().stats.faults += 1;
-                Box::pin(world.inject(fault)).await;
-            });
-        }
-        host::sleep(self.knobs.safety_ms).await;
-        self.heal(RunPhase::Settling).await;
-        if self.oracle().changed_rule.is_some() {
-            self.change_rule(Conflict::Lww).await;
-        }
-        if self.knobs.liveness_ms > 0 && self.await_late_link().await {
-            self.break_minority();
-            self.isolate_regions();
-            host::sleep(LIVENESS_GRACE_MS).await;
-            if self.are_all_intact() {
-                self.phase.set(RunPhase::Liveness);
-            }
-            // An unserved operation is detected only when its time limit expires.
-            host::sleep(self.knobs.liveness_ms).await;
-        }
-        self.heal(RunPhase::Quiet).await;
-        join_all(clients).await;
-        self.await_convergence().await;
-        let last_reader = ConditionalClient::new(Rc::clone(self), self.knobs.conditional_clients);
-        Box::pin(last_reader.read_all_keys()).await;
-        conditional::check_histories(&mut self.oracle());
-        if let Some(observers) = observers {
-            observers.finish().await;
-        }
-    }
-
-    /// Ends all faults.
-    async fn heal(&self, next: RunPhase) {
-        tracing::info!("PHASE {next:?}");
-        self.phase.set(next);
-        self.healed.take().cancel();
-        self.broken.borrow_mut().clear();
-        rare::set_enabled(false);
-        net::set_quality(NetworkQuality {
-            loss: 0,
-            ..self.knobs.quality
-        });
-        host::sleep(1).await;
-    }
-
     /// Waits for `ms`, or until all faults are healed.
     async fn wait_unless_healed(&self, ms: u64) {
         let healed = self.healed.borrow().clone();
@@ -373,44 +291,6 @@ impl World {
             healed.cancelled().await;
         } else {
             healed.run_until_cancelled(host::sleep(ms)).await;
-        }
-    }
-
-    /// Returns true if no member is dead and no store is missing data.
-    fn are_all_intact(&self) -> bool {
-        let oracle = self.oracle();
-        let mut nodes = oracle.nodes[..self.knobs.nodes].iter();
-        nodes.all(|node| node.is_intact() && !node.is_dead && !node.has_corruption())
-    }
-
-    /// Breaks a minority that the quorums can tolerate, by a power loss or a one-way partition.
-    fn break_minority(self: &Rc<Self>) {
-        let knobs = &self.knobs;
-        let mut failures_max = (knobs.n - knobs.w).min(knobs.n - knobs.r).min(knobs.w - 1);
-        if knobs.read_repair == ReadRepair::Blocking {
-            failures_max = failures_max.min(knobs.r - 1);
-        }
-        // During a ring transition, one node may count for two replicas of a key, and all others wait for its
-        // progress.
-        let is_in_transition = self
-            .oracle()
-            .nodes
-            .iter()
-            .filter_map(ObservedNode::transition)
-            .any(|entry| entry.next().is_some());
-        if !self.are_all_intact() || is_in_transition {
-            return;
-        }
-        let mut rng = Rng::new(knobs.seed, "minority");
-        for _ in 0..rng.below(u64::from(failures_max) + 1) {
-            let node = rng.index(knobs.nodes);
-            let fault = [
-                Fault::PowerLoss(node, u64::MAX),
-                Fault::OneWay(node, rng.coin(), u64::MAX),
-            ][rng.index(2)];
-            self.broken.borrow_mut().push(node);
-            let world = Rc::clone(self);
-            spawn_local(async move { Box::pin(world.inject(fault)).await });
         }
     }
 

@@ -61,6 +61,17 @@ impl World {
         Ok(())
     }
 
+    /// Links a new, empty second region to a first region that has been restored from a backup.
+    pub(super) async fn link_restored_region(self: &Rc<Self>) -> anyhow::Result<()> {
+        self.update_lists(1, &[0, 1]).await;
+        self.bootstrap(1).await?;
+        self.update_lists(0, &[0, 1]).await;
+        match self.await_link().await {
+            Some(reason) => bail!("linking timed out after the restore: {reason}"),
+            None => Ok(()),
+        }
+    }
+
     /// Waits up to [`LINK_MS`] until all members report a working link. Returns the reason if one does not.
     async fn await_link(&self) -> Option<String> {
         let deadline_ms = host::now_ms() + LINK_MS;

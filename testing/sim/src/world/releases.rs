@@ -9,10 +9,12 @@ use dynamo_proto::admin::FinishUpgradeRequest;
 
 use super::World;
 use super::admin::admin;
+use crate::invariants::conditional::is_upgrade_finished;
 use crate::{NodeIx, host};
 
 /// Time within which a process of a rejected release must exit.
 const REJECTION_TIMEOUT_MS: u64 = 200;
+const FINISH_TIMEOUT_MS: u64 = 30_000;
 
 impl World {
     /// Restarts the node with the previous release, and after `ms` with the current release again.
@@ -50,6 +52,21 @@ impl World {
         if let Some(old_node) = members.into_iter().find(runs_previous_release) {
             let message = format!("n{node} finished the upgrade while n{old_node} runs the previous release");
             self.oracle().report_violation("I23", message);
+        }
+    }
+
+    /// Finishes the upgrade, and waits until every node has seen that.
+    pub(super) async fn await_finished_upgrade(&self) {
+        let deadline_ms = host::now_ms() + FINISH_TIMEOUT_MS;
+        for node in (0..self.knobs.nodes).cycle() {
+            if is_upgrade_finished(&self.oracle()) {
+                return;
+            } else if host::now_ms() > deadline_ms {
+                let message = "the upgrade cannot be finished although all nodes are healthy".to_owned();
+                return self.oracle().report_violation("I23", message);
+            }
+            self.finish_upgrade(node).await;
+            host::sleep(REJECTION_TIMEOUT_MS).await;
         }
     }
 

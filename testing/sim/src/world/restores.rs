@@ -46,7 +46,7 @@ pub(super) struct Restores {
     acked_keys: BTreeSet<u8>,
 }
 
-struct SimulatedMembers;
+pub(super) struct SimulatedMembers;
 
 impl Members for SimulatedMembers {
     type Credentials = fn(tonic::Request<()>) -> Result<tonic::Request<()>, Status>;

@@ -339,7 +339,7 @@ pub(crate) fn two_releases(seed: u64) -> Job {
     ];
     job(
         &Knobs {
-            maintenance: true,
+            upgrade: true,
             think_ms: 150,
             safety_ms: 9000,
             ..cluster(seed)

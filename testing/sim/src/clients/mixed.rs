@@ -1,0 +1,379 @@
+//! Simulated HTTP clients that mix all kinds of write on the same keys: puts, updates, removals and deletes,
+//! with and without conditions and TTLs. They record what they observe in each key's
+//! [history](crate::mixed_history).
+//!
+//! All clients work on one key for a few writes, and then leave it for the next. A write that is lost, or that
+//! takes effect late, therefore stays visible until the end of the run.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use dynamo_core::bucket::Conflict;
+use dynamo_core::crdt::ValueView;
+use dynamo_core::retry::RETRY_WINDOW_MS;
+use dynamo_proto::v1::key_value_client::KeyValueClient;
+use dynamo_proto::v1::{GetRequest, GetResponse};
+use futures::future::join_all;
+use tokio::task::{JoinHandle, spawn_local};
+use tonic::transport::Endpoint;
+
+use super::conditional::timed;
+use super::http::HttpRequest;
+use super::{ATTEMPTS_MAX, choose_node};
+use crate::host::{self, net};
+use crate::invariants::conditional::is_upgrade_finished;
+use crate::keys::{KeyIx, KeyModel};
+use crate::mixed_history::{ItemChange, MixedOutcome, MixedRead, Precondition, WRITES_MAX};
+use crate::oracle::{ObservedNode, computer};
+use crate::rng::Rng;
+use crate::world::{RunPhase, World};
+use crate::{NodeIx, operations};
+
+pub const CLIENT_COUNT: usize = 3;
+/// A TTL that outlasts every run.
+pub const LONG_TTL_MS: u64 = 3_600_000;
+const THINK_MS: u64 = 120;
+/// The number of concurrent writes in a burst.
+const BURST_WRITES: usize = 14;
+/// The size of the member that each add to a large set brings along.
+const PADDING_BYTES: usize = 6000;
+/// The number of bits of a counter that each write has to itself.
+const DIGIT_BITS: usize = 2;
+/// The attempts of a final read, for which the cluster is healthy.
+const FINAL_READ_ATTEMPTS: usize = 20;
+
+#[derive(Clone)]
+pub struct MixedClient {
+    world: Rc<World>,
+    rng: Rng,
+    /// The key of the current operation.
+    key: KeyIx,
+}
+
+impl MixedClient {
+    pub fn new(world: Rc<World>, client_index: usize) -> Self {
+        let name = format!("mixed client {client_index} at {}", host::now_ms());
+        Self {
+            rng: Rng::new(world.knobs.seed, &name),
+            world,
+            key: 0,
+        }
+    }
+
+    /// Performs operations from the end of the upgrade until the quiet phase begins.
+    pub async fn run(mut self) {
+        let (mut has_started, mut late_attempts) = (false, Vec::new());
+        while self.world.phase.get() != RunPhase::Quiet {
+            has_started |= is_upgrade_finished(&self.world.oracle());
+            if has_started {
+                late_attempts.extend(Box::pin(self.run_operation()).await);
+            }
+            host::sleep(1 + self.rng.exponential(THINK_MS)).await;
+        }
+        join_all(late_attempts).await;
+    }
+
+    /// Reads every key that has a history, so that the history also covers the key's final value.
+    pub async fn read_all_keys(mut self) {
+        let keys: Vec<KeyIx> = self.world.oracle().mixed.keys().copied().collect();
+        'keys: for key in keys {
+            self.key = key;
+            for _ in 0..FINAL_READ_ATTEMPTS {
+                if self.read().await.is_some() {
+                    continue 'keys;
+                }
+                host::sleep(THINK_MS).await;
+            }
+            let message = format!("key {key} cannot be read although all nodes are healthy");
+            return self.world.oracle().report_violation("I30", message);
+        }
+    }
+
+    /// I37: a write that is repeated after the retry window is a new write. Needs a healthy cluster.
+    pub async fn repeat_after_retry_window(self) {
+        let region = self.world.oracle().home_region(0);
+        let node = self.world.oracle().primaries(region, 0)[0];
+        let put = |headers: &[(&'static str, &str)]| HttpRequest {
+            method: "PUT",
+            target: "/v1/repeated/key".to_owned(),
+            headers: headers
+                .iter()
+                .map(|(name, value)| (*name, (*value).to_owned()))
+                .collect(),
+            body: headers.len().to_string(),
+        };
+        let create = put(&[("idempotency-key", "repeated"), ("if-none-match", "*")]);
+        let status = async |request: &HttpRequest| request.send(node).await.map(|response| response.status);
+        if (status(&create).await, status(&put(&[])).await) != (Some(204), Some(204)) {
+            return;
+        }
+        // The slowest simulated clock needs a quarter longer.
+        host::sleep(RETRY_WINDOW_MS * 7 / 5).await;
+        // A slow network can make another node take over, which restarts the window.
+        if status(&create).await == Some(204) && !self.world.knobs.has_slow_network() {
+            let message = "a create that is repeated after the retry window succeeds on an existing key";
+            self.world.oracle().report_violation("I37", message.to_owned());
+        }
+    }
+
+    /// Runs one random operation. Returns the task of a late attempt, if it has started one.
+    async fn run_operation(&mut self) -> Option<JoinHandle<()>> {
+        let write_count = self.choose_key()?;
+        let conflict = self.world.oracle().keys.get(self.key).conflict;
+        let change = match self.rng.index(12) {
+            0 | 1 => return self.read().await.and(None),
+            2 if write_count > 0 && self.rng.per_mille(300) => {
+                join_all((0..BURST_WRITES).map(|_| {
+                    let mut client = self.fork();
+                    async move { client.write(ItemChange::Add, Precondition::Present).await }
+                }))
+                .await;
+                return None;
+            }
+            3 => ItemChange::Delete,
+            4 | 5 if write_count == 0 => ItemChange::Delete,
+            _ => ItemChange::Add,
+        };
+        let change = match (change, conflict) {
+            // A removal can also name an item that is yet to be added.
+            (ItemChange::Delete, Conflict::Set | Conflict::Map) if self.rng.coin() => {
+                ItemChange::Remove(self.rng.index(write_count + 3))
+            }
+            _ => change,
+        };
+        let precondition = match self.rng.index(8) {
+            0..3 => Precondition::Version,
+            3 => Precondition::Present,
+            4 if change == ItemChange::Add => Precondition::Absent,
+            _ => Precondition::None,
+        };
+        let (number, request) = self.write(change, precondition).await?;
+        // HTTP attempts are all alike, so a repetition stands for a first attempt that arrives late.
+        self.rng.per_mille(400).then(|| {
+            let mut client = self.fork();
+            spawn_local(async move {
+                host::sleep(client.rng.below(3000)).await;
+                Box::pin(client.send_attempt(number, &request)).await;
+            })
+        })
+    }
+
+    fn fork(&mut self) -> Self {
+        Self {
+            rng: Rng::new(self.rng.bits(), "fork"),
+            ..self.clone()
+        }
+    }
+
+    /// Moves to the first key that has had fewer writes than its share, and returns their number.
+    fn choose_key(&mut self) -> Option<usize> {
+        let oracle = self.world.oracle();
+        let write_count = |key: KeyIx| oracle.mixed.get(&key).map_or(0, |history| history.writes.len());
+        let share = |key: KeyIx| 2 + Rng::new(oracle.knobs.seed ^ key as u64, "share").index(10);
+        let mut keys = oracle.keys.with_model(KeyModel::Mixed);
+        self.key = keys.find(|key| write_count(*key) < share(*key))?;
+        Some(write_count(self.key))
+    }
+
+    /// Sends a write and its retries. Returns its number and its request if it gets a definite result.
+    async fn write(
+        &mut self,
+        change: ItemChange,
+        precondition: Precondition,
+    ) -> Option<(usize, HttpRequest)> {
+        let header = match precondition {
+            Precondition::None => None,
+            Precondition::Version => Some(("if-match", self.fetch_etag().await?)),
+            Precondition::Present => Some(("if-match", "*".to_owned())),
+            Precondition::Absent => Some(("if-none-match", "*".to_owned())),
+        };
+        (self.world.oracle().mixed(self.key).writes.len() < WRITES_MAX).then_some(())?;
+        let number = self
+            .world
+            .oracle()
+            .mixed(self.key)
+            .begin_write(change, precondition);
+        let mut request = self.write_request(number, change);
+        request.headers.extend(header);
+        for _ in 0..ATTEMPTS_MAX {
+            match self.send_attempt(number, &request).await {
+                MixedOutcome::Unknown => host::sleep(self.rng.exponential(THINK_MS)).await,
+                MixedOutcome::NotApplied => break,
+                MixedOutcome::Applied(_) | MixedOutcome::Rejected(_) => return Some((number, request)),
+            }
+        }
+        None
+    }
+
+    /// Sends one attempt of the write `number`, and returns the write's outcome so far.
+    async fn send_attempt(&mut self, number: usize, request: &HttpRequest) -> MixedOutcome {
+        let (key, node, sent_ms) = (self.key, self.choose_node(), host::now_ms());
+        let are_all_intact = |world: &World| world.oracle().nodes.iter().all(ObservedNode::is_intact);
+        let were_all_intact = are_all_intact(&self.world);
+        tracing::debug!(
+            "key {key}: sends write {number} to n{node}: {} {:?}",
+            request.method,
+            request.headers
+        );
+        let response = request.send(node).await;
+        tracing::debug!("key {key}: write {number} at n{node}: {response:?}");
+        // A search for receipts gets a quarter of the request's time, and does not count suspect stores.
+        let may_have_missed_receipt = host::now_ms() - sent_ms >= self.world.knobs.call_timeout_ms.min(400)
+            || !were_all_intact
+            || !are_all_intact(&self.world);
+        let has_header = |name: &str| {
+            response
+                .as_ref()
+                .is_some_and(|response| response.headers.contains_key(name))
+        };
+        let oracle = &mut *self.world.oracle();
+        let ended = oracle.mixed(key).tick();
+        let write = &mut oracle.mixed(key).writes[number];
+        let outcome = match response.as_ref().map(|response| response.status) {
+            Some(200 | 204) => MixedOutcome::Applied(ended),
+            Some(412) => MixedOutcome::Rejected(ended),
+            Some(400..412) if !write.may_act_late => MixedOutcome::NotApplied,
+            _ => MixedOutcome::Unknown,
+        };
+        let previous = write.outcome;
+        write.is_sloppy |= has_header("dynamo-fallbacks-counted");
+        write.may_act_late |= outcome == MixedOutcome::Unknown
+            || (previous != MixedOutcome::Unknown
+                && write.precondition == Precondition::None
+                && may_have_missed_receipt);
+        match (previous, outcome) {
+            (MixedOutcome::Unknown, _) => {
+                write.outcome = outcome;
+                oracle.stats.mixed_applied += u64::from(matches!(outcome, MixedOutcome::Applied(_)));
+                oracle.stats.mixed_rejected += u64::from(matches!(outcome, MixedOutcome::Rejected(_)));
+                outcome
+            }
+            _ => previous,
+        }
+    }
+
+    fn write_request(&mut self, number: usize, change: ItemChange) -> HttpRequest {
+        let knobs = &self.world.knobs;
+        let conflict = self.world.oracle().keys.get(self.key).conflict;
+        let (method, mut query, body) = match (change, conflict) {
+            (ItemChange::Delete, _) => ("DELETE", Vec::new(), None),
+            (ItemChange::Remove(item), Conflict::Set) => ("POST", vec![format!("remove={item}")], None),
+            (ItemChange::Remove(item), _) => ("DELETE", vec![format!("field={item}")], None),
+            (ItemChange::Add, Conflict::Set) => {
+                let padding = knobs
+                    .large_sets
+                    .then(|| format!("add=padding{number:x<PADDING_BYTES$}"));
+                (
+                    "POST",
+                    padding.into_iter().chain([format!("add={number}")]).collect(),
+                    None,
+                )
+            }
+            (ItemChange::Add, Conflict::Map) => ("POST", vec![format!("field={number}&add=1")], None),
+            (ItemChange::Add, Conflict::Counter) => (
+                "POST",
+                vec![format!("add={}", 1_u64 << (DIGIT_BITS * number))],
+                None,
+            ),
+            (ItemChange::Add, _) => ("PUT", Vec::new(), Some(number.to_string())),
+        };
+        if knobs.long_ttls && change == ItemChange::Add {
+            query.push(format!("ttl={}s", LONG_TTL_MS / 1000));
+        }
+        // These quorums give every write the durability of a conditional write.
+        let quorum = if knobs.w > knobs.n / 2 + 1 {
+            "all"
+        } else {
+            "quorum"
+        };
+        query.push(format!("w={quorum}&pw={quorum}&dw={quorum}"));
+        HttpRequest {
+            method,
+            target: format!("{}?{}", self.path(), query.join("&")),
+            headers: vec![("idempotency-key", format!("{}-{number}", self.key))],
+            body: body.unwrap_or_default(),
+        }
+    }
+
+    async fn fetch_etag(&mut self) -> Option<String> {
+        let query = if self.rng.coin() {
+            "?json&linearizable"
+        } else {
+            "?json"
+        };
+        let request = HttpRequest {
+            method: "GET",
+            target: self.path() + query,
+            headers: Vec::new(),
+            body: String::new(),
+        };
+        request.send(self.choose_node()).await?.headers.remove("etag")
+    }
+
+    async fn read(&mut self) -> Option<()> {
+        let (key, began) = (self.key, self.world.oracle().mixed(self.key).tick());
+        let storage_key = self.world.oracle().keys.get(key).storage_key.clone();
+        let get = GetRequest {
+            bucket: storage_key.bucket().to_owned(),
+            key: storage_key.key(),
+            absent_ok: true,
+            ..GetRequest::default()
+        };
+        let timeout = Duration::from_millis(self.world.knobs.timeout_ms);
+        let endpoint = Endpoint::from_static("http://node:7700");
+        let mut client = KeyValueClient::new(net::channel(computer(self.choose_node()), &endpoint));
+        let response = tokio::time::timeout(2 * timeout, client.get_linearizable(timed(get, timeout))).await;
+        let items = parse_items(response.ok()?.ok()?.into_inner());
+        tracing::debug!("key {key}: reads {items:?}");
+        let oracle = &mut self.world.oracle();
+        let ended = oracle.mixed(key).tick();
+        oracle.mixed(key).reads.push(MixedRead { began, ended, items });
+        Some(())
+    }
+
+    fn path(&self) -> String {
+        format!(
+            "/v1/{}/{}",
+            self.world.oracle().keys.get(self.key).storage_key.bucket(),
+            self.key
+        )
+    }
+
+    fn choose_node(&mut self) -> NodeIx {
+        let region = self.world.oracle().home_region(self.key);
+        choose_node(&self.world, &mut self.rng, region, self.key)
+    }
+}
+
+/// Returns how many times each item is present in a value.
+fn parse_items(response: GetResponse) -> BTreeMap<usize, u64> {
+    let parse = |text: &[u8]| str::from_utf8(text).ok()?.parse::<usize>().ok();
+    let mut items = BTreeMap::new();
+    let mut add = |item: Option<usize>, count: i64| {
+        if let Some(item) = item.filter(|_| count != 0) {
+            *items.entry(item).or_default() += count.cast_unsigned();
+        }
+    };
+    for version in &response.versions {
+        add(parse(&version.value), 1);
+    }
+    match response.typed.and_then(operations::from_proto) {
+        Some(ValueView::Register(Some(value))) => add(parse(&value), 1),
+        Some(ValueView::Set(members)) => members.iter().for_each(|member| add(parse(member), 1)),
+        Some(ValueView::Counter(sum)) => {
+            for item in 0..=WRITES_MAX {
+                add(Some(item), sum >> (DIGIT_BITS * item) & ((1 << DIGIT_BITS) - 1));
+            }
+        }
+        Some(ValueView::Map(fields)) => {
+            for (field, value) in fields {
+                if let ValueView::Counter(count) = value {
+                    add(parse(&field.name), count);
+                }
+            }
+        }
+        _ => {}
+    }
+    items
+}

@@ -1,0 +1,203 @@
+//! Swarm testing: each seed enables a random subset of all features and faults, so that all combinations occur.
+
+use std::collections::BTreeSet;
+
+use clap::ValueEnum;
+
+use crate::Knobs;
+use crate::nemesis::FaultClass;
+use crate::rng::Rng;
+
+/// A part of the product, or a group of faults, that a run can exercise.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum)]
+pub enum Feature {
+    /// Buckets with `lww` and CRDT values, written unconditionally.
+    OtherBuckets,
+    /// Keys that are written only conditionally.
+    Conditional,
+    /// Keys of all kinds of bucket with conditional and unconditional HTTP writes, deletes and late retries.
+    Mixed,
+    /// TTLs that outlast the run, and therefore must hide nothing. Implies `mixed`.
+    LongTtls,
+    /// Sets that are replicated as patches. Implies `mixed`.
+    LargeSets,
+    /// A write that is repeated after the retry window. Implies `mixed`.
+    ExpiredReceipts,
+    /// Listings and watches.
+    Observers,
+    /// Members join and leave.
+    Churn,
+    /// Members are declared dead. Implies `churn`.
+    DeadMembers,
+    /// Two linked regions.
+    Regions,
+    /// Backups, and changes of a conflict rule.
+    Maintenance,
+    /// An unfinished upgrade, with nodes of the previous release.
+    Upgrade,
+    /// Changes of the buckets' N.
+    ReplicaChanges,
+    /// A restore into a new cluster, where the histories continue.
+    Restore,
+    /// Steps of wall clocks.
+    WrongClocks,
+    /// Wiped disks.
+    DiskLoss,
+    /// Several shards of the storage writer.
+    WriterShards,
+    /// Rare behaviour of the host, and throttled background work.
+    RarePaths,
+}
+
+/// The pairs of features that the product does not allow together.
+const EXCLUSIVE_PAIRS: [(Feature, Feature); 1] = [(Feature::Regions, Feature::Upgrade)];
+/// The number of seeds from which [`covering_seeds`] selects.
+const CANDIDATE_SEEDS: u64 = 2000;
+
+impl Feature {
+    /// Returns the per-mille share of the seeds that enable the feature. Slow features are rarer.
+    fn per_mille(self) -> u64 {
+        match self {
+            Self::Observers | Self::OtherBuckets => 600,
+            Self::Conditional | Self::WriterShards | Self::LongTtls => 400,
+            Self::Mixed | Self::Maintenance | Self::RarePaths | Self::WrongClocks => 300,
+            Self::Churn | Self::Restore | Self::Upgrade | Self::DiskLoss => 200,
+            Self::DeadMembers | Self::Regions | Self::ReplicaChanges | Self::LargeSets => 120,
+            Self::ExpiredReceipts => 50,
+        }
+    }
+
+    fn is_enabled(self, knobs: &Knobs) -> bool {
+        match self {
+            Self::OtherBuckets => knobs.other_keys > 0,
+            Self::Conditional => knobs.conditional_keys > 0,
+            Self::Mixed => knobs.mixed_keys > 0,
+            Self::LongTtls => knobs.long_ttls,
+            Self::LargeSets => knobs.large_sets,
+            Self::ExpiredReceipts => knobs.outlasts_receipts,
+            Self::Observers => knobs.observers,
+            Self::Churn => knobs.ring_changes > 0,
+            Self::DeadMembers => knobs.dead > 0,
+            Self::Regions => knobs.regions.is_some(),
+            Self::Maintenance => knobs.maintenance,
+            Self::Upgrade => knobs.upgrade,
+            Self::ReplicaChanges => knobs.changes_replicas,
+            Self::Restore => knobs.restore_after_ms.is_some(),
+            Self::WrongClocks => knobs.classes.contains(&FaultClass::ClockStep),
+            Self::DiskLoss => knobs.classes.contains(&FaultClass::WipeDisk),
+            Self::WriterShards => knobs.writer_shards > 1,
+            Self::RarePaths => knobs.rare_paths,
+        }
+    }
+}
+
+impl Knobs {
+    /// Derives all parameters from a seed.
+    pub fn from_seed(seed: u64) -> Self {
+        Self::with_features(seed, &[])
+    }
+
+    /// Like [`from_seed`](Self::from_seed), but enables the `forced` features in every seed.
+    pub fn with_features(seed: u64, forced: &[Feature]) -> Self {
+        let has = |feature: Feature| {
+            forced.contains(&feature)
+                || Rng::new(seed, &format!("{feature:?}")).per_mille(feature.per_mille())
+        };
+        let mut rng = Rng::new(seed, "features");
+        let mut knobs = Self::basic(seed);
+        if has(Feature::OtherBuckets) {
+            knobs = knobs.with_other_buckets();
+        }
+        if has(Feature::Conditional) {
+            knobs = knobs.with_conditional_clients();
+        }
+        (knobs.long_ttls, knobs.large_sets) = (has(Feature::LongTtls), has(Feature::LargeSets));
+        knobs.outlasts_receipts = has(Feature::ExpiredReceipts);
+        if has(Feature::Mixed) || knobs.long_ttls || knobs.large_sets || knobs.outlasts_receipts {
+            knobs.mixed_keys = 60;
+        }
+        if knobs.large_sets {
+            knobs.hint_bytes_max = 1 << 20;
+        }
+        knobs.observers = has(Feature::Observers);
+        knobs.maintenance = has(Feature::Maintenance);
+        knobs.upgrade = has(Feature::Upgrade);
+        knobs.rare_paths = has(Feature::RarePaths);
+        knobs.background_per_s = (knobs.rare_paths && rng.coin()).then(|| [3000, 5000][rng.index(2)]);
+        if has(Feature::WriterShards) {
+            knobs.writer_shards = rng.between(2, 4) as usize;
+        }
+        if has(Feature::DeadMembers) {
+            knobs.dead = rng.between(1, 2) as usize;
+        }
+        if has(Feature::Churn) || knobs.dead > 0 {
+            knobs = knobs.with_churn();
+        }
+        if has(Feature::ReplicaChanges) && knobs.n >= 3 {
+            // Majorities of N and of N - 1 replicas overlap, so the guarantees hold throughout.
+            (knobs.changes_replicas, knobs.r, knobs.w) = (true, knobs.n / 2 + 1, knobs.n / 2 + 1);
+        }
+        if has(Feature::Regions) && !forced.contains(&Feature::Upgrade) {
+            knobs = knobs.with_regions();
+        }
+        if has(Feature::Restore) {
+            knobs.restore_after_ms = Some(rng.between(knobs.safety_ms / 3, 2 * knobs.safety_ms / 3));
+        }
+        if has(Feature::WrongClocks) {
+            knobs.classes.push(FaultClass::ClockStep);
+        }
+        knobs.wrong_clock = rng.per_mille(700).then(|| rng.index(knobs.nodes));
+        if has(Feature::DiskLoss) {
+            knobs.classes.push(FaultClass::WipeDisk);
+        }
+        knobs
+    }
+
+    pub fn features(&self) -> Vec<Feature> {
+        let all = Feature::value_variants().iter().copied();
+        all.filter(|feature| feature.is_enabled(self)).collect()
+    }
+}
+
+/// The pairs of features that a set of runs has enabled together.
+#[derive(Clone, Debug, Default)]
+pub struct Coverage(BTreeSet<(Feature, Feature)>);
+
+impl Coverage {
+    pub fn add(&mut self, knobs: &Knobs) {
+        self.0.extend(pairs(&knobs.features()));
+    }
+
+    /// Returns the possible pairs that no run has enabled.
+    pub fn missing_pairs(&self) -> Vec<(Feature, Feature)> {
+        let possible = pairs(Feature::value_variants()).filter(|pair| !EXCLUSIVE_PAIRS.contains(pair));
+        possible.filter(|pair| !self.0.contains(pair)).collect()
+    }
+}
+
+/// Returns a few seeds that together enable every possible pair of features, as far as the first seeds do.
+pub fn covering_seeds() -> Vec<u64> {
+    let candidates: Vec<Knobs> = (1..=CANDIDATE_SEEDS).map(Knobs::from_seed).collect();
+    let (mut seeds, mut coverage) = (Vec::new(), Coverage::default());
+    loop {
+        let gain = |knobs: &&Knobs| {
+            pairs(&knobs.features())
+                .filter(|pair| !coverage.0.contains(pair))
+                .count()
+        };
+        let Some(best) = candidates.iter().max_by_key(gain).filter(|best| gain(best) > 0) else {
+            return seeds;
+        };
+        seeds.push(best.seed);
+        coverage.add(best);
+    }
+}
+
+fn pairs(features: &[Feature]) -> impl Iterator<Item = (Feature, Feature)> {
+    let with_later = move |index: usize| {
+        features[index + 1..]
+            .iter()
+            .map(move |later| (features[index], *later))
+    };
+    (0..features.len()).flat_map(with_later)
+}

@@ -1,0 +1,110 @@
+//! The history of a key that gets both conditional and unconditional writes, as its clients observed it.
+//! [`crate::invariants::mixed`] checks the history.
+//!
+//! Each write adds a unique item, or removes items. An item is a value, a set member, a map field, or a digit of
+//! a counter. It is identified by the number of its write, so a read shows which writes have taken effect.
+
+use std::collections::BTreeMap;
+
+use crate::register::Tick;
+
+/// The number of writes whose digits fit into a counter.
+pub const WRITES_MAX: usize = 30;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ItemChange {
+    /// Adds the write's item. A put also replaces the items that it has read.
+    Add,
+    /// Removes the item of the write with this number from a set or map.
+    Remove(usize),
+    Delete,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Precondition {
+    None,
+    /// `If-Match` with the ETag of an earlier get.
+    Version,
+    /// `If-Match: *`.
+    Present,
+    /// `If-None-Match: *`.
+    Absent,
+}
+
+/// The first definite response to any attempt of a write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum MixedOutcome {
+    Unknown,
+    Applied(Tick),
+    Rejected(Tick),
+    NotApplied,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct MixedWrite {
+    pub began: Tick,
+    pub change: ItemChange,
+    pub precondition: Precondition,
+    pub outcome: MixedOutcome,
+    /// An attempt may take effect after the definite response, within the documented limits of retries: the
+    /// attempt failed, or it may have missed the write's receipt.
+    pub may_act_late: bool,
+    /// The write's read counted a fallback.
+    pub is_sloppy: bool,
+}
+
+/// A linearizable get.
+#[derive(Clone, Debug)]
+pub struct MixedRead {
+    pub began: Tick,
+    pub ended: Tick,
+    /// The number of times that each item is present.
+    pub items: BTreeMap<usize, u64>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct MixedHistory {
+    /// A write's number is its index.
+    pub writes: Vec<MixedWrite>,
+    pub reads: Vec<MixedRead>,
+    last_tick: Tick,
+}
+
+impl MixedHistory {
+    /// Returns the position of an event that happens now.
+    pub fn tick(&mut self) -> Tick {
+        self.last_tick += 1;
+        self.last_tick
+    }
+
+    /// Records the start of a write, and returns its number.
+    pub fn begin_write(&mut self, change: ItemChange, precondition: Precondition) -> usize {
+        let began = self.tick();
+        self.writes.push(MixedWrite {
+            began,
+            change,
+            precondition,
+            outcome: MixedOutcome::Unknown,
+            may_act_late: false,
+            is_sloppy: false,
+        });
+        self.writes.len() - 1
+    }
+}
+
+impl MixedWrite {
+    /// Returns true if the write was acknowledged before `tick`.
+    pub fn is_applied_before(&self, tick: Tick) -> bool {
+        matches!(self.outcome, MixedOutcome::Applied(ended) if ended < tick)
+    }
+
+    /// Returns true if the write may take effect between two ticks.
+    pub fn may_act_between(&self, first: Tick, last: Tick) -> bool {
+        self.began < last
+            && match self.outcome {
+                MixedOutcome::Unknown => true,
+                MixedOutcome::Applied(ended) => ended > first || self.may_act_late,
+                MixedOutcome::Rejected(_) | MixedOutcome::NotApplied => false,
+            }
+    }
+}

@@ -1,0 +1,102 @@
+//! Backs up a converged cluster, destroys it, and restores the backup into a new cluster on the same computers.
+//! The oracle keeps its ledger and its histories, so every guarantee is checked across the restore.
+
+use std::{rc::Rc, time::Duration};
+
+use anyhow::{Context as _, ensure};
+use bytes::Bytes;
+use dynamo_backup::{Record, restore::Restorer};
+use dynamo_core::formats::FORMATS;
+use dynamo_storage::memory::MemoryStore;
+
+use super::{World, backups::RETRY_MS, restores::SimulatedMembers};
+use crate::{
+    host,
+    invariants::backups,
+    oracle::{ObservedNode, computer},
+};
+
+/// Time within which a healthy cluster must be backed up or restored.
+const TIMEOUT_MS: u64 = 60_000;
+/// Longer than any request of the administrator to the old cluster.
+const DOWNTIME_MS: u64 = 3500;
+const RESTORE_ID: u64 = 1;
+
+impl World {
+    pub(super) async fn restore_into_new_cluster(self: &Rc<Self>) -> anyhow::Result<()> {
+        let records = self.back_up_completely().await?;
+        tracing::info!("RESTORING {} records into a new cluster", records.len());
+        self.destroy_clusters().await;
+        self.bootstrap(0).await?;
+        let deadline_ms = host::now_ms() + TIMEOUT_MS;
+        while let Err(error) = self.restore_records(&records).await {
+            ensure!(
+                host::now_ms() < deadline_ms,
+                "the restore into a new cluster failed: {error:#}"
+            );
+            host::sleep(RETRY_MS).await;
+        }
+        self.oracle().stats.restored_records += records.len() as u64;
+        if self.knobs.regions.is_some() {
+            self.link_restored_region().await?;
+        }
+        Ok(())
+    }
+
+    async fn back_up_completely(&self) -> anyhow::Result<Vec<Record>> {
+        let (deadline_ms, required_writes) = (
+            host::now_ms() + TIMEOUT_MS,
+            backups::required_writes(&self.oracle()),
+        );
+        let (mut next, mut backup) = (Some(0), Vec::new());
+        while let Some(hash_first) = next {
+            let Some((hash_last, Some(records))) = self.back_up_partition(hash_first, 0).await else {
+                ensure!(
+                    host::now_ms() < deadline_ms,
+                    "the backup of a healthy cluster stays incomplete"
+                );
+                host::sleep(RETRY_MS).await;
+                continue;
+            };
+            let oracle = &mut self.oracle();
+            backups::check_complete(oracle, hash_first..=hash_last, &records, &required_writes);
+            backup.extend(records.iter().map(|(key, state)| Record {
+                position: Bytes::copy_from_slice(oracle.keys.get(*key).storage_key.as_bytes()),
+                state: state.encode(),
+            }));
+            next = hash_last.checked_add(1);
+        }
+        Ok(backup)
+    }
+
+    /// Kills all nodes, erases their disks, and holds them down. The computers keep their clocks.
+    async fn destroy_clusters(&self) {
+        for node in 0..self.knobs.nodes {
+            let volume = self.volume(node);
+            self.process(node).held_down = true;
+            self.process(node).snapshots.clear();
+            host::kill(computer(node));
+            volume.restore(&[MemoryStore::new(), MemoryStore::new()]);
+            volume.install_release(FORMATS);
+            volume.set_regions(None);
+            self.oracle().nodes[node] = ObservedNode::new(volume);
+            self.oracle().ledger.set_lost(node, false);
+        }
+        host::sleep(DOWNTIME_MS).await;
+        let mut oracle = self.oracle();
+        oracle.rings = Default::default();
+        oracle.restore_count += 1;
+    }
+
+    async fn restore_records(&self, records: &[Record]) -> anyhow::Result<()> {
+        let restorer = Restorer {
+            members: &SimulatedMembers,
+            layout: &self.fetch_holders().await.context("no member responded")?,
+            retry_timeout: Duration::from_secs(2),
+            notify: &|note| tracing::info!("RESTORE: {note}"),
+        };
+        let start = restorer.begin(RESTORE_ID, "backup", false).await?;
+        restorer.send_records(RESTORE_ID, records.to_vec()).await?;
+        Ok(restorer.finish(RESTORE_ID, start).await?)
+    }
+}
