@@ -42,6 +42,10 @@ pub struct Backup {
     pub partitions: u32,
     /// Replication factor (N) of the cluster that was backed up. Informational: a restore does not use it.
     pub factor: u32,
+    /// The highest round of conditional writes that a member had promised when the backup started. A restore
+    /// continues above it, so that fencing tokens keep increasing. 0 in manifests of earlier releases.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub highest_round: u32,
     /// The cluster's members at the time of the backup. Informational: a restore does not use them.
     pub members: Vec<Member>,
     /// The policies of all buckets that have one.
@@ -57,6 +61,11 @@ pub struct Backup {
     /// True if the backup's process stopped before finishing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(number: &u32) -> bool {
+    *number == 0
 }
 
 /// The part of a backup manifest that is parsed first, to reject a newer format before parsing the rest.
@@ -141,6 +150,7 @@ impl Backup {
             ended_ms: 0,
             partitions: 0,
             factor: 0,
+            highest_round: 0,
             members: Vec::new(),
             buckets: Vec::new(),
             slices: BTreeMap::new(),

@@ -15,8 +15,9 @@ use std::{
 };
 
 use dynamo_proto::admin::{
-    Holder, HoldersResponse, RestoreRequest, RestoreResponse, RestoredRequest, RestoringRequest,
-    RestoringResponse, StoredRecord, TakeInRequest, backup_client::BackupClient, restoring_response::Stage,
+    Holder, HoldersResponse, RaiseTokensRequest, RestoreRequest, RestoreResponse, RestoredRequest,
+    RestoringRequest, RestoringResponse, StoredRecord, TakeInRequest, backup_client::BackupClient,
+    restoring_response::Stage,
 };
 use futures::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep};
@@ -236,6 +237,31 @@ impl<M: Members> Restorer<'_, M> {
             ));
         }
         Ok(RestoreStart::Started { accepts_loss })
+    }
+
+    /// Makes the cluster's future fencing tokens greater than those of the cluster that was backed up. That
+    /// cluster had reached `highest_round` at the time `backup_ms`. Skips members of older releases with a note.
+    pub async fn raise_tokens(&self, highest_round: u32, backup_ms: u64) -> Result<(), RestoreError> {
+        let request = RaiseTokensRequest {
+            highest_round,
+            backup_ms,
+        };
+        let calls = self.primaries().map(|holder| async move {
+            let send = |mut stub: MemberClient<M>| async move {
+                match stub.raise_tokens(request).await {
+                    Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(false)),
+                    result => result.map(|response| response.map(|_| true)),
+                }
+            };
+            let result = self.call_with_retries(holder, send).await;
+            result.map_err(|error| error.in_step(RestoreStep::Fill, holder))
+        });
+        if try_join_all(calls).await?.contains(&false) {
+            (self.notify)(
+                "some members run an older release, so fencing tokens can be lower than before the restore",
+            );
+        }
+        Ok(())
     }
 
     /// Sends backup records to their primaries as part of the restore `id`, and verifies the returned

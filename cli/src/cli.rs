@@ -422,9 +422,13 @@ pub(crate) struct Bootstrap {
     #[arg(long, default_value_t = 3)]
     pub(crate) factor: u32,
     /// Create the cluster as if `finish-upgrade` had been run, so that its conditional writes are
-    /// linearizable, and it rejects nodes of an older release
+    /// linearizable, and it rejects nodes of an older release. This is the default, unless such a node
+    /// responds at a member's peer address
     #[arg(long)]
     pub(crate) upgrade_finished: bool,
+    /// Let nodes of an older release join; conditional writes are best effort until `finish-upgrade`
+    #[arg(long, conflicts_with = "upgrade_finished")]
+    pub(crate) upgrade_unfinished: bool,
 }
 
 /// Assign a cluster id and a member id to an empty node

@@ -58,6 +58,8 @@ pub mod quorum;
 
 pub mod coordinator;
 
+pub mod cluster_clock;
+
 pub mod retry;
 
 pub mod conditional;

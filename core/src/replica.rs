@@ -332,9 +332,14 @@ impl Update {
     }
 
     /// Returns true if the update is a retry of the write that created `sibling`; see
-    /// [`Sibling::is_same_operation`].
+    /// [`Sibling::is_same_operation`]. After the retry window, the repetition of an expired value is a new write.
     fn is_retry_of(&self, sibling: &Sibling) -> bool {
-        self.op_id.is_some() && self.op_id == sibling.op_id && self.content == sibling.content
+        let now_ms = self.stamp.ms();
+        let is_forgotten = sibling.is_expired(now_ms) && sibling.stamp.ms() + retry::RETRY_WINDOW_MS < now_ms;
+        self.op_id.is_some()
+            && self.op_id == sibling.op_id
+            && self.content == sibling.content
+            && !is_forgotten
     }
 }
 

@@ -50,6 +50,8 @@ pub struct NodeReport {
     /// Number of the node's partitions that may lack acknowledged writes. The node serves no reads for these
     /// partitions until they have recovered.
     pub partitions_suspect: u32,
+    /// True if the node's clock differs from the cluster's time by more than a second.
+    pub has_wrong_clock: bool,
     /// Estimated size of the live data in bytes.
     pub data_bytes: u64,
     /// The security configuration that the node has loaded from its certificate directory. `None` if it has
@@ -481,6 +483,7 @@ fn parse_report(node: IpAddr, status: pb::StatusResponse) -> Result<NodeReport, 
         not_ready_reason: status.not_ready_reason,
         hints: status.hints,
         partitions_suspect: status.partitions_suspect,
+        has_wrong_clock: status.clock_ahead_ms != 0,
         data_bytes: status.data_bytes,
         security: status.security,
         availability: status.availability,

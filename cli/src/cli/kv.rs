@@ -63,8 +63,8 @@ pub(crate) struct Put {
 /// meantime. In that case the command runs again with the new value, so it should have no side effects. At
 /// most one of its outputs is written.
 ///
-/// Nothing is written if the command fails (exit code 1), if the key has siblings (exit code 3), or after 32
-/// conflicts with other writers (exit code 4). The change is atomic if the key is written only conditionally.
+/// Nothing is written if the command fails (exit code 1), if the key has siblings (exit code 3), or after 30
+/// seconds of conflicts with other writers (exit code 4). The change is atomic if the key is written only conditionally.
 /// It needs a majority of the key's primaries, and a cluster whose upgrade is finished (`finish-upgrade`).
 #[derive(Debug, Args)]
 #[command(after_help = "\

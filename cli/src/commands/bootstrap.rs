@@ -12,8 +12,8 @@ use crate::{
     values::{ClusterIdArg, show_cluster_id},
 };
 
-const UNFINISHED_NOTE: &str = "note: conditional writes are best effort, because the cluster was created \
-    without --upgrade-finished; once all nodes have joined, run `dynamoctl finish-upgrade`\n";
+const UNFINISHED_NOTE: &str = "note: conditional writes are best effort, because the cluster accepts nodes of \
+    an older release; once all nodes run this release and have joined, run `dynamoctl finish-upgrade`\n";
 
 pub(crate) async fn bootstrap(global: &Global, options: &Bootstrap, output: Output) -> Result<(), Failure> {
     if !options.member.iter().any(|member| member.id == options.member_id) {
@@ -40,6 +40,7 @@ pub(crate) async fn bootstrap(global: &Global, options: &Bootstrap, output: Outp
         partitions: options.partitions,
         factor: options.factor,
         upgrade_finished: options.upgrade_finished,
+        upgrade_finished_if_current: !options.upgrade_unfinished,
     };
     let admin = Admin::connect_any(global).await?;
     let send = |mut stub: AdminClient<_>, request| async move { stub.bootstrap(request).await };
@@ -47,7 +48,7 @@ pub(crate) async fn bootstrap(global: &Global, options: &Bootstrap, output: Outp
     let send = |mut stub: AdminClient<_>, request| async move { stub.status(request).await };
     // The cluster exists now, so a failure to read its status must not fail the command.
     let status = admin.call("cannot read the status", StatusRequest {}, send).await;
-    let is_unfinished = status.map_or(!options.upgrade_finished, |status| status.upgrade_unfinished);
+    let is_unfinished = status.map_or(options.upgrade_unfinished, |status| status.upgrade_unfinished);
     let id = show_cluster_id(&cluster_id);
     let json = json!({
         "cluster_id": id, "ring_epoch": reply.ring_epoch, "ring_hash": format!("{:016x}", reply.ring_hash),

@@ -83,6 +83,7 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
     output.print(&json, |output| {
         let mut lines = vec![available_text(worst)];
         lines.extend((!command.is_empty()).then(|| format!("next: {command}")));
+        lines.extend(clock_warnings(&results));
         lines.push(status_text(&results, output));
         lines.extend(upgrade_note(&results));
         lines.extend(quarantine_notes(&results));
@@ -171,6 +172,21 @@ fn upgrade_note(results: &[NodeResult<StatusResponse>]) -> Option<String> {
     })
 }
 
+/// Returns a warning for each member whose clock is wrong.
+fn clock_warnings(results: &[NodeResult<StatusResponse>]) -> impl Iterator<Item = String> {
+    results.iter().filter_map(|result| {
+        let ahead_ms = result.response.as_ref().ok()?.clock_ahead_ms;
+        let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
+        (ahead_ms != 0).then(|| {
+            format!(
+                "warning: the clock of {} is {} s {direction} the cluster's time; check NTP on its machine",
+                result.name(),
+                (ahead_ms.unsigned_abs() + 500) / 1000
+            )
+        })
+    })
+}
+
 /// Returns notes about members that have quarantined stores, or deleted keys that may have reappeared.
 fn quarantine_notes(results: &[NodeResult<StatusResponse>]) -> Vec<String> {
     let data = results.iter().filter_map(|result| {
@@ -239,7 +255,7 @@ fn status_json(status: &StatusResponse) -> Map<String, Value> {
         "hints": status.hints, "partitions_suspect": status.partitions_suspect,
         "confirming": status.confirming, "warning": status.warning,
         "peers_down": status.peers_down, "not_ready_reason": status.not_ready_reason,
-        "upgrade_unfinished": status.upgrade_unfinished,
+        "upgrade_unfinished": status.upgrade_unfinished, "clock_ahead_ms": status.clock_ahead_ms,
     });
     match object {
         Value::Object(object) => object,

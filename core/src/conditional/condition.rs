@@ -24,6 +24,8 @@ pub struct ConditionalWrite<'a> {
     /// True if the conditional write's causal context comes from a read that found no value, or from a
     /// delete; see [`Context::encode_absent`](crate::version::Context::encode_absent).
     pub expects_absent: bool,
+    /// True if any value satisfies the condition, as with `If-Match: *`. `context` is then empty.
+    pub expects_present: bool,
     /// The client's idempotency key.
     pub op_id: Option<OpId>,
     /// The plain value to write. `None` for an operation on the bucket's CRDT.
@@ -90,7 +92,7 @@ pub fn stamp(conflict: Conflict, before_read: Stamp) -> Stamp {
 /// tombstone has been garbage-collected, so a conditional write never revives a key.
 pub fn evaluate(write: &ConditionalWrite<'_>, record: Option<&KeyState>, wall_ms: u64) -> ConditionVerdict {
     let Some(record) = record.filter(|record| !record.siblings().is_empty()) else {
-        return if write.context.is_empty() || write.expects_absent {
+        return if !write.expects_present && (write.context.is_empty() || write.expects_absent) {
             ConditionVerdict::Write(write.context.clone())
         } else {
             ConditionVerdict::Reject
@@ -101,6 +103,7 @@ pub fn evaluate(write: &ConditionalWrite<'_>, record: Option<&KeyState>, wall_ms
     }
     let visible = visibility::visible_record(write.conflict, record, wall_ms);
     let can_replace = match &visible {
+        _ if write.expects_present => visible.is_some(),
         None if write.context.is_empty() => true,
         Some(_) if write.context.is_empty() => false,
         // The value has expired. Older nodes and clients do not mark contexts as absent, so a record that has

@@ -23,6 +23,8 @@ pub struct Observation {
     lookup: ReceiptLookup,
     /// True if the replicas' records differ.
     is_divergent: bool,
+    /// True if the head is known to be older than the retry window; see [`review`](super::Ballots::review).
+    pub(super) are_receipts_expired: bool,
 }
 
 /// The result that a conditional operation reports without writing a new version.
@@ -56,6 +58,7 @@ impl Observation {
             record: None,
             lookup: ReceiptLookup::default(),
             is_divergent: false,
+            are_receipts_expired: false,
         }
     }
 
@@ -85,24 +88,33 @@ impl Observation {
         attempt: Attempt,
         wall_ms: u64,
     ) -> Decision {
-        if let Some(receipt) = self
-            .head()
-            .and_then(|head| head.receipt(id))
-            .or(self.lookup.receipt)
-        {
+        // After the retry window, a repetition is a new write, unless the client has marked it as a retry.
+        let is_new_write = self.are_receipts_expired && attempt.age_ms().is_none();
+        let head = self.head().filter(|_| !is_new_write);
+        if let Some(receipt) = head.and_then(|head| head.receipt(id)).or(self.lookup.receipt) {
             return self.report(receipt.dot.map_or(Verdict::Current, Verdict::Applied));
         }
-        // Any other condition holds at most once, so if it holds, no earlier attempt was applied.
-        let is_create = write.context.is_empty() || write.expects_absent;
+        let write = &ConditionalWrite {
+            op_id: write.op_id.filter(|_| !is_new_write),
+            ..*write
+        };
+        // A condition on certain versions holds at most once, so if it holds, no earlier attempt was applied. A
+        // condition on the absence or presence of a value can hold again.
+        let can_hold_again = write.context.is_empty() || write.expects_absent;
         let decision = match evaluate(write, self.record.as_ref(), wall_ms) {
             ConditionVerdict::Duplicate(dot) => return self.report(Verdict::Applied(dot)),
-            ConditionVerdict::Write(superseded) if !is_create => Decision::Write(superseded),
+            ConditionVerdict::Write(superseded) if !can_hold_again => Decision::Write(superseded),
             _ if self.lookup.may_have_forgotten(attempt) => return Decision::Forgotten,
             ConditionVerdict::Write(superseded) => Decision::Write(superseded),
-            // An earlier attempt must never take effect after this rejection. The receipt stops a create that
+            // An earlier attempt must never take effect after this rejection. The receipt stops one that
             // has yet to be executed, and any head stops a proposal that is still on a minority.
-            ConditionVerdict::Reject if attempt.may_be_retry() && (is_create || self.head().is_none()) => {
-                Decision::WriteBack(Verdict::Current, is_create.then_some(Receipt { id, dot: None }))
+            ConditionVerdict::Reject
+                if attempt.may_be_retry() && (can_hold_again || self.head().is_none()) =>
+            {
+                Decision::WriteBack(
+                    Verdict::Current,
+                    can_hold_again.then_some(Receipt { id, dot: None }),
+                )
             }
             ConditionVerdict::Reject => return self.report(Verdict::Current),
         };
@@ -152,6 +164,9 @@ impl Observation {
         if self.is_settled() {
             // The previous head has taken effect, and its voters have logged its confirmed receipts.
             head.confirmed = std::mem::take(&mut head.pending);
+            if self.are_receipts_expired {
+                head.confirmed.clear();
+            }
             let parts = record
                 .heads()
                 .iter()
@@ -173,6 +188,20 @@ impl Observation {
 
     pub(super) fn head(&self) -> Option<&Head> {
         self.record.as_ref()?.head(self.region)
+    }
+
+    /// Returns the highest revision of this region that the key has. A restore into a cluster whose upgrade was not
+    /// finished has moved the head's version into the base.
+    pub(super) fn highest_revision(&self) -> Option<Revision> {
+        let tokens = self
+            .record
+            .as_ref()?
+            .base()
+            .siblings()
+            .keys()
+            .map(|dot| fencing_token(*dot));
+        let restored = tokens.filter(|token| *token > 0).filter_map(Revision::from_u64);
+        restored.chain(self.head().map(|head| head.revision)).max()
     }
 
     /// Returns true if no later operation can observe an older or a rival state.

@@ -16,12 +16,14 @@ mod ballots;
 mod condition;
 mod decide;
 mod promises;
+mod restore;
 mod round;
 
 pub use ballots::{Ballot, Ballots};
 pub use condition::{ConditionVerdict, ConditionalWrite, coordinator, evaluate, quorums, stamp};
 pub use decide::{Decision, Observation, Verdict, fencing_token};
 pub use promises::Promises;
+pub use restore::{round_after_backup, round_at};
 pub use round::{Preempted, Promise, Round, RoundEffect, RoundEvent, RoundFailure};
 
 #[cfg(test)]

@@ -31,6 +31,10 @@ struct Register {
     replicas: [Replica; 3],
     coordinators: [Ballots; 2],
     owners: u64,
+    /// Time that has passed in addition to ten seconds per round.
+    idle_ms: u64,
+    /// The condition of the writes without a context is that the key has a value.
+    expects_present: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -112,7 +116,10 @@ impl Register {
     ) -> Option<Reply> {
         let (coordinator, reads, votes) = links;
         self.owners += 1;
-        let (ballots, now_ms) = (&mut self.coordinators[coordinator], self.owners * 10_000);
+        let (ballots, now_ms) = (
+            &mut self.coordinators[coordinator],
+            self.owners * 10_000 + self.idle_ms,
+        );
         let ballot = ballots.acquire(0, || 0, now_ms, || self.owners).unwrap();
         let id = WriteId(write.map_or(0, |(_, value)| value.as_bytes()[0].into()));
         let mut round = Round::new(ballot, vec![ring([0, 1, 2])], 2);
@@ -134,7 +141,7 @@ impl Register {
                 });
             round.step(RoundEvent::ReadDone(member(*index), Ok(promise)))
         });
-        let observation = match effect {
+        let mut observation = match effect {
             Some(RoundEffect::Decide(observation)) => observation,
             Some(RoundEffect::Failed(RoundFailure::Preempted(round))) => {
                 ballots.on_preempted(0, ballot, round, now_ms, 0);
@@ -142,6 +149,10 @@ impl Register {
             }
             _ => return Some(Reply::Failed),
         };
+        if let Err(Preempted(round)) = ballots.review(0, &mut observation, now_ms) {
+            ballots.on_preempted(0, ballot, round, now_ms, 0);
+            return None;
+        }
         let decision = write.map_or_else(
             || observation.decide_get(),
             |(context, _)| {
@@ -149,6 +160,7 @@ impl Register {
                     conflict: Conflict::Siblings,
                     context,
                     expects_absent: false,
+                    expects_present: self.expects_present,
                     op_id: None,
                     value: None,
                 };
@@ -159,7 +171,7 @@ impl Register {
             Verdict::Current => Reply::Current(values(observation.record.as_ref())),
             Verdict::Applied(dot) => Reply::Applied(dot),
         };
-        let revision = ballots.next_revision(0, ballot).unwrap();
+        let revision = ballots.next_revision(0, ballot, now_ms).unwrap();
         let (delta, receipt, reply) = match decision {
             Decision::Reply(verdict) => return Some(report(verdict)),
             Decision::Forgotten => return Some(Reply::Failed),
@@ -432,7 +444,7 @@ fn promise_fences_lower_rounds_and_rival_owners_also_after_a_partition_split() {
 fn ballot_ends_with_its_sequence_numbers_and_contention_causes_a_pause() {
     let mut ballots = Ballots::default();
     let first = ballots.acquire(0, || 6, 0, || 1).unwrap();
-    let revisions = std::iter::from_fn(|| ballots.next_revision(0, first));
+    let revisions = std::iter::from_fn(|| ballots.next_revision(0, first, 0));
     assert_eq!((first.round, revisions.count()), (7, usize::from(u16::MAX)));
     for expected_round in [8, 21] {
         let ballot = ballots.acquire(0, || 0, 0, || 2).unwrap();
@@ -444,4 +456,64 @@ fn ballot_ends_with_its_sequence_numbers_and_contention_causes_a_pause() {
         ballots.acquire(0, || 0, 3, || 3),
         Ok(Ballot { round: 22, owner: 3 })
     );
+}
+
+/// The coordinator and the replicas of an operation that meets no fault.
+const HEALTHY: Links = (0, &[0, 1], &[0, 1, 2]);
+
+#[test]
+fn write_replaces_a_restored_version_of_the_same_round() {
+    for keeps_head in [true, false] {
+        let mut original = Register::default();
+        let first = original.applied(HEALTHY, None, "a");
+        let backed_up = original.applied(HEALTHY, Some(first), "b");
+        let record = original.replicas[0].record.clone().unwrap();
+        let mut restored = Register::default();
+        for replica in &mut restored.replicas {
+            replica.record = Some(if keeps_head {
+                record.clone()
+            } else {
+                record.clone().without_head()
+            });
+        }
+        let written = restored.applied(HEALTHY, Some(backed_up), "c");
+        assert!(fencing_token(written) > fencing_token(backed_up));
+        assert_eq!(restored.get(HEALTHY), current("c"));
+    }
+}
+
+#[test]
+fn repetition_after_the_retry_window_is_a_new_write() {
+    let mut register = Register::default();
+    let created = register.applied(HEALTHY, None, "a");
+    assert_eq!(
+        register.put(HEALTHY, None, "a", Attempt::PossibleRetry),
+        Reply::Applied(created)
+    );
+    register.idle_ms = RETRY_WINDOW_MS;
+    assert_eq!(
+        register.put(HEALTHY, None, "a", Attempt::PossibleRetry),
+        current("a")
+    );
+}
+
+#[test]
+fn rejected_condition_on_any_value_stays_rejected() {
+    let mut register = Register {
+        expects_present: true,
+        ..Register::default()
+    };
+    assert_eq!(
+        register.put(HEALTHY, None, "a", Attempt::PossibleRetry),
+        Reply::Current(Vec::new())
+    );
+    register.expects_present = false;
+    register.applied(HEALTHY, None, "b");
+    register.expects_present = true;
+    assert_eq!(
+        register.put(HEALTHY, None, "a", Attempt::PossibleRetry),
+        current("b")
+    );
+    register.applied(HEALTHY, None, "c");
+    assert_eq!(register.get(HEALTHY), current("c"));
 }

@@ -90,4 +90,4 @@ pub(crate) use read::apply_deletes;
 pub use read::{Resolved, resolve};
 pub use value::{OP_IDS_MAX, Value, ValueView, op_id_capacity};
 pub(crate) use value::{OP_IDS_MIN, plain_op_id};
-pub use write::{TypedUpdate, TypedUpdateError, coordinate, is_wide, reply_context, tombstone};
+pub use write::{HeadFilter, TypedUpdate, TypedUpdateError, coordinate, is_wide, reply_context, tombstone};

@@ -7,9 +7,10 @@ use super::operation::{DataType, OperationError, TypedOperation};
 use super::partial::{self, UntouchedEntries};
 use super::read::{EncodedSiblings, OtherType, resolve};
 use super::value::Value;
+use crate::is_mutant;
 use crate::replica::{CoordinatedWrite, EpochEntry, Minter, merge, next_entry};
 use crate::types::OpId;
-use crate::version::{Content, Dot, KeyState, Seen, Sibling, Stamp};
+use crate::version::{Content, Dot, Head, KeyState, Seen, Sibling, Stamp};
 
 /// The number of bytes by which a removal, which adds metadata, may grow a CRDT value that already exceeds
 /// the size limit.
@@ -46,6 +47,31 @@ pub struct TypedUpdate {
     /// The maximum encoded size of the resulting value, in bytes. Removals may exceed it. For its retained op
     /// ids, a counter needs up to 6 KiB per node that coordinates its writes.
     pub value_bytes_max: usize,
+    /// The conditional writes that the update may build on. `None` allows all, as for a conditional update.
+    pub heads: Option<HeadFilter>,
+}
+
+/// Identifies the conditional writes of one region that are known to have taken effect.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct HeadFilter {
+    /// The [number](crate::regions::Roster::head_region) of the coordinator's region.
+    pub region: u64,
+    /// The context of a linearizable get of the key.
+    pub chosen: Seen,
+}
+
+impl HeadFilter {
+    /// Returns the record's head if it has a version that may still lose against another proposal.
+    pub fn undecided<'a>(&self, record: &'a KeyState) -> Option<&'a Head> {
+        let head = record
+            .head(self.region)
+            .filter(|_| !is_mutant("UpdateCopiesProposal"))?;
+        head.write
+            .siblings()
+            .keys()
+            .any(|dot| !self.chosen.contains(dot))
+            .then_some(head)
+    }
 }
 
 /// The reason why a CRDT operation was rejected. The record is unchanged.
@@ -99,9 +125,50 @@ pub fn coordinate(
     }
     let empty_record = KeyState::new();
     let record = stored.unwrap_or(&empty_record);
+    if let Some(head) = update.heads.as_ref().and_then(|heads| heads.undecided(record)) {
+        return coordinate_beside(head, data_type, record, entry, minter, update);
+    }
     let decoded = DecodedRecord::partial(data_type, record, entry, &update)
         .unwrap_or_else(|| DecodedRecord::full(data_type, record, update.wall_ms));
     apply_update(decoded, record, entry, minter, update)
+}
+
+/// Applies an update to `record` without its undecided `head`, so that the result is concurrent with the head's
+/// version. Readers merge the two if the head takes effect, and the update keeps no trace of it otherwise.
+fn coordinate_beside(
+    head: &Head,
+    data_type: DataType,
+    record: &KeyState,
+    entry: Option<&EpochEntry>,
+    minter: &mut Minter,
+    update: TypedUpdate,
+) -> Result<CoordinatedWrite, TypedUpdateError> {
+    let find_write = |op_id| resolve(data_type, record, update.wall_ms).find_write(&op_id);
+    if let Some(dot) = update.op_id.and_then(find_write) {
+        return Ok(replay(record, dot));
+    }
+    let others = record.heads().iter().filter(|other| other.region != head.region);
+    let rest = record.with_heads(others.cloned().collect());
+    let decoded = DecodedRecord {
+        in_head: head.write.seen().clone(),
+        ..DecodedRecord::full(data_type, &rest, update.wall_ms)
+    };
+    let mut write = apply_update(decoded, &rest, entry, minter, update)?;
+    write.state.merge(record);
+    // The reply's value is computed from the delta.
+    write.delta = write.state.clone();
+    Ok(write)
+}
+
+/// Returns the result of a retry whose first attempt `dot` is in `record`.
+fn replay(record: &KeyState, dot: Dot) -> CoordinatedWrite {
+    CoordinatedWrite {
+        state: record.clone(),
+        entry: None,
+        delta: record.clone(),
+        dot,
+        replayed: true,
+    }
 }
 
 /// The live siblings of a record, as input to an update.
@@ -110,6 +177,9 @@ pub(super) struct DecodedRecord {
     value: Value,
     untouched: Option<UntouchedEntries>,
     other_types: Vec<OtherType>,
+    /// The writes that an excluded head contains. The record may have dropped its own copy of them, so `value`
+    /// can lack them although nothing has removed them.
+    in_head: Seen,
 }
 
 impl DecodedRecord {
@@ -120,6 +190,7 @@ impl DecodedRecord {
             value,
             untouched: None,
             other_types,
+            in_head: Seen::new(),
         }
     }
 
@@ -144,6 +215,7 @@ impl DecodedRecord {
             value,
             untouched: Some(untouched),
             other_types,
+            in_head: Seen::new(),
         })
     }
 }
@@ -160,15 +232,10 @@ pub(super) fn apply_update(
         mut value,
         untouched,
         other_types,
+        in_head,
     } = decoded;
     if let Some(dot) = update.op_id.and_then(|op_id| value.find_write(&op_id)) {
-        return Ok(CoordinatedWrite {
-            state: record.clone(),
-            entry: None,
-            delta: record.clone(),
-            dot,
-            replayed: true,
-        });
+        return Ok(replay(record, dot));
     }
     let expires_at_ms = if update.keeps_expiry {
         retained_expiry(record, &other_types, update.wall_ms, update.expires_at_ms)
@@ -187,9 +254,12 @@ pub(super) fn apply_update(
     let superseded = record.seen().without(&retained);
     context = context.without(&retained);
     value.remove_duplicates();
-    value.observe(&superseded);
-    // Reuse the actor only if the record still contains its last write.
-    let entry = entry.filter(|entry| record.seen().contains(&last_dot(entry)));
+    value.observe(&superseded.without(&in_head));
+    // Reuse the actor only if the record still contains its last write, and not only in the excluded head.
+    let entry = entry.filter(|entry| {
+        let last = last_dot(entry);
+        record.seen().contains(&last) && (!in_head.contains(&last) || value.seen().contains(&last))
+    });
     let entry = next_entry(entry, minter, |actor| {
         let highest_counter = value.counter_max(actor).max(record.seen().counter_max(actor));
         highest_counter.max(context.counter_max(actor))

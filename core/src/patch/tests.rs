@@ -127,6 +127,7 @@ fn patch_of_a_map_update_is_small_even_if_all_fields_are_equal() {
                 keeps_expiry: false,
                 wall_ms: 0,
                 value_bytes_max: usize::MAX,
+                heads: None,
             };
             let write = crdt::coordinate(DataType::Map, Some(&state), entry.as_ref(), &mut minter, update);
             let write = write.unwrap();

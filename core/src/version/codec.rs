@@ -114,6 +114,11 @@ impl KeyState {
         Ok(state)
     }
 
+    /// Returns true if an encoded record claims to have a head. Verifies nothing else.
+    pub fn has_encoded_head(bytes: &[u8]) -> bool {
+        matches!(bytes.first(), Some(&(HEAD_FORMAT_VERSION | HEADS_FORMAT_VERSION)))
+    }
+
     /// Decodes the [base](Self::base) of a record without verifying its checksum. The result must never be
     /// served or stored.
     pub(crate) fn peek_base(bytes: &Bytes) -> Option<Self> {

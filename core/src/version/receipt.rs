@@ -3,7 +3,7 @@
 use sha2::{Digest as _, Sha256};
 
 use super::codec::{put_actor, read_actor};
-use super::dot::{COUNTER_MAX, Dot};
+use super::dot::{Actor, COUNTER_MAX, Dot};
 use super::sibling::Content;
 use crate::types::{OpId, first_u64};
 use crate::wire::{DecodeError, Reader, put_varint};
@@ -45,8 +45,24 @@ impl WriteId {
 }
 
 impl Receipt {
+    /// The dot in the receipt of an unconditional write that had nothing to change. No record contains it.
+    pub const NO_OP_DOT: Dot = Dot {
+        actor: Actor {
+            incarnation: u64::from_be_bytes(*b"no-write"),
+            epoch: 0,
+        },
+        counter: 1,
+    };
+
     /// The size of the shortest encoded receipt.
     pub(super) const BYTES_MIN: usize = 9;
+
+    /// Returns the receipt of an unconditional write that had nothing to change. It has a dot, so that every
+    /// release with receipts treats the write as applied.
+    pub fn no_op(id: WriteId) -> Self {
+        let dot = Some(Self::NO_OP_DOT);
+        Self { id, dot }
+    }
 
     /// Appends the encoding: the ID (8 bytes), the dot's counter or 0, and the dot's actor if there is a dot.
     pub fn put(&self, out: &mut Vec<u8>) {

@@ -6,4 +6,5 @@ mod guarantees;
 mod histories;
 mod kinds;
 mod laws;
+mod proposals;
 mod replicas;

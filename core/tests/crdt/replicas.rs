@@ -143,6 +143,7 @@ pub(crate) fn update(operation: TypedOperation) -> TypedUpdate {
         keeps_expiry: false,
         wall_ms: 0,
         value_bytes_max: 1 << 20,
+        heads: None,
     }
 }
 

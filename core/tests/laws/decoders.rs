@@ -135,6 +135,7 @@ fn typed(random: &mut XorShift) -> Bytes {
             keeps_expiry: false,
             wall_ms: 0,
             value_bytes_max: 1 << 20,
+            heads: None,
         };
         let mut minter = Minter::new(
             Incarnation {

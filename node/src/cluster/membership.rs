@@ -591,8 +591,8 @@ impl Membership {
     }
 
     /// When `announcer` is due, gossips the sequence number of the store's last synced write, so that peers
-    /// can detect a later disk rollback. Also persists the current time as the store's snapshot timestamp.
-    pub(crate) async fn announce_synced(&self, writer: &Writer, announcer: &mut Announcer) {
+    /// can detect a later disk rollback. Also persists `now_ms` as the store's snapshot timestamp.
+    pub(crate) async fn announce_synced(&self, writer: &Writer, announcer: &mut Announcer, now_ms: u64) {
         let announced = match self.state.lock().view.as_mut() {
             Some(view) => announcer.announce(view, writer.synced_sequence(), clock::monotonic_ms()),
             None => false,
@@ -604,7 +604,7 @@ impl Membership {
         self.persist_view(writer, false).await;
         if !self.sealed.load(Ordering::Relaxed)
             && let Err(error) = writer
-                .write_meta(metadata::snapshot_time_batch(clock::wall_ms()), false)
+                .write_meta(metadata::snapshot_time_batch(now_ms), false)
                 .await
         {
             tracing::warn!(%error, "failed to persist the store's snapshot timestamp");

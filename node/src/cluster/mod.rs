@@ -4,6 +4,7 @@
 
 mod active_rings;
 mod candidates;
+pub(crate) mod clock;
 pub(crate) mod membership;
 mod operations;
 pub(crate) mod peer_check;
@@ -27,7 +28,7 @@ use dynamo_core::{
 use dynamo_proto::peer::TreeHashesRequest;
 use tokio::time::Instant;
 
-use self::{recheck::SharedProbes, wakeups::Wakeups};
+use self::{clock::Clock, recheck::SharedProbes, wakeups::Wakeups};
 use crate::{
     cluster::{membership::Membership, peers::Peers, regions::Regions},
     failure::{Failure, not_ready},
@@ -40,6 +41,7 @@ pub(crate) use rings::{Rings, step_name};
 
 /// The members and rings of the cluster as this node knows them, and its connections to them.
 pub(crate) struct Cluster {
+    pub(crate) clock: Clock,
     pub(crate) membership: Membership,
     pub(crate) peers: Peers,
     pub(crate) regions: Regions,
@@ -56,6 +58,7 @@ impl Cluster {
     /// Creates the cluster state without active rings. The local replica installs them when it is created.
     pub(crate) fn new(membership: Membership, peers: Peers, regions: Regions) -> Self {
         Self {
+            clock: Clock::default(),
             membership,
             peers,
             regions,
@@ -127,6 +130,14 @@ impl Cluster {
     /// Returns true if the cluster's last finished upgrade has enabled linearizable conditional writes.
     pub(crate) fn has_linearizable_writes(&self) -> bool {
         self.membership.formats().can_write(LINEARIZABLE_WRITES)
+    }
+
+    /// Returns the number under which this region's conditional writes are stored in a record.
+    pub(crate) fn head_region(&self) -> u64 {
+        self.membership
+            .roster
+            .get()
+            .map_or(0, |roster| roster.head_region())
     }
 
     /// Returns true if the cluster is a new region that has not copied all data of its database yet.

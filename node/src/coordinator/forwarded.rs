@@ -28,8 +28,9 @@ pub(crate) async fn coordinate(
         .replica
         .rings_for_write()
         .map_err(Failure::not_applied)?;
+    let any_value = request.any_value;
     let write_if = |write, permit| async move {
-        let request = ConditionalRequest::from_write(write)?;
+        let request = ConditionalRequest::from_write(write, any_value)?;
         conditional::coordinate_forwarded(coordinator, request, deadline, permit).await
     };
     let write = match request.request {

@@ -52,7 +52,7 @@ const FOLLOW_UP_TIMEOUT_FACTOR: u32 = 2;
 /// or can no longer be met. Late responses and read repair are handled in the background after the reply.
 ///
 /// # Errors
-/// UNAVAILABLE while this node must not coordinate reads.
+/// UNAVAILABLE while this node must not coordinate reads, or cannot tell whether a value has expired.
 pub(crate) async fn coordinate(
     coordinator: &Arc<Coordinator>,
     rings: &Arc<ActiveRings>,
@@ -69,7 +69,12 @@ pub(crate) async fn coordinate(
             .collect(),
         fastest: None,
         absent: BTreeSet::new(),
-        machine: GetCoordinator::new(quorum, query.read_repair, candidates, clock::wall_ms()),
+        machine: GetCoordinator::new(
+            quorum,
+            query.read_repair,
+            candidates,
+            coordinator.cluster.clock.expired_until_ms(),
+        ),
         coordinator: Arc::clone(coordinator),
         me: rings.me().clone(),
         rings: Arc::clone(rings),
@@ -95,6 +100,9 @@ pub(crate) async fn coordinate(
     }
     if !read.machine.is_finished() {
         tokio::spawn(read.follow_up());
+    }
+    if let GetResult::Found(state) = &outcome.result {
+        coordinator.cluster.clock.check_expiry(Some(state))?;
     }
     Ok((outcome, served_by))
 }
@@ -208,7 +216,8 @@ impl RunningGet {
                 // A missing record reads the same as a tombstone. The tombstone may be undergoing garbage
                 // collection, so do not restore it.
                 GetEffect::Repair { member, state }
-                    if self.absent.contains(&member) && state.is_collectable(clock::wall_ms()) =>
+                    if self.absent.contains(&member)
+                        && state.is_collectable(self.coordinator.cluster.clock.expired_until_ms()) =>
                 {
                     let result = Ok(());
                     self.machine

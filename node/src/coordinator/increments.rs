@@ -171,7 +171,7 @@ async fn apply_contested(
     }
     let (cost, update) = (
         state.value_bytes(),
-        command.typed_update(operation, replica, replica.records.stamp()),
+        command.typed_update(operation, replica, replica.stamp()),
     );
     let apply = {
         let (key_locks, key, data_type) = (Arc::clone(&coordinator.key_locks), key.clone(), *data_type);

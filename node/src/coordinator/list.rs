@@ -8,7 +8,6 @@ mod scanner;
 use std::{future::ready, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dynamo_clock::wall_ms;
 use dynamo_core::{
     bucket::Conflict,
     listing::{ListingStep, Position, PrefixSet, RangeListing, ScannedKey},
@@ -298,8 +297,11 @@ async fn list_on_ring(
         }
     }
     for partition in partitions {
-        let hashes = ring.range(partition);
-        let mut listing = RangeListing::new(primaries(&scanner, partition)?, needed, after.take(), wall_ms());
+        let (hashes, now_ms) = (
+            ring.range(partition),
+            coordinator.cluster.clock.expired_until_ms(),
+        );
+        let mut listing = RangeListing::new(primaries(&scanner, partition)?, needed, after.take(), now_ms);
         loop {
             match listing.progress() {
                 ListingStep::Pages => {}
@@ -321,7 +323,7 @@ async fn list_on_ring(
                 return Ok(Some(current));
             }
             while let Some(scanned) = listing.next_key() {
-                let is_hidden = hides_lww_losers && scanned.state.lww_winner(wall_ms()).is_none();
+                let is_hidden = hides_lww_losers && scanned.state.lww_winner(now_ms).is_none();
                 if !is_hidden && !pager.add(scanned).await {
                     return Ok(None);
                 }

@@ -164,7 +164,7 @@ async fn local_copies(
         hint_for,
         digest: state.digest(),
         siblings: state.siblings().len() as u32,
-        deleted: state.is_deleted(clock::wall_ms()),
+        deleted: state.is_deleted(replica.cluster.clock.expired_until_ms()),
     };
     let mut copies = Vec::new();
     if let Some(state) = replica.records.load(key).await? {

@@ -19,6 +19,7 @@ mod key_semaphores;
 mod limiter;
 pub(crate) mod list;
 pub(crate) mod locate;
+pub(crate) mod no_op;
 mod offload;
 mod put;
 pub(crate) mod read;
@@ -27,6 +28,7 @@ mod retry;
 mod searches;
 mod skipped_reads;
 mod task_set;
+mod undecided;
 pub(crate) mod write;
 
 pub(crate) use limiter::{KeyPermit, Permit};

@@ -4,7 +4,6 @@
 use std::{pin::pin, sync::Arc};
 
 use bytes::Bytes;
-use dynamo_clock as clock;
 use dynamo_core::{
     coordinator::{
         Ack, FailureKind, PutCoordinator, PutEffect, PutEvent, ReplicaFailure, WriteFailure, WriteOutcome,
@@ -38,7 +37,7 @@ use crate::{
     failure::{Failure, Reason},
     limit::Limit,
     messages::write::{Command, VersionedWrite, WriteEffect, reply_context},
-    replica::{LocalReplica, Records},
+    replica::LocalReplica,
 };
 
 /// A write that met its quorum.
@@ -383,7 +382,7 @@ impl RunningPut {
                 context.union(stored.seen());
             }
             let (delta, receipt, replaced) = (prepared.delta.encode(), prepared.receipt, prepared.replaced);
-            let value = resulting_value(&replica.records, &key, reply_type, &prepared.delta).await;
+            let value = resulting_value(&replica, &key, reply_type, &prepared.delta).await;
             let committed = Box::pin(async move {
                 let committed = replica.commit(&key, write).await;
                 let ack = committed.map(|committed| Ack {
@@ -422,7 +421,7 @@ impl RunningPut {
             }
             PutInput::Prepared {
                 context,
-                value: resulting_value(&replica.records, &key, reply_type, &delta).await,
+                value: resulting_value(&replica, &key, reply_type, &delta).await,
                 delta: delta.encode(),
                 receipt,
                 replaced: None,
@@ -471,14 +470,15 @@ async fn peer_result(
 /// Returns the value that a CRDT update has produced, if the reply includes it. The delta holds the whole
 /// value.
 async fn resulting_value(
-    records: &Records,
+    replica: &LocalReplica,
     key: &DataKey,
     reply_type: Option<DataType>,
     delta: &KeyState,
 ) -> Option<ValueView> {
     let (data_type, cost, delta) = (reply_type?, delta.value_bytes(), delta.clone());
-    let view = move || crdt::resolve(data_type, &delta, clock::wall_ms()).view();
-    offload::decode(records, key, cost, view).await.ok()
+    let now_ms = replica.cluster.clock.expired_until_ms();
+    let view = move || crdt::resolve(data_type, &delta, now_ms).view();
+    offload::decode(&replica.records, key, cost, view).await.ok()
 }
 
 impl Command {
@@ -500,7 +500,7 @@ impl Command {
 
     /// Builds the operation for the storage writer, timestamped with this node's clock.
     pub(super) fn intent(&self, replica: &LocalReplica) -> WriteIntent {
-        let stamp = replica.records.stamp();
+        let stamp = replica.stamp();
         let update = |content: &Content| Update {
             content: content.clone(),
             context: self.context.clone().unwrap_or_default(),
@@ -514,7 +514,7 @@ impl Command {
             WriteEffect::Siblings(content) => WriteIntent::Siblings(update(content)),
             WriteEffect::Lww(content) => WriteIntent::Lww {
                 update: update(content),
-                wall_ms: clock::wall_ms(),
+                wall_ms: replica.cluster.clock.now_ms(),
             },
             WriteEffect::Stamped(content, stamp) => WriteIntent::Siblings(Update {
                 stamp: *stamp,
@@ -524,6 +524,14 @@ impl Command {
                 data_type: *data_type,
                 update: self.typed_update(operation, replica, stamp),
             },
+        }
+    }
+
+    /// Returns the conditional writes that an unconditional update may build on.
+    pub(super) fn head_filter(&self, replica: &LocalReplica) -> crdt::HeadFilter {
+        crdt::HeadFilter {
+            region: replica.cluster.head_region(),
+            chosen: self.chosen.clone(),
         }
     }
 
@@ -541,7 +549,8 @@ impl Command {
             stamp,
             expires_at_ms: self.expires_at_ms,
             keeps_expiry: self.keeps_expiry,
-            wall_ms: clock::wall_ms(),
+            wall_ms: replica.cluster.clock.expired_until_ms(),
+            heads: Some(self.head_filter(replica)),
             value_bytes_max: replica.config.limits.value_bytes_max,
         }
     }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dynamo_clock as clock;
 use dynamo_core::{
     bucket::{BucketPolicy, Conflict, ReadRepair},
     coordinator::{GetOutcome, GetResult},
@@ -209,11 +208,16 @@ async fn read(
         _ => None,
     };
     let cost = offload::decode_cost(&policy, state);
+    let options = ResponseOptions {
+        coverage,
+        bytes_max,
+        now_ms: coordinator.cluster.clock.expired_until_ms(),
+    };
     if cost == 0 {
-        return build_response(&rings, &key, &policy, coverage, bytes_max, outcome, &served_by);
+        return build_response(&rings, &key, &policy, options, outcome, &served_by);
     }
     let offload_key = key.clone();
-    let response = move || build_response(&rings, &key, &policy, coverage, bytes_max, outcome, &served_by);
+    let response = move || build_response(&rings, &key, &policy, options, outcome, &served_by);
     // Boxed, so that it does not enlarge the future of a get of a plain value.
     let response = Box::pin(offload::decode(
         &coordinator.replica.records,
@@ -231,19 +235,30 @@ async fn read(
     }
 }
 
+#[derive(Clone, Copy)]
+struct ResponseOptions {
+    coverage: ContextCoverage,
+    /// The maximum total size of the values in the response.
+    bytes_max: usize,
+    /// The time against which expiries are judged, in Unix milliseconds.
+    now_ms: u64,
+}
+
 fn build_response(
     rings: &ActiveRings,
     key: &DataKey,
     policy: &BucketPolicy,
-    coverage: ContextCoverage,
-    bytes_max: usize,
+    ResponseOptions {
+        coverage,
+        bytes_max,
+        now_ms,
+    }: ResponseOptions,
     outcome: GetOutcome,
     served_by: &ServedBy,
 ) -> Result<v1::GetResponse, Failure> {
     match outcome.result {
         GetResult::Found(state) => {
-            let Some(mut visible) = visibility::visible_record(policy.conflict, &state, clock::wall_ms())
-            else {
+            let Some(mut visible) = visibility::visible_record(policy.conflict, &state, now_ms) else {
                 return Err(not_found(rings, key, policy, Some(state), served_by));
             };
             if coverage == ContextCoverage::All {
@@ -331,6 +346,7 @@ pub(super) fn current_response(
     state: Option<KeyState>,
     served_by: &ServedBy,
     reply_bytes_max: u32,
+    now_ms: u64,
 ) -> Result<v1::GetResponse, Failure> {
     let outcome = GetOutcome {
         acks: served_by.acks,
@@ -342,8 +358,11 @@ pub(super) fn current_response(
         rings,
         key,
         policy,
-        ContextCoverage::Visible,
-        bytes_max,
+        ResponseOptions {
+            coverage: ContextCoverage::Visible,
+            bytes_max,
+            now_ms,
+        },
         outcome,
         served_by,
     ))

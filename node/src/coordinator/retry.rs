@@ -14,7 +14,7 @@ use dynamo_proto::v1::{self, write_outcome::State};
 use dynamo_storage::DataKey;
 use tokio::time::Instant;
 
-use super::{Coordinator, put::PreparedAttempt, receipt_reads::ReceiptReader, task_set::SmallTaskSet};
+use super::{Coordinator, no_op, put::PreparedAttempt, receipt_reads::ReceiptReader, task_set::SmallTaskSet};
 use crate::{
     cluster::ActiveRings,
     deadline::Deadline,
@@ -57,7 +57,7 @@ pub(super) fn replay(command: &Command, receipt: Receipt, state: KeyState) -> Op
 }
 
 /// Returns the reply to a forced delete that found no value because its own earlier attempt had deleted it.
-/// Returns `None` if no such attempt is known.
+/// If no such attempt is known, logs the delete as a no-op and returns `None`.
 pub(super) async fn replay_delete(
     coordinator: &Arc<Coordinator>,
     rings: &Arc<ActiveRings>,
@@ -77,7 +77,14 @@ pub(super) async fn replay_delete(
         deadline,
     )
     .await;
-    let is_retry = matches!(search.decide(), RetryDecision::Replay(_));
+    let receipt = match search.decide() {
+        RetryDecision::Replay(receipt) => receipt,
+        _ => Receipt::no_op(id),
+    };
+    let is_retry = receipt != Receipt::no_op(id);
+    if !is_retry {
+        no_op::log_receipt(coordinator, &key, id, deadline).await;
+    }
     is_retry.then(|| WriteReply {
         context: absent.context.clone(),
         outcome: Some(v1::WriteOutcome {

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dynamo_clock as clock;
 use dynamo_core::{
     coordinator::FailureKind,
     is_mutant, replica,
@@ -19,7 +18,7 @@ use tonic::Status;
 use super::{
     absent_context, increments,
     put::{self, PreparedAttempt},
-    read, response_info, retry,
+    read, response_info, retry, undecided,
 };
 use crate::{
     cluster::ActiveRings,
@@ -31,7 +30,7 @@ use crate::{
         data_types,
         write::{ClientWrite, Command, WriteEffect, WriteKind, WriteReply, WriteRules},
     },
-    replica::{LocalReplica, Records},
+    replica::LocalReplica,
     telemetry::{metrics::ClientOperation, traces},
 };
 
@@ -140,6 +139,7 @@ async fn route(
         match Box::pin(forward(
             &coordinator.replica,
             request,
+            None,
             command.key.hash(),
             &candidate.member,
             deadline,
@@ -189,7 +189,11 @@ pub(super) async fn validate(
 ) -> Result<Command, Failure> {
     let (bucket, version) = write.bucket()?;
     let policy = policies::get(replica, bucket, version, deadline).await?;
+    if write.depends_on_time(&policy) {
+        replica.cluster.clock.wait_until_checked(deadline).await?;
+    }
     write.command(&WriteRules {
+        now_ms: replica.cluster.clock.now_ms(),
         quorum: rings.quorum_of(&policy)?,
         scope: rings.context_scope(),
         value_bytes_max: replica.config.limits.value_bytes_max,
@@ -201,10 +205,13 @@ pub(super) async fn validate(
 pub(super) async fn coordinate_once(
     coordinator: &Arc<Coordinator>,
     rings: &Arc<ActiveRings>,
-    command: Command,
+    mut command: Command,
     deadline: Deadline,
 ) -> Result<WriteReply, Failure> {
     let replica = &coordinator.replica;
+    if command.change.content().is_none() {
+        Box::pin(undecided::prepare(coordinator, rings, &mut command, deadline)).await?;
+    }
     let (key, write_id) = (command.key.clone(), command.write_id());
     let attempt = write_id.map(|id| (id, replica.records.retries.assess(command.attempt)));
     let prepared = match attempt {
@@ -250,7 +257,7 @@ pub(super) async fn coordinate(
     let (key, bucket_version) = (command.key.clone(), command.bucket_version);
     let (returns_value, kind) = (command.returns_value, command.kind);
     let overwritten = if kind == WriteKind::ObservedLwwDelete && prepared.preassigned.is_none() {
-        Box::pin(prepare_lww_delete(&coordinator.replica.records, &mut command)).await
+        Box::pin(prepare_lww_delete(&coordinator.replica, &mut command)).await
     } else {
         Seen::new()
     };
@@ -288,15 +295,16 @@ pub(super) fn encode_context(rings: &ActiveRings, hash: KeyHash, kind: WriteKind
 /// Turns a delete in a last-write-wins bucket into a backdated tombstone, which loses against any write made
 /// after the values that the client read; see [`replica::plan_lww_delete`]. Returns the dots that it added to
 /// the client's context.
-async fn prepare_lww_delete(records: &Records, command: &mut Command) -> Seen {
+async fn prepare_lww_delete(replica: &LocalReplica, command: &mut Command) -> Seen {
     // The plan is safe without the local record. If the record is unreadable, the write reports the error.
-    let stored = records.load(&command.key).await.ok().flatten();
+    let stored = replica.records.load(&command.key).await.ok().flatten();
+    let now_ms = replica.cluster.clock.now_ms();
     let context = command.context.get_or_insert_default();
-    let (overwritten, stamp) = replica::plan_lww_delete(stored.as_ref(), context, clock::wall_ms());
+    let (overwritten, stamp) = replica::plan_lww_delete(stored.as_ref(), context, now_ms);
     context.union(&overwritten);
     command.change = WriteEffect::Stamped(Content::Tombstone, stamp);
     // Garbage collection needs the real time of the delete, which the backdated stamp does not show.
-    command.expires_at_ms = Some(clock::wall_ms());
+    command.expires_at_ms = Some(now_ms);
     overwritten
 }
 
@@ -314,6 +322,7 @@ pub(super) enum Forwarded {
 pub(super) async fn forward(
     replica: &LocalReplica,
     request: peer::coordinate_request::Request,
+    any_value: Option<peer::AnyValue>,
     hash: KeyHash,
     target: &MemberId,
     deadline: Deadline,
@@ -329,6 +338,7 @@ pub(super) async fn forward(
         // call as failed.
         timeout_ms: remaining.as_millis() as u32,
         request: Some(request),
+        any_value,
         traceparent: String::new(),
     };
     // Use a separate task, so that a dead peer is detected even if the client cancels the request.

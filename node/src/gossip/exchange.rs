@@ -100,7 +100,7 @@ pub(crate) async fn exchange(
     target: &GossipTarget,
     mut request: GossipRequest,
 ) -> Option<GossipResponse> {
-    let sent_ms = clock::wall_ms();
+    let sent_ms = clock::monotonic_ms();
     let result = match target {
         GossipTarget::Member(member) => {
             let to = replica.cluster.membership.destination(member)?;
@@ -119,12 +119,10 @@ pub(crate) async fn exchange(
     };
     match result {
         Ok(mut response) => {
-            if let GossipTarget::Member(member) = target
-                && response.time_ms > 0
-            {
-                replica
-                    .metrics
-                    .record_peer_time(member, sent_ms, response.time_ms);
+            if let GossipTarget::Member(member) = target {
+                let clock = &replica.cluster.clock;
+                clock.on_response(member, (response.time_ms, response.cluster_time_ms), sent_ms);
+                replica.metrics.record_clock_ahead(clock.ahead_ms());
             }
             if let Some(delta) = response.delta.take()
                 && !merge(replica, delta).await

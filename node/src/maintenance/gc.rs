@@ -97,7 +97,10 @@ async fn drop_page(
     drop_all: bool,
 ) -> Result<bool, StoreError> {
     let keys = marks.iter().map(|(key, _)| key.clone()).collect();
-    let replicas = replica.records.load_gc_states(keys).await?;
+    let replicas = replica
+        .records
+        .load_gc_states(keys, replica.cluster.clock.expired_until_ms())
+        .await?;
     let grace_ms = replica.config.background.reap_grace_ms;
     let (mut swaps, mut all_dropped) = (Vec::new(), true);
     for ((key, mark), record) in marks.into_iter().zip(replicas) {

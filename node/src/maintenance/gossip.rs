@@ -14,7 +14,7 @@ use futures::future::join_all;
 use crate::{
     cluster::{Cluster, membership::GossipTarget},
     gossip::{copy_check, gossip_with},
-    maintenance::Maintenance,
+    maintenance::{Maintenance, clock_check},
     replica::{LocalReplica, rollback},
 };
 
@@ -27,7 +27,7 @@ const QUICK_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of rounds at `QUICK_INTERVAL` after startup or after receiving the first ring.
 const QUICK_ROUNDS: u32 = 10;
 
-/// Waits until this node may act as its member, and then gossips periodically.
+/// Waits until this node may act as its member, and then gossips periodically and checks the peers' clocks.
 pub(super) async fn gossip_loop(maintenance: Arc<Maintenance>) {
     match read_store(
         &maintenance.replica.records.store,
@@ -36,13 +36,23 @@ pub(super) async fn gossip_loop(maintenance: Arc<Maintenance>) {
     )
     .await
     {
-        Ok(as_of_ms) => maintenance
-            .replica
-            .trust
-            .update(|trust| trust.set_snapshot_ms(as_of_ms)),
+        Ok(as_of_ms) => {
+            maintenance
+                .replica
+                .trust
+                .update(|trust| trust.set_snapshot_ms(as_of_ms));
+            maintenance.cluster.clock.set_floor(as_of_ms);
+        }
         Err(error) => tracing::warn!(%error, "failed to read the store's snapshot timestamp"),
     }
     copy_check::wait_until_active(&maintenance.replica).await;
+    tokio::join!(
+        gossip_periodically(&maintenance),
+        clock_check::run(&maintenance.cluster)
+    );
+}
+
+async fn gossip_periodically(maintenance: &Maintenance) {
     let mut announcer = Announcer::new(ANNOUNCE_INTERVAL_MS);
     let mut rounds = 0;
     loop {
@@ -62,7 +72,7 @@ pub(super) async fn gossip_loop(maintenance: Arc<Maintenance>) {
             maintenance
                 .cluster
                 .membership
-                .announce_synced(writer, &mut announcer)
+                .announce_synced(writer, &mut announcer, maintenance.cluster.clock.now_ms())
                 .await;
         }
         if maintenance.cluster.membership.ring().is_some() && !maintenance.replica.trust.blocks_reads() {

@@ -44,8 +44,10 @@ pub(crate) async fn deliver(maintenance: &Maintenance) -> bool {
     }
     let mut all_delivered = true;
     for owner in maintenance.replica.records.hints.owners().into_keys() {
-        let listed = rings.layouts().lists(&owner);
-        if !listed || maintenance.cluster.peers.is_reachable(&owner) {
+        // The hints of a dead or removed owner go to the key's other primaries. A leaving member cannot wait for
+        // the removal of a dead owner, because that ring transition waits for its hints.
+        let is_dead = rings.layouts().dead().contains(&owner) && !is_mutant("HintsWaitForDeadOwner");
+        if is_dead || !rings.layouts().lists(&owner) || maintenance.cluster.peers.is_reachable(&owner) {
             all_delivered &= deliver_to(maintenance, &rings, &owner).await;
         }
     }

@@ -61,6 +61,7 @@ mod rollback;
 
 mod corruption;
 
+mod clock_check;
 mod cloned_volumes;
 
 mod disk_space;

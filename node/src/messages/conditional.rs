@@ -15,7 +15,8 @@ use crate::failure::Failure;
 /// A client's conditional operation, before validation.
 #[derive(Debug, Clone)]
 pub(crate) enum ConditionalRequest {
-    Write(ClientWrite),
+    /// A write whose condition is its context, unless `AnyValue` replaces that.
+    Write(ClientWrite, Option<peer::AnyValue>),
     Get(v1::GetRequest),
 }
 
@@ -29,16 +30,28 @@ pub(crate) enum ConditionalReply {
 
 impl ConditionalRequest {
     /// Wraps the write that a conditional request must contain.
-    pub(crate) fn from_write(write: Option<ClientWrite>) -> Result<Self, Failure> {
+    pub(crate) fn from_write(
+        write: Option<ClientWrite>,
+        any_value: Option<peer::AnyValue>,
+    ) -> Result<Self, Failure> {
         let missing = || Failure::invalid("a conditional request must contain a write").not_applied();
-        write.map(Self::Write).ok_or_else(missing)
+        write
+            .map(|write| Self::Write(write, any_value))
+            .ok_or_else(missing)
     }
 
     /// Returns the bucket name and the key, neither validated.
     pub(crate) fn key(&self) -> (&str, &[u8]) {
         match self {
-            Self::Write(write) => write.key(),
+            Self::Write(write, _) => write.key(),
             Self::Get(get) => (&get.bucket, &get.key),
+        }
+    }
+
+    pub(crate) fn any_value(&self) -> Option<peer::AnyValue> {
+        match self {
+            Self::Write(_, any_value) => *any_value,
+            Self::Get(_) => None,
         }
     }
 
@@ -49,7 +62,7 @@ impl ConditionalRequest {
                 bucket_version,
                 ..get
             }),
-            Self::Write(write) => match write.into_forwarded(bucket_version) {
+            Self::Write(write, _) => match write.into_forwarded(bucket_version) {
                 Request::Put(put) => Request::PutIf(v1::PutIfRequest { put: Some(put) }),
                 Request::Delete(delete) => Request::DeleteIf(v1::DeleteIfRequest { delete: Some(delete) }),
                 Request::Update(update) => Request::UpdateIf(v1::UpdateIfRequest { update: Some(update) }),
@@ -61,9 +74,9 @@ impl ConditionalRequest {
     /// Returns the function that converts this operation's reply for the node that forwarded it.
     pub(crate) fn response_encoder(&self) -> fn(ConditionalReply) -> Response {
         match self {
-            Self::Write(ClientWrite::Put(_)) => |reply| Response::PutIf(reply.into_put_if()),
-            Self::Write(ClientWrite::Delete(_)) => |reply| Response::DeleteIf(reply.into_delete_if()),
-            Self::Write(ClientWrite::Update(_)) => |reply| Response::UpdateIf(reply.into_update_if()),
+            Self::Write(ClientWrite::Put(_), _) => |reply| Response::PutIf(reply.into_put_if()),
+            Self::Write(ClientWrite::Delete(_), _) => |reply| Response::DeleteIf(reply.into_delete_if()),
+            Self::Write(ClientWrite::Update(_), _) => |reply| Response::UpdateIf(reply.into_update_if()),
             Self::Get(_) => |reply| Response::GetLinearizable(reply.into_get()),
         }
     }

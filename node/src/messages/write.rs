@@ -2,14 +2,15 @@
 //! converts the replies.
 
 use bytes::Bytes;
-use dynamo_clock as clock;
 use dynamo_core::{
     bucket::{BucketPolicy, Conflict},
     crdt::{self, DataType, OperationError, TypedOperation},
     quorum::{Quorum, QuorumOverrides},
     retry::Attempt,
     types::OpId,
-    version::{Content, Context, ContextScope, Dot, KeyState, Seen, Stamp, TOMBSTONE_EXPIRY_MS, WriteId},
+    version::{
+        Content, Context, ContextScope, Dot, KeyState, Receipt, Seen, Stamp, TOMBSTONE_EXPIRY_MS, WriteId,
+    },
 };
 use dynamo_proto::{peer, v1};
 use dynamo_storage::DataKey;
@@ -43,6 +44,8 @@ pub(crate) struct Command {
     pub(crate) bucket_version: u64,
     /// If true, the reply includes the CRDT value after the write.
     pub(crate) returns_value: bool,
+    /// The conditional writes of the key that are known to have taken effect.
+    pub(crate) chosen: Seen,
 }
 
 /// Distinguishes deletes, which the coordinator handles specially, from other writes.
@@ -87,6 +90,8 @@ pub(crate) struct WriteRules<'a> {
     pub(crate) quorum: Quorum,
     pub(crate) scope: ContextScope,
     pub(crate) value_bytes_max: usize,
+    /// The time from which TTLs count, in Unix milliseconds.
+    pub(crate) now_ms: u64,
 }
 
 /// A client's write request, before validation.
@@ -146,6 +151,9 @@ pub(crate) fn reply_context(request: &Seen, dot: Dot, delta: &KeyState, is_typed
     // A retry that reads first has a context from after its first attempt, which may cover later values that
     // the write has not replaced.
     let empty = Seen::new();
+    if dot == Receipt::NO_OP_DOT {
+        return empty;
+    }
     let request = if request.contains(&dot) { &empty } else { request };
     if is_typed {
         crdt::reply_context(request, dot, delta)
@@ -172,6 +180,22 @@ impl ClientWrite {
             Self::Update(update) => update.attempt,
         };
         parse_attempt(attempt.filter(|_| !self.op_id().is_empty()))
+    }
+
+    /// Returns true if the effect of the write under `policy` depends on the current time.
+    pub(crate) fn depends_on_time(&self, policy: &BucketPolicy) -> bool {
+        let has_ttl = matches!(self, Self::Put(put) if put.ttl_ms > 0 || policy.expires_at_ms(0).is_some());
+        has_ttl || policy.conflict != Conflict::Siblings
+    }
+
+    /// Returns the ID under which a delete or an update is logged, or `None` without a valid op ID.
+    pub(crate) fn removal_id(&self) -> Option<WriteId> {
+        let op_id = convert::op_id(self.op_id()).ok()??;
+        match self {
+            Self::Put(_) => None,
+            Self::Delete(_) => Some(WriteId::of_content(&op_id, &Content::Tombstone, None)),
+            Self::Update(_) => Some(WriteId::of_update(&op_id)),
+        }
     }
 
     /// Returns the write with its causal context replaced.
@@ -282,9 +306,9 @@ fn put_command(rules: &WriteRules<'_>, put: &v1::PutRequest) -> Result<Command, 
     let value = convert::value(put.value.clone(), rules.value_bytes_max)?;
     let expires_at_ms = match (put.expires_at_ms, put.ttl_ms) {
         (0, 0) => policy
-            .expires_at_ms(clock::wall_ms())
+            .expires_at_ms(rules.now_ms)
             .or((put.default_expires_at_ms > 0).then_some(put.default_expires_at_ms)),
-        (0, ttl_ms) => Some(clock::wall_ms().saturating_add(ttl_ms)),
+        (0, ttl_ms) => Some(rules.now_ms.saturating_add(ttl_ms)),
         (expires_at_ms, _) => Some(expires_at_ms),
     };
     let overrides = overrides(put.w, put.pw, put.dw, put.zones);
@@ -300,6 +324,7 @@ fn put_command(rules: &WriteRules<'_>, put: &v1::PutRequest) -> Result<Command, 
         quorum: convert::quorum(&rules.quorum, &overrides)?,
         bucket_version: policy.version,
         returns_value: false,
+        chosen: Seen::new(),
         key,
     })
 }
@@ -336,6 +361,7 @@ fn delete_command(rules: &WriteRules<'_>, delete: &v1::DeleteRequest) -> Result<
         quorum: convert::quorum(&rules.quorum, &overrides)?,
         bucket_version: policy.version,
         returns_value: false,
+        chosen: Seen::new(),
         key,
     })
 }
@@ -379,7 +405,7 @@ fn update_command(rules: &WriteRules<'_>, update: &v1::UpdateRequest) -> Result<
             "a removal needs the context of a get, so that it removes only the elements that were read",
         ));
     }
-    let (expires_at_ms, keeps_expiry) = update_expiry(policy, update)?;
+    let (expires_at_ms, keeps_expiry) = update_expiry(rules, update)?;
     Ok(Command {
         change: WriteEffect::Typed(data_type, operation),
         context: context(&update.context, rules.scope, &key)?,
@@ -392,13 +418,14 @@ fn update_command(rules: &WriteRules<'_>, update: &v1::UpdateRequest) -> Result<
         quorum: convert::quorum(&rules.quorum, &overrides)?,
         bucket_version: policy.version,
         returns_value: update.return_value,
+        chosen: Seen::new(),
         key,
     })
 }
 
 /// Returns [`Command::expires_at_ms`] and [`Command::keeps_expiry`] for an update of a CRDT.
-fn update_expiry(policy: &BucketPolicy, update: &v1::UpdateRequest) -> Result<(Option<u64>, bool), Failure> {
-    let now_ms = clock::wall_ms();
+fn update_expiry(rules: &WriteRules<'_>, update: &v1::UpdateRequest) -> Result<(Option<u64>, bool), Failure> {
+    let (policy, now_ms) = (rules.policy, rules.now_ms);
     Ok(
         match (update.expires_at_ms, update.ttl_ms, update.initial_ttl_ms) {
             (0, 0, 0) => {

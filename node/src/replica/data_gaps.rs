@@ -27,7 +27,7 @@ impl LocalReplica {
     /// Returns the partitions that this node has yet to recover after losing writes, and its recovery
     /// progress.
     pub(crate) fn data_gaps(&self) -> DataGaps {
-        let (now_ms, wall_ms) = (clock::monotonic_ms(), clock::wall_ms());
+        let (now_ms, wall_ms) = (clock::monotonic_ms(), self.cluster.clock.now_ms());
         let recovery_gaps = self.trust.with_recovery(|recovery| DataGaps {
             unreadable: recovery.pending().collect(),
             stuck: recovery.stuck().collect(),

@@ -287,7 +287,7 @@ impl LocalReplica {
         };
         // A missing record reads the same as a tombstone. Do not copy the tombstone, which may be about to be
         // garbage-collected.
-        let is_redundant = local.is_none() && state.is_collectable(clock::wall_ms());
+        let is_redundant = local.is_none() && state.is_collectable(self.cluster.clock.expired_until_ms());
         if is_redundant || local.as_ref() == Some(&state) {
             return true;
         }

@@ -25,7 +25,7 @@ mod write;
 
 use std::sync::Arc;
 
-use dynamo_core::{anti_entropy::ExchangeSchedule, is_mutant, types::PartitionId};
+use dynamo_core::{anti_entropy::ExchangeSchedule, is_mutant, types::PartitionId, version::Stamp};
 use parking_lot::Mutex;
 
 use self::former_policies::FormerPolicyState;
@@ -133,6 +133,12 @@ impl LocalReplica {
             && self
                 .trust
                 .is_suspect(partition, || self.cluster.membership.knows_all_rings())
+    }
+
+    /// Returns the timestamp for a new version.
+    pub(crate) fn stamp(&self) -> Stamp {
+        let now_ms = self.cluster.clock.now_ms();
+        self.records.hlc.lock().tick(now_ms)
     }
 
     /// Runs `action` on the anti-entropy schedule.

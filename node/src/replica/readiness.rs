@@ -4,7 +4,7 @@ use dynamo_core::types::MemberId;
 use dynamo_storage::quarantine;
 
 use crate::{
-    cluster::{ActiveRings, step_name},
+    cluster::{ActiveRings, clock::CHECKING_CLOCK, step_name},
     replica::LocalReplica,
 };
 
@@ -29,6 +29,9 @@ impl LocalReplica {
         }
         if self.trust.blocks_reads() {
             return Some("confirming: waiting for a peer to confirm that local data is not stale".to_owned());
+        }
+        if self.cluster.clock.is_starting() {
+            return Some(CHECKING_CLOCK.to_owned());
         }
         let restore = self.trust.with_recovery(|recovery| recovery.restore()).flatten();
         if restore.is_some_and(|restore| !restore.finished) {

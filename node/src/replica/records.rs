@@ -4,7 +4,6 @@
 use std::{ops::RangeInclusive, sync::Arc};
 
 use bytes::Bytes;
-use dynamo_clock as clock;
 use dynamo_core::{
     anti_entropy::{KeyPage, KeySummary, MerkleTree, exchange::KEYS_PER_MESSAGE},
     conditional::Promises,
@@ -13,7 +12,7 @@ use dynamo_core::{
     is_mutant,
     listing::Position,
     types::PartitionId,
-    version::{Hlc, KeyState, Stamp},
+    version::{Hlc, KeyState},
 };
 use dynamo_storage::{
     CacheLookup, DataKey, HintStore, KeySpace, ScanLimit, Store, StoreError,
@@ -53,11 +52,6 @@ pub(crate) struct Records {
 }
 
 impl Records {
-    /// Returns the timestamp for a new version.
-    pub(crate) fn stamp(&self) -> Stamp {
-        self.hlc.lock().tick(clock::wall_ms())
-    }
-
     /// Returns the local record's digest if the store has it cached, without reading the record.
     pub(super) fn cached_digest(&self, key: &DataKey) -> Option<RecordDigest> {
         self.store.digest(key.as_bytes()).map(RecordDigest)
@@ -82,6 +76,13 @@ impl Records {
     pub(crate) async fn load(&self, key: &DataKey) -> Result<Option<KeyState>, StoreError> {
         let stored = self.load_encoded(key).await?;
         stored.map(|stored| self.decode(key, stored)).transpose()
+    }
+
+    /// Returns the record if it is readable and has been written conditionally. Decodes no other record.
+    pub(crate) async fn load_if_conditional(&self, key: &DataKey) -> Option<KeyState> {
+        let stored = self.load_encoded(key).await.ok()?;
+        self.decode(key, stored.filter(|stored| KeyState::has_encoded_head(stored))?)
+            .ok()
     }
 
     /// Decodes a stored record. Queues a corrupt record to be refetched from other members.
@@ -260,13 +261,14 @@ impl Records {
     }
 
     /// Reads the records of a garbage collection round in one blocking task. A record that cannot be read
-    /// fails only its own entry.
+    /// fails only its own entry. `now_ms` determines which values have expired.
     ///
     /// # Errors
     /// If the blocking task ended early.
     pub(crate) async fn load_gc_states(
         &self,
         keys: Vec<DataKey>,
+        now_ms: u64,
     ) -> Result<Vec<Result<gc::GcReplicaState, StoreError>>, StoreError> {
         let (garbage, to_read) = (Arc::clone(&self.garbage), keys.clone());
         let replicas: Vec<_> = read_store(&self.store, "reading records to collect", move |store| {
@@ -275,9 +277,7 @@ impl Records {
                 let state = records::read(store, key)?;
                 Ok(gc::GcReplicaState {
                     digest: state.as_ref().map(KeyState::digest),
-                    collectable: state
-                        .as_ref()
-                        .is_some_and(|state| state.is_collectable(clock::wall_ms())),
+                    collectable: state.as_ref().is_some_and(|state| state.is_collectable(now_ms)),
                     mark: mark.and_then(|bytes| GcMark::decode(bytes).ok()),
                     quiet_ms: garbage.quiet_ms(state.as_ref()),
                 })

@@ -69,6 +69,10 @@ impl LocalReplica {
             .as_ref()
             .is_none_or(|previous| previous.placement().ring().version() != ring.version());
         if is_new_base {
+            let members = ring.members().iter().map(|member| member.id.clone());
+            self.cluster
+                .clock
+                .set_peers(members.filter(|member| *member != me).collect());
             self.on_base_changed(&layouts, &me, quorum);
             if let Some(previous) = &previous {
                 self.cluster.rings.schedule_strays(previous, &layouts);

@@ -73,7 +73,10 @@ pub(crate) async fn record_gc_agreement(replica: &LocalReplica) -> bool {
     let result = replica
         .records
         .writer
-        .write_meta(metadata::snapshot_time_batch(clock::wall_ms()), true)
+        .write_meta(
+            metadata::snapshot_time_batch(replica.cluster.clock.now_ms()),
+            true,
+        )
         .await;
     result
         .inspect_err(|error| tracing::warn!(%error, "failed to persist the store's snapshot timestamp"))

@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use bytes::Bytes;
-use dynamo_clock as clock;
 use dynamo_core::{
     is_mutant,
     listing::PrefixSet,
@@ -97,7 +96,7 @@ impl LocalReplica {
             hashes: request.hash_first..=request.hash_last,
             after: parse_position(request.after)?,
         };
-        let wall_ms = clock::wall_ms();
+        let wall_ms = self.cluster.clock.expired_until_ms();
         let (records, page) = self
             .scan_page(query, COUNT_PAGE_RECORDS_MAX, move |key, state, bytes| {
                 (key.bucket().to_owned(), state.is_deleted(wall_ms), bytes)

@@ -82,7 +82,7 @@ impl LocalReplica {
     /// Durably stores a proposal of the ballot with this `round`.
     ///
     /// # Errors
-    /// If this node may not vote, or the store fails. The inner error reports a higher promise.
+    /// If this node may not vote, or the store fails. The inner error reports a higher promise or head.
     pub(crate) async fn vote(
         &self,
         key: &DataKey,
@@ -95,6 +95,19 @@ impl LocalReplica {
                 key.hash()
             );
             return Err(Failure::new(Reason::StaleRing, message));
+        }
+        // The merge would discard the proposal in favour of a higher head, which may have come without a promise.
+        let revision = |record: &KeyState| Some(record.head(self.cluster.head_region())?.revision);
+        let stored = self
+            .records
+            .load_if_conditional(key)
+            .await
+            .as_ref()
+            .and_then(revision);
+        if let Some(higher) =
+            stored.filter(|_| stored > revision(&proposal) && !is_mutant("RestoredHeadWins"))
+        {
+            return Ok(Err(Preempted(higher.round)));
         }
         let safety_hint = self.safety_hint(&proposal);
         let pending = {
@@ -140,6 +153,34 @@ impl LocalReplica {
         pending.wait().await?;
         self.records.promises.lock().on_persisted(partition, ballot);
         Ok(Ok(()))
+    }
+
+    /// Durably rejects all rounds up to `round` in every partition, so that later fencing tokens are greater than
+    /// those of these rounds. New and recovering replicas inherit this promise like any other.
+    ///
+    /// # Errors
+    /// If the store fails.
+    pub(crate) async fn skip_rounds(&self, round: u32) -> Result<(), WriteError> {
+        if is_mutant("RestoreKeepsRounds") || is_mutant("RestoredHeadWins") {
+            return Ok(());
+        }
+        let pending = {
+            let (mut promised, mut batch) = (self.records.promises.lock(), Batch::new());
+            let ballot = promised.inherit(&(0..=u64::MAX), Ballot { round, owner: 0 });
+            promises::put(&mut batch, &(0..=u64::MAX), ballot);
+            self.records.writer.submit_meta(batch, true)?
+        };
+        pending.wait().await.map(drop)
+    }
+
+    /// Returns the highest round that this node has promised in any partition, or 0.
+    pub(crate) fn highest_round(&self) -> u32 {
+        let promises = self.records.promises.lock();
+        promises
+            .overlapping(&(0..=u64::MAX))
+            .map(|(_, ballot)| ballot.round)
+            .max()
+            .unwrap_or(0)
     }
 
     /// Returns the promises of a hash range and one page of its receipts.

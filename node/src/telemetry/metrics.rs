@@ -10,7 +10,7 @@ use std::{
 };
 
 use dynamo_clock as clock;
-use dynamo_core::{anti_entropy::ExchangeReport, types::MemberId};
+use dynamo_core::anti_entropy::ExchangeReport;
 use dynamo_lane::Traffic;
 use dynamo_storage::Store;
 use opentelemetry::{
@@ -21,8 +21,6 @@ use opentelemetry_sdk::metrics::SdkMeterProvider;
 use prometheus::{Registry, TextEncoder};
 
 use super::observed;
-
-mod clocks;
 
 mod gc;
 
@@ -72,7 +70,7 @@ pub(crate) struct Metrics {
     gossip_entries: Counter<u64>,
     peers: observed::PeerReachability,
     change: observed::TransitionIdleTime,
-    clocks: clocks::ClockSkew,
+    clock_ahead: Gauge<f64>,
     gauges: Gauges,
     totals: Totals,
 }
@@ -266,7 +264,10 @@ impl Metrics {
             ),
             peers: observed::peers(&meter),
             change: observed::TransitionIdleTime::new(&meter),
-            clocks: clocks::ClockSkew::new(&meter),
+            clock_ahead: meter
+                .f64_gauge("dynamo_clock_ahead_seconds")
+                .with_description("Seconds by which this node's clock is ahead of those of most other nodes")
+                .build(),
             gauges: Gauges {
                 ring_epoch: gauge("dynamo_ring_epoch", "Epoch of the ring in use; 0: none"),
                 tokens: gauge("dynamo_tokens_owned", "Tokens of this node"),
@@ -398,15 +399,11 @@ impl Metrics {
         self.gossip_entries.add(entries_sent as u64, &[]);
     }
 
-    /// Records a peer's clock offset. The request was sent at `sent_ms` on the local clock, and the response
-    /// carries `peer_ms`. Both are Unix milliseconds.
-    pub(crate) fn record_peer_time(&self, peer: &MemberId, sent_ms: u64, peer_ms: u64) {
-        let received_ms = clock::wall_ms();
-        // Assume that the peer read its clock halfway through the round trip.
-        let local_ms = sent_ms.midpoint(received_ms);
-        let ahead_ms = local_ms.cast_signed().saturating_sub(peer_ms.cast_signed());
-        self.clocks
-            .record_offset(peer.clone(), ahead_ms, clock::monotonic_ms());
+    /// Records the milliseconds by which this node's clock is ahead of the cluster's time, if that is known.
+    pub(crate) fn record_clock_ahead(&self, ahead_ms: Option<i64>) {
+        if let Some(ahead_ms) = ahead_ms {
+            self.clock_ahead.record(ahead_ms as f64 / 1000.0, &[]);
+        }
     }
 
     /// Returns all metrics in Prometheus' text format.
@@ -513,11 +510,7 @@ mod tests {
         let metrics = metrics(&store);
         metrics.record_request(ClientOperation::Get, "ok", Duration::from_millis(3));
         metrics.siblings(1);
-        metrics.record_peer_time(
-            &MemberId::new("demo-b-0").unwrap(),
-            clock::wall_ms(),
-            clock::wall_ms(),
-        );
+        metrics.record_clock_ahead(Some(0));
         let snapshot = Snapshot {
             peers: vec![("demo-b-0".to_owned(), true)],
             ring_change: Some((2, 0)),

@@ -9,7 +9,7 @@ use dynamo_core::{
     is_mutant,
     quorum::{QuorumOverrides, ReplicaCount},
     types::MemberId,
-    version::KeyState,
+    version::{KeyState, Seen},
 };
 use dynamo_proto::peer::ChangedKey;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -181,9 +181,9 @@ pub(super) struct TopicUpdater {
     pub(super) _overhead: ByteCharge,
 }
 
-/// The watched keys whose cached record has a write that a quorum read did not return, each with the digest
-/// of the cached record. The write may not have been replicated yet, or may have been lost.
-type UnconfirmedKeys = BTreeMap<Bytes, u64>;
+/// The watched keys whose cached record has a write that a quorum read did not return, each with the dots
+/// that the read lacked. The write may not have been replicated yet, or may have been lost.
+type UnconfirmedKeys = BTreeMap<Bytes, Seen>;
 
 impl TopicUpdater {
     /// Keeps the watched values up to date until the last watcher is gone or the topic is ended by an error
@@ -237,7 +237,7 @@ impl TopicUpdater {
         while !self.topic.has_ended() {
             let conflict = self.watches.cluster.bucket(&self.feed.bucket).conflict;
             let (last, expiry_ms) = self.update_snapshot(|snapshot| {
-                snapshot.refresh(conflict, clock::wall_ms());
+                snapshot.refresh(conflict, self.watches.cluster.clock.expired_until_ms());
                 if last_purge.0.elapsed() >= DELETED_RETENTION {
                     snapshot.purge_deleted(last_purge.1);
                     last_purge = (Instant::now(), snapshot.last_sequence);
@@ -248,8 +248,9 @@ impl TopicUpdater {
                 self.topic.updates.send_modify(|_| ());
                 sleep(PAUSE_MAX.min(PAUSE_PER_WATCHER * self.topic.updates.receiver_count() as u32)).await;
             }
-            let expires_in =
-                expiry_ms.map(|at_ms| Duration::from_millis(at_ms.saturating_sub(clock::wall_ms())));
+            let expires_in = expiry_ms.map(|at_ms| {
+                Duration::from_millis(at_ms.saturating_sub(self.watches.cluster.clock.expired_until_ms()))
+            });
             let wait = expires_in.unwrap_or(TICK).min(clock::until_next_tick(TICK));
             let _ = timeout(wait, self.topic.notify_wakeup.notified()).await;
         }
@@ -294,7 +295,9 @@ impl TopicUpdater {
         for (member, _) in members.iter().filter(|(_, digest)| !has_digest(digest)) {
             match self.read_from(member, &key).await {
                 Some(state) => {
-                    _ = self.update_snapshot(|snapshot| snapshot.advance(&key, &state, clock::wall_ms()));
+                    _ = self.update_snapshot(|snapshot| {
+                        snapshot.advance(&key, &state, self.watches.cluster.clock.expired_until_ms())
+                    });
                 }
                 None => outcome = None,
             }
@@ -325,8 +328,8 @@ impl TopicUpdater {
             };
             match result {
                 Ok(new_keys) => {
-                    for (key, digest) in new_keys {
-                        if unconfirmed.insert(key, digest) != Some(digest) {
+                    for (key, missing) in new_keys {
+                        if unconfirmed.insert(key, missing.clone()) != Some(missing) {
                             unconfirmed_since = Instant::now();
                         }
                     }
@@ -363,43 +366,49 @@ impl TopicUpdater {
 
     async fn get_all(&self, keys: Vec<Bytes>) -> Result<UnconfirmedKeys, Failure> {
         let gets = stream::iter(keys).map(|key| async move {
-            let unconfirmed_digest = self.get(&key).await?;
-            Ok::<_, Failure>(unconfirmed_digest.map(|digest| (Bytes::copy_from_slice(&key), digest)))
+            let missing = self.get(&key).await?;
+            Ok::<_, Failure>(missing.map(|missing| (Bytes::copy_from_slice(&key), missing)))
         });
         let unconfirmed: Vec<_> = gets.buffer_unordered(READS_MAX).try_collect().await?;
         Ok(unconfirmed.into_iter().flatten().collect())
     }
 
-    /// Reads the key with a quorum and merges the result into the watch's snapshot. Returns the digest of the
-    /// snapshot's record if it has a write that the read did not return, and `None` otherwise.
-    async fn get(&self, key: &[u8]) -> Result<Option<u64>, Failure> {
+    /// Reads the key with a quorum and merges the result into the watch's snapshot. If the snapshot's record then
+    /// differs from the read, returns the dots that the read lacked.
+    async fn get(&self, key: &[u8]) -> Result<Option<Seen>, Failure> {
         let state = self.read_quorum(key, None).await?;
         Ok(self.update_snapshot(|snapshot| {
-            let is_confirmed = snapshot.advance(key, &state, clock::wall_ms());
-            snapshot
-                .get(key)
-                .filter(|_| !is_confirmed)
-                .map(|entry| entry.record_digest)
+            let is_confirmed = snapshot.advance(key, &state, self.watches.cluster.clock.expired_until_ms());
+            let entry = snapshot.get(key).filter(|_| !is_confirmed)?;
+            Some(entry.state().seen().without(state.seen()))
         }))
     }
 
-    /// Reads each `unconfirmed` key from all primaries and resets the snapshot to the result, unless the
-    /// snapshot's record has changed since. Watchers may have seen a write that was then lost with the disk
-    /// of the only replica that had it.
+    /// Reads each `unconfirmed` key from all primaries, and resets the snapshot to the result if the missing
+    /// writes have not arrived. Watchers may have seen a write that was then lost with the disk of the only
+    /// replica that had it.
     async fn resolve_unconfirmed(&self, unconfirmed: &mut UnconfirmedKeys) {
-        for (key, digest) in take(unconfirmed) {
-            let Ok(state) = self.read_quorum(&key, Some(ReplicaCount::All)).await else {
-                unconfirmed.insert(key, digest);
-                continue;
-            };
-            self.update_snapshot(|snapshot| {
-                if snapshot
-                    .get(&key)
-                    .is_some_and(|entry| entry.record_digest == digest)
-                {
-                    snapshot.replace(&key, &state, clock::wall_ms());
+        let digest =
+            |snapshot: &TopicSnapshot, key: &[u8]| snapshot.get(key).map(|entry| entry.record_digest);
+        for (key, missing) in take(unconfirmed) {
+            let before = digest(&self.topic.snapshot.lock(), &key);
+            let read = self.read_quorum(&key, Some(ReplicaCount::All)).await;
+            let is_resolved = read.is_ok_and(|state| {
+                if !missing.is_empty() && state.seen().descends(&missing) {
+                    return true;
                 }
+                self.update_snapshot(|snapshot| {
+                    // A write that the snapshot has received during the read must not be undone.
+                    let is_unchanged = digest(snapshot, &key) == before;
+                    if is_unchanged && before.is_some() && !is_mutant("WatchKeepsLostWrite") {
+                        snapshot.replace(&key, &state, self.watches.cluster.clock.expired_until_ms());
+                    }
+                    is_unchanged
+                })
             });
+            if !is_resolved {
+                unconfirmed.insert(key, missing);
+            }
         }
     }
 

@@ -264,7 +264,11 @@ impl Watcher {
 
     fn changed_event(&self, entry: &Entry) -> Event {
         let rules = || self.subscription.topic.snapshot.lock().rules.clone();
-        Event::Changed(entry.to_event(rules, self.value_bytes_max, clock::wall_ms()))
+        Event::Changed(entry.to_event(
+            rules,
+            self.value_bytes_max,
+            self.watches.cluster.clock.expired_until_ms(),
+        ))
     }
 
     fn buffer(&self, mut encoded: Vec<u8>) -> Arc<SendBuffer> {

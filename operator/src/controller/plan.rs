@@ -413,6 +413,7 @@ impl Planner<'_> {
                 factor: u32::try_from(spec.replication.factor).unwrap_or(0),
                 // A new cluster has no earlier release to return to.
                 upgrade_finished: true,
+                upgrade_finished_if_current: false,
             },
         };
         let message = format!("{} is creating the first ring", first.label());

@@ -29,6 +29,7 @@ use crate::{
     },
 };
 
+mod clocks;
 mod health;
 mod regions;
 mod security;
@@ -188,8 +189,10 @@ pub fn status(
             .map(|member| node_status(member, plan.ring.as_deref()))
             .collect(),
         conditions: updates
+            .into_iter()
+            .chain(clocks::synchronized(plan, &old.conditions))
             .map(|f| conditions::condition(&old.conditions, f, generation, now))
-            .into(),
+            .collect(),
     }
 }
 

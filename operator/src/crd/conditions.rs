@@ -23,6 +23,9 @@ pub const RESTORED: &str = "Restored";
 /// Writes replicate to all other regions, and this region serves reads. Set only on clusters with regions.
 pub const LINKED: &str = "Linked";
 
+/// No member's clock differs from the cluster's time. Set only after a member has reported a wrong clock.
+pub const CLOCKS_SYNCHRONIZED: &str = "ClocksSynchronized";
+
 /// The `status` value of a condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConditionStatus {

@@ -92,6 +92,7 @@ pub struct DynamoClusterStatus {
     /// share, and the replicas of every key are spread across the zones. Secured: TLS and grants match
     /// spec.security, and no certificate expires soon. Restored: the backup in spec.restore has been
     /// restored. Linked: writes replicate to all other regions, and this region serves reads.
+    /// ClocksSynchronized: no member's clock differs from the cluster's time; set only after one has.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16), extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,

@@ -399,6 +399,9 @@ pub struct BootstrapRequest {
     /// Starts the cluster as if FinishUpgrade had been called, so that no node of an older release can join.
     #[prost(bool, tag = "6")]
     pub upgrade_finished: bool,
+    /// Like `upgrade_finished`, unless a node of an older release responds at a member's peer address.
+    #[prost(bool, tag = "7")]
+    pub upgrade_finished_if_current: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BootstrapResponse {
@@ -561,6 +564,10 @@ pub struct StatusResponse {
     /// Absent unless the cluster is a region, or still waits for a removed region.
     #[prost(message, optional, tag = "35")]
     pub regions: ::core::option::Option<RegionsStatus>,
+    /// Milliseconds by which the node's clock is ahead of the cluster's time; negative if it is behind. 0 if the
+    /// difference is at most a second, or not known.
+    #[prost(sint64, tag = "36")]
+    pub clock_ahead_ms: i64,
 }
 /// Nested message and enum types in `StatusResponse`.
 pub mod status_response {
@@ -3761,6 +3768,10 @@ pub struct HoldersResponse {
     /// Indexed by partition.
     #[prost(message, repeated, tag = "4")]
     pub partitions: ::prost::alloc::vec::Vec<Primaries>,
+    /// The highest round of conditional writes that the responder has promised. A fencing token starts with its
+    /// round.
+    #[prost(uint32, tag = "5")]
+    pub highest_round: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Holder {
@@ -4018,6 +4029,17 @@ pub struct CallOffResponse {
     #[prost(uint64, tag = "2")]
     pub records: u64,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RaiseTokensRequest {
+    /// The `highest_round` of the cluster at the time of the backup, or 0 if the backup does not record it.
+    #[prost(uint32, tag = "1")]
+    pub highest_round: u32,
+    /// The time of the backup in Unix milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub backup_ms: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RaiseTokensResponse {}
 /// Generated client implementations.
 pub mod backup_client {
     #![allow(
@@ -4336,6 +4358,31 @@ pub mod backup_client {
                 .insert(GrpcMethod::new("dynamo.admin.v1.Backup", "CallOff"));
             self.inner.unary(req, path, codec).await
         }
+        /// Makes the node's future fencing tokens greater than those of the cluster that a backup was taken from.
+        pub async fn raise_tokens(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RaiseTokensRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RaiseTokensResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/dynamo.admin.v1.Backup/RaiseTokens",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("dynamo.admin.v1.Backup", "RaiseTokens"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4419,6 +4466,14 @@ pub mod backup_server {
             &self,
             request: tonic::Request<super::CallOffRequest>,
         ) -> std::result::Result<tonic::Response<super::CallOffResponse>, tonic::Status>;
+        /// Makes the node's future fencing tokens greater than those of the cluster that a backup was taken from.
+        async fn raise_tokens(
+            &self,
+            request: tonic::Request<super::RaiseTokensRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RaiseTokensResponse>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct BackupServer<T> {
@@ -4871,6 +4926,51 @@ pub mod backup_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CallOffSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/dynamo.admin.v1.Backup/RaiseTokens" => {
+                    #[allow(non_camel_case_types)]
+                    struct RaiseTokensSvc<T: Backup>(pub Arc<T>);
+                    impl<
+                        T: Backup,
+                    > tonic::server::UnaryService<super::RaiseTokensRequest>
+                    for RaiseTokensSvc<T> {
+                        type Response = super::RaiseTokensResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RaiseTokensRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Backup>::raise_tokens(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RaiseTokensSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -69,6 +69,11 @@ pub struct HandshakeResponse {
     pub release: ::prost::alloc::string::String,
     #[prost(enumeration = "Standing", tag = "5")]
     pub standing: i32,
+    /// As in GossipResponse.
+    #[prost(uint64, tag = "6")]
+    pub time_ms: u64,
+    #[prost(uint64, tag = "7")]
+    pub cluster_time_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GossipRequest {
@@ -129,6 +134,9 @@ pub struct GossipResponse {
     /// The responder's wall clock in Unix milliseconds. 0 if not reported.
     #[prost(uint64, tag = "10")]
     pub time_ms: u64,
+    /// The cluster's time according to the responder, in Unix milliseconds. 0 if it is uncertain or not reported.
+    #[prost(uint64, tag = "11")]
+    pub cluster_time_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GossipDigest {
@@ -514,6 +522,9 @@ pub struct CoordinateRequest {
     /// As in ReplicaRequest.
     #[prost(string, tag = "6")]
     pub traceparent: ::prost::alloc::string::String,
+    /// Replaces the condition of a conditional write. Older releases ignore it, and check the write's context.
+    #[prost(message, optional, tag = "11")]
+    pub any_value: ::core::option::Option<AnyValue>,
     #[prost(oneof = "coordinate_request::Request", tags = "3, 4, 5, 7, 8, 9, 10")]
     pub request: ::core::option::Option<coordinate_request::Request>,
 }
@@ -537,6 +548,13 @@ pub mod coordinate_request {
         #[prost(message, tag = "10")]
         GetLinearizable(super::super::super::v1::GetRequest),
     }
+}
+/// The condition that the key has a value. Its rejection reports no value, also when it is repeated later.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AnyValue {
+    /// A put keeps the expiry of the values that it replaces.
+    #[prost(bool, tag = "1")]
+    pub keeps_expiry: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CoordinateResponse {

@@ -260,6 +260,7 @@ impl State {
             },
             hints: volume.hints,
             partitions_suspect: suspect,
+            has_wrong_clock: false,
             data_bytes: volume.data_bytes,
             security: self.tls_dirs.get(&ip).map(TlsDir::status),
             availability,

@@ -179,6 +179,7 @@ impl BackupJob<'_> {
         let lease_id = new_id();
         let cluster_id = values::show_cluster_id(&self.cluster.layout().cluster_id);
         let mut backup = Backup::new(0, lease_id.clone(), cluster_id, values::now_ms());
+        backup.highest_round = self.cluster.layout().highest_round;
         let contents = backup.encode().map_err(|error| backup_failed(&error))?;
         let lease = self.repository.acquire_lease(&lease_id, contents).await;
         let lease = lease.map_err(|error| backup_failed(&error))?;

@@ -107,6 +107,10 @@ async fn restore_cluster(
     }
     let mut totals = SliceOutcome::default();
     if start != RestoreStart::Finishing {
+        let raised = restorer
+            .raise_tokens(source.backup.highest_round, source.backup.began_ms)
+            .await;
+        raised.map_err(|error| restore_failure(&error))?;
         let notes = set_buckets(global, &source.backup.buckets, restorer.layout.factor).await?;
         for note in &notes {
             output.note(note);

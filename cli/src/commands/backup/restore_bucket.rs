@@ -10,7 +10,7 @@
 use std::{collections::HashSet, process::ExitCode, time::Duration};
 
 use bytes::Bytes;
-use dynamo_backup::{Damage, Record, Slice, SliceReader};
+use dynamo_backup::{Damage, Record, Slice, SliceReader, restore::Restorer};
 use dynamo_client::{Client, Context, Error, Found, PutEntry, ReadOptions, Typed, WriteOptions};
 use dynamo_core::{
     bucket::Conflict,
@@ -28,6 +28,7 @@ use tokio::sync::OnceCell;
 use self::{create::Creator, missing::NoMatchHints};
 use super::{
     OpenBackup, SLICE_CONCURRENCY,
+    cluster::Cluster,
     restore::{policy, set_bucket},
     to_failure,
 };
@@ -122,6 +123,12 @@ pub(super) async fn restore_bucket(
     missing.check(&source.backup)?;
     let into = options.into.as_deref().unwrap_or(bucket);
     let (backup_conflict, target_conflict) = prepare_bucket(global, source, bucket, into, output).await?;
+    if let Err(cause) = raise_tokens(global, source, output).await {
+        output.note(&format!(
+            "warning: fencing tokens can be lower than in the cluster that was backed up: {cause}. To raise them, \
+             run the command again with access to the admin ports of all members"
+        ));
+    }
     let on_retry = |error: &Error, retry_timeout: Duration| {
         let reason = Failure::client("the cluster cannot accept all restored keys now", error);
         output.note(&format!(
@@ -216,6 +223,27 @@ pub(super) async fn restore_bucket(
         "everything else was restored. To recover the rest, restore the same bucket from another backup; \
          existing keys are left unchanged",
     ))
+}
+
+/// Makes the fencing tokens of the target cluster greater than those of the cluster that was backed up, unless
+/// that is the same cluster.
+async fn raise_tokens(global: &Global, source: &OpenBackup, output: Output) -> Result<(), String> {
+    // Without admin access, the target cannot be identified, and is most likely the same cluster.
+    let Ok(cluster) = Cluster::discover(global).await else {
+        return Ok(());
+    };
+    let (layout, backup) = (cluster.layout(), &source.backup);
+    if values::show_cluster_id(&layout.cluster_id) == backup.cluster {
+        return Ok(());
+    }
+    let restorer = Restorer {
+        members: &cluster,
+        layout: &layout,
+        retry_timeout: Duration::ZERO,
+        notify: &|note| output.note(note),
+    };
+    let raised = restorer.raise_tokens(backup.highest_round, backup.began_ms).await;
+    raised.map_err(|error| error.to_string())
 }
 
 /// Prepares the target bucket, and returns the conflict rules of the backed-up bucket and of the target.

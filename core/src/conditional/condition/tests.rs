@@ -72,6 +72,7 @@ fn conditional_write(context: &Seen) -> ConditionalWrite<'_> {
         conflict: Conflict::Siblings,
         context,
         expects_absent: false,
+        expects_present: false,
         op_id: None,
         value: None,
     }

@@ -129,6 +129,7 @@ fn update(operation: TypedOperation) -> TypedUpdate {
         keeps_expiry: false,
         wall_ms: 0,
         value_bytes_max: 1 << 20,
+        heads: None,
     }
 }
 

@@ -111,6 +111,7 @@ pub(crate) fn local(api: &Api) -> StatusResponse {
         data: Some(data_status(&api.replica, rings.as_deref())),
         requests: Some(api.metrics.requests.totals()),
         regions: regions::status::local(&api.replica),
+        clock_ahead_ms: api.cluster.clock.error_ms().unwrap_or(0),
         upgrade_unfinished: rings.is_some() && !membership.formats().can_write(FORMATS),
         ..StatusResponse::default()
     };

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dynamo_clock::wall_ms;
 use dynamo_core::{
     access::{Action, Right},
     ring::{FACTOR_MAX, Ring},
@@ -131,10 +130,15 @@ impl Admin for AdminService {
             .members
             .iter()
             .filter(|entry| entry.member_id != request.member_id);
-        let seeds = others
+        let seeds: Vec<String> = others
             .map(|entry| entry.peer_address.clone())
             .filter(|address| !address.is_empty())
             .collect();
+        let probes = seeds
+            .iter()
+            .map(|address| self.api.cluster.peers.may_run_older_release(address));
+        let upgrade_finished = request.upgrade_finished
+            || (request.upgrade_finished_if_current && !join_all(probes).await.contains(&true));
         let outcome = self
             .api
             .cluster
@@ -145,7 +149,7 @@ impl Admin for AdminService {
                 &me,
                 seeds,
                 InitialSettings {
-                    upgrade_finished: request.upgrade_finished,
+                    upgrade_finished,
                     is_region: !self.api.cluster.regions.links().is_empty(),
                 },
             )
@@ -312,7 +316,7 @@ impl Admin for AdminService {
         Ok(Response::new(LocalGetResponse {
             versions: state
                 .as_ref()
-                .map(|state| convert::versions(state, wall_ms()))
+                .map(|state| convert::versions(state, self.api.cluster.clock.expired_until_ms()))
                 .unwrap_or_default(),
             state: Some(replicas::replica_state(me, state.as_ref())),
         }))

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use dynamo_proto::admin::{
     CallOffRequest, CallOffResponse, ChangesRequest, ChangesResponse, GatherRequest, GatherResponse,
-    HandHintsRequest, HandHintsResponse, HoldersRequest, HoldersResponse, RestoreRequest, RestoreResponse,
-    RestoredRequest, RestoredResponse, RestoringRequest, RestoringResponse, TakeInRequest, TakeInResponse,
+    HandHintsRequest, HandHintsResponse, HoldersRequest, HoldersResponse, RaiseTokensRequest,
+    RaiseTokensResponse, RestoreRequest, RestoreResponse, RestoredRequest, RestoredResponse,
+    RestoringRequest, RestoringResponse, TakeInRequest, TakeInResponse,
     backup_server::{Backup, BackupServer},
 };
 use tokio_stream::wrappers::ReceiverStream;
@@ -36,7 +37,7 @@ pub(crate) fn service(maintenance: &Arc<Maintenance>) -> BackupServer<BackupServ
 #[tonic::async_trait]
 impl Backup for BackupService {
     async fn holders(&self, _: Request<HoldersRequest>) -> Result<Response<HoldersResponse>, Status> {
-        backup::holders(&self.maintenance.cluster).map(Response::new)
+        backup::holders(&self.maintenance.replica).map(Response::new)
     }
 
     async fn hand_hints(
@@ -68,6 +69,14 @@ impl Backup for BackupService {
         restore::begin(&self.maintenance.replica, &self.notes, request.into_inner())
             .await
             .map(Response::new)
+    }
+
+    async fn raise_tokens(
+        &self,
+        request: Request<RaiseTokensRequest>,
+    ) -> Result<Response<RaiseTokensResponse>, Status> {
+        restore::raise_tokens(&self.maintenance.replica, request.into_inner()).await?;
+        Ok(Response::new(RaiseTokensResponse {}))
     }
 
     async fn restoring(&self, _: Request<RestoringRequest>) -> Result<Response<RestoringResponse>, Status> {

@@ -86,6 +86,10 @@ impl Peer for PeerService {
         request: Request<HandshakeRequest>,
     ) -> Result<Response<HandshakeResponse>, Status> {
         let request = request.into_inner();
+        if request.header.is_none() {
+            // A node that bootstraps a cluster checks whether its future members run this release.
+            return Ok(Response::new(HandshakeResponse::default()));
+        }
         let (local_header, standing) =
             peer_check::check_handshake(&self.api.cluster.membership, request.header.as_ref())?;
         self.inject_message_loss(request.header.as_ref()).await;
@@ -105,7 +109,10 @@ impl Peer for PeerService {
             );
             return Err(Failure::new(Reason::UnsupportedProtocol, message).into());
         }
+        let (time_ms, cluster_time_ms) = self.api.cluster.clock.report();
         Ok(Response::new(HandshakeResponse {
+            time_ms,
+            cluster_time_ms,
             header: Some(local_header),
             protocol_version: version,
             state_format_version: STATE_FORMAT_VERSION.into(),
@@ -134,6 +141,7 @@ impl Peer for PeerService {
         let sender_has_ring = digest.is_none_or(|digest| digest.ring.is_some());
         let can_confirm = self.api.cluster.membership.can_confirm_peers();
         let me = local_header.member_id.clone();
+        let (time_ms, cluster_time_ms) = self.api.cluster.clock.report();
         let mut response =
             GossipResponse {
                 header: Some(local_header),
@@ -141,7 +149,8 @@ impl Peer for PeerService {
                     trust.cannot_confirm_peer(can_confirm, sender_has_ring, clock::monotonic_ms())
                 }),
                 unconfirmed: self.api.replica.trust.blocks_reads(),
-                time_ms: clock::wall_ms(),
+                time_ms,
+                cluster_time_ms,
                 ..GossipResponse::default()
             };
         let sender = request.header.map(|header| header.member_id).unwrap_or_default();

@@ -4,7 +4,6 @@ use std::{future::ready, sync::Arc, task::Poll};
 
 use axum::body::Body as Content;
 use bytes::Bytes;
-use dynamo_clock as clock;
 use dynamo_core::{
     access::{Action, Right},
     bucket::Conflict,
@@ -42,7 +41,7 @@ use crate::{
     config::{PAGE_KEYS_MAX, REQUEST_TIMEOUT_MS_MAX},
     coordinator::{
         get::{self, Query, ReadFanout},
-        read,
+        no_op, read,
     },
     deadline::Deadline,
     failure::Failure,
@@ -105,6 +104,18 @@ impl<'a> Call<'a> {
                 }
                 let (value, _permit) =
                     body::read(body, self.api.config.limits.value_bytes_max, budget).await?;
+                if method == Method::POST
+                    || self
+                        .api
+                        .cluster
+                        .bucket(&self.parsed.bucket)
+                        .conflict
+                        .data_type()
+                        .is_some()
+                {
+                    // Updates and renewals get their expiry here, and not on their coordinator.
+                    self.api.cluster.clock.wait_until_checked(self.deadline()).await?;
+                }
                 if method == Method::POST && value.is_empty() {
                     let ttl_ms = self.parsed.duration_ms("touch")?;
                     if ttl_ms > 0 {
@@ -173,12 +184,11 @@ impl<'a> Call<'a> {
             read_repair: policy.read_repair,
             fanout: ReadFanout::Hedged,
         };
-        let deadline = Deadline::from_timeout(None, self.api.config.limits.request_timeout_ms);
-        let (outcome, _) = get::coordinate(&self.api.coordinator, &rings, query, deadline).await?;
+        let (outcome, _) = get::coordinate(&self.api.coordinator, &rings, query, self.deadline()).await?;
         let GetResult::Found(state) = outcome.result else {
             return Ok(true);
         };
-        let now_ms = clock::wall_ms();
+        let now_ms = self.api.cluster.clock.expired_until_ms();
         Ok(state
             .siblings()
             .values()
@@ -361,6 +371,10 @@ impl<'a> Call<'a> {
                 let current = self.read_before_write(key).await?;
                 let is_removal = self.head.method != Method::PUT;
                 if is_removal && response::value_count(&current) == 0 {
+                    if let Some(id) = write.removal_id() {
+                        let key = convert::record_key(&self.parsed.bucket, write.key().1)?;
+                        no_op::log_receipt(&self.api.coordinator, &key, id, self.deadline()).await;
+                    }
                     return Ok(response::empty(StatusCode::NO_CONTENT));
                 }
                 if let ClientWrite::Delete(delete) = &mut write {
@@ -395,9 +409,8 @@ impl<'a> Call<'a> {
     /// Reads the key on behalf of a write. Write permission is sufficient, because the value is not returned
     /// to the client.
     async fn read_before_write(&self, key: Bytes) -> Result<v1::GetResponse, HttpError> {
-        let deadline = Deadline::from_timeout(None, self.api.config.limits.request_timeout_ms);
         let _permit = self.api.coordinator.admit()?;
-        Ok(read::serve(&self.api.coordinator, self.get_request(key), deadline).await?)
+        Ok(read::serve(&self.api.coordinator, self.get_request(key), self.deadline()).await?)
     }
 
     pub(super) async fn send(&self, write: ClientWrite, context: Bytes) -> Result<HttpResponse, HttpError> {
@@ -538,7 +551,7 @@ impl<'a> Call<'a> {
                 // An absolute expiry also works if the coordinator runs an older release.
                 expires_at_ms: match self.parsed.duration_ms("ttl")? {
                     0 => 0,
-                    ttl_ms => clock::wall_ms().saturating_add(ttl_ms),
+                    ttl_ms => self.api.cluster.clock.now_ms().saturating_add(ttl_ms),
                 },
                 initial_ttl_ms: self.parsed.duration_ms("initial_ttl")?,
                 keep_expiry: true,
@@ -586,6 +599,11 @@ impl<'a> Call<'a> {
     pub(super) fn context_scope(&self) -> Option<(ContextScope, KeyHash)> {
         let hash = KeyHash::of(&self.parsed.bucket, self.parsed.key.as_ref()?);
         Some((self.api.cluster.rings.active()?.context_scope(), hash))
+    }
+
+    /// Returns the deadline of a step of the request that starts now.
+    fn deadline(&self) -> Deadline {
+        Deadline::from_timeout(None, self.api.config.limits.request_timeout_ms)
     }
 
     fn authorize(&self, right: Right) -> Result<(), Failure> {

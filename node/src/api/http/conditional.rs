@@ -1,8 +1,14 @@
 //! Translates writes with `If-Match` or `If-None-Match: *` into conditional writes.
 
 use bytes::Bytes;
-use dynamo_core::version::{Actor, Context, Dot, Seen};
-use dynamo_proto::v1::{self, key_value_server::KeyValue as _};
+use dynamo_core::{
+    is_mutant,
+    version::{Actor, Context, Dot, Seen},
+};
+use dynamo_proto::{
+    peer::AnyValue,
+    v1::{self, key_value_server::KeyValue as _},
+};
 
 use super::{
     call::{Call, keep_expiry},
@@ -10,11 +16,12 @@ use super::{
     response::{self, HttpError, HttpResponse},
 };
 use crate::{
-    failure::Reason,
+    failure::{Failure, Reason},
     messages::{conditional::ConditionalReply, write::ClientWrite},
 };
 
-/// The maximum number of attempts for a write with `If-Match: *` that races with other writes.
+/// The maximum number of attempts for a write with `If-Match: *` at a coordinator of an older release, which
+/// supports only conditions on certain versions.
 const WILDCARD_ATTEMPTS_MAX: usize = 8;
 
 /// A version that no key has.
@@ -29,11 +36,12 @@ const UNKNOWN_VERSION: Dot = Dot {
 impl Call<'_> {
     /// Serves a write with `If-None-Match: *`.
     pub(super) async fn create(&self, write: ClientWrite) -> Result<HttpResponse, HttpError> {
-        let result = self.send_if(write, Bytes::new()).await?;
+        let result = self.send_if(write, Bytes::new(), None).await?;
         Ok(result.unwrap_or_else(|current| response::write_precondition_failed(&current)))
     }
 
-    /// Serves a write with `If-Match`. Reads first, because `*` and lists must be resolved to single contexts.
+    /// Serves a write with `If-Match`. Reads first, because a list must be resolved to a single context, as must
+    /// `*` for a coordinator of an older release.
     pub(super) async fn write_if_match(
         &self,
         key: Bytes,
@@ -46,12 +54,16 @@ impl Call<'_> {
             .get(self.request(self.get_request(key)))
             .await?
             .into_inner();
+        let is_wildcard = *tags == EntityTags::Any;
+        let any_value = (is_wildcard && !is_mutant("WildcardNeedsVersion")).then_some(AnyValue {
+            keeps_expiry: keeps_ttl,
+        });
         for _ in 0..WILDCARD_ATTEMPTS_MAX {
             if keeps_ttl {
                 keep_expiry(&mut write, &current);
             }
             for context in self.candidates(tags, &current) {
-                match self.send_if(write.clone(), context).await {
+                match self.send_if(write.clone(), context, any_value).await {
                     Ok(Ok(response)) => return Ok(response),
                     Ok(Err(latest)) => current = latest,
                     // The key's coordinator has no conditional delete. Delete the versions that were just read.
@@ -66,11 +78,15 @@ impl Call<'_> {
                     Err(error) => return Err(error),
                 }
             }
-            if *tags != EntityTags::Any || response::value_count(&current) == 0 {
-                break;
+            if !is_wildcard || response::value_count(&current) == 0 {
+                return Ok(response::write_precondition_failed(&current));
             }
         }
-        Ok(response::write_precondition_failed(&current))
+        if is_mutant("WildcardNeedsVersion") {
+            return Ok(response::write_precondition_failed(&current));
+        }
+        let message = "the key changed during every attempt to write it; nothing was written: try again";
+        Err(Failure::new(Reason::Overloaded, message).into())
     }
 
     /// Returns the contexts to try a conditional write with, those that cover `current` first. The others can
@@ -105,11 +121,12 @@ impl Call<'_> {
         &self,
         write: ClientWrite,
         context: Bytes,
+        any_value: Option<AnyValue>,
     ) -> Result<Result<HttpResponse, v1::GetResponse>, HttpError> {
         let is_update = matches!(write, ClientWrite::Update(_));
         let reply = self
             .kv
-            .write_if(self.request(write.with_context(context.clone())))
+            .write_if(self.request(write.with_context(context.clone())), any_value)
             .await;
         Ok(match reply.map_err(HttpError::from_write_status)? {
             ConditionalReply::Current(current) => Err(current),

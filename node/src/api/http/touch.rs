@@ -1,7 +1,6 @@
 //! `POST ?touch=`: reads a value and renews its TTL, without reviving a deleted or expired value.
 
 use bytes::Bytes;
-use dynamo_clock as clock;
 use dynamo_proto::v1::{self, key_value_server::KeyValue as _, put_if_response::Result as Decision};
 
 use super::{
@@ -37,7 +36,7 @@ pub(super) async fn serve(mut call: Call<'_>, key: Bytes, ttl_ms: u64) -> Result
         return Err(Failure::new(Reason::WrongKind, message).into());
     }
     if let Some(value) = renewable_value(&current) {
-        let now_ms = clock::wall_ms();
+        let now_ms = call.api.cluster.clock.now_ms();
         let version = v1::Version {
             value,
             written_at_ms: now_ms,

@@ -2,7 +2,6 @@
 
 use std::fmt::Write as _;
 
-use dynamo_clock as clock;
 use dynamo_core::{
     types::MemberId,
     version::{Dot, KeyState, Sibling},
@@ -82,7 +81,7 @@ pub(super) async fn find(api: &Api, body: &[u8]) -> Result<KeyJson, Failure> {
     let with_values = super::mode(api).shows_values();
     Ok(KeyJson {
         partition: rings.partition_of(&key).0,
-        copies: replicas_to_json(&results, zone, clock::wall_ms(), with_values),
+        copies: replicas_to_json(&results, zone, api.cluster.clock.expired_until_ms(), with_values),
     })
 }
 

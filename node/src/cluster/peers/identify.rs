@@ -7,11 +7,23 @@ use dynamo_core::{
     membership::ProbeResult,
     types::{ClusterId, Incarnation, MemberId},
 };
-use dynamo_proto::peer::{Header, Standing};
+use dynamo_proto::peer::{HandshakeRequest, Header, Standing};
 
 use super::{Peers, handshake_request};
 
 impl Peers {
+    /// Returns true if a node responds at `address`, but rejects a handshake without a header, as older
+    /// releases do.
+    pub(crate) async fn may_run_older_release(&self, address: &str) -> bool {
+        let Ok(mut client) = self.connect(address) else {
+            return false;
+        };
+        let response =
+            tokio::time::timeout(self.call_timeout, client.handshake(HandshakeRequest::default())).await;
+        // Only transport errors have a source.
+        matches!(response, Ok(Err(status)) if std::error::Error::source(&status).is_none())
+    }
+
     /// Probes `address` and reports whether the node there uses the ID `member`. The handshake carries
     /// no sender ID, so it cannot trigger a probe in return.
     pub(crate) async fn identify(

@@ -4,7 +4,6 @@
 
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
-use dynamo_clock as clock;
 use dynamo_core::{
     bucket::BucketPolicy,
     conditional::{self, ConditionVerdict},
@@ -73,7 +72,16 @@ pub(super) async fn route(
             }
         }
         let request = checked.request.clone().into_forwarded(checked.policy.version);
-        match forward(&coordinator.replica, request, hash, &first, deadline).await {
+        match forward(
+            &coordinator.replica,
+            request,
+            checked.request.any_value(),
+            hash,
+            &first,
+            deadline,
+        )
+        .await
+        {
             Ok(Forwarded::Done(response)) => return ConditionalReply::from_forwarded(*response),
             Ok(Forwarded::NotSent) => unresponsive = Some(first),
             Err(status) if is_unsupported(&status) => {
@@ -117,7 +125,7 @@ pub(super) async fn coordinate(
         .map_err(Failure::not_applied)?;
     let bucket_quorum = rings.quorum_of(policy).map_err(Failure::not_applied)?;
     let (read_quorum, write_quorum) = conditional::quorums(&bucket_quorum, &requested);
-    let stamp = conditional::stamp(policy.conflict, coordinator.replica.records.stamp());
+    let stamp = conditional::stamp(policy.conflict, coordinator.replica.stamp());
     let lookup = read_current_state(coordinator, &rings, key, policy, read_quorum, deadline);
     let current = lookup.await.map_err(Failure::not_applied)?;
 
@@ -161,18 +169,22 @@ fn decide(
     stamp: Stamp,
 ) -> Result<ControlFlow<v1::GetResponse, (Command, Option<VersionedWrite>)>, Failure> {
     let (key, policy, write) = (&checked.key, &checked.policy, checked.require_write()?);
-    let mut command = write.command.clone();
+    let (mut command, now_ms) = (
+        write.command.clone(),
+        coordinator.cluster.clock.expired_until_ms(),
+    );
     let verdict = match coordinator
         .replica
         .receipt(key, write.id)
         .and_then(|receipt| receipt.dot)
     {
         Some(dot) => ConditionVerdict::Duplicate(dot),
-        None => conditional::evaluate(&write.condition(policy), state.as_ref(), clock::wall_ms()),
+        None => conditional::evaluate(&write.condition(policy), state.as_ref(), now_ms),
     };
     let preassigned = match verdict {
         ConditionVerdict::Reject => {
-            let current = read::current_response(rings, key, policy, state, &served_by, read::REPLY_BYTES);
+            let current =
+                read::current_response(rings, key, policy, state, &served_by, read::REPLY_BYTES, now_ms);
             return current.map(ControlFlow::Break);
         }
         // A retry of an applied write. Replicate it again, because some primaries may still lack it.
@@ -187,8 +199,9 @@ fn decide(
         }
         ConditionVerdict::Write(superseded) => {
             let preassigned = write.apply_update(coordinator, state.as_ref(), &superseded, stamp)?;
-            if let Some(content) = command.change.content() {
-                command.change = WriteEffect::Stamped(content.clone(), stamp);
+            if let Some(content) = write.content(policy, &superseded) {
+                command.change = WriteEffect::Stamped(content, stamp);
+                command.expires_at_ms = write.expires_at_ms(state.as_ref(), now_ms);
             }
             command.context = Some(write.superseded_siblings(policy, superseded));
             preassigned

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use dynamo_clock as clock;
 use dynamo_core::{
-    conditional::{self, Ballot, Round, RoundFailure},
+    conditional::{self, Ballot, Preempted, Round, RoundFailure},
     coordinator::{FailedReplica, FailureKind},
     retry::Attempt,
 };
@@ -88,9 +88,8 @@ impl RunningOperation<'_> {
             .as_ref()
             .map_or(bucket_quorum, |write| write.command.quorum);
         let (read_quorum, write_quorum) = conditional::quorums(&bucket_quorum, &requested);
-        let roster = coordinator.cluster.membership.roster.get();
         let machine = Round::new(ballot, coordinator.cluster.voters(&rings, key), read_quorum.r)
-            .in_region(roster.map_or(0, |roster| roster.head_region()));
+            .in_region(coordinator.cluster.head_region());
         let has_quorum = machine.has_reachable_quorum();
         if !has_quorum && self.origin == Origin::Peer {
             return Err(self.failure(Reason::QuorumNotMet, &[]));
@@ -113,11 +112,23 @@ impl RunningOperation<'_> {
             is_chosen: false,
         };
         self.is_last_try |= !has_quorum;
-        let stamp = conditional::stamp(policy.conflict, replica.records.stamp());
-        let observation = match round.read(checked.write.as_ref().map(|write| write.id)).await {
+        let stamp = conditional::stamp(policy.conflict, replica.stamp());
+        let observation = round.read(checked.write.as_ref().map(|write| write.id)).await;
+        let observation = observation.and_then(|mut observation| {
+            let ballots = coordinator.conditional.ballots.lock();
+            let reviewed = ballots.review(partition, &mut observation, clock::monotonic_ms());
+            reviewed
+                .map(|()| observation)
+                .map_err(|Preempted(round)| RoundFailure::Preempted(round))
+        });
+        let observation = match observation {
             Ok(observation) => observation,
             Err(failure) => return self.on_failure(partition, ballot, failure).await.map(|()| None),
         };
+        coordinator
+            .cluster
+            .clock
+            .check_expiry(observation.record.as_ref())?;
 
         let cost = offload::decode_cost(policy, observation.record.as_ref());
         let planner = Planner {
@@ -131,6 +142,7 @@ impl RunningOperation<'_> {
             partition,
             ballot,
             stamp,
+            now_ms: coordinator.cluster.clock.expired_until_ms(),
             observation,
         };
         let plan = offload::decode(&replica.records, key, cost, move || planner.plan()).await;

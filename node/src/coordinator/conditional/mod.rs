@@ -49,12 +49,13 @@ pub(super) struct ConditionalState {
 pub(crate) async fn serve_write(
     coordinator: &Arc<Coordinator>,
     write: ClientWrite,
+    any_value: Option<peer::AnyValue>,
     deadline: Deadline,
     permit: Permit,
 ) -> Result<ConditionalReply, Status> {
     let (started, operation) = (Instant::now(), write::operation(&write));
     let attempt = (!write.op_id().is_empty()).then(|| write.attempt());
-    let request = ConditionalRequest::Write(write);
+    let request = ConditionalRequest::Write(write, any_value);
     let mut result = execute(coordinator, request, Origin::Client, deadline, permit).await;
     write::record_result(coordinator, operation, attempt, started, &mut result);
     result
@@ -72,17 +73,7 @@ pub(crate) async fn serve_get(
 ) -> Result<v1::GetResponse, Status> {
     let (started, absent_ok) = (Instant::now(), get.absent_ok);
     let hash = convert::record_key(&get.bucket, &get.key)?.hash();
-    let result = execute(
-        coordinator,
-        ConditionalRequest::Get(get),
-        Origin::Client,
-        deadline,
-        permit,
-    )
-    .await;
-    let result = result
-        .map(ConditionalReply::into_get)
-        .map_err(failure::into_read_status);
+    let result = self::get(coordinator, get, deadline, permit).await;
     let result = result.and_then(|current| {
         if absent_ok || !current.versions.is_empty() || current.typed.is_some() {
             return Ok(current);
@@ -93,6 +84,26 @@ pub(crate) async fn serve_get(
     let label = result.as_ref().map_or_else(failure::reason_label, |_| "ok");
     coordinator.record_request(ClientOperation::Get, label, started.elapsed());
     result
+}
+
+/// Runs a linearizable get. The response has no value if the key is not found.
+pub(super) async fn get(
+    coordinator: &Arc<Coordinator>,
+    get: v1::GetRequest,
+    deadline: Deadline,
+    permit: Permit,
+) -> Result<v1::GetResponse, Status> {
+    let result = execute(
+        coordinator,
+        ConditionalRequest::Get(get),
+        Origin::Client,
+        deadline,
+        permit,
+    )
+    .await;
+    result
+        .map(ConditionalReply::into_get)
+        .map_err(failure::into_read_status)
 }
 
 /// Coordinates a conditional operation that another node has forwarded.

@@ -36,6 +36,8 @@ pub(super) struct Planner {
     pub(super) ballot: Ballot,
     /// The timestamp of a new version.
     pub(super) stamp: Stamp,
+    /// The time against which expiries are judged, in Unix milliseconds.
+    pub(super) now_ms: u64,
     pub(super) observation: Box<Observation>,
 }
 
@@ -64,7 +66,7 @@ impl Planner {
                     &write.condition(&checked.policy),
                     write.id,
                     self.attempt,
-                    clock::wall_ms(),
+                    self.now_ms,
                 )
             },
         );
@@ -72,12 +74,11 @@ impl Planner {
             (Decision::Forgotten, _) => return Err(forgotten_failure(&checked.key)),
             (Decision::Reply(verdict), _) => (None, Some(self.report(verdict)?)),
             (decision, write) => {
-                let next = self
-                    .coordinator
-                    .conditional
-                    .ballots
-                    .lock()
-                    .next_revision(self.partition, self.ballot);
+                let next = self.coordinator.conditional.ballots.lock().next_revision(
+                    self.partition,
+                    self.ballot,
+                    clock::monotonic_ms(),
+                );
                 let Some(revision) = next else { return Ok(None) };
                 let write_back = |receipt| Some(observation.proposal(revision, KeyState::new(), receipt));
                 match (decision, write) {
@@ -111,21 +112,22 @@ impl Planner {
             &superseded,
             self.stamp,
         )?;
-        let VersionedWrite { dot, delta, context } = match (updated, command.change.content()) {
-            (Some(updated), _) => updated,
-            (None, content) => {
-                let sibling = Sibling {
-                    stamp: self.stamp,
-                    expires_at_ms: command.expires_at_ms,
-                    op_id: command.op_id,
-                    content: content.cloned().unwrap_or(Content::Tombstone),
-                };
-                let superseded = write.superseded_siblings(&self.checked.policy, superseded);
-                let (dot, delta) = observation.version(revision, &superseded, sibling);
-                let context = delta.context_seen();
-                VersionedWrite { dot, delta, context }
-            }
-        };
+        let VersionedWrite { dot, delta, context } =
+            match (updated, write.content(&self.checked.policy, &superseded)) {
+                (Some(updated), _) => updated,
+                (None, content) => {
+                    let sibling = Sibling {
+                        stamp: self.stamp,
+                        expires_at_ms: write.expires_at_ms(observation.record.as_ref(), self.now_ms),
+                        op_id: command.op_id,
+                        content: content.unwrap_or(Content::Tombstone),
+                    };
+                    let superseded = write.superseded_siblings(&self.checked.policy, superseded);
+                    let (dot, delta) = observation.version(revision, &superseded, sibling);
+                    let context = delta.context_seen();
+                    VersionedWrite { dot, delta, context }
+                }
+            };
         let receipt = Receipt {
             id: write.id,
             dot: Some(dot),
@@ -152,15 +154,28 @@ impl Planner {
             }
             return Ok(self.written(write, dot, context, &record));
         }
-        let live = record.iter().flat_map(|record| record.live(clock::wall_ms()));
+        // The key had no value when this condition first failed, although it may have one by now.
+        let expects_present = checked
+            .write
+            .as_ref()
+            .is_some_and(|write| write.any_value.is_some());
+        let record = record.filter(|_| !expects_present);
+        let live = record.iter().flat_map(|record| record.live(self.now_ms));
         let token = live.map(|(dot, _)| fencing_token(dot)).max().unwrap_or(0);
         let reply_bytes_max = match &checked.request {
             ConditionalRequest::Get(get) => get.reply_bytes_max,
-            ConditionalRequest::Write(_) => read::REPLY_BYTES,
+            ConditionalRequest::Write(..) => read::REPLY_BYTES,
         };
         let (key, policy) = (&checked.key, &checked.policy);
-        let mut current =
-            read::current_response(&self.rings, key, policy, record, &self.served_by, reply_bytes_max)?;
+        let mut current = read::current_response(
+            &self.rings,
+            key,
+            policy,
+            record,
+            &self.served_by,
+            reply_bytes_max,
+            self.now_ms,
+        )?;
         current.info = Some(self.info(token));
         Ok(ConditionalReply::Current(current))
     }
@@ -168,7 +183,7 @@ impl Planner {
     /// Builds the reply to the write `dot`, after which the key has the state `record`.
     fn written(&self, write: &CheckedWrite, dot: Dot, context: Seen, record: &KeyState) -> ConditionalReply {
         let command = &write.command;
-        let value = |data_type| crdt::resolve(data_type, record, clock::wall_ms()).view();
+        let value = |data_type| crdt::resolve(data_type, record, self.now_ms).view();
         ConditionalReply::Written(WriteReply {
             context: encode_context(&self.rings, command.key.hash(), command.kind, context),
             outcome: None,

@@ -1,6 +1,6 @@
 //! Validates conditional operations against their bucket's policy.
 
-use std::sync::Arc;
+use std::{borrow::Cow, sync::Arc};
 
 use dynamo_clock as clock;
 use dynamo_core::{
@@ -11,6 +11,7 @@ use dynamo_core::{
     types::OpId,
     version::{Content, KeyState, Seen, Stamp, WriteId},
 };
+use dynamo_proto::peer::AnyValue;
 use dynamo_storage::DataKey;
 
 use crate::{
@@ -47,6 +48,8 @@ pub(super) struct CheckedWrite {
     /// The versions that the client expects to replace.
     pub(super) context: Seen,
     expects_absent: bool,
+    /// Set if any value satisfies the condition. `context` is then empty.
+    pub(super) any_value: Option<AnyValue>,
 }
 
 impl CheckedRequest {
@@ -57,7 +60,7 @@ impl CheckedRequest {
     ) -> Result<Self, Failure> {
         let rings = replica.rings_for_write()?;
         let (bucket, version) = match &request {
-            ConditionalRequest::Write(write) => write.bucket()?,
+            ConditionalRequest::Write(write, _) => write.bucket()?,
             ConditionalRequest::Get(get) => (convert::bucket_name(&get.bucket)?, get.bucket_version),
         };
         let policy = policies::get(replica, bucket, version, deadline).await?;
@@ -65,11 +68,22 @@ impl CheckedRequest {
             ConditionalRequest::Get(get) => {
                 (convert::record_key(&get.bucket, &get.key)?, None, Attempt::First)
             }
-            ConditionalRequest::Write(ClientWrite::Delete(delete)) if delete.force => {
+            ConditionalRequest::Write(ClientWrite::Delete(delete), _) if delete.force => {
                 return Err(Failure::invalid("a conditional delete cannot set force"));
             }
-            ConditionalRequest::Write(write) => {
+            ConditionalRequest::Write(write, any_value) => {
+                if write.depends_on_time(&policy) {
+                    replica.cluster.clock.wait_until_checked(deadline).await?;
+                }
+                let mut write = Cow::Borrowed(write);
+                if any_value.is_some_and(|any_value| any_value.keeps_expiry)
+                    && let ClientWrite::Put(put) = write.to_mut()
+                {
+                    // The expiry in the request is for coordinators of older releases.
+                    put.expires_at_ms = 0;
+                }
                 let command = write.command(&WriteRules {
+                    now_ms: replica.cluster.clock.now_ms(),
                     quorum: rings.quorum_of(&policy)?,
                     scope: rings.context_scope(),
                     value_bytes_max: replica.config.limits.value_bytes_max,
@@ -79,7 +93,7 @@ impl CheckedRequest {
                 let attempt = replica.records.retries.assess(write.attempt());
                 (
                     command.key.clone(),
-                    Some(CheckedWrite::new(command, expects_absent)),
+                    Some(CheckedWrite::new(command, expects_absent, *any_value)),
                     attempt,
                 )
             }
@@ -104,7 +118,7 @@ impl CheckedRequest {
 }
 
 impl CheckedWrite {
-    fn new(mut command: Command, expects_absent: bool) -> Self {
+    fn new(mut command: Command, expects_absent: bool, any_value: Option<AnyValue>) -> Self {
         if command.kind == WriteKind::ObservedLwwDelete {
             // The condition already protects newer writes.
             command.kind = WriteKind::Delete;
@@ -115,8 +129,13 @@ impl CheckedWrite {
         Self {
             id: command.change.write_id(&op_id, command.expires_at_ms),
             op_id,
-            context: command.context.clone().unwrap_or_default(),
+            context: command
+                .context
+                .clone()
+                .filter(|_| any_value.is_none())
+                .unwrap_or_default(),
             expects_absent,
+            any_value,
             command,
         }
     }
@@ -130,6 +149,7 @@ impl CheckedWrite {
             conflict: policy.conflict,
             context: &self.context,
             expects_absent: self.expects_absent,
+            expects_present: self.any_value.is_some(),
             op_id: self
                 .command
                 .op_id
@@ -152,12 +172,33 @@ impl CheckedWrite {
         };
         let update = TypedUpdate {
             context: Some(superseded.clone()),
+            heads: None,
             ..self.command.typed_update(operation, &coordinator.replica, stamp)
         };
         let applied = coordinator
             .key_locks
             .apply_update(&self.command.key, *data_type, state, update);
         applied.map(Some)
+    }
+
+    /// Returns the content of a put or delete that supersedes `superseded`. Returns `None` for a CRDT operation.
+    pub(super) fn content(&self, policy: &BucketPolicy, superseded: &Seen) -> Option<Content> {
+        match policy.conflict.data_type() {
+            Some(data_type) if self.command.kind == WriteKind::Delete => {
+                Some(crdt::tombstone(data_type, superseded).0)
+            }
+            _ => self.command.change.content().cloned(),
+        }
+    }
+
+    /// Returns the expiry of a put or delete that replaces the values of `state`.
+    pub(super) fn expires_at_ms(&self, state: Option<&KeyState>, now_ms: u64) -> Option<u64> {
+        let replaced = state.filter(|_| self.any_value.is_some_and(|any_value| any_value.keeps_expiry));
+        let live = replaced.into_iter().flat_map(|state| state.live(now_ms));
+        let expiries: Option<Vec<u64>> = live.map(|(_, sibling)| sibling.expires_at_ms).collect();
+        expiries
+            .and_then(|expiries| expiries.into_iter().max())
+            .or(self.command.expires_at_ms)
     }
 
     /// Returns the dots that the write supersedes in the record, given the context of a get. The context of a

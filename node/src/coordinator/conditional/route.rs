@@ -108,13 +108,13 @@ async fn forward(
     deadline: Deadline,
 ) -> Result<ConditionalReply, Status> {
     let mut request = checked.request.clone();
-    if let (ConditionalRequest::Write(request), Some(write)) = (&mut request, &checked.write) {
+    if let (ConditionalRequest::Write(request, _), Some(write)) = (&mut request, &checked.write) {
         request.set_attempt(write.op_id, attempt);
     }
     let (request, hash) = (request.into_forwarded(checked.policy.version), checked.key.hash());
     let forwarded = tokio::select! {
         biased;
-        forwarded = write::forward(&coordinator.replica, request, hash, target, deadline) => forwarded?,
+        forwarded = write::forward(&coordinator.replica, request, checked.request.any_value(), hash, target, deadline) => forwarded?,
         () = wait_until_stalled(coordinator, target) => {
             let message = format!("{target}, the coordinator of the key with hash {hash}, stopped responding");
             return Err(Failure::new(Reason::WriteTimedOut, message).with_state(State::Partial).into());

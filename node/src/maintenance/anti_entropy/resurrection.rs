@@ -1,7 +1,6 @@
 //! Detects deleted keys that an older copy of the data resurrects. Once all replicas have garbage-collected a
 //! tombstone, no trace of the deletion remains.
 
-use dynamo_clock as clock;
 use dynamo_core::{
     is_mutant,
     listing::Position,
@@ -45,7 +44,7 @@ pub(super) fn newer_snapshot_times(replica: &LocalReplica, peer: &TreeHashesResp
         );
     };
     match peer.copy() {
-        Copy::Whole | Copy::Uncompared if peer_ms == 0 => (clock::wall_ms(), 0),
+        Copy::Whole | Copy::Uncompared if peer_ms == 0 => (replica.cluster.clock.now_ms(), 0),
         Copy::Whole | Copy::Uncompared => (newer(rolled_back.as_of_ms, peer_ms), 0),
         Copy::Older if peer_ms > 0 => (
             newer(rolled_back.as_of_ms, peer_ms),

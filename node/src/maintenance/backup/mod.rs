@@ -57,7 +57,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Returns the members that may hold records, and the primaries of each partition, for planning a backup or
 /// restore.
-pub(crate) fn holders(cluster: &Cluster) -> Result<HoldersResponse, Status> {
+pub(crate) fn holders(replica: &LocalReplica) -> Result<HoldersResponse, Status> {
+    let cluster = &replica.cluster;
     let rings = cluster.serving_rings()?;
     let dead = rings.layouts().dead();
     let alive: Vec<&MemberId> = rings
@@ -85,6 +86,7 @@ pub(crate) fn holders(cluster: &Cluster) -> Result<HoldersResponse, Status> {
         }
     };
     Ok(HoldersResponse {
+        highest_round: replica.highest_round(),
         cluster_id: ring.cluster_id().0.to_vec().into(),
         factor: ring.factor(),
         holders: alive.iter().map(holder).collect(),

@@ -7,12 +7,13 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use dynamo_clock as clock;
 use dynamo_core::{
-    anti_entropy::record_hash, is_mutant, recovery::Recovery, regions::Roster, trust::Trust,
+    anti_entropy::record_hash, conditional, is_mutant, recovery::Recovery, regions::Roster, trust::Trust,
     version::KeyState,
 };
 use dynamo_proto::admin::{
-    CallOffRequest, CallOffResponse, RestoreRequest, RestoreResponse, RestoredRequest, RestoredResponse,
-    RestoringResponse, StoredRecord, TakeInRequest, TakeInResponse, restoring_response::Stage,
+    CallOffRequest, CallOffResponse, RaiseTokensRequest, RestoreRequest, RestoreResponse, RestoredRequest,
+    RestoredResponse, RestoringResponse, StoredRecord, TakeInRequest, TakeInResponse,
+    restoring_response::Stage,
 };
 use dynamo_storage::{DataKey, keys::HashRange, metadata, read_store, records};
 use futures::future::try_join_all;
@@ -22,7 +23,7 @@ use tonic::Status;
 use super::{RestoreTracker, Task, data_loss_status, restore_tracker::RestoreInfo, undo};
 use crate::{
     cluster::ActiveRings,
-    maintenance::{Maintenance, RECORDS_PER_OPERATION},
+    maintenance::{Maintenance, RECORDS_PER_OPERATION, recovery},
     replica::{LocalReplica, Records},
 };
 
@@ -118,6 +119,8 @@ pub(crate) async fn begin(
         ));
     }
     if !request.dry_run {
+        // An older `dynamoctl` does not call `raise_tokens`.
+        skip_rounds(replica, conditional::round_at(replica.cluster.clock.now_ms())).await?;
         if replica.cluster.regions.settings().is_some() {
             // A restored cluster has data, and must not join the database of another region.
             membership
@@ -153,6 +156,22 @@ pub(crate) async fn begin(
         );
     }
     Ok(RestoreResponse::default())
+}
+
+/// Makes this node's future fencing tokens greater than those of the cluster that a backup was taken from.
+pub(crate) async fn raise_tokens(replica: &LocalReplica, request: RaiseTokensRequest) -> Result<(), Status> {
+    replica.cluster.serving_rings()?;
+    let now_ms = replica.cluster.clock.now_ms();
+    skip_rounds(
+        replica,
+        conditional::round_after_backup(request.highest_round, request.backup_ms, now_ms),
+    )
+    .await
+}
+
+async fn skip_rounds(replica: &LocalReplica, round: u32) -> Result<(), Status> {
+    let skipped = replica.skip_rounds(round).await;
+    skipped.map_err(|error| Status::unavailable(error.to_string()))
 }
 
 /// Returns the ID of the completed restore that initialized the store.
@@ -295,6 +314,10 @@ pub(crate) async fn finish(
             .await?;
     }
     resume_reads(replica, request.everywhere, lost).await?;
+    if request.everywhere && !lost {
+        // Clear the suspect state now, so that the node is ready when the command returns.
+        recovery::persist_progress(replica).await;
+    }
     Ok(RestoredResponse {})
 }
 

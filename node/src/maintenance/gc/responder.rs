@@ -155,7 +155,11 @@ async fn vote_on_keys(
     let Ok(keys) = keys.collect::<Result<Vec<_>, _>>() else {
         return votes;
     };
-    let Ok(replicas) = replica.records.load_gc_states(keys.clone()).await else {
+    let Ok(replicas) = replica
+        .records
+        .load_gc_states(keys.clone(), replica.cluster.clock.expired_until_ms())
+        .await
+    else {
         return votes;
     };
     let (mut swaps, mut swap_indexes) = (Vec::new(), Vec::new());

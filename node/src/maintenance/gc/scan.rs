@@ -175,7 +175,10 @@ impl Scan {
             .regions
             .as_ref()
             .map_or(&[][..], |regions| &regions.incarnations);
-        let (wall_ms, retired) = (clock::wall_ms(), self.maintenance.cluster.retired_actors(foreign));
+        let (wall_ms, retired) = (
+            self.maintenance.cluster.clock.expired_until_ms(),
+            self.maintenance.cluster.retired_actors(foreign),
+        );
         let settings = &self.maintenance.config.background;
         let candidates = entries.into_iter().filter_map(|(key, state)| {
             let (target, replacement) =

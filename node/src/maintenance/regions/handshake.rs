@@ -45,7 +45,7 @@ pub(super) async fn join(replica: &Arc<LocalReplica>, link: &RemoteRegion, spons
 async fn perform(replica: &Arc<LocalReplica>, link: &RemoteRegion, join: Bytes) -> bool {
     let mut attempts = 0;
     let (reply, sent_ms) = loop {
-        let (started, sent_ms) = (Instant::now(), clock::wall_ms());
+        let (started, sent_ms) = (Instant::now(), replica.cluster.clock.now_ms());
         let request = Request::Handshake(RegionHandshakeRequest { join: join.clone() });
         let reply = send(replica, link, "", request).await;
         attempts += 1;
@@ -53,7 +53,7 @@ async fn perform(replica: &Arc<LocalReplica>, link: &RemoteRegion, join: Bytes) 
             break (reply, sent_ms);
         }
     };
-    let received_ms = clock::wall_ms();
+    let received_ms = replica.cluster.clock.now_ms();
     let (remote, result) = match reply {
         Ok(reply) => {
             let result = apply(replica, &reply, &join).await;
@@ -175,7 +175,7 @@ pub(crate) async fn respond(
     };
     let members = membership.entries();
     Ok(Some(RegionHandshakeResponse {
-        time_ms: clock::wall_ms(),
+        time_ms: replica.cluster.clock.now_ms(),
         incarnations: members.iter().map(|member| member.incarnation.id).collect(),
         starts: members.iter().map(|member| member.starts).sum(),
         has_policies,

@@ -96,3 +96,77 @@ async fn unserved_request_with_an_idempotency_key_has_an_unknown_outcome() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wildcard_holds_for_all_concurrent_writers_and_can_keep_the_expiry() {
+    for cluster in in_both_modes(ClusterSpec::fast(3, 0)).await {
+        let address = |index: usize| cluster.node(index % 3).client;
+        assert_eq!(
+            send(address(0), "PUT /v1/jobs/j?ttl=1h&w=all", "0").await.status,
+            204
+        );
+        let before = send(address(0), "GET /v1/jobs/j", "").await;
+        let puts = (0..16).map(|index| send(address(index), "PUT /v1/jobs/j?ttl=keep\nif-match: *", "1"));
+        let statuses: Vec<u16> = join_all(puts)
+            .await
+            .iter()
+            .map(|response| response.status)
+            .collect();
+        assert_eq!(statuses, [204; 16]);
+        let after = send(address(0), "GET /v1/jobs/j", "").await;
+        assert_eq!(after.status_and_body(), (200, "1"));
+        assert_eq!(after.header("dynamo-expires"), before.header("dynamo-expires"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn late_attempt_of_a_write_that_found_no_value_changes_nothing() {
+    let cluster = Cluster::start(ClusterSpec::fast(3, 0)).await;
+    let address = |index: usize| cluster.node(index).client;
+    assert_eq!(
+        send(address(0), "PUT /v1/sets?conflict=set", "").await.status,
+        204
+    );
+    for (key, (method, query, header), body, status, create, value) in [
+        (
+            "plain/deleted",
+            ("DELETE", "", ""),
+            "",
+            204,
+            ("PUT", "", "new"),
+            "new",
+        ),
+        (
+            "plain/replaced",
+            ("PUT", "", "\nif-match: *"),
+            "old",
+            412,
+            ("PUT", "", "new"),
+            "new",
+        ),
+        (
+            "sets/removed",
+            ("POST", "?remove=a", ""),
+            "",
+            204,
+            ("POST", "?add=a", ""),
+            "[\"a\"]\n",
+        ),
+    ] {
+        let attempt = format!("{method} /v1/{key}{query}\nidempotency-key: once{header}");
+        assert_eq!(send(address(0), &attempt, body).await.status, status, "{key}");
+        let created = send(
+            address(1),
+            &format!("{} /v1/{key}{}", create.0, create.1),
+            create.2,
+        )
+        .await;
+        assert!(matches!(created.status, 200 | 204), "{key}");
+        assert!(
+            matches!(send(address(2), &attempt, body).await.status, 200 | 204 | 412),
+            "{key}"
+        );
+        let current = send(address(0), &format!("GET /v1/{key}?r=all"), "").await;
+        assert_eq!(current.status_and_body(), (200, value), "{key}");
+    }
+}

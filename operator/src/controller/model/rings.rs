@@ -287,6 +287,7 @@ mod tests {
                 not_ready_reason: String::new(),
                 hints: 0,
                 partitions_suspect: 0,
+                has_wrong_clock: false,
                 data_bytes: 0,
                 security: None,
                 availability: None,

@@ -330,3 +330,25 @@ fn hints_and_suspect_partitions_are_summed_over_responding_members() {
     let status = status_of(&world, None, NOW);
     assert_eq!((status.hints, status.suspect_partitions), (12, 3));
 }
+
+#[test]
+fn condition_names_the_member_with_a_wrong_clock_until_it_is_corrected() {
+    let find = |status: &DynamoClusterStatus| {
+        let condition = status
+            .conditions
+            .iter()
+            .find(|condition| condition.type_ == "ClocksSynchronized")?;
+        Some((condition.status.clone(), condition.message.contains("demo-b-0")))
+    };
+    let mut world = World::serving(json!({}));
+    assert_eq!(find(&status_of(&world, None, NOW)), None);
+    world.report("demo-b-0", |report| report.has_wrong_clock = true);
+    let wrong = status_of(&world, None, NOW);
+    assert_eq!(find(&wrong), Some(("False".into(), true)));
+    let mut corrected = World::serving(json!({}));
+    corrected.source.status = Some(wrong);
+    assert_eq!(
+        find(&status_of(&corrected, None, NOW)),
+        Some(("True".into(), false))
+    );
+}

@@ -48,6 +48,7 @@ impl GrowingSet {
             keeps_expiry: false,
             wall_ms: 0,
             value_bytes_max: 1 << 20,
+            heads: None,
         };
         let (set, base) = (DataType::Leaf(LeafType::Set), self.record.take());
         let state = base.clone().map(|base| KeyState::decode(base).unwrap());

@@ -23,7 +23,7 @@ const COLD_KEYS_MAX: usize = 128;
 
 /// The writes that wait for their records to be read.
 pub(super) struct ColdReads {
-    /// Runs the reads. `None` if the store never blocks, or the writer was started outside a runtime.
+    /// Runs the reads. `None` if the store neither blocks nor is simulated, or the writer was started outside a runtime.
     runtime: Option<Handle>,
     waiting: BTreeMap<StorageKey, Vec<WriterOperation>>,
     /// This shard's share of [`COLD_KEYS_MAX`].
@@ -47,7 +47,9 @@ impl Drop for LoadedOnDrop {
 impl ColdReads {
     pub(super) fn new(store: &dyn Store, shards: usize) -> Self {
         Self {
-            runtime: Handle::try_current().ok().filter(|_| store.is_blocking()),
+            runtime: Handle::try_current()
+                .ok()
+                .filter(|_| store.is_blocking() || store.simulation().is_some()),
             waiting: BTreeMap::new(),
             keys_max: COLD_KEYS_MAX.div_ceil(shards),
             operations: 0,
@@ -122,13 +124,18 @@ impl Committer {
             // A read that has not started must not keep the store open.
             let store: Weak<dyn Store> = Arc::downgrade(&self.store);
             let loaded = LoadedOnDrop(Arc::clone(&self.shared), key.clone());
-            runtime.spawn_blocking(move || {
+            let read = move || {
                 for (space, _) in spaces.into_iter().filter(|(_, is_needed)| *is_needed) {
                     // The writer repeats the read, and handles any error.
                     let _ = store.upgrade().map(|store| store.get(space, loaded.1.as_bytes()));
                 }
                 drop(loaded);
-            });
+            };
+            if self.store.is_blocking() {
+                runtime.spawn_blocking(read);
+            } else {
+                runtime.spawn(async move { read() });
+            }
         }
         self.cold_reads.operations += 1;
         self.cold_reads.bytes += operation.bytes();

@@ -18,6 +18,7 @@ fn add(members: Vec<Bytes>) -> WriteIntent {
             keeps_expiry: false,
             wall_ms: 1,
             value_bytes_max: 1 << 20,
+            heads: None,
         },
     }
 }

@@ -153,6 +153,9 @@ impl Store for SimulatedStore {
     }
 
     fn get_cached(&self, space: KeySpace, key: &[u8]) -> Result<CacheLookup, StoreError> {
+        if with_scheduler(|scheduler| scheduler.rare.should_take(RarePath::CacheMiss)) {
+            return Ok(CacheLookup::Miss);
+        }
         self.get(space, key).map(CacheLookup::Hit)
     }
 

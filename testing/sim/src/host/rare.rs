@@ -16,21 +16,24 @@ pub enum RarePath {
     LateSegment,
     /// A connection is reset instead of delivering a segment, which interrupts calls and protocol rounds.
     Reset,
+    /// A record is not in the cache, so that its write waits while another task reads it.
+    CacheMiss,
 }
 
 impl RarePath {
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
         Self::ShortPage,
         Self::LongWrite,
         Self::ShortRead,
         Self::LateSegment,
         Self::Reset,
+        Self::CacheMiss,
     ];
 
     /// Returns the per-mille probability of taking the path when it is enabled.
     const fn per_mille(self) -> u64 {
         match self {
-            Self::ShortPage | Self::ShortRead => 250,
+            Self::ShortPage | Self::ShortRead | Self::CacheMiss => 250,
             Self::LongWrite => 10,
             Self::LateSegment | Self::Reset => 3,
         }

@@ -113,6 +113,7 @@ impl World {
             partitions: self.knobs.partitions,
             factor: self.knobs.n,
             upgrade_finished: !self.knobs.upgrade,
+            upgrade_finished_if_current: false,
         };
         admin(node)
             .bootstrap(request)

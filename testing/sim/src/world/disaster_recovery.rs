@@ -24,12 +24,14 @@ const RESTORE_ID: u64 = 1;
 
 impl World {
     pub(super) async fn restore_into_new_cluster(self: &Rc<Self>) -> anyhow::Result<()> {
+        let layout = self.fetch_holders().await.context("no member responded")?;
+        let (highest_round, backup_ms) = (layout.highest_round, host::wall_ms());
         let records = self.back_up_completely().await?;
         tracing::info!("RESTORING {} records into a new cluster", records.len());
         self.destroy_clusters().await;
         self.bootstrap(0).await?;
         let deadline_ms = host::now_ms() + TIMEOUT_MS;
-        while let Err(error) = self.restore_records(&records).await {
+        while let Err(error) = self.restore_records(&records, highest_round, backup_ms).await {
             ensure!(
                 host::now_ms() < deadline_ms,
                 "the restore into a new cluster failed: {error:#}"
@@ -88,7 +90,12 @@ impl World {
         oracle.restore_count += 1;
     }
 
-    async fn restore_records(&self, records: &[Record]) -> anyhow::Result<()> {
+    async fn restore_records(
+        &self,
+        records: &[Record],
+        highest_round: u32,
+        backup_ms: u64,
+    ) -> anyhow::Result<()> {
         let restorer = Restorer {
             members: &SimulatedMembers,
             layout: &self.fetch_holders().await.context("no member responded")?,
@@ -96,6 +103,7 @@ impl World {
             notify: &|note| tracing::info!("RESTORE: {note}"),
         };
         let start = restorer.begin(RESTORE_ID, "backup", false).await?;
+        restorer.raise_tokens(highest_round, backup_ms).await?;
         restorer.send_records(RESTORE_ID, records.to_vec()).await?;
         Ok(restorer.finish(RESTORE_ID, start).await?)
     }

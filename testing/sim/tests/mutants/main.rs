@@ -5,6 +5,8 @@
 //! code, so the following seeds are tried too.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+#[path = "../runs/combinations.rs"]
+mod combinations;
 #[path = "../runs/conditional_plans.rs"]
 mod conditional_plans;
 #[allow(dead_code, reason = "shared with the other runs")]
@@ -173,6 +175,16 @@ mutants! {
     MajorityOfOneRing: conditional_plans::all_voters_replaced 1, ["I27"];
     PromisesNotInherited: conditional_plans::voters_replaced_after_deletes 1, ["I28"];
     FailedBallotReused: conditional_plans::proposals_on_a_minority 1, ["I27", "I29"];
+
+    RestoredHeadWins: combinations::random_with_restore 1, ["I27", "I28", "I29", "I33"];
+    RestoreKeepsRounds: combinations::random_with_restore 1, ["I27", "I28"];
+    OwnClockTrusted: combinations::random 1, ["I33"];
+    UpdateCopiesProposal: combinations::random 1, ["I34"];
+    NoOpLeavesNoReceipt: combinations::random 1, ["I33"];
+    WildcardNeedsVersion: combinations::random 1, ["I34", "I36"];
+    HeadReceiptsNeverExpire: combinations::random 1, ["I37"];
+    HintsWaitForDeadOwner: combinations::hint_holder_leaves_with_dead_owner 1, ["I10", "I13"];
+    WatchKeepsLostWrite: combinations::watched_write_is_lost 1, ["I26"];
 
     GcIgnoresRegions: region_plans::deletes_during_cut 1, ["I7"];
     StalePullMerged: region_plans::response_delayed_past_gc 1, ["I7"];

@@ -69,7 +69,7 @@ pub(crate) fn rollback_and_restart(seed: u64) -> Job {
 }
 
 pub(crate) fn last_write_wins(seed: u64) -> Job {
-    let mut plan: FaultPlan = vec![(500, Fault::ClockStep(0, -2000))];
+    let mut plan: FaultPlan = vec![(500, Fault::ClockStep(0, -900))];
     plan.extend((1..14).map(|round| (600 * round, Fault::Clog(round as usize % 3, 450))));
     job(
         &Knobs {

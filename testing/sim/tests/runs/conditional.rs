@@ -1,6 +1,7 @@
 //! Runs with conditional writes and linearizable gets (I27 to I30).
 
 use dynamo_history::case_count;
+use dynamo_sim::features::Feature;
 use dynamo_sim::report::Stats;
 use dynamo_sim::{Job, Knobs};
 
@@ -25,12 +26,14 @@ fn run_plan(job_for: fn(u64) -> Job) -> Stats {
 #[test]
 fn histories_are_linearizable_under_random_faults() {
     let count = case_count(40, 2);
-    let run_seed = |knobs: Knobs, command| run(&Job::new(knobs.with_conditional_clients()), command);
+    let run_seed =
+        |seed, features: &[Feature], command| run(&Job::new(Knobs::with_features(seed, features)), command);
     let runs = (301..301 + count).flat_map(|seed| {
         [
-            run_seed(Knobs::from_seed(seed), "dynamo-sim --conditional --seed"),
+            run_seed(seed, &[Feature::Conditional], "dynamo-sim --conditional --seed"),
             run_seed(
-                Knobs::churn_from_seed(seed + count),
+                seed + count,
+                &[Feature::Conditional, Feature::Churn],
                 "dynamo-sim --conditional --walk --seed",
             ),
         ]

@@ -10,12 +10,14 @@ mod support;
 
 mod clones;
 
+mod combinations;
 mod conditional;
 
 mod linearizability;
 
 mod members;
 
+mod mixed_histories;
 mod operations;
 
 mod quorums;

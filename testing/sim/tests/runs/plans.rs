@@ -103,7 +103,7 @@ pub(crate) fn scaled_down_and_up(seed: u64) -> Job {
     )
 }
 
-/// One clock is ten years ahead for two seconds while clients write to the `lww` bucket.
+/// All clocks are ten years ahead for two seconds while clients write to the `lww` bucket.
 pub(crate) fn clock_corrected(seed: u64) -> Job {
     const TEN_YEARS_MS: i64 = 315_576_000_000;
     let knobs = Knobs {
@@ -114,13 +114,13 @@ pub(crate) fn clock_corrected(seed: u64) -> Job {
         strict: true,
         ..cluster(seed)
     };
-    job(
-        &knobs,
-        &[
-            (1000, Fault::ClockStep(0, TEN_YEARS_MS)),
-            (3000, Fault::ClockStep(0, -TEN_YEARS_MS)),
-        ],
-    )
+    let steps = |node| {
+        [
+            (1000, Fault::ClockStep(node, TEN_YEARS_MS)),
+            (3000, Fault::ClockStep(node, -TEN_YEARS_MS)),
+        ]
+    };
+    job(&knobs, &[0, 1, 2].map(steps).concat())
 }
 
 /// A wiped node is killed before any peer has responded to it.

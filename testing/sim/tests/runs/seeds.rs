@@ -1,65 +1,75 @@
 //! Runs a fixed set of seeds, and checks that runs are reproducible.
 
 use dynamo_history::case_count;
+use dynamo_sim::features::{Coverage, Feature, covering_seeds};
 use dynamo_sim::nemesis::Fault;
+use dynamo_sim::report::Stats;
 use dynamo_sim::shrink::shrink;
-use dynamo_sim::{Job, Knobs, Report};
+use dynamo_sim::{Job, Knobs};
 
-use super::support::sim_command;
+use super::combinations;
+use super::support::{run_and_check, sim_command};
 
-fn check_seed(knobs: Knobs, flags: &str) -> Report {
-    let seed = knobs.seed;
-    let report = Job::new(knobs).run(sim_command()).unwrap();
-    assert_eq!(report.violations, [], "dynamo-sim {flags}--seed {seed}");
+/// Runs a job in which no invariant may be violated. `flags` reproduce the job with `dynamo-sim`.
+fn check_job(job: &Job, flags: &str) -> Stats {
+    let (seed, report) = (job.knobs.seed, job.run(sim_command()).unwrap());
+    assert_eq!(report.violations, [], "dynamo-sim {flags} --seed {seed}");
     assert!(
         report.stats.faults > 0 && report.convergence_ms <= 90_000,
         "seed {seed}: {report:?}"
     );
-    report
+    report.stats
+}
+
+fn sum(all_stats: &[Stats], field: fn(&Stats) -> u64) -> u64 {
+    all_stats.iter().map(field).sum()
 }
 
 /// Under any fault, no write is lost, no value is invented, and all replicas converge.
-fn check_seeds_from(first: u64) {
-    let count = case_count(150, 5);
-    let all_stats: Vec<_> = (first..first + count)
-        .map(|seed| check_seed(Knobs::from_seed(seed), "").stats)
-        .collect();
-    let sum = |field: fn(&dynamo_sim::report::Stats) -> u64| all_stats.iter().map(field).sum::<u64>();
-    assert!(sum(|stats| stats.acked) > 100 * count, "{all_stats:?}");
-    assert!(
-        sum(|stats| stats.listings) > count && sum(|stats| stats.watches) > count,
-        "{all_stats:?}"
+#[test]
+fn invariants_hold_for_every_pair_of_features() {
+    let (mut coverage, mut all_stats) = (Coverage::default(), Vec::new());
+    for seed in covering_seeds().into_iter().chain(1..=case_count(300, 4)) {
+        let job = combinations::random(seed);
+        coverage.add(&job.knobs);
+        all_stats.push(check_job(&job, ""));
+    }
+    assert_eq!(
+        coverage.missing_pairs(),
+        [],
+        "no seed reaches these pairs of features"
     );
+    let count = all_stats.len() as u64;
     assert!(
-        sum(|stats| stats.starts) > 6 * count && sum(|stats| stats.hints_stored) > 5 * count,
+        sum(&all_stats, |stats| stats.acked) > 100 * count
+            && sum(&all_stats, |stats| stats.listings) > count
+            && sum(&all_stats, |stats| stats.watches) > count
+            && sum(&all_stats, |stats| stats.starts) > 6 * count
+            && sum(&all_stats, |stats| stats.hints_stored) > 5 * count
+            && sum(&all_stats, |stats| stats.mixed_applied) > 10 * count
+            && sum(&all_stats, |stats| stats.mixed_rejected) > count
+            && sum(&all_stats, |stats| stats.restored_records) > count
+            && sum(&all_stats, |stats| stats.transitions) > 0
+            && sum(&all_stats, |stats| stats.released) > count,
         "{all_stats:?}"
     );
 }
 
 #[test]
-fn fixed_seeds_first_half() {
-    check_seeds_from(1);
-}
-
-#[test]
-fn fixed_seeds_second_half() {
-    check_seeds_from(151);
-}
-
-/// Every seed changes the membership under load and faults, and half of the seeds declare members dead.
-#[test]
-fn invariants_hold_under_random_membership_churn() {
-    let count = case_count(60, 3);
-    let all_stats: Vec<_> = (1..=count)
-        .map(|seed| check_seed(Knobs::churn_from_seed(seed), "--walk ").stats)
-        .collect();
+fn histories_continue_after_a_restore() {
+    let seeds = 1..=case_count(60, 1);
+    let run = |seed| {
+        check_job(
+            &combinations::random_with_restore(seed),
+            "--with restore,conditional",
+        )
+    };
+    let all_stats: Vec<Stats> = seeds.map(run).collect();
     assert!(
-        all_stats.iter().map(|stats| stats.transitions).sum::<u64>() > count,
-        "{all_stats:?}"
-    );
-    assert!(
-        all_stats.iter().map(|stats| stats.released).sum::<u64>() > count,
-        "{all_stats:?}"
+        sum(&all_stats, |stats| stats
+            .conditional_applied
+            .min(stats.restored_records))
+            > 0
     );
 }
 
@@ -67,19 +77,32 @@ fn invariants_hold_under_random_membership_churn() {
 /// the regions.
 #[test]
 fn invariants_hold_with_two_regions() {
-    let count = case_count(60, 3);
-    let all_stats: Vec<_> = (1..=count)
-        .map(|seed| check_seed(Knobs::from_seed(seed).with_regions(), "--regions ").stats)
-        .collect();
-    let sum = |field: fn(&dynamo_sim::report::Stats) -> u64| all_stats.iter().map(field).sum::<u64>();
+    let count = case_count(60, 2);
+    let run = |seed| {
+        check_job(
+            &Job::new(Knobs::with_features(seed, &[Feature::Regions])),
+            "--regions",
+        )
+    };
+    let all_stats: Vec<Stats> = (1..=count).map(run).collect();
+    let collected = |stats: &Stats| stats.collected_by_region[0].min(stats.collected_by_region[1]);
     assert!(
-        sum(|stats| stats.cross_region_writes) > 10 * count,
+        sum(&all_stats, |stats| stats.cross_region_writes) > 10 * count
+            && sum(&all_stats, collected) > 10 * count,
         "{all_stats:?}"
     );
-    assert!(
-        sum(|stats| stats.collected_by_region[0].min(stats.collected_by_region[1])) > 10 * count,
-        "{all_stats:?}"
-    );
+}
+
+#[test]
+fn member_with_hints_for_a_dead_member_can_leave() {
+    let job = combinations::hint_holder_leaves_with_dead_owner(1);
+    assert_eq!(run_and_check(&job.knobs, &job.plan).members, [1, 2, 3]);
+}
+
+#[test]
+fn watch_drops_a_lost_write_of_a_key_that_keeps_changing() {
+    let job = combinations::watched_write_is_lost(1);
+    assert!(run_and_check(&job.knobs, &job.plan).stats.forfeited > 0);
 }
 
 /// I14: every network segment has the same bytes and timing in both runs, even if one run is traced.
@@ -90,7 +113,8 @@ fn simulation_is_deterministic_for_a_seed() {
         let job = Job::new(Knobs {
             safety_ms: case_count(10_000, 4000),
             liveness_ms: 0,
-            ..Knobs::churn_from_seed(seed)
+            restore_after_ms: None,
+            ..Knobs::with_features(seed, &[Feature::Churn])
         });
         let first = job.run(sim_command()).unwrap();
         let mut quiet = sim_command();

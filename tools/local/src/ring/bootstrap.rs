@@ -84,6 +84,7 @@ impl LocalRing {
             partitions,
             factor,
             upgrade_finished: true,
+            upgrade_finished_if_current: false,
         };
         self.report_progress("bootstrapping the ring");
         let result = admin::bootstrap(self.admin_target(&self.nodes[0]), request).await;

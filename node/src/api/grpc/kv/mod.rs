@@ -9,6 +9,7 @@ use dynamo_core::{
 use dynamo_lane::{ClientProtocol, ServerStream};
 use dynamo_proto::{
     CLUSTER_METADATA,
+    peer::AnyValue,
     v1::{self, key_value_server::KeyValue},
 };
 use futures::{Stream, StreamExt as _, future::join_all, stream::Empty};
@@ -19,7 +20,7 @@ use super::{deadline, response_budget::PrechargedBody};
 use crate::{
     api::{Api, admin::buckets},
     config::{BATCH_KEYS_MAX, PAGE_KEYS_MAX},
-    coordinator::{conditional, list, read, write, yield_for_cancellation},
+    coordinator::{Permit, conditional, list, read, write, yield_for_cancellation},
     deadline::Deadline,
     failure::{self, Failure, Reason},
     limit::Limit,
@@ -389,10 +390,15 @@ impl KeyValue for KvService {
 
 impl KvService {
     /// Serves a conditional write that arrived over HTTP.
-    pub(crate) async fn write_if(&self, request: Request<ClientWrite>) -> Result<ConditionalReply, Status> {
+    pub(crate) async fn write_if(
+        &self,
+        request: Request<ClientWrite>,
+        any_value: Option<AnyValue>,
+    ) -> Result<ConditionalReply, Status> {
         let requester = Requester::from_request(&request);
         let (deadline, write) = self.begin(request).await;
-        self.write_conditionally(&requester, Some(write), deadline).await
+        let permit = self.admit_conditional(&requester, &write)?;
+        conditional::serve_write(&self.api.coordinator, write, any_value, deadline, permit).await
     }
 
     async fn write_conditionally(
@@ -403,13 +409,17 @@ impl KvService {
     ) -> Result<ConditionalReply, Status> {
         let write =
             write.ok_or_else(|| Failure::invalid("the request must contain a write").not_applied())?;
+        let permit = self.admit_conditional(requester, &write)?;
+        conditional::serve_write(&self.api.coordinator, write, None, deadline, permit).await
+    }
+
+    fn admit_conditional(&self, requester: &Requester, write: &ClientWrite) -> Result<Permit, Status> {
         let (bucket, _) = write.bucket().map_err(Failure::not_applied)?;
         // A failed condition returns the current value, so the caller also needs read access.
         for right in [Right::Write, Right::Read] {
             authorize(&self.api.security, requester, right, bucket).map_err(Failure::not_applied)?;
         }
-        let permit = self.api.coordinator.admit()?;
-        conditional::serve_write(&self.api.coordinator, write, deadline, permit).await
+        Ok(self.api.coordinator.admit()?)
     }
 
     async fn begin<T>(&self, request: Request<T>) -> (Deadline, T) {

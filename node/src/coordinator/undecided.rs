@@ -1,0 +1,73 @@
+//! Prepares an unconditional CRDT update of a key that also gets conditional writes.
+//!
+//! An update copies the value that it starts from. If that value came from a proposal which later loses, the
+//! copy would keep the effect of a rejected write. The update therefore includes the key's head only after a
+//! linearizable get has shown that the head has taken effect.
+
+use std::sync::Arc;
+
+use dynamo_core::version::Seen;
+use dynamo_proto::v1;
+
+use super::{Coordinator, conditional};
+use crate::{
+    cluster::ActiveRings,
+    deadline::Deadline,
+    failure::Failure,
+    messages::{convert, write::Command},
+};
+
+/// The number of linearizable gets per update. Another one is needed only if a newer proposal has arrived.
+const GETS_MAX: usize = 3;
+
+/// Sets [`Command::chosen`]. Without a majority, the update proceeds beside the head, as a concurrent write.
+///
+/// # Errors
+/// If this node cannot tell whether the value has expired. The update would discard an expired value.
+pub(super) async fn prepare(
+    coordinator: &Arc<Coordinator>,
+    rings: &ActiveRings,
+    command: &mut Command,
+    deadline: Deadline,
+) -> Result<(), Failure> {
+    let (replica, clock) = (&coordinator.replica, &coordinator.cluster.clock);
+    // If the local record is unreadable, the write reports the error.
+    if !clock.is_known() {
+        let record = replica.records.load(&command.key).await.ok().flatten();
+        clock
+            .check_expiry(record.as_ref())
+            .map_err(Failure::not_applied)?;
+    }
+    let deadline = Deadline::after(deadline.remaining() / 3);
+    for _ in 0..GETS_MAX {
+        let record = replica.records.load_if_conditional(&command.key).await;
+        if record.is_none_or(|record| command.head_filter(replica).undecided(&record).is_none()) {
+            break;
+        }
+        let Some(chosen) = Box::pin(read_chosen(coordinator, rings, command, deadline)).await else {
+            break;
+        };
+        command.chosen.union(&chosen);
+    }
+    Ok(())
+}
+
+/// Returns the context of a linearizable get of the command's key.
+async fn read_chosen(
+    coordinator: &Arc<Coordinator>,
+    rings: &ActiveRings,
+    command: &Command,
+    deadline: Deadline,
+) -> Option<Seen> {
+    let get = v1::GetRequest {
+        bucket: command.key.bucket().to_owned(),
+        key: command.key.key(),
+        bucket_version: command.bucket_version,
+        reply_bytes_max: u32::MAX,
+        ..v1::GetRequest::default()
+    };
+    let current = conditional::get(coordinator, get, deadline, coordinator.admit().ok()?)
+        .await
+        .ok()?;
+    convert::context(&current.context, rings.context_scope(), command.key.hash()).ok()
+}
