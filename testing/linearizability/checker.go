@@ -1,6 +1,7 @@
 package linearizability
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"math"
@@ -20,9 +21,11 @@ var (
 // A register is the sequential specification of one key: compare-and-set with fencing tokens.
 type register struct {
 	value string
-	token uint64
+	token uint64 // The highest token so far, in any cluster.
 	// True if the last write's token is unknown. It is then greater than token.
 	isTokenUnknown bool
+	// True if the value comes from a backup. Reads then return the token of an earlier write.
+	isRestored bool
 	// True after the end of the history.
 	hasEnded bool
 }
@@ -42,6 +45,10 @@ func (r register) step(op operation, checksTokens bool) (bool, register) {
 	token := op.result.token
 	isTokenNew := !checksTokens || (token > r.token && token < 1<<48)
 	switch {
+	case op.method == snapshot:
+		return op.result.value == r.value || slices.Contains(op.predecessors, r.value), r
+	case op.method == restore:
+		return true, register{value: op.value, token: r.token, isRestored: true}
 	case op.outcome == unknown && r.hasEnded:
 		return true, r
 	case op.outcome == unknown:
@@ -52,6 +59,8 @@ func (r register) step(op operation, checksTokens bool) (bool, register) {
 		return false, r
 	case !checksTokens || r.value == "":
 		return true, r
+	case r.isRestored:
+		return true, register{value: r.value, token: max(token, r.token), isRestored: true}
 	case r.isTokenUnknown:
 		return isTokenNew, register{value: r.value, token: token}
 	default:
@@ -59,28 +68,49 @@ func (r register) step(op operation, checksTokens bool) (bool, register) {
 	}
 }
 
+// newSnapshot returns the operation by which a backup read value during period. Like an ordinary get, a backup
+// can read a proposal that never takes effect, provided that the proposal's condition held.
+func newSnapshot(h history, key, value string, period interval) operation {
+	op := operation{method: snapshot, key: key, start: period.start, end: period.end, outcome: observed,
+		result: version{value: value}}
+	for _, write := range h {
+		isPending := write.outcome == unknown || (write.outcome == observed && write.end >= period.start)
+		isProposal := write.method == create || write.method == replace || write.method == remove
+		if write.key == key && write.value == value && isProposal && isPending && write.start <= period.end {
+			op.predecessors = append(op.predecessors, write.expected.value)
+		}
+	}
+	return op
+}
+
 // check returns an error unless every key's values and fencing tokens are linearizable. Keys that are not in
 // initial start without a value.
 func check(h history, initial map[string]string) error {
-	var errs []error
+	var valueErrors, tokenErrors []error
 	for key, ops := range h.byKey() {
-		err := checkKey(ops, initial[key], false)
-		if err == nil {
-			err = checkKey(ops, initial[key], true)
-		}
-		if err != nil {
-			errs = append(errs, err)
+		if err := checkKey(ops, initial[key], false); err != nil {
+			valueErrors = append(valueErrors, err)
+		} else if err := checkKey(ops, initial[key], true); err != nil {
+			tokenErrors = append(tokenErrors, err)
 		}
 	}
+	return errors.Join(summarize("values", valueErrors), summarize("fencing tokens", tokenErrors))
+}
+
+// summarize returns the number of keys that failed a check and the first errors, or nil if there are none.
+func summarize(subject string, errs []error) error {
 	if len(errs) == 0 {
 		return nil
 	}
-	return fmt.Errorf("%d keys failed the check, for example:\n%w", len(errs), errors.Join(errs[:min(3, len(errs))]...))
+	examples := errors.Join(errs[:min(3, len(errs))]...)
+	return fmt.Errorf("%d keys failed the check of their %s, for example:\n%w", len(errs), subject, examples)
 }
 
 // checkKey checks the history of one key. The error lists the operations around the first contradiction.
 func checkKey(h history, initial string, checksTokens bool) error {
 	h = h.filter(func(op operation) bool { return op.outcome != failed })
+	// Snapshots are recorded late, when their backup is restored.
+	slices.SortStableFunc(h, func(a, b operation) int { return cmp.Compare(a.end, b.end) })
 	var ops, firstHalves []porcupine.Operation
 	for _, op := range h {
 		end := int64(op.end)

@@ -2,6 +2,7 @@ package linearizability
 
 import (
 	"errors"
+	"slices"
 	"testing"
 	"time"
 )
@@ -26,6 +27,12 @@ func TestCheckerClassifiesKnownHistories(t *testing.T) {
 		op.method = create
 		return op
 	}
+	// The backup runs at time 1, and is restored at time 5.
+	restored := func(value string, before history, after ...operation) history {
+		return slices.Concat(before, history{newSnapshot(before, "", value, interval{2, 3}),
+			{method: restore, value: value, start: 10, end: 11, outcome: written}}, after)
+	}
+	later := history{write(2, "a", "b", written, 9)}
 	open := write(1, "a", "b", unknown, 0)
 	// Each history follows a write of "a" with the token 5.
 	for name, test := range map[string]struct {
@@ -47,6 +54,13 @@ func TestCheckerClassifiesKnownHistories(t *testing.T) {
 		"token after a delete": {history{write(1, "a", "", written, 7), write(2, "", "b", written, 6)}, errWrongToken},
 		"token of a read":      {history{read(1, "a", 6)}, errWrongToken},
 		"token of an unknown":  {history{open, read(2, "b", 4)}, errWrongToken},
+
+		"restore":                  {restored("a", later, read(6, "a", 5), write(7, "a", "c", written, 10)), nil},
+		"backup of a proposal":     {restored("rejected", history{write(1, "a", "b", written, 6), reject(1, "a", "b", 6)}), nil},
+		"backup without a write":   {restored("", nil), errNotLinearizable},
+		"backup of a later write":  {restored("b", later), errNotLinearizable},
+		"lost after a restore":     {restored("a", nil, write(6, "a", "c", written, 6), read(7, "a", 5)), errNotLinearizable},
+		"old token after a backup": {restored("a", later, write(6, "a", "c", written, 8)), errWrongToken},
 	} {
 		err := check(append(history{write(0, "", "a", written, 5)}, test.history...), nil)
 		if !errors.Is(err, test.want) {

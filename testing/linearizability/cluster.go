@@ -3,23 +3,23 @@ package linearizability
 import (
 	"encoding/json"
 	"fmt"
+	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 )
 
-const (
-	clusterID   = "11111111-2222-4333-8444-555555555555"
-	waitTimeout = time.Minute
-)
+const waitTimeout = 3 * time.Minute
 
 // A cluster has a replication factor of 3. Its methods fail the test, so they must run on its goroutine.
 type cluster struct {
 	t         *testing.T
+	id        string
 	release   release // The release of new nodes.
 	dir, logs string
 	nodes     []*node
@@ -29,7 +29,7 @@ type cluster struct {
 }
 
 // startCluster starts three nodes. Their logs are kept if the test fails.
-func startCluster(t *testing.T, release release, bootstrapFlags ...string) *cluster {
+func startCluster(t *testing.T, release release, state upgradeState) *cluster {
 	logs, err := os.MkdirTemp(os.Getenv("DYNAMO_TEST_LOGS"), strings.ReplaceAll(t.Name(), "/", "-")+"-")
 	c := &cluster{t: t, release: release, dir: t.TempDir(), logs: logs}
 	c.must(err)
@@ -41,7 +41,15 @@ func startCluster(t *testing.T, release release, bootstrapFlags ...string) *clus
 		}
 	})
 	c.must(os.WriteFile(c.configFile(), []byte(nodeConfig), 0o644))
-	bootstrap := []string{"bootstrap", "--cluster-id", clusterID, "--member-id", "n1", "--partitions", "8"}
+	c.bootstrap(8, state)
+	c.createBucket("lww", "lww")
+	return c
+}
+
+// bootstrap forms a cluster with a new ID from three new nodes.
+func (c *cluster) bootstrap(partitions int, state upgradeState) {
+	c.id = fmt.Sprintf("11111111-2222-4333-8444-%012d", c.nodeCount)
+	bootstrap := []string{"bootstrap", "--cluster-id", c.id, "--partitions", fmt.Sprint(partitions)}
 	for range 3 {
 		n := c.addNode()
 		bootstrap = append(bootstrap, "--member", n.name+",peer="+n.ip+":7701")
@@ -49,24 +57,47 @@ func startCluster(t *testing.T, release release, bootstrapFlags ...string) *clus
 	for _, n := range c.nodes {
 		n.start()
 	}
-	c.nodes[0].awaitCtl(append(bootstrap, bootstrapFlags...)...)
+	flags, err := c.release.bootstrapFlags(state)
+	c.must(err)
+	c.nodes[0].awaitCtl(slices.Concat(bootstrap, flags, []string{"--member-id", c.nodes[0].name})...)
 	for _, n := range c.nodes[1:] {
 		n.join()
 	}
 	c.awaitHealthy()
-	c.createBucket("lww")
-	return c
+}
+
+// destroy kills all nodes and deletes their data. No client may run until the next bootstrap.
+func (c *cluster) destroy() {
+	for _, n := range c.nodes {
+		n.stop(syscall.SIGKILL)
+		c.must(os.RemoveAll(n.dataDir()))
+	}
+	c.setNodes(nil)
+}
+
+// finishUpgrade runs finish-upgrade, and waits until every node serves linearizable gets.
+func (c *cluster) finishUpgrade() {
+	c.nodes[0].awaitCtl("finish-upgrade", "--yes")
+	for _, n := range c.nodes {
+		c.await(n.name+" serves linearizable gets", func() error {
+			reply, err := send(waitTimeout, n.ip, "GET", "default/absent?linearizable", "")
+			if err == nil && reply.status != http.StatusNotFound {
+				err = fmt.Errorf("%v", reply)
+			}
+			return err
+		})
+	}
 }
 
 func (c *cluster) configFile() string { return filepath.Join(c.dir, "node.yaml") }
 
-// createBucket creates a bucket that is named after its conflict rule, and waits until all nodes have it.
-func (c *cluster) createBucket(conflict string) {
-	c.nodes[0].awaitCtl("bucket", "set", conflict, "--conflict", conflict)
+// createBucket creates a bucket with a conflict rule, and waits until all nodes have its policy.
+func (c *cluster) createBucket(name, conflict string) {
+	c.nodes[0].awaitCtl("bucket", "set", name, "--conflict", conflict)
 	for _, n := range c.nodes {
 		c.await(n.name+" has the bucket policy", func() error {
 			list, err := n.ctl("bucket", "list")
-			if err == nil && !strings.Contains(list, `"`+conflict+`"`) {
+			if err == nil && !strings.Contains(list, `"name":"`+name+`"`) {
 				err = fmt.Errorf("its buckets are %s", list)
 			}
 			return err

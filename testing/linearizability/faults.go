@@ -146,6 +146,8 @@ func (w *workload) inject(f fault, target *node, duration time.Duration) {
 	w.awaitProgress(0)
 }
 
+func pick[T any](random *rand.Rand, items []T) T { return items[random.IntN(len(items))] }
+
 // loadAverage describes the machine's load, which can explain a timing failure but never a wrong history.
 func loadAverage() string {
 	averages, _ := os.ReadFile("/proc/loadavg")

@@ -1,5 +1,6 @@
-// Package linearizability runs concurrent HTTP clients against real node processes under faults, and checks
-// their history with Porcupine. It shares no code with the nodes or the client libraries. Run it with ./test.
+// Package linearizability runs concurrent HTTP clients against real node processes under faults and
+// administrative steps, and checks their history with Porcupine. It shares no code with the nodes or the client
+// libraries. Run it with ./test.
 package linearizability
 
 import (
@@ -15,6 +16,11 @@ const (
 	create  method = "create"  // PUT with If-None-Match: *
 	replace method = "replace" // PUT with If-Match
 	remove  method = "delete"  // DELETE with If-Match
+
+	// A backup has read the key. The result is the value that a restore of the backup produced.
+	snapshot method = "snapshot"
+	// A restore into a new cluster has set the key's value. Later tokens must exceed all earlier tokens.
+	restore method = "restore"
 )
 
 type outcome string
@@ -43,6 +49,8 @@ type operation struct {
 	value    string // Empty for a get or a delete.
 
 	idempotencyKey string
+	// For a snapshot: the values that unacknowledged writes of its result tried to replace.
+	predecessors []string
 
 	start, end time.Duration // Since testStart.
 	outcome    outcome
@@ -54,6 +62,9 @@ var testStart = time.Now()
 
 // now returns the monotonic time that histories and fault logs use.
 func now() time.Duration { return time.Since(testStart) }
+
+// An interval is a period of time since testStart.
+type interval struct{ start, end time.Duration }
 
 // isComplete returns true if the client has received a result.
 func (op operation) isComplete() bool { return op.outcome == written || op.outcome == observed }

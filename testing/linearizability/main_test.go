@@ -50,18 +50,17 @@ func numberIn(t *testing.T, variable string, fallback uint64) uint64 {
 	return number
 }
 
-// newRandom returns the generator that chooses faults and their targets.
+// newRandom returns the generator that chooses faults, lifecycle steps and their targets.
 func newRandom(t *testing.T, defaultSeed uint64) *rand.Rand {
 	seed := numberIn(t, "SEED", defaultSeed)
 	t.Logf("SEED=%d", seed)
 	return rand.New(rand.NewPCG(seed, 0))
 }
 
-func pick[T any](random *rand.Rand, items []T) T { return items[random.IntN(len(items))] }
-
 // runChecked runs a scenario under the full workload and checks the history, even if the scenario fails.
 func runChecked(c *cluster, initial map[string]string, scenario func(*workload)) history {
-	w := startWorkload(c, allOperations)
+	w := newWorkload(c, allOperations)
+	w.start()
 	defer func() {
 		if err := check(w.stop(), initial); err != nil {
 			c.t.Error(err)

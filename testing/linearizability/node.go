@@ -23,13 +23,6 @@ shutdownGraceS: 5
 leaveS: 0
 `
 
-// A release is a directory with dynamo-node, dynamoctl and any shared libraries that they need.
-type release string
-
-func (r release) environment() []string {
-	return []string{"PATH=" + os.Getenv("PATH"), "LD_LIBRARY_PATH=" + string(r)}
-}
-
 // A node is a member with its host, data directory and process.
 type node struct {
 	*host
@@ -114,12 +107,24 @@ func (n *node) awaitExit() *os.ProcessState {
 	return n.process.ProcessState
 }
 
+// install restarts the node with the binaries of a release, and waits until the cluster is healthy.
+func (n *node) install(release release, signal syscall.Signal) {
+	c := n.cluster
+	c.t.Logf("%.3f: %s gets %s", now().Seconds(), n.name, release)
+	n.stop(signal)
+	n.release = release
+	n.start()
+	c.awaitHealthy()
+	// Recovery from the other replicas would hide an unreadable store.
+	if stores := n.awaitHealthy().Data.Quarantined; len(stores) > 0 {
+		c.t.Fatalf("%s has quarantined its store: %v", n.name, stores)
+	}
+}
+
 // ctl runs the dynamoctl of the node's release against the node, and returns its JSON output.
 func (n *node) ctl(args ...string) (string, error) {
 	options := []string{"--admin", n.ip + ":7702", "--endpoint", n.ip + ":7700", "--output", "json"}
-	command := exec.Command(filepath.Join(string(n.release), "dynamoctl"), append(options, args...)...)
-	command.Env = n.release.environment()
-	return output(command)
+	return n.release.ctl(append(options, args...)...)
 }
 
 // awaitCtl repeats an idempotent dynamoctl command until it succeeds.
@@ -148,4 +153,4 @@ func (n *node) awaitHealthy() nodeStatus {
 }
 
 // join assigns the member ID to an empty node.
-func (n *node) join() { n.awaitCtl("join", "--cluster-id", clusterID, "--member-id", n.name) }
+func (n *node) join() { n.awaitCtl("join", "--cluster-id", n.cluster.id, "--member-id", n.name) }

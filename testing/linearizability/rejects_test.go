@@ -11,9 +11,10 @@ import (
 func TestRejectsHistoriesOfBestEffortRelease(t *testing.T) {
 	for name, mix := range map[string]mix{"puts": {}, "puts and deletes": {deletes: 25}} {
 		t.Run(name, func(t *testing.T) {
-			c := startCluster(t, releaseIn(t, "DYNAMO_RELEASED"), "--upgrade-finished")
+			c := startCluster(t, releaseIn(t, "DYNAMO_RELEASED"), upgradeFinished)
 			random := newRandom(t, 1)
-			w := startWorkload(c, mix)
+			w := newWorkload(c, mix)
+			w.start()
 			for _, f := range minorityFaults {
 				w.inject(f, pick(random, c.nodes), 3*time.Second)
 			}

@@ -8,7 +8,7 @@ import (
 )
 
 func TestHistoryIsLinearizableUnderEveryFault(t *testing.T) {
-	c := startCluster(t, releaseIn(t, "DYNAMO_BINARIES"), "--upgrade-finished")
+	c := startCluster(t, releaseIn(t, "DYNAMO_BINARIES"), upgradeFinished)
 	recorded := runEveryFault(c, nil).byKey()[keyName(0)]
 
 	// A control: the same history must be rejected once the result of a replaced write is altered. That write

@@ -2,7 +2,6 @@ package linearizability
 
 import (
 	"encoding/json"
-	"fmt"
 	"net/http"
 	"strings"
 	"syscall"
@@ -11,22 +10,14 @@ import (
 
 func TestUpgradeAndRollbackKeepAllData(t *testing.T) {
 	older, current := releaseIn(t, "DYNAMO_RELEASED"), releaseIn(t, "DYNAMO_BINARIES")
-	c := startCluster(t, older)
-	c.createBucket("counter")
+	c := startCluster(t, older, upgradeUnfinished)
+	c.createBucket("counter", "counter")
 	d := &dataset{cluster: c, values: map[string]string{}, etags: map[string]string{}}
 	first := c.nodes[0]
 	// install replaces the binaries of one node at a time, and checks the data after each.
 	install := func(release release, signal syscall.Signal, nodes ...*node) {
 		for _, n := range nodes {
-			t.Logf("%.3f: %s gets %s", now().Seconds(), n.name, release)
-			n.stop(signal)
-			n.release = release
-			n.start()
-			c.awaitHealthy()
-			// Recovery from the other replicas would hide an unreadable store.
-			if stores := n.awaitHealthy().Data.Quarantined; len(stores) > 0 {
-				t.Fatalf("%s has quarantined its store: %v", n.name, stores)
-			}
+			n.install(release, signal)
 			d.writeWithCtl(n)
 			d.verify()
 		}
@@ -50,15 +41,7 @@ func TestUpgradeAndRollbackKeepAllData(t *testing.T) {
 	install(current, syscall.SIGTERM, c.nodes...)
 	d.writeWithHTTP(first, false)
 
-	first.awaitCtl("finish-upgrade", "--yes")
-	for _, n := range c.nodes {
-		c.await(n.name+" serves linearizable gets", func() error {
-			if reply := d.send(n, "GET", keyName(0)+"?linearizable", ""); isOlderRelease(reply) {
-				return fmt.Errorf("%v", reply)
-			}
-			return nil
-		})
-	}
+	c.finishUpgrade()
 	d.verify()
 	// The workload starts from values that were written without ballots.
 	c.release = current

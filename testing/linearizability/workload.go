@@ -33,7 +33,10 @@ var allOperations = mix{gets: 25, deletes: 25, lostResponses: 5, lateAttempts: 1
 
 // A workload is a group of running clients.
 type workload struct {
-	cluster    *cluster
+	cluster *cluster
+	mix     mix
+	// A client's longest pause between keys. It limits the CPU load and the size of the history.
+	pauseMax   time.Duration
 	clients    sync.WaitGroup
 	isStopping atomic.Bool
 	writes     atomic.Int64 // Successful writes.
@@ -41,12 +44,8 @@ type workload struct {
 	history    history
 }
 
-func startWorkload(c *cluster, mix mix) *workload {
-	w := &workload{cluster: c}
-	for id := range clientCount {
-		client := &client{id: id, cluster: c, node: id, lostResponses: mix.lostResponses}
-		w.clients.Go(func() { w.runClient(client, mix) })
-	}
+func newWorkload(c *cluster, mix mix) *workload {
+	w := &workload{cluster: c, mix: mix, pauseMax: 30 * time.Millisecond}
 	// Keeps the history even if a fault ends the test early.
 	c.t.Cleanup(func() {
 		path := filepath.Join(c.logs, "history.txt")
@@ -55,7 +54,16 @@ func startWorkload(c *cluster, mix mix) *workload {
 	return w
 }
 
-func (w *workload) runClient(c *client, mix mix) {
+// start starts new clients, which have no ETags. After stop, they continue the same history.
+func (w *workload) start() {
+	w.isStopping.Store(false)
+	for id := range clientCount {
+		client := &client{id: id, cluster: w.cluster, node: id, lostResponses: w.mix.lostResponses}
+		w.clients.Go(func() { w.runClient(client) })
+	}
+}
+
+func (w *workload) runClient(c *client) {
 	lastSeen := map[string]version{}
 	for !w.isStopping.Load() {
 		key := keyName(rand.N(hotKeyCount))
@@ -67,17 +75,16 @@ func (w *workload) runClient(c *client, mix mix) {
 			c.node++
 		}
 		for range 3 {
-			op := w.record(c.execute(mix.choose(key, lastSeen[key])))
+			op := w.record(c.execute(w.mix.choose(key, lastSeen[key])))
 			if !op.isComplete() {
 				continue
 			}
 			lastSeen[key] = op.result
-			if op.method != get && rand.N(100) < mix.lateAttempts {
+			if op.method != get && rand.N(100) < w.mix.lateAttempts {
 				w.clients.Go(func() { w.sendLateAttempt(op) })
 			}
 		}
-		// Limits the CPU load and the size of the history.
-		time.Sleep(rand.N(30 * time.Millisecond))
+		time.Sleep(rand.N(w.pauseMax))
 	}
 }
 
@@ -146,13 +153,39 @@ func (w *workload) stop() history {
 
 // readAllKeys adds a successful get of every key to the history, to detect the loss of a last write.
 func (w *workload) readAllKeys() {
-	reader := client{id: clientCount, cluster: w.cluster}
 	for index := range keyCount {
-		w.cluster.await("a linearizable get succeeds", func() error {
-			if op := w.record(reader.execute(operation{method: get, key: keyName(index)})); op.outcome != observed {
-				return fmt.Errorf("%v", op)
-			}
-			return nil
-		})
+		w.read(keyName(index))
 	}
+}
+
+// read adds a successful get to the history, and returns its result.
+func (w *workload) read(key string) (current version) {
+	w.cluster.await("a linearizable get succeeds", func() error {
+		op := w.execute(operation{method: get, key: key})
+		if current = op.result; op.outcome != observed {
+			return fmt.Errorf("%v", op)
+		}
+		return nil
+	})
+	return current
+}
+
+// execute runs and records an operation of the test itself, at any node and with the longest timeouts.
+func (w *workload) execute(op operation) operation {
+	c := client{id: clientCount, cluster: w.cluster, node: rand.N(1000), doublings: doublingsMax}
+	return w.record(c.execute(op))
+}
+
+// delete deletes a key conditionally, unless it is absent.
+func (w *workload) delete(key string) {
+	w.cluster.await(key+" is deleted", func() error {
+		current := w.read(key)
+		if current.value == "" {
+			return nil
+		}
+		if op := w.execute(operation{method: remove, key: key, expected: current}); op.outcome != written {
+			return fmt.Errorf("%v", op)
+		}
+		return nil
+	})
 }
