@@ -83,7 +83,7 @@ soak: ## run soak tests with history checks: MINUTES=30 of faults, CHANGES=40 re
 	@scripts/test soak
 
 sim: ## run the simulator on new seeds for MINUTES=10; prints any failing seed and its run
-	@scripts/start dynamo-sim --minutes $(or $(MINUTES),10)
+	@scripts/setup && cargo run --profile simulation --bin dynamo-sim -- --minutes $(or $(MINUTES),10)
 
 lint: ## check formatting, clippy, the manual, the workflows, and the licences and sources of crates
 	@scripts/test lint

@@ -170,8 +170,8 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            The clock of {{ $labels.pod }} is off by {{ $value | humanizeDuration }}. Values may expire at
-            the wrong time.
+            The clock of {{ $labels.pod }} is off by {{ $value | humanizeDuration }}. Values will expire at
+            the wrong time if a majority of the clocks go wrong.
           description: >-
             `kubectl -n {{ $labels.namespace }} get pod {{ $labels.pod }} -o wide` shows the Kubernetes
             node. Check its time synchronization (NTP).

@@ -2,30 +2,30 @@
 //!
 //! A fencing token starts with its round, and must exceed every token of the cluster that was backed up. That
 //! includes the tokens of keys that the backup lacks, and those issued after the backup. A partition gains a
-//! round at each change of its coordinator, so a restore skips far more rounds than it can have used.
+//! round at each change of its coordinator. A restore therefore derives its round from the time, at a rate that
+//! no cluster sustains.
 
 /// 2023-01-01 in Unix milliseconds.
 const EPOCH_MS: u64 = 1_672_531_200_000;
-/// The time that a restore allows for each round. The rounds then last until the year 2074.
-const MS_PER_ROUND: u64 = 500;
-/// The number of rounds that a restore skips beyond the highest known one.
+/// The time that a restore allows for each round. The rounds then last until the year 2048.
+const MS_PER_ROUND: u64 = 250;
+/// The number of rounds that a restore skips beyond a backup that is ahead of the clock.
 const MARGIN_ROUNDS: u32 = 1 << 16;
 /// The highest round that is derived from a clock. A wrong clock must not use up the remaining rounds.
 const CLOCK_ROUND_MAX: u32 = 3 << 30;
 
-/// Returns the lowest round after a restore at the time `now_ms`. This round alone covers backups that record
-/// no round, and clusters that were restored earlier from any backup.
+/// Returns the lowest round after a restore at the time `now_ms`. If the clocks are correct, this round alone
+/// covers the cluster that was backed up, and every cluster that was restored earlier.
 pub fn round_at(now_ms: u64) -> u32 {
     rounds_between(EPOCH_MS, now_ms)
 }
 
 /// Returns the lowest round after the restore, at `now_ms`, of a backup that had reached `round` at `backup_ms`.
-/// Covers a cluster that is ahead of [`round_at`] because it was itself restored recently.
+/// Exceeds [`round_at`] only if that is necessary, because a later restore of another backup knows only the time.
 pub fn round_after_backup(round: u32, backup_ms: u64, now_ms: u64) -> u32 {
-    let skipped = round.saturating_add(MARGIN_ROUNDS);
-    let aged = skipped
-        .saturating_add(rounds_between(backup_ms, now_ms))
-        .min(CLOCK_ROUND_MAX);
+    let margin = if round < round_at(now_ms) { 0 } else { MARGIN_ROUNDS };
+    let skipped = round.saturating_add(margin);
+    let aged = skipped.saturating_add(rounds_between(backup_ms, now_ms)).min(CLOCK_ROUND_MAX);
     skipped.max(aged).max(round_at(now_ms))
 }
 
@@ -41,15 +41,17 @@ mod tests {
 
     #[test]
     fn every_later_restore_starts_at_a_higher_round() {
-        let first = round_after_backup(7, NOW_MS - 60_000, NOW_MS);
-        assert_eq!(first, 254_937_600);
-        assert_eq!(round_after_backup(7, NOW_MS - 60_000, NOW_MS + 5000), first + 10);
-        let chained = round_after_backup(first + 100, NOW_MS + 1000, NOW_MS + 2000);
-        assert_eq!(chained, first + 100 + 65_536 + 2);
-        assert_eq!(
-            round_after_backup(first + 100, NOW_MS + 1000, NOW_MS + 7000),
-            chained + 10
-        );
+        let restore_original = |now_ms| round_after_backup(7, NOW_MS - 60_000, now_ms);
+        let first = restore_original(NOW_MS);
+        assert_eq!(first, 509_875_200);
+        assert_eq!(round_after_backup(first + 2, NOW_MS + 1000, NOW_MS + 2000), first + 8);
+        assert_eq!(restore_original(NOW_MS + 5000), first + 20);
+    }
+
+    #[test]
+    fn restore_allows_for_the_age_of_a_backup_that_used_its_rounds_quickly() {
+        let first = round_at(NOW_MS);
+        assert_eq!(round_after_backup(first + 30, NOW_MS + 1000, NOW_MS + 11_000), first + 70);
     }
 
     #[test]
