@@ -28,6 +28,8 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+          # The lifecycle test builds an earlier release.
+          fetch-depth: 0
       - uses: ./.github/actions/setup
         with:
           cache: soak

@@ -308,6 +308,7 @@ fn typed(data_type: DataType, first: TypedOperation, second: TypedOperation) -> 
             keeps_expiry: false,
             wall_ms: 0,
             value_bytes_max: 1 << 20,
+            heads: None,
         };
         state = crdt::coordinate(data_type, Some(&state), None, &mut minter, update)
             .unwrap()

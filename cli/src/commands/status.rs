@@ -319,6 +319,26 @@ mod tests {
     use super::*;
 
     #[test]
+    fn warnings_name_only_the_members_with_wrong_clocks() {
+        let results =
+            [("n1", 7_199_600), ("n2", 0), ("n3", -3000)].map(|(member, clock_ahead_ms)| NodeResult {
+                member: member.to_owned(),
+                address: String::new(),
+                response: Ok(StatusResponse {
+                    clock_ahead_ms,
+                    ..StatusResponse::default()
+                }),
+            });
+        assert_eq!(
+            clock_warnings(&results).collect::<Vec<_>>(),
+            [
+                "warning: the clock of n1 is 7200 s ahead of the cluster's time; check NTP on its machine",
+                "warning: the clock of n3 is 3 s behind the cluster's time; check NTP on its machine",
+            ]
+        );
+    }
+
+    #[test]
     fn note_separates_not_ready_reason_from_warning() {
         for (reason, warning, note) in [("a", "b", "a; b"), ("a", "", "a"), ("", "b", "b"), ("", "", "")] {
             let status = StatusResponse {

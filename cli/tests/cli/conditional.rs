@@ -167,8 +167,8 @@ async fn status_and_bootstrap_report_an_unfinished_upgrade() {
             .success()
     };
     let bootstrap = "bootstrap --member-id n1 --member n1 --member n2,peer=h:1 --factor 2";
-    let created = run(bootstrap).await;
-    assert!(created.text().contains("--upgrade-finished"), "{created}");
+    let created = run(&format!("{bootstrap} --upgrade-unfinished")).await;
+    assert!(created.text().contains("finish-upgrade"), "{created}");
     let unfinished = run("status").await.text();
     assert_eq!(
         run("status -o json").await.json()["nodes"][0]["upgrade_unfinished"],
@@ -187,6 +187,16 @@ async fn status_and_bootstrap_report_an_unfinished_upgrade() {
     assert_eq!(rest, finished.lines().collect::<Vec<_>>());
     let repeated = run(bootstrap).await;
     assert!(!repeated.text().contains("upgrade"), "{repeated}");
+}
+
+#[tokio::test]
+async fn bootstrap_finishes_the_upgrade_by_default() {
+    let bootstrap = "bootstrap --member-id n1 --member n1 --member n2,peer=h:1 --factor 2 -o json";
+    for flag in [None, Some("--upgrade-finished")] {
+        let arguments: Vec<_> = bootstrap.split(' ').chain(flag).collect();
+        let created = run_admin(&admin::start().await, &arguments).await.success();
+        assert_eq!(created.json()["upgrade_unfinished"], false, "{flag:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

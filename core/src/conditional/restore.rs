@@ -23,9 +23,15 @@ pub fn round_at(now_ms: u64) -> u32 {
 /// Returns the lowest round after the restore, at `now_ms`, of a backup that had reached `round` at `backup_ms`.
 /// Exceeds [`round_at`] only if that is necessary, because a later restore of another backup knows only the time.
 pub fn round_after_backup(round: u32, backup_ms: u64, now_ms: u64) -> u32 {
-    let margin = if round < round_at(now_ms) { 0 } else { MARGIN_ROUNDS };
+    let margin = if round < round_at(now_ms) {
+        0
+    } else {
+        MARGIN_ROUNDS
+    };
     let skipped = round.saturating_add(margin);
-    let aged = skipped.saturating_add(rounds_between(backup_ms, now_ms)).min(CLOCK_ROUND_MAX);
+    let aged = skipped
+        .saturating_add(rounds_between(backup_ms, now_ms))
+        .min(CLOCK_ROUND_MAX);
     skipped.max(aged).max(round_at(now_ms))
 }
 
@@ -44,14 +50,20 @@ mod tests {
         let restore_original = |now_ms| round_after_backup(7, NOW_MS - 60_000, now_ms);
         let first = restore_original(NOW_MS);
         assert_eq!(first, 509_875_200);
-        assert_eq!(round_after_backup(first + 2, NOW_MS + 1000, NOW_MS + 2000), first + 8);
+        assert_eq!(
+            round_after_backup(first + 2, NOW_MS + 1000, NOW_MS + 2000),
+            first + 8
+        );
         assert_eq!(restore_original(NOW_MS + 5000), first + 20);
     }
 
     #[test]
     fn restore_allows_for_the_age_of_a_backup_that_used_its_rounds_quickly() {
         let first = round_at(NOW_MS);
-        assert_eq!(round_after_backup(first + 30, NOW_MS + 1000, NOW_MS + 11_000), first + 70);
+        assert_eq!(
+            round_after_backup(first + 30, NOW_MS + 1000, NOW_MS + 11_000),
+            first + 70
+        );
     }
 
     #[test]

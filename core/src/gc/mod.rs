@@ -113,9 +113,9 @@ pub use replica::{
 
 const MARK_FORMAT_VERSION: u8 = 1;
 
-/// A record's garbage collection mark is considered abandoned once the record has received no write for this
-/// many grace periods, because its round must have ended long ago.
-const MARK_EXPIRY_GRACE_PERIODS: u64 = 4;
+/// A garbage collection mark is considered abandoned after this many grace periods, because its round must
+/// have ended long ago.
+const MARK_EXPIRY_GRACE_PERIODS: u64 = 2;
 
 /// Maximum number of keys in one garbage collection round, which keeps messages small and lock times short.
 pub const ROUND_KEYS_MAX: usize = 256;
@@ -310,10 +310,10 @@ impl GcMark {
 
     /// Returns true if a record's garbage collection mark must be dropped, which returns the record to
     /// anti-entropy. A mark is stale if a ring transition is in progress (the new replicas must receive the
-    /// record), if it belongs to another ring epoch, or if its round was abandoned. `quiet_ms` is the time
-    /// since the record last received a write.
-    pub fn is_stale(&self, condition: NodeCondition, quiet_ms: u64, grace_ms: u64) -> bool {
-        let is_abandoned = quiet_ms > grace_ms.saturating_mul(MARK_EXPIRY_GRACE_PERIODS);
+    /// record), if it belongs to another ring epoch, or if its round was abandoned. `age_ms` is the age of the
+    /// mark. The record's quiet time is no substitute: a record can be quiet for days before its round starts.
+    pub fn is_stale(&self, condition: NodeCondition, age_ms: u64, grace_ms: u64) -> bool {
+        let is_abandoned = age_ms > grace_ms.saturating_mul(MARK_EXPIRY_GRACE_PERIODS);
         condition.transition || self.round.epoch != condition.epoch || is_abandoned
     }
 }

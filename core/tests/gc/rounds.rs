@@ -471,10 +471,10 @@ fn marks_round_trip_and_expire_on_ring_change_or_timeout() {
             transition,
             suspect: false,
         };
-        assert!(!mark.is_stale(condition(7, false), 400, 100));
+        assert!(!mark.is_stale(condition(7, false), 200, 100));
         assert!(mark.is_stale(condition(8, false), 0, 100), "another ring");
         assert!(mark.is_stale(condition(7, true), 0, 100), "a ring is to follow");
-        assert!(mark.is_stale(condition(7, false), 401, 100), "left behind");
+        assert!(mark.is_stale(condition(7, false), 201, 100), "left behind");
     }
 }
 

@@ -127,7 +127,7 @@ impl Clock {
         if wall_ms > 0 {
             let cluster_ms = (cluster_ms > 0).then_some(cluster_ms);
             self.update(|state, local| {
-                state.on_response(peer, PeerTime { wall_ms, cluster_ms }, sent_ms, local)
+                state.on_response(peer, PeerTime { wall_ms, cluster_ms }, sent_ms, local);
             });
         }
     }

@@ -1,7 +1,7 @@
 //! Tombstone garbage collection and version vector truncation. Paper: §4.4 (truncation).
 //!
 //! The protocol and its safety argument are in [`dynamo_core::gc`]. `scan` finds candidates, this file runs
-//! the rounds and drops stale marks, and `responder` is the replica's side of a round.
+//! the rounds, `responder` is the replica's side of a round, and `marks` drops stale marks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,20 +13,15 @@ use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{
     gc::{
-        GcCoordinator, GcEffect, GcEvent, GcMark, GcParticipants, GcProposal, GcReport, GcRound, GcTarget,
-        GcVote, NodeCondition, ROUND_KEYS_MAX,
+        GcCoordinator, GcEffect, GcEvent, GcParticipants, GcProposal, GcReport, GcRound, GcTarget, GcVote,
+        NodeCondition,
     },
     is_mutant,
     types::{MemberId, PartitionId},
     version::KeyState,
 };
 use dynamo_proto::peer;
-use dynamo_storage::{
-    DataKey, StoreError,
-    keys::HashRange,
-    read_store, records,
-    writer::{Swap, SwapCondition},
-};
+use dynamo_storage::DataKey;
 use tokio::sync::mpsc;
 
 use self::responder::GcStep;
@@ -35,99 +30,16 @@ use crate::{cluster::ActiveRings, replica::LocalReplica};
 
 pub(crate) mod responder;
 
+mod marks;
 mod scan;
 
+pub(crate) use marks::unmark;
 pub(super) use scan::run;
 
 /// Timeout of a tombstone garbage collection round, as a multiple of the peer timeout.
 const ROUND_TIMEOUT_FACTOR: u32 = 20;
 /// Timeout of a round in which other regions take part.
 const REGIONS_ROUND_TIMEOUT: Duration = Duration::from_mins(1);
-
-/// Drops the garbage collection marks left by abandoned rounds or older rings, so that the marked records
-/// take part in anti-entropy again.
-async fn drop_stale_marks(replica: &LocalReplica) {
-    drop_marks(replica, None, false).await;
-}
-
-/// Durably drops all garbage collection marks in a base ring partition, or in the whole store if `partition`
-/// is `None`. Returns false if a mark may be left.
-pub(crate) async fn unmark(replica: &LocalReplica, partition: Option<PartitionId>) -> bool {
-    drop_marks(replica, partition, true).await
-}
-
-async fn drop_marks(replica: &LocalReplica, partition: Option<PartitionId>, drop_all: bool) -> bool {
-    let Some(rings) = replica.cluster.rings.active() else {
-        return false;
-    };
-    let ring = rings.placement().ring();
-    let hashes = partition.map_or(0..=u64::MAX, |partition| ring.range(partition));
-    let mut range = HashRange::all(&hashes);
-    let mut all_dropped = true;
-    loop {
-        let next = range.clone();
-        let page = read_store(
-            &replica.records.store,
-            "scanning garbage collection marks",
-            move |store| records::scan_marks(store, &next, ROUND_KEYS_MAX),
-        );
-        let marks = match page.await {
-            Ok(marks) => marks,
-            Err(error) => {
-                tracing::warn!(%error, "failed to scan garbage collection marks");
-                return false;
-            }
-        };
-        let Some((last, _)) = marks.last() else {
-            return all_dropped;
-        };
-        range = range.after(last);
-        all_dropped &= drop_page(replica, marks, drop_all).await.unwrap_or_else(|error| {
-            tracing::warn!(%error, "failed to read records that are marked for garbage collection");
-            false
-        });
-    }
-}
-
-/// Drops those garbage collection `marks` that were left by abandoned rounds or older rings, or all of them
-/// with `drop_all`. Returns false if a mark may be left.
-async fn drop_page(
-    replica: &LocalReplica,
-    marks: Vec<(DataKey, Bytes)>,
-    drop_all: bool,
-) -> Result<bool, StoreError> {
-    let keys = marks.iter().map(|(key, _)| key.clone()).collect();
-    let replicas = replica
-        .records
-        .load_gc_states(keys, replica.cluster.clock.expired_until_ms())
-        .await?;
-    let grace_ms = replica.config.background.reap_grace_ms;
-    let (mut swaps, mut all_dropped) = (Vec::new(), true);
-    for ((key, mark), record) in marks.into_iter().zip(replicas) {
-        let record = match record {
-            Ok(record) => record,
-            Err(error) => {
-                tracing::warn!(key_hash = %key.hash(), %error, "failed to read a marked record");
-                all_dropped = false;
-                continue;
-            }
-        };
-        // A mark that cannot be decoded counts as stale.
-        let is_stale = |mark: GcMark| mark.is_stale(node_condition(replica, &key), record.quiet_ms, grace_ms);
-        if !drop_all && !record.mark.is_none_or(is_stale) {
-            all_dropped = false;
-        } else if let Some(digest) = record.digest {
-            let mark = Some(mark);
-            swaps.push((key.into(), SwapCondition { digest, mark }, Swap::Unmark));
-        }
-    }
-    if swaps.is_empty() {
-        return Ok(all_dropped);
-    }
-    // If a record has changed since it was read, that change has already cleared its mark.
-    let results = replica.records.writer.swap_all(swaps, true).await;
-    Ok(all_dropped && results.is_ok_and(|results| results.iter().all(Result::is_ok)))
-}
 
 fn node_condition(replica: &LocalReplica, key: &DataKey) -> NodeCondition {
     let partition = replica
@@ -234,8 +146,8 @@ impl RunningRound {
         }
     }
 
-    /// Sends one step of the garbage collection round to a member, which may be this node, or to a region. A failed call is
-    /// treated as an empty response.
+    /// Sends one step of the garbage collection round to a member, which may be this node, or to a region. A
+    /// failed call is treated as an empty response.
     fn send_step(&self, member: MemberId, step: GcStep, proposals: Vec<GcProposal>) {
         let positions: Vec<Bytes> = proposals
             .iter()

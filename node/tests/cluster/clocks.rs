@@ -98,7 +98,11 @@ async fn start_with_buckets() -> Cluster {
         ..ClusterSpec::fast(NODES, 0)
     })
     .await;
-    for (name, conflict) in [("sessions", Conflict::Lww), ("names", Conflict::Register), ("counters", Conflict::Counter)] {
+    for (name, conflict) in [
+        ("sessions", Conflict::Lww),
+        ("names", Conflict::Register),
+        ("counters", Conflict::Counter),
+    ] {
         cluster
             .set_bucket(Bucket {
                 name: name.into(),
@@ -222,33 +226,45 @@ fn node_reports_its_clock_skew_relative_to_most_peers() {
 
 #[test]
 fn node_with_a_wrong_clock_hides_and_erases_no_value() {
-    run_in_subprocess("clocks::node_with_a_wrong_clock_hides_and_erases_no_value", async {
-        let cluster = start_with_buckets().await;
-        let increment = v1::UpdateRequest {
-            bucket: "counters".into(),
-            key: "visits".into(),
-            operation: Some(Operation::Increment(1)),
-            ttl_ms: HOUR_MS as u64,
-            w: Some(count(3)),
-            ..v1::UpdateRequest::default()
-        };
-        let get = v1::GetRequest {
-            bucket: "counters".into(),
-            ..get("visits")
-        };
-        cluster.kv(1).update(increment.clone()).await.unwrap();
-        for (skew_ms, expected) in [(2 * HOUR_MS, 2), (-2 * HOUR_MS, 3), (0, 4)] {
-            set_clocks([skew_ms, 0, 0]);
-            cluster.kv(0).update(increment.clone()).await.unwrap();
-            for node in 0..NODES {
-                let found = cluster.kv(node).get(get.clone()).await.unwrap().into_inner();
-                assert_eq!(found.typed.unwrap().value, Some(Value::Counter(expected)), "{skew_ms}");
-                let status = cluster.admin(node).status(StatusRequest {}).await.unwrap().into_inner();
-                let ahead_ms = if node == 0 { skew_ms } else { 0 };
-                assert!((status.clock_ahead_ms - ahead_ms).abs() < 2000, "{status:?}");
+    run_in_subprocess(
+        "clocks::node_with_a_wrong_clock_hides_and_erases_no_value",
+        async {
+            let cluster = start_with_buckets().await;
+            let increment = v1::UpdateRequest {
+                bucket: "counters".into(),
+                key: "visits".into(),
+                operation: Some(Operation::Increment(1)),
+                ttl_ms: HOUR_MS as u64,
+                w: count(3),
+                ..v1::UpdateRequest::default()
+            };
+            let get = v1::GetRequest {
+                bucket: "counters".into(),
+                ..get("visits")
+            };
+            cluster.kv(1).update(increment.clone()).await.unwrap();
+            for (skew_ms, expected) in [(2 * HOUR_MS, 2), (-2 * HOUR_MS, 3), (0, 4)] {
+                set_clocks([skew_ms, 0, 0]);
+                cluster.kv(0).update(increment.clone()).await.unwrap();
+                for node in 0..NODES {
+                    let found = cluster.kv(node).get(get.clone()).await.unwrap().into_inner();
+                    assert_eq!(
+                        found.typed.unwrap().value,
+                        Some(Value::Counter(expected)),
+                        "{skew_ms}"
+                    );
+                    let status = cluster
+                        .admin(node)
+                        .status(StatusRequest {})
+                        .await
+                        .unwrap()
+                        .into_inner();
+                    let ahead_ms = if node == 0 { skew_ms } else { 0 };
+                    assert!((status.clock_ahead_ms - ahead_ms).abs() < 2000, "{status:?}");
+                }
             }
-        }
-    });
+        },
+    );
 }
 
 /// Returns the node's `dynamo_clock_ahead_seconds` metric, or `f64::MAX` if it is absent.

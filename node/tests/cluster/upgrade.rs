@@ -1,7 +1,7 @@
 //! Tests of finishing an upgrade. Nodes of an older release are accepted until an administrator finishes it.
 
 use dynamo_proto::{
-    admin::{FinishUpgradeRequest, FinishUpgradeResponse},
+    admin::{BootstrapRequest, FinishUpgradeRequest, FinishUpgradeResponse},
     peer::{GossipRequest, HandshakeRequest},
 };
 use tonic::{Code, Status};
@@ -83,4 +83,22 @@ async fn new_cluster_starts_with_upgrade_finished_only_if_requested() {
     let cluster = Cluster::start(ClusterSpec::new(1, 0).with_factor(1)).await;
     assert!(!cluster.status(0).await.upgrade_unfinished);
     assert!(finish(&cluster, 0, true).await.unwrap().was_finished);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_cluster_can_finish_its_upgrade_only_if_no_member_runs_an_older_release() {
+    for has_older_member in [false, true] {
+        let cluster = Cluster::unassigned(ClusterSpec::new(3, 0)).await;
+        let mut request = BootstrapRequest {
+            upgrade_finished: false,
+            upgrade_finished_if_current: true,
+            ..cluster.bootstrap_request()
+        };
+        if has_older_member {
+            // Like the peer port of an older release, a client port responds to the probe with an error.
+            request.members[2].peer_address = cluster.node(2).addresses.client.to_string();
+        }
+        cluster.admin(0).bootstrap(request).await.unwrap();
+        assert_eq!(cluster.status(0).await.upgrade_unfinished, has_older_member);
+    }
 }

@@ -74,6 +74,7 @@ impl Pod {
             ..SecurityStatus::default()
         });
         NodeReport {
+            has_wrong_clock: false,
             state: NodeState::Valid,
             cluster_id: Some(ClusterId([7; 16])),
             member_id: name.into(),

@@ -227,6 +227,7 @@ impl<R: NodeRunner> InProcessCluster<R> {
             partitions: topology.partitions,
             factor: topology.factor,
             upgrade_finished: true,
+            upgrade_finished_if_current: false,
         }
     }
 

@@ -23,6 +23,8 @@ pub enum Feature {
     LargeSets,
     /// A write that is repeated after the retry window. Implies `mixed`.
     ExpiredReceipts,
+    /// Conditional writes with TTLs that end during the run.
+    Leases,
     /// Listings and watches.
     Observers,
     /// Members join and leave.
@@ -60,7 +62,7 @@ impl Feature {
         match self {
             Self::Observers | Self::OtherBuckets => 600,
             Self::Conditional | Self::WriterShards | Self::LongTtls => 400,
-            Self::Mixed | Self::Maintenance | Self::RarePaths | Self::WrongClocks => 300,
+            Self::Mixed | Self::Leases | Self::Maintenance | Self::RarePaths | Self::WrongClocks => 300,
             Self::Churn | Self::Restore | Self::Upgrade | Self::DiskLoss => 200,
             Self::DeadMembers | Self::Regions | Self::ReplicaChanges | Self::LargeSets => 120,
             Self::ExpiredReceipts => 50,
@@ -75,6 +77,7 @@ impl Feature {
             Self::LongTtls => knobs.long_ttls,
             Self::LargeSets => knobs.large_sets,
             Self::ExpiredReceipts => knobs.outlasts_receipts,
+            Self::Leases => knobs.leases,
             Self::Observers => knobs.observers,
             Self::Churn => knobs.ring_changes > 0,
             Self::DeadMembers => knobs.dead > 0,
@@ -119,6 +122,7 @@ impl Knobs {
         if knobs.large_sets {
             knobs.hint_bytes_max = 1 << 20;
         }
+        knobs.leases = has(Feature::Leases);
         knobs.observers = has(Feature::Observers);
         knobs.maintenance = has(Feature::Maintenance);
         knobs.upgrade = has(Feature::Upgrade);

@@ -79,6 +79,8 @@ pub struct Knobs {
     pub large_sets: bool,
     /// At the end of the run, a client repeats a write after its receipt has expired.
     pub outlasts_receipts: bool,
+    /// HTTP clients compete for leases.
+    pub leases: bool,
     /// Clients mark their retries, as the client libraries do. Older libraries do not.
     pub reports_attempts: bool,
     /// Maximum number of actors in a record's history before the history is pruned.
@@ -301,6 +303,7 @@ impl Knobs {
             long_ttls: false,
             large_sets: false,
             outlasts_receipts: false,
+            leases: false,
             reports_attempts: Rng::new(seed, "attempts").per_mille(800),
             actors_max: 50,
             hot_key_per_mille: if rng.coin() { rng.below(700) } else { 0 },
@@ -355,7 +358,7 @@ impl Knobs {
     }
 
     pub fn has_conditional_writes(&self) -> bool {
-        self.conditional_keys + self.mixed_keys > 0
+        self.conditional_keys + self.mixed_keys > 0 || self.leases
     }
 
     /// Returns the maximum time that an operation's messages can be in flight: the request timeout, plus a

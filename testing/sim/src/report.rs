@@ -9,7 +9,7 @@ use crate::{NodeIx, RegionIx};
 /// An invariant violation.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Violation {
-    /// `I1` to `I37`, `panic`, or `start` if a node or the cluster failed to start.
+    /// `I1` to `I39`, `panic`, or `start` if a node or the cluster failed to start.
     pub invariant: String,
     pub at_ms: u64,
     pub message: String,
@@ -104,6 +104,7 @@ pub struct Stats {
     /// Writes of the mixed keys that were acknowledged, and that were rejected by their condition.
     pub mixed_applied: u64,
     pub mixed_rejected: u64,
+    pub leases_granted: u64,
     /// Records that were restored into a new cluster.
     pub restored_records: u64,
     /// Acknowledged writes whose context came from a get in another region.

@@ -118,7 +118,7 @@ impl Admin for FakeAdmin {
         if request.cluster_id.len() != 16 || request.members.len() != 2 || request.factor != 2 {
             return Err(Status::invalid_argument("unexpected bootstrap request"));
         }
-        *self.finished.lock().unwrap() |= request.upgrade_finished;
+        *self.finished.lock().unwrap() |= request.upgrade_finished || request.upgrade_finished_if_current;
         Ok(Response::new(BootstrapResponse {
             ring_epoch: 1,
             ring_hash: 7,

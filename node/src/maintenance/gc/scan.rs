@@ -19,7 +19,10 @@ use dynamo_core::{
 use dynamo_storage::{DataKey, StoreError};
 use tokio::{sync::Semaphore, task::JoinSet};
 
-use super::GcCandidate;
+use super::{
+    GcCandidate,
+    marks::{self, MarkAges},
+};
 use crate::{
     cluster::ActiveRings,
     maintenance::{
@@ -49,13 +52,14 @@ pub(crate) async fn run(maintenance: Arc<Maintenance>) {
     let interval_ms = maintenance.config.background.reap_interval_ms;
     let metrics = &maintenance.metrics.gc;
     metrics.set_next_scan(interval_ms);
+    let mut mark_ages = MarkAges::default();
     loop {
         tokio::time::sleep(Duration::from_millis(interval_ms)).await;
         let (backlog, is_complete) = match maintenance.cluster.rings.active() {
             None => (0, true),
             Some(rings) if rings.layouts().in_transition() => continue,
             Some(rings) => {
-                super::drop_stale_marks(&maintenance.replica).await;
+                marks::drop_stale(&maintenance.replica, &mut mark_ages).await;
                 match regions::role(&maintenance.replica) {
                     GcRole::Coordinator(regions) => Scan::new(&maintenance, rings, Some(regions)).run().await,
                     GcRole::Blocked => Scan::new(&maintenance, rings, None).run().await,

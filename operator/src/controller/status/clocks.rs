@@ -11,7 +11,7 @@ use crate::{
 pub(super) fn synchronized(plan: &Plan<'_>, old: &[Condition]) -> Option<ConditionUpdate> {
     let members = plan.members.iter();
     let wrong = members.filter(|member| member.report.is_some_and(|report| report.has_wrong_clock));
-    let labels: Vec<String> = wrong.map(|member| member.label().to_string()).collect();
+    let labels: Vec<String> = wrong.map(|member| member.label().clone()).collect();
     let update = |truth, reason, message: String| {
         ConditionUpdate::new(conditions::CLOCKS_SYNCHRONIZED, truth, reason, message)
     };

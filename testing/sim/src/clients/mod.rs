@@ -29,6 +29,7 @@ use crate::{Knobs, NodeIx, RegionIx, host, operations};
 
 pub mod conditional;
 mod http;
+pub mod leases;
 pub mod mixed;
 pub mod observers;
 pub mod streams;

@@ -6,7 +6,7 @@ use dynamo_core::version::KeyState;
 
 use super::{linearizability, mixed};
 use crate::NodeIx;
-use crate::clients::parse_write_number;
+use crate::clients::{mixed::LONG_TTL_MS, parse_write_number};
 use crate::keys::KeyIx;
 use crate::oracle::Oracle;
 use crate::register::ConditionalOutcome;
@@ -43,7 +43,7 @@ pub fn check_mixed_histories(oracle: &mut Oracle) {
         };
         Some((*key, mixed::check(history, conditions).err()?))
     });
-    let may_have_expired = oracle.knobs.long_ttls && oracle.had_wrong_clock_majority;
+    let may_have_expired = oracle.knobs.long_ttls && oracle.majority_skew_ms > LONG_TTL_MS / 4;
     if let Some((key, (invariant, message))) =
         violation.filter(|_| !may_have_expired && is_guaranteed(oracle))
     {

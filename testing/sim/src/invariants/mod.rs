@@ -15,6 +15,7 @@ pub mod backups;
 pub mod conditional;
 pub mod dots;
 pub mod final_state;
+pub mod leases;
 pub mod linearizability;
 pub mod mixed;
 pub mod observers;

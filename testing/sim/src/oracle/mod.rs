@@ -26,7 +26,7 @@ use dynamo_storage::{
 use crate::{
     Knobs, NodeIx, RegionIx,
     host::{self, ComputerIx, disk::StoreObserver, node::Volume},
-    invariants::{self, conditional, dots, records, rings},
+    invariants::{self, conditional, dots, leases::Grant, records, rings},
     keys::{KeyIx, KeyModel, SimulatedKeys},
     ledger::WriteLedger,
     mixed_history::MixedHistory,
@@ -81,8 +81,9 @@ pub struct Oracle {
     pub registers: BTreeMap<KeyIx, RegisterHistory>,
     /// The history of each key with mixed writes.
     pub mixed: BTreeMap<KeyIx, MixedHistory>,
-    /// The clocks of half of some ring's members may have been wrong at once, so any TTL may have expired.
-    pub had_wrong_clock_majority: bool,
+    pub grants: Vec<Grant>,
+    /// The largest skew that the clocks of half of some ring's members may have had at once.
+    pub majority_skew_ms: u64,
     /// The number of times that the database was restored into a new cluster.
     pub restore_count: u8,
     /// A fault that the guarantees of conditional writes exclude has occurred, so the histories have ended.
@@ -143,7 +144,8 @@ impl Oracle {
             ledger: WriteLedger::new(keys.all().len(), region_nodes),
             registers: BTreeMap::new(),
             mixed: BTreeMap::new(),
-            had_wrong_clock_majority: false,
+            grants: Vec::new(),
+            majority_skew_ms: 0,
             restore_count: 0,
             are_registers_void: false,
             replicas: knobs.n,

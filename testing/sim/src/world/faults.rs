@@ -14,7 +14,6 @@ use super::{
 };
 use crate::{
     NodeIx,
-    clients::mixed::LONG_TTL_MS,
     host::{
         self,
         disk::{DISK_BYTES, DiskFaults},
@@ -184,14 +183,18 @@ impl World {
         self.clock_stepped.set(true);
         host::step_clock(computer(node), by_ms);
         let (knobs, region) = (&self.knobs, self.knobs.region_of(node));
-        let is_wrong = |node: &NodeIx| host::clock_skew_ms(computer(*node)).unsigned_abs() > LONG_TTL_MS / 4;
+        let skew_ms = |node: NodeIx| host::clock_skew_ms(computer(node)).unsigned_abs();
+        let mut skews_ms: Vec<u64> = knobs.nodes_of(region).map(skew_ms).collect();
+        skews_ms.sort_unstable();
         let smallest_ring = if knobs.ring_changes + knobs.dead > 0 {
             knobs.n as usize
         } else {
             knobs.initial_members(region).len()
         };
-        self.oracle().had_wrong_clock_majority |=
-            2 * knobs.nodes_of(region).filter(is_wrong).count() >= smallest_ring;
+        let oracle = &mut self.oracle();
+        oracle.majority_skew_ms = oracle
+            .majority_skew_ms
+            .max(skews_ms[skews_ms.len() - smallest_ring.div_ceil(2)]);
     }
 
     /// Records that a fault was skipped.

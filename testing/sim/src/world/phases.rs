@@ -20,6 +20,7 @@ use crate::{
     clients::{
         SimulatedClient,
         conditional::ConditionalClient,
+        leases::{self, LeaseClient},
         mixed::{self, MixedClient},
         observers::Observers,
     },
@@ -48,6 +49,9 @@ impl World {
             Box::pin(self.restore_into_new_cluster()).await?;
         }
         Box::pin(self.run_phases(&plan, restore_ms..self.knobs.safety_ms, self.knobs.liveness_ms)).await;
+        if self.knobs.leases {
+            Box::pin(LeaseClient::new(Rc::clone(self), 0).acquire_all()).await;
+        }
         if self.knobs.outlasts_receipts {
             Box::pin(MixedClient::new(Rc::clone(self), 0).repeat_after_retry_window()).await;
         }
@@ -102,10 +106,13 @@ impl World {
             (0..knobs.clients + knobs.other_clients).map(|index| SimulatedClient::new(world(), index));
         let conditional = (0..knobs.conditional_clients).map(|index| ConditionalClient::new(world(), index));
         let mixed = (0..mixed_count).map(|index| MixedClient::new(world(), index));
+        let lease_count = if knobs.leases { leases::CLIENT_COUNT } else { 0 };
+        let leases = (0..lease_count).map(|index| LeaseClient::new(world(), index));
         plain
             .map(|client| spawn_local(client.run()))
             .chain(conditional.map(|client| spawn_local(client.run())))
             .chain(mixed.map(|client| spawn_local(client.run())))
+            .chain(leases.map(|client| spawn_local(client.run())))
             .collect()
     }
 

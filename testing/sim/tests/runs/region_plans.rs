@@ -39,6 +39,23 @@ pub(crate) fn deletes_during_cut(seed: u64) -> Job {
     job(&two_regions(seed, 12_000), &plan)
 }
 
+/// Like [`deletes_during_cut`], but the tombstones wait for more than five grace periods, and each step of a
+/// garbage collection round takes longer than the pause between two passes over the marks.
+pub(crate) fn old_tombstones_on_slow_link(seed: u64) -> Job {
+    let plan = [
+        PUT_ALL,
+        (1000, Fault::DeleteKeys(EU, EU)),
+        (3500, Fault::CutRegions(20_000)),
+    ];
+    let mut knobs = two_regions(seed, 24_000);
+    knobs.grace_ms = 4000;
+    knobs.regions = knobs.regions.map(|regions| RegionKnobs {
+        latency_ms: 550,
+        ..regions
+    });
+    job(&knobs, &plan)
+}
+
 /// A node in `us` pulls some values, but the response arrives only after 9 s, just before the call times out.
 /// By then the keys have been deleted and garbage collected over the other nodes' connections.
 pub(crate) fn response_delayed_past_gc(seed: u64) -> Job {

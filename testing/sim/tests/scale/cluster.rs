@@ -145,6 +145,7 @@ impl Cluster {
             partitions: PARTITIONS,
             factor: 3,
             upgrade_finished: true,
+            upgrade_finished_if_current: false,
         };
         admin(0).bootstrap(request).await.unwrap();
         join_all((1..self.members).map(join)).await;
