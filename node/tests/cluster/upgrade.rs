@@ -96,7 +96,7 @@ async fn new_cluster_can_finish_its_upgrade_only_if_no_member_runs_an_older_rele
         };
         if has_older_member {
             // Like the peer port of an older release, a client port responds to the probe with an error.
-            request.members[2].peer_address = cluster.node(2).addresses.client.to_string();
+            request.members[2].peer_address = cluster.node(2).client.to_string();
         }
         cluster.admin(0).bootstrap(request).await.unwrap();
         assert_eq!(cluster.status(0).await.upgrade_unfinished, has_older_member);

@@ -23,6 +23,8 @@ pub enum Feature {
     LargeSets,
     /// A write that is repeated after the retry window. Implies `mixed`.
     ExpiredReceipts,
+    /// Network cuts during the proposals of conditional writes. Implies `mixed`.
+    AimedFaults,
     /// Conditional writes with TTLs that end during the run.
     Leases,
     /// Listings and watches.
@@ -63,7 +65,7 @@ impl Feature {
             Self::Observers | Self::OtherBuckets => 600,
             Self::Conditional | Self::WriterShards | Self::LongTtls => 400,
             Self::Mixed | Self::Leases | Self::Maintenance | Self::RarePaths | Self::WrongClocks => 300,
-            Self::Churn | Self::Restore | Self::Upgrade | Self::DiskLoss => 200,
+            Self::AimedFaults | Self::Churn | Self::Restore | Self::Upgrade | Self::DiskLoss => 200,
             Self::DeadMembers | Self::Regions | Self::ReplicaChanges | Self::LargeSets => 120,
             Self::ExpiredReceipts => 50,
         }
@@ -77,6 +79,7 @@ impl Feature {
             Self::LongTtls => knobs.long_ttls,
             Self::LargeSets => knobs.large_sets,
             Self::ExpiredReceipts => knobs.outlasts_receipts,
+            Self::AimedFaults => knobs.aims_faults,
             Self::Leases => knobs.leases,
             Self::Observers => knobs.observers,
             Self::Churn => knobs.ring_changes > 0,
@@ -116,7 +119,13 @@ impl Knobs {
         }
         (knobs.long_ttls, knobs.large_sets) = (has(Feature::LongTtls), has(Feature::LargeSets));
         knobs.outlasts_receipts = has(Feature::ExpiredReceipts);
-        if has(Feature::Mixed) || knobs.long_ttls || knobs.large_sets || knobs.outlasts_receipts {
+        knobs.aims_faults = has(Feature::AimedFaults);
+        if has(Feature::Mixed)
+            || knobs.aims_faults
+            || knobs.long_ttls
+            || knobs.large_sets
+            || knobs.outlasts_receipts
+        {
             knobs.mixed_keys = 60;
         }
         if knobs.large_sets {

@@ -79,6 +79,8 @@ pub struct Knobs {
     pub large_sets: bool,
     /// At the end of the run, a client repeats a write after its receipt has expired.
     pub outlasts_receipts: bool,
+    /// The HTTP clients cut coordinators off while they propose.
+    pub aims_faults: bool,
     /// HTTP clients compete for leases.
     pub leases: bool,
     /// Clients mark their retries, as the client libraries do. Older libraries do not.
@@ -303,6 +305,7 @@ impl Knobs {
             long_ttls: false,
             large_sets: false,
             outlasts_receipts: false,
+            aims_faults: false,
             leases: false,
             reports_attempts: Rng::new(seed, "attempts").per_mille(800),
             actors_max: 50,

@@ -25,6 +25,7 @@ use crate::host::{self, net};
 use crate::invariants::conditional::is_upgrade_finished;
 use crate::keys::{KeyIx, KeyModel};
 use crate::mixed_history::{ItemChange, MixedOutcome, MixedRead, Precondition, WRITES_MAX};
+use crate::nemesis::Fault;
 use crate::oracle::{ObservedNode, computer};
 use crate::rng::Rng;
 use crate::world::{RunPhase, World};
@@ -40,6 +41,8 @@ const BURST_WRITES: usize = 14;
 const PADDING_BYTES: usize = 6000;
 /// The number of bits of a counter that each write has to itself.
 const DIGIT_BITS: usize = 2;
+/// The duration of a cut that is aimed at a proposal.
+const AIMED_CUT_MS: u64 = 2000;
 /// The attempts of a final read, for which the cluster is healthy.
 const FINAL_READ_ATTEMPTS: usize = 20;
 
@@ -154,7 +157,8 @@ impl MixedClient {
             let mut client = self.fork();
             spawn_local(async move {
                 host::sleep(client.rng.below(3000)).await;
-                Box::pin(client.send_attempt(number, &request)).await;
+                let node = client.choose_node();
+                Box::pin(client.send_attempt(number, &request, node)).await;
             })
         })
     }
@@ -188,16 +192,17 @@ impl MixedClient {
             Precondition::Present => Some(("if-match", "*".to_owned())),
             Precondition::Absent => Some(("if-none-match", "*".to_owned())),
         };
-        (self.world.oracle().mixed(self.key).writes.len() < WRITES_MAX).then_some(())?;
-        let number = self
-            .world
-            .oracle()
-            .mixed(self.key)
-            .begin_write(change, precondition);
+        let number = self.begin_write(change, precondition)?;
         let mut request = self.write_request(number, change);
         request.headers.extend(header);
-        for _ in 0..ATTEMPTS_MAX {
-            match self.send_attempt(number, &request).await {
+        for attempt in 0..ATTEMPTS_MAX {
+            let outcome = if attempt == 0 && self.should_aim_fault(change, precondition) {
+                Box::pin(self.send_interrupted_attempt(number, &request)).await
+            } else {
+                let node = self.choose_node();
+                self.send_attempt(number, &request, node).await
+            };
+            match outcome {
                 MixedOutcome::Unknown => host::sleep(self.rng.exponential(THINK_MS)).await,
                 MixedOutcome::NotApplied => break,
                 MixedOutcome::Applied(_) | MixedOutcome::Rejected(_) => return Some((number, request)),
@@ -206,9 +211,57 @@ impl MixedClient {
         None
     }
 
+    /// Records the start of a write and returns its number, unless the key has had all its writes.
+    fn begin_write(&self, change: ItemChange, precondition: Precondition) -> Option<usize> {
+        let oracle = &mut self.world.oracle();
+        let history = oracle.mixed(self.key);
+        (history.writes.len() < WRITES_MAX).then(|| history.begin_write(change, precondition))
+    }
+
+    fn should_aim_fault(&self, change: ItemChange, precondition: Precondition) -> bool {
+        let conflict = self.world.oracle().keys.get(self.key).conflict;
+        self.world.knobs.aims_faults
+            && self.world.phase.get() == RunPhase::Safety
+            && (change, precondition) == (ItemChange::Add, Precondition::Version)
+            && matches!(conflict, Conflict::Counter | Conflict::Set | Conflict::Map)
+    }
+
+    /// Sends a conditional update to its coordinator, and cuts that node off at about the time of the proposal,
+    /// which random faults rarely hit. Each side of the cut then gets an unconditional update, and the majority
+    /// gets a retry.
+    async fn send_interrupted_attempt(&mut self, number: usize, request: &HttpRequest) -> MixedOutcome {
+        let region = self.world.oracle().home_region(self.key);
+        let [coordinator, other, ..] = self.world.oracle().primaries(region, self.key)[..] else {
+            return MixedOutcome::Unknown;
+        };
+        let round_trip_ms = 2 + 2 * self.world.knobs.quality.delay_mean_us / 1000;
+        let cut_after_ms = net::CLIENT_DELAY_MS_MAX + 1 + self.rng.below(round_trip_ms);
+        let (world, mut minority, mut majority) = (Rc::clone(&self.world), self.fork(), self.fork());
+        let interruption = async {
+            host::sleep(cut_after_ms).await;
+            let cut = Fault::OneWay(coordinator, true, AIMED_CUT_MS);
+            spawn_local(async move { Box::pin(world.inject(cut)).await });
+            host::sleep(3 * round_trip_ms).await;
+            futures::join!(minority.add_at(coordinator), async {
+                majority.add_at(other).await;
+                Box::pin(majority.send_attempt(number, request, other)).await
+            })
+        };
+        futures::join!(self.send_attempt(number, request, coordinator), interruption);
+        self.world.oracle().mixed(self.key).writes[number].outcome
+    }
+
+    /// Sends one attempt of an unconditional write.
+    async fn add_at(&mut self, node: NodeIx) {
+        if let Some(number) = self.begin_write(ItemChange::Add, Precondition::None) {
+            let request = self.write_request(number, ItemChange::Add);
+            Box::pin(self.send_attempt(number, &request, node)).await;
+        }
+    }
+
     /// Sends one attempt of the write `number`, and returns the write's outcome so far.
-    async fn send_attempt(&mut self, number: usize, request: &HttpRequest) -> MixedOutcome {
-        let (key, node, sent_ms) = (self.key, self.choose_node(), host::now_ms());
+    async fn send_attempt(&mut self, number: usize, request: &HttpRequest, node: NodeIx) -> MixedOutcome {
+        let (key, sent_ms) = (self.key, host::now_ms());
         let are_all_intact = |world: &World| world.oracle().nodes.iter().all(ObservedNode::is_intact);
         let were_all_intact = are_all_intact(&self.world);
         tracing::debug!(

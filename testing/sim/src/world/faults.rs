@@ -25,7 +25,7 @@ use crate::{
 
 impl World {
     /// Injects a fault, and returns when the fault has ended.
-    pub(super) async fn inject(self: &Rc<Self>, fault: Fault) {
+    pub(crate) async fn inject(self: &Rc<Self>, fault: Fault) {
         tracing::info!("FAULT {fault:?}");
         let involves = |node| move |from, to| from == node || to == node;
         match fault {
@@ -229,6 +229,9 @@ impl World {
     }
 
     fn pause(&self, node: NodeIx, ms: u64) {
+        if !host::is_running(computer(node)) {
+            return self.skip_fault();
+        }
         let stable_since_ms = &mut self.process(node).stable_since_ms;
         *stable_since_ms = stable_since_ms.map(|_| host::now_ms() + ms);
         host::pause(computer(node), ms);
