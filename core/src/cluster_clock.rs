@@ -165,7 +165,7 @@ impl ClusterClock {
         let is_uncertain = !self.is_known() || (self.is_checking(local.monotonic_ms) && !self.is_rechecking);
         if let Some(cluster_ms) = time
             .cluster_ms
-            .filter(|_| is_uncertain && self.majority_offset().is_none())
+            .filter(|_| is_uncertain && self.majority_offset(local).is_none())
         {
             self.adopt(offset(cluster_ms, at_ms));
         }
@@ -183,7 +183,7 @@ impl ClusterClock {
         let is_fresh =
             |measurement: &Measurement| local.monotonic_ms < measurement.at_ms + MEASUREMENT_TTL_MS;
         self.measurements.retain(|_, measurement| is_fresh(measurement));
-        let Some(majority) = self.majority_offset() else {
+        let Some(majority) = self.majority_offset(local) else {
             // No majority agrees. If a minority is wrong, the median of all clocks is still between correct ones.
             if !self.is_known() && self.peers.is_some() && self.unmeasured_peers().next().is_none() {
                 let offsets = self.sorted_offsets();
@@ -215,13 +215,19 @@ impl ClusterClock {
     }
 
     /// Returns the median of the majority of clocks that are closest together, if they are within the tolerated
-    /// skew.
-    fn majority_offset(&self) -> Option<i64> {
+    /// skew. A check waits for the remaining clocks if a closer majority could correct the result.
+    fn majority_offset(&self, local: LocalTime) -> Option<i64> {
         self.peers.as_ref()?;
         let offsets = self.sorted_offsets();
         let spread = |window: &&[i64]| window[0].abs_diff(window[window.len() - 1]);
         let closest = offsets.windows(self.member_count() / 2 + 1).min_by_key(spread)?;
-        (spread(&closest) <= STAMP_AHEAD_MS_MAX).then(|| closest[closest.len() / 2])
+        let awaits_clocks = self.is_checking(local.monotonic_ms) && self.unmeasured_peers().next().is_some();
+        let spread_max = if awaits_clocks {
+            CLOCK_TOLERANCE_MS
+        } else {
+            STAMP_AHEAD_MS_MAX
+        };
+        (spread(&closest) <= spread_max).then(|| closest[closest.len() / 2])
     }
 
     fn sorted_offsets(&self) -> Vec<i64> {

@@ -182,7 +182,7 @@ impl Security {
     }
 
     fn parse_revision(&self, files: &Files) -> anyhow::Result<SecurityRevision> {
-        let clock: Arc<dyn TimeProvider> = Arc::new(Clock);
+        let clock: Arc<dyn TimeProvider> = Arc::new(CertificateClock);
         let loaded = LoadedSecurity::new(files, &clock)?;
         let regions = loaded.regions.as_ref();
         let regions = regions.map(|list| RegionSettings::new(list, Some(&loaded.region_clients)));
@@ -309,9 +309,9 @@ fn access(policy: &Policy) -> anyhow::Result<Access> {
 
 /// Provides the node's clock to rustls for certificate validation.
 #[derive(Debug)]
-struct Clock;
+struct CertificateClock;
 
-impl TimeProvider for Clock {
+impl TimeProvider for CertificateClock {
     fn current_time(&self) -> Option<UnixTime> {
         Some(now())
     }

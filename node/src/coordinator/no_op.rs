@@ -8,6 +8,7 @@ use dynamo_core::{
     types::MemberId,
     version::{KeyState, Receipt, WriteId},
 };
+use dynamo_proto::v1::write_outcome::State;
 use dynamo_storage::DataKey;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::timeout;
@@ -16,21 +17,58 @@ use super::Coordinator;
 use crate::{
     cluster::{ActiveRings, peers::ReplicaWriteOptions},
     deadline::Deadline,
+    failure::{Failure, Reason},
+    gossip::policies,
+    messages::{convert, write::ClientWrite},
     replica::LocalReplica,
 };
 
-/// Sends the receipt of the write `id` to the key's primaries, and waits until a majority in each ring has it.
-/// Like every search for a receipt, gives up without a majority, so that deletes stay available.
-pub(crate) async fn log_receipt(coordinator: &Coordinator, key: &DataKey, id: WriteId, deadline: Deadline) {
-    let Some(rings) = coordinator
-        .cluster
-        .rings
-        .active()
-        .filter(|_| !is_mutant("NoOpLeavesNoReceipt"))
-    else {
-        return;
+/// Logs the receipt of `write`, if it has an op ID. Like every search for a receipt, gives up without a majority
+/// of the primaries, so that deletes stay available.
+///
+/// # Errors
+/// If the receipt has reached neither a majority nor the number of primaries that the write requires.
+pub(crate) async fn log_receipt(
+    coordinator: &Coordinator,
+    write: &ClientWrite,
+    deadline: Deadline,
+) -> Result<(), Failure> {
+    let (Some(id), Some(rings)) = (write.removal_id(), coordinator.cluster.rings.active()) else {
+        return Ok(());
     };
-    let (operation, rings) = coordinator.cluster.rings.begin_operation(&rings);
+    if is_mutant("NoOpLeavesNoReceipt") {
+        return Ok(());
+    }
+    let (bucket, version) = write.bucket()?;
+    let policy = policies::get(&coordinator.replica, bucket, version, deadline).await?;
+    let required = convert::quorum(&rings.quorum_of(&policy)?, &write.quorum_overrides())?.pw;
+    let key = convert::record_key(bucket, write.key().1)?;
+    match replicate(coordinator, &rings, &key, id, deadline).await {
+        Err(logged) if logged < required as usize => Err(Failure::new(
+            Reason::QuorumNotMet,
+            format!(
+                "the key with hash {} has no value, but only {logged} of {required} required primaries have \
+                 logged the request; try again",
+                key.hash()
+            ),
+        )
+        .with_state(State::Unknown)),
+        _ => Ok(()),
+    }
+}
+
+/// Sends the receipt of the write `id` to the key's primaries, and waits until a majority in each ring has it.
+///
+/// # Errors
+/// Without such a majority, returns the lowest number of primaries of one ring that have the receipt.
+async fn replicate(
+    coordinator: &Coordinator,
+    rings: &Arc<ActiveRings>,
+    key: &DataKey,
+    id: WriteId,
+    deadline: Deadline,
+) -> Result<(), usize> {
+    let (operation, rings) = coordinator.cluster.rings.begin_operation(rings);
     let voters = coordinator.cluster.voters(&rings, key);
     let mut members: Vec<MemberId> = voters
         .iter()
@@ -50,22 +88,27 @@ pub(crate) async fn log_receipt(coordinator: &Coordinator, key: &DataKey, id: Wr
         })
     };
     let mut writes: FuturesUnordered<_> = members.into_iter().map(spawn_write).collect();
+    let mut counts = vec![0; voters.len()];
     let majority = async {
-        let mut logged = Vec::new();
         while let Some(result) = writes.next().await {
-            logged.extend(result.ok().flatten());
-            let count = |ring: usize| {
-                voters[ring]
-                    .iter()
-                    .filter(|voter| logged.contains(&voter.member))
-                    .count()
-            };
-            if (0..voters.len()).all(|ring| count(ring) > voters[ring].len() / 2) {
-                return;
+            let Ok(Some(member)) = result else { continue };
+            for (count, ring) in counts.iter_mut().zip(&voters) {
+                *count += usize::from(ring.iter().any(|voter| voter.member == member));
+            }
+            if counts
+                .iter()
+                .zip(&voters)
+                .all(|(count, ring)| *count > ring.len() / 2)
+            {
+                return true;
             }
         }
+        false
     };
-    let _ = timeout(deadline.remaining() / 2, majority).await;
+    match timeout(deadline.remaining() / 2, majority).await {
+        Ok(true) => Ok(()),
+        _ => Err(counts.into_iter().min().unwrap_or(0)),
+    }
 }
 
 async fn send(

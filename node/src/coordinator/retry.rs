@@ -8,7 +8,7 @@ use dynamo_core::{
     conditional::Promise,
     is_mutant,
     retry::{Attempt, RETRY_WINDOW_MS, ReceiptSearch, RetryDecision},
-    version::{Content, KeyState, Receipt, WriteId},
+    version::{KeyState, Receipt, WriteId},
 };
 use dynamo_proto::v1::{self, write_outcome::State};
 use dynamo_storage::DataKey;
@@ -21,7 +21,7 @@ use crate::{
     failure::{Failure, Reason},
     messages::{
         convert,
-        write::{Command, VersionedWrite, WriteReply},
+        write::{ClientWrite, Command, VersionedWrite, WriteReply},
     },
 };
 
@@ -58,15 +58,21 @@ pub(super) fn replay(command: &Command, receipt: Receipt, state: KeyState) -> Op
 
 /// Returns the reply to a forced delete that found no value because its own earlier attempt had deleted it.
 /// If no such attempt is known, logs the delete as a no-op and returns `None`.
+///
+/// # Errors
+/// If too few primaries have logged the no-op.
 pub(super) async fn replay_delete(
     coordinator: &Arc<Coordinator>,
     rings: &Arc<ActiveRings>,
     delete: &v1::DeleteRequest,
     absent: &v1::NotFound,
     deadline: Deadline,
-) -> Option<WriteReply> {
-    let id = WriteId::of_content(&convert::op_id(&delete.op_id).ok()??, &Content::Tombstone, None);
-    let key = convert::record_key(&delete.bucket, &delete.key).ok()?;
+) -> Result<Option<WriteReply>, Failure> {
+    let write = ClientWrite::Delete(delete.clone());
+    let Some(id) = write.removal_id() else {
+        return Ok(None);
+    };
+    let key = convert::record_key(&delete.bucket, &delete.key)?;
     let (search, _) = search(
         coordinator,
         rings,
@@ -83,9 +89,9 @@ pub(super) async fn replay_delete(
     };
     let is_retry = receipt != Receipt::no_op(id);
     if !is_retry {
-        no_op::log_receipt(coordinator, &key, id, deadline).await;
+        no_op::log_receipt(coordinator, &write, deadline).await?;
     }
-    is_retry.then(|| WriteReply {
+    Ok(is_retry.then(|| WriteReply {
         context: absent.context.clone(),
         outcome: Some(v1::WriteOutcome {
             state: State::Applied.into(),
@@ -93,7 +99,7 @@ pub(super) async fn replay_delete(
         }),
         info: absent.info.clone(),
         typed: None,
-    })
+    }))
 }
 
 /// Returns the failure of a retry that is older than the receipts.

@@ -111,7 +111,7 @@ async fn route(
                 absent,
                 deadline,
             ))
-            .await
+            .await?
         {
             return Ok(reply);
         }

@@ -198,6 +198,14 @@ impl ClientWrite {
         }
     }
 
+    pub(crate) fn quorum_overrides(&self) -> QuorumOverrides {
+        match self {
+            Self::Put(put) => overrides(put.w, put.pw, put.dw, put.zones),
+            Self::Delete(delete) => overrides(delete.w, delete.pw, delete.dw, delete.zones),
+            Self::Update(update) => overrides(update.w, update.pw, update.dw, update.zones),
+        }
+    }
+
     /// Returns the write with its causal context replaced.
     pub(crate) fn with_context(self, context: Bytes) -> Self {
         match self {

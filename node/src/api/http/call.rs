@@ -371,10 +371,7 @@ impl<'a> Call<'a> {
                 let current = self.read_before_write(key).await?;
                 let is_removal = self.head.method != Method::PUT;
                 if is_removal && response::value_count(&current) == 0 {
-                    if let Some(id) = write.removal_id() {
-                        let key = convert::record_key(&self.parsed.bucket, write.key().1)?;
-                        no_op::log_receipt(&self.api.coordinator, &key, id, self.deadline()).await;
-                    }
+                    no_op::log_receipt(&self.api.coordinator, &write, self.deadline()).await?;
                     return Ok(response::empty(StatusCode::NO_CONTENT));
                 }
                 if let ClientWrite::Delete(delete) = &mut write {

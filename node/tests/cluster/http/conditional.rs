@@ -1,5 +1,6 @@
 //! Tests of conditional deletes, linearizable gets and `Idempotency-Key` over HTTP.
 
+use dynamo_proto::admin::Bucket;
 use futures::future::join_all;
 
 use super::{send, single_node};
@@ -168,5 +169,22 @@ async fn late_attempt_of_a_write_that_found_no_value_changes_nothing() {
         );
         let current = send(address(0), &format!("GET /v1/{key}?r=all"), "").await;
         assert_eq!(current.status_and_body(), (200, value), "{key}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn delete_that_found_no_value_needs_its_receipt_on_the_required_primaries() {
+    let mut cluster = Cluster::start(ClusterSpec::fast(3, 0)).await;
+    let bucket = Bucket {
+        name: "jobs".into(),
+        read_quorum: 1,
+        ..Bucket::default()
+    };
+    cluster.set_bucket(bucket).await;
+    cluster.stop_node(1).await;
+    cluster.stop_node(2).await;
+    for (pw, status) in [(2, 503), (1, 204)] {
+        let delete = format!("DELETE /v1/jobs/j?pw={pw}\nidempotency-key: {pw}");
+        assert_eq!(send(cluster.node(0).client, &delete, "").await.status, status);
     }
 }
