@@ -1,6 +1,5 @@
 //! Tests of conditional deletes, linearizable gets and `Idempotency-Key` over HTTP.
 
-use dynamo_proto::admin::Bucket;
 use futures::future::join_all;
 
 use super::{send, single_node};
@@ -151,7 +150,7 @@ async fn late_attempt_of_a_write_that_found_no_value_changes_nothing() {
             "",
             204,
             ("POST", "?add=a", ""),
-            "[\"a\"]\n",
+            "[\"a\"]",
         ),
     ] {
         let attempt = format!("{method} /v1/{key}{query}\nidempotency-key: once{header}");
@@ -174,17 +173,16 @@ async fn late_attempt_of_a_write_that_found_no_value_changes_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn delete_that_found_no_value_needs_its_receipt_on_the_required_primaries() {
-    let mut cluster = Cluster::start(ClusterSpec::fast(3, 0)).await;
-    let bucket = Bucket {
-        name: "jobs".into(),
-        read_quorum: 1,
-        ..Bucket::default()
+    let spec = ClusterSpec {
+        configure: |config| config.replication.read_quorum = Some(1),
+        ..ClusterSpec::new(3, 0)
     };
-    cluster.set_bucket(bucket).await;
+    let mut cluster = Cluster::start(spec).await;
     cluster.stop_node(1).await;
     cluster.stop_node(2).await;
     for (pw, status) in [(2, 503), (1, 204)] {
         let delete = format!("DELETE /v1/jobs/j?pw={pw}\nidempotency-key: {pw}");
-        assert_eq!(send(cluster.node(0).client, &delete, "").await.status, status);
+        let response = send(cluster.node(0).client, &delete, "").await;
+        assert_eq!(response.status, status, "{}", response.status_and_body().1);
     }
 }
