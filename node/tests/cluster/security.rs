@@ -226,7 +226,7 @@ async fn client(cluster: &Cluster, credentials: Option<&Path>) -> Client {
 async fn plaintext_rejection(cluster: &Cluster) -> Option<String> {
     let mut peer = PeerClient::new(channel(cluster.node(0).peer, None));
     let response = peer.handshake(HandshakeRequest::default()).await;
-    let reason = reason_of(&response.unwrap_err()).1;
+    let reason = reason_of(&response.err()?).1;
     (reason == "TLS_REQUIRED" || reason == "NO_IDENTITY").then_some(reason)
 }
 

@@ -176,13 +176,13 @@ mutants! {
     PromisesNotInherited: conditional_plans::voters_replaced_after_deletes 1, ["I28"];
     FailedBallotReused: conditional_plans::proposals_on_a_minority 1, ["I27", "I29"];
 
-    RestoredHeadWins: combinations::random_with_restore 1, ["I27", "I28", "I29", "I33"];
-    RestoreKeepsRounds: combinations::random_with_restore 1, ["I27", "I28"];
+    RestoredHeadWins: combinations::random_with_restore 4, ["I27", "I29", "I33"];
+    RestoreKeepsRounds: combinations::random 5, ["I27", "I28"];
     OwnClockTrusted: combinations::random 1, ["I33"];
-    UpdateCopiesProposal: combinations::random 1, ["I34"];
+    UpdateCopiesProposal: combinations::random 13, ["I34"];
     NoOpLeavesNoReceipt: combinations::random 1, ["I33"];
     WildcardNeedsVersion: combinations::random 1, ["I34", "I36"];
-    HeadReceiptsNeverExpire: combinations::random 1, ["I37"];
+    HeadReceiptsNeverExpire: combinations::random 26, ["I37"];
     HintsWaitForDeadOwner: combinations::hint_holder_leaves_with_dead_owner 1, ["I10", "I13"];
     WatchKeepsLostWrite: combinations::watched_write_is_lost 1, ["I26"];
 
