@@ -187,6 +187,6 @@ mutants! {
     WatchKeepsLostWrite: combinations::watched_write_is_lost 1, ["I26"];
 
     GcIgnoresRegions: region_plans::deletes_during_cut 1, ["I7"];
-    MarksAgeWithTheirRecord: region_plans::old_tombstones_on_slow_link 1, ["I32"];
+    MarksAgeWithTheirRecord: region_plans::old_tombstones_on_slow_link 1, ["I13", "I32"];
     StalePullMerged: region_plans::response_delayed_past_gc 1, ["I7"];
 }

@@ -1,5 +1,6 @@
 //! Runs in which two features meet. Shared with the mutation tests.
 
+use dynamo_core::coordinator::ReadRepair;
 use dynamo_sim::features::Feature;
 use dynamo_sim::knobs::OperationMix;
 use dynamo_sim::nemesis::Fault;
@@ -20,12 +21,12 @@ pub(crate) fn random_with_restore(seed: u64) -> Job {
     ))
 }
 
-/// Node 4 holds hints for node 0. Node 0 is then declared dead, and the next ring lists neither node.
+/// Node 3 holds hints for node 0. Node 0 is then declared dead, and the next ring lists neither node.
 pub(crate) fn hint_holder_leaves_with_dead_owner(seed: u64) -> Job {
     let plan = [
         (500, Fault::Netsplit(0b1, 2100)),
         (2500, Fault::DeclareDead(0, seed, 60_000)),
-        (2550, Fault::Members(1, 0b0_1110)),
+        (2550, Fault::Members(1, 0b1_0110)),
     ];
     let knobs = Knobs {
         keys: 40,
@@ -38,8 +39,9 @@ pub(crate) fn hint_holder_leaves_with_dead_owner(seed: u64) -> Job {
 /// A watch shows writes that only node 0 has. Node 0 then loses its disk, while the keys keep changing.
 pub(crate) fn watched_write_is_lost(seed: u64) -> Job {
     let plan = [
-        (1000, Fault::HoldReplication(0, 0b110, 1300)),
-        (2200, Fault::LoseDisk(0, 100)),
+        (1000, Fault::DiskFull(1, 2300)),
+        (1000, Fault::DiskFull(2, 2300)),
+        (3200, Fault::LoseDisk(0, 100)),
     ];
     let knobs = Knobs {
         nodes: 3,
@@ -53,6 +55,8 @@ pub(crate) fn watched_write_is_lost(seed: u64) -> Job {
         },
         think_ms: 150,
         observers: true,
+        read_repair: ReadRepair::Off,
+        anti_entropy: false,
         safety_ms: 8000,
         ..cluster(seed)
     };

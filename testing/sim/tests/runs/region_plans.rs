@@ -40,17 +40,17 @@ pub(crate) fn deletes_during_cut(seed: u64) -> Job {
 }
 
 /// Like [`deletes_during_cut`], but the tombstones wait for more than five grace periods, and each step of a
-/// garbage collection round takes longer than the pause between two passes over the marks.
+/// garbage collection round takes as long as the pause between two passes over the marks.
 pub(crate) fn old_tombstones_on_slow_link(seed: u64) -> Job {
     let plan = [
         PUT_ALL,
         (1000, Fault::DeleteKeys(EU, EU)),
-        (3500, Fault::CutRegions(20_000)),
+        (5000, Fault::CutRegions(75_000)),
     ];
-    let mut knobs = two_regions(seed, 24_000);
-    knobs.grace_ms = 4000;
+    let mut knobs = two_regions(seed, 81_000);
+    knobs.grace_ms = 15_000;
     knobs.regions = knobs.regions.map(|regions| RegionKnobs {
-        latency_ms: 550,
+        latency_ms: 500,
         ..regions
     });
     job(&knobs, &plan)

@@ -48,7 +48,7 @@ fn tombstones_are_collected_only_after_a_cut_link_returns() {
 #[test]
 fn old_tombstones_are_collected_over_a_slow_link() {
     let (report, _) = run(&region_plans::old_tombstones_on_slow_link(1));
-    assert_eq!(report.at(23_000).garbage_collected, 0);
+    assert_eq!(report.at(79_000).garbage_collected, 0);
     assert!(
         report.stats.collected_by_region[US] >= RECORDS,
         "{:?}",

@@ -97,7 +97,7 @@ fn invariants_hold_with_two_regions() {
 #[test]
 fn member_with_hints_for_a_dead_member_can_leave() {
     let job = combinations::hint_holder_leaves_with_dead_owner(1);
-    assert_eq!(run_and_check(&job.knobs, &job.plan).members, [1, 2, 3]);
+    assert_eq!(run_and_check(&job.knobs, &job.plan).members, [1, 2, 4]);
 }
 
 #[test]
