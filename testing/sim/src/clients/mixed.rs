@@ -280,13 +280,17 @@ impl MixedClient {
                 .as_ref()
                 .is_some_and(|response| response.headers.contains_key(name))
         };
+        let reported = response
+            .as_ref()
+            .and_then(|response| response.headers.get("dynamo-outcome"));
+        let may_be_applied = reported.is_some_and(|outcome| outcome != "not_applied");
         let oracle = &mut *self.world.oracle();
         let ended = oracle.mixed(key).tick();
         let write = &mut oracle.mixed(key).writes[number];
         let outcome = match response.as_ref().map(|response| response.status) {
             Some(200 | 204) => MixedOutcome::Applied(ended),
             Some(412) => MixedOutcome::Rejected(ended),
-            Some(400..412) if !write.may_act_late => MixedOutcome::NotApplied,
+            Some(400..412) if !write.may_act_late && !may_be_applied => MixedOutcome::NotApplied,
             _ => MixedOutcome::Unknown,
         };
         let previous = write.outcome;

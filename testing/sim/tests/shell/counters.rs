@@ -72,13 +72,29 @@ async fn send_others(cluster: &Cluster) {
 }
 
 /// Makes node 0 apply the first attempt after its deadline, so that no peer gets its receipt. Also applies one
-/// other increment, which occupies the stalled writer.
+/// other increment, which occupies the stalled writer. Later writes queue behind a metadata write.
 async fn hide_first_attempt(cluster: &Cluster) {
     cluster.stall_disk(0, 200);
-    let (_, is_acknowledged) = tokio::join!(send(cluster, 0, first_attempt(OTHERS.end), 2000), async {
-        sleep(Duration::from_millis(20)).await;
-        send(cluster, 0, first_attempt(RETRIED), 100).await
-    });
+    let metadata_write = async {
+        sleep(Duration::from_millis(10)).await;
+        let bucket = Some(Bucket {
+            name: "unused".into(),
+            ..Bucket::default()
+        });
+        cluster
+            .admin(0)
+            .set_bucket(SetBucketRequest { bucket })
+            .await
+            .unwrap();
+    };
+    let (_, (), is_acknowledged) = tokio::join!(
+        send(cluster, 0, first_attempt(OTHERS.end), 2000),
+        metadata_write,
+        async {
+            sleep(Duration::from_millis(20)).await;
+            send(cluster, 0, first_attempt(RETRIED), 100).await
+        }
+    );
     assert!(!is_acknowledged);
 }
 
