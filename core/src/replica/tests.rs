@@ -513,6 +513,11 @@ fn future_timestamp_does_not_propagate_to_later_lww_writes() {
     c.node.merge_delta(&early.delta);
     // `b` misses this write. Its dots are smaller than those of `c`, so it cannot win by a tie-break.
     let replaced = c.write(NOW_MS + 1_000, value("replaced"), Seen::new());
+    assert_eq!(
+        replaced.state.siblings().len(),
+        1,
+        "the far-future value is superseded"
+    );
     let last = b.write(NOW_MS + 2_000, value("last"), Seen::new());
     for primary in [&mut a, &mut b, &mut c] {
         primary.node.merge_delta(&last.delta);

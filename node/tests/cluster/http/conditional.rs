@@ -173,8 +173,12 @@ async fn late_attempt_of_a_write_that_found_no_value_changes_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn delete_that_found_no_value_needs_its_receipt_on_the_required_primaries() {
+    // With these quorums, one primary can tell that a key has no value.
     let spec = ClusterSpec {
-        configure: |config| config.replication.read_quorum = Some(1),
+        configure: |config| {
+            config.replication.read_quorum = Some(1);
+            config.replication.write_quorum = Some(3);
+        },
         ..ClusterSpec::new(3, 0)
     };
     let mut cluster = Cluster::start(spec).await;

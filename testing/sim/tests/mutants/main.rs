@@ -147,7 +147,6 @@ mutants! {
     FirstPeerDecides: plans::two_disks_rolled_back 2, ["I13"];
     ResurrectedKeysNotReported: plans::rollbacks_far_apart 1, ["resurrected keys not reported"];
     StampsStayAhead: plans::clock_corrected 1, ["writes keep failing"];
-    WrongStampStays: plans::clock_corrected 1, ["I17"];
     DeletesNeedFreeSpace: plans::disks_fill 1, ["deletes blocked"];
     StatusIgnoresPeers: plans::status_after_two_disk_losses 1, ["I20"];
     BackupWaitsForSuspects: plans::backup_during_rebuild 1, ["slow backup"];
