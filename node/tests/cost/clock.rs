@@ -16,17 +16,22 @@ use tokio::time::Instant;
 /// The simulated wall clock's start time, 2023-11-14.
 const EPOCH: Duration = Duration::from_secs(1_700_000_000);
 
+static WALL_READS: AtomicU64 = AtomicU64::new(0);
+
+/// Drives both clocks. If they drifted apart, the nodes would detect a clock jump and query their peers.
+fn elapsed() -> Duration {
+    static START: OnceLock<Instant> = OnceLock::new();
+    START.get_or_init(Instant::now).elapsed() + Duration::from_millis(WALL_READS.load(Relaxed))
+}
+
 /// Installs the simulated clocks and random number generator for all nodes in this process.
 pub(crate) fn simulate() {
     dynamo_node::simulate(SimulatedClock {
-        monotonic: || {
-            static START: OnceLock<Instant> = OnceLock::new();
-            START.get_or_init(Instant::now).elapsed()
-        },
+        monotonic: elapsed,
         // Advances by 1 ms on every read, so that each timestamp falls in its own millisecond.
         wall: || {
-            static READS: AtomicU64 = AtomicU64::new(0);
-            EPOCH + Duration::from_millis(READS.fetch_add(1, Relaxed))
+            WALL_READS.fetch_add(1, Relaxed);
+            EPOCH + elapsed()
         },
         // The top bit is set, so that the number has its maximum length in any encoding.
         random: || {
