@@ -52,7 +52,8 @@ const FOLLOW_UP_TIMEOUT_FACTOR: u32 = 2;
 /// or can no longer be met. Late responses and read repair are handled in the background after the reply.
 ///
 /// # Errors
-/// UNAVAILABLE while this node must not coordinate reads, or cannot tell whether a value has expired.
+/// UNAVAILABLE while this node must not coordinate reads, or if a value has expired only by this node's
+/// unverified clock.
 pub(crate) async fn coordinate(
     coordinator: &Arc<Coordinator>,
     rings: &Arc<ActiveRings>,

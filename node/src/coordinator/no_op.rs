@@ -1,5 +1,5 @@
 //! Logs the receipt of a delete or removal that found nothing to remove. Another attempt of the same write may
-//! still be on its way, and must not remove what clients write in the meantime.
+//! still be in flight, and must not remove values that are written in the meantime.
 
 use std::sync::Arc;
 

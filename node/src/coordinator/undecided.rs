@@ -1,8 +1,8 @@
 //! Prepares an unconditional CRDT update of a key that also gets conditional writes.
 //!
 //! An update copies the value that it starts from. If that value came from a proposal which later loses, the
-//! copy would keep the effect of a rejected write. The update therefore includes the key's head only after a
-//! linearizable get has shown that the head has taken effect.
+//! copy would keep the effect of a rejected write. The update therefore includes the key's latest conditional
+//! write (its head) only after a linearizable get has shown that this write has taken effect.
 
 use std::sync::Arc;
 
@@ -20,10 +20,11 @@ use crate::{
 /// The number of linearizable gets per update. Another one is needed only if a newer proposal has arrived.
 const GETS_MAX: usize = 3;
 
-/// Sets [`Command::chosen`]. Without a majority, the update proceeds beside the head, as a concurrent write.
+/// Records in [`Command::chosen`] which conditional writes of the key have taken effect. If no majority responds,
+/// the update excludes the latest conditional write, and becomes concurrent with it.
 ///
 /// # Errors
-/// If this node cannot tell whether the value has expired. The update would discard an expired value.
+/// If the value has expired only by this node's unverified clock, because the update would discard the value.
 pub(super) async fn prepare(
     coordinator: &Arc<Coordinator>,
     rings: &ActiveRings,

@@ -263,9 +263,9 @@ impl ClientWrite {
 
     pub(crate) fn command(&self, rules: &WriteRules<'_>) -> Result<Command, Failure> {
         match self {
-            Self::Put(put) => put_command(rules, put),
-            Self::Delete(delete) => delete_command(rules, delete),
-            Self::Update(update) => update_command(rules, update),
+            Self::Put(put) => put_command(rules, put, self.quorum_overrides()),
+            Self::Delete(delete) => delete_command(rules, delete, self.quorum_overrides()),
+            Self::Update(update) => update_command(rules, update, self.quorum_overrides()),
         }
     }
 
@@ -300,7 +300,11 @@ fn parse_attempt(attempt: Option<v1::Attempt>) -> Attempt {
     }
 }
 
-fn put_command(rules: &WriteRules<'_>, put: &v1::PutRequest) -> Result<Command, Failure> {
+fn put_command(
+    rules: &WriteRules<'_>,
+    put: &v1::PutRequest,
+    overrides: QuorumOverrides,
+) -> Result<Command, Failure> {
     let policy = rules.policy;
     let key = convert::record_key(&put.bucket, &put.key)?;
     if let Some(data_type) = policy.conflict.data_type() {
@@ -319,7 +323,6 @@ fn put_command(rules: &WriteRules<'_>, put: &v1::PutRequest) -> Result<Command, 
         (0, ttl_ms) => Some(rules.now_ms.saturating_add(ttl_ms)),
         (expires_at_ms, _) => Some(expires_at_ms),
     };
-    let overrides = overrides(put.w, put.pw, put.dw, put.zones);
     Ok(Command {
         context: context(&put.context, rules.scope, &key)?,
         kind: WriteKind::Value,
@@ -337,7 +340,11 @@ fn put_command(rules: &WriteRules<'_>, put: &v1::PutRequest) -> Result<Command, 
     })
 }
 
-fn delete_command(rules: &WriteRules<'_>, delete: &v1::DeleteRequest) -> Result<Command, Failure> {
+fn delete_command(
+    rules: &WriteRules<'_>,
+    delete: &v1::DeleteRequest,
+    overrides: QuorumOverrides,
+) -> Result<Command, Failure> {
     let policy = rules.policy;
     let key = convert::record_key(&delete.bucket, &delete.key)?;
     if delete.context.is_empty() {
@@ -347,7 +354,6 @@ fn delete_command(rules: &WriteRules<'_>, delete: &v1::DeleteRequest) -> Result<
              set force",
         ));
     }
-    let overrides = overrides(delete.w, delete.pw, delete.dw, delete.zones);
     let seen = convert::context(&delete.context, rules.scope, key.hash())?;
     let ((content, seen), expires_at_ms) = match policy.conflict.data_type() {
         Some(data_type) => (crdt::tombstone(data_type, &seen), Some(TOMBSTONE_EXPIRY_MS)),
@@ -392,10 +398,13 @@ fn wrong_kind(policy: &BucketPolicy, bucket: &str, update: &v1::UpdateRequest) -
     )
 }
 
-fn update_command(rules: &WriteRules<'_>, update: &v1::UpdateRequest) -> Result<Command, Failure> {
+fn update_command(
+    rules: &WriteRules<'_>,
+    update: &v1::UpdateRequest,
+    overrides: QuorumOverrides,
+) -> Result<Command, Failure> {
     let policy = rules.policy;
     let key = convert::record_key(&update.bucket, &update.key)?;
-    let overrides = overrides(update.w, update.pw, update.dw, update.zones);
     let Some(data_type) = policy.conflict.data_type() else {
         return Err(wrong_kind(policy, key.bucket(), update));
     };
