@@ -29,6 +29,8 @@ const STALE_TOMBSTONES_MAX: usize = 16;
 pub struct Minter {
     incarnation: Incarnation,
     next_epoch: u64,
+    /// The actors with lower epochs fold no more increments; see [`freeze_counters`](Self::freeze_counters).
+    frozen_below_epoch: u64,
 }
 
 /// This node's counter of the writes that it has coordinated for one record, from which it assigns their ids
@@ -350,6 +352,27 @@ impl Minter {
         Self {
             incarnation,
             next_epoch,
+            frozen_below_epoch: 0,
+        }
+    }
+
+    /// Makes counters continue under new actors instead of folding the increments made so far. A delete that has
+    /// seen some of those increments then removes exactly them, however late it arrives from another region.
+    pub fn freeze_counters(&mut self) {
+        self.frozen_below_epoch = self.next_epoch;
+    }
+
+    pub(crate) fn is_frozen(&self, actor: Actor) -> bool {
+        actor.epoch < self.frozen_below_epoch
+    }
+
+    /// Returns an allocator for the next epoch only, which this allocator skips.
+    #[must_use]
+    pub fn split_off(&mut self) -> Self {
+        self.next_epoch += 1;
+        Self {
+            next_epoch: self.next_epoch - 1,
+            ..*self
         }
     }
 

@@ -85,6 +85,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const CLIENT_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Keepalive timeout for peers, which detect dead connections themselves.
 const PEER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// On a slow link to another region, a ping waits behind megabytes of records in the socket's buffer.
+const REGION_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Update interval of the gRPC health service.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -403,7 +405,9 @@ impl RunningNode {
         let service = GuardedService::new(service, &api.security, AllowedCallers::Regions);
         let incoming = self.bounded(Port::Regions.name(), listener, shutdown);
         let incoming = incoming.incoming(Arc::clone(&api.security), Port::Regions);
-        let regions = server().add_service(service);
+        let regions = server()
+            .http2_keepalive_timeout(Some(REGION_KEEPALIVE_TIMEOUT))
+            .add_service(service);
         self.spawn(regions.serve_with_incoming_shutdown(incoming, shutdown.clone().cancelled_owned()));
     }
 

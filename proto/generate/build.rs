@@ -16,6 +16,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut descriptors = protox::compile(files, ["../proto"])?;
     tonic_prost_build::configure()
         .bytes(".")
+        // Ordered maps, so that equal messages have equal encodings.
+        .btree_map(".")
         .compile_fds(descriptors.clone())?;
     // Production builds have no fault injection, so leave that service out of gRPC reflection.
     descriptors

@@ -7,8 +7,8 @@ use crate::admin::{RegionLink, RegionsStatus, RemovedRegion, region_link::State}
 /// Combines the statuses of one cluster's nodes. Pass each node's status once. Returns `None` if there is no
 /// status.
 ///
-/// Each link gets the worst state with its message, the maximum of `lag_ms` and of the reported
-/// `exchange_age_ms`, and the sums of `partitions_left` and `queued_keys`. A removed region gets the longest
+/// Each link gets the worst state with its message, the oldest watermark, the maximum of both lags and of the
+/// reported `exchange_age_ms`, and the sums of `partitions_left` and `queued_keys`. A removed region gets the longest
 /// remaining time. Links and removed regions are sorted by name. The cluster rejects reads if any node does.
 /// `has_data` and `copied_partitions` describe a single node and are left unset.
 pub fn combine<'a>(statuses: impl IntoIterator<Item = &'a RegionsStatus>) -> Option<RegionsStatus> {
@@ -25,6 +25,9 @@ pub fn combine<'a>(statuses: impl IntoIterator<Item = &'a RegionsStatus>) -> Opt
             cluster.database_id.clone_from(&status.database_id);
         }
         cluster.rejects_reads |= status.rejects_reads;
+        if status.policy_conflicts.len() > cluster.policy_conflicts.len() {
+            cluster.policy_conflicts.clone_from(&status.policy_conflicts);
+        }
         for link in &status.links {
             links.entry(&link.region).or_default().push(link);
         }
@@ -59,6 +62,9 @@ fn combine_links(links: &[&RegionLink]) -> Option<RegionLink> {
             combined.address.clone_from(&link.address);
         }
         combined.lag_ms = combined.lag_ms.max(link.lag_ms);
+        combined.outgoing_lag_ms = combined.outgoing_lag_ms.max(link.outgoing_lag_ms);
+        // `None` sorts first.
+        combined.replicated_until_ms = combined.replicated_until_ms.min(link.replicated_until_ms);
         combined.exchange_age_ms = combined.exchange_age_ms.max(link.exchange_age_ms);
         combined.queued_keys = combined.queued_keys.saturating_add(link.queued_keys);
         combined.partitions_left = combined.partitions_left.saturating_add(link.partitions_left);
@@ -97,6 +103,8 @@ mod tests {
             queued_keys: 10,
             partitions_left: 2,
             exchange_age_ms: age_ms,
+            replicated_until_ms: Some(10_000 - lag_ms),
+            outgoing_lag_ms: lag_ms / 2,
         }
     }
 

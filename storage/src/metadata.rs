@@ -17,6 +17,9 @@
 //! remember the member's start count and generation, and [`supersede`] then creates a new incarnation. Paper:
 //! §4.4, §4.8.1.
 //!
+//! If all volumes are rolled back, no peer remembers, but another region still has the later dots. A node of a
+//! region therefore starts a new incarnation every time.
+//!
 //! ```text
 //!   identity     cluster id, 16 bytes ‖ member id ‖ zone ‖ weight
 //!   incarnation  generation ‖ id, 8 bytes big-endian
@@ -154,6 +157,19 @@ pub fn decode_identity(record: &Bytes) -> Result<Identity, MetadataError> {
 /// Fails if a record cannot be read or written, or if records contradict each other. The node must not serve
 /// requests in that case.
 pub fn start(store: &dyn Store, random_id: u64, peer_address: &str) -> Result<StartupState, MetadataError> {
+    start_with(store, random_id, peer_address, false)
+}
+
+/// Like [`start`]. `has_region_port` is true if the node is configured as part of a region.
+///
+/// # Errors
+/// As [`start`].
+pub fn start_with(
+    store: &dyn Store,
+    random_id: u64,
+    peer_address: &str,
+    has_region_port: bool,
+) -> Result<StartupState, MetadataError> {
     let recovered = store.sequence();
     let random_id = if is_mutant("SameIncarnationAfterLoss") && recovered == 0 {
         dynamo_core::types::digest_u64(peer_address.as_bytes())
@@ -164,6 +180,7 @@ pub fn start(store: &dyn Store, random_id: u64, peer_address: &str) -> Result<St
     let decoded = view.clone().and_then(|view| View::decode(view).ok());
     let identity = read(store, "identity", meta::IDENTITY, read_identity)?;
     let has_no_ring = identity.is_none() || decoded.as_ref().is_some_and(|view| view.ring().is_none());
+    let is_region = has_region_port || decoded.as_ref().is_some_and(|view| view.roster().is_linked());
     let home = decoded.map(|view| view.me().peer_address.clone());
     let home = home.filter(|home| !home.is_empty() && home != peer_address);
     let last = read_previous_run(store)?;
@@ -171,6 +188,10 @@ pub fn start(store: &dyn Store, random_id: u64, peer_address: &str) -> Result<St
     let suspect = read_opaque(store, meta::SUSPECT, "reading the suspect record")?;
     let last_run = match last {
         None => None,
+        Some(last) if is_region && !has_no_ring => Some(trust::LastRun {
+            incarnation: last.incarnation,
+            shutdown: Err("a region's volumes may all have been restored from snapshots"),
+        }),
         Some(last) => Some(trust::LastRun {
             incarnation: last.incarnation,
             shutdown: read_clean_stop(store, last)?.or_else(|reason| {

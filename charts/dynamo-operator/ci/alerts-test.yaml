@@ -226,7 +226,7 @@ tests:
               summary: demo has no complete backup from the last 2 scheduled runs. Clients are unaffected.
               description: "`kubectl -n shop describe dynamobackup nightly` shows the cause."
 
-  - name: a region is added, falls behind briefly, and is down for an hour while no client writes
+  - name: a region is added, falls behind briefly, and one node does not reach it for an hour
     input_series:
       - {series: 'dynamo_region_link_state{region="us", state="RegionsDiffer"}', values: "1x10 0x229"}
       - {series: 'dynamo_region_link_state{region="us", state="Linked"}', values: "0x10 1x89 0x119 1x19"}
@@ -236,7 +236,7 @@ tests:
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[2h])', eval_time: 2h, exp_samples: []}
 
-  - name: one node's writes reach a region too slowly
+  - name: one node's watermark of a region stops
     input_series:
       - {series: 'dynamo_region_lag_seconds{pod="a", region="us"}', values: "0+30x40"}
       - {series: 'dynamo_region_lag_seconds{pod="b", region="us"}', values: "0x40"}

@@ -225,8 +225,8 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            Replication from {{ $labels.dynamo_cluster }} to region {{ $labels.region }} is
-            {{ $value | humanizeDuration }} behind. Losing this region would lose the writes of that period.
+            {{ $labels.dynamo_cluster }} is {{ $value | humanizeDuration }} behind region {{ $labels.region }}.
+            Losing that region could lose the writes of that period.
           description: >-
             `kubectl -n {{ $labels.namespace }} describe dync {{ $labels.dynamo_cluster }}` shows the cause in
             the condition Linked.
@@ -258,7 +258,7 @@ groups:
             accumulate in all regions.
           description: >-
             `kubectl -n {{ $labels.namespace }} describe dync {{ $labels.dynamo_cluster }}` shows the cause.
-            If the region is permanently lost, remove it from spec.regions.
+            If the region is permanently lost, remove it from spec.regions and run `dynamoctl region unlink`.
       - alert: RegionCertificateExpiring
         expr: |-
           min by (namespace, dynamo_cluster) (dynamo_region_certificate_not_after_seconds) - time() < 30 * 86400

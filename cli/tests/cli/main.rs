@@ -36,4 +36,6 @@ mod migration;
 
 mod maintenance;
 
+mod regions;
+
 mod watch;

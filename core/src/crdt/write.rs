@@ -1,9 +1,9 @@
 //! Applies CRDT operations at the coordinator.
 
 use super::counter::IncrementStorage;
-use super::fold::without_folds;
+use super::fold::{FOLD_WINDOW, without_folds};
 use super::leaf::LeafWriter;
-use super::operation::{DataType, OperationError, TypedOperation};
+use super::operation::{DataType, LeafType, OperationError, TypedOperation};
 use super::partial::{self, UntouchedEntries};
 use super::read::{EncodedSiblings, OtherType, resolve};
 use super::value::Value;
@@ -15,6 +15,10 @@ use crate::version::{Content, Dot, Head, KeyState, Seen, Sibling, Stamp};
 /// The number of bytes by which a removal, which adds metadata, may grow a CRDT value that already exceeds
 /// the size limit.
 const REMOVAL_BYTES: usize = 1 << 10;
+
+/// A counter or map gets a new actor in place of a [frozen](Minter::freeze_counters) one only up to the size limit
+/// divided by this number.
+const FROZEN_SIZE_DIVISOR: usize = 4;
 
 /// The most fields that a map update without an op id may change and still have its increments stored
 /// individually. The retained increments of larger updates could exceed the limit on the value's size.
@@ -125,6 +129,11 @@ pub fn coordinate(
     }
     let empty_record = KeyState::new();
     let record = stored.unwrap_or(&empty_record);
+    // A frozen actor keeps its latest increments in the value, so a large value gets no further actors.
+    let can_freeze = matches!(data_type, DataType::Leaf(LeafType::Counter) | DataType::Map)
+        && record.value_bytes() <= update.value_bytes_max / FROZEN_SIZE_DIVISOR;
+    let entry =
+        entry.filter(|entry| !(can_freeze && entry.counter >= FOLD_WINDOW && minter.is_frozen(entry.actor)));
     if let Some(head) = update.heads.as_ref().and_then(|heads| heads.undecided(record)) {
         return coordinate_beside(head, data_type, record, entry, minter, update);
     }

@@ -98,12 +98,14 @@ use crate::wire::{DecodeError, Reader, put_varint};
 
 mod coordinator;
 mod credit;
+mod expired;
 mod quiet;
 mod region;
 mod replica;
 
 pub use coordinator::{GcCoordinator, GcEffect, GcEvent, GcParticipants, GcReport};
 pub use credit::{CreditAccount, credit_for_write};
+pub use expired::drop_expired_values;
 pub use quiet::QuietTable;
 pub use region::{combine_commits, combine_votes};
 pub use replica::{

@@ -37,6 +37,8 @@ mod buckets;
 
 mod regions;
 
+mod policy_edits;
+
 pub mod message;
 
 pub mod view;

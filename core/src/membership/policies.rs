@@ -23,8 +23,9 @@ pub const FORMATS_NAME: &str = "!formats";
 pub const FLOOR_NAME: &str = "!floor";
 /// The prefix of the settings that hold the [region state](crate::regions::Roster).
 pub(super) const REGION_PREFIX: &str = "!region";
-/// An upper bound on the number of settings: two per region name, and a margin for concurrent registrations.
-const SETTINGS_BOUND: usize = 4 * crate::regions::REGISTRATIONS_MAX;
+/// An upper bound on the number of settings: one per bucket policy, two per region name, and a margin for
+/// concurrent registrations.
+const SETTINGS_BOUND: usize = POLICIES_MERGED_MAX + 4 * crate::regions::REGISTRATIONS_MAX;
 /// Number of bucket policies at which a node stops creating more.
 pub const POLICIES_MAX: usize = 1000;
 /// Number of bucket policies that a view keeps when nodes have concurrently created more than
@@ -34,8 +35,8 @@ pub const POLICIES_MERGED_MAX: usize = 8000;
 /// Maximum length of the name of a gossiped bucket policy or setting. Never reached: bucket names are limited
 /// to 63 bytes.
 pub const POLICY_NAME_BYTES_MAX: usize = 255;
-/// Maximum encoded size of a gossiped bucket policy or setting. Never reached: an encoded policy has fewer
-/// than 100 bytes.
+/// Maximum encoded size of a gossiped bucket policy or setting. Never reached: each has fewer than
+/// 250 bytes.
 pub const POLICY_BYTES_MAX: usize = 512;
 
 /// Returns true for the reserved name of a cluster-wide setting, which is gossiped with the bucket policies

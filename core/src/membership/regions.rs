@@ -155,14 +155,17 @@ impl View {
         self.policy_set().floor()
     }
 
-    /// Merges all bucket policies of another region; the higher version wins. With `remote_wins`, as when a
-    /// new region joins, the other region's policies win regardless, because its data was written under them.
+    /// Merges all bucket policies of another region. The later change of each setting wins if both regions have
+    /// recorded [their changes](Self::policy_edit_entries), and otherwise the higher version. With `remote_wins`, as
+    /// when a new region joins, the other region's policies win regardless, because its data was written under
+    /// them.
     ///
     /// Linked regions never purge deleted policies, but `remote_floor` may stem from an earlier purge. A local
     /// policy that the other region would ignore gets a version above that floor.
     pub fn merge_region_policies(
         &mut self,
         remote: &[(String, PolicyEntry)],
+        remote_edits: &[(String, PolicyEntry)],
         remote_floor: u64,
         remote_wins: bool,
     ) {
@@ -196,6 +199,11 @@ impl View {
         };
         let raised: Vec<(String, PolicyEntry)> = self.bucket_entries().filter_map(raise).collect();
         self.policy_set_mut().merge(raised);
+        for (bucket, record) in remote_edits {
+            if let Some(entry) = remote.get(bucket) {
+                self.merge_edited_policy(bucket, entry, record);
+            }
+        }
         self.policy_set_mut().merge(remote.into_iter().collect());
     }
 }

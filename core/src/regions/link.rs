@@ -6,7 +6,11 @@ use super::{
     REGISTRATIONS_MAX, RegionName, RegionNames, RegionStage, Registration, heartbeat::BEATS_TOLERATED,
 };
 use crate::formats::{Formats, REGIONS};
+use crate::is_mutant;
 use crate::types::ClusterId;
+
+/// The revision of the protocol between regions that this release supports. `region.proto` marks its fields.
+pub const REGION_PROTOCOL: u32 = 1;
 
 /// The identity and settings of a region, as one of its nodes knows them.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,6 +28,12 @@ pub struct RegionProfile {
     pub ring_epoch: u64,
     /// Equal digests imply equal bucket policies.
     pub policies_digest: u64,
+    /// The node's [`REGION_PROTOCOL`].
+    pub protocol: u32,
+    /// The size limit of a value. 0 if the node's release does not report it.
+    pub value_bytes_max: u64,
+    /// True if a majority of the region's members is [behind](Self::is_behind), and not just this node.
+    pub is_rollback_confirmed: bool,
 }
 
 /// The states of the link to another region, from best to worst. `regions.proto` describes them.
@@ -115,6 +125,36 @@ impl RegionProfile {
         }
     }
 
+    /// Returns true if `observer` has stored a much higher heartbeat counter of this region than this node has.
+    /// Either the region was restored from snapshots, or the node has missed its peers' gossip.
+    pub fn is_behind(&self, observer: &Self) -> bool {
+        let [claimed, known] = [self, observer].map(|profile| profile.registrations.get(self.name()));
+        claimed.zip(known).is_some_and(|(claimed, known)| {
+            known.is_held_by(self.cluster) && claimed.heartbeat + BEATS_TOLERATED < known.heartbeat
+        })
+    }
+
+    /// Returns true if `newcomer`, which joined through another region, cannot hold keys whose tombstones this
+    /// region has collected. That needs a third region that both know, and without whose consent this region
+    /// collects nothing. The newcomer must also have the current heartbeats, and trust no rejected region.
+    fn can_accept(&self, newcomer: &Self) -> bool {
+        let mut has_common_region = false;
+        for (name, claimed) in &newcomer.registrations {
+            let Some(known) = self.registrations.get(name) else {
+                continue;
+            };
+            if known.is_held_by(claimed.cluster) {
+                has_common_region |= known.cluster != self.cluster;
+                if claimed.heartbeat + BEATS_TOLERATED < known.heartbeat {
+                    return false;
+                }
+            } else if known.generation >= claimed.generation && !claimed.is_unlinked {
+                return false;
+            }
+        }
+        has_common_region
+    }
+
     /// Checks that this region recognizes `other` as the current, intact holder of its name.
     fn check_registration(&self, other: &Self) -> Result<(), LinkProblem> {
         let (name, other_name) = (self.name(), other.name());
@@ -122,8 +162,15 @@ impl RegionProfile {
         let claimed = claimed.filter(|claimed| claimed.is_held_by(other.cluster));
         match (self.registrations.get(other_name), claimed) {
             (Some(known), Some(claimed)) if known.is_held_by(other.cluster) => {
-                if claimed.heartbeat + BEATS_TOLERATED >= known.heartbeat {
+                if !other.is_behind(self) {
                     return Ok(());
+                }
+                if !other.is_rollback_confirmed && !is_mutant("OneNodeProvesRollback") {
+                    let message = format!(
+                        "a node of region {other_name} has outdated state, and has not compared it with a \
+                         majority of its members yet; start the other members of {other_name}"
+                    );
+                    return Err(LinkProblem::new(LinkState::RegionUnreachable, message));
                 }
                 let message = format!(
                     "region {other_name} has older data than {name} has seen there (heartbeat {} instead of {}), \
@@ -142,11 +189,12 @@ impl RegionProfile {
                 );
                 Err(LinkProblem::new(LinkState::Unlinked, message))
             }
+            (_, Some(_)) if self.can_accept(other) => Ok(()),
             _ => {
                 let message = format!(
-                    "region {name} has no registration of cluster {} as region {other_name}. A new region is \
-                     recognized once {name} reaches the region that it joined through. A linked region cannot be \
-                     renamed",
+                    "region {name} has no registration of cluster {} as region {other_name}, and cannot rule out \
+                     that it holds deleted keys. Restore the link between {name} and the region that \
+                     {other_name} joined through. A linked region cannot be renamed",
                     other.cluster
                 );
                 Err(LinkProblem::new(LinkState::RegionsDiffer, message))
@@ -221,6 +269,22 @@ pub fn check_partitions(local: &RegionProfile, remote: &RegionProfile) -> Result
     Err(LinkProblem::new(LinkState::RegionsDiffer, message))
 }
 
+/// Checks that each region can store the other's values. Other records replicate even if that is not so.
+pub fn check_value_limits(local: &RegionProfile, remote: &RegionProfile) -> Result<(), LinkProblem> {
+    if remote.value_bytes_max == 0 || local.value_bytes_max == remote.value_bytes_max {
+        return Ok(());
+    }
+    let message = format!(
+        "limits.valueBytesMax is {} in region {}, but {} in {}; larger values may not replicate, so use the same \
+         value everywhere",
+        local.value_bytes_max,
+        local.name(),
+        remote.value_bytes_max,
+        remote.name()
+    );
+    Err(LinkProblem::new(LinkState::RegionsDiffer, message))
+}
+
 /// Returns the next step of the new region `local`. `remotes` are the regions that currently respond.
 pub fn choose_join_step(local: &RegionProfile, remotes: &[&RegionProfile]) -> JoinStep {
     let can_join = local.stage == RegionStage::New && !local.names.is_alone();
@@ -244,9 +308,11 @@ pub fn choose_join_step(local: &RegionProfile, remotes: &[&RegionProfile]) -> Jo
     }
     // A region that another region rejects may hold deleted keys.
     let is_rejected = |candidate: &RegionProfile| {
-        let others = with_database().filter(|other| other.name() != candidate.name());
-        let mut problems = others.filter_map(|other| other.check_registration(candidate).err());
-        problems.any(|problem| problem.state >= LinkState::RolledBack)
+        let mut others = with_database().filter(|other| other.name() != candidate.name());
+        others.any(|other| {
+            let problem = other.check_registration(candidate).err();
+            candidate.is_behind(other) || problem.is_some_and(|problem| problem.state == LinkState::Unlinked)
+        })
     };
     let sponsor = with_database().find(|remote| !is_rejected(remote));
     sponsor.map_or(JoinStep::Wait, |sponsor| JoinStep::Join(sponsor.name().clone()))

@@ -163,12 +163,17 @@ impl Roster {
             |name: &RegionName| names.is_some_and(|names| names.others().any(|other| other == name));
         let removed = self.linked().filter(|(name, _)| !is_listed(name));
         // The time of a region that has just been removed starts at 0.
-        let time_of = |name| self.removed_ms.get(name).map_or(0, |ms| ms + elapsed_ms);
+        let time_of = |name| {
+            self.removed_ms
+                .get(name)
+                .map_or(0, |ms| removal_ms.min(ms + elapsed_ms))
+        };
         self.removed_ms = removed.map(|(name, _)| (name.clone(), time_of(name))).collect();
-        for (name, _) in self.removed_ms.extract_if(.., |_, ms| *ms >= removal_ms) {
-            self.registrations
-                .entry(name)
-                .and_modify(|registration| registration.is_unlinked = true);
+        if names.and_then(|names| self.first_unregistered(names)).is_none() {
+            let expired = self.removed_ms.iter().filter(|(_, ms)| **ms >= removal_ms);
+            for name in expired.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+                self.unlink(&name);
+            }
         }
         if self.is_linked() {
             return;
@@ -188,6 +193,22 @@ impl Roster {
                 self.register(names.own(), self.cluster);
             }
             _ => {}
+        }
+    }
+
+    /// Returns a listed region that has never been registered here. It may have joined through a region that was
+    /// lost since. No region may be unlinked then, because garbage collection would resume without the newcomer.
+    pub fn first_unregistered<'a>(&self, names: &'a RegionNames) -> Option<&'a RegionName> {
+        names
+            .others()
+            .find(|name| !self.registrations.contains_key(*name))
+    }
+
+    /// Permanently excludes the cluster that holds `name`, unless it is this one.
+    pub fn unlink(&mut self, name: &RegionName) {
+        self.removed_ms.remove(name);
+        if let Some(registration) = self.registrations.get_mut(name) {
+            registration.is_unlinked |= registration.cluster != self.cluster;
         }
     }
 

@@ -37,6 +37,9 @@ impl Region {
             formats: Formats::finished(FORMATS),
             ring_epoch: 1,
             policies_digest: 0,
+            protocol: REGION_PROTOCOL,
+            value_bytes_max: 1 << 20,
+            is_rollback_confirmed: true,
         }
     }
 
@@ -163,6 +166,14 @@ fn different_settings_or_databases_block_the_link() {
         Ok(()),
         "notifications still flow"
     );
+    for (value_bytes_max, is_reported) in [(0, false), (1 << 20, false), (64 << 10, true)] {
+        let remote = RegionProfile {
+            value_bytes_max,
+            ..us.profile()
+        };
+        assert_eq!(check_link(&eu.profile(), &remote), Ok(()));
+        assert_eq!(check_value_limits(&eu.profile(), &remote).is_err(), is_reported);
+    }
 }
 
 #[test]
@@ -204,15 +215,50 @@ fn replaced_region_cannot_return_directly_or_through_a_region_that_it_sponsors()
 }
 
 #[test]
-fn region_recognizes_a_newcomer_after_a_handshake_with_its_sponsor() {
+fn survivors_link_although_the_sponsor_of_one_was_lost_before_they_met() {
     let (mut eu, mut us) = linked(THREE);
     let mut ap = Region::new("ap", 3, THREE, false);
     assert!(ap.join(&mut eu, false));
-    assert_eq!(us.handshake(&mut ap), LinkState::RegionsDiffer);
-    assert_ne!(us.roster.digest(), eu.roster.digest());
-    us.handshake(&mut eu);
+    for region in [&mut us, &mut ap] {
+        region.set_list(&["ap", "us"]);
+        region.pass_time(DAY_MS);
+    }
+    assert!(us.roster.is_linked(), "garbage collection must wait for ap");
     assert_eq!(us.handshake(&mut ap), LinkState::Linked);
-    assert_eq!(us.roster.digest(), eu.roster.digest());
+    assert_eq!(us.roster.digest(), ap.roster.digest());
+    let linked: Vec<&str> = us.roster.linked().map(|(name, _)| name.as_str()).collect();
+    assert_eq!(linked, ["ap"]);
+}
+
+#[test]
+fn newcomer_is_rejected_if_its_sponsor_was_rolled_back_or_unlinked() {
+    let (mut eu, mut us) = linked(THREE);
+    let (mut snapshot, mut alone) = (eu.clone(), us.clone());
+    for _ in 0..4 {
+        eu.handshake(&mut us);
+    }
+    let mut ap = Region::new("ap", 3, THREE, false);
+    assert!(ap.join(&mut snapshot, false));
+    assert_eq!(us.handshake(&mut ap), LinkState::RegionsDiffer);
+    for region in [&mut alone, &mut ap] {
+        region.roster.unlink(eu.names.own());
+    }
+    assert_eq!(alone.handshake(&mut ap), LinkState::RegionsDiffer);
+}
+
+#[test]
+fn outdated_node_is_rejected_without_the_advice_to_erase_its_region() {
+    let (mut eu, mut us) = linked(BOTH);
+    let outdated = RegionProfile {
+        is_rollback_confirmed: false,
+        ..us.profile()
+    };
+    for _ in 0..4 {
+        eu.handshake(&mut us);
+    }
+    let problem = check_link(&eu.profile(), &outdated).unwrap_err();
+    assert_eq!(problem.state, LinkState::RegionUnreachable);
+    assert!(!problem.message.contains("empty volumes"), "{problem}");
 }
 
 #[test]
@@ -245,23 +291,68 @@ fn heartbeat_is_steady_after_four_recent_increases() {
     assert!(log.is_steady(540_000, GRACE_MS) && !log.is_steady(540_001, GRACE_MS));
 }
 
+fn push(queue: &mut NotificationQueue, key: &[u8], now_ms: u64) -> bool {
+    let number = queue.reserve();
+    queue.push(number, key, now_ms)
+}
+
+fn keys_of(batch: &NotificationBatch) -> Vec<(&[u8], u64)> {
+    batch
+        .keys
+        .iter()
+        .map(|queued| (&queued.key[..], queued.queued_ms))
+        .collect()
+}
+
+/// Returns the numbers up to which writes are issued, stored and confirmed, and the number of gaps.
+fn counts(queue: &NotificationQueue) -> [u64; 4] {
+    let progress = queue.progress(0, false);
+    [
+        progress.issued,
+        progress.stored,
+        progress.confirmed,
+        progress.gaps,
+    ]
+}
+
 #[test]
 fn queue_coalesces_waiting_keys_and_retries_failed_batches_first() {
     let mut queue = NotificationQueue::default();
     for (key, now_ms) in [(b"a", 1), (b"b", 2), (b"a", 3)] {
-        assert!(queue.push(key, now_ms));
+        assert!(push(&mut queue, key, now_ms));
     }
+    let expected = [(&b"a"[..], 1), (&b"b"[..], 2)];
     let batch = queue.take().unwrap();
-    assert_eq!(batch.keys, [("a".into(), 1), ("b".into(), 2)]);
+    assert_eq!(keys_of(&batch), expected);
     // The batch in flight may have been read before this write.
-    queue.push(b"b", 4);
+    push(&mut queue, b"b", 4);
     assert_eq!((queue.unacknowledged(), queue.lag_ms(10)), (3, 9));
-    queue.finish(batch, false);
+    queue.finish(batch, Delivery::Postponed);
     let batch = queue.take().unwrap();
-    assert_eq!(batch.keys, [("a".into(), 1), ("b".into(), 4)]);
-    queue.finish(batch, true);
+    assert_eq!(
+        (keys_of(&batch), counts(&queue)),
+        (expected.to_vec(), [4, 4, 0, 0])
+    );
+    queue.finish(batch, Delivery::Confirmed);
     assert_eq!((queue.unacknowledged(), queue.lag_ms(10)), (0, 0));
+    assert_eq!(counts(&queue), [4, 4, 4, 0]);
     assert!(queue.take().is_none());
+}
+
+#[test]
+fn unfinished_write_holds_back_the_confirmation_of_later_ones_and_a_lost_one_is_a_gap() {
+    let mut queue = NotificationQueue::default();
+    let [slow, failed] = [queue.reserve(), queue.reserve()];
+    push(&mut queue, b"a", 1);
+    let batch = queue.take().unwrap();
+    queue.finish(batch, Delivery::Confirmed);
+    assert_eq!(counts(&queue), [3, 0, 0, 0]);
+    queue.abandon(failed);
+    queue.push(slow, b"b", 2);
+    assert_eq!(counts(&queue), [3, 3, 0, 1]);
+    let batch = queue.take().unwrap();
+    queue.finish(batch, Delivery::Abandoned);
+    assert_eq!(counts(&queue), [3, 3, 3, 2]);
 }
 
 #[test]
@@ -270,10 +361,11 @@ fn full_queue_drops_the_newest_keys() {
         let mut queue = NotificationQueue::default();
         let key = |number: u64| [number.to_be_bytes().to_vec(), vec![0; key_bytes - 8]].concat();
         let queued = (0..capacity + 10)
-            .filter(|number| queue.push(&key(*number), *number))
+            .filter(|number| push(&mut queue, &key(*number), *number))
             .count();
         assert_eq!((queued as u64, queue.lag_ms(capacity)), (capacity, capacity));
+        assert_eq!(queue.progress(0, false).gaps, 10);
         assert_eq!(queue.take().unwrap().keys.len(), NOTIFIED_KEYS_MAX);
-        assert!(queue.push(&key(u64::MAX), capacity));
+        assert!(push(&mut queue, &key(u64::MAX), capacity));
     }
 }

@@ -444,3 +444,19 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn delete_that_arrives_after_an_outage_removes_exactly_the_increments_before_the_counter_was_frozen() {
+    for seen_count in [1, FOLD_WINDOW, 3 * FOLD_WINDOW] {
+        let [mut busy, mut deleter] = [1, 2].map(|incarnation| Replica::new(COUNTER, incarnation));
+        repeat(&mut busy, seen_count, &increment(1000));
+        deleter.merge(&busy.state());
+        let deleted = deleter.delete(&deleter.read().context);
+        repeat(&mut busy, 100, &increment(1));
+        busy.minter.freeze_counters();
+        repeat(&mut busy, 1000, &increment(1));
+        assert_eq!(busy.minter.next_epoch(), 3, "one outage adds one actor");
+        busy.merge(&deleted);
+        assert_eq!(busy.view(), ValueView::Counter(1100), "{seen_count}");
+    }
+}

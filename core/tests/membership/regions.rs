@@ -42,7 +42,11 @@ fn pull_policies(view: &mut View, from: &View, remote_wins: bool) {
         .bucket_entries()
         .map(|(name, entry)| (name.to_owned(), entry.clone()))
         .collect();
-    view.merge_region_policies(&entries, from.policy_floor(), remote_wins);
+    let edits: Vec<_> = from
+        .policy_edit_entries()
+        .map(|(name, entry)| (name.to_owned(), entry.clone()))
+        .collect();
+    view.merge_region_policies(&entries, &edits, from.policy_floor(), remote_wins);
 }
 
 #[test]
@@ -101,4 +105,116 @@ fn joining_region_adopts_existing_policies_and_keeps_its_own_despite_an_earlier_
         .map(|policy| (policy.name.as_str(), policy.conflict))
         .collect();
     assert_eq!(rules, [("likes", Conflict::Counter), ("sessions", Conflict::Lww)]);
+}
+
+const BUCKET: &str = "orders";
+
+/// Returns linked regions that share a policy with a TTL.
+fn regions<const N: usize>() -> [View; N] {
+    let mut first = upgraded(0);
+    set(&mut first, BUCKET, Conflict::Lww);
+    edit(&mut first, 0, |policy| policy.ttl_ms = Some(1000));
+    std::array::from_fn(|index| {
+        let mut view = first.for_new_cluster(ClusterId([index as u8; 16]));
+        register(&mut view, 1, false, 0);
+        view
+    })
+}
+
+fn edit(view: &mut View, now_ms: u64, change: impl FnOnce(&mut BucketPolicy)) {
+    let mut policy = view.buckets().0.policy(BUCKET);
+    change(&mut policy);
+    view.edit_policy(BUCKET, now_ms, |view| view.set_bucket(policy, false))
+        .unwrap();
+}
+
+fn delete(view: &mut View, now_ms: u64) {
+    view.edit_policy(BUCKET, now_ms, |view| view.delete_bucket(BUCKET));
+}
+
+/// Exchanges policies, and returns the common policy and the settings with a conflict.
+fn converge(first: &mut View, second: &mut View) -> (Option<BucketPolicy>, Vec<&'static str>) {
+    pull_policies(first, second, false);
+    pull_policies(second, first, false);
+    assert_eq!(first.buckets_digest(), second.buckets_digest());
+    assert_eq!(first.policy_conflicts(), second.policy_conflicts());
+    let conflicts = first
+        .policy_conflicts()
+        .into_iter()
+        .map(|(_, setting, _)| setting);
+    (first.buckets().0.get(BUCKET).cloned(), conflicts.collect())
+}
+
+#[test]
+fn changes_of_different_settings_in_two_regions_merge() {
+    let [mut eu, mut us] = regions();
+    for (now_ms, w) in [(10, 3), (20, 1)] {
+        edit(&mut eu, now_ms, |policy| policy.w = Some(w));
+    }
+    edit(&mut us, 30, |policy| policy.ttl_ms = None);
+    let (policy, conflicts) = converge(&mut us, &mut eu);
+    let policy = policy.unwrap();
+    assert_eq!((policy.w, policy.ttl_ms, conflicts), (Some(1), None, vec![]));
+}
+
+#[test]
+fn later_change_of_a_setting_wins_and_only_a_concurrent_one_is_a_conflict() {
+    let [mut eu, mut us] = regions();
+    for now_ms in [10, 11, 12] {
+        edit(&mut eu, now_ms, |policy| policy.ttl_ms = Some(now_ms));
+    }
+    edit(&mut us, 20, |policy| policy.ttl_ms = None);
+    let (policy, conflicts) = converge(&mut eu, &mut us);
+    assert_eq!((policy.unwrap().ttl_ms, conflicts), (None, vec!["ttl"]));
+    // The clock of eu is behind, but its change follows the other.
+    edit(&mut eu, 15, |policy| policy.ttl_ms = Some(7));
+    let (policy, conflicts) = converge(&mut us, &mut eu);
+    assert_eq!((policy.unwrap().ttl_ms, conflicts), (Some(7), vec![]));
+}
+
+#[test]
+fn deletion_of_a_policy_is_ordered_with_a_change_as_a_whole() {
+    for (deleted_ms, rule, conflict) in [(10, Some(Conflict::Lww), "ttl"), (30, None, "deletion")] {
+        let [mut eu, mut us] = regions();
+        delete(&mut eu, deleted_ms);
+        edit(&mut us, 20, |policy| policy.ttl_ms = None);
+        let (policy, conflicts) = converge(&mut eu, &mut us);
+        assert_eq!(
+            (policy.map(|policy| policy.conflict), conflicts),
+            (rule, vec![conflict])
+        );
+    }
+}
+
+#[test]
+fn random_changes_in_three_regions_converge_and_the_last_one_holds() {
+    for seed in 1..200_u64 {
+        let mut state = seed;
+        let mut below = |bound: u64| {
+            state = dynamo_core::types::digest_u64(&state.to_be_bytes());
+            state % bound
+        };
+        let mut views: [View; 3] = regions();
+        for now_ms in 1..30 {
+            let source = views[below(3) as usize].clone();
+            let view = &mut views[below(3) as usize];
+            match below(8) {
+                0 => delete(view, now_ms),
+                1 | 2 => edit(view, now_ms, |policy| policy.w = Some(1 + below(3) as u32)),
+                3 | 4 => edit(view, now_ms, |policy| policy.ttl_ms = Some(1 + below(3))),
+                _ => pull_policies(view, &source, false),
+            }
+        }
+        edit(&mut views[below(3) as usize], 1000, |policy| {
+            policy.ttl_ms = Some(99)
+        });
+        for step in 0..12 {
+            let source = views[step % 3].clone();
+            pull_policies(&mut views[(step + 1) % 3], &source, false);
+        }
+        for view in &views {
+            assert_eq!(view.buckets_digest(), views[0].buckets_digest(), "seed {seed}");
+            assert_eq!(view.buckets().0.policy(BUCKET).ttl_ms, Some(99), "seed {seed}");
+        }
+    }
 }

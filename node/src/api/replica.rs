@@ -109,7 +109,9 @@ async fn serve_request(
             Some(RequestKind::Write(asked)) => {
                 // Boxed, so that it does not enlarge the future of a read.
                 let write = Box::pin(write(&api.replica, sender, asked));
-                write.await.map(ResponseKind::Write)
+                let response = write.await?;
+                api.cluster.regions.on_replica_write(sender);
+                Ok(ResponseKind::Write(response))
             }
             None => Err(Failure::invalid("a replica request must contain an operation")),
         }

@@ -7,6 +7,7 @@ mod candidates;
 pub(crate) mod clock;
 pub(crate) mod membership;
 mod operations;
+mod patch_bases;
 pub(crate) mod peer_check;
 pub(crate) mod peers;
 pub(crate) mod recheck;
@@ -145,7 +146,7 @@ impl Cluster {
         self.membership
             .roster
             .satisfies(|roster| roster.stage.is_incomplete())
-            && !self.regions.links().is_empty()
+            && self.regions.has_links()
     }
 
     /// Returns true if more than half of the other members are unreachable.

@@ -55,6 +55,8 @@ mod identify;
 
 mod patches;
 
+mod regions;
+
 mod replicas;
 
 mod status;
@@ -76,7 +78,7 @@ pub(crate) struct Peers {
     connect: Connector,
     channels: Mutex<BTreeMap<MemberId, Arc<Peer>>>,
     detector: Mutex<FailureDetector>,
-    bases: Mutex<patches::PatchBases>,
+    bases: Mutex<super::patch_bases::PatchBases<patches::BaseKey>>,
     faults: Faults,
     traffic: Arc<Traffic>,
     call_timeout: Duration,

@@ -3,30 +3,43 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, atomic::AtomicBool},
 };
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use bytes::Bytes;
 use dynamo_clock as clock;
-use dynamo_core::{
-    regions::{HeartbeatLog, RegionName},
-    types::PartitionId,
-};
-use dynamo_storage::DataKey;
+use dynamo_core::regions::{HeartbeatLog, RegionName};
 use dynamo_tls::regions::RegionList;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use self::client::RegionDialer;
+use super::patch_bases::PatchBases;
 use crate::{
+    failure::{Failure, not_ready},
     host::Host,
     security::{RegionSettings, Security},
 };
 
 mod client;
+mod fetches;
 mod link;
+mod writes;
 
-pub(crate) use link::{LinkProgress, RemoteRegion};
+pub(crate) use client::CallKind;
+pub(crate) use fetches::FetchSlot;
+pub(crate) use link::{LinkProgress, LocalRepair, RemoteRegion};
+pub(crate) use writes::PendingNotification;
+
+/// Identifies a record that may become the base of a patch between regions.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum RegionBaseKey {
+    /// A record that this node has sent, by its digest. Concurrent fetches of a key name different versions.
+    Sent(u64),
+    /// The last record that this node has received, by the ID of the link and the storage key.
+    Received(u64, Bytes),
+}
 
 /// The region list and the links to the listed regions. Both are empty unless the cluster is a region.
 pub(crate) struct Regions {
@@ -43,8 +56,19 @@ pub(crate) struct Regions {
     /// For each registered region, the monotonic time of the last sign that its cluster is running.
     last_activity_ms: Mutex<BTreeMap<RegionName, u64>>,
     started_ms: u64,
-    /// While the cluster copies the database: the partitions that this process has copied.
-    pub(crate) copied: Mutex<BTreeSet<PartitionId>>,
+    /// Set once a watermark that this process tracks proves that the cluster has the whole database.
+    pub(crate) has_copied: AtomicBool,
+    /// Set once this process knows that the cluster stores data.
+    pub(crate) has_data: AtomicBool,
+    /// The heartbeat counter that a majority of the members had not exceeded, although another region knew more.
+    pub(crate) rolled_back_heartbeat: Mutex<Option<u64>>,
+    /// Notified to start anti-entropy early.
+    pub(crate) exchange_due: Notify,
+    pub(crate) patch_bases: Mutex<PatchBases<RegionBaseKey>>,
+    /// The members whose writes count as gaps.
+    absent_members: Mutex<BTreeSet<String>>,
+    /// False if `absent_members` is empty, so that replica writes take no lock.
+    has_absent_members: AtomicBool,
 }
 
 impl Regions {
@@ -73,7 +97,13 @@ impl Regions {
             heartbeats: Mutex::default(),
             last_activity_ms: Mutex::default(),
             started_ms: clock::monotonic_ms(),
-            copied: Mutex::default(),
+            has_copied: AtomicBool::new(false),
+            has_data: AtomicBool::new(false),
+            rolled_back_heartbeat: Mutex::default(),
+            exchange_due: Notify::new(),
+            patch_bases: Mutex::default(),
+            absent_members: Mutex::default(),
+            has_absent_members: AtomicBool::new(false),
         };
         regions.refresh();
         regions
@@ -97,6 +127,7 @@ impl Regions {
         for link in self.links.load().iter() {
             if !links.iter().any(|kept| kept.name == link.name) {
                 link.removed.cancel();
+                self.add_gap();
             }
         }
         self.settings.store(settings);
@@ -118,12 +149,23 @@ impl Regions {
         self.links.load().iter().find(|link| link.name == *name).cloned()
     }
 
-    /// Queues notifications of a client's write, which must be readable in the local store. Pulled records are
-    /// never passed here, so nothing loops.
-    pub(crate) fn on_write(&self, key: &DataKey) {
-        for link in self.links.load().iter() {
-            link.enqueue(key);
-        }
+    /// Like [`link`](Self::link), for a name in a request.
+    ///
+    /// # Errors
+    /// UNAVAILABLE if this node does not list the region.
+    pub(crate) fn find_link(&self, name: &str) -> Result<Arc<RemoteRegion>, Failure> {
+        let link = self
+            .links
+            .load()
+            .iter()
+            .find(|link| link.name.as_str() == name)
+            .cloned();
+        link.ok_or_else(|| not_ready("its region list has changed"))
+    }
+
+    /// Returns true if any other region is listed.
+    pub(crate) fn has_links(&self) -> bool {
+        !self.links.load().is_empty()
     }
 
     /// Records a sign that the cluster that is registered as `region` is running.

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use super::BackgroundConfig;
+use super::{BackgroundConfig, Config};
 
 /// Settings of multi-region replication. The region list itself is in the security directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,6 +19,14 @@ impl Default for RegionsConfig {
             listen: None,
             removal_ms: 24 * 60 * 60 * 1000,
         }
+    }
+}
+
+impl Config {
+    /// Returns the maximum size of a message from a region whose limit on values is `value_bytes_max`.
+    pub(crate) fn region_message_bytes_max(&self, value_bytes_max: u64) -> usize {
+        let ratio = (value_bytes_max as usize).div_ceil(self.limits.value_bytes_max.max(1));
+        self.peer_message_bytes_max().saturating_mul(ratio.max(1))
     }
 }
 

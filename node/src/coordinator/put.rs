@@ -31,6 +31,7 @@ use crate::{
         ActiveRings, Cluster, OperationGuard, ServedBy,
         peers::{Destination, ReplicaWriteOptions},
         recheck::recheck,
+        regions::PendingNotification,
     },
     config::DurabilityMode,
     deadline::Deadline,
@@ -127,6 +128,8 @@ pub(crate) async fn coordinate(
         receipt: None,
         replaced: None,
         value: None,
+        notification: PendingNotification::default(),
+        is_local_hint: false,
         running: SmallTaskSet::new(),
         deadline,
     });
@@ -177,6 +180,10 @@ struct RunningPut {
     replaced: Option<RecordSummary>,
     /// The resulting CRDT value, if the client requested it and this node has the complete value.
     value: Option<ValueView>,
+    /// Registers the write for replication to other regions, from the time at which it has its dot.
+    notification: PendingNotification,
+    /// True if this node stores the write as a hint, which other regions cannot pull.
+    is_local_hint: bool,
     /// The local write and the in-flight writes to peers.
     running: SmallTaskSet<PutInput>,
     deadline: Deadline,
@@ -238,6 +245,7 @@ impl RunningPut {
                 committed,
             } => {
                 self.prepared = Some((context, delta));
+                self.notification = self.replica.cluster.regions.begin_write();
                 (self.receipt, self.replaced, self.value) = (receipt, replaced, value);
                 self.running.push(committed);
                 PutEvent::LocalPrepared
@@ -260,8 +268,12 @@ impl RunningPut {
                 if matches!(event, PutEvent::LocalDone(_)) {
                     self.increment_guard.take_if(|guard| guard.on_local_done());
                 }
-                if matches!(event, PutEvent::LocalDone(Ok(_))) {
-                    self.replica.cluster.regions.on_write(&self.command.key);
+                if matches!(event, PutEvent::LocalDone(Ok(_))) && !self.is_local_hint {
+                    let notification = std::mem::take(&mut self.notification);
+                    self.replica
+                        .cluster
+                        .regions
+                        .on_write_stored(notification, &self.command.key);
                 }
                 event
             }
@@ -348,6 +360,7 @@ impl RunningPut {
     /// Starts the local write: the writer assigns the dot, then commits. The dot may be replicated before the
     /// commit, because a node that loses the dot in a crash restarts with a new incarnation.
     fn write_local(&mut self, hint_for: Option<MemberId>) {
+        self.is_local_hint = hint_for.is_some();
         if let Some(preassigned) = self.preassigned.take() {
             self.write_preassigned(*preassigned, hint_for);
             return;

@@ -51,7 +51,12 @@ pub(crate) async fn set(
         let stored = replica
             .cluster
             .membership
-            .set_bucket(&replica.records.writer, &policy, only_if_absent)
+            .set_bucket(
+                &replica.records.writer,
+                &policy,
+                only_if_absent,
+                replica.cluster.clock.now_ms(),
+            )
             .await;
         replica.on_policies_changed(&old_policies).await;
         stored
@@ -85,7 +90,7 @@ pub(crate) async fn delete(
     let existed = replica
         .cluster
         .membership
-        .delete_bucket(&replica.records.writer, bucket)
+        .delete_bucket(&replica.records.writer, bucket, replica.cluster.clock.now_ms())
         .await?;
     replica.on_policies_changed(&old_policies).await;
     let unreachable = announce_and_purge(replica).await?;

@@ -2,6 +2,7 @@
 //!
 //! The protocol and its safety argument are in [`dynamo_core::gc`]. `scan` finds candidates, this file runs
 //! the rounds, `responder` is the replica's side of a round, and `marks` drops stale marks.
+//! `expired` frees disk space while rounds cannot succeed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,6 +31,7 @@ use crate::{cluster::ActiveRings, replica::LocalReplica};
 
 pub(crate) mod responder;
 
+mod expired;
 mod marks;
 mod scan;
 

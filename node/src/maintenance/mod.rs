@@ -106,7 +106,7 @@ pub(crate) struct Maintenance {
     metrics: Arc<Metrics>,
     /// Each running salvage holds a read lock, and deleting a quarantined store takes the write lock.
     quarantined_stores: Arc<RwLock<()>>,
-    /// Bounds the notifications from other regions that are served concurrently.
+    /// Bounds the memory of the concurrent fetches from all other regions.
     region_pulls: Semaphore,
 }
 
@@ -117,7 +117,7 @@ impl Maintenance {
             metrics: Arc::clone(&replica.metrics),
             cluster: Arc::clone(&replica.cluster),
             quarantined_stores: Arc::default(),
-            region_pulls: Semaphore::new(regions::notify::CONCURRENT_PULLS),
+            region_pulls: Semaphore::new(dynamo_core::regions::FETCHES_MAX),
             replica,
             throttle,
         }

@@ -1,16 +1,20 @@
-//! Converts the headers of messages between regions, and link states.
+//! Converts the messages between regions, and link states.
 
 use bytes::Bytes;
 use dynamo_core::{
     formats::Formats,
     regions::{
-        LinkState, REGISTRATIONS_MAX, RegionName, RegionNames, RegionProfile, RegionStage, Registration,
+        LinkState, QueueProgress, REGISTRATIONS_MAX, RegionName, RegionNames, RegionProfile, RegionStage,
+        Registration, RepairPass, SourceReport,
     },
     types::ClusterId,
 };
 use dynamo_proto::{
     admin::region_link::State,
-    peer::{RegionHeader, RegionRegistration, region_header::Stage},
+    peer::{
+        NotificationQueueState, RegionHeader, RegionRegistration, RegionRepair, SourceReportResponse,
+        region_header::Stage,
+    },
 };
 
 pub(crate) fn cluster_id_to_proto(id: ClusterId) -> Bytes {
@@ -48,6 +52,9 @@ pub(crate) fn profile_to_proto(profile: &RegionProfile) -> RegionHeader {
         formats_written: profile.formats.generation(),
         ring_epoch: profile.ring_epoch,
         policies_digest: profile.policies_digest,
+        revision: profile.protocol,
+        value_bytes_max: profile.value_bytes_max,
+        is_rollback_confirmed: profile.is_rollback_confirmed,
     }
 }
 
@@ -91,7 +98,50 @@ pub(crate) fn profile_from_proto(header: Option<&RegionHeader>) -> Result<Region
         formats: Formats::finished(header.formats_written),
         ring_epoch: header.ring_epoch,
         policies_digest: header.policies_digest,
+        protocol: header.revision,
+        value_bytes_max: header.value_bytes_max,
+        is_rollback_confirmed: header.is_rollback_confirmed,
     })
+}
+
+pub(crate) fn queue_to_proto(queue: QueueProgress) -> NotificationQueueState {
+    NotificationQueueState {
+        id: queue.id,
+        gaps: queue.gaps,
+        issued: queue.issued,
+        stored: queue.stored,
+        confirmed: queue.confirmed,
+        is_stalled: queue.is_stalled,
+    }
+}
+
+pub(crate) fn source_report_from_proto(source: &RegionProfile, report: SourceReportResponse) -> SourceReport {
+    let queues = report.queues.into_iter().map(|(member, queue)| {
+        let queue = QueueProgress {
+            id: queue.id,
+            gaps: queue.gaps,
+            issued: queue.issued,
+            stored: queue.stored,
+            confirmed: queue.confirmed,
+            is_stalled: queue.is_stalled,
+        };
+        (member, queue)
+    });
+    SourceReport {
+        cluster: source.cluster,
+        is_complete: matches!(source.stage, RegionStage::Complete(_)),
+        queues: queues.collect(),
+        unavailable: report.unavailable.into_iter().collect(),
+        has_pending_hints: report.has_pending_hints,
+    }
+}
+
+pub(crate) fn repair_to_proto(pass: &RepairPass) -> RegionRepair {
+    RegionRepair {
+        id: pass.id,
+        partitions: pass.partitions,
+        unavailable: pass.unavailable.iter().cloned().collect(),
+    }
 }
 
 pub(crate) fn link_state_to_proto(state: LinkState) -> State {

@@ -49,7 +49,7 @@ impl LocalReplica {
             (member.clone(), report)
         });
         let mut availability = self.evaluate_availability(rings, &report.collect());
-        if self.cluster.is_incomplete_region() {
+        if self.cluster.is_incomplete_region() || self.is_undecided_region() {
             // The counts describe only the members, because they decide whether a member may restart.
             availability.summary = format!(
                 "no key can be read until this new region has copied the database; after that, {}",

@@ -23,9 +23,12 @@ mod trust;
 mod votes;
 mod write;
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
-use dynamo_core::{anti_entropy::ExchangeSchedule, is_mutant, types::PartitionId, version::Stamp};
+use dynamo_core::{
+    anti_entropy::ExchangeSchedule, formats::REGIONS, is_mutant, regions::RegionStage, types::PartitionId,
+    version::Stamp,
+};
 use parking_lot::Mutex;
 
 use self::former_policies::FormerPolicyState;
@@ -82,8 +85,10 @@ impl LocalReplica {
     /// Like [`Cluster::serving_rings`], for coordinating a write, which includes assigning its dot.
     ///
     /// # Errors
-    /// As `serving_rings`, and at startup until a peer has confirmed that the local store is not stale.
+    /// As `serving_rings`, at startup until a peer has confirmed that the local store is not stale, and in an
+    /// [undecided region](Self::is_undecided_region).
     pub(crate) fn rings_for_write(&self) -> Result<Arc<ActiveRings>, Failure> {
+        self.check_region_decided()?;
         if !self.trust.can_coordinate() {
             return Err(not_ready(
                 "waiting for a peer to confirm that local data is not stale",
@@ -104,11 +109,46 @@ impl LocalReplica {
     /// # Errors
     /// UNAVAILABLE if the cluster is a new region that has not copied all data yet.
     pub(crate) fn check_region_complete(&self) -> Result<(), Failure> {
+        self.check_region_decided()?;
         if !self.cluster.is_incomplete_region() {
             return Ok(());
         }
-        let message = "this region is new, and rejects reads until it has copied all data from another region; \
-             `dynamoctl status` shows the progress";
+        let links = self.cluster.regions.links();
+        let advice = if links.iter().all(|link| link.client.address().is_empty()) {
+            "it has no address or credentials of any other region, so run `dynamoctl region link`"
+        } else {
+            "`dynamoctl status` shows the progress"
+        };
+        let message = format!(
+            "this region is new, and rejects reads until it has copied all data from another region; {advice}"
+        );
+        Err(Failure::new(Reason::NotReady, message))
+    }
+
+    /// Returns true if the cluster lists other regions and may be empty, but is not marked as a new region yet. A
+    /// read would miss the database's keys, and a write would keep the cluster from joining it.
+    pub(crate) fn is_undecided_region(&self) -> bool {
+        let (regions, roster) = (&self.cluster.regions, &self.cluster.membership.roster);
+        if !regions.has_links()
+            || roster.satisfies(|roster| roster.stage != RegionStage::Undecided)
+            || regions.has_data.load(Relaxed)
+        {
+            return false;
+        }
+        let has_data = self.records.has_any() || !self.records.hints.is_empty();
+        regions.has_data.fetch_or(has_data, Relaxed);
+        !has_data && self.cluster.rings.active().is_some()
+    }
+
+    fn check_region_decided(&self) -> Result<(), Failure> {
+        if !self.is_undecided_region() {
+            return Ok(());
+        }
+        let message = if self.cluster.membership.formats().can_write(REGIONS) {
+            "this cluster has become a region, and is checking whether it has data, which needs all its members"
+        } else {
+            "this cluster lists other regions, and cannot join them until `dynamoctl finish-upgrade --yes` has run"
+        };
         Err(Failure::new(Reason::NotReady, message))
     }
 

@@ -55,7 +55,12 @@ pub(super) fn open_storage(
     if is_mutant("ForgetHintsOnRestart") {
         erase_records(&*hints)?;
     }
-    let started = metadata::start(&*data, clock::random_u64(), peer_address);
+    let started = metadata::start_with(
+        &*data,
+        clock::random_u64(),
+        peer_address,
+        config.regions.listen.is_some(),
+    );
     let started = started.inspect_err(|error| {
         if let MetadataError::Store(error) = error {
             quarantine_if_damaged(&config.data_dir, error);

@@ -32,6 +32,10 @@ pub(crate) fn encode(
     let state = IntGaugeVec::new(state, &["region", "state"])?;
     let lag = gauge(
         "dynamo_region_lag_seconds",
+        "Time since this region last provably had all acknowledged writes of another region",
+    )?;
+    let outgoing = gauge(
+        "dynamo_region_outgoing_lag_seconds",
         "Age of this node's oldest write that another region has not pulled",
     )?;
     let queued = gauge(
@@ -40,7 +44,7 @@ pub(crate) fn encode(
     )?;
     let left = gauge(
         "dynamo_region_partitions_left",
-        "Partitions that anti-entropy has not compared since the link came up",
+        "Partitions that anti-entropy has yet to compare to catch up with another region",
     )?;
     let records = counter(
         "dynamo_region_pulled_records_total",
@@ -60,6 +64,9 @@ pub(crate) fn encode(
             .with_label_values(&[region[0], state_name(link.state())])
             .set(1);
         lag.with_label_values(&region).set(link.lag_ms as f64 / 1000.0);
+        outgoing
+            .with_label_values(&region)
+            .set(link.outgoing_lag_ms as f64 / 1000.0);
         queued.with_label_values(&region).set(link.queued_keys as f64);
         left.with_label_values(&region).set(link.partitions_left.into());
     }
@@ -74,6 +81,7 @@ pub(crate) fn encode(
     let mut collectors: Vec<Box<dyn Collector>> = vec![
         Box::new(state),
         Box::new(lag),
+        Box::new(outgoing),
         Box::new(queued),
         Box::new(left),
         Box::new(records),

@@ -27,15 +27,41 @@ use crate::{
 };
 
 mod balancer;
+mod failover;
 mod mistakes;
 mod security;
 mod site;
+mod traffic;
 
 const BOTH: &[&str] = &["eu", "us"];
 
 /// Returns `count`, or a fiftieth of it unless the tests are exhaustive.
 fn scaled(count: usize) -> usize {
     if is_exhaustive() { count } else { count / 50 }
+}
+
+/// Increments the counter `post` of the bucket `likes` by 1, `count` times.
+async fn increment(site: &Site, count: usize) {
+    let clients: Vec<_> = site.running().into_iter().map(|index| site.kv(index)).collect();
+    let increment = |number: usize| {
+        let request = v1::UpdateRequest {
+            bucket: "likes".into(),
+            key: "post".into(),
+            operation: Some(Operation::Increment(1)),
+            ..v1::UpdateRequest::default()
+        };
+        let mut client = clients[number % clients.len()].clone();
+        async move { drop(client.update(request).await.unwrap()) }
+    };
+    stream::iter(0..count).for_each_concurrent(8, increment).await;
+}
+
+/// Returns the value of the counter that [`increment`] changes.
+async fn counter(site: &Site) -> i64 {
+    match read(site, "likes", "post").await.typed.unwrap().value {
+        Some(typed_value::Value::Counter(value)) => value,
+        other => panic!("{other:?}"),
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -53,6 +79,7 @@ async fn new_region_accepts_writes_but_serves_reads_only_after_copying_all_data(
         "{unreachable:?}"
     );
     let status = us.kv(1).get(get("early")).await.unwrap_err();
+    assert!(status.message().contains("dynamoctl region link"), "{status}");
     assert_eq!(reason_of(&status), (Code::Unavailable, "NOT_READY".into()));
 
     let sentence = us.status(1).await.availability.unwrap().sentence;
@@ -161,26 +188,14 @@ async fn counters_and_siblings_from_both_sides_of_a_cut_merge() {
     }
     cut(&eu, &us);
     for site in [&eu, &us] {
-        let clients = [site.kv(0), site.kv(1), site.kv(2)];
-        let increment = |number: usize| {
-            let request = v1::UpdateRequest {
-                bucket: "likes".into(),
-                key: "post".into(),
-                operation: Some(Operation::Increment(1)),
-                ..v1::UpdateRequest::default()
-            };
-            let mut client = clients[number % 3].clone();
-            async move { drop(client.update(request).await.unwrap()) }
-        };
-        stream::iter(0..1000).for_each_concurrent(8, increment).await;
+        increment(site, 1000).await;
         site.put_ok(0, put("cart", site.name, &Bytes::new())).await;
     }
     assert!(eu.wait_for("us", State::RegionUnreachable).await.queued_keys >= 2);
     heal(&eu, &us);
     wait_converged(&eu, &us).await;
     for site in [&eu, &us] {
-        let counter = read(site, "likes", "post").await.typed.unwrap().value;
-        assert_eq!(counter, Some(typed_value::Value::Counter(2000)));
+        assert_eq!(counter(site).await, 2000);
         assert_eq!(site.read(1, "cart").await.unwrap(), ["eu", "us"]);
     }
 }
@@ -317,7 +332,7 @@ async fn third_region_relays_around_a_cut_and_each_value_is_pulled_once() {
     wait_converged(&eu, &ap).await;
     wait_converged(&eu, &us).await;
     until("the queued notifications are old", || async {
-        eu.wait_for("ap", State::RegionUnreachable).await.lag_ms > 5000
+        eu.wait_for("ap", State::RegionUnreachable).await.outgoing_lag_ms > 5000
     })
     .await;
     heal(&eu, &ap);

@@ -175,11 +175,11 @@ pub struct RegionStatus {
     /// Address of the region, as host:port. Absent if unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub address: String,
-    /// Replication lag: the age in seconds of the oldest write that the region has not acknowledged, or 0 if
-    /// that is less than 5 seconds. It is updated only when it doubles or halves.
+    /// Replication lag: this cluster has all writes that the region acknowledged more than this many seconds
+    /// ago. 0 if that is less than 5 seconds. It is updated only when it doubles or halves.
     #[serde(default)]
     pub lag_seconds: i64,
-    /// Number of partitions that anti-entropy has not compared since the link came up.
+    /// Number of partitions that anti-entropy has yet to compare to catch up with the region.
     #[serde(default)]
     pub partitions_left: i32,
     /// Time by which all members had last completed anti-entropy with the region, in UTC and accurate to a

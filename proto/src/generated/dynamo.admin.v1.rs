@@ -247,9 +247,12 @@ pub struct RegionsStatus {
     /// While the cluster is first configured as a region: whether this node stores any record or hint.
     #[prost(bool, optional, tag = "6")]
     pub has_data: ::core::option::Option<bool>,
-    /// While a new region copies the database: a bitmap of the partitions that this node has copied.
+    /// Set only by older releases.
     #[prost(bytes = "bytes", tag = "7")]
     pub copied_partitions: ::prost::bytes::Bytes,
+    /// The bucket settings that two regions changed concurrently in the last week. The later change won.
+    #[prost(message, repeated, tag = "8")]
+    pub policy_conflicts: ::prost::alloc::vec::Vec<PolicyConflict>,
 }
 /// The state of replication with one other region.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -265,19 +268,27 @@ pub struct RegionLink {
     /// The cause and the remedy. Empty in STATE_LINKED.
     #[prost(string, tag = "4")]
     pub message: ::prost::alloc::string::String,
-    /// The age of this node's oldest write that the other region has not acknowledged. 0 if there is none.
+    /// The replication lag: the age of `replicated_until_ms`. Without that field, the time since this node
+    /// started or listed the region.
     #[prost(uint64, tag = "5")]
     pub lag_ms: u64,
     /// The number of keys whose notifications the other region has not acknowledged.
     #[prost(uint64, tag = "6")]
     pub queued_keys: u64,
-    /// The number of this node's partitions that anti-entropy has not compared since the link came up. The sum
+    /// The number of this node's partitions that anti-entropy has yet to compare to catch up. The sum
     /// over all members is the cluster's total.
     #[prost(uint32, tag = "7")]
     pub partitions_left: u32,
     /// The time since this node last finished anti-entropy for all its partitions. Absent if it never has.
     #[prost(uint64, optional, tag = "8")]
     pub exchange_age_ms: ::core::option::Option<u64>,
+    /// The replication watermark, in Unix milliseconds: a write quorum of this region has every write that the
+    /// other region acknowledged before this time. Absent until that has been proven since the node started.
+    #[prost(uint64, optional, tag = "9")]
+    pub replicated_until_ms: ::core::option::Option<u64>,
+    /// The age of this node's oldest write that the other region has not acknowledged. 0 if there is none.
+    #[prost(uint64, tag = "10")]
+    pub outgoing_lag_ms: u64,
 }
 /// Nested message and enum types in `RegionLink`.
 pub mod region_link {
@@ -296,13 +307,14 @@ pub mod region_link {
     #[repr(i32)]
     pub enum State {
         Unspecified = 0,
-        /// Writes replicate within seconds.
+        /// This region has all writes that the other region acknowledged before the link came up, and all that
+        /// are more than ten seconds old.
         Linked = 1,
         /// Writes replicate, but the regions' clocks are more than a second apart.
         ClockSkew = 2,
-        /// Writes arrive faster than the other region pulls them.
+        /// Writes take more than ten seconds to replicate, in either direction.
         Lagging = 3,
-        /// A new region is joining, or anti-entropy has not finished since the link came up.
+        /// A new region is joining, or this region is pulling writes that it has missed.
         CatchingUp = 4,
         /// The other region does not respond, or its address or credentials are missing.
         RegionUnreachable = 5,
@@ -355,6 +367,25 @@ pub mod region_link {
             }
         }
     }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PolicyConflict {
+    #[prost(string, tag = "1")]
+    pub bucket: ::prost::alloc::string::String,
+    /// One of "quorum", "conflict", "ttl", "read-repair" and "deletion".
+    #[prost(string, tag = "2")]
+    pub setting: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnlinkRegionRequest {
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnlinkRegionResponse {
+    /// True if the region had been unlinked before.
+    #[prost(bool, tag = "1")]
+    pub was_unlinked: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemovedRegion {
@@ -2037,6 +2068,32 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("dynamo.admin.v1.Admin", "FinishUpgrade"));
             self.inner.unary(req, path, codec).await
         }
+        /// Declares another region permanently lost, so that tombstone garbage collection resumes and a new cluster
+        /// can take its name. Fails while that region is running. Not implemented by older releases.
+        pub async fn unlink_region(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UnlinkRegionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UnlinkRegionResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/dynamo.admin.v1.Admin/UnlinkRegion",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("dynamo.admin.v1.Admin", "UnlinkRegion"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Searches for copies of a key by forwarding the query from member to member, for at most `ttl` hops.
         pub async fn locate(
             &mut self,
@@ -2345,6 +2402,15 @@ pub mod admin_server {
             request: tonic::Request<super::FinishUpgradeRequest>,
         ) -> std::result::Result<
             tonic::Response<super::FinishUpgradeResponse>,
+            tonic::Status,
+        >;
+        /// Declares another region permanently lost, so that tombstone garbage collection resumes and a new cluster
+        /// can take its name. Fails while that region is running. Not implemented by older releases.
+        async fn unlink_region(
+            &self,
+            request: tonic::Request<super::UnlinkRegionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UnlinkRegionResponse>,
             tonic::Status,
         >;
         /// Searches for copies of a key by forwarding the query from member to member, for at most `ttl` hops.
@@ -3526,6 +3592,51 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FinishUpgradeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/dynamo.admin.v1.Admin/UnlinkRegion" => {
+                    #[allow(non_camel_case_types)]
+                    struct UnlinkRegionSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::UnlinkRegionRequest>
+                    for UnlinkRegionSvc<T> {
+                        type Response = super::UnlinkRegionResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::UnlinkRegionRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::unlink_region(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UnlinkRegionSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -676,6 +676,9 @@ pub struct CompareResponse {
     /// Indexes into the request's `records` of the records that differ or are missing on this node.
     #[prost(uint32, repeated, tag = "1")]
     pub differing: ::prost::alloc::vec::Vec<u32>,
+    /// The indexes of the records that could not be read. Omitted by older releases.
+    #[prost(uint32, repeated, tag = "2")]
+    pub unreadable: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TreeHashesRequest {
@@ -981,6 +984,97 @@ pub struct ChangedKey {
     /// can skip the read.
     #[prost(fixed64, tag = "2")]
     pub digest: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegionQueueRequest {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    #[prost(string, tag = "2")]
+    pub region: ::prost::alloc::string::String,
+    /// The members that do not respond. From now on, a write from one of them counts as a gap in the queue.
+    #[prost(string, repeated, tag = "3")]
+    pub absent: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegionQueueResponse {
+    #[prost(message, optional, tag = "1")]
+    pub queue: ::core::option::Option<NotificationQueueState>,
+    /// The newest ring known to this node.
+    #[prost(message, optional, tag = "2")]
+    pub newest: ::core::option::Option<RingVersion>,
+    /// True if this node's store may lack writes.
+    #[prost(bool, tag = "3")]
+    pub is_recovering: bool,
+    /// The members for which this node holds hints.
+    #[prost(string, repeated, tag = "4")]
+    pub hint_owners: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The writes that one node has coordinated, numbered from 1, and how many of them another region has.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NotificationQueueState {
+    /// Random. Changes when the node restarts.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// Increases whenever a write is left to anti-entropy.
+    #[prost(uint64, tag = "2")]
+    pub gaps: u64,
+    /// The number of the latest write.
+    #[prost(uint64, tag = "3")]
+    pub issued: u64,
+    /// All writes up to this number are in the node's store.
+    #[prost(uint64, tag = "4")]
+    pub stored: u64,
+    /// All writes up to this number are on a write quorum of the other region, or counted in `gaps`.
+    #[prost(uint64, tag = "5")]
+    pub confirmed: u64,
+    /// True if the node cannot deliver notifications.
+    #[prost(bool, tag = "6")]
+    pub is_stalled: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegionWatermarkRequest {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    #[prost(string, tag = "2")]
+    pub region: ::prost::alloc::string::String,
+    /// An earlier `now` of the receiver. This region has all writes that the other one acknowledged before it.
+    #[prost(message, optional, tag = "3")]
+    pub watermark: ::core::option::Option<MemberTime>,
+    /// The pass of anti-entropy that the watermark is waiting for, if any.
+    #[prost(message, optional, tag = "4")]
+    pub repair: ::core::option::Option<RegionRepair>,
+    /// If not empty, the reason why the watermark cannot advance.
+    #[prost(string, tag = "5")]
+    pub obstacle: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegionWatermarkResponse {
+    #[prost(message, optional, tag = "1")]
+    pub now: ::core::option::Option<MemberTime>,
+    /// A bitmap of the partitions that this node has finished for the request's `repair`.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub repaired: ::prost::bytes::Bytes,
+}
+/// A reading of one node's monotonic clock.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemberTime {
+    /// Random. Changes when the node restarts.
+    #[prost(fixed64, tag = "1")]
+    pub clock_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub ms: u64,
+}
+/// One pass of anti-entropy with another region, over all partitions.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegionRepair {
+    /// Random.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    #[prost(uint32, tag = "2")]
+    pub partitions: u32,
+    /// The other region's members that need not be read.
+    #[prost(string, repeated, tag = "3")]
+    pub unavailable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Whether a node is acting as the member whose data it has. STANDING_SPEAKS means that it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -1565,6 +1659,57 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("dynamo.peer.v1.Peer", "Changes"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the state of this node's notification queue for another region. Not implemented by older releases.
+        pub async fn region_queue(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RegionQueueRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RegionQueueResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/dynamo.peer.v1.Peer/RegionQueue",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("dynamo.peer.v1.Peer", "RegionQueue"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Publishes the replication watermark of another region, and collects the progress of anti-entropy. Not
+        /// implemented by older releases.
+        pub async fn region_watermark(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RegionWatermarkRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RegionWatermarkResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/dynamo.peer.v1.Peer/RegionWatermark",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("dynamo.peer.v1.Peer", "RegionWatermark"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1677,6 +1822,23 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::ChangesRequest>,
         ) -> std::result::Result<tonic::Response<super::ChangesResponse>, tonic::Status>;
+        /// Returns the state of this node's notification queue for another region. Not implemented by older releases.
+        async fn region_queue(
+            &self,
+            request: tonic::Request<super::RegionQueueRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RegionQueueResponse>,
+            tonic::Status,
+        >;
+        /// Publishes the replication watermark of another region, and collects the progress of anti-entropy. Not
+        /// implemented by older releases.
+        async fn region_watermark(
+            &self,
+            request: tonic::Request<super::RegionWatermarkRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RegionWatermarkResponse>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct PeerServer<T> {
@@ -2442,6 +2604,94 @@ pub mod peer_server {
                     };
                     Box::pin(fut)
                 }
+                "/dynamo.peer.v1.Peer/RegionQueue" => {
+                    #[allow(non_camel_case_types)]
+                    struct RegionQueueSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::RegionQueueRequest>
+                    for RegionQueueSvc<T> {
+                        type Response = super::RegionQueueResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RegionQueueRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::region_queue(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RegionQueueSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/dynamo.peer.v1.Peer/RegionWatermark" => {
+                    #[allow(non_camel_case_types)]
+                    struct RegionWatermarkSvc<T: Peer>(pub Arc<T>);
+                    impl<
+                        T: Peer,
+                    > tonic::server::UnaryService<super::RegionWatermarkRequest>
+                    for RegionWatermarkSvc<T> {
+                        type Response = super::RegionWatermarkResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RegionWatermarkRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::region_watermark(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RegionWatermarkSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 _ => {
                     Box::pin(async move {
                         let mut response = http::Response::new(
@@ -2514,6 +2764,16 @@ pub struct RegionHeader {
     /// Equal digests imply equal bucket policies.
     #[prost(fixed64, tag = "12")]
     pub policies_digest: u64,
+    /// The revision of this protocol that the sender supports. Revision 1 adds all fields that are marked so.
+    #[prost(uint32, tag = "13")]
+    pub revision: u32,
+    /// The size limit of a value. Revision 1.
+    #[prost(uint64, tag = "14")]
+    pub value_bytes_max: u64,
+    /// True if a majority of the sender's members has no higher heartbeat counter than the sender, although
+    /// another region has stored one. Revision 1.
+    #[prost(bool, tag = "15")]
+    pub is_rollback_confirmed: bool,
 }
 /// Nested message and enum types in `RegionHeader`.
 pub mod region_header {
@@ -2588,7 +2848,11 @@ pub struct RegionRequest {
     /// callee chooses a primary of the partition.
     #[prost(string, tag = "2")]
     pub member_id: ::prost::alloc::string::String,
-    #[prost(oneof = "region_request::Step", tags = "3, 4, 5, 6, 7, 8, 9")]
+    /// With `fetch`: the digests of records that the caller has cached, by the index of their key. The callee may
+    /// send such a record as a patch. Revision 1.
+    #[prost(btree_map = "uint32, fixed64", tag = "11")]
+    pub patch_bases: ::prost::alloc::collections::BTreeMap<u32, u64>,
+    #[prost(oneof = "region_request::Step", tags = "3, 4, 5, 6, 7, 8, 9, 10")]
     pub step: ::core::option::Option<region_request::Step>,
 }
 /// Nested message and enum types in `RegionRequest`.
@@ -2611,6 +2875,9 @@ pub mod region_request {
         Reap(super::ReapRequest),
         #[prost(message, tag = "9")]
         UpgradeCheck(super::UpgradeCheckRequest),
+        /// Revision 1.
+        #[prost(message, tag = "10")]
+        SourceReport(super::SourceReportRequest),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2620,8 +2887,14 @@ pub struct RegionResponse {
     /// The member that served `tree_hashes`, `tree_keys` or `fetch`.
     #[prost(string, tag = "2")]
     pub member_id: ::prost::alloc::string::String,
+    /// With `tree_hashes`: all primaries of the partition. Revision 1.
+    #[prost(string, repeated, tag = "12")]
+    pub primaries: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// With `fetch`: the indexes of the states that are patches of the request's `patch_bases`. Revision 1.
+    #[prost(uint32, repeated, tag = "13")]
+    pub patched: ::prost::alloc::vec::Vec<u32>,
     /// Absent if the two regions may not exchange data. The headers show the reason.
-    #[prost(oneof = "region_response::Step", tags = "3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "region_response::Step", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub step: ::core::option::Option<region_response::Step>,
 }
 /// Nested message and enum types in `RegionResponse`.
@@ -2643,6 +2916,11 @@ pub mod region_response {
         Reap(super::ReapResponse),
         #[prost(message, tag = "9")]
         UpgradeCheck(super::UpgradeCheckResponse),
+        #[prost(message, tag = "10")]
+        SourceReport(super::SourceReportResponse),
+        /// A zstd frame with a RegionResponse that has no header, and replaces this one. Revision 1.
+        #[prost(bytes, tag = "11")]
+        Compressed(::prost::bytes::Bytes),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2672,6 +2950,9 @@ pub struct RegionHandshakeResponse {
     /// The version up to which the callee ignores bucket policies that it does not have.
     #[prost(uint64, tag = "5")]
     pub policy_floor: u64,
+    /// For each of these policies that has one, the record of its latest changes. Revision 1.
+    #[prost(message, repeated, tag = "7")]
+    pub policy_edits: ::prost::alloc::vec::Vec<Policy>,
 }
 /// Reports keys that clients have written. The callee responds once it has fetched and stored their records.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2693,7 +2974,32 @@ pub struct NotifiedKey {
     pub digest: ::core::option::Option<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NotifyResponse {}
+pub struct NotifyResponse {
+    /// True if some records are not on a write quorum, and anti-entropy must deliver them. Revision 1.
+    #[prost(bool, tag = "1")]
+    pub is_incomplete: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SourceReportRequest {}
+/// The notification queues that the callee's members keep for the caller's region.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SourceReportResponse {
+    /// The members that responded.
+    #[prost(btree_map = "string, message", tag = "1")]
+    pub queues: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        NotificationQueueState,
+    >,
+    /// The members that anti-entropy cannot read, because they are down or recovering.
+    #[prost(string, repeated, tag = "2")]
+    pub unavailable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// True if a member holds hints for an available member.
+    #[prost(bool, tag = "3")]
+    pub has_pending_hints: bool,
+    /// If not empty, the reason why the members cannot account for all acknowledged writes.
+    #[prost(string, tag = "4")]
+    pub obstacle: ::prost::alloc::string::String,
+}
 /// Served even if the regions may not exchange data.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpgradeCheckRequest {

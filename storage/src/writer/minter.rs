@@ -31,10 +31,7 @@ impl SharedMinter {
     /// Reserves one epoch for an update that is computed outside the writer, and returns an allocator that
     /// starts at that epoch. Returns `None` after a clean stop.
     pub(super) fn reserve(&self) -> Option<Minter> {
-        self.with(|minter| {
-            let next = Minter::new(minter.incarnation(), minter.next_epoch() + 1);
-            std::mem::replace(minter, next)
-        })
+        self.with(Minter::split_off)
     }
 
     /// Replaces the node's epoch allocator with that of a new incarnation. Does nothing after a clean stop.

@@ -483,6 +483,11 @@ impl Writer {
         self.push_meta(batch, sync, None)
     }
 
+    /// Applies [`Minter::freeze_counters`] to all later writes.
+    pub fn freeze_counters(&self) {
+        self.handle.minter.with(Minter::freeze_counters);
+    }
+
     /// Switches to a new incarnation: persists it, and uses its epochs for every write submitted later.
     /// Durable on return.
     ///

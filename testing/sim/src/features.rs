@@ -33,7 +33,7 @@ pub enum Feature {
     Churn,
     /// Members are declared dead. Implies `churn`.
     DeadMembers,
-    /// Two linked regions.
+    /// Two to five linked regions.
     Regions,
     /// Backups, and changes of a conflict rule.
     Maintenance,

@@ -12,7 +12,7 @@ use dynamo_core::crdt::TypedOperation;
 use dynamo_core::version::{Dot, KeyState, Seen, Stamp};
 
 use crate::keys::KeyIx;
-use crate::regions::REGION_COUNT;
+use crate::regions::REGIONS_MAX;
 use crate::{NodeIx, RegionIx};
 
 /// A bit set of nodes.
@@ -72,10 +72,12 @@ pub struct KeyLedger {
     pub writes: Vec<u32>,
     /// For each node, the dots that it has ever synced, either as a version or as superseded.
     synced: BTreeMap<NodeIx, Seen>,
+    /// Like `synced`, but includes unsynced records, and excludes hints.
+    pub stored: BTreeMap<NodeIx, Seen>,
     /// Dots that a node lost in a power failure before syncing them.
     dropped: Seen,
     /// For each region, the dots of the writes that every read of R primaries must include from now on.
-    pub guaranteed: [Seen; REGION_COUNT],
+    pub guaranteed: [Seen; REGIONS_MAX],
     /// Writes that only permanently lost members had. They are no longer required to survive.
     pub forfeited: BTreeSet<u32>,
     /// Dots that no primary had except permanently lost members. Reads need not include them.
@@ -84,6 +86,8 @@ pub struct KeyLedger {
     lost_holders: BTreeMap<Dot, NodeSet>,
     /// Dots removed by garbage collection, with everything that they actually superseded.
     pub collected: Seen,
+    /// Dots of expired values that a replica has dropped, with everything that they actually superseded.
+    pub expired: Seen,
     /// Number of writes that their client's next write need not supersede: blind writes, and writes with an
     /// attempt that may still be in flight after the operation ended.
     pub extra_siblings: u64,
@@ -111,11 +115,11 @@ pub struct WriteLedger {
     /// Nodes that are permanently lost.
     lost_nodes: NodeSet,
     /// The nodes of each region.
-    region_nodes: [NodeSet; REGION_COUNT],
+    region_nodes: [NodeSet; REGIONS_MAX],
 }
 
 impl WriteLedger {
-    pub fn new(keys: usize, region_nodes: [NodeSet; REGION_COUNT]) -> Self {
+    pub fn new(keys: usize, region_nodes: [NodeSet; REGIONS_MAX]) -> Self {
         Self {
             region_nodes,
             keys: vec![KeyLedger::default(); keys],
@@ -143,6 +147,15 @@ impl WriteLedger {
         let write = self.write(number);
         let copies = |dot| self.holders_in(region, write.key, dot).count_ones();
         write.dots.iter().map(copies).max().unwrap_or_default()
+    }
+
+    /// Returns the number of nodes of `region` that have ever stored an attempt of a write in a record.
+    pub fn stored_copies_in(&self, region: RegionIx, number: u32) -> u32 {
+        let stored = self.keys[self.write(number).key].stored.iter();
+        let holders = stored.filter(|(node, seen)| {
+            self.region_nodes[region] >> **node & 1 == 1 && self.is_covered_by(number, seen)
+        });
+        holders.count() as u32
     }
 
     /// Returns the write that `dot` was assigned to.
@@ -324,10 +337,11 @@ impl WriteLedger {
         })
     }
 
-    /// Returns the dots that are accounted for: present in `states`, actually superseded by them, or garbage
-    /// collected.
+    /// Returns the dots that are accounted for: present in `states`, actually superseded by them, expired, or
+    /// garbage collected.
     pub fn accounted_dots<'a>(&self, key: KeyIx, states: impl IntoIterator<Item = &'a KeyState>) -> Seen {
         let mut seen = self.keys[key].collected.clone();
+        seen.union(&self.keys[key].expired);
         for state in states {
             seen.union(&self.true_past(key, state));
         }

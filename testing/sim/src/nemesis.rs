@@ -7,7 +7,6 @@ use dynamo_core::admission::Task;
 use dynamo_core::bucket::Conflict;
 use serde::{Deserialize, Serialize};
 
-use crate::regions::REGION_COUNT;
 use crate::rng::Rng;
 use crate::{Knobs, NodeIx, RegionIx};
 
@@ -131,6 +130,12 @@ pub enum Fault {
     Status(NodeIx),
     /// Cuts the traffic between the regions. Connections across the cut do not survive.
     CutRegions(u64),
+    /// Like `CutRegions`, but only between this region and the next.
+    CutRegionPair(RegionIx, u64),
+    /// The region cannot connect to the others, as after a change of their addresses, but accepts their connections.
+    RefuseRegion(RegionIx, u64),
+    /// The node is killed. After the given time, the rest of its region is killed, and the node starts first.
+    StaggeredRestart(NodeIx, u64),
     /// The region's traffic to the other region is held and delivered afterwards.
     ClogRegion(RegionIx, u64),
     /// Adds this many milliseconds of latency between the regions, in each direction.
@@ -140,7 +145,7 @@ pub enum Fault {
     DelayResponses(NodeIx, u64),
     /// All computers of the region lose power.
     RegionOutage(RegionIx, u64),
-    /// The region's list omits the other region. The change reaches one node after the other.
+    /// The region's list omits the other regions. The change reaches one node after the other.
     Unlist(RegionIx, u64),
     /// All disks of the region are rolled back by at least this many milliseconds.
     RollBackRegion(RegionIx, u64, u64),
@@ -254,12 +259,12 @@ pub fn plan(knobs: &Knobs) -> FaultPlan {
 
 /// Generates the faults between regions, from a random subset of their kinds.
 fn region_plan(knobs: &Knobs) -> FaultPlan {
-    const KINDS: usize = 6;
+    const KINDS: usize = 9;
     let mut rng = Rng::new(knobs.seed, "region faults");
     let mut kinds: Vec<usize> = (0..KINDS).filter(|_| rng.coin()).collect();
     kinds.push(rng.index(KINDS));
     let random_fault = |_| {
-        let region = rng.index(REGION_COUNT);
+        let region = rng.index(knobs.region_count());
         let duration_ms_max = [2000, 3 * knobs.grace_ms][rng.index(2)];
         let duration_ms = rng.between(50, duration_ms_max);
         let fault = match kinds[rng.index(kinds.len())] {
@@ -268,6 +273,9 @@ fn region_plan(knobs: &Knobs) -> FaultPlan {
             2 => Fault::SlowRegions(rng.between(50, 1000), duration_ms),
             3 => Fault::DelayResponses(rng.index(knobs.nodes), rng.between(1000, 9500)),
             4 => Fault::RegionOutage(region, duration_ms),
+            5 => Fault::RefuseRegion(region, duration_ms),
+            6 => Fault::CutRegionPair(region, duration_ms),
+            7 => Fault::StaggeredRestart(rng.index(knobs.nodes), duration_ms),
             _ => Fault::Unlist(region, duration_ms),
         };
         (rng.below(knobs.safety_ms), fault)

@@ -1,6 +1,6 @@
-//! The parameters and the layout of a run with two regions.
+//! The parameters and the layout of a run with two to five regions.
 //!
-//! Each region is a cluster with half of the run's nodes. Nodes reach the other region only at the address of
+//! Each region is a cluster with an equal share of the run's nodes. Nodes reach another region only at the address of
 //! its load balancer. A run without regions has a single cluster, which the simulator treats as region 0.
 
 use std::ops::Range;
@@ -13,16 +13,21 @@ use crate::ledger::NodeSet;
 use crate::rng::Rng;
 use crate::{Knobs, NodeIx, RegionIx};
 
-pub const REGION_COUNT: usize = 2;
+pub use dynamo_core::regions::REGIONS_MAX;
+
 /// The name of each region, which is also the host name of its load balancer. The first region founds the
 /// database and starts the rounds of tombstone garbage collection, because its name sorts first.
-pub const REGION_NAMES: [&str; REGION_COUNT] = ["eu", "us"];
+pub const REGION_NAMES: [&str; REGIONS_MAX] = ["eu", "us", "jp", "sa", "za"];
 pub const REGION_PORT: u16 = 7704;
 /// The shortest grace period that leaves enough time for a pull between regions.
 const GRACE_MS_MIN: u64 = 3000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RegionKnobs {
+    /// Number of regions, 2..=[`REGIONS_MAX`].
+    pub count: usize,
+    /// Bytes per second from each node to each node of another region. `None` is unlimited.
+    pub bandwidth: Option<u64>,
     /// Latency between the regions in each direction, in addition to the latency within a region.
     pub latency_ms: u64,
     /// Per-mille share of the segments between the regions that must be retransmitted, in all phases.
@@ -31,7 +36,7 @@ pub struct RegionKnobs {
     pub remote_per_mille: u64,
     /// Time after which a region that was removed from the list is permanently unlinked.
     pub removal_ms: u64,
-    /// The first cluster runs alone for this long before it gets a region list, so the second region copies
+    /// The first cluster runs alone for this long before it gets a region list, so the other regions copy
     /// the database during the faults. `None` links the regions before the clients start.
     pub link_after_ms: Option<u64>,
 }
@@ -39,6 +44,8 @@ pub struct RegionKnobs {
 impl Default for RegionKnobs {
     fn default() -> Self {
         Self {
+            count: 2,
+            bandwidth: None,
             latency_ms: 20,
             loss: 0,
             remote_per_mille: 300,
@@ -61,22 +68,30 @@ pub fn region_list(own: RegionIx, listed: impl IntoIterator<Item = RegionIx>) ->
 }
 
 impl Knobs {
-    /// Turns the run into one with two regions, each a smaller version of this run's cluster. In half of the
+    /// Turns the run into one with regions, each a smaller version of this run's cluster. In half of the
     /// seeds, keys stay deleted for long enough to be garbage collected during the faults.
     #[must_use]
     pub fn with_regions(self) -> Self {
         let mut rng = Rng::new(self.seed, "regions");
-        let members = (self.nodes - self.spare_nodes).min(self.n.max(3) as usize + 1);
-        let spare_nodes = self.spare_nodes.min(2);
+        let mut layout_rng = Rng::new(self.seed, "region layout");
+        let count = [2, 2, 2, 2, 2, 2, 3, 3, 4, 5][layout_rng.index(10)];
+        // More regions have fewer nodes each, to bound the cost of a seed.
+        let is_small = usize::from(count > 3);
+        let members = (self.nodes - self.spare_nodes).min(self.n.max(3) as usize + 1 - is_small);
+        let spare_nodes = self.spare_nodes.min(2 - is_small);
         let knobs = Self {
             regions: Some(RegionKnobs {
+                count,
+                bandwidth: layout_rng
+                    .per_mille(300)
+                    .then(|| layout_rng.between(200_000, 2_000_000)),
                 latency_ms: [1, 20, 100][rng.index(3)],
                 loss: [0, 10][rng.index(2)],
                 remote_per_mille: [50, 300, 500][rng.index(3)],
                 link_after_ms: rng.per_mille(300).then(|| rng.between(1000, 8000)),
                 ..RegionKnobs::default()
             }),
-            nodes: REGION_COUNT * (members + spare_nodes),
+            nodes: count * (members + spare_nodes),
             spare_nodes,
             mix: OperationMix {
                 delete: self.mix.delete.max(1),
@@ -109,17 +124,17 @@ impl Knobs {
     }
 
     pub fn region_count(&self) -> usize {
-        if self.regions.is_some() { REGION_COUNT } else { 1 }
+        self.regions.map_or(1, |regions| regions.count)
     }
 
-    /// Returns the other region, or region 0 in a run without regions.
+    /// Returns the following region in a cycle, or region 0 in a run without regions.
     pub fn next_region(&self, region: RegionIx) -> RegionIx {
         (region + 1) % self.region_count()
     }
 
     /// Returns a node's region. Copies and foreign nodes exist only in runs without regions.
     pub fn region_of(&self, node: NodeIx) -> RegionIx {
-        RegionIx::from(self.regions.is_some() && node >= self.nodes / REGION_COUNT)
+        (node / (self.nodes / self.region_count())).min(self.region_count() - 1)
     }
 
     pub fn nodes_of(&self, region: RegionIx) -> Range<NodeIx> {

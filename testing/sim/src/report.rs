@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::host::rare::RareCounts;
-use crate::regions::REGION_COUNT;
+use crate::regions::REGIONS_MAX;
 use crate::{NodeIx, RegionIx};
 
 /// An invariant violation.
@@ -110,7 +110,11 @@ pub struct Stats {
     /// Acknowledged writes whose context came from a get in another region.
     pub cross_region_writes: u64,
     /// The share of `garbage_collected` of each region, without conditionally written keys.
-    pub collected_by_region: [u64; REGION_COUNT],
+    pub collected_by_region: [u64; REGIONS_MAX],
+    /// Acknowledged writes that were checked against a replication watermark.
+    pub writes_below_watermarks: u64,
+    /// Records whose expired values were dropped without garbage collection.
+    pub expired_values_dropped: u64,
     /// Connections on which a load balancer delayed the responses.
     pub delayed_connections: u64,
 }
@@ -133,7 +137,7 @@ pub struct RegionResults {
     /// `Linked`.
     pub link_states: Vec<(RegionIx, String)>,
     /// For each region, the number of keys of the `siblings` bucket that have a value on any node at the end.
-    pub live_keys: [usize; REGION_COUNT],
+    pub live_keys: Vec<usize>,
     pub lag: LagSummary,
 }
 

@@ -72,11 +72,15 @@ impl ReplicationReport {
                 "region": link.region, "address": link.address, "state": state_name(link.state()),
                 "message": link.message, "lag_ms": link.lag_ms, "queued_keys": link.queued_keys,
                 "partitions_left": link.partitions_left, "exchange_age_ms": link.exchange_age_ms,
+                "replicated_until_ms": link.replicated_until_ms, "outgoing_lag_ms": link.outgoing_lag_ms,
             })
         });
         let removed = self.status.removed.iter();
         let removed =
             removed.map(|removed| json!({ "region": removed.region, "remaining_ms": removed.remaining_ms }));
+        let conflicts = self.status.policy_conflicts.iter();
+        let conflicts =
+            conflicts.map(|conflict| json!({ "bucket": conflict.bucket, "setting": conflict.setting }));
         json!({
             "region": self.status.region,
             "database_id": values::show_cluster_id(&self.status.database_id),
@@ -84,6 +88,7 @@ impl ReplicationReport {
             "members_reporting": self.member_count,
             "links": links.collect::<Vec<_>>(),
             "removed": removed.collect::<Vec<_>>(),
+            "policy_conflicts": conflicts.collect::<Vec<_>>(),
         })
     }
 
@@ -118,7 +123,7 @@ impl ReplicationReport {
         lines.extend(unlinked.map(|link| one_line(&format!("{}: {}", link.region, link.message))));
         if self.status.rejects_reads {
             lines.push(
-                "note: this region is new: it accepts writes, but rejects reads until it has copied the \
+                "note: this region is new: it accepts blind writes, but rejects reads until it has copied the \
                  database"
                     .to_owned(),
             );
@@ -130,6 +135,13 @@ impl ReplicationReport {
                 one_line(&removed.region),
                 age(removed.remaining_ms)
             )
+        }));
+        lines.extend(self.status.policy_conflicts.iter().map(|conflict| {
+            one_line(&format!(
+                "warning: two regions changed the policy of bucket {:?} concurrently ({}), and the later change \
+                 won; check it with `dynamoctl bucket list`",
+                conflict.bucket, conflict.setting
+            ))
         }));
         lines.join("\n")
     }
@@ -163,7 +175,7 @@ fn link_table(links: &[RegionLink], output: Output) -> String {
 
 #[cfg(test)]
 mod tests {
-    use dynamo_proto::admin::RemovedRegion;
+    use dynamo_proto::admin::{PolicyConflict, RemovedRegion};
 
     use super::*;
 
@@ -210,6 +222,8 @@ mod tests {
     fn report_shows_worst_link_and_counts_each_member_once() {
         let linked = RegionLink {
             lag_ms: 40,
+            replicated_until_ms: Some(1234),
+            outgoing_lag_ms: 30,
             exchange_age_ms: Some(185_000),
             ..link("ap", State::Linked, "")
         };
@@ -236,15 +250,18 @@ mod tests {
         assert_eq!(lines(&report), expected);
         let expected = json!({
             "region": "eu", "database_id": "", "rejects_reads": false, "members_reporting": 2, "removed": [],
+            "policy_conflicts": [],
             "links": [
                 {
                     "region": "ap", "address": "ap.example:7704", "state": "Linked", "message": "",
                     "lag_ms": 40, "queued_keys": 0, "partitions_left": 0, "exchange_age_ms": 185_000,
+                    "replicated_until_ms": 1234, "outgoing_lag_ms": 30,
                 },
                 {
                     "region": "us", "address": "us.example:7704", "state": "RegionUnreachable",
                     "message": "connection refused; check the address",
                     "lag_ms": 61_000, "queued_keys": 12, "partitions_left": 3, "exchange_age_ms": null,
+                    "replicated_until_ms": null, "outgoing_lag_ms": 0,
                 },
             ],
         });
@@ -260,6 +277,23 @@ mod tests {
         let report = ReplicationReport::new([member("a", status)].iter()).unwrap();
         assert!(lines(&report)[3].contains("rejects reads until it has copied the database"));
         assert_eq!(report.json()["rejects_reads"], true);
+    }
+
+    #[test]
+    fn policy_conflict_is_a_warning() {
+        let status = RegionsStatus {
+            policy_conflicts: vec![PolicyConflict {
+                bucket: "orders".to_owned(),
+                setting: "ttl".to_owned(),
+            }],
+            ..eu(vec![link("us", State::Linked, "")])
+        };
+        let report = ReplicationReport::new([member("a", status)].iter()).unwrap();
+        assert!(lines(&report)[3].contains(r#"changed the policy of bucket "orders" concurrently (ttl)"#));
+        assert_eq!(
+            report.json()["policy_conflicts"],
+            json!([{"bucket": "orders", "setting": "ttl"}])
+        );
     }
 
     #[test]

@@ -19,7 +19,7 @@ use dynamo_proto::{
         PreferenceListResponse, RepairRequest, RepairResponse, ReplicaState, RingRequest, RingResponse,
         RingTarget, SalvageProgress, SalvageRequest, SetAsideStore, SetBucketRequest, SetBucketResponse,
         SiblingInfo, StatusRequest, StatusResponse, TaskInfo, TasksRequest, TasksResponse, TransitionRequest,
-        TransitionResponse,
+        TransitionResponse, UnlinkRegionRequest, UnlinkRegionResponse,
         admin_server::{Admin, AdminServer},
         status_response::State,
     },
@@ -330,6 +330,13 @@ impl Admin for FakeAdmin {
             accepted,
             ..AcceptLossResponse::default()
         }))
+    }
+
+    async fn unlink_region(
+        &self,
+        _: Request<UnlinkRegionRequest>,
+    ) -> Result<Response<UnlinkRegionResponse>, Status> {
+        Ok(Response::new(UnlinkRegionResponse::default()))
     }
 
     async fn delete_set_aside(

@@ -4,6 +4,8 @@ pub(crate) mod buckets;
 
 pub(crate) mod ring_change;
 
+pub(crate) mod regions;
+
 pub(crate) mod replicas;
 
 pub(crate) mod quarantine;

@@ -20,7 +20,8 @@ use dynamo_proto::admin::{
     PeersRequest, PeersResponse, PlanRequest, PlanResponse, PreferenceEntry, PreferenceListRequest,
     PreferenceListResponse, RepairRequest, RepairResponse, RingRequest, RingResponse, SalvageProgress,
     SalvageRequest, SetBucketRequest, SetBucketResponse, StatusRequest, StatusResponse, TasksRequest,
-    TasksResponse, TransitionRequest, TransitionResponse, admin_server::Admin,
+    TasksResponse, TransitionRequest, TransitionResponse, UnlinkRegionRequest, UnlinkRegionResponse,
+    admin_server::Admin,
 };
 use dynamo_proto::brief;
 use futures::future::join_all;
@@ -30,7 +31,7 @@ use tonic::{Request, Response, Status};
 use crate::{
     api::{
         Api,
-        admin::{buckets, maintenance, quarantine, replicas, ring_change, status, upgrade},
+        admin::{buckets, maintenance, quarantine, regions, replicas, ring_change, status, upgrade},
     },
     cluster::{
         ActiveRings,
@@ -150,7 +151,7 @@ impl Admin for AdminService {
                 seeds,
                 InitialSettings {
                     upgrade_finished,
-                    is_region: !self.api.cluster.regions.links().is_empty(),
+                    is_region: self.api.cluster.regions.has_links(),
                 },
             )
             .await?;
@@ -453,6 +454,14 @@ impl Admin for AdminService {
     ) -> Result<Response<FinishUpgradeResponse>, Status> {
         let dry_run = request.into_inner().dry_run;
         Ok(Response::new(upgrade::finish(&self.api.replica, dry_run).await?))
+    }
+
+    async fn unlink_region(
+        &self,
+        request: Request<UnlinkRegionRequest>,
+    ) -> Result<Response<UnlinkRegionResponse>, Status> {
+        let region = request.into_inner().region;
+        Ok(Response::new(regions::unlink(&self.api.replica, &region).await?))
     }
 
     async fn locate(&self, request: Request<LocateRequest>) -> Result<Response<LocateResponse>, Status> {

@@ -11,9 +11,10 @@ use dynamo_proto::peer::{
     ChangesRequest, ChangesResponse, CompareRequest, CompareResponse, CoordinateRequest, CoordinateResponse,
     CountRequest, CountResponse, FetchRequest, FetchResponse, GossipRequest, GossipResponse,
     HandshakeRequest, HandshakeResponse, Header, InheritRequest, InheritResponse, LocateRequest,
-    LocateResponse, LossAccepted, PageRequest, PageResponse, ReapRequest, ReapResponse, ScanRequest,
-    ScanResponse, SeeRequest, SeeResponse, StoreRequest, StoreResponse, TreeHashesRequest,
-    TreeHashesResponse, TreeKeysRequest, TreeKeysResponse, peer_server::Peer,
+    LocateResponse, LossAccepted, PageRequest, PageResponse, ReapRequest, ReapResponse, RegionQueueRequest,
+    RegionQueueResponse, RegionWatermarkRequest, RegionWatermarkResponse, ScanRequest, ScanResponse,
+    SeeRequest, SeeResponse, StoreRequest, StoreResponse, TreeHashesRequest, TreeHashesResponse,
+    TreeKeysRequest, TreeKeysResponse, peer_server::Peer,
 };
 use tonic::{Request, Response, Status};
 
@@ -30,6 +31,7 @@ use crate::{
         anti_entropy,
         gc::{self, unmark},
         recovery,
+        regions::{source_report, watermark},
     },
     messages::gossip::{delta_to_proto, digest_from_proto, ring_version_to_proto},
     telemetry::traces,
@@ -214,6 +216,25 @@ impl Peer for PeerService {
         let request = request.into_inner();
         let response = async { Ok(self.api.replica.export_promises(&request)) };
         self.serve_data(request.header.as_ref(), response).await
+    }
+
+    async fn region_queue(
+        &self,
+        request: Request<RegionQueueRequest>,
+    ) -> Result<Response<RegionQueueResponse>, Status> {
+        let request = request.into_inner();
+        let response = async { source_report::local_queue(&self.api.replica, &request) };
+        self.serve_data(request.header.as_ref(), response).await
+    }
+
+    async fn region_watermark(
+        &self,
+        request: Request<RegionWatermarkRequest>,
+    ) -> Result<Response<RegionWatermarkResponse>, Status> {
+        let mut request = request.into_inner();
+        let header = request.header.take();
+        let response = async { watermark::respond(&self.api.replica, request) };
+        self.serve_data(header.as_ref(), response).await
     }
 
     async fn count(&self, request: Request<CountRequest>) -> Result<Response<CountResponse>, Status> {

@@ -1,8 +1,11 @@
 //! `dynamo.peer.v1.Region`: the service for calls from other regions.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
-use dynamo_core::regions::{RegionProfile, check_link, check_partitions};
+use dynamo_core::{
+    regions::{RegionProfile, check_link, check_partitions},
+    types::PartitionId,
+};
 use dynamo_proto::peer::{
     RegionRequest, RegionResponse, UpgradeCheckResponse, region_request::Step as RequestStep,
     region_response::Step as ResponseStep, region_server::Region,
@@ -12,7 +15,7 @@ use tonic::{Request, Response, Status};
 use crate::{
     api::{Api, admin::upgrade},
     failure::Failure,
-    maintenance::regions::{gc, handshake, local_profile, notify, relay},
+    maintenance::regions::{encoding, gc, handshake, local_profile, notify, relay, source_report},
     messages::regions::{profile_from_proto, profile_to_proto},
 };
 
@@ -25,16 +28,19 @@ impl RegionService {
         Self { api }
     }
 
-    /// Serves one step, and updates `member` if it chooses one. Returns `None` if the regions may not run it.
+    /// Serves one step, and sets the other fields of `response` that belong to it. Returns `None` if the regions
+    /// may not run the step.
     async fn serve(
         &self,
         remote: &RegionProfile,
-        member: &mut String,
         step: RequestStep,
+        patch_bases: &BTreeMap<u32, u64>,
+        response: &mut RegionResponse,
     ) -> Result<Option<ResponseStep>, Failure> {
         let replica = &self.api.replica;
         let local = local_profile(replica)?;
         handshake::on_request(replica, &local, remote);
+        let member = &mut response.member_id;
         Ok(Some(match step {
             RequestStep::Handshake(request) => {
                 let response = handshake::respond(replica, remote, &request).await?;
@@ -47,12 +53,26 @@ impl RegionService {
             RequestStep::Notify(request) => {
                 ResponseStep::Notify(notify::respond(&self.api.maintenance, remote, request).await?)
             }
-            RequestStep::Fetch(request) => ResponseStep::Fetch(relay::fetch(replica, member, request).await?),
+            RequestStep::SourceReport(_) => {
+                ResponseStep::SourceReport(source_report::collect(replica, remote.names.own()).await?)
+            }
+            RequestStep::Fetch(request) => {
+                let mut fetched = relay::fetch(replica, member, request).await?;
+                if remote.protocol > 0 {
+                    response.patched =
+                        encoding::make_patches(&replica.cluster.regions, patch_bases, &mut fetched);
+                }
+                ResponseStep::Fetch(fetched)
+            }
             _ if check_partitions(&local, remote).is_err() => return Ok(None),
             RequestStep::TreeHashes(request) => {
-                let (chosen, response) = relay::tree_hashes(replica, member, request).await?;
+                let (rings, partition) = (replica.confirmed_rings()?, PartitionId(request.partition));
+                response.primaries = relay::primaries(&rings, partition)?
+                    .map(ToString::to_string)
+                    .collect();
+                let (chosen, hashes) = relay::tree_hashes(replica, member, request).await?;
                 *member = chosen;
-                ResponseStep::TreeHashes(response)
+                ResponseStep::TreeHashes(hashes)
             }
             RequestStep::TreeKeys(request) => {
                 ResponseStep::TreeKeys(relay::tree_keys(replica, member, request).await?)
@@ -67,17 +87,22 @@ impl Region for RegionService {
     async fn call(&self, request: Request<RegionRequest>) -> Result<Response<RegionResponse>, Status> {
         let RegionRequest {
             header,
-            mut member_id,
+            member_id,
             step,
+            patch_bases,
         } = request.into_inner();
         let remote = profile_from_proto(header.as_ref()).map_err(Failure::invalid)?;
         let step =
             step.ok_or_else(|| Failure::invalid("the request has no step that this release supports"))?;
-        let step = Box::pin(self.serve(&remote, &mut member_id, step)).await?;
-        Ok(Response::new(RegionResponse {
-            header: Some(profile_to_proto(&local_profile(&self.api.replica)?)),
+        let mut response = RegionResponse {
             member_id,
-            step,
-        }))
+            ..RegionResponse::default()
+        };
+        response.step = Box::pin(self.serve(&remote, step, &patch_bases, &mut response)).await?;
+        if remote.protocol > 0 {
+            response = encoding::compress(&self.api.replica, response).await;
+        }
+        response.header = Some(profile_to_proto(&local_profile(&self.api.replica)?));
+        Ok(Response::new(response))
     }
 }

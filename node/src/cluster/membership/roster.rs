@@ -84,14 +84,30 @@ impl Membership {
         self.state.lock().buckets_digest
     }
 
-    /// Returns all bucket policies for another region, and the version up to which unknown ones are ignored.
-    pub(crate) fn export_policies(&self) -> (Vec<Policy>, u64) {
+    /// Returns the bucket, the setting and the end of the report of each conflict between regions' policy changes.
+    pub(crate) fn policy_conflicts(&self) -> Vec<(String, &'static str, u64)> {
+        self.state
+            .lock()
+            .view
+            .as_ref()
+            .map(View::policy_conflicts)
+            .unwrap_or_default()
+    }
+
+    /// Returns a handshake response that has only the bucket policies.
+    pub(crate) fn export_policies(&self) -> RegionHandshakeResponse {
         let to_proto = |(name, entry): (&str, &PolicyEntry)| Policy {
             name: name.to_owned(),
             version: entry.version,
             contents: entry.bytes.clone(),
         };
-        let export = |view: &View| (view.bucket_entries().map(to_proto).collect(), view.policy_floor());
+        let export = |view: &View| RegionHandshakeResponse {
+            has_policies: true,
+            policies: view.bucket_entries().map(to_proto).collect(),
+            policy_edits: view.policy_edit_entries().map(to_proto).collect(),
+            policy_floor: view.policy_floor(),
+            ..RegionHandshakeResponse::default()
+        };
         self.state.lock().view.as_ref().map(export).unwrap_or_default()
     }
 
@@ -111,9 +127,10 @@ impl Membership {
             (policy.name.clone(), PolicyEntry { version, bytes })
         };
         let policies: Vec<_> = response.policies.iter().map(from_proto).collect();
+        let edits: Vec<_> = response.policy_edits.iter().map(from_proto).collect();
         let import = |view: &mut View| {
             let has_joined = view.update_roster(&change);
-            view.merge_region_policies(&policies, response.policy_floor, has_joined);
+            view.merge_region_policies(&policies, &edits, response.policy_floor, has_joined);
         };
         self.change_policies(writer, import).await
     }

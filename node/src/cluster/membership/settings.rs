@@ -34,7 +34,8 @@ impl Membership {
     }
 
     /// Durably sets a bucket's policy on this node, and returns it with its new version. With
-    /// `only_if_absent`, an existing policy is kept. The inner error is the rejection of the policy.
+    /// `only_if_absent`, an existing policy is kept. `now_ms` orders the change against those of other regions. The
+    /// inner error is the rejection of the policy.
     ///
     /// # Errors
     /// If the node has no ring or cannot persist its view.
@@ -43,17 +44,25 @@ impl Membership {
         writer: &Writer,
         policy: &BucketPolicy,
         only_if_absent: bool,
+        now_ms: u64,
     ) -> Result<Result<BucketPolicy, PolicyError>, Failure> {
         let set = |view: &mut View| view.set_bucket(policy.clone(), only_if_absent);
-        self.change_policies(writer, set).await
+        self.change_policies(writer, |view| view.edit_policy(&policy.name, now_ms, set))
+            .await
     }
 
     /// Durably deletes a bucket's policy, but not its data. Returns false if the bucket has no policy.
     ///
     /// # Errors
     /// If the node has no ring or cannot persist its view.
-    pub(crate) async fn delete_bucket(&self, writer: &Writer, name: &str) -> Result<bool, Failure> {
-        self.change_policies(writer, |view| view.delete_bucket(name))
+    pub(crate) async fn delete_bucket(
+        &self,
+        writer: &Writer,
+        name: &str,
+        now_ms: u64,
+    ) -> Result<bool, Failure> {
+        let delete = |view: &mut View| view.delete_bucket(name);
+        self.change_policies(writer, |view| view.edit_policy(name, now_ms, delete))
             .await
     }
 

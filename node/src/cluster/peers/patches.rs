@@ -2,7 +2,7 @@
 //! same node sent for the key. Both sides cache that write. If the receiver lacks it, the sender repeats the
 //! request with the whole state, so the caches affect only the cost of a write.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use dynamo_core::{
@@ -14,20 +14,8 @@ use dynamo_storage::DataKey;
 
 use super::{CallError, Destination, Peers};
 
-/// The maximum total size of the states that a node caches as the bases of patches, in bytes.
-const BASES_BYTES_MAX: usize = 16 << 20;
-
-/// The latest large states that this node has exchanged with its peers. The oldest is evicted first.
-#[derive(Default)]
-pub(super) struct PatchBases {
-    /// Each state with the value of `insertions` at which it was inserted.
-    states: BTreeMap<BaseKey, (u64, Bytes)>,
-    insertions: u64,
-    bytes: usize,
-}
-
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct BaseKey {
+pub(super) struct BaseKey {
     /// Keys with the same hash share an entry, which is safe because a patch identifies its base.
     key_hash: u64,
     peer: String,
@@ -47,28 +35,6 @@ impl BaseKey {
             peer: peer.to_owned(),
             direction,
         }
-    }
-}
-
-impl PatchBases {
-    fn take(&mut self, base_key: &BaseKey) -> Option<Bytes> {
-        let (_, state) = self.states.remove(base_key)?;
-        self.bytes -= state.len();
-        Some(state)
-    }
-
-    /// Caches `state`, and returns the state that it replaces.
-    fn replace(&mut self, base_key: BaseKey, state: Bytes) -> Option<Bytes> {
-        let previous = self.take(&base_key);
-        self.insertions += 1;
-        self.bytes += state.len();
-        self.states.insert(base_key, (self.insertions, state));
-        while self.bytes > BASES_BYTES_MAX
-            && let Some((oldest, _)) = self.states.iter().min_by_key(|(_, (inserted, _))| inserted)
-        {
-            self.take(&oldest.clone());
-        }
-        previous
     }
 }
 
@@ -124,25 +90,5 @@ impl Peers {
         };
         self.bases.lock().replace(base_key(), state.clone());
         Some(state)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn oldest_base_is_evicted_when_the_cache_is_full() {
-        let base_key = |key_hash| BaseKey {
-            key_hash,
-            peer: "peer".to_owned(),
-            direction: Direction::Sent,
-        };
-        let (mut bases, state) = (PatchBases::default(), Bytes::from(vec![0; BASES_BYTES_MAX / 3]));
-        for key_hash in [1, 2, 3, 1, 4] {
-            bases.replace(base_key(key_hash), state.clone());
-        }
-        let cached = [1, 2, 3, 4].map(|key_hash| bases.take(&base_key(key_hash)).is_some());
-        assert_eq!((cached, bases.bytes), ([true, false, true, true], 0));
     }
 }

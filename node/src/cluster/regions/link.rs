@@ -2,7 +2,7 @@
 //! progress of anti-entropy.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -19,12 +19,20 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::client::{RegionConnection, RegionDialer};
+use super::{
+    client::{RegionConnection, RegionDialer},
+    fetches::FetchLimiter,
+};
 
 /// Another listed region.
 pub(crate) struct RemoteRegion {
     pub(crate) name: RegionName,
+    /// Random. Distinguishes this link's queue and clock readings from those of an earlier process.
+    pub(crate) id: u64,
+    /// The monotonic time since which the region has been listed.
+    pub(crate) listed_ms: u64,
     pub(crate) client: RegionConnection,
+    pub(crate) fetches: FetchLimiter,
     pub(crate) progress: Mutex<LinkProgress>,
     pub(crate) queue: Mutex<NotificationQueue>,
     /// Notified when a key is queued, and when the link comes up.
@@ -35,6 +43,8 @@ pub(crate) struct RemoteRegion {
     pub(crate) removed: CancellationToken,
     /// Set once the link's tasks have been spawned.
     pub(crate) has_tasks: AtomicBool,
+    /// Set while the region does not pull this node's writes.
+    pub(crate) is_stalled: AtomicBool,
     pub(crate) pulled_records: AtomicU64,
     pub(crate) pulled_bytes: AtomicU64,
     /// The number of keys that did not fit into the queue.
@@ -57,6 +67,24 @@ pub(crate) struct LinkProgress {
     pub(crate) missed_ms: u64,
     /// The start time of each partition's last complete exchange.
     pub(crate) exchanged_ms: BTreeMap<PartitionId, u64>,
+    /// The shortest duration of a handshake since the link came up.
+    pub(crate) round_trip_ms: u64,
+    /// This cluster has all writes that the region acknowledged before this time.
+    pub(crate) watermark_ms: Option<u64>,
+    /// The reason why the watermark cannot advance. Empty if none is known.
+    pub(crate) obstacle: String,
+    pub(crate) repair: Option<LocalRepair>,
+}
+
+/// This node's share of a [`RepairPass`](dynamo_core::regions::RepairPass).
+pub(crate) struct LocalRepair {
+    pub(crate) id: u64,
+    pub(crate) partitions: u32,
+    pub(crate) unavailable: Arc<[String]>,
+    /// The partitions that this node has pulled from all available primaries.
+    pub(crate) pulled: BTreeSet<PartitionId>,
+    /// The pulled partitions that are on a write quorum.
+    pub(crate) finished: BTreeSet<PartitionId>,
 }
 
 impl RemoteRegion {
@@ -64,7 +92,10 @@ impl RemoteRegion {
         let connecting = LinkProblem::new(LinkState::CatchingUp, format!("connecting to region {name}"));
         Self {
             name,
+            id: clock::random_u64(),
+            listed_ms: clock::monotonic_ms(),
             client: RegionConnection::new(dialer),
+            fetches: FetchLimiter::default(),
             progress: Mutex::new(LinkProgress {
                 remote: None,
                 up_since_ms: Err(connecting),
@@ -73,20 +104,30 @@ impl RemoteRegion {
                 skew_ms: 0,
                 missed_ms: 0,
                 exchanged_ms: BTreeMap::new(),
+                round_trip_ms: 0,
+                watermark_ms: None,
+                obstacle: String::new(),
+                repair: None,
             }),
             queue: Mutex::default(),
             notification_due: Notify::new(),
             handshake_due: Notify::new(),
             removed: CancellationToken::new(),
             has_tasks: AtomicBool::new(false),
+            is_stalled: AtomicBool::new(false),
             pulled_records: AtomicU64::new(0),
             pulled_bytes: AtomicU64::new(0),
             dropped_notifications: AtomicU64::new(0),
         }
     }
 
-    pub(super) fn enqueue(&self, key: &DataKey) {
-        if self.queue.lock().push(key.as_bytes(), clock::monotonic_ms()) {
+    /// Queues the key of a stored write. `number` is `None` if the write began before the region was listed.
+    pub(super) fn enqueue(&self, number: Option<u64>, key: &DataKey) {
+        let mut queue = self.queue.lock();
+        let number = number.unwrap_or_else(|| queue.reserve());
+        let is_queued = queue.push(number, key.as_bytes(), clock::monotonic_ms());
+        drop(queue);
+        if is_queued {
             self.notification_due.notify_one();
         } else {
             self.dropped_notifications.fetch_add(1, Relaxed);

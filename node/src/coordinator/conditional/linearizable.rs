@@ -6,12 +6,17 @@ use dynamo_clock as clock;
 use dynamo_core::{
     conditional::{self, Ballot, Preempted, Round, RoundFailure},
     coordinator::{FailedReplica, FailureKind},
+    regions::Roster,
     retry::Attempt,
 };
 use dynamo_proto::v1::write_outcome::State;
 use tokio::time::{Instant, sleep};
 
-use super::{CheckedRequest, Origin, plan::Planner, round::RoundDriver};
+use super::{
+    CheckedRequest, Origin,
+    plan::Planner,
+    round::{ProposalProgress, RoundDriver},
+};
 use crate::{
     coordinator::{
         Coordinator, format_failed_replicas, key_locks::timeout_failure, offload, task_set::SmallTaskSet,
@@ -109,7 +114,7 @@ impl RunningOperation<'_> {
             },
             deadline: self.deadline,
             running: SmallTaskSet::new(),
-            is_chosen: false,
+            proposal: ProposalProgress::default(),
         };
         self.is_last_try |= !has_quorum;
         let stamp = conditional::stamp(policy.conflict, replica.stamp());
@@ -169,7 +174,24 @@ impl RunningOperation<'_> {
 
     async fn acquire_ballot(&self, partition: u64) -> Result<Ballot, Failure> {
         let (coordinator, key) = (self.coordinator, &self.checked.key);
-        let promised_round = || coordinator.replica.records.promises.lock().round(key.hash());
+        let promised_round = || {
+            // A region that was restored from snapshots has forgotten promises whose votes other regions still hold.
+            let cluster = &coordinator.cluster;
+            let is_region =
+                cluster.regions.has_links() || cluster.membership.roster.satisfies(Roster::is_linked);
+            let floor = if is_region {
+                conditional::round_at(cluster.clock.now_ms())
+            } else {
+                0
+            };
+            coordinator
+                .replica
+                .records
+                .promises
+                .lock()
+                .round(key.hash())
+                .max(floor)
+        };
         loop {
             if self.deadline.remaining().is_zero() {
                 return Err(timeout_failure(key));

@@ -13,7 +13,7 @@ use dynamo_core::{
 use dynamo_storage::DataKey;
 
 use crate::{
-    cluster::{ActiveRings, OperationGuard},
+    cluster::{ActiveRings, OperationGuard, regions::PendingNotification},
     coordinator::{Coordinator, UNKNOWN_ADDRESS, receipt_reads::ReceiptReader, task_set::SmallTaskSet},
     deadline::Deadline,
     failure::Reason,
@@ -34,8 +34,22 @@ pub(super) struct RoundDriver<'a> {
     pub(super) timeout: Duration,
     pub(super) deadline: Deadline,
     pub(super) running: SmallTaskSet<RoundEvent>,
+    pub(super) proposal: ProposalProgress,
+}
+
+/// The state of a round's proposal, as far as replication to other regions depends on it.
+#[derive(Default)]
+pub(super) struct ProposalProgress {
+    notification: PendingNotification,
     /// True once a majority has voted for the proposal.
-    pub(super) is_chosen: bool,
+    is_chosen: bool,
+    is_stored_locally: bool,
+}
+
+impl ProposalProgress {
+    fn on_event(&mut self, me: &MemberId, event: &RoundEvent) {
+        self.is_stored_locally |= matches!(event, RoundEvent::VoteDone(member, Ok(Ok(()))) if member == me);
+    }
 }
 
 impl RoundDriver<'_> {
@@ -74,6 +88,7 @@ impl RoundDriver<'_> {
         proposal: &KeyState,
         quorum: Option<Quorum>,
     ) -> Result<(), RoundFailure> {
+        self.proposal.notification = self.coordinator.cluster.regions.begin_write();
         let mut effect = self.machine.step(RoundEvent::Propose(quorum));
         loop {
             match effect {
@@ -84,7 +99,7 @@ impl RoundDriver<'_> {
                     }
                 }
                 Some(RoundEffect::Chosen) => {
-                    self.is_chosen = true;
+                    self.proposal.is_chosen = true;
                     return Ok(());
                 }
                 Some(RoundEffect::Failed(failure)) => return Err(failure),
@@ -104,6 +119,7 @@ impl RoundDriver<'_> {
                 () = &mut expired => RoundEvent::DeadlineReached,
                 Some(event) = self.running.next() => event,
             };
+            self.proposal.on_event(self.rings.me(), &event);
             if let Some(effect) = self.machine.step(event) {
                 return effect;
             }
@@ -146,24 +162,26 @@ impl RoundDriver<'_> {
 
 impl Drop for RoundDriver<'_> {
     fn drop(&mut self) {
-        // Other regions pull from this node, so they are notified only once its own vote has finished.
-        let chosen = self
-            .is_chosen
-            .then(|| (Arc::clone(&self.coordinator.cluster), self.key.clone()));
-        let notify_regions = move || {
-            if let Some((cluster, key)) = chosen {
-                cluster.regions.on_write(&key);
+        // Other regions pull from this node, so they are notified only once its own vote has finished. Any other
+        // proposal may still take effect, and is left to anti-entropy.
+        let (cluster, key) = (Arc::clone(&self.coordinator.cluster), self.key.clone());
+        let notify_regions = move |proposal: ProposalProgress| {
+            if proposal.is_chosen && proposal.is_stored_locally {
+                cluster.regions.on_write_stored(proposal.notification, &key);
             }
         };
+        let mut proposal = std::mem::take(&mut self.proposal);
         if self.running.is_empty() {
-            return notify_regions();
+            return notify_regions(proposal);
         }
         let mut running = std::mem::replace(&mut self.running, SmallTaskSet::new());
-        let operation = Arc::clone(&self.operation);
+        let (operation, me) = (Arc::clone(&self.operation), self.rings.me().clone());
         tokio::spawn(async move {
-            while running.next().await.is_some() {}
+            while let Some(event) = running.next().await {
+                proposal.on_event(&me, &event);
+            }
             drop(operation);
-            notify_regions();
+            notify_regions(proposal);
         });
     }
 }

@@ -117,22 +117,24 @@ pub(crate) async fn tree_keys(
 }
 
 /// Compares a peer's record digests with the local records, for read repair. Returns the indexes of those
-/// that differ. Omits unreadable records, which read repair could not fix.
+/// that differ and, separately, of unreadable records, which read repair could not fix.
 pub(crate) async fn compare(
     replica: &LocalReplica,
     request: CompareRequest,
 ) -> Result<CompareResponse, Failure> {
     check_count("records", request.records.len(), RECORDS_PER_TRANSFER)?;
-    let mut differing = Vec::new();
+    let mut response = CompareResponse::default();
     for (index, record) in request.records.into_iter().enumerate() {
         let result = replica
             .read_if_changed(&parse_key(record.position)?, Some(RecordDigest(record.digest)))
             .await;
-        if matches!(result, Ok(ReadIfChanged::Changed(_))) {
-            differing.push(index as u32);
+        match result {
+            Ok(ReadIfChanged::Unchanged { .. }) => {}
+            Ok(ReadIfChanged::Changed(_)) => response.differing.push(index as u32),
+            Err(_) => response.unreadable.push(index as u32),
         }
     }
-    Ok(CompareResponse { differing })
+    Ok(response)
 }
 
 /// Returns the requested records that contain versions the requester lacks, as many as fit in one message.
@@ -154,22 +156,27 @@ pub(crate) async fn fetch(replica: &LocalReplica, request: FetchRequest) -> Resu
             .active()
             .map(|rings| rings.partition_of(&data_key));
         response.suspect |= partition.is_some_and(|partition| replica.is_suspect(partition));
-        let result = fetch_record(&replica.records, &data_key, key).await?;
-        if let FetchResult::State(state) = &result {
+        // An unreadable record has no result, so that it does not block the others.
+        let result = match replica.records.load_unmarked(&data_key).await {
+            Ok(stored) => Some(fetch_result(stored, &data_key, key)?),
+            Err(error) => {
+                tracing::debug!(key_hash = %data_key.hash(), %error, "failed to read a record for a peer");
+                None
+            }
+        };
+        if let Some(FetchResult::State(state)) = &result {
             bytes += state.len();
         }
-        response.fetched.push(Fetched { result: Some(result) });
+        response.fetched.push(Fetched { result });
     }
     Ok(response)
 }
 
-async fn fetch_record(
-    records: &Records,
+fn fetch_result(
+    stored: Option<KeyState>,
     data_key: &DataKey,
     requested: FetchKey,
 ) -> Result<FetchResult, Failure> {
-    let stored = records.load_unmarked(data_key).await;
-    let stored = stored.map_err(|error| Failure::new(Reason::CorruptRecord, error.to_string()))?;
     let Some(state) = stored else {
         return Ok(FetchResult::Gone(true));
     };

@@ -20,7 +20,7 @@ use dynamo_storage::{DataKey, StoreError};
 use tokio::{sync::Semaphore, task::JoinSet};
 
 use super::{
-    GcCandidate,
+    GcCandidate, expired,
     marks::{self, MarkAges},
 };
 use crate::{
@@ -60,6 +60,7 @@ pub(crate) async fn run(maintenance: Arc<Maintenance>) {
             Some(rings) if rings.layouts().in_transition() => continue,
             Some(rings) => {
                 marks::drop_stale(&maintenance.replica, &mut mark_ages).await;
+                expired::drop_values(&maintenance, &rings).await;
                 match regions::role(&maintenance.replica) {
                     GcRole::Coordinator(regions) => Scan::new(&maintenance, rings, Some(regions)).run().await,
                     GcRole::Blocked => Scan::new(&maintenance, rings, None).run().await,

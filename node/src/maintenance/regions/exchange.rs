@@ -1,33 +1,41 @@
 //! Pull-only anti-entropy with the other regions. It repairs whatever notifications have missed, and copies the
-//! database to a new region.
+//! database to a new region. A periodic exchange reads one primary. A repair, on which the watermark relies,
+//! reads all available primaries, and ends with the partition on a write quorum.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use dynamo_clock as clock;
 use dynamo_core::{
     anti_entropy::{Exchange, ExchangeEffect, ExchangeEvent, ExchangeMode},
+    is_mutant,
     listing::Position,
-    regions::RegionStage,
     types::{MemberId, PartitionId},
 };
 use dynamo_proto::peer::{TreeHashesRequest, TreeKeysRequest};
 use dynamo_storage::DataKey;
 use futures::{StreamExt as _, stream};
 
-use super::{Request, Response, call, poll_interval, pull::pull};
+use super::{Request, Response, call, poll_interval, pull::pull, quorums};
 use crate::{
-    cluster::{ActiveRings, regions::RemoteRegion},
+    cluster::{
+        ActiveRings,
+        regions::{LocalRepair, RemoteRegion},
+    },
     maintenance::{Maintenance, Task, anti_entropy},
     replica::LocalReplica,
 };
 
 /// The number of partitions that a node compares concurrently, to hide the latency between regions.
-const CONCURRENT_EXCHANGES: usize = 8;
+const CONCURRENT_EXCHANGES: usize = 16;
 
 pub(super) async fn run(maintenance: Arc<Maintenance>) {
     let replica = &maintenance.replica;
     loop {
-        tokio::time::sleep(poll_interval(replica)).await;
+        let _ = tokio::time::timeout(
+            poll_interval(replica),
+            replica.cluster.regions.exchange_due.notified(),
+        )
+        .await;
         let links = &replica.cluster.regions.links();
         let Some(rings) = replica.cluster.rings.active().filter(|_| !links.is_empty()) else {
             continue;
@@ -70,75 +78,95 @@ async fn exchange_if_due(
     link: &RemoteRegion,
     partition: PartitionId,
 ) {
-    let (replica, regions) = (&maintenance.replica, &maintenance.cluster.regions);
     let partitions = rings.placement().ring().partitions();
-    let Some(remote) = link
+    if link
         .profile_if_up()
-        .filter(|remote| remote.partitions == partitions)
-    else {
-        return;
-    };
-    let is_copy = matches!(remote.stage, RegionStage::Complete(_))
-        && replica
-            .cluster
-            .membership
-            .roster
-            .satisfies(|roster| roster.stage.is_incomplete())
-        && !regions.copied.lock().contains(&partition);
-    let started_ms = clock::monotonic_ms();
-    let is_recent = {
-        let progress = link.progress.lock();
-        let interval_ms = replica.config.background.region_exchange_interval_ms();
-        progress.has_exchanged_since(
-            partition,
-            progress.missed_ms.max(started_ms.saturating_sub(interval_ms)),
-        )
-    };
-    if is_recent && !is_copy {
+        .is_none_or(|remote| remote.partitions != partitions)
+    {
         return;
     }
+    let started_ms = clock::monotonic_ms();
+    let (repair, is_recent) = {
+        let progress = link.progress.lock();
+        let is_due =
+            |repair: &&LocalRepair| repair.partitions == partitions && !repair.finished.contains(&partition);
+        let repair = progress.repair.as_ref().filter(is_due);
+        let interval_ms = maintenance.config.background.region_exchange_interval_ms();
+        let since_ms = progress.missed_ms.max(started_ms.saturating_sub(interval_ms));
+        (
+            repair.map(|repair| {
+                (
+                    repair.id,
+                    Arc::clone(&repair.unavailable),
+                    repair.pulled.contains(&partition),
+                )
+            }),
+            progress.has_exchanged_since(partition, since_ms),
+        )
+    };
     let mut exchange = RegionExchange {
         maintenance,
         link,
         partition,
-        is_copy,
+        is_copy: maintenance.cluster.is_incomplete_region(),
         member: String::new(),
+        primaries: Vec::new(),
     };
-    if !exchange.run().await {
-        return;
-    }
-    if is_copy {
-        if !spread(maintenance, partition).await {
+    let is_pulled = repair.as_ref().is_some_and(|(.., is_pulled)| *is_pulled);
+    if !is_recent || (repair.is_some() && !is_pulled) {
+        if !exchange.run().await {
             return;
         }
-        regions.copied.lock().insert(partition);
+        link.progress.lock().exchanged_ms.insert(partition, started_ms);
     }
-    link.progress.lock().exchanged_ms.insert(partition, started_ms);
-}
-
-/// Makes sure that a copied partition is on all its reachable primaries, and on a majority of them.
-async fn spread(maintenance: &Arc<Maintenance>, partition: PartitionId) -> bool {
-    let cluster = &maintenance.cluster;
-    let Some(rings) = cluster.rings.active() else {
-        return false;
+    let Some((id, unavailable, _)) = repair else {
+        return;
     };
-    let others = rings
-        .primaries_of(partition)
-        .filter(|member| *member != rings.me());
-    let others: Vec<&MemberId> = others
-        .filter(|member| cluster.peers.is_reachable(member))
-        .collect();
-    if 2 * (others.len() + 1) <= rings.placement().ring().factor() as usize {
-        return false;
-    }
-    for member in others {
-        let report =
-            anti_entropy::run(maintenance, Task::Exchange, partition, member, ExchangeMode::Both).await;
-        if !report.is_some_and(|report| report.finished) {
-            return false;
+    let record = |step: fn(&mut LocalRepair) -> &mut BTreeSet<PartitionId>| {
+        if let Some(repair) = link
+            .progress
+            .lock()
+            .repair
+            .as_mut()
+            .filter(|repair| repair.id == id)
+        {
+            step(repair).insert(partition);
+        }
+    };
+    if is_pulled || exchange.run_with_other_primaries(&unavailable).await {
+        record(|repair| &mut repair.pulled);
+        if spread(maintenance, partition).await {
+            record(|repair| &mut repair.finished);
         }
     }
-    maintenance.replica.records.sync().await
+}
+
+/// Copies a partition to its reachable primaries. Returns true if it is then on a write quorum.
+async fn spread(maintenance: &Arc<Maintenance>, partition: PartitionId) -> bool {
+    let (replica, cluster) = (&maintenance.replica, &maintenance.cluster);
+    // During a transition, the next ring's primaries may already have copied the partition from their predecessors.
+    let Some(rings) = cluster
+        .rings
+        .active()
+        .filter(|rings| !rings.layouts().in_transition())
+    else {
+        return false;
+    };
+    let mut holders = BTreeSet::from([rings.me()]);
+    for member in rings.primaries_of(partition) {
+        if member != rings.me() && cluster.peers.is_reachable(member) && !is_mutant("OneReplicaStoresPull") {
+            let report =
+                anti_entropy::run(maintenance, Task::Exchange, partition, member, ExchangeMode::Both).await;
+            holders.extend(report.filter(|report| report.complete).map(|_| member));
+        }
+    }
+    quorums::covers_partition(cluster, &rings, partition, &holders)
+        && replica.records.sync().await
+        && !replica.is_suspect(partition)
+        && cluster
+            .rings
+            .active()
+            .is_some_and(|current| current.newest() == rings.newest())
 }
 
 /// One exchange of one partition with one region.
@@ -150,9 +178,26 @@ struct RegionExchange<'a> {
     is_copy: bool,
     /// The member that the other region has chosen for the exchange. Empty until the first response.
     member: String,
+    /// The partition's primaries in the other region, from the last response with hashes.
+    primaries: Vec<String>,
 }
 
 impl RegionExchange<'_> {
+    /// Continues a successful [`run`](Self::run) with all primaries that are not `unavailable`.
+    async fn run_with_other_primaries(&mut self, unavailable: &[String]) -> bool {
+        let (primaries, first) = (self.primaries.clone(), self.member.clone());
+        let others = primaries
+            .iter()
+            .filter(|member| **member != first && !unavailable.contains(member));
+        for member in others.filter(|_| !is_mutant("RepairReadsOnePrimary")) {
+            self.member.clone_from(member);
+            if !self.run().await || self.primaries != primaries {
+                return false;
+            }
+        }
+        !primaries.is_empty()
+    }
+
     /// Returns true if all records that the other region had at the start are now stored locally.
     async fn run(&mut self) -> bool {
         let Some(tree) = self.maintenance.replica.records.tree(self.partition) else {
@@ -192,6 +237,9 @@ impl RegionExchange<'_> {
         let reply = call(&self.maintenance.replica, self.link, &self.member, request).await;
         let reply = reply.map_err(|problem| problem.message)?;
         self.member = reply.member;
+        if matches!(reply.step, Some(Response::TreeHashes(_))) {
+            self.primaries = reply.primaries;
+        }
         Ok(reply.step)
     }
 
@@ -234,6 +282,8 @@ impl RegionExchange<'_> {
     async fn pull(&self, positions: &[Position]) -> Result<ExchangeEvent, String> {
         let (replica, throttle) = (&self.maintenance.replica, &self.maintenance.throttle);
         throttle.acquire(Task::Exchange, positions.len() as u32, 0).await;
+        // Records are read after the wait, during which a notification may deliver them.
+        let slot = self.link.fetches.acquire(&self.maintenance.region_pulls).await;
         let mut keys = Vec::with_capacity(positions.len());
         for position in positions {
             let key = DataKey::parse(position.as_bytes().clone()).map_err(|error| error.to_string())?;
@@ -244,7 +294,7 @@ impl RegionExchange<'_> {
                 .map_err(|error| error.to_string())?;
             keys.push(anti_entropy::fetch_key(position, known));
         }
-        let pulled = pull(replica, self.link, &self.member, &keys).await?;
+        let pulled = pull(replica, self.link, slot, &self.member, &keys).await?;
         throttle.acquire(Task::Exchange, 0, pulled.bytes).await;
         Ok(ExchangeEvent::Pulled {
             results: pulled.results,

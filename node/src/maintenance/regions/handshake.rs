@@ -9,7 +9,7 @@ use dynamo_core::regions::{LinkProblem, LinkState, RegionProfile, RegionStage, c
 use dynamo_proto::peer::{RegionHandshakeRequest, RegionHandshakeResponse};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{RegionReply, Request, Response, local_profile, poll_interval, profile_for_call, send};
+use super::{RegionReply, Request, Response, local_profile, notify, poll_interval, profile_for_call, send};
 use crate::{
     cluster::regions::RemoteRegion, failure::Failure, gossip::policies,
     messages::regions::cluster_id_to_proto, replica::LocalReplica,
@@ -44,18 +44,19 @@ pub(super) async fn join(replica: &Arc<LocalReplica>, link: &RemoteRegion, spons
 /// Runs one handshake and records its result in the link. Returns true if the link is up.
 async fn perform(replica: &Arc<LocalReplica>, link: &RemoteRegion, join: Bytes) -> bool {
     let mut attempts = 0;
-    let (reply, sent_ms) = loop {
+    let (reply, sent_ms, elapsed) = loop {
         let (started, sent_ms) = (Instant::now(), replica.cluster.clock.now_ms());
         let request = Request::Handshake(RegionHandshakeRequest { join: join.clone() });
         let reply = send(replica, link, "", request).await;
         attempts += 1;
         if reply.is_ok() || attempts == ATTEMPTS || started.elapsed() > QUICK_FAILURE {
-            break (reply, sent_ms);
+            break (reply, sent_ms, started.elapsed());
         }
     };
     let received_ms = replica.cluster.clock.now_ms();
     let (remote, result) = match reply {
         Ok(reply) => {
+            confirm_rollback(replica, &reply.remote).await;
             let result = apply(replica, &reply, &join).await;
             (Some(Arc::new(reply.remote)), result)
         }
@@ -68,8 +69,10 @@ async fn perform(replica: &Arc<LocalReplica>, link: &RemoteRegion, join: Bytes) 
             if progress.up_since_ms.is_err() {
                 tracing::info!(region = %link.name, "the link to the region is up");
                 (progress.up_since_ms, progress.missed_ms) = (Ok(now_ms), now_ms);
+                progress.round_trip_ms = u64::MAX;
                 link.notification_due.notify_one();
             }
+            progress.round_trip_ms = progress.round_trip_ms.min(elapsed.as_millis() as u64);
             if std::mem::replace(&mut progress.starts, response.starts) != response.starts {
                 progress.missed_ms = now_ms;
             }
@@ -85,9 +88,34 @@ async fn perform(replica: &Arc<LocalReplica>, link: &RemoteRegion, join: Bytes) 
             if progress.up_since_ms.as_ref().err().map(|previous| previous.state) != Some(problem.state) {
                 tracing::warn!(region = %link.name, cause = problem.message, "the link to the region is down");
             }
-            progress.up_since_ms = Err(problem);
+            let was_up = std::mem::replace(&mut progress.up_since_ms, Err(problem)).is_ok();
+            drop(progress);
+            if was_up {
+                // Other regions may lack writes of the lost region that this one has pulled.
+                replica.cluster.regions.add_gap();
+                notify::on_stall(replica, link);
+            }
             false
         }
+    }
+}
+
+/// If `remote` has stored a higher heartbeat counter of this region than this node has, compares the counter with
+/// the other members. Only a majority that is behind too proves that the region was rolled back.
+async fn confirm_rollback(replica: &Arc<LocalReplica>, remote: &RegionProfile) {
+    let outdated = || {
+        local_profile(replica)
+            .ok()
+            .filter(|local| local.is_behind(remote))
+    };
+    if outdated().is_none_or(|local| local.is_rollback_confirmed) {
+        return;
+    }
+    let member_count = replica.cluster.other_members().len() + 1;
+    let unreachable = policies::announce(replica).await;
+    if let Some(local) = outdated().filter(|_| 2 * unreachable.len() < member_count) {
+        let own = local.registrations.get(local.names.own());
+        *replica.cluster.regions.rolled_back_heartbeat.lock() = own.map(|own| own.heartbeat);
     }
 }
 
@@ -165,22 +193,16 @@ pub(crate) async fn respond(
             .update_roster(writer, |roster| roster.merge(remote))
             .await?;
     } else {
+        confirm_rollback(replica, remote).await;
         return Ok(None);
     }
-    let has_policies = local.policies_digest != remote.policies_digest;
-    let (policies, policy_floor) = if has_policies {
-        membership.export_policies()
-    } else {
-        Default::default()
-    };
+    let policies = (local.policies_digest != remote.policies_digest).then(|| membership.export_policies());
     let members = membership.entries();
     Ok(Some(RegionHandshakeResponse {
         time_ms: replica.cluster.clock.now_ms(),
         incarnations: members.iter().map(|member| member.incarnation.id).collect(),
         starts: members.iter().map(|member| member.starts).sum(),
-        has_policies,
-        policies,
-        policy_floor,
+        ..policies.unwrap_or_default()
     }))
 }
 

@@ -5,36 +5,43 @@
 //!                    notify      reports the keys that its clients wrote; the callee pulls them
 //!                    exchange    anti-entropy for the partitions of which it is the first available primary
 //!   one node         steward     advances the roster: joining, heartbeats, unlinking
+//!                    watermark   proves the time before which this region has all writes of another region
 //!   any callee       relay       passes a region's reads to the members that have the data
 //!                    gc          collects this region's votes on tombstone garbage collection
+//!                    source_report   collects the members' notification queues for the caller's watermark
 //! ```
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
 use dynamo_clock as clock;
-use dynamo_core::regions::{LinkProblem, LinkState, RegionProfile, check_link};
+use dynamo_core::regions::{LinkProblem, LinkState, REGION_PROTOCOL, RegionProfile, check_link};
 use dynamo_proto::peer::{RegionRequest, region_request::Step as Request, region_response::Step as Response};
 use tokio::task::JoinSet;
 
 use crate::{
-    cluster::regions::RemoteRegion,
+    cluster::regions::{CallKind, RemoteRegion},
     failure::{Failure, not_ready},
     maintenance::Maintenance,
     messages::regions::{profile_from_proto, profile_to_proto},
     replica::LocalReplica,
 };
 
+pub(crate) mod encoding;
 mod exchange;
 pub(crate) mod gc;
 pub(crate) mod handshake;
 pub(crate) mod notify;
 mod pull;
+mod quorums;
 pub(crate) mod relay;
+pub(crate) mod source_report;
 pub(crate) mod status;
 mod steward;
+pub(crate) mod watermark;
 
 /// The longest pause of the tasks that poll for work.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -68,10 +75,12 @@ pub(super) async fn run(maintenance: Arc<Maintenance>) {
         {
             let handshakes = handshake::run(Arc::clone(&maintenance.replica), Arc::clone(link));
             let notifications = notify::run(Arc::clone(&maintenance.replica), Arc::clone(link));
-            let both = Box::pin(futures::future::join(handshakes, notifications));
-            let removed = link.removed.clone();
+            let watermarks = watermark::run(Arc::clone(&maintenance.replica), Arc::clone(link));
+            let all = Box::pin(futures::future::join3(handshakes, notifications, watermarks));
+            let (replica, link) = (Arc::clone(&maintenance.replica), Arc::clone(link));
             tasks.spawn(async move {
-                removed.run_until_cancelled(both).await;
+                link.removed.run_until_cancelled(all).await;
+                notify::on_stall(&replica, &link);
             });
         }
         while tasks.try_join_next().is_some() {}
@@ -111,6 +120,11 @@ pub(crate) fn local_profile(replica: &LocalReplica) -> Result<RegionProfile, Fai
         .settings()
         .ok_or_else(|| not_ready("it has no region list"))?;
     let (roster, ring) = (cluster.membership.roster.get(), rings.placement().ring());
+    let heartbeat = roster
+        .as_ref()
+        .and_then(|roster| roster.heartbeat(settings.names.own()));
+    let is_rollback_confirmed =
+        heartbeat.is_some() && heartbeat == *cluster.regions.rolled_back_heartbeat.lock();
     Ok(RegionProfile {
         names: settings.names.clone(),
         cluster: ring.cluster_id(),
@@ -124,6 +138,9 @@ pub(crate) fn local_profile(replica: &LocalReplica) -> Result<RegionProfile, Fai
         formats: cluster.membership.formats(),
         ring_epoch: ring.epoch(),
         policies_digest: cluster.membership.buckets_digest(),
+        protocol: REGION_PROTOCOL,
+        value_bytes_max: replica.config.limits.value_bytes_max as u64,
+        is_rollback_confirmed,
     })
 }
 
@@ -133,6 +150,10 @@ pub(crate) struct RegionReply {
     /// The member that served a relayed request.
     pub(crate) member: String,
     pub(crate) step: Option<Response>,
+    /// The primaries of the partition of a request for hashes. Empty from an older release.
+    primaries: Vec<String>,
+    /// The indexes of the fetched states that are patches.
+    patched: Vec<u32>,
 }
 
 /// Sends one request to a region, whether or not the regions may exchange data.
@@ -142,11 +163,30 @@ pub(crate) async fn send(
     member: &str,
     step: Request,
 ) -> Result<RegionReply, LinkProblem> {
-    let name = &link.name;
+    send_with_bases(replica, link, member, step, BTreeMap::new()).await
+}
+
+/// Like [`send`], with the digests of the records on which the response's patches may build.
+async fn send_with_bases(
+    replica: &LocalReplica,
+    link: &RemoteRegion,
+    member: &str,
+    step: Request,
+    patch_bases: BTreeMap<u32, u64>,
+) -> Result<RegionReply, LinkProblem> {
+    let (name, config) = (&link.name, &replica.config);
+    let kind = match step {
+        Request::Handshake(_) | Request::SourceReport(_) | Request::UpgradeCheck(_) => CallKind::Control,
+        // A later response could not be merged.
+        _ => CallKind::Bulk(Duration::from_millis(config.background.reap_grace_ms / 2)),
+    };
+    let bytes_max =
+        config.region_message_bytes_max(link.profile_if_up().map_or(0, |remote| remote.value_bytes_max));
     let request = RegionRequest {
         header: Some(profile_to_proto(&profile_for_call(replica)?)),
         member_id: member.to_owned(),
         step: Some(step),
+        patch_bases,
     };
     let unreachable = |cause| {
         LinkProblem::new(
@@ -156,9 +196,12 @@ pub(crate) async fn send(
     };
     let response = link
         .client
-        .call(request, replica.config.peer_message_bytes_max())
-        .await;
-    let response = response.map_err(unreachable)?;
+        .call(request, kind, bytes_max)
+        .await
+        .map_err(unreachable)?;
+    let response = encoding::decompress(replica, response, bytes_max)
+        .await
+        .map_err(unreachable)?;
     let remote = profile_from_proto(response.header.as_ref()).map_err(unreachable)?;
     if remote.names.own() != name {
         let message = format!(
@@ -171,6 +214,8 @@ pub(crate) async fn send(
         remote,
         member: response.member_id,
         step: response.step,
+        primaries: response.primaries,
+        patched: response.patched,
     })
 }
 

@@ -7,13 +7,20 @@ use std::{
 };
 
 use dynamo_clock as clock;
-use dynamo_core::{anti_entropy::PullResult, is_mutant, types::MemberId};
+use dynamo_core::{anti_entropy::PullResult, is_mutant, regions::check_link, types::MemberId};
 use dynamo_proto::peer::{FetchKey, FetchRequest, StoreRequest, StoredState, fetched::Result as FetchResult};
 use dynamo_storage::DataKey;
 use futures::future::join_all;
 
-use super::{Request, Response, call, send};
-use crate::{cluster::regions::RemoteRegion, maintenance::anti_entropy::responder, replica::LocalReplica};
+use super::{Request, Response, encoding::FetchBases, profile_for_call, quorums, send_with_bases};
+use crate::{
+    cluster::{
+        ActiveRings,
+        regions::{FetchSlot, RemoteRegion},
+    },
+    maintenance::anti_entropy::responder,
+    replica::{LocalReplica, TRANSFER_BYTES_MAX},
+};
 
 /// The result of one pull.
 pub(super) struct PulledRecords {
@@ -25,10 +32,11 @@ pub(super) struct PulledRecords {
 }
 
 /// Pulls `keys` from `member` of a region, as many as fit in one response. A record counts as merged once it is
-/// on the disk of a primary, which must be this node if it is one. The error describes the cause.
+/// on the disks of a write quorum, which must include this node if it is a primary. The error describes the cause.
 pub(super) async fn pull(
     replica: &LocalReplica,
     link: &RemoteRegion,
+    slot: FetchSlot<'_>,
     member: &str,
     keys: &[FetchKey],
 ) -> Result<PulledRecords, String> {
@@ -37,18 +45,23 @@ pub(super) async fn pull(
         header: None,
         keys: keys.to_vec(),
     });
+    let bases = FetchBases::find(&replica.cluster.regions, link.id, keys);
+    let reply = send_with_bases(replica, link, member, request, bases.digests()).await;
+    let round_trip_ms = link.progress.lock().round_trip_ms;
+    slot.on_result(reply.is_ok(), requested_ms, round_trip_ms);
+    let reply = reply.map_err(|problem| problem.message)?;
     // The link check rejects most old responses too, by the heartbeat in their profile.
     let accepts_stale = is_mutant("StalePullMerged");
-    let reply = if accepts_stale {
-        send(replica, link, member, request).await
-    } else {
-        call(replica, link, member, request).await
-    };
-    let reply = reply.map_err(|problem| problem.message)?;
-    let response = match reply.step {
+    if !accepts_stale {
+        let verdict = profile_for_call(replica).and_then(|local| check_link(&local, &reply.remote));
+        verdict.map_err(|problem| problem.message)?;
+    }
+    let mut response = match reply.step {
         Some(Response::Fetch(response)) if !response.fetched.is_empty() => response,
         _ => return Err(format!("region {} sent no records", link.name)),
     };
+    let applied = bases.apply(replica, link.id, keys, &reply.patched, &mut response);
+    applied.ok_or_else(|| format!("region {} sent a patch that does not apply", link.name))?;
     // The tombstone that supersedes an older value may have been collected; see `dynamo_core::gc`.
     let age_ms = clock::monotonic_ms().saturating_sub(requested_ms);
     if age_ms > replica.config.background.reap_grace_ms / 2 && !accepts_stale {
@@ -73,7 +86,14 @@ pub(super) async fn pull(
     let bytes = records.iter().map(|record| record.state.len() as u64).sum();
     link.pulled_records.fetch_add(records.len() as u64, Relaxed);
     link.pulled_bytes.fetch_add(bytes, Relaxed);
-    store_on_primaries(replica, &records).await?;
+    let merged = results
+        .iter_mut()
+        .filter(|result| matches!(result, PullResult::Merged { .. }));
+    for (result, is_stored) in merged.zip(store_on_primaries(replica, &records).await?) {
+        if !is_stored {
+            *result = PullResult::Failed;
+        }
+    }
     Ok(PulledRecords {
         results,
         is_source_suspect: response.suspect,
@@ -81,52 +101,63 @@ pub(super) async fn pull(
     })
 }
 
-/// Sends each record to its reachable primaries. Anti-entropy within the region updates the others.
-async fn store_on_primaries(replica: &LocalReplica, records: &[StoredState]) -> Result<(), String> {
+/// Returns the primaries of `key` in all rings that receive writes.
+pub(super) fn all_primaries<'a>(rings: &'a ActiveRings, key: &DataKey) -> BTreeSet<&'a MemberId> {
+    let primaries = rings.primaries_by_ring(key.hash(), None).flatten();
+    primaries.map(|member| &member.id).collect()
+}
+
+/// Sends each record to its reachable primaries, and returns whether it is on a write quorum. Anti-entropy within
+/// the region updates the other primaries.
+async fn store_on_primaries(replica: &LocalReplica, records: &[StoredState]) -> Result<Vec<bool>, String> {
     let cluster = &replica.cluster;
     let rings = cluster.serving_rings().map_err(|failure| failure.message)?;
     let (_operation, rings) = &cluster.rings.begin_operation(&rings);
-    let mut by_member: BTreeMap<&MemberId, Vec<usize>> = BTreeMap::new();
-    for (index, record) in records.iter().enumerate() {
-        let key = DataKey::parse(record.position.clone()).map_err(|error| error.to_string())?;
-        let primaries: BTreeSet<&MemberId> = rings
-            .primaries_by_ring(key.hash(), None)
-            .flatten()
-            .map(|member| &member.id)
-            .collect();
-        for member in primaries {
-            by_member.entry(member).or_default().push(index);
+    let keys = records
+        .iter()
+        .map(|record| DataKey::parse(record.position.clone()));
+    let keys: Vec<DataKey> = keys
+        .collect::<Result<_, _>>()
+        .map_err(|error| error.to_string())?;
+    // A large record has a request of its own, so that its rejection does not affect the others.
+    let mut requests: BTreeMap<(&MemberId, Option<usize>), Vec<usize>> = BTreeMap::new();
+    for (index, (key, record)) in keys.iter().zip(records).enumerate() {
+        let alone = (record.state.len() > TRANSFER_BYTES_MAX).then_some(index);
+        for member in all_primaries(rings, key) {
+            requests.entry((member, alone)).or_default().push(index);
         }
     }
-    let stores = by_member.iter().map(|(member, indexes)| async move {
+    let stores = requests.iter().map(|((member, _), indexes)| async move {
         let states = indexes.iter().map(|index| records[*index].clone()).collect();
         if *member == rings.me() {
-            let stored = responder::store(&replica.records, StoreRequest { header: None, states }).await;
-            return stored.map(|_| true).map_err(|failure| failure.message);
+            return responder::store(&replica.records, StoreRequest { header: None, states })
+                .await
+                .is_ok();
         }
         let Some(to) = cluster
             .membership
             .destination(member)
             .filter(|_| cluster.peers.is_reachable(member))
         else {
-            return Ok(false);
+            return false;
         };
         let to = rings.stamp_header(to);
         let header = Some(to.header());
-        Ok(cluster
+        cluster
             .peers
             .store(&to, StoreRequest { header, states })
             .await
-            .is_ok())
+            .is_ok()
     });
-    let mut stored = BTreeSet::new();
-    for (indexes, is_stored) in by_member.values().zip(join_all(stores).await) {
-        if is_stored? {
-            stored.extend(indexes.iter().copied());
+    let mut holders = vec![BTreeSet::new(); records.len()];
+    for (((member, _), indexes), is_stored) in requests.iter().zip(join_all(stores).await) {
+        for index in indexes.iter().filter(|_| is_stored) {
+            holders[*index].insert(*member);
         }
     }
-    if stored.len() < records.len() {
-        return Err("no primary of a pulled record could store it".to_owned());
-    }
-    Ok(())
+    let is_stored = |(key, holders): (&DataKey, &BTreeSet<&MemberId>)| {
+        (holders.contains(rings.me()) || !rings.is_primary(key))
+            && quorums::covers_key(cluster, rings, key, holders)
+    };
+    Ok(keys.iter().zip(&holders).map(is_stored).collect())
 }

@@ -128,7 +128,7 @@ pub(crate) async fn fetch(
 }
 
 /// Returns the primaries of a partition that another region has named.
-pub(super) fn primaries(
+pub(crate) fn primaries(
     rings: &ActiveRings,
     partition: PartitionId,
 ) -> Result<impl Iterator<Item = &MemberId>, Failure> {

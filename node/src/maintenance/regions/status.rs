@@ -3,16 +3,14 @@
 use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{
-    availability::PartitionSet,
-    formats::REGIONS,
-    regions::{LinkProblem, LinkState, RegionName, RegionStage, check_partitions},
+    regions::{LinkProblem, LinkState, RegionName, RegionStage, check_partitions, check_value_limits},
     types::PartitionId,
 };
-use dynamo_proto::admin::{RegionLink, RegionsStatus, RemovedRegion, region_link::State};
+use dynamo_proto::admin::{PolicyConflict, RegionLink, RegionsStatus, RemovedRegion, region_link::State};
 
 use super::{exchange::assigned_partitions, local_profile};
 use crate::{
-    cluster::regions::{LinkProgress, RemoteRegion},
+    cluster::regions::{LinkProgress, LocalRepair, RemoteRegion},
     messages::regions::{cluster_id_to_proto, link_state_to_proto},
     replica::LocalReplica,
 };
@@ -51,33 +49,30 @@ pub(crate) fn local(replica: &LocalReplica) -> Option<RegionsStatus> {
         region: name.to_string(),
         remaining_ms: replica.config.regions.removal_ms.saturating_sub(*removed_ms),
     };
-    let is_deciding = stage == RegionStage::Undecided
-        && cluster.membership.formats().can_write(REGIONS)
-        && !replica.trust.is_suspect_anywhere();
-    let is_copying = matches!(stage, RegionStage::Copying(_));
-    let copied: PartitionSet = cluster
-        .regions
-        .copied
-        .lock()
-        .iter()
-        .copied()
-        .filter(|_| is_copying)
-        .collect();
+    let is_deciding = stage == RegionStage::Undecided && !replica.trust.is_suspect_anywhere();
+    let mut conflicts = cluster.membership.policy_conflicts();
+    conflicts.retain(|(.., until_ms)| *until_ms > cluster.clock.now_ms());
+    let to_conflict = |(bucket, setting, _): (String, &str, u64)| PolicyConflict {
+        bucket,
+        setting: setting.to_owned(),
+    };
     Some(RegionsStatus {
         region: settings
             .map(|settings| settings.names.own().to_string())
             .unwrap_or_default(),
         database_id: stage.database().map(cluster_id_to_proto).unwrap_or_default(),
-        rejects_reads: cluster.is_incomplete_region(),
+        rejects_reads: cluster.is_incomplete_region() || replica.is_undecided_region(),
         links,
         removed: removed.into_iter().map(to_removed).collect(),
         has_data: is_deciding.then(|| replica.records.has_any() || !replica.records.hints.is_empty()),
-        copied_partitions: Bytes::copy_from_slice(copied.as_bytes()),
+        copied_partitions: Bytes::new(),
+        policy_conflicts: conflicts.into_iter().map(to_conflict).collect(),
     })
 }
 
 fn link_status(replica: &LocalReplica, link: &RemoteRegion, partitions: &[PartitionId]) -> RegionLink {
-    let now_ms = clock::monotonic_ms();
+    // In this order, so that a pause between the readings can only make the watermark older.
+    let (wall_ms, now_ms) = (replica.cluster.clock.now_ms(), clock::monotonic_ms());
     let mut status = RegionLink {
         region: link.name.to_string(),
         address: link.client.address(),
@@ -86,14 +81,20 @@ fn link_status(replica: &LocalReplica, link: &RemoteRegion, partitions: &[Partit
     };
     {
         let queue = link.queue.lock();
-        (status.lag_ms, status.queued_keys) = (queue.lag_ms(now_ms), queue.unacknowledged() as u64);
+        (status.outgoing_lag_ms, status.queued_keys) = (queue.lag_ms(now_ms), queue.unacknowledged() as u64);
     }
     let local = local_profile(replica).ok();
     let progress = link.progress.lock();
     let up_since_ms = *progress.up_since_ms.as_ref().unwrap_or(&u64::MAX);
-    let left = partitions
-        .iter()
-        .filter(|partition| !progress.has_exchanged_since(**partition, up_since_ms));
+    status.lag_ms = now_ms.saturating_sub(progress.watermark_ms.unwrap_or(link.listed_ms));
+    status.replicated_until_ms = progress
+        .watermark_ms
+        .map(|_| wall_ms.saturating_sub(status.lag_ms));
+    let left = partitions.iter().filter(|partition| {
+        let is_unrepaired = |repair: &LocalRepair| !repair.finished.contains(*partition);
+        progress.repair.as_ref().is_some_and(is_unrepaired)
+            || !progress.has_exchanged_since(**partition, up_since_ms)
+    });
     status.partitions_left = left.count() as u32;
     // `None` sorts first, so the age is unknown if any partition has never been compared.
     let oldest_ms = partitions
@@ -104,7 +105,11 @@ fn link_status(replica: &LocalReplica, link: &RemoteRegion, partitions: &[Partit
         .flatten()
         .map(|oldest_ms| now_ms.saturating_sub(*oldest_ms));
     let mismatch = local.as_ref().zip(progress.remote.as_deref());
-    let mismatch = mismatch.and_then(|(local, remote)| check_partitions(local, remote).err());
+    let mismatch = mismatch.and_then(|(local, remote)| {
+        check_partitions(local, remote)
+            .and(check_value_limits(local, remote))
+            .err()
+    });
     let is_copying = local.is_some_and(|local| local.stage.is_incomplete());
     let problem = progress.up_since_ms.clone().err().or(mismatch);
     if let Some(problem) = problem.or_else(|| degradation(&status, &progress, is_copying)) {
@@ -116,10 +121,17 @@ fn link_status(replica: &LocalReplica, link: &RemoteRegion, partitions: &[Partit
 /// Returns the problem of a link that is up, if it has one.
 fn degradation(status: &RegionLink, progress: &LinkProgress, is_copying: bool) -> Option<LinkProblem> {
     let name = &status.region;
+    let obstacle = match progress.obstacle.as_str() {
+        "" => String::new(),
+        obstacle => format!("; {obstacle}"),
+    };
+    let is_lagging = status.lag_ms >= LAGGING_MS;
+    // A write that was acknowledged during an outage must not be missing once the link is reported as healthy.
+    let is_catching_up = progress.watermark_ms < progress.up_since_ms.as_ref().ok().copied();
     let (state, message) = if is_copying {
         (
             LinkState::CatchingUp,
-            "this region is copying the database, and rejects reads until it has all data".to_owned(),
+            format!("this region is copying the database, and rejects reads until it has all data{obstacle}"),
         )
     } else if progress
         .remote
@@ -130,15 +142,27 @@ fn degradation(status: &RegionLink, progress: &LinkProgress, is_copying: bool) -
             LinkState::CatchingUp,
             format!("region {name} is copying the database"),
         )
-    } else if status.partitions_left > 0 {
+    } else if is_catching_up || (is_lagging && progress.repair.is_some()) {
         (
             LinkState::CatchingUp,
-            format!("anti-entropy is pulling the writes that were missed from region {name}"),
+            format!("this region is pulling the writes that it has missed from region {name}{obstacle}"),
         )
-    } else if status.lag_ms >= LAGGING_MS {
+    } else if is_lagging {
+        let advice = if obstacle.is_empty() {
+            "; check the link in both directions, its bandwidth, and this region's load and disks"
+        } else {
+            &obstacle
+        };
         (
             LinkState::Lagging,
-            format!("region {name} pulls writes more slowly than they arrive; check its load and disks"),
+            format!("this region may lack recent writes of region {name}{advice}"),
+        )
+    } else if status.outgoing_lag_ms >= LAGGING_MS {
+        (
+            LinkState::Lagging,
+            format!(
+                "region {name} pulls writes more slowly than they arrive; check the link's bandwidth, and that region's load and disks"
+            ),
         )
     } else if progress.skew_ms > SKEWED_MS {
         let message = format!(

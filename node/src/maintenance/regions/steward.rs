@@ -4,14 +4,12 @@
 //! Only the first reachable member does this, to avoid duplicate work. Two members may both consider themselves
 //! first; gossip merges their changes.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use dynamo_clock as clock;
 use dynamo_core::{
-    availability::PartitionSet,
     formats::REGIONS,
     regions::{JoinStep, RegionProfile, RegionStage, Roster, choose_join_step},
-    types::PartitionId,
 };
 use dynamo_proto::admin::RegionsStatus;
 use futures::future::join_all;
@@ -28,6 +26,10 @@ pub(super) async fn run(maintenance: Arc<Maintenance>) {
     let mut counted_ms = clock::monotonic_ms();
     loop {
         tokio::time::sleep(poll_interval(replica)).await;
+        // A node without data serves no request until it knows that the cluster has some.
+        if replica.is_undecided_region() && has_data(replica).await == Some(true) {
+            replica.cluster.regions.has_data.store(true, Relaxed);
+        }
         let now_ms = clock::monotonic_ms();
         if !is_steward(replica) {
             counted_ms = now_ms;
@@ -53,7 +55,7 @@ pub(super) async fn run(maintenance: Arc<Maintenance>) {
     }
 }
 
-fn is_steward(replica: &LocalReplica) -> bool {
+pub(super) fn is_steward(replica: &LocalReplica) -> bool {
     let cluster = &replica.cluster;
     let Ok(rings) = replica.confirmed_rings() else {
         return false;
@@ -83,7 +85,7 @@ async fn advance(replica: &Arc<LocalReplica>, elapsed_ms: u64) -> Result<(), Fai
                 }
             }
             RegionStage::New => join_or_found(replica, &local).await?,
-            RegionStage::Copying(_) if has_copied_all(replica, local.partitions).await => {
+            RegionStage::Copying(_) if regions.has_copied.load(Relaxed) => {
                 membership.update_roster(writer, Roster::on_copied).await?;
             }
             RegionStage::Copying(_) | RegionStage::Complete(_) => {}
@@ -142,15 +144,6 @@ async fn has_data(replica: &LocalReplica) -> Option<bool> {
         return Some(true);
     }
     (!reports.contains(&None)).then_some(false)
-}
-
-/// Returns true if each partition has been copied by some member.
-async fn has_copied_all(replica: &LocalReplica, partitions: u32) -> bool {
-    let statuses = member_statuses(replica).await.into_iter().flatten();
-    let copied: Vec<PartitionSet> = statuses
-        .map(|status| PartitionSet::from_bytes(&status.copied_partitions))
-        .collect();
-    (0..partitions).all(|partition| copied.iter().any(|set| set.contains(PartitionId(partition))))
 }
 
 /// Returns the region status of every member, or `None` for a member that does not report it.

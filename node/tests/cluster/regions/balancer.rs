@@ -1,6 +1,14 @@
 //! A TCP load balancer in front of a region's nodes, which a test can cut or slow down.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    io,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tokio::{
@@ -27,6 +35,7 @@ struct Routes {
     delay: Duration,
     /// Cancelled while the balancer is cut.
     cut: CancellationToken,
+    response_bytes: Arc<AtomicUsize>,
 }
 
 impl Balancer {
@@ -39,7 +48,12 @@ impl Balancer {
                 let (client, _) = listener.accept().await.unwrap();
                 let routes = shared.lock();
                 if let Some(index) = number.checked_rem(routes.backends.len()) {
-                    let forwarding = forward(client, routes.backends[index], routes.delay);
+                    let forwarding = forward(
+                        client,
+                        routes.backends[index],
+                        routes.delay,
+                        Arc::clone(&routes.response_bytes),
+                    );
                     tokio::spawn(routes.cut.clone().run_until_cancelled_owned(forwarding));
                 }
             }
@@ -67,28 +81,45 @@ impl Balancer {
         std::mem::take(&mut routes.cut).cancel();
     }
 
+    /// Returns the number of bytes that the backends have sent.
+    pub(super) fn response_bytes(&self) -> usize {
+        self.routes.lock().response_bytes.load(Relaxed)
+    }
+
     pub(super) fn heal(&self) {
         self.routes.lock().cut = CancellationToken::new();
     }
 }
 
-async fn forward(mut client: TcpStream, backend: SocketAddr, delay: Duration) -> io::Result<()> {
+async fn forward(
+    mut client: TcpStream,
+    backend: SocketAddr,
+    delay: Duration,
+    response_bytes: Arc<AtomicUsize>,
+) -> io::Result<()> {
     let mut server = TcpStream::connect(backend).await?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
     let ((from_client, to_client), (from_server, to_server)) = (client.split(), server.split());
+    let request_bytes = AtomicUsize::new(0);
     tokio::try_join!(
-        copy(from_client, to_server, delay),
-        copy(from_server, to_client, delay)
+        copy(from_client, to_server, delay, &request_bytes),
+        copy(from_server, to_client, delay, &response_bytes)
     )
     .map(drop)
 }
 
-async fn copy(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, delay: Duration) -> io::Result<()> {
+async fn copy(
+    mut from: ReadHalf<'_>,
+    mut to: WriteHalf<'_>,
+    delay: Duration,
+    bytes: &AtomicUsize,
+) -> io::Result<()> {
     let (sender, mut chunks) = mpsc::unbounded_channel();
     let read = async move {
         let mut buffer = vec![0; 1 << 16];
         while let length @ 1.. = from.read(&mut buffer).await? {
+            bytes.fetch_add(length, Relaxed);
             let _ = sender.send((Instant::now() + delay, buffer[..length].to_vec()));
         }
         Ok(())

@@ -12,7 +12,9 @@ use tonic::{Code, Status};
 
 use super::{
     BOTH,
-    site::{Site, configure, link, linked_pair, spec, wait_collected, wait_converged, wait_linked},
+    site::{
+        Site, configure, link, linked_pair, single_node, spec, wait_collected, wait_converged, wait_linked,
+    },
 };
 use crate::{
     harness::{ClusterSpec, channel, put, reason_of, until},
@@ -26,10 +28,6 @@ async fn begin_restore(site: &Site) -> Result<(), Status> {
     };
     let mut backup = BackupClient::new(channel(site.node(0).admin, Some(&site.path("user"))));
     backup.restore(request).await.map(drop)
-}
-
-fn single_node(configure: fn(&mut Config)) -> ClusterSpec {
-    spec(1, configure).with_factor(1)
 }
 
 #[tokio::test(flavor = "multi_thread")]

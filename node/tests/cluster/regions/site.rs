@@ -8,6 +8,7 @@ use std::{
         Arc,
         atomic::{AtomicU8, Ordering::Relaxed},
     },
+    time::Instant,
 };
 
 use bytes::Bytes;
@@ -53,6 +54,10 @@ pub(super) fn spec(nodes: usize, configure: fn(&mut Config)) -> ClusterSpec {
         configure,
         ..ClusterSpec::new(nodes, 0)
     }
+}
+
+pub(super) fn single_node(configure: fn(&mut Config)) -> ClusterSpec {
+    spec(1, configure).with_factor(1)
 }
 
 /// A region's CA and its two certificates.
@@ -218,6 +223,24 @@ impl Site {
             },
         )
         .await
+    }
+
+    /// Waits until the watermarks of all other regions have passed the start of this call.
+    pub(super) async fn wait_until_current(&self) {
+        let started = Instant::now();
+        until_ok(
+            &format!("{} has the other regions' writes", self.name),
+            || async {
+                let (elapsed_ms, status) = (started.elapsed().as_millis() as u64, self.regions().await);
+                let has_passed =
+                    |link: &RegionLink| link.replicated_until_ms.is_some() && link.lag_ms + 1 < elapsed_ms;
+                let is_current = !status.links.is_empty() && status.links.iter().all(has_passed);
+                is_current
+                    .then_some(())
+                    .ok_or_else(|| Status::unknown(format!("{status:?}")))
+            },
+        )
+        .await;
     }
 
     /// Waits until a get of `key` returns `expected`. An empty slice means NOT_FOUND.
@@ -386,7 +409,16 @@ pub(super) async fn wait_linked(first: &Site, second: &Site) {
 
 /// Starts the new regions `eu` and `us` with three nodes each, and waits until they are linked.
 pub(super) async fn linked_pair(configure: fn(&mut Config)) -> (Site, Site) {
-    let start = |name| Site::start(name, &["eu", "us"], spec(3, configure));
+    link_new(|| spec(3, configure)).await
+}
+
+/// Like [`linked_pair`], with one node in each region.
+pub(super) async fn single_node_pair(configure: fn(&mut Config)) -> (Site, Site) {
+    link_new(|| single_node(configure)).await
+}
+
+async fn link_new(spec: impl Fn() -> ClusterSpec) -> (Site, Site) {
+    let start = |name| Site::start(name, &["eu", "us"], spec());
     let (mut eu, mut us) = tokio::join!(start("eu"), start("us"));
     link(&mut eu, &mut us, &["eu", "us"]).await;
     wait_linked(&eu, &us).await;

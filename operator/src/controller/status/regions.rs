@@ -32,8 +32,7 @@ use crate::{
 /// The reason of the `QuorumAvailable` condition while a new region rejects reads.
 pub(super) const NEW_REGION: &str = "NewRegion";
 /// The message that explains why a new region rejects reads.
-pub(super) const REJECTS_READS: &str =
-    "this new region accepts writes, but rejects reads until it has copied the data of the other regions";
+pub(super) const REJECTS_READS: &str = "this new region accepts blind writes, but rejects reads until it has copied the data of the other regions";
 
 /// A replication lag below this many seconds is normal, and is shown as 0.
 const NORMAL_LAG_S: u64 = 5;

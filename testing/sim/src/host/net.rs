@@ -53,6 +53,10 @@ pub enum LinkFault {
     Slow(u64),
     /// Adds this per-mille share of segments that must be retransmitted.
     Lossy(u64),
+    /// Limits the link to this many bytes per second. A segment's age counts from the end of its transmission.
+    Narrow(u64),
+    /// Refuses the connections that the sender opens, and cuts those that it has opened.
+    Refuse,
 }
 
 enum Segment {
@@ -96,6 +100,8 @@ pub(super) struct Network {
     load_balancers: BTreeMap<String, Vec<ComputerIx>>,
     quality: NetworkQuality,
     link_faults: Vec<(ComputerIx, ComputerIx, LinkFault)>,
+    /// For each link with limited bandwidth, the microsecond until which it is transmitting.
+    busy_until_us: BTreeMap<(ComputerIx, ComputerIx), u64>,
     sockets: Vec<SocketState>,
     listeners: BTreeMap<(ComputerIx, u16), Backlog>,
     listener_count: u64,
@@ -236,6 +242,7 @@ impl Network {
                 segment_lifetime_ms: u64::MAX,
             },
             link_faults: Vec::new(),
+            busy_until_us: BTreeMap::new(),
             sockets: Vec::new(),
             listeners: BTreeMap::new(),
             listener_count: 0,
@@ -257,6 +264,18 @@ impl Network {
             .iter()
             .filter(move |entry| (entry.0, entry.1) == (from, to));
         matching.map(|(.., fault)| *fault)
+    }
+
+    /// Queues `bytes` on a link, and returns the time at which they have been transmitted.
+    fn transmit(&mut self, from: ComputerIx, to: ComputerIx, bytes: usize, now_ms: u64) -> u64 {
+        let bandwidth = self.faults_between(from, to).find_map(|fault| match fault {
+            LinkFault::Narrow(bandwidth) => Some(bandwidth),
+            _ => None,
+        });
+        let Some(bandwidth) = bandwidth else { return now_ms };
+        let busy_until_us = self.busy_until_us.entry((from, to)).or_default();
+        *busy_until_us = (*busy_until_us).max(now_ms * 1000) + bytes as u64 * 1_000_000 / bandwidth;
+        *busy_until_us / 1000
     }
 
     /// Returns true if the link has the fault in either direction.
@@ -309,8 +328,9 @@ impl Scheduler {
         {
             return None;
         }
+        let is_refused = network.has_fault(from, to, LinkFault::Refuse);
         let backlog = network.listeners.get_mut(&(to, port));
-        let Some(backlog) = backlog.filter(|_| self.computers[from].is_running) else {
+        let Some(backlog) = backlog.filter(|_| self.computers[from].is_running && !is_refused) else {
             return Some(Err(ErrorKind::ConnectionRefused.into()));
         };
         let socket = network.sockets.len();
@@ -328,8 +348,15 @@ impl Scheduler {
     /// Sends a segment to `socket` from its other end.
     fn send(&mut self, socket: usize, segment: Segment) {
         let (to, from) = self.network.ends(socket);
-        let now_ms = self.now_ms;
-        let cut = self.network.has_fault(from, to, LinkFault::Cut);
+        let length = if let Segment::Data(bytes) = &segment {
+            bytes.len()
+        } else {
+            0
+        };
+        let now_ms = self.network.transmit(from, to, length, self.now_ms);
+        let (opener, acceptor) = self.network.ends(socket & !1);
+        let cut = self.network.has_fault(from, to, LinkFault::Cut)
+            || self.network.has_fault(opener, acceptor, LinkFault::Refuse);
         let state = &mut self.network.sockets[socket];
         state.is_cut |= cut;
         if state.is_cut {

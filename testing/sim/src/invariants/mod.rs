@@ -23,6 +23,7 @@ pub mod records;
 pub mod regions;
 pub mod responses;
 pub mod rings;
+pub mod watermarks;
 
 /// Formats a key's state for messages, as a list of writes and their dots.
 pub fn format_state(oracle: &Oracle, key: KeyIx, state: Option<&KeyState>) -> String {

@@ -35,6 +35,22 @@ pub fn on_record_written(oracle: &mut Oracle, node: NodeIx, key: KeyIx, state: &
     oracle.stats.siblings_max = oracle.stats.siblings_max.max(count_writes(oracle, key, state));
 }
 
+/// Accounts for a record whose values had all expired, and were dropped without a new write.
+pub fn on_record_replaced(oracle: &mut Oracle, key: KeyIx, before: &KeyState, after: &KeyState) {
+    let mut values = before
+        .siblings()
+        .values()
+        .filter(|sibling| sibling.value().is_some());
+    if before.seen() == after.seen()
+        && after.value_bytes() < before.value_bytes()
+        && values.all(|sibling| sibling.expires_at_ms.is_some())
+    {
+        oracle.stats.expired_values_dropped += 1;
+        let expired = oracle.ledger.true_past(key, before);
+        oracle.ledger.keys[key].expired.union(&expired);
+    }
+}
+
 /// I2: no value appears that was never written or that was reported as not applied. Paper: §4.4.
 fn find_unknown_value(oracle: &Oracle, _: NodeIx, key: KeyIx, state: &KeyState) -> Option<String> {
     state
@@ -42,6 +58,14 @@ fn find_unknown_value(oracle: &Oracle, _: NodeIx, key: KeyIx, state: &KeyState) 
         .iter()
         .find_map(|(dot, sibling)| match oracle.ledger.write_for_dot(key, dot) {
             None => Some(format!("no write was assigned dot {dot}")),
+            // An expired value of an `lww` bucket may have become a tombstone.
+            Some(_)
+                if sibling.value().is_none()
+                    && sibling.expires_at_ms.is_some()
+                    && oracle.keys.get(key).conflict == Conflict::Lww =>
+            {
+                None
+            }
             Some(write) if write.operation.is_none() && write.value.as_ref() != sibling.value() => {
                 Some(format!("dot {dot} belongs to a different value"))
             }

@@ -21,16 +21,12 @@ pub fn find_non_convergence(oracle: &Oracle) -> Option<(&'static str, String)> {
 
 /// I31: the regions' records of a key are equal byte for byte.
 fn find_difference(oracle: &Oracle, key: KeyIx) -> Option<String> {
-    let states = [0, 1].map(|region| record_in(oracle, region, key));
-    let [first, second] = states
-        .each_ref()
-        .map(|state| state.as_ref().map(KeyState::encode));
-    (oracle.rejected_region.is_none() && first != second).then(|| {
-        let [first, second] = states
-            .each_ref()
-            .map(|state| format_state(oracle, key, state.as_ref()));
-        format!("the regions differ on key {key}: {first} and {second}")
-    })
+    let first = record_in(oracle, 0, key);
+    let encode = |state: &Option<KeyState>| state.as_ref().map(KeyState::encode);
+    let mut others = (1..oracle.knobs.region_count()).map(|region| record_in(oracle, region, key));
+    let second = others.find(|other| oracle.rejected_region.is_none() && encode(other) != encode(&first))?;
+    let [first, second] = [first, second].map(|state| format_state(oracle, key, state.as_ref()));
+    Some(format!("the regions differ on key {key}: {first} and {second}"))
 }
 
 /// I32: every region garbage collects the record of a deleted key. Expired values are ignored, because their

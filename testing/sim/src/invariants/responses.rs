@@ -292,5 +292,5 @@ pub fn check_acknowledgement(
     oracle
         .ledger
         .record_acknowledgement(number, w, coordinator, outcome.fallbacks_counted == 0);
-    oracle.start_lag_measurement(number);
+    oracle.start_lag_measurement(number, w);
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::Oracle;
 use crate::host;
 use crate::keys::KeyIx;
+use crate::regions::REGIONS_MAX;
 use crate::report::{LagSummary, percentile};
 
 #[derive(Default)]
@@ -12,6 +13,8 @@ pub struct LagMeter {
     /// For each key, the writes that have not reached the other region, each with its acknowledgement time.
     pending: BTreeMap<KeyIx, Vec<(u32, u64)>>,
     lags_ms: Vec<u64>,
+    /// For each region, the other regions' writes that no watermark has covered, with their acknowledgement times.
+    pub unchecked: [Vec<(u32, u64)>; REGIONS_MAX],
 }
 
 impl LagMeter {
@@ -28,8 +31,8 @@ impl LagMeter {
 }
 
 impl Oracle {
-    /// Starts the measurement for a write that was just acknowledged. Does nothing without regions.
-    pub fn start_lag_measurement(&mut self, number: u32) {
+    /// Starts the measurement for a write that was just acknowledged with the quorum `w`. Does nothing without regions.
+    pub fn start_lag_measurement(&mut self, number: u32, w: u32) {
         if self.knobs.regions.is_some() {
             let key = self.ledger.write(number).key;
             self.lag
@@ -38,6 +41,12 @@ impl Oracle {
                 .or_default()
                 .push((number, host::now_ms()));
             self.measure_lag(key);
+            let source = self.ledger.write(number).region;
+            for region in
+                (0..self.knobs.region_count()).filter(|region| *region != source && w >= self.knobs.w)
+            {
+                self.lag.unchecked[region].push((number, host::now_ms()));
+            }
         }
     }
 

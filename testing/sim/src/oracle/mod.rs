@@ -30,7 +30,7 @@ use crate::{
     keys::{KeyIx, KeyModel, SimulatedKeys},
     ledger::WriteLedger,
     mixed_history::MixedHistory,
-    regions::REGION_COUNT,
+    regions::REGIONS_MAX,
     register::RegisterHistory,
     report::{Stats, Violation},
 };
@@ -93,7 +93,7 @@ pub struct Oracle {
     /// Nodes of another cluster.
     pub foreign_nodes: BTreeSet<NodeIx>,
     /// The rings of each region.
-    pub rings: [ObservedRings; REGION_COUNT],
+    pub rings: [ObservedRings; REGIONS_MAX],
     /// A region that the other region must permanently reject, because it was unlinked or rolled back. It
     /// keeps its old data, and is exempt from the checks of the quiet phase.
     pub rejected_region: Option<RegionIx>,
@@ -276,6 +276,16 @@ impl Oracle {
         );
         if let Some(after) = &after {
             records::on_record_written(self, node, key, after);
+            if owner.is_none() {
+                self.ledger.keys[key]
+                    .stored
+                    .entry(node)
+                    .or_default()
+                    .union(after.seen());
+            }
+            if let Some(before) = &before {
+                records::on_record_replaced(self, key, before, after);
+            }
             let hash = self.keys.get(key).storage_key.hash();
             if owner.is_none() && !self.nodes[node].is_primary_of(hash) {
                 let known = before

@@ -142,6 +142,11 @@ impl World {
             Fault::FinishUpgrade(node) => self.finish_upgrade(node).await,
             Fault::Status(node) => self.check_status(node).await,
             Fault::CutRegions(ms) => self.apply_region_fault(LinkFault::Cut, None, ms).await,
+            Fault::CutRegionPair(region, ms) => self.cut_region_pair(region, ms).await,
+            Fault::RefuseRegion(region, ms) => {
+                self.apply_region_fault(LinkFault::Refuse, Some(region), ms).await
+            }
+            Fault::StaggeredRestart(node, ms) => self.restart_region_staggered(node, ms).await,
             Fault::ClogRegion(region, ms) => self.apply_region_fault(LinkFault::Hold, Some(region), ms).await,
             Fault::SlowRegions(by_ms, ms) => self.apply_region_fault(LinkFault::Slow(by_ms), None, ms).await,
             Fault::DelayResponses(node, ms) => {

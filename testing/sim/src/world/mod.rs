@@ -20,7 +20,7 @@ use crate::{
     invariants::conditional,
     nemesis::FaultPlan,
     oracle::{ObservedNode, Oracle, computer, member, members_of},
-    regions::REGION_COUNT,
+    regions::REGIONS_MAX,
     report::{Stats, percentile},
 };
 
@@ -92,7 +92,7 @@ pub struct World {
     /// Held while the administrator changes the bucket policies.
     policy_lock: tokio::sync::Mutex<()>,
     /// For each region, whether its list currently omits the other region.
-    is_unlisting: [Cell<bool>; REGION_COUNT],
+    is_unlisting: [Cell<bool>; REGIONS_MAX],
     link_states: RefCell<Vec<(RegionIx, String)>>,
     timeline: RefCell<Vec<Stats>>,
     quiet_after_ms: Cell<u64>,

@@ -1,9 +1,9 @@
-//! Links two regions, injects the faults between them, and runs the scripted clients of their plans.
+//! Links the regions, injects the faults between them, and runs the scripted clients of their plans.
 
 use std::rc::Rc;
 
 use anyhow::bail;
-use dynamo_proto::admin::{StatusRequest, region_link::State};
+use dynamo_proto::admin::{RegionsStatus, StatusRequest, region_link::State};
 use futures::future::join_all;
 use tokio::task::spawn_local;
 
@@ -11,10 +11,10 @@ use super::World;
 use super::admin::admin;
 use crate::clients::SimulatedClient;
 use crate::host::net::{self, LinkFault};
-use crate::invariants::regions::count_live_keys;
+use crate::invariants::{regions::count_live_keys, watermarks};
 use crate::nemesis::Fault;
 use crate::oracle::{Oracle, computer};
-use crate::regions::{REGION_COUNT, REGION_NAMES, RegionKnobs, region_list};
+use crate::regions::{REGION_NAMES, RegionKnobs, region_list};
 use crate::report::RegionResults;
 use crate::rng::Rng;
 use crate::{NodeIx, RegionIx, host};
@@ -28,32 +28,34 @@ const LIST_UPDATE_GAP_MS: u64 = 100;
 impl World {
     /// Bootstraps a cluster in each region, and links the regions now or after `link_after_ms`.
     pub(super) async fn bootstrap_regions(self: &Rc<Self>, regions: RegionKnobs) -> anyhow::Result<()> {
-        for (region, name) in REGION_NAMES.into_iter().enumerate() {
+        for (region, name) in REGION_NAMES.into_iter().enumerate().take(regions.count) {
             net::add_load_balancer(name, self.knobs.nodes_of(region).map(computer).collect());
             for node in self.knobs.nodes_of(region) {
                 if region > 0 || regions.link_after_ms.is_none() {
                     self.volume(node)
-                        .set_regions(region_list(region, 0..REGION_COUNT));
+                        .set_regions(region_list(region, 0..regions.count));
                 }
-                for remote in self.knobs.nodes_of(self.knobs.next_region(region)) {
-                    for fault in [
+                for remote in (0..self.knobs.nodes).filter(|remote| self.knobs.region_of(*remote) != region) {
+                    let faults = [
                         LinkFault::Slow(regions.latency_ms),
                         LinkFault::Lossy(regions.loss),
-                    ] {
+                    ];
+                    for fault in faults.into_iter().chain(regions.bandwidth.map(LinkFault::Narrow)) {
                         net::add_link_fault(computer(node), computer(remote), fault);
                     }
                 }
             }
         }
-        for region in 0..REGION_COUNT {
+        for region in 0..regions.count {
             self.bootstrap(region).await?;
         }
+        spawn_local(Rc::clone(self).check_watermarks());
         if let Some(ms) = regions.link_after_ms {
             let world = Rc::clone(self);
             spawn_local(async move {
                 host::sleep(ms).await;
                 tracing::info!("LINKING");
-                world.update_lists(0, &[0, 1]).await;
+                world.list_all(0).await;
             });
         } else if let Some(reason) = self.await_link().await {
             bail!("linking timed out: {reason}");
@@ -61,11 +63,13 @@ impl World {
         Ok(())
     }
 
-    /// Links a new, empty second region to a first region that has been restored from a backup.
+    /// Links new, empty regions to a first region that has been restored from a backup.
     pub(super) async fn link_restored_region(self: &Rc<Self>) -> anyhow::Result<()> {
-        self.update_lists(1, &[0, 1]).await;
-        self.bootstrap(1).await?;
-        self.update_lists(0, &[0, 1]).await;
+        for region in 1..self.knobs.region_count() {
+            self.list_all(region).await;
+            self.bootstrap(region).await?;
+        }
+        self.list_all(0).await;
         match self.await_link().await {
             Some(reason) => bail!("linking timed out after the restore: {reason}"),
             None => Ok(()),
@@ -100,7 +104,7 @@ impl World {
         if self.knobs.regions.is_none() || self.oracle().rejected_region.is_some() {
             return None;
         }
-        let links = join_all((0..REGION_COUNT).map(|region| self.worst_link(region))).await;
+        let links = join_all((0..self.knobs.region_count()).map(|region| self.worst_link(region))).await;
         let mut links = links.into_iter().flatten();
         let (state, node, message) =
             links.find(|(state, ..)| !matches!(state, State::Linked | State::ClockSkew))?;
@@ -120,14 +124,14 @@ impl World {
             .knobs
             .nodes_of(region)
             .filter(|node| self.oracle().is_ring_member(*node));
-        let links = join_all(members.map(fetch_link)).await;
+        let links = join_all(members.map(|node| fetch_link(node, self.knobs.region_count() - 1))).await;
         // A missing report is worse than any state.
         links
             .into_iter()
             .max_by_key(|(state, ..)| (*state == State::Unspecified, *state))
     }
 
-    /// Applies a fault for `ms` to the links from `source` to the other region, or in both directions if
+    /// Applies a fault for `ms` to the links from `source` to the other regions, or between all regions if
     /// `source` is `None`.
     pub(super) async fn apply_region_fault(&self, fault: LinkFault, source: Option<RegionIx>, ms: u64) {
         let is_affected = |from, to| {
@@ -135,6 +139,34 @@ impl World {
             from != self.knobs.region_of(to) && source.is_none_or(|source| source == from)
         };
         self.apply_link_fault(fault, ms, is_affected).await;
+    }
+
+    pub(super) async fn cut_region_pair(&self, region: RegionIx, ms: u64) {
+        let pair = [region, self.knobs.next_region(region)];
+        let is_affected = |from, to| {
+            let [from, to] = [from, to].map(|node| self.knobs.region_of(node));
+            pair == [from, to] || pair == [to, from]
+        };
+        self.apply_link_fault(LinkFault::Cut, ms, is_affected).await;
+    }
+
+    /// Kills `first` for `ms`. Just before it starts, kills the rest of its region for longer than `first` waits for
+    /// a peer.
+    pub(super) async fn restart_region_staggered(self: &Rc<Self>, first: NodeIx, ms: u64) {
+        const HEAD_START_MS: u64 = 5000;
+        let restart = |node| async move {
+            let (delay_ms, down_ms) = if node == first {
+                (0, ms + 1)
+            } else {
+                (ms, HEAD_START_MS)
+            };
+            let phase = self.phase.get();
+            self.wait_unless_healed(delay_ms).await;
+            if self.phase.get() == phase {
+                Box::pin(self.inject(Fault::Kill(node, down_ms))).await;
+            }
+        };
+        join_all(self.knobs.nodes_of(self.knobs.region_of(first)).map(restart)).await;
     }
 
     /// In half of the seeds with regions, cuts the link until the next phase. Each region must keep serving
@@ -146,7 +178,7 @@ impl World {
         }
     }
 
-    /// Removes the other region from the list of `region` for `ms`. If that exceeds `removal_ms`, the other
+    /// Removes the other regions from the list of `region` for `ms`. If that exceeds `removal_ms`, the next
     /// region must be rejected afterwards.
     pub(super) async fn unlist_other_region(&self, region: RegionIx, ms: u64) {
         // A cluster that has not joined the database yet would start its own.
@@ -160,8 +192,27 @@ impl World {
         }
         self.update_lists(region, &[region]).await;
         self.wait_unless_healed(ms).await;
-        self.update_lists(region, &[0, 1]).await;
+        self.list_all(region).await;
         self.is_unlisting[region].set(false);
+    }
+
+    async fn list_all(&self, region: RegionIx) {
+        self.update_lists(region, &Vec::from_iter(0..self.knobs.region_count()))
+            .await;
+    }
+
+    /// I40, I41: checks the links that a random node reports, until the run ends.
+    async fn check_watermarks(self: Rc<Self>) {
+        let mut rng = Rng::new(self.knobs.seed, "watermarks");
+        loop {
+            host::sleep(POLL_MS).await;
+            let (world, node, requested_ms) = (Rc::clone(&self), rng.index(self.knobs.nodes), host::now_ms());
+            spawn_local(async move {
+                for link in &fetch_regions(node).await.links {
+                    watermarks::check_link(&mut world.oracle(), node, link, requested_ms);
+                }
+            });
+        }
     }
 
     async fn update_lists(&self, region: RegionIx, listed: &[RegionIx]) {
@@ -192,19 +243,30 @@ impl World {
     pub(super) fn region_results(&self, oracle: &Oracle) -> RegionResults {
         RegionResults {
             link_states: self.link_states.take(),
-            live_keys: std::array::from_fn(|region| count_live_keys(oracle, region)),
+            live_keys: (0..self.knobs.region_count())
+                .map(|region| count_live_keys(oracle, region))
+                .collect(),
             lag: oracle.lag.summary(),
         }
     }
 }
 
-/// Returns the state of a node's link, with the node and its message. The state is `Unspecified` if the node
-/// reports no link, and at least `CatchingUp` while the node rejects reads.
-async fn fetch_link(node: NodeIx) -> (State, NodeIx, String) {
+async fn fetch_regions(node: NodeIx) -> RegionsStatus {
     let response = admin(node).status(StatusRequest {}).await;
     let status = response.ok().and_then(|response| response.into_inner().regions);
-    let status = status.unwrap_or_default();
-    match status.links.first() {
+    status.unwrap_or_default()
+}
+
+/// Returns the state of a node's worst link, with the node and its message. The state is `Unspecified` if the node
+/// reports fewer than `count` links, and at least `CatchingUp` while the node rejects reads.
+async fn fetch_link(node: NodeIx, count: usize) -> (State, NodeIx, String) {
+    let status = fetch_regions(node).await;
+    match status
+        .links
+        .iter()
+        .max_by_key(|link| link.state)
+        .filter(|_| status.links.len() >= count)
+    {
         None => (State::Unspecified, node, "no link".to_owned()),
         Some(link) if status.rejects_reads => {
             (link.state().max(State::CatchingUp), node, link.message.clone())

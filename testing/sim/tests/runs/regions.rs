@@ -34,9 +34,7 @@ fn tombstones_are_collected_only_after_a_cut_link_returns() {
         (KEYS as u64, 0)
     );
     assert!(
-        report
-            .stats
-            .collected_by_region
+        report.stats.collected_by_region[..2]
             .iter()
             .all(|count| *count >= RECORDS),
         "{:?}",
@@ -84,7 +82,7 @@ fn deletes_arrive_when_a_removed_region_is_listed_again_in_time() {
 fn region_that_is_listed_again_too_late_is_unlinked_and_resurrects_nothing() {
     let (report, results) = run(&region_plans::listed_again_too_late(1));
     assert_eq!(report.at(11_000).garbage_collected, 0);
-    assert_eq!(report.at(17_000).collected_by_region, [RECORDS, 0]);
+    assert_eq!(report.at(17_000).collected_by_region[..2], [RECORDS, 0]);
     assert_eq!(link_states(&results, US), ["RegionsDiffer", "Unlinked"]);
     assert_eq!(link_states(&results, EU), ["Unlinked"]);
     assert_eq!(results.live_keys, [0, KEYS]);
@@ -92,7 +90,7 @@ fn region_that_is_listed_again_too_late_is_unlinked_and_resurrects_nothing() {
 
 fn check_rollback(region: RegionIx, cut_ms: u64) {
     let (report, results) = run(&region_plans::region_rolled_back(1, region, cut_ms));
-    assert_eq!(report.at(9900).collected_by_region, [RECORDS, RECORDS]);
+    assert_eq!(report.at(9900).collected_by_region[..2], [RECORDS, RECORDS]);
     for reporter in [EU, US] {
         assert_eq!(
             link_states(&results, reporter),

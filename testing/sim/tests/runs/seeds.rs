@@ -77,7 +77,7 @@ fn histories_continue_after_a_restore() {
 /// Two regions converge and collect their tombstones, with the faults of a single cluster and faults between
 /// the regions.
 #[test]
-fn invariants_hold_with_two_regions() {
+fn invariants_hold_with_regions() {
     let count = case_count(60, 2);
     let run = |seed| {
         check_job(
@@ -89,6 +89,7 @@ fn invariants_hold_with_two_regions() {
     let collected = |stats: &Stats| stats.collected_by_region[0].min(stats.collected_by_region[1]);
     assert!(
         sum(&all_stats, |stats| stats.cross_region_writes) > 10 * count
+            && sum(&all_stats, |stats| stats.writes_below_watermarks) > 10 * count
             && sum(&all_stats, collected) > 10 * count,
         "{all_stats:?}"
     );

@@ -6,10 +6,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    cli::{
-        Global,
-        region::{Region, RegionAction, RegionLink},
-    },
+    cli::{Global, region::RegionLink},
     failure::Failure,
     kubernetes::{RegionCluster, RegionSecret},
     output::{Columns, Output},
@@ -19,14 +16,8 @@ const ATTEMPTED: &str = "cannot link the regions";
 /// The interval at which a Secret is read until it is complete.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(crate) async fn region(global: &Global, options: &Region, output: Output) -> Result<(), Failure> {
-    match &options.action {
-        RegionAction::Link(options) => link(global, options, output).await,
-    }
-}
-
 /// Writes no copy until all clusters are checked and all Secrets are read.
-async fn link(global: &Global, options: &RegionLink, output: Output) -> Result<(), Failure> {
+pub(super) async fn link(global: &Global, options: &RegionLink, output: Output) -> Result<(), Failure> {
     let mut clusters = Vec::new();
     for (cluster, context) in pair_up(&options.cluster, &options.kube_context)? {
         clusters.push(RegionCluster::find(cluster, context, global.timeout).await?);

@@ -1,0 +1,138 @@
+//! The `region wait` command, which waits until the replication watermarks have passed the start of the command.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use dynamo_proto::{
+    admin::{RegionLink, RegionsStatus, StatusRequest, admin_client::AdminClient},
+    regions::state_name,
+};
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    cli::{Global, region::RegionWait},
+    connect::Admin,
+    failure::Failure,
+    output::{Output, one_line},
+};
+
+const ATTEMPTED: &str = "cannot confirm that this region is current";
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The time after which the command first reports what it is waiting for.
+const QUIET_PERIOD: Duration = Duration::from_secs(5);
+
+pub(super) async fn wait(global: &Global, options: &RegionWait, output: Output) -> Result<(), Failure> {
+    let started = Instant::now();
+    let mut status = fetch_status(global, &mut None).await?;
+    let regions = select_regions(&status, &options.from)?;
+    let (mut pending, mut admin) = (regions.clone(), None);
+    let (mut elapsed, mut last_cause) = (Duration::ZERO, String::new());
+    let mut failure = None;
+    loop {
+        let is_current = |name: &str| {
+            status
+                .links
+                .iter()
+                .any(|link| link.region == name && has_passed(link, elapsed))
+        };
+        pending.retain(|name| status.rejects_reads || !is_current(name));
+        let Some(name) = pending.first() else { break };
+        let cause = failure.take().unwrap_or_else(|| describe(name, &status));
+        if started.elapsed() >= options.wait {
+            return Err(
+                Failure::new(ATTEMPTED, format!("timed out after {:?}: {cause}", options.wait))
+                    .hint("if that region is lost, leave it out by naming the other regions with --from"),
+            );
+        }
+        if started.elapsed() >= QUIET_PERIOD && cause != last_cause {
+            output.note(&format!("waiting: {cause}"));
+            last_cause = cause;
+        }
+        sleep(POLL_INTERVAL).await;
+        let requested_after = started.elapsed();
+        match fetch_status(global, &mut admin).await {
+            Ok(current) => (status, elapsed) = (current, requested_after),
+            Err(error) => failure = Some(error.line()),
+        }
+    }
+    let waited_ms = started.elapsed().as_millis() as u64;
+    output.print(
+        &json!({"region": status.region, "from": regions, "waited_ms": waited_ms}),
+        |_| {
+            let names: Vec<&str> = regions.iter().map(String::as_str).collect();
+            one_line(&format!(
+                "region {} has every write that {} acknowledged before this command started",
+                status.region,
+                names.join(", ")
+            ))
+        },
+    )
+}
+
+/// Requests the status from `admin`, or from any node if that is `None`. Clears `admin` after a failure.
+async fn fetch_status(global: &Global, admin: &mut Option<Admin>) -> Result<RegionsStatus, Failure> {
+    let connected = match admin.take() {
+        Some(connected) => connected,
+        None => Admin::connect_any(global).await?,
+    };
+    let send = |mut stub: AdminClient<_>, request| async move { stub.status(request).await };
+    let status = connected.call(ATTEMPTED, StatusRequest {}, send).await?;
+    *admin = Some(connected);
+    Ok(status.regions.unwrap_or_default())
+}
+
+/// Returns the regions in `requested`, or all other regions if that is empty.
+fn select_regions(status: &RegionsStatus, requested: &[String]) -> Result<BTreeSet<String>, Failure> {
+    let listed: BTreeSet<String> = status.links.iter().map(|link| link.region.clone()).collect();
+    if let Some(unknown) = requested.iter().find(|name| !listed.contains(*name)) {
+        let cause = format!("{unknown:?} is not one of the other regions in this cluster's list");
+        return Err(Failure::new(ATTEMPTED, cause)
+            .hint("run the command against the region that receives the writes"));
+    }
+    if listed.is_empty() {
+        return Err(Failure::new(ATTEMPTED, "this cluster lists no other region"));
+    }
+    Ok(if requested.is_empty() {
+        listed
+    } else {
+        requested.iter().cloned().collect()
+    })
+}
+
+/// Returns true if the watermark of `link`, which was requested `elapsed` after the start of the command, is later
+/// than that start. Compares durations, so that wrong wall clocks do not matter. The margin covers clock drift.
+fn has_passed(link: &RegionLink, elapsed: Duration) -> bool {
+    link.replicated_until_ms.is_some() && Duration::from_millis(link.lag_ms + link.lag_ms / 16 + 2) < elapsed
+}
+
+fn describe(name: &str, status: &RegionsStatus) -> String {
+    let link = status.links.iter().find(|link| link.region == name);
+    one_line(&match link {
+        None => format!("region {name} is no longer listed"),
+        Some(link) if !link.message.is_empty() => {
+            format!("{name} is {}: {}", state_name(link.state()), link.message)
+        }
+        Some(link) if link.replicated_until_ms.is_none() => {
+            "the node runs an older release, which reports no replication watermark".to_owned()
+        }
+        Some(_) => format!("writes of region {name} are still being replicated"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_proven_watermark_after_the_start_ends_the_wait() {
+        let link = |replicated_until_ms, lag_ms| RegionLink {
+            replicated_until_ms,
+            lag_ms,
+            ..RegionLink::default()
+        };
+        let elapsed = Duration::from_secs(2);
+        assert!(has_passed(&link(Some(1), 1500), elapsed));
+        assert!(!has_passed(&link(Some(u64::MAX), 2000), elapsed));
+        assert!(!has_passed(&link(None, 0), elapsed));
+    }
+}

@@ -1,0 +1,69 @@
+//! Drops the bytes of expired values while a member or a region is absent, which blocks garbage collection.
+
+use dynamo_core::{admission::BYTES_PER_OPERATION, bucket::Conflict, gc, types::PartitionId};
+use futures::future::join_all;
+
+use crate::{
+    cluster::{ActiveRings, Cluster},
+    maintenance::{Maintenance, RECORDS_PER_OPERATION, Task},
+};
+
+/// Maximum number of records that are read at once.
+const PAGE_RECORDS: usize = 256;
+
+/// Returns true if a member or a region that must consent to garbage collection is unreachable.
+fn is_any_absent(cluster: &Cluster, rings: &ActiveRings) -> bool {
+    let mut others = rings.layouts().members().filter(|member| *member != rings.me());
+    let is_down = |name| {
+        cluster
+            .regions
+            .link(name)
+            .is_none_or(|link| link.profile_if_up().is_none())
+    };
+    let roster = cluster.membership.roster.get();
+    others.any(|member| !cluster.peers.is_reachable(member))
+        || roster
+            .iter()
+            .flat_map(|roster| roster.linked())
+            .any(|(name, _)| is_down(name))
+}
+
+/// Scans all partitions of this node, for as long as a member or region is absent.
+pub(super) async fn drop_values(maintenance: &Maintenance, rings: &ActiveRings) {
+    let (replica, cluster) = (&maintenance.replica, &maintenance.cluster);
+    let partitions = (0..rings.placement().ring().partitions()).map(PartitionId);
+    for partition in partitions.filter(|partition| rings.is_partition_primary(*partition)) {
+        let mut after = None;
+        while is_any_absent(cluster, rings) && !replica.is_suspect(partition) {
+            // Garbage collection logs the errors of the same reads.
+            let Ok(page) = replica.page(partition, after.take(), PAGE_RECORDS).await else {
+                break;
+            };
+            let (wall_ms, grace_ms) = (
+                cluster.clock.expired_until_ms(),
+                maintenance.config.background.reap_grace_ms,
+            );
+            let expired = page
+                .entries
+                .iter()
+                .filter(|(_, record)| record.is_deleted(wall_ms));
+            let merges = expired.filter_map(|(key, record)| {
+                let is_lww = cluster.bucket(key.bucket()).conflict == Conflict::Lww;
+                let quiet_ms = replica.records.garbage.quiet_ms(Some(record));
+                let change = gc::drop_expired_values(record, is_lww, wall_ms, quiet_ms, grace_ms)?;
+                Some(replica.records.merge(key.clone(), change, false))
+            });
+            let merge_count = join_all(merges).await.len();
+            let bytes: usize = page.entries.iter().map(|(_, record)| record.value_bytes()).sum();
+            let cost = 1
+                + merge_count
+                + page.entries.len() / RECORDS_PER_OPERATION
+                + bytes / BYTES_PER_OPERATION as usize;
+            maintenance.throttle.acquire(Task::Gc, cost as u32, 0).await;
+            after = page.entries.last().map(|(key, _)| key.clone());
+            if page.done || after.is_none() {
+                break;
+            }
+        }
+    }
+}
