@@ -22,7 +22,7 @@ export function renderRegions(regions) {
   const { region, links, removed, rejects_reads: rejectsReads } = regions;
   const sentences = [
     region ? `This is region ${formatName(region)}.` : 'This cluster is no longer a region.',
-    rejectsReads && 'It is new: it accepts writes, but rejects reads until it has copied the database.',
+    rejectsReads && 'It is new: it accepts blind writes, but rejects reads until it has copied the database.',
     ...removed.map(
       ({ region: name, remaining_ms: ms }) =>
         `The removed region ${formatName(name)} blocks tombstone garbage collection for another ` +

@@ -133,7 +133,10 @@ async fn writes_reach_gets_and_watches_in_the_other_region_and_contexts_are_vali
 async fn loss_of_a_distant_region_loses_only_its_last_seconds_of_writes() {
     let (eu, us) = linked_pair(notifications_only).await;
     for balancer in [eu.balancer(&us), us.balancer(&eu)] {
-        balancer.set_delay(Duration::from_millis(100));
+        balancer.set_shape(balancer::LinkShape {
+            delay: Duration::from_millis(100),
+            bytes_per_s: None,
+        });
     }
     eu.put_ok(0, put("connected", "yes", &Bytes::new())).await;
     us.wait_for_values("connected", &["yes"]).await;

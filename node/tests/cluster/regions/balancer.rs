@@ -31,11 +31,17 @@ pub(super) struct Balancer {
 #[derive(Default)]
 struct Routes {
     backends: Vec<SocketAddr>,
-    /// The delay of new connections, in each direction.
-    delay: Duration,
+    shape: LinkShape,
     /// Cancelled while the balancer is cut.
     cut: CancellationToken,
     response_bytes: Arc<AtomicUsize>,
+}
+
+/// The properties of new connections, in each direction.
+#[derive(Clone, Copy, Default)]
+pub(super) struct LinkShape {
+    pub(super) delay: Duration,
+    pub(super) bytes_per_s: Option<u32>,
 }
 
 impl Balancer {
@@ -51,7 +57,7 @@ impl Balancer {
                     let forwarding = forward(
                         client,
                         routes.backends[index],
-                        routes.delay,
+                        routes.shape,
                         Arc::clone(&routes.response_bytes),
                     );
                     tokio::spawn(routes.cut.clone().run_until_cancelled_owned(forwarding));
@@ -74,10 +80,10 @@ impl Balancer {
         self.routes.lock().cut.cancel();
     }
 
-    /// Closes all connections, and delays the data of new ones in each direction.
-    pub(super) fn set_delay(&self, delay: Duration) {
+    /// Closes all connections, and slows down new ones.
+    pub(super) fn set_shape(&self, shape: LinkShape) {
         let mut routes = self.routes.lock();
-        routes.delay = delay;
+        routes.shape = shape;
         std::mem::take(&mut routes.cut).cancel();
     }
 
@@ -94,7 +100,7 @@ impl Balancer {
 async fn forward(
     mut client: TcpStream,
     backend: SocketAddr,
-    delay: Duration,
+    shape: LinkShape,
     response_bytes: Arc<AtomicUsize>,
 ) -> io::Result<()> {
     let mut server = TcpStream::connect(backend).await?;
@@ -103,8 +109,8 @@ async fn forward(
     let ((from_client, to_client), (from_server, to_server)) = (client.split(), server.split());
     let request_bytes = AtomicUsize::new(0);
     tokio::try_join!(
-        copy(from_client, to_server, delay, &request_bytes),
-        copy(from_server, to_client, delay, &response_bytes)
+        copy(from_client, to_server, shape, &request_bytes),
+        copy(from_server, to_client, shape, &response_bytes)
     )
     .map(drop)
 }
@@ -112,22 +118,27 @@ async fn forward(
 async fn copy(
     mut from: ReadHalf<'_>,
     mut to: WriteHalf<'_>,
-    delay: Duration,
+    shape: LinkShape,
     bytes: &AtomicUsize,
 ) -> io::Result<()> {
     let (sender, mut chunks) = mpsc::unbounded_channel();
     let read = async move {
         let mut buffer = vec![0; 1 << 16];
+        let mut sent = Instant::now();
         while let length @ 1.. = from.read(&mut buffer).await? {
             bytes.fetch_add(length, Relaxed);
-            let _ = sender.send((Instant::now() + delay, buffer[..length].to_vec()));
+            let transmission = shape
+                .bytes_per_s
+                .map(|rate| Duration::from_secs(length as u64) / rate);
+            sent = sent.max(Instant::now()) + transmission.unwrap_or_default();
+            let _ = sender.send((sent + shape.delay, buffer[..length].to_vec()));
         }
         Ok(())
     };
     let write = async move {
         while let Some((due, chunk)) = chunks.recv().await {
-            if !delay.is_zero() {
-                // Simulates the latency of the link.
+            if due > Instant::now() {
+                // Simulates the latency and the bandwidth of the link.
                 sleep_until(due).await;
             }
             to.write_all(&chunk).await?;

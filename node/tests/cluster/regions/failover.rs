@@ -8,8 +8,8 @@ use futures::future::join_all;
 use super::{
     BOTH, counter, increment,
     site::{
-        Site, configure, cut, heal, link, linked_pair, notifications_only, single_node, single_node_pair,
-        spec, wait_collected, wait_converged, wait_linked,
+        Site, configure, cut, heal, link, linked_pair, long_grace, notifications_only, single_node,
+        single_node_pair, spec, wait_collected, wait_converged, wait_linked,
     },
 };
 use crate::{
@@ -74,7 +74,7 @@ async fn returning_region_is_linked_only_once_a_write_quorum_has_the_missed_writ
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watermark_passes_writes_whose_notifications_cannot_be_sent_and_stops_without_a_link() {
-    let (mut eu, us) = linked_pair(notifications_only).await;
+    let (mut eu, mut us) = linked_pair(notifications_only).await;
     eu.balancer(&us).cut();
     eu.load("one-way", 10).await;
     us.wait_until_current().await;
@@ -101,11 +101,7 @@ async fn watermark_passes_writes_whose_notifications_cannot_be_sent_and_stops_wi
 #[tokio::test(flavor = "multi_thread")]
 async fn region_restored_from_a_recent_snapshot_reuses_no_dot_and_no_ballot() {
     // With the default grace period, the heartbeat does not expose the rollback.
-    let (mut eu, mut us) = single_node_pair(|config| {
-        configure(config);
-        config.background.reap_grace_ms = Config::default().background.reap_grace_ms;
-    })
-    .await;
+    let (mut eu, mut us) = single_node_pair(long_grace).await;
     us.set_bucket(Bucket {
         name: "likes".into(),
         conflict: Conflict::Counter.into(),
@@ -211,15 +207,15 @@ async fn listed_cluster_with_an_unfinished_upgrade_serves_nothing_and_joins_afte
 
 #[tokio::test(flavor = "multi_thread")]
 async fn regions_double_their_partitions_one_after_the_other_and_lose_no_write() {
-    let (eu, us) = single_node_pair(notifications_only).await;
-    for (site, prefix) in [(&eu, "first"), (&us, "second")] {
+    let (mut eu, mut us) = single_node_pair(notifications_only).await;
+    for (site, prefix) in [(&mut eu, "first"), (&mut us, "second")] {
         let mut target = site.target(&[0]);
         target.partitions = 2 * site.spec.partitions;
         let epoch = site.commit(0, &target).await;
         site.load(prefix, 20).await;
         site.wait_for_ring(epoch, &[0]).await;
         if prefix == "first" {
-            us.wait_for("eu", State::RegionsDiffer).await;
+            site.wait_for("us", State::RegionsDiffer).await;
         }
     }
     for site in [&eu, &us] {

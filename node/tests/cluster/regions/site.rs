@@ -49,6 +49,12 @@ pub(super) fn notifications_only(config: &mut Config) {
     config.background.exchange_interval_ms = 3_600_000;
 }
 
+/// Like [`notifications_only`], with the default grace period.
+pub(super) fn long_grace(config: &mut Config) {
+    notifications_only(config);
+    config.background.reap_grace_ms = Config::default().background.reap_grace_ms;
+}
+
 pub(super) fn spec(nodes: usize, configure: fn(&mut Config)) -> ClusterSpec {
     ClusterSpec {
         configure,

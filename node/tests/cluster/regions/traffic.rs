@@ -1,15 +1,19 @@
 //! Tests of the bytes that replication puts on the link, and of the changes that regions make during an outage.
 
 use bytes::Bytes;
+use dynamo_core::types::digest_u64;
 use dynamo_proto::{
     admin::{Bucket, ListBucketsRequest, bucket::Conflict, region_link::State},
     v1::{self, update_request::Operation},
 };
 
 use super::{
-    BOTH, counter, increment,
+    BOTH,
+    balancer::LinkShape,
+    counter, increment,
     site::{
-        Site, configure, cut, heal, link, notifications_only, single_node, single_node_pair, wait_converged,
+        Site, configure, cut, heal, link, long_grace, notifications_only, single_node, single_node_pair,
+        wait_converged,
     },
 };
 use crate::{
@@ -29,9 +33,7 @@ async fn values_are_compressed_and_updates_of_a_large_set_travel_as_patches() {
 
     set_policy(&eu, "followers", Conflict::Set).await;
     let add = async |numbers: std::ops::Range<u64>| {
-        let member = |number: u64| {
-            Bytes::copy_from_slice(&dynamo_core::types::digest_u64(&number.to_be_bytes()).to_be_bytes())
-        };
+        let member = |number: u64| Bytes::copy_from_slice(&digest_u64(&number.to_be_bytes()).to_be_bytes());
         let request = v1::UpdateRequest {
             bucket: "followers".into(),
             key: "star".into(),
@@ -54,6 +56,24 @@ async fn values_are_compressed_and_updates_of_a_large_set_travel_as_patches() {
     }
     // The members alone have 240,000 incompressible bytes.
     assert!(received() - before < 120_000, "{}", received() - before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn value_that_takes_longer_than_the_stall_timeout_crosses_a_slow_link_once() {
+    const VALUE_BYTES: usize = 960_000;
+    let (eu, us) = single_node_pair(long_grace).await;
+    us.balancer(&eu).set_shape(LinkShape {
+        bytes_per_s: Some(VALUE_BYTES as u32 / 12),
+        ..LinkShape::default()
+    });
+    let mut request = put("file", "", &Bytes::new());
+    let words = (0..VALUE_BYTES / 8).map(|index| digest_u64(&index.to_be_bytes()));
+    request.value = words.flat_map(u64::to_be_bytes).collect();
+    eu.put_ok(0, request).await;
+    us.wait_until_current().await;
+    assert!(us.has_record(0, "file").await);
+    let received = us.balancer(&eu).response_bytes();
+    assert!(received < VALUE_BYTES * 3 / 2, "{received}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

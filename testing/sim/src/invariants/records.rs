@@ -194,7 +194,11 @@ pub fn on_record_removed(oracle: &mut Oracle, node: NodeIx, key: KeyIx, state: &
         );
     }
     let collected = oracle.ledger.true_past(key, state);
-    oracle.ledger.keys[key].collected.union(&collected);
+    let entry = &mut oracle.ledger.keys[key];
+    entry.collected.union(&collected);
+    // The record no longer has siblings for its dropped values.
+    let dropped = entry.expired.without(&entry.expired.without(state.seen()));
+    entry.collected.union(&dropped);
 }
 
 /// I9: a former holder erases a record only after every owner has synced it. Versions that the node merely

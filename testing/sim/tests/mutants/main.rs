@@ -188,4 +188,7 @@ mutants! {
     GcIgnoresRegions: region_plans::deletes_during_cut 1, ["I7"];
     MarksAgeWithTheirRecord: region_plans::old_tombstones_on_slow_link 1, ["I13", "I32"];
     StalePullMerged: region_plans::response_delayed_past_gc 1, ["I7"];
+    WatermarkIgnoresGaps: combinations::random_with_regions 2, ["I40"];
+    OneReplicaStoresPull: combinations::random_with_regions 2, ["I40"];
+    OneNodeProvesRollback: combinations::random_with_regions 4, ["I41"];
 }

@@ -21,6 +21,11 @@ pub(crate) fn random_with_restore(seed: u64) -> Job {
     ))
 }
 
+/// Returns the run of `dynamo-sim --regions --seed`.
+pub(crate) fn random_with_regions(seed: u64) -> Job {
+    Job::new(Knobs::with_features(seed, &[Feature::Regions]))
+}
+
 /// Node 3 holds hints for node 0. Node 0 is then declared dead, and the next ring lists neither node.
 pub(crate) fn hint_holder_leaves_with_dead_owner(seed: u64) -> Job {
     let plan = [

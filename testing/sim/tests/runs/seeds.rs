@@ -79,12 +79,7 @@ fn histories_continue_after_a_restore() {
 #[test]
 fn invariants_hold_with_regions() {
     let count = case_count(60, 2);
-    let run = |seed| {
-        check_job(
-            &Job::new(Knobs::with_features(seed, &[Feature::Regions])),
-            "--regions",
-        )
-    };
+    let run = |seed| check_job(&combinations::random_with_regions(seed), "--regions");
     let all_stats: Vec<Stats> = (1..=count).map(run).collect();
     let collected = |stats: &Stats| stats.collected_by_region[0].min(stats.collected_by_region[1]);
     assert!(
