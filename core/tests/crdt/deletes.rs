@@ -454,8 +454,9 @@ fn delete_that_arrives_after_an_outage_removes_exactly_the_increments_before_the
         let deleted = deleter.delete(&deleter.read().context);
         repeat(&mut busy, 100, &increment(1));
         busy.minter.freeze_counters();
+        let epoch = busy.minter.next_epoch();
         repeat(&mut busy, 1000, &increment(1));
-        assert_eq!(busy.minter.next_epoch(), 3, "one outage adds one actor");
+        assert_eq!(busy.minter.next_epoch(), epoch + 1, "one outage adds one actor");
         busy.merge(&deleted);
         assert_eq!(busy.view(), ValueView::Counter(1100), "{seen_count}");
     }
