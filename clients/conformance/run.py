@@ -4,12 +4,14 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import importlib.util
 import json
 import math
 import os
 import queue
 import socket
+import struct
 import subprocess
 import sys
 import threading
@@ -83,6 +85,13 @@ class Age:
     excluded_ms: int = 0
 
 
+@dataclass(frozen=True)
+class AtMost:
+    """An expected number's upper bound."""
+
+    maximum: int
+
+
 def expand_range(loader: Any, node: Any) -> Any:
     """Expands `!range`: a copy of `each` for every number, which replaces `###`. With `mapping`, merges the copies."""
     spec = loader.construct_mapping(node, deep=True)
@@ -107,6 +116,7 @@ VectorLoader.add_constructor("!range", expand_range)
 VectorLoader.add_constructor("!bytes", lambda _, node: "x" * int(node.value))
 VectorLoader.add_constructor("!exactly", construct_exactly)
 VectorLoader.add_constructor("!age", construct_age)
+VectorLoader.add_constructor("!at_most", lambda _, node: AtMost(int(node.value)))
 
 
 def to_dict(message: Message) -> dict[str, Any]:
@@ -180,6 +190,8 @@ def find_difference(expected: Any, actual: Any, script: Script, path: str = "") 
         maximum_ms = math.ceil(script.elapsed_ms()) - expected.excluded_ms
         matches = isinstance(actual, int) and expected.minimum_ms <= actual <= maximum_ms
         expected = f"{expected.minimum_ms} to {maximum_ms}"
+    elif isinstance(expected, AtMost):
+        matches = isinstance(actual, int) and actual <= expected.maximum
     else:
         matches = (expected.value if isinstance(expected, Exactly) else expected) == actual
     return "" if matches else f"{path[1:]} is {actual!r}, expected {expected!r}"
@@ -275,6 +287,53 @@ class Script:
         return sum(not expected.get("optional") for expected in self._pending)
 
 
+class Nat:
+    """TCP relays to the nodes that, like a NAT gateway, can forget their connections without notifying either side."""
+
+    def __init__(self, targets: list[tuple[str, int]]) -> None:
+        self._listeners = {socket.create_server(("127.0.0.1", 0)): target for target in targets}
+        self.addresses = [f"127.0.0.1:{listener.getsockname()[1]}" for listener in self._listeners]
+        self._sockets = list(self._listeners)
+        self._generation = 0
+        self._sends_resets = False
+        for listener in self._listeners:
+            threading.Thread(target=self._accept, args=(listener,), daemon=True).start()
+
+    def forget(self, reaction: str) -> None:
+        """Forgets the open connections. A client's next packet is dropped (`drop`), or causes a reset (`reset`)."""
+        self._sends_resets = {"drop": False, "reset": True}[reaction]
+        self._generation += 1
+
+    def close(self) -> None:
+        for sock in self._sockets:
+            # Unlike `close`, this wakes the thread that is blocked on the socket.
+            with contextlib.suppress(OSError):
+                sock.shutdown(socket.SHUT_RDWR)
+            sock.close()
+
+    def _accept(self, listener: socket.socket) -> None:
+        with contextlib.suppress(OSError):
+            while True:
+                client, _ = listener.accept()
+                node = socket.create_connection(self._listeners[listener])
+                self._sockets += [client, node]
+                for source, sink in (client, node), (node, client):
+                    sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                    arguments = (source, sink, source is client, self._generation)
+                    threading.Thread(target=self._copy, args=arguments, daemon=True).start()
+
+    def _copy(self, source: socket.socket, sink: socket.socket, is_from_client: bool, generation: int) -> None:
+        with contextlib.suppress(OSError):
+            while data := source.recv(1 << 16):
+                if generation == self._generation:
+                    sink.sendall(data)
+                elif is_from_client and self._sends_resets:
+                    source.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                    source.close()
+            if generation == self._generation:
+                sink.shutdown(socket.SHUT_WR)
+
+
 class MockCluster:
     """The gRPC servers of one vector, on loopback. They respond according to the current script.
 
@@ -292,10 +351,13 @@ class MockCluster:
         self._servers: list[grpc.Server] = []
         # These sockets reserve the ports. They do not listen, so a port without a server refuses connections.
         nodes = vector.get("nodes", 1)
-        self._sockets = [socket.socket() for _ in range(nodes + vector.get("down", 0))]
+        family, host = (socket.AF_INET6, "[::1]") if vector.get("ipv6") else (socket.AF_INET, "127.0.0.1")
+        self._sockets = [socket.socket(family) for _ in range(nodes + vector.get("down", 0))]
         for sock in self._sockets:
-            sock.bind(("127.0.0.1", 0))
-        self.addresses = [f"127.0.0.1:{sock.getsockname()[1]}" for sock in self._sockets]
+            sock.bind((host.strip("[]"), 0))
+        self.addresses = [f"{host}:{sock.getsockname()[1]}" for sock in self._sockets]
+        has_nat = any("forget" in step for step in vector["steps"])
+        self.nat = Nat([sock.getsockname()[:2] for sock in self._sockets] if has_nat else [])
         self._starter = threading.Timer(vector.get("down_ms", 0) / 1000, self._start_servers, [nodes])
 
     def __enter__(self) -> MockCluster:
@@ -306,6 +368,7 @@ class MockCluster:
 
     def __exit__(self, *_: object) -> None:
         self._starter.join()
+        self.nat.close()
         for server in self._servers:
             server.stop(None)
         for sock in self._sockets:
@@ -450,12 +513,16 @@ class Program:
 def run_vector(vector: dict[str, Any], program: Program, has_background_probes: bool) -> None:
     """Raises Mismatch if the client deviates from the vector."""
     with MockCluster(vector) as cluster:
-        answer = program.call({"call": "open", "endpoint": ",".join(cluster.addresses)} | cluster.options)
+        endpoint = ",".join(cluster.nat.addresses or cluster.addresses)
+        answer = program.call({"call": "open", "endpoint": endpoint} | cluster.options)
         if "error" in answer:
             raise Mismatch(f"open: {answer}")
         for number, step in enumerate(vector["steps"], 1):
             if "wait_ms" in step:
                 time.sleep(step["wait_ms"] / 1000)
+                continue
+            if "forget" in step:
+                cluster.nat.forget(step["forget"])
                 continue
             label, recipients = f"step {number}", []
             for _ in range(step.get("times", 1)):

@@ -9,7 +9,7 @@ import pytest
 
 from dynamo_kv import AsyncClient, Client, Invalid
 from dynamo_kv._config import Credentials, Endpoint, load_config
-from dynamo_kv._nodes import Nodes
+from dynamo_kv._nodes import Nodes, resolve
 
 
 @pytest.fixture(autouse=True)
@@ -40,6 +40,8 @@ def test_endpoints(text: str, endpoints: list[tuple[str, int]]) -> None:
         ("n1", "needs a host and a port"),
         ("[::1]", "needs a host and a port"),
         (":7700", "needs a host and a port"),
+        ("fd00::1", "write an IPv6 address as in"),
+        ("[fd00::x]:7700", "write an IPv6 address as in"),
         ("n1:http", "not HOST:PORT"),
         ("n1:0", "not HOST:PORT"),
         ("n1:70000", "not HOST:PORT"),
@@ -52,6 +54,15 @@ def test_endpoints(text: str, endpoints: list[tuple[str, int]]) -> None:
 def test_invalid_endpoints_are_rejected(text: str, message: str) -> None:
     with pytest.raises(Invalid, match=message):
         load_config(text, None)
+
+
+def test_a_link_local_address_keeps_its_zone() -> None:
+    endpoint = Endpoint("fe80::1%1", 7700)
+    nodes = Nodes((endpoint,), None, lambda target, options, _: (target, dict(options)["grpc.default_authority"]))
+    nodes.update_addresses([(endpoint, resolve(endpoint))])
+    node = nodes.choose({})
+    assert node
+    assert nodes.stub(node, "", lambda channel: channel) == ("ipv6:[fe80::1%251]:7700", "[fe80::1]:7700")
 
 
 def test_arguments_override_environment_and_pod_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import socket
 import time
 import unittest
 from collections.abc import Callable, Iterator
@@ -13,14 +14,16 @@ from unittest import mock
 
 import pytest
 from django.core.cache import cache, caches
+from django.core.exceptions import ImproperlyConfigured
 from django.db import connection
 from django.test import SimpleTestCase, override_settings
 
-from dynamo_kv import Client, Conflict, Found, Invalid
+from dynamo_kv import Client, Conflict, Found, Invalid, Unavailable
+from dynamo_kv._increments import queue_for
 from dynamo_kv.django_cache import Cache
 from dynamo_kv.testing import Ring, new_bucket
 
-from .helpers import wait_until
+from .helpers import single_attempt, wait_until
 
 pytestmark = [pytest.mark.dynamo(nodes=3), pytest.mark.usefixtures("django_suites", "long_timeouts")]
 
@@ -86,6 +89,81 @@ def test_concurrent_increments_are_exact_and_keep_the_expiry(kv: Client) -> None
         assert sorted(pool.map(lambda _: cache.incr("hits"), range(30))) == list(range(1, 31))
     assert expiry
     assert (cache.get("hits"), kv.get(":1:hits").expires_at) == (30, expiry)
+
+
+@pytest.mark.parametrize("error", [None, Unavailable("timed out"), KeyboardInterrupt()])
+def test_increments_that_arrive_during_a_write_share_the_next_write(
+    monkeypatch: pytest.MonkeyPatch, error: BaseException | None
+) -> None:
+    cache.set("hits", 0)
+    queue, update, writes = queue_for((caches["default"]._client, ":1:hits")), Client.update, list[object]()
+
+    def held_update(*arguments: Any) -> Found:
+        writes.append(arguments)
+        if len(writes) == 1:
+            wait_until(lambda: len(queue._pending) == 31)
+        elif len(writes) == 2 and error:
+            raise error
+        return update(*arguments)
+
+    monkeypatch.setattr(Client, "update", held_update)
+    with ThreadPoolExecutor(32) as pool:
+        calls = [pool.submit(lambda: cache.incr("hits")) for _ in range(32)]
+    assert len(writes) == 2
+    assert sorted(call.result() for call in calls if not call.exception()) == ([1] if error else list(range(1, 33)))
+    # An interruption reaches only the writing thread.
+    unavailable = sum(isinstance(call.exception(), Unavailable) for call in calls)
+    assert unavailable == {Unavailable: 31, KeyboardInterrupt: 30, type(None): 0}[type(error)]
+    assert cache.incr("hits") == (2 if error else 33)
+
+
+# The larger value also exceeds the size limit of a request.
+@pytest.mark.parametrize("size", [1_100_000, 9_000_000])
+def test_a_value_that_is_too_large_leaves_no_stale_entry(size: int, caplog: pytest.LogCaptureFixture) -> None:
+    large = b"x" * size
+    cache.set_many(dict.fromkeys(["secret", "b", "c", "d", "e"], "old"))
+    cache.set("secret", large)
+    assert not cache.add("secret", large)
+    assert sorted(cache.set_many({"b": large, "c": "new", "d": large + b"x", "e": "newer"})) == ["b", "d"]
+    assert cache.get_many(["secret", "b", "c", "d", "e"]) == {"c": "new", "e": "newer"}
+    assert "TOO_LARGE" in caplog.text
+    assert "secret" not in caplog.text
+
+
+def test_a_failed_write_leaves_no_stale_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    cache.set_many({"a": 1, "b": 2, "c": 3})
+    for method in "put", "put_many":
+        monkeypatch.setattr(Client, method, mock.Mock(side_effect=Unavailable("no space", reason="DISK_FULL")))
+    with pytest.raises(Unavailable):
+        cache.set("a", 4)
+    with pytest.raises(Unavailable):
+        cache.set_many({"b": 5})
+    assert cache.get_many(["a", "b", "c"]) == {"c": 3}
+
+
+def test_ignore_errors_turns_an_outage_into_misses(caplog: pytest.LogCaptureFixture) -> None:
+    with socket.socket() as refusing, single_attempt():
+        refusing.bind(("127.0.0.1", 0))
+        endpoint = f"127.0.0.1:{refusing.getsockname()[1]}"
+        with pytest.raises(Unavailable):
+            Cache(endpoint, {}).get("a")
+        down = Cache(endpoint, {"OPTIONS": {"ignore_errors": True}})
+        assert (down.get("a", 7), down.get_many(["a"]), down.get_or_set("a", 8)) == (7, {}, 8)
+        assert [down.has_key("a"), down.add("a", 1), down.touch("a"), down.delete("a")] == [False] * 4
+        assert down.set_many({"a": 1}) == ["a"]
+        down.set("a", 1)
+        down.delete_many(["a"])
+        down.clear()
+        with pytest.raises(ValueError, match="Key 'a' not found"):
+            down.incr("a")
+    assert "the error is ignored" in caplog.text
+
+
+def test_ignore_errors_hides_no_wrong_setting() -> None:
+    with pytest.raises(Invalid, match="needs a host and a port"):
+        Cache("no-port", {"OPTIONS": {"ignore_errors": True}}).get("a")
+    with pytest.raises(ImproperlyConfigured, match="ignore_errors"):
+        Cache("", {"OPTIONS": {"ignore_errors": "False"}})
 
 
 def test_async_methods_lose_no_increment() -> None:

@@ -16,7 +16,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from dynamo_kv import Invalid, _kv_pb2
+from dynamo_kv import Conflict, Invalid, _kv_pb2
 from dynamo_kv.testing import Ring
 
 from . import generate_async
@@ -74,6 +74,25 @@ def test_calls_are_spans(dynamo: Ring) -> None:
     }
     assert failed.attributes
     assert failed.attributes["error.type"] == "INVALID_ARGUMENT"
+
+    def fail(values: list[bytes]) -> bytes:
+        raise KeyError("secret")
+
+    spans.clear()
+    written = kv.create("secret", "x")
+    with pytest.raises(Conflict):
+        kv.create("secret", "y")
+    with pytest.raises(KeyError):
+        kv.update("secret", fail)
+    kv.delete_if(written)
+    with pytest.raises(Conflict):
+        kv.touch(written, ttl=60)
+    with pytest.raises(Conflict):
+        kv.touch(kv.get("secret"), ttl=60)
+    finished = spans.get_finished_spans()
+    assert not any("secret" in span.to_json() for span in finished)
+    errors = [(span.name, span.status.description) for span in finished if not span.status.is_ok]
+    assert errors == [("create carts", "CONFLICT"), ("update carts", "KeyError")]
 
 
 @pytest.mark.long

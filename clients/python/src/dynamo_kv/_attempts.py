@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, TypeVar
 
 from . import _kv_pb2 as kv
+from ._clock import monotonic
 from ._errors import Error, Invalid, Outcome, Unavailable
 from ._failures import OUTCOMES_BY_SEVERITY, Failure, is_overloaded, write_outcome
 from ._found import decode_name
@@ -93,7 +93,7 @@ class Operation:
 
     def reset_deadline(self) -> None:
         """Restarts the timeout and the backoff, after the operation has made progress."""
-        self._deadline = time.monotonic() + self._timeout
+        self._deadline = monotonic() + self._timeout
         self._attempts_by_node: dict[Node, int] = {}
         self._pause = PAUSE_MIN_S
 
@@ -152,7 +152,7 @@ class Operation:
         try:
             if ticket.admission:
                 # A request sent at the last moment would only be cancelled, which wastes the node's time.
-                wait = max(0, self._deadline - time.monotonic() - self._attempt_timeout / 2)
+                wait = max(0, self._deadline - monotonic() - self._attempt_timeout / 2)
                 yield AwaitAdmission(ticket.admission, wait)
             if not ticket.admitted and self._attempts and self._last_failure:
                 raise self._final_error()
@@ -167,7 +167,7 @@ class Operation:
 
     def _send_to_next_node(self, method: Method[Q, R], request: Q) -> Steps[tuple[Node, float, Any]]:
         while True:
-            now = time.monotonic()
+            now = monotonic()
             remaining = self._deadline - now
             if remaining < ATTEMPT_MIN_S:
                 raise self._final_error()
@@ -225,7 +225,7 @@ class Operation:
             raise self._final_error()
         pause = random.uniform(0, self._pause)
         self._pause = min(self._pause * 2, PAUSE_MAX_S)
-        if time.monotonic() + pause > self._deadline - ATTEMPT_MIN_S:
+        if monotonic() + pause > self._deadline - ATTEMPT_MIN_S:
             raise self._final_error()
         yield Pause(pause)
 
@@ -236,7 +236,7 @@ class Operation:
         timed_out = failure.code == "DEADLINE_EXCEEDED"
         # An attempt that the operation's deadline cut short may have been too short for any node.
         if not timed_out or self._deadline - started >= self._attempt_timeout:
-            self._shared.nodes().mark_failed(node, started, timed_out)
+            self._shared.nodes().mark_failed(node, started, timed_out, is_retry=self._attempts > 1)
 
     def _final_error(self) -> Error:
         """Reports the last failure. If that is a connection error, prefers an earlier error from a node."""

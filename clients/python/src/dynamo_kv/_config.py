@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import os
 from dataclasses import dataclass
 from pathlib import Path
@@ -101,4 +102,9 @@ def parse_endpoint(text: str) -> Endpoint:
         raise Invalid(f"endpoint {text!r} needs a host and a port, as in 127.0.0.1:7700")
     if not port.isascii() or not port.isdigit() or not 0 < int(port) < 65536 or set(host) & set("/ []"):
         raise Invalid(f"endpoint {text!r} is not HOST:PORT")
+    if ":" in host:
+        try:
+            ipaddress.IPv6Address(host)
+        except ValueError:
+            raise Invalid(f"endpoint {text!r} is not HOST:PORT; write an IPv6 address as in [::1]:7700") from None
     return Endpoint(host, int(port))

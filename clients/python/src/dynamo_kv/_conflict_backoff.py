@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import random
-from time import monotonic
+
+from ._clock import monotonic
 
 # How long a loop continues after its first conflict, unless the client's timeout is longer.
 TIMEOUT_MIN_S = 30.0

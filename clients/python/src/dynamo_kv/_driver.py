@@ -11,6 +11,7 @@ from typing import Any, NoReturn, TypeVar
 
 import grpc
 
+from ._clock import GrpcTimeout, monotonic
 from ._config import Credentials, Endpoint
 from ._failures import FORKED, STREAM_ENDED, STREAM_TIMED_OUT, Failure
 from ._nodes import Nodes, resolve
@@ -83,7 +84,7 @@ class Driver:
             return Events(call(attempt.request, metadata=attempt.headers), attempt.timeout)
         replies = []
         try:
-            response = call(attempt.request, timeout=attempt.timeout, metadata=attempt.headers)
+            response = call(attempt.request, timeout=GrpcTimeout(attempt.timeout), metadata=attempt.headers)
             if not method.is_stream:
                 return response
             for reply in response:
@@ -125,8 +126,8 @@ class Events:
         threading.Thread(target=self._watchdog, args=(done,), daemon=True, name="dynamo-kv-watch").start()
 
     def _watchdog(self, done: threading.Event) -> None:
-        while not done.wait(min(self._deadline - time.monotonic(), self._silence, threading.TIMEOUT_MAX)):
-            if time.monotonic() >= self._deadline:
+        while not done.wait(min(self._deadline - monotonic(), self._silence, threading.TIMEOUT_MAX)):
+            if monotonic() >= self._deadline:
                 self._cancelled_by = STREAM_TIMED_OUT
                 self.cancel()
                 return
@@ -137,7 +138,7 @@ class Events:
 
     def receive(self) -> Any:
         """Returns the next event, or a Failure."""
-        self._deadline = time.monotonic() + self._silence
+        self._deadline = monotonic() + self._silence
         try:
             with process.using_grpc():
                 return next(self._call, STREAM_ENDED)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from socket import SOCK_STREAM
 from typing import Any, NoReturn, TypeVar
 
 import grpc
 import grpc.aio
 
+from ._clock import GrpcTimeout, monotonic, wait
 from ._config import Credentials, Endpoint
 from ._failures import STREAM_ENDED, STREAM_TIMED_OUT, Failure
 from ._nodes import Nodes
@@ -62,9 +62,9 @@ class AsyncDriver:
                 if isinstance(step, Attempt):
                     step_result = await self._attempt(step)
                 elif isinstance(step, AwaitAdmission):
-                    await asyncio.wait({asyncio.wrap_future(step.admission)}, timeout=step.seconds)
+                    await wait(step.seconds, asyncio.wrap_future(step.admission))
                 elif isinstance(step, Pause):
-                    await asyncio.sleep(step.seconds)
+                    await wait(step.seconds)
                     # A watch can retry for so long that the nodes' addresses change.
                     self._resolve_if_due()
                 elif isinstance(step, Receive):
@@ -84,7 +84,7 @@ class AsyncDriver:
             return Events(call(attempt.request, metadata=attempt.headers), attempt.timeout)
         replies = []
         try:
-            response = call(attempt.request, timeout=attempt.timeout, metadata=attempt.headers)
+            response = call(attempt.request, timeout=GrpcTimeout(attempt.timeout), metadata=attempt.headers)
             if not method.is_stream:
                 return await response
             async for reply in response:
@@ -96,7 +96,7 @@ class AsyncDriver:
 
     async def _wait(self, step: AwaitResolution) -> None:
         if resolver := self._resolve_if_due().resolver:
-            await asyncio.wait({resolver}, timeout=step.seconds)
+            await wait(step.seconds, resolver)
 
     def _resolve_if_due(self) -> Nodes:
         nodes = self.nodes()
@@ -122,8 +122,8 @@ class Events:
     async def receive(self) -> Any:
         """Returns the next event, or a Failure."""
         if self._reading is None:
-            self._reading, self._deadline = asyncio.create_task(self._read()), time.monotonic() + self._silence
-        await asyncio.wait({self._reading}, timeout=max(0, self._deadline - time.monotonic()))
+            self._reading, self._deadline = asyncio.create_task(self._read()), monotonic() + self._silence
+        await wait(max(0, self._deadline - monotonic()), self._reading)
         reading, self._reading = self._reading, None
         if not reading.done():
             return STREAM_TIMED_OUT

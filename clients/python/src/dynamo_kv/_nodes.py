@@ -7,13 +7,14 @@ import itertools
 import random
 import socket
 import threading
-import time
+import weakref
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
 import grpc
 
+from ._clock import monotonic
 from ._config import Credentials, Endpoint, Secrets
 from ._limiter import ConcurrencyLimiter
 
@@ -79,6 +80,19 @@ class Node:
     failed_at: float = 0.0
     skip_seconds: float = 0.0
     timeouts: int = 0
+    responded_at: float | None = None
+    """The time of the last response on the current channel."""
+
+    def is_silent_since(self, since: float) -> bool:
+        """Returns true if the channel has worked before this time, but has delivered no response after it."""
+        return self.responded_at is not None and self.responded_at <= since
+
+
+@dataclass(eq=False)
+class ChannelLease:
+    """A watch's use of a channel. A retired channel stays open while this object exists."""
+
+    channel: Any
 
 
 class Nodes:
@@ -99,6 +113,7 @@ class Nodes:
         self._lock = threading.Lock()
         self._nodes: dict[Address, Node] = {}
         self._retired: list[tuple[float, Any]] = []
+        self._leases: weakref.WeakSet[ChannelLease] = weakref.WeakSet()
         self._round_robin = itertools.count(random.randrange(1 << 16))
         self._resolve_at = 0.0
         self.limiter = ConcurrencyLimiter()
@@ -111,7 +126,7 @@ class Nodes:
 
     def claim_resolution(self) -> bool:
         """Returns true, to one caller only, if it is time to resolve the endpoints."""
-        now = time.monotonic()
+        now = monotonic()
         with self._lock:
             due = now >= self._resolve_at
             if due:
@@ -120,7 +135,7 @@ class Nodes:
 
     def update_addresses(self, results: Iterable[tuple[Endpoint, Any]]) -> list[Any]:
         """Applies the results or errors of getaddrinfo. Returns the retired channels, which the caller closes."""
-        secrets, now = self._secrets, time.monotonic()
+        secrets, now = self._secrets, monotonic()
         if self.credentials:
             try:
                 secrets = self.credentials.secrets()
@@ -135,21 +150,22 @@ class Nodes:
                     self._resolve_at = now + RESOLVE_RETRY_S
                     addresses = [old for old in self._nodes if (old.name, old.port) == (endpoint.host, endpoint.port)]
                 else:
-                    addresses = [Address(info[4][0], endpoint.port, endpoint.host) for info in result]
+                    addresses = [Address(host_of(info[4]), endpoint.port, endpoint.host) for info in result]
                 for address in addresses:
                     known[address] = self._nodes.get(address) or Node(address)
             for address, node in self._nodes.items():
                 if address not in known or secrets != self._secrets:
                     self._retire(node, now)
             self._nodes, self._secrets = known, secrets
-            expired = [channel for since, channel in self._retired if now - since > RETIRED_S]
-            self._retired = [entry for entry in self._retired if now - entry[0] <= RETIRED_S]
+            leased = {lease.channel for lease in self._leases}
+            expired = [channel for since, channel in self._retired if now - since > RETIRED_S and channel not in leased]
+            self._retired = [(since, channel) for since, channel in self._retired if channel not in expired]
             return expired
 
     def _retire(self, node: Node, now: float) -> None:
         if node.channel is not None:
             self._retired.append((now, node.channel))
-            node.channel, node.stubs = None, {}
+        node.channel, node.stubs, node.responded_at = None, {}, None
 
     def take_channels(self) -> list[Any]:
         """Removes and returns all channels. If the client is used again, it opens new ones."""
@@ -163,7 +179,7 @@ class Nodes:
 
     def choose(self, tried: dict[Node, int]) -> Node | None:
         """Returns the next node in round-robin order, preferring healthy nodes and then the fewest attempts."""
-        now = time.monotonic()
+        now = monotonic()
         with self._lock:
             if not self._nodes:
                 return None
@@ -183,12 +199,21 @@ class Nodes:
     def mark_healthy(self, node: Node) -> None:
         """Records a response from the node."""
         node.skip_until = node.skip_seconds = 0.0
-        node.timeouts = 0
+        node.timeouts, node.responded_at = 0, monotonic()
 
-    def mark_failed(self, node: Node, started: float, timed_out: bool) -> None:
-        """Records a failed attempt with the given start time, and skips the node for a while."""
-        now = time.monotonic()
+    def mark_failed(self, node: Node, started: float, timed_out: bool, *, is_retry: bool = False) -> None:
+        """Records a failed attempt with the given start time, and skips the node for a while.
+
+        A NAT gateway drops all idle connections together, and trying them in turn would outlast the call. So if a
+        channel that used to work times out, or fails a retry, all channels without a response since ``started`` are
+        replaced.
+        """
+        now = monotonic()
         with self._lock:
+            if (timed_out or is_retry) and node.is_silent_since(started):
+                for other in self._nodes.values():
+                    if other.is_silent_since(started):
+                        self._retire(other, now)
             if started < node.failed_at:
                 # The attempt was already in flight when the node was marked as failed.
                 return
@@ -217,14 +242,29 @@ class Nodes:
             known = node.stubs[path] = make(node.channel)
             return known
 
+    def lease(self, node: Node) -> ChannelLease:
+        """Keeps the node's current channel open for a watch."""
+        with self._lock:
+            lease = ChannelLease(node.channel)
+            self._leases.add(lease)
+            return lease
+
     def _channel(self, address: Address) -> Any:
+        # The zone of an IPv6 address has a meaning only on this machine.
+        name = address.name.partition("%")[0]
         if self._secrets is None:
-            authority = ("grpc.default_authority", str(Endpoint(address.name, address.port)))
+            authority = ("grpc.default_authority", str(Endpoint(name, address.port)))
             return self._open(address.target(), [*OPTIONS, authority], None)
         secrets = self._secrets
         credentials = grpc.ssl_channel_credentials(secrets.ca, secrets.key, secrets.certificate)
         # The certificate is issued for the host name, not for the resolved address.
-        return self._open(address.target(), [*OPTIONS, ("grpc.ssl_target_name_override", address.name)], credentials)
+        return self._open(address.target(), [*OPTIONS, ("grpc.ssl_target_name_override", name)], credentials)
+
+
+def host_of(socket_address: tuple[Any, ...]) -> str:
+    """Returns the IP address of a socket address, with the zone of a link-local IPv6 address."""
+    host, _, *ipv6 = socket_address
+    return f"{host}%{ipv6[1]}" if ipv6 and ipv6[1] else str(host)
 
 
 def resolve(endpoint: Endpoint) -> Any:

@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from ._clock import monotonic
 from ._errors import Invalid
 
 # How long a fork waits for requests in flight, and how often waiters poll.
@@ -68,8 +69,8 @@ class Process:
     def before_fork(self) -> None:
         """Blocks new requests and waits for those in flight."""
         self._forking_threads.add(threading.get_ident())
-        deadline = time.monotonic() + DRAIN_S
-        while (self._calls or self.streams) and time.monotonic() < deadline:
+        deadline = monotonic() + DRAIN_S
+        while (self._calls or self.streams) and monotonic() < deadline:
             for interrupt in self.streams.copy():
                 interrupt()
             time.sleep(POLL_S)

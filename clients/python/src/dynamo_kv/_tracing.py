@@ -5,6 +5,9 @@ Attribute names follow https://opentelemetry.io/docs/specs/semconv/database/data
 
 from __future__ import annotations
 
+from ._errors import Conflict, Error
+from ._found import Absent
+
 try:
     from opentelemetry import trace
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
@@ -39,10 +42,16 @@ class Span:
         return tuple(carrier.items())
 
     def end(self, error: BaseException | None) -> None:
-        """Ends the span, and records the operation's error."""
+        """Ends the span, and records the type of the operation's error. The message is omitted: it can have a key."""
         if self._span is None:
             return
-        if error is not None and not isinstance(error, GeneratorExit):
-            self._span.set_attribute("error.type", getattr(error, "reason", "") or type(error).__name__)
-            self._span.set_status(trace.StatusCode.ERROR, str(error))
+        if error is not None and not isinstance(error, GeneratorExit) and not is_miss(error):
+            error_type = (isinstance(error, Error) and error.reason) or type(error).__name__
+            self._span.set_attribute("error.type", error_type)
+            self._span.set_status(trace.StatusCode.ERROR, error_type)
         self._span.end()
+
+
+def is_miss(error: BaseException) -> bool:
+    """Returns true if the error only reports that the key has no value."""
+    return isinstance(error, Absent) or (isinstance(error, Conflict) and not getattr(error, "there", True))

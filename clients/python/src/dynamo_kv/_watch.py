@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import logging
 import random
-import time
 from collections import Counter, deque
 from dataclasses import dataclass
 
 from . import _kv_pb2 as kv
 from ._attempts import PAUSE_MAX_S, PAUSE_MIN_S
+from ._clock import monotonic
 from ._errors import Error, Invalid, Unavailable
 from ._failures import Failure
 from ._found import Found, Key, decode_found, decode_name, encode_name
-from ._nodes import REPLY_BYTES_MAX, RESOLVE_S, Node, Nodes
+from ._nodes import REPLY_BYTES_MAX, RESOLVE_S, ChannelLease, Node, Nodes
 from ._operations import Operations
 from ._steps import WATCH, Attempt, AwaitResolution, Pause, Receive, Steps, Stream
 
@@ -32,6 +32,7 @@ class Connection:
     stream: Stream
     nodes: Nodes
     node: Node
+    lease: ChannelLease
     unconfirmed: set[bytes]
     """Previously delivered keys that this stream has not sent yet."""
 
@@ -87,7 +88,7 @@ class WatchState:
         if connection is None or connection.nodes is not nodes:
             yield from self._connect(nodes)
             return
-        started = time.monotonic()
+        started = monotonic()
         event = yield Receive(connection.stream)
         if self._closed:
             return
@@ -120,7 +121,7 @@ class WatchState:
         request = kv.WatchRequest(bucket=self._ops.bucket, reply_bytes_max=REPLY_BYTES_MAX)
         setattr(request, "prefix" if self._prefix else "key", self._target)
         stream = yield Attempt(node, WATCH, request, self._silence, headers)
-        self._connection = Connection(stream, nodes, node, set(self._digests))
+        self._connection = Connection(stream, nodes, node, nodes.lease(node), set(self._digests))
         if self._closed:
             self._disconnect()
 
@@ -166,9 +167,9 @@ class WatchState:
         if failure.reason == "WATCH_TOO_LARGE" and self.ready:
             # The watch has fitted before, so other clients' watches may be the cause.
             log.warning("%s; the watch keeps trying", self._error(failure, node))
-            resume_at = time.monotonic() + self._too_large_pause
+            resume_at = monotonic() + self._too_large_pause
             self._too_large_pause = min(2 * self._too_large_pause, TOO_LARGE_PAUSE_MAX_S)
-            while not self._closed and (left := resume_at - time.monotonic()) > 0:
+            while not self._closed and (left := resume_at - monotonic()) > 0:
                 yield Pause(min(left, PAUSE_MAX_S))
             return
         # During a rolling upgrade, only some nodes support watches.

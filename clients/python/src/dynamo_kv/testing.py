@@ -16,12 +16,12 @@ import shutil
 import subprocess
 import tempfile
 import threading
-import time
 import uuid
 from types import TracebackType
 
 from ._async_client import AsyncClient
 from ._client import Client
+from ._clock import monotonic
 
 # A busy machine needs longer than the usual second.
 START_S = 60.0
@@ -129,9 +129,9 @@ class Ring:
 
     def _wait_for(self, pattern: str, seconds: float) -> str:
         """Waits for a matching output line and returns the first group. On failure, the error includes the log."""
-        end = time.monotonic() + seconds
+        end = monotonic() + seconds
         try:
-            while line := self._lines.get(timeout=max(0.0, end - time.monotonic())):
+            while line := self._lines.get(timeout=max(0.0, end - monotonic())):
                 if match := re.search(pattern, line):
                     return match[1]
         except queue.Empty:

@@ -1,0 +1,40 @@
+"""Which channels the connection pool replaces after a failure."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from dynamo_kv._config import Endpoint
+from dynamo_kv._nodes import RETIRED_S, Nodes, resolve
+
+
+def test_a_timeout_replaces_only_silent_channels_and_spares_watches(monkeypatch: pytest.MonkeyPatch) -> None:
+    now, numbers = 0.0, itertools.count()
+    monkeypatch.setattr("dynamo_kv._nodes.monotonic", lambda: now)
+    endpoints = tuple(Endpoint("127.0.0.1", port) for port in range(1, 5))
+    addresses = [(endpoint, resolve(endpoint)) for endpoint in endpoints]
+    pool = Nodes(endpoints, None, lambda *_: next(numbers))
+    pool.update_addresses(addresses)
+    failed, watched, busy, connecting = nodes = list(pool._nodes.values())
+
+    def channels() -> list[int]:
+        return [pool.stub(node, "", lambda channel: channel) for node in nodes]
+
+    assert channels() == [0, 1, 2, 3]
+    for node in failed, watched, busy:
+        pool.mark_healthy(node)
+    lease = pool.lease(watched)
+    now = 2
+    pool.mark_healthy(busy)
+    # Neither a slow handshake nor one broken connection is evidence against the other channels.
+    pool.mark_failed(connecting, 1, timed_out=True)
+    pool.mark_failed(failed, 1, timed_out=False)
+    assert channels() == [0, 1, 2, 3]
+    pool.mark_failed(failed, 1, timed_out=True)
+    assert channels() == [4, 5, 2, 3]
+    now += RETIRED_S + 1
+    assert pool.update_addresses(addresses) == [0]
+    del lease
+    assert pool.update_addresses(addresses) == [1]
