@@ -67,6 +67,8 @@ export class Channel {
   #calls = 0;
   #connecting: NodeJS.Timeout | undefined;
   isClosed = false;
+  /** The time of the last response, from `performance.now()`. */
+  respondedAt: number | undefined;
 
   /** `address` is one of the IP addresses of `endpoint`. */
   constructor(endpoint: Endpoint, address: string, tls: SecureContext | undefined) {
@@ -124,6 +126,11 @@ export class Channel {
     } finally {
       rpc.cancel();
     }
+  }
+
+  /** Whether the channel has worked before this time, but has delivered no response after it. */
+  isSilentSince(time: number): boolean {
+    return !this.isClosed && this.respondedAt !== undefined && this.respondedAt <= time;
   }
 
   /** Closes the channel. Calls in progress continue. */

@@ -83,10 +83,19 @@ export class Nodes {
 
   onResponse(node: Node): void {
     node.ejectedUntil = node.ejectionMs = node.timeouts = 0;
+    if (node.channel) node.channel.respondedAt = performance.now();
   }
 
-  /** Ejects a node that did not respond to an attempt that began at `startedAt`. */
-  eject(node: Node, startedAt: number, isTimeout: boolean): void {
+  /**
+   * Ejects a node that did not respond to an attempt that began at `startedAt`.
+   *
+   * A NAT gateway drops all idle connections together, and trying them in turn would outlast the call. So if a channel
+   * that used to work times out, or fails a retry, all channels without a response since `startedAt` are replaced.
+   */
+  eject(node: Node, startedAt: number, isTimeout: boolean, isRetry = false): void {
+    if ((isTimeout || isRetry) && node.channel?.isSilentSince(startedAt)) {
+      for (const { channel } of this.#nodes) if (channel?.isSilentSince(startedAt)) channel.close();
+    }
     // Concurrent attempts count as one failure.
     if (startedAt < node.ejectedAt) return;
     this.#hasFailure = true;

@@ -146,7 +146,9 @@ export class Operation {
           canShedLoad = limiter.canShedLoad || this.hasProgress;
           if (result.isFromNode) nodes.onResponse(node);
           // An attempt that the operation's deadline cut short is no evidence against the node.
-          else if (!result.isTimeout || call.timeoutMs === fullMs) nodes.eject(node, startedAt, result.isTimeout);
+          else if (!result.isTimeout || call.timeoutMs === fullMs) {
+            nodes.eject(node, startedAt, result.isTimeout, this.#attempts > 1);
+          }
         }
       } finally {
         limiter.release(result instanceof Failure && result.reason === "OVERLOADED");

@@ -1,16 +1,14 @@
 // Creates spans if OpenTelemetry is installed. Attribute names follow
 // https://opentelemetry.io/docs/specs/semconv/database/database-spans/.
 
-import { createRequire } from "node:module";
 import type * as OpenTelemetry from "@opentelemetry/api";
-import { DynamoError } from "./errors.js";
+import { Conflict, DynamoError } from "./errors.js";
 
 const api = load();
 
-/** Loads synchronously, because a top-level `await` would stop CommonJS code from requiring this package. */
 function load(): typeof OpenTelemetry | undefined {
   try {
-    return createRequire(import.meta.url)("@opentelemetry/api");
+    return require("@opentelemetry/api");
   } catch {
     return undefined;
   }
@@ -32,9 +30,13 @@ export async function traced<T>(
   try {
     return await run(api.isSpanContextValid(context) ? { traceparent } : {});
   } catch (error) {
-    const name = error instanceof Error ? error.name : "_OTHER";
-    span.setAttribute("error.type", (error instanceof DynamoError && error.reason) || name);
-    span.setStatus({ code: api.SpanStatusCode.ERROR, message: String(error) });
+    const isMiss = error instanceof Conflict && !error.there.exists;
+    if (!isMiss) {
+      // The error's message is omitted, because it can contain the key.
+      const type = (error instanceof DynamoError && error.reason) || (error instanceof Error ? error.name : "_OTHER");
+      span.setAttribute("error.type", type);
+      span.setStatus({ code: api.SpanStatusCode.ERROR, message: type });
+    }
     throw error;
   } finally {
     span.end();

@@ -1,4 +1,4 @@
-// Exercises the README's examples with parallel requests. package.test.ts runs this file next to the compiled
+// Exercises the README's examples with parallel requests. package.test.mts runs this file next to the compiled
 // examples, in a project that has installed the package.
 
 import assert from "node:assert/strict";
@@ -18,7 +18,7 @@ const { DEFAULTS } = await import(new URL("client.js", import.meta.resolve("dyna
 Object.assign(DEFAULTS, { timeoutMs: 60_000, attemptTimeoutMs: 1000 });
 
 const example = (name: string) => import(`./${name}.js`);
-const parallel = <T>(count: number, run: (index: number) => Promise<T>) =>
+const parallel = <T,>(count: number, run: (index: number) => Promise<T>) =>
   Promise.all(Array.from({ length: count }, (_, index) => run(index)));
 
 await example("shop");

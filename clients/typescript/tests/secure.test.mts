@@ -8,7 +8,7 @@ import { after, test } from "node:test";
 import { rootCertificates } from "node:tls";
 import { Client } from "dynamo-kv";
 import { Ring } from "dynamo-kv/testing";
-import { failureOf, LONG_TIMEOUTS, run, tempDirectory, until } from "./helpers.js";
+import { failureOf, LONG_TIMEOUTS, run, tempDirectory, until } from "./helpers.mjs";
 
 const ring = await Ring.start({ nodes: 3, tls: true });
 after(() => ring.stop());

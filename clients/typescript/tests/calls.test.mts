@@ -10,7 +10,7 @@ import { trace } from "@opentelemetry/api";
 import { BasicTracerProvider, InMemorySpanExporter, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-base";
 import { Client, Conflict, type DynamoError } from "dynamo-kv";
 import { Ring } from "dynamo-kv/testing";
-import { all, failureOf, forward, forwardThree, HOUR_MS, LONG_TIMEOUTS, numbers, until } from "./helpers.js";
+import { all, failureOf, forward, forwardThree, HOUR_MS, LONG_TIMEOUTS, numbers, until } from "./helpers.mjs";
 
 const ring = await Ring.start();
 after(() => ring.stop());
@@ -228,4 +228,20 @@ test("calls create spans", async (t) => {
   assert.equal(failed?.attributes["error.type"], "INVALID_ARGUMENT");
   const { traceId, spanId } = got.spanContext();
   assert.deepEqual(headers.mock.calls[0]?.arguments, ["traceparent", `00-${traceId}-${spanId}-01`]);
+
+  spans.reset();
+  const written = await kv.create("secret", "x");
+  await assert.rejects(kv.create("secret", "y"), Conflict);
+  await assert.rejects(
+    kv.update("secret", () => Promise.reject(new RangeError("secret"))),
+    RangeError,
+  );
+  await kv.deleteIf(written);
+  await assert.rejects(kv.touch(written, { ttlMs: HOUR_MS }), Conflict);
+  const finished = spans.getFinishedSpans();
+  assert.doesNotMatch(JSON.stringify(finished.map((span) => [span.attributes, span.events])), /secret/);
+  assert.deepEqual(
+    finished.map((span) => span.status.message ?? span.status.code),
+    [0, "CONFLICT", "RangeError", 0, 0],
+  );
 });

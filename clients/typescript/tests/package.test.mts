@@ -9,7 +9,7 @@ import { fromBinary } from "@bufbuild/protobuf";
 import { type FileDescriptorProto, FileDescriptorSetSchema } from "@bufbuild/protobuf/wkt";
 import { Ring } from "dynamo-kv/testing";
 import { file_dynamo_kv_kv } from "../dist/kv_pb.js";
-import { run, tempDirectory } from "./helpers.js";
+import { run, tempDirectory } from "./helpers.mjs";
 
 test("the README's examples compile and run, also in parallel and with a frozen node", async (t) => {
   const project = tempDirectory(t);
@@ -38,7 +38,15 @@ test("the README's examples compile and run, also in parallel and with a frozen 
   const types = ["--typeRoots", join(modules, "@types"), "--types", "node", "--skipLibCheck"];
   await run([...tsc.split(" "), ...types, ...withPeers], project);
 
-  copyFileSync("build/recipes.js", join(project, "recipes.js"));
+  // Jest and Node.js before 20.19 cannot require an ES module. Both module systems must get the same classes.
+  const flag = "--no-experimental-require-module";
+  const program = `
+    for (const entry of ["/testing", "/keyv", "/express-session"]) require("dynamo-kv" + entry);
+    import("dynamo-kv").then(({ Client }) => require("node:assert").equal(Client, require("dynamo-kv").Client));`;
+  const flags = process.allowedNodeEnvironmentFlags.has(flag) ? [flag] : [];
+  await run([process.execPath, ...flags, "--eval", program], project);
+
+  copyFileSync("build/recipes.mjs", join(project, "recipes.js"));
   const { stdout, stderr } = await run([process.execPath, "recipes.js"], project);
   assert.equal(stdout + stderr, "open\n{ cents: 119 }\n");
   assert.match((await run([process.execPath, "--test-reporter=tap", "crash.test.js"], project)).stdout, /^# pass 1$/m);

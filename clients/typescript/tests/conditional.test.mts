@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { after, test } from "node:test";
 import { Conflict, type Found } from "dynamo-kv";
 import { Ring } from "dynamo-kv/testing";
-import { LONG_TIMEOUTS, numbers } from "./helpers.js";
+import { LONG_TIMEOUTS, numbers } from "./helpers.mjs";
 
 const ring = await Ring.start({ nodes: 3, partitions: 8 });
 after(() => ring.stop());

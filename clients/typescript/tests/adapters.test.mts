@@ -5,13 +5,15 @@ import { EventEmitter, once } from "node:events";
 import type { AddressInfo } from "node:net";
 import { after, type TestContext, test } from "node:test";
 import { promisify } from "node:util";
+import v8 from "node:v8";
 import { DynamoStore } from "dynamo-kv/express-session";
 import { KeyvDynamo } from "dynamo-kv/keyv";
 import { Ring } from "dynamo-kv/testing";
 import express from "express";
 import session, { type SessionData, type SessionOptions } from "express-session";
 import { Keyv } from "keyv";
-import { all, assertTtl, HOUR_MS, LONG_TIMEOUTS, numbers, until } from "./helpers.js";
+import { Keyv as Keyv6 } from "keyv6";
+import { all, assertTtl, HOUR_MS, LONG_TIMEOUTS, numbers, until } from "./helpers.mjs";
 
 declare module "express-session" {
   interface SessionData {
@@ -218,4 +220,63 @@ test("Keyv: clear works after a rename, and if one namespace shares an adapter",
   await other.set("key", 1);
   await renamed.clear();
   assert.equal(await other.get("key"), undefined);
+});
+
+test("Keyv: binary values round-trip, and a binary serializer is rejected", async () => {
+  const client = await lwwClient();
+  const bytes = Buffer.from(numbers(256).map(Number));
+  for (const keyv of [new Keyv(new KeyvDynamo(client)), new Keyv6(new KeyvDynamo(client))]) {
+    await keyv.set("bytes", bytes);
+    assert.deepEqual(await (keyv as Keyv).get("bytes"), bytes);
+  }
+  const serialize = (data: unknown) => v8.serialize(data) as unknown as string;
+  const binary = new Keyv({ store: new KeyvDynamo(client), serialize, throwOnErrors: true });
+  await assert.rejects(binary.set("a", 1), /encode it as base64/);
+  await assert.rejects(binary.setMany([{ key: "a", value: 1 }]), /encode it as base64/);
+  await assert.rejects(new KeyvDynamo(client).set("a", "\ud800"), /encode it as base64/);
+});
+
+test("Keyv 5: a failed has is a miss without throwOnErrors", async () => {
+  const client = await lwwClient();
+  await client.close();
+  assert.equal(await new Keyv(new KeyvDynamo(client)).has("a"), false);
+});
+
+test("Keyv 6: iterator and clear cover exactly one namespace", async () => {
+  const client = await lwwClient();
+  const open = (options: { namespace?: string }) => new Keyv6({ store: new KeyvDynamo(client), ...options });
+  const caches = [open({}), open({ namespace: "a" }), open({ namespace: "a::b" }), open({ namespace: "b" })];
+  for (const [index, cache] of caches.entries()) await cache.set("key", index);
+  for (const [index, cache] of caches.slice(0, 2).entries()) {
+    assert.deepEqual(await all(cache.iterator()), [["key", index]]);
+    await cache.clear();
+  }
+  assert.deepEqual(await Promise.all(caches.map((cache) => cache.get("key"))), [undefined, undefined, 2, 3]);
+});
+
+test("Keyv 6: TTLs reach the server, and batches have a result per key", async () => {
+  const client = await lwwClient();
+  const keyv = new Keyv6({ store: new KeyvDynamo(client), checkExpired: false });
+  await keyv.set("a", 1, HOUR_MS);
+  assert.deepEqual(await keyv.setMany([{ key: "b", value: 2, ttl: HOUR_MS }]), [true]);
+  for (const key of ["/a", "/b"]) assertTtl(await client.get(key), HOUR_MS);
+  assert.deepEqual([await keyv.has("a"), await keyv.hasMany(["x", "b"])], [true, [false, true]]);
+  assert.deepEqual(await keyv.deleteMany(["a", "x", "b"]), [true, false, true]);
+});
+
+test("Keyv 6: calls reject if two namespaces share an adapter", async () => {
+  const client = await lwwClient();
+  await client.put("a/key", "kept");
+  for (const [first, second] of [
+    [{}, { namespace: "a" }],
+    [{ namespace: "a" }, {}],
+    [{ namespace: "b" }, { namespace: "a" }],
+  ]) {
+    const store = new KeyvDynamo(client);
+    for (const keyv of [new Keyv6({ store, ...first }), new Keyv6({ store, ...second })]) {
+      await assert.rejects(keyv.set("key", 1), /different namespaces share this adapter/);
+      await assert.rejects(keyv.clear(), /different namespaces share this adapter/);
+    }
+  }
+  assert.equal((await client.get("a/key")).text(), "kept");
 });

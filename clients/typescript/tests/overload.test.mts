@@ -7,7 +7,7 @@ import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
 import * as grpc from "@grpc/grpc-js";
 import { Client } from "dynamo-kv";
 import { GetRequestSchema, RequestsSchema, ResponsesSchema } from "../dist/kv_pb.js";
-import { numbers, until } from "./helpers.js";
+import { numbers, until } from "./helpers.mjs";
 
 /**
  * Starts a node that rejects the first `rejections` gets, and never responds to a get of the key `held`. On a stream it

@@ -5,7 +5,7 @@ import { getEventListeners } from "node:events";
 import { after, test } from "node:test";
 import { type Change, Client, type Watch } from "dynamo-kv";
 import { Ring } from "dynamo-kv/testing";
-import { all, forward, LONG_TIMEOUTS, until } from "./helpers.js";
+import { all, forward, LONG_TIMEOUTS, until } from "./helpers.mjs";
 
 const ring = await Ring.start();
 after(() => ring.stop());

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { after, test } from "node:test";
 import type { Client, Policy } from "dynamo-kv";
 import { Ring } from "dynamo-kv/testing";
-import { all, assertTtl, failureOf, HOUR_MS, LONG_TIMEOUTS, numbers } from "./helpers.js";
+import { all, assertTtl, failureOf, HOUR_MS, LONG_TIMEOUTS, numbers } from "./helpers.mjs";
 
 const ring = await Ring.start({ partitions: 8 });
 after(() => ring.stop());
