@@ -82,6 +82,6 @@ func (c *Client) do(ctx context.Context, name, key string, run func(*operation) 
 	o.setTimeouts(settings.timeout, settings.attemptTimeout)
 	defer func() { o.cancel() }()
 	err := run(o)
-	endSpan(err)
+	endSpan(errorForTrace(err))
 	return err
 }

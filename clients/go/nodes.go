@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"net/netip"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -67,6 +68,10 @@ type node struct {
 	failedAt     time.Time     // the last failure that counted
 	ejection     time.Duration // 0 while the node is healthy
 	timeouts     int           // consecutive
+	// When conn delivered its last response, or else was first seen connected. Zero until then.
+	aliveAt time.Time
+	// The number of watches on each connection, including retired connections.
+	watches map[*grpc.ClientConn]int
 }
 
 func newNodePool(endpoints []endpoint, identity *identity) *nodePool {
@@ -180,6 +185,10 @@ func (p *nodePool) refresh(done chan struct{}, list []*node, id *identity) {
 }
 
 func (p *nodePool) addresses(ctx context.Context, e endpoint) ([]string, error) {
+	// The resolver would drop the zone of a link-local IPv6 address.
+	if ip, err := netip.ParseAddr(e.host); err == nil && ip.Zone() != "" {
+		return []string{e.String()}, nil
+	}
 	found, err := p.resolve(ctx, "ip", e.host)
 	addresses := make([]string, len(found))
 	for i, ip := range found {
@@ -189,7 +198,7 @@ func (p *nodePool) addresses(ctx context.Context, e endpoint) ([]string, error) 
 }
 
 func newNode(e endpoint, address string, id *identity) (*node, error) {
-	n := &node{endpoint: e, address: address, identity: id}
+	n := &node{endpoint: e, address: address, identity: id, watches: map[*grpc.ClientConn]int{}}
 	conn, err := n.dial()
 	n.conn = conn
 	return n, err
@@ -200,10 +209,12 @@ func (n *node) dial() (*grpc.ClientConn, error) {
 	if n.identity != nil {
 		transport = credentials.NewTLS(n.identity.config)
 	}
-	conn, err := grpc.NewClient("passthrough:///"+n.address,
+	// The zone of an IPv6 address has a meaning only on this machine, and must be escaped in the target, a URL.
+	host, _, _ := strings.Cut(n.endpoint.host, "%")
+	conn, err := grpc.NewClient("passthrough:///"+strings.ReplaceAll(n.address, "%", "%25"),
 		grpc.WithTransportCredentials(transport),
 		// The certificate must match the host name, not the resolved address.
-		grpc.WithAuthority(n.endpoint.String()),
+		grpc.WithAuthority(net.JoinHostPort(host, n.endpoint.port)),
 		// A custom dialer also keeps gRPC from using a proxy.
 		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, "tcp", address)
@@ -223,11 +234,48 @@ func (n *node) dial() (*grpc.ClientConn, error) {
 	return conn, nil
 }
 
-// connection returns the current connection, which onUnresponsive may replace.
+// connection returns the current connection, which a failure may replace.
 func (n *node) connection() *grpc.ClientConn {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.conn
+}
+
+// leaseConnection returns the current connection for a watch. If the connection is replaced, it stays open until
+// release is called.
+func (n *node) leaseConnection() (conn *grpc.ClientConn, release func()) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	conn = n.conn
+	n.watches[conn]++
+	return conn, func() {
+		n.mu.Lock()
+		defer n.mu.Unlock()
+		if n.watches[conn]--; n.watches[conn] == 0 {
+			delete(n.watches, conn)
+			if conn != n.conn {
+				n.closeWhenDrained(conn)
+			}
+		}
+	}
+}
+
+// closeWhenDrained closes a retired connection after drainTime, unless a watch uses it. The caller must hold mu.
+func (n *node) closeWhenDrained(conn *grpc.ClientConn) {
+	if n.watches[conn] == 0 {
+		time.AfterFunc(drainTime, func() { _ = conn.Close() })
+	}
+}
+
+// reconnect replaces the connection. The caller must hold mu.
+func (n *node) reconnect() {
+	if n.closed {
+		return
+	}
+	if conn, err := n.dial(); err == nil {
+		n.closeWhenDrained(n.conn)
+		n.conn, n.aliveAt = conn, time.Time{}
+	}
 }
 
 func (n *node) close() {
@@ -235,6 +283,9 @@ func (n *node) close() {
 	defer n.mu.Unlock()
 	n.closed = true
 	_ = n.conn.Close()
+	for conn := range n.watches {
+		_ = conn.Close()
+	}
 }
 
 // pick returns the best node for a request's next attempt. Nodes that were already tried, are disconnected or are
@@ -260,20 +311,23 @@ func (p *nodePool) pick(ctx context.Context, attemptsByNode map[*node]int) (*nod
 }
 
 func (n *node) rank(now time.Time) int {
+	n.mu.Lock()
+	defer n.mu.Unlock()
 	rank := 0
-	switch conn := n.connection(); conn.GetState() {
+	switch n.conn.GetState() {
 	case connectivity.Ready:
+		if n.aliveAt.IsZero() {
+			n.aliveAt = now
+		}
 	case connectivity.Idle:
 		// Nodes close connections periodically.
-		conn.Connect()
+		n.conn.Connect()
 		rank = 1
 	case connectivity.Connecting:
 		rank = 1
 	default:
 		rank = 3
 	}
-	n.mu.Lock()
-	defer n.mu.Unlock()
 	if now.Before(n.ejectedUntil) {
 		rank += 4
 	}
@@ -294,10 +348,41 @@ func (n *node) onResponse() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.ejectedUntil, n.ejection, n.timeouts = time.Time{}, 0, 0
+	n.aliveAt = time.Now()
 }
 
-// onUnresponsive ejects the node, with exponential backoff. Failures of concurrent requests count once.
-func (n *node) onUnresponsive(start time.Time, timedOut bool) {
+// reconnectIfSilent replaces the connection if it has worked before the given time, but has delivered no response
+// after it. It reports whether that was the case.
+func (n *node) reconnectIfSilent(since time.Time) bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	isSilent := !n.aliveAt.IsZero() && !n.aliveAt.After(since)
+	if isSilent {
+		n.reconnect()
+	}
+	return isSilent
+}
+
+// onUnresponsive handles an attempt that began at start and got no response from the node.
+//
+// A NAT gateway drops all idle connections together, and trying them in turn would outlast the call. So if a connection
+// that used to work times out, or fails a retry, all connections without a response since start are replaced.
+func (p *nodePool) onUnresponsive(n *node, start time.Time, timedOut, isRetry bool) {
+	if (timedOut || isRetry) && n.reconnectIfSilent(start) {
+		p.mu.Lock()
+		list := p.list
+		p.mu.Unlock()
+		for _, other := range list {
+			other.reconnectIfSilent(start)
+		}
+	}
+	n.eject(start, timedOut)
+	// The node may have a new address.
+	p.needsRefresh.Store(true)
+}
+
+// eject avoids the node for a while, with exponential backoff. Failures of concurrent requests count once.
+func (n *node) eject(start time.Time, timedOut bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if start.Before(n.failedAt) {
@@ -310,19 +395,11 @@ func (n *node) onUnresponsive(start time.Time, timedOut bool) {
 		n.timeouts = 0
 		return
 	}
-	if n.timeouts++; n.timeouts < timeoutsMax || n.closed {
-		return
-	}
-	n.timeouts = 0
-	if conn, err := n.dial(); err == nil {
-		old := n.conn
-		n.conn = conn
-		time.AfterFunc(drainTime, func() { _ = old.Close() })
+	if n.timeouts++; n.timeouts >= timeoutsMax {
+		n.timeouts = 0
+		n.reconnect()
 	}
 }
-
-// requestRefresh brings the next refresh forward, because an unresponsive node may have a new address.
-func (p *nodePool) requestRefresh() { p.needsRefresh.Store(true) }
 
 func (p *nodePool) close() {
 	p.mu.Lock()

@@ -176,8 +176,7 @@ func (o *operation) attempt(node *node, send sendFunc) *failure {
 		node.onResponse()
 	case o.ctx.Err() == nil || errors.Is(o.ctx.Err(), context.DeadlineExceeded) && time.Since(start) > o.attemptTimeout/2:
 		// The node is not penalized if the caller canceled, or if the deadline left the attempt too little time.
-		node.onUnresponsive(start, failed.code == codes.DeadlineExceeded)
-		o.client.shared.nodes.requestRefresh()
+		o.client.shared.nodes.onUnresponsive(node, start, failed.code == codes.DeadlineExceeded, o.attempts > 1)
 	}
 	return failed
 }

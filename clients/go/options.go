@@ -32,6 +32,9 @@ type settings struct {
 
 // TraceFunc is called at the start of an operation such as "get". It returns the span's W3C `traceparent`, which is
 // sent to the node unless it is empty, and a function that is called when the operation ends.
+//
+// The text of the error that end receives is only a reason or a kind, such as QUORUM_NOT_MET, and never contains a key.
+// [errors.Is] and [errors.As] find the operation's error. A conflict that only reports an absent key is passed as nil.
 type TraceFunc func(ctx context.Context, operation, bucket string) (traceparent string, end func(error))
 
 // Bucket selects the bucket: 1 to 63 characters of a-z, 0-9 and "-". The default is "default".
@@ -144,7 +147,7 @@ func parseEndpoint(text string) (e endpoint, scheme string, err error) {
 	}
 	port, portErr := strconv.ParseUint(e.port, 10, 16)
 	if err != nil || portErr != nil || port == 0 || e.host == "" || strings.ContainsAny(e.host, "/ ") {
-		return e, "", errors.New("expected host:port")
+		return e, "", errors.New("expected host:port, such as 127.0.0.1:7700 or [::1]:7700")
 	}
 	return e, scheme, nil
 }

@@ -381,6 +381,23 @@ func TestEveryOperationIsTraced(t *testing.T) {
 	}
 }
 
+func TestTracedErrorsHaveNoKeyAndAMissIsNoError(t *testing.T) {
+	var traced []error
+	ctx, c := context.Background(), newClient(t, kv.Trace(func(context.Context, string, string) (string, func(error)) {
+		return "", func(err error) { traced = append(traced, err) }
+	}))
+	written := must[kv.Found](t)(c.Create(ctx, "secret", nil))
+	_, _ = c.Create(ctx, "secret", nil)
+	_, _ = c.Update(ctx, "secret", func([][]byte) ([]byte, error) { return nil, errors.New("secret") })
+	check(t, c.Delete(ctx, "secret"))
+	if _, err := c.Touch(ctx, written, time.Hour); !errors.Is(err, kv.ErrConflict) {
+		t.Fatal(err)
+	}
+	if fmt.Sprint(traced) != "[<nil> CONFLICT *errors.errorString <nil> <nil>]" || !errors.Is(traced[1], kv.ErrConflict) {
+		t.Fatal(traced)
+	}
+}
+
 func TestPingReportsWhetherTheClientCanRead(t *testing.T) {
 	ctx, c := context.Background(), newClient(t)
 	check(t, c.Ping(ctx))

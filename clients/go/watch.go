@@ -152,7 +152,9 @@ func (w *watch) follow(n *node) error {
 	// The timer runs only while waiting for the node, not while the caller handles an event.
 	silence := time.AfterFunc(w.silence, cancel)
 	defer silence.Stop()
-	stream, err := n.connection().NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, service+"Watch")
+	conn, release := n.leaseConnection()
+	defer release()
+	stream, err := conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, service+"Watch")
 	if err != nil {
 		return w.onStreamFailure(ctx, n, start, failureOf(err, nil, false))
 	}
@@ -196,8 +198,7 @@ func (w *watch) onStreamFailure(stream context.Context, n *node, start time.Time
 	if timedOut {
 		failed = &failure{code: codes.DeadlineExceeded, message: "timed out waiting for a heartbeat from the node"}
 	}
-	n.onUnresponsive(start, timedOut)
-	w.o.client.shared.nodes.requestRefresh()
+	w.o.client.shared.nodes.onUnresponsive(n, start, timedOut, false)
 	return failed
 }
 

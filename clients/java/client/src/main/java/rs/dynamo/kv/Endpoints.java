@@ -49,8 +49,8 @@ record Endpoints(List<HostPort> hostPorts, Credentials credentials) {
             var match = HOST_PORT.matcher(part);
             int port = match.matches() ? Integer.parseInt(match.group("port")) : 0;
             if (port < 1 || port > 65535) {
-                throw new InvalidException(
-                        "endpoint \"" + Keys.forDisplay(part) + "\" is not HOST:PORT (for example, 127.0.0.1:7700)");
+                throw new InvalidException("endpoint \"" + Keys.forDisplay(part)
+                        + "\" is not HOST:PORT (for example, 127.0.0.1:7700 or [::1]:7700)");
             }
             hostPorts.add(new HostPort(match.group(match.group("ipv6") == null ? "name" : "ipv6"), port));
             if (match.group("scheme") != null) {

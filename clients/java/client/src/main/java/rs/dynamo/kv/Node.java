@@ -44,6 +44,10 @@ final class Node {
     private long ejectionNanos;
 
     private int consecutiveTimeouts;
+    /** When the channel delivered its last response, or else was first seen connected. Valid if {@link #hasWorked}. */
+    private long aliveAt;
+
+    private boolean hasWorked;
 
     /** Uses plaintext if {@code tls} is null. */
     Node(HostPort hostPort, InetSocketAddress address, Tls tls) {
@@ -97,6 +101,10 @@ final class Node {
     /** Returns the node's rank; lower is preferred. Starts connecting if there is no connection. */
     synchronized int rank(long now) {
         var state = channel.getState(true);
+        if (state == ConnectivityState.READY && !hasWorked) {
+            hasWorked = true;
+            aliveAt = now;
+        }
         if (state == ConnectivityState.TRANSIENT_FAILURE && now - reconnectedAt > RECONNECT_INTERVAL) {
             reconnectedAt = now;
             channel.resetConnectBackoff();
@@ -120,6 +128,29 @@ final class Node {
     synchronized void markHealthy() {
         ejectionNanos = 0;
         consecutiveTimeouts = 0;
+        hasWorked = true;
+        aliveAt = System.nanoTime();
+    }
+
+    /**
+     * Replaces the channel if it has worked before {@code since}, but has delivered no response after that time. Returns
+     * true in that case.
+     */
+    synchronized boolean reconnectIfSilent(long since) {
+        boolean isSilent = hasWorked && aliveAt - since <= 0;
+        if (isSilent) {
+            reconnect();
+        }
+        return isSilent;
+    }
+
+    /** Replaces the channel, unless the node is closed. Calls in progress continue. */
+    private void reconnect() {
+        if (!channel.isShutdown()) {
+            channel.shutdown();
+            channel = connect();
+            hasWorked = false;
+        }
     }
 
     /** Ejects the node after an attempt got no response. Concurrent failed attempts count once. */
@@ -131,10 +162,9 @@ final class Node {
         ejectedAt = System.nanoTime();
         ejectedUntil = ejectedAt + ejectionNanos;
         consecutiveTimeouts = isTimeout ? consecutiveTimeouts + 1 : 0;
-        if (consecutiveTimeouts >= TIMEOUTS_MAX && !channel.isShutdown()) {
+        if (consecutiveTimeouts >= TIMEOUTS_MAX) {
             consecutiveTimeouts = 0;
-            channel.shutdown();
-            channel = connect();
+            reconnect();
         }
     }
 

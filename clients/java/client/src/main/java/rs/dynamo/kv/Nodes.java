@@ -174,10 +174,20 @@ final class Nodes {
         return closed ? Failure.CLOSED : Failure.local(Code.UNAVAILABLE, problem);
     }
 
-    /** Updates a node's health after a failed attempt. */
-    void recordFailure(Node node, Failure failure, long startedAt) {
+    /**
+     * Updates a node's health after a failed attempt.
+     *
+     * <p>A NAT gateway drops all idle connections together, and trying them in turn would outlast the call. So if a
+     * channel that used to work times out, or fails a retry, all channels without a response since {@code startedAt}
+     * are replaced.
+     */
+    void recordFailure(Node node, Failure failure, long startedAt, boolean isRetry) {
         if (failure.isUnresponsive()) {
-            node.markUnhealthy(startedAt, failure.code() == Code.DEADLINE_EXCEEDED);
+            boolean isTimeout = failure.code() == Code.DEADLINE_EXCEEDED;
+            if ((isTimeout || isRetry) && node.reconnectIfSilent(startedAt)) {
+                all.forEach(other -> other.reconnectIfSilent(startedAt));
+            }
+            node.markUnhealthy(startedAt, isTimeout);
             // The node's address or certificate may have changed.
             hasRecentFailure = true;
         } else {

@@ -275,7 +275,7 @@ final class Operation {
                             } else if (!scope.isCancelled() && !(isTimeout && timeout < attemptTimeoutNanos)) {
                                 // An attempt shortened by the operation's deadline is no evidence that the node is
                                 // unhealthy.
-                                cluster.nodes.recordFailure(target, failure, attemptStartedAt);
+                                cluster.nodes.recordFailure(target, failure, attemptStartedAt, attempts > 1);
                             }
                             return result;
                         },

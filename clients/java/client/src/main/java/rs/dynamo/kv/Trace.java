@@ -30,7 +30,7 @@ class Trace {
     /** Sets the headers that propagate this span's context to the nodes. */
     void headers(BiConsumer<String, String> set) {}
 
-    /** Ends the span. {@code error} is null on success. */
+    /** Ends the span. {@code error} is null on success. Its message is not recorded, because it can contain a key. */
     void end(Throwable error) {}
 
     /** Attribute names follow https://opentelemetry.io/docs/specs/semconv/database/database-spans/. */
@@ -70,11 +70,14 @@ class Trace {
 
         @Override
         void end(Throwable error) {
-            if (error != null) {
+            boolean isMiss = error instanceof ConflictException conflict
+                    && conflict.there() != null
+                    && conflict.there().isAbsent();
+            if (error != null && !isMiss) {
                 String reason = error instanceof DynamoException dynamoError ? dynamoError.reason() : "";
-                span.setAttribute(
-                        "error.type", reason.isEmpty() ? error.getClass().getName() : reason);
-                span.setStatus(StatusCode.ERROR, String.valueOf(error.getMessage()));
+                String type = reason.isEmpty() ? error.getClass().getName() : reason;
+                span.setAttribute("error.type", type);
+                span.setStatus(StatusCode.ERROR, type);
             }
             span.end();
         }

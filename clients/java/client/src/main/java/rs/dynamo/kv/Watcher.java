@@ -135,7 +135,7 @@ final class Watcher {
                 capacity -> after(stream.next(), event -> {
                     if (event == null) {
                         Failure failure = stream.failure();
-                        nodes.recordFailure(stream.node, failure, stream.requestedAt);
+                        nodes.recordFailure(stream.node, failure, stream.requestedAt, false);
                         reconnectOrThrow(failure);
                         return;
                     }
