@@ -353,6 +353,10 @@ impl Shared {
             Origin::TimedOut if attempt_timeout < full_timeout / 2 => {}
             Origin::Unsent => nodes.reconnect(node),
             Origin::Connect | Origin::Transport | Origin::TimedOut => {
+                // One broken connection is no evidence against the others.
+                if failure.origin == Origin::TimedOut || nodes.has_down_node() {
+                    nodes.reconnect_silent(node, started);
+                }
                 nodes.mark_down(node, started, &failure.message);
             }
         }

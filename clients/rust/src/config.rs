@@ -419,6 +419,10 @@ pub(crate) fn check_address(endpoint: &str) -> Result<&str, Error> {
     if host.is_empty() || host.contains('/') || port.parse::<u16>().is_err() {
         return Err(malformed(endpoint, "it is not host:port"));
     }
+    if host.contains(':') && !(host.starts_with('[') && host.ends_with(']')) {
+        let remedy = "an IPv6 address needs brackets and a port, as in [::1]:7700";
+        return Err(malformed(endpoint, remedy));
+    }
     Ok(address)
 }
 
@@ -448,6 +452,9 @@ mod tests {
             "ftp://x:1",
             "a/b:1",
             "x:99999",
+            "::1:7700",
+            "fd00::1",
+            "[::1]",
         ] {
             let error = check_address(bad).unwrap_err();
             assert!(matches!(error, Error::Configuration(_)), "{bad}");

@@ -79,14 +79,15 @@ impl Service<Uri> for Dial {
                     let port = uri.port_u16().unwrap_or_default();
                     Either::Right(tunnel.open(uri.host().unwrap_or_default(), port).await?)
                 } else {
-                    let stream = connect_first(lookup_host(name.as_str()).await?, TcpStream::connect).await?;
+                    let stream = connect_first(resolve(&uri).await?, TcpStream::connect).await?;
                     stream.set_nodelay(true)?;
                     Either::Left(stream)
                 };
                 Ok::<_, io::Error>(match tls {
                     None => Either::Left(stream),
                     Some(tls) => {
-                        let host = uri.host().unwrap_or_default();
+                        // The zone of an IPv6 address is not a part of the name in the certificate.
+                        let host = bare_host(&uri).split('%').next().unwrap_or_default();
                         // Stay within the remaining time, so that a slow network does not fail the
                         // connection.
                         let verdict_timeout = deadline.saturating_duration_since(Instant::now());
@@ -106,6 +107,16 @@ impl Service<Uri> for Dial {
             Ok(TokioIo::new(stream))
         })
     }
+}
+
+/// Returns the host of a URI, without the brackets of an IPv6 address.
+fn bare_host(uri: &Uri) -> &str {
+    uri.host().unwrap_or_default().trim_matches(['[', ']'])
+}
+
+/// Resolves the host of a URI, which can also be an IPv6 address with a zone, such as `[fe80::1%eth0]`.
+async fn resolve(uri: &Uri) -> io::Result<impl Iterator<Item = SocketAddr> + use<>> {
+    lookup_host((bare_host(uri).to_owned(), uri.port_u16().unwrap_or_default())).await
 }
 
 /// Returns the first connection that succeeds, or the first error if all fail.
@@ -137,6 +148,16 @@ mod tests {
     /// Returns as many addresses as a large headless Service has.
     fn pods() -> impl Iterator<Item = SocketAddr> {
         (0..50).map(|pod| SocketAddr::from(([10, 0, 0, pod], 7700)))
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn ipv6_addresses_resolve_with_their_zone() {
+        for (host, expected) in [("[::1]", "[::1]:7700"), ("[fe80::1%lo]", "[fe80::1%1]:7700")] {
+            let uri = format!("http://{host}:7700").parse().unwrap();
+            let addresses: Vec<_> = resolve(&uri).await.unwrap().collect();
+            assert_eq!(addresses, [expected.parse::<SocketAddr>().unwrap()]);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -65,6 +65,8 @@ pub(crate) struct Node {
 #[derive(Debug, Default)]
 struct State {
     link: Option<Arc<Link>>,
+    /// The time of the node's last response since `link` was opened.
+    link_responded_at: Option<Instant>,
     /// The connection that the next watch may share.
     watches: Weak<GrpcClient>,
     last_response: Option<Instant>,
@@ -179,6 +181,21 @@ impl Nodes {
         }
     }
 
+    /// Replaces every connection that has been silent since `started`, if the connection of `node`, whose
+    /// request got no response, is one of them. Requests in flight finish on the old connections.
+    ///
+    /// A NAT gateway drops all idle connections together, and trying them in turn would outlast the call.
+    pub(crate) fn reconnect_silent(&self, node: &Node, started: Instant) {
+        if !node.is_silent_since(started) {
+            return;
+        }
+        for other in self.by_address.read().values() {
+            if other.is_silent_since(started) {
+                self.close(other);
+            }
+        }
+    }
+
     /// Returns a separate connection with the given credentials to each node that is in use.
     pub(crate) fn connections_with(&self, identity: &Identity) -> Vec<GrpcClient> {
         let nodes = self.by_address.read();
@@ -259,6 +276,7 @@ impl Nodes {
     fn close(&self, node: &Node) {
         let mut state = node.state.lock();
         state.watches = Weak::new();
+        state.link_responded_at = None;
         if state.link.take().is_some() {
             self.open.fetch_sub(1, Ordering::Relaxed);
         }
@@ -281,10 +299,18 @@ impl Node {
         self.down.load(Ordering::Relaxed)
     }
 
+    /// Returns true if the node's connection has worked before `since`, but has delivered no response after
+    /// that time.
+    fn is_silent_since(&self, since: Instant) -> bool {
+        let responded_at = self.state.lock().link_responded_at;
+        responded_at.is_some_and(|responded_at| responded_at <= since)
+    }
+
     /// Records a response of any kind, which marks the node up.
     pub(crate) fn on_response(&self) {
         let mut state = self.state.lock();
         state.last_response = Some(Instant::now());
+        state.link_responded_at = state.last_response.filter(|_| state.link.is_some());
         state.probe_failures = 0;
         if self.down.swap(false, Ordering::Relaxed) {
             tracing::info!(node = self.address, "node is up again");
@@ -334,6 +360,29 @@ mod tests {
             probes += nodes.probes_due().len();
         }
         assert!((7..=10).contains(&probes), "{probes}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_silent_connections_are_replaced_together() {
+        let nodes = nodes(8);
+        let all = [1, 2, 3, 4].map(|port| nodes.get_or_create(&format!("127.0.0.1:{port}")).unwrap());
+        let [failed, idle, busy, connecting] = &all;
+        let open = || all.each_ref().map(|node| node.state.lock().link.is_some());
+        for node in &all {
+            nodes.stub(node);
+        }
+        for node in [failed, idle, busy] {
+            node.on_response();
+        }
+        let started = Instant::now();
+        tokio::time::advance(Duration::from_millis(10)).await;
+        busy.on_response();
+        for node in [connecting, busy] {
+            nodes.reconnect_silent(node, started);
+            assert_eq!(open(), [true; 4]);
+        }
+        nodes.reconnect_silent(failed, started);
+        assert_eq!(open(), [false, false, true, true]);
     }
 
     #[tokio::test]
