@@ -371,6 +371,12 @@ def test_a_credentials_directory_is_enough_to_connect(secure: Ring, monkeypatch:
     assert kv.put("a", "x")
 
 
+@pytest.mark.parametrize("host", ["::1", "0:0:0:0:0:0:0:1"])
+def test_an_ipv6_address_matches_the_certificate(secure: Ring, host: str) -> None:
+    with forward("::1", secure.endpoint) as proxy:
+        assert not Client("b", endpoint=f"[{host}]:{proxy.port}", credentials=secure.credentials).get("absent")
+
+
 def test_credentials_can_have_a_byte_order_mark(secure: Ring, tmp_path: Path) -> None:
     assert secure.credentials
     for file in filter(Path.is_file, Path(secure.credentials).iterdir()):

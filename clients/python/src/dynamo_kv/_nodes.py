@@ -250,15 +250,15 @@ class Nodes:
             return lease
 
     def _channel(self, address: Address) -> Any:
-        # The zone of an IPv6 address has a meaning only on this machine.
-        name = address.name.partition("%")[0]
+        # gRPC compares an IPv6 address with the certificate as text, so it needs the canonical form without a zone.
+        name = address.host.partition("%")[0] if ":" in address.name else address.name
+        options = [*OPTIONS, ("grpc.default_authority", str(Endpoint(name, address.port)))]
         if self._secrets is None:
-            authority = ("grpc.default_authority", str(Endpoint(name, address.port)))
-            return self._open(address.target(), [*OPTIONS, authority], None)
+            return self._open(address.target(), options, None)
         secrets = self._secrets
         credentials = grpc.ssl_channel_credentials(secrets.ca, secrets.key, secrets.certificate)
         # The certificate is issued for the host name, not for the resolved address.
-        return self._open(address.target(), [*OPTIONS, ("grpc.ssl_target_name_override", name)], credentials)
+        return self._open(address.target(), [*options, ("grpc.ssl_target_name_override", name)], credentials)
 
 
 def host_of(socket_address: tuple[Any, ...]) -> str:
