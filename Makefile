@@ -136,5 +136,4 @@ protos: ## regenerate proto/src/generated from the .proto files
 	UPDATE_GENERATED=1 cargo test --workspace --test generated
 
 clean: ## remove cached binaries and images; keep tools, clusters and the data of `make run`
-	cargo clean --target-dir "$(or $(CARGO_TARGET_DIR),$(CACHE)/target)"
-	rm -rf target "$(CACHE)/images"
+	@scripts/clean

@@ -4,6 +4,7 @@
 #[cfg(test)]
 use std::path::Path as FilePath;
 use std::{
+    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -43,7 +44,8 @@ pub struct Access {
     /// Allows using the machine's own identity from the instance metadata service (169.254.169.254) if the
     /// environment has no credentials. If false, that service is never contacted.
     pub identity: bool,
-    /// Creates the destination if it is a local directory that does not exist. Never creates a bucket.
+    /// Creates the destination if it is a local directory that does not exist, accessible only to its owner.
+    /// Never creates a bucket.
     pub create: bool,
 }
 
@@ -225,10 +227,14 @@ impl Destination {
     /// # Errors
     /// Returns `Missing` if the object does not exist.
     pub async fn get_suffix(&self, name: &str, last: u64, length: u64) -> Result<Bytes, Error> {
+        self.get_range(name, length.saturating_sub(last)..length).await
+    }
+
+    /// Reads a non-empty byte range of an object. Returns `Missing` if the object does not exist.
+    pub(crate) async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Bytes, Error> {
         let (path, mut retry) = (self.path(name), RetryState::default());
         loop {
-            let range = length.saturating_sub(last)..length;
-            match self.store.get_range(&path, range).await {
+            match self.store.get_range(&path, range.clone()).await {
                 Ok(bytes) => return Ok(bytes),
                 Err(error) => self.backoff_or_fail(name, &error, &mut retry).await?,
             }

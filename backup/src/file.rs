@@ -25,6 +25,8 @@ use crate::{
 
 /// Magic bytes and format version that this release writes and reads.
 const MAGIC: &[u8; 8] = b"DYNBACK\x01";
+/// The first bytes of a data file of any format version.
+pub(crate) const SIGNATURE: &[u8] = MAGIC.split_at(MAGIC.len() - 1).0;
 /// Uncompressed size at which a block is closed. The last record may exceed it.
 const BLOCK_BYTES: usize = 1 << 20;
 /// Upper bound on a block's uncompressed size. No block of valid records is larger.
@@ -259,7 +261,7 @@ impl File {
             .filter(|at| *at >= MAGIC.len())
             .ok_or_else(|| damaged("it is too short"))?;
         if bytes[..MAGIC.len()] != *MAGIC {
-            let newer = bytes.starts_with(&MAGIC[..MAGIC.len() - 1]);
+            let newer = bytes.starts_with(SIGNATURE);
             return Err(if newer {
                 let message = format!("{} was written by a newer release; upgrade dynamoctl", entry.name);
                 Error::new(Kind::Newer, message)

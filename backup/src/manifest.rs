@@ -54,8 +54,8 @@ pub struct Backup {
     /// backup has all [`SLICES`].
     pub slices: BTreeMap<u32, Slice>,
     /// While the backup is in progress, the name of the backup whose files it reuses, or an empty string if
-    /// it reuses none. `None` before that is decided, in a finished backup, and in manifests of earlier
-    /// releases.
+    /// it reuses none. [`ANY_BACKUP`](crate::repository::ANY_BACKUP) before that is decided. `None` in a
+    /// finished backup, and in manifests of earlier releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shares: Option<String>,
     /// True if the backup's process stopped before finishing.

@@ -23,7 +23,9 @@ use crate::{
 
 mod leases;
 
-pub use leases::{Lease, reader_lease};
+mod ownership;
+
+pub use leases::{ANY_BACKUP, Lease, reader_lease};
 
 /// Maximum number of objects read or deleted concurrently.
 const CONCURRENCY: usize = 8;
@@ -112,7 +114,7 @@ impl BackupName {
     fn from_object(object: &str) -> Option<Self> {
         let name = object.strip_prefix("backups/")?.strip_suffix(".json")?;
         match name.parse().ok()? {
-            Selector::Number(number, Some(id)) => Some(Self { number, id }),
+            Selector::Number(number, Some(id)) if ownership::is_id(&id) => Some(Self { number, id }),
             _ => None,
         }
     }
@@ -228,7 +230,8 @@ impl Repository {
             .await
     }
 
-    /// Deletes the given backups, and then all files that no manifest or lease references.
+    /// Deletes the given backups, and then all data files that no manifest or lease references. Unrelated
+    /// objects in the destination are never deleted.
     ///
     /// # Errors
     /// Fails if a storage request fails.
@@ -246,7 +249,7 @@ impl Repository {
             }
             backups += 1;
         }
-        let files = self.destination.list("files").await?;
+        let files = self.list_own("files").await?;
         let mut heartbeats = leases::FirstHeartbeats::default();
         let (unneeded, files_in_use) = loop {
             let leases = self.read_leases(&mut heartbeats).await?;
@@ -284,9 +287,15 @@ impl Repository {
             tokio::time::sleep(leases::POLL_INTERVAL).await;
         };
         let deletes = unneeded.iter().map(|file| async {
-            match self.destination.delete(&file.name).await {
+            // A manifest proves that the file is ours, even if the file is damaged.
+            let deleted = if files_of.values().any(|files| files.contains(&file.name)) {
+                self.destination.delete(&file.name).await.map(|()| true)
+            } else {
+                self.delete_if_own(file).await
+            };
+            match deleted {
                 Err(error) if error.kind == Kind::Retained => Ok(None),
-                deleted => deleted.map(|()| Some(file.bytes)),
+                deleted => deleted.map(|is_deleted| is_deleted.then_some(file.bytes)),
             }
         });
         let deletes = stream::iter(deletes.collect::<Vec<_>>()).buffer_unordered(CONCURRENCY);
@@ -308,9 +317,11 @@ impl Repository {
     /// Fails if a marker cannot be written.
     pub async fn mark_damaged(&self, files: impl IntoIterator<Item = &str>) -> Result<(), Error> {
         for file in files {
-            let reason = "this file is damaged\n";
             self.destination
-                .put(&format!("{DAMAGED_PREFIX}{file}"), reason.into())
+                .put(
+                    &format!("{DAMAGED_PREFIX}{file}"),
+                    ownership::DAMAGE_MARKER.into(),
+                )
                 .await?;
         }
         Ok(())
@@ -347,13 +358,13 @@ impl Repository {
         &self,
         before: &[crate::destination::ObjectInfo],
     ) -> Result<(), Error> {
-        for marker in self.destination.list("damaged").await? {
+        for marker in self.list_own("damaged").await? {
             let file = marker.name.strip_prefix(DAMAGED_PREFIX).unwrap_or_default();
             if !before.iter().any(|existing| existing.name == file) {
-                match self.destination.delete(&marker.name).await {
+                match self.delete_if_own(&marker).await {
                     Err(error) if error.kind == Kind::Retained => break,
                     deleted => deleted?,
-                }
+                };
             }
         }
         Ok(())

@@ -16,6 +16,8 @@ pub(crate) mod set_aside;
 
 pub(crate) mod precedence;
 
+pub(crate) mod targets;
+
 pub(crate) mod typed;
 
 pub(crate) mod watch;
@@ -27,7 +29,7 @@ use dynamo_client::Replicas;
 use tokio::sync::OnceCell;
 
 pub(crate) use self::{
-    files::{Export, Import, RecordFormat},
+    files::{Export, Import, Origin, RecordFormat},
     kv::{Get, Modify, Put, Touch},
 };
 use crate::{failure::Failure, kubernetes::Kubernetes, values};

@@ -171,6 +171,11 @@ impl Failure {
         self.unresponsive
     }
 
+    /// Returns true if the cluster rejected a value because of its size.
+    pub(crate) fn is_too_large(&self) -> bool {
+        matches!(self.reason.as_str(), "VALUE_TOO_LARGE" | "REQUEST_TOO_LARGE")
+    }
+
     /// Returns true if the reader closed the output pipe.
     pub(crate) fn is_broken_pipe(&self) -> bool {
         self.broken_pipe
@@ -254,10 +259,30 @@ fn auth_hint(reason: &str) -> Option<&'static str> {
     })
 }
 
+/// Returns true if a node's error message asks for `dynamoctl region link`.
+pub(crate) fn mentions_region_link(message: &str) -> bool {
+    message.contains("region link")
+}
+
+/// Returns true if the cluster rejects reads until an administrator links it to another region, so that a
+/// retry cannot succeed.
+pub(crate) fn is_awaiting_region_link(error: &Error) -> bool {
+    let detail = error.detail();
+    detail.is_some_and(|detail| detail.reason == "NOT_READY" && mentions_region_link(&detail.message))
+}
+
+/// Returns true if a conditional write failed because a node runs a release without conditional writes.
+pub(crate) fn lacks_conditional_writes(error: &Error) -> bool {
+    let detail = error.detail();
+    detail.is_some_and(|detail| detail.code == tonic::Code::Unimplemented || detail.reason == "OLDER_RELEASE")
+}
+
 fn hint(error: &Error) -> Option<String> {
     let may_be_applied = matches!(error.outcome(), Outcome::Unknown | Outcome::Partial { .. });
     let hint = match (error, error.reason()) {
         (Error::NotFound { .. } | Error::Conflict { .. }, _) => return None,
+        // The node's message has the remedy.
+        _ if is_awaiting_region_link(error) => return None,
         (_, "OTHER_POLICY") => "`dynamoctl bucket set` changes a policy",
         (_, "INVALID_CONTEXT") => {
             "the context is damaged or belongs to another key, bucket or cluster: get the key again and pass the token of that reply"

@@ -6,9 +6,13 @@
 
 mod csv;
 
+mod detect;
+
 mod dynamodb;
 
 pub(crate) mod encoding;
+
+mod extended_json;
 
 mod foreign;
 
@@ -16,15 +20,21 @@ mod json;
 
 mod members;
 
+mod native;
+
 pub(crate) mod compression;
 
 mod rows;
 
 mod source;
 
+mod survey;
+
 mod table;
 
 mod time;
+
+mod totals;
 
 pub(crate) mod typed;
 
@@ -36,8 +46,8 @@ use dynamo_client::Typed;
 use encoding_rs::Encoding;
 use serde::Serialize;
 
-pub(crate) use self::{foreign::Remarks, table::ColumnMapping};
-use crate::cli::RecordFormat;
+pub(crate) use self::{foreign::Remarks, survey::Survey, table::ColumnMapping};
+use crate::cli::{Origin, RecordFormat};
 
 /// Maximum size of one record in a file: a 16 MiB value in base64, plus headroom. Lower in tests, which
 /// exercise the limit.
@@ -65,6 +75,8 @@ pub(crate) enum Content {
         /// Expiry time in Unix milliseconds. `None` uses the bucket's TTL.
         expires_at_ms: Option<u64>,
     },
+    /// No value, because the key was deleted in the store that exported the file.
+    Deleted,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -76,14 +88,17 @@ pub(crate) struct Plain {
     pub(crate) sibling: bool,
     /// True if the file gave a relative TTL, so that the expiry time differs on each import.
     pub(crate) relative_ttl: bool,
+    /// True if the value comes from an incremental export, and replaces the key's earlier records.
+    pub(crate) is_update: bool,
 }
 
 impl Content {
-    /// Returns the value as a single table cell, or `None` for a set or a map.
+    /// Returns the value as a single table cell, or `None` for a set, a map or a deletion.
     pub(crate) fn cell(&self) -> Option<Bytes> {
         match self {
             Self::Plain(plain) => Some(plain.value.clone()),
             Self::Typed { value, .. } => typed::plain(value),
+            Self::Deleted => None,
         }
     }
 }
@@ -95,6 +110,7 @@ impl Record {
             Content::Plain(Plain { expires_at_ms, .. }) | Content::Typed { expires_at_ms, .. } => {
                 *expires_at_ms
             }
+            Content::Deleted => None,
         }
     }
 }
@@ -124,11 +140,36 @@ pub(crate) struct ReadSettings {
     pub(crate) format: RecordFormat,
     /// `None` detects the encoding, and falls back to UTF-8.
     pub(crate) encoding: Option<&'static Encoding>,
-    /// Whether backslashes are escapes in quoted CSV cells.
+    /// The store or tool that wrote the file. `None` detects it.
+    pub(crate) origin: Option<Origin>,
+    /// Whether a backslash starts an escape sequence in CSV cells.
     pub(crate) backslashes: bool,
-    /// The columns that the user selected as key, value and expiry, or `None` to use the standard names.
+    /// The column names of a CSV file without a header. Empty if the file has a header.
+    pub(crate) column_names: Vec<String>,
+    /// Whether a final CSV row that looks like a spreadsheet's totals is read as a record.
+    pub(crate) keep_totals: bool,
+    /// The columns that the user selected as key, value and expiry, or `None` to use those of the format.
     pub(crate) mapping: Option<ColumnMapping>,
     pub(crate) remarks: Remarks,
+    pub(crate) survey: Survey,
+}
+
+#[cfg(test)]
+impl ReadSettings {
+    /// Returns the settings of an import without options.
+    fn new(format: RecordFormat) -> Self {
+        Self {
+            format,
+            encoding: None,
+            origin: None,
+            backslashes: false,
+            column_names: Vec::new(),
+            keep_totals: false,
+            mapping: None,
+            remarks: Remarks::default(),
+            survey: Survey::default(),
+        }
+    }
 }
 
 /// The fields of one record in an import or export file, as serialized to a line of NDJSON.
@@ -235,6 +276,8 @@ impl Line {
                 line.typed = Some(typed::to_json(value).into());
                 line.expires_at_ms = *expires_at_ms;
             }
+            // An export has no deletions.
+            Content::Deleted => {}
         }
         line
     }
@@ -249,7 +292,7 @@ impl Line {
                 value: decode_field("value", self.value, self.value_b64)?,
                 expires_at_ms: self.expires_at_ms,
                 sibling: self.sibling,
-                relative_ttl: false,
+                ..Plain::default()
             }),
             Some(_) if self.value.is_some() || self.value_b64.is_some() => {
                 return Err("both value and typed are given; a record has only one of them".to_owned());

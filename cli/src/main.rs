@@ -29,7 +29,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, FromArgMatches as _};
 
 use crate::{
-    cli::{Cli, Commands, precedence},
+    cli::{Cli, Commands, precedence, targets},
     failure::Failure,
     output::Output,
 };
@@ -43,6 +43,8 @@ fn main() -> ExitCode {
     let parsed = command.try_get_matches().and_then(|matches| {
         let mut cli = Cli::from_arg_matches(&matches)?;
         precedence::apply_precedence(&matches, &mut cli.global);
+        let is_variable_empty = std::env::var_os("DYNAMO_BUCKET").is_some_and(|name| name.is_empty());
+        targets::check(&cli, &matches, is_variable_empty)?;
         Ok(cli)
     });
     let cli = match parsed {

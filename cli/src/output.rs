@@ -65,8 +65,17 @@ impl Output {
         self.format == Format::Json
     }
 
-    /// Prints `json` if JSON output was requested, and the result of `text` otherwise.
+    /// Prints `json` if JSON output was requested, and the result of `text` otherwise. A closed pipe is
+    /// ignored, so that the exit code still reports the command's result.
     pub(crate) fn print(self, json: &Value, text: impl FnOnce(Self) -> String) -> Result<(), Failure> {
+        match self.print_event(json, text) {
+            Err(failure) if failure.is_broken_pipe() => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Like [`print`](Self::print), but fails if the pipe is closed, which ends an endless stream of events.
+    pub(crate) fn print_event(self, json: &Value, text: impl FnOnce(Self) -> String) -> Result<(), Failure> {
         let mut out = match self.format {
             Format::Json => json.to_string(),
             Format::Table => text(self),
@@ -161,12 +170,16 @@ impl Output {
         self.print_stderr(&failure.json(), &format!("error: {failure}"));
     }
 
-    /// Prints a failure for one line of an input file to standard error.
-    pub(crate) fn failure_in_line(self, line: u64, failure: &Failure) {
+    /// Prints a failure for one line of an input file to standard error. `file` is given if there are several.
+    pub(crate) fn failure_in_line(self, file: Option<&str>, line: u64, failure: &Failure) {
+        let position = file.map_or_else(|| format!("line {line}"), |file| format!("{file}, line {line}"));
         let mut json = failure.json();
-        json["error"] = format!("line {line}: {}", failure.line()).into();
+        json["error"] = format!("{position}: {}", failure.line()).into();
         json["line"] = line.into();
-        self.print_stderr(&json, &format!("line {line}: {failure}"));
+        if let Some(file) = file {
+            json["file"] = file.into();
+        }
+        self.print_stderr(&json, &format!("{position}: {failure}"));
     }
 
     /// Prints a non-fatal message to standard error.

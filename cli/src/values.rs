@@ -209,6 +209,15 @@ pub(crate) fn member(text: &str) -> Result<Member, String> {
     Ok(member)
 }
 
+/// Parses the name of a command's target. Rejects an empty name, which usually comes from an unset shell
+/// variable, and which nodes would interpret as the default bucket or as all objects.
+pub(crate) fn target_name(text: &str) -> Result<String, String> {
+    if text.is_empty() {
+        return Err("the name is empty; is a shell variable unset?".to_owned());
+    }
+    Ok(text.to_owned())
+}
+
 /// Parses a cluster id: a UUID or 32 hexadecimal digits.
 pub(crate) fn cluster_id(text: &str) -> Result<ClusterIdArg, String> {
     let bytes = from_hex(&text.replace('-', ""));

@@ -37,7 +37,13 @@ pub(super) fn open(address: &str, access: Access) -> Result<Arc<dyn ObjectStore>
             return Err(failed(&format!("{missing} is not mounted"))
                 .with_hint("mount it, or choose another backup location"));
         }
-        std::fs::create_dir_all(&path).map_err(|error| failed(&error))?;
+        let mut builder = std::fs::DirBuilder::new();
+        #[cfg(unix)]
+        std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+        builder
+            .recursive(true)
+            .create(&path)
+            .map_err(|error| failed(&error))?;
     }
     if !path.is_dir() {
         let text = format!("there is no directory {address}");

@@ -9,11 +9,11 @@
 //! ```
 //! A large lease is rewritten when it changes and rarely otherwise, because a versioned bucket keeps every
 //! version. Its holder writes the heartbeat `alive/ID` every ten seconds instead. If the store forbids
-//! overwrites, each renewal gets a new name.
+//! overwrites, each renewal and each heartbeat gets a new name, `ID-SUFFIX`.
 //!
-//! A killed process stops its heartbeat, so its lease expires within a minute. Leases of earlier releases do
-//! not specify their files, and their readers renewed only every ten minutes, so these leases protect all
-//! files for half an hour.
+//! A killed process stops its heartbeat, so its lease expires within a minute. A new lease refers to
+//! [`ANY_BACKUP`] until its holder has selected a backup. Some leases of earlier releases do not specify their
+//! files, or were renewed only every ten minutes, so these leases expire after half an hour.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +25,10 @@ use bytes::Bytes;
 use dynamo_core::is_mutant;
 use tokio::{sync::oneshot, task::JoinHandle};
 
-use super::Repository;
+use super::{
+    Repository,
+    ownership::{CLOCK_PROBE, HEARTBEAT, is_lease},
+};
 use crate::{
     destination::{Destination, ObjectInfo},
     error::{Error, Kind},
@@ -53,6 +56,9 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for the final write or deletion of a lease. After a timeout, the lease simply expires.
 const RELEASE_TIMEOUT: Duration = Duration::from_mins(1);
 const READER_PREFIX: &str = "reading ";
+/// The backup name in a lease whose holder has not selected a backup yet. The lease protects all files, as it
+/// does for any name that is not in the repository. Earlier releases interpret the name in the same way.
+pub const ANY_BACKUP: &str = "*";
 
 /// Returns the contents of a lease that protects the files of the backup `name` from deletion while the
 /// backup is being read.
@@ -80,6 +86,9 @@ pub(super) struct ObservedLease {
     /// True if the lease has been renewed since this process first read it, which proves that its holder is
     /// alive.
     was_renewed: bool,
+    /// True if the lease was written to a store that forbids overwrites by an earlier release, which sent no
+    /// heartbeats there.
+    is_renewed_rarely: bool,
     kind: LeaseKind,
 }
 
@@ -97,8 +106,7 @@ pub(super) struct FirstHeartbeats(BTreeMap<String, i64>);
 impl ObservedLease {
     fn expiry_ms(&self) -> i64 {
         match &self.kind {
-            // A suffixed name means that the store forbids overwrites, so the lease is renewed rarely.
-            _ if id_of(&self.name).contains('-') => LONG_EXPIRY_MS,
+            _ if self.is_renewed_rarely => LONG_EXPIRY_MS,
             LeaseKind::Reader(_) => EXPIRY_MS,
             LeaseKind::Writer(backup, _) if backup.shares.is_some() => EXPIRY_MS,
             _ => LONG_EXPIRY_MS,
@@ -176,8 +184,10 @@ impl Repository {
                     let put = write_lease(&destination, &name, contents.clone()).await;
                     retained = put.is_ok_and(|used| used != name);
                     (written, written_at) = (contents, Instant::now());
-                } else if !retained {
-                    let _ = destination.put(&heartbeat, Bytes::from_static(b"alive")).await;
+                } else if retained {
+                    let _ = destination.put(&with_suffix(&heartbeat), HEARTBEAT.into()).await;
+                } else {
+                    let _ = destination.put(&heartbeat, HEARTBEAT.into()).await;
                 }
             }
         });
@@ -198,7 +208,7 @@ impl Repository {
     /// # Errors
     /// Fails if the leases cannot be listed.
     pub async fn unfinished(&self) -> Result<Vec<(String, Backup)>, Error> {
-        let mut leases = self.destination.list("open").await?;
+        let mut leases = self.list_own("open").await?;
         if leases.is_empty() {
             return Ok(Vec::new());
         }
@@ -255,7 +265,7 @@ impl Repository {
     /// # Errors
     /// Fails if a file cannot be deleted, or if a manifest is unreadable so that its files are unknown.
     pub async fn discard(&self, backup: &Backup) -> Result<(), Error> {
-        let files = self.destination.list(&format!("files/{}", backup.id)).await?;
+        let files = self.list_own(&format!("files/{}", backup.id)).await?;
         // Read the leases before the manifests, because a finishing backup publishes its manifest before it
         // deletes its lease.
         let unfinished = self.unfinished().await?.into_iter().map(|(_, other)| other);
@@ -267,7 +277,7 @@ impl Repository {
             referenced.extend(other?.file_names());
         }
         for file in files.iter().filter(|file| !referenced.contains(&file.name)) {
-            self.destination.delete(&file.name).await?;
+            self.delete_if_own(file).await?;
         }
         Ok(())
     }
@@ -278,16 +288,19 @@ impl Repository {
         &self,
         heartbeats: &mut FirstHeartbeats,
     ) -> Result<Vec<ObservedLease>, Error> {
-        let objects = self.destination.list("open").await?;
+        let objects = self.list_own("open").await?;
         if objects.is_empty() {
             return Ok(Vec::new());
         }
         let now_ms = self.now_ms().await?;
-        let heartbeat = self.destination.list("alive").await?;
-        let heartbeat_times: BTreeMap<String, i64> = heartbeat
-            .iter()
-            .map(|item| (item.name.clone(), item.modified_ms))
-            .collect();
+        let heartbeat = self.list_own("alive").await?;
+        let mut heartbeat_times: BTreeMap<String, i64> = BTreeMap::new();
+        for item in &heartbeat {
+            let latest_ms = heartbeat_times
+                .entry(holder_of(&item.name).to_owned())
+                .or_default();
+            *latest_ms = item.modified_ms.max(*latest_ms);
+        }
         self.sweep(heartbeat, now_ms).await;
         let (old, objects): (Vec<_>, Vec<_>) = objects
             .into_iter()
@@ -295,7 +308,7 @@ impl Repository {
         self.sweep(old, now_ms).await;
         let mut leases = Vec::new();
         for mut lease in objects {
-            let heartbeat_ms = heartbeat_times.get(&self::heartbeat(&id_of(&lease.name)));
+            let heartbeat_ms = heartbeat_times.get(holder_of(&lease.name));
             lease.modified_ms = lease.modified_ms.max(heartbeat_ms.copied().unwrap_or_default());
             let age_ms = now_ms - lease.modified_ms;
             let Some(kind) = self.read_lease(&lease).await? else {
@@ -306,6 +319,7 @@ impl Repository {
                 .entry(lease.name.clone())
                 .or_insert(lease.modified_ms);
             leases.push(ObservedLease {
+                is_renewed_rarely: lease.name.contains('-') && heartbeat_ms.is_none(),
                 name: lease.name,
                 age_ms,
                 was_renewed: lease.modified_ms > first,
@@ -315,7 +329,7 @@ impl Repository {
         Ok(leases)
     }
 
-    /// Reads and parses a lease. Returns `None` if it was deleted concurrently.
+    /// Reads and parses a lease. Returns `None` if it was deleted concurrently, or is an unrelated object.
     async fn read_lease(&self, lease: &ObjectInfo) -> Result<Option<LeaseKind>, Error> {
         let contents = match self.destination.get(&lease.name).await {
             Ok(contents) => contents,
@@ -325,6 +339,9 @@ impl Repository {
         if let Ok(backup) = Backup::decode(&lease.name, &contents) {
             let referenced = backup.file_names();
             return Ok(Some(LeaseKind::Writer(Box::new(backup), referenced)));
+        }
+        if !is_lease(&contents) {
+            return Ok(None);
         }
         let text = std::str::from_utf8(&contents).unwrap_or_default();
         let reads = text
@@ -337,14 +354,14 @@ impl Repository {
     /// Falls back to the local clock if the store is full.
     async fn now_ms(&self) -> Result<i64, Error> {
         let object = format!("clock/{:08x}", rand::random::<u32>());
-        match self.destination.put(&object, Bytes::from_static(b"now")).await {
+        match self.destination.put(&object, CLOCK_PROBE.into()).await {
             Err(error) if error.kind == Kind::Full => {
                 let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
                 return Ok(now.map_or(0, |now| now.as_millis() as i64));
             }
             written => written?,
         }
-        let objects = self.destination.list("clock").await?;
+        let objects = self.list_own("clock").await?;
         // Credentials that allow writing may not allow deleting.
         let _ = self.destination.delete(&object).await;
         let now = objects.iter().find(|item| item.name == object);
@@ -367,7 +384,7 @@ impl Repository {
         items.retain(|item| now_ms - item.modified_ms > STALE_MS);
         items.sort_by_key(|item| item.modified_ms);
         for item in items {
-            if self.destination.delete(&item.name).await.is_err() {
+            if self.delete_if_own(&item).await.is_err() {
                 return;
             }
         }
@@ -387,11 +404,24 @@ fn is_due(since: Duration, changed: bool) -> bool {
 async fn write_lease(destination: &Destination, object: &str, contents: Bytes) -> Result<String, Error> {
     match destination.put(object, contents.clone()).await {
         Err(error) if error.kind == Kind::Retained => {
-            let other = format!("{object}-{:08x}", rand::random::<u32>());
+            // Without a heartbeat, a lease with a suffix would count as a lease of an earlier release.
+            let heartbeat = with_suffix(&heartbeat(&id_of(object)));
+            destination.put(&heartbeat, HEARTBEAT.into()).await?;
+            let other = with_suffix(object);
             destination.put(&other, contents).await.map(|()| other)
         }
         written => written.map(|()| object.to_owned()),
     }
+}
+
+fn with_suffix(object: &str) -> String {
+    format!("{object}-{:08x}", rand::random::<u32>())
+}
+
+/// Returns the ID of the process that wrote a lease or heartbeat: the object's name without directory and
+/// suffix.
+fn holder_of(object: &str) -> &str {
+    object.split(['/', '-']).nth(1).unwrap_or_default()
 }
 
 fn heartbeat(id: &str) -> String {

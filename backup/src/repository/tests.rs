@@ -14,7 +14,10 @@ use crate::{
 /// Creates a backup like `dynamoctl backup create`: take a lease, find a backup whose files to reuse, write,
 /// publish.
 async fn create(repository: Repository, id: String) {
-    let lease = repository.acquire_lease(&id, Bytes::new()).await.unwrap();
+    let lease = repository
+        .acquire_lease(&id, reader_lease(ANY_BACKUP))
+        .await
+        .unwrap();
     let names = repository.names().await.unwrap();
     let number = names.last().map_or(1, |name| name.number + 1);
     let mut slice = Slice::default();
@@ -34,7 +37,7 @@ async fn create(repository: Repository, id: String) {
         state: Bytes::new(),
     };
     writer.add(&record).unwrap();
-    let (entry, bytes) = writer.finish(format!("files/{id}/00")).unwrap();
+    let (entry, bytes) = writer.finish(format!("files/{id}/00-00000000")).unwrap();
     repository.destination.put(&entry.name, bytes).await.unwrap();
     slice.files.push(entry);
     let mut backup = backup(number, &id, &[]);
@@ -45,7 +48,10 @@ async fn create(repository: Repository, id: String) {
 
 /// Reads the latest backup like a restore. Its files must survive until they have been read.
 async fn read(repository: Repository, id: String) {
-    let lease = repository.acquire_lease(&id, Bytes::new()).await.unwrap();
+    let lease = repository
+        .acquire_lease(&id, reader_lease(ANY_BACKUP))
+        .await
+        .unwrap();
     match repository.find(&Selector::Latest).await {
         Ok((_, backup)) => assert_files_intact(&repository, &backup).await,
         Err(error) => assert_eq!(error.kind, Kind::Missing),
@@ -75,7 +81,7 @@ async fn concurrent_create_delete_and_read_never_remove_referenced_files() {
     for round in 0..50 {
         let mut tasks = tokio::task::JoinSet::new();
         for task in 0..rand::rng().random_range(2..6_u32) {
-            let id = format!("{round:x}{task:x}");
+            let id = format!("{round:04x}{task:04x}");
             match rand::rng().random_range(0..4) {
                 0 | 1 => drop(tasks.spawn(create(repository.clone(), id))),
                 2 => drop(tasks.spawn(delete(repository.clone()))),
@@ -86,7 +92,7 @@ async fn concurrent_create_delete_and_read_never_remove_referenced_files() {
             ended.unwrap();
         }
     }
-    create(repository.clone(), "ff".to_owned()).await;
+    create(repository.clone(), "ffffffff".to_owned()).await;
     assert!(!repository.delete(&[]).await.unwrap().files_in_use);
     let mut referenced = BTreeSet::new();
     for (_, backup) in repository.load_all().await.unwrap() {
@@ -103,10 +109,7 @@ async fn concurrent_create_delete_and_read_never_remove_referenced_files() {
 
 /// Backdates a lease's modification time by `age`.
 fn age(dir: &std::path::Path, lease: &str, age: Duration) {
-    let lease = std::fs::File::options()
-        .write(true)
-        .open(dir.join("open").join(lease));
-    lease.unwrap().set_modified(SystemTime::now() - age).unwrap();
+    backdate(dir, &format!("open/{lease}"), age);
 }
 
 /// Checks which files each kind of lease protects, before and after it expires.
@@ -117,37 +120,43 @@ async fn lease_protects_referenced_files_until_it_expires() {
         let manifest = Backup {
             shares: shares.map(str::to_owned),
             stopped,
-            ..Backup::new(0, "bb".to_owned(), "c".to_owned(), 0)
+            ..Backup::new(0, "bbbbbbbb".to_owned(), "c".to_owned(), 0)
         };
         manifest.encode().unwrap()
     };
     // Lease contents, lease age, and whether the files of the deleted backup and of the interrupted backup
     // survive.
     for (contents, old, shared, own) in [
-        (Bytes::new(), minute, true, true),
-        (Bytes::new(), 31 * minute, false, false),
+        (Bytes::from("reading\n"), minute, true, true),
+        (Bytes::from("reading\n"), 31 * minute, false, false),
         (in_progress(None, false), minute, true, true),
         (in_progress(None, false), 31 * minute, false, true),
         (in_progress(None, false), 25 * 60 * minute, false, false),
-        (in_progress(Some("1-aa"), false), minute, false, true),
+        (in_progress(Some("1-aaaaaaaa"), false), minute, false, true),
         (in_progress(Some(""), false), Duration::ZERO, false, true),
-        (in_progress(Some("1-aa"), true), Duration::ZERO, false, true),
-        (reader_lease("1-aa"), minute, false, false),
-        (reader_lease("7-ee"), minute, false, false),
+        (in_progress(Some("1-aaaaaaaa"), true), Duration::ZERO, false, true),
+        (reader_lease("1-aaaaaaaa"), minute, false, false),
+        (reader_lease(ANY_BACKUP), minute, false, false),
+        (in_progress(Some(ANY_BACKUP), false), minute, false, true),
+        (reader_lease("7-eeeeeeee"), minute, false, false),
     ] {
         let dir = tempfile::tempdir().unwrap();
         let repository = Repository {
             destination: Destination::unsynced(dir.path()),
         };
-        create(repository.clone(), "aa".to_owned()).await;
+        create(repository.clone(), "aaaaaaaa".to_owned()).await;
         repository
             .destination
-            .put("files/bb/00", Bytes::from_static(b"some"))
+            .put("files/bbbbbbbb/00-00000000", Bytes::from_static(b"DYNBACK\x01"))
             .await
             .unwrap();
         let case = format!("{contents:?}, {old:?}");
-        repository.destination.put("open/bb", contents).await.unwrap();
-        age(dir.path(), "bb", old);
+        repository
+            .destination
+            .put("open/bbbbbbbb", contents)
+            .await
+            .unwrap();
+        age(dir.path(), "bbbbbbbb", old);
         let deleted = repository
             .delete(&repository.names().await.unwrap())
             .await
@@ -158,7 +167,11 @@ async fn lease_protects_referenced_files_until_it_expires() {
                 .iter()
                 .any(|file| file.name.starts_with(&format!("files/{id}/")))
         };
-        assert_eq!((survives("aa"), survives("bb")), (shared, own), "{case}");
+        assert_eq!(
+            (survives("aaaaaaaa"), survives("bbbbbbbb")),
+            (shared, own),
+            "{case}"
+        );
         assert_eq!(deleted.files_in_use, shared, "{case}");
     }
 }
@@ -177,17 +190,17 @@ async fn old_lease_stays_valid_while_its_owner_sends_heartbeats() {
     let repository = Repository {
         destination: Destination::unsynced(dir.path()),
     };
-    create(repository.clone(), "aa".to_owned()).await;
+    create(repository.clone(), "aaaaaaaa".to_owned()).await;
     let in_progress = Backup {
-        shares: Some("1-aa".to_owned()),
-        ..Backup::new(0, "bb".to_owned(), "c".to_owned(), 0)
+        shares: Some("1-aaaaaaaa".to_owned()),
+        ..Backup::new(0, "bbbbbbbb".to_owned(), "c".to_owned(), 0)
     };
     let lease = repository
-        .acquire_lease("bb", in_progress.encode().unwrap())
+        .acquire_lease("bbbbbbbb", in_progress.encode().unwrap())
         .await
         .unwrap();
-    age(dir.path(), "bb", Duration::from_mins(5));
-    let alive = || repository.destination.put("alive/bb", Bytes::new());
+    age(dir.path(), "bbbbbbbb", Duration::from_mins(5));
+    let alive = || repository.destination.put("alive/bbbbbbbb", Bytes::new());
     alive().await.unwrap();
     let (names, heartbeat) = (repository.names().await.unwrap(), async {
         wait_for_first_poll().await;
@@ -200,20 +213,21 @@ async fn old_lease_stays_valid_while_its_owner_sends_heartbeats() {
     assert!(repository.destination.list("").await.unwrap().is_empty());
 }
 
-/// On a store with retention, a lease is renewed only every ten minutes, under a new name each time.
+/// On a store with retention, earlier releases renewed a lease only every ten minutes, under a new name each
+/// time.
 #[tokio::test]
 async fn immutable_lease_stays_valid_for_its_renewal_interval() {
     let dir = tempfile::tempdir().unwrap();
     let repository = Repository {
         destination: Destination::unsynced(dir.path()),
     };
-    create(repository.clone(), "aa".to_owned()).await;
+    create(repository.clone(), "aaaaaaaa".to_owned()).await;
     repository
         .destination
-        .put("open/bb-01", reader_lease("1-aa"))
+        .put("open/bbbbbbbb-00000001", reader_lease("1-aaaaaaaa"))
         .await
         .unwrap();
-    age(dir.path(), "bb-01", Duration::from_mins(11));
+    age(dir.path(), "bbbbbbbb-00000001", Duration::from_mins(11));
     let deleted = repository
         .delete(&repository.names().await.unwrap())
         .await
@@ -227,12 +241,12 @@ async fn rewriting_a_lease_counts_as_a_heartbeat() {
     let repository = Repository {
         destination: Destination::unsynced(dir.path()),
     };
-    create(repository.clone(), "aa".to_owned()).await;
+    create(repository.clone(), "aaaaaaaa".to_owned()).await;
     let lease = repository
-        .acquire_lease("bb", reader_lease("1-aa"))
+        .acquire_lease("bbbbbbbb", reader_lease("1-aaaaaaaa"))
         .await
         .unwrap();
-    age(dir.path(), "bb", Duration::from_secs(20));
+    age(dir.path(), "bbbbbbbb", Duration::from_secs(20));
     let (names, writes) = (repository.names().await.unwrap(), async {
         wait_for_first_poll().await;
         lease.save().await.unwrap();
@@ -254,11 +268,16 @@ async fn missing_truncated_and_corrupt_files_are_not_reused() {
     let repository = Repository {
         destination: Destination::unsynced(dir.path()),
     };
-    let names = ["files/aa/0", "files/aa/1", "files/aa/2", "files/aa/3"];
+    let names = [
+        "files/aaaaaaaa/00-00000000",
+        "files/aaaaaaaa/00-00000001",
+        "files/aaaaaaaa/00-00000002",
+        "files/aaaaaaaa/00-00000003",
+    ];
     for (name, bytes) in names.into_iter().zip(["5byte", "5byte", "4byt"]) {
         repository.destination.put(name, bytes.into()).await.unwrap();
     }
-    let manifest = backup(1, "aa", &names);
+    let manifest = backup(1, "aaaaaaaa", &names);
     repository.publish(&manifest).await.unwrap();
     repository.mark_damaged([names[1]]).await.unwrap();
     let unusable = repository.unusable_files(&manifest).await.unwrap();
@@ -285,16 +304,19 @@ async fn unfinished_backup_is_listed_under_its_lease_id() {
     let repository = Repository {
         destination: Destination::unsynced(dir.path()),
     };
-    let manifest = Backup::new(1, "aa".to_owned(), "cluster".to_owned(), 0);
+    let manifest = Backup::new(1, "aaaaaaaa".to_owned(), "cluster".to_owned(), 0);
     let lease = repository
-        .acquire_lease("bb", manifest.encode().unwrap())
+        .acquire_lease("bbbbbbbb", manifest.encode().unwrap())
         .await
         .unwrap();
-    let _reader = repository.acquire_lease("cc", "reading\n".into()).await.unwrap();
+    let _reader = repository
+        .acquire_lease("cccccccc", "reading\n".into())
+        .await
+        .unwrap();
     let unfinished = repository.unfinished().await.unwrap();
     let ids: Vec<&str> = unfinished.iter().map(|(id, _)| id.as_str()).collect();
-    assert_eq!(ids, ["bb"]);
-    assert_eq!(repository.load_interrupted(ids[0]).await.unwrap().id, "aa");
+    assert_eq!(ids, ["bbbbbbbb"]);
+    assert_eq!(repository.load_interrupted(ids[0]).await.unwrap().id, "aaaaaaaa");
     lease.release().await.unwrap();
 }
 
@@ -305,14 +327,25 @@ async fn discarding_a_backup_keeps_files_shared_with_other_backups() {
     let repository = Repository {
         destination: Destination::unsynced(dir.path()),
     };
-    let names = ["files/aa/0", "files/aa/1", "files/aa/2"];
+    let names = [
+        "files/aaaaaaaa/00-00000000",
+        "files/aaaaaaaa/00-00000001",
+        "files/aaaaaaaa/00-00000002",
+    ];
     for name in names {
-        repository.destination.put(name, "5byte".into()).await.unwrap();
+        repository
+            .destination
+            .put(name, "DYNBACK\x01".into())
+            .await
+            .unwrap();
     }
-    repository.publish(&backup(2, "bb", &names[..1])).await.unwrap();
-    let in_progress = backup(3, "cc", &names[1..2]).encode().unwrap();
-    let lease = repository.acquire_lease("cc", in_progress).await.unwrap();
-    repository.discard(&backup(1, "aa", &names)).await.unwrap();
+    repository
+        .publish(&backup(2, "bbbbbbbb", &names[..1]))
+        .await
+        .unwrap();
+    let in_progress = backup(3, "cccccccc", &names[1..2]).encode().unwrap();
+    let lease = repository.acquire_lease("cccccccc", in_progress).await.unwrap();
+    repository.discard(&backup(1, "aaaaaaaa", &names)).await.unwrap();
     let remaining = repository.destination.list("files").await.unwrap();
     let mut remaining: Vec<&str> = remaining.iter().map(|file| file.name.as_str()).collect();
     remaining.sort_unstable();
@@ -329,4 +362,104 @@ fn backups_are_named_by_number_or_in_full() {
     for other in ["", "backups", "42-", "-7f", "4x"] {
         assert_eq!(other.parse::<Selector>(), Err(()), "{other}");
     }
+}
+
+/// Sets the modification time of an object to `age` ago.
+fn backdate(dir: &std::path::Path, object: &str, age: Duration) {
+    let file = std::fs::File::options().write(true).open(dir.join(object));
+    file.unwrap().set_modified(SystemTime::now() - age).unwrap();
+}
+
+#[tokio::test]
+async fn immutable_lease_expires_a_minute_after_its_last_heartbeat() {
+    let dir = tempfile::tempdir().unwrap();
+    let destination = Destination::unsynced(dir.path());
+    let repository = Repository { destination };
+    create(repository.clone(), "aaaaaaaa".to_owned()).await;
+    for (object, contents) in [
+        ("open/bbbbbbbb-00000001", reader_lease("1-aaaaaaaa")),
+        ("alive/bbbbbbbb-00000002", "alive".into()),
+    ] {
+        repository.destination.put(object, contents).await.unwrap();
+        backdate(dir.path(), object, Duration::from_mins(1));
+    }
+    let names = repository.names().await.unwrap();
+    let deleted = repository.delete(&names).await.unwrap();
+    assert_eq!((deleted.files, deleted.files_in_use), (1, false));
+}
+
+#[tokio::test]
+async fn pruning_keeps_unrelated_objects_even_if_their_names_match() {
+    let dir = tempfile::tempdir().unwrap();
+    let destination = Destination::unsynced(dir.path());
+    let repository = Repository { destination };
+    create(repository.clone(), "aaaaaaaa".to_owned()).await;
+    let unrelated = [
+        "files/logo.png",
+        "files/2031/invoice-17.pdf",
+        "files/20310101/01-20310101",
+        "files/aaaaaaaa/notes.txt",
+        "open/tickets.csv",
+        "open/20310101",
+        "alive/20310101",
+        "clock/20310101",
+        "damaged/photo.jpg",
+        "damaged/files/20310102/01-20310101",
+        "backups/2031-01.json",
+    ];
+    let leftovers = [
+        ("files/cccccccc/00-00000000", "DYNBACK\x01"),
+        ("open/cccccccc", "reading\n"),
+        ("alive/cccccccc", "alive"),
+        ("clock/cccccccc", "now"),
+        ("damaged/files/dddddddd/00-00000000", "this file is damaged\n"),
+    ];
+    for (name, text) in unrelated
+        .map(|name| (name, "someone's data"))
+        .into_iter()
+        .chain(leftovers)
+    {
+        repository.destination.put(name, text.into()).await.unwrap();
+        backdate(dir.path(), name, Duration::from_hours(48));
+    }
+    // A recent object with the name of a lease does not block pruning.
+    repository
+        .destination
+        .put("open/20310102", "x".into())
+        .await
+        .unwrap();
+    let names = repository.names().await.unwrap();
+    assert_eq!(repository.delete(&names).await.unwrap().files, 2);
+    let remaining = repository.destination.list("").await.unwrap();
+    let remaining: BTreeSet<&str> = remaining.iter().map(|object| object.name.as_str()).collect();
+    assert_eq!(
+        remaining,
+        unrelated.into_iter().chain(["open/20310102"]).collect()
+    );
+}
+
+#[tokio::test]
+async fn new_destination_is_rejected_if_its_directories_have_unrelated_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let destination = Destination::unsynced(dir.path());
+    let repository = Repository { destination };
+    for name in [
+        "readme.txt",
+        "backups/db.sql",
+        "files/.DS_Store",
+        "files/cccccccc/00-00000000",
+    ] {
+        repository.destination.put(name, "x".into()).await.unwrap();
+    }
+    repository.check_new_destination().await.unwrap();
+    repository
+        .destination
+        .put("files/logo.png", "x".into())
+        .await
+        .unwrap();
+    let error = repository.check_new_destination().await.unwrap_err();
+    assert!(error.to_string().contains("files/logo.png"), "{error}");
+    // A destination that an earlier release has used keeps working.
+    create(repository.clone(), "aaaaaaaa".to_owned()).await;
+    repository.check_new_destination().await.unwrap();
 }

@@ -99,7 +99,7 @@ store. Keys deleted since then reappear too, if their tombstones have been garba
 The command is safe to repeat. You can also copy the store into another member's data directory and run the command there.")]
 pub(crate) struct Salvage {
     /// Directory of the store in the node's data directory, such as set-aside-1
-    #[arg(value_name = "STORE")]
+    #[arg(value_name = "STORE", value_parser = values::target_name)]
     pub(crate) store: String,
     /// Merge the quarantined records, even though deleted values may reappear; without this, only count them
     #[arg(long)]
@@ -211,6 +211,7 @@ Examples:
   dynamoctl bucket drop old --yes")]
 pub(crate) struct BucketDrop {
     /// Name of the bucket
+    #[arg(value_parser = values::target_name)]
     pub(crate) name: String,
     /// Skip the confirmation prompt
     #[arg(long)]
@@ -229,6 +230,7 @@ Examples:
   dynamoctl bucket delete-policy orders --force")]
 pub(crate) struct BucketDeletePolicy {
     /// Name of the bucket
+    #[arg(value_parser = values::target_name)]
     pub(crate) name: String,
     /// Delete the policy even if the bucket has keys. Values stay readable, but counters, sets and other data
     /// types can no longer be updated
@@ -247,6 +249,7 @@ Examples:
   dynamoctl bucket ensure sessions --conflict lww --ttl 1h")]
 pub(crate) struct BucketEnsure {
     /// Name of the bucket: 1 to 63 characters of a-z, 0-9 and -
+    #[arg(value_parser = values::target_name)]
     pub(crate) name: String,
     /// Conflict resolution rule for concurrent writes to a key
     #[arg(long, value_enum)]
@@ -270,6 +273,7 @@ Examples:
   dynamoctl bucket set sessions --ttl never")]
 pub(crate) struct BucketSet {
     /// Name of the bucket: 1 to 63 characters of a-z, 0-9 and -
+    #[arg(value_parser = values::target_name)]
     pub(crate) name: String,
     /// Conflict resolution rule for concurrent writes to a key
     #[arg(long, value_enum)]

@@ -124,13 +124,13 @@ pub(crate) struct BackupRestore {
     #[arg(value_name = "BACKUP")]
     pub(crate) backup: String,
     /// Restore only this bucket; the cluster does not have to be empty
-    #[arg(long, value_name = "BUCKET")]
+    #[arg(long, value_name = "BUCKET", value_parser = values::target_name)]
     pub(crate) only: Option<String>,
     /// Restore only keys with this prefix
-    #[arg(long, requires = "only", default_value = "")]
-    pub(crate) prefix: String,
+    #[arg(long, requires = "only")]
+    pub(crate) prefix: Option<String>,
     /// Restore the keys of the --only bucket into this bucket instead
-    #[arg(long, requires = "only", value_name = "BUCKET")]
+    #[arg(long, requires = "only", value_name = "BUCKET", value_parser = values::target_name)]
     pub(crate) into: Option<String>,
     /// Overwrite existing keys with their values from the backup, instead of leaving them unchanged
     #[arg(long, requires = "only")]

@@ -111,7 +111,7 @@ pub(crate) struct Differences {
     #[arg(long, value_name = "MEMBER=ZONE", value_parser = moved)]
     pub(crate) zone: Vec<ZoneChange>,
     /// Remove all members that the currently serving ring places in this zone; repeatable
-    #[arg(long, value_name = "ZONE", conflicts_with = "members")]
+    #[arg(long, value_name = "ZONE", value_parser = crate::values::target_name, conflicts_with = "members")]
     pub(crate) evacuate: Vec<String>,
     /// Double the number of partitions; this moves no data, and cannot be combined with other changes
     #[arg(long, conflicts_with_all = ["add", "remove", "dead", "replace", "weight", "zone", "evacuate", "members"])]

@@ -19,24 +19,53 @@ pub(crate) enum RecordFormat {
     Csv,
 }
 
-/// Import records from a file
+/// The store or tool that wrote an import file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Origin {
+    /// NDJSON from `dynamoctl export`
+    Dynamoctl,
+    /// Any JSON objects, without special fields
+    Json,
+    /// A table with commas, semicolons, tabs or bars between its cells
+    Csv,
+    /// The CSV of cqlsh's COPY TO; implies --backslash-escapes
+    Cqlsh,
+    /// JSON from redis-dump or RIOT
+    Redis,
+    /// The output of `etcdctl get -w json`
+    Etcd,
+    /// The output of `consul kv export`, or of Consul's HTTP API
+    Consul,
+    /// CouchDB documents, or a response of _all_docs or _changes
+    Couchdb,
+    /// The output of mongoexport
+    Mongodb,
+    /// A full or incremental export in DynamoDB JSON, or the output of a scan
+    Dynamodb,
+}
+
+/// Import records from files
 ///
-/// By default nothing is overwritten: if a key already exists, the record becomes a sibling of its values,
-/// unless the key already has that value. With --overwrite, the record replaces the key's values. NDJSON
-/// files written by `export` preserve siblings, expiry times and data types.
+/// By default nothing is overwritten or deleted: keys that already exist are kept and counted, so the
+/// application may write to the bucket during the import. With --overwrite, records replace the values of
+/// existing keys, and the deletions of an incremental export are applied to them. NDJSON files written by
+/// `export` preserve siblings, expiry times and data types.
 ///
-/// Common variants from spreadsheets and other tools are accepted: semicolon or tab delimiters, UTF-16, a
-/// title above the header row, a JSON array, and gzip or zstd compression. So are exports from Redis
-/// (redis-dump, RIOT), DynamoDB, etcd, Consul and CouchDB, and any other table with --key-column. In a bucket
-/// of counters, flags or another data type, values are converted to that type. If the cluster is overloaded
-/// or unavailable, the import backs off and retries.
-#[derive(Debug, Args)]
+/// The format of each file is detected and printed: exports from Redis (redis-dump, RIOT), DynamoDB, MongoDB,
+/// etcd, Consul and CouchDB, and any other table with --key-column. Column options apply after the format is
+/// decoded. Common variants from spreadsheets and other tools are accepted: semicolon or tab delimiters,
+/// UTF-16, a title above the header row, a JSON array, and gzip or zstd compression. In a bucket of counters,
+/// flags or another data type, values are converted to that type. If the cluster is overloaded or
+/// unavailable, the import backs off and retries.
+#[derive(Debug, Clone, Args)]
 #[command(after_help = "\
 Examples:
   dynamoctl import words.ndjson
   dynamoctl import prices.csv --bucket prices --concurrency 16
   dynamoctl import kunden.csv --encoding windows-1252
   dynamoctl import orders.csv.gz --key-column id --value-column total
+  dynamoctl import data/*.json.gz --key-column pk --key-column sk --expires-column ttl --rate 2000
+  dynamoctl import users.csv --from cqlsh --columns id,name,city --key-column id
   etcdctl get --prefix '' -w json | dynamoctl import -
 Lines:
   {\"key\":\"cart:alice\",\"value\":\"potato\"}
@@ -44,18 +73,26 @@ Lines:
   {\"key\":5,\"value\":{\"name\":\"potato\"}}
   {\"key\":\"page:1\",\"typed\":{\"type\":\"counter\",\"value\":5}}")]
 pub(crate) struct Import {
-    /// File to read; - is standard input
-    pub(crate) file: PathBuf,
+    /// Files to read, in this order; - is standard input
+    #[arg(required = true, value_name = "FILE")]
+    pub(crate) files: Vec<PathBuf>,
     /// File format [default: detected from the file extension or the first character]
     #[arg(long, value_enum)]
     pub(crate) format: Option<RecordFormat>,
+    /// Store or tool that wrote the files [default: detected from the first records of each file]
+    #[arg(long, value_enum, value_name = "SOURCE")]
+    pub(crate) from: Option<Origin>,
+    /// Column names of CSV files that have no header row
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    pub(crate) columns: Vec<String>,
     /// Column, field or attribute to use as the key; repeat it for a composite key
     #[arg(long, value_name = "NAME")]
     pub(crate) key_column: Vec<String>,
     /// Separator between the parts of a composite key
     #[arg(long, value_name = "TEXT", default_value = ":", requires = "key_column")]
     pub(crate) key_separator: String,
-    /// Column to use as the value; several are combined into a JSON object [default: all other columns]
+    /// Column to use as the value; several are combined into a JSON object [default: the format's
+    /// value, or all other columns]
     #[arg(long, value_name = "NAME")]
     pub(crate) value_column: Vec<String>,
     /// Column with the record's expiry time: Unix seconds, Unix milliseconds or a date
@@ -64,18 +101,28 @@ pub(crate) struct Import {
     /// Maximum number of record batches to write concurrently
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub(crate) concurrency: u32,
+    /// Maximum number of records to import per second [default: as many as the cluster accepts]
+    #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) rate: Option<u32>,
     /// Continue after malformed lines and failed puts; the exit code is still 1
     #[arg(long)]
     pub(crate) continue_on_error: bool,
-    /// Read each key first and replace its values; if a key occurs more than once, the last line wins
+    /// Replace or delete existing keys; if a key occurs more than once, the last line wins
     #[arg(long)]
     pub(crate) overwrite: bool,
+    /// Write unconditionally, which is faster. The bucket's conflict rule merges a record with an existing
+    /// value: it becomes a sibling, or replaces the value in an lww bucket
+    #[arg(long, conflicts_with = "overwrite")]
+    pub(crate) merge: bool,
     /// Text encoding, such as windows-1252 or shift_jis; UTF-8 and UTF-16 are detected automatically
     #[arg(long, value_name = "NAME", value_parser = formats::encoding::by_label)]
     pub(crate) encoding: Option<&'static Encoding>,
-    /// In quoted CSV values, treat \" as a quote and \\ as a backslash
+    /// In CSV cells, decode \", \\, \n, \r and \t, and treat \N as null, as in database dumps
     #[arg(long)]
     pub(crate) backslash_escapes: bool,
+    /// Import a final CSV row such as "Total,1250" instead of leaving it out
+    #[arg(long)]
+    pub(crate) keep_totals: bool,
     /// How long to keep retrying while the cluster accepts no writes, such as 30s or 5m
     #[arg(long, value_name = "DURATION", value_parser = values::duration, default_value = "5m")]
     pub(crate) give_up_after: Duration,
@@ -89,13 +136,8 @@ impl Import {
     pub(crate) fn column_mapping(&self) -> Option<ColumnMapping> {
         let has_mapping =
             !self.key_column.is_empty() || !self.value_column.is_empty() || self.expires_column.is_some();
-        let keys = if self.key_column.is_empty() {
-            vec!["key".to_owned()]
-        } else {
-            self.key_column.clone()
-        };
         has_mapping.then(|| ColumnMapping {
-            keys,
+            keys: self.key_column.clone(),
             separator: self.key_separator.clone(),
             values: self.value_column.clone(),
             expires: self.expires_column.clone(),

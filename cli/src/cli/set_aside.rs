@@ -38,7 +38,7 @@ Examples:
   dynamoctl set-aside delete --yes --admin cart-b-0.cart-nodes:7702")]
 pub(crate) struct SetAsideDelete {
     /// Name of the store, such as set-aside-1 [default: all quarantined stores on the node]
-    #[arg(value_name = "STORE")]
+    #[arg(value_name = "STORE", value_parser = crate::values::target_name)]
     pub(crate) store: Option<String>,
     /// Skip the confirmation prompt
     #[arg(long)]

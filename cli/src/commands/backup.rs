@@ -25,7 +25,7 @@ use std::{fmt::Write as _, path::Path as FilePath, process::ExitCode, time::Dura
 
 use dynamo_backup::{
     Access, Backup as Contents, BackupName, Damage, Destination, Error, Kind, Repository, SliceReader,
-    repository::{DeleteOutcome, Lease, Selector, reader_lease},
+    repository::{ANY_BACKUP, DeleteOutcome, Lease, Selector, reader_lease},
 };
 use futures::{StreamExt as _, stream};
 use serde_json::{Value, json};
@@ -159,7 +159,10 @@ impl OpenBackup {
         };
         // Write the lease before looking up the backup. Deletion works in the opposite order, so one side
         // always sees the other.
-        let lease = match repository.acquire_lease(&new_id(), "reading\n".into()).await {
+        let lease = match repository
+            .acquire_lease(&new_id(), reader_lease(ANY_BACKUP))
+            .await
+        {
             Ok(lease) => Some(lease),
             Err(error) if matches!(error.kind, Kind::Full | Kind::Unauthorized | Kind::Other) => {
                 output.note(&format!(

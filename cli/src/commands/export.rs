@@ -252,7 +252,7 @@ fn records(
             value: version.value,
             expires_at_ms: version.expires_at_ms,
             sibling,
-            relative_ttl: false,
+            ..Plain::default()
         };
         let (key, content) = (key.clone(), Content::Plain(plain));
         Record { key, content }

@@ -15,6 +15,8 @@ use tokio::{
     time::sleep,
 };
 
+use crate::failure::is_awaiting_region_link;
+
 /// Bounds of the exponential backoff between attempts.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
@@ -175,6 +177,7 @@ impl Throttle {
 /// Returns true if the error is transient, so that the same request may succeed later.
 pub(crate) fn is_transient(error: &Error) -> bool {
     match error {
+        _ if is_awaiting_region_link(error) => false,
         Error::Unavailable { .. } | Error::DeadlineExceeded { .. } => true,
         Error::ResourceExhausted { .. } => matches!(error.reason(), "OVERLOADED" | "HINT_DECLINED"),
         _ => false,

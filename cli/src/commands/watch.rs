@@ -50,7 +50,7 @@ pub(super) async fn watch(
     }
     let print = |change| match change {
         Change::Key { key, found } => print(&key, &found, output),
-        Change::Ready => output.print(&json!({ "event": "ready" }), |_| "ready".to_owned()),
+        Change::Ready => output.print_event(&json!({ "event": "ready" }), |_| "ready".to_owned()),
         _ => Ok(()),
     };
     follow(client.watch_prefix(&name), print, &attempted, output).await
@@ -124,7 +124,7 @@ fn print(key: &[u8], found: &Found, output: Output) -> Result<(), Failure> {
     let event = if found.is_absent() { "absent" } else { "value" };
     let mut json = found_json(key, found);
     json["event"] = event.into();
-    output.print(&json, |_| {
+    output.print_event(&json, |_| {
         let typed = found
             .typed
             .iter()

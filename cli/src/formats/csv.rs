@@ -4,9 +4,11 @@ use std::io::Read;
 
 use super::{
     ColumnMapping, Line, ParsedLine, ReadSettings, Record, members,
-    rows::{self, Cell, Row, RowError, Style},
+    rows::{self, Cell, Escapes, Row, RowError, Style},
     source::Source,
-    table, time,
+    table::{self, DecodedRow},
+    time,
+    totals::ColumnSums,
 };
 
 /// The recognized column names. An export writes the first four, in this order.
@@ -20,11 +22,13 @@ const HEADER_BYTES_MAX: usize = 64 << 10;
 
 pub(super) struct CsvReader<R> {
     source: Source<R>,
+    settings: ReadSettings,
+    sums: ColumnSums,
     state: State,
 }
 
 enum State {
-    New(ReadSettings),
+    New,
     Rows(Table),
     Done,
 }
@@ -42,15 +46,15 @@ struct Table {
     /// The first line with two consecutive backslashes, which are ambiguous unless `--backslash-escapes` is
     /// set.
     double_backslash_line: Option<u64>,
-    /// True if the user passed `--backslash-escapes`.
-    explicit_backslashes: bool,
 }
 
 impl<R: Read> CsvReader<R> {
     pub(super) fn new(reader: R, settings: ReadSettings) -> Self {
         Self {
             source: Source::new(reader),
-            state: State::New(settings),
+            settings,
+            sums: ColumnSums::default(),
+            state: State::New,
         }
     }
 }
@@ -63,8 +67,14 @@ impl<R: Read> Iterator for CsvReader<R> {
             let table = match &mut self.state {
                 State::Done => return None,
                 State::Rows(table) => table,
-                State::New(settings) => match header(&mut self.source, settings) {
+                State::New => match layout(&mut self.source, &self.settings) {
                     Ok(table) => {
+                        let separator = char::from(table.style.separator);
+                        self.settings
+                            .survey
+                            .set_format(format!("CSV with the separator {separator:?}"));
+                        let names = table.mapping.iter().flat_map(|(_, names)| names);
+                        self.settings.survey.on_columns(names.map(String::as_str));
                         self.state = State::Rows(table);
                         continue;
                     }
@@ -92,6 +102,29 @@ impl<R: Read> Iterator for CsvReader<R> {
             if row.is_empty() {
                 continue;
             }
+            let may_have_totals = !self.settings.keep_totals && !table.has_all();
+            if may_have_totals
+                && self.sums.is_total(&row)
+                && has_only_empty_rows(&mut self.source, table.style)
+            {
+                self.settings
+                    .remarks
+                    .add("final rows with totals were left out; --keep-totals imports them");
+                continue;
+            }
+            self.sums.add(&row);
+            if table.style
+                == (Style {
+                    separator: b'\t',
+                    escapes: Escapes::None,
+                })
+                && row.has_dump_escapes()
+            {
+                self.settings.remarks.add(
+                    "rows have sequences such as \\n or \\N, which were stored as written; if they are escapes, \
+                     import the file again with --backslash-escapes --overwrite",
+                );
+            }
             let repeats = table.repeats_header(&row);
             if repeats && table.has_all() {
                 // With all four columns present, a repeated header cannot be a valid record, so skip it.
@@ -111,14 +144,92 @@ impl<R: Read> Iterator for CsvReader<R> {
     }
 }
 
+fn has_only_empty_rows<R: Read>(source: &mut Source<R>, style: Style) -> bool {
+    let mut from = 0;
+    loop {
+        match rows::peek_row(source, from, style) {
+            Ok(Some(row)) if row.is_empty() => from += row.length,
+            last => return last == Ok(None),
+        }
+    }
+}
+
+fn initial_style(settings: &ReadSettings, separator: u8) -> Style {
+    let escapes = if settings.backslashes {
+        Escapes::All
+    } else {
+        Escapes::None
+    };
+    Style { separator, escapes }
+}
+
+/// Detects the file's separator and columns. An error comes with its line number.
+fn layout<R: Read>(source: &mut Source<R>, settings: &ReadSettings) -> Result<Table, (u64, String)> {
+    if settings.column_names.is_empty() {
+        return header(source, settings);
+    }
+    layout_without_header(source, settings).map_err(|reason| (source.line(), reason))
+}
+
+/// Selects the separator that splits the first row into the columns of `--columns`. Consumes that row if it is
+/// a header after all.
+fn layout_without_header<R: Read>(source: &mut Source<R>, settings: &ReadSettings) -> Result<Table, String> {
+    while let (0, length @ 1..) = source.line_length(0)? {
+        source.consume(length);
+    }
+    let cell = |name: &String| Cell {
+        text: name.trim().into(),
+        ..Cell::default()
+    };
+    let cells: Vec<Cell> = settings.column_names.iter().map(cell).collect();
+    let header = Row {
+        cells,
+        length: 0,
+        has_double_backslash: false,
+    };
+    let mut widest = 0;
+    for separator in SEPARATORS {
+        let style = initial_style(settings, separator);
+        let mut table =
+            Table::new(&header, style, settings).map_err(|(_, reason)| format!("--columns: {reason}"))?;
+        let row = match table.peek_row(source) {
+            Ok(Some(row)) => row,
+            Ok(None) => return Ok(table),
+            Err(_) => continue,
+        };
+        let extra = row.cells.get(header.cells.len()..);
+        if extra.is_some_and(|extra| extra.iter().all(|cell| cell.text.is_empty())) {
+            if is_same_header(&names(&row)[..header.cells.len()], &names(&header)) {
+                source.consume(row.length);
+            }
+            return Ok(table);
+        }
+        widest = widest.max(row.cells.len());
+    }
+    Err(format!(
+        "--columns names {} columns, but the first row has {widest}",
+        header.cells.len()
+    ))
+}
+
+fn is_same_header(names: &[String], others: &[String]) -> bool {
+    names.len() == others.len()
+        && names
+            .iter()
+            .zip(others)
+            .all(|(name, other)| is_same_name(name, other))
+}
+
+fn is_same_name(name: &str, other: &str) -> bool {
+    name.chars()
+        .flat_map(char::to_lowercase)
+        .eq(other.chars().flat_map(char::to_lowercase))
+}
+
 /// Finds the header row, and consumes the input up to its end.
 fn header<R: Read>(source: &mut Source<R>, settings: &ReadSettings) -> Result<Table, (u64, String)> {
     let failed = |reason: String| (1, reason);
-    let style = |separator| Style {
-        separator,
-        backslashes: settings.backslashes,
-    };
-    let mapping = settings.mapping.as_ref();
+    let style = |separator| initial_style(settings, separator);
     let (mut from, mut best) = (0, None);
     for _ in 0..HEADER_LINE_MAX {
         let (length, full_length) = source.line_length(from).map_err(failed)?;
@@ -130,18 +241,11 @@ fn header<R: Read>(source: &mut Source<R>, settings: &ReadSettings) -> Result<Ta
             let Ok(Some(row)) = rows::peek_row(&mut Source::from_bytes(&text), 0, style(separator)) else {
                 continue;
             };
-            match mapping.map_or_else(|| columns(&row), |mapping| mapped_columns(&row, mapping)) {
-                Ok(columns) => {
+            match Table::new(&row, style(separator), settings) {
+                Ok(table) => {
                     check_preamble(source, from, style(separator))?;
                     source.consume(from + row.length);
-                    return Ok(Table {
-                        style: style(separator),
-                        columns,
-                        mapping: mapping.map(|mapping| (mapping.clone(), names(&row))),
-                        indents: row.cells.iter().map(indent).collect(),
-                        double_backslash_line: None,
-                        explicit_backslashes: settings.backslashes,
-                    });
+                    return Ok(table);
                 }
                 // Keep the most useful error: that of the first line with the most known names, split by the
                 // separator that yields the most cells.
@@ -159,11 +263,14 @@ fn header<R: Read>(source: &mut Source<R>, settings: &ReadSettings) -> Result<Ta
         from += full_length;
     }
     let (_, line, _, reason) = best.unwrap_or((0, 1, 0, "the file is empty".to_owned()));
-    let advice = match mapping {
+    let advice = match settings.mapping {
         None => "; the first line must name the columns, as in key,value",
         Some(_) => "",
     };
-    Err((line, reason + advice))
+    Err((
+        line,
+        format!("{reason}{advice}; for a file without a header, pass --columns"),
+    ))
 }
 
 fn lines_before<R: Read>(source: &mut Source<R>, from: usize) -> u64 {
@@ -200,19 +307,34 @@ fn names(header: &Row) -> Vec<String> {
     header.cells.iter().map(name).collect()
 }
 
-/// Checks that a CSV header has all columns that the user's `mapping` requires, and returns the position of
-/// every column. On failure, returns the number of required columns found and the error.
-fn mapped_columns(header: &Row, mapping: &ColumnMapping) -> Result<Vec<Option<usize>>, (usize, String)> {
-    let names = names(header);
-    let missing: Vec<&String> = mapping
-        .required_columns()
-        .filter(|name| !names.contains(name))
-        .collect();
+/// Checks that a CSV header has all columns that the user's `mapping` requires, and returns the column names.
+/// A name that differs from a required name only in letter case gets the user's spelling. On failure, returns
+/// the number of required columns found and the error.
+fn mapped_names(header: &Row, mapping: &ColumnMapping) -> Result<Vec<String>, (usize, String)> {
+    let mut names = names(header);
+    let mut required = mapping.key_columns("key");
+    required.extend(mapping.values.iter().chain(&mapping.expires).map(String::as_str));
+    let mut missing = Vec::new();
+    for name in &required {
+        if names.iter().any(|known| known == name) {
+            continue;
+        }
+        let is_similar =
+            |known: &&mut String| is_same_name(known, name) && !required.contains(&known.as_str());
+        match names
+            .iter_mut()
+            .filter(is_similar)
+            .collect::<Vec<_>>()
+            .as_mut_slice()
+        {
+            [only] => (*name).clone_into(only),
+            _ => missing.push(name),
+        }
+    }
     if let Some(name) = missing.first() {
-        let known = mapping.required_columns().count() - missing.len();
         let all = members::names(names.iter().map(String::as_str));
         return Err((
-            known,
+            required.len() - missing.len(),
             format!("in the header of the input file there is no column {name:?}; the columns are {all}"),
         ));
     }
@@ -221,7 +343,7 @@ fn mapped_columns(header: &Row, mapping: &ColumnMapping) -> Result<Vec<Option<us
             return Err((0, format!("the column {name:?} occurs twice")));
         }
     }
-    Ok((0..names.len()).map(Some).collect())
+    Ok(names)
 }
 
 /// Maps each header cell to its index in `NAMES`. On failure, returns the number of recognized names and the
@@ -267,45 +389,57 @@ fn indent(cell: &Cell) -> usize {
 }
 
 impl Table {
+    /// Creates the layout for a header. On failure, returns the number of usable column names and the error.
+    fn new(header: &Row, style: Style, settings: &ReadSettings) -> Result<Self, (usize, String)> {
+        let (columns, mapping) = match &settings.mapping {
+            Some(mapping) => {
+                let names = mapped_names(header, mapping)?;
+                (
+                    (0..names.len()).map(Some).collect(),
+                    Some((mapping.clone(), names)),
+                )
+            }
+            None => (columns(header)?, None),
+        };
+        let indents = header.cells.iter().map(indent).collect();
+        Ok(Self {
+            style,
+            columns,
+            mapping,
+            indents,
+            double_backslash_line: None,
+        })
+    }
+
     /// Parses the next row without consuming it. Switches to backslash escapes if the row parses only that
-    /// way.
+    /// way, or has escaped quotes in an unquoted cell.
     fn peek_row<R: Read>(&mut self, source: &mut Source<R>) -> Result<Option<Row>, RowError> {
         let line = source.line();
-        let plain = match rows::peek_row(source, 0, self.style) {
-            Ok(row) => {
-                if row.as_ref().is_some_and(|row| row.has_double_backslash) {
-                    self.double_backslash_line.get_or_insert(line);
-                }
-                row.map(Ok)
-            }
-            Err(error) => Some(Err(error)),
-        };
+        let mut parsed = rows::peek_row(source, 0, self.style);
+        let suggests_escapes = self.style.escapes == Escapes::None
+            && match &parsed {
+                Ok(row) => row.as_ref().is_some_and(Row::has_escaped_quotes),
+                Err(error) => !matches!(error, RowError::Other(_)),
+            };
         let escaping = Style {
-            backslashes: true,
+            escapes: Escapes::Quotes,
             ..self.style
         };
-        let row = match plain {
-            Some(Err(error @ (RowError::UnclosedQuote(_) | RowError::TextAfterQuote(..))))
-                if !self.style.backslashes =>
-            {
-                match rows::peek_row(source, 0, escaping) {
-                    Ok(Some(row)) if row.cells.len() == self.columns.len() => {
-                        if row.has_double_backslash {
-                            self.double_backslash_line.get_or_insert(line);
-                        }
-                        self.style = escaping;
-                        row
-                    }
-                    _ => return Err(error),
-                }
-            }
-            Some(Err(error)) => return Err(error),
-            Some(Ok(row)) => row,
-            None => return Ok(None),
+        if suggests_escapes
+            && let Ok(Some(row)) = rows::peek_row(source, 0, escaping)
+            && (parsed.is_ok() || row.cells.len() == self.columns.len())
+        {
+            (self.style, parsed) = (escaping, Ok(Some(row)));
+        }
+        let Some(row) = parsed? else {
+            return Ok(None);
         };
+        if row.has_double_backslash {
+            self.double_backslash_line.get_or_insert(line);
+        }
         match self
             .double_backslash_line
-            .filter(|_| self.style.backslashes && !self.explicit_backslashes)
+            .filter(|_| self.style.escapes == Escapes::Quotes)
         {
             Some(double_backslash_line) => Err(RowError::Other(format!(
                 "quotes are written as \\\" in this file, and line {double_backslash_line} has \\\\, which may mean one backslash or two; \
@@ -318,7 +452,7 @@ impl Table {
     /// Returns true if `row` repeats the header, as happens in concatenated files.
     fn repeats_header(&self, row: &Row) -> bool {
         if let Some((_, all)) = &self.mapping {
-            return names(row) == *all;
+            return is_same_header(&names(row), all);
         }
         let first = row
             .cells
@@ -346,7 +480,7 @@ impl Table {
         } else {
             NAMES.len()
         };
-        let mut found: Vec<Option<Vec<u8>>> = vec![None; size];
+        let mut found: Vec<Option<Cell>> = vec![None; size];
         for (index, mut cell) in row.cells.into_iter().enumerate() {
             let Some(column) = self.columns.get(index).copied().flatten() else {
                 if cell.text.is_empty() {
@@ -360,7 +494,7 @@ impl Table {
             };
             let indent = indent(&cell).min(self.indents[index]);
             cell.text.drain(..indent);
-            found[column] = Some(cell.text);
+            found[column] = Some(cell);
         }
         let is_needed = |column: usize| match &self.mapping {
             Some((_, names)) => !names[column].is_empty(),
@@ -378,14 +512,21 @@ impl Table {
                 .filter_map(|(name, cell)| Some((name, cell?)))
                 // Tools write row numbers in an unnamed column, which is kept. Drop unnamed cells only if
                 // they are empty.
-                .filter(|(name, cell)| !(name.is_empty() && cell.is_empty()));
+                .filter(|(name, cell)| !(name.is_empty() && cell.text.is_empty()));
             let cells = cells.map(|(name, cell)| {
-                let text = String::from_utf8(cell).map_err(|_| format!("{name} {}", super::NOT_UTF8))?;
-                Ok((name.clone(), table::Cell::Text(text)))
+                let text = String::from_utf8(cell.text).map_err(|_| format!("{name} {}", super::NOT_UTF8))?;
+                let cell = if cell.is_null {
+                    table::Cell::Null
+                } else {
+                    table::Cell::Text(text)
+                };
+                Ok((name.clone(), cell))
             });
-            return mapping.record(cells.collect::<Result<_, String>>()?);
+            let mut row = DecodedRow::new(cells.collect::<Result<_, String>>()?, "key");
+            row.value_column = mapping.leaves_only_value(row.names()).then_some("value");
+            return mapping.record(row);
         }
-        let mut found = found.into_iter().map(Option::unwrap_or_default);
+        let mut found = found.into_iter().map(|cell| cell.unwrap_or_default().text);
         let [key, value, key_b64, value_b64, expires_at_ms] =
             std::array::from_fn(|_| found.next().unwrap_or_default());
         let expiry = time::parse_expiry(&String::from_utf8_lossy(&expires_at_ms));

@@ -27,6 +27,16 @@ pub(super) fn is_item(item: &Members<'_>) -> bool {
     !item.0.is_empty() && item.0.iter().all(|(_, value)| typed(value))
 }
 
+/// Returns the member `name` of an export record, if it is an item.
+pub(super) fn item<'a>(record: &Members<'a>, name: &str) -> Option<Members<'a>> {
+    record.object(name).filter(is_item)
+}
+
+/// Returns the key attributes of a record of an incremental export.
+pub(super) fn changed_keys<'a>(record: &Members<'a>) -> Option<Members<'a>> {
+    item(record, "Keys").or_else(|| item(record, "Key"))
+}
+
 /// Returns the item's attributes without their type tags.
 pub(super) fn cells(item: &Members<'_>) -> Result<Vec<(String, Cell)>, String> {
     let cell = |(name, value): &(String, &str)| {

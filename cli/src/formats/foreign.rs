@@ -1,5 +1,4 @@
-//! Reads the JSON exports of other stores (Redis, Consul, etcd, CouchDB, MongoDB and DynamoDB), detected by
-//! their field names.
+//! Decodes the JSON records of one file, in a format that is fixed for the file, and applies the column options.
 
 use std::{
     collections::BTreeMap,
@@ -7,15 +6,17 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use bytes::Bytes;
 
 use super::{
-    Content, Plain, Record, dynamodb,
+    Content, ReadSettings, Record,
+    detect::{self, Sample},
+    dynamodb, extended_json,
     members::{Members, string, text},
-    table::{Cell, ColumnMapping, object},
+    native,
+    table::{Cell, ColumnMapping, DecodedRow},
     time,
 };
-use crate::values;
+use crate::{cli::Origin, values};
 
 /// Warnings about imported data that was skipped or cannot be represented, each with its number of
 /// occurrences. The import prints them at the end.
@@ -37,225 +38,235 @@ impl Remarks {
     }
 }
 
-/// Fields that redis-dump and RIOT write for a key: <https://github.com/delano/redis-dump#output-format>,
-/// <https://redis.github.io/riotx/files/export.html>
-const REDIS_FIELDS: [&str; 13] = [
-    "key",
-    "value",
-    "type",
-    "ttl",
-    "db",
-    "size",
-    "event",
-    "time",
-    "timestamp",
-    "mem",
-    "memoryUsage",
-    "absoluteTTL",
-    "stream",
-];
-/// Field names that identify a JSON object as a Redis export record, which has at least one of them.
-const REDIS_MARKER_FIELDS: [&str; 6] = ["ttl", "db", "event", "time", "timestamp", "absoluteTTL"];
-const REDIS_TYPES: [&str; 9] = [
-    "string",
-    "list",
-    "set",
-    "zset",
-    "hash",
-    "stream",
-    "json",
-    "rejson-rl",
-    "none",
-];
-
-/// Fields that `consul kv export` writes for a key:
-/// <https://github.com/hashicorp/consul/blob/main/command/kv/impexp/kvimpexp.go>
-const CONSUL_FIELDS: [&str; 5] = ["key", "flags", "value", "namespace", "partition"];
-
-/// Parses a record exported by another store. Returns `None` if the format is not recognized, and
-/// `Some(Ok(None))` for a record that is skipped and counted in `remarks`.
-pub(super) fn read(members: &Members<'_>, remarks: &Remarks) -> Option<Result<Option<Record>, String>> {
-    let has = |names: &[&str]| names.iter().all(|name| members.has(name));
-    let any = |names: &[&str]| names.iter().any(|name| members.has(name));
-    let redis_type =
-        |value| string(value).is_ok_and(|name| REDIS_TYPES.contains(&name.to_lowercase().as_str()));
-    let only = |names: &[&str]| members.0.iter().all(|(name, _)| names.contains(&name.as_str()));
-    if has(&["key"])
-        && any(&REDIS_MARKER_FIELDS)
-        && members.get("type").is_some_and(redis_type)
-        && only(&REDIS_FIELDS)
-    {
-        return Some(redis(members, remarks));
-    }
-    if has(&["key", "flags"]) && only(&CONSUL_FIELDS) {
-        return Some(consul(members, ["key", "flags", "value"], remarks).map(Some));
-    }
-    if has(&["Key", "Flags", "LockIndex"]) {
-        return Some(consul(members, ["Key", "Flags", "Value"], remarks).map(Some));
-    }
-    if has(&["key", "mod_revision"]) {
-        return Some(etcd(members, remarks).map(Some));
-    }
-    if has(&["header"]) && !any(&["key", "kvs"]) {
-        return Some(Err("the etcd response has no keys".to_owned()));
-    }
-    if is_couchdb_row(members) {
-        return Some(couchdb_row(members, remarks));
-    }
-    if has(&["_id"]) {
-        return Some(document(members, remarks));
-    }
-    if is_dynamodb(members) {
-        return Some(dynamodb(members, None, remarks));
-    }
-    None
+/// Converts the JSON objects of one file to records.
+pub(super) struct Decoder {
+    origin: Origin,
+    mapping: ColumnMapping,
+    /// True if the objects of a generic file have only the field `value` besides their key and expiry.
+    has_only_value: bool,
+    settings: ReadSettings,
 }
 
-/// Returns true for a row from CouchDB's `_all_docs`, `_changes` or a view.
-fn is_couchdb_row(members: &Members<'_>) -> bool {
-    let object_with = |field: &str, name: &str| {
-        let value = members.get(field);
-        value.is_some_and(|value| value.starts_with('{') && value.contains(name))
+impl Decoder {
+    /// Creates the decoder for a file that begins with `samples`, and reports the format to the survey.
+    pub(super) fn new(settings: ReadSettings, samples: &[Sample<'_>]) -> Self {
+        let origin = settings.origin.unwrap_or_else(|| detect::detect(samples));
+        settings.survey.set_format(detect::describe(origin));
+        let mapping = settings.mapping.clone().unwrap_or_default();
+        let has_only_value = samples
+            .iter()
+            .all(|sample| mapping.leaves_only_value(sample.members.0.iter().map(|(name, _)| name.as_str())));
+        Self {
+            origin,
+            mapping,
+            has_only_value,
+            settings,
+        }
+    }
+
+    /// Converts one object. Returns `None` for an object that is not a record.
+    pub(super) fn record(&self, members: &Members<'_>) -> Result<Option<Record>, String> {
+        if self.settings.origin.is_none() && !detect::conforms(self.origin, members) {
+            return Err(format!(
+                "this record does not have the format of the file's first records ({}); if that format is \
+                 wrong, name the right one with --from",
+                detect::describe(self.origin)
+            ));
+        }
+        let remarks = &self.settings.remarks;
+        let row = match self.origin {
+            Origin::Redis => redis(members, remarks)?,
+            Origin::Etcd => etcd(members, remarks)?,
+            Origin::Consul => consul(members, remarks)?,
+            Origin::Couchdb if detect::is_end_of_couchdb_feed(members) => return Ok(None),
+            Origin::Couchdb => couchdb(members, remarks)?,
+            Origin::Mongodb => DecodedRow::new(cells(members, extended_json::cell), "_id"),
+            Origin::Dynamodb => dynamodb(members, &self.mapping)?,
+            _ if self.settings.mapping.is_none() => return native::parse(members)?.record().map(Some),
+            Origin::Dynamoctl if native::has_only_known_fields(members) => exported(members)?,
+            Origin::Dynamoctl | Origin::Json | Origin::Csv | Origin::Cqlsh => self.generic(members)?,
+        };
+        if !row.is_deleted {
+            self.settings.survey.on_columns(row.names());
+        }
+        let record = self.mapping.record(row)?;
+        self.check_unique(&record, members)?;
+        Ok(Some(record))
+    }
+
+    fn generic(&self, members: &Members<'_>) -> Result<DecodedRow, String> {
+        let mut row = json_row(members, "key");
+        if self.mapping.values.is_empty() && (self.has_only_value || self.origin == Origin::Dynamoctl) {
+            if !self.mapping.leaves_only_value(row.names()) {
+                return Err(format!(
+                    "the file's first records have only the field \"value\" to store, but this record has {}; \
+                     pass --value-column for each field to store",
+                    members.names()
+                ));
+            }
+            row.value_column = Some("value");
+        }
+        Ok(row)
+    }
+
+    /// Fails if two different records of the source store have the same key, so that one would be lost.
+    fn check_unique(&self, record: &Record, members: &Members<'_>) -> Result<(), String> {
+        let (survey, key) = (&self.settings.survey, &record.key);
+        let is_snapshot = matches!(&record.content, Content::Plain(plain) if !plain.is_update);
+        let cause = match self.origin {
+            Origin::Redis if survey.is_collision(key, members.get("db")) => {
+                "occurs in several Redis databases; keep them apart with --key-column db --key-column key, or \
+                 dump each database separately"
+            }
+            Origin::Dynamodb if is_snapshot && survey.is_collision(key, &members.0) => {
+                "belongs to several DynamoDB items; if the table has a sort key, name it with a second \
+                 --key-column, and delete the keys that were imported without it"
+            }
+            _ => return Ok(()),
+        };
+        Err(format!("the key {:?} {cause}", values::show(key)))
+    }
+}
+
+fn cells(members: &Members<'_>, cell: impl Fn(&str) -> Cell) -> Vec<(String, Cell)> {
+    members
+        .0
+        .iter()
+        .map(|(name, value)| (name.clone(), cell(value)))
+        .collect()
+}
+
+fn json_row(members: &Members<'_>, key_column: &str) -> DecodedRow {
+    DecodedRow::new(cells(members, |json| Cell::Json(json.to_owned())), key_column)
+}
+
+/// Decodes a record of `dynamoctl export`.
+fn exported(members: &Members<'_>) -> Result<DecodedRow, String> {
+    let line = native::parse(members)?;
+    if line.typed.is_some() {
+        return Err("column options do not apply to a record with a data type; omit them".to_owned());
+    }
+    let mut row = json_row(members, "key");
+    for (name, encoded) in [("key", "key_b64"), ("value", "value_b64")] {
+        if members.get_non_null(encoded).is_some() {
+            row.set(name, base64(members, encoded)?);
+        }
+    }
+    row.value_column = Some("value");
+    (row.metadata.expires_at_ms, row.metadata.sibling) = (line.expires_at_ms, line.sibling);
+    Ok(row)
+}
+
+/// Decodes a Redis record. Strings are stored as is; lists, sets and hashes are stored as their exported JSON.
+fn redis(members: &Members<'_>, remarks: &Remarks) -> Result<DecodedRow, String> {
+    let mut row = json_row(members, "key");
+    let ttl_field = if members.get_non_null("absoluteTTL").is_some() {
+        "absoluteTTL"
+    } else {
+        "ttl"
     };
-    let is_change = members.has("seq") && members.has("changes");
-    members.has("id") && (is_change || object_with("value", "\"rev\"") || object_with("doc", "\"_id\""))
-}
-
-/// Returns true for a DynamoDB item, bare or in an export wrapper. Checks the structure, because other tables
-/// may have columns with the same names.
-fn is_dynamodb(members: &Members<'_>) -> bool {
-    let object = |name: &str| members.get(name).filter(|value| value.starts_with('{'));
-    let is_wrapped = |item: &str| Members::parse(item).is_ok_and(|item| dynamodb::is_item(&item));
-    object("Keys").is_some() && object("Metadata").is_some()
-        || dynamodb::is_item(members)
-        || object("Item").is_some_and(is_wrapped)
-}
-
-/// Converts a JSON object to a record using the user's column mapping. Returns `None` if the record is
-/// skipped.
-pub(super) fn row(
-    members: &Members<'_>,
-    mapping: &ColumnMapping,
-    remarks: &Remarks,
-) -> Result<Option<Record>, String> {
-    if is_dynamodb(members) {
-        return dynamodb(members, Some(mapping), remarks);
-    }
-    if is_couchdb_row(members)
-        && let Some(document) = members.get_non_null("doc")
-    {
-        return mapping.record(cells(&Members::parse(document)?)).map(Some);
-    }
-    mapping.record(cells(members)).map(Some)
-}
-
-fn cells(members: &Members<'_>) -> Vec<(String, Cell)> {
-    let cell = |(name, value): &(String, &str)| (name.clone(), Cell::Json((*value).to_owned()));
-    members.0.iter().map(cell).collect()
-}
-
-fn record(
-    key: impl Into<Bytes>,
-    value: impl Into<Bytes>,
-    expires_at_ms: Option<u64>,
-) -> Result<Record, String> {
-    let key = key.into();
-    if key.is_empty() {
-        return Err(super::EMPTY_KEY.to_owned());
-    }
-    let content = Content::Plain(Plain {
-        value: value.into(),
-        expires_at_ms,
-        ..Plain::default()
-    });
-    Ok(Record { key, content })
-}
-
-/// Parses a Redis record. Strings are stored as is; lists, sets and hashes are stored as their exported JSON.
-fn redis(members: &Members<'_>, remarks: &Remarks) -> Result<Option<Record>, String> {
-    let ttl = members
-        .get_non_null("absoluteTTL")
-        .or(members.get_non_null("ttl"))
-        .unwrap_or("-1");
+    let ttl = members.get_non_null(ttl_field).unwrap_or("-1");
     let kind = members.get("type").map(text).transpose()?.unwrap_or_default();
     // Redis reports this for a key that no longer existed when it was read.
     if ttl == "-2" || kind.eq_ignore_ascii_case("none") {
-        remarks.add("keys had been deleted in Redis before they were exported, and are left out");
-        return Ok(None);
+        remarks.add("keys had been deleted in Redis before they were exported");
+        row.is_deleted = true;
+        return Ok(row);
     }
-    let value = members
-        .get_non_null("value")
-        .ok_or("the Redis record's value is missing; export the keys of Redis with their values")?;
-    if members.get_non_null("db").is_some_and(|db| db != "0") {
-        remarks.add("keys come from a Redis database other than 0; keys with the same name are now siblings");
+    if members.get_non_null("value").is_none() {
+        return Err(
+            "the Redis record's value is missing; export the keys of Redis with their values".to_owned(),
+        );
     }
-    let key = text(members.get("key").unwrap_or_default())?;
-    let expiry = time::parse_redis_expiry(ttl, values::now_ms())?;
-    let mut record = record(key, text(value)?, expiry)?;
-    if let Content::Plain(plain) = &mut record.content {
-        plain.relative_ttl = expiry.is_some();
+    // RIOT writes absolute times, among which 0 is not a remaining lifetime.
+    let is_absolute = ["absoluteTTL", "event", "time", "timestamp"]
+        .iter()
+        .any(|name| members.has(name));
+    let expiry = time::parse_redis_expiry(
+        if is_absolute && ttl == "0" { "-1" } else { ttl },
+        values::now_ms(),
+    )?;
+    if members.has(ttl_field) {
+        let at_ms = expiry.map(|at_ms| at_ms.to_string()).unwrap_or_default();
+        row.set(ttl_field, Cell::Decoded(ttl.to_owned(), at_ms.into_bytes()));
     }
-    Ok(Some(record))
+    row.value_column = Some("value");
+    (row.metadata.expires_at_ms, row.metadata.relative_ttl) = (expiry, expiry.is_some());
+    Ok(row)
 }
 
-/// Parses a Consul record, from `consul kv export` or from the HTTP API.
-fn consul(
-    members: &Members<'_>,
-    [key, flags, value]: [&str; 3],
-    remarks: &Remarks,
-) -> Result<Record, String> {
+/// Decodes a Consul record, from `consul kv export` or from the HTTP API.
+fn consul(members: &Members<'_>, remarks: &Remarks) -> Result<DecodedRow, String> {
+    let [key, flags, value] = if members.has("Key") {
+        ["Key", "Flags", "Value"]
+    } else {
+        ["key", "flags", "value"]
+    };
     if members.get(flags).is_some_and(|flags| flags != "0") {
         remarks.add("keys had flags in Consul, which are left out");
     }
-    let key = text(members.get(key).unwrap_or_default())?;
-    record(key, base64("value", members.get_non_null(value))?, None)
+    let mut row = json_row(members, key);
+    row.set(value, base64(members, value)?);
+    row.value_column = Some(value);
+    Ok(row)
 }
 
-/// Parses an etcd key-value pair, in which empty fields are omitted:
+/// Decodes an etcd key-value pair, in which empty fields are omitted:
 /// <https://github.com/etcd-io/etcd/blob/main/api/mvccpb/kv.proto>
-fn etcd(members: &Members<'_>, remarks: &Remarks) -> Result<Record, String> {
+fn etcd(members: &Members<'_>, remarks: &Remarks) -> Result<DecodedRow, String> {
+    if detect::is_empty_etcd_response(members) {
+        return Err("the etcd response has no keys".to_owned());
+    }
     if members.get("lease").is_some_and(|lease| lease != "0") {
         remarks.add("keys had a lease in etcd, but the file has no expiry time for them: they do not expire");
     }
-    record(
-        base64("key", members.get("key"))?,
-        base64("value", members.get_non_null("value"))?,
-        None,
-    )
+    let mut row = json_row(members, "key");
+    for name in ["key", "value"] {
+        row.set(name, base64(members, name)?);
+    }
+    row.value_column = Some("value");
+    Ok(row)
 }
 
-fn base64(name: &str, value: Option<&str>) -> Result<Vec<u8>, String> {
-    let text = value.map(string).transpose()?.unwrap_or_default();
-    STANDARD
+/// Decodes the member `name`. An absent member is empty.
+fn base64(members: &Members<'_>, name: &str) -> Result<Cell, String> {
+    let text = members
+        .get_non_null(name)
+        .map(string)
+        .transpose()?
+        .unwrap_or_default();
+    let bytes = STANDARD
         .decode(text)
-        .map_err(|error| format!("{name} is not base64: {error}"))
+        .map_err(|error| format!("{name} is not base64: {error}"))?;
+    Ok(Cell::from_bytes(bytes))
 }
 
-/// Parses a CouchDB row from `_all_docs` or `_changes`:
+/// Decodes a CouchDB document, or a row of `_all_docs` or `_changes`:
 /// <https://docs.couchdb.org/en/stable/api/database/bulk-api.html>
-fn couchdb_row(members: &Members<'_>, remarks: &Remarks) -> Result<Option<Record>, String> {
-    if let Some(row) = members.get_non_null("doc") {
-        return document(&Members::parse(row)?, remarks);
+fn couchdb(members: &Members<'_>, remarks: &Remarks) -> Result<DecodedRow, String> {
+    if members.has("_id") {
+        return Ok(couchdb_document(members, remarks));
     }
-    let deleted = members
-        .get("value")
-        .is_some_and(|value| value.contains("\"deleted\":true"));
-    if !deleted && members.get("deleted") != Some("true") {
-        return Err(
-            "in this CouchDB row the document is missing; export with _all_docs?include_docs=true".to_owned(),
-        );
-    }
-    remarks.add("documents had been deleted in CouchDB, and are left out");
-    Ok(None)
+    let is_deleted = |members: &Members<'_>| members.get("deleted") == Some("true");
+    let is_deleted = is_deleted(members) || members.object("value").is_some_and(|value| is_deleted(&value));
+    let mut row = match (members.get_non_null("doc"), members.get("id")) {
+        (Some(document), _) => couchdb_document(&Members::parse(document)?, remarks),
+        (None, Some(id)) if is_deleted => {
+            DecodedRow::new(vec![("_id".to_owned(), Cell::Json(id.to_owned()))], "_id")
+        }
+        (None, _) => {
+            return Err(
+                "in this CouchDB row the document is missing; export with ?include_docs=true".to_owned(),
+            );
+        }
+    };
+    row.is_deleted |= is_deleted;
+    row.metadata.is_update = members.has("seq");
+    Ok(row)
 }
 
-/// Parses a CouchDB or MongoDB document. The key is `_id`, and the value is the document without its id and
-/// revision fields.
-fn document(members: &Members<'_>, remarks: &Remarks) -> Result<Option<Record>, String> {
-    if members.get("_deleted") == Some("true") {
-        remarks.add("documents had been deleted in CouchDB, and are left out");
-        return Ok(None);
-    }
+/// Decodes a CouchDB document, without its revision fields.
+fn couchdb_document(members: &Members<'_>, remarks: &Remarks) -> DecodedRow {
     if members
         .get("_attachments")
         .is_some_and(|all| all.contains("\"stub\":true"))
@@ -265,320 +276,53 @@ fn document(members: &Members<'_>, remarks: &Remarks) -> Result<Option<Record>, 
              include it",
         );
     }
-    let id = members.get("_id").unwrap_or_default();
-    // <https://www.mongodb.com/docs/manual/reference/mongodb-extended-json/>
-    let object_id = id.starts_with('{').then(|| Members::parse(id)).transpose()?;
-    let id = object_id.as_ref().and_then(|id| id.get("$oid")).unwrap_or(id);
-    let mut fields = cells(members);
-    fields.retain(|(name, _)| !["_id", "_rev", "_revisions"].contains(&name.as_str()));
-    record(text(id)?, object(fields), None).map(Some)
+    let mut row = json_row(members, "_id");
+    row.cells
+        .retain(|(name, _)| name != "_rev" && name != "_revisions");
+    row.is_deleted = members.get("_deleted") == Some("true");
+    row
 }
 
-fn dynamodb(
-    members: &Members<'_>,
-    mapping: Option<&ColumnMapping>,
-    remarks: &Remarks,
-) -> Result<Option<Record>, String> {
+/// Decodes an item of a scan or a full export, or a change of an incremental export.
+fn dynamodb(members: &Members<'_>, mapping: &ColumnMapping) -> Result<DecodedRow, String> {
     // A bare item may have attributes with the same names as the wrapper's fields.
-    let wrapper_field = |name: &str| members.get_non_null(name).filter(|_| !dynamodb::is_item(members));
-    let inner = wrapper_field("Item").or(wrapper_field("NewImage"));
-    let item = inner.map(Members::parse).transpose()?;
-    let item = match &item {
-        Some(item) => item,
-        None if wrapper_field("Keys").is_some() => {
-            remarks.add("items had been deleted in DynamoDB, and are left out");
-            return Ok(None);
+    let is_bare = dynamodb::is_item(members);
+    let Some(keys) = dynamodb::changed_keys(members).filter(|_| !is_bare) else {
+        let wrapped = members
+            .get_non_null("Item")
+            .filter(|_| !is_bare)
+            .map(Members::parse)
+            .transpose()?;
+        let item = wrapped.as_ref().unwrap_or(members);
+        // Earlier releases used the attribute `key` if only other column options were given.
+        let has_options = !mapping.values.is_empty() || mapping.expires.is_some();
+        if mapping.keys.is_empty() && !(has_options && item.has("key")) {
+            return Err(format!(
+                "this is a DynamoDB item, but the file does not say which attribute is its key; pass \
+                 --key-column with one of {}",
+                item.names()
+            ));
         }
-        None => members,
+        return Ok(DecodedRow::new(dynamodb::cells(item)?, "key"));
     };
-    if let Some(mapping) = mapping {
-        return mapping.record(dynamodb::cells(item)?).map(Some);
-    }
-    // An incremental export lists the key attributes; a full export does not.
-    let Some(keys) = wrapper_field("Keys") else {
+    // The order of the key attributes varies, and does not show which is the partition key.
+    let is_part_of_key = mapping.keys.len() < keys.0.len() && mapping.keys.iter().all(|name| keys.has(name));
+    if keys.0.len() > 1 && is_part_of_key {
         return Err(format!(
-            "this is a DynamoDB item, but the file does not say which attribute is its key; pass --key-column with \
-             one of {}",
-            item.names()
+            "the DynamoDB table's key has the attributes {}; pass --key-column for each, in the same order \
+             as for the full export",
+            keys.names()
         ));
-    };
-    let mapping = ColumnMapping {
-        keys: Members::parse(keys)?
-            .0
-            .into_iter()
-            .map(|(name, _)| name)
-            .collect(),
-        separator: ":".to_owned(),
-        ..ColumnMapping::default()
-    };
-    mapping.record(dynamodb::cells(item)?).map(Some)
+    }
+    let new_image = members.get_non_null("NewImage");
+    let image = new_image.or(members.get_non_null("OldImage")).unwrap_or("{}");
+    let mut row = DecodedRow::new(dynamodb::cells(&Members::parse(image)?)?, &keys.0[0].0);
+    for (name, cell) in dynamodb::cells(&keys)? {
+        row.set(&name, cell);
+    }
+    (row.is_deleted, row.metadata.is_update) = (new_image.is_none(), true);
+    Ok(row)
 }
 
 #[cfg(test)]
-mod tests {
-    use std::io::Cursor;
-
-    use super::*;
-    use crate::{
-        cli::RecordFormat,
-        formats::{ReadSettings, read},
-    };
-
-    fn read_as(
-        format: RecordFormat,
-        text: &str,
-        mapping: Option<ColumnMapping>,
-    ) -> (Vec<Result<Record, String>>, Remarks) {
-        let remarks = Remarks::default();
-        let settings = ReadSettings {
-            format,
-            encoding: None,
-            backslashes: false,
-            mapping,
-            remarks: remarks.clone(),
-        };
-        let all = read(settings, Cursor::new(text.as_bytes().to_vec()));
-        (all.map(|parsed| parsed.record).collect(), remarks)
-    }
-
-    /// Returns the parsed keys and values, and the number of distinct remarks.
-    #[track_caller]
-    fn parse_ok(text: &str, mapping: Option<ColumnMapping>) -> (Vec<(String, String)>, usize) {
-        let (all, remarks) = read_as(RecordFormat::Ndjson, text, mapping);
-        let to_text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
-        let pair = |record: Result<Record, String>| {
-            let record = record.unwrap();
-            (to_text(&record.key), to_text(&record.content.cell().unwrap()))
-        };
-        (all.into_iter().map(pair).collect(), remarks.all().len())
-    }
-
-    fn pairs<const N: usize>(all: [(&str, &str); N]) -> Vec<(String, String)> {
-        all.map(|(key, value)| (key.to_owned(), value.to_owned()))
-            .to_vec()
-    }
-
-    fn mapping_of(keys: &[&str], values: &[&str]) -> ColumnMapping {
-        let owned = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        ColumnMapping {
-            keys: owned(keys),
-            separator: ":".to_owned(),
-            values: owned(values),
-            expires: None,
-        }
-    }
-
-    #[test]
-    fn redis_dump_is_parsed() {
-        let dump = r#"{"db":0,"key":"greeting","ttl":-1,"type":"string","value":"hello","size":5}
-{"db":0,"key":"tags","ttl":-1,"type":"set","value":["new","red"],"size":6}
-{"db":0,"key":"h","ttl":-1,"type":"hash","value":{"b":"1","a":"2"},"size":4}
-{"db":0,"key":"gone","ttl":-2,"type":"none","value":"","size":0}"#;
-        let expected = pairs([
-            ("greeting", "hello"),
-            ("tags", r#"["new","red"]"#),
-            ("h", r#"{"b":"1","a":"2"}"#),
-        ]);
-        assert_eq!(parse_ok(dump, None), (expected, 1));
-        let riot = r#"[
- {"key":"gen:71","event":"scan","timestamp":1730880592559,"type":"ReJSON-RL","ttl":-1,"value":"{\"f\":1}"},
- {"key":"gen:83","event":"scan","time":"2024-11-06T08:23:12.559Z","type":"zset","value":[{"value":"59","score":2.5}]}
-]"#;
-        let expected = pairs([
-            ("gen:71", r#"{"f":1}"#),
-            ("gen:83", r#"[{"value":"59","score":2.5}]"#),
-        ]);
-        assert_eq!(parse_ok(riot, None), (expected, 0));
-        let expiry = |ttl: u64| {
-            let text = format!(r#"{{"db":0,"key":"s","ttl":{ttl},"type":"string","value":"a","size":1}}"#);
-            let (mut all, _) = read_as(RecordFormat::Ndjson, &text, None);
-            all.remove(0).unwrap().expires_at_ms().unwrap()
-        };
-        let remaining = expiry(3600) - values::now_ms();
-        assert!((3_500_000..=3_600_000).contains(&remaining), "{remaining}");
-        assert_eq!(expiry(4_000_000_000_123), 4_000_000_000_123);
-    }
-
-    #[test]
-    fn consul_and_etcd_exports_are_parsed() {
-        let consul = "[\n\t{\n\t\t\"key\": \"shop/limit\",\n\t\t\"flags\": 0,\n\t\t\"value\": \"NQ==\"\n\t},\n\t{\n\t\t\"key\": \
-                      \"shop/empty\",\n\t\t\"flags\": 7,\n\t\t\"value\": \"\"\n\t}\n]\n";
-        let expected = pairs([("shop/limit", "5"), ("shop/empty", "")]);
-        assert_eq!(parse_ok(consul, None), (expected.clone(), 1));
-        let http = r#"[{"LockIndex":0,"Key":"shop/limit","Flags":0,"Value":"NQ==","CreateIndex":1,"ModifyIndex":1},
-{"LockIndex":0,"Key":"shop/empty","Flags":0,"Value":null,"CreateIndex":1,"ModifyIndex":1}]"#;
-        assert_eq!(parse_ok(http, None), (expected, 0));
-        let etcd = r#"{"header":{"cluster_id":14841639068965178418,"member_id":10276657743932975437,"revision":4,"raft_term":2},"kvs":[{"key":"Zm9v","create_revision":2,"mod_revision":2,"version":1,"value":"YmFy"},{"key":"ZW1wdHk=","create_revision":3,"mod_revision":3,"version":1,"lease":7587848390931364612}],"count":2}"#;
-        let expected = pairs([("foo", "bar"), ("empty", "")]);
-        assert_eq!(parse_ok(etcd, None), (expected.clone(), 1));
-        // Pretty-printed as by jq; then several responses, one of them truncated by a limit.
-        let json: serde_json::Value = serde_json::from_str(etcd).unwrap();
-        assert_eq!(parse_ok(&format!("{json:#}"), None), (expected.clone(), 1));
-        let limited = etcd.replace("\"count\"", "\"more\":true,\"count\"");
-        assert_eq!(
-            parse_ok(&format!("{etcd}\n{limited}\n"), None),
-            ([expected.clone(), expected].concat(), 2)
-        );
-        let (none, _) = read_as(
-            RecordFormat::Ndjson,
-            r#"{"header":{"revision":4},"count":0}"#,
-            None,
-        );
-        assert!(none[0].as_ref().unwrap_err().contains("no key"), "{none:?}");
-        let (cut, _) = read_as(RecordFormat::Ndjson, &etcd[..etcd.len() - 14], None);
-        assert!(cut.last().unwrap().is_err(), "{cut:?}");
-    }
-
-    #[test]
-    fn couchdb_and_mongodb_documents_are_parsed() {
-        let couchdb = "{\"total_rows\":3,\"offset\":0,\"rows\":[\r\n\
-                       {\"id\":\"a\",\"key\":\"a\",\"value\":{\"rev\":\"1-x\"},\"doc\":{\"_id\":\"a\",\"_rev\":\"1-x\",\"n\":1.50}},\r\n\
-                       {\"id\":\"b\",\"key\":\"b\",\"value\":{\"rev\":\"2-x\",\"deleted\":true},\"doc\":null}\r\n]}\n";
-        assert_eq!(parse_ok(couchdb, None), (pairs([("a", r#"{"n":1.50}"#)]), 1));
-        let backup = "[{\"_id\":\"a\",\"_rev\":\"1-x\",\"n\":1}]\n[{\"_id\":\"b\",\"_rev\":\"1-y\"}]\n";
-        assert_eq!(
-            parse_ok(backup, None),
-            (pairs([("a", r#"{"n":1}"#), ("b", "{}")]), 0)
-        );
-        let mongodb = r#"{"_id":{"$oid":"65a1"},"name":"Potato"}"#;
-        assert_eq!(
-            parse_ok(mongodb, None),
-            (pairs([("65a1", r#"{"name":"Potato"}"#)]), 0)
-        );
-        let (names, _) = read_as(
-            RecordFormat::Ndjson,
-            r#"{"id":"a","key":"a","value":{"rev":"1-x"}}"#,
-            None,
-        );
-        assert!(
-            names[0].as_ref().unwrap_err().contains("include_docs"),
-            "{names:?}"
-        );
-    }
-
-    #[test]
-    fn dynamodb_export_is_parsed() {
-        let item = r#"{"id":{"S":"sku-1"},"price":{"N":"0.250"},"raw":{"B":"AP8="},"on":{"BOOL":true},"none":{"NULL":true},"all":{"L":[{"N":"1"},{"M":{"a":{"SS":["x"]}}}]},"sizes":{"NS":["1","2"]}}"#;
-        let exported = format!("{{\"Item\":{item}}}\n");
-        let rest =
-            r#"{"price":0.250,"raw":"AP8=","on":true,"none":null,"all":[1,{"a":["x"]}],"sizes":[1,2]}"#;
-        assert_eq!(
-            parse_ok(&exported, Some(mapping_of(&["id"], &[]))),
-            (pairs([("sku-1", rest)]), 0)
-        );
-        assert_eq!(
-            parse_ok(&exported, Some(mapping_of(&["id"], &["price"]))),
-            (pairs([("sku-1", "0.250")]), 0)
-        );
-        let scan =
-            format!("{{\n  \"Items\": [\n    {item}\n  ],\n  \"Count\": 1,\n  \"NextToken\": \"e\"\n}}\n");
-        assert_eq!(
-            parse_ok(&scan, Some(mapping_of(&["id", "price"], &["on"]))),
-            (pairs([("sku-1:0.250", "true")]), 1)
-        );
-        let plain = r#"{"Items":[{"id":{"S":"a"},"Item":{"S":"x"},"Keys":{"N":"3"}}]}"#;
-        assert_eq!(
-            parse_ok(plain, Some(mapping_of(&["id"], &["Keys"]))),
-            (pairs([("a", "3")]), 0)
-        );
-        let changes = format!(
-            "{{\"Metadata\":{{\"WriteTimestampMicros\":{{\"N\":\"1\"}}}},\"Keys\":{{\"id\":{{\"S\":\"sku-1\"}}}},\"NewImage\":{item}}}\n\
-             {{\"Metadata\":{{}},\"Keys\":{{\"id\":{{\"S\":\"b\"}}}},\"OldImage\":{{}}}}\n"
-        );
-        assert_eq!(parse_ok(&changes, None), (pairs([("sku-1", rest)]), 1));
-        let (all, _) = read_as(RecordFormat::Ndjson, &exported, None);
-        let reason = all[0].as_ref().unwrap_err();
-        assert!(
-            reason.contains("--key-column") && reason.contains("\"price\""),
-            "{reason}"
-        );
-        let deep = format!(
-            "{{\"Item\":{{\"id\":{}{}}}}}",
-            "{\"L\":[".repeat(5000),
-            "]}".repeat(5000)
-        );
-        assert!(read_as(RecordFormat::Ndjson, &deep, Some(mapping_of(&["id"], &[]))).0[0].is_err());
-    }
-
-    #[test]
-    fn arbitrary_table_is_parsed_with_selected_columns() {
-        let csv = "id;name;price\nsku-1;Potato;5\nsku-2;\"=On;ion\";\n";
-        let read = |mapping| {
-            let (all, _) = read_as(RecordFormat::Csv, csv, mapping);
-            let value = |record: Result<Record, String>| record.map(|record| record.content.cell().unwrap());
-            all.into_iter().map(value).collect::<Vec<_>>()
-        };
-        assert_eq!(
-            read(Some(mapping_of(&["id"], &["name"]))),
-            [Ok("Potato".into()), Ok("=On;ion".into())]
-        );
-        assert_eq!(
-            read(Some(mapping_of(&["id"], &[]))),
-            [
-                Ok(r#"{"name":"Potato","price":"5"}"#.into()),
-                Ok(r#"{"name":"=On;ion","price":""}"#.into())
-            ]
-        );
-        // pandas writes an unnamed index column.
-        let (all, _) = read_as(
-            RecordFormat::Csv,
-            ",id,name\n0,a,x\n",
-            Some(mapping_of(&["id"], &["name"])),
-        );
-        assert_eq!(all[0].as_ref().unwrap().content.cell(), Some("x".into()));
-        for (mapping, reason) in [
-            (Some(mapping_of(&["sku"], &[])), "\"price\""),
-            (None, "--key-column"),
-        ] {
-            let message = read(mapping)[0].clone().unwrap_err();
-            assert!(message.contains(reason), "{message}");
-        }
-        let rows = "{\"id\":5,\"name\":\"x\",\"at\":\"2027-01-15\"}\n{\"id\":null}\n";
-        let expires = Some(ColumnMapping {
-            expires: Some("at".to_owned()),
-            ..mapping_of(&["id"], &["name"])
-        });
-        let (all, _) = read_as(RecordFormat::Ndjson, rows, expires);
-        assert_eq!(all[0].as_ref().unwrap().expires_at_ms(), Some(1_799_971_200_000));
-        assert!(all[1].is_err());
-        // Columns with the same names as fields in other stores' exports.
-        for row in [
-            r#"{"id":1,"Item":"Potato","Keys":2,"Metadata":3}"#,
-            r#"{"id":1,"doc":"a.pdf","flags":0,"key":"a"}"#,
-        ] {
-            let rest = row.replace("\"id\":1,", "");
-            assert_eq!(
-                parse_ok(row, Some(mapping_of(&["id"], &[]))),
-                (pairs([("1", rest.as_str())]), 0)
-            );
-            let (all, _) = read_as(RecordFormat::Ndjson, row, None);
-            assert!(
-                all[0].as_ref().unwrap_err().contains("field \"id\" is not known"),
-                "{all:?}"
-            );
-        }
-        // Without the separator check, these two rows would produce the same key.
-        let parts = "{\"a\":\"x:y\",\"b\":\"z\"}\n{\"a\":\"x\",\"b\":\"y:z\"}\n";
-        let (all, _) = read_as(RecordFormat::Ndjson, parts, Some(mapping_of(&["a", "b"], &[])));
-        assert!(
-            all[0].as_ref().unwrap_err().contains("--key-separator") && all[1].is_ok(),
-            "{all:?}"
-        );
-    }
-
-    #[test]
-    fn non_string_json_values_are_imported_verbatim() {
-        let text = "{\"key\":\"a\",\"value\":5}\n{\"key\":7,\"value\":0.250}\n{\"key\":\"c\",\"value\":null}\n\
-                    {\"key\":\"d\",\"value\":{\"b\": [1, true]}}\n{\"key\":\"e\",\"value\":null,\"value_b64\":\"NQ==\"}\n";
-        let expected = pairs([
-            ("a", "5"),
-            ("7", "0.250"),
-            ("c", "null"),
-            ("d", r#"{"b": [1, true]}"#),
-            ("e", "5"),
-        ]);
-        assert_eq!(parse_ok(text, None), (expected, 0));
-        let (all, _) = read_as(RecordFormat::Ndjson, "{\"alice\":1,\"bob\":2}\n", None);
-        assert!(all[0].as_ref().unwrap_err().contains("to_entries"), "{all:?}");
-    }
-}
+mod tests;

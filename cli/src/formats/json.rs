@@ -1,13 +1,14 @@
 //! Reads JSON records: one object per line, an array of objects, or a sequence of multi-line objects. The
 //! array may be wrapped in an API response object.
 
-use std::io::Read;
+use std::{collections::VecDeque, io::Read};
 
 use super::{
-    Line, NOT_UTF8, ParsedLine, ReadSettings, Record, foreign,
-    members::{self, Members, string, text},
+    NOT_UTF8, ParsedLine, RECORD_BYTES_MAX, ReadSettings,
+    detect::Sample,
+    foreign::Decoder,
+    members::{self, Members},
     source::Source,
-    time, typed,
 };
 
 /// Names of the record arrays in etcd, DynamoDB and CouchDB responses. `BEFORE_LISTS` names the fields that
@@ -29,10 +30,86 @@ const BEFORE_LISTS: [&str; 10] = [
 /// imported API response of etcd, DynamoDB or CouchDB.
 const RESPONSE_HEAD_MAX: usize = 4 << 10;
 
+/// Size in bytes above which an object that begins with an array of records is always an API response.
+const RESPONSE_PEEK_MAX: usize = RECORD_BYTES_MAX / 2;
+/// Maximum number of records, and of bytes, from which a file's format is detected.
+const SAMPLE_RECORDS: usize = 100;
+const SAMPLE_BYTES: usize = 4 << 20;
+
+/// An iterator over the records of a JSON file.
 pub(super) struct JsonReader<R> {
+    objects: ObjectReader<R>,
+    /// The objects that were read ahead to detect the format.
+    samples: VecDeque<Result<RawObject, ParsedLine>>,
+    decoder: Decoder,
+}
+
+/// The unparsed text of one record.
+struct RawObject {
+    line: u64,
+    text: Vec<u8>,
+    is_in_array: bool,
+}
+
+impl RawObject {
+    fn members(&self) -> Result<Members<'_>, String> {
+        Members::parse(std::str::from_utf8(&self.text).map_err(|_| NOT_UTF8)?)
+    }
+}
+
+impl<R: Read> JsonReader<R> {
+    /// Reads the first records to detect the file's format.
+    pub(super) fn new(reader: R, settings: ReadSettings) -> Self {
+        let mut objects = ObjectReader::new(reader, settings.clone());
+        let (mut samples, mut bytes) = (VecDeque::new(), 0);
+        while samples.len() < SAMPLE_RECORDS
+            && bytes < SAMPLE_BYTES
+            && let Some(object) = objects.next()
+        {
+            bytes += object.as_ref().map_or(0, |object| object.text.len());
+            samples.push_back(object);
+        }
+        let parsed = samples.iter().flatten().filter_map(|object| {
+            let (members, is_in_array) = (object.members().ok()?, object.is_in_array);
+            Some(Sample { members, is_in_array })
+        });
+        let decoder = Decoder::new(settings, &parsed.collect::<Vec<_>>());
+        Self {
+            objects,
+            samples,
+            decoder,
+        }
+    }
+}
+
+impl<R: Read> Iterator for JsonReader<R> {
+    type Item = ParsedLine;
+
+    fn next(&mut self) -> Option<ParsedLine> {
+        loop {
+            let object = match self.samples.pop_front().or_else(|| self.objects.next())? {
+                Ok(object) => object,
+                Err(fatal) => return Some(fatal),
+            };
+            let record = object.members().and_then(|members| self.decoder.record(&members));
+            if let Some(record) = record.transpose() {
+                return Some(ParsedLine {
+                    line: object.line,
+                    record,
+                    is_fatal: false,
+                });
+            }
+        }
+    }
+}
+
+/// An iterator that splits a JSON file into the text of its records. It ends after a fatal error.
+struct ObjectReader<R> {
     source: Source<R>,
     settings: ReadSettings,
     shape: Shape,
+    /// True if the file consists of API responses, as decided from its first object.
+    has_responses: bool,
     /// True while inside an array, which must be closed before the end of the file.
     in_array: bool,
     /// True while reading an array of records that is wrapped in an API response, such as etcd's `kvs`.
@@ -49,12 +126,13 @@ enum Shape {
     Done,
 }
 
-impl<R: Read> JsonReader<R> {
-    pub(super) fn new(reader: R, settings: ReadSettings) -> Self {
+impl<R: Read> ObjectReader<R> {
+    fn new(reader: R, settings: ReadSettings) -> Self {
         Self {
             source: Source::new(reader),
             settings,
             shape: Shape::Unknown,
+            has_responses: false,
             in_array: false,
             in_response: false,
         }
@@ -64,7 +142,9 @@ impl<R: Read> JsonReader<R> {
     fn shape(&mut self) -> Result<Shape, String> {
         let space = self.space()?;
         self.source.consume(space);
-        if self.list()?.is_some() {
+        let has_list = self.list()?.is_some();
+        self.has_responses = has_list && !self.has_key_field();
+        if self.has_responses {
             return Ok(Shape::Objects);
         }
         let (length, _) = self.source.line_length(0)?;
@@ -74,8 +154,23 @@ impl<R: Read> JsonReader<R> {
         };
         Ok(match text.first() {
             Some(b'[') => Shape::Objects,
-            Some(b'{') if text.iter().all(|byte| *byte != b'"') && is_incomplete(text) => Shape::Objects,
+            Some(b'{') if (has_list || !text.contains(&b'"')) && is_incomplete(text) => Shape::Objects,
             _ => Shape::Lines,
+        })
+    }
+
+    /// Returns true if the next object has a key field of its own. It is then a record, even if it begins with
+    /// an array such as `results`.
+    fn has_key_field(&mut self) -> bool {
+        let Ok(length) = object(&mut self.source, 0, RESPONSE_PEEK_MAX) else {
+            return false;
+        };
+        let text = String::from_utf8_lossy(self.source.peeked(length));
+        let keys = self.settings.mapping.iter().flat_map(|mapping| &mapping.keys);
+        Members::parse(&text).is_ok_and(|members| {
+            keys.map(String::as_str)
+                .chain(["_id"])
+                .any(|name| members.has(name) && !BEFORE_LISTS.contains(&name))
         })
     }
 
@@ -100,7 +195,7 @@ impl<R: Read> JsonReader<R> {
     /// Consumes the rest of a response after its record array, and adds a remark if the response was
     /// paginated.
     fn finish_response(&mut self) -> Result<(), String> {
-        let length = object(&mut self.source, 1)?;
+        let length = object(&mut self.source, 1, usize::MAX)?;
         let rest = String::from_utf8_lossy(self.source.peeked(length)).replace(char::is_whitespace, "");
         if rest.contains("\"more\":true")
             || rest.contains("\"NextToken\":")
@@ -124,46 +219,36 @@ impl<R: Read> JsonReader<R> {
         Ok(length)
     }
 
-    fn next_line(&mut self) -> Result<Option<ParsedLine>, String> {
+    fn next_line(&mut self) -> Result<Option<RawObject>, String> {
         loop {
             let line = self.source.line();
             let (length, full_length) = self.source.line_length(0)?;
             if full_length == 0 {
                 return Ok(None);
             }
-            let text = self.source.peeked(length).trim_ascii();
-            let record = if text.is_empty() {
-                Ok(None)
-            } else {
-                record(text, &self.settings)
-            };
+            let text = self.source.peeked(length).trim_ascii().to_vec();
             self.source.consume(full_length);
-            if let Some(record) = record.transpose() {
-                return Ok(Some(ParsedLine {
+            if !text.is_empty() {
+                return Ok(Some(RawObject {
                     line,
-                    record,
-                    is_fatal: false,
+                    text,
+                    is_in_array: false,
                 }));
             }
         }
     }
 
-    fn next_object(&mut self) -> Result<Option<ParsedLine>, String> {
-        loop {
-            let Some(length) = self.find_object()? else {
-                return Ok(None);
-            };
-            let line = self.source.line();
-            let record = record(self.source.peeked(length), &self.settings);
-            self.source.consume(length);
-            if let Some(record) = record.transpose() {
-                return Ok(Some(ParsedLine {
-                    line,
-                    record,
-                    is_fatal: false,
-                }));
-            }
-        }
+    fn next_object(&mut self) -> Result<Option<RawObject>, String> {
+        let Some(length) = self.find_object()? else {
+            return Ok(None);
+        };
+        let (line, text) = (self.source.line(), self.source.peeked(length).to_vec());
+        self.source.consume(length);
+        Ok(Some(RawObject {
+            line,
+            text,
+            is_in_array: self.in_array,
+        }))
     }
 
     /// Consumes the input up to the next record, and returns the record's length.
@@ -185,9 +270,13 @@ impl<R: Read> JsonReader<R> {
                 Some(byte @ (b'[' | b']')) => self.in_array = byte == b'[',
                 Some(b',') => {}
                 Some(b'{') => {
-                    let list = if self.in_array { None } else { self.list()? };
+                    let list = if self.in_array || !self.has_responses {
+                        None
+                    } else {
+                        self.list()?
+                    };
                     let Some(list) = list else {
-                        return object(&mut self.source, 0).map(Some);
+                        return object(&mut self.source, 0, usize::MAX).map(Some);
                     };
                     self.source.consume(list);
                     self.in_response = true;
@@ -204,10 +293,10 @@ impl<R: Read> JsonReader<R> {
     }
 }
 
-impl<R: Read> Iterator for JsonReader<R> {
-    type Item = ParsedLine;
+impl<R: Read> Iterator for ObjectReader<R> {
+    type Item = Result<RawObject, ParsedLine>;
 
-    fn next(&mut self) -> Option<ParsedLine> {
+    fn next(&mut self) -> Option<Self::Item> {
         let next = match self.shape {
             Shape::Done => return None,
             Shape::Lines => self.next_line(),
@@ -220,18 +309,21 @@ impl<R: Read> Iterator for JsonReader<R> {
                 Err(reason) => Err(reason),
             },
         };
-        next.unwrap_or_else(|reason| {
+        let next = next.map_err(|reason| {
             self.shape = Shape::Done;
-            Some(ParsedLine::failed(self.source.line(), reason, true))
-        })
+            ParsedLine::failed(self.source.line(), reason, true)
+        });
+        next.transpose()
     }
 }
 
 /// Returns the length up to the brace that closes the next object, or the current one if `depth` braces are
-/// already open. Ignores braces in strings.
-fn object<R: Read>(source: &mut Source<R>, mut depth: usize) -> Result<usize, String> {
+/// already open. Ignores braces in strings. Fails if that length would exceed `length_max`.
+fn object<R: Read>(source: &mut Source<R>, mut depth: usize, length_max: usize) -> Result<usize, String> {
     let (mut at, mut in_string) = (0, false);
-    while let Some(byte) = source.peek(at)? {
+    while at < length_max
+        && let Some(byte) = source.peek(at)?
+    {
         at += 1;
         match (in_string, byte) {
             (true, b'\\') => at += 1,
@@ -247,61 +339,4 @@ fn object<R: Read>(source: &mut Source<R>, mut depth: usize) -> Result<usize, St
         }
     }
     Err("the record that begins here does not end: the JSON input ends before its closing brace".to_owned())
-}
-
-/// Parses one JSON object as a record. Returns `None` if the record is skipped.
-fn record(bytes: &[u8], settings: &ReadSettings) -> Result<Option<Record>, String> {
-    let members = Members::parse(std::str::from_utf8(bytes).map_err(|_| NOT_UTF8)?)?;
-    if let Some(mapping) = &settings.mapping {
-        return foreign::row(&members, mapping, &settings.remarks);
-    }
-    if let Some(record) = foreign::read(&members, &settings.remarks) {
-        return record;
-    }
-    parse_native(&members)?.record().map(Some)
-}
-
-/// Parses a record in dynamoctl's own format. For hand-written files, a key or value may also be a number, an
-/// array or an object.
-fn parse_native(members: &Members<'_>) -> Result<Line, String> {
-    const NAMES: [&str; 7] = [
-        "key",
-        "key_b64",
-        "value",
-        "value_b64",
-        "expires_at_ms",
-        "sibling",
-        "typed",
-    ];
-    if let Some((name, _)) = members.0.iter().find(|(name, _)| !NAMES.contains(&name.as_str())) {
-        return Err(format!(
-            "the field {name:?} is not known; to say which fields are the key and the value: --key-column NAME --value-column \
-             NAME (without the latter: all others as JSON); if the names of the fields are keys: jq -c '(arrays[], objects) | \
-             to_entries[]' FILE | dynamoctl import -"
-        ));
-    }
-    let string_field = |name: &str| members.get_non_null(name).map(string).transpose();
-    let has_other_value = members
-        .get_non_null("value_b64")
-        .or(members.get_non_null("typed"))
-        .is_some();
-    let value = members
-        .get("value")
-        .filter(|value| !has_other_value || *value != "null");
-    let sibling = match members.get_non_null("sibling") {
-        None | Some("false") => false,
-        Some("true") => true,
-        Some(_) => return Err("sibling is neither true nor false".to_owned()),
-    };
-    let expiry = members.get("expires_at_ms").map(text).transpose()?;
-    Ok(Line {
-        key: members.get_non_null("key").map(text).transpose()?,
-        key_b64: string_field("key_b64")?,
-        value: value.map(text).transpose()?,
-        value_b64: string_field("value_b64")?,
-        expires_at_ms: time::parse_expiry(&expiry.unwrap_or_default())
-            .map_err(|reason| format!("expires_at_ms: {reason}"))?,
-        sibling,
-        typed: members.get_non_null("typed").map(typed::parse).transpose()?,
-    })
 }

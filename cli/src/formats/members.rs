@@ -45,6 +45,17 @@ impl<'a> Members<'a> {
         self.get(name).is_some()
     }
 
+    /// Returns true if every member's name is in `names`.
+    pub(super) fn has_only(&self, names: &[&str]) -> bool {
+        self.0.iter().all(|(name, _)| names.contains(&name.as_str()))
+    }
+
+    /// Returns the members of the member `name`, if it is a valid object.
+    pub(super) fn object(&self, name: &str) -> Option<Members<'a>> {
+        let value = self.get(name).filter(|value| value.starts_with('{'))?;
+        Members::parse(value).ok()
+    }
+
     /// Returns a member's raw value, unless it is absent or `null`.
     pub(super) fn get_non_null(&self, name: &str) -> Option<&'a str> {
         self.get(name).filter(|value| *value != "null")

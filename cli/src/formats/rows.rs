@@ -12,14 +12,45 @@ use super::source::{Source, count_lines};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Style {
     pub(super) separator: u8,
-    /// Whether a backslash escapes a quote or another backslash in quoted cells.
-    pub(super) backslashes: bool,
+    pub(super) escapes: Escapes,
+}
+
+/// The escape sequences of a CSV file. They apply to quoted and unquoted cells alike.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Escapes {
+    /// A backslash is an ordinary character.
+    None,
+    /// `\"` is a quote, and `\\` a backslash.
+    Quotes,
+    /// In addition, `\n`, `\r`, `\t`, `\b`, `\f`, `\v` and `\0` are control characters, a backslash escapes a
+    /// separator or a line break, and the cell `\N` is null.
+    All,
+}
+
+impl Style {
+    /// Returns the byte that a backslash followed by `next` represents, or `None` if that is no escape sequence.
+    fn unescape(self, next: Option<u8>) -> Option<u8> {
+        match (self.escapes, next?) {
+            (Escapes::Quotes | Escapes::All, byte @ (b'"' | b'\\')) => Some(byte),
+            (Escapes::All, byte) if byte == self.separator || byte == b'\n' => Some(byte),
+            (Escapes::All, b'n') => Some(b'\n'),
+            (Escapes::All, b'r') => Some(b'\r'),
+            (Escapes::All, b't') => Some(b'\t'),
+            (Escapes::All, b'b') => Some(0x08),
+            (Escapes::All, b'v') => Some(0x0b),
+            (Escapes::All, b'f') => Some(0x0c),
+            (Escapes::All, b'0') => Some(0),
+            _ => None,
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Cell {
     pub(super) text: Vec<u8>,
     pub(super) quoted: bool,
+    /// True for `\N` with [`Escapes::All`]. The text is then empty.
+    pub(super) is_null: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -27,7 +58,7 @@ pub(super) struct Row {
     pub(super) cells: Vec<Cell>,
     /// Length in bytes, including the line terminator.
     pub(super) length: usize,
-    /// True if a quoted cell contains two consecutive backslashes, which may be one escaped backslash.
+    /// True if a cell contains two consecutive backslashes, which may be one escaped backslash.
     pub(super) has_double_backslash: bool,
 }
 
@@ -49,6 +80,24 @@ impl From<String> for RowError {
 }
 
 impl Row {
+    /// Returns true if an unquoted cell has quotes, each after a backslash. Only a writer that escapes quotes
+    /// produces such a cell. The row must have been parsed with [`Escapes::None`].
+    pub(super) fn has_escaped_quotes(&self) -> bool {
+        self.cells.iter().filter(|cell| !cell.quoted).any(|cell| {
+            let mut before_quotes = cell.text.split(|byte| *byte == b'"').rev().skip(1).peekable();
+            before_quotes.peek().is_some() && before_quotes.all(|part| part.ends_with(b"\\"))
+        })
+    }
+
+    /// Returns true if an unquoted cell has a sequence that database dumps use for null or a control character.
+    /// The row must have been parsed with [`Escapes::None`].
+    pub(super) fn has_dump_escapes(&self) -> bool {
+        let is_escape = |pair: &[u8]| matches!(pair, [b'\\', b'N' | b'n' | b't' | b'\\']);
+        self.cells
+            .iter()
+            .any(|cell| !cell.quoted && cell.text.windows(2).any(is_escape))
+    }
+
     /// Returns true if the row has no text. Spreadsheets leave such rows between and after records.
     pub(super) fn is_empty(&self) -> bool {
         let blank = |cell: &Cell| !cell.quoted && cell.text.trim_ascii().is_empty();
@@ -72,7 +121,7 @@ pub(super) fn peek_row<R: Read>(
     loop {
         let cell = match find_opening_quote(source, at, style)? {
             Some(quote_at) => quoted(source, quote_at, &mut at, style, &mut has_double_backslash)?,
-            None => plain(source, &mut at, style)?,
+            None => plain(source, &mut at, style, &mut has_double_backslash)?,
         };
         cells.push(cell);
         if source.peek(at)? == Some(style.separator) {
@@ -101,17 +150,35 @@ fn find_opening_quote<R: Read>(
     Ok((source.peek(at)? == Some(b'"')).then_some(at))
 }
 
-fn plain<R: Read>(source: &mut Source<R>, at: &mut usize, style: Style) -> Result<Cell, String> {
-    let begin = *at;
+fn plain<R: Read>(
+    source: &mut Source<R>,
+    at: &mut usize,
+    style: Style,
+    has_double_backslash: &mut bool,
+) -> Result<Cell, String> {
+    let (begin, mut text) = (*at, Vec::new());
     while let Some(byte) = source.peek(*at)?
         && byte != style.separator
         && !matches!(byte, b'\r' | b'\n')
     {
-        *at += 1;
+        let next = if byte == b'\\' {
+            source.peek(*at + 1)?
+        } else {
+            None
+        };
+        *has_double_backslash |= next == Some(b'\\');
+        let escaped = style.unescape(next);
+        text.push(escaped.unwrap_or(byte));
+        *at += if escaped.is_some() { 2 } else { 1 };
+    }
+    let is_null = style.escapes == Escapes::All && source.peeked(*at)[begin..] == *b"\\N";
+    if is_null {
+        text.clear();
     }
     Ok(Cell {
-        text: source.peeked(*at)[begin..].to_vec(),
+        text,
         quoted: false,
+        is_null,
     })
 }
 
@@ -136,7 +203,7 @@ fn quoted<R: Read>(
         let escaped = match (byte, next) {
             (b'"', Some(b'"')) => next,
             (b'"', _) => break,
-            (b'\\', Some(b'"' | b'\\')) if style.backslashes => next,
+            (b'\\', _) => style.unescape(next),
             _ => None,
         };
         text.push(escaped.unwrap_or(byte));
@@ -151,7 +218,11 @@ fn quoted<R: Read>(
         Some(byte) if byte == style.separator => {}
         Some(_) => return Err(RowError::TextAfterQuote(quote_at, *at)),
     }
-    Ok(Cell { text, quoted: true })
+    Ok(Cell {
+        text,
+        quoted: true,
+        is_null: false,
+    })
 }
 
 fn is_space(byte: Option<u8>, style: Style) -> bool {

@@ -1,5 +1,5 @@
-//! Converts rows of an arbitrary table to records, using the columns that the user selected for key, value
-//! and expiry.
+//! Converts decoded rows of any format to records, using the columns that the user selected for key, value and
+//! expiry, and otherwise the format's own.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::Value;
@@ -9,11 +9,12 @@ use super::{Content, Plain, Record, members, time};
 /// The columns of an imported table that the user selected as key, value and expiry time.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ColumnMapping {
-    /// Columns that are joined to form the key.
+    /// Columns that are joined to form the key. If empty, the format's key column is used.
     pub(crate) keys: Vec<String>,
     /// Separator between the parts of the key.
     pub(crate) separator: String,
-    /// Value columns. Several are combined into a JSON object; if empty, all other columns are used.
+    /// Value columns. Several are combined into a JSON object. If empty, the format's value column is
+    /// used, or else all other columns.
     pub(crate) values: Vec<String>,
     pub(crate) expires: Option<String>,
 }
@@ -25,21 +26,87 @@ pub(super) enum Cell {
     /// Raw JSON text, as written in the file.
     Json(String),
     Bytes(Vec<u8>),
+    /// Raw JSON text, and the scalar that it represents in the file's format, such as the digits of an id.
+    Decoded(String, Vec<u8>),
+    /// The SQL `NULL` of a CSV file.
+    Null,
+}
+
+/// A record of the input after its format has been decoded, and before the column options are applied.
+#[derive(Debug, Default)]
+pub(super) struct DecodedRow {
+    pub(super) cells: Vec<(String, Cell)>,
+    /// The format's key column.
+    pub(super) key_column: String,
+    /// The format's value column. `None` means that the value is an object of all other columns.
+    pub(super) value_column: Option<&'static str>,
+    /// The expiry and the flags that the format defines. The value is ignored.
+    pub(super) metadata: Plain,
+    /// True if the row reports that its key was deleted.
+    pub(super) is_deleted: bool,
+}
+
+impl DecodedRow {
+    pub(super) fn new(cells: Vec<(String, Cell)>, key_column: &str) -> Self {
+        Self {
+            cells,
+            key_column: key_column.to_owned(),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        self.cells.iter().map(|(name, _)| name.as_str())
+    }
+
+    /// Replaces the cell of the column `name`, or adds the column.
+    pub(super) fn set(&mut self, name: &str, cell: Cell) {
+        match self.cells.iter_mut().find(|(known, _)| known == name) {
+            Some((_, existing)) => *existing = cell,
+            None => self.cells.push((name.to_owned(), cell)),
+        }
+    }
+
+    fn get(&self, name: &str) -> Option<&Cell> {
+        self.cells
+            .iter()
+            .find(|(known, _)| known == name)
+            .map(|(_, cell)| cell)
+    }
+
+    fn require(&self, name: &str) -> Result<Cell, String> {
+        self.get(name).cloned().ok_or_else(|| {
+            let record = if self.is_deleted {
+                "record of a deletion"
+            } else {
+                "input record"
+            };
+            let names = members::names(self.names());
+            format!("in this {record} there is no column {name:?}; the columns are {names}")
+        })
+    }
 }
 
 impl Cell {
+    /// Returns a text cell for UTF-8, and a binary cell for anything else.
+    pub(super) fn from_bytes(bytes: Vec<u8>) -> Self {
+        String::from_utf8(bytes).map_or_else(|error| Self::Bytes(error.into_bytes()), Self::Text)
+    }
+
     pub(super) fn bytes(self) -> Result<Vec<u8>, String> {
         match self {
             Self::Text(text) => Ok(text.into_bytes()),
             Self::Json(json) => members::text(&json).map(String::into_bytes),
-            Self::Bytes(bytes) => Ok(bytes),
+            Self::Bytes(bytes) | Self::Decoded(_, bytes) => Ok(bytes),
+            Self::Null => Ok(Vec::new()),
         }
     }
 
     pub(super) fn json(self) -> String {
         match self {
             Self::Text(text) => Value::from(text).to_string(),
-            Self::Json(json) => members::one_line(&json),
+            Self::Json(json) | Self::Decoded(json, _) => members::one_line(&json),
+            Self::Null => "null".to_owned(),
             Self::Bytes(bytes) => Value::from(STANDARD.encode(bytes)).to_string(),
         }
     }
@@ -54,21 +121,55 @@ pub(super) fn object(cells: impl IntoIterator<Item = (String, Cell)>) -> String 
 }
 
 impl ColumnMapping {
-    /// Returns the column names that the file must have.
-    pub(super) fn required_columns(&self) -> impl Iterator<Item = &String> {
-        self.keys.iter().chain(&self.values).chain(&self.expires)
+    /// Returns the selected columns that single records may lack, so that a misspelt name causes no error in
+    /// any record.
+    pub(crate) fn optional_columns(&self) -> Vec<String> {
+        let values = self.values.iter().filter(|_| self.values.len() > 1);
+        values.chain(&self.expires).cloned().collect()
     }
 
-    /// Converts one row of named cells to a record. In formats where each row names its own columns, a column
-    /// may be missing: the record then has no expiry, or fewer fields in its value.
-    pub(super) fn record(&self, mut cells: Vec<(String, Cell)>) -> Result<Record, String> {
-        let names = members::names(cells.iter().map(|(name, _)| name.as_str()));
-        let missing =
-            |name: &str| format!("in this input record there is no column {name:?}; the columns are {names}");
+    /// Returns the selected key columns, or else the format's key column `default`.
+    pub(super) fn key_columns<'a>(&'a self, default: &'a str) -> Vec<&'a str> {
+        if self.keys.is_empty() {
+            return vec![default];
+        }
+        self.keys.iter().map(String::as_str).collect()
+    }
+
+    /// Returns true if the column `name` is neither part of the key nor the expiry.
+    fn is_unselected(&self, name: &str, default_key: &str) -> bool {
+        !self.key_columns(default_key).contains(&name) && self.expires.as_deref() != Some(name)
+    }
+
+    /// Returns true if `value` is the only one of a table's columns that is neither part of the key nor the
+    /// expiry. That column is then stored as it is, and not as an object with one field.
+    pub(super) fn leaves_only_value<'a>(&self, names: impl Iterator<Item = &'a str>) -> bool {
+        names.filter(|name| self.is_unselected(name, "key")).eq(["value"])
+    }
+
+    /// Converts a row to a record. In formats where each row names its own columns, an
+    /// [optional column](Self::optional_columns) may be missing: the record then has no expiry, or fewer fields.
+    pub(super) fn record(&self, mut row: DecodedRow) -> Result<Record, String> {
+        let key = self.key(&row)?.into();
+        if row.is_deleted {
+            let content = Content::Deleted;
+            return Ok(Record { key, content });
+        }
+        let mut plain = std::mem::take(&mut row.metadata);
+        if let Some(name) = &self.expires {
+            let expiry = row.get(name).cloned().map(Cell::bytes).transpose()?;
+            plain.expires_at_ms = time::parse_expiry(&String::from_utf8_lossy(&expiry.unwrap_or_default()))?;
+        }
+        plain.value = self.value(row)?.into();
+        let content = Content::Plain(plain);
+        Ok(Record { key, content })
+    }
+
+    fn key(&self, row: &DecodedRow) -> Result<Vec<u8>, String> {
         let mut parts = Vec::new();
-        for name in &self.keys {
-            let (_, cell) = take(&mut cells, name).ok_or_else(|| missing(name))?;
-            if cell == Cell::Json("null".to_owned()) {
+        for name in self.key_columns(&row.key_column) {
+            let cell = row.require(name)?;
+            if cell == Cell::Null || matches!(&cell, Cell::Json(json) if json == "null") {
                 return Err(format!(
                     "the column {name:?} is null, but a key column must have a value"
                 ));
@@ -84,35 +185,33 @@ impl ColumnMapping {
                 self.separator
             ));
         }
-        let expiry = self.expires.as_ref().and_then(|name| take(&mut cells, name));
-        let expiry = expiry
-            .map(|(_, cell)| cell.bytes())
-            .transpose()?
-            .unwrap_or_default();
-        let value = match self.values.as_slice() {
-            [] if matches!(cells.as_slice(), [(name, _)] if name == "value") => cells.remove(0).1.bytes()?,
-            [] => object(cells).into_bytes(),
-            [name] => take(&mut cells, name).ok_or_else(|| missing(name))?.1.bytes()?,
-            several => object(several.iter().filter_map(|name| take(&mut cells, name))).into_bytes(),
-        };
         let key = parts.join(separator);
         if key.is_empty() {
             return Err(super::EMPTY_KEY.to_owned());
         }
-        Ok(Record {
-            key: key.into(),
-            content: Content::Plain(Plain {
-                value: value.into(),
-                expires_at_ms: time::parse_expiry(&String::from_utf8_lossy(&expiry))?,
-                ..Plain::default()
-            }),
-        })
+        Ok(key)
     }
-}
 
-fn take(cells: &mut Vec<(String, Cell)>, name: &str) -> Option<(String, Cell)> {
-    let at = cells.iter().position(|(known, _)| known == name)?;
-    Some(cells.remove(at))
+    fn value(&self, mut row: DecodedRow) -> Result<Vec<u8>, String> {
+        let default = row
+            .value_column
+            .filter(|name| self.is_unselected(name, &row.key_column));
+        match (self.values.as_slice(), default) {
+            ([], Some(name)) => row.require(name)?.bytes(),
+            ([], None) => {
+                row.cells
+                    .retain(|(name, _)| self.is_unselected(name, &row.key_column));
+                Ok(object(row.cells).into_bytes())
+            }
+            ([name], _) => row.require(name)?.bytes(),
+            (several, _) => {
+                let cells = several
+                    .iter()
+                    .filter_map(|name| Some((name.clone(), row.get(name)?.clone())));
+                Ok(object(cells).into_bytes())
+            }
+        }
+    }
 }
 
 fn contains(text: &[u8], part: &[u8]) -> bool {

@@ -33,22 +33,12 @@ fn write(format: RecordFormat, records: &[Record]) -> Vec<u8> {
     writer.finish().unwrap()
 }
 
-fn settings(format: RecordFormat) -> ReadSettings {
-    ReadSettings {
-        format,
-        encoding: None,
-        backslashes: false,
-        mapping: None,
-        remarks: Remarks::default(),
-    }
-}
-
 fn read_as(settings: ReadSettings, text: impl Into<Vec<u8>>) -> Vec<ParsedLine> {
     read(settings, Cursor::new(text.into())).collect()
 }
 
 fn read_all(format: RecordFormat, text: impl Into<Vec<u8>>) -> Vec<ParsedLine> {
-    read_as(settings(format), text)
+    read_as(ReadSettings::new(format), text)
 }
 
 fn records(parsed: Vec<ParsedLine>) -> Vec<Record> {
@@ -117,7 +107,7 @@ fn ndjson_represents_expiry_siblings_and_typed_values() {
         value: "1".into(),
         expires_at_ms: Some(1_800_000_000_000),
         sibling: true,
-        relative_ttl: false,
+        ..Plain::default()
     };
     let ending = |key: &'static str, value, expires_at_ms| Record {
         key: key.into(),
@@ -396,7 +386,7 @@ fn backslash_escapes_are_detected_or_require_a_flag_if_ambiguous() {
     );
     let explicit = ReadSettings {
         backslashes: true,
-        ..settings(RecordFormat::Csv)
+        ..ReadSettings::new(RecordFormat::Csv)
     };
     assert_eq!(
         records(read_as(explicit, ambiguous)),
@@ -415,7 +405,7 @@ fn legacy_encodings_must_be_specified_and_are_never_guessed() {
     );
     let explicit = |name: &str, format| ReadSettings {
         encoding: Some(encoding::by_label(name).unwrap()),
-        ..settings(format)
+        ..ReadSettings::new(format)
     };
     let latin = records(read_as(explicit("Windows-1252", RecordFormat::Csv), text));
     assert_eq!(latin, [record("a", "Müller"), record("b", "2")]);
@@ -491,11 +481,109 @@ fn memory_stays_bounded_without_a_line_end_or_a_closing_quote() {
         (RecordFormat::Csv, "key,value\n"),
     ] {
         let endless = Cursor::new(head.as_bytes().to_vec()).chain(io::repeat(b'x'));
-        let all: Vec<_> = read(settings(format), endless).collect();
+        let all: Vec<_> = read(ReadSettings::new(format), endless).collect();
         assert_eq!(all.len(), 1);
         assert!(
             all[0].is_fatal && all[0].record.as_ref().unwrap_err().contains("longer than"),
             "{all:?}"
         );
     }
+}
+
+fn with_backslash_escapes() -> ReadSettings {
+    ReadSettings {
+        backslashes: true,
+        ..ReadSettings::new(RecordFormat::Csv)
+    }
+}
+
+#[test]
+fn backslash_escapes_apply_to_quoted_and_unquoted_cells() {
+    let text = "key,value\na,{\\\"x\\\":1}\nb,\"{\\\"x\\\":1,\\\"y\\\":2}\"\n";
+    let expected = [record("a", r#"{"x":1}"#), record("b", r#"{"x":1,"y":2}"#)];
+    assert_eq!(parse_ok(RecordFormat::Csv, text), expected);
+    assert_eq!(records(read_as(with_backslash_escapes(), text)), expected);
+    // Bare quotes show that the writer has escaped nothing.
+    let raw = r#"{"x":"a\"b"}"#;
+    assert_eq!(
+        parse_ok(RecordFormat::Csv, format!("key\tvalue\na\t{raw}\n")),
+        [record("a", raw)]
+    );
+    let dump = "key\tvalue\na\tone\\ntwo\\\\n\nb\t\\N\n";
+    assert_eq!(
+        records(read_as(with_backslash_escapes(), dump)),
+        [record("a", "one\ntwo\\n"), record("b", "")]
+    );
+    let settings = ReadSettings::new(RecordFormat::Csv);
+    assert_eq!(records(read_as(settings.clone(), dump))[1], record("b", "\\N"));
+    assert_eq!(settings.remarks.all().into_values().collect::<Vec<_>>(), [2]);
+}
+
+proptest! {
+    #[test]
+    fn escaped_values_round_trip_with_and_without_quotes(value in "[a\"\\\\nN,\t\n]{0,12}", is_quoted in any::<bool>()) {
+        let escaped = value.replace('\\', "\\\\").replace('"', "\\\"");
+        let cell = if is_quoted { format!("\"{escaped}\"") } else { escaped.replace(',', "\\,").replace('\n', "\\n") };
+        let all = records(read_as(with_backslash_escapes(), format!("key,value\nk,{cell}\n")));
+        prop_assert_eq!(all, [record("k", value)]);
+    }
+}
+
+fn by_id(column_names: &[&str]) -> ReadSettings {
+    let mapping = ColumnMapping {
+        keys: vec!["id".to_owned()],
+        values: vec!["name".to_owned()],
+        ..ColumnMapping::default()
+    };
+    ReadSettings {
+        mapping: Some(mapping),
+        column_names: column_names.iter().map(|name| (*name).to_owned()).collect(),
+        ..ReadSettings::new(RecordFormat::Csv)
+    }
+}
+
+#[test]
+fn columns_are_named_by_an_option_or_by_a_header_in_any_letter_case() {
+    let expected = [record("1", "a, b"), record("2", "c")];
+    for text in ["1,\"a, b\"\n2,c\n", "\n1;a, b\n2;c", "ID\tName\n1\ta, b\n2\tc\n"] {
+        assert_eq!(records(read_as(by_id(&["id", "name"]), text)), expected, "{text}");
+    }
+    assert_eq!(records(read_as(by_id(&[]), "ID;Name\n1;a, b\n2;c\n")), expected);
+    assert_eq!(
+        records(read_as(by_id(&[]), "ID;id;name\nx;1;a, b\n")),
+        expected[..1]
+    );
+    assert_eq!(read_as(by_id(&["id", "name"]), ""), []);
+    for (names, reason) in [
+        (["id", "name"].as_slice(), "the first row has 3"),
+        (&[], "--columns"),
+    ] {
+        let error = read_as(by_id(names), "1,a,b\n").remove(0).record.unwrap_err();
+        assert!(error.contains(reason), "{error}");
+    }
+}
+
+#[test]
+fn only_a_final_row_with_the_column_sums_is_left_out() {
+    for (last_rows, count) in [
+        ("Total;3,5\n;\n", 2),
+        ("Total;4\n", 3),
+        ("total;3,5\n", 3),
+        ("Total;3,5\nc;1\n", 4),
+        ("Total;x\n", 3),
+    ] {
+        let settings = ReadSettings::new(RecordFormat::Csv);
+        let text = format!("key;value\na;1\nb;2,5\n{last_rows}");
+        assert_eq!(
+            records(read_as(settings.clone(), text)).len(),
+            count,
+            "{last_rows}"
+        );
+        assert_eq!(settings.remarks.all().len(), usize::from(count == 2));
+    }
+    let settings = ReadSettings {
+        keep_totals: true,
+        ..ReadSettings::new(RecordFormat::Csv)
+    };
+    assert_eq!(records(read_as(settings, "key,value\na,1\nTotal,1\n")).len(), 2);
 }

@@ -59,11 +59,11 @@ fn ambiguous_unit_message(text: &str) -> String {
 }
 
 /// Parses a Redis expiry: either the seconds remaining at `now_ms`, as returned by `TTL`, or an absolute
-/// time. Zero or a negative number means no expiry, as in `redis-load`:
-/// <https://github.com/delano/redis-dump/blob/master/lib/redis/dump.rb> (`set_value`).
+/// time. A negative number means no expiry, and zero that less than a second remained:
+/// <https://redis.io/docs/latest/commands/ttl/>
 pub(super) fn parse_redis_expiry(text: &str, now_ms: u64) -> Result<Option<u64>, String> {
     match text.trim().parse::<i64>() {
-        Ok(..=0) => Ok(None),
+        Ok(..0) => Ok(None),
         Ok(remaining) if remaining.unsigned_abs() < FIRST_S => {
             Ok(Some(now_ms + remaining.unsigned_abs() * 1000))
         }
@@ -114,7 +114,7 @@ mod tests {
     fn redis_ttl_is_relative_seconds_or_an_absolute_timestamp() {
         for (text, expected) in [
             ("-1", None),
-            ("0", None),
+            ("0", Some(1000)),
             ("3600", Some(3_601_000)),
             ("1800000000000", Some(1_800_000_000_000)),
         ] {

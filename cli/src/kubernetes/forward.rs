@@ -2,6 +2,7 @@
 
 use std::{
     fmt, io,
+    net::IpAddr,
     pin::Pin,
     task::{Context, Poll, ready},
 };
@@ -19,29 +20,35 @@ pub(super) struct Forward {
     pods: Api<Pod>,
     namespace: String,
     /// Pod IP and pod name pairs, for members that advertise an IP address instead of a DNS name.
-    by_ip: Vec<(String, String)>,
+    by_ip: Vec<(IpAddr, String)>,
 }
 
 impl Forward {
     pub(super) fn new(pods: Api<Pod>, namespace: String, running: &[Pod]) -> Self {
-        let by_ip = running
-            .iter()
-            .filter_map(|pod| Some((pod.status.as_ref()?.pod_ip.clone()?, pod.name_any())));
+        let by_ip = running.iter().flat_map(|pod| {
+            // A dual-stack pod has an address of each family in `podIPs`.
+            let ips = pod.status.iter().flat_map(|status| {
+                let all = status.pod_ips.iter().flatten().map(|pod_ip| &pod_ip.ip);
+                all.chain(&status.pod_ip)
+            });
+            ips.filter_map(move |ip| Some((ip.parse().ok()?, pod.name_any())))
+        });
         Self {
             pods,
             namespace,
             by_ip: by_ip.collect(),
         }
     }
+}
 
-    /// Returns the pod name for a member's host: by pod IP, or else the first label of the DNS name.
-    fn pod(&self, host: &str) -> String {
-        let by_ip = self.by_ip.iter().find(|(ip, _)| ip == host);
-        by_ip.map_or_else(
-            || host.split('.').next().unwrap_or_default().to_owned(),
-            |(_, pod)| pod.clone(),
-        )
-    }
+/// Returns the pod name for the host of a member's URL: by pod IP, or else the first label of the DNS name.
+fn pod_name(by_ip: &[(IpAddr, String)], host: &str) -> String {
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
+    let pod = by_ip.iter().find(|(ip, _)| Some(*ip) == address);
+    pod.map_or_else(
+        || host.split('.').next().unwrap_or_default().to_owned(),
+        |(_, pod)| pod.clone(),
+    )
 }
 
 impl fmt::Debug for Forward {
@@ -54,7 +61,7 @@ impl fmt::Debug for Forward {
 
 impl Tunnel for Forward {
     fn open(&self, host: &str, port: u16) -> BoxFuture<'static, io::Result<Box<dyn Connection>>> {
-        let (pod, pods) = (self.pod(host), self.pods.clone());
+        let (pod, pods) = (pod_name(&self.by_ip, host), self.pods.clone());
         let absent = format!("there is no pod {pod} in the namespace {}", self.namespace);
         async move {
             let mut forward = pods
@@ -121,5 +128,18 @@ impl AsyncWrite for Forwarded {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pod_is_found_by_ip_address_of_either_family_or_by_dns_name() {
+        let by_ip = [("10.0.0.7", "demo-0"), ("fd00::7", "demo-1")];
+        let by_ip = by_ip.map(|(ip, pod)| (ip.parse().unwrap(), pod.to_owned()));
+        let pods = ["10.0.0.7", "[fd00:0::7]", "demo-2.demo-nodes"].map(|host| pod_name(&by_ip, host));
+        assert_eq!(pods, ["demo-0", "demo-1", "demo-2"]);
     }
 }

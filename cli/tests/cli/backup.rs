@@ -33,7 +33,7 @@ async fn backup_taken_during_a_node_crash_restores_into_a_different_topology() {
     let lines = lines.concat();
     run_with(
         ring_command(&old),
-        &["import", "-", "--format", "ndjson"],
+        &["import", "-", "--format", "ndjson", "--merge"],
         lines.as_bytes(),
     )
     .await
@@ -362,7 +362,7 @@ async fn restore_resumes_with_the_same_backup_or_is_cancelled_for_another() {
         .collect();
     run_with(
         ring_command(&old),
-        &["import", "-", "--format", "ndjson"],
+        &["import", "-", "--format", "ndjson", "--merge"],
         lines.concat().as_bytes(),
     )
     .await

@@ -385,3 +385,32 @@ async fn restore_of_an_unknown_bucket_or_prefix_fails_with_existing_names() {
     ];
     ctl(&ring, &matching).await.success();
 }
+
+/// A lease that names no backup counts as a lease of an earlier release, and would block pruning for half an
+/// hour if its command were killed.
+#[tokio::test(flavor = "multi_thread")]
+async fn every_version_of_a_lease_has_the_short_expiry() {
+    let ring = ring(1, 1, 1, 8).await;
+    let (send, leases) = std::sync::mpsc::channel();
+    let bucket = s3::start(move |request| {
+        if request.method == Method::PUT && request.path.contains("/open/") {
+            send.send(String::from_utf8_lossy(request.body).into_owned())
+                .unwrap();
+        }
+        None
+    })
+    .await;
+    for (command, marker) in [
+        (["create", "s3://acme/demo"], "\"shares\":"),
+        (["verify", "s3://acme/demo/1"], "reading "),
+    ] {
+        run_with_bucket(&ring, &bucket, &["backup", command[0], command[1]])
+            .await
+            .success();
+        let versions: Vec<String> = leases.try_iter().collect();
+        assert!(
+            versions.len() > 1 && versions.iter().all(|lease| lease.contains(marker)),
+            "{versions:?}"
+        );
+    }
+}

@@ -306,7 +306,7 @@ async fn import_overwrite_supersedes_and_standard_input_is_read() {
     let cluster = Cluster::start(3).await;
     let line = |value: &str| format!("{{\"key\":\"k\",\"value\":\"{value}\"}}\n");
     for value in ["one", "two"] {
-        let arguments = ["import", "-", "--format", "ndjson"];
+        let arguments = ["import", "-", "--format", "ndjson", "--merge"];
         run_with(command(&cluster.addresses()), &arguments, line(value).as_bytes())
             .await
             .success();

@@ -248,7 +248,7 @@ async fn import_stores_a_record_again_after_it_was_deleted_or_replaced() {
     let ring = ring(1, 1, 1, 8).await;
     let import = async |bucket: &str, values: &[&str]| {
         let csv = format!("key,value\nk,{}\n", values.join("\nk,"));
-        let arguments = ["import", "-", "--format", "csv", "-b", bucket];
+        let arguments = ["import", "-", "--format", "csv", "--merge", "-b", bucket];
         run_with(ring_command(&ring), &arguments, csv.as_bytes())
             .await
             .success();

@@ -357,7 +357,11 @@ async fn crdts_round_trip_and_reimport_is_idempotent() {
     }
     // Existing values are replaced only with --overwrite.
     update("update counter home +1 --bucket copy").await;
-    let rejected = import_stdin(&cluster, "ndjson", &text, &["--bucket", "copy"]).await;
+    let kept = import_stdin(&cluster, "ndjson", &text, &["--bucket", "copy", "-o", "json"])
+        .await
+        .success();
+    assert_eq!(kept.json()["existing"], 6);
+    let rejected = import_stdin(&cluster, "ndjson", &text, &["--bucket", "copy", "--merge"]).await;
     assert!(
         rejected.code == 1 && rejected.stderr.contains("--overwrite"),
         "{rejected}"

@@ -32,6 +32,8 @@ mod keys;
 
 mod kubernetes;
 
+mod live_migration;
+
 mod migration;
 
 mod maintenance;

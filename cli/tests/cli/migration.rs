@@ -83,6 +83,8 @@ async fn csv_numbers_round_trip_through_a_counter_bucket() {
     cluster.nodes[0].script([
         Action::PutFirst("".into()),
         reject("INVALID_ARGUMENT"),
+        reject("INVALID_ARGUMENT"),
+        reject("INVALID_ARGUMENT"),
         reject("INVALID_CONTEXT"),
     ]);
     let csv = b"key,value\nhome,120\nabout,7.0\nbad,many\n";

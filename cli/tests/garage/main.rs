@@ -26,12 +26,18 @@ mod faults;
 
 mod size;
 
-/// Imports these keys, each with a distinct value. `extra_args` go to `dynamoctl import`.
+/// Imports these keys, each with a distinct value. `extra_args` go to `dynamoctl import`, and default to
+/// the fastest mode.
 async fn import(ring: &LocalRing, keys: impl Iterator<Item = u64>, value: &str, extra_args: &[&str]) {
     let mut lines = Vec::new();
     for key in keys {
         writeln!(lines, r#"{{"key":"k{key}","value":"{value}{key:090}"}}"#).unwrap();
     }
-    let arguments = [&["import", "-", "--format", "ndjson"], extra_args].concat();
+    let mode = if extra_args.is_empty() {
+        &["--merge"]
+    } else {
+        extra_args
+    };
+    let arguments = [&["import", "-", "--format", "ndjson"], mode].concat();
     run_with(ring_command(ring), &arguments, &lines).await.success();
 }

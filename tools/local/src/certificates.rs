@@ -1,16 +1,13 @@
 //! TLS certificates for a local ring, and atomic directory updates in the style of Kubernetes volumes.
 
-use std::{
-    fs::{self, DirBuilder},
-    io,
-    os::unix::fs::{DirBuilderExt as _, symlink},
-    path::Path,
-};
+use std::{fs, io, os::unix::fs::symlink, path::Path};
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyPair, KeyUsagePurpose,
 };
+
+use crate::directory::create_private_dir;
 
 /// A certificate authority (CA).
 pub struct CertificateAuthority {
@@ -107,9 +104,7 @@ fn named_params(name: &str, hosts: &[&str]) -> Result<CertificateParams, rcgen::
 /// # Errors
 /// If the files cannot be written.
 pub fn replace_files(dir: &Path, files: &[(&str, &str)]) -> io::Result<()> {
-    // Owner-only permissions, because the directories contain private keys.
-    let private = |path: &Path| DirBuilder::new().recursive(true).mode(0o700).create(path);
-    private(dir)?;
+    create_private_dir(dir)?;
     let data = dir.join("..data");
     let previous = fs::read_link(&data).ok();
     let number = previous
@@ -118,7 +113,7 @@ pub fn replace_files(dir: &Path, files: &[(&str, &str)]) -> io::Result<()> {
     let next = format!("..{}", number.unwrap_or(0) + 1);
     // Remove leftovers of an interrupted update.
     let _ = fs::remove_dir_all(dir.join(&next));
-    private(&dir.join(&next))?;
+    create_private_dir(&dir.join(&next))?;
     for (name, content) in files {
         fs::write(dir.join(&next).join(name), content)?;
     }
@@ -132,8 +127,9 @@ pub fn replace_files(dir: &Path, files: &[(&str, &str)]) -> io::Result<()> {
             symlink(Path::new("..data").join(name), visible_path)?;
         }
     }
-    match previous {
-        Some(previous) => fs::remove_dir_all(dir.join(previous)),
+    // Remove only a version that this function has written, wherever the link pointed.
+    match number {
+        Some(number) => fs::remove_dir_all(dir.join(format!("..{number}"))),
         None => Ok(()),
     }
 }

@@ -1,6 +1,10 @@
 //! Command-line arguments of `dynamo-local`.
 
-use std::path::{Path, PathBuf};
+use std::{
+    fs::Permissions,
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+};
 
 use clap::{Parser, ValueEnum};
 use dynamo_local::{Layout, RequestedLayout, Settings, regions};
@@ -125,7 +129,10 @@ impl Cli {
     /// Returns the requested directory, or the default directory for this number of nodes, zones and regions.
     pub(crate) fn data_dir(&self) -> Result<DataDir, DataDirError> {
         if self.temporary {
-            let dir = tempfile::Builder::new().prefix("dynamo-local.").tempdir();
+            let dir = tempfile::Builder::new()
+                .prefix("dynamo-local.")
+                .permissions(Permissions::from_mode(0o700))
+                .tempdir();
             return dir.map(DataDir::Temporary).map_err(DataDirError::Temporary);
         }
         if let Some(dir) = &self.data {

@@ -2,7 +2,8 @@
 //! runs.
 
 use std::{
-    fs::{self, File, OpenOptions, TryLockError},
+    fs::{self, DirBuilder, File, OpenOptions, TryLockError},
+    os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
 };
 
@@ -45,12 +46,22 @@ impl Drop for Directory {
     }
 }
 
+/// Creates a directory and its missing parents, accessible only to their owner. Existing directories keep
+/// their mode.
+pub(crate) fn create_private_dir(path: &Path) -> std::io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
 impl Directory {
-    /// Creates the directory if necessary, and locks it.
+    /// Creates the directory if necessary, and locks it. Fails, without writing anything, if the directory has
+    /// other contents than a ring.
     pub(crate) fn open(path: &Path) -> Result<Self, Error> {
-        fs::create_dir_all(path).map_err(Error::file("create the directory", path))?;
+        create_private_dir(path).map_err(Error::file("create the directory", path))?;
         // Use an absolute path, both for the nodes and in messages.
         let path = path.canonicalize().map_err(Error::file("resolve", path))?;
+        if !Self::has_ring(&path) {
+            Self::check_empty(&path)?;
+        }
         let lock = path.join("ring.lock");
         let file = OpenOptions::new()
             .create(true)
@@ -86,7 +97,6 @@ impl Directory {
     /// if the ring is new.
     pub(crate) fn load_or_create(&self, requested: RequestedLayout) -> Result<(Description, bool), Error> {
         let Some(stored) = self.load()? else {
-            self.check_empty()?;
             let layout = requested.to_layout()?;
             let cluster_id = uuid::Uuid::new_v4();
             return Ok((
@@ -142,14 +152,14 @@ impl Directory {
 
     /// Rejects a directory that contains unrelated files, because error messages advise deleting a ring's
     /// directory.
-    fn check_empty(&self) -> Result<(), Error> {
-        let entries = fs::read_dir(&self.path).map_err(Error::file("list", &self.path))?;
+    fn check_empty(path: &Path) -> Result<(), Error> {
+        let entries = fs::read_dir(path).map_err(Error::file("list", path))?;
         for entry in entries {
-            let name = entry.map_err(Error::file("list", &self.path))?.file_name();
+            let name = entry.map_err(Error::file("list", path))?.file_name();
             if name != "ring.lock" && name != "ring.json.partial" {
                 return Err(Error::File {
                     what: "create a ring in",
-                    path: self.path.clone(),
+                    path: path.to_owned(),
                     source: std::io::Error::other(format!(
                         "it is not empty (it contains {}) and holds no ring; pass a new one with --data",
                         name.display()
@@ -174,6 +184,8 @@ impl Directory {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::MetadataExt as _;
+
     use super::*;
 
     fn nodes(count: u32) -> RequestedLayout {
@@ -189,6 +201,7 @@ mod tests {
         let directory = Directory::open(&dir.path().join("new/ring")).unwrap();
         let (mut first, new) = directory.load_or_create(nodes(4)).unwrap();
         assert!(new);
+        assert_eq!(fs::metadata(directory.path()).unwrap().mode() & 0o777, 0o700);
         first.port_base = Some(7700);
         directory.save(&first).unwrap();
         let again = |requested| directory.load_or_create(requested);
@@ -222,15 +235,14 @@ mod tests {
     fn foreign_or_corrupt_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("thesis.txt"), "precious").unwrap();
-        let directory = Directory::open(dir.path()).unwrap();
-        let error = directory
-            .load_or_create(RequestedLayout::default())
-            .unwrap_err()
-            .to_string();
+        let error = Directory::open(dir.path()).unwrap_err().to_string();
         assert!(error.contains("thesis.txt"), "{error}");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
         for text in ["", "{", r#"{"format":1}"#] {
             fs::write(dir.path().join("ring.json"), text).unwrap();
+            let directory = Directory::open(dir.path()).unwrap();
             let error = directory.load_or_create(RequestedLayout::default()).unwrap_err();
+            assert!(!error.to_string().contains("rm -r"), "{error}");
             assert!(matches!(error, Error::InvalidRingFile { .. }), "{error}");
         }
     }

@@ -25,8 +25,8 @@ pub enum Error {
     },
     /// `ring.json` is corrupt or has an unsupported format version.
     #[error(
-        "cannot use the ring stored in {dir}: {reason}; delete it with `rm -r {dir}`, or pass another \
-         directory with --data (make run: DATA=...)",
+        "cannot use the ring stored in {dir}: {reason}; pass another directory with --data \
+         (make run: DATA=...)",
         dir = dir.display()
     )]
     InvalidRingFile {

@@ -50,7 +50,7 @@ pub(crate) struct Process {
 impl Process {
     pub(crate) fn start(member: &str, start: &StartOptions<'_>) -> Result<Self, Error> {
         let dir = start.dir;
-        std::fs::create_dir_all(dir).map_err(Error::file("create the directory", dir))?;
+        crate::directory::create_private_dir(dir).map_err(Error::file("create the directory", dir))?;
         let log = open_log(&log_path(dir))?;
         let copy = log.try_clone().map_err(Error::file("open", log_path(dir)))?;
         let Addresses {

@@ -8,7 +8,8 @@ use std::{
 };
 
 use dynamo_backup::{
-    Backup, BackupName, Bucket, Error, Kind, Member, Repository, SLICES, Slice, repository::Lease,
+    Backup, BackupName, Bucket, Error, Kind, Member, Repository, SLICES, Slice,
+    repository::{ANY_BACKUP, Lease},
 };
 use dynamo_proto::admin::{self, ListBucketsRequest, admin_client::AdminClient, bucket};
 use dynamo_proto::backup_error::RESUME_ID;
@@ -49,6 +50,10 @@ pub(super) async fn create(
 ) -> Result<ExitCode, Failure> {
     let started_at = Instant::now();
     let repository = open_repository(&options.place, options.credentials, true, output).await?;
+    let checked = repository.check_new_destination().await;
+    checked.map_err(|error| to_failure("cannot create a backup", &error))?;
+    #[cfg(unix)]
+    restrict_new_files(&options.place);
     let cluster = Cluster::discover(global).await?;
     cluster.check_reachable().await?;
     let job = BackupJob {
@@ -100,6 +105,25 @@ pub(super) async fn create(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Tightens the process's umask, so that other users cannot read the files of a backup in the directory
+/// `destination`. The group keeps its access if the directory is shared with it, as a volume with `fsGroup` is.
+#[cfg(unix)]
+fn restrict_new_files(destination: &str) {
+    use std::os::unix::fs::MetadataExt as _;
+
+    use rustix::{fs::Mode, process::umask};
+
+    const SETGID_OR_GROUP_WRITABLE: u32 = 0o2020;
+    let is_shared =
+        std::fs::metadata(destination).is_ok_and(|dir| dir.mode() & SETGID_OR_GROUP_WRITABLE != 0);
+    let denied = if is_shared {
+        Mode::RWXO
+    } else {
+        Mode::RWXG | Mode::RWXO
+    };
+    umask(umask(denied) | denied);
+}
+
 fn summary(backup: &Backup, seconds: f64) -> String {
     let (bytes, new) = backup.bytes();
     let complete = if backup.is_complete() {
@@ -139,7 +163,7 @@ async fn resume_backup(
             format!("it belongs to cluster {}", backup.cluster),
         ));
     }
-    (backup.stopped, backup.shares) = (false, None);
+    (backup.stopped, backup.shares) = (false, Some(ANY_BACKUP.to_owned()));
     let replace = async {
         lease.set_contents(backup.encode()?);
         lease.save().await?;
@@ -180,6 +204,7 @@ impl BackupJob<'_> {
         let cluster_id = values::show_cluster_id(&self.cluster.layout().cluster_id);
         let mut backup = Backup::new(0, lease_id.clone(), cluster_id, values::now_ms());
         backup.highest_round = self.cluster.layout().highest_round;
+        backup.shares = Some(ANY_BACKUP.to_owned());
         let contents = backup.encode().map_err(|error| backup_failed(&error))?;
         let lease = self.repository.acquire_lease(&lease_id, contents).await;
         let lease = lease.map_err(|error| backup_failed(&error))?;

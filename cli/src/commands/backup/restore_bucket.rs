@@ -5,9 +5,14 @@
 //! it does not exist (`create`). With `--replace`, each key is read first and written with the context of
 //! that read.
 //!
-//! A damaged file loses only its unreadable records; the rest is still restored.
+//! A damaged file loses only its unreadable records, and a value above the cluster's size limit only its own
+//! key. The rest is still restored.
 
-use std::{collections::HashSet, process::ExitCode, time::Duration};
+use std::{
+    collections::{BTreeMap, HashSet},
+    process::ExitCode,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use dynamo_backup::{Damage, Record, Slice, SliceReader, restore::Restorer};
@@ -23,7 +28,6 @@ use dynamo_core::{
 use dynamo_proto::admin::{Bucket as Policy, ListBucketsRequest, admin_client::AdminClient, bucket};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::json;
-use tokio::sync::OnceCell;
 
 use self::{create::Creator, missing::NoMatchHints};
 use super::{
@@ -37,7 +41,7 @@ use crate::{
     commands::{
         buckets, contents,
         import::{
-            store::{Loader, Outcome},
+            store::{Loader, Mode},
             typed,
         },
         throttle::Throttle,
@@ -62,6 +66,8 @@ const BATCH_CONCURRENCY: u32 = 8;
 /// `--replace`. `CREATE_CONCURRENCY_MAX` is the total for all slices.
 const CREATE_CONCURRENCY: usize = 16;
 const CREATE_CONCURRENCY_MAX: u32 = (CREATE_CONCURRENCY * SLICE_CONCURRENCY) as u32;
+/// Maximum number of keys with oversized values that the final error lists.
+const TOO_LARGE_LISTED_MAX: usize = 20;
 
 /// A key and its values in the backup.
 struct BackedUpKey {
@@ -91,9 +97,59 @@ struct Tally {
     omitted: Vec<Bytes>,
     /// Errors for damaged backup files.
     damage: Vec<String>,
+    /// Number of keys with a value above the target cluster's size limit.
+    too_large: u64,
+    /// The errors of the first `TOO_LARGE_LISTED_MAX` of those keys.
+    too_large_errors: Vec<String>,
 }
 
 impl Tally {
+    /// Counts a key whose value exceeds the size limit. Returns any other failure, which ends the restore.
+    fn count_too_large(&mut self, failure: Failure) -> Result<(), Failure> {
+        if !failure.is_too_large() {
+            return Err(failure);
+        }
+        self.too_large += 1;
+        self.too_large_errors.push(failure.line());
+        self.too_large_errors.truncate(TOO_LARGE_LISTED_MAX);
+        Ok(())
+    }
+
+    fn add(&mut self, other: Self) {
+        self.restored += other.restored;
+        self.existing += other.existing;
+        self.gone += other.gone;
+        self.omitted.extend(other.omitted);
+        self.damage.extend(other.damage);
+        self.too_large += other.too_large;
+        self.too_large_errors.extend(other.too_large_errors);
+        self.too_large_errors.truncate(TOO_LARGE_LISTED_MAX);
+    }
+
+    /// Fails if keys of `bucket` in backup `number` were not restored, and lists the causes.
+    fn into_result(mut self, number: u64, bucket: &str) -> Result<ExitCode, Failure> {
+        if self.damage.is_empty() && self.too_large == 0 {
+            return Ok(ExitCode::SUCCESS);
+        }
+        let mut hint = "everything else was restored".to_owned();
+        let mut attempted = format!("cannot restore {} keys of backup {number}", self.too_large);
+        if self.too_large > 0 {
+            hint += ". To restore the large values, raise limits.valueBytesMax and run the command again";
+        }
+        if !self.damage.is_empty() {
+            attempted = format!("cannot restore the keys in these files of backup {number}");
+            hint += ". To recover the rest, restore the same bucket from another backup; existing keys are \
+                     left unchanged";
+        }
+        self.damage.sort();
+        self.damage.append(&mut self.too_large_errors);
+        Err(Failure::new(
+            format!("{attempted} for bucket {bucket:?}"),
+            self.damage.join("\n"),
+        )
+        .hint(hint))
+    }
+
     /// Counts a backed-up key as restored if `is_created`, and otherwise as already existing in the bucket.
     fn count_creation(&mut self, backed_up: &BackedUpKey, is_created: bool) {
         if !is_created {
@@ -108,7 +164,7 @@ impl Tally {
 
     /// Returns true if the backup has no matching key, not even a deleted one.
     fn is_empty(&self) -> bool {
-        self.restored + self.existing + self.gone == 0 && self.damage.is_empty()
+        self.restored + self.existing + self.gone + self.too_large == 0 && self.damage.is_empty()
     }
 }
 
@@ -119,7 +175,8 @@ pub(super) async fn restore_bucket(
     source: &OpenBackup,
     output: Output,
 ) -> Result<ExitCode, Failure> {
-    let missing = NoMatchHints::new(bucket, &options.prefix);
+    let prefix = options.prefix.as_deref().unwrap_or_default();
+    let missing = NoMatchHints::new(bucket, prefix);
     missing.check(&source.backup)?;
     let into = options.into.as_deref().unwrap_or(bucket);
     let (backup_conflict, target_conflict) = prepare_bucket(global, source, bucket, into, output).await?;
@@ -137,23 +194,21 @@ pub(super) async fn restore_bucket(
             retry_timeout.as_secs()
         ));
     };
+    let client = connect::bulk_client(global, Route::Ring).await?.with_bucket(into);
+    let (mode, concurrency) = if options.replace {
+        (Mode::Overwrite, BATCH_CONCURRENCY)
+    } else {
+        (Mode::Keep, CREATE_CONCURRENCY_MAX)
+    };
     let restorer = BucketRestorer {
-        loader: Loader {
-            client: connect::bulk_client(global, Route::Ring).await?.with_bucket(into),
-            overwrite: options.replace,
-            throttle: Throttle::new(
-                if options.replace {
-                    BATCH_CONCURRENCY
-                } else {
-                    CREATE_CONCURRENCY_MAX
-                },
-                options.give_up_after,
-            ),
-            on_retry: &on_retry,
-            has_default_ttl: OnceCell::new(),
-        },
+        loader: Loader::new(
+            client,
+            mode,
+            Throttle::new(concurrency, options.give_up_after),
+            &on_retry,
+        ),
         bucket,
-        prefix: options.prefix.as_bytes(),
+        prefix: prefix.as_bytes(),
         missing: &missing,
         conflict: backup_conflict,
         is_lww: target_conflict == Conflict::Lww,
@@ -170,11 +225,7 @@ pub(super) async fn restore_bucket(
         .try_buffer_unordered(SLICE_CONCURRENCY);
     let mut total = Tally::default();
     while let Some(tally) = slices.try_next().await? {
-        total.restored += tally.restored;
-        total.existing += tally.existing;
-        total.gone += tally.gone;
-        total.omitted.extend(tally.omitted);
-        total.damage.extend(tally.damage);
+        total.add(tally);
         bar.inc(1);
         bar.set_message(format!("{} keys", total.restored));
     }
@@ -192,6 +243,7 @@ pub(super) async fn restore_bucket(
     let json = json!({
         "number": number, "id": source.name.id, "bucket": bucket, "into": into, "restored": total.restored,
         "left_alone": total.existing, "gone": total.gone, "damaged": total.damage, "omitted": total.omitted.len(),
+        "too_large": total.too_large,
     });
     output.print(&json, |_| {
         let existing = match total.existing {
@@ -213,16 +265,7 @@ pub(super) async fn restore_bucket(
             total.restored
         )
     })?;
-    if total.damage.is_empty() {
-        return Ok(ExitCode::SUCCESS);
-    }
-    total.damage.sort();
-    let attempted =
-        format!("cannot restore the keys in these files of backup {number} for bucket {bucket:?}");
-    Err(Failure::new(attempted, total.damage.join("\n")).hint(
-        "everything else was restored. To recover the rest, restore the same bucket from another backup; \
-         existing keys are left unchanged",
-    ))
+    total.into_result(number, bucket)
 }
 
 /// Makes the fencing tokens of the target cluster greater than those of the cluster that was backed up, unless
@@ -448,7 +491,7 @@ impl BucketRestorer<'_> {
     }
 
     async fn put(&self, batch: Vec<BackedUpKey>, tally: &mut Tally) -> Result<(), Failure> {
-        if self.loader.overwrite {
+        if self.loader.mode == Mode::Overwrite {
             return self.replace(batch, tally).await;
         }
         let Loader {
@@ -470,7 +513,10 @@ impl BucketRestorer<'_> {
         let created: Vec<_> = created.collect();
         let mut created = stream::iter(created).buffer_unordered(CREATE_CONCURRENCY);
         while let Some((backed_up, is_created)) = created.next().await {
-            tally.count_creation(backed_up, is_created?);
+            match is_created {
+                Ok(is_created) => tally.count_creation(backed_up, is_created),
+                Err(failure) => tally.count_too_large(failure)?,
+            }
         }
         Ok(())
     }
@@ -489,7 +535,6 @@ impl BucketRestorer<'_> {
         let mut typed = Vec::new();
         for (backed_up, found) in batch.iter().zip(found) {
             let context = context(&backed_up.key, found)?;
-            tally.restored += 1;
             entries.extend(
                 backed_up
                     .plain
@@ -503,12 +548,18 @@ impl BucketRestorer<'_> {
                     .map(|(value, expiry_ms)| (&backed_up.key, value, *expiry_ms)),
             );
         }
-        put_plain(client, throttle, on_retry, entries).await?;
+        let mut failures = put_plain(client, throttle, on_retry, entries).await;
         for (key, value, expiry_ms) in typed {
-            match typed::store(&self.loader, key, value, expiry_ms).await {
-                Outcome::Stored | Outcome::Expired => {}
-                Outcome::Rejected(failure) | Outcome::RetriesExhausted(failure) => return Err(failure),
+            if let Some(failure) = typed::store(&self.loader, key, value, expiry_ms, false)
+                .await
+                .into_failure()
+            {
+                failures.insert(key.clone(), failure);
             }
+        }
+        tally.restored += (batch.len() - failures.len()) as u64;
+        for failure in failures.into_values() {
+            tally.count_too_large(failure)?;
         }
         Ok(())
     }
@@ -527,19 +578,23 @@ fn context(key: &Bytes, found: Result<(Found, Option<u64>), Error>) -> Result<Co
     }
 }
 
+/// Writes `entries`, and returns a failure for each key that has a failed entry.
 async fn put_plain(
     client: &Client,
     throttle: &Throttle,
     on_retry: &dyn Fn(&Error, Duration),
     entries: Vec<(PutEntry, Option<u64>)>,
-) -> Result<(), Failure> {
+) -> BTreeMap<Bytes, Failure> {
     let write = async |entries| client.batch_put_until(entries, &WriteOptions::default()).await;
     let written = throttle.retry(&entries, on_retry, write).await;
-    for ((entry, _), written) in entries.iter().zip(written) {
-        written
-            .map_err(|error| Failure::client(format!("cannot put {:?}", values::show(&entry.key)), &error))?;
-    }
-    Ok(())
+    let failures = entries
+        .into_iter()
+        .zip(written)
+        .filter_map(|((entry, _), written)| {
+            let attempted = format!("cannot put {:?}", values::show(&entry.key));
+            Some((entry.key, Failure::client(attempted, &written.err()?)))
+        });
+    failures.collect()
 }
 
 fn value_of(view: ValueView) -> Typed {

@@ -23,7 +23,10 @@ use super::{
     sources::Sources,
     to_failure,
 };
-use crate::{failure::Failure, output::Output};
+use crate::{
+    failure::{Failure, mentions_region_link},
+    output::Output,
+};
 
 /// Size in bytes at which a backup file is uploaded and a new file is started.
 const FILE_BYTES: usize = 32 << 20;
@@ -108,6 +111,9 @@ impl SliceWorker<'_> {
             match self.attempt(number, base, &known, &mut failed_members).await {
                 Ok(slice) => return Ok(slice),
                 Err(SliceError::Destination(error)) => return Err(to_failure(attempted, &error)),
+                Err(SliceError::Primary(reason)) if mentions_region_link(&reason) => {
+                    return Err(Failure::new(attempted, reason));
+                }
                 Err(SliceError::Primary(reason)) => last_error = reason,
                 Err(SliceError::NoPrimaryLeft) => {
                     failed_members.clear();
@@ -119,7 +125,7 @@ impl SliceWorker<'_> {
             if started_at.elapsed() > self.retry_timeout {
                 return Err(
                     Failure::new(attempted, format!("no replica could provide it: {last_error}"))
-                        .hint("`dynamoctl status` shows which members are missing"),
+                        .hint("`dynamoctl status --all` shows the state of each member"),
                 );
             }
         }

@@ -3,12 +3,9 @@
 #[cfg(windows)]
 use std::os::windows::io::AsHandle as _;
 #[cfg(unix)]
-use std::{
-    fs::Permissions,
-    os::{
-        fd::AsFd as _,
-        unix::fs::{MetadataExt as _, PermissionsExt as _, fchown},
-    },
+use std::os::{
+    fd::AsFd as _,
+    unix::fs::{MetadataExt as _, fchown},
 };
 use std::{
     fs::{self, File, Metadata, OpenOptions},
@@ -20,9 +17,6 @@ use tempfile::{Builder, NamedTempFile};
 
 /// Maximum number of symlinks to follow, the same as the kernel's limit.
 const LINKS_MAX: usize = 40;
-/// Mode of a new file, before the umask is applied.
-#[cfg(unix)]
-const NEW_FILE_MODE: u32 = 0o666;
 
 /// A writer for the output of an export.
 #[derive(Debug)]
@@ -69,8 +63,7 @@ impl Target {
         let mut builder = Builder::new();
         builder.prefix(&prefix).suffix(".part");
         let Some(existing) = existing else {
-            #[cfg(unix)]
-            builder.permissions(Permissions::from_mode(NEW_FILE_MODE));
+            // A temporary file has mode 600, which keeps the exported values private.
             return Ok(Self::part(builder.tempfile_in(dir)?, file, false));
         };
         let Ok(part) = builder.tempfile_in(dir) else {
@@ -137,13 +130,20 @@ impl Target {
     }
 
     /// Like [`commit`](Self::commit), for incomplete output. Instead of replacing a non-empty file, saves the
-    /// output with the suffix `.incomplete` and returns that path.
+    /// output under an unused name with the suffix `.incomplete` or `.incomplete-NUMBER`, and returns that path.
     pub(super) fn commit_incomplete(mut self) -> io::Result<Option<PathBuf>> {
         let mut name = None;
         if self.replaced_file().is_some()
             && let Self::File(part) = &mut self
         {
             part.file.as_mut_os_string().push(".incomplete");
+            let first_choice = part.file.clone();
+            let mut number = 1_u32;
+            while part.file.symlink_metadata().is_ok() {
+                number += 1;
+                part.file.clone_from(&first_choice);
+                part.file.as_mut_os_string().push(format!("-{number}"));
+            }
             part.in_place = false;
             name = Some(part.file.clone());
         }
@@ -215,7 +215,13 @@ fn is_fd_dir(dir: &Path) -> bool {
 #[cfg(test)]
 #[cfg(unix)]
 mod tests {
-    use std::os::{fd::AsRawFd as _, unix::fs::symlink};
+    use std::{
+        fs::Permissions,
+        os::{
+            fd::AsRawFd as _,
+            unix::fs::{PermissionsExt as _, symlink},
+        },
+    };
 
     use super::*;
 
@@ -259,11 +265,13 @@ mod tests {
         let other = write(&file, "less").commit_incomplete().unwrap().unwrap();
         assert_eq!(fs::read(&file).unwrap(), b"some");
         assert_eq!(fs::read(&other).unwrap(), b"less");
-        assert_eq!(names(dir.path()), ["f", "f.incomplete"]);
+        write(&file, "least").commit_incomplete().unwrap();
+        assert_eq!(fs::read(&other).unwrap(), b"less");
+        assert_eq!(names(dir.path()), ["f", "f.incomplete", "f.incomplete-2"]);
     }
 
     #[test]
-    fn permissions_and_links_are_preserved_and_new_files_get_default_mode() {
+    fn permissions_and_links_are_preserved_and_new_files_are_private() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         let mode = |path: PathBuf| fs::metadata(path).unwrap().permissions().mode();
@@ -284,8 +292,7 @@ mod tests {
         symlink("deep/later", at("dangling")).unwrap();
         write(&at("dangling"), "made").commit().unwrap();
         assert_eq!(fs::read(at("deep/later")).unwrap(), b"made");
-        fs::write(at("usual"), "").unwrap();
-        assert_eq!(mode(at("deep/later")), mode(at("usual")));
+        assert_eq!(mode(at("deep/later")) & 0o777, 0o600);
         symlink("loop", at("loop")).unwrap();
         assert!(Target::open(&at("loop")).is_err());
     }

@@ -1,13 +1,17 @@
 //! Groups the records of a file into size-bounded batches.
 
-use crate::formats::{Content, ParsedLine, Record};
+use std::collections::HashMap;
 
-/// Number of records at which an import batch is closed, unless siblings of the same key follow.
-const BATCH_RECORDS: usize = 100;
+use bytes::Bytes;
+
+use crate::formats::{Content, ParsedLine, Plain, Record};
+
+/// Number of records at which an import batch is closed, unless records of the same key follow.
+pub(super) const BATCH_RECORDS: usize = 100;
 /// Size of keys and values, in bytes, at which an import batch is closed. The last record may exceed it.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Factor by which a batch may exceed its limits to keep consecutive siblings together.
+/// Factor by which a batch may exceed its limits to keep consecutive records of a key together.
 const SIBLINGS_FACTOR: usize = 10;
 
 /// A batch of records to import, each with its line number in the input file.
@@ -17,56 +21,75 @@ pub(super) struct Batch {
     /// Line numbers and errors of malformed lines.
     pub(super) malformed: Vec<(u64, String)>,
     bytes: usize,
+    /// The keys of the records, each with true if its record is an update or a deletion.
+    keys: HashMap<Bytes, bool>,
 }
 
-/// Groups `records` into batches and passes each to `emit`, keeping consecutive siblings together. Stops when
-/// `emit` returns false.
-pub(super) fn batches(records: impl Iterator<Item = ParsedLine>, mut emit: impl FnMut(Batch) -> bool) {
+/// Groups `records` into batches of about `size` records, and passes each to `emit`. Keeps consecutive records
+/// of a key together, but an update or deletion is the only record of its key in a batch. Returns false as soon
+/// as `emit` does.
+pub(super) fn batches(
+    records: impl Iterator<Item = ParsedLine>,
+    size: usize,
+    mut emit: impl FnMut(Batch) -> bool,
+) -> bool {
     let mut batch = Batch::default();
     for ParsedLine { line, record, .. } in records {
         match record {
             Ok(record) => {
-                let full = |factor: usize| {
-                    batch.records.len() >= factor * BATCH_RECORDS || batch.bytes >= factor * BATCH_BYTES
+                let continues_key = batch
+                    .records
+                    .last()
+                    .is_some_and(|(_, last)| last.key == record.key);
+                let is_full = if continues_key {
+                    batch.records.len() >= SIBLINGS_FACTOR * BATCH_RECORDS
+                        || batch.bytes >= SIBLINGS_FACTOR * BATCH_BYTES
+                } else {
+                    batch.records.len() >= size || batch.bytes >= BATCH_BYTES
                 };
-                let continues_siblings =
-                    |(_, last): &(u64, Record)| last.key == record.key && is_sibling(&record);
-                let starts_new_batch =
-                    full(1) && !batch.records.last().is_some_and(continues_siblings) || full(SIBLINGS_FACTOR);
-                if starts_new_batch && !emit(std::mem::take(&mut batch)) {
-                    return;
+                let is_change = is_change(&record);
+                let must_wait = batch
+                    .keys
+                    .get(&record.key)
+                    .is_some_and(|was_change| *was_change || is_change);
+                if (is_full || must_wait) && !emit(std::mem::take(&mut batch)) {
+                    return false;
                 }
-                batch.bytes += size(&record);
+                batch.bytes += bytes(&record);
+                batch.keys.insert(record.key.clone(), is_change);
                 batch.records.push((line, record));
             }
             Err(reason) => {
                 batch.malformed.push((line, reason));
                 if !emit(std::mem::take(&mut batch)) {
-                    return;
+                    return false;
                 }
             }
         }
     }
-    emit(batch);
+    emit(batch)
 }
 
-/// Returns true if the record is one of several concurrent values of its key.
-fn is_sibling(record: &Record) -> bool {
-    matches!(&record.content, Content::Plain(plain) if plain.sibling)
+/// Returns true if the record is an update or a deletion from an incremental export.
+fn is_change(record: &Record) -> bool {
+    matches!(
+        &record.content,
+        Content::Deleted | Content::Plain(Plain { is_update: true, .. })
+    )
 }
 
-fn size(record: &Record) -> usize {
+fn bytes(record: &Record) -> usize {
     record.key.len()
         + match &record.content {
             Content::Plain(plain) => plain.value.len(),
             Content::Typed { value, .. } => crate::formats::typed::size(value),
+            Content::Deleted => 0,
         }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::formats::Plain;
 
     fn numbered(count: usize, key: impl Fn(usize) -> String, sibling: bool) -> Vec<ParsedLine> {
         let records = (0..count).map(|index| ParsedLine {
@@ -86,7 +109,7 @@ mod tests {
 
     fn gather(records: Vec<ParsedLine>) -> Vec<Batch> {
         let mut all = Vec::new();
-        batches(records.into_iter(), |batch| {
+        batches(records.into_iter(), BATCH_RECORDS, |batch| {
             all.push(batch);
             true
         });
@@ -109,7 +132,10 @@ mod tests {
         let repeated = |index: usize| format!("k{}", if (99..120).contains(&index) { 99 } else { index });
         // Lines 100..=120 have the same key, first as siblings and then as plain repeats.
         assert_eq!(sizes(numbered(130, repeated, true)), [120, 10]);
-        assert_eq!(sizes(numbered(130, repeated, false)), [100, 30]);
+        assert_eq!(sizes(numbered(130, repeated, false)), [120, 10]);
+        let mut with_deletion = numbered(5, |index| format!("k{}", index % 2), false);
+        with_deletion[2].record.as_mut().unwrap().content = Content::Deleted;
+        assert_eq!(sizes(with_deletion), [2, 2, 1]);
     }
 
     #[test]
@@ -130,7 +156,7 @@ mod tests {
                 is_fatal: false,
             }
         });
-        batches(endless, |_| false);
+        assert!(!batches(endless, BATCH_RECORDS, |_| false));
         assert_eq!(read, 1);
     }
 }

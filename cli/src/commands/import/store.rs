@@ -1,44 +1,84 @@
 //! Stores batches of records: groups them into requests, and chooses their contexts and op ids so that an
 //! import can be repeated without creating siblings.
 
-use std::{collections::HashMap, time::Duration};
+use std::{cell::Cell, collections::HashMap, time::Duration};
 
 use bytes::Bytes;
 use dynamo_client::{Client, Context, Error, Found, MapUpdate, OpId, PutEntry, ReadOptions, WriteOptions};
 use dynamo_core::crdt::{DataType, LeafType};
+use futures::{StreamExt as _, stream};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::OnceCell;
 
-use super::{batches::Batch, typed};
+use super::{batches::Batch, own::OwnValues, typed};
 use crate::{
     commands::throttle::{Throttle, is_transient},
-    failure::Failure,
+    failure::{Failure, is_awaiting_region_link},
     formats::{Content, Plain, typed::from_plain},
     values,
 };
+
+/// Maximum number of concurrent single-key requests of one batch.
+const KEY_CONCURRENCY: usize = 25;
+
+/// The treatment of keys that already exist.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::commands) enum Mode {
+    /// Existing keys keep their values.
+    Keep,
+    /// The bucket's conflict rule merges the record with the existing values.
+    Merge,
+    /// The record replaces the existing values.
+    Overwrite,
+}
 
 /// The result of importing one record.
 #[derive(Debug)]
 pub(in crate::commands) enum Outcome {
     Stored,
+    /// The key already exists, and keeps its values.
+    Existing,
+    Deleted,
+    /// The record is a deletion of a key that does not exist.
+    AlreadyAbsent,
+    /// The record is a deletion of an existing key, which is kept.
+    NotDeleted,
     /// The record had already expired and was skipped.
     Expired,
     Rejected(Failure),
     /// Transient errors persisted until the retries were exhausted.
     RetriesExhausted(Failure),
+    /// The cluster rejects all records until an administrator acts.
+    Aborted(Failure),
+}
+
+impl Outcome {
+    pub(in crate::commands) fn into_failure(self) -> Option<Failure> {
+        match self {
+            Self::Rejected(failure) | Self::RetriesExhausted(failure) | Self::Aborted(failure) => {
+                Some(failure)
+            }
+            _ => None,
+        }
+    }
 }
 
 /// Writes records to a bucket with throttling and retries, for an import or a single-bucket restore.
 pub(in crate::commands) struct Loader<'a> {
     pub(in crate::commands) client: Client,
-    pub(in crate::commands) overwrite: bool,
+    pub(in crate::commands) mode: Mode,
     pub(in crate::commands) throttle: Throttle,
     /// Notifies the user that the cluster is overloaded or unavailable, and how long the import keeps
     /// retrying.
     pub(in crate::commands) on_retry: &'a dyn Fn(&Error, Duration),
     /// Whether the bucket has a default TTL, in which case importing a value again must restart its TTL.
     /// Determined by reading back the first stored record.
-    pub(in crate::commands) has_default_ttl: OnceCell<bool>,
+    has_default_ttl: OnceCell<bool>,
+    /// The values stored so far. Used only in [`Mode::Keep`].
+    pub(super) own: OwnValues,
+    /// Set once a node has rejected a conditional write because of its release. Absent keys are then created
+    /// with ordinary writes.
+    pub(super) is_unconditional: Cell<bool>,
 }
 
 /// The CRDT type of the import's target bucket, or `None` if it holds plain values. Probed only once the
@@ -46,64 +86,86 @@ pub(in crate::commands) struct Loader<'a> {
 pub(super) type BucketType = OnceCell<Option<DataType>>;
 
 /// A plain value to write, with the index of its record in the batch.
-struct Put<'a> {
-    index: usize,
-    key: &'a Bytes,
-    plain: &'a Plain,
+#[derive(Clone, Copy)]
+pub(super) struct Put<'a> {
+    pub(super) index: usize,
+    pub(super) key: &'a Bytes,
+    pub(super) plain: &'a Plain,
 }
 
-impl Loader<'_> {
+impl<'a> Loader<'a> {
+    pub(in crate::commands) fn new(
+        client: Client,
+        mode: Mode,
+        throttle: Throttle,
+        on_retry: &'a dyn Fn(&Error, Duration),
+    ) -> Self {
+        Self {
+            client,
+            mode,
+            throttle,
+            on_retry,
+            has_default_ttl: OnceCell::new(),
+            own: OwnValues::default(),
+            is_unconditional: Cell::new(false),
+        }
+    }
+
     /// Stores a batch, and returns one outcome per record.
     pub(super) async fn store(&self, batch: &Batch, bucket_type: &BucketType) -> Vec<Outcome> {
         let mut outcomes: Vec<Outcome> = batch.records.iter().map(|_| Outcome::Stored).collect();
-        let mut puts = Vec::new();
+        let (mut puts, mut deletes) = (Vec::new(), Vec::new());
         let now_ms = values::now_ms();
         for (index, (_, record)) in batch.records.iter().enumerate() {
-            if record.expires_at_ms().is_some_and(|at_ms| at_ms <= now_ms) {
-                outcomes[index] = Outcome::Expired;
-                continue;
-            }
+            let key = &record.key;
+            let has_expired = record.expires_at_ms().is_some_and(|at_ms| at_ms <= now_ms);
             match &record.content {
-                Content::Plain(plain) => puts.push(Put {
-                    index,
-                    key: &record.key,
-                    plain,
-                }),
+                Content::Deleted => deletes.push((index, key)),
+                // The key's previous value must not outlive its expired replacement.
+                Content::Plain(plain) if has_expired && plain.is_update => deletes.push((index, key)),
+                _ if has_expired => outcomes[index] = Outcome::Expired,
+                Content::Plain(plain) => puts.push(Put { index, key, plain }),
                 Content::Typed { value, expires_at_ms } => {
-                    outcomes[index] = typed::store(self, &record.key, value, *expires_at_ms).await;
+                    outcomes[index] = typed::store(self, key, value, *expires_at_ms, false).await;
                 }
             }
         }
-        if puts.is_empty() {
-            return outcomes;
+        self.delete(&deletes, &mut outcomes).await;
+        if !matches!(bucket_type.get(), Some(Some(_))) {
+            let invalid = self.put_plain(&puts, &mut outcomes).await;
+            puts.retain(|put| invalid.contains(&put.index));
         }
-        let known_type = bucket_type.get().copied().flatten();
-        let mut invalid: Vec<usize> = (0..puts.len()).collect();
-        if known_type.is_none() {
-            let known = self.has_default_ttl.get().copied();
-            let renew = known == Some(true) || puts.iter().any(|put| put.plain.relative_ttl);
-            invalid = self.put(&puts, renew, &mut outcomes).await;
-            if !self.overwrite && known.is_none() && self.probe_default_ttl(&puts, &outcomes).await {
-                invalid = self.put(&puts, true, &mut outcomes).await;
-            }
-        }
-        let Some(first) = invalid.first() else {
+        let Some(first) = puts.first() else {
             return outcomes;
         };
-        let probe = || self.bucket_type(puts[*first].key);
-        let Some(data_type) = *bucket_type.get_or_init(probe).await else {
+        let Some(data_type) = *bucket_type.get_or_init(|| self.bucket_type(first.key)).await else {
             return outcomes;
         };
-        for put in invalid.into_iter().map(|index| &puts[index]) {
-            outcomes[put.index] = match from_plain(&put.plain.value, data_type) {
-                Ok(value) => typed::store(self, put.key, &value, put.plain.expires_at_ms).await,
+        for Put { index, key, plain } in puts {
+            outcomes[index] = match from_plain(&plain.value, data_type) {
+                Ok(value) => typed::store(self, key, &value, plain.expires_at_ms, plain.is_update).await,
                 Err(reason) => Outcome::Rejected(Failure::new(
-                    format!("cannot put {:?}", values::show(put.key)),
+                    format!("cannot put {:?}", values::show(key)),
                     reason,
                 )),
             };
         }
         outcomes
+    }
+
+    /// Stores plain values according to the mode. Returns the indexes of the records that may be meant for a
+    /// bucket of CRDT values.
+    async fn put_plain(&self, puts: &[Put<'_>], outcomes: &mut [Outcome]) -> Vec<usize> {
+        if self.mode == Mode::Keep {
+            return self.put_absent(puts, outcomes).await;
+        }
+        let known = self.has_default_ttl.get().copied();
+        let renew = known == Some(true) || puts.iter().any(|put| put.plain.relative_ttl);
+        let invalid = self.put(puts, renew, outcomes).await;
+        if self.mode == Mode::Merge && known.is_none() && self.probe_default_ttl(puts, outcomes).await {
+            return self.put(puts, true, outcomes).await;
+        }
+        invalid
     }
 
     /// Probes the bucket's data type, if any, by sending an update of each type with an invalid context. Only
@@ -158,7 +220,7 @@ impl Loader<'_> {
         *probe.await
     }
 
-    async fn read(&self, keys: &[&Bytes]) -> Vec<Result<Found, Error>> {
+    pub(super) async fn read(&self, keys: &[&Bytes]) -> Vec<Result<Found, Error>> {
         let found = self.read_until(keys).await.into_iter();
         found.map(|found| Ok(found?.0)).collect()
     }
@@ -171,13 +233,14 @@ impl Loader<'_> {
         self.throttle.retry(keys, self.on_retry, read).await
     }
 
-    /// Writes `puts` and records failures in `outcomes`. With `renew`, identical stored values are superseded
-    /// to restart their TTL. Returns the indexes of the puts that were rejected as invalid, as happens in a
+    /// Writes `puts` unconditionally, and records failures in `outcomes`. With `renew`, identical stored values are superseded
+    /// to restart their TTL. Returns the indexes of the records that were rejected as invalid, as happens in a
     /// bucket of CRDT values.
-    async fn put(&self, puts: &[Put<'_>], renew: bool, outcomes: &mut [Outcome]) -> Vec<usize> {
+    pub(super) async fn put(&self, puts: &[Put<'_>], renew: bool, outcomes: &mut [Outcome]) -> Vec<usize> {
+        let overwrite = self.mode == Mode::Overwrite;
         let mut invalid = Vec::new();
         let mut contexts = HashMap::new();
-        if self.overwrite || renew {
+        if overwrite || renew {
             let mut values: HashMap<&Bytes, Vec<&Bytes>> = HashMap::new();
             for put in puts {
                 values.entry(put.key).or_default().push(&put.plain.value);
@@ -185,22 +248,23 @@ impl Loader<'_> {
             let keys: Vec<&Bytes> = values.keys().copied().collect();
             let found = self.read(&keys).await;
             for (key, found) in keys.into_iter().zip(found) {
-                let context = match (self.overwrite, found) {
+                let context = match (overwrite, found) {
                     (true, found) => context_of(found),
                     // Supersede the stored values only if this import contains all of them, so that nothing
                     // is lost.
                     (false, Ok(found)) if found.values().all(|value| values[key].contains(&value)) => {
                         Ok(found.context)
                     }
+                    (false, Err(error)) if is_awaiting_region_link(&error) => Err(error),
                     (false, _) => Ok(Context::none()),
                 };
                 contexts.insert(key, context);
             }
         }
-        for (number, round) in rounds(puts, self.overwrite).into_iter().enumerate() {
+        for (number, round) in rounds(puts, overwrite).into_iter().enumerate() {
             let is_blind = |put: &Put| {
                 let context = contexts.get(put.key);
-                !self.overwrite && context.is_none_or(|context| context.as_ref().is_ok_and(Context::is_none))
+                !overwrite && context.is_none_or(|context| context.as_ref().is_ok_and(Context::is_none))
             };
             let blind = round.iter().filter(|put| is_blind(put));
             let blind: Vec<&Bytes> = blind.map(|put| put.key).collect();
@@ -243,20 +307,31 @@ impl Loader<'_> {
                 if let Err(error) = written {
                     outcomes[put.index] = failed(put.key, &error);
                     if matches!(error, Error::InvalidArgument { .. }) {
-                        invalid.extend(puts.iter().position(|candidate| candidate.index == put.index));
+                        invalid.push(put.index);
                     }
                 }
             }
         }
-        invalid.sort_unstable();
         invalid
     }
 }
 
-/// Classifies a failed write: `RetriesExhausted` for a transient error, otherwise `Rejected`.
+/// Runs single-key requests concurrently, and returns their results in order.
+pub(super) async fn concurrently<F: Future>(requests: Vec<F>) -> Vec<F::Output> {
+    stream::iter(requests).buffered(KEY_CONCURRENCY).collect().await
+}
+
+/// Classifies a failed put.
 pub(super) fn failed(key: &[u8], error: &Error) -> Outcome {
-    let failure = Failure::client(format!("cannot put {:?}", values::show(key)), error);
-    if is_transient(error) {
+    failed_to("put", key, error)
+}
+
+/// Classifies the error of the operation `verb` on `key`.
+pub(super) fn failed_to(verb: &str, key: &[u8], error: &Error) -> Outcome {
+    let failure = Failure::client(format!("cannot {verb} {:?}", values::show(key)), error);
+    if is_awaiting_region_link(error) {
+        Outcome::Aborted(failure)
+    } else if is_transient(error) {
         Outcome::RetriesExhausted(failure)
     } else {
         Outcome::Rejected(failure)
@@ -308,7 +383,7 @@ fn blind_basis(plain: &Plain, found: Result<Found, Error>) -> Result<Option<Cont
     let found = match found {
         Ok(found) => found,
         Err(Error::NotFound { context }) => return Ok(Some(context)),
-        Err(error) if is_transient(&error) => return Err(error),
+        Err(error) if is_transient(&error) || is_awaiting_region_link(&error) => return Err(error),
         // The key is invalid, which the put will report, or this client may only write.
         Err(_) => return Ok(Some(Context::none())),
     };

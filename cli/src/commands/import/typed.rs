@@ -7,9 +7,9 @@ use bytes::Bytes;
 use dynamo_client::{Client, Context, Error, MapUpdate, Typed, Update, WriteOptions};
 use dynamo_core::types::KeyHash;
 
-use super::store::{Loader, Outcome, derive_op_id, failed};
+use super::store::{Loader, Mode, Outcome, derive_op_id, failed};
 use crate::{
-    failure::Failure,
+    failure::{Failure, lacks_conditional_writes},
     formats::typed::{to_json, type_name},
     values,
 };
@@ -41,17 +41,37 @@ struct Edits {
     is_lossy: bool,
 }
 
+/// Stores a CRDT value according to the loader's mode. With `is_update`, the value replaces one that the same
+/// import has stored.
 pub(in crate::commands) async fn store(
     loader: &Loader<'_>,
     key: &Bytes,
     desired: &Typed,
     expires_at_ms: Option<u64>,
+    is_update: bool,
 ) -> Outcome {
     let rejected = |reason: String, hint: &str| {
         let attempted = format!("cannot put {:?}", values::show(key));
         Outcome::Rejected(Failure::new(attempted, reason).hint(hint))
     };
     let found = loader.read_until(&[key]).await.pop();
+    let mode = match &found {
+        Some(Ok((found, expiry_ms))) if loader.mode == Mode::Keep => {
+            let current = found.typed.as_ref();
+            let extends_expiry =
+                expiry_ms.is_some_and(|stored_ms| expires_at_ms.is_none_or(|at_ms| at_ms > stored_ms));
+            if loader.own.has_all(key, found) {
+                if is_update { Mode::Overwrite } else { Mode::Merge }
+            } else if current.is_some_and(|current| is_partly_imported(current, desired)) {
+                Mode::Merge
+            } else if extends_expiry && current == Some(desired) {
+                Mode::Keep
+            } else {
+                return Outcome::Existing;
+            }
+        }
+        _ => loader.mode,
+    };
     let (current, mut context, current_expiry_ms) = match found {
         Some(Ok((found, _))) if found.typed.is_none() => {
             let hint = format!(
@@ -72,7 +92,7 @@ pub(in crate::commands) async fn store(
             "first bring the counter closer to the new value, with `dynamoctl update counter`",
         );
     };
-    if changes.is_lossy && !loader.overwrite {
+    if changes.is_lossy && mode != Mode::Overwrite {
         let message = format!(
             "the {} has another value, which would be lost if the imported value replaced it",
             type_name(desired)
@@ -102,7 +122,7 @@ pub(in crate::commands) async fn store(
     }
     let desired_json = serde_json::Value::from(to_json(desired)).to_string();
     for (step, part) in split(changes.all).into_iter().enumerate() {
-        let bucket = loader.client.bucket();
+        let (bucket, is_first) = (loader.client.bucket(), step == 0);
         let (step, expiry) = (step.to_be_bytes(), expires_at_ms.map(u64::to_be_bytes));
         let mut parts = vec![
             bucket.as_bytes(),
@@ -112,7 +132,14 @@ pub(in crate::commands) async fn store(
             &step,
         ];
         parts.extend(expiry.as_ref().map(<[u8; 8]>::as_slice));
-        let op_id = derive_op_id(&parts);
+        // Once the first update has succeeded, the key belongs to this import.
+        let is_conditional = loader.mode == Mode::Keep && is_first;
+        // Nodes repeat the rejection of a conditional write for its op id, even after the key is deleted.
+        let op_id = if is_conditional {
+            rand::random()
+        } else {
+            derive_op_id(&parts)
+        };
         let options = WriteOptions {
             op_id: Some(op_id),
             ..WriteOptions::default()
@@ -124,13 +151,41 @@ pub(in crate::commands) async fn store(
             .options(options)
             .until(expires_at_ms.unwrap_or(0));
         let is_map = matches!(desired, Typed::Map(_));
-        let send = async |_| vec![send(update.clone(), part.clone(), is_map).await];
-        let sent = loader.throttle.retry(&[()], loader.on_retry, send).await;
-        if let Some(Err(error)) = sent.into_iter().next() {
-            return failed(key, &error);
+        let send = async |_| {
+            if is_conditional && !loader.is_unconditional.get() {
+                match send(update.clone().only_if_unchanged(), part.clone(), is_map).await {
+                    Err(error) if lacks_conditional_writes(&error) => loader.is_unconditional.set(true),
+                    result => return vec![result],
+                }
+            }
+            vec![send(update.clone(), part.clone(), is_map).await]
+        };
+        match loader.throttle.retry(&[()], loader.on_retry, send).await.pop() {
+            Some(Err(Error::Conflict { .. })) => return Outcome::Existing,
+            Some(Err(error)) => return failed(key, &error),
+            _ => {}
         }
     }
+    // Only the expiry has changed.
+    if mode == Mode::Keep && current.is_some() {
+        return Outcome::Existing;
+    }
+    if loader.mode == Mode::Keep {
+        loader.own.insert_typed(key, desired);
+    }
     Outcome::Stored
+}
+
+/// Returns true if `desired` takes several updates, and `current` is exactly the result of the first ones, as
+/// after an interrupted import.
+fn is_partly_imported(current: &Typed, desired: &Typed) -> bool {
+    let updates = |current| {
+        changes(current, desired)
+            .map(|edits| split(edits.all))
+            .unwrap_or_default()
+    };
+    let (all, remaining) = (updates(None), updates(Some(current)));
+    (1..all.len()).contains(&remaining.len()) && all.ends_with(&remaining)
 }
 
 /// Returns an operation that leaves the value unchanged, used to set a new expiry.
@@ -392,6 +447,17 @@ mod tests {
             );
         }
         assert_eq!(changes(Some(&Typed::Counter(i64::MIN)), &Typed::Counter(1)), None);
+    }
+
+    #[test]
+    fn only_whole_updates_of_a_large_value_count_as_a_partial_import() {
+        let members: Vec<Bytes> = (1000..1450)
+            .map(|number: u32| number.to_string().into())
+            .collect();
+        let first = |count: usize| Typed::Set(members[..count].to_vec());
+        let partial = [1, 199, 200, 400, 450].map(|count| is_partly_imported(&first(count), &first(450)));
+        assert_eq!(partial, [false, false, true, true, false]);
+        assert!(!is_partly_imported(&set(&["a"]), &set(&["a", "b"])));
     }
 
     #[test]

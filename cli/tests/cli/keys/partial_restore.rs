@@ -6,7 +6,7 @@ use dynamo_client::{Client, Context, PutEntry, WriteOptions};
 use dynamo_local::LocalRing;
 use tempfile::TempDir;
 
-use crate::rings::{client, ctl, files, put, ring, values};
+use crate::rings::{client, ctl, files, put, ring, ring_with, values};
 
 /// A backup in its own temporary directory.
 struct Backup(TempDir);
@@ -193,4 +193,60 @@ async fn corrupt_backup_restores_all_records_of_its_intact_files() {
     }
     // Each file covers 1/256 of the hash space.
     assert!((KEYS as usize - 6..KEYS as usize).contains(&present), "{present}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn oversized_values_do_not_end_a_bucket_restore() {
+    let config = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&config, "limits: {valueBytesMax: 2048}").unwrap();
+    let small_limit = |settings: &mut dynamo_local::Settings| {
+        settings
+            .options
+            .push(format!("--config={}", config.path().display()));
+    };
+    let (old, new) = tokio::join!(ring(1, 1, 1, 8), ring_with(1, 1, 1, 8, small_limit));
+    let client = client(&old).await;
+    fill(&client, 20, "v").await;
+    put(&client, "large", &"x".repeat(4096), &Context::none()).await;
+    let backup = Backup::create(&old).await;
+    let latest = backup.latest();
+    for mode in [[].as_slice(), &["--replace"]] {
+        let arguments = [
+            &["backup", "restore", &latest, "--only", "default", "-o", "json"],
+            mode,
+        ]
+        .concat();
+        let restored = ctl(&new, &arguments).await;
+        assert!(
+            restored.code == 1 && restored.stderr.contains("large"),
+            "{restored}"
+        );
+        let json = restored.json();
+        assert_eq!(
+            (&json["restored"], &json["too_large"]),
+            (&20.into(), &1.into()),
+            "{restored}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_is_private_to_its_owner() {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    let ring = ring(1, 1, 1, 8).await;
+    fill(&client(&ring).await, 1, "secret").await;
+    let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    let backup = Backup(tempfile::tempdir().unwrap());
+    std::fs::set_permissions(backup.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
+    let new = backup.path().join("new");
+    for destination in [backup.path(), &new] {
+        ctl(&ring, &["backup", "create", destination.to_str().unwrap()])
+            .await
+            .success();
+    }
+    assert_eq!(
+        [backup.path(), &backup.files()[0], &new].map(mode),
+        [0o755, 0o600, 0o700]
+    );
 }

@@ -158,7 +158,7 @@ async fn all_commands_reach_a_cluster_by_its_name() {
         }
         run_with(
             command,
-            &["import", "--format", "ndjson", "-"],
+            &["import", "--format", "ndjson", "--merge", "-"],
             records.as_bytes(),
         )
         .await

@@ -23,6 +23,7 @@ pub(crate) struct S3Request<'a> {
     pub(crate) path: &'a str,
     pub(crate) query: &'a str,
     pub(crate) headers: &'a HeaderMap,
+    pub(crate) body: &'a [u8],
     /// Whether an object exists at this path.
     pub(crate) object_exists: bool,
 }
@@ -82,6 +83,7 @@ async fn handle(
         path: &path,
         query: uri.query().unwrap_or_default(),
         headers: &headers,
+        body: &body,
         object_exists: objects.contains_key(&path),
     };
     if let Some((status, injected_body)) = (state.inject)(&request) {

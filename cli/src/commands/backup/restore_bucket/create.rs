@@ -8,7 +8,11 @@ use dynamo_client::{Client, Context, Error, Found, MapUpdate, OpId, PutEntry, Ty
 use dynamo_core::{crdt::OPERATION_PARTS_MAX, is_mutant, types::KeyHash};
 
 use super::{BackedUpKey, Plain, put_plain};
-use crate::{commands::throttle::Throttle, failure::Failure, values};
+use crate::{
+    commands::throttle::Throttle,
+    failure::{Failure, lacks_conditional_writes},
+    values,
+};
 
 /// Restores backed-up keys with conditional writes, so that existing keys are never overwritten.
 pub(super) struct Creator<'a> {
@@ -55,7 +59,10 @@ impl Creator<'_> {
             let others = others
                 .iter()
                 .map(|sibling| sibling.entry(&backed_up.key, &Context::none()));
-            put_plain(self.client, self.throttle, self.on_retry, others.collect()).await?;
+            let mut failures = put_plain(self.client, self.throttle, self.on_retry, others.collect()).await;
+            if let Some((_, failure)) = failures.pop_first() {
+                return Err(failure);
+            }
         }
         match &backed_up.typed {
             Some((value, expiry_ms)) if plain.is_empty() => {
@@ -146,10 +153,7 @@ fn idempotent_options() -> WriteOptions {
 
 fn cannot_put(key: &[u8], error: &Error) -> Failure {
     let failure = Failure::client(format!("cannot put {:?}", values::show(key)), error);
-    let is_unsupported = error
-        .detail()
-        .is_some_and(|detail| detail.code == tonic::Code::Unimplemented);
-    if is_unsupported || error.reason() == "OLDER_RELEASE" {
+    if lacks_conditional_writes(error) {
         return failure.hint(
             "nodes of an older release do not support conditional puts: upgrade all nodes first, or pass \
              --replace, which also overwrites existing keys",

@@ -1,0 +1,245 @@
+//! Stores plain values without changing existing keys. Each key is created with a conditional write, so that a
+//! concurrent write of the application is never replaced, whatever the bucket's conflict rule.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use dynamo_client::{Context, Error, OpId, PutEntry, Value, WriteOptions, Written};
+
+use super::store::{Loader, Outcome, Put, concurrently, failed};
+use crate::{failure::lacks_conditional_writes, formats::Plain};
+
+/// The treatment of the records of a key that exists.
+#[derive(Debug, PartialEq, Eq)]
+enum Plan {
+    Keep,
+    /// Stores the key's value again, to extend its expiry. The TTL is set if the record has no expiry.
+    Renew(Option<Duration>),
+    /// Replaces the values that this import has stored.
+    Replace,
+    /// Adds the records, starting at this position.
+    Append(usize),
+}
+
+/// A conditional write of the first record of a key.
+#[derive(Clone)]
+struct FirstWrite<'a> {
+    records: &'a [Put<'a>],
+    context: Context,
+    options: WriteOptions,
+    is_renewal: bool,
+}
+
+/// Decides on the `records` of a key that has the values `stored`. `is_own` is true if this import has stored
+/// all those values.
+fn plan(stored: &[Value], records: &[&Plain], is_own: bool) -> Plan {
+    if is_own {
+        return if records[0].is_update {
+            Plan::Replace
+        } else {
+            Plan::Append(0)
+        };
+    }
+    if let ([stored], [record]) = (stored, records)
+        && stored.value == record.value
+        && let Some(stored_ms) = stored.expires_at_ms
+    {
+        return match record.expires_at_ms {
+            Some(at_ms) if at_ms > stored_ms => Plan::Renew(None),
+            // Repeat the value's own TTL, because the bucket may have none.
+            None if stored_ms > stored.written_at_ms => {
+                Plan::Renew(Some(Duration::from_millis(stored_ms - stored.written_at_ms)))
+            }
+            _ => Plan::Keep,
+        };
+    }
+    // An import that is interrupted between the siblings of a key leaves the first sibling behind.
+    match (stored, records) {
+        ([stored], [first, _, ..]) if first.sibling && stored.value == first.value => Plan::Append(1),
+        _ => Plan::Keep,
+    }
+}
+
+impl Loader<'_> {
+    /// Stores the `puts` whose keys do not exist, and records the others in `outcomes`. Returns the indexes of
+    /// the records that may be meant for a bucket of CRDT values.
+    pub(super) async fn put_absent(&self, puts: &[Put<'_>], outcomes: &mut [Outcome]) -> Vec<usize> {
+        let mut by_key: BTreeMap<&Bytes, Vec<Put>> = BTreeMap::new();
+        for put in puts {
+            by_key.entry(put.key).or_default().push(*put);
+        }
+        let found = self.read(&by_key.keys().copied().collect::<Vec<_>>()).await;
+        let (mut writes, mut appended, mut typed) = (Vec::new(), Vec::<Put>::new(), Vec::new());
+        for ((key, records), found) in by_key.iter().zip(found) {
+            let write = |context: Context, ttl: Option<Duration>, is_renewal: bool| {
+                let op_id = Some(rand::random::<OpId>());
+                let options = WriteOptions {
+                    ttl,
+                    op_id,
+                    ..WriteOptions::default()
+                };
+                FirstWrite {
+                    records,
+                    context,
+                    options,
+                    is_renewal,
+                }
+            };
+            let found = match found {
+                Ok(found) => found,
+                Err(Error::NotFound { context }) => {
+                    writes.push(write(context, None, false));
+                    continue;
+                }
+                Err(error) => {
+                    set_all(outcomes, records, || unreadable(key, &error));
+                    continue;
+                }
+            };
+            let plains: Vec<&Plain> = records.iter().map(|put| put.plain).collect();
+            match plan(&found.versions, &plains, self.own.has_all(key, &found)) {
+                _ if found.typed.is_some() => {
+                    set_all(outcomes, records, || Outcome::Existing);
+                    typed.extend(records.iter().map(|put| put.index));
+                }
+                Plan::Keep => set_all(outcomes, records, || Outcome::Existing),
+                Plan::Renew(ttl) => writes.push(write(found.context, ttl, true)),
+                Plan::Replace => writes.push(write(found.context, None, false)),
+                Plan::Append(first) => appended.extend(&records[first..]),
+            }
+        }
+        let send = async |writes: Vec<FirstWrite>| {
+            concurrently(writes.iter().map(|write| self.put_first(write)).collect()).await
+        };
+        let results = self.throttle.retry(&writes, self.on_retry, send).await;
+        for (
+            FirstWrite {
+                records, is_renewal, ..
+            },
+            result,
+        ) in writes.into_iter().zip(results)
+        {
+            match result {
+                Ok(_) if !is_renewal => appended.extend(&records[1..]),
+                Ok(_) | Err(Error::Conflict { .. }) => set_all(outcomes, records, || Outcome::Existing),
+                Err(error) => {
+                    set_all(outcomes, records, || failed(records[0].key, &error));
+                    if matches!(error, Error::InvalidArgument { .. }) {
+                        typed.extend(records.iter().map(|put| put.index));
+                    }
+                }
+            }
+        }
+        self.put(&appended, false, outcomes).await;
+        for put in puts
+            .iter()
+            .filter(|put| matches!(outcomes[put.index], Outcome::Stored))
+        {
+            self.own.insert(put.key, &put.plain.value);
+        }
+        typed.sort_unstable();
+        typed
+    }
+
+    async fn put_first(&self, write: &FirstWrite<'_>) -> Result<Written, Error> {
+        let FirstWrite {
+            records,
+            context,
+            options,
+            ..
+        } = write;
+        let Put { key, plain, .. } = records[0];
+        if !self.is_unconditional.get() {
+            let put =
+                self.client
+                    .put_if_until(key, plain.value.clone(), context, options, plain.expires_at_ms);
+            match put.await {
+                Err(error) if lacks_conditional_writes(&error) => self.is_unconditional.set(true),
+                result => return result,
+            }
+        }
+        let entry = PutEntry {
+            key: key.clone(),
+            value: plain.value.clone(),
+            context: context.clone(),
+            op_id: options.op_id,
+        };
+        self.client
+            .batch_put_until([(entry, plain.expires_at_ms)], options)
+            .await
+            .remove(0)
+    }
+}
+
+fn set_all(outcomes: &mut [Outcome], puts: &[Put<'_>], outcome: impl Fn() -> Outcome) {
+    for put in puts {
+        outcomes[put.index] = outcome();
+    }
+}
+
+/// Classifies a failed read of a key that is to be created.
+fn unreadable(key: &[u8], error: &Error) -> Outcome {
+    let is_denied = error
+        .detail()
+        .is_some_and(|detail| detail.code == tonic::Code::PermissionDenied);
+    match failed(key, error) {
+        Outcome::Rejected(failure) if is_denied => Outcome::Rejected(failure.append_hint(
+            "keeping existing keys needs the permissions read and write; --merge needs only write",
+        )),
+        outcome => outcome,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stored(value: &'static str, expires_at_ms: Option<u64>) -> [Value; 1] {
+        [Value {
+            value: value.into(),
+            written_at_ms: 1000,
+            expires_at_ms,
+        }]
+    }
+
+    fn record(value: &'static str, expires_at_ms: Option<u64>) -> Plain {
+        Plain {
+            value: value.into(),
+            expires_at_ms,
+            ..Plain::default()
+        }
+    }
+
+    #[test]
+    fn expiry_of_an_identical_value_is_extended_but_never_shortened_or_removed() {
+        for (stored_ms, record_ms, expected) in [
+            (Some(5000), Some(6000), Plan::Renew(None)),
+            (Some(5000), None, Plan::Renew(Some(Duration::from_secs(4)))),
+            (Some(5000), Some(4000), Plan::Keep),
+            (None, Some(6000), Plan::Keep),
+        ] {
+            assert_eq!(
+                plan(&stored("a", stored_ms), &[&record("a", record_ms)], false),
+                expected
+            );
+            assert_eq!(
+                plan(&stored("b", stored_ms), &[&record("a", record_ms)], false),
+                Plan::Keep
+            );
+        }
+    }
+
+    #[test]
+    fn siblings_are_completed_only_after_an_interrupted_import() {
+        let [a, b] = ["a", "b"].map(|value| Plain {
+            sibling: true,
+            ..record(value, None)
+        });
+        assert_eq!(plan(&stored("a", None), &[&a, &b], false), Plan::Append(1));
+        assert_eq!(plan(&stored("b", None), &[&a, &b], false), Plan::Keep);
+        assert_eq!(
+            plan(&stored("a", None), &[&record("a", None), &b], false),
+            Plan::Keep
+        );
+    }
+}

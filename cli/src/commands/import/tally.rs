@@ -1,0 +1,213 @@
+//! Counts the outcomes of an import, and reports them.
+
+use std::{collections::HashSet, fmt::Write as _, process::ExitCode, time::Duration};
+
+use dynamo_core::types::KeyHash;
+use indicatif::ProgressBar;
+use serde_json::{Value, json};
+
+use super::{input::FileBatch, store::Outcome};
+use crate::{cli::Import, failure::Failure, output::Output, values};
+
+/// Maximum number of errors printed individually; the rest are only counted.
+const ERRORS_PRINTED_MAX: u64 = 20;
+/// Maximum number of distinct keys to remember for a count, using about 80 MB.
+const KEYS_COUNTED_MAX: usize = 4 << 20;
+
+/// A count of distinct keys. Beyond `KEYS_COUNTED_MAX`, a repeated key can be counted twice.
+#[derive(Debug, Default)]
+struct KeyCount {
+    hashes: HashSet<u64>,
+    count: u64,
+}
+
+impl KeyCount {
+    fn add(&mut self, key: &[u8]) {
+        let hash = KeyHash::of("", key).0;
+        let is_new = if self.is_exact() {
+            self.hashes.insert(hash)
+        } else {
+            !self.hashes.contains(&hash)
+        };
+        self.count += u64::from(is_new);
+    }
+
+    fn is_exact(&self) -> bool {
+        self.hashes.len() <= KEYS_COUNTED_MAX
+    }
+}
+
+/// Running totals of an import.
+#[derive(Debug, Default)]
+pub(super) struct Tally {
+    /// The name and format of each file that was read.
+    files: Vec<Value>,
+    pub(super) stored: u64,
+    stored_keys: KeyCount,
+    existing_keys: KeyCount,
+    deleted: u64,
+    /// Number of deletions that were not applied to an existing key.
+    not_deleted: u64,
+    expired: u64,
+    /// The latest expiry time among the expired records. It is shown so that the user can spot a wrong time
+    /// unit.
+    expired_at_ms: u64,
+    failed: u64,
+    malformed: u64,
+    /// The first error for which retries were exhausted.
+    exhausted: Option<Failure>,
+    /// The error that ends the import, even with `--continue-on-error`.
+    pub(super) fatal: Option<Failure>,
+}
+
+impl Tally {
+    pub(super) fn has_errors(&self) -> bool {
+        self.failed + self.malformed > 0
+    }
+
+    pub(super) fn has_kept_keys(&self) -> bool {
+        self.existing_keys.count + self.not_deleted > 0
+    }
+
+    /// Counts the outcomes of a batch, and prints its errors and the format of a new file.
+    pub(super) fn add(
+        &mut self,
+        import: &Import,
+        batch: &FileBatch,
+        outcomes: Vec<Outcome>,
+        bar: &ProgressBar,
+        output: Output,
+    ) {
+        let FileBatch { file, format, batch } = batch;
+        let path = import.files[*file].display().to_string();
+        if let Some(format) = format {
+            self.files.push(json!({ "file": path, "format": format }));
+            if !output.is_json() {
+                let name = if path == "-" { "standard input" } else { &path };
+                bar.suspend(|| output.note(&format!("reading {name} as {format}")));
+            }
+        }
+        let print_error = |tally: &Self, line: u64, failure: &Failure| {
+            if tally.failed + tally.malformed <= ERRORS_PRINTED_MAX {
+                let file = (import.files.len() > 1).then_some(path.as_str());
+                bar.suspend(|| output.failure_in_line(file, line, failure));
+            }
+        };
+        for ((line, record), outcome) in batch.records.iter().zip(outcomes) {
+            match outcome {
+                Outcome::Stored => {
+                    self.stored += 1;
+                    self.stored_keys.add(&record.key);
+                }
+                Outcome::Existing => self.existing_keys.add(&record.key),
+                Outcome::Deleted => self.deleted += 1,
+                Outcome::NotDeleted => self.not_deleted += 1,
+                Outcome::AlreadyAbsent => {}
+                Outcome::Expired => {
+                    self.expired += 1;
+                    self.expired_at_ms = self.expired_at_ms.max(record.expires_at_ms().unwrap_or(0));
+                }
+                Outcome::Rejected(failure) => {
+                    self.failed += 1;
+                    print_error(self, *line, &failure);
+                }
+                Outcome::RetriesExhausted(failure) => {
+                    self.failed += 1;
+                    self.exhausted.get_or_insert(failure);
+                }
+                Outcome::Aborted(failure) => {
+                    self.failed += 1;
+                    self.fatal.get_or_insert(failure);
+                }
+            }
+        }
+        for (line, reason) in &batch.malformed {
+            self.malformed += 1;
+            print_error(self, *line, &Failure::plain(reason));
+        }
+    }
+
+    /// Describes the records that were not stored, for the end of the summary line.
+    fn describe_rest(&self) -> String {
+        let mut text = String::new();
+        let expired = format!(
+            "records had expired already, the last one at {}",
+            values::show_time(self.expired_at_ms)
+        );
+        for (count, description) in [
+            (
+                self.existing_keys.count,
+                "keys already exist and were kept (--overwrite replaces them)",
+            ),
+            (self.deleted, "keys were deleted"),
+            (
+                self.not_deleted,
+                "keys that are deleted in the input still exist (--overwrite deletes them)",
+            ),
+            (self.expired, &expired),
+        ] {
+            if count > 0 {
+                let _ = write!(text, "; {count} {description}");
+            }
+        }
+        text
+    }
+
+    /// Prints the summary. Fails unless all records were imported.
+    pub(super) fn report(
+        self,
+        import: &Import,
+        elapsed: Duration,
+        output: Output,
+    ) -> Result<ExitCode, Failure> {
+        let seconds = elapsed.as_secs_f64();
+        let per_second = (self.stored as f64 / seconds.max(0.001)).round();
+        let keys = self.stored_keys.is_exact().then_some(self.stored_keys.count);
+        let has_read_all = !self.has_errors() || import.continue_on_error && self.exhausted.is_none();
+        let json = json!({
+            "stored": self.stored, "keys": keys, "existing": self.existing_keys.count, "deleted": self.deleted,
+            "not_deleted": self.not_deleted, "expired": self.expired, "failed": self.failed,
+            "malformed": self.malformed, "complete": has_read_all && self.fatal.is_none(), "files": self.files,
+            "seconds": (seconds * 1000.0).round() / 1000.0, "per_second": per_second,
+        });
+        output.print(&json, |_| {
+            let keys = keys.map_or_else(String::new, |keys| format!(" of {keys} keys"));
+            let (stored, rest) = (self.stored, self.describe_rest());
+            format!("stored {stored} records{keys} in {seconds:.1} s ({per_second} a second){rest}")
+        })?;
+        if let Some(failure) = self.fatal {
+            return Err(failure);
+        }
+        if !self.has_errors() {
+            return Ok(ExitCode::SUCCESS);
+        }
+        let attempted = match import.files.as_slice() {
+            [file] => format!("cannot import all records of {}", file.display()),
+            files => format!("cannot import all records of the {} files", files.len()),
+        };
+        if let Some(reason) = self.exhausted {
+            let cause = format!(
+                "the cluster could not store {} records for too long: {}",
+                self.failed,
+                reason.line()
+            );
+            return Err(Failure::new(attempted, cause).hint(
+            "once `dynamoctl status` reports that every key can be read and written, import the same file \
+             again: records that are already stored are not duplicated",
+        ));
+        }
+        let cause = format!(
+            "{} lines are malformed, {} records were not stored",
+            self.malformed, self.failed
+        );
+        let failure = Failure::new(attempted, cause);
+        Err(if import.continue_on_error {
+            failure
+        } else {
+            failure.hint(
+            "the import stopped at the first error: correct it and import the file again (records that are stored already are \
+             not stored twice), or pass --continue-on-error",
+        )
+        })
+    }
+}
