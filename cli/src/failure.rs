@@ -173,7 +173,9 @@ impl Failure {
 
     /// Returns true if the cluster rejected a value because of its size.
     pub(crate) fn is_too_large(&self) -> bool {
+        // The gRPC library rejects an oversized batch before the node can add a reason.
         matches!(self.reason.as_str(), "VALUE_TOO_LARGE" | "REQUEST_TOO_LARGE")
+            || self.cause.contains("message length too large")
     }
 
     /// Returns true if the reader closed the output pipe.

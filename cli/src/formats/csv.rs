@@ -201,6 +201,8 @@ fn layout_without_header<R: Read>(source: &mut Source<R>, settings: &ReadSetting
         if extra.is_some_and(|extra| extra.iter().all(|cell| cell.text.is_empty())) {
             if is_same_header(&names(&row)[..header.cells.len()], &names(&header)) {
                 source.consume(row.length);
+            } else if let Some(remark) = first_row_remark(&row.cells[..header.cells.len()]) {
+                settings.remarks.add(remark);
             }
             return Ok(table);
         }
@@ -210,6 +212,18 @@ fn layout_without_header<R: Read>(source: &mut Source<R>, settings: &ReadSetting
         "--columns names {} columns, but the first row has {widest}",
         header.cells.len()
     ))
+}
+
+/// Returns a warning if the first row of a file has a layout that only a header could confirm.
+fn first_row_remark(cells: &[Cell]) -> Option<&'static str> {
+    let rest = cells.get(1..).filter(|rest| !rest.is_empty())?;
+    if rest.iter().all(|cell| cell.text.is_empty()) {
+        return Some(
+            "files begin with a row that has only one cell; it was imported, although it may be a title",
+        );
+    }
+    let is_padded = rest.iter().all(|cell| indent(cell) > 0);
+    is_padded.then_some("files have a space after each separator, which was stored as part of the values")
 }
 
 fn is_same_header(names: &[String], others: &[String]) -> bool {

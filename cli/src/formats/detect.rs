@@ -153,7 +153,7 @@ fn has_object_with(members: &Members<'_>, field: &str, name: &str) -> bool {
 /// Returns the name of a format for messages.
 pub(super) fn describe(origin: Origin) -> &'static str {
     match origin {
-        Origin::Dynamoctl => "dynamoctl export",
+        Origin::Dynamoctl => "dynamoctl NDJSON",
         Origin::Json => "JSON objects",
         Origin::Csv => "CSV",
         Origin::Cqlsh => "CSV from cqlsh",

@@ -554,6 +554,11 @@ fn columns_are_named_by_an_option_or_by_a_header_in_any_letter_case() {
         expected[..1]
     );
     assert_eq!(read_as(by_id(&["id", "name"]), ""), []);
+    for (text, remarks) in [("1,a\n", 0), ("Report,\n1,a\n", 1), ("1, a\n", 1)] {
+        let settings = by_id(&["id", "name"]);
+        read_as(settings.clone(), text);
+        assert_eq!(settings.remarks.all().len(), remarks, "{text}");
+    }
     for (names, reason) in [
         (["id", "name"].as_slice(), "the first row has 3"),
         (&[], "--columns"),

@@ -360,7 +360,7 @@ async fn crdts_round_trip_and_reimport_is_idempotent() {
     let kept = import_stdin(&cluster, "ndjson", &text, &["--bucket", "copy", "-o", "json"])
         .await
         .success();
-    assert_eq!(kept.json()["existing"], 6);
+    assert_eq!(kept.json()["existing"], 1);
     let rejected = import_stdin(&cluster, "ndjson", &text, &["--bucket", "copy", "--merge"]).await;
     assert!(
         rejected.code == 1 && rejected.stderr.contains("--overwrite"),

@@ -165,6 +165,8 @@ async fn incremental_export_changes_existing_keys_only_with_overwrite() {
             .text()
     };
     run(&cluster, &["put", "live", "new"]).await.success();
+    // The first import stands for a run that was interrupted before the second file.
+    assert_eq!(import(&[&full]).await, json!([1, 0, 0]));
     assert_eq!(import(&[&full, &changes]).await, json!([1, 1, 1]));
     assert_eq!(
         contents().await,

@@ -1,7 +1,10 @@
 //! Stores plain values without changing existing keys. Each key is created with a conditional write, so that a
 //! concurrent write of the application is never replaced, whatever the bucket's conflict rule.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use dynamo_client::{Context, Error, OpId, PutEntry, Value, WriteOptions, Written};
@@ -13,6 +16,8 @@ use crate::{failure::lacks_conditional_writes, formats::Plain};
 #[derive(Debug, PartialEq, Eq)]
 enum Plan {
     Keep,
+    /// Writes nothing, because the key already has exactly the records' values.
+    AlreadyStored,
     /// Stores the key's value again, to extend its expiry. The TTL is set if the record has no expiry.
     Renew(Option<Duration>),
     /// Replaces the values that this import has stored.
@@ -27,7 +32,6 @@ struct FirstWrite<'a> {
     records: &'a [Put<'a>],
     context: Context,
     options: WriteOptions,
-    is_renewal: bool,
 }
 
 /// Decides on the `records` of a key that has the values `stored`. `is_own` is true if this import has stored
@@ -50,8 +54,12 @@ fn plan(stored: &[Value], records: &[&Plain], is_own: bool) -> Plan {
             None if stored_ms > stored.written_at_ms => {
                 Plan::Renew(Some(Duration::from_millis(stored_ms - stored.written_at_ms)))
             }
-            _ => Plan::Keep,
+            _ => Plan::AlreadyStored,
         };
+    }
+    let stored_values: BTreeSet<&Bytes> = stored.iter().map(|stored| &stored.value).collect();
+    if stored_values == records.iter().map(|record| &record.value).collect() {
+        return Plan::AlreadyStored;
     }
     // An import that is interrupted between the siblings of a key leaves the first sibling behind.
     match (stored, records) {
@@ -71,7 +79,7 @@ impl Loader<'_> {
         let found = self.read(&by_key.keys().copied().collect::<Vec<_>>()).await;
         let (mut writes, mut appended, mut typed) = (Vec::new(), Vec::<Put>::new(), Vec::new());
         for ((key, records), found) in by_key.iter().zip(found) {
-            let write = |context: Context, ttl: Option<Duration>, is_renewal: bool| {
+            let write = |context: Context, ttl: Option<Duration>| {
                 let op_id = Some(rand::random::<OpId>());
                 let options = WriteOptions {
                     ttl,
@@ -82,13 +90,12 @@ impl Loader<'_> {
                     records,
                     context,
                     options,
-                    is_renewal,
                 }
             };
             let found = match found {
                 Ok(found) => found,
                 Err(Error::NotFound { context }) => {
-                    writes.push(write(context, None, false));
+                    writes.push(write(context, None));
                     continue;
                 }
                 Err(error) => {
@@ -103,8 +110,9 @@ impl Loader<'_> {
                     typed.extend(records.iter().map(|put| put.index));
                 }
                 Plan::Keep => set_all(outcomes, records, || Outcome::Existing),
-                Plan::Renew(ttl) => writes.push(write(found.context, ttl, true)),
-                Plan::Replace => writes.push(write(found.context, None, false)),
+                Plan::AlreadyStored => {}
+                Plan::Renew(ttl) => writes.push(write(found.context, ttl)),
+                Plan::Replace => writes.push(write(found.context, None)),
                 Plan::Append(first) => appended.extend(&records[first..]),
             }
         }
@@ -112,16 +120,10 @@ impl Loader<'_> {
             concurrently(writes.iter().map(|write| self.put_first(write)).collect()).await
         };
         let results = self.throttle.retry(&writes, self.on_retry, send).await;
-        for (
-            FirstWrite {
-                records, is_renewal, ..
-            },
-            result,
-        ) in writes.into_iter().zip(results)
-        {
+        for (FirstWrite { records, .. }, result) in writes.into_iter().zip(results) {
             match result {
-                Ok(_) if !is_renewal => appended.extend(&records[1..]),
-                Ok(_) | Err(Error::Conflict { .. }) => set_all(outcomes, records, || Outcome::Existing),
+                Ok(_) => appended.extend(&records[1..]),
+                Err(Error::Conflict { .. }) => set_all(outcomes, records, || Outcome::Existing),
                 Err(error) => {
                     set_all(outcomes, records, || failed(records[0].key, &error));
                     if matches!(error, Error::InvalidArgument { .. }) {
@@ -215,8 +217,8 @@ mod tests {
         for (stored_ms, record_ms, expected) in [
             (Some(5000), Some(6000), Plan::Renew(None)),
             (Some(5000), None, Plan::Renew(Some(Duration::from_secs(4)))),
-            (Some(5000), Some(4000), Plan::Keep),
-            (None, Some(6000), Plan::Keep),
+            (Some(5000), Some(4000), Plan::AlreadyStored),
+            (None, Some(6000), Plan::AlreadyStored),
         ] {
             assert_eq!(
                 plan(&stored("a", stored_ms), &[&record("a", record_ms)], false),

@@ -1,5 +1,6 @@
 //! Remembers the values that an import has stored, to distinguish them from the application's values. Later
-//! records of the same import may change a key as long as it has only such values.
+//! records of the same import may change a key as long as it has only such values. A value that was already
+//! there counts as stored, so that an interrupted import can be repeated.
 
 use std::{
     cell::RefCell,

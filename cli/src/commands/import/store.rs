@@ -35,8 +35,9 @@ pub(in crate::commands) enum Mode {
 /// The result of importing one record.
 #[derive(Debug)]
 pub(in crate::commands) enum Outcome {
+    /// The key has the record's value now, or had it already.
     Stored,
-    /// The key already exists, and keeps its values.
+    /// The key already exists with other values, and keeps them.
     Existing,
     Deleted,
     /// The record is a deletion of a key that does not exist.

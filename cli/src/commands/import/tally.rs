@@ -137,7 +137,7 @@ impl Tally {
         for (count, description) in [
             (
                 self.existing_keys.count,
-                "keys already exist and were kept (--overwrite replaces them)",
+                "keys already exist with other values and were kept (--overwrite replaces them)",
             ),
             (self.deleted, "keys were deleted"),
             (

@@ -64,7 +64,11 @@ pub(in crate::commands) async fn store(
                 if is_update { Mode::Overwrite } else { Mode::Merge }
             } else if current.is_some_and(|current| is_partly_imported(current, desired)) {
                 Mode::Merge
-            } else if extends_expiry && current == Some(desired) {
+            } else if current.is_some_and(|current| is_same(current, desired)) {
+                if !extends_expiry {
+                    loader.own.insert_typed(key, desired);
+                    return Outcome::Stored;
+                }
                 Mode::Keep
             } else {
                 return Outcome::Existing;
@@ -166,14 +170,16 @@ pub(in crate::commands) async fn store(
             _ => {}
         }
     }
-    // Only the expiry has changed.
-    if mode == Mode::Keep && current.is_some() {
-        return Outcome::Existing;
-    }
     if loader.mode == Mode::Keep {
         loader.own.insert_typed(key, desired);
     }
     Outcome::Stored
+}
+
+/// Returns true if the values are equal, apart from the order of a map's fields.
+fn is_same(current: &Typed, desired: &Typed) -> bool {
+    type_name(current) == type_name(desired)
+        && changes(Some(current), desired).is_some_and(|edits| edits.all.is_empty())
 }
 
 /// Returns true if `desired` takes several updates, and `current` is exactly the result of the first ones, as

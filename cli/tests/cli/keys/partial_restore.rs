@@ -198,16 +198,19 @@ async fn corrupt_backup_restores_all_records_of_its_intact_files() {
 #[tokio::test(flavor = "multi_thread")]
 async fn oversized_values_do_not_end_a_bucket_restore() {
     let config = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&config, "limits: {valueBytesMax: 2048}").unwrap();
-    let small_limit = |settings: &mut dynamo_local::Settings| {
+    std::fs::write(&config, "limits: {valueBytesMax: 8000000}").unwrap();
+    let large_limit = |settings: &mut dynamo_local::Settings| {
         settings
             .options
             .push(format!("--config={}", config.path().display()));
     };
-    let (old, new) = tokio::join!(ring(1, 1, 1, 8), ring_with(1, 1, 1, 8, small_limit));
+    let (old, new) = tokio::join!(ring_with(1, 1, 1, 8, large_limit), ring(1, 1, 1, 8));
     let client = client(&old).await;
     fill(&client, 20, "v").await;
-    put(&client, "large", &"x".repeat(4096), &Context::none()).await;
+    // One value exceeds the limit for values, and the other also the limit for requests.
+    for (key, bytes) in [("k-large", 1_100_000), ("k-huge", 5_300_000)] {
+        put(&client, key, &"x".repeat(bytes), &Context::none()).await;
+    }
     let backup = Backup::create(&old).await;
     let latest = backup.latest();
     for mode in [[].as_slice(), &["--replace"]] {
@@ -218,13 +221,13 @@ async fn oversized_values_do_not_end_a_bucket_restore() {
         .concat();
         let restored = ctl(&new, &arguments).await;
         assert!(
-            restored.code == 1 && restored.stderr.contains("large"),
+            restored.code == 1 && restored.stderr.contains("k-large"),
             "{restored}"
         );
         let json = restored.json();
         assert_eq!(
             (&json["restored"], &json["too_large"]),
-            (&20.into(), &1.into()),
+            (&20.into(), &2.into()),
             "{restored}"
         );
     }
