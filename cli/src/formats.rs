@@ -144,6 +144,8 @@ pub(crate) struct ReadSettings {
     pub(crate) origin: Option<Origin>,
     /// Whether a backslash starts an escape sequence in CSV cells.
     pub(crate) backslashes: bool,
+    /// The separator of CSV cells. `None` detects it.
+    pub(crate) separator: Option<u8>,
     /// The column names of a CSV file without a header. Empty if the file has a header.
     pub(crate) column_names: Vec<String>,
     /// Whether a final CSV row that looks like a spreadsheet's totals is read as a record.
@@ -163,6 +165,7 @@ impl ReadSettings {
             encoding: None,
             origin: None,
             backslashes: false,
+            separator: None,
             column_names: Vec::new(),
             keep_totals: false,
             mapping: None,

@@ -170,7 +170,8 @@ impl Output {
         self.print_stderr(&failure.json(), &format!("error: {failure}"));
     }
 
-    /// Prints a failure for one line of an input file to standard error. `file` is given if there are several.
+    /// Prints a failure for one line of an input file to standard error. `file` is given if there are
+    /// several.
     pub(crate) fn failure_in_line(self, file: Option<&str>, line: u64, failure: &Failure) {
         let position = file.map_or_else(|| format!("line {line}"), |file| format!("{file}, line {line}"));
         let mut json = failure.json();

@@ -12,8 +12,8 @@
 //! overwrites, each renewal and each heartbeat gets a new name, `ID-SUFFIX`.
 //!
 //! A killed process stops its heartbeat, so its lease expires within a minute. A new lease refers to
-//! [`ANY_BACKUP`] until its holder has selected a backup. Some leases of earlier releases do not specify their
-//! files, or were renewed only every ten minutes, so these leases expire after half an hour.
+//! [`ANY_BACKUP`] until its holder has selected a backup. Some leases of earlier releases do not specify
+//! their files, or were renewed only every ten minutes, so these leases expire after half an hour.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

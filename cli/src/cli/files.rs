@@ -85,6 +85,9 @@ pub(crate) struct Import {
     /// Column names of CSV files that have no header row
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     pub(crate) columns: Vec<String>,
+    /// Character between CSV cells, or "tab" [default: detected]
+    #[arg(long, value_name = "CHARACTER", value_parser = delimiter)]
+    pub(crate) delimiter: Option<u8>,
     /// Column, field or attribute to use as the key; repeat it for a composite key
     #[arg(long, value_name = "NAME")]
     pub(crate) key_column: Vec<String>,
@@ -129,6 +132,14 @@ pub(crate) struct Import {
     /// How to route requests: directly to each key's replicas, or only to the --endpoint nodes
     #[arg(long, value_enum, default_value = "ring")]
     pub(crate) route: Route,
+}
+
+fn delimiter(text: &str) -> Result<u8, String> {
+    match text.as_bytes() {
+        b"tab" | b"\\t" => Ok(b'\t'),
+        [byte] if !matches!(byte, b'"' | b'\\' | b'\r' | b'\n') => Ok(*byte),
+        _ => Err("expected one ASCII character other than a quote or a backslash".to_owned()),
+    }
 }
 
 impl Import {

@@ -1,6 +1,6 @@
 //! Reads CSV records. Detects the separator and the columns from the header, and converts rows to records.
 
-use std::io::Read;
+use std::{cmp::Reverse, io::Read};
 
 use super::{
     ColumnMapping, Line, ParsedLine, ReadSettings, Record, members,
@@ -171,8 +171,8 @@ fn layout<R: Read>(source: &mut Source<R>, settings: &ReadSettings) -> Result<Ta
     layout_without_header(source, settings).map_err(|reason| (source.line(), reason))
 }
 
-/// Selects the separator that splits the first row into the columns of `--columns`. Consumes that row if it is
-/// a header after all.
+/// Selects the separator that splits the first rows into the columns of `--columns`. Consumes the first row
+/// if it is a header after all.
 fn layout_without_header<R: Read>(source: &mut Source<R>, settings: &ReadSettings) -> Result<Table, String> {
     while let (0, length @ 1..) = source.line_length(0)? {
         source.consume(length);
@@ -187,31 +187,65 @@ fn layout_without_header<R: Read>(source: &mut Source<R>, settings: &ReadSetting
         length: 0,
         has_double_backslash: false,
     };
-    let mut widest = 0;
-    for separator in SEPARATORS {
+    let width = header.cells.len();
+    let (mut widest, mut candidates) = (0, Vec::new());
+    for separator in separators(settings) {
         let style = initial_style(settings, separator);
         let mut table =
             Table::new(&header, style, settings).map_err(|(_, reason)| format!("--columns: {reason}"))?;
-        let row = match table.peek_row(source) {
-            Ok(Some(row)) => row,
-            Ok(None) => return Ok(table),
-            Err(_) => continue,
-        };
-        let extra = row.cells.get(header.cells.len()..);
-        if extra.is_some_and(|extra| extra.iter().all(|cell| cell.text.is_empty())) {
-            if is_same_header(&names(&row)[..header.cells.len()], &names(&header)) {
-                source.consume(row.length);
-            } else if let Some(remark) = first_row_remark(&row.cells[..header.cells.len()]) {
-                settings.remarks.add(remark);
+        match table.peek_row(source) {
+            Ok(Some(row)) if has_width(&row, width) => {
+                candidates.push((count_rows_of_width(source, table.style, width), table, row));
             }
-            return Ok(table);
+            Ok(Some(row)) => widest = widest.max(row.cells.len()),
+            Ok(None) => return Ok(table),
+            Err(_) => {}
         }
-        widest = widest.max(row.cells.len());
     }
-    Err(format!(
-        "--columns names {} columns, but the first row has {widest}",
-        header.cells.len()
-    ))
+    candidates.sort_by_key(|(count, ..)| Reverse(*count));
+    let mut candidates = candidates.into_iter();
+    let Some((count, table, row)) = candidates.next() else {
+        return Err(format!(
+            "--columns names {width} columns, but the first row has {widest}"
+        ));
+    };
+    if let Some((_, other, _)) = candidates.find(|(other_count, ..)| *other_count == count && width > 1) {
+        let [first, second] = [&table, &other].map(|table| char::from(table.style.separator));
+        return Err(format!(
+            "the separator may be {first:?} or {second:?}; name it with --delimiter"
+        ));
+    }
+    if is_same_header(&names(&row)[..width], &names(&header)) {
+        source.consume(row.length);
+    } else if let Some(remark) = first_row_remark(&row.cells[..width]) {
+        settings.remarks.add(remark);
+    }
+    Ok(table)
+}
+
+fn separators(settings: &ReadSettings) -> Vec<u8> {
+    settings
+        .separator
+        .map_or_else(|| SEPARATORS.to_vec(), |separator| vec![separator])
+}
+
+/// Returns true if the row has `width` cells, apart from empty cells at its end.
+fn has_width(row: &Row, width: usize) -> bool {
+    let extra = row.cells.get(width..);
+    extra.is_some_and(|extra| extra.iter().all(|cell| cell.text.is_empty()))
+}
+
+/// Counts the rows with `width` cells among the file's first rows.
+fn count_rows_of_width<R: Read>(source: &mut Source<R>, style: Style, width: usize) -> usize {
+    let (mut from, mut count) = (0, 0);
+    for _ in 0..HEADER_LINE_MAX {
+        let Ok(Some(row)) = rows::peek_row(source, from, style) else {
+            break;
+        };
+        from += row.length;
+        count += usize::from(has_width(&row, width));
+    }
+    count
 }
 
 /// Returns a warning if the first row of a file has a layout that only a header could confirm.
@@ -251,7 +285,7 @@ fn header<R: Read>(source: &mut Source<R>, settings: &ReadSettings) -> Result<Ta
             break;
         }
         let text = source.peeked(from + full_length)[from..].to_vec();
-        for separator in SEPARATORS {
+        for separator in separators(settings) {
             let Ok(Some(row)) = rows::peek_row(&mut Source::from_bytes(&text), 0, style(separator)) else {
                 continue;
             };

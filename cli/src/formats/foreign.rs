@@ -1,4 +1,5 @@
-//! Decodes the JSON records of one file, in a format that is fixed for the file, and applies the column options.
+//! Decodes the JSON records of one file, in a format that is fixed for the file, and applies the column
+//! options.
 
 use std::{
     collections::BTreeMap,
@@ -157,7 +158,8 @@ fn exported(members: &Members<'_>) -> Result<DecodedRow, String> {
     Ok(row)
 }
 
-/// Decodes a Redis record. Strings are stored as is; lists, sets and hashes are stored as their exported JSON.
+/// Decodes a Redis record. Strings are stored as is; lists, sets and hashes are stored as their exported
+/// JSON.
 fn redis(members: &Members<'_>, remarks: &Remarks) -> Result<DecodedRow, String> {
     let mut row = json_row(members, "key");
     let ttl_field = if members.get_non_null("absoluteTTL").is_some() {

@@ -159,8 +159,8 @@ impl<R: Read> ObjectReader<R> {
         })
     }
 
-    /// Returns true if the next object has a key field of its own. It is then a record, even if it begins with
-    /// an array such as `results`.
+    /// Returns true if the next object has a key field of its own. It is then a record, even if it begins
+    /// with an array such as `results`.
     fn has_key_field(&mut self) -> bool {
         let Ok(length) = object(&mut self.source, 0, RESPONSE_PEEK_MAX) else {
             return false;

@@ -28,7 +28,8 @@ pub(super) enum Escapes {
 }
 
 impl Style {
-    /// Returns the byte that a backslash followed by `next` represents, or `None` if that is no escape sequence.
+    /// Returns the byte that a backslash followed by `next` represents, or `None` if that is no escape
+    /// sequence.
     fn unescape(self, next: Option<u8>) -> Option<u8> {
         match (self.escapes, next?) {
             (Escapes::Quotes | Escapes::All, byte @ (b'"' | b'\\')) => Some(byte),
@@ -89,8 +90,8 @@ impl Row {
         })
     }
 
-    /// Returns true if an unquoted cell has a sequence that database dumps use for null or a control character.
-    /// The row must have been parsed with [`Escapes::None`].
+    /// Returns true if an unquoted cell has a sequence that database dumps use for null or a control
+    /// character. The row must have been parsed with [`Escapes::None`].
     pub(super) fn has_dump_escapes(&self) -> bool {
         let is_escape = |pair: &[u8]| matches!(pair, [b'\\', b'N' | b'n' | b't' | b'\\']);
         self.cells

@@ -1,5 +1,5 @@
-//! Converts decoded rows of any format to records, using the columns that the user selected for key, value and
-//! expiry, and otherwise the format's own.
+//! Converts decoded rows of any format to records, using the columns that the user selected for key, value
+//! and expiry, and otherwise the format's own.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::Value;
@@ -148,7 +148,8 @@ impl ColumnMapping {
     }
 
     /// Converts a row to a record. In formats where each row names its own columns, an
-    /// [optional column](Self::optional_columns) may be missing: the record then has no expiry, or fewer fields.
+    /// [optional column](Self::optional_columns) may be missing: the record then has no expiry, or fewer
+    /// fields.
     pub(super) fn record(&self, mut row: DecodedRow) -> Result<Record, String> {
         let key = self.key(&row)?.into();
         if row.is_deleted {

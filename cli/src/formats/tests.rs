@@ -554,6 +554,17 @@ fn columns_are_named_by_an_option_or_by_a_header_in_any_letter_case() {
         expected[..1]
     );
     assert_eq!(read_as(by_id(&["id", "name"]), ""), []);
+    let ambiguous = "a;1,5\nb;2,5\n";
+    let error = read_as(by_id(&["id", "name"]), ambiguous)
+        .remove(0)
+        .record
+        .unwrap_err();
+    assert!(error.contains("--delimiter"), "{error}");
+    let settings = ReadSettings {
+        separator: Some(b';'),
+        ..by_id(&["id", "name"])
+    };
+    assert_eq!(records(read_as(settings, ambiguous))[0], record("a", "1,5"));
     for (text, remarks) in [("1,a\n", 0), ("Report,\n1,a\n", 1), ("1, a\n", 1)] {
         let settings = by_id(&["id", "name"]);
         read_as(settings.clone(), text);

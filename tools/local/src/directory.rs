@@ -53,8 +53,8 @@ pub(crate) fn create_private_dir(path: &Path) -> std::io::Result<()> {
 }
 
 impl Directory {
-    /// Creates the directory if necessary, and locks it. Fails, without writing anything, if the directory has
-    /// other contents than a ring.
+    /// Creates the directory if necessary, and locks it. Fails, without writing anything, if the directory
+    /// has other contents than a ring.
     pub(crate) fn open(path: &Path) -> Result<Self, Error> {
         create_private_dir(path).map_err(Error::file("create the directory", path))?;
         // Use an absolute path, both for the nodes and in messages.

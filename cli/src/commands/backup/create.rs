@@ -106,7 +106,8 @@ pub(super) async fn create(
 }
 
 /// Tightens the process's umask, so that other users cannot read the files of a backup in the directory
-/// `destination`. The group keeps its access if the directory is shared with it, as a volume with `fsGroup` is.
+/// `destination`. The group keeps its access if the directory is shared with it, as a volume with `fsGroup`
+/// is.
 #[cfg(unix)]
 fn restrict_new_files(destination: &str) {
     use std::os::unix::fs::MetadataExt as _;

@@ -268,8 +268,8 @@ pub(super) async fn restore_bucket(
     total.into_result(number, bucket)
 }
 
-/// Makes the fencing tokens of the target cluster greater than those of the cluster that was backed up, unless
-/// that is the same cluster.
+/// Makes the fencing tokens of the target cluster greater than those of the cluster that was backed up,
+/// unless that is the same cluster.
 async fn raise_tokens(global: &Global, source: &OpenBackup, output: Output) -> Result<(), String> {
     // Without admin access, the target cannot be identified, and is most likely the same cluster.
     let Ok(cluster) = Cluster::discover(global).await else {

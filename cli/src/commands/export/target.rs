@@ -130,7 +130,8 @@ impl Target {
     }
 
     /// Like [`commit`](Self::commit), for incomplete output. Instead of replacing a non-empty file, saves the
-    /// output under an unused name with the suffix `.incomplete` or `.incomplete-NUMBER`, and returns that path.
+    /// output under an unused name with the suffix `.incomplete` or `.incomplete-NUMBER`, and returns that
+    /// path.
     pub(super) fn commit_incomplete(mut self) -> io::Result<Option<PathBuf>> {
         let mut name = None;
         if self.replaced_file().is_some()

@@ -25,9 +25,9 @@ pub(super) struct Batch {
     keys: HashMap<Bytes, bool>,
 }
 
-/// Groups `records` into batches of about `size` records, and passes each to `emit`. Keeps consecutive records
-/// of a key together, but an update or deletion is the only record of its key in a batch. Returns false as soon
-/// as `emit` does.
+/// Groups `records` into batches of about `size` records, and passes each to `emit`. Keeps consecutive
+/// records of a key together, but an update or deletion is the only record of its key in a batch. Returns
+/// false as soon as `emit` does.
 pub(super) fn batches(
     records: impl Iterator<Item = ParsedLine>,
     size: usize,

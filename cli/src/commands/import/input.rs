@@ -103,7 +103,8 @@ impl Input {
         }
     }
 
-    /// Opens the input so that [`open`](Self::open) can read it again. Must be called at most once for a pipe.
+    /// Opens the input so that [`open`](Self::open) can read it again. Must be called at most once for a
+    /// pipe.
     fn preview(&mut self) -> io::Result<Reader> {
         let reader = self.open()?;
         if self.size.is_some() {
@@ -191,6 +192,7 @@ fn read(
         encoding: import.encoding,
         origin: import.from,
         backslashes: import.backslash_escapes || import.from == Some(Origin::Cqlsh),
+        separator: import.delimiter,
         column_names: import.columns.clone(),
         keep_totals: import.keep_totals,
         mapping: import.column_mapping(),

@@ -1,5 +1,5 @@
-//! Stores plain values without changing existing keys. Each key is created with a conditional write, so that a
-//! concurrent write of the application is never replaced, whatever the bucket's conflict rule.
+//! Stores plain values without changing existing keys. Each key is created with a conditional write, so that
+//! a concurrent write of the application is never replaced, whatever the bucket's conflict rule.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -69,8 +69,8 @@ fn plan(stored: &[Value], records: &[&Plain], is_own: bool) -> Plan {
 }
 
 impl Loader<'_> {
-    /// Stores the `puts` whose keys do not exist, and records the others in `outcomes`. Returns the indexes of
-    /// the records that may be meant for a bucket of CRDT values.
+    /// Stores the `puts` whose keys do not exist, and records the others in `outcomes`. Returns the indexes
+    /// of the records that may be meant for a bucket of CRDT values.
     pub(super) async fn put_absent(&self, puts: &[Put<'_>], outcomes: &mut [Outcome]) -> Vec<usize> {
         let mut by_key: BTreeMap<&Bytes, Vec<Put>> = BTreeMap::new();
         for put in puts {

@@ -234,9 +234,9 @@ impl<'a> Loader<'a> {
         self.throttle.retry(keys, self.on_retry, read).await
     }
 
-    /// Writes `puts` unconditionally, and records failures in `outcomes`. With `renew`, identical stored values are superseded
-    /// to restart their TTL. Returns the indexes of the records that were rejected as invalid, as happens in a
-    /// bucket of CRDT values.
+    /// Writes `puts` unconditionally, and records failures in `outcomes`. With `renew`, identical stored
+    /// values are superseded to restart their TTL. Returns the indexes of the records that were rejected as
+    /// invalid, as happens in a bucket of CRDT values.
     pub(super) async fn put(&self, puts: &[Put<'_>], renew: bool, outcomes: &mut [Outcome]) -> Vec<usize> {
         let overwrite = self.mode == Mode::Overwrite;
         let mut invalid = Vec::new();
