@@ -77,6 +77,12 @@ jobs:
           COSIGN_KEY: env://COSIGN_PRIVATE_KEY
           COSIGN_PRIVATE_KEY: ${{ secrets.COSIGN_PRIVATE_KEY }}
           COSIGN_PASSWORD: ${{ secrets.COSIGN_PASSWORD }}
+      # The version cannot be published twice, so keep its signed files in case the next step fails.
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release
+          path: /cache/release/[0-9]*/*
+          if-no-files-found: error
       - name: Draft the GitHub release
         env:
           GH_TOKEN: ${{ github.token }}

@@ -69,6 +69,7 @@ fn crates_depend_on_each_other_in_one_direction() {
         ("clients/rust", "core lane proto tls", "test-support"),
         ("clock", "", ""),
         ("core", "", "history"),
+        ("daemon", "", ""),
         (
             "e2e",
             "client core history operator proto",
@@ -76,10 +77,14 @@ fn crates_depend_on_each_other_in_one_direction() {
         ),
         (
             "node",
-            "clock core lane proto storage tls",
+            "clock core daemon lane proto storage tls",
             "client history local test-cluster test-support",
         ),
-        ("operator", "core proto tls", "history operator-sim test-support"),
+        (
+            "operator",
+            "core daemon proto tls",
+            "history operator-sim test-support",
+        ),
         ("proto", "", ""),
         ("proto/generate", "", ""),
         ("storage", "clock core", "fault-fs history test-support"),

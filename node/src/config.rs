@@ -8,9 +8,11 @@ use std::{
 use clap::{Parser, ValueEnum};
 use serde::{Deserialize, Serialize};
 
+mod address;
 mod background;
 mod cors;
 mod regions;
+mod text;
 mod ui;
 
 pub use background::BackgroundConfig;
@@ -32,7 +34,7 @@ pub struct Flags {
     /// Directory for all persistent state [default: /var/lib/dynamo].
     #[arg(long, env = "DYNAMO_DATA_DIR", value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// DNS name or IPv4 address by which other nodes and clients reach this node [default: 127.0.0.1].
+    /// DNS name or IP address by which other nodes and clients reach this node [default: 127.0.0.1].
     #[arg(long, env = "DYNAMO_ADVERTISE_HOST", value_name = "HOST")]
     pub advertise_host: Option<String>,
     /// Address to listen on for clients (gRPC); `[::]` is all IPv4 and IPv6 addresses [default: `[::]:7700`].
@@ -120,7 +122,7 @@ Examples:
     dynamo-node --data-dir /var/lib/dynamo --advertise-host n1.example.net --seed n2.example.net:7701
 
 Ports: 7700 clients, 7701 peers, 7702 administrators, 9700 probes (/livez, /readyz) and /metrics.
-Exit codes: 0 clean stop, 1 configuration or start error, 75 storage failure (start the node again).";
+Exit codes: 0 clean stop, 1 configuration or start error, 75 storage or task failure (start the node again).";
 
 /// When a replica acknowledges a write. A durable write quorum (DW) is honored in every mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
@@ -155,8 +157,10 @@ pub enum LogFormat {
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct Config {
     /// The directory for all persistent state.
+    #[serde(deserialize_with = "text::empty_if_null")]
     pub data_dir: PathBuf,
     /// DNS name or IP address by which other nodes and clients reach this node.
+    #[serde(deserialize_with = "text::empty_if_null")]
     pub advertise_host: String,
     /// Addresses to listen on.
     pub listen: ListenConfig,
@@ -295,6 +299,7 @@ pub struct LogConfig {
     /// The output format.
     pub format: LogFormat,
     /// The log filter: a level, or `target=level,...`.
+    #[serde(deserialize_with = "text::empty_if_null")]
     pub level: String,
 }
 
@@ -441,7 +446,20 @@ impl Config {
         };
         config.apply_flags(flags);
         config.validate()?;
+        config.check_new_data_dir()?;
         Ok(config)
+    }
+
+    /// Rejects a data directory whose name a shell or template should have expanded. An existing directory is
+    /// accepted, because it may already hold the node's data.
+    fn check_new_data_dir(&self) -> Result<(), ConfigError> {
+        let name = self.data_dir.to_string_lossy();
+        if text::is_unexpanded(&name) && !self.data_dir.exists() {
+            return Err(ConfigError::Invalid(vec![format!(
+                "dataDir is {name:?} but must be a literal path: variables and ~ are not expanded"
+            )]));
+        }
+        Ok(())
     }
 
     fn apply_flags(&mut self, flags: &Flags) {
@@ -475,11 +493,12 @@ impl Config {
         );
         self.replication.read_quorum = flags.read_quorum.or(self.replication.read_quorum);
         self.replication.write_quorum = flags.write_quorum.or(self.replication.write_quorum);
+        let trimmed = |items: &[String]| items.iter().map(|item| item.trim().to_owned()).collect();
         if !flags.cors_origins.is_empty() {
-            self.cors.allowed_origins.clone_from(&flags.cors_origins);
+            self.cors.allowed_origins = trimmed(&flags.cors_origins);
         }
         if !flags.seeds.is_empty() {
-            self.seeds.clone_from(&flags.seeds);
+            self.seeds = trimmed(&flags.seeds);
         }
     }
 
@@ -565,27 +584,38 @@ impl Config {
                 check_range(name, u64::from(value), 1, 7);
             }
         }
-        if self.advertise_host.is_empty() || self.advertise_host.contains([':', '/', ' ']) {
+        if self.data_dir.to_string_lossy().trim().is_empty() {
+            errors.push("dataDir is empty or null but must be the path of a directory".to_owned());
+        }
+        if !address::is_host(&self.advertise_host) {
             errors.push(format!(
-                "advertiseHost is {:?} but must be a DNS name or an IPv4 address without a port",
-                self.advertise_host
+                "advertiseHost is {} but must be a DNS name or an IP address without a port",
+                text::describe(&self.advertise_host)
+            ));
+        }
+        if let Err(error) = dynamo_daemon::log::parse_filter(&self.log.level) {
+            errors.push(format!(
+                "log.level is {} but {error}",
+                text::describe(&self.log.level)
             ));
         }
         errors.extend(self.ui.validation_errors());
         errors.extend(self.cors.validation_errors());
-        for seed in &self.seeds {
-            let port = seed
-                .rsplit_once(':')
-                .and_then(|(host, port)| (!host.is_empty()).then_some(port));
-            if port.and_then(|port| port.parse::<u16>().ok()).is_none() {
-                errors.push(format!("seed {seed:?} must have the form HOST:PORT"));
-            }
+        for seed in self.seeds.iter().filter(|seed| !address::is_host_and_port(seed)) {
+            errors.push(format!(
+                "seed {seed:?} must have the form HOST:PORT, with an IPv6 address in brackets"
+            ));
         }
         if errors.is_empty() {
             Ok(())
         } else {
             Err(ConfigError::Invalid(errors))
         }
+    }
+
+    /// Returns the address at which other nodes and clients reach one of this node's ports.
+    pub(crate) fn advertised_address(&self, port: u16) -> String {
+        address::with_port(&self.advertise_host, port)
     }
 
     /// Returns the maximum size of a gRPC message from a client. Clients must split larger batches.

@@ -14,6 +14,7 @@ use dynamo_core::formats::FORMATS;
 use dynamo_storage::{
     RocksStore, Store,
     buffered::BufferedStore,
+    directory,
     quarantine::{self, StoreKind},
     rocks::RocksOptions,
 };
@@ -106,7 +107,7 @@ impl Host for Machine {
     fn connect(&self, address: &str) -> impl Future<Output = io::Result<TcpStream>> + Send + 'static {
         let address = address.to_owned();
         async move {
-            let mut stream = TcpStream::connect(address).await?;
+            let mut stream = dynamo_tls::tcp::connect(&address).await?;
             disable_nagle(&mut stream);
             Ok(stream)
         }
@@ -159,7 +160,7 @@ fn disable_nagle(stream: &mut TcpStream) {
 }
 
 fn open(config: &Config, budget: &MemoryBudget) -> anyhow::Result<Stores> {
-    std::fs::create_dir_all(&config.data_dir)
+    directory::create_private(&config.data_dir)
         .with_context(|| format!("cannot create the data directory {}", config.data_dir.display()))?;
     Ok(Stores {
         data: open_store(config, budget, StoreKind::Data)?,

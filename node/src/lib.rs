@@ -62,5 +62,6 @@ pub use config::{Config, Flags};
 pub use dynamo_clock::{SimulatedClock, simulate};
 pub use dynamo_tls::regions::{ListedRegion, RegionList};
 pub use host::{Host, Machine, Stores};
+pub use process::supervisor::TaskFailure;
 pub use server::{ExitReason, RunningNode, run, start, start_on};
 pub use telemetry::{init_logging, traces::init_traces};

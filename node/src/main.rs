@@ -1,13 +1,13 @@
 //! `dynamo-node`: loads the configuration, initializes logging, runs the node, and sets the exit code.
 
-use std::process::ExitCode;
-
-use clap::Parser as _;
-use dynamo_node::{Config, ExitReason, Flags, init_logging, init_traces, run};
-use tokio::{
-    runtime::{Builder, Runtime},
-    signal::unix::{SignalKind, signal},
+use std::{
+    io::{self, Write as _},
+    process::ExitCode,
 };
+
+use dynamo_daemon::{log::FATAL, parse_arguments, termination_signal};
+use dynamo_node::{Config, ExitReason, Flags, TaskFailure, init_logging, init_traces, run};
+use tokio::runtime::{Builder, Runtime};
 
 /// glibc's allocator takes its slow path for allocations above one kilobyte, which includes every record.
 /// jemalloc takes minutes to compile, so only performance builds (profile `dist`) use it.
@@ -15,30 +15,35 @@ use tokio::{
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// The exit code after a storage failure. A supervisor restarts the process, and RocksDB recovers the synced
-/// data.
-const EXIT_STORAGE: u8 = 75;
+/// The exit code after a failure of the storage or of an essential task. A supervisor restarts the process, and
+/// RocksDB recovers the synced data.
+const EXIT_RESTART: u8 = 75;
 
 fn main() -> ExitCode {
-    let flags = Flags::parse();
-    let config = match Config::load(&flags) {
-        Ok(config) => config,
-        Err(error) => {
-            eprintln!("dynamo-node: {error}");
-            return ExitCode::FAILURE;
-        }
-    };
+    let flags: Flags = parse_arguments(&["DYNAMO_LOG_LEVEL"]);
+    load_and_run(&flags).unwrap_or_else(|error| {
+        // The exit code reports the error even if it cannot be printed.
+        let _ = writeln!(io::stderr(), "dynamo-node: {error}");
+        ExitCode::FAILURE
+    })
+}
+
+/// Returns the process's exit code, or an error that occurred before logging started.
+fn load_and_run(flags: &Flags) -> anyhow::Result<ExitCode> {
+    let config = Config::load(flags)?;
     if flags.print_config {
-        return print_config(&config);
+        io::stdout().write_all(serde_yaml::to_string(&config)?.as_bytes())?;
+        return Ok(ExitCode::SUCCESS);
     }
-    if let Err(error) = init_logging(&config.log) {
-        eprintln!("dynamo-node: {error:#}");
-        return ExitCode::FAILURE;
-    }
+    let _flush_guard = init_logging(&config.log)?;
+    Ok(serve(config))
+}
+
+fn serve(config: Config) -> ExitCode {
     let runtime = match build_runtime(config.limits.thread_count()) {
         Ok(runtime) => runtime,
         Err(error) => {
-            tracing::error!(%error, "cannot start the runtime");
+            tracing::error!(target: FATAL, %error, "cannot start the runtime");
             return ExitCode::FAILURE;
         }
     };
@@ -53,13 +58,18 @@ fn main() -> ExitCode {
         Ok(ExitReason::Stopped) => ExitCode::SUCCESS,
         Ok(ExitReason::StorageFailed(reason)) => {
             tracing::error!(
+                target: FATAL,
                 reason,
                 "shutting down after a storage failure; restart the node to reopen the store"
             );
-            ExitCode::from(EXIT_STORAGE)
+            ExitCode::from(EXIT_RESTART)
+        }
+        Err(error) if error.is::<TaskFailure>() => {
+            tracing::error!(target: FATAL, %error, "shutting down; restart the node");
+            ExitCode::from(EXIT_RESTART)
         }
         Err(error) => {
-            tracing::error!(error = format!("{error:#}"), "cannot start");
+            tracing::error!(target: FATAL, error = format!("{error:#}"), "cannot start");
             ExitCode::FAILURE
         }
     }
@@ -67,7 +77,7 @@ fn main() -> ExitCode {
 
 /// Builds the tokio runtime. With a single thread, the current-thread runtime avoids locking and cross-thread
 /// wakeups.
-fn build_runtime(threads: usize) -> std::io::Result<Runtime> {
+fn build_runtime(threads: usize) -> io::Result<Runtime> {
     match threads {
         1 => Builder::new_current_thread().enable_all().build(),
         threads => Builder::new_multi_thread()
@@ -75,30 +85,4 @@ fn build_runtime(threads: usize) -> std::io::Result<Runtime> {
             .enable_all()
             .build(),
     }
-}
-
-fn print_config(config: &Config) -> ExitCode {
-    match serde_yaml::to_string(config) {
-        Ok(text) => {
-            print!("{text}");
-            ExitCode::SUCCESS
-        }
-        Err(error) => {
-            eprintln!("dynamo-node: cannot print the configuration: {error}");
-            ExitCode::FAILURE
-        }
-    }
-}
-
-/// Returns a future that completes on SIGTERM or SIGINT. The handlers are installed by this call, not by the
-/// first poll, so that a signal during startup also stops the node cleanly.
-fn termination_signal() -> std::io::Result<impl Future<Output = ()>> {
-    let mut term = signal(SignalKind::terminate())?;
-    let mut int = signal(SignalKind::interrupt())?;
-    Ok(async move {
-        tokio::select! {
-            _ = term.recv() => tracing::info!("SIGTERM: stopping"),
-            _ = int.recv() => tracing::info!("SIGINT: stopping"),
-        }
-    })
 }

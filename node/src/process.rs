@@ -1,5 +1,7 @@
 //! Process lifecycle: draining, shutdown and self-requested restarts.
 
+pub(crate) mod supervisor;
+
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use dynamo_clock as clock;

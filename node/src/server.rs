@@ -20,8 +20,9 @@ use dynamo_proto::{
     v1::key_value_server::{self, KeyValueServer},
 };
 use dynamo_storage::{metadata, run_blocking, writer::FailureSignal};
-use tokio::{sync::watch, task::JoinHandle};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use futures::TryFutureExt as _;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use tonic::{
     service::interceptor::InterceptedService,
     transport::{self, Server},
@@ -61,6 +62,7 @@ use crate::{
     maintenance::{self, Maintenance, store_health},
     memory::{MemoryBudget, MemoryLimit, NodeMemory},
     net::{BoundedListener, Connection},
+    process::supervisor::Supervisor,
     replica::LocalReplica,
     security::{Port, Security},
     telemetry::metrics::Metrics,
@@ -110,15 +112,13 @@ pub struct RunningNode {
     api: Arc<Api>,
     failure: FailureSignal,
     hints_failure: FailureSignal,
-    /// Cancelling this token stops the node's listeners and background tasks.
-    shutdown: CancellationToken,
-    tracker: TaskTracker,
+    tasks: Supervisor,
 }
 
-/// Runs a node until `stop` completes or its store fails.
+/// Runs a node until `stop` completes, or its store or an essential task fails.
 ///
 /// # Errors
-/// As [`start`] and [`RunningNode::stop`].
+/// As [`start`] and [`RunningNode::run_until`].
 pub async fn run(config: Config, stop: impl Future<Output = ()>) -> anyhow::Result<ExitReason> {
     start(config).await?.run_until(stop).await
 }
@@ -182,8 +182,7 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
         api,
         failure,
         hints_failure,
-        shutdown: CancellationToken::new(),
-        tracker: TaskTracker::new(),
+        tasks: Supervisor::default(),
     };
     running.serve(Listeners {
         client,
@@ -274,11 +273,7 @@ fn advertised_address(
     config: &Config,
     listener: &impl Listener<Addr = SocketAddr>,
 ) -> anyhow::Result<String> {
-    Ok(format!(
-        "{}:{}",
-        config.advertise_host,
-        listener.local_addr()?.port()
-    ))
+    Ok(config.advertised_address(listener.local_addr()?.port()))
 }
 
 impl RunningNode {
@@ -346,15 +341,16 @@ impl RunningNode {
         let security = || Arc::clone(&api.security);
         let incoming = self.bounded(Port::Clients.name(), listeners.client, &clients_closing);
         let incoming = incoming.incoming(security(), Port::Clients);
-        let client_server =
-            self.spawn(clients.serve_with_incoming_shutdown(incoming, clients_closing.cancelled_owned()));
-        let clients_closed = api.cluster.process.clients_closed();
-        self.tracker.spawn(async move {
-            let _ = client_server.await;
-            clients_closed.cancel();
-        });
+        let closing = clients_closing.clone().cancelled_owned();
+        let clients = clients.serve_with_incoming_shutdown(incoming, closing);
+        let clients_closed = api.cluster.process.clients_closed().drop_guard();
+        self.tasks
+            .spawn_server("client port", clients_closing, async move {
+                let _clients_closed = clients_closed;
+                Ok(clients.await?)
+            });
         let mut peers = server().http2_keepalive_timeout(Some(PEER_KEEPALIVE_TIMEOUT));
-        let (replica_api, tracker) = (Arc::clone(api), self.tracker.clone());
+        let (replica_api, tracker) = (Arc::clone(api), self.tasks.tracker.clone());
         let serve_replica_link = move |connection: Connection<_>| {
             tracker.spawn(replica::serve(
                 Arc::clone(&replica_api),
@@ -362,40 +358,41 @@ impl RunningNode {
                 connection,
             ));
         };
-        let shutdown = &self.shutdown;
+        let shutdown = &self.tasks.shutdown;
         let incoming = self.bounded(Port::Peers.name(), listeners.peer, shutdown);
         let incoming =
             incoming.incoming_with_diversion(security(), Port::Peers, &link::PREFACE, serve_replica_link);
         let peers = peers.add_service(peer);
-        self.spawn(peers.serve_with_incoming_shutdown(incoming, shutdown.clone().cancelled_owned()));
+        self.spawn_grpc(
+            "peer port",
+            peers.serve_with_incoming_shutdown(incoming, shutdown.clone().cancelled_owned()),
+        );
         let incoming = self.bounded(Port::Administrators.name(), listeners.admin, shutdown);
         let incoming = incoming.incoming(security(), Port::Administrators);
-        self.spawn(admins.serve_with_incoming_shutdown(incoming, shutdown.clone().cancelled_owned()));
+        self.spawn_grpc(
+            "admin port",
+            admins.serve_with_incoming_shutdown(incoming, shutdown.clone().cancelled_owned()),
+        );
         if let Some(listener) = listeners.region {
             self.serve_regions(listener);
         }
 
         let http = self.bounded("probes and metrics", listeners.http, shutdown);
-        let probes = health::serve(http, Arc::clone(api), self.shutdown.clone());
-        self.tracker.spawn(async move {
-            if let Err(error) = probes.await {
-                tracing::error!(%error, "the HTTP server failed");
-            }
-        });
+        let probes = health::serve(http, Arc::clone(api), shutdown.clone());
+        self.tasks.spawn_server("HTTP port", shutdown.clone(), probes);
         self.publish_readiness(is_ready);
-        maintenance::start(&api.maintenance, &api.coordinator, &self.tracker, &self.shutdown);
+        maintenance::start(&api.maintenance, &api.coordinator, &self.tasks);
         let cluster = Arc::clone(&api.cluster);
         let reloads = Arc::clone(&api.security).reload_periodically(move || {
             cluster.peers.reset_connections();
             cluster.regions.refresh();
         });
-        self.tracker
-            .spawn(self.shutdown.clone().run_until_cancelled_owned(reloads));
+        self.tasks.spawn_finite("certificate reload", reloads);
         Ok(())
     }
 
     fn serve_regions(&self, listener: impl Listener<Addr = SocketAddr>) {
-        let (api, shutdown) = (&self.api, &self.shutdown);
+        let (api, shutdown) = (&self.api, &self.tasks.shutdown);
         let bytes_max = api.config.peer_message_bytes_max();
         let service = RegionServer::new(RegionService::new(Arc::clone(api)))
             .max_decoding_message_size(bytes_max)
@@ -404,7 +401,10 @@ impl RunningNode {
         let incoming = self.bounded(Port::Regions.name(), listener, shutdown);
         let incoming = incoming.incoming(Arc::clone(&api.security), Port::Regions);
         let regions = server().add_service(service);
-        self.spawn(regions.serve_with_incoming_shutdown(incoming, shutdown.clone().cancelled_owned()));
+        self.spawn_grpc(
+            "region port",
+            regions.serve_with_incoming_shutdown(incoming, shutdown.clone().cancelled_owned()),
+        );
     }
 
     fn bounded<L>(
@@ -417,32 +417,32 @@ impl RunningNode {
         BoundedListener::new(listener, name, connections_max, shutdown.clone())
     }
 
-    fn spawn(
+    fn spawn_grpc(
         &self,
+        name: &'static str,
         server: impl Future<Output = Result<(), transport::Error>> + Send + 'static,
-    ) -> JoinHandle<()> {
-        self.tracker.spawn(async move {
-            if let Err(error) = server.await {
-                tracing::error!(%error, "a gRPC server failed");
-            }
-        })
+    ) {
+        self.tasks
+            .spawn_server(name, self.tasks.shutdown.clone(), server.err_into());
     }
 
     /// Spawns a task that publishes the node's readiness to the gRPC health service until the node drains.
     fn publish_readiness(&self, readiness: watch::Sender<bool>) {
-        let (api, shutdown) = (Arc::clone(&self.api), self.shutdown.clone());
-        self.tracker.spawn(async move {
-            let poll = async {
-                loop {
-                    let ready = api.replica.not_ready_reason().is_none();
-                    readiness.send_if_modified(|previous| std::mem::replace(previous, ready) != ready);
-                    tokio::time::sleep(clock::until_next_tick(HEALTH_INTERVAL)).await;
-                }
-            };
-            api.cluster.process.draining().run_until_cancelled(poll).await;
-            readiness.send_replace(false);
-            shutdown.cancelled().await;
-        });
+        let (api, shutdown) = (Arc::clone(&self.api), self.tasks.shutdown.clone());
+        self.tasks
+            .spawn_server("readiness", shutdown.clone(), async move {
+                let poll = async {
+                    loop {
+                        let ready = api.replica.not_ready_reason().is_none();
+                        readiness.send_if_modified(|previous| std::mem::replace(previous, ready) != ready);
+                        tokio::time::sleep(clock::until_next_tick(HEALTH_INTERVAL)).await;
+                    }
+                };
+                api.cluster.process.draining().run_until_cancelled(poll).await;
+                readiness.send_replace(false);
+                shutdown.cancelled().await;
+                Ok(())
+            });
     }
 
     /// Logs the bound addresses and writes them to `addresses.json` in the data directory, for scripts that
@@ -470,7 +470,8 @@ impl RunningNode {
     /// before this node rejects them. Returns early if the store fails.
     ///
     /// # Errors
-    /// As [`RunningNode::stop`].
+    /// A [`TaskFailure`](crate::TaskFailure) if an essential task has ended. Otherwise as
+    /// [`RunningNode::stop`].
     pub async fn run_until(mut self, stop: impl Future<Output = ()>) -> anyhow::Result<ExitReason> {
         let api = Arc::clone(&self.api);
         let stop = async move {
@@ -478,10 +479,12 @@ impl RunningNode {
             api.cluster.process.drain();
             tokio::time::sleep(Duration::from_secs(api.config.drain_s)).await;
         };
+        let task_failed = self.tasks.failed();
         tokio::select! {
             biased;
             () = stop => {}
             reason = self.storage_failed() => return Ok(ExitReason::StorageFailed(reason)),
+            failure = task_failed => return Err(failure.into()),
         }
         self.stop().await
     }
@@ -506,9 +509,12 @@ impl RunningNode {
     pub async fn stop(self) -> anyhow::Result<ExitReason> {
         let grace = Duration::from_secs(self.api.config.shutdown_grace_s);
         self.api.cluster.process.stop();
-        self.shutdown.cancel();
-        self.tracker.close();
-        if tokio::time::timeout(grace, self.tracker.wait()).await.is_err() {
+        self.tasks.shutdown.cancel();
+        self.tasks.tracker.close();
+        if tokio::time::timeout(grace, self.tasks.tracker.wait())
+            .await
+            .is_err()
+        {
             tracing::warn!(
                 grace_s = grace.as_secs(),
                 "the shutdown grace period expired; dropping requests in flight"

@@ -1,14 +1,18 @@
 //! `dynamo-operator`: runs the operator, or prints its CRD.
 
-use std::{path::Path, process::ExitCode};
+use std::{
+    io::{self, Write as _},
+    path::Path,
+    process::ExitCode,
+};
 
 use clap::{Parser, Subcommand};
+use dynamo_daemon::{log::FATAL, parse_arguments, termination_signal};
 use dynamo_operator::{
     crd::definition::{definitions, yaml},
-    run::{Settings, run},
+    run::{Settings, UNSET_IF_EMPTY, run},
     telemetry,
 };
-use tokio::signal::unix::{SignalKind, signal};
 
 /// Kubernetes operator that manages Dynamo clusters described by DynamoCluster objects.
 #[derive(Debug, Parser)]
@@ -34,30 +38,33 @@ enum Command {
 const CRD_DIRS: [&str; 2] = ["crds", "charts/dynamo-operator/files/crds"];
 
 fn main() -> ExitCode {
-    let result = match Cli::parse().command {
+    let result = match parse_arguments::<Cli>(&UNSET_IF_EMPTY).command {
         Command::Run(settings) => start(*settings),
-        Command::Crd { write } => generate_crds(write),
+        Command::Crd { write } => generate_crds(write).map(|()| ExitCode::SUCCESS),
     };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("dynamo-operator: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    result.unwrap_or_else(|error| {
+        // The exit code reports the error even if it cannot be printed.
+        let _ = writeln!(io::stderr(), "dynamo-operator: {error:#}");
+        ExitCode::FAILURE
+    })
 }
 
-fn start(settings: Settings) -> anyhow::Result<()> {
-    telemetry::init_logging(settings.log_format, &settings.log_level)?;
+/// Runs the operator. Returns its exit code, or an error that occurred before logging started.
+fn start(settings: Settings) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    runtime.block_on(run(settings, shutdown_signal()))
+    let _flush_guard = telemetry::init_logging(settings.log_format, &settings.log_level)?;
+    if let Err(error) = runtime.block_on(async { run(settings, termination_signal()?).await }) {
+        tracing::error!(target: FATAL, error = format!("{error:#}"), "exiting");
+        return Ok(ExitCode::FAILURE);
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 fn generate_crds(write: bool) -> anyhow::Result<()> {
     for (file, definition) in definitions()? {
         let text = yaml(&definition)?;
         if !write {
-            print!("---\n{text}");
+            write!(io::stdout(), "---\n{text}")?;
             continue;
         }
         for dir in CRD_DIRS {
@@ -68,17 +75,4 @@ fn generate_crds(write: bool) -> anyhow::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Completes on SIGTERM or SIGINT.
-async fn shutdown_signal() {
-    let (Ok(mut term), Ok(mut int)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
-    else {
-        tracing::error!("cannot install signal handlers; only SIGKILL can stop the operator");
-        return std::future::pending().await;
-    };
-    tokio::select! {
-        _ = term.recv() => tracing::info!("SIGTERM: stopping"),
-        _ = int.recv() => tracing::info!("SIGINT: stopping"),
-    }
 }

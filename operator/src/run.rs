@@ -1,7 +1,10 @@
 //! The operator process: waits for the CRD, acquires leadership, runs the controllers and shuts down
 //! gracefully.
 
+mod settings;
+
 use std::{
+    collections::BTreeSet,
     fmt::Debug,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::Arc,
@@ -40,6 +43,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+pub use self::settings::{Settings, UNSET_IF_EMPTY};
 use crate::{
     admin::{Admin, GrpcAdmin},
     controller::{
@@ -50,7 +54,7 @@ use crate::{
         reconcile::{on_error, reconcile_if_changed},
     },
     crd::DynamoCluster,
-    telemetry::{self, LogFormat, Metrics, Readiness},
+    telemetry::{self, Metrics, Readiness},
 };
 
 /// Maximum number of clusters reconciled concurrently.
@@ -83,91 +87,11 @@ impl Backoff for WatchRetry {
     fn reset(&mut self) {}
 }
 
-/// Runs the operator.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Settings {
-    /// Namespaces to watch, separated by commas [default: all].
-    #[arg(
-        long,
-        env = "DYNAMO_OPERATOR_WATCH_NAMESPACES",
-        value_delimiter = ',',
-        value_name = "NAMESPACE"
-    )]
-    pub watch_namespaces: Vec<String>,
-    /// Node image for clusters that do not specify one.
-    #[arg(
-        long,
-        env = "DYNAMO_OPERATOR_NODE_IMAGE",
-        value_name = "IMAGE",
-        default_value = concat!("dynamo-node:", env!("CARGO_PKG_VERSION"))
-    )]
-    pub node_image: String,
-    /// Image of dynamoctl, which creates and restores backups.
-    #[arg(
-        long,
-        env = "DYNAMO_OPERATOR_DYNAMOCTL_IMAGE",
-        value_name = "IMAGE",
-        default_value = concat!("dynamoctl:", env!("CARGO_PKG_VERSION"))
-    )]
-    pub dynamoctl_image: String,
-    /// Listen address for probes and metrics (HTTP). `[::]` listens on all IPv4 and IPv6 addresses.
-    #[arg(
-        long,
-        env = "DYNAMO_OPERATOR_HTTP_LISTEN",
-        value_name = "IP:PORT",
-        default_value = "[::]:9700"
-    )]
-    pub http_listen: SocketAddr,
-    /// Whether the operator acts only while it holds a Lease; if false, never run more than one operator.
-    #[arg(
-        long,
-        env = "DYNAMO_OPERATOR_LEADER_ELECTION",
-        value_name = "BOOL",
-        default_value_t = true,
-        action = clap::ArgAction::Set
-    )]
-    pub leader_election: bool,
-    /// Name of the Lease for leader election.
-    #[arg(
-        long,
-        env = "DYNAMO_OPERATOR_LEASE_NAME",
-        value_name = "NAME",
-        default_value = "dynamo-operator"
-    )]
-    pub lease_name: String,
-    /// Namespace of the Lease [default: the pod's].
-    #[arg(long, env = "POD_NAMESPACE", value_name = "NAMESPACE")]
-    pub lease_namespace: Option<String>,
-    /// Seconds after which another operator takes over a Lease that is not renewed, 6..=300.
-    #[arg(
-        long,
-        env = "DYNAMO_OPERATOR_LEASE_DURATION_S",
-        value_name = "S",
-        default_value_t = 15,
-        value_parser = clap::value_parser!(u64).range(6..=300)
-    )]
-    pub lease_duration_s: u64,
-    /// Holder identity in the Lease; must be unique per operator instance [default: a random name].
-    #[arg(long, env = "POD_NAME", value_name = "NAME")]
-    pub identity: Option<String>,
-    /// Format of the log on standard error.
-    #[arg(long, env = "DYNAMO_OPERATOR_LOG_FORMAT", default_value = "json")]
-    pub log_format: LogFormat,
-    /// Log filter: a level, or `target=level,...`.
-    #[arg(
-        long,
-        env = "DYNAMO_OPERATOR_LOG_LEVEL",
-        value_name = "FILTER",
-        default_value = "info"
-    )]
-    pub log_level: String,
-}
-
 /// Runs the operator until `shutdown` completes.
 ///
 /// # Errors
-/// Fails if the operator cannot start or loses the lease. In the latter case another operator may already be
-/// active.
+/// Fails if the operator cannot start, an essential task ends, or the operator loses the lease. In the last
+/// case another operator may already be active.
 pub async fn run(
     settings: Settings,
     shutdown: impl Future<Output = ()> + Send + 'static,
@@ -177,12 +101,8 @@ pub async fn run(
     let readiness = Readiness::not_ready("starting");
     let listener = listen(settings.http_listen).await?;
     tracing::info!(http = %listener.local_addr()?, release = env!("CARGO_PKG_VERSION"), "listening");
-    let http = tokio::spawn(telemetry::serve(
-        listener,
-        metrics.clone(),
-        readiness.clone(),
-        stop.clone(),
-    ));
+    let http = telemetry::serve(listener, metrics.clone(), readiness.clone(), stop.clone());
+    let http = tokio::spawn(supervise("the HTTP server", stop.clone(), http));
     let signal = stop.clone();
     tokio::spawn(async move {
         shutdown.await;
@@ -197,13 +117,25 @@ pub async fn run(
         Some(()) if settings.leader_election => run_as_leader(&client, &settings, &metrics, &stop).await,
         Some(()) => {
             metrics.set_leader(true);
-            run_controllers(&client, &settings, &metrics, stop.clone()).await;
-            Ok(())
+            run_controllers(&client, &settings, &metrics, stop.clone()).await
         }
     };
     stop.cancel();
-    http.await??;
+    http.await???;
     result
+}
+
+/// Runs an essential task, which must not end before `stop` is cancelled. If it ends earlier or panics, cancels
+/// `stop` so that the operator exits instead of looking healthy.
+async fn supervise<T>(
+    name: &str,
+    stop: CancellationToken,
+    task: impl Future<Output = T>,
+) -> anyhow::Result<T> {
+    let _stop_on_exit = stop.drop_guard_ref();
+    let output = task.await;
+    anyhow::ensure!(stop.is_cancelled(), "{name} ended unexpectedly");
+    Ok(output)
 }
 
 /// Binds the HTTP listener. For `[::]`, listens on both IPv4 and IPv6 regardless of `net.ipv6.bindv6only`,
@@ -288,10 +220,10 @@ async fn run_as_leader(
             let mut run_controllers =
                 std::pin::pin!(run_controllers(client, settings, metrics, work.clone()));
             tokio::select! {
-                () = &mut run_controllers => Ok(()),
+                result = &mut run_controllers => result,
                 _ = is_leader.wait_for(|is_leader| !*is_leader) => {
                     work.cancel();
-                    run_controllers.await;
+                    run_controllers.await?;
                     Err(anyhow::anyhow!("lost the lease; exiting because another operator may be active"))
                 }
             }
@@ -333,8 +265,14 @@ async fn release(task: JoinHandle<kube_lease_manager::Result<LeaseManager>>) {
     }
 }
 
-/// Runs all controllers, cluster-wide or once per watched namespace, until `stop` is cancelled.
-async fn run_controllers(client: &Client, settings: &Settings, metrics: &Metrics, stop: CancellationToken) {
+/// Runs all controllers, cluster-wide or once per watched namespace, until `stop` is cancelled. If a
+/// controller ends earlier, stops the others and fails.
+async fn run_controllers(
+    client: &Client,
+    settings: &Settings,
+    metrics: &Metrics,
+    stop: CancellationToken,
+) -> anyhow::Result<()> {
     let reporter = Reporter {
         controller: "dynamo-operator".into(),
         instance: settings.identity.clone(),
@@ -355,8 +293,9 @@ async fn run_controllers(client: &Client, settings: &Settings, metrics: &Metrics
         failures: std::sync::Mutex::default(),
         stable_clusters: StableClusters::default(),
     });
-    let scopes: Vec<Option<&str>> = match settings.watch_namespaces.as_slice() {
-        [] => vec![None],
+    // A set, because two controllers for one namespace would reconcile the same cluster concurrently.
+    let scopes: BTreeSet<Option<&str>> = match settings.watch_namespaces.as_slice() {
+        [] => [None].into(),
         namespaces => namespaces
             .iter()
             .map(|namespace| Some(namespace.as_str()))
@@ -364,29 +303,36 @@ async fn run_controllers(client: &Client, settings: &Settings, metrics: &Metrics
     };
     let controllers = scopes.into_iter().map(|scope| {
         let clusters = run_cluster_controller(client, scope, context.clone(), stop.clone());
+        let buckets = run_simple_controller(
+            client,
+            scope,
+            context.clone(),
+            stop.clone(),
+            buckets::reconcile,
+            buckets::on_error,
+        );
+        let backups = run_simple_controller(
+            client,
+            scope,
+            context.clone(),
+            stop.clone(),
+            backup::reconcile,
+            backup::on_error,
+        );
         futures::future::join3(
-            clusters,
-            run_simple_controller(
-                client,
-                scope,
-                context.clone(),
-                stop.clone(),
-                buckets::reconcile,
-                buckets::on_error,
-            ),
-            run_simple_controller(
-                client,
-                scope,
-                context.clone(),
-                stop.clone(),
-                backup::reconcile,
-                backup::on_error,
-            ),
+            supervise("the DynamoCluster controller", stop.clone(), clusters),
+            supervise("the DynamoBucket controller", stop.clone(), buckets),
+            supervise("the DynamoBackup controller", stop.clone(), backups),
         )
     });
     let watch = stop.run_until_cancelled(k8s_nodes.watch(client));
-    tokio::join!(futures::future::join_all(controllers), watch);
+    let watch = supervise("the watch of Kubernetes nodes", stop.clone(), watch);
+    let (results, watch) = tokio::join!(futures::future::join_all(controllers), watch);
     tracing::info!("all controllers have stopped");
+    watch?;
+    results
+        .into_iter()
+        .try_for_each(|(clusters, buckets, backups)| clusters.and(buckets).and(backups))
 }
 
 /// Runs the DynamoCluster controller for one namespace, or for all if `scope` is `None`, until `stop` is
@@ -530,5 +476,23 @@ fn cluster_mapper<K: Resource, A: Admin>(
         let cluster = ObjectRef::new(name).within(&object.namespace()?);
         context.stable_clusters.on_watch_event(&cluster);
         Some(cluster)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn early_end_or_panic_of_an_essential_task_stops_the_operator() {
+        let stop = CancellationToken::new();
+        let other = supervise("the other task", stop.clone(), stop.cancelled());
+        let (other, ended) = tokio::join!(other, supervise("the task", stop.clone(), async {}));
+        other.unwrap();
+        assert_eq!(ended.unwrap_err().to_string(), "the task ended unexpectedly");
+
+        let stop = CancellationToken::new();
+        let task = tokio::spawn(supervise::<()>("the task", stop.clone(), async { panic!("bug") }));
+        assert!(task.await.unwrap_err().is_panic() && stop.is_cancelled());
     }
 }

@@ -2,12 +2,12 @@
 
 use std::{
     collections::BTreeMap,
-    io::IsTerminal as _,
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
 use axum::{Router, extract::State, http::StatusCode, routing::get};
+use dynamo_daemon::log::{self, FlushGuard, LineFormat};
 use opentelemetry::{
     KeyValue,
     metrics::{Counter, Gauge, Histogram, MeterProvider as _},
@@ -16,7 +16,6 @@ use opentelemetry_sdk::metrics::SdkMeterProvider;
 use prometheus::{IntGaugeVec, Opts, Registry, TextEncoder};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
-use tracing_subscriber::EnvFilter;
 
 /// Histogram buckets in seconds, from 5 ms to 10 s.
 const DURATION_BUCKETS_S: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
@@ -37,22 +36,12 @@ pub enum LogFormat {
 ///
 /// # Errors
 /// Fails if the filter is invalid or logging is already initialized.
-pub fn init_logging(format: LogFormat, filter: &str) -> anyhow::Result<()> {
-    let filter = EnvFilter::try_new(filter)?;
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr);
-    let result = match format {
-        LogFormat::Json => builder
-            .json()
-            .flatten_event(true)
-            .with_span_list(false)
-            .try_init(),
-        // The default formatter uses colours unless NO_COLOR is set.
-        LogFormat::Text if std::io::stderr().is_terminal() => builder.try_init(),
-        LogFormat::Text => builder.with_ansi(false).try_init(),
+pub fn init_logging(format: LogFormat, filter: &str) -> anyhow::Result<FlushGuard> {
+    let format = match format {
+        LogFormat::Json => LineFormat::Json,
+        LogFormat::Text => LineFormat::Text,
     };
-    result.map_err(|error| anyhow::anyhow!("cannot start logging: {error}"))
+    Ok(log::start(format, filter)?)
 }
 
 #[derive(Clone, Debug)]
@@ -127,6 +116,11 @@ impl Metrics {
             .with_description("Always 1.")
             .build();
         info.record(1, &[KeyValue::new("release", env!("CARGO_PKG_VERSION"))]);
+        meter
+            .u64_observable_counter("dynamo_operator_log_lines_dropped")
+            .with_description("Log lines that were not written.")
+            .with_callback(log::observe_dropped_lines)
+            .build();
         let backup_turns_missed = PerObjectGauge::new(
             &registry,
             "dynamo_backup_turns_missed",
@@ -289,6 +283,7 @@ mod tests {
             "dynamo_claims_terminating{dynamo_cluster=\"demo\",namespace=\"shop\"} 3",
             "dynamo_partitions_stuck{dynamo_cluster=\"demo\",namespace=\"shop\"} 256",
             "dynamo_operator_build_info{",
+            "dynamo_operator_log_lines_dropped_total{reason=\"queue_full\"} 0",
         ] {
             assert!(text.contains(line), "{line} is missing in:\n{text}");
         }

@@ -247,6 +247,8 @@ fn operator_pod_has_restricted_security_context() {
         let objects = rendered(&values);
         let pod = &of_kind(&objects, "Deployment")[0]["spec"]["template"]["spec"];
         assert_eq!(pod["securityContext"]["runAsNonRoot"], true);
+        let ids = ["runAsUser", "runAsGroup"].map(|id| pod["securityContext"].get(id));
+        assert_eq!(ids, [None, None], "OpenShift rejects fixed IDs");
         assert_eq!(pod["securityContext"]["seccompProfile"]["type"], "RuntimeDefault");
         let container = &pod["containers"][0];
         assert_eq!(

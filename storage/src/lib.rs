@@ -41,6 +41,8 @@ pub mod metadata;
 
 pub mod listing_index;
 
+pub mod directory;
+
 pub mod rocks;
 
 pub mod memory;

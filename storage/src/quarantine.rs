@@ -20,7 +20,7 @@ use std::{
 };
 
 use super::{
-    Batch, KeySpace, Store, format,
+    Batch, KeySpace, Store, directory, format,
     keys::meta,
     rocks::{OpenError, ReadOnlyStore, RocksOptions, RocksStore},
 };
@@ -277,15 +277,16 @@ impl Paths {
 
     /// Completes or discards an interrupted replacement. A crash between the two renames leaves only the new
     /// store, which is complete and is moved into place. If the old store still exists, the new store may be
-    /// incomplete and holds only copies, so it is deleted.
+    /// incomplete and holds only copies, so it is deleted. A directory with records or foreign files is not
+    /// a replacement store, and is left unchanged.
     fn finish_interrupted(&self) -> Result<(), QuarantineError> {
         let to_error = |source| move_error(&self.data_dir, source);
-        if exists(&self.new)? {
-            if exists(&self.store)? {
-                fs::remove_dir_all(&self.new).map_err(to_error)?;
-            } else {
+        if directory::has_only_store_files(&self.new).map_err(to_error)? {
+            if !exists(&self.store)? {
                 self.rename(&self.new, &self.store)?;
                 self.mark_request_handled()?;
+            } else if !has_records(&self.new) {
+                directory::remove_store_files(&self.new).map_err(to_error)?;
             }
         }
         match retention::finish_erasing(&self.data_dir) {
@@ -314,6 +315,9 @@ impl Paths {
         carried: &CarriedRecords,
         options: RocksOptions,
     ) -> Result<(), QuarantineError> {
+        if exists(&self.new)? {
+            return Err(move_error(&self.new, io::ErrorKind::AlreadyExists.into()));
+        }
         let store = RocksStore::open(&self.new, options)?;
         let mut batch = carried.batch.clone();
         if kind == StoreKind::Data {
@@ -384,6 +388,11 @@ impl Paths {
             .and_then(|()| sync_directory(&self.data_dir))
             .map_err(|source| move_error(from, source))
     }
+}
+
+fn has_records(store: &Path) -> bool {
+    ReadOnlyStore::open(store, &[KeySpace::Meta, KeySpace::Data])
+        .is_ok_and(|store| store.iter_data_from(b"").next().is_some())
 }
 
 fn exists(path: &Path) -> Result<bool, QuarantineError> {

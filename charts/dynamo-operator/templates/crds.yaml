@@ -18,7 +18,7 @@
 {{- /* Helm refuses to modify objects that another release owns:
 https://github.com/helm/helm/blob/main/pkg/action/validate.go */}}
 {{- $installedBy := ternary "outside Helm" (printf "by the release %s" $owner) (eq $owner "/") }}
-{{- fail (printf "the CustomResourceDefinitions already exist, installed %s.\nIf that installation is no longer in use, transfer them to this release and install again:\n  kubectl annotate --overwrite crd %s meta.helm.sh/release-name=%s meta.helm.sh/release-namespace=%s\n  kubectl label --overwrite crd %s app.kubernetes.io/managed-by=Helm\nIf it is still in use, install this release with --set crds.install=false\n" $installedBy $names $.Release.Name $.Release.Namespace $names) }}
+{{- fail (printf "the CustomResourceDefinitions already exist, installed %s.\nIf that installation is no longer in use, transfer them to this release and install again:\n  kubectl annotate --overwrite crd %s meta.helm.sh/release-name=%s meta.helm.sh/release-namespace=%s\n  kubectl label --overwrite crd %s app.kubernetes.io/managed-by=Helm\nWith Helm 4, add --force-conflicts to the first upgrade that changes them.\nIf it is still in use, install this release with --set crds.install=false\n" $installedBy $names $.Release.Name $.Release.Namespace $names) }}
 {{- end }}
 {{- range $path, $_ := .Files.Glob "files/crds/*.yaml" }}
 ---

@@ -115,8 +115,7 @@ async fn serve_request(
         }
     };
     let result = traces::in_server_span("replica", request.traceparent, handler, |result| {
-        let failure = result.as_ref().err()?;
-        Some(failure.reason.name().to_owned())
+        traces::SpanOutcome::of_reason(result.as_ref().err().map(|failure| failure.reason.name()))
     });
     let result = result.await;
     if api.faults.should_drop_reply(sender) {

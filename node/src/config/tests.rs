@@ -103,3 +103,79 @@ fn the_printed_configuration_can_be_read_back() {
     let text = serde_yaml::to_string(&Config::default()).unwrap();
     assert_eq!(serde_yaml::from_str::<Config>(&text).unwrap(), Config::default());
 }
+
+fn load(file: &str, args: &[&str]) -> Result<Config, String> {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("node.yaml");
+    std::fs::write(&path, file).unwrap();
+    let args = [&["--config", path.to_str().unwrap()], args].concat();
+    Config::load(&flags(&args)).map_err(|error| error.to_string())
+}
+
+#[test]
+fn every_setting_with_a_default_rejects_an_empty_or_null_value_by_name() {
+    let mut settings = Vec::new();
+    let defaults = serde_yaml::to_value(Config::default()).unwrap();
+    collect_defaults("", &defaults, &mut settings);
+    for (path, default) in settings {
+        // Null selects the default of an optional setting, as `--print-config` shows.
+        let values = if default.is_empty() {
+            ["[~]", "[null]", "['']", "''"]
+        } else {
+            ["", "~", "null", "''"]
+        };
+        for value in values {
+            let file = format!("{}: {value}", path.replace('.', ":\n  "));
+            let error = load(&file, &[]).unwrap_err();
+            assert!(error.contains(path.trim_end_matches('s')), "{file}: {error}");
+        }
+    }
+}
+
+#[test]
+fn flag_overrides_a_null_in_the_file() {
+    let config = load(
+        "dataDir:\nadvertiseHost: ~",
+        &["--data-dir=/d", "--advertise-host=n1"],
+    )
+    .unwrap();
+    assert_eq!(config.data_dir, PathBuf::from("/d"));
+    assert_eq!(config.advertised_address(7701), "n1:7701");
+}
+
+#[test]
+fn unexpanded_variables_and_malformed_values_are_rejected_by_name() {
+    for (file, expected) in [
+        ("advertiseHost: ${POD_IP}", r#"advertiseHost is "${POD_IP}""#),
+        ("advertiseHost: '[::1]:7701'", "advertiseHost is"),
+        ("dataDir: ${STATE}/dynamo", "dataDir is"),
+        ("dataDir: ~/dynamo", "dataDir is"),
+        ("seeds: ['fd00::1']", "in brackets"),
+        ("seeds: ['$(SEED):7701']", "seed"),
+        ("seeds: ['http://n1:7701']", "seed"),
+        ("log: {level: verbose}", r#"log.level is "verbose""#),
+    ] {
+        let error = load(file, &[]).unwrap_err();
+        assert!(error.contains(expected), "{file}: {error}");
+    }
+}
+
+#[test]
+fn existing_data_directory_may_have_any_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("${STATE}");
+    std::fs::create_dir(&path).unwrap();
+    let config = load("", &["--data-dir", path.to_str().unwrap()]).unwrap();
+    assert_eq!(config.data_dir, path);
+}
+
+#[test]
+fn ipv6_addresses_are_accepted_as_hosts() {
+    let args = [
+        "--advertise-host=FD00:0::1",
+        "--seed=[fd00::2]:7701, n3.example.net.:7701",
+    ];
+    let config = load("ui: {hosts: ['fd00::1']}", &args).unwrap();
+    assert_eq!(config.advertised_address(7701), "[fd00::1]:7701");
+    assert_eq!(config.seeds, ["[fd00::2]:7701", "n3.example.net.:7701"]);
+}

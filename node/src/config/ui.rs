@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::{address, text};
+
 /// Maximum number of entries in `ui.hosts`.
 const HOSTS_MAX: usize = 100;
 
@@ -13,6 +15,7 @@ pub struct UiConfig {
     pub mode: UiMode,
     /// Host names by which browsers may reach the UI, at most 100. Names that a third party cannot control,
     /// such as `localhost` and IP addresses, are always allowed.
+    #[serde(deserialize_with = "text::items_empty_if_null")]
     pub hosts: Vec<String>,
 }
 
@@ -48,13 +51,12 @@ impl UiConfig {
                 "ui.hosts has {count} names but may have {HOSTS_MAX} at most"
             ));
         }
-        let is_invalid = |host: &&String| host.is_empty() || host.contains([':', '/', '*', ' ']);
-        errors.extend(
-            self.hosts
-                .iter()
-                .filter(is_invalid)
-                .map(|host| format!("ui.hosts has {host:?}, which must be a DNS name without a port")),
-        );
+        for host in self.hosts.iter().filter(|host| !address::is_host(host)) {
+            errors.push(format!(
+                "ui.hosts has an entry that is {} but must be a DNS name without a port",
+                text::describe(host)
+            ));
+        }
         errors
     }
 }

@@ -30,13 +30,11 @@ use std::{sync::Arc, time::Duration};
 use dynamo_clock as clock;
 use dynamo_core::{anti_entropy::schedule, is_mutant, trust::Trust, types::MemberId};
 use dynamo_storage::{ScanLimit, writer::has_free_space};
-use futures::future::BoxFuture;
 use tokio::sync::{RwLock, Semaphore};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    cluster::Cluster, config::Config, coordinator::Coordinator, gossip::copy_check, replica::LocalReplica,
-    telemetry::metrics::Metrics, throttle::Throttle,
+    cluster::Cluster, config::Config, coordinator::Coordinator, gossip::copy_check,
+    process::supervisor::Supervisor, replica::LocalReplica, telemetry::metrics::Metrics, throttle::Throttle,
 };
 
 pub(crate) mod backup;
@@ -124,39 +122,30 @@ impl Maintenance {
     }
 }
 
-/// Spawns the background tasks, which run until `shutdown` is cancelled.
-pub(crate) fn start(
-    maintenance: &Arc<Maintenance>,
-    coordinator: &Arc<Coordinator>,
-    tracker: &TaskTracker,
-    shutdown: &CancellationToken,
-) {
-    let spawn = |task: BoxFuture<'static, ()>| {
-        tracker.spawn(shutdown.clone().run_until_cancelled_owned(task));
-    };
-    spawn(Box::pin(gossip::gossip_loop(Arc::clone(maintenance))));
-    spawn(Box::pin(copy_check::watch_previous_address(Arc::clone(
-        &maintenance.replica,
-    ))));
-    spawn(Box::pin(gossip::probe_loop(Arc::clone(maintenance))));
-    spawn(Box::pin(tree_build_loop(Arc::clone(maintenance))));
-    spawn(Box::pin(index_loop(Arc::clone(maintenance))));
-    spawn(Box::pin(hints_loop(Arc::clone(maintenance))));
-    spawn(Box::pin(recovery_loop(Arc::clone(maintenance))));
-    spawn(Box::pin(anti_entropy_loop(Arc::clone(maintenance))));
-    spawn(Box::pin(transition::step_loop(Arc::clone(maintenance))));
+/// Spawns the background tasks, which run until the node shuts down.
+pub(crate) fn start(maintenance: &Arc<Maintenance>, coordinator: &Arc<Coordinator>, tasks: &Supervisor) {
+    let shared = || Arc::clone(maintenance);
+    tasks.spawn_loop("gossip", gossip::gossip_loop(shared()));
+    let replica = Arc::clone(&maintenance.replica);
+    tasks.spawn_loop("copy check", copy_check::watch_previous_address(replica));
+    tasks.spawn_loop("probes", gossip::probe_loop(shared()));
+    tasks.spawn_loop("Merkle trees", tree_build_loop(shared()));
+    tasks.spawn_finite("listing index", index_loop(shared()));
+    tasks.spawn_loop("hinted handoff", hints_loop(shared()));
+    tasks.spawn_loop("recovery", recovery_loop(shared()));
+    tasks.spawn_loop("anti-entropy", anti_entropy_loop(shared()));
+    // This task returns after it has requested a restart.
+    tasks.spawn_finite("ring transition", transition::step_loop(shared()));
     for _ in 0..transition::CONCURRENT_PULLS {
-        spawn(Box::pin(transition::pull_gained_partitions(Arc::clone(
-            maintenance,
-        ))));
+        tasks.spawn_loop("partition transfer", transition::pull_gained_partitions(shared()));
     }
-    spawn(Box::pin(transition::stray_loop(Arc::clone(maintenance))));
-    spawn(Box::pin(gc::run(Arc::clone(maintenance))));
-    spawn(Box::pin(refetch::run(Arc::clone(maintenance))));
-    spawn(Box::pin(read_repair::run(Arc::clone(coordinator))));
-    spawn(Box::pin(cloned_volumes::compare(Arc::clone(maintenance))));
-    spawn(Box::pin(disk_space::monitor(Arc::clone(maintenance))));
-    spawn(Box::pin(regions::run(Arc::clone(maintenance))));
+    tasks.spawn_loop("stray records", transition::stray_loop(shared()));
+    tasks.spawn_loop("garbage collection", gc::run(shared()));
+    tasks.spawn_loop("refetch", refetch::run(shared()));
+    tasks.spawn_loop("read repair", read_repair::run(Arc::clone(coordinator)));
+    tasks.spawn_finite("cloned volumes", cloned_volumes::compare(shared()));
+    tasks.spawn_loop("disk space", disk_space::monitor(shared()));
+    tasks.spawn_loop("regions", regions::run(shared()));
 }
 
 /// Sleeps until the next poll of a task that has no work.

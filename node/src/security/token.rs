@@ -7,9 +7,9 @@
 //! that case.
 //!
 //! The `jsonwebtoken` crate verifies the signature and decodes the claims. Its own claim validation is
-//! disabled, because it reads the system clock and skips claims of the wrong JSON type (CVE-2026-25537; see
-//! `validate` in `src/validation.rs` of version 9.3.1). [`Claims`] rejects such claims. Version 9 is the last
-//! version with a `ring` backend.
+//! disabled, because it reads the system clock instead of the cluster's time.
+
+mod provider;
 
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -25,10 +25,10 @@ const LEEWAY_S: u64 = 60;
 /// The prefix of the `sub` claim in a service account token: `MakeUsername` in Kubernetes' `claims.go`.
 const SUBJECT: &str = "system:serviceaccount:";
 
-/// A token verifier: the trusted signing keys, and the required issuer and audience.
+/// A token verifier: the trusted signing keys, the trusted issuers, and the required audience.
 pub(super) struct Tokens {
     keys: Vec<SigningKey>,
-    issuer: String,
+    issuers: Vec<String>,
     audience: String,
 }
 
@@ -41,9 +41,18 @@ struct SigningKey {
 }
 
 /// A JSON Web Key Set (RFC 7517). Keys of unsupported types are ignored.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
 struct KeySet {
     keys: Vec<Jwk>,
+    /// Issuers that were replaced recently, and whose tokens are still accepted.
+    #[serde(default)]
+    former_issuers: Vec<FormerIssuer>,
+}
+
+#[derive(Deserialize)]
+struct FormerIssuer {
+    issuer: String,
 }
 
 #[derive(Deserialize)]
@@ -57,7 +66,7 @@ struct Jwk {
     y: Option<String>,
 }
 
-/// The header fields that select the key. `jsonwebtoken::Header` ignores `crit`.
+/// The header fields that select the key.
 #[derive(Deserialize)]
 struct Header {
     alg: String,
@@ -89,14 +98,13 @@ impl Tokens {
     /// # Errors
     /// If `tokenKeys` is not a JSON Web Key Set.
     pub(super) fn of(policy: &Policy) -> anyhow::Result<Self> {
-        let keys = if policy.token_keys.is_null() {
-            Vec::new()
-        } else {
-            KeySet::deserialize(&policy.token_keys).context("tokenKeys")?.keys
-        };
+        provider::install();
+        let set = Option::<KeySet>::deserialize(&policy.token_keys).context("tokenKeys")?;
+        let set = set.unwrap_or_default();
+        let former_issuers = set.former_issuers.into_iter().map(|former| former.issuer);
         Ok(Self {
-            keys: keys.into_iter().filter_map(SigningKey::of).collect(),
-            issuer: policy.token_issuer.clone(),
+            keys: set.keys.into_iter().filter_map(SigningKey::of).collect(),
+            issuers: former_issuers.chain([policy.token_issuer.clone()]).collect(),
             audience: policy.audience.clone(),
         })
     }
@@ -132,7 +140,7 @@ impl Tokens {
         if claims.nbf > now_s.saturating_add(LEEWAY_S) {
             return Err("it is not valid yet; check for clock skew".to_owned());
         }
-        if claims.iss != self.issuer {
+        if !self.issuers.contains(&claims.iss) {
             return Err("its issuer is not trusted".to_owned());
         }
         if !claims.aud.has(&self.audience) {

@@ -181,6 +181,7 @@ impl Metrics {
         observed::traffic(&meter, streams);
         observed::stores(&meter, stores);
         observed::limits(&meter);
+        observed::dropped_log_lines(&meter);
         observed::disk(&meter, &stores[0].1);
         let gauge =
             |name: &'static str, text: &'static str| meter.u64_gauge(name).with_description(text).build();

@@ -198,6 +198,15 @@ pub(super) fn limits(meter: &Meter) {
         .build();
 }
 
+/// Registers the counter of log lines that the process has dropped.
+pub(super) fn dropped_log_lines(meter: &Meter) {
+    meter
+        .u64_observable_counter("dynamo_log_lines_dropped")
+        .with_description("Log lines that were not written")
+        .with_callback(dynamo_daemon::log::observe_dropped_lines)
+        .build();
+}
+
 /// Registers gauges for the disk that holds `store`. They have no value if the store has no disk.
 pub(super) fn disk(meter: &Meter, store: &Arc<dyn Store>) {
     let gauge = |name: &'static str, text: &'static str, read: fn(&DiskUsage) -> u64| {

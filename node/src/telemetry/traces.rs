@@ -13,14 +13,15 @@ use opentelemetry::{
     propagation::{Extractor, TextMapPropagator as _},
     trace::{FutureExt as _, SpanKind, Status, TraceContextExt as _, Tracer as _, TracerProvider as _},
 };
-use opentelemetry_otlp::SpanExporter;
 use opentelemetry_sdk::{
     Resource,
     propagation::TraceContextPropagator,
     trace::{Sampler, SdkTracer, SdkTracerProvider},
 };
+use tonic::codegen::http::HeaderMap;
 
-use crate::config::Config;
+use super::collector::CollectorExporter;
+use crate::{config::Config, failure::Reason};
 
 /// The environment variables that configure a collector:
 /// <https://opentelemetry.io/docs/specs/otel/protocol/exporter/>.
@@ -44,13 +45,13 @@ pub struct Traces(Option<SdkTracerProvider>);
 
 /// Starts tracing if a collector is configured in the environment. Requires a running tokio runtime.
 pub fn init_traces(config: &Config) -> Traces {
-    if !is_configured(|name| env::var(name).ok()) {
+    let Some((variable, endpoint)) = collector(|name| env::var(name).ok()) else {
         return Traces(None);
-    }
-    let exporter = match SpanExporter::builder().with_tonic().build() {
+    };
+    let exporter = match CollectorExporter::new(&endpoint) {
         Ok(exporter) => exporter,
         Err(error) => {
-            tracing::warn!(%error, "tracing is disabled: cannot create the OTLP exporter");
+            tracing::error!(variable, %error, "tracing is disabled: cannot create the OTLP exporter");
             return Traces(None);
         }
     };
@@ -68,15 +69,15 @@ pub fn init_traces(config: &Config) -> Traces {
     Traces(Some(provider))
 }
 
-/// Returns true if the environment configures a collector and does not disable tracing.
-fn is_configured(variable: impl Fn(&str) -> Option<String>) -> bool {
+/// Returns the name and value of the variable that configures the collector, unless tracing is disabled.
+fn collector(variable: impl Fn(&str) -> Option<String>) -> Option<(&'static str, String)> {
     let has_value = |name, expected| {
         read_variable(name, &variable).is_some_and(|value| value.eq_ignore_ascii_case(expected))
     };
-    let collector = COLLECTOR
-        .iter()
-        .any(|name| read_variable(name, &variable).is_some());
-    collector && !has_value(DISABLED, "true") && !has_value(EXPORTER, "none")
+    COLLECTOR
+        .into_iter()
+        .find_map(|name| Some((name, read_variable(name, &variable)?)))
+        .filter(|_| !has_value(DISABLED, "true") && !has_value(EXPORTER, "none"))
 }
 
 /// Reads an environment variable, treating an empty value as unset:
@@ -88,7 +89,7 @@ fn read_variable(name: &str, variable: impl Fn(&str) -> Option<String>) -> Optio
 
 /// Builds the resource that identifies this node. The service name defaults to `dynamo-node`.
 fn resource(config: &Config) -> Resource {
-    let instance = format!("{}:{}", config.advertise_host, config.listen.client.port());
+    let instance = config.advertised_address(config.listen.client.port());
     let resource = Resource::builder().with_attribute(KeyValue::new("service.instance.id", instance));
     let configured = Resource::builder().build().get(&SERVICE);
     // The SDK's default service name starts with `unknown_service`.
@@ -120,21 +121,44 @@ pub(crate) fn is_enabled() -> bool {
 /// A future that is boxed only if it is traced, so that untraced requests incur no overhead.
 pub(crate) type MaybeTraced<'a, F> = Either<F, BoxFuture<'a, <F as Future>::Output>>;
 
-/// Runs a request in a server span that is a child of `traceparent`. `error_of` extracts the error
-/// description, if any, from the output.
+/// The result of a traced operation.
+#[derive(Debug, Default)]
+pub(crate) struct SpanOutcome {
+    pub(crate) attributes: Vec<KeyValue>,
+    /// The description of the span's error status. `None` leaves the status unset.
+    pub(crate) error: Option<String>,
+}
+
+impl SpanOutcome {
+    /// Returns the outcome of a request that a server answered with this error reason, or successfully if it
+    /// is `None`. A missing key or an invalid request is not an error of the server:
+    /// <https://opentelemetry.io/docs/specs/semconv/http/http-spans/#status>.
+    pub(crate) fn of_reason(reason: Option<&str>) -> Self {
+        let Some(reason) = reason else {
+            return Self::default();
+        };
+        let is_error = Reason::parse(reason).is_none_or(Reason::is_server_error);
+        Self {
+            attributes: vec![KeyValue::new("dynamo.reason", reason.to_owned())],
+            error: is_error.then(|| reason.to_owned()),
+        }
+    }
+}
+
+/// Runs a request in a server span that is a child of `parent`.
 pub(crate) fn in_server_span<'a, F: Future + Send + 'a>(
     name: impl Into<Cow<'static, str>>,
-    traceparent: String,
+    parent: impl Into<TraceParent>,
     request: F,
-    error_of: fn(&F::Output) -> Option<String>,
+    outcome_of: impl FnOnce(&F::Output) -> SpanOutcome + Send + 'a,
 ) -> MaybeTraced<'a, F> {
     let Some(tracer) = TRACER.get() else {
         return Either::Left(request);
     };
-    let caller = TraceContextPropagator::new().extract_with_context(&Context::new(), &Parent(traceparent));
+    let caller = TraceContextPropagator::new().extract_with_context(&Context::new(), &parent.into());
     let span = tracer.span_builder(name).with_kind(SpanKind::Server);
     let span = caller.with_span(span.start_with_context(tracer, &caller));
-    Either::Right(run_in_span(span, request, error_of))
+    Either::Right(run_in_span(span, request, outcome_of))
 }
 
 /// Runs a call to another member in a client span, if the current request is sampled. `call` receives the
@@ -160,18 +184,23 @@ pub(crate) fn in_client_span<'a, F: Future + Send + 'a>(
     let parent = span.span().span_context().clone();
     let flags = parent.trace_flags().to_u8();
     let traceparent = format!("00-{}-{}-{flags:02x}", parent.trace_id(), parent.span_id());
-    Either::Right(run_in_span(span, call(traceparent), error_of))
+    Either::Right(run_in_span(span, call(traceparent), move |output| SpanOutcome {
+        attributes: Vec::new(),
+        error: error_of(output),
+    }))
 }
 
 fn run_in_span<'a, F: Future + Send + 'a>(
     span: Context,
     future: F,
-    error: fn(&F::Output) -> Option<String>,
+    outcome_of: impl FnOnce(&F::Output) -> SpanOutcome + Send + 'a,
 ) -> BoxFuture<'a, F::Output> {
     let future = future.with_context(span.clone());
     Box::pin(async move {
         let output = future.await;
-        if let Some(error) = error(&output) {
+        let outcome = outcome_of(&output);
+        span.span().set_attributes(outcome.attributes);
+        if let Some(error) = outcome.error {
             span.span().set_status(Status::error(error));
         }
         span.span().end();
@@ -184,16 +213,47 @@ pub(crate) fn with_trace_context<F: Future>(future: F) -> impl Future<Output = F
     future.with_current_context()
 }
 
-/// Adapts a `traceparent` value to OpenTelemetry's `Extractor`.
-struct Parent(String);
+/// The caller's W3C trace context.
+pub(crate) struct TraceParent {
+    traceparent: String,
+    tracestate: String,
+}
 
-impl Extractor for Parent {
+impl From<String> for TraceParent {
+    fn from(traceparent: String) -> Self {
+        Self {
+            traceparent,
+            tracestate: String::new(),
+        }
+    }
+}
+
+impl From<&HeaderMap> for TraceParent {
+    fn from(headers: &HeaderMap) -> Self {
+        let values = |name| {
+            headers
+                .get_all(name)
+                .into_iter()
+                .filter_map(|value| value.to_str().ok())
+        };
+        Self {
+            traceparent: values("traceparent").next().unwrap_or_default().to_owned(),
+            tracestate: values("tracestate").collect::<Vec<_>>().join(","),
+        }
+    }
+}
+
+impl Extractor for TraceParent {
     fn get(&self, key: &str) -> Option<&str> {
-        (key == "traceparent").then_some(&self.0)
+        match key {
+            "traceparent" => Some(&self.traceparent),
+            "tracestate" => Some(&self.tracestate),
+            _ => None,
+        }
     }
 
     fn keys(&self) -> Vec<&str> {
-        vec!["traceparent"]
+        vec!["traceparent", "tracestate"]
     }
 }
 
@@ -202,12 +262,28 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_a_failure_of_the_cluster_is_an_error_of_a_server_span() {
+        for (reason, is_error) in [
+            ("KEY_NOT_FOUND", false),
+            ("INVALID_ARGUMENT", false),
+            ("NOT_GRANTED", false),
+            ("QUORUM_NOT_MET", true),
+            ("UNKNOWN", true),
+        ] {
+            let outcome = SpanOutcome::of_reason(Some(reason));
+            assert_eq!(outcome.error.as_deref(), is_error.then_some(reason));
+            assert_eq!(outcome.attributes, [KeyValue::new("dynamo.reason", reason)]);
+        }
+    }
+
+    #[test]
     fn empty_otel_variables_are_ignored_and_tracing_can_be_disabled() {
         let is_configured_by = |set: &[(&str, &str)]| {
-            is_configured(|name| {
+            super::collector(|name| {
                 let (_, value) = set.iter().find(|(variable, _)| *variable == name)?;
                 Some((*value).to_owned())
             })
+            .is_some()
         };
         let [traces, all] = COLLECTOR;
         let collector = (all, "http://collector:4317");

@@ -35,6 +35,8 @@ mod linearizable;
 
 mod listing;
 
+mod logging;
+
 mod membership;
 
 mod memory;

@@ -215,7 +215,7 @@ async fn run_pass<A: Admin>(
         }
         status.job = Some(attempt.name.clone());
         if let Some(stuck) = instead_of {
-            delete_job(client, &namespace, stuck).await?;
+            delete_job(client, backup, stuck).await?;
         }
     }
     status.observed_generation = backup.metadata.generation;
@@ -359,10 +359,11 @@ async fn write_cron_job(
     Ok(None)
 }
 
-async fn delete_job(client: &Client, namespace: &str, name: &str) -> Result<(), kube::Error> {
-    let api = Api::<Job>::namespaced(client.clone(), namespace);
+/// Deletes the named Job if it was created for `backup`.
+async fn delete_job(client: &Client, backup: &DynamoBackup, name: &str) -> Result<(), kube::Error> {
+    let api = Api::<Job>::namespaced(client.clone(), &backup.namespace().unwrap_or_default());
     match api.get_opt(name).await? {
-        Some(job) => delete(&api, name, job.uid()).await,
-        None => Ok(()),
+        Some(job) if BackupRun::from_job(&job, &[], backup).is_some() => delete(&api, name, job.uid()).await,
+        _ => Ok(()),
     }
 }

@@ -289,7 +289,8 @@ fn discover(cluster: &DynamoCluster, nodes: &[K8sNode]) -> Result<Vec<String>, L
     if eligible.is_empty() {
         let reason = format!(
             "all {} Kubernetes nodes are cordoned, have a taint that placement.tolerations does not \
-             tolerate, or do not match placement.nodeSelector",
+             tolerate, or do not match placement.nodeSelector. If an autoscaler creates the nodes on demand, \
+             list the zones in spec.zones, so that the operator creates the pods first",
             nodes.len()
         );
         return Err(LayoutError::NoNode { reason });

@@ -34,6 +34,7 @@ mod health;
 mod regions;
 mod security;
 mod transition;
+mod zones;
 
 pub use regions::add_regions_status;
 pub use security::add_security_status;
@@ -141,6 +142,7 @@ pub fn status(
         stalled(stall_problem.as_ref()),
         quorum,
         balanced(cluster, plan),
+        zones::sufficient(plan),
     ];
     DynamoClusterStatus {
         observed_generation: generation,
@@ -223,6 +225,7 @@ pub fn events(
     let mut events: Vec<ClusterEvent> = done.iter().map(|done| action_event(done, new)).collect();
     events.extend(transition::completion_event(&old, new));
     events.extend(shared_hosts(&old, new));
+    events.extend(zones::warning_event(&old, new));
     events.extend(upgrade(&old, new));
     events.extend(security::warning_event(&old, new));
     events.extend(regions::link_event(&old, new));

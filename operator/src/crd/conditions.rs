@@ -11,8 +11,10 @@ pub const RECONCILING: &str = "Reconciling";
 pub const STALLED: &str = "Stalled";
 /// Every partition has enough serving members to reach a request's quorum.
 pub const QUORUM_AVAILABLE: &str = "QuorumAvailable";
-/// Every member owns its weighted share, and the replicas of every key are spread over the zones.
+/// Every member owns its weighted share, and replicas are spread as evenly as the zones allow.
 pub const RING_BALANCED: &str = "RingBalanced";
+/// The ring has at least as many zones as a key has replicas. Does not affect [`READY`].
+pub const ZONES_SUFFICIENT: &str = "ZonesSufficient";
 
 /// TLS and grants match the spec, and no certificate expires soon. Set only on clusters that enable TLS.
 pub const SECURED: &str = "Secured";

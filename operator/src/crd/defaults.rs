@@ -176,6 +176,8 @@ impl Default for RegionService {
         Self {
             type_: region_service_type(),
             annotations: BTreeMap::new(),
+            load_balancer_source_ranges: Vec::new(),
+            load_balancer_class: None,
         }
     }
 }

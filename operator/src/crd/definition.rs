@@ -1,7 +1,7 @@
 //! Generates the `CustomResourceDefinition`s, as JSON and as the YAML committed in `crds/`.
 
 use kube::CustomResourceExt as _;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{DynamoCluster, backup::DynamoBackup, bucket::DynamoBucket};
 
@@ -25,6 +25,7 @@ pub fn definitions() -> Result<Vec<(&'static str, Value)>, DefinitionError> {
     ];
     for (_, crd) in &mut crds {
         normalize(crd);
+        default_status(crd);
     }
     Ok(crds)
 }
@@ -35,6 +36,16 @@ pub fn yaml(definition: &Value) -> Result<String, DefinitionError> {
     Ok(format!(
         "# Generated from operator/src/crd by `cargo crds`. Do not edit.\n{yaml}"
     ))
+}
+
+/// Gives a new object a status whose `observedGeneration` matches no generation. kstatus, with which Helm and
+/// Flux wait, considers an object without a status ready.
+/// <https://github.com/kubernetes-sigs/cli-utils/blob/master/pkg/kstatus/README.md>
+fn default_status(crd: &mut Value) {
+    for version in crd["spec"]["versions"].as_array_mut().into_iter().flatten() {
+        let status = &mut version["schema"]["openAPIV3Schema"]["properties"]["status"];
+        status["default"] = json!({"observedGeneration": -1});
+    }
 }
 
 /// Normalizes a generated schema.

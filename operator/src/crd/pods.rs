@@ -160,6 +160,7 @@ pub enum TaintEffect {
 /// The Service that clients connect to.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[x_kube(validation = Rule::new(schemas::LOAD_BALANCER_RULE).message(schemas::LOAD_BALANCER_MESSAGE))]
 pub struct ClientService {
     /// Type of the Service. ClusterIP (default): reachable inside the Kubernetes cluster. NodePort: also on a
     /// port of each Kubernetes node. LoadBalancer: also through a cloud load balancer. Unless security is
@@ -171,6 +172,17 @@ pub struct ClientService {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "schemas::annotations")]
     pub annotations: BTreeMap<String, String>,
+    /// Client address ranges that the load balancer accepts, such as 203.0.113.0/24: at most 64. Only for the
+    /// type LoadBalancer. Default: all addresses. A change takes effect immediately.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(schema_with = "schemas::address_ranges")]
+    pub load_balancer_source_ranges: Vec<String>,
+    /// Load balancer implementation, such as service.k8s.aws/nlb. Only for the type LoadBalancer. Default: the
+    /// cloud's default. Kubernetes rejects a change on an existing load balancer: delete the Service, and the
+    /// operator recreates it, usually with another address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 317), regex(pattern = schemas::KEY))]
+    pub load_balancer_class: Option<String>,
 }
 
 /// Type of a Service.

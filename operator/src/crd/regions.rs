@@ -30,6 +30,7 @@ pub struct Region {
 /// The Service that other regions connect to.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[x_kube(validation = Rule::new(schemas::LOAD_BALANCER_RULE).message(schemas::LOAD_BALANCER_MESSAGE))]
 pub struct RegionService {
     /// Type of the Service. LoadBalancer (default): reachable through a cloud load balancer. ClusterIP:
     /// reachable inside the Kubernetes cluster. NodePort: reachable on a port of each Kubernetes node, whose
@@ -37,8 +38,20 @@ pub struct RegionService {
     #[serde(default = "defaults::region_service_type", rename = "type")]
     pub type_: ServiceType,
     /// Annotations to add to the Service, such as load balancer settings: at most 32, with values of up to
-    /// 1024 characters. Default: none. A change takes effect immediately.
+    /// 1024 characters. Default: none. A change reaches the Service immediately, but may make the cloud
+    /// replace the load balancer and its address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "schemas::annotations")]
     pub annotations: BTreeMap<String, String>,
+    /// Client address ranges that the load balancer accepts, such as 203.0.113.0/24: at most 64. Only for the
+    /// type LoadBalancer. Default: all addresses. A change takes effect immediately.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(schema_with = "schemas::address_ranges")]
+    pub load_balancer_source_ranges: Vec<String>,
+    /// Load balancer implementation, such as service.k8s.aws/nlb. Only for the type LoadBalancer. Default: the
+    /// cloud's default. Kubernetes rejects a change on an existing load balancer: delete the Service, and the
+    /// operator recreates it, usually with another address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 317), regex(pattern = schemas::KEY))]
+    pub load_balancer_class: Option<String>,
 }

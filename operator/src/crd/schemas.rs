@@ -9,6 +9,11 @@ pub(super) const LABEL_VALUE: &str = "^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]
 /// only in annotations. If Kubernetes rejects such a key elsewhere, the status reports the error.
 pub(super) const KEY: &str = "^([A-Za-z0-9]([-A-Za-z0-9]*[A-Za-z0-9])?([.][A-Za-z0-9]([-A-Za-z0-9]*[A-Za-z0-9])?)*/)?([A-Za-z0-9][-A-Za-z0-9_.]{0,61})?[A-Za-z0-9]$";
 
+/// The CEL rule and its message for the settings of a Service, which Kubernetes would otherwise reject later.
+pub(super) const LOAD_BALANCER_RULE: &str = "self.type == 'LoadBalancer' || (!has(self.loadBalancerClass) && (!has(self.loadBalancerSourceRanges) || size(self.loadBalancerSourceRanges) == 0))";
+pub(super) const LOAD_BALANCER_MESSAGE: &str =
+    "loadBalancerSourceRanges and loadBalancerClass need type: LoadBalancer";
+
 /// A CPU amount above 0: a quantity string or any number, such as 0.5.
 ///
 /// `x-kubernetes-int-or-string` rejects fractions, and a structural schema has no other union type. The field
@@ -109,6 +114,21 @@ pub(super) fn host_names(_: &mut SchemaGenerator) -> Schema {
             "description": "A DNS name, such as dynamo.example.net.",
             "maxLength": 253,
             "pattern": "^[A-Za-z0-9]([-A-Za-z0-9.]*[A-Za-z0-9])?$",
+        },
+    })
+}
+
+/// At most 64 address ranges in CIDR notation.
+pub(super) fn address_ranges(_: &mut SchemaGenerator) -> Schema {
+    json_schema!({
+        "type": "array",
+        "maxItems": 64,
+        "x-kubernetes-list-type": "atomic",
+        "items": {
+            "type": "string",
+            "description": "An IPv4 or IPv6 range in CIDR notation, such as 203.0.113.7/32.",
+            "maxLength": 49,
+            "format": "cidr",
         },
     })
 }

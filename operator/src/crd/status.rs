@@ -10,7 +10,7 @@ use super::{Quantity, backup::RestoredBackup, schemas};
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DynamoClusterStatus {
-    /// Generation of the spec that this status describes.
+    /// Generation of the spec that this status describes, or -1 before the operator has seen the object.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
     /// Number of members that have a pod.
@@ -89,7 +89,8 @@ pub struct DynamoClusterStatus {
     /// Ready: the ring matches the spec, and every member is serving. Reconciling: the operator is making
     /// changes or waiting for them to complete. Stalled: the operator cannot proceed without manual
     /// intervention. QuorumAvailable: all keys can be read and written. RingBalanced: every member owns its
-    /// share, and the replicas of every key are spread across the zones. Secured: TLS and grants match
+    /// share, and replicas are spread as evenly as the zones allow. ZonesSufficient: the members are in at
+    /// least replication.factor zones; does not affect Ready. Secured: TLS and grants match
     /// spec.security, and no certificate expires soon. Restored: the backup in spec.restore has been
     /// restored. Linked: writes replicate to all other regions, and this region serves reads.
     /// ClocksSynchronized: no member's clock differs from the cluster's time; set only after one has.

@@ -99,16 +99,20 @@ impl Process {
         .await;
     }
 
-    /// Sends SIGTERM and waits for the exit. Kubernetes would kill the process after 30 s.
-    async fn terminate(&mut self) -> ExitStatus {
+    fn signal(&self, option: &str) {
         let pid = self.child.id().to_string();
         assert!(
             Command::new("kill")
-                .args(["-TERM", &pid])
+                .args([option, &pid])
                 .status()
                 .unwrap()
                 .success()
         );
+    }
+
+    /// Sends SIGTERM and waits for the exit. Kubernetes would kill the process after 30 s.
+    async fn terminate(&mut self) -> ExitStatus {
+        self.signal("-TERM");
         let start_time = Instant::now();
         let status = until_ok("the operator exits", async || {
             self.child.try_wait().unwrap().ok_or("running")
@@ -151,6 +155,9 @@ async fn operator_waits_for_crd_acquires_lease_and_releases_it_on_sigterm() {
     one.wait_for_log("leading");
     one.wait_for_response("/metrics", "dynamo_operator_leader 1")
         .await;
+
+    one.signal("-HUP");
+    one.wait_for_log("SIGHUP: ignored; restart the process to change its settings");
 
     // The running controller reconciles a new cluster automatically.
     let clusters = Api::<DynamoCluster>::namespaced(server.client(), "default");

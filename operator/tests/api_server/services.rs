@@ -54,6 +54,29 @@ async fn the_client_service_changes_its_type_and_keeps_its_address() {
     }
 }
 
+#[tokio::test]
+async fn load_balancer_settings_are_applied_and_removed() {
+    let ranges = ["192.0.2.0/24", "2001:db8::/32"];
+    let settings =
+        json!({"type": "LoadBalancer", "loadBalancerSourceRanges": ranges, "loadBalancerClass": "a.net/b"});
+    let (world, operator) = world::serving("balancer", json!({"service": settings})).await;
+    let current = service(&world, "demo-client").await;
+    assert_eq!(current.load_balancer_source_ranges.unwrap(), ranges);
+    assert_eq!(current.load_balancer_class.unwrap(), "a.net/b");
+
+    let settings = json!({"type": "ClusterIP", "loadBalancerSourceRanges": null, "loadBalancerClass": null});
+    world
+        .patch_spec("demo", json!({"service": settings}))
+        .await
+        .unwrap();
+    assert_services_stable(&world, &operator).await;
+    let current = service(&world, "demo-client").await;
+    assert_eq!(
+        (current.load_balancer_source_ranges, current.load_balancer_class),
+        (None, None)
+    );
+}
+
 /// Also covers existing single-stack Services, which older releases created.
 #[tokio::test]
 async fn client_and_headless_services_are_dual_stack() {

@@ -103,6 +103,9 @@ async fn invalid_specs_are_rejected_with_helpful_messages() {
         (json!({"placement": {"nodeSelector": {"a/b/c": "x"}}}), &["spec.placement.nodeSelector", "a key must be a name"]),
         (json!({"placement": {"tolerations": [{"key": "a&b"}]}}), &["tolerations[0].key", "should match"]),
         (json!({"service": {"type": "Public"}}), &["spec.service.type", "\"LoadBalancer\""]),
+        (json!({"service": {"loadBalancerClass": "a.net/b"}}), &["spec.service", "need type: LoadBalancer"]),
+        (json!({"regionService": {"type": "NodePort", "loadBalancerSourceRanges": ["192.0.2.0/24"]}}), &["spec.regionService", "need type: LoadBalancer"]),
+        (json!({"regionService": {"loadBalancerSourceRanges": ["192.0.2.1"]}}), &["loadBalancerSourceRanges[0]", "cidr"]),
         (json!({"podTemplate": {"specs": {}}}), &["unknown field \"spec.podTemplate.specs\""]),
     ];
     assert!(table.len() >= 30);
@@ -119,6 +122,14 @@ async fn invalid_specs_are_rejected_with_helpful_messages() {
         let text = world.create(name, json!({})).await.unwrap_err().to_string();
         assert!(text.contains("1 to 40 characters of a-z"), "{name}: {text}");
     }
+}
+
+/// Helm and Flux consider an object ready if it has no `status.observedGeneration` and no conditions.
+#[tokio::test]
+async fn new_cluster_has_a_status_that_deployment_tools_wait_for() {
+    let world = world::new("unseen").await;
+    world.create("demo", json!({})).await.unwrap();
+    assert_eq!(world.status("demo").await.observed_generation, Some(-1));
 }
 
 /// Invalid `DynamoBackup` specs and `spec.restore` values are rejected with the field and the remedy.

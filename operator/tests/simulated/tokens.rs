@@ -36,3 +36,29 @@ fn token_keys_are_added_immediately_and_removed_after_an_hour() {
     assert_eq!(curves(&["P-521"]).as_deref(), Some("P-521"));
     assert_eq!((curves(&["P-521", "P-384"]), curves(&[])), (None, None));
 }
+
+#[test]
+fn replaced_issuer_stays_trusted_for_an_hour() {
+    let merge = |tokens: &TokenKeySet, issuer: &str, read_s: u64| {
+        tokens.clone().merge(Some(&TokenKeySet {
+            issuer: issuer.into(),
+            keys: json!({"keys": [{"kid": "a"}]}),
+            read_s,
+        }))
+    };
+    let first = merge(&TokenKeySet::default(), "old", 1000);
+    assert_eq!(first.keys, json!({"keys": [{"kid": "a"}]}));
+    let replaced = merge(&first, "new", 2000);
+    assert_eq!(replaced.issuer, "new");
+    assert_eq!(
+        replaced.keys["formerIssuers"],
+        json!([{"issuer": "old", "absentSince": 2000}])
+    );
+    assert_eq!(merge(&replaced, "new", 5599), replaced);
+    assert_eq!(merge(&replaced, "new", 5600).keys, first.keys);
+    let reverted = merge(&replaced, "old", 3000);
+    assert_eq!(
+        reverted.keys["formerIssuers"],
+        json!([{"issuer": "new", "absentSince": 3000}])
+    );
+}

@@ -5,6 +5,7 @@
 //!   hints-set-aside-1/  a quarantined hint store
 //!   set-aside-1.txt     note with time and reason; retained for a while after an automatic deletion
 //!   *.erased            being deleted; the next start finishes the deletion
+//!   foreign-files-1/    files that were in a deleted store's directory, but did not belong to the store
 //! ```
 
 use std::{
@@ -16,7 +17,7 @@ use std::{
 use dynamo_clock as clock;
 
 use super::{REQUEST_FILE, sync_directory};
-use crate::DiskUsage;
+use crate::{DiskUsage, directory::remove_store_files};
 
 /// Name suffix of directories and files that are being deleted.
 pub(super) const ERASED_SUFFIX: &str = ".erased";
@@ -64,11 +65,16 @@ pub fn list(data_dir: &Path) -> io::Result<Vec<QuarantinedStore>> {
             continue;
         };
         let path = data_dir.join(name);
-        let exists = path.try_exists()?;
-        if exists && name != file {
+        let (exists, stored_note) = (path.is_dir(), read_note(data_dir, name));
+        // A store is listed once: by its directory, or else by a valid note.
+        let is_listed = if exists {
+            name == file
+        } else {
+            name != file && stored_note.is_some()
+        };
+        if !is_listed {
             continue;
         }
-        let stored_note = read_note(data_dir, name);
         let (at_ms, reason) = if let Some(stored_note) = stored_note {
             stored_note
         } else {
@@ -89,9 +95,12 @@ pub fn list(data_dir: &Path) -> io::Result<Vec<QuarantinedStore>> {
 }
 
 fn parse_number(name: &str) -> Option<u32> {
-    PREFIXES
-        .iter()
-        .find_map(|prefix| name.strip_prefix(prefix)?.parse().ok())
+    let digits = PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix))?;
+    // `parse` also accepts forms that the node never writes, such as `01`.
+    digits
+        .parse()
+        .ok()
+        .filter(|number: &u32| number.to_string() == digits)
 }
 
 /// Deletes a quarantined store. `cause` is the reason for an automatic deletion, and is recorded in the
@@ -101,7 +110,7 @@ fn parse_number(name: &str) -> Option<u32> {
 /// Fails if the store or its note cannot be deleted, or the note cannot be written.
 pub fn delete(data_dir: &Path, name: &str, cause: Option<&str>) -> io::Result<()> {
     let erase_if_present = || {
-        if data_dir.join(name).try_exists()? {
+        if data_dir.join(name).is_dir() {
             erase(data_dir, name)?;
         }
         io::Result::Ok(())
@@ -127,20 +136,36 @@ pub fn delete(data_dir: &Path, name: &str, cause: Option<&str>) -> io::Result<()
 pub(super) fn erase(data_dir: &Path, name: &str) -> io::Result<()> {
     let erased = data_dir.join(format!("{name}{ERASED_SUFFIX}"));
     if erased.try_exists()? {
-        fs::remove_dir_all(&erased)?;
+        remove_erased(data_dir, &erased)?;
     }
     fs::rename(data_dir.join(name), &erased)?;
     sync_directory(data_dir)?;
-    fs::remove_dir_all(&erased)
+    remove_erased(data_dir, &erased)
 }
 
-/// Removes the `*.erased` directories in `data_dir`: stores that were renamed for deletion but not yet
-/// removed.
+/// Deletes a store that was renamed for deletion. Moves any other files in its directory to
+/// `foreign-files-N`, so that the name can be used again.
+fn remove_erased(data_dir: &Path, erased: &Path) -> io::Result<()> {
+    if remove_store_files(erased)? {
+        return Ok(());
+    }
+    let mut paths = (1..u32::MAX).map(|number| data_dir.join(format!("foreign-files-{number}")));
+    let path = paths
+        .find(|path| !path.exists())
+        .ok_or(io::ErrorKind::AlreadyExists)?;
+    tracing::warn!(path = %path.display(), "a deleted store's directory had other files, which are kept");
+    fs::rename(erased, path)
+}
+
+/// Removes the stores in `data_dir` that were renamed for deletion but not yet removed.
 pub(super) fn finish_erasing(data_dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(data_dir)? {
         let entry = entry?;
-        if entry.file_type()?.is_dir() && entry.file_name().to_string_lossy().ends_with(ERASED_SUFFIX) {
-            fs::remove_dir_all(entry.path())?;
+        let file = entry.file_name();
+        let name = file.to_str().and_then(|file| file.strip_suffix(ERASED_SUFFIX));
+        let is_store = name.is_some_and(|name| name == "data" || parse_number(name).is_some());
+        if is_store && entry.file_type()?.is_dir() {
+            remove_erased(data_dir, &entry.path())?;
         }
     }
     Ok(())

@@ -386,3 +386,51 @@ fn replacement_store_keeps_the_bucket_policies_that_do_not_fit_into_the_view() {
     let started = metadata::start(&store, 8, "").unwrap();
     assert_eq!(started.excess_policies.as_deref(), Some(&b"policies"[..]));
 }
+
+#[test]
+fn erasing_and_retention_keep_files_that_the_node_did_not_write() {
+    let directory = populated_directory();
+    let path = directory.path();
+    let untouched = [
+        "photos.erased/1.log",
+        "hints.new/notes",
+        "set-aside-01/1.sst",
+        "set-aside-7",
+        "set-aside-8.txt",
+    ];
+    let in_store = ["notes.txt", "incoming/order.csv"];
+    let in_store_paths = in_store.map(|file| path.join("data").join(file));
+    for file in untouched
+        .map(|file| path.join(file))
+        .into_iter()
+        .chain(in_store_paths)
+    {
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        fs::write(file, "foreign").unwrap();
+    }
+    request(path, "left the ring", Disposal::Erase).unwrap();
+    assert!(!has_data(&reopen(path).0));
+    open(path, StoreKind::Hints, RocksOptions::default()).unwrap();
+    assert_eq!(retention::list(path).unwrap(), []);
+
+    let kept = path.join("foreign-files-1");
+    assert_eq!(names(&kept), set(&["incoming", "notes.txt"]));
+    let moved = in_store.map(|file| kept.join(file));
+    for file in untouched.map(|file| path.join(file)).into_iter().chain(moved) {
+        assert!(file.is_file(), "{} is gone", file.display());
+    }
+}
+
+#[test]
+fn copy_of_a_store_is_not_taken_for_an_interrupted_replacement() {
+    let (directory, other) = (populated_directory(), populated_directory());
+    let (path, copy) = (directory.path(), directory.path().join("data.new"));
+    fs::rename(other.path().join("data"), &copy).unwrap();
+    assert!(has_data(&reopen(path).0));
+    request(path, "r", Disposal::Erase).unwrap();
+    let error = open(path, StoreKind::Data, RocksOptions::default()).unwrap_err();
+    assert!(error.to_string().contains("data.new"), "{error}");
+    assert!(has_data(
+        &RocksStore::open(&copy, RocksOptions::default()).unwrap()
+    ));
+}

@@ -15,7 +15,7 @@ use super::{
     patches::{self, FENCE_FAMILY},
 };
 use crate::{
-    KeySpace, StoreError,
+    KeySpace, StoreError, directory,
     format::{self, FormatError},
     keys::meta,
 };
@@ -89,7 +89,7 @@ pub enum OpenError {
 }
 
 pub(super) fn prepare_directory(path: &Path) -> Result<(), OpenError> {
-    create_directory(path).map_err(|error| directory_error(path, &error))?;
+    directory::create_private(path).map_err(|error| directory_error(path, &error))?;
     let entries = fs::read_dir(path).map_err(|error| directory_error(path, &error))?;
     let mut orphan = None;
     for entry in entries {
@@ -112,22 +112,6 @@ pub(super) fn prepare_directory(path: &Path) -> Result<(), OpenError> {
             file,
         })
     })
-}
-
-/// Creates a directory and its missing ancestors. Syncs each parent, because a new directory survives a power
-/// failure only after that.
-fn create_directory(path: &Path) -> io::Result<()> {
-    let missing = path.ancestors().take_while(|path| !path.exists()).count();
-    fs::create_dir_all(path)?;
-    for parent in path.ancestors().skip(1).take(missing) {
-        let parent = if parent.as_os_str().is_empty() {
-            Path::new(".")
-        } else {
-            parent
-        };
-        fs::File::open(parent)?.sync_all()?;
-    }
-    Ok(())
 }
 
 pub(super) fn directory_error(path: &Path, error: &io::Error) -> OpenError {

@@ -13,6 +13,7 @@ use rocksdb::{IngestExternalFileOptions, Options, SstFileWriter};
 use super::{RocksStore, store_error};
 use crate::{
     KeySpace, Store as _, StoreError,
+    directory::{STAGING, remove_store_files},
     keys::index_entry,
     run::{OVERLAP_MAX, SortedRun},
 };
@@ -28,8 +29,8 @@ impl RunFiles {
     /// Sets up the staging of SST files for bulk ingestion in the `store` directory, and deletes any staged
     /// files left by an earlier process.
     pub(super) fn open(store: &Path, options: Options) -> io::Result<Self> {
-        let directory = store.join("incoming");
-        match fs::remove_dir_all(&directory) {
+        let directory = store.join(STAGING);
+        match remove_store_files(&directory) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }

@@ -8,6 +8,7 @@
 //! - [`regions`] defines the files that multi-region replication adds to that directory.
 //! - [`LoadedSecurity`] is the parsed and validated form of that directory.
 //! - [`Credentials`] is a client's credentials directory.
+//! - [`tcp`] opens the connections over which TLS runs.
 //!
 //! Only TLS 1.3 is supported.
 #![warn(missing_docs)]
@@ -17,6 +18,8 @@ pub mod files;
 pub mod nodes;
 
 pub mod regions;
+
+pub mod tcp;
 
 mod config;
 

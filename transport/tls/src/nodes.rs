@@ -95,7 +95,9 @@ pub struct Policy {
     /// The issuer (`iss` claim) that tokens must have.
     #[serde(default)]
     pub token_issuer: String,
-    /// The issuer's public signing keys, as a JSON Web Key Set (RFC 7517).
+    /// The issuer's public signing keys, as a JSON Web Key Set (RFC 7517). Its optional member
+    /// `formerIssuers`, a list of `{"issuer": ISSUER}`, names further issuers whose tokens are accepted. That
+    /// list is not a field of the policy, because older nodes reject unknown fields.
     #[serde(default)]
     pub token_keys: serde_json::Value,
     /// The time at which the keys were last fetched from the issuer, in Unix seconds.

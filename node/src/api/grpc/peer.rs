@@ -193,8 +193,7 @@ impl Peer for PeerService {
         let traceparent = std::mem::take(&mut request.traceparent);
         let coordinated = Box::pin(forwarded::coordinate(&self.api.coordinator, request));
         let coordinated = traces::in_server_span("coordinate", traceparent, coordinated, |response| {
-            let status = response.as_ref().err()?;
-            Some(failure::reason_label(status).to_owned())
+            traces::SpanOutcome::of_reason(response.as_ref().err().map(failure::reason_label))
         });
         let response = async { Ok(coordinated.await) };
         self.serve_data_routed_by(RoutedBy::Receiver, header.as_ref(), response)

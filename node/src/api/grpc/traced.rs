@@ -10,7 +10,10 @@ use tonic::{
     server::NamedService,
 };
 
-use crate::telemetry::traces;
+use crate::{
+    failure::UNKNOWN_REASON,
+    telemetry::traces::{self, SpanOutcome, TraceParent},
+};
 
 /// The gRPC method that multiplexes a client's requests on one stream. It gets no tracing span, because the
 /// call lives as long as the client.
@@ -43,25 +46,20 @@ where
             return Either::Left(self.0.call(request));
         }
         let method = method.to_owned();
-        let parent = request.headers().get("traceparent");
-        let parent = parent.and_then(|parent| parent.to_str().ok()).unwrap_or_default();
-        let parent = parent.to_owned();
-        traces::in_server_span(method, parent, self.0.call(request), failure_reason)
+        let parent = TraceParent::from(request.headers());
+        traces::in_server_span(method, parent, self.0.call(request), |result| {
+            SpanOutcome::of_reason(result.as_ref().ok().and_then(failure_reason))
+        })
     }
 }
 
 /// Returns the reason of a failed call, or `None` if it succeeded. A call that fails before its body has the
 /// status in its headers: <https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md>.
-fn failure_reason<E>(result: &Result<http::Response<Body>, E>) -> Option<String> {
-    let headers = result.as_ref().ok()?.headers();
-    let failed = headers.get("grpc-status").is_some_and(|code| code != "0");
+fn failure_reason(response: &http::Response<Body>) -> Option<&str> {
+    let headers = response.headers();
+    headers.get("grpc-status").filter(|code| *code != "0")?;
     let reason = headers
         .get("dynamo-reason")
-        .or_else(|| headers.get("grpc-message"));
-    failed.then(|| {
-        reason
-            .and_then(|reason| reason.to_str().ok())
-            .unwrap_or_default()
-            .to_owned()
-    })
+        .and_then(|reason| reason.to_str().ok());
+    Some(reason.unwrap_or(UNKNOWN_REASON))
 }

@@ -36,6 +36,7 @@ use std::{
 
 use futures::future::{BoxFuture, Either};
 use http_body::Body as _;
+use opentelemetry::KeyValue;
 use tonic::{
     body::Body,
     codegen::{
@@ -47,7 +48,7 @@ use tonic::{
 use self::{call::Call, parse::ParsedRequest, response::HttpError};
 use crate::{
     api::{Api, grpc::request_budget::ByteBudget},
-    telemetry::traces,
+    telemetry::traces::{self, SpanOutcome, TraceParent},
 };
 
 /// Security headers for every response. They stop browsers from running a stored value as a page or script,
@@ -93,19 +94,30 @@ where
         {
             return Either::Left(self.grpc.call(request));
         }
-        let parent = request
-            .headers()
-            .get("traceparent")
-            .and_then(|parent| parent.to_str().ok());
-        let parent = parent.unwrap_or_default().to_owned();
-        let name = request.method().to_string();
+        let (parent, method) = (TraceParent::from(request.headers()), request.method().clone());
         let result = serve(Arc::clone(&self.api), Arc::clone(&self.budget), request);
-        let result = traces::in_server_span(name, parent, result, |response| {
-            let reason = response.headers().get(response::REASON)?;
-            reason.to_str().ok().map(ToOwned::to_owned)
+        let result = traces::in_server_span(method.to_string(), parent, result, move |response| {
+            span_outcome(&method, response)
         });
         Either::Right(Box::pin(async move { Ok(result.await) }))
     }
+}
+
+/// Follows <https://opentelemetry.io/docs/specs/semconv/http/http-spans/>, but omits the URL, which contains
+/// the key.
+fn span_outcome(method: &Method, response: &Response<Body>) -> SpanOutcome {
+    let status = response.status();
+    let reason = response.headers().get(response::REASON);
+    let reason = reason.and_then(|reason| reason.to_str().ok());
+    let mut attributes = SpanOutcome::of_reason(reason).attributes;
+    attributes.extend([
+        KeyValue::new("http.request.method", method.to_string()),
+        KeyValue::new("http.response.status_code", i64::from(status.as_u16())),
+    ]);
+    let error = status
+        .is_server_error()
+        .then(|| reason.unwrap_or(status.as_str()).to_owned());
+    SpanOutcome { attributes, error }
 }
 
 async fn serve(api: Arc<Api>, budget: Arc<ByteBudget>, request: Request<Body>) -> Response<Body> {
@@ -140,4 +152,26 @@ async fn serve(api: Arc<Api>, budget: Arc<ByteBudget>, request: Request<Body>) -
             .extend(length.map(|length| (header::CONTENT_LENGTH, length.into())));
     }
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn span_has_the_method_and_status_code_and_is_an_error_only_for_5xx() {
+        for (status, reason, is_error) in [(404, "KEY_NOT_FOUND", false), (503, "QUORUM_NOT_MET", true)] {
+            let response = Response::builder()
+                .status(status)
+                .header(response::REASON, reason);
+            let outcome = span_outcome(&Method::GET, &response.body(Body::empty()).unwrap());
+            assert_eq!(outcome.error.as_deref(), is_error.then_some(reason));
+            let expected = [
+                KeyValue::new("dynamo.reason", reason),
+                KeyValue::new("http.request.method", "GET"),
+                KeyValue::new("http.response.status_code", i64::from(status)),
+            ];
+            assert_eq!(outcome.attributes, expected);
+        }
+    }
 }

@@ -23,7 +23,8 @@ const RS256: &str = "eyJhbGciOiAiUlMyNTYiLCAia2lkIjogImZpcnN0In0.eyJpc3MiOiAiaHR
 fn tokens(keys: &[Value]) -> Tokens {
     let policy = json!({
         "step": "require", "audience": "dynamo.rs/shop/demo", "namespace": "shop", "grants": [],
-        "tokenIssuer": "https://issuer", "tokenKeys": {"keys": keys},
+        "tokenIssuer": "https://issuer",
+        "tokenKeys": {"keys": keys, "formerIssuers": [{"issuer": "https://former", "absentSince": 1}]},
     });
     Tokens::of(&serde_json::from_value(policy).unwrap()).unwrap()
 }
@@ -142,7 +143,7 @@ fn token_with_wrong_or_missing_claims_is_rejected() {
     }
 }
 
-/// Covers CVE-2026-25537, in which `jsonwebtoken` treats a claim of the wrong type as absent.
+/// Covers CVE-2026-25537, in which `jsonwebtoken` before 10.3 treated a claim of the wrong type as absent.
 #[test]
 fn claim_of_the_wrong_json_type_is_rejected() {
     let issuer = Issuer::new("P-256");
@@ -170,4 +171,28 @@ fn token_without_key_id_is_verified_against_every_key() {
     let tokens = tokens(&[first.jwk("first"), second.jwk("second")]);
     let token = second.token(&json!({"alg": "ES256"}), &claims());
     assert_eq!(check(&tokens, &token, 1500), Ok((cart(), 2060)));
+}
+
+#[test]
+fn token_of_a_former_issuer_is_accepted() {
+    let issuer = Issuer::new("P-256");
+    let mut claims = claims();
+    claims["iss"] = json!("https://former");
+    let token = issuer.token(&json!({"alg": "ES256"}), &claims);
+    assert_eq!(
+        check(&tokens(&[issuer.jwk("key")]), &token, 1500),
+        Ok((cart(), 2060))
+    );
+}
+
+#[test]
+fn rs256_token_with_other_claims_is_rejected() {
+    let tokens = tokens(&[json!({"kty": "RSA", "kid": "first", "n": N, "e": "AQAB"})]);
+    let mut parts: Vec<&str> = RS256.split('.').collect();
+    let other_claims = URL_SAFE_NO_PAD.encode(claims().to_string());
+    parts[1] = &other_claims;
+    assert_eq!(
+        check(&tokens, &parts.join("."), 1500).unwrap_err(),
+        "not signed by a key that this cluster trusts"
+    );
 }

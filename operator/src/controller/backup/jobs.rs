@@ -172,6 +172,35 @@ mod tests {
     }
 
     #[test]
+    fn region_of_the_secret_is_in_env_unless_the_pod_template_sets_it() {
+        let secret = serde_json::from_value(json!({"data": {"AWS_REGION": "eA=="}})).unwrap();
+        let credentials = Credentials::from_secret("s3", Some(&secret));
+        let variables = |mut spec: Value| {
+            spec["to"] = json!("s3://acme/demo");
+            let job = cron_job(
+                &backup(&spec),
+                &cluster(&json!({})),
+                Some(&credentials),
+                "@daily",
+                "image",
+            );
+            let job = json!(job.unwrap().spec.unwrap().job_template);
+            job["spec"]["template"]["spec"]["containers"][0]["env"]
+                .as_array()
+                .unwrap()[1..]
+                .to_vec()
+        };
+        let source = json!({"secretKeyRef": {"name": "s3", "key": "AWS_REGION", "optional": true}});
+        assert_eq!(
+            variables(json!({})),
+            [json!({"name": "AWS_REGION", "valueFrom": source})]
+        );
+        let own = json!({"name": "AWS_REGION", "value": "eu-west-1"});
+        let template = json!({"spec": {"containers": [{"name": "dynamoctl", "env": [own]}]}});
+        assert_eq!(variables(json!({"podTemplate": template})), [own]);
+    }
+
+    #[test]
     fn backup_job_has_expected_args_annotations_and_labels() {
         let spec = json!({"to": "s3://acme/demo", "credentials": "s3-keys", "keep": 14});
         let job = built_job(&spec, &json!({}));

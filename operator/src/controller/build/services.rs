@@ -62,6 +62,8 @@ pub(super) fn client(cluster: &ValidatedCluster, dual_stack: bool) -> Service {
         metadata,
         spec: Some(ServiceSpec {
             type_: Some(wanted.type_.as_str().into()),
+            load_balancer_source_ranges: non_empty(&wanted.load_balancer_source_ranges),
+            load_balancer_class: wanted.load_balancer_class.clone(),
             ip_family_policy: family_policy(dual_stack),
             selector: Some(selector),
             ports: Some(vec![port("client", 7700, grpc(cluster))]),
@@ -81,6 +83,8 @@ pub(super) fn region(cluster: &ValidatedCluster, dual_stack: bool) -> Option<Ser
         metadata,
         spec: Some(ServiceSpec {
             type_: Some(wanted.type_.as_str().into()),
+            load_balancer_source_ranges: non_empty(&wanted.load_balancer_source_ranges),
+            load_balancer_class: wanted.load_balancer_class,
             ip_family_policy: family_policy(dual_stack),
             selector: Some(names::selector(&cluster.name)),
             ports: Some(vec![port(names::REGION_PORT, regions::PORT.into(), None)]),
@@ -88,6 +92,10 @@ pub(super) fn region(cluster: &ValidatedCluster, dual_stack: bool) -> Option<Ser
         }),
         status: None,
     })
+}
+
+fn non_empty(items: &[String]) -> Option<Vec<String>> {
+    (!items.is_empty()).then(|| items.to_vec())
 }
 
 fn port(name: &str, port: i32, app_protocol: Option<&str>) -> ServicePort {

@@ -7,6 +7,9 @@ use kube::{Api, Client};
 /// The Secret key that holds a CA certificate.
 pub(super) const CA: &str = "ca.crt";
 
+/// The variables that select an AWS region.
+const REGION_VARIABLES: [&str; 2] = ["AWS_REGION", "AWS_DEFAULT_REGION"];
+
 /// A Secret whose keys become environment variables of `dynamoctl`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credentials {
@@ -16,6 +19,8 @@ pub struct Credentials {
     pub(super) has_keys: bool,
     /// True if the Secret contains a CA certificate.
     pub(super) has_ca: bool,
+    /// The Secret's keys that select an AWS region.
+    pub(super) region_variables: Vec<&'static str>,
 }
 
 impl Credentials {
@@ -29,12 +34,14 @@ impl Credentials {
                 .collect()
         };
         let keys = secret.map(non_empty_keys);
+        let has = |name: &str| keys.iter().flatten().any(|key| key == name);
         Self {
             secret: name.into(),
             has_keys: keys
                 .as_ref()
                 .is_none_or(|keys| keys.iter().any(|key| is_credential(key))),
-            has_ca: keys.is_some_and(|keys| keys.iter().any(|key| key == CA)),
+            has_ca: has(CA),
+            region_variables: REGION_VARIABLES.into_iter().filter(|name| has(name)).collect(),
         }
     }
 }

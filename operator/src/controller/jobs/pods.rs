@@ -2,9 +2,10 @@
 
 use k8s_openapi::{
     api::core::v1::{
-        ConfigMapProjection, Container, EnvFromSource, EnvVar, KeyToPath, PersistentVolumeClaimVolumeSource,
-        PodSpec, PodTemplateSpec, ProjectedVolumeSource, ResourceRequirements, SecretEnvSource,
-        SecretVolumeSource, ServiceAccountTokenProjection, Volume, VolumeMount, VolumeProjection,
+        ConfigMapProjection, Container, EnvFromSource, EnvVar, EnvVarSource, KeyToPath,
+        PersistentVolumeClaimVolumeSource, PodSpec, PodTemplateSpec, ProjectedVolumeSource,
+        ResourceRequirements, SecretEnvSource, SecretKeySelector, SecretVolumeSource,
+        ServiceAccountTokenProjection, Volume, VolumeMount, VolumeProjection,
     },
     apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::ObjectMeta},
 };
@@ -149,6 +150,7 @@ pub fn pod(
             format!("/etc/ssl/certs:{CA_MOUNT_PATH}"),
         ));
     }
+    env.extend(invocation.credentials.into_iter().flat_map(region_variables));
     let amounts = |amounts: [(&str, &str); 2]| {
         let amounts = amounts.map(|(name, amount)| (name.to_owned(), Quantity(amount.into())));
         Some(amounts.into())
@@ -209,6 +211,23 @@ pub fn pod(
             overrides,
         )),
     }
+}
+
+/// Returns the Secret's AWS region as entries of `env`. If `env` has no region, the EKS webhook adds the
+/// cluster's, which overrides `envFrom`. <https://github.com/aws/amazon-eks-pod-identity-webhook/issues/248>
+fn region_variables(credentials: &Credentials) -> impl Iterator<Item = EnvVar> {
+    credentials.region_variables.iter().map(|&name| EnvVar {
+        name: name.into(),
+        value: None,
+        value_from: Some(EnvVarSource {
+            secret_key_ref: Some(SecretKeySelector {
+                name: credentials.secret.clone(),
+                key: name.into(),
+                optional: Some(true),
+            }),
+            ..EnvVarSource::default()
+        }),
+    })
 }
 
 /// Keeps the `dynamoctl` container's CPU and memory requests within their limits. If the user's `overrides`

@@ -165,6 +165,8 @@ fn merge(base: &mut Value, overrides: &Value, field: &str) {
         (Value::Array(base), Value::Array(overrides), Some(key)) => {
             for item in overrides {
                 match base.iter_mut().find(|known| known[key] == item[key]) {
+                    // A variable cannot have both `value` and `valueFrom`.
+                    Some(known) if field == "env" => known.clone_from(item),
                     Some(known) => merge(known, item, ""),
                     None => base.push(item.clone()),
                 }

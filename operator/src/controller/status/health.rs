@@ -320,8 +320,8 @@ pub(super) fn balanced(cluster: &ValidatedCluster, plan: &Plan<'_>) -> Condition
         (None, 0) => update(
             ConditionStatus::True,
             "EvenShares",
-            "every member owns its fair share of partitions, and the replicas of every key are spread \
-             across zones"
+            "every member owns its fair share of partitions, and replicas are spread as evenly as the \
+             zones allow"
                 .into(),
         ),
         (None, count) => update(

@@ -195,6 +195,21 @@ fn invalid_region_settings_are_rejected() {
 }
 
 #[test]
+fn region_service_gets_source_ranges_and_a_load_balancer_class() {
+    let mut spec = spec("eu", &["eu", "us"]);
+    spec["regionService"] =
+        json!({"loadBalancerSourceRanges": ["192.0.2.0/24"], "loadBalancerClass": "a.net/b"});
+    let service = World::initialized(spec)
+        .desired()
+        .region_service
+        .unwrap()
+        .spec
+        .unwrap();
+    assert_eq!(service.load_balancer_source_ranges.unwrap(), ["192.0.2.0/24"]);
+    assert_eq!(service.load_balancer_class.unwrap(), "a.net/b");
+}
+
+#[test]
 fn only_a_region_gets_the_service_and_the_port() {
     let plain = World::initialized(json!({"security": {"tls": "Required"}, "regionService": {}})).desired();
     assert_eq!(plain.region_service, None);

@@ -352,3 +352,35 @@ fn condition_names_the_member_with_a_wrong_clock_until_it_is_corrected() {
         Some(("True".into(), false))
     );
 }
+
+#[test]
+fn cluster_in_too_few_zones_is_ready_with_a_condition_and_one_warning() {
+    let zones =
+        |names: &[&str]| json!({"zones": names.iter().map(|name| json!({"name": name})).collect::<Vec<_>>()});
+    for (spec, expected, part) in [
+        (zones(&["a"]), "False", "all members are in the zone a."),
+        (zones(&["a", "b"]), "False", "only 2 zones (a, b)"),
+        (zones(&["a", "b", "c"]), "True", "zones, 3,"),
+    ] {
+        let mut world = World::serving(spec);
+        let status = status_of(&world, None, NOW);
+        assert_eq!(
+            condition_summary(&status),
+            "True False False True True AllMembersValid"
+        );
+        let condition = find(&status.conditions, "ZonesSufficient").unwrap();
+        assert!(
+            condition.status == expected && condition.message.contains(part),
+            "{condition:?}"
+        );
+        let warns = |world: &World| {
+            let events = events(&world.source, &status, &[]);
+            events
+                .iter()
+                .any(|event| event.reason == "TooFewZones" && event.message.contains("spec.zones"))
+        };
+        assert_eq!(warns(&world), expected == "False");
+        world.source.status = Some(status.clone());
+        assert!(!warns(&world));
+    }
+}

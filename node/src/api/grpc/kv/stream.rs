@@ -50,8 +50,7 @@ impl MuxService for ClientStream {
                 let method = request.request.as_ref().map_or("", method);
                 let result = serve_request(&api, &requester, request.request, deadline);
                 let result = traces::in_server_span(method, request.traceparent, result, |result| {
-                    let error = result.as_ref().err()?;
-                    Some(error.reason.clone())
+                    traces::SpanOutcome::of_reason(result.as_ref().err().map(|error| error.reason.as_str()))
                 });
                 let mut result = result.await;
                 if let Ok(response) = &mut result
