@@ -11,8 +11,8 @@ use clap::{Arg, Command, Parser, error::ContextKind};
 /// Parses the command line, or exits with a usage error that also names the environment variable from which
 /// the invalid value may have come.
 ///
-/// A variable in `unset_if_empty` counts as unset while it is empty. Any other empty variable is passed to the
-/// flag's value parser.
+/// A variable in `unset_if_empty` counts as unset while it is empty. Any other empty variable is passed to
+/// the flag's value parser.
 pub fn parse_arguments<T: Parser>(unset_if_empty: &[&str]) -> T {
     let mut command = without_empty_variables(T::command(), unset_if_empty);
     let matches = command.try_get_matches_from_mut(env::args_os());

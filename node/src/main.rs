@@ -15,8 +15,8 @@ use tokio::runtime::{Builder, Runtime};
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// The exit code after a failure of the storage or of an essential task. A supervisor restarts the process, and
-/// RocksDB recovers the synced data.
+/// The exit code after a failure of the storage or of an essential task. A supervisor restarts the process,
+/// and RocksDB recovers the synced data.
 const EXIT_RESTART: u8 = 75;
 
 fn main() -> ExitCode {

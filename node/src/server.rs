@@ -585,3 +585,37 @@ fn write_atomically(path: &Path, text: &str) -> anyhow::Result<()> {
         .and_then(|()| std::fs::rename(&temporary, path))
         .with_context(|| format!("cannot write {}", path.display()))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{TaskFailure, config::ListenConfig};
+
+    #[tokio::test]
+    async fn node_stops_running_when_an_essential_task_panics() {
+        let (dir, any_port) = (
+            tempfile::tempdir().unwrap(),
+            SocketAddr::from(([127, 0, 0, 1], 0)),
+        );
+        let config = Config {
+            data_dir: dir.path().to_owned(),
+            listen: ListenConfig {
+                client: any_port,
+                peer: any_port,
+                admin: any_port,
+                http: any_port,
+            },
+            ..Config::default()
+        };
+        let node = start_on(Machine, config).await.unwrap();
+        node.tasks.spawn_loop("faulty", async { panic!("bug") });
+        let running = node.run_until(std::future::pending());
+        let error = dynamo_test_support::within_deadline("the node exits", running)
+            .await
+            .unwrap_err();
+        assert!(
+            error.is::<TaskFailure>() && error.to_string().contains("faulty"),
+            "{error}"
+        );
+    }
+}

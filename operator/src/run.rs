@@ -4,7 +4,6 @@
 mod settings;
 
 use std::{
-    collections::BTreeSet,
     fmt::Debug,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::Arc,
@@ -109,8 +108,9 @@ pub async fn run(
         signal.cancel();
     });
     let client = client().await?;
+    let scope = settings.scopes().pop_first().flatten();
     let result = stop
-        .run_until_cancelled(wait_for_crd(&client, &settings.watch_namespaces, &readiness))
+        .run_until_cancelled(wait_for_crd(&client, scope, &readiness))
         .await;
     let result = match result {
         None => Ok(()),
@@ -125,8 +125,8 @@ pub async fn run(
     result
 }
 
-/// Runs an essential task, which must not end before `stop` is cancelled. If it ends earlier or panics, cancels
-/// `stop` so that the operator exits instead of looking healthy.
+/// Runs an essential task, which must not end before `stop` is cancelled. If it ends earlier or panics,
+/// cancels `stop` so that the operator exits instead of looking healthy.
 async fn supervise<T>(
     name: &str,
     stop: CancellationToken,
@@ -168,13 +168,10 @@ async fn client() -> kube::Result<Client> {
 
 /// Waits until DynamoClusters can be listed, reporting the cause in the log and on `/readyz`. Crashing would
 /// hide the cause.
-async fn wait_for_crd(client: &Client, namespaces: &[String], readiness: &Readiness) {
+async fn wait_for_crd(client: &Client, scope: Option<&str>, readiness: &Readiness) {
     let mut logged = false;
     loop {
-        let api = match namespaces.first() {
-            Some(namespace) => Api::<DynamoCluster>::namespaced(client.clone(), namespace),
-            None => Api::all(client.clone()),
-        };
+        let api = api::<DynamoCluster>(client, scope);
         let Err(error) = api.list(&ListParams::default().limit(1)).await else {
             break;
         };
@@ -293,15 +290,7 @@ async fn run_controllers(
         failures: std::sync::Mutex::default(),
         stable_clusters: StableClusters::default(),
     });
-    // A set, because two controllers for one namespace would reconcile the same cluster concurrently.
-    let scopes: BTreeSet<Option<&str>> = match settings.watch_namespaces.as_slice() {
-        [] => [None].into(),
-        namespaces => namespaces
-            .iter()
-            .map(|namespace| Some(namespace.as_str()))
-            .collect(),
-    };
-    let controllers = scopes.into_iter().map(|scope| {
+    let controllers = settings.scopes().into_iter().map(|scope| {
         let clusters = run_cluster_controller(client, scope, context.clone(), stop.clone());
         let buckets = run_simple_controller(
             client,

@@ -32,20 +32,31 @@ pub fn parse_filter(filter: &str) -> Result<String, FilterError> {
 fn parse_directive(text: &str) -> Result<String, FilterError> {
     // An `=` between brackets belongs to a span's field, as in `[request{id=1}]`.
     let directive = match text.rsplit_once('=').filter(|(_, level)| !level.contains(']')) {
-        Some((target, level)) => format!("{}={}", target.trim(), parse_level(level.trim())?),
-        None if is_target(text) => text.to_owned(),
+        Some((target, level)) if is_target(target.trim()) => {
+            format!("{}={}", target.trim(), parse_level(level.trim())?)
+        }
+        Some(_) => return Err(FilterError),
+        None if is_target(text) && cannot_be_a_level(text) => text.to_owned(),
         None => parse_level(text)?.to_owned(),
     };
     directive.parse::<Directive>().map_err(|_| FilterError)?;
     Ok(directive)
 }
 
+/// Returns true for a module path, which a span in brackets may follow or replace.
 fn is_target(text: &str) -> bool {
-    let is_path = text
-        .chars()
-        .all(|c| c.is_ascii_alphanumeric() || c == '_' || c == ':');
-    let is_known = text.contains("::") || CRATES.iter().any(|name| text.starts_with(name));
-    (is_path && is_known && !text.replace("::", "").contains(':')) || text.ends_with(']')
+    let path = text
+        .split_once('[')
+        .map_or(text, |(path, _)| path)
+        .replace("::", "");
+    !text.is_empty()
+        && path
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "_-".contains(c))
+}
+
+fn cannot_be_a_level(target: &str) -> bool {
+    target.contains([':', '[']) || CRATES.iter().any(|name| target.starts_with(name))
 }
 
 fn parse_level(text: &str) -> Result<&str, FilterError> {

@@ -1,7 +1,7 @@
 //! A bounded queue of log lines, and the thread that writes them.
 //!
-//! `tracing-appender` has a similar queue, but bounds lines instead of bytes, does not count failed writes, and
-//! prints to the standard streams when its flush times out.
+//! `tracing-appender` has a similar queue, but bounds lines instead of bytes, does not count failed writes,
+//! and prints to the standard streams when its flush times out.
 
 use std::{
     collections::VecDeque,

@@ -27,8 +27,8 @@ struct Rate {
     interval: Duration,
 }
 
-/// A layer that suppresses the events of a statement that exceeds its rate. The levels debug and trace are not
-/// limited. Clones share their state.
+/// A layer that suppresses the events of a statement that exceeds its rate. The levels debug and trace are
+/// not limited. Clones share their state.
 #[derive(Debug, Clone, Default)]
 pub struct RateLimiter(Arc<Mutex<HashMap<Identifier, Statement>>>);
 

@@ -37,7 +37,8 @@ impl CollectorExporter {
     }
 }
 
-/// Returns the URL of a collector. An endpoint without a scheme means plaintext, the only supported transport.
+/// Returns the URL of a collector. An endpoint without a scheme means plaintext, the only supported
+/// transport.
 fn to_url(endpoint: &str) -> anyhow::Result<String> {
     let (scheme, address) = endpoint.split_once("://").unwrap_or(("http", endpoint));
     let url = format!("http://{address}");

@@ -45,7 +45,7 @@ pub struct Traces(Option<SdkTracerProvider>);
 
 /// Starts tracing if a collector is configured in the environment. Requires a running tokio runtime.
 pub fn init_traces(config: &Config) -> Traces {
-    let Some((variable, endpoint)) = collector(|name| env::var(name).ok()) else {
+    let Some((variable, endpoint)) = collector_setting(|name| env::var(name).ok()) else {
         return Traces(None);
     };
     let exporter = match CollectorExporter::new(&endpoint) {
@@ -70,7 +70,7 @@ pub fn init_traces(config: &Config) -> Traces {
 }
 
 /// Returns the name and value of the variable that configures the collector, unless tracing is disabled.
-fn collector(variable: impl Fn(&str) -> Option<String>) -> Option<(&'static str, String)> {
+fn collector_setting(variable: impl Fn(&str) -> Option<String>) -> Option<(&'static str, String)> {
     let has_value = |name, expected| {
         read_variable(name, &variable).is_some_and(|value| value.eq_ignore_ascii_case(expected))
     };
@@ -279,7 +279,7 @@ mod tests {
     #[test]
     fn empty_otel_variables_are_ignored_and_tracing_can_be_disabled() {
         let is_configured_by = |set: &[(&str, &str)]| {
-            super::collector(|name| {
+            collector_setting(|name| {
                 let (_, value) = set.iter().find(|(variable, _)| *variable == name)?;
                 Some((*value).to_owned())
             })

@@ -48,9 +48,9 @@ pub struct RegionService {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "schemas::address_ranges")]
     pub load_balancer_source_ranges: Vec<String>,
-    /// Load balancer implementation, such as service.k8s.aws/nlb. Only for the type LoadBalancer. Default: the
-    /// cloud's default. Kubernetes rejects a change on an existing load balancer: delete the Service, and the
-    /// operator recreates it, usually with another address.
+    /// Load balancer implementation, such as service.k8s.aws/nlb. Only for the type LoadBalancer. Default:
+    /// the cloud's default. Kubernetes rejects a change on an existing load balancer: delete the Service, and
+    /// the operator recreates it, usually with another address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 317), regex(pattern = schemas::KEY))]
     pub load_balancer_class: Option<String>,

@@ -1,6 +1,6 @@
 //! The operator's flags and environment variables.
 
-use std::net::SocketAddr;
+use std::{collections::BTreeSet, net::SocketAddr};
 
 use clap::builder::NonEmptyStringValueParser;
 use dynamo_daemon::log::parse_filter;
@@ -8,12 +8,7 @@ use dynamo_daemon::log::parse_filter;
 use crate::telemetry::LogFormat;
 
 /// The environment variables that count as unset while they are empty.
-pub const UNSET_IF_EMPTY: [&str; 4] = [
-    "DYNAMO_OPERATOR_LOG_LEVEL",
-    "DYNAMO_OPERATOR_WATCH_NAMESPACES",
-    "POD_NAME",
-    "POD_NAMESPACE",
-];
+pub const UNSET_IF_EMPTY: [&str; 3] = ["DYNAMO_OPERATOR_LOG_LEVEL", "POD_NAME", "POD_NAMESPACE"];
 
 /// Runs the operator.
 #[derive(Clone, Debug, clap::Args)]
@@ -24,7 +19,7 @@ pub struct Settings {
         env = "DYNAMO_OPERATOR_WATCH_NAMESPACES",
         value_delimiter = ',',
         value_name = "NAMESPACE",
-        value_parser = parse_name
+        value_parser = parse_watched_namespace
     )]
     pub watch_namespaces: Vec<String>,
     /// Node image for clusters that do not specify one.
@@ -100,6 +95,28 @@ pub struct Settings {
     pub log_level: String,
 }
 
+impl Settings {
+    /// Returns the namespaces to watch, or only `None` for all namespaces. The result is a set, because two
+    /// controllers for one namespace would reconcile the same cluster concurrently.
+    pub(super) fn scopes(&self) -> BTreeSet<Option<&str>> {
+        let namespaces = self
+            .watch_namespaces
+            .iter()
+            .filter(|namespace| !namespace.is_empty());
+        let scopes: BTreeSet<_> = namespaces.map(|namespace| Some(namespace.as_str())).collect();
+        if scopes.is_empty() { [None].into() } else { scopes }
+    }
+}
+
+/// Accepts an empty entry, because an empty list of namespaces conventionally means all of them.
+fn parse_watched_namespace(text: &str) -> Result<String, &'static str> {
+    if text.trim().is_empty() {
+        Ok(String::new())
+    } else {
+        parse_name(text)
+    }
+}
+
 /// Parses the name of a Kubernetes object. The API server checks the remaining rules, such as the length.
 fn parse_name(text: &str) -> Result<String, &'static str> {
     let name = text.trim();
@@ -147,11 +164,11 @@ mod tests {
     }
 
     #[test]
-    fn every_flag_rejects_an_empty_value_by_name() {
+    fn every_flag_except_the_namespace_list_rejects_an_empty_value_by_name() {
         let command = <Cli as clap::CommandFactory>::command();
         let flags: Vec<&str> = command.get_arguments().filter_map(clap::Arg::get_long).collect();
         assert!(flags.len() > 10);
-        for flag in flags {
+        for flag in flags.into_iter().filter(|flag| *flag != "watch-namespaces") {
             let error = parse(&format!("--{flag}=")).unwrap_err();
             assert!(error.contains(&format!("--{flag}")), "{error}");
         }
@@ -164,7 +181,7 @@ mod tests {
             "--node-image=dynamo-node:",
             "--node-image=/dynamo-node:1",
             "--dynamoctl-image=${REGISTRY}/dynamoctl",
-            "--watch-namespaces=shop,,lab",
+            "--watch-namespaces=shop;lab",
             "--lease-namespace=$(NAMESPACE)",
         ] {
             assert!(parse(flag).is_err(), "{flag}");
@@ -176,7 +193,12 @@ mod tests {
         ] {
             assert_eq!(parse(&format!("--node-image={image}")).unwrap().node_image, image);
         }
-        let settings = parse("--watch-namespaces=shop, lab").unwrap();
-        assert_eq!(settings.watch_namespaces, ["shop", "lab"]);
+    }
+
+    #[test]
+    fn namespace_list_is_deduplicated_and_means_all_only_if_it_is_empty() {
+        let settings = parse("--watch-namespaces=shop, lab,shop,").unwrap();
+        assert_eq!(settings.scopes(), [Some("lab"), Some("shop")].into());
+        assert_eq!(parse("--watch-namespaces=").unwrap().scopes(), [None].into());
     }
 }

@@ -1,5 +1,5 @@
-//! A `jsonwebtoken` crypto provider that verifies signatures with `ring`, which TLS already uses. The crate's own
-//! providers would add a second cryptography library.
+//! A `jsonwebtoken` crypto provider that verifies signatures with `ring`, which TLS already uses. The crate's
+//! own providers would add a second cryptography library.
 
 use jsonwebtoken::{
     Algorithm, DecodingKey, DecodingKeyKind,
