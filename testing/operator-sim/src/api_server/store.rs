@@ -480,6 +480,9 @@ fn remove_field(object: &mut Value, field: &str) {
 
 /// Applies the CRD's defaults, using those of the Rust types. A test checks that the two are equal.
 fn apply_defaults(kind: Kind, object: &mut Value) {
+    if kind.api_version.starts_with("dynamo.rs/") && object["status"].is_null() {
+        object["status"] = json!({"observedGeneration": -1});
+    }
     if kind.name == "DynamoCluster" {
         let typed: DynamoCluster = serde_json::from_value(object.clone()).unwrap();
         object["spec"] = serde_json::to_value(&typed.spec).unwrap();
