@@ -16,7 +16,7 @@ use kube::{
     ResourceExt as _,
     api::{DeleteParams, ListParams, Patch, PatchParams},
 };
-use serde_json::{Value, json};
+use serde_json::json;
 
 async fn serving(members: u32) -> World {
     let spec = json!({"members": members, "ring": {"partitions": 16}});
@@ -276,15 +276,12 @@ async fn status_is_not_written_to_recreated_cluster_with_same_name() {
         .await
         .unwrap();
     world.kubelet.collect_garbage(&old.uid().unwrap()).await;
-    world.create("demo", json!({"members": 4})).await.unwrap();
+    let created = world.create("demo", json!({"members": 4})).await.unwrap();
     let mut status = old.status.clone().unwrap();
     status.ready_members = 2;
     let operator = world.operator();
     let client = &operator.context.client;
     assert!(!apply::patch_status(client, &old, &status).await.unwrap());
-    assert_eq!(
-        serde_json::to_value(world.get("demo").await.status).unwrap(),
-        Value::Null
-    );
+    assert_eq!(world.get("demo").await.status, created.status);
     assert_eq!(operator.faults.writes(), [] as [String; 0]);
 }
