@@ -356,8 +356,9 @@ impl Minter {
         }
     }
 
-    /// Makes counters continue under new actors instead of folding the increments made so far. A delete that has
-    /// seen some of those increments then removes exactly them, however late it arrives from another region.
+    /// Makes counters continue under new actors instead of folding the increments made so far. A delete that
+    /// has seen some of those increments then removes exactly them, however late it arrives from another
+    /// region.
     pub fn freeze_counters(&mut self) {
         self.frozen_below_epoch = self.next_epoch;
     }

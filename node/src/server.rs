@@ -88,7 +88,7 @@ const CLIENT_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Keepalive timeout for peers, which detect dead connections themselves.
 const PEER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// On a slow link to another region, a ping waits behind megabytes of records in the socket's buffer.
-const REGION_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(120);
+const REGION_KEEPALIVE_TIMEOUT: Duration = Duration::from_mins(2);
 /// Update interval of the gRPC health service.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -8,9 +8,9 @@ use crate::admin::{RegionLink, RegionsStatus, RemovedRegion, region_link::State}
 /// status.
 ///
 /// Each link gets the worst state with its message, the oldest watermark, the maximum of both lags and of the
-/// reported `exchange_age_ms`, and the sums of `partitions_left` and `queued_keys`. A removed region gets the longest
-/// remaining time. Links and removed regions are sorted by name. The cluster rejects reads if any node does.
-/// `has_data` and `copied_partitions` describe a single node and are left unset.
+/// reported `exchange_age_ms`, and the sums of `partitions_left` and `queued_keys`. A removed region gets the
+/// longest remaining time. Links and removed regions are sorted by name. The cluster rejects reads if any
+/// node does. `has_data` and `copied_partitions` describe a single node and are left unset.
 pub fn combine<'a>(statuses: impl IntoIterator<Item = &'a RegionsStatus>) -> Option<RegionsStatus> {
     let mut statuses = statuses.into_iter().peekable();
     statuses.peek()?;

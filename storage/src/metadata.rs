@@ -17,8 +17,8 @@
 //! remember the member's start count and generation, and [`supersede`] then creates a new incarnation. Paper:
 //! §4.4, §4.8.1.
 //!
-//! If all volumes are rolled back, no peer remembers, but another region still has the later dots. A node of a
-//! region therefore starts a new incarnation every time.
+//! If all volumes are rolled back, no peer remembers, but another region still has the later dots. A node of
+//! a region therefore starts a new incarnation every time.
 //!
 //! ```text
 //!   identity     cluster id, 16 bytes ‖ member id ‖ zone ‖ weight

@@ -96,7 +96,7 @@ pub(crate) struct RegionUnlink {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  dynamoctl region credentials ./regions --region eu=db-eu.example.com:7704 --region us=db-us.example.com:7704")]
+  dynamoctl region credentials ./regions --region eu=eu.example.com:7704 --region us=us.example.com:7704")]
 pub(crate) struct RegionCredentials {
     /// Directory that gets one subdirectory per region
     pub(crate) directory: PathBuf,

@@ -124,6 +124,11 @@ impl RegionCluster {
                 Failure::new(attempted, cause).hint("update the Secret through its owner, or delete it")
             );
         }
+        let mut keys = copy.data.iter().flat_map(|data| data.keys());
+        if let Some(key) = keys.find(|key| !data.contains_key(*key) && *key != "address") {
+            let cause = format!("it has the key {key:?}, so it is not a copy of a region's Secret");
+            return Err(Failure::new(attempted, cause).hint("rename or delete the Secret"));
+        }
         copy.data = Some(data.clone());
         let replace = secrets.replace(&name, &params, &copy);
         self.server.request(attempted, replace).await?;

@@ -12,19 +12,17 @@ use std::{
     time::Duration,
 };
 
-use dynamo_tls::{rustls::ClientConfig, tokio_rustls::client::TlsStream};
-use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use dynamo_tls::{rustls::ClientConfig, tcp::connect_first, tokio_rustls::client::TlsStream};
+use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpStream, lookup_host},
-    time::{Instant, timeout, timeout_at},
+    time::{Instant, timeout_at},
 };
 use tokio_util::either::Either;
 use tonic::{codegen::Service, transport::Uri};
 
-/// The delay before the next address is tried in parallel.
-const NEXT_ATTEMPT_DELAY: Duration = Duration::from_millis(100);
 /// How long to wait for a node to accept or reject the client's certificate. Only some proxies stay silent
 /// that long.
 const CERTIFICATE_VERDICT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -119,29 +117,12 @@ async fn resolve(uri: &Uri) -> io::Result<impl Iterator<Item = SocketAddr> + use
     lookup_host((bare_host(uri).to_owned(), uri.port_u16().unwrap_or_default())).await
 }
 
-/// Returns the first connection that succeeds, or the first error if all fail.
-async fn connect_first<C, F: Future<Output = io::Result<C>>>(
-    mut addresses: impl Iterator<Item = SocketAddr>,
-    connect: impl Fn(SocketAddr) -> F,
-) -> io::Result<C> {
-    let (mut connecting, mut first_error) = (FuturesUnordered::new(), None);
-    loop {
-        connecting.extend(addresses.next().map(&connect));
-        match timeout(NEXT_ATTEMPT_DELAY, connecting.next()).await {
-            Ok(Some(Ok(connection))) => return Ok(connection),
-            Ok(Some(Err(error))) => first_error = first_error.or(Some(error)),
-            Ok(None) => return Err(first_error.unwrap_or_else(|| io::ErrorKind::NotFound.into())),
-            // No attempt has finished yet.
-            Err(_) => {}
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::future::pending;
 
-    use tokio::time::sleep;
+    use dynamo_tls::tcp::NEXT_ATTEMPT_DELAY;
+    use tokio::time::{sleep, timeout};
 
     use super::*;
 

@@ -16,8 +16,8 @@ use crate::version::{Content, Dot, Head, KeyState, Seen, Sibling, Stamp};
 /// the size limit.
 const REMOVAL_BYTES: usize = 1 << 10;
 
-/// A counter or map gets a new actor in place of a [frozen](Minter::freeze_counters) one only up to the size limit
-/// divided by this number.
+/// A counter or map gets a new actor in place of a [frozen](Minter::freeze_counters) one only up to the size
+/// limit divided by this number.
 const FROZEN_SIZE_DIVISOR: usize = 4;
 
 /// The most fields that a map update without an op id may change and still have its increments stored

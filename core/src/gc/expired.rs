@@ -1,5 +1,5 @@
-//! Frees the bytes of expired values while garbage collection waits for an absent member or region. Each replica
-//! decides alone, and all reach the same record.
+//! Frees the bytes of expired values while garbage collection waits for an absent member or region. Each
+//! replica decides alone, and all reach the same record.
 
 use crate::version::{Content, KeyState, Seen, Sibling};
 
@@ -9,11 +9,11 @@ const QUIET_MS_MAX: u64 = 24 * 3_600_000;
 /// Returns a state whose merge removes the values of `record`, or `None` unless all have been expired for
 /// `grace_ms`. The record keeps its vector clock, so an absent replica cannot bring back an older value.
 ///
-/// The absent replicas cannot veto a wrong `wall_ms`. So the record must also have been quiet for its TTL, or for
-/// a day, by the monotonic clock.
+/// The absent replicas cannot veto a wrong `wall_ms`. So the record must also have been quiet for its TTL, or
+/// for a day, by the monotonic clock.
 ///
-/// With `is_lww`, a value becomes a tombstone with the same dot and timestamp, which still hides an older write
-/// that arrives later. A conditional write has already superseded such writes.
+/// With `is_lww`, a value becomes a tombstone with the same dot and timestamp, which still hides an older
+/// write that arrives later. A conditional write has already superseded such writes.
 pub fn drop_expired_values(
     record: &KeyState,
     is_lww: bool,

@@ -8,8 +8,8 @@
 //!   contents   the policy's entry ‖ for each of SETTINGS: time ‖ author ‖ seen time ‖ conflict flag (varints)
 //! ```
 //!
-//! The record applies only to the entry that it repeats. For a policy without a record, as after a change by an
-//! older release, the higher version wins.
+//! The record applies only to the entry that it repeats. For a policy without a record, as after a change by
+//! an older release, the higher version wins.
 
 use super::buckets::tombstone;
 use super::policies::PolicyEntry;
@@ -141,8 +141,8 @@ impl EditedPolicy {
                 };
             }
         } else {
-            // A deletion does not merge with single settings: a changed TTL must not revive a bucket without its
-            // data type.
+            // A deletion does not merge with single settings: a changed TTL must not revive a bucket without
+            // its data type.
             let mut loser = lower;
             if lower.latest_edit() > self.latest_edit() {
                 (merged, loser) = (lower.clone(), self);
@@ -161,8 +161,8 @@ impl EditedPolicy {
 }
 
 impl View {
-    /// Applies `change` to the policy of `bucket`. If the cluster is linked to other regions, records that the
-    /// settings that differ afterwards were changed at `now_ms` (Unix milliseconds).
+    /// Applies `change` to the policy of `bucket`. If the cluster is linked to other regions, records that
+    /// the settings that differ afterwards were changed at `now_ms` (Unix milliseconds).
     pub fn edit_policy<T>(&mut self, bucket: &str, now_ms: u64, change: impl FnOnce(&mut Self) -> T) -> T {
         let decode = |view: &Self| {
             let without_edits = || EditedPolicy::without_edits(view.policy(bucket)?);
@@ -206,8 +206,8 @@ impl View {
             .filter_map(|(name, record)| Some((name.strip_prefix(EDITS_PREFIX)?, record)))
     }
 
-    /// Returns the bucket, the setting and the Unix milliseconds until which to report it, for each change that has
-    /// won against a concurrent change in another region.
+    /// Returns the bucket, the setting and the Unix milliseconds until which to report it, for each change
+    /// that has won against a concurrent change in another region.
     pub fn policy_conflicts(&self) -> Vec<(String, &'static str, u64)> {
         let mut conflicts = Vec::new();
         for edited in self

@@ -155,10 +155,10 @@ impl View {
         self.policy_set().floor()
     }
 
-    /// Merges all bucket policies of another region. The later change of each setting wins if both regions have
-    /// recorded [their changes](Self::policy_edit_entries), and otherwise the higher version. With `remote_wins`, as
-    /// when a new region joins, the other region's policies win regardless, because its data was written under
-    /// them.
+    /// Merges all bucket policies of another region. The later change of each setting wins if both regions
+    /// have recorded [their changes](Self::policy_edit_entries), and otherwise the higher version. With
+    /// `remote_wins`, as when a new region joins, the other region's policies win regardless, because its
+    /// data was written under them.
     ///
     /// Linked regions never purge deleted policies, but `remote_floor` may stem from an earlier purge. A local
     /// policy that the other region would ignore gets a version above that floor.

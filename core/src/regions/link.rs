@@ -125,8 +125,8 @@ impl RegionProfile {
         }
     }
 
-    /// Returns true if `observer` has stored a much higher heartbeat counter of this region than this node has.
-    /// Either the region was restored from snapshots, or the node has missed its peers' gossip.
+    /// Returns true if `observer` has stored a much higher heartbeat counter of this region than this node
+    /// has. Either the region was restored from snapshots, or the node has missed its peers' gossip.
     pub fn is_behind(&self, observer: &Self) -> bool {
         let [claimed, known] = [self, observer].map(|profile| profile.registrations.get(self.name()));
         claimed.zip(known).is_some_and(|(claimed, known)| {
@@ -134,9 +134,10 @@ impl RegionProfile {
         })
     }
 
-    /// Returns true if `newcomer`, which joined through another region, cannot hold keys whose tombstones this
-    /// region has collected. That needs a third region that both know, and without whose consent this region
-    /// collects nothing. The newcomer must also have the current heartbeats, and trust no rejected region.
+    /// Returns true if `newcomer`, which joined through another region, cannot hold keys whose tombstones
+    /// this region has collected. That needs a third region that both know, and without whose consent this
+    /// region collects nothing. The newcomer must also have the current heartbeats, and trust no rejected
+    /// region.
     fn can_accept(&self, newcomer: &Self) -> bool {
         let mut has_common_region = false;
         for (name, claimed) in &newcomer.registrations {

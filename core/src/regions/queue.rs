@@ -1,5 +1,5 @@
-//! The keys that another region has yet to be notified of. The queue is in memory and may lose keys. It counts
-//! each loss as a *gap*, which the other region repairs by anti-entropy.
+//! The keys that another region has yet to be notified of. The queue is in memory and may lose keys. It
+//! counts each loss as a *gap*, which the other region repairs by anti-entropy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -74,8 +74,8 @@ impl NotificationQueue {
         self.issued
     }
 
-    /// Queues the key of a write that is in the local store. Returns false if the queue is full. The newest keys
-    /// are the ones to be dropped, so that [`lag_ms`](Self::lag_ms) stays accurate.
+    /// Queues the key of a write that is in the local store. Returns false if the queue is full. The newest
+    /// keys are the ones to be dropped, so that [`lag_ms`](Self::lag_ms) stays accurate.
     pub fn push(&mut self, number: u64, key: &[u8], now_ms: u64) -> bool {
         self.reserved.remove(&number);
         let is_full = self.waiting.len() >= QUEUED_KEYS_MAX || self.bytes + key.len() > QUEUED_BYTES_MAX;

@@ -196,8 +196,9 @@ impl Roster {
         }
     }
 
-    /// Returns a listed region that has never been registered here. It may have joined through a region that was
-    /// lost since. No region may be unlinked then, because garbage collection would resume without the newcomer.
+    /// Returns a listed region that has never been registered here. It may have joined through a region that
+    /// was lost since. No region may be unlinked then, because garbage collection would resume without the
+    /// newcomer.
     pub fn first_unregistered<'a>(&self, names: &'a RegionNames) -> Option<&'a RegionName> {
         names
             .others()

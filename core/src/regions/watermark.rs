@@ -20,8 +20,8 @@ use crate::types::{ClusterId, PartitionId};
 /// Maximum number of checkpoints that wait for the source's queues.
 const CHECKPOINTS_MAX: usize = 64;
 
-/// The state of the source region's members. Only a report that accounts for all acknowledged writes is valid:
-/// fewer members are unavailable than any bucket's W.
+/// The state of the source region's members. Only a report that accounts for all acknowledged writes is
+/// valid: fewer members are unavailable than any bucket's W.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SourceReport {
     pub cluster: ClusterId,
@@ -81,8 +81,8 @@ impl SourceReport {
             || is_mutant("WatermarkIgnoresGaps")
     }
 
-    /// Returns true if this region has the writes of `member` up to `number`, by this report or by the repair that
-    /// followed `baseline`.
+    /// Returns true if this region has the writes of `member` up to `number`, by this report or by the repair
+    /// that followed `baseline`.
     fn has_delivered(&self, baseline: &Self, member: &str, number: u64) -> bool {
         let repaired = baseline
             .queues
@@ -147,8 +147,8 @@ impl<T: Clone> WatermarkTracker<T> {
         }
     }
 
-    /// Proves the checkpoints whose writes the queues have confirmed. Returns true if the queues cannot deliver
-    /// all writes.
+    /// Proves the checkpoints whose writes the queues have confirmed. Returns true if the queues cannot
+    /// deliver all writes.
     fn follow_queues(&mut self, time: &T, report: &SourceReport) -> bool {
         self.baseline.take_if(|baseline| !report.continues(baseline));
         let Some(baseline) = &self.baseline else {

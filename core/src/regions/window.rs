@@ -1,5 +1,5 @@
-//! Congestion control for the fetches from another region. A slow link gets few concurrent fetches, so that each
-//! finishes soon. A fast link with a long round trip gets many, so that it is not idle.
+//! Congestion control for the fetches from another region. A slow link gets few concurrent fetches, so that
+//! each finishes soon. A fast link with a long round trip gets many, so that it is not idle.
 
 /// The lowest limit. A second fetch uses the link while the first one's records are stored.
 const FETCHES_MIN: usize = 2;
@@ -9,7 +9,8 @@ pub const FETCHES_MAX: usize = 32;
 /// The time that a fetch may take beyond two round trips before the link counts as congested.
 const QUEUEING_MS_MAX: u64 = 1000;
 
-/// An additive-increase, multiplicative-decrease limit on the number of concurrent fetches. Times are monotonic.
+/// An additive-increase, multiplicative-decrease limit on the number of concurrent fetches. Times are
+/// monotonic.
 #[derive(Debug)]
 pub struct FetchWindow {
     limit: usize,

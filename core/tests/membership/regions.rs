@@ -206,7 +206,7 @@ fn random_changes_in_three_regions_converge_and_the_last_one_holds() {
             }
         }
         edit(&mut views[below(3) as usize], 1000, |policy| {
-            policy.ttl_ms = Some(99)
+            policy.ttl_ms = Some(99);
         });
         for step in 0..12 {
             let source = views[step % 3].clone();

@@ -60,7 +60,8 @@ pub(crate) struct Regions {
     pub(crate) has_copied: AtomicBool,
     /// Set once this process knows that the cluster stores data.
     pub(crate) has_data: AtomicBool,
-    /// The heartbeat counter that a majority of the members had not exceeded, although another region knew more.
+    /// The heartbeat counter that a majority of the members had not exceeded, although another region knew
+    /// more.
     pub(crate) rolled_back_heartbeat: Mutex<Option<u64>>,
     /// Notified to start anti-entropy early.
     pub(crate) exchange_due: Notify,

@@ -148,6 +148,15 @@ pub(crate) fn start(maintenance: &Arc<Maintenance>, coordinator: &Arc<Coordinato
     tasks.spawn_loop("regions", regions::run(shared()));
 }
 
+/// Returns the result of a child task, or `None` if it was cancelled. A panic continues in the caller, where
+/// the supervisor detects it.
+fn propagate_panic<T>(result: Result<T, tokio::task::JoinError>) -> Option<T> {
+    match result.map_err(tokio::task::JoinError::try_into_panic) {
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        result => result.ok(),
+    }
+}
+
 /// Sleeps until the next poll of a task that has no work.
 async fn idle(maintenance: &Maintenance) {
     tokio::time::sleep(clock::until_next_tick(maintenance.tick())).await;

@@ -78,14 +78,14 @@ pub(super) async fn step_loop(maintenance: Arc<Maintenance>) {
                 );
                 return;
             }
-            // In a task of its own, because a shutdown cancels this loop. A step that is persisted but not applied
-            // would be reverted on disk by the next write of the view.
+            // In a task of its own, because a shutdown cancels this loop. A step that is persisted but not
+            // applied would be reverted on disk by the next write of the view.
             let replica = Arc::clone(&maintenance.replica);
             let step = tokio::spawn(async move {
                 let membership = &replica.cluster.membership;
                 membership.confirm_next_step(&replica.records.writer, local).await
             });
-            let Ok(Some(mark)) = step.await else {
+            let Some(mark) = super::propagate_panic(step.await).flatten() else {
                 break;
             };
             tracing::info!(

@@ -125,8 +125,8 @@ impl LocalReplica {
         Err(Failure::new(Reason::NotReady, message))
     }
 
-    /// Returns true if the cluster lists other regions and may be empty, but is not marked as a new region yet. A
-    /// read would miss the database's keys, and a write would keep the cluster from joining it.
+    /// Returns true if the cluster lists other regions and may be empty, but is not marked as a new region
+    /// yet. A read would miss the database's keys, and a write would keep the cluster from joining it.
     pub(crate) fn is_undecided_region(&self) -> bool {
         let (regions, roster) = (&self.cluster.regions, &self.cluster.membership.roster);
         if !regions.has_links()

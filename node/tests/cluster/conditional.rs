@@ -73,7 +73,8 @@ pub(crate) async fn read(cluster: &Cluster, bucket: &str, key: &str) -> v1::GetR
         absent_ok: true,
         ..get(key)
     };
-    cluster.kv(1).get(request).await.unwrap().into_inner()
+    let index = 1 % cluster.spec.nodes;
+    cluster.kv(index).get(request).await.unwrap().into_inner()
 }
 
 #[tokio::test(flavor = "multi_thread")]

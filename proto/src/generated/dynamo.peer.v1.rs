@@ -1659,7 +1659,8 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("dynamo.peer.v1.Peer", "Changes"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the state of this node's notification queue for another region. Not implemented by older releases.
+        /// Returns the state of this node's notification queue for another region. Not implemented by older
+        /// releases.
         pub async fn region_queue(
             &mut self,
             request: impl tonic::IntoRequest<super::RegionQueueRequest>,
@@ -1822,7 +1823,8 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::ChangesRequest>,
         ) -> std::result::Result<tonic::Response<super::ChangesResponse>, tonic::Status>;
-        /// Returns the state of this node's notification queue for another region. Not implemented by older releases.
+        /// Returns the state of this node's notification queue for another region. Not implemented by older
+        /// releases.
         async fn region_queue(
             &self,
             request: tonic::Request<super::RegionQueueRequest>,
@@ -2848,8 +2850,8 @@ pub struct RegionRequest {
     /// callee chooses a primary of the partition.
     #[prost(string, tag = "2")]
     pub member_id: ::prost::alloc::string::String,
-    /// With `fetch`: the digests of records that the caller has cached, by the index of their key. The callee may
-    /// send such a record as a patch. Revision 1.
+    /// With `fetch`: the digests of records that the caller has cached, by the index of their key. The callee
+    /// may send such a record as a patch. Revision 1.
     #[prost(btree_map = "uint32, fixed64", tag = "11")]
     pub patch_bases: ::prost::alloc::collections::BTreeMap<u32, u64>,
     #[prost(oneof = "region_request::Step", tags = "3, 4, 5, 6, 7, 8, 9, 10")]

@@ -132,7 +132,8 @@ pub enum Fault {
     CutRegions(u64),
     /// Like `CutRegions`, but only between this region and the next.
     CutRegionPair(RegionIx, u64),
-    /// The region cannot connect to the others, as after a change of their addresses, but accepts their connections.
+    /// The region cannot connect to the others, as after a change of their addresses, but accepts their
+    /// connections.
     RefuseRegion(RegionIx, u64),
     /// The node is killed. After the given time, the rest of its region is killed, and the node starts first.
     StaggeredRestart(NodeIx, u64),

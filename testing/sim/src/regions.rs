@@ -1,7 +1,8 @@
 //! The parameters and the layout of a run with two to five regions.
 //!
-//! Each region is a cluster with an equal share of the run's nodes. Nodes reach another region only at the address of
-//! its load balancer. A run without regions has a single cluster, which the simulator treats as region 0.
+//! Each region is a cluster with an equal share of the run's nodes. Nodes reach another region only at the
+//! address of its load balancer. A run without regions has a single cluster, which the simulator treats as
+//! region 0.
 
 use std::ops::Range;
 

@@ -12,7 +12,7 @@ use tokio::{
 };
 
 /// The delay before the next address is tried in parallel: the minimum that RFC 8305 recommends.
-const NEXT_ATTEMPT_DELAY: Duration = Duration::from_millis(100);
+pub const NEXT_ATTEMPT_DELAY: Duration = Duration::from_millis(100);
 
 /// Connects to `name:port` or `address:port`. The caller must apply a timeout.
 ///
@@ -36,9 +36,12 @@ fn alternate_families(mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     addresses
 }
 
-/// Returns the first connection that succeeds, or the first error if all fail.
-async fn connect_first<C, F: Future<Output = io::Result<C>>>(
-    addresses: Vec<SocketAddr>,
+/// Starts one attempt after another, and returns the first connection that succeeds.
+///
+/// # Errors
+/// The first error, if all attempts fail.
+pub async fn connect_first<C, F: Future<Output = io::Result<C>>>(
+    addresses: impl IntoIterator<Item = SocketAddr>,
     connect: impl Fn(SocketAddr) -> F,
 ) -> io::Result<C> {
     let mut addresses = addresses.into_iter();

@@ -21,8 +21,8 @@ use crate::{cli::region::RegionCredentials, failure::Failure, output::Output};
 
 const ATTEMPTED: &str = "cannot create the credentials of the regions";
 
-/// The PEM files of one region: its CA, the certificate and key of its region port, and the certificate and key
-/// with which the other regions connect. The CA's key is not kept.
+/// The PEM files of one region: its CA, the certificate and key of its region port, and the certificate and
+/// key with which the other regions connect. The CA's key is not kept.
 type RegionPems = [String; 5];
 
 fn file_names(region: &str) -> [String; 5] {
@@ -78,7 +78,7 @@ pub(super) fn create(options: &RegionCredentials, output: Output) -> Result<(), 
         write_private(&directory, &files)
             .map_err(|error| Failure::io(format!("cannot write to {}", directory.display()), &error))?;
     }
-    let report = json!({"directory": options.directory.to_string_lossy(), "regions": names().collect::<Vec<_>>(), "created": created});
+    let report = json!({"directory": options.directory.to_string_lossy(), "created": created});
     output.print(&report, |_| {
         let lines = names().map(|name| {
             let keys = if created.contains(&name) {

@@ -1,4 +1,5 @@
-//! The `region wait` command, which waits until the replication watermarks have passed the start of the command.
+//! The `region wait` command, which waits until the replication watermarks have passed the start of the
+//! command.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -99,8 +100,9 @@ fn select_regions(status: &RegionsStatus, requested: &[String]) -> Result<BTreeS
     })
 }
 
-/// Returns true if the watermark of `link`, which was requested `elapsed` after the start of the command, is later
-/// than that start. Compares durations, so that wrong wall clocks do not matter. The margin covers clock drift.
+/// Returns true if the watermark of `link`, which was requested `elapsed` after the start of the command, is
+/// later than that start. Compares durations, so that wrong wall clocks do not matter. The margin covers
+/// clock drift.
 fn has_passed(link: &RegionLink, elapsed: Duration) -> bool {
     link.replicated_until_ms.is_some() && Duration::from_millis(link.lag_ms + link.lag_ms / 16 + 2) < elapsed
 }

@@ -269,8 +269,13 @@ async fn link_reports_mistakes_and_writes_nothing() {
     contexts.store.lock().unwrap().is_read_only = false;
     let owned = contexts.get("us/prod/secrets/demo-region-us");
     let copy = "us/prod/secrets/demo-region-eu".to_owned();
-    contexts.store.lock().unwrap().objects.insert(copy, owned);
+    contexts.store.lock().unwrap().objects.insert(copy.clone(), owned);
     contexts.assert_fails(LINK, "belongs to DynamoCluster demo").await;
+    contexts.set(&copy, "/metadata/ownerReferences", json!([]));
+    contexts.set(&copy, "/data", json!({"password": "eA=="}));
+    contexts
+        .assert_fails(LINK, "it is not a copy of a region's Secret")
+        .await;
     contexts.set("us/prod/dynamoclusters/demo", "/spec", json!({}));
     contexts
         .assert_fails(LINK, "prod/demo (context us): it is not a region")

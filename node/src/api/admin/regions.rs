@@ -14,8 +14,8 @@ use crate::{
 /// Permanently excludes the cluster that holds the name `region`. The other regions adopt the decision.
 ///
 /// # Errors
-/// INVALID_ARGUMENT unless `region` names another region of the database. FAILED_PRECONDITION if its link is up,
-/// or if another listed region has not been linked yet.
+/// INVALID_ARGUMENT unless `region` names another region of the database. FAILED_PRECONDITION if its link is
+/// up, or if another listed region has not been linked yet.
 pub(crate) async fn unlink(
     replica: &Arc<LocalReplica>,
     region: &str,

@@ -28,8 +28,8 @@ impl RegionService {
         Self { api }
     }
 
-    /// Serves one step, and sets the other fields of `response` that belong to it. Returns `None` if the regions
-    /// may not run the step.
+    /// Serves one step, and sets the other fields of `response` that belong to it. Returns `None` if the
+    /// regions may not run the step.
     async fn serve(
         &self,
         remote: &RegionProfile,

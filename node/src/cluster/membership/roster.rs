@@ -84,7 +84,8 @@ impl Membership {
         self.state.lock().buckets_digest
     }
 
-    /// Returns the bucket, the setting and the end of the report of each conflict between regions' policy changes.
+    /// Returns the bucket, the setting and the end of the report of each conflict between regions' policy
+    /// changes.
     pub(crate) fn policy_conflicts(&self) -> Vec<(String, &'static str, u64)> {
         self.state
             .lock()

@@ -34,8 +34,8 @@ impl Membership {
     }
 
     /// Durably sets a bucket's policy on this node, and returns it with its new version. With
-    /// `only_if_absent`, an existing policy is kept. `now_ms` orders the change against those of other regions. The
-    /// inner error is the rejection of the policy.
+    /// `only_if_absent`, an existing policy is kept. `now_ms` orders the change against those of other
+    /// regions. The inner error is the rejection of the policy.
     ///
     /// # Errors
     /// If the node has no ring or cannot persist its view.

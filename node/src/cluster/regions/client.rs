@@ -27,13 +27,14 @@ use tower::service_fn;
 
 use crate::{cluster::peers::Socket, host::Host, security::RegionEndpoint};
 
-/// A call fails if its connection receives nothing for this long. A control call also fails if it takes this long.
+/// A call fails if its connection receives nothing for this long. A control call also fails if it takes this
+/// long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// While calls are waiting, a silent connection sends a ping after this long. The reply counts as progress.
 const PING_INTERVAL: Duration = Duration::from_secs(3);
-/// Effectively unlimited: the reply to a ping can wait behind megabytes of records, and [`STALL_TIMEOUT`] detects a
-/// dead connection.
-const PING_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Effectively unlimited: the reply to a ping can wait behind megabytes of records, and [`STALL_TIMEOUT`]
+/// detects a dead connection.
+const PING_TIMEOUT: Duration = Duration::from_hours(1);
 /// Timeout of connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// HTTP/2 flow-control window of one response. A page of records fits, so that it takes one round trip.
@@ -159,7 +160,8 @@ impl RegionConnection {
 }
 
 impl OpenChannel {
-    /// Returns once the connection has received nothing for [`STALL_TIMEOUT`], counted from now at the earliest.
+    /// Returns once the connection has received nothing for [`STALL_TIMEOUT`], counted from now at the
+    /// earliest.
     async fn stalled(&self) {
         let mut remaining = STALL_TIMEOUT;
         while !remaining.is_zero() {

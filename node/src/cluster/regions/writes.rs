@@ -7,8 +7,8 @@ use dynamo_storage::DataKey;
 
 use super::{Regions, RemoteRegion};
 
-/// A write's number in the queue of each region. Dropping it leaves the write to anti-entropy, so it must outlive
-/// the write's requests to the replicas.
+/// A write's number in the queue of each region. Dropping it leaves the write to anti-entropy, so it must
+/// outlive the write's requests to the replicas.
 #[derive(Default)]
 pub(crate) struct PendingNotification(Vec<(Arc<RemoteRegion>, u64)>);
 
@@ -27,8 +27,8 @@ impl Regions {
         PendingNotification(self.links.load().iter().map(reserve).collect())
     }
 
-    /// Queues the notifications of a write that is readable in the local store. Pulled records are never passed
-    /// here, so nothing loops.
+    /// Queues the notifications of a write that is readable in the local store. Pulled records are never
+    /// passed here, so nothing loops.
     pub(crate) fn on_write_stored(&self, mut pending: PendingNotification, key: &DataKey) {
         for link in self.links.load().iter() {
             let reserved = pending.0.iter().position(|(other, _)| Arc::ptr_eq(other, link));
@@ -44,8 +44,8 @@ impl Regions {
         }
     }
 
-    /// Starts to count the writes of `members` as gaps, because another region cannot read their queues. Forgets
-    /// the members that `is_member` rejects.
+    /// Starts to count the writes of `members` as gaps, because another region cannot read their queues.
+    /// Forgets the members that `is_member` rejects.
     pub(crate) fn watch_absent(&self, members: &[String], is_member: impl Fn(&str) -> bool) {
         let mut absent = self.absent_members.lock();
         absent.retain(|member| is_member(member));

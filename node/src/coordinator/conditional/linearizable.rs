@@ -175,7 +175,8 @@ impl RunningOperation<'_> {
     async fn acquire_ballot(&self, partition: u64) -> Result<Ballot, Failure> {
         let (coordinator, key) = (self.coordinator, &self.checked.key);
         let promised_round = || {
-            // A region that was restored from snapshots has forgotten promises whose votes other regions still hold.
+            // A region that was restored from snapshots has forgotten promises whose votes other regions
+            // still hold.
             let cluster = &coordinator.cluster;
             let is_region =
                 cluster.regions.has_links() || cluster.membership.roster.satisfies(Roster::is_linked);

@@ -162,8 +162,8 @@ impl RoundDriver<'_> {
 
 impl Drop for RoundDriver<'_> {
     fn drop(&mut self) {
-        // Other regions pull from this node, so they are notified only once its own vote has finished. Any other
-        // proposal may still take effect, and is left to anti-entropy.
+        // Other regions pull from this node, so they are notified only once its own vote has finished. Any
+        // other proposal may still take effect, and is left to anti-entropy.
         let (cluster, key) = (Arc::clone(&self.coordinator.cluster), self.key.clone());
         let notify_regions = move |proposal: ProposalProgress| {
             if proposal.is_chosen && proposal.is_stored_locally {

@@ -1,4 +1,5 @@
-//! Makes responses between regions small: large sets and maps travel as patches, and responses are compressed.
+//! Makes responses between regions small: large sets and maps travel as patches, and responses are
+//! compressed.
 
 use std::{collections::BTreeMap, io::Read as _};
 
@@ -106,7 +107,8 @@ impl FetchBases {
     }
 }
 
-/// Returns a response that contains `response` in compressed form, or `response` if that would not be smaller.
+/// Returns a response that contains `response` in compressed form, or `response` if that would not be
+/// smaller.
 pub(crate) async fn compress(replica: &LocalReplica, response: RegionResponse) -> RegionResponse {
     let length = response.encoded_len();
     if length < COMPRESSED_BYTES_MIN {

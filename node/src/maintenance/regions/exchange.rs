@@ -144,7 +144,8 @@ async fn exchange_if_due(
 /// Copies a partition to its reachable primaries. Returns true if it is then on a write quorum.
 async fn spread(maintenance: &Arc<Maintenance>, partition: PartitionId) -> bool {
     let (replica, cluster) = (&maintenance.replica, &maintenance.cluster);
-    // During a transition, the next ring's primaries may already have copied the partition from their predecessors.
+    // During a transition, the next ring's primaries may already have copied the partition from their
+    // predecessors.
     let Some(rings) = cluster
         .rings
         .active()

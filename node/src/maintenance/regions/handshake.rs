@@ -100,8 +100,8 @@ async fn perform(replica: &Arc<LocalReplica>, link: &RemoteRegion, join: Bytes) 
     }
 }
 
-/// If `remote` has stored a higher heartbeat counter of this region than this node has, compares the counter with
-/// the other members. Only a majority that is behind too proves that the region was rolled back.
+/// If `remote` has stored a higher heartbeat counter of this region than this node has, compares the counter
+/// with the other members. Only a majority that is behind too proves that the region was rolled back.
 async fn confirm_rollback(replica: &Arc<LocalReplica>, remote: &RegionProfile) {
     let outdated = || {
         local_profile(replica)

@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 use crate::{
     cluster::regions::{CallKind, RemoteRegion},
     failure::{Failure, not_ready},
-    maintenance::Maintenance,
+    maintenance::{Maintenance, propagate_panic},
     messages::regions::{profile_from_proto, profile_to_proto},
     replica::LocalReplica,
 };
@@ -83,7 +83,9 @@ pub(super) async fn run(maintenance: Arc<Maintenance>) {
                 notify::on_stall(&replica, &link);
             });
         }
-        while tasks.try_join_next().is_some() {}
+        while let Some(result) = tasks.try_join_next() {
+            propagate_panic(result);
+        }
         let current = roster.get();
         if let Some(current) = &current {
             let own = regions

@@ -26,14 +26,15 @@ use super::{
 use crate::{
     cluster::regions::RemoteRegion,
     failure::{Failure, Reason},
-    maintenance::{Maintenance, anti_entropy::responder},
+    maintenance::{Maintenance, anti_entropy::responder, propagate_panic},
     replica::LocalReplica,
 };
 
 /// The number of notifications that a node sends to one region concurrently. Each takes two round trips. The
 /// receiver adapts the number of its fetches to the link.
 const CONCURRENT_NOTIFICATIONS: usize = 64;
-/// The number of fetches that one notification runs concurrently, if its records do not fit into one response.
+/// The number of fetches that one notification runs concurrently, if its records do not fit into one
+/// response.
 const FETCHES_PER_NOTIFICATION: usize = 16;
 /// After this many failures on a link that is up, a notification's keys are left to anti-entropy.
 const ATTEMPTS: usize = 3;
@@ -48,9 +49,11 @@ const DIGEST_AGE_MS: u64 = 1000;
 pub(super) async fn run(replica: Arc<LocalReplica>, link: Arc<RemoteRegion>) {
     let mut in_flight = JoinSet::new();
     loop {
-        while in_flight.try_join_next().is_some() {}
+        while let Some(result) = in_flight.try_join_next() {
+            propagate_panic(result);
+        }
         if in_flight.len() >= CONCURRENT_NOTIFICATIONS {
-            in_flight.join_next().await;
+            in_flight.join_next().await.and_then(propagate_panic);
         }
         let batch = link.profile_if_up().and_then(|_| link.queue.lock().take());
         let is_full = batch.as_ref().map(|batch| batch.keys.len() == NOTIFIED_KEYS_MAX);
@@ -89,8 +92,8 @@ async fn deliver(replica: Arc<LocalReplica>, link: Arc<RemoteRegion>, batch: Not
     }
 }
 
-/// Records that a region has stopped pulling. Its clients may delete counters in the meantime, which must not be
-/// undone by the increments here.
+/// Records that a region has stopped pulling. Its clients may delete counters in the meantime, which must not
+/// be undone by the increments here.
 pub(super) fn on_stall(replica: &LocalReplica, link: &RemoteRegion) {
     if !link.is_stalled.swap(true, Relaxed) {
         replica.records.writer.freeze_counters();

@@ -32,7 +32,8 @@ pub(super) struct PulledRecords {
 }
 
 /// Pulls `keys` from `member` of a region, as many as fit in one response. A record counts as merged once it is
-/// on the disks of a write quorum, which must include this node if it is a primary. The error describes the cause.
+/// on the disks of a write quorum, which must include this node if it is a primary. The error describes the
+/// cause.
 pub(super) async fn pull(
     replica: &LocalReplica,
     link: &RemoteRegion,
@@ -107,8 +108,8 @@ pub(super) fn all_primaries<'a>(rings: &'a ActiveRings, key: &DataKey) -> BTreeS
     primaries.map(|member| &member.id).collect()
 }
 
-/// Sends each record to its reachable primaries, and returns whether it is on a write quorum. Anti-entropy within
-/// the region updates the other primaries.
+/// Sends each record to its reachable primaries, and returns whether it is on a write quorum. Anti-entropy
+/// within the region updates the other primaries.
 async fn store_on_primaries(replica: &LocalReplica, records: &[StoredState]) -> Result<Vec<bool>, String> {
     let cluster = &replica.cluster;
     let rings = cluster.serving_rings().map_err(|failure| failure.message)?;

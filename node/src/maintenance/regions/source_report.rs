@@ -1,5 +1,5 @@
-//! The source's side of the replication watermark: reports the notification queues that this cluster's members
-//! keep for another region.
+//! The source's side of the replication watermark: reports the notification queues that this cluster's
+//! members keep for another region.
 
 use std::collections::BTreeSet;
 
@@ -77,7 +77,8 @@ fn combine(
     let newest = Some(ring_version_to_proto(rings.newest()));
     let obstacle = if unavailable.len() >= quorums::lowest_w(&replica.cluster, rings) {
         format!(
-            "acknowledged writes may be only on its members that are down, recovering or run an older release: {}",
+            "acknowledged writes may be only on its members that are down, recovering or run an older \
+             release: {}",
             unavailable.join(", ")
         )
     } else if responses.iter().any(|(_, response)| response.newest != newest) {

@@ -126,7 +126,8 @@ fn degradation(status: &RegionLink, progress: &LinkProgress, is_copying: bool) -
         obstacle => format!("; {obstacle}"),
     };
     let is_lagging = status.lag_ms >= LAGGING_MS;
-    // A write that was acknowledged during an outage must not be missing once the link is reported as healthy.
+    // A write that was acknowledged during an outage must not be missing once the link is reported as
+    // healthy.
     let is_catching_up = progress.watermark_ms < progress.up_since_ms.as_ref().ok().copied();
     let (state, message) = if is_copying {
         (
@@ -161,7 +162,7 @@ fn degradation(status: &RegionLink, progress: &LinkProgress, is_copying: bool) -
         (
             LinkState::Lagging,
             format!(
-                "region {name} pulls writes more slowly than they arrive; check the link's bandwidth, and that region's load and disks"
+                "region {name} pulls writes more slowly than they arrive; check the bandwidth, and its load"
             ),
         )
     } else if progress.skew_ms > SKEWED_MS {

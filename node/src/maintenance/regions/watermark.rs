@@ -1,5 +1,5 @@
-//! Advances the replication watermark of one other region. The steward runs the [`WatermarkTracker`], and sends
-//! each member the watermark as a reading of that member's own monotonic clock.
+//! Advances the replication watermark of one other region. The steward runs the [`WatermarkTracker`], and
+//! sends each member the watermark as a reading of that member's own monotonic clock.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -98,6 +98,8 @@ impl WatermarkTask<'_> {
             Request::SourceReport(SourceReportRequest {}),
         )
         .await;
+        // A handshake reports a lost link.
+        let reply = reply.inspect_err(|_| self.link.handshake_due.notify_one());
         let reply = reply.map_err(|problem| problem.message)?;
         match reply.step {
             Some(Response::SourceReport(report)) if report.obstacle.is_empty() => {
@@ -108,7 +110,8 @@ impl WatermarkTask<'_> {
         }
     }
 
-    /// Publishes the tracker's state to the reachable members, and records their progress. Returns their times.
+    /// Publishes the tracker's state to the reachable members, and records their progress. Returns their
+    /// times.
     async fn exchange_with_members(&mut self) -> MemberTimes {
         let (replica, cluster) = (self.replica, &self.replica.cluster);
         let Some(rings) = cluster.rings.active() else {

@@ -1,4 +1,5 @@
-//! Tests that a region reports `Linked` only while it has the other regions' writes, and of the loss of a region.
+//! Tests that a region reports `Linked` only while it has the other regions' writes, and of the loss of a
+//! region.
 
 use bytes::Bytes;
 use dynamo_node::Config;

@@ -1,4 +1,5 @@
-//! Tests of the bytes that replication puts on the link, and of the changes that regions make during an outage.
+//! Tests of the bytes that replication puts on the link, and of the changes that regions make during an
+//! outage.
 
 use bytes::Bytes;
 use dynamo_core::types::digest_u64;

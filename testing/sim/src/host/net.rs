@@ -53,7 +53,8 @@ pub enum LinkFault {
     Slow(u64),
     /// Adds this per-mille share of segments that must be retransmitted.
     Lossy(u64),
-    /// Limits the link to this many bytes per second. A segment's age counts from the end of its transmission.
+    /// Limits the link to this many bytes per second. A segment's age counts from the end of its
+    /// transmission.
     Narrow(u64),
     /// Refuses the connections that the sender opens, and cuts those that it has opened.
     Refuse,

@@ -26,7 +26,8 @@ pub fn check_link(oracle: &mut Oracle, node: NodeIx, link: &RegionLink, requeste
     }
 }
 
-/// I40: a write quorum of the node's region has stored every write that `source` acknowledged before the watermark.
+/// I40: a write quorum of the node's region has stored every write that `source` acknowledged before the
+/// watermark.
 fn check_watermark(oracle: &mut Oracle, node: NodeIx, source: RegionIx, watermark_ms: u64) {
     let (region, ledger, knobs) = (oracle.knobs.region_of(node), &oracle.ledger, &oracle.knobs);
     let is_covered = |(number, acked_ms): &mut (u32, u64)| {

@@ -13,7 +13,8 @@ pub struct LagMeter {
     /// For each key, the writes that have not reached the other region, each with its acknowledgement time.
     pending: BTreeMap<KeyIx, Vec<(u32, u64)>>,
     lags_ms: Vec<u64>,
-    /// For each region, the other regions' writes that no watermark has covered, with their acknowledgement times.
+    /// For each region, the other regions' writes that no watermark has covered, with their acknowledgement
+    /// times.
     pub unchecked: [Vec<(u32, u64)>; REGIONS_MAX],
 }
 
@@ -31,7 +32,8 @@ impl LagMeter {
 }
 
 impl Oracle {
-    /// Starts the measurement for a write that was just acknowledged with the quorum `w`. Does nothing without regions.
+    /// Starts the measurement for a write that was just acknowledged with the quorum `w`. Does nothing
+    /// without regions.
     pub fn start_lag_measurement(&mut self, number: u32, w: u32) {
         if self.knobs.regions.is_some() {
             let key = self.ledger.write(number).key;

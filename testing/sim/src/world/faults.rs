@@ -144,7 +144,7 @@ impl World {
             Fault::CutRegions(ms) => self.apply_region_fault(LinkFault::Cut, None, ms).await,
             Fault::CutRegionPair(region, ms) => self.cut_region_pair(region, ms).await,
             Fault::RefuseRegion(region, ms) => {
-                self.apply_region_fault(LinkFault::Refuse, Some(region), ms).await
+                self.apply_region_fault(LinkFault::Refuse, Some(region), ms).await;
             }
             Fault::StaggeredRestart(node, ms) => self.restart_region_staggered(node, ms).await,
             Fault::ClogRegion(region, ms) => self.apply_region_fault(LinkFault::Hold, Some(region), ms).await,

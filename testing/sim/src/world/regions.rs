@@ -150,8 +150,8 @@ impl World {
         self.apply_link_fault(LinkFault::Cut, ms, is_affected).await;
     }
 
-    /// Kills `first` for `ms`. Just before it starts, kills the rest of its region for longer than `first` waits for
-    /// a peer.
+    /// Kills `first` for `ms`. Just before it starts, kills the rest of its region for longer than `first`
+    /// waits for a peer.
     pub(super) async fn restart_region_staggered(self: &Rc<Self>, first: NodeIx, ms: u64) {
         const HEAD_START_MS: u64 = 5000;
         let restart = |node| async move {
@@ -197,7 +197,7 @@ impl World {
     }
 
     async fn list_all(&self, region: RegionIx) {
-        self.update_lists(region, &Vec::from_iter(0..self.knobs.region_count()))
+        self.update_lists(region, &(0..self.knobs.region_count()).collect::<Vec<_>>())
             .await;
     }
 
@@ -257,8 +257,8 @@ async fn fetch_regions(node: NodeIx) -> RegionsStatus {
     status.unwrap_or_default()
 }
 
-/// Returns the state of a node's worst link, with the node and its message. The state is `Unspecified` if the node
-/// reports fewer than `count` links, and at least `CatchingUp` while the node rejects reads.
+/// Returns the state of a node's worst link, with the node and its message. The state is `Unspecified` if the
+/// node reports fewer than `count` links, and at least `CatchingUp` while the node rejects reads.
 async fn fetch_link(node: NodeIx, count: usize) -> (State, NodeIx, String) {
     let status = fetch_regions(node).await;
     match status
