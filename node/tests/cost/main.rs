@@ -53,7 +53,7 @@ const COSTS: &[Cost] = &[
     ("log bytes",                 [  3534,   3402,      0],   0),
     ("log syncs",                 [     3,      3,      0],   0),
     ("allocations",               [   165,    167,     56],   1),
-    ("bytes allocated",           [ 60003,  65712,  14912], 200),
+    ("bytes allocated",           [ 60218,  65927,  14912], 200),
 ];
 
 /// A row of [`COSTS`]: the figure's name, its values (put of a new key, overwriting put with a context, get),

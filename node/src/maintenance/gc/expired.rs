@@ -29,8 +29,11 @@ fn is_any_absent(cluster: &Cluster, rings: &ActiveRings) -> bool {
 }
 
 /// Scans all partitions of this node, for as long as a member or region is absent.
-pub(super) async fn drop_values(maintenance: &Maintenance, rings: &ActiveRings) {
+pub(super) async fn drop_values(maintenance: &Maintenance) {
     let (replica, cluster) = (&maintenance.replica, &maintenance.cluster);
+    let Some(rings) = &cluster.rings.active() else {
+        return;
+    };
     let partitions = (0..rings.placement().ring().partitions()).map(PartitionId);
     for partition in partitions.filter(|partition| rings.is_partition_primary(*partition)) {
         let mut after = None;
@@ -43,10 +46,11 @@ pub(super) async fn drop_values(maintenance: &Maintenance, rings: &ActiveRings) 
                 cluster.clock.expired_until_ms(),
                 maintenance.config.background.reap_grace_ms,
             );
+            // A record without siblings has no age, and the backlog metric counts it at once.
             let expired = page
                 .entries
                 .iter()
-                .filter(|(_, record)| record.is_deleted(wall_ms));
+                .filter(|(_, record)| gc::is_overdue(record, wall_ms, grace_ms));
             let merges = expired.filter_map(|(key, record)| {
                 let is_lww = cluster.bucket(key.bucket()).conflict == Conflict::Lww;
                 let quiet_ms = replica.records.garbage.quiet_ms(Some(record));

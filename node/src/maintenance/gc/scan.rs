@@ -60,7 +60,6 @@ pub(crate) async fn run(maintenance: Arc<Maintenance>) {
             Some(rings) if rings.layouts().in_transition() => continue,
             Some(rings) => {
                 marks::drop_stale(&maintenance.replica, &mut mark_ages).await;
-                expired::drop_values(&maintenance, &rings).await;
                 match regions::role(&maintenance.replica) {
                     GcRole::Coordinator(regions) => Scan::new(&maintenance, rings, Some(regions)).run().await,
                     GcRole::Blocked => Scan::new(&maintenance, rings, None).run().await,
@@ -72,6 +71,7 @@ pub(crate) async fn run(maintenance: Arc<Maintenance>) {
         if is_complete {
             metrics.set_next_scan(interval_ms);
         }
+        expired::drop_values(&maintenance).await;
     }
 }
 
