@@ -5,6 +5,10 @@ use dynamo_core::regions::FetchWindow;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
+/// A response up to this size is slow because of the round trip, which may have grown since it was measured. A
+/// full window of them is no larger than the smallest window of full responses.
+const SMALL_RESPONSE_BYTES: usize = 64 << 10;
+
 #[derive(Default)]
 pub(crate) struct FetchLimiter {
     window: Mutex<FetchWindow>,
@@ -38,12 +42,13 @@ impl FetchLimiter {
 
 impl FetchSlot<'_> {
     /// Adapts the window to the result of a fetch that was sent at the monotonic time `sent_ms`.
-    pub(crate) fn on_result(&self, is_ok: bool, sent_ms: u64, round_trip_ms: u64) {
-        let mut window = self.limiter.window.lock();
-        if is_ok {
-            window.on_response(sent_ms, clock::monotonic_ms(), round_trip_ms);
-        } else {
-            window.on_failure();
+    /// `response_bytes` is `None` after a failure.
+    pub(crate) fn on_result(&self, response_bytes: Option<usize>, sent_ms: u64, round_trip_ms: u64) {
+        let (mut window, now_ms) = (self.limiter.window.lock(), clock::monotonic_ms());
+        match response_bytes {
+            None => window.on_failure(),
+            Some(..=SMALL_RESPONSE_BYTES) => window.on_response(sent_ms, now_ms, now_ms - sent_ms),
+            Some(_) => window.on_response(sent_ms, now_ms, round_trip_ms),
         }
     }
 }
@@ -52,5 +57,29 @@ impl Drop for FetchSlot<'_> {
     fn drop(&mut self) {
         self.limiter.window.lock().release();
         self.limiter.released.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn small_responses_open_the_window_although_the_round_trip_has_grown() {
+        let memory = Semaphore::new(100);
+        for (bytes, expected) in [(SMALL_RESPONSE_BYTES, 8), (SMALL_RESPONSE_BYTES + 1, 2)] {
+            let limiter = FetchLimiter::default();
+            let fill = || std::iter::from_fn(|| limiter.acquire(&memory).now_or_never()).collect::<Vec<_>>();
+            let (slots, sent_ms) = (fill(), clock::monotonic_ms());
+            // Simulates the latency of the link.
+            tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
+            for slot in &slots {
+                slot.on_result(Some(bytes), sent_ms, 0);
+            }
+            drop(slots);
+            assert_eq!(fill().len(), expected);
+        }
     }
 }

@@ -67,7 +67,7 @@ pub(crate) struct LinkProgress {
     pub(crate) missed_ms: u64,
     /// The start time of each partition's last complete exchange.
     pub(crate) exchanged_ms: BTreeMap<PartitionId, u64>,
-    /// The shortest duration of a handshake since the link came up.
+    /// The round trip, estimated from the latest handshakes.
     pub(crate) round_trip_ms: u64,
     /// This cluster has all writes that the region acknowledged before this time.
     pub(crate) watermark_ms: Option<u64>,

@@ -19,6 +19,8 @@ use crate::{
 const ATTEMPTS: usize = 3;
 /// A failed attempt that took longer than this is not repeated.
 const QUICK_FAILURE: Duration = Duration::from_secs(2);
+/// The estimate of the round trip at most doubles per handshake, plus this step.
+const ROUND_TRIP_STEP_MS: u64 = 500;
 /// The shortest pause between two handshakes.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 
@@ -69,10 +71,11 @@ async fn perform(replica: &Arc<LocalReplica>, link: &RemoteRegion, join: Bytes) 
             if progress.up_since_ms.is_err() {
                 tracing::info!(region = %link.name, "the link to the region is up");
                 (progress.up_since_ms, progress.missed_ms) = (Ok(now_ms), now_ms);
-                progress.round_trip_ms = u64::MAX;
                 link.notification_due.notify_one();
             }
-            progress.round_trip_ms = progress.round_trip_ms.min(elapsed.as_millis() as u64);
+            // A route can get longer, but one slow handshake may only have waited for a connection or a disk.
+            let elapsed_ms = elapsed.as_millis() as u64;
+            progress.round_trip_ms = elapsed_ms.min(2 * progress.round_trip_ms + ROUND_TRIP_STEP_MS);
             if std::mem::replace(&mut progress.starts, response.starts) != response.starts {
                 progress.missed_ms = now_ms;
             }

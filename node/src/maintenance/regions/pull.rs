@@ -48,8 +48,11 @@ pub(super) async fn pull(
     });
     let bases = FetchBases::find(&replica.cluster.regions, link.id, keys);
     let reply = send_with_bases(replica, link, member, request, bases.digests()).await;
-    let round_trip_ms = link.progress.lock().round_trip_ms;
-    slot.on_result(reply.is_ok(), requested_ms, round_trip_ms);
+    let response_bytes = reply
+        .as_ref()
+        .ok()
+        .map(|reply| reply.step.as_ref().map_or(0, Response::encoded_len));
+    slot.on_result(response_bytes, requested_ms, link.progress.lock().round_trip_ms);
     let reply = reply.map_err(|problem| problem.message)?;
     // The link check rejects most old responses too, by the heartbeat in their profile.
     let accepts_stale = is_mutant("StalePullMerged");
