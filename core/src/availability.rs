@@ -19,11 +19,11 @@ use crate::transition::Layouts;
 use crate::types::{KeyHash, MemberId, PartitionId};
 use crate::version::{Actor, Content, Dot, KeyState, Seen, Sibling, Stamp};
 
+mod reachability;
 mod summary;
-mod vantage;
 
+pub use reachability::{ReachabilityReport, group_by_reachability};
 use summary::{Findings, RejectedRequests};
-pub use vantage::{Vantage, group_by_vantage};
 
 /// The failure that a simulated request to a member returns if the member did not report its status.
 const UNREACHABLE: ReplicaFailure = ReplicaFailure {

@@ -7,7 +7,7 @@ import { createRequire } from 'node:module';
 import { join } from 'node:path';
 import { fileURLToPath } from 'node:url';
 
-import { Browser } from '../../node/page/test/browser.mjs';
+import { Browser } from '../../node/ui/test/browser.mjs';
 
 /** The grid row of the operator's panels. They are omitted, because a local cluster has no operator. */
 const OPERATOR_ROW_Y = 49;

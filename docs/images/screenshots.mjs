@@ -3,8 +3,8 @@
 // usage: node docs/images/screenshots.mjs
 import { fileURLToPath } from 'node:url';
 
-import { Browser } from '../../node/page/test/browser.mjs';
-import { serve } from '../../node/page/test/serve.mjs';
+import { Browser } from '../../node/ui/test/browser.mjs';
+import { serve } from '../../node/ui/test/serve.mjs';
 
 const server = await serve();
 const browser = await Browser.start();

@@ -380,7 +380,7 @@ fn tests_wait_for_conditions() {
     for (path, text) in read_texts(|path| has_extension(path, "rs") && is_test(path)) {
         let paused = text.contains("start_paused")
             || text.contains("time::pause()")
-            || path.starts_with("testing/sim/tests/shell");
+            || path.starts_with("testing/sim/tests/requests");
         let mut function = String::new();
         let mut commented = 0;
         for (number, line) in text.lines().enumerate() {

@@ -13,7 +13,7 @@ use std::{future::Future, net::SocketAddr, path::Path, sync::Arc, time::Duration
 use anyhow::Context as _;
 use axum::serve::Listener;
 use dynamo_clock as clock;
-use dynamo_lane::{CLIENT_MESSAGE_BYTES_MAX, link};
+use dynamo_mux::{CLIENT_MESSAGE_BYTES_MAX, link};
 use dynamo_proto::{
     admin::admin_server::{self, AdminServer},
     peer::{peer_server::PeerServer, region_server::RegionServer},

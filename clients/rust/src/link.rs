@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use dynamo_lane::{ClientProtocol, Mux, MuxError};
+use dynamo_mux::{ClientProtocol, Mux, MuxError};
 use dynamo_proto::v1::{self, request::Request as WireRequest, response::Response as WireResponse};
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::{

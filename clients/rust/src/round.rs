@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dynamo_lane::REQUEST_BYTES_MAX;
+use dynamo_mux::REQUEST_BYTES_MAX;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep_until};
 use tonic::Code;

@@ -7,7 +7,7 @@ use std::{
 };
 
 use dynamo_core::types::ClusterId;
-use dynamo_lane::{MuxError, REQUEST_BYTES_MAX};
+use dynamo_mux::{MuxError, REQUEST_BYTES_MAX};
 use dynamo_proto::{
     CLUSTER_METADATA,
     v1::{

@@ -47,13 +47,13 @@ mod layouts;
 mod queue;
 mod slots;
 mod steps;
-mod strays;
 mod sync;
+mod unowned;
 
 pub use layouts::{FencingError, Layouts};
 pub use slots::{Slot, slots};
-pub use strays::Strays;
 pub use sync::{RingSync, SyncProgress};
+pub use unowned::UnownedPartitions;
 
 /// Maximum number of proposed rings that a later proposal has superseded but that may still receive writes.
 /// Each additional member that is declared dead allows one more proposal.

@@ -9,7 +9,7 @@ use dynamo_core::ring::Ring;
 
 use super::support::{CLUSTER, Random, entry, id, ring, view};
 
-/// The number of random seeds in a full run (`DYNAMO_TEST_WHOLE`) and in a regular run.
+/// The number of random seeds in a full run (`DYNAMO_TEST_FULL`) and in a regular run.
 const SEEDS: (u64, u64) = (200, 50);
 
 struct Cluster {

@@ -16,7 +16,7 @@ const STEP: usize = 18;
 /// Replaces `STEP` in a regular test run.
 const STEP_REGULAR: usize = 10 * STEP;
 
-/// Returns true in a full run (`DYNAMO_TEST_WHOLE`), which tests all cases instead of a sample.
+/// Returns true in a full run (`DYNAMO_TEST_FULL`), which tests all cases instead of a sample.
 fn is_full_run() -> bool {
     dynamo_history::case_count(1, 0) == 1
 }

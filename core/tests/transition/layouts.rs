@@ -6,7 +6,7 @@ use std::sync::Arc;
 use dynamo_core::membership::RingVersion;
 use dynamo_core::ring::{DesiredRing, Member, Placement, PlanError, Ring, plan};
 use dynamo_core::transition::{
-    FencingError, Layouts, LocalProgress, RingSync, Step, StepMark, Strays, Transition,
+    FencingError, Layouts, LocalProgress, RingSync, Step, StepMark, Transition, UnownedPartitions,
 };
 use dynamo_core::types::{ClusterId, Incarnation, KeyHash, MemberId, PartitionId, Zone};
 
@@ -315,7 +315,7 @@ fn strays_are_erased_only_after_all_owners_confirm_under_current_ring() {
     let version = RingVersion::from(layouts.base().ring().as_ref());
     let all = || (0..32).map(PartitionId);
     let held = |partition: &PartitionId| layouts.is_primary(hash(&base, partition.0), &name(0));
-    let mut strays = Strays::default();
+    let mut strays = UnownedPartitions::default();
     strays.reset(&layouts, &name(0), all());
     assert_eq!(strays.count(), all().filter(|partition| !held(partition)).count());
     assert!(strays.count() > 0 && strays.erasable(&layouts).is_none());
@@ -356,7 +356,7 @@ fn strays_are_not_erased_on_confirmation_from_dead_members() {
     let alive = Layouts::from_transition(&proposed(0, &base, &[0, 1, 2, 4], &[]).0, None);
     let dead = Layouts::from_transition(&proposed(0, &base, &[0, 1, 2, 4], &[3]).0, None);
     let version = RingVersion::from(&base);
-    let mut strays = Strays::default();
+    let mut strays = UnownedPartitions::default();
     strays.reset(&alive, &name(0), (0..32).map(PartitionId));
     let count = strays.count();
     let mut confirmed_earlier = strays.clone();

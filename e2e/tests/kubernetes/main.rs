@@ -4,7 +4,7 @@
 //! `DynamoCluster` with six members, the lab. Its image has fault hooks, which the release image lacks.
 //!
 //! Arguments select scenarios by substring, along with their prerequisites. Without arguments, the scenarios
-//! for `make test` run; `DYNAMO_TEST_WHOLE=1` adds the rest. The tests need a Kubernetes cluster that has the
+//! for `make test` run; `DYNAMO_TEST_FULL=1` adds the rest. The tests need a Kubernetes cluster that has the
 //! images: create one with `e2e/kind/up`, or set `KUBECONFIG`.
 
 mod cancelled_restore;
@@ -68,7 +68,7 @@ enum When {
     Always,
     /// In every run, as a prerequisite of all later scenarios.
     Needed,
-    /// Only with `DYNAMO_TEST_WHOLE=1`, which `make soak` sets.
+    /// Only with `DYNAMO_TEST_FULL=1`, which `make soak` sets.
     Whole,
     /// Only if selected by name, because it has requirements that not every host meets.
     Named,

@@ -12,7 +12,7 @@ mod ui;
 
 use std::sync::Arc;
 
-use dynamo_lane::Traffic;
+use dynamo_mux::Traffic;
 
 use crate::{
     cluster::Cluster, config::Config, coordinator::Coordinator, faults::Faults, maintenance::Maintenance,

@@ -1,4 +1,4 @@
-//! Serves replica reads and writes from peers, which arrive on dedicated connections ([`dynamo_lane::link`]).
+//! Serves replica reads and writes from peers, which arrive on dedicated connections ([`dynamo_mux::link`]).
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use dynamo_core::{
     types::MemberId,
     version::{KeyState, WriteId},
 };
-use dynamo_lane::{MuxService, PeerProtocol, StartedRequest, link};
+use dynamo_mux::{MuxService, PeerProtocol, StartedRequest, link};
 use dynamo_proto::peer::{
     ReadRequest, ReadResponse, Refusal, ReplicaRequest, ReplicaRequests, ReplicaResponse, WriteRequest,
     WriteResponse, replica_request::Request as RequestKind, replica_response::Response as ResponseKind,

@@ -24,7 +24,7 @@ use dynamo_core::{
     types::MemberId,
     version::STATE_FORMAT_VERSION,
 };
-use dynamo_lane::{
+use dynamo_mux::{
     Mux, PeerProtocol, Traffic,
     link::{Link, LinkConfig},
 };

@@ -7,7 +7,7 @@ use arc_swap::ArcSwapOption;
 use dynamo_core::{
     is_mutant,
     membership::RingVersion,
-    transition::{Layouts, RingSync, Step, Strays, SyncProgress},
+    transition::{Layouts, RingSync, Step, SyncProgress, UnownedPartitions},
     types::{MemberId, PartitionId},
 };
 use parking_lot::{Mutex, MutexGuard};
@@ -33,7 +33,7 @@ pub(crate) struct Rings {
     marks_cleared: Mutex<Option<RingVersion>>,
     /// When this node started to pull the partitions that it gains in the newest ring.
     pull_started_at: Mutex<Option<Instant>>,
-    strays: Mutex<Strays>,
+    unowned: Mutex<UnownedPartitions>,
     /// The newest ring known to any sender of an early write: a write that this node accepted before a ring
     /// listed it.
     early_write_ring: Mutex<Option<RingVersion>>,
@@ -130,8 +130,8 @@ impl Rings {
         self.sync.lock().as_mut().map(action)
     }
 
-    pub(crate) fn with_strays<T>(&self, action: impl FnOnce(&mut Strays) -> T) -> T {
-        action(&mut self.strays.lock())
+    pub(crate) fn with_unowned<T>(&self, action: impl FnOnce(&mut UnownedPartitions) -> T) -> T {
+        action(&mut self.unowned.lock())
     }
 
     /// Plans which partitions this node must pull for the newest ring of a transition. Keeps the progress if
@@ -167,16 +167,16 @@ impl Rings {
 
     /// Handles a change of the base ring: schedules the partitions that this node no longer holds under any
     /// ring for handoff to their owners.
-    pub(crate) fn schedule_strays(&self, previous: &ActiveRings, layouts: &Layouts) {
-        let mut strays = self.strays.lock();
+    pub(crate) fn schedule_unowned(&self, previous: &ActiveRings, layouts: &Layouts) {
+        let mut unowned = self.unowned.lock();
         let q = layouts.base().ring().partitions();
         // A member that held a partition before it was split in two holds both halves.
         let same_q = previous.placement().ring().partitions() == q;
         let stored = (0..q).map(PartitionId).filter(|partition| {
-            same_q && (previous.is_primary_in_any_ring(*partition) || strays.contains(*partition))
+            same_q && (previous.is_primary_in_any_ring(*partition) || unowned.contains(*partition))
         });
         let stored: Vec<PartitionId> = stored.collect();
-        strays.reset(layouts, previous.me(), stored);
+        unowned.reset(layouts, previous.me(), stored);
     }
 }
 

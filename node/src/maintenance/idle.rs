@@ -26,7 +26,7 @@ impl Maintenance {
                 .rings
                 .active()
                 .is_some_and(|rings| !rings.layouts().in_transition())
-            && self.cluster.rings.with_strays(|strays| strays.count()) == 0
+            && self.cluster.rings.with_unowned(|unowned| unowned.count()) == 0
             && !self.replica.trust.is_suspect_anywhere()
             && self.replica.records.hints.is_empty()
             && self.cluster.peers.with_detector(are_all_reachable)

@@ -68,7 +68,7 @@ mod gossip;
 
 mod idle;
 
-mod inherit;
+mod promise_transfer;
 
 pub(crate) mod store_health;
 
@@ -139,7 +139,7 @@ pub(crate) fn start(maintenance: &Arc<Maintenance>, coordinator: &Arc<Coordinato
     for _ in 0..transition::CONCURRENT_PULLS {
         tasks.spawn_loop("partition transfer", transition::pull_gained_partitions(shared()));
     }
-    tasks.spawn_loop("stray records", transition::stray_loop(shared()));
+    tasks.spawn_loop("stray records", transition::unowned_loop(shared()));
     tasks.spawn_loop("garbage collection", gc::run(shared()));
     tasks.spawn_loop("refetch", refetch::run(shared()));
     tasks.spawn_loop("read repair", read_repair::run(Arc::clone(coordinator)));

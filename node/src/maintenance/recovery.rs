@@ -15,7 +15,7 @@ use dynamo_core::{
 };
 use dynamo_storage::metadata;
 
-use super::{Task, anti_entropy, bulk, inherit::Inheritance};
+use super::{Task, anti_entropy, bulk, promise_transfer::PromiseTransfer};
 use crate::{maintenance::Maintenance, replica::LocalReplica};
 
 /// Pulls one partition from another primary to recover a store that may have lost writes, if a pull can start
@@ -41,7 +41,7 @@ pub(crate) async fn step(maintenance: &Arc<Maintenance>) -> bool {
         }
         return false;
     };
-    let inheritance = Inheritance::fetch(&maintenance.replica, partition, &source).await;
+    let promises = PromiseTransfer::fetch(&maintenance.replica, partition, &source).await;
     // Skip the bulk copy for a rolled-back store. It has most of the data, and needs a per-key comparison to
     // detect keys that were deleted since.
     if maintenance
@@ -71,7 +71,7 @@ pub(crate) async fn step(maintenance: &Arc<Maintenance>) -> bool {
         .await;
     }
     // Records that compared equal may come from local writes that are not synced yet.
-    let synced = !report.merged || inheritance.store(&maintenance.replica).await;
+    let synced = !report.merged || promises.store(&maintenance.replica).await;
     let report = if synced { report } else { ExchangeReport::default() };
     let outcome = maintenance.replica.trust.with_recovery(|recovery| {
         let is_newly_suspect = recovery.is_newly_suspect(partition, &source, &report);

@@ -28,7 +28,7 @@ use dynamo_storage::{
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::{Task, anti_entropy, bulk, gc::unmark, idle, inherit::Inheritance};
+use super::{Task, anti_entropy, bulk, gc::unmark, idle, promise_transfer::PromiseTransfer};
 use crate::{
     cluster::{ActiveRings, membership::Membership, step_name},
     gossip,
@@ -41,7 +41,7 @@ use crate::{
 pub(super) const CONCURRENT_PULLS: usize = 2;
 /// Interval between scans for stray records: records in partitions that no ring assigns to this node. A ring
 /// transition schedules its own strays without a scan.
-const STRAYS_INTERVAL: Duration = Duration::from_mins(1);
+const UNOWNED_SCAN_INTERVAL: Duration = Duration::from_mins(1);
 /// Number of records erased per batch from a partition that this node no longer holds.
 const ERASE_BATCH_RECORDS: usize = 256;
 
@@ -164,7 +164,7 @@ async fn pull_next(maintenance: &Arc<Maintenance>) -> bool {
         return false;
     };
     maintenance.cluster.rings.on_pull_started();
-    let inheritance = Inheritance::fetch(&maintenance.replica, partition, &member).await;
+    let promises = PromiseTransfer::fetch(&maintenance.replica, partition, &member).await;
     bulk::copy_partition(maintenance, Task::Transfer, partition, &member).await;
     let report = anti_entropy::run(
         maintenance,
@@ -175,8 +175,7 @@ async fn pull_next(maintenance: &Arc<Maintenance>) -> bool {
     )
     .await;
     // Records that compared equal may come from local writes that are not synced yet.
-    let complete =
-        report.is_some_and(|report| report.complete) && inheritance.store(&maintenance.replica).await;
+    let complete = report.is_some_and(|report| report.complete) && promises.store(&maintenance.replica).await;
     maintenance.cluster.rings.with_sync(|sync| {
         // Do not credit the pull to a replacement ring, whose pulls may start only once all members know it.
         if sync.ring() == ring {
@@ -191,7 +190,7 @@ async fn pull_next(maintenance: &Arc<Maintenance>) -> bool {
 
 /// Runs the loop that finds records in partitions that no ring assigns to this node, hands them off to their
 /// owners and erases them.
-pub(super) async fn stray_loop(maintenance: Arc<Maintenance>) {
+pub(super) async fn unowned_loop(maintenance: Arc<Maintenance>) {
     let mut last_scan: Option<Instant> = None;
     loop {
         let rings = maintenance.cluster.rings.active().filter(|_| {
@@ -202,19 +201,19 @@ pub(super) async fn stray_loop(maintenance: Arc<Maintenance>) {
             idle(&maintenance).await;
             continue;
         };
-        let has_no_strays = maintenance.cluster.rings.with_strays(|strays| strays.count()) == 0;
-        if has_no_strays && last_scan.is_none_or(|at| at.elapsed() > STRAYS_INTERVAL) {
-            match find_strays(&maintenance.replica.records, &rings).await {
-                Ok(stray_partitions) => {
+        let has_no_unowned = maintenance.cluster.rings.with_unowned(|unowned| unowned.count()) == 0;
+        if has_no_unowned && last_scan.is_none_or(|at| at.elapsed() > UNOWNED_SCAN_INTERVAL) {
+            match find_unowned(&maintenance.replica.records, &rings).await {
+                Ok(unowned) => {
                     last_scan = Some(Instant::now());
-                    if !stray_partitions.is_empty() {
-                        let partitions = stray_partitions.len();
+                    if !unowned.is_empty() {
+                        let partitions = unowned.len();
                         tracing::info!(
                             partitions,
                             "found records in partitions that this node does not own; handing off stray \
                              records to their owners"
                         );
-                        maintenance.replica.schedule_strays(&rings, stray_partitions);
+                        maintenance.replica.schedule_unowned(&rings, unowned);
                     }
                 }
                 Err(error) => tracing::warn!(%error, "failed to scan for stray records"),
@@ -227,22 +226,22 @@ pub(super) async fn stray_loop(maintenance: Arc<Maintenance>) {
 }
 
 /// Returns the partitions in which this node has records although no ring assigns them to it.
-async fn find_strays(
+async fn find_unowned(
     records: &Records,
     rings: &Arc<ActiveRings>,
 ) -> Result<BTreeSet<PartitionId>, StoreError> {
     let rings = Arc::clone(rings);
     read_store(&records.store, "scanning for stray records", move |store| {
         let ring = rings.placement().ring();
-        let mut stray_partitions = BTreeSet::new();
+        let mut unowned = BTreeSet::new();
         for partition in (0..ring.partitions()).map(PartitionId) {
             let hashes = ring.range(partition);
             if !rings.is_primary_in_any_ring(partition) && records::has_any(store, &HashRange::all(&hashes))?
             {
-                stray_partitions.insert(partition);
+                unowned.insert(partition);
             }
         }
-        Ok(stray_partitions)
+        Ok(unowned)
     })
     .await
 }
@@ -253,7 +252,7 @@ async fn hand_off_next(maintenance: &Arc<Maintenance>, rings: &ActiveRings) -> b
     let next = maintenance
         .cluster
         .rings
-        .with_strays(|strays| strays.next(rings.layouts(), &is_reachable, clock::random_u64()));
+        .with_unowned(|unowned| unowned.next(rings.layouts(), &is_reachable, clock::random_u64()));
     let Some((partition, owner)) = next else {
         return false;
     };
@@ -267,7 +266,7 @@ async fn hand_off_next(maintenance: &Arc<Maintenance>, rings: &ActiveRings) -> b
     maintenance
         .cluster
         .rings
-        .with_strays(|strays| strays.on_exchange_ended(base, partition, &owner, complete));
+        .with_unowned(|unowned| unowned.on_exchange_ended(base, partition, &owner, complete));
     complete
 }
 
@@ -275,7 +274,7 @@ async fn erase_next(maintenance: &Maintenance, rings: &ActiveRings) -> bool {
     let Some(partition) = maintenance
         .cluster
         .rings
-        .with_strays(|strays| strays.erasable(rings.layouts()))
+        .with_unowned(|unowned| unowned.erasable(rings.layouts()))
     else {
         return false;
     };
@@ -286,7 +285,7 @@ async fn erase_next(maintenance: &Maintenance, rings: &ActiveRings) -> bool {
                 records,
                 "erased a partition that this node no longer holds"
             );
-            maintenance.replica.on_stray_erased(partition);
+            maintenance.replica.on_unowned_erased(partition);
             true
         }
         Err(error) => {

@@ -75,7 +75,7 @@ impl LocalReplica {
                 .set_peers(members.filter(|member| *member != me).collect());
             self.on_base_changed(&layouts, &me, quorum);
             if let Some(previous) = &previous {
-                self.cluster.rings.schedule_strays(previous, &layouts);
+                self.cluster.rings.schedule_unowned(previous, &layouts);
             }
         }
         self.retain_trees(&layouts, &me);
@@ -139,7 +139,7 @@ impl LocalReplica {
                 || self
                     .cluster
                     .rings
-                    .with_strays(|strays| strays.contains(*partition))
+                    .with_unowned(|unowned| unowned.contains(*partition))
         };
         self.records
             .trees
@@ -157,7 +157,7 @@ impl LocalReplica {
     /// Schedules `partitions`, which this node stores but no longer owns, for handoff to their owners. Does
     /// nothing if the base ring differs from `scanned_under`, the rings of the scan that found them; the scan
     /// will run again.
-    pub(crate) fn schedule_strays(
+    pub(crate) fn schedule_unowned(
         &self,
         scanned_under: &ActiveRings,
         partitions: impl IntoIterator<Item = PartitionId>,
@@ -169,17 +169,17 @@ impl LocalReplica {
         if let Some(rings) = self.cluster.rings.active().filter(has_same_base) {
             self.cluster
                 .rings
-                .with_strays(|strays| strays.reset(rings.layouts(), rings.me(), partitions));
+                .with_unowned(|unowned| unowned.reset(rings.layouts(), rings.me(), partitions));
             self.retain_trees(rings.layouts(), rings.me());
         }
     }
 
     /// Records that a partition that this node no longer owns has been erased after its handoff.
-    pub(crate) fn on_stray_erased(&self, partition: PartitionId) {
+    pub(crate) fn on_unowned_erased(&self, partition: PartitionId) {
         let _guard = self.cluster.rings.update_lock();
         self.cluster
             .rings
-            .with_strays(|strays| strays.on_erased(partition));
+            .with_unowned(|unowned| unowned.on_erased(partition));
         if let Some(rings) = self.cluster.rings.active() {
             self.retain_trees(rings.layouts(), rings.me());
         }

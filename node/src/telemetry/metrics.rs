@@ -11,7 +11,7 @@ use std::{
 
 use dynamo_clock as clock;
 use dynamo_core::anti_entropy::ExchangeReport;
-use dynamo_lane::Traffic;
+use dynamo_mux::Traffic;
 use dynamo_storage::Store;
 use opentelemetry::{
     KeyValue,

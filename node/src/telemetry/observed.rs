@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use dynamo_lane::{MessageCounters, Traffic};
+use dynamo_mux::{MessageCounters, Traffic};
 use dynamo_storage::{DiskUsage, Store, StoreCounters};
 use opentelemetry::{KeyValue, metrics::Meter};
 use parking_lot::Mutex;

@@ -1,4 +1,4 @@
-//! The web page's API (`node/page/README.md`) and its access checks.
+//! The web page's API (`node/ui/README.md`) and its access checks.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use tokio::{
 
 use crate::harness::{Cluster, ClusterSpec, fast, get, put, until, until_ok};
 
-const CONTRACT: &str = include_str!("../../page/README.md");
+const CONTRACT: &str = include_str!("../../ui/README.md");
 const LOCAL: &str = "host: localhost:9700\r\n";
 
 /// A response from the HTTP port.

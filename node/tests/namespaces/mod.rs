@@ -2,7 +2,7 @@
 //! partitioned, and lose their disks. Fault injection hooks (feature `faults`) cover faults that the
 //! operating system cannot produce.
 //!
-//! `testing/sim/tests/runs/scenarios.rs` runs many of the same scenarios in the simulator. These tests
+//! `testing/sim/tests/cluster/scenarios.rs` runs many of the same scenarios in the simulator. These tests
 //! require root and the `ip`, `iptables`, `nsenter` and `unshare` binaries.
 
 mod network;

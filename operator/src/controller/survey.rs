@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use dynamo_core::availability::{Vantage, group_by_vantage};
+use dynamo_core::availability::{ReachabilityReport, group_by_reachability};
 use dynamo_proto::{admin as pb, brief};
 use futures::future::join_all;
 
@@ -57,10 +57,10 @@ fn groups_without_availability(briefs: &[Result<BriefReport, AdminError>]) -> Ve
     let responses: Vec<(usize, &BriefReport)> = responses
         .filter_map(|(index, brief)| Some((index, brief.as_ref().ok()?)))
         .collect();
-    let vantages = responses.iter().map(|(_, brief)| {
+    let reports = responses.iter().map(|(_, brief)| {
         let report = &brief.report;
         let cluster = report.cluster_id.map(|id| id.0);
-        Vantage {
+        ReachabilityReport {
             member: &report.member_id,
             rings: (
                 cluster,
@@ -75,7 +75,7 @@ fn groups_without_availability(briefs: &[Result<BriefReport, AdminError>]) -> Ve
         let availability = brief.report.availability.as_ref();
         availability.is_some_and(|availability| !brief::is_cluster_wide(availability))
     };
-    let groups = group_by_vantage(&vantages.collect::<Vec<_>>()).into_iter();
+    let groups = group_by_reachability(&reports.collect::<Vec<_>>()).into_iter();
     let groups = groups.map(|group| {
         let members = group.into_iter().map(|position| responses[position]);
         members.filter(is_estimate).map(|(index, _)| index).collect()

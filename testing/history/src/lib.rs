@@ -19,10 +19,10 @@ macro_rules! assert_read {
     };
 }
 
-/// Returns true if tests should run exhaustively (`DYNAMO_TEST_WHOLE`, as in `make soak`) instead of the
+/// Returns true if tests should run exhaustively (`DYNAMO_TEST_FULL`, as in `make soak`) instead of the
 /// fixed subset for routine runs.
 pub fn is_exhaustive() -> bool {
-    std::env::var_os("DYNAMO_TEST_WHOLE").is_some()
+    std::env::var_os("DYNAMO_TEST_FULL").is_some()
 }
 
 /// Returns the number of seeds, cases or schedules to run: `exhaustive` in such runs, otherwise `regular`.

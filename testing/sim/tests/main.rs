@@ -2,6 +2,6 @@
 
 #![allow(clippy::panic, clippy::unwrap_used, reason = "tests")]
 
-mod runs;
+mod cluster;
+mod requests;
 mod scale;
-mod shell;

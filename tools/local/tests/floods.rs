@@ -297,7 +297,7 @@ impl Storm {
     }
 }
 
-/// With `DYNAMO_TEST_WHOLE`, uses 5,000 connections and one minute per storm.
+/// With `DYNAMO_TEST_FULL`, uses 5,000 connections and one minute per storm.
 #[tokio::test(flavor = "multi_thread")]
 async fn connection_storms_do_not_lock_out_clients() {
     let _exclusive = lock_exclusive().await;

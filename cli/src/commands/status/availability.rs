@@ -3,7 +3,7 @@
 //! A node computes the availability by querying every member, so requesting it from every node would have
 //! quadratic cost. Nodes that use the same ring and reach the same members share one node's result.
 
-use dynamo_core::availability::{Vantage, group_by_vantage};
+use dynamo_core::availability::{ReachabilityReport, group_by_reachability};
 use dynamo_proto::{
     admin::{Availability, StatusResponse},
     brief,
@@ -48,23 +48,23 @@ fn availability_of(result: &NodeResult<StatusResponse>) -> Option<&Availability>
 /// empty.
 fn groups_without_availability(results: &[NodeResult<StatusResponse>]) -> Vec<Vec<usize>> {
     let responses = results.iter().enumerate();
-    let (indexes, vantages): (Vec<usize>, Vec<_>) = responses
+    let (indexes, reports): (Vec<usize>, Vec<_>) = responses
         .filter_map(|(index, result)| {
             let status = result.response.as_ref().ok()?;
             let unreached = status.unreached.iter();
             let ring = (status.ring_epoch, status.ring_hash);
-            let vantage = Vantage {
+            let report = ReachabilityReport {
                 member: &status.member_id,
                 rings: (&status.cluster_id, ring, status.transition.is_some()),
                 unreached: unreached.map(|member| member.member_id.as_str()).collect(),
             };
-            Some((index, vantage))
+            Some((index, report))
         })
         .unzip();
     let is_estimate = |index: &usize| {
         availability_of(&results[*index]).is_some_and(|availability| !brief::is_cluster_wide(availability))
     };
-    let groups = group_by_vantage(&vantages).into_iter().map(|group| {
+    let groups = group_by_reachability(&reports).into_iter().map(|group| {
         let members = group.into_iter().map(|position| indexes[position]);
         members.filter(is_estimate).collect()
     });

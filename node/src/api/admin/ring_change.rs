@@ -201,7 +201,7 @@ fn describe_transition(
         base_epoch: base.epoch(),
         base_hash: base.hash(),
         base_members: names(base),
-        strays: rings.with_strays(|strays| strays.count()) as u32,
+        strays: rings.with_unowned(|unowned| unowned.count()) as u32,
         kept_members: transition
             .retained_members()
             .iter()
@@ -448,7 +448,7 @@ mod tests {
         assert_eq!(before.step, "reading");
         assert_eq!(before.waits_for, ["n0"]);
 
-        rings.schedule_strays(&old, new.layouts());
+        rings.schedule_unowned(&old, new.layouts());
         let after = describe_transition(&transition, Some(&new), &rings, false);
         assert_eq!((after.base_epoch, after.next_epoch, after.strays), (2, 0, 4));
         assert!(after.step.is_empty() && after.waits_for.is_empty(), "{after:?}");

@@ -1,4 +1,4 @@
-//! Request and response bodies of the page's API. `node/page/README.md` documents every field.
+//! Request and response bodies of the page's API. `node/ui/README.md` documents every field.
 
 use serde::{Deserialize, Serialize, Serializer};
 

@@ -1,4 +1,4 @@
-//! The web page: its static files and its JSON API. `node/page/README.md` specifies the API.
+//! The web page: its static files and its JSON API. `node/ui/README.md` specifies the API.
 //!
 //! ```text
 //!   browser ─▶ host (origin check) ─▶ cache ─▶ cluster ─▶ admin::status of every member
@@ -85,32 +85,29 @@ pub(crate) fn routes(api: &Arc<Api>) -> Router<Arc<Api>> {
         std::future::ready(list_buckets(&api, &counter, method == Method::POST))
     };
     Router::new()
-        .route("/", file(HTML, include_str!("../../../page/index.html")))
-        .route("/page.css", file(CSS, include_str!("../../../page/page.css")))
-        .route("/page.js", file(SCRIPT, include_str!("../../../page/page.js")))
-        .route("/ring.js", file(SCRIPT, include_str!("../../../page/ring.js")))
+        .route("/", file(HTML, include_str!("../../../ui/index.html")))
+        .route("/page.css", file(CSS, include_str!("../../../ui/page.css")))
+        .route("/page.js", file(SCRIPT, include_str!("../../../ui/page.js")))
+        .route("/ring.js", file(SCRIPT, include_str!("../../../ui/ring.js")))
         .route(
             "/cluster.js",
-            file(SCRIPT, include_str!("../../../page/cluster.js")),
+            file(SCRIPT, include_str!("../../../ui/cluster.js")),
         )
-        .route("/dom.js", file(SCRIPT, include_str!("../../../page/dom.js")))
+        .route("/dom.js", file(SCRIPT, include_str!("../../../ui/dom.js")))
         .route(
             "/traffic.js",
-            file(SCRIPT, include_str!("../../../page/traffic.js")),
+            file(SCRIPT, include_str!("../../../ui/traffic.js")),
         )
         .route(
             "/buckets.js",
-            file(SCRIPT, include_str!("../../../page/buckets.js")),
+            file(SCRIPT, include_str!("../../../ui/buckets.js")),
         )
-        .route(
-            "/lookup.js",
-            file(SCRIPT, include_str!("../../../page/lookup.js")),
-        )
+        .route("/lookup.js", file(SCRIPT, include_str!("../../../ui/lookup.js")))
         .route(
             "/regions.js",
-            file(SCRIPT, include_str!("../../../page/regions.js")),
+            file(SCRIPT, include_str!("../../../ui/regions.js")),
         )
-        .route("/top.js", file(SCRIPT, include_str!("../../../page/top.js")))
+        .route("/top.js", file(SCRIPT, include_str!("../../../ui/top.js")))
         .route("/ui/v1/cluster", get(get_cluster))
         .route("/ui/v1/top", get(get_top))
         .route("/ui/v1/buckets", get(buckets.clone()).post(buckets))

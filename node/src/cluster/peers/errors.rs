@@ -1,7 +1,7 @@
 //! Classifies failed peer calls for the coordinator and the failure detector.
 
 use dynamo_core::coordinator::{FailureKind, ReplicaFailure};
-use dynamo_lane::MuxError;
+use dynamo_mux::MuxError;
 use dynamo_proto::peer::Refusal;
 use tonic::{Code, Status};
 

@@ -4,7 +4,7 @@
 //!   every node       handshake   checks each link, merges registrations and bucket policies
 //!                    notify      reports the keys that its clients wrote; the callee pulls them
 //!                    exchange    anti-entropy for the partitions of which it is the first available primary
-//!   one node         steward     advances the roster: joining, heartbeats, unlinking
+//!   one node         roster      advances the roster: joining, heartbeats, unlinking
 //!                    watermark   proves the time before which this region has all writes of another region
 //!   any callee       relay       passes a region's reads to the members that have the data
 //!                    gc          collects this region's votes on tombstone garbage collection
@@ -38,9 +38,9 @@ pub(crate) mod notify;
 mod pull;
 mod quorums;
 pub(crate) mod relay;
+mod roster;
 pub(crate) mod source_report;
 pub(crate) mod status;
-mod steward;
 pub(crate) mod watermark;
 
 /// The longest pause of the tasks that poll for work.
@@ -63,7 +63,7 @@ pub(super) async fn run(maintenance: Arc<Maintenance>) {
         }
     }
     let mut tasks = JoinSet::new();
-    tasks.spawn(steward::run(Arc::clone(&maintenance)));
+    tasks.spawn(roster::run(Arc::clone(&maintenance)));
     tasks.spawn(exchange::run(Arc::clone(&maintenance)));
     let mut previous = roster.get();
     loop {

@@ -1,4 +1,4 @@
-//! Advances the replication watermark of one other region. The steward runs the [`WatermarkTracker`], and
+//! Advances the replication watermark of one other region. The first reachable member runs the [`WatermarkTracker`], and
 //! sends each member the watermark as a reading of that member's own monotonic clock.
 
 use std::{
@@ -17,7 +17,7 @@ use dynamo_core::{
 use dynamo_proto::peer::{MemberTime, RegionWatermarkRequest, RegionWatermarkResponse, SourceReportRequest};
 use futures::future::join_all;
 
-use super::{Request, Response, call, notify, poll_interval, steward::is_steward};
+use super::{Request, Response, call, notify, poll_interval, roster::is_first_reachable};
 use crate::{
     cluster::regions::{LocalRepair, RemoteRegion},
     failure::Failure,
@@ -40,7 +40,7 @@ pub(super) async fn run(replica: Arc<LocalReplica>, link: Arc<RemoteRegion>) {
     };
     loop {
         notify::check_stall(&replica, &link);
-        if is_steward(&replica) && link.profile_if_up().is_some() {
+        if is_first_reachable(&replica) && link.profile_if_up().is_some() {
             task.take_checkpoint().await;
         }
         tokio::time::sleep(poll_interval(&replica).max(INTERVAL_MIN)).await;
@@ -158,7 +158,7 @@ impl WatermarkTask<'_> {
     }
 }
 
-/// Adopts the steward's watermark and repair.
+/// Adopts the first reachable member's watermark and repair.
 ///
 /// # Errors
 /// UNAVAILABLE if this node does not list the region.

@@ -2,7 +2,7 @@
 // [method, argument] that calls a method of Browser. Each line on standard output is a call's result as JSON.
 import { createInterface } from 'node:readline';
 
-import { Browser } from '../../../page/test/browser.mjs';
+import { Browser } from '../../../ui/test/browser.mjs';
 
 const browser = await Browser.start();
 try {

@@ -61,7 +61,7 @@ impl ColdReads {
         self.waiting.contains_key(key)
     }
 
-    fn has_room(&self, key: &StorageKey) -> bool {
+    fn has_capacity(&self, key: &StorageKey) -> bool {
         (self.waiting.len() < self.keys_max || self.is_waiting(key))
             && self.operations < QUEUE_OPERATIONS_MAX
             && self.bytes < QUEUE_BYTES_MAX
@@ -88,7 +88,7 @@ impl Committer {
             return waiting.all(|operation| self.load_cached(operation, group));
         }
         operation.written_key().is_some_and(|key| {
-            reads.has_room(key) || (!reads.is_waiting(key) && self.load_cached(operation, group))
+            reads.has_capacity(key) || (!reads.is_waiting(key) && self.load_cached(operation, group))
         })
     }
 
@@ -110,7 +110,7 @@ impl Committer {
             return self.prepare(operation, group);
         }
         let key = key.clone();
-        if !self.cold_reads.has_room(&key) {
+        if !self.cold_reads.has_capacity(&key) {
             self.resume(&key, group)?;
             return self.prepare(operation, group);
         }

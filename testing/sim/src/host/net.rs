@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
 use dynamo_core::types::digest_u64;
-use dynamo_lane::link::PREFACE;
+use dynamo_mux::link::PREFACE;
 use hyper_util::rt::TokioIo;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};

@@ -5,18 +5,18 @@
 //! code, so the following seeds are tried too.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-#[path = "../runs/combinations.rs"]
+#[path = "../cluster/combinations.rs"]
 mod combinations;
-#[path = "../runs/conditional_plans.rs"]
+#[path = "../cluster/conditional_plans.rs"]
 mod conditional_plans;
 #[allow(dead_code, reason = "shared with the other runs")]
-#[path = "../runs/plans.rs"]
+#[path = "../cluster/plans.rs"]
 mod plans;
 #[allow(dead_code, reason = "shared with the other runs")]
-#[path = "../runs/region_plans.rs"]
+#[path = "../cluster/region_plans.rs"]
 mod region_plans;
 #[allow(dead_code, reason = "shared with the other runs")]
-#[path = "../runs/support.rs"]
+#[path = "../cluster/support.rs"]
 mod support;
 
 mod classic;

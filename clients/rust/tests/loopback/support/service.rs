@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dynamo_lane::{BackpressureLimits, ClientProtocol, MuxService, ServerStream, StartedRequest};
+use dynamo_mux::{BackpressureLimits, ClientProtocol, MuxService, ServerStream, StartedRequest};
 use dynamo_proto::v1::{self, key_value_server::KeyValue};
 use prost::Message as _;
 use tokio_stream::wrappers::ReceiverStream;
@@ -276,7 +276,7 @@ impl KeyValue for Service {
             requests: 1000,
             bytes: 1 << 20,
         };
-        let serving = dynamo_lane::serve(
+        let serving = dynamo_mux::serve(
             self.clone(),
             request.into_inner(),
             shutdown,

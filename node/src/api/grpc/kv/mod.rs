@@ -6,7 +6,7 @@ use dynamo_core::{
     access::{Action, Right},
     listing::PrefixSet,
 };
-use dynamo_lane::{ClientProtocol, ServerStream};
+use dynamo_mux::{ClientProtocol, ServerStream};
 use dynamo_proto::{
     CLUSTER_METADATA,
     peer::AnyValue,
@@ -327,7 +327,7 @@ impl KeyValue for KvService {
             Requester::from_request(&request),
             ConnectionInfo::from_extensions(request.extensions()),
         );
-        Ok(Response::new(dynamo_lane::serve(
+        Ok(Response::new(dynamo_mux::serve(
             stream,
             request.into_inner(),
             shutdown,

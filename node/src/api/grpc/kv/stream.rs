@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use dynamo_core::transit::TransitDelays;
-use dynamo_lane::{BackpressureLimits, ClientProtocol, MuxService, StartedRequest};
+use dynamo_mux::{BackpressureLimits, ClientProtocol, MuxService, StartedRequest};
 use dynamo_proto::v1::{
     self, Error, Request, Requests, Response, delete_if_response, put_if_response,
     request::Request as RequestKind, response::Response as ResponseKind, update_if_response,

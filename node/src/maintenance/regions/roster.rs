@@ -31,7 +31,7 @@ pub(super) async fn run(maintenance: Arc<Maintenance>) {
             replica.cluster.regions.has_data.store(true, Relaxed);
         }
         let now_ms = clock::monotonic_ms();
-        if !is_steward(replica) {
+        if !is_first_reachable(replica) {
             counted_ms = now_ms;
             continue;
         }
@@ -55,7 +55,7 @@ pub(super) async fn run(maintenance: Arc<Maintenance>) {
     }
 }
 
-pub(super) fn is_steward(replica: &LocalReplica) -> bool {
+pub(super) fn is_first_reachable(replica: &LocalReplica) -> bool {
     let cluster = &replica.cluster;
     let Ok(rings) = replica.confirmed_rings() else {
         return false;

@@ -9,9 +9,9 @@ use dynamo_proto::peer::{InheritRequest, InheritResponse};
 use crate::replica::LocalReplica;
 
 /// The promises and receipts of one partition, or the reason why they could not be fetched.
-pub(super) struct Inheritance(Result<Vec<InheritResponse>, String>);
+pub(super) struct PromiseTransfer(Result<Vec<InheritResponse>, String>);
 
-impl Inheritance {
+impl PromiseTransfer {
     /// Fetches the promises and receipts of a base ring partition from `member`.
     pub(super) async fn fetch(replica: &LocalReplica, partition: PartitionId, member: &MemberId) -> Self {
         Self(fetch_pages(replica, partition, member).await)

@@ -18,14 +18,14 @@ use crate::{is_mutant, membership::RingVersion};
 /// The partitions for which this node has records without being a primary (strays), and the primaries that
 /// each must still be handed off to.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Strays {
+pub struct UnownedPartitions {
     base: Option<RingVersion>,
     pending: ExchangeQueue,
     /// Partitions that have been handed off to all their primaries and are waiting to be erased.
     erasable: BTreeSet<PartitionId>,
 }
 
-impl Strays {
+impl UnownedPartitions {
     /// Recomputes the partitions that this node stores without being a primary and must hand off, discarding
     /// all earlier handoff progress. `stored_partitions` lists the partitions of the base ring for which this
     /// node may have records.
@@ -37,11 +37,11 @@ impl Strays {
     ) {
         let base = layouts.base();
         let version = RingVersion::from(base.ring().as_ref());
-        let strays = stored_partitions
+        let unowned = stored_partitions
             .into_iter()
             .filter(|partition| !layouts.is_partition_primary(*partition, me));
         let owners = |partition| owners(layouts, partition).cloned().collect();
-        self.pending = ExchangeQueue::new(strays.map(|partition| (partition, owners(partition))).collect());
+        self.pending = ExchangeQueue::new(unowned.map(|partition| (partition, owners(partition))).collect());
         self.erasable.clear();
         self.base = Some(version);
     }

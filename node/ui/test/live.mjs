@@ -1,5 +1,5 @@
 // Tests the page in Debian's `chromium` against a real cluster with failing nodes:
-//   dynamo-local --temporary -- node node/page/test/live.mjs SCREENSHOT_DIRECTORY
+//   dynamo-local --temporary -- node node/ui/test/live.mjs SCREENSHOT_DIRECTORY
 import { execFileSync } from 'node:child_process';
 import { mkdirSync, readFileSync, readdirSync } from 'node:fs';
 import { connect, createServer } from 'node:net';
@@ -17,7 +17,7 @@ const RECOVERY_TIMEOUT_MS = 60_000;
 const directory = process.argv[2];
 const admins = process.env.DYNAMO_ADMIN?.split(',');
 if (!directory || !admins) {
-  console.error('usage: dynamo-local --temporary -- node node/page/test/live.mjs SCREENSHOT_DIRECTORY');
+  console.error('usage: dynamo-local --temporary -- node node/ui/test/live.mjs SCREENSHOT_DIRECTORY');
   process.exit(2);
 }
 mkdirSync(directory, { recursive: true });
