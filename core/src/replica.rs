@@ -1,5 +1,5 @@
-//! Applies writes to a single record on one node: coordinates a client's write, or merges the state sent by a
-//! peer. Paper: §4.4, §5.
+//! Applies writes to a single record on one node: creates a version for a client's write, or merges the state
+//! sent by a peer. Paper: §4.4, §5.
 //!
 //! The functions do no I/O. The caller is the store's single writer, which reads the record and its epoch
 //! entry, calls the function, and stores the result in one atomic batch. A read *error* does not mean that
@@ -26,7 +26,7 @@ const STALE_TOMBSTONES_MAX: usize = 16;
 /// An incarnation survives only a clean shutdown, which persists [`next_epoch`](Self::next_epoch). After any
 /// other shutdown the node has a new incarnation, whose epochs may start at any number.
 #[derive(Debug)]
-pub struct Minter {
+pub struct EpochAllocator {
     incarnation: Incarnation,
     next_epoch: u64,
     /// The actors with lower epochs fold no more increments; see [`freeze_counters`](Self::freeze_counters).
@@ -61,7 +61,7 @@ pub struct Update {
 
 /// A write to which the coordinator has assigned its unique id (dot), ready to be stored and replicated.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct CoordinatedWrite {
+pub struct VersionedWrite {
     /// The record to store, together with `entry`.
     pub state: KeyState,
     /// This node's updated write counter for the record, to store in the same batch. `None` for a recognized
@@ -148,22 +148,22 @@ pub struct MergedRecord {
 
 /// Assigns a dot to a client's write and applies the write to the record.
 ///
-/// Drops the siblings that the context covers and their duplicates from retries, adds the context to the record's vector clock, and adds the
-/// new value under this node's next dot. The dot may be sent to peers before the write is on disk: after a
-/// crash the node has a new incarnation, so the dot is never reused.
+/// Drops the siblings that the context covers and their duplicates from retries, adds the context to the
+/// record's vector clock, and adds the new value under this node's next dot. The dot may be sent to peers
+/// before the write is on disk: after a crash the node has a new incarnation, so the dot is never reused.
 ///
-/// Advances `minter` if the write starts a new epoch.
+/// Advances `epochs` if the write starts a new epoch.
 ///
 /// # Errors
 /// If the write would add a sibling beyond `caps`. A write that supersedes at least one sibling is never
 /// rejected.
-pub fn coordinate(
+pub fn create_version(
     stored: Option<&KeyState>,
     entry: Option<&EpochEntry>,
-    minter: &mut Minter,
+    epochs: &mut EpochAllocator,
     update: Update,
     caps: SiblingCaps,
-) -> Result<CoordinatedWrite, UpdateRejected> {
+) -> Result<VersionedWrite, UpdateRejected> {
     if let Some(first) = stored.and_then(|stored| find_original_write(stored, &update)) {
         return Ok(first);
     }
@@ -187,7 +187,7 @@ pub fn coordinate(
         }
         retry::cover_other_attempts(stored, &mut context);
     }
-    let entry = next_entry(entry, minter, |actor| {
+    let entry = next_entry(entry, epochs, |actor| {
         let stored_max = stored.map_or(0, |stored| stored.seen().counter_max(actor));
         stored_max.max(context.counter_max(actor))
     });
@@ -199,7 +199,7 @@ pub fn coordinate(
     let delta = KeyState::from_write(&context, dot, sibling);
     // The dot is new, so merging the delta drops exactly the siblings that the context covers.
     let MergedRecord { state, .. } = merge(stored.cloned(), &delta);
-    Ok(CoordinatedWrite {
+    Ok(VersionedWrite {
         state,
         entry: Some(entry),
         delta,
@@ -208,7 +208,7 @@ pub fn coordinate(
     })
 }
 
-/// Like [`coordinate`], for a last-write-wins bucket. The write also supersedes every local sibling,
+/// Like [`create_version`], for a last-write-wins bucket. The write also supersedes every local sibling,
 /// regardless of timestamps, so blind puts do not accumulate siblings. A retry of a stored write is
 /// recognized and supersedes nothing.
 ///
@@ -220,13 +220,13 @@ pub fn coordinate(
 ///
 /// # Errors
 /// Never fails: a write is not rejected because of clock skew.
-pub fn coordinate_lww(
+pub fn create_lww_version(
     stored: Option<&KeyState>,
     entry: Option<&EpochEntry>,
-    minter: &mut Minter,
+    epochs: &mut EpochAllocator,
     mut update: Update,
     wall_ms: u64,
-) -> Result<CoordinatedWrite, UpdateRejected> {
+) -> Result<VersionedWrite, UpdateRejected> {
     if !update.stamp.is_plausible(wall_ms) {
         if is_mutant("StampsStayAhead") {
             return Err(UpdateRejected::SiblingsTooLarge {
@@ -263,7 +263,7 @@ pub fn coordinate_lww(
             update.context.union(stored.seen());
         }
     }
-    coordinate(stored, entry, minter, update, SiblingCaps::NONE)
+    create_version(stored, entry, epochs, update, SiblingCaps::NONE)
 }
 
 /// Returns the smallest timestamp that is at least `stamp` and exceeds all timestamps in the record, ignoring
@@ -283,7 +283,7 @@ pub fn advance_past_siblings(stored: &KeyState, mut stamp: Stamp) -> Stamp {
 
 /// Plans a delete with a client's context in a last-write-wins bucket. Returns the overwritten dots that
 /// the delete supersedes in addition to `context`, and the tombstone's stamp. Write the tombstone with
-/// [`coordinate`]. `stored` may be out of date.
+/// [`create_version`]. `stored` may be out of date.
 ///
 /// The tombstone must lose against every write made after the values that the client read, on any replica
 /// and in any merge order. So it is stamped before those values, by enough to allow for clock skew and for
@@ -345,7 +345,7 @@ impl Update {
     }
 }
 
-impl Minter {
+impl EpochAllocator {
     /// Creates the allocator of vector clock writer identities (actor epochs) for `incarnation`, which
     /// resumes at `next_epoch`.
     pub fn new(incarnation: Incarnation, next_epoch: u64) -> Self {
@@ -388,7 +388,7 @@ impl Minter {
         self.incarnation
     }
 
-    fn mint(&mut self) -> Actor {
+    fn allocate(&mut self) -> Actor {
         let actor = Actor {
             incarnation: self.incarnation.id,
             epoch: self.next_epoch,
@@ -431,7 +431,7 @@ impl EpochEntry {
 /// Returns the original write if `retry` repeats it: a sibling has the same op id and content, the retry's
 /// context does not cover that sibling, and the record has seen the whole context. Otherwise the update
 /// carries new information and must be stored as a new write.
-fn find_original_write(stored: &KeyState, retry: &Update) -> Option<CoordinatedWrite> {
+fn find_original_write(stored: &KeyState, retry: &Update) -> Option<VersionedWrite> {
     let (dot, first) = stored
         .siblings()
         .iter()
@@ -440,7 +440,7 @@ fn find_original_write(stored: &KeyState, retry: &Update) -> Option<CoordinatedW
         return None;
     }
     let delta = KeyState::from_write(&retry.context, *dot, first.clone());
-    Some(CoordinatedWrite {
+    Some(VersionedWrite {
         state: stored.clone(),
         entry: None,
         delta,
@@ -458,12 +458,12 @@ fn find_original_write(stored: &KeyState, retry: &Update) -> Option<CoordinatedW
 /// forged contexts.
 pub(crate) fn next_entry(
     entry: Option<&EpochEntry>,
-    minter: &mut Minter,
+    epochs: &mut EpochAllocator,
     known_max: impl Fn(Actor) -> u64,
 ) -> EpochEntry {
     if is_mutant("PlainCounters") {
         let actor = Actor {
-            incarnation: minter.incarnation.id,
+            incarnation: epochs.incarnation.id,
             epoch: 1,
         };
         return EpochEntry {
@@ -472,7 +472,7 @@ pub(crate) fn next_entry(
         };
     }
     if let Some(EpochEntry { actor, counter }) = entry.copied() {
-        let is_current_incarnation = actor.incarnation == minter.incarnation.id;
+        let is_current_incarnation = actor.incarnation == epochs.incarnation.id;
         if is_current_incarnation && known_max(actor) <= counter && counter < COUNTER_MAX {
             return EpochEntry {
                 actor,
@@ -481,7 +481,7 @@ pub(crate) fn next_entry(
         }
     }
     loop {
-        let actor = minter.mint();
+        let actor = epochs.allocate();
         // The loop terminates: only finitely many actors are known, and each iteration tries a new actor.
         if known_max(actor) == 0 {
             return EpochEntry { actor, counter: 1 };

@@ -15,7 +15,7 @@ use dynamo_core::crdt::{
     self, DataType, FieldOperation, LeafOperation, LeafType, TypedOperation, TypedUpdate, Value,
 };
 use dynamo_core::listing::Position;
-use dynamo_core::replica::{EpochEntry, Minter};
+use dynamo_core::replica::{EpochAllocator, EpochEntry};
 use dynamo_core::types::{ClusterId, Incarnation, KeyHash};
 use dynamo_core::version::{
     Actor, CONDITIONAL_INCARNATION, COUNTER_MAX, Content, Context, Dot, Head, KeyState, Receipt, Revision,
@@ -294,7 +294,7 @@ fn typed(data_type: DataType, first: TypedOperation, second: TypedOperation) -> 
     for (id, operation, op_id) in [(1, first, None), (2, second, Some([0xab; 16]))] {
         let context = state.seen().clone();
         let incarnation = Incarnation { generation: 1, id };
-        let mut minter = Minter::new(incarnation, 70_000);
+        let mut epochs = EpochAllocator::new(incarnation, 70_000);
         let update = TypedUpdate {
             operation,
             context: Some(if id == 1 {
@@ -310,7 +310,7 @@ fn typed(data_type: DataType, first: TypedOperation, second: TypedOperation) -> 
             value_bytes_max: 1 << 20,
             heads: None,
         };
-        state = crdt::coordinate(data_type, Some(&state), None, &mut minter, update)
+        state = crdt::create_version(data_type, Some(&state), None, &mut epochs, update)
             .unwrap()
             .state;
     }

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use dynamo_core::replica::{self, EpochEntry, Minter, Update};
+use dynamo_core::replica::{self, EpochAllocator, EpochEntry, Update};
 use dynamo_core::types::Incarnation;
 use dynamo_core::version::{Content, Context, KeyState, Seen, Stamp};
 
 /// One node's state for a single record.
 struct Node {
-    minter: Minter,
+    epochs: EpochAllocator,
     record: Option<KeyState>,
     entry: Option<EpochEntry>,
 }
@@ -22,7 +22,7 @@ struct PutResult {
 
 impl Node {
     fn new(incarnation: u64) -> Self {
-        let minter = Minter::new(
+        let epochs = EpochAllocator::new(
             Incarnation {
                 generation: 1,
                 id: incarnation,
@@ -30,7 +30,7 @@ impl Node {
             0,
         );
         Self {
-            minter,
+            epochs,
             record: None,
             entry: None,
         }
@@ -45,10 +45,10 @@ impl Node {
             expires_at_ms: None,
         };
         let (record, entry) = (self.record.as_ref(), self.entry.as_ref());
-        let outcome = replica::coordinate(
+        let outcome = replica::create_version(
             record,
             entry,
-            &mut self.minter,
+            &mut self.epochs,
             update,
             replica::SiblingCaps::NONE,
         )

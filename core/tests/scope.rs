@@ -12,7 +12,7 @@ use dynamo_core::coordinator::{
     PutEffect, PutEvent, ReadRepair, ReplicaFailure, ReplicaRead, WriteState,
 };
 use dynamo_core::quorum::Quorum;
-use dynamo_core::replica::{self, EpochEntry, Minter, Update};
+use dynamo_core::replica::{self, EpochAllocator, EpochEntry, Update};
 use dynamo_core::types::{Incarnation, MemberId, Zone};
 use dynamo_core::version::{Content, Context, Dot, KeyState, Seen, Stamp};
 
@@ -190,7 +190,7 @@ impl World {
         let issued = issued.clone();
         for effect in effects {
             match effect {
-                PutEffect::WriteLocal { .. } => self.coordinate(client_index),
+                PutEffect::WriteLocal { .. } => self.write_locally(client_index),
                 PutEffect::Send { member, .. } | PutEffect::Recheck { member } => {
                     let (to, state) = (index(&member), issued.as_ref().unwrap().2.clone());
                     self.messages.push(Message::Write {
@@ -219,7 +219,7 @@ impl World {
     }
 
     /// Coordinates a client's write. The dot may be sent to other replicas before the write is synced.
-    fn coordinate(&mut self, client_index: usize) {
+    fn write_locally(&mut self, client_index: usize) {
         let client = &mut self.clients[client_index];
         let step = client.script[client.next - 1];
         if step == Blind {
@@ -238,17 +238,17 @@ impl World {
             expires_at_ms: None,
         };
         let replica = &mut self.replicas[client.node];
-        let mut minter = Minter::new(replica.incarnation, replica.next_epoch);
+        let mut epochs = EpochAllocator::new(replica.incarnation, replica.next_epoch);
         let stored = replica.stored.as_ref();
-        let outcome = replica::coordinate(
+        let outcome = replica::create_version(
             stored,
             replica.entry.as_ref(),
-            &mut minter,
+            &mut epochs,
             update,
             replica::SiblingCaps::NONE,
         )
         .unwrap();
-        replica.next_epoch = minter.next_epoch();
+        replica.next_epoch = epochs.next_epoch();
         replica.unsynced = Some((client_index, outcome.state, outcome.entry.unwrap()));
         // Invariant I3: no dot is issued twice.
         assert!(

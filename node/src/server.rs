@@ -538,13 +538,13 @@ impl RunningNode {
         if let Err(error) = self.api.replica.records.hints.stop().await {
             return Ok(ExitReason::StorageFailed(format!("hints: {error}")));
         }
-        let minter = match self.api.replica.records.writer.stop().await {
-            Ok(minter) => minter,
+        let epochs = match self.api.replica.records.writer.stop().await {
+            Ok(epochs) => epochs,
             Err(error) => return Ok(ExitReason::StorageFailed(error.to_string())),
         };
         let store = Arc::clone(&self.api.replica.records.store);
         run_blocking(store.is_blocking(), move || {
-            metadata::stop(store.as_ref(), &minter)
+            metadata::stop(store.as_ref(), &epochs)
         })
         .await??;
         tracing::info!("stopped");

@@ -7,9 +7,9 @@
 //! next to the hint.
 //!
 //! ```text
-//!    add, coordinate ──▶ writer ──▶ hint store ◀── read: all owners' hints for a key, merged
-//!                                              ◀── scan: one owner's hints, for delivery
-//!                                              ◀── remove_if: delete a hint if it is unchanged
+//!    add, prepare_write ──▶ writer ──▶ hint store ◀── read: all owners' hints for a key, merged
+//!                                                 ◀── scan: one owner's hints, for delivery
+//!                                                 ◀── remove_if: delete a hint if it is unchanged
 //! ```
 //!
 //! The total size of the hints is limited. At the limit the node declines new hints, and the coordinator
@@ -19,6 +19,7 @@ use std::{
     collections::BTreeMap,
     ops::{Bound, RangeInclusive},
     sync::{Arc, OnceLock},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -33,10 +34,14 @@ use super::{
     keys::{HintRange, StorageKey},
     read_store, records,
     writer::{
-        ChangeObserver, Committed, FailureSignal, PreparedWrite, PreviousRecord, RecordChange, SharedMinter,
-        Swap, SwapCondition, WriteError, WriteIntent, Writer, WriterCounters, WriterOptions,
+        ChangeObserver, Committed, FailureSignal, PreparedWrite, PreviousRecord, RecordChange,
+        SharedEpochAllocator, Swap, SwapCondition, WriteError, WriteIntent, Writer, WriterCounters,
+        WriterOptions,
     },
 };
+
+/// How long an expensive CRDT update waits for earlier updates of the same hint.
+const KEY_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A handle to this node's hints. Clones share the same store.
 #[derive(Clone)]
@@ -108,13 +113,13 @@ pub struct HintPage {
 
 impl HintStore {
     /// Counts the hints in an open store with a blocking full scan, and starts the store's writer, which
-    /// shares the node's `minter`. `bytes_max` limits the total size of the keys and states.
+    /// shares the node's epoch allocator. `bytes_max` limits the total size of the keys and states.
     ///
     /// # Errors
     /// Fails if the store cannot be read or contains keys that are not hint keys.
     pub fn start(
         store: Arc<dyn Store>,
-        minter: SharedMinter,
+        epochs: SharedEpochAllocator,
         options: WriterOptions,
         bytes_max: u64,
     ) -> Result<(Self, FailureSignal), HintStartError> {
@@ -124,7 +129,7 @@ impl HintStore {
             next_observer: OnceLock::new(),
         });
         let observer: Arc<dyn ChangeObserver> = Arc::clone(&accounting) as _;
-        let (writer, failure) = Writer::start_with(Arc::clone(&store), minter, options, Some(observer))?;
+        let (writer, failure) = Writer::start_with(Arc::clone(&store), epochs, options, Some(observer))?;
         let hints = Self {
             store,
             writer,
@@ -155,20 +160,24 @@ impl HintStore {
             .await?)
     }
 
-    /// Coordinates a client's write as a fallback node, and stores it as a hint for `owner`. See
-    /// [`Writer::coordinate`]. The node's own record of the key, if any, is neither read nor changed.
+    /// Prepares a client's write on a fallback node, which stores it as a hint for `owner`. See
+    /// [`Writer::prepare_write`]. The node's own record of the key, if any, is neither read nor changed.
     ///
     /// # Errors
     /// Returns `Declined` if the hint size limit is reached. For other errors see [`WriteError`].
-    pub async fn coordinate(
+    pub async fn prepare_write(
         &self,
         owner: &MemberId,
         key: &DataKey,
         intent: impl Into<WriteIntent>,
         sync: bool,
     ) -> Result<PreparedWrite, HintError> {
-        let storage_key = StorageKey::hint(owner, key);
-        Ok(self.writer.coordinate(storage_key, intent, sync).await?)
+        let (storage_key, intent) = (StorageKey::hint(owner, key), intent.into());
+        let write_id = intent.write_id();
+        let prepared = self
+            .writer
+            .prepare_write(storage_key, intent, write_id, sync, KEY_WAIT_TIMEOUT);
+        Ok(prepared.await?)
     }
 
     /// Returns the merged hints of all owners for a key, or `None` if there are none.
@@ -299,7 +308,7 @@ impl HintStore {
         read_store(&self.store, READ_OPERATION, Store::health).await
     }
 
-    /// Rejects new hints, then commits and syncs the queued ones. The minter remains usable by the node's
+    /// Rejects new hints, then commits and syncs the queued ones. The allocator remains usable by the node's
     /// data writer. See [`Writer::close`].
     ///
     /// # Errors

@@ -39,7 +39,7 @@ use bytes::Bytes;
 use dynamo_core::{
     is_mutant,
     membership::{SelfHistory, View},
-    replica::Minter,
+    replica::EpochAllocator,
     trust::{self, EPOCH_FIRST, StartupIncarnation},
     types::{ClusterId, Incarnation, MemberId, Zone},
     wire::{DecodeError, Reader, put_bytes, put_varint},
@@ -282,27 +282,27 @@ pub fn start_with(
     Ok(startup)
 }
 
-/// Records that the node stopped cleanly, with the `minter`'s next unused epoch, so that the next start can
+/// Records that the node stopped cleanly, with the next unused epoch of `epochs`, so that the next start can
 /// keep the incarnation. Call this only after the writer has stopped without an error and the node no longer
 /// serves requests.
 ///
 /// # Errors
-/// Fails if the minter does not belong to the stored incarnation, or if the store fails. The next start then
+/// Fails if `epochs` does not belong to the stored incarnation, or if the store fails. The next start then
 /// uses a new incarnation.
-pub fn stop(store: &dyn Store, minter: &Minter) -> Result<(), MetadataError> {
+pub fn stop(store: &dyn Store, epochs: &EpochAllocator) -> Result<(), MetadataError> {
     let Some(last_run) = read_previous_run(store)? else {
         return Err(MetadataError::Inconsistent(
             "cannot record a clean stop: no start is recorded",
         ));
     };
-    if last_run.incarnation != minter.incarnation() {
+    if last_run.incarnation != epochs.incarnation() {
         return Err(MetadataError::Inconsistent(
             "cannot record a clean stop: the process runs in another incarnation than the stored one",
         ));
     }
     let mut marker = incarnation_bytes(last_run.incarnation);
     put_varint(&mut marker, last_run.starts);
-    put_varint(&mut marker, minter.next_epoch());
+    put_varint(&mut marker, epochs.next_epoch());
     let mut batch = Batch::new();
     put(&mut batch, meta::CLEAN_STOP, &marker);
     Ok(store.write(batch, true)?)
@@ -428,15 +428,15 @@ pub fn clear_suspect_batch() -> Batch {
 
 impl StartupState {
     /// Returns the allocator of this incarnation's epochs, which make the version ids of writes unique.
-    pub fn minter(&self) -> Minter {
-        Minter::new(self.incarnation, self.next_epoch)
+    pub fn epochs(&self) -> EpochAllocator {
+        EpochAllocator::new(self.incarnation, self.next_epoch)
     }
 }
 
 impl Renewal {
     /// Returns the allocator of the new incarnation's epochs, which make the version ids of writes unique.
-    pub fn minter(&self) -> Minter {
-        Minter::new(self.incarnation, EPOCH_FIRST)
+    pub fn epochs(&self) -> EpochAllocator {
+        EpochAllocator::new(self.incarnation, EPOCH_FIRST)
     }
 
     /// Returns a batch that stores the new incarnation.

@@ -14,7 +14,7 @@
 //! ```
 //!
 //! # Typed writes
-//! [`coordinate`] merges the values of all live local siblings and applies the operation. It writes one
+//! [`create_version`] merges the values of all live local siblings and applies the operation. It writes one
 //! sibling under a new dot, whose causal context is *the whole vector clock of the local record*. The new
 //! sibling therefore supersedes exactly the siblings that were merged into it.
 //!
@@ -90,4 +90,6 @@ pub(crate) use read::apply_deletes;
 pub use read::{Resolved, resolve};
 pub use value::{OP_IDS_MAX, Value, ValueView, op_id_capacity};
 pub(crate) use value::{OP_IDS_MIN, plain_op_id};
-pub use write::{HeadFilter, TypedUpdate, TypedUpdateError, coordinate, is_wide, reply_context, tombstone};
+pub use write::{
+    HeadFilter, TypedUpdate, TypedUpdateError, create_version, is_wide, reply_context, tombstone,
+};

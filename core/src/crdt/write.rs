@@ -8,7 +8,7 @@ use super::partial::{self, UntouchedEntries};
 use super::read::{EncodedSiblings, OtherType, resolve};
 use super::value::Value;
 use crate::is_mutant;
-use crate::replica::{CoordinatedWrite, EpochEntry, Minter, merge, next_entry};
+use crate::replica::{EpochAllocator, EpochEntry, VersionedWrite, merge, next_entry};
 use crate::types::OpId;
 use crate::version::{Content, Dot, Head, KeyState, Seen, Sibling, Stamp};
 
@@ -16,8 +16,8 @@ use crate::version::{Content, Dot, Head, KeyState, Seen, Sibling, Stamp};
 /// the size limit.
 const REMOVAL_BYTES: usize = 1 << 10;
 
-/// A counter or map gets a new actor in place of a [frozen](Minter::freeze_counters) one only up to the size
-/// limit divided by this number.
+/// A counter or map gets a new actor in place of a [frozen](EpochAllocator::freeze_counters) one only up to
+/// the size limit divided by this number.
 const FROZEN_SIZE_DIVISOR: usize = 4;
 
 /// The most fields that a map update without an op id may change and still have its increments stored
@@ -107,22 +107,21 @@ pub enum TypedUpdateError {
 
 /// Applies a client's operation to a record in a bucket of `data_type`; see [the module](super).
 ///
-/// `entry`, `minter` and the result are as for [`replica::coordinate`](crate::replica::coordinate). The delta
-/// supersedes all local siblings, except values of other types. Those are kept, unless the operation removes
-/// nothing and its context covers them. No sibling limit applies, because a typed write leaves a single
-/// sibling of its type. For a retry (`replayed`), the delta is the whole record, because any sibling may
-/// contain the first attempt.
+/// `entry`, `epochs` and the result are as for [`crate::replica::create_version`]. The delta supersedes all
+/// local siblings, except values of other types. Those are kept, unless the operation removes nothing and its
+/// context covers them. No sibling limit applies, because a typed write leaves a single sibling of its type.
+/// For a retry (`replayed`), the delta is the whole record, because any sibling may hold the first attempt.
 ///
 /// # Errors
 /// If the operation is invalid, a removal has no context, a counter would overflow, or the value would become
 /// too long.
-pub fn coordinate(
+pub fn create_version(
     data_type: DataType,
     stored: Option<&KeyState>,
     entry: Option<&EpochEntry>,
-    minter: &mut Minter,
+    epochs: &mut EpochAllocator,
     update: TypedUpdate,
-) -> Result<CoordinatedWrite, TypedUpdateError> {
+) -> Result<VersionedWrite, TypedUpdateError> {
     update.operation.check(data_type)?;
     if update.operation.is_removal() && update.context.is_none() {
         return Err(TypedUpdateError::ContextMissing);
@@ -133,25 +132,25 @@ pub fn coordinate(
     let can_freeze = matches!(data_type, DataType::Leaf(LeafType::Counter) | DataType::Map)
         && record.value_bytes() <= update.value_bytes_max / FROZEN_SIZE_DIVISOR;
     let entry =
-        entry.filter(|entry| !(can_freeze && entry.counter >= FOLD_WINDOW && minter.is_frozen(entry.actor)));
+        entry.filter(|entry| !(can_freeze && entry.counter >= FOLD_WINDOW && epochs.is_frozen(entry.actor)));
     if let Some(head) = update.heads.as_ref().and_then(|heads| heads.undecided(record)) {
-        return coordinate_beside(head, data_type, record, entry, minter, update);
+        return apply_beside_head(head, data_type, record, entry, epochs, update);
     }
     let decoded = DecodedRecord::partial(data_type, record, entry, &update)
         .unwrap_or_else(|| DecodedRecord::full(data_type, record, update.wall_ms));
-    apply_update(decoded, record, entry, minter, update)
+    apply_update(decoded, record, entry, epochs, update)
 }
 
 /// Applies an update to `record` without its undecided `head`, so that the result is concurrent with the head's
 /// version. Readers merge the two if the head takes effect, and the update keeps no trace of it otherwise.
-fn coordinate_beside(
+fn apply_beside_head(
     head: &Head,
     data_type: DataType,
     record: &KeyState,
     entry: Option<&EpochEntry>,
-    minter: &mut Minter,
+    epochs: &mut EpochAllocator,
     update: TypedUpdate,
-) -> Result<CoordinatedWrite, TypedUpdateError> {
+) -> Result<VersionedWrite, TypedUpdateError> {
     let find_write = |op_id| resolve(data_type, record, update.wall_ms).find_write(&op_id);
     if let Some(dot) = update.op_id.and_then(find_write) {
         return Ok(replay(record, dot));
@@ -162,7 +161,7 @@ fn coordinate_beside(
         in_head: head.write.seen().clone(),
         ..DecodedRecord::full(data_type, &rest, update.wall_ms)
     };
-    let mut write = apply_update(decoded, &rest, entry, minter, update)?;
+    let mut write = apply_update(decoded, &rest, entry, epochs, update)?;
     write.state.merge(record);
     // The reply's value is computed from the delta.
     write.delta = write.state.clone();
@@ -170,8 +169,8 @@ fn coordinate_beside(
 }
 
 /// Returns the result of a retry whose first attempt `dot` is in `record`.
-fn replay(record: &KeyState, dot: Dot) -> CoordinatedWrite {
-    CoordinatedWrite {
+fn replay(record: &KeyState, dot: Dot) -> VersionedWrite {
+    VersionedWrite {
         state: record.clone(),
         entry: None,
         delta: record.clone(),
@@ -234,9 +233,9 @@ pub(super) fn apply_update(
     decoded: DecodedRecord,
     record: &KeyState,
     entry: Option<&EpochEntry>,
-    minter: &mut Minter,
+    epochs: &mut EpochAllocator,
     update: TypedUpdate,
-) -> Result<CoordinatedWrite, TypedUpdateError> {
+) -> Result<VersionedWrite, TypedUpdateError> {
     let DecodedRecord {
         mut value,
         untouched,
@@ -269,7 +268,7 @@ pub(super) fn apply_update(
         let last = last_dot(entry);
         record.seen().contains(&last) && (!in_head.contains(&last) || value.seen().contains(&last))
     });
-    let entry = next_entry(entry, minter, |actor| {
+    let entry = next_entry(entry, epochs, |actor| {
         let highest_counter = value.counter_max(actor).max(record.seen().counter_max(actor));
         highest_counter.max(context.counter_max(actor))
     });
@@ -308,7 +307,7 @@ pub(super) fn apply_update(
     };
     let delta = KeyState::from_write(&superseded, dot, sibling);
     let state = merge(Some(record.clone()), &delta).state;
-    Ok(CoordinatedWrite {
+    Ok(VersionedWrite {
         entry: Some(entry),
         // Also send the kept values of other types: a replica may hold an older version of them, which the
         // delta supersedes.
@@ -340,7 +339,7 @@ fn retained_expiry(
 }
 
 /// Returns the content and the causal context of the tombstone that deletes the writes in `context` from a
-/// value of `data_type`. Write the tombstone with [`replica::coordinate`](crate::replica::coordinate) and the
+/// value of `data_type`. Write the tombstone with [`crate::replica::create_version`] and the
 /// expiry [`TOMBSTONE_EXPIRY_MS`](crate::version::TOMBSTONE_EXPIRY_MS).
 ///
 /// The sibling of a concurrent update contains the whole earlier value, and a merged record does not show

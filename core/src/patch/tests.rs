@@ -3,7 +3,7 @@ use proptest::test_runner::{Config, RngSeed};
 
 use super::*;
 use crate::crdt::{self, DataType, FieldOperation, LeafOperation, TypedOperation, TypedUpdate};
-use crate::replica::{EpochEntry, Minter};
+use crate::replica::{EpochAllocator, EpochEntry};
 use crate::types::{Incarnation, digest_u64};
 use crate::version::{Actor, Content, Dot, Seen, Stamp};
 
@@ -111,7 +111,7 @@ fn wrong_base_damaged_patch_or_oversized_result_never_gives_another_record() {
 #[test]
 fn patch_of_a_map_update_is_small_even_if_all_fields_are_equal() {
     for value_bytes in [1, 100, 1_500] {
-        let mut minter = Minter::new(Incarnation::first(1), 1);
+        let mut epochs = EpochAllocator::new(Incarnation::first(1), 1);
         let (mut state, mut entry) = (KeyState::new(), None::<EpochEntry>);
         let mut assign = |names: Vec<u64>| {
             let assign = |name: &u64| FieldOperation::Update {
@@ -129,7 +129,8 @@ fn patch_of_a_map_update_is_small_even_if_all_fields_are_equal() {
                 value_bytes_max: usize::MAX,
                 heads: None,
             };
-            let write = crdt::coordinate(DataType::Map, Some(&state), entry.as_ref(), &mut minter, update);
+            let write =
+                crdt::create_version(DataType::Map, Some(&state), entry.as_ref(), &mut epochs, update);
             let write = write.unwrap();
             (state, entry) = (write.state, write.entry);
             state.encode()

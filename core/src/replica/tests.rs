@@ -13,7 +13,7 @@ const CAPS: SiblingCaps = SiblingCaps {
 
 /// One node's state for one record.
 struct Node {
-    minter: Minter,
+    epochs: EpochAllocator,
     state: Option<KeyState>,
     entry: Option<EpochEntry>,
 }
@@ -21,17 +21,17 @@ struct Node {
 impl Node {
     fn new(id: u64) -> Self {
         Self {
-            minter: Minter::new(Incarnation { generation: 1, id }, 0),
+            epochs: EpochAllocator::new(Incarnation { generation: 1, id }, 0),
             state: None,
             entry: None,
         }
     }
 
-    fn try_write(&mut self, update: Update, caps: SiblingCaps) -> Result<CoordinatedWrite, UpdateRejected> {
-        let write = coordinate(
+    fn try_write(&mut self, update: Update, caps: SiblingCaps) -> Result<VersionedWrite, UpdateRejected> {
+        let write = create_version(
             self.state.as_ref(),
             self.entry.as_ref(),
-            &mut self.minter,
+            &mut self.epochs,
             update,
             caps,
         )?;
@@ -40,7 +40,7 @@ impl Node {
         Ok(write)
     }
 
-    fn write(&mut self, update: Update) -> CoordinatedWrite {
+    fn write(&mut self, update: Update) -> VersionedWrite {
         self.try_write(update, CAPS).unwrap()
     }
 
@@ -86,7 +86,7 @@ fn dot_counter_increments_within_a_record_epoch() {
             counter: 3
         })
     );
-    assert_eq!(node.minter.next_epoch(), 1);
+    assert_eq!(node.epochs.next_epoch(), 1);
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn each_record_gets_its_own_epoch() {
 fn new_incarnation_starts_a_new_epoch() {
     let mut node = Node::new(1);
     node.write(put("x"));
-    node.minter = Minter::new(Incarnation { generation: 2, id: 2 }, 0);
+    node.epochs = EpochAllocator::new(Incarnation { generation: 2, id: 2 }, 0);
     assert_eq!(node.write(put("y")).dot, dot(2, 0, 1));
 }
 
@@ -146,7 +146,7 @@ fn new_dot_is_never_covered_by_a_forged_context() {
 fn counter_exhaustion_starts_a_new_epoch() {
     let mut node = Node::new(1);
     node.entry = Some(EpochEntry {
-        actor: node.minter.mint(),
+        actor: node.epochs.allocate(),
         counter: COUNTER_MAX - 1,
     });
     assert_eq!(node.write(put("x")).dot, dot(1, 0, COUNTER_MAX));
@@ -271,7 +271,7 @@ fn sibling_count_limit_applies_only_to_writes_that_add_a_sibling() {
         ..put("a")
     });
     node.write(put("b"));
-    let before = (node.state.clone(), node.entry, node.minter.next_epoch());
+    let before = (node.state.clone(), node.entry, node.epochs.next_epoch());
 
     let caps = |siblings| SiblingCaps { siblings, ..CAPS };
     let rejection = node.try_write(put("c"), caps(2)).unwrap_err();
@@ -282,7 +282,7 @@ fn sibling_count_limit_applies_only_to_writes_that_add_a_sibling() {
             siblings_max: 2
         }
     );
-    assert_eq!((node.state.clone(), node.entry, node.minter.next_epoch()), before);
+    assert_eq!((node.state.clone(), node.entry, node.epochs.next_epoch()), before);
 
     assert!(
         node.try_write(
@@ -345,7 +345,7 @@ fn the_last_write_wins_on_all_replicas() {
     let lww_at = |node: &mut Node, value, stamp, wall_ms| {
         let update = Update { stamp, ..put(value) };
         let (state, entry) = (node.state.clone(), node.entry);
-        let write = coordinate_lww(state.as_ref(), entry.as_ref(), &mut node.minter, update, wall_ms)?;
+        let write = create_lww_version(state.as_ref(), entry.as_ref(), &mut node.epochs, update, wall_ms)?;
         node.state = Some(write.state.clone());
         node.entry = write.entry.or(entry);
         Ok::<_, UpdateRejected>(write)
@@ -417,7 +417,7 @@ impl Primary {
         }
     }
 
-    fn write(&mut self, true_ms: u64, content: Content, context: Seen) -> CoordinatedWrite {
+    fn write(&mut self, true_ms: u64, content: Content, context: Seen) -> VersionedWrite {
         let wall_ms = true_ms.saturating_add_signed(self.skew_ms);
         let update = Update {
             content,
@@ -427,7 +427,7 @@ impl Primary {
             expires_at_ms: None,
         };
         let (state, entry) = (self.node.state.as_ref(), self.node.entry.as_ref());
-        let write = coordinate_lww(state, entry, &mut self.node.minter, update, wall_ms);
+        let write = create_lww_version(state, entry, &mut self.node.epochs, update, wall_ms);
         let write = write.expect("no clock makes a node refuse a write");
         self.node.state = Some(write.state.clone());
         self.node.entry = write.entry;
@@ -581,12 +581,12 @@ fn lww_later_tombstone_wins_and_retry_is_deduplicated() {
         stamp: Stamp::from_ms(stamp),
         ..put("x")
     };
-    let first = coordinate_lww(None, None, &mut node.minter, attempt(5), 10).unwrap();
+    let first = create_lww_version(None, None, &mut node.epochs, attempt(5), 10).unwrap();
     let entry = first.entry;
-    let retry = coordinate_lww(
+    let retry = create_lww_version(
         Some(&first.state),
         entry.as_ref(),
-        &mut node.minter,
+        &mut node.epochs,
         attempt(8),
         10,
     )
@@ -597,10 +597,10 @@ fn lww_later_tombstone_wins_and_retry_is_deduplicated() {
         stamp: Stamp::from_ms(7),
         ..put("y")
     };
-    let mut other = Minter::new(Incarnation { generation: 1, id: 3 }, 0);
-    let between = coordinate_lww(None, None, &mut other, between, 10).unwrap();
+    let mut other = EpochAllocator::new(Incarnation { generation: 1, id: 3 }, 0);
+    let between = create_lww_version(None, None, &mut other, between, 10).unwrap();
     let merged = merge(Some(first.state.clone()), &between.state).state;
-    let retry = coordinate_lww(Some(&merged), entry.as_ref(), &mut node.minter, attempt(9), 10).unwrap();
+    let retry = create_lww_version(Some(&merged), entry.as_ref(), &mut node.epochs, attempt(9), 10).unwrap();
     assert!(retry.replayed);
     assert_eq!(
         merge(Some(merged), &retry.delta).state.lww_winner(10).unwrap().0,
@@ -612,10 +612,10 @@ fn lww_later_tombstone_wins_and_retry_is_deduplicated() {
         stamp: Stamp::from_ms(9),
         ..put("")
     };
-    let remote_delete = coordinate_lww(
+    let remote_delete = create_lww_version(
         None,
         None,
-        &mut Minter::new(Incarnation { generation: 1, id: 2 }, 0),
+        &mut EpochAllocator::new(Incarnation { generation: 1, id: 2 }, 0),
         delete,
         10,
     );

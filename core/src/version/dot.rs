@@ -17,7 +17,7 @@ pub struct Actor {
     /// [`Incarnation::id`](crate::types::Incarnation) of the coordinating node.
     pub incarnation: u64,
     /// Distinguishes the vector clock identities of one node incarnation. Allocated by a
-    /// [`Minter`](crate::replica::Minter) when the node first coordinates a write to the record.
+    /// [`crate::replica::EpochAllocator`] when the node first coordinates a write to the record.
     pub epoch: u64,
 }
 

@@ -12,7 +12,7 @@ use dynamo_core::anti_entropy::{
     MerkleTrees, PullResult, PushResult, TreeShape, has_changes_for, record_hash,
 };
 use dynamo_core::listing::Position;
-use dynamo_core::replica::{self, EpochEntry, Minter, Update};
+use dynamo_core::replica::{self, EpochAllocator, EpochEntry, Update};
 use dynamo_core::types::{Incarnation, MemberId, PartitionId};
 use dynamo_core::version::{Content, KeyState, Seen, Stamp};
 
@@ -67,7 +67,7 @@ pub(crate) struct Replica {
     /// Keys marked for garbage collection, which are excluded from the tree and from key lists.
     pub(crate) marked: BTreeSet<Position>,
     entries: BTreeMap<Position, EpochEntry>,
-    minter: Minter,
+    epochs: EpochAllocator,
 }
 
 impl Replica {
@@ -82,7 +82,7 @@ impl Replica {
             suspect: false,
             marked: BTreeSet::new(),
             entries: BTreeMap::new(),
-            minter: Minter::new(incarnation, 0),
+            epochs: EpochAllocator::new(incarnation, 0),
         }
     }
 
@@ -105,10 +105,10 @@ impl Replica {
             expires_at_ms,
         };
         let entry = self.entries.get(key);
-        let outcome = replica::coordinate(
+        let outcome = replica::create_version(
             stored,
             entry,
-            &mut self.minter,
+            &mut self.epochs,
             update,
             replica::SiblingCaps::NONE,
         )

@@ -7,7 +7,7 @@ use dynamo_core::crdt::{
     self, DataType, FOLD_WINDOW, FieldOperation, LeafOperation, LeafType, TypedOperation, TypedUpdate,
     TypedUpdateError, ValueView,
 };
-use dynamo_core::replica::{EpochEntry, Minter};
+use dynamo_core::replica::{EpochAllocator, EpochEntry};
 use dynamo_core::types::Incarnation;
 use dynamo_core::version::{KeyState, Seen};
 use proptest::prelude::*;
@@ -387,7 +387,7 @@ proptest! {
         let mut clients: [(Seen, Knowledge); 2] = Default::default();
         for (index, (record, entry)) in BUSY_REPLICAS.iter().enumerate().filter(|_| is_busy) {
             let incarnation = Incarnation { generation: 1, id: 1 + index as u64 };
-            nodes[index].minter = Minter::new(incarnation, 1);
+            nodes[index].epochs = EpochAllocator::new(incarnation, 1);
             (nodes[index].record, nodes[index].entry) = (Some(record.clone()), *entry);
             known[index].updates.insert(EARLIER);
         }
@@ -453,10 +453,10 @@ fn delete_that_arrives_after_an_outage_removes_exactly_the_increments_before_the
         deleter.merge(&busy.state());
         let deleted = deleter.delete(&deleter.read().context);
         repeat(&mut busy, 100, &increment(1));
-        busy.minter.freeze_counters();
-        let epoch = busy.minter.next_epoch();
+        busy.epochs.freeze_counters();
+        let epoch = busy.epochs.next_epoch();
         repeat(&mut busy, 1000, &increment(1));
-        assert_eq!(busy.minter.next_epoch(), epoch + 1, "one outage adds one actor");
+        assert_eq!(busy.epochs.next_epoch(), epoch + 1, "one outage adds one actor");
         busy.merge(&deleted);
         assert_eq!(busy.view(), ValueView::Counter(1100), "{seen_count}");
     }

@@ -9,7 +9,7 @@ use dynamo_core::replica::{self, Update};
 use dynamo_core::version::{Content, Seen, Stamp};
 
 use super::replicas::{
-    COUNTER, FLAG, REGISTER, Replica, SET, add, bytes, cluster, field, heal, in_field, increment, minter,
+    COUNTER, FLAG, REGISTER, Replica, SET, add, bytes, cluster, epochs, field, heal, in_field, increment,
     op_id, read, remove, set_of, update,
 };
 use dynamo_core::crdt::DataType;
@@ -237,7 +237,7 @@ fn op_id_history_stays_bounded_across_many_actors() {
     let mut node = Replica::new(COUNTER, 1);
     let mut number = 0;
     for incarnation in 0..20 {
-        node.minter = minter(incarnation);
+        node.epochs = epochs(incarnation);
         for _ in 0..100 {
             number += 1;
             let attempt = TypedUpdate {
@@ -322,10 +322,10 @@ fn deleted_counter_restarts_from_zero_despite_stale_replica() {
         stamp: Stamp(2),
         expires_at_ms: None,
     };
-    let outcome = replica::coordinate(
+    let outcome = replica::create_version(
         nodes[1].record.as_ref(),
         None,
-        &mut minter(50),
+        &mut epochs(50),
         delete,
         replica::SiblingCaps::NONE,
     )

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed};
 
 use super::replicas::{
-    COUNTER, Replica, bytes, cluster, field, heal, in_field, increment, minter, op_id, read, update,
+    COUNTER, Replica, bytes, cluster, epochs, field, heal, in_field, increment, op_id, read, update,
 };
 
 const NODES: usize = 3;
@@ -263,7 +263,7 @@ impl World {
 
     fn start_incarnation(&mut self, node: usize) {
         self.incarnations += 1;
-        self.nodes[node].minter = minter(self.incarnations);
+        self.nodes[node].epochs = epochs(self.incarnations);
     }
 
     fn check(&self, node: usize) {

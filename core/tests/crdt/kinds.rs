@@ -35,7 +35,8 @@ fn put(node: &mut Replica, content: Content, context: &Seen) {
         expires_at_ms: None,
     };
     let (record, entry) = (node.record.as_ref(), node.entry.as_ref());
-    let outcome = replica::coordinate(record, entry, &mut node.minter, update, SiblingCaps::NONE).unwrap();
+    let outcome =
+        replica::create_version(record, entry, &mut node.epochs, update, SiblingCaps::NONE).unwrap();
     (node.record, node.entry) = (Some(outcome.state), outcome.entry);
 }
 

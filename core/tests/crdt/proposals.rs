@@ -3,12 +3,12 @@
 use dynamo_core::crdt::{self, DataType, HeadFilter, TypedOperation, TypedUpdate, ValueView};
 use dynamo_core::version::{Head, KeyState, Revision, Seen};
 
-use super::replicas::{COUNTER, Replica, SET, add, increment, minter, remove, set_of, update};
+use super::replicas::{COUNTER, Replica, SET, add, epochs, increment, remove, set_of, update};
 
 /// Returns `record` with a head of `round` that applies `operation`.
 fn propose(data_type: DataType, record: &KeyState, round: u32, operation: TypedOperation) -> KeyState {
-    let mut minter = minter(100 + u64::from(round));
-    let write = crdt::coordinate(data_type, Some(record), None, &mut minter, update(operation));
+    let mut epochs = epochs(100 + u64::from(round));
+    let write = crdt::create_version(data_type, Some(record), None, &mut epochs, update(operation));
     record.with_head(Head {
         region: 0,
         revision: Revision { round, sequence: 1 },

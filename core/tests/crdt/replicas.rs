@@ -5,7 +5,7 @@ use dynamo_core::crdt::{
     self, DataType, Field, FieldOperation, LeafOperation, LeafType, TypedOperation, TypedUpdate,
     TypedUpdateError, ValueView,
 };
-use dynamo_core::replica::{self, CoordinatedWrite, EpochEntry, Minter, SiblingCaps, Update};
+use dynamo_core::replica::{self, EpochAllocator, EpochEntry, SiblingCaps, Update, VersionedWrite};
 use dynamo_core::types::{Incarnation, OpId};
 use dynamo_core::version::{KeyState, Seen, Stamp, TOMBSTONE_EXPIRY_MS};
 use dynamo_core::visibility;
@@ -38,7 +38,7 @@ pub(crate) struct Replica {
     pub(crate) data_type: DataType,
     pub(crate) record: Option<KeyState>,
     pub(crate) entry: Option<EpochEntry>,
-    pub(crate) minter: Minter,
+    pub(crate) epochs: EpochAllocator,
 }
 
 impl Replica {
@@ -47,17 +47,17 @@ impl Replica {
             data_type,
             record: None,
             entry: None,
-            minter: minter(incarnation),
+            epochs: epochs(incarnation),
         }
     }
 
     /// Coordinates `update` and stores the resulting state.
-    pub(crate) fn update(&mut self, update: TypedUpdate) -> Result<CoordinatedWrite, TypedUpdateError> {
-        let outcome = crdt::coordinate(
+    pub(crate) fn update(&mut self, update: TypedUpdate) -> Result<VersionedWrite, TypedUpdateError> {
+        let outcome = crdt::create_version(
             self.data_type,
             self.record.as_ref(),
             self.entry.as_ref(),
-            &mut self.minter,
+            &mut self.epochs,
             update,
         )?;
         assert_eq!(outcome.replayed, outcome.entry.is_none());
@@ -67,7 +67,7 @@ impl Replica {
     }
 
     /// Applies `operation` with an optional context. Panics if the write is rejected.
-    pub(crate) fn write(&mut self, operation: TypedOperation, context: Option<&Seen>) -> CoordinatedWrite {
+    pub(crate) fn write(&mut self, operation: TypedOperation, context: Option<&Seen>) -> VersionedWrite {
         self.update(TypedUpdate {
             context: context.cloned(),
             ..update(operation)
@@ -87,7 +87,7 @@ impl Replica {
         };
         let (record, entry) = (self.record.as_ref(), self.entry.as_ref());
         let outcome =
-            replica::coordinate(record, entry, &mut self.minter, delete, SiblingCaps::NONE).unwrap();
+            replica::create_version(record, entry, &mut self.epochs, delete, SiblingCaps::NONE).unwrap();
         (self.record, self.entry) = (Some(outcome.state), outcome.entry);
         outcome.delta
     }
@@ -109,12 +109,12 @@ impl Replica {
     }
 }
 
-pub(crate) fn minter(incarnation: u64) -> Minter {
+pub(crate) fn epochs(incarnation: u64) -> EpochAllocator {
     let incarnation = Incarnation {
         generation: 1,
         id: incarnation,
     };
-    Minter::new(incarnation, 0)
+    EpochAllocator::new(incarnation, 0)
 }
 
 /// Creates `NODES` empty replicas.

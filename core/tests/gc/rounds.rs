@@ -9,7 +9,7 @@ use dynamo_core::gc::{
     GcReplicaState, GcReport, GcRound, GcTarget, GcVote, NodeCondition, ROUND_KEYS_MAX, Removal, agree,
     clear, commit, is_visible_to_exchange, prepare,
 };
-use dynamo_core::replica::{EpochEntry, Minter, SiblingCaps, Update, coordinate, merge};
+use dynamo_core::replica::{EpochAllocator, EpochEntry, SiblingCaps, Update, create_version, merge};
 use dynamo_core::types::{Incarnation, MemberId};
 use dynamo_core::version::{Actor, Content, Dot, KeyState, Seen, Sibling, Stamp};
 
@@ -533,7 +533,7 @@ fn model_merge_matches_key_state_merge() {
 #[test]
 fn new_actor_protects_a_recreated_record_from_stale_states() {
     let incarnation = Incarnation { generation: 1, id: 9 };
-    let mut minter = Minter::new(incarnation, 0);
+    let mut epochs = EpochAllocator::new(incarnation, 0);
     let mut write = |record: Option<&KeyState>, entry: Option<&EpochEntry>, content, context: &Seen| {
         let update = Update {
             content,
@@ -542,7 +542,7 @@ fn new_actor_protects_a_recreated_record_from_stale_states() {
             stamp: Stamp::default(),
             expires_at_ms: None,
         };
-        coordinate(record, entry, &mut minter, update, SiblingCaps::NONE).unwrap()
+        create_version(record, entry, &mut epochs, update, SiblingCaps::NONE).unwrap()
     };
     let value = |text: &'static str| Content::Value(Bytes::from_static(text.as_bytes()));
     let v = write(None, None, value("v"), &Seen::new());

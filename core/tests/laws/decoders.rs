@@ -11,7 +11,7 @@ use dynamo_core::crdt::{
     self, DataType, FieldOperation, LeafOperation, LeafType, TypedOperation, TypedUpdate, Value,
 };
 use dynamo_core::listing::Position;
-use dynamo_core::replica::{EpochEntry, Minter};
+use dynamo_core::replica::{EpochAllocator, EpochEntry};
 use dynamo_core::types::{ClusterId, Incarnation, KeyHash};
 use dynamo_core::version::{Actor, Content, Context, Dot, KeyState, Seen, Sibling, Stamp};
 use dynamo_core::wire::{DecodeError, Reader, put_bytes, put_varint};
@@ -137,14 +137,14 @@ fn typed(random: &mut XorShift) -> Bytes {
             value_bytes_max: 1 << 20,
             heads: None,
         };
-        let mut minter = Minter::new(
+        let mut epochs = EpochAllocator::new(
             Incarnation {
                 generation: 1,
                 id: random.below(2) as u64,
             },
             random.below(2) as u64,
         );
-        if let Ok(outcome) = crdt::coordinate(data_type, Some(&state), None, &mut minter, update) {
+        if let Ok(outcome) = crdt::create_version(data_type, Some(&state), None, &mut epochs, update) {
             state.merge(&outcome.delta);
         }
     }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use dynamo_core::replica::{self, EpochEntry, Minter, Update};
+use dynamo_core::replica::{self, EpochAllocator, EpochEntry, Update};
 use dynamo_core::types::Incarnation;
 use dynamo_core::version::{Content, Context, Dot, KeyState, Seen, Stamp};
 use proptest::prelude::*;
@@ -68,7 +68,7 @@ enum Event {
 
 /// One node's state for the record, plus the oracle's log for that node.
 struct Node {
-    minter: Minter,
+    epochs: EpochAllocator,
     record: Option<KeyState>,
     entry: Option<EpochEntry>,
     /// All events that have been merged into the record.
@@ -144,9 +144,9 @@ impl Oracle {
 
 impl Node {
     fn new(id: u64) -> Self {
-        let minter = Minter::new(Incarnation { generation: 1, id }, 0);
+        let epochs = EpochAllocator::new(Incarnation { generation: 1, id }, 0);
         Self {
-            minter,
+            epochs,
             record: None,
             entry: None,
             log: BTreeSet::new(),
@@ -234,10 +234,10 @@ impl History {
     fn write(&mut self, client: usize, node: usize, update: Update, recipients: u8) {
         let coordinator = &mut self.nodes[node];
         let before = coordinator.record.clone().unwrap_or_default();
-        let outcome = replica::coordinate(
+        let outcome = replica::create_version(
             coordinator.record.as_ref(),
             coordinator.entry.as_ref(),
-            &mut coordinator.minter,
+            &mut coordinator.epochs,
             update.clone(),
             replica::SiblingCaps::NONE,
         )

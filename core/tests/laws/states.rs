@@ -1,7 +1,7 @@
 //! Property tests of merge, the single operation that replicas apply (paper §4.4).
 
 use bytes::Bytes;
-use dynamo_core::replica::{self, Minter, Update};
+use dynamo_core::replica::{self, EpochAllocator, Update};
 use dynamo_core::types::Incarnation;
 use dynamo_core::version::{Content, Dot, KeyState, Seen, Stamp};
 use proptest::prelude::*;
@@ -13,8 +13,8 @@ fn dots(state: &KeyState) -> Vec<Dot> {
 }
 
 /// Coordinates a put on a node that has not coordinated any write before.
-fn put(stored: &KeyState, context: Seen, content: Content) -> replica::CoordinatedWrite {
-    let mut minter = Minter::new(
+fn put(stored: &KeyState, context: Seen, content: Content) -> replica::VersionedWrite {
+    let mut epochs = EpochAllocator::new(
         Incarnation {
             generation: 1,
             id: 77,
@@ -28,10 +28,10 @@ fn put(stored: &KeyState, context: Seen, content: Content) -> replica::Coordinat
         stamp: Stamp(1),
         expires_at_ms: None,
     };
-    replica::coordinate(
+    replica::create_version(
         Some(stored),
         None,
-        &mut minter,
+        &mut epochs,
         update,
         replica::SiblingCaps::NONE,
     )

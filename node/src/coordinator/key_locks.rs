@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use dynamo_clock as clock;
 use dynamo_core::{
     crdt::{self, DataType, TypedUpdate},
-    replica::{EpochEntry, Minter},
+    replica::{EpochAllocator, EpochEntry},
     retry::UnverifiedRetries,
     types::Incarnation,
     version::KeyState,
@@ -27,8 +27,8 @@ const ASSIGNED_KEYS_MAX: usize = 4096;
 /// A node's per-key locks, and the actors under which their holders update CRDTs.
 pub(crate) struct KeyLocks {
     locks: KeySemaphores,
-    minter: Mutex<Minter>,
-    /// The last dot that `minter` assigned for each key. The next update continues its counter, because a
+    epochs: Mutex<EpochAllocator>,
+    /// The last dot that `epochs` assigned for each key. The next update continues its counter, because a
     /// record keeps every actor that it has seen. An entry is stored before its dot is published, so no dot
     /// is assigned twice. A key that is evicted from this map gets a new actor.
     last_assigned: Mutex<HashMap<DataKey, AssignedDots>>,
@@ -46,7 +46,7 @@ impl Default for KeyLocks {
         let incarnation = Incarnation::first(clock::random_u64());
         Self {
             locks: KeySemaphores::new(1),
-            minter: Mutex::new(Minter::new(incarnation, dynamo_core::trust::EPOCH_FIRST)),
+            epochs: Mutex::new(EpochAllocator::new(incarnation, dynamo_core::trust::EPOCH_FIRST)),
             last_assigned: Mutex::default(),
         }
     }
@@ -75,7 +75,7 @@ impl KeyLocks {
     ) -> Result<VersionedWrite, Failure> {
         let context = update.context.clone().unwrap_or_default();
         let last = self.last_assigned.lock().get(key).and_then(|dots| dots.last);
-        let applied = crdt::coordinate(data_type, state, last.as_ref(), &mut self.minter.lock(), update);
+        let applied = crdt::create_version(data_type, state, last.as_ref(), &mut self.epochs.lock(), update);
         let applied = applied.map_err(|error| Failure::new(Reason::from(&error), error.to_string()))?;
         if let Some(last) = applied.entry {
             self.with_assigned(key, |dots| dots.last = Some(last));

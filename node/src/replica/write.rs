@@ -83,12 +83,12 @@ impl LocalReplica {
         let _wait = timeline::wait_for(WaitCause::Disk);
         let (prepared, safety_hint) = if let Some(owner) = hint_for {
             let owner = self.hint_owner(owner);
-            let result = Box::pin(self.records.hints.coordinate(&owner, key, intent, sync)).await;
+            let result = Box::pin(self.records.hints.prepare_write(&owner, key, intent, sync)).await;
             (result.map_err(HintError::into_write_error)?, None)
         } else {
             let writer = &self.records.writer;
             let prepared = writer
-                .coordinate_within(key, intent, write_id, sync, lock_timeout)
+                .prepare_write(key, intent, write_id, sync, lock_timeout)
                 .await?;
             let safety_hint = self.safety_hint(&prepared.delta);
             (prepared, safety_hint)

@@ -6,7 +6,7 @@ use dynamo_clock as clock;
 use dynamo_core::{
     is_mutant,
     recovery::Recovery,
-    replica::{Minter, SiblingCaps},
+    replica::{EpochAllocator, SiblingCaps},
     trust::{IncarnationOrigin, StoreAtStart},
     types::{Incarnation, digest_u64},
 };
@@ -19,7 +19,7 @@ use dynamo_storage::{
     quarantine::{self, Disposal},
     receipts::ReceiptLog,
     trees::PartitionTrees,
-    writer::{Durability, FailureSignal, SharedMinter, Writer, WriterOptions},
+    writer::{Durability, FailureSignal, SharedEpochAllocator, Writer, WriterOptions},
 };
 use parking_lot::Mutex;
 
@@ -80,10 +80,10 @@ pub(super) fn open_storage(
     let receipts =
         ReceiptLog::load(&*data, budget.receipts, clock::monotonic_ms()).inspect_err(on_load_error)?;
     let options = writer_options(config);
-    let minter = SharedMinter::new(if is_mutant("PlainCounters") {
-        Minter::new(Incarnation::first(digest_u64(peer_address.as_bytes())), 1)
+    let epochs = SharedEpochAllocator::new(if is_mutant("PlainCounters") {
+        EpochAllocator::new(Incarnation::first(digest_u64(peer_address.as_bytes())), 1)
     } else {
-        started.minter()
+        started.epochs()
     });
     #[cfg_attr(
         not(feature = "faults"),
@@ -109,13 +109,13 @@ pub(super) fn open_storage(
     let shards = (config.limits.thread_count() / THREADS_PER_WRITER_SHARD).clamp(1, WRITER_SHARDS_MAX);
     let (writer, failure) = Writer::start_sharded(
         Arc::clone(&store),
-        minter.clone(),
+        epochs.clone(),
         options,
         Some(observer),
         shards,
     )?;
     *writer.receipts() = receipts;
-    let (hints, hints_failure) = HintStore::start(hints, minter, options, config.hints.bytes_max)?;
+    let (hints, hints_failure) = HintStore::start(hints, epochs, options, config.hints.bytes_max)?;
     hints.set_observer(Arc::clone(&journal) as _);
     let records = Records {
         store,

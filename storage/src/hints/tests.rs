@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use dynamo_core::{
-    replica::{self, Minter, SiblingCaps, Update},
+    replica::{self, EpochAllocator, SiblingCaps, Update},
     types::Incarnation,
     version::{Content, Seen, Stamp},
 };
@@ -21,8 +21,8 @@ const NO_LIMIT: ScanLimit = ScanLimit {
     bytes: usize::MAX,
 };
 
-fn minter(id: u64) -> Minter {
-    Minter::new(Incarnation { generation: 1, id }, 1)
+fn epochs(id: u64) -> EpochAllocator {
+    EpochAllocator::new(Incarnation { generation: 1, id }, 1)
 }
 
 fn options() -> WriterOptions {
@@ -33,8 +33,8 @@ fn options() -> WriterOptions {
     }
 }
 
-fn start(store: Arc<dyn Store>, mint: &SharedMinter, bytes_max: u64) -> HintStore {
-    HintStore::start(store, mint.clone(), options(), bytes_max)
+fn start(store: Arc<dyn Store>, shared_epochs: &SharedEpochAllocator, bytes_max: u64) -> HintStore {
+    HintStore::start(store, shared_epochs.clone(), options(), bytes_max)
         .unwrap()
         .0
 }
@@ -42,7 +42,7 @@ fn start(store: Arc<dyn Store>, mint: &SharedMinter, bytes_max: u64) -> HintStor
 fn in_memory(store: &MemoryStore) -> HintStore {
     start(
         Arc::new(store.clone()),
-        &SharedMinter::new(minter(1)),
+        &SharedEpochAllocator::new(epochs(1)),
         u64::MAX / 2,
     )
 }
@@ -67,7 +67,7 @@ fn update(value: &str) -> Update {
 
 /// Returns the delta of a write that another node coordinated.
 fn delta(id: u64) -> KeyState {
-    let write = replica::coordinate(None, None, &mut minter(id), update("value"), SiblingCaps::NONE);
+    let write = replica::create_version(None, None, &mut epochs(id), update("value"), SiblingCaps::NONE);
     write.unwrap().delta
 }
 
@@ -199,7 +199,11 @@ async fn hash_range_lookup_finds_hints_of_any_owner() {
 /// Hints beyond the size limit are declined, and delivering hints frees space.
 #[tokio::test]
 async fn beyond_the_budget_hints_are_declined_and_counted() {
-    let hints = start(Arc::new(MemoryStore::new()), &SharedMinter::new(minter(1)), 2000);
+    let hints = start(
+        Arc::new(MemoryStore::new()),
+        &SharedEpochAllocator::new(epochs(1)),
+        2000,
+    );
     let mut stored_keys = Vec::new();
     let declined = loop {
         let key = key(&stored_keys.len().to_string());
@@ -210,7 +214,9 @@ async fn beyond_the_budget_hints_are_declined_and_counted() {
     };
     assert_eq!(declined, HintError::Declined(WriteError::SizeLimitReached));
     assert!(stored_keys.len() > 1);
-    let coordinated = hints.coordinate(&owner("b"), &key("k"), update("v"), false).await;
+    let coordinated = hints
+        .prepare_write(&owner("b"), &key("k"), update("v"), false)
+        .await;
     assert!(matches!(coordinated, Err(HintError::Declined(_))));
     assert_eq!(hints.counters().size_limit_reached, 2);
     assert!(hints.owners()[&owner("a")].bytes <= 2000);
@@ -227,18 +233,23 @@ async fn beyond_the_budget_hints_are_declined_and_counted() {
 /// hints.
 #[tokio::test]
 async fn fallback_coordinator_issues_unique_dots() {
-    let mint = SharedMinter::new(minter(1));
-    let hints = start(Arc::new(MemoryStore::new()), &mint, u64::MAX / 2);
-    let (own, _failure) =
-        Writer::start_with(Arc::new(MemoryStore::new()), mint.clone(), options(), None).unwrap();
+    let shared_epochs = SharedEpochAllocator::new(epochs(1));
+    let hints = start(Arc::new(MemoryStore::new()), &shared_epochs, u64::MAX / 2);
+    let (own, _failure) = Writer::start_with(
+        Arc::new(MemoryStore::new()),
+        shared_epochs.clone(),
+        options(),
+        None,
+    )
+    .unwrap();
     let mut dots = BTreeSet::new();
     for _ in 0..3 {
-        let own = own.coordinate(key("k"), update("own"), false).await.unwrap();
+        let own = own.prepare(key("k"), update("own"), false).await.unwrap();
         assert!(dots.insert(own.dot));
         for name in ["a", "b"] {
             let owner = owner(name);
             let hint = hints
-                .coordinate(&owner, &key("k"), update("hint"), false)
+                .prepare_write(&owner, &key("k"), update("hint"), false)
                 .await
                 .unwrap();
             assert!(dots.insert(hint.dot));
@@ -293,7 +304,7 @@ async fn on_rocksdb_hints_survive_a_kill_and_are_counted_again() {
     let directory = tempfile::tempdir().unwrap();
     let hints = start(
         Arc::new(open(directory.path())),
-        &SharedMinter::new(minter(1)),
+        &SharedEpochAllocator::new(epochs(1)),
         1 << 20,
     );
     for number in 0..50 {
@@ -308,7 +319,7 @@ async fn on_rocksdb_hints_survive_a_kill_and_are_counted_again() {
     let killed = copy_directory(directory.path());
     let reopened = start(
         Arc::new(open(killed.path())),
-        &SharedMinter::new(minter(2)),
+        &SharedEpochAllocator::new(epochs(2)),
         1 << 20,
     );
     assert_eq!(reopened.owners(), hints.owners());
@@ -326,7 +337,12 @@ fn store_with_non_hint_records_is_rejected_as_hint_store() {
     let mut batch = Batch::new();
     batch.put(KeySpace::Data, key("k").as_bytes().clone(), delta(1).encode());
     store.write(batch, true).unwrap();
-    let result = HintStore::start(Arc::new(store), SharedMinter::new(minter(1)), options(), 1);
+    let result = HintStore::start(
+        Arc::new(store),
+        SharedEpochAllocator::new(epochs(1)),
+        options(),
+        1,
+    );
     assert!(matches!(
         result,
         Err(HintStartError::Count(StoreError::Damaged { .. }))

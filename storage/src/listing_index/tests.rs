@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use dynamo_core::{
-    replica::Minter,
+    replica::EpochAllocator,
     types::Incarnation,
     version::{Actor, Content, Dot, KeyState, Seen, Sibling, Stamp},
 };
@@ -39,13 +39,13 @@ fn key(bucket: usize, number: u8) -> DataKey {
 }
 
 fn writer(store: &Arc<dyn Store>) -> Writer {
-    let minter = Minter::new(Incarnation { generation: 1, id: 1 }, 1);
+    let epochs = EpochAllocator::new(Incarnation { generation: 1, id: 1 }, 1);
     let options = WriterOptions {
         durability: Durability::Every,
         caps: dynamo_core::replica::SiblingCaps::NONE,
         free_bytes_min: None,
     };
-    Writer::start(Arc::clone(store), minter, options).unwrap().0
+    Writer::start(Arc::clone(store), epochs, options).unwrap().0
 }
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {

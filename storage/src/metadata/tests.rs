@@ -45,7 +45,7 @@ fn stored(store: &dyn Store, key: &[u8]) -> Option<Bytes> {
 fn stop_after(store: &dyn Store, started: &StartupState, epochs: u64) {
     stop(
         store,
-        &Minter::new(started.incarnation, started.next_epoch + epochs),
+        &EpochAllocator::new(started.incarnation, started.next_epoch + epochs),
     )
     .unwrap();
 }
@@ -229,7 +229,7 @@ fn empty_directory_starts_the_first_incarnation(subject: &mut impl Subject) {
     };
     assert_eq!(started, expected);
     assert_eq!(
-        (started.minter().incarnation(), started.minter().next_epoch()),
+        (started.epochs().incarnation(), started.epochs().next_epoch()),
         (expected.incarnation, 1)
     );
 }
@@ -412,14 +412,14 @@ fn damaged_or_missing_records_keep_the_node_from_starting() {
 #[test]
 fn clean_stop_requires_the_stored_incarnation() {
     let store = MemoryStore::new();
-    let minter = |id| Minter::new(Incarnation { generation: 1, id }, 1);
+    let epochs = |id| EpochAllocator::new(Incarnation { generation: 1, id }, 1);
     assert!(matches!(
-        stop(&store, &minter(7)),
+        stop(&store, &epochs(7)),
         Err(MetadataError::Inconsistent(_))
     ));
     start(&store, 7, "").unwrap();
     assert!(matches!(
-        stop(&store, &minter(8)),
+        stop(&store, &epochs(8)),
         Err(MetadataError::Inconsistent(_))
     ));
     assert_eq!(stored(&store, meta::CLEAN_STOP), None);
@@ -432,7 +432,7 @@ fn superseding_generation_exceeds_local_and_peer_generations() {
     assert_eq!((generation(2), generation(3), generation(8)), (4, 4, 9));
     let renewal = supersede(current, 8, 9);
     assert_eq!(
-        (renewal.minter().incarnation(), renewal.minter().next_epoch()),
+        (renewal.epochs().incarnation(), renewal.epochs().next_epoch()),
         (renewal.incarnation, 1)
     );
 }
@@ -470,16 +470,16 @@ proptest! {
                 prop_assert!(started.starts > last.starts);
                 prop_assert!(started.incarnation.generation >= last.incarnation.generation);
             }
-            let mut minter = started.minter();
+            let mut epochs = started.epochs();
             for _ in 0..records {
-                prop_assert!(dots.insert(first_dot(&mut minter)));
+                prop_assert!(dots.insert(first_dot(&mut epochs)));
             }
             match ending {
-                Ending::Clean => stop(&store, &minter).unwrap(),
+                Ending::Clean => stop(&store, &epochs).unwrap(),
                 Ending::Kill => {}
                 Ending::PowerLoss => store.crash(),
                 Ending::KilledInNextStart => {
-                    stop(&store, &minter).unwrap();
+                    stop(&store, &epochs).unwrap();
                     start(&store, id + 1000, "").unwrap();
                 }
             }
@@ -489,7 +489,7 @@ proptest! {
 }
 
 /// Returns the dot of a record's first write, without storing anything.
-fn first_dot(minter: &mut Minter) -> Dot {
+fn first_dot(epochs: &mut EpochAllocator) -> Dot {
     let update = Update {
         content: Content::Tombstone,
         context: Seen::new(),
@@ -497,7 +497,7 @@ fn first_dot(minter: &mut Minter) -> Dot {
         stamp: Stamp(1),
         expires_at_ms: None,
     };
-    replica::coordinate(None, None, minter, update, replica::SiblingCaps::NONE)
+    replica::create_version(None, None, epochs, update, replica::SiblingCaps::NONE)
         .unwrap()
         .dot
 }

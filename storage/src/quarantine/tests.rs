@@ -37,7 +37,7 @@ fn populated_directory() -> tempfile::TempDir {
     batch.append(metadata::seeds_batch(b"a:7701"));
     batch.put(KeySpace::Data, key().as_bytes().clone(), &b"value"[..]);
     store.write(batch, true).unwrap();
-    metadata::stop(&store, &started.minter()).unwrap();
+    metadata::stop(&store, &started.epochs()).unwrap();
     directory
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use dynamo_core::{
-    replica::{self, Minter, SiblingCaps, Update},
+    replica::{self, EpochAllocator, SiblingCaps, Update},
     types::Incarnation,
     version::{Content, KeyState, Seen, Stamp},
 };
@@ -13,7 +13,7 @@ use super::*;
 use crate::{
     Batch,
     memory::MemoryStore,
-    writer::{Durability, SharedMinter, Swap, SwapCondition, WriterOptions},
+    writer::{Durability, SharedEpochAllocator, Swap, SwapCondition, WriterOptions},
 };
 
 const Q: u32 = 8;
@@ -22,8 +22,8 @@ const PAGE: ScanLimit = ScanLimit {
     bytes: usize::MAX,
 };
 
-fn minter(id: u64) -> Minter {
-    Minter::new(Incarnation { generation: 1, id }, 1)
+fn epochs(id: u64) -> EpochAllocator {
+    EpochAllocator::new(Incarnation { generation: 1, id }, 1)
 }
 
 fn start(store: &MemoryStore) -> (Writer, Arc<PartitionTrees>) {
@@ -34,9 +34,9 @@ fn start(store: &MemoryStore) -> (Writer, Arc<PartitionTrees>) {
         free_bytes_min: None,
     };
     let observer = Arc::clone(&trees) as Arc<dyn ChangeObserver>;
-    let shared_minter = SharedMinter::new(minter(1));
+    let shared_epochs = SharedEpochAllocator::new(epochs(1));
     let (writer, _failure) =
-        Writer::start_with(Arc::new(store.clone()), shared_minter, options, Some(observer)).unwrap();
+        Writer::start_with(Arc::new(store.clone()), shared_epochs, options, Some(observer)).unwrap();
     (writer, trees)
 }
 
@@ -56,7 +56,7 @@ fn delta(id: u64) -> KeyState {
         stamp: Stamp(1),
         expires_at_ms: None,
     };
-    let write = replica::coordinate(None, None, &mut minter(id), update, SiblingCaps::NONE);
+    let write = replica::create_version(None, None, &mut epochs(id), update, SiblingCaps::NONE);
     write.unwrap().delta
 }
 

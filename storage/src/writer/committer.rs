@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use dynamo_core::{
     is_mutant,
-    replica::{self, CoordinatedWrite},
+    replica::{self, VersionedWrite},
     retry,
     version::{KeyState, Receipt, WriteId},
 };
@@ -20,11 +20,11 @@ use self::{cold_reads::ColdReads, commit::PendingGroup};
 use super::{
     Durability, WriteError, WriterOptions, WriterShared,
     disk_space::{DiskSpaceMonitor, SpaceNeed},
+    epochs::SharedEpochAllocator,
     group::{Epoch, Group, ReadyGroup, Record},
-    minter::SharedMinter,
     observer::{ChangeObserver, PreviousRecord},
     offload::{KEY_SHARE_BYTES, OFFLOAD_BYTES, UpdateSnapshot, UpdateStage},
-    operation::{AssignedDot, Coordination, Preparation, WriteIntent, WriterOperation},
+    operation::{AssignedDot, Preparation, PrepareOutcome, WriteIntent, WriterOperation},
     reclaim::Reclaimer,
 };
 use crate::{CacheLookup, KeySpace, Store, StoreError, keys::StorageKey, records};
@@ -43,7 +43,7 @@ mod retries;
 
 pub(super) struct Committer {
     store: Arc<dyn Store>,
-    minter: SharedMinter,
+    epochs: SharedEpochAllocator,
     options: WriterOptions,
     observer: Option<Arc<dyn ChangeObserver>>,
     shared: Arc<WriterShared>,
@@ -75,7 +75,7 @@ impl From<StoreError> for NeedsDisk {
 impl Committer {
     pub(super) fn new(
         store: Arc<dyn Store>,
-        minter: SharedMinter,
+        epochs: SharedEpochAllocator,
         options: WriterOptions,
         observer: Option<Arc<dyn ChangeObserver>>,
         shared: Arc<WriterShared>,
@@ -86,7 +86,7 @@ impl Committer {
             reclaimer,
             cold_reads: ColdReads::new(&*store, shared.shard.count),
             store,
-            minter,
+            epochs,
             disk_space: DiskSpaceMonitor::new(options.free_bytes_min),
             mark_count,
             options,
@@ -152,7 +152,7 @@ impl Committer {
         let Some(key) = operation.written_key() else {
             return false;
         };
-        let is_coordinated = matches!(operation, WriterOperation::Coordinate { .. });
+        let is_client_write = matches!(operation, WriterOperation::ClientWrite { .. });
         let load = |space| match self.get_cached(space, key) {
             Ok(CacheLookup::Hit(value)) => Ok(value),
             Ok(CacheLookup::Miss) | Err(_) => Err(NeedsDisk),
@@ -164,13 +164,13 @@ impl Committer {
                 Err(NeedsDisk) => return false,
             },
         };
-        !is_coordinated || read_epoch(key, record, load).is_ok()
+        !is_client_write || read_epoch(key, record, load).is_ok()
     }
 
     fn prepare(&mut self, operation: WriterOperation, group: &mut Group) -> Result<(), StoreError> {
         let bytes = operation.bytes() as u64;
         match operation {
-            WriterOperation::Coordinate {
+            WriterOperation::ClientWrite {
                 storage_key: key,
                 intent,
                 write_id,
@@ -182,9 +182,9 @@ impl Committer {
                     |committer: &Self, group: &mut Group| committer.classify_write(&key, &intent, group);
                 let preparation = self
                     .admit(bytes, group, need)
-                    .and_then(|()| self.coordinate(&key, intent, write_id, stage, group));
+                    .and_then(|()| self.apply_client_write(&key, intent, write_id, stage, group));
                 let sync = sync || matches!(self.options.durability, Durability::OneOfN(_));
-                group.sync |= sync && matches!(preparation, Ok(Coordination::Applied(..)));
+                group.sync |= sync && matches!(preparation, Ok(PrepareOutcome::Applied(..)));
                 // The write proceeds even if the request was cancelled.
                 let _ = prepared.send(preparation);
             }
@@ -226,13 +226,13 @@ impl Committer {
             WriterOperation::Meta {
                 batch,
                 sync,
-                minter,
+                epochs,
                 done,
             } => {
                 group.meta.append(batch);
                 group.finish(Ok(()), sync, done);
-                if let Some(minter) = minter {
-                    self.minter.renew(minter);
+                if let Some(epochs) = epochs {
+                    self.epochs.renew(epochs);
                 }
             }
             WriterOperation::Inspect(inspect) => {
@@ -247,7 +247,7 @@ impl Committer {
         Ok(())
     }
 
-    fn coordinate(
+    fn apply_client_write(
         &self,
         key: &StorageKey,
         intent: WriteIntent,
@@ -264,9 +264,9 @@ impl Committer {
         let (state, entry) = (record.state.as_ref(), record.epoch.entry());
         let computed = match (stage, &intent) {
             (UpdateStage::Computed(mut computed), _) => {
-                let incarnation = self.minter.with(|minter| minter.incarnation());
+                let incarnation = self.epochs.with(|epochs| epochs.incarnation());
                 if entry != computed.entry_before.as_ref() || incarnation != Some(computed.incarnation) {
-                    return Ok(Coordination::Queue(intent, OFFLOAD_BYTES));
+                    return Ok(PrepareOutcome::Queue(intent, OFFLOAD_BYTES));
                 }
                 // Peers' writes may have been merged since the snapshot.
                 computed.write.state = replica::merge(state.cloned(), &computed.write.state).state;
@@ -278,15 +278,15 @@ impl Committer {
                 if matches!(stage, UpdateStage::New)
                     && (is_large || record.decoded_bytes + bytes > KEY_SHARE_BYTES)
                 {
-                    return Ok(Coordination::Queue(intent, bytes));
+                    return Ok(PrepareOutcome::Queue(intent, bytes));
                 }
                 if is_large {
                     let snapshot = UpdateSnapshot {
                         state: state.cloned(),
                         entry: entry.copied(),
-                        minter: self.minter.reserve().ok_or(WriteError::Stopped)?,
+                        epochs: self.epochs.reserve().ok_or(WriteError::Stopped)?,
                     };
-                    return Ok(Coordination::Compute(intent, Box::new(snapshot)));
+                    return Ok(PrepareOutcome::Compute(intent, Box::new(snapshot)));
                 }
                 record.decoded_bytes += bytes;
                 None
@@ -300,14 +300,14 @@ impl Committer {
         let coordinated = match computed {
             Some(write) => write,
             None => self
-                .minter
-                .with(|minter| intent.apply(state, entry, minter, self.options.caps))
+                .epochs
+                .with(|epochs| intent.apply(state, entry, epochs, self.options.caps))
                 .ok_or(WriteError::Stopped)??,
         };
         if let Some((simulation, intent)) = observed {
             simulation.on_dot_assigned(key, &intent, &coordinated);
         }
-        let CoordinatedWrite {
+        let VersionedWrite {
             state,
             entry,
             dot,
@@ -325,7 +325,7 @@ impl Committer {
         }
         self.notify_applied(record.state.as_ref());
         self.log(key, write_id.map(|id| Receipt { id, dot: Some(dot) }).as_slice());
-        Ok(Coordination::Applied(
+        Ok(PrepareOutcome::Applied(
             AssignedDot {
                 dot,
                 delta,

@@ -3,10 +3,10 @@
 //! groups (`shards.rs`).
 //!
 //! ```text
-//!   coordinate ─▶ ┌───────┐    for each operation: read the record, then coordinate or merge
-//!   merge, swap ▶ │ queue │ ─▶ ├─▶ prepared: the dot may be sent before it is synced
-//!   inspect ────▶ └───────┘    │
-//!                  bounded     one batch, one write, one sync for the group ─▶ committed{durable}
+//!   prepare_write ▶ ┌───────┐    for each operation: read the record, then create a version or merge
+//!   merge, swap ──▶ │ queue │ ─▶ ├─▶ prepared: the dot may be sent before it is synced
+//!   inspect ──────▶ └───────┘    │
+//!                    bounded     one batch, one write, one sync for the group ─▶ committed{durable}
 //! ```
 //!
 //! A dot that was sent to peers and then lost in a crash is never reissued, because the node restarts with a
@@ -29,7 +29,7 @@ use std::{
 };
 
 use dynamo_core::{
-    replica::{Minter, SiblingCaps},
+    replica::{EpochAllocator, SiblingCaps},
     version::{Dot, KeyState, Receipt, WriteId},
 };
 use parking_lot::MutexGuard;
@@ -38,7 +38,7 @@ use tokio::sync::oneshot;
 use super::{Batch, KeySpace, Store, StoreError, keys::StorageKey};
 use crate::{metadata::Renewal, receipts::ReceiptLog};
 use offload::{Offloader, UpdateStage};
-use operation::{AssignedDot, CommitReceiver, Coordination, Preparation, WriterOperation};
+use operation::{AssignedDot, CommitReceiver, Preparation, PrepareOutcome, WriterOperation};
 use shards::{Shards, WriterShared};
 
 mod committer;
@@ -53,7 +53,7 @@ mod group;
 
 mod offload;
 
-mod minter;
+mod epochs;
 
 mod operation;
 
@@ -70,15 +70,12 @@ mod shards;
 pub use counters::WriterCounters;
 pub use disk_space::free_bytes_min;
 pub use disk_space::has_free_space;
+pub use epochs::SharedEpochAllocator;
 pub use error::{Rejection, WriteError};
-pub use minter::SharedMinter;
 pub use observer::{ChangeObserver, PreviousRecord, RecordChange, RecordSummary};
 pub use operation::{MergeSource, PendingReply, Swap, SwapCondition, WriteIntent};
 pub use queue::{GROUP_BYTES_MAX, GROUP_OPERATIONS_MAX, QUEUE_BYTES_MAX, QUEUE_OPERATIONS_MAX};
 pub(crate) use shards::HashShard;
-
-/// How long an expensive CRDT update waits by default for earlier updates of the same key.
-const KEY_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The durability mode, which defines when a write is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -142,34 +139,32 @@ pub struct FailureSignal {
 }
 
 impl Writer {
-    /// Starts a writer for tests, with an epoch allocator (`minter`) that is not shared and no change
-    /// observer.
+    /// Starts a writer for tests, with its own epoch allocator and no change observer.
     ///
     /// # Errors
     /// Fails if the writer thread cannot be spawned.
     #[cfg(test)]
     pub(crate) fn start(
         store: Arc<dyn Store>,
-        minter: Minter,
+        epochs: EpochAllocator,
         options: WriterOptions,
     ) -> io::Result<(Self, FailureSignal)> {
-        Self::start_with(store, SharedMinter::new(minter), options, None)
+        Self::start_with(store, SharedEpochAllocator::new(epochs), options, None)
     }
 
     /// Starts the writer. It gets a dedicated thread if the store may block. In a tokio runtime, it also gets
-    /// a task that prepares writes while the thread waits for the disk. `minter` issues the current
-    /// incarnation's epochs and is shared by all writers of a node. `observer` is notified of every record
-    /// change.
+    /// a task that prepares writes while the thread waits for the disk. `epochs` is shared by all writers of
+    /// a node. `observer` is notified of every record change.
     ///
     /// # Errors
     /// Fails if the writer thread cannot be spawned.
     pub fn start_with(
         store: Arc<dyn Store>,
-        minter: SharedMinter,
+        epochs: SharedEpochAllocator,
         options: WriterOptions,
         observer: Option<Arc<dyn ChangeObserver>>,
     ) -> io::Result<(Self, FailureSignal)> {
-        Self::start_sharded(store, minter, options, observer, 1)
+        Self::start_sharded(store, epochs, options, observer, 1)
     }
 
     /// Like [`Writer::start_with`], with `shards` threads that each write one range of key hashes. The observer
@@ -183,45 +178,30 @@ impl Writer {
     )]
     pub fn start_sharded(
         store: Arc<dyn Store>,
-        minter: SharedMinter,
+        epochs: SharedEpochAllocator,
         options: WriterOptions,
         observer: Option<Arc<dyn ChangeObserver>>,
         shards: usize,
     ) -> io::Result<(Self, FailureSignal)> {
-        let (shards, failure) = Shards::start(&store, &minter, options, observer.as_ref(), shards)?;
+        let (shards, failure) = Shards::start(&store, &epochs, options, observer.as_ref(), shards)?;
         let handle = Arc::new(WriterInner {
             shards,
-            minter,
+            epochs,
             offloader: Offloader::new(store.is_blocking()),
         });
         Ok((Self { handle }, failure))
     }
 
-    /// Coordinates a client's write: assigns it a dot, and stores the record and its epoch entry atomically.
-    /// With `sync`, the write is durable when committed, in every durability mode.
+    /// Prepares a client's write: assigns it a dot, and adds the record and its epoch entry to the next
+    /// group commit. With `sync`, the write is durable when committed, in every durability mode. Only a write
+    /// with a `write_id` gets a receipt. An expensive CRDT update waits at most `wait` for earlier updates of
+    /// its key.
     ///
     /// Dropping the future does not cancel the write.
     ///
     /// # Errors
     /// See [`WriteError`]. After any error except `Storage`, nothing of this write was stored or may be sent.
-    pub async fn coordinate(
-        &self,
-        storage_key: impl Into<StorageKey>,
-        intent: impl Into<WriteIntent>,
-        sync: bool,
-    ) -> Result<PreparedWrite, WriteError> {
-        let intent = intent.into();
-        let write_id = intent.write_id();
-        self.coordinate_within(storage_key, intent, write_id, sync, KEY_WAIT_TIMEOUT)
-            .await
-    }
-
-    /// Like [`Writer::coordinate`]. An expensive update waits at most `wait` for earlier updates of its key.
-    /// The write gets a receipt, and is recognized as a retry, only with a `write_id`.
-    ///
-    /// # Errors
-    /// [`WriteError::KeyBusy`] after that time; otherwise as [`Writer::coordinate`].
-    pub async fn coordinate_within(
+    pub async fn prepare_write(
         &self,
         storage_key: impl Into<StorageKey>,
         intent: impl Into<WriteIntent>,
@@ -236,7 +216,7 @@ impl Writer {
                 .submit_write(storage_key.clone(), intent, write_id, stage, sync)
                 .await?
             {
-                Coordination::Applied(
+                PrepareOutcome::Applied(
                     AssignedDot {
                         dot,
                         delta,
@@ -255,7 +235,7 @@ impl Writer {
                         reply,
                     });
                 }
-                Coordination::Queue(intent, bytes) => {
+                PrepareOutcome::Queue(intent, bytes) => {
                     drop(permit.take());
                     let deadline = *deadline.get_or_insert_with(|| tokio::time::Instant::now() + wait);
                     let queued = tokio::time::timeout_at(
@@ -268,7 +248,7 @@ impl Writer {
                     })?;
                     (intent, UpdateStage::Queued)
                 }
-                Coordination::Compute(intent, snapshot) => {
+                PrepareOutcome::Compute(intent, snapshot) => {
                     let stage = self.offloader().compute(intent.clone(), *snapshot).await?;
                     (intent, stage)
                 }
@@ -291,7 +271,7 @@ impl Writer {
         sync: bool,
     ) -> Preparation {
         let (prepared, reply) = oneshot::channel();
-        self.push(WriterOperation::Coordinate {
+        self.push(WriterOperation::ClientWrite {
             storage_key,
             intent,
             write_id,
@@ -483,9 +463,9 @@ impl Writer {
         self.push_meta(batch, sync, None)
     }
 
-    /// Applies [`Minter::freeze_counters`] to all later writes.
+    /// Applies [`EpochAllocator::freeze_counters`] to all later writes.
     pub fn freeze_counters(&self) {
-        self.handle.minter.with(Minter::freeze_counters);
+        self.handle.epochs.with(EpochAllocator::freeze_counters);
     }
 
     /// Switches to a new incarnation: persists it, and uses its epochs for every write submitted later.
@@ -494,22 +474,21 @@ impl Writer {
     /// # Errors
     /// See [`WriteError`].
     pub async fn renew(&self, renewal: &Renewal) -> Result<(), WriteError> {
-        self.push_meta(renewal.batch(), true, Some(renewal.minter()))?
+        self.push_meta(renewal.batch(), true, Some(renewal.epochs()))?
             .wait()
             .await
             .map(drop)
     }
 
-    /// Rejects new writes, commits and syncs the queued ones, and releases the store. Returns the node's
-    /// epoch allocator (minter), whose next epoch a clean stop persists. No writer can use the minter
-    /// afterwards. Close the other writers that share the minter first, because a stop is clean only if their
-    /// stores are synced too.
+    /// Like [`Writer::close`], and takes the node's epoch allocator, whose next epoch a clean stop persists.
+    /// Close the other writers that share the allocator first, because a stop is clean only if their stores
+    /// are synced too.
     ///
     /// # Errors
     /// Fails if the store has failed, now or earlier, or the writer was already stopped.
-    pub async fn stop(&self) -> Result<Minter, WriteError> {
+    pub async fn stop(&self) -> Result<EpochAllocator, WriteError> {
         self.close().await?;
-        self.handle.minter.take().ok_or(WriteError::Stopped)
+        self.handle.epochs.take().ok_or(WriteError::Stopped)
     }
 
     /// Rejects new writes, commits and syncs the queued ones, and releases the store. Unlike
@@ -552,7 +531,7 @@ impl Writer {
         &self,
         batch: Batch,
         sync: bool,
-        minter: Option<Minter>,
+        epochs: Option<EpochAllocator>,
     ) -> Result<PendingReply, WriteError> {
         if let Some(change) = batch
             .changes()
@@ -565,7 +544,7 @@ impl Writer {
         self.push(WriterOperation::Meta {
             batch,
             sync,
-            minter,
+            epochs,
             done,
         })?;
         Ok(self.pending_reply(reply))
@@ -618,7 +597,7 @@ impl std::fmt::Debug for Writer {
 
 struct WriterInner {
     shards: Shards,
-    minter: SharedMinter,
+    epochs: SharedEpochAllocator,
     offloader: Offloader,
 }
 

@@ -15,7 +15,7 @@
 use std::{num::NonZero, sync::Arc};
 
 use dynamo_core::{
-    replica::{CoordinatedWrite, EpochEntry, Minter, SiblingCaps},
+    replica::{EpochAllocator, EpochEntry, SiblingCaps, VersionedWrite},
     types::{Incarnation, KeyHash},
     version::KeyState,
 };
@@ -58,14 +58,14 @@ pub(super) struct UpdateSnapshot {
     pub(super) state: Option<KeyState>,
     pub(super) entry: Option<EpochEntry>,
     /// The epoch allocator for the update's version. It starts at an epoch that is reserved for this update.
-    pub(super) minter: Minter,
+    pub(super) epochs: EpochAllocator,
 }
 
 /// The result of an update that was computed outside the writer.
 pub(super) struct ComputedUpdate {
     pub(super) entry_before: Option<EpochEntry>,
     pub(super) incarnation: Incarnation,
-    pub(super) write: CoordinatedWrite,
+    pub(super) write: VersionedWrite,
 }
 
 impl Offloader {
@@ -119,18 +119,18 @@ impl Offloader {
             let UpdateSnapshot {
                 state,
                 entry,
-                mut minter,
+                mut epochs,
             } = snapshot;
-            let reserved = minter.next_epoch();
-            let write = intent.apply(state.as_ref(), entry.as_ref(), &mut minter, SiblingCaps::NONE)?;
+            let reserved = epochs.next_epoch();
+            let write = intent.apply(state.as_ref(), entry.as_ref(), &mut epochs, SiblingCaps::NONE)?;
             // Only a forged context can contain the reserved epoch. Later epochs are not reserved, so start
             // over.
-            if minter.next_epoch() > reserved + 1 {
+            if epochs.next_epoch() > reserved + 1 {
                 return Ok(UpdateStage::New);
             }
             Ok(UpdateStage::Computed(Box::new(ComputedUpdate {
                 entry_before: entry,
-                incarnation: minter.incarnation(),
+                incarnation: epochs.incarnation(),
                 write,
             })))
         };

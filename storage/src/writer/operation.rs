@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use dynamo_core::{
     crdt::{self, DataType, TypedUpdate},
-    replica::{self, CoordinatedWrite, EpochEntry, Minter, SiblingCaps, Update},
+    replica::{self, EpochAllocator, EpochEntry, SiblingCaps, Update, VersionedWrite},
     version::{Content, Dot, KeyState, Receipt, WriteId},
 };
 use tokio::sync::oneshot;
@@ -85,30 +85,32 @@ impl From<Update> for WriteIntent {
 
 impl WriteIntent {
     /// Applies a client's write to a record in `state`, and returns the new state and version without storing
-    /// them. `entry` is this node's write counter for the record, and `minter` supplies an epoch if one is
+    /// them. `entry` is this node's write counter for the record, and `epochs` supplies an epoch if one is
     /// needed.
     pub(super) fn apply(
         self,
         state: Option<&KeyState>,
         entry: Option<&EpochEntry>,
-        minter: &mut Minter,
+        epochs: &mut EpochAllocator,
         caps: SiblingCaps,
-    ) -> Result<CoordinatedWrite, WriteError> {
+    ) -> Result<VersionedWrite, WriteError> {
         match self {
             Self::Siblings(update) => {
-                replica::coordinate(state, entry, minter, update, caps).map_err(WriteError::Refused)
+                replica::create_version(state, entry, epochs, update, caps).map_err(WriteError::Refused)
             }
             Self::Lww { update, wall_ms } => {
-                replica::coordinate_lww(state, entry, minter, update, wall_ms).map_err(WriteError::Refused)
+                replica::create_lww_version(state, entry, epochs, update, wall_ms)
+                    .map_err(WriteError::Refused)
             }
             Self::Typed { data_type, update } => {
-                crdt::coordinate(data_type, state, entry, minter, update).map_err(WriteError::TypedRefused)
+                crdt::create_version(data_type, state, entry, epochs, update)
+                    .map_err(WriteError::TypedRefused)
             }
         }
     }
 
     /// Returns the ID that identifies the write's retries, or `None` if the write has no op ID.
-    pub(super) fn write_id(&self) -> Option<WriteId> {
+    pub(crate) fn write_id(&self) -> Option<WriteId> {
         Some(match self {
             Self::Siblings(update) | Self::Lww { update, .. } => {
                 WriteId::of_content(&update.op_id?, &update.content, update.expires_at_ms)
@@ -130,7 +132,7 @@ impl WriteIntent {
 }
 
 pub(super) enum WriterOperation {
-    Coordinate {
+    ClientWrite {
         storage_key: StorageKey,
         intent: WriteIntent,
         write_id: Option<WriteId>,
@@ -160,7 +162,7 @@ pub(super) enum WriterOperation {
     Meta {
         batch: Batch,
         sync: bool,
-        minter: Option<Minter>,
+        epochs: Option<EpochAllocator>,
         done: CommitSender,
     },
     Inspect(Inspection),
@@ -174,12 +176,12 @@ pub(super) type Inspection = Box<dyn FnOnce(&dyn Store) + Send>;
 
 pub(super) type CommitSender = oneshot::Sender<Result<Committed, WriteError>>;
 pub(super) type CommitReceiver = oneshot::Receiver<Result<Committed, WriteError>>;
-pub(super) type Preparation = Result<Coordination, WriteError>;
+pub(super) type Preparation = Result<PrepareOutcome, WriteError>;
 /// Whether each swap was applied, and the commit to wait for if any was.
 pub(super) type SwapResults = (Vec<Result<bool, WriteError>>, Option<CommitReceiver>);
 
 /// The writer's response to a client's write. `offload.rs` explains `Queue` and `Compute`.
-pub(super) enum Coordination {
+pub(super) enum PrepareOutcome {
     Applied(AssignedDot, CommitReceiver),
     /// The CRDT update was not applied, because it is too expensive to run now. The caller must wait in the
     /// queue of the key, whose values have this many bytes, and submit the update again.
@@ -204,7 +206,7 @@ impl WriterOperation {
     /// Returns the key of a client's write or of a merge.
     pub(super) fn written_key(&self) -> Option<&StorageKey> {
         match self {
-            Self::Coordinate { storage_key, .. } | Self::Merge { storage_key, .. } => Some(storage_key),
+            Self::ClientWrite { storage_key, .. } | Self::Merge { storage_key, .. } => Some(storage_key),
             _ => None,
         }
     }
@@ -240,7 +242,10 @@ impl WriterOperation {
         }
         // The writer repeats the reads, and handles any error.
         let record = store.get_cached(KeySpace::Data, key.as_bytes());
-        if matches!((self, record), (Self::Coordinate { .. }, Ok(CacheLookup::Hit(_)))) {
+        if matches!(
+            (self, record),
+            (Self::ClientWrite { .. }, Ok(CacheLookup::Hit(_)))
+        ) {
             let _ = store.get_cached(KeySpace::Epochs, key.as_bytes());
         }
     }
@@ -248,12 +253,12 @@ impl WriterOperation {
     /// Returns the operation's approximate memory usage in bytes, for queue accounting.
     pub(super) fn bytes(&self) -> usize {
         let content = match self {
-            Self::Coordinate {
+            Self::ClientWrite {
                 storage_key,
                 stage: UpdateStage::Computed(computed),
                 ..
             } => storage_key.as_bytes().len() + computed.write.state.value_bytes(),
-            Self::Coordinate {
+            Self::ClientWrite {
                 storage_key, intent, ..
             } => storage_key.as_bytes().len() + intent.bytes(),
             Self::Merge {

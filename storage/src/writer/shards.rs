@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::oneshot};
 
 use super::{
-    ChangeObserver, FailureSignal, SharedMinter, WriteError, WriterOptions,
+    ChangeObserver, FailureSignal, SharedEpochAllocator, WriteError, WriterOptions,
     committer::Committer,
     counters::AtomicCounters,
     executor::{self, CommitterSlot, InlineWriter, WriterTask},
@@ -131,7 +131,7 @@ impl Shards {
     /// Starts `count` shards, or one if the store neither blocks nor is simulated.
     pub(super) fn start(
         store: &Arc<dyn Store>,
-        minter: &SharedMinter,
+        epochs: &SharedEpochAllocator,
         options: WriterOptions,
         observer: Option<&Arc<dyn ChangeObserver>>,
         count: usize,
@@ -170,7 +170,7 @@ impl Shards {
             });
             let committer = Committer::new(
                 Arc::clone(store),
-                minter.clone(),
+                epochs.clone(),
                 options,
                 observer.cloned(),
                 Arc::clone(&shared),

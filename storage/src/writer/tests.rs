@@ -55,8 +55,8 @@ use test_store::{FailsAt, TestStore, io_error};
 
 const HOUR: Durability = Durability::Interval(Duration::from_hours(1));
 
-fn minter(id: u64) -> Minter {
-    Minter::new(Incarnation { generation: 1, id }, 1)
+fn epochs(id: u64) -> EpochAllocator {
+    EpochAllocator::new(Incarnation { generation: 1, id }, 1)
 }
 
 fn options(durability: Durability) -> WriterOptions {
@@ -71,7 +71,7 @@ fn options(durability: Durability) -> WriterOptions {
 }
 
 fn start(store: &TestStore, durability: Durability) -> (Writer, FailureSignal) {
-    Writer::start(Arc::new(store.clone()), minter(1), options(durability)).unwrap()
+    Writer::start(Arc::new(store.clone()), epochs(1), options(durability)).unwrap()
 }
 
 fn key(name: &str) -> DataKey {
@@ -90,11 +90,11 @@ fn update(value: &'static str) -> Update {
 
 /// Returns a state as another node would send it.
 fn delta(value: &'static str, counter: u64) -> KeyState {
-    let mut other = minter(99);
+    let mut other = epochs(99);
     let mut state = None;
     let mut entry = None;
     for _ in 0..counter {
-        let write = dynamo_core::replica::coordinate(
+        let write = dynamo_core::replica::create_version(
             state.as_ref(),
             entry.as_ref(),
             &mut other,
@@ -107,9 +107,23 @@ fn delta(value: &'static str, counter: u64) -> KeyState {
     state.unwrap()
 }
 
+impl Writer {
+    /// Calls [`Writer::prepare_write`] with the write ID of `intent`.
+    pub(crate) async fn prepare(
+        &self,
+        key: impl Into<StorageKey>,
+        intent: impl Into<WriteIntent>,
+        sync: bool,
+    ) -> Result<PreparedWrite, WriteError> {
+        let (intent, wait) = (intent.into(), Duration::from_mins(1));
+        let write_id = intent.write_id();
+        self.prepare_write(key, intent, write_id, sync, wait).await
+    }
+}
+
 async fn put(writer: &Writer, name: &str, value: &'static str) -> Result<Committed, WriteError> {
     writer
-        .coordinate(key(name), update(value), false)
+        .prepare(key(name), update(value), false)
         .await?
         .committed()
         .await
@@ -192,7 +206,7 @@ async fn nothing_is_acknowledged_before_its_sync_returned() {
     let store = TestStore::default();
     let (writer, _failure) = start(&store, Durability::Every);
     store.pause();
-    let prepared = writer.coordinate(key("k"), update("v"), false).await.unwrap();
+    let prepared = writer.prepare(key("k"), update("v"), false).await.unwrap();
     assert_eq!(prepared.dot.counter, 1);
     assert_eq!(prepared.delta.live(0).len(), 1);
     let committed = submit(prepared.committed()).await;
@@ -270,7 +284,7 @@ async fn writes_to_one_key_in_a_commit_group_apply_in_order() {
         let writer = writer.clone();
         tasks.push(
             submit(async move {
-                let prepared = writer.coordinate(key("k"), update(value), false).await.unwrap();
+                let prepared = writer.prepare(key("k"), update(value), false).await.unwrap();
                 (prepared.dot, prepared.committed().await.unwrap())
             })
             .await,
@@ -316,7 +330,7 @@ async fn retried_operation_returns_its_original_dot_even_after_restart() {
     let mut tasks = Vec::new();
     for _ in 0..2 {
         let (writer, operation) = (writer.clone(), operation.clone());
-        tasks.push(submit(async move { writer.coordinate(key("k"), operation, false).await }).await);
+        tasks.push(submit(async move { writer.prepare(key("k"), operation, false).await }).await);
     }
     store.resume();
     first.await.unwrap().unwrap();
@@ -341,9 +355,9 @@ async fn retried_operation_returns_its_original_dot_even_after_restart() {
         caps: SiblingCaps::NONE,
         free_bytes_min: None,
     };
-    let (writer, _failure) = Writer::start(Arc::new(store.clone()), minter(2), options).unwrap();
+    let (writer, _failure) = Writer::start(Arc::new(store.clone()), epochs(2), options).unwrap();
     let writes = store.counts().0;
-    let again = writer.coordinate(key("k"), operation, false).await.unwrap();
+    let again = writer.prepare(key("k"), operation, false).await.unwrap();
     assert_eq!((again.replayed, again.dot), (true, dot));
     assert!(again.committed().await.unwrap().durable);
     assert_eq!(
@@ -407,7 +421,7 @@ async fn a_refused_update_changes_nothing() {
         },
         free_bytes_min: None,
     };
-    let (writer, _failure) = Writer::start(Arc::new(store.clone()), minter(1), options).unwrap();
+    let (writer, _failure) = Writer::start(Arc::new(store.clone()), epochs(1), options).unwrap();
     put(&writer, "k", "v").await.unwrap();
     let before = store.state(&key("k"));
     assert!(matches!(
@@ -422,11 +436,11 @@ async fn stop_drains_the_queue_syncs_and_releases_the_store() {
     let store = TestStore::default();
     let (writer, mut failure) = start(&store, HOUR);
     let tasks = [submit_put(&writer, "1").await, submit_put(&writer, "2").await];
-    let minter = writer.stop().await.unwrap();
+    let epochs = writer.stop().await.unwrap();
     for task in tasks {
         task.await.unwrap().unwrap();
     }
-    assert_eq!((minter.incarnation().id, minter.next_epoch()), (1, 3));
+    assert_eq!((epochs.incarnation().id, epochs.next_epoch()), (1, 3));
     assert_eq!(store.memory.unsynced(), 0);
     assert_eq!(
         Arc::strong_count(&store.control),
@@ -484,16 +498,16 @@ async fn incarnation_renewal_is_durable_and_applies_to_later_dots() {
     let store = TestStore::default();
     metadata::start(&store, 1, "").unwrap();
     let (writer, _failure) = start(&store, HOUR);
-    let before = writer.coordinate(key("k"), update("v"), false).await.unwrap().dot;
+    let before = writer.prepare(key("k"), update("v"), false).await.unwrap().dot;
     let renewal = metadata::supersede(Incarnation { generation: 1, id: 1 }, 4, 2);
     writer.renew(&renewal).await.unwrap();
-    let after = writer.coordinate(key("k"), update("w"), false).await.unwrap().dot;
+    let after = writer.prepare(key("k"), update("w"), false).await.unwrap().dot;
     assert_eq!((before.actor.incarnation, after.actor.incarnation), (1, 2));
     assert_eq!(after.counter, 1);
-    let minter = writer.stop().await.unwrap();
-    assert_eq!(minter.incarnation(), Incarnation { generation: 5, id: 2 });
+    let epochs = writer.stop().await.unwrap();
+    assert_eq!(epochs.incarnation(), Incarnation { generation: 5, id: 2 });
     store.memory.crash();
-    metadata::stop(&store, &minter).unwrap();
+    metadata::stop(&store, &epochs).unwrap();
     assert_eq!(
         metadata::start(&store, 3, "").unwrap().incarnation,
         Incarnation { generation: 5, id: 2 }

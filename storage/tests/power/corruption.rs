@@ -15,12 +15,12 @@ use dynamo_storage::{
     metadata::{self, IncarnationOrigin},
     quarantine::{self, StoreKind},
     records,
-    writer::{Durability, SharedMinter},
+    writer::{Durability, SharedEpochAllocator},
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use crate::{
-    harness::{SMALL, close, delta, env_number, key, minter, number, options, runtime, scratch},
+    harness::{SMALL, close, delta, env_number, epochs, key, number, options, runtime, scratch},
     history::{History, ReadResult, is_correct},
 };
 
@@ -191,7 +191,7 @@ impl Image {
         let mut rng = StdRng::seed_from_u64(writes);
         let mut history = History::new();
         let mut states = BTreeMap::new();
-        let mut other = minter(1_000_000);
+        let mut other = epochs(1_000_000);
         let mut synced = 0;
         for incarnation in 0..=restarts {
             let (store, _) = quarantine::open(directory.path(), StoreKind::Data, SMALL).unwrap();
@@ -201,7 +201,7 @@ impl Image {
                 let options = options(Durability::Every);
                 let (writer, _failure) = Writer::start_with(
                     Arc::clone(&store),
-                    SharedMinter::new(started.minter()),
+                    SharedEpochAllocator::new(started.epochs()),
                     options,
                     None,
                 )

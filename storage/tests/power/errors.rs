@@ -7,7 +7,7 @@ use dynamo_fault_fs::{Fault, Unsynced};
 use dynamo_storage::{
     Store, Writer,
     metadata::{self, IncarnationOrigin},
-    writer::{Committed, Durability, SharedMinter, WriteError},
+    writer::{Committed, Durability, SharedEpochAllocator, WriteError},
 };
 
 use crate::harness::{HOUR, Machine, close, key, number, options, runtime, states, update};
@@ -15,7 +15,7 @@ use crate::harness::{HOUR, Machine, close, key, number, options, runtime, states
 async fn put(writer: &Writer, key_number: u8) -> Result<Committed, WriteError> {
     let update = update(u64::from(key_number), 100, Seen::new());
     writer
-        .coordinate(key(key_number), update, false)
+        .prepare_write(key(key_number), update, None, false, Duration::ZERO)
         .await?
         .committed()
         .await
@@ -48,7 +48,7 @@ fn after_a_failed_write_or_sync_the_writer_never_acknowledges_again() {
         runtime().block_on(async {
             let (writer, mut failure) = Writer::start_with(
                 Arc::clone(&store),
-                SharedMinter::new(first.minter()),
+                SharedEpochAllocator::new(first.epochs()),
                 options(durability),
                 None,
             )
@@ -114,7 +114,7 @@ fn failed_interval_sync_stops_the_writer() {
         let durability = Durability::Interval(Duration::from_millis(1));
         let (writer, mut failure) = Writer::start_with(
             Arc::clone(&store),
-            SharedMinter::new(started.minter()),
+            SharedEpochAllocator::new(started.epochs()),
             options(durability),
             None,
         )
@@ -144,7 +144,7 @@ fn full_disk_stops_the_writer_and_restart_succeeds_once_space_is_free() {
         let options = options(Durability::Every);
         let (writer, failure) = Writer::start_with(
             Arc::clone(&store),
-            SharedMinter::new(started.minter()),
+            SharedEpochAllocator::new(started.epochs()),
             options,
             None,
         )

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use dynamo_core::{
-    replica::{Minter, SiblingCaps, Update},
+    replica::{EpochAllocator, SiblingCaps, Update},
     types::Incarnation,
     version::{Content, KeyState, Seen, Stamp},
 };
@@ -85,8 +85,8 @@ pub(crate) fn options(durability: Durability) -> WriterOptions {
     }
 }
 
-pub(crate) fn minter(id: u64) -> Minter {
-    Minter::new(Incarnation { generation: 1, id }, 1)
+pub(crate) fn epochs(id: u64) -> EpochAllocator {
+    EpochAllocator::new(Incarnation { generation: 1, id }, 1)
 }
 
 pub(crate) fn key(number: u8) -> DataKey {
@@ -107,7 +107,7 @@ pub(crate) fn update(number: u64, length: usize, context: Seen) -> Update {
 /// Applies a write to `state` as a remote coordinator would, and returns the delta that it would send.
 pub(crate) fn delta(
     state: &mut Option<KeyState>,
-    minter: &mut Minter,
+    epochs: &mut EpochAllocator,
     number: u64,
     length: usize,
 ) -> KeyState {
@@ -115,8 +115,8 @@ pub(crate) fn delta(
         .as_ref()
         .map_or_else(Seen::new, |state| state.seen().clone());
     let update = update(number, length, context);
-    let write =
-        dynamo_core::replica::coordinate(state.as_ref(), None, minter, update, SiblingCaps::NONE).unwrap();
+    let write = dynamo_core::replica::create_version(state.as_ref(), None, epochs, update, SiblingCaps::NONE)
+        .unwrap();
     *state = Some(write.state);
     write.delta
 }

@@ -7,13 +7,13 @@ use dynamo_fault_fs::{Fault, Unsynced};
 use dynamo_storage::{
     HintStore, ScanLimit, Store,
     hints::Hint,
-    writer::{Durability, SharedMinter},
+    writer::{Durability, SharedEpochAllocator},
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use crate::{
     harness::{
-        Machine, close, delta, env_number, key, minter, number, options, power_loss_count, runtime, submit,
+        Machine, close, delta, env_number, epochs, key, number, options, power_loss_count, runtime, submit,
     },
     history::History,
 };
@@ -42,10 +42,10 @@ fn power_loss_neither_loses_durable_hints_nor_resurrects_removed_hints() {
         let store: Arc<dyn Store> = Arc::new(machine.open().unwrap());
         let runtime = runtime();
         runtime.block_on(async {
-            let shared_minter = SharedMinter::new(minter(incarnation));
+            let shared_epochs = SharedEpochAllocator::new(epochs(incarnation));
             let options = options(Durability::Every);
             let (hints, _failure) =
-                HintStore::start(Arc::clone(&store), shared_minter, options, HINT_BYTES_MAX).unwrap();
+                HintStore::start(Arc::clone(&store), shared_epochs, options, HINT_BYTES_MAX).unwrap();
             let mut stored = scan_all(&hints).await;
             for (id, history) in &mut histories {
                 let recovered = stored.get(id).map(|hint| ((), number(&hint.state)));
@@ -54,7 +54,7 @@ fn power_loss_neither_loses_durable_hints_nor_resurrects_removed_hints() {
             }
 
             machine.fs.fail_after(Fault::PowerOff, rng.random_range(0..120));
-            let mut other = minter(1_000_000 + incarnation);
+            let mut other = epochs(1_000_000 + incarnation);
             let mut replies = Vec::new();
             for _ in 0..100 {
                 let id = (owners[rng.random_range(0..2)].clone(), rng.random_range(0..KEYS));

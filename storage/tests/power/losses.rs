@@ -1,9 +1,9 @@
 //! Tests of power loss at random points during writes, syncs, flushes, compactions and startup.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use dynamo_core::{
-    replica::Minter,
+    replica::EpochAllocator,
     types::Incarnation,
     version::{Dot, KeyState, Seen},
 };
@@ -12,14 +12,14 @@ use dynamo_storage::{
     RocksStore, Store, Writer,
     buffered::BufferedStore,
     metadata::{self, IncarnationOrigin, StartupState},
-    writer::{Durability, SharedMinter, WriteError},
+    writer::{Durability, SharedEpochAllocator, WriteError},
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use tokio::task::JoinHandle;
 
 use crate::{
     harness::{
-        HOUR, Machine, close, delta, env_number, key, minter, number, options, power_loss_count, runtime,
+        HOUR, Machine, close, delta, env_number, epochs, key, number, options, power_loss_count, runtime,
         states, submit, update,
     },
     history::History,
@@ -253,18 +253,18 @@ impl Node {
         let options = options(self.durability);
         let (writer, _failure) = Writer::start_sharded(
             Arc::clone(store),
-            SharedMinter::new(started.minter()),
+            SharedEpochAllocator::new(started.epochs()),
             options,
             None,
             self.shards,
         )
         .unwrap();
-        let mut other = minter(1_000_000 + self.run * 100);
+        let mut other = epochs(1_000_000 + self.run * 100);
         let mut replies = Replies::new();
         for _ in 0..self.rng.random_range(1..200) {
             let key = self.rng.random_range(0..KEYS);
             let submitted = if key % 2 == 0 {
-                self.coordinate(&writer, &mut known, key, &mut replies).await
+                self.write_as_client(&writer, &mut known, key, &mut replies).await
             } else {
                 self.merge(&writer, &mut other, &mut known, key, &mut replies)
                     .await
@@ -284,8 +284,8 @@ impl Node {
         }
         self.synced = writer.synced_sequence();
         if stops {
-            let minter = writer.stop().await.unwrap();
-            metadata::stop(&**store, &minter).unwrap();
+            let epochs = writer.stop().await.unwrap();
+            metadata::stop(&**store, &epochs).unwrap();
             totals.clean_stops += 1;
             self.histories.iter_mut().for_each(History::mark_all_durable);
             self.stop = Stop::Clean(started.incarnation);
@@ -293,7 +293,7 @@ impl Node {
     }
 
     /// Coordinates a write to the key `key_number`. Returns false if the store has failed.
-    async fn coordinate(
+    async fn write_as_client(
         &mut self,
         writer: &Writer,
         known: &mut BTreeMap<u8, KeyState>,
@@ -306,7 +306,13 @@ impl Node {
             .map_or_else(Seen::new, |state| state.seen().clone());
         let write = self.history(key_number).record_write(key_number, Some(number));
         let Ok(prepared) = writer
-            .coordinate(key(key_number), update(number, length, context), sync)
+            .prepare_write(
+                key(key_number),
+                update(number, length, context),
+                None,
+                sync,
+                Duration::ZERO,
+            )
             .await
         else {
             assert!(self.machine.fs.is_failing(), "{}", self.name);
@@ -328,7 +334,7 @@ impl Node {
     async fn merge(
         &mut self,
         writer: &Writer,
-        other: &mut Minter,
+        other: &mut EpochAllocator,
         known: &mut BTreeMap<u8, KeyState>,
         key_number: u8,
         replies: &mut Replies,

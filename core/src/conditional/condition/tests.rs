@@ -7,7 +7,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::coordinator::Candidate;
 use crate::replica::{
-    EpochEntry, Minter, SiblingCaps, Update, coordinate, coordinate_lww, merge, plan_lww_delete,
+    EpochAllocator, EpochEntry, SiblingCaps, Update, create_lww_version, create_version, merge,
+    plan_lww_delete,
 };
 use crate::types::{Incarnation, Zone};
 use crate::version::Content;
@@ -16,16 +17,16 @@ const NOW_MS: u64 = 1_800_000_000_000;
 
 /// One node's replica of the key, and its state for issuing dots.
 struct Node {
-    minter: Minter,
+    epochs: EpochAllocator,
     entry: Option<EpochEntry>,
     state: Option<KeyState>,
 }
 
 impl Node {
     fn new(id: u64) -> Self {
-        let minter = Minter::new(Incarnation { generation: 1, id }, 1);
+        let epochs = EpochAllocator::new(Incarnation { generation: 1, id }, 1);
         Self {
-            minter,
+            epochs,
             entry: None,
             state: None,
         }
@@ -39,9 +40,9 @@ impl Node {
         let (state, entry) = (self.state.as_ref(), self.entry.as_ref());
         let wall_ms = update.stamp.ms();
         let write = if lww {
-            coordinate_lww(state, entry, &mut self.minter, update, wall_ms)
+            create_lww_version(state, entry, &mut self.epochs, update, wall_ms)
         } else {
-            coordinate(state, entry, &mut self.minter, update, SiblingCaps::NONE)
+            create_version(state, entry, &mut self.epochs, update, SiblingCaps::NONE)
         };
         let write = write.unwrap();
         self.state = Some(write.state);

@@ -5,10 +5,10 @@ use bytes::Bytes;
 use super::super::write::{DecodedRecord, apply_update};
 use super::super::{
     DataType, FOLD_WINDOW, Field, FieldOperation, LeafOperation, LeafType, TypedOperation, TypedUpdate,
-    Value, coordinate, resolve, tombstone,
+    Value, create_version, resolve, tombstone,
 };
 use crate::bucket::Conflict;
-use crate::replica::{self, EpochEntry, Minter, SiblingCaps, Update};
+use crate::replica::{self, EpochAllocator, EpochEntry, SiblingCaps, Update};
 use crate::types::{Incarnation, digest_u64};
 use crate::version::{Content, KeyState, Seen, Stamp, TOMBSTONE_EXPIRY_MS};
 use crate::visibility::visible_record;
@@ -66,7 +66,7 @@ impl Rng {
 struct Replica {
     record: KeyState,
     entry: Option<EpochEntry>,
-    minter: Minter,
+    epochs: EpochAllocator,
 }
 
 impl Replica {
@@ -74,7 +74,7 @@ impl Replica {
         Self {
             record: KeyState::new(),
             entry: None,
-            minter: Minter::new(Incarnation::first(incarnation), 1),
+            epochs: EpochAllocator::new(Incarnation::first(incarnation), 1),
         }
     }
 
@@ -96,10 +96,10 @@ impl Replica {
             assert_eq!(scanned, decoded);
         }
         let is_partial = DecodedRecord::partial(data_type, record, entry, update).is_some();
-        let mut minter = Minter::new(self.minter.incarnation(), self.minter.next_epoch());
+        let mut epochs = EpochAllocator::new(self.epochs.incarnation(), self.epochs.next_epoch());
         let decoded = DecodedRecord::full(data_type, record, update.wall_ms);
-        let expected = apply_update(decoded, record, entry, &mut minter, update.clone()).unwrap();
-        let write = coordinate(data_type, Some(record), entry, &mut self.minter, update.clone()).unwrap();
+        let expected = apply_update(decoded, record, entry, &mut epochs, update.clone()).unwrap();
+        let write = create_version(data_type, Some(record), entry, &mut self.epochs, update.clone()).unwrap();
         assert!(write == expected, "the results differ for {update:?}");
         (self.record, self.entry) = (write.state, write.entry.or(self.entry));
         is_partial
@@ -114,7 +114,8 @@ impl Replica {
             expires_at_ms,
         };
         let (record, entry) = (Some(&self.record), self.entry.as_ref());
-        let write = replica::coordinate(record, entry, &mut self.minter, update, SiblingCaps::NONE).unwrap();
+        let write =
+            replica::create_version(record, entry, &mut self.epochs, update, SiblingCaps::NONE).unwrap();
         (self.record, self.entry) = (write.state, write.entry);
     }
 }
@@ -156,7 +157,7 @@ fn check_history(data_type: DataType, seed: u64) {
                 let (content, context) = tombstone(data_type, &context);
                 replica.put(content, context, Some(TOMBSTONE_EXPIRY_MS));
             }
-            1 => replica.minter = Minter::new(Incarnation::first(rng.below(u64::MAX)), 1),
+            1 => replica.epochs = EpochAllocator::new(Incarnation::first(rng.below(u64::MAX)), 1),
             2 => replica.put(Content::Value("plain".into()), Seen::new(), None),
             _ => {}
         }
@@ -194,7 +195,7 @@ fn partial_decoding_of_maps_gives_the_same_bytes_as_full_decoding() {
 fn actor_indices_that_grow_to_two_bytes_are_rewritten() {
     let mut replica = Replica::new(1_000);
     for incarnation in (1..140).rev() {
-        replica.minter = Minter::new(Incarnation::first(incarnation), 1);
+        replica.epochs = EpochAllocator::new(Incarnation::first(incarnation), 1);
         assert_eq!(
             replica.update(SET, &add(&incarnation.to_string())),
             incarnation < 139

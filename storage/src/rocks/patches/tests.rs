@@ -2,7 +2,7 @@ use std::{ops::Bound, path::Path};
 
 use dynamo_core::{
     crdt::{self, DataType, LeafOperation, LeafType, TypedOperation, TypedUpdate},
-    replica::{EpochEntry, Minter},
+    replica::{EpochAllocator, EpochEntry},
     types::Incarnation,
     version::{KeyState, Stamp},
 };
@@ -22,7 +22,7 @@ const KEY: Bytes = Bytes::from_static(b"set");
 struct GrowingSet {
     record: Option<Bytes>,
     entry: Option<EpochEntry>,
-    minter: Minter,
+    epochs: EpochAllocator,
 }
 
 impl GrowingSet {
@@ -30,7 +30,7 @@ impl GrowingSet {
         let mut set = Self {
             record: None,
             entry: None,
-            minter: Minter::new(Incarnation::first(1), 1),
+            epochs: EpochAllocator::new(Incarnation::first(1), 1),
         };
         let members = (0..1_000).map(|member| format!("{member:<56}").into());
         store.write(set.add(members.collect()), false).unwrap();
@@ -52,7 +52,7 @@ impl GrowingSet {
         };
         let (set, base) = (DataType::Leaf(LeafType::Set), self.record.take());
         let state = base.clone().map(|base| KeyState::decode(base).unwrap());
-        let write = crdt::coordinate(set, state.as_ref(), self.entry.as_ref(), &mut self.minter, update);
+        let write = crdt::create_version(set, state.as_ref(), self.entry.as_ref(), &mut self.epochs, update);
         let write = write.unwrap();
         (self.record, self.entry) = (Some(write.state.encode()), write.entry);
         let mut batch = Batch::new();

@@ -115,7 +115,7 @@ impl Committer {
             return self.prepare(operation, group);
         }
         if !is_waiting {
-            let needs_epoch = matches!(operation, WriterOperation::Coordinate { .. });
+            let needs_epoch = matches!(operation, WriterOperation::ClientWrite { .. });
             let spaces = [
                 (KeySpace::Data, true),
                 (KeySpace::Epochs, needs_epoch),

@@ -6,7 +6,7 @@ use dynamo_core::{
     version::{KeyState, Receipt, Seen, WriteId},
 };
 
-use super::{AssignedDot, Committer, Coordination, Group, WriteError};
+use super::{AssignedDot, Committer, Group, PrepareOutcome, WriteError};
 use crate::{keys::StorageKey, writer::MergeSource};
 
 impl Committer {
@@ -18,7 +18,7 @@ impl Committer {
         key: &StorageKey,
         write_id: Option<WriteId>,
         group: &mut Group,
-    ) -> Result<Option<Coordination>, WriteError> {
+    ) -> Result<Option<PrepareOutcome>, WriteError> {
         let find = |id| {
             self.shared
                 .receipts
@@ -39,7 +39,7 @@ impl Committer {
             replayed,
             replaced: None,
         };
-        Ok(Some(Coordination::Applied(assigned, group.add_waiter())))
+        Ok(Some(PrepareOutcome::Applied(assigned, group.add_waiter())))
     }
 
     /// Returns the versions in `delta` that repeat a write which `stored` has already superseded.

@@ -57,7 +57,7 @@ async fn the_queue_is_bounded_in_bytes_but_takes_one_operation_of_any_size() {
         let writer = writer.clone();
         submit(async move {
             writer
-                .coordinate(
+                .prepare(
                     key("large"),
                     Update {
                         content,

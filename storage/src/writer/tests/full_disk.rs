@@ -21,7 +21,7 @@ async fn start_on_full_disk(names: &[&str]) -> (TestStore, Writer, FailureSignal
         free_bytes_min: Some(RESERVE),
         ..options(Durability::Every)
     };
-    let (writer, failure) = Writer::start(Arc::new(store.clone()), minter(1), options).unwrap();
+    let (writer, failure) = Writer::start(Arc::new(store.clone()), epochs(1), options).unwrap();
     for name in names {
         put(&writer, name, "value").await.unwrap();
     }
@@ -66,14 +66,14 @@ fn deletion(context: Seen) -> Update {
 }
 
 async fn delete(writer: &Writer, name: &str, context: Seen) -> Result<Committed, WriteError> {
-    let prepared = writer.coordinate(key(name), deletion(context), false).await?;
+    let prepared = writer.prepare(key(name), deletion(context), false).await?;
     prepared.committed().await
 }
 
 /// Returns the delta that a peer sends after deleting a key with this state.
 fn deletion_delta(state: &KeyState) -> KeyState {
     let context = deletion(state.seen().clone());
-    dynamo_core::replica::coordinate(Some(state), None, &mut minter(99), context, SiblingCaps::NONE)
+    dynamo_core::replica::create_version(Some(state), None, &mut epochs(99), context, SiblingCaps::NONE)
         .unwrap()
         .delta
 }
@@ -147,7 +147,7 @@ async fn full_disk_accepts_blind_lww_delete_only_for_an_existing_key() {
             update: deletion(Seen::new()),
             wall_ms: 1,
         };
-        writer.coordinate(key(name), intent, false)
+        writer.prepare(key(name), intent, false)
     };
     assert!(blind("one").await.is_ok());
     assert!(is_full(&blind("nothing").await));

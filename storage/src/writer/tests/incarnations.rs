@@ -8,7 +8,7 @@ use crate::hints::HintStore;
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
-    Coordinate(u8),
+    ClientWrite(u8),
     Hint(u8),
     Deliver(u8),
     Collect(u8),
@@ -25,7 +25,7 @@ struct Run {
 
 fn run() -> impl Strategy<Value = Run> {
     let step = prop_oneof![
-        (0u8..3).prop_map(Step::Coordinate),
+        (0u8..3).prop_map(Step::ClientWrite),
         (0u8..3).prop_map(Step::Hint),
         (0u8..3).prop_map(Step::Deliver),
         (0u8..3).prop_map(Step::Collect),
@@ -62,12 +62,12 @@ impl Node {
             store.set(|state| state.fails_at = None);
         }
         let started = metadata::start(&self.data, random_id, "").unwrap();
-        let shared_minter = SharedMinter::new(started.minter());
+        let shared_epochs = SharedEpochAllocator::new(started.epochs());
         let options = options(run.durability);
         let data = Arc::new(self.data.clone());
-        let (writer, _failure) = Writer::start_with(data, shared_minter.clone(), options, None).unwrap();
+        let (writer, _failure) = Writer::start_with(data, shared_epochs.clone(), options, None).unwrap();
         let hints = Arc::new(self.hints.clone());
-        let (hints, _failure) = HintStore::start(hints, shared_minter, options, u64::MAX / 2).unwrap();
+        let (hints, _failure) = HintStore::start(hints, shared_epochs, options, u64::MAX / 2).unwrap();
         let mut dots = Vec::new();
         for step in run.steps {
             dots.extend(self.step(step, &writer, &hints).await);
@@ -75,8 +75,8 @@ impl Node {
         match run.power_loss {
             None => {
                 hints.stop().await.unwrap();
-                let minter = writer.stop().await.unwrap();
-                metadata::stop(&self.data, &minter).unwrap();
+                let epochs = writer.stop().await.unwrap();
+                metadata::stop(&self.data, &epochs).unwrap();
             }
             Some((data_surviving, hints_surviving)) => {
                 for store in [&self.data, &self.hints] {
@@ -100,12 +100,14 @@ impl Node {
         let owner = MemberId::new("owner").unwrap();
         let name = |number: u8| key(&number.to_string());
         match step {
-            Step::Coordinate(number) => {
-                let prepared = writer.coordinate(name(number), update("v"), false).await.unwrap();
+            Step::ClientWrite(number) => {
+                let prepared = writer.prepare(name(number), update("v"), false).await.unwrap();
                 Some(commit_dot(prepared).await)
             }
             Step::Hint(number) => {
-                let prepared = hints.coordinate(&owner, &name(number), update("v"), false).await;
+                let prepared = hints
+                    .prepare_write(&owner, &name(number), update("v"), false)
+                    .await;
                 Some(commit_dot(prepared.unwrap()).await)
             }
             Step::Deliver(number) => {

@@ -22,7 +22,7 @@ async fn interval_mode_reports_durability_accurately() {
     assert_eq!(store.counts(), (1, 1), "nothing was left to sync");
 
     assert_eq!(put(&writer, "1", "v").await, Ok(Committed { durable: false }));
-    let prepared = writer.coordinate(key("2"), update("v"), true).await.unwrap();
+    let prepared = writer.prepare(key("2"), update("v"), true).await.unwrap();
     assert_eq!(prepared.committed().await, Ok(Committed { durable: true }));
     assert_eq!(
         (store.counts(), store.memory.unsynced()),
@@ -77,7 +77,7 @@ async fn buffered_mode_acknowledges_writes_from_memory() {
     let store = Arc::new(BufferedStore::new(memory.clone(), 1 << 20));
     let begin = |durability| {
         let store = Arc::clone(&store) as Arc<dyn Store>;
-        Writer::start(store, minter(1), options(durability)).unwrap()
+        Writer::start(store, epochs(1), options(durability)).unwrap()
     };
     let (writer, _failure) = begin(HOUR);
     assert_eq!(put(&writer, "k", "v").await, Ok(Committed { durable: false }));
@@ -89,7 +89,7 @@ async fn buffered_mode_acknowledges_writes_from_memory() {
         records::read(&memory, &key("k")).unwrap().is_none(),
         "the log does not"
     );
-    let prepared = writer.coordinate(key("l"), update("v"), true).await.unwrap();
+    let prepared = writer.prepare(key("l"), update("v"), true).await.unwrap();
     assert_eq!(prepared.committed().await, Ok(Committed { durable: true }));
     memory.crash();
     for name in ["k", "l"] {
@@ -130,7 +130,7 @@ async fn nearly_full_disk_rejects_writes_until_space_is_freed() {
         free_bytes_min: Some(100),
         ..options(Durability::Every)
     };
-    let (writer, _failure) = Writer::start(Arc::new(store.clone()), minter(1), options).unwrap();
+    let (writer, _failure) = Writer::start(Arc::new(store.clone()), epochs(1), options).unwrap();
     put(&writer, "k", "v").await.unwrap();
     disk(99);
     let full = WriteError::DiskFull {
@@ -170,12 +170,12 @@ async fn nearly_full_disk_rejects_writes_until_space_is_freed() {
 
 /// The two stores of a node share one epoch allocator.
 #[tokio::test]
-async fn writers_sharing_a_mint_issue_unique_dots() {
+async fn writers_sharing_an_allocator_issue_unique_dots() {
     let stores = [TestStore::default(), TestStore::default()];
-    let shared_minter = SharedMinter::new(minter(1));
+    let shared_epochs = SharedEpochAllocator::new(epochs(1));
     let writers = stores.clone().map(|store| {
         let options = options(Durability::Every);
-        Writer::start_with(Arc::new(store), shared_minter.clone(), options, None)
+        Writer::start_with(Arc::new(store), shared_epochs.clone(), options, None)
             .unwrap()
             .0
     });
@@ -183,7 +183,7 @@ async fn writers_sharing_a_mint_issue_unique_dots() {
     for name in ["a", "b"] {
         for _ in 0..3 {
             for writer in &writers {
-                let prepared = writer.coordinate(key(name), update("v"), false).await.unwrap();
+                let prepared = writer.prepare(key(name), update("v"), false).await.unwrap();
                 assert!(dots.insert(prepared.dot), "{} was issued twice", prepared.dot);
                 prepared.committed().await.unwrap();
             }
@@ -192,15 +192,15 @@ async fn writers_sharing_a_mint_issue_unique_dots() {
     let renewal = metadata::supersede(Incarnation { generation: 1, id: 1 }, 4, 2);
     writers[0].renew(&renewal).await.unwrap();
     for writer in &writers {
-        let dot = writer.coordinate(key("a"), update("v"), false).await.unwrap().dot;
+        let dot = writer.prepare(key("a"), update("v"), false).await.unwrap().dot;
         assert_eq!(dot.actor.incarnation, 2, "a renewal holds for both");
         assert!(dots.insert(dot));
     }
-    let minter = writers[0].stop().await.unwrap();
-    assert_eq!(minter.next_epoch(), 3);
+    let epochs = writers[0].stop().await.unwrap();
+    assert_eq!(epochs.next_epoch(), 3);
     assert!(
         matches!(
-            writers[1].coordinate(key("c"), update("v"), false).await,
+            writers[1].prepare(key("c"), update("v"), false).await,
             Err(WriteError::Stopped)
         ),
         "no epoch is issued after the stop"

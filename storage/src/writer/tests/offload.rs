@@ -30,7 +30,7 @@ fn add_one(member: &str) -> WriteIntent {
 async fn apply(writer: Writer, intent: WriteIntent) -> Result<Dot, WriteError> {
     let wait = Duration::from_mins(1);
     let prepared = writer
-        .coordinate_within(key("set"), intent, None, false, wait)
+        .prepare_write(key("set"), intent, None, false, wait)
         .await?;
     let dot = prepared.dot;
     prepared.committed().await.map(|_| dot)
@@ -110,8 +110,7 @@ async fn hot_key_gets_only_its_share_of_a_group() {
 async fn update_that_waits_too_long_is_refused_and_not_applied() {
     let (store, writer, _failure) = with_set(100).await;
     let occupied = occupy(&writer).await;
-    let refused =
-        writer.coordinate_within(key("set"), add_one("late"), None, false, Duration::from_millis(1));
+    let refused = writer.prepare_write(key("set"), add_one("late"), None, false, Duration::from_millis(1));
     assert_eq!(refused.await.unwrap_err(), WriteError::KeyBusy);
     drop(occupied);
     apply(writer.clone(), add_one("next")).await.unwrap();
@@ -127,7 +126,7 @@ async fn computed(writer: &Writer, member: &str) -> UpdateStage {
         UpdateStage::Queued,
         false,
     );
-    let Coordination::Compute(intent, snapshot) = step.await.unwrap() else {
+    let PrepareOutcome::Compute(intent, snapshot) = step.await.unwrap() else {
         panic!("the writer applied a large update itself");
     };
     writer.offloader().compute(intent, *snapshot).await.unwrap()
@@ -140,7 +139,7 @@ async fn computed_update_survives_a_merge_but_not_another_local_write() {
         computed(&writer, "first").await,
         computed(&writer, "second").await,
     );
-    let from_peer = add_one("peer").apply(None, None, &mut minter(99), SiblingCaps::NONE);
+    let from_peer = add_one("peer").apply(None, None, &mut epochs(99), SiblingCaps::NONE);
     writer
         .merge(key("set"), from_peer.unwrap().delta, false)
         .await
@@ -149,12 +148,12 @@ async fn computed_update_survives_a_merge_but_not_another_local_write() {
     let first = writer
         .submit_write(key("set").into(), add_one("first"), None, first, false)
         .await;
-    assert!(matches!(first, Ok(Coordination::Applied(..))));
+    assert!(matches!(first, Ok(PrepareOutcome::Applied(..))));
     // The second update has the same dot as the first.
     let second = writer
         .submit_write(key("set").into(), add_one("second"), None, second, false)
         .await;
-    assert!(matches!(second, Ok(Coordination::Queue(..))));
+    assert!(matches!(second, Ok(PrepareOutcome::Queue(..))));
     put(&writer, "other", "v").await.unwrap();
     assert_eq!(member_count(&store), 102);
 }

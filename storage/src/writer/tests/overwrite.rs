@@ -21,8 +21,8 @@ impl Replica {
     async fn start(id: u64) -> Self {
         let (subject, trees) = (RocksSubject::create(), PartitionTrees::new());
         let observer = Some(Arc::clone(&trees) as Arc<dyn ChangeObserver>);
-        let (store, minter) = (subject.store.clone(), SharedMinter::new(minter(id)));
-        let (writer, _) = Writer::start_with(store, minter, options(Durability::Every), observer).unwrap();
+        let (store, epochs) = (subject.store.clone(), SharedEpochAllocator::new(epochs(id)));
+        let (writer, _) = Writer::start_with(store, epochs, options(Durability::Every), observer).unwrap();
         trees.set_partitions(1, &[PartitionId(0)].into());
         while trees.build_next(&writer, ALL).await.unwrap().is_some() {}
         Self {
@@ -52,7 +52,7 @@ impl Replica {
         };
         let write = self
             .writer
-            .coordinate(
+            .prepare(
                 key,
                 Update {
                     context,

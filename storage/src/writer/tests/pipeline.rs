@@ -8,13 +8,13 @@ async fn writer_in_sync(store: &TestStore) -> (Writer, PreparedWrite) {
     // A real store shows a batch only after its sync.
     store.set(|state| state.pauses_before_write = true);
     store.pause();
-    let first = writer.coordinate(key("k"), update("first"), false).await;
+    let first = writer.prepare(key("k"), update("first"), false).await;
     eventually("the first write syncs", || store.is_waiting()).await;
     (writer, first.unwrap())
 }
 
 async fn prepare(writer: &Writer, name: &str, value: &'static str) -> PreparedWrite {
-    let prepared = writer.coordinate(key(name), update(value), false);
+    let prepared = writer.prepare(key(name), update(value), false);
     within_deadline("the write is prepared during the sync", prepared)
         .await
         .unwrap()

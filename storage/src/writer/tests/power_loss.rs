@@ -16,7 +16,7 @@ async fn kill_loses_no_acknowledged_write() {
                 free_bytes_min: None,
             };
             let store: Arc<dyn Store> = subject.store.clone();
-            let (writer, _failure) = Writer::start(store, minter(incarnation), options).unwrap();
+            let (writer, _failure) = Writer::start(store, epochs(incarnation), options).unwrap();
             for name in ["1", "2", "3"] {
                 put(&writer, name, "v").await.unwrap();
             }
@@ -67,10 +67,7 @@ async fn run_until_power_loss(
         let task = async move {
             let key = key(&step.key.to_string());
             let committed = if step.coordinates {
-                let prepared = writer
-                    .coordinate(key.clone(), update("v"), step.sync)
-                    .await
-                    .ok()?;
+                let prepared = writer.prepare(key.clone(), update("v"), step.sync).await.ok()?;
                 (prepared.dot, prepared.committed().await.ok()?)
             } else {
                 let counter = number as u64 + 1;

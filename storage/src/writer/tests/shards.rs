@@ -5,8 +5,8 @@ use super::*;
 const SHARDS: usize = 4;
 
 fn start_sharded(store: &TestStore, durability: Durability) -> (Writer, FailureSignal) {
-    let (store, minter) = (Arc::new(store.clone()), SharedMinter::new(minter(1)));
-    Writer::start_sharded(store, minter, options(durability), None, SHARDS).unwrap()
+    let (store, epochs) = (Arc::new(store.clone()), SharedEpochAllocator::new(epochs(1)));
+    Writer::start_sharded(store, epochs, options(durability), None, SHARDS).unwrap()
 }
 
 /// Returns the name of one key of each shard, in the order of the shards.

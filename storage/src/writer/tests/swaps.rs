@@ -39,9 +39,9 @@ fn start_observed(store: &TestStore) -> (Writer, Arc<Recorder>) {
     recorder.admitted_bytes.store(u64::MAX, Relaxed);
     let observer = Arc::clone(&recorder) as Arc<dyn ChangeObserver>;
     let options = options(Durability::Every);
-    let shared_minter = SharedMinter::new(minter(1));
+    let shared_epochs = SharedEpochAllocator::new(epochs(1));
     let (writer, _failure) =
-        Writer::start_with(Arc::new(store.clone()), shared_minter, options, Some(observer)).unwrap();
+        Writer::start_with(Arc::new(store.clone()), shared_epochs, options, Some(observer)).unwrap();
     (writer, recorder)
 }
 
@@ -152,7 +152,7 @@ async fn compare_and_swap_fails_if_the_record_changed() {
 async fn removal_deletes_record_epoch_and_mark_and_next_write_uses_new_actor() {
     let store = TestStore::default();
     let (writer, recorder) = start_observed(&store);
-    let first = writer.coordinate(key("k"), update("v"), false).await.unwrap();
+    let first = writer.prepare(key("k"), update("v"), false).await.unwrap();
     let first_actor = first.dot.actor;
     first.committed().await.unwrap();
     writer
@@ -172,7 +172,7 @@ async fn removal_deletes_record_epoch_and_mark_and_next_write_uses_new_actor() {
         assert_eq!(stored(&store, space, "k"), None, "{space:?}");
     }
     assert_eq!(recorder.take(), [], "it counted as absent already");
-    let second = writer.coordinate(key("k"), update("v"), false).await.unwrap();
+    let second = writer.prepare(key("k"), update("v"), false).await.unwrap();
     assert_ne!(second.dot.actor, first_actor);
     second.committed().await.unwrap();
 }

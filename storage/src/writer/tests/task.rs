@@ -88,8 +88,8 @@ async fn stalled_batch_moves_to_the_writer_thread_and_preserves_order() {
     let store = TestStore::default();
     let (writer, _failure) = start(&store, HOUR);
     store.set(|state| state.stalls = true);
-    let first = writer.coordinate(key("k"), update("a"), false).await.unwrap();
-    let second = writer.coordinate(key("k"), update("b"), false).await.unwrap();
+    let first = writer.prepare(key("k"), update("a"), false).await.unwrap();
+    let second = writer.prepare(key("k"), update("b"), false).await.unwrap();
     assert_eq!((first.dot.counter, second.dot.counter), (1, 2));
     for prepared in [first, second] {
         prepared.committed().await.unwrap();

@@ -2,7 +2,7 @@
 
 use dynamo_core::{
     bucket::Conflict,
-    replica::CoordinatedWrite,
+    replica::VersionedWrite,
     version::{Content, Dot, KeyState, Stamp},
 };
 use dynamo_storage::writer::WriteIntent;
@@ -21,7 +21,7 @@ pub fn on_dot_assigned(
     node: NodeIx,
     key: KeyIx,
     intent: &WriteIntent,
-    write: &CoordinatedWrite,
+    write: &VersionedWrite,
 ) {
     let dot = write.dot;
     let number = match intent {
