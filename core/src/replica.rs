@@ -61,7 +61,7 @@ pub struct Update {
 
 /// A write to which the coordinator has assigned its unique id (dot), ready to be stored and replicated.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct VersionedWrite {
+pub struct NewVersion {
     /// The record to store, together with `entry`.
     pub state: KeyState,
     /// This node's updated write counter for the record, to store in the same batch. `None` for a recognized
@@ -163,7 +163,7 @@ pub fn create_version(
     epochs: &mut EpochAllocator,
     update: Update,
     caps: SiblingCaps,
-) -> Result<VersionedWrite, UpdateRejected> {
+) -> Result<NewVersion, UpdateRejected> {
     if let Some(first) = stored.and_then(|stored| find_original_write(stored, &update)) {
         return Ok(first);
     }
@@ -199,7 +199,7 @@ pub fn create_version(
     let delta = KeyState::from_write(&context, dot, sibling);
     // The dot is new, so merging the delta drops exactly the siblings that the context covers.
     let MergedRecord { state, .. } = merge(stored.cloned(), &delta);
-    Ok(VersionedWrite {
+    Ok(NewVersion {
         state,
         entry: Some(entry),
         delta,
@@ -226,7 +226,7 @@ pub fn create_lww_version(
     epochs: &mut EpochAllocator,
     mut update: Update,
     wall_ms: u64,
-) -> Result<VersionedWrite, UpdateRejected> {
+) -> Result<NewVersion, UpdateRejected> {
     if !update.stamp.is_plausible(wall_ms) {
         if is_mutant("StampsStayAhead") {
             return Err(UpdateRejected::SiblingsTooLarge {
@@ -431,7 +431,7 @@ impl EpochEntry {
 /// Returns the original write if `retry` repeats it: a sibling has the same op id and content, the retry's
 /// context does not cover that sibling, and the record has seen the whole context. Otherwise the update
 /// carries new information and must be stored as a new write.
-fn find_original_write(stored: &KeyState, retry: &Update) -> Option<VersionedWrite> {
+fn find_original_write(stored: &KeyState, retry: &Update) -> Option<NewVersion> {
     let (dot, first) = stored
         .siblings()
         .iter()
@@ -440,7 +440,7 @@ fn find_original_write(stored: &KeyState, retry: &Update) -> Option<VersionedWri
         return None;
     }
     let delta = KeyState::from_write(&retry.context, *dot, first.clone());
-    Some(VersionedWrite {
+    Some(NewVersion {
         state: stored.clone(),
         entry: None,
         delta,

@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dynamo_core::replica::VersionedWrite;
+use dynamo_core::replica::NewVersion;
 use parking_lot::Mutex;
 
 use super::{
@@ -22,7 +22,7 @@ pub trait Simulation {
     fn write_time(&self) -> Duration;
 
     /// Notifies the simulator that a write was assigned its dot (version id), before it is stored or sent.
-    fn on_dot_assigned(&self, storage_key: &StorageKey, intent: &WriteIntent, write: &VersionedWrite);
+    fn on_dot_assigned(&self, storage_key: &StorageKey, intent: &WriteIntent, write: &NewVersion);
 }
 
 /// An in-memory [`Store`]. Clones share the same contents.

@@ -8,7 +8,7 @@ use super::partial::{self, UntouchedEntries};
 use super::read::{EncodedSiblings, OtherType, resolve};
 use super::value::Value;
 use crate::is_mutant;
-use crate::replica::{EpochAllocator, EpochEntry, VersionedWrite, merge, next_entry};
+use crate::replica::{EpochAllocator, EpochEntry, NewVersion, merge, next_entry};
 use crate::types::OpId;
 use crate::version::{Content, Dot, Head, KeyState, Seen, Sibling, Stamp};
 
@@ -121,7 +121,7 @@ pub fn create_version(
     entry: Option<&EpochEntry>,
     epochs: &mut EpochAllocator,
     update: TypedUpdate,
-) -> Result<VersionedWrite, TypedUpdateError> {
+) -> Result<NewVersion, TypedUpdateError> {
     update.operation.check(data_type)?;
     if update.operation.is_removal() && update.context.is_none() {
         return Err(TypedUpdateError::ContextMissing);
@@ -150,7 +150,7 @@ fn apply_beside_head(
     entry: Option<&EpochEntry>,
     epochs: &mut EpochAllocator,
     update: TypedUpdate,
-) -> Result<VersionedWrite, TypedUpdateError> {
+) -> Result<NewVersion, TypedUpdateError> {
     let find_write = |op_id| resolve(data_type, record, update.wall_ms).find_write(&op_id);
     if let Some(dot) = update.op_id.and_then(find_write) {
         return Ok(replay(record, dot));
@@ -169,8 +169,8 @@ fn apply_beside_head(
 }
 
 /// Returns the result of a retry whose first attempt `dot` is in `record`.
-fn replay(record: &KeyState, dot: Dot) -> VersionedWrite {
-    VersionedWrite {
+fn replay(record: &KeyState, dot: Dot) -> NewVersion {
+    NewVersion {
         state: record.clone(),
         entry: None,
         delta: record.clone(),
@@ -235,7 +235,7 @@ pub(super) fn apply_update(
     entry: Option<&EpochEntry>,
     epochs: &mut EpochAllocator,
     update: TypedUpdate,
-) -> Result<VersionedWrite, TypedUpdateError> {
+) -> Result<NewVersion, TypedUpdateError> {
     let DecodedRecord {
         mut value,
         untouched,
@@ -307,7 +307,7 @@ pub(super) fn apply_update(
     };
     let delta = KeyState::from_write(&superseded, dot, sibling);
     let state = merge(Some(record.clone()), &delta).state;
-    Ok(VersionedWrite {
+    Ok(NewVersion {
         entry: Some(entry),
         // Also send the kept values of other types: a replica may hold an older version of them, which the
         // delta supersedes.

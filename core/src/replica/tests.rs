@@ -27,7 +27,7 @@ impl Node {
         }
     }
 
-    fn try_write(&mut self, update: Update, caps: SiblingCaps) -> Result<VersionedWrite, UpdateRejected> {
+    fn try_write(&mut self, update: Update, caps: SiblingCaps) -> Result<NewVersion, UpdateRejected> {
         let write = create_version(
             self.state.as_ref(),
             self.entry.as_ref(),
@@ -40,7 +40,7 @@ impl Node {
         Ok(write)
     }
 
-    fn write(&mut self, update: Update) -> VersionedWrite {
+    fn write(&mut self, update: Update) -> NewVersion {
         self.try_write(update, CAPS).unwrap()
     }
 
@@ -417,7 +417,7 @@ impl Primary {
         }
     }
 
-    fn write(&mut self, true_ms: u64, content: Content, context: Seen) -> VersionedWrite {
+    fn write(&mut self, true_ms: u64, content: Content, context: Seen) -> NewVersion {
         let wall_ms = true_ms.saturating_add_signed(self.skew_ms);
         let update = Update {
             content,

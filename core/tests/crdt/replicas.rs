@@ -5,7 +5,7 @@ use dynamo_core::crdt::{
     self, DataType, Field, FieldOperation, LeafOperation, LeafType, TypedOperation, TypedUpdate,
     TypedUpdateError, ValueView,
 };
-use dynamo_core::replica::{self, EpochAllocator, EpochEntry, SiblingCaps, Update, VersionedWrite};
+use dynamo_core::replica::{self, EpochAllocator, EpochEntry, NewVersion, SiblingCaps, Update};
 use dynamo_core::types::{Incarnation, OpId};
 use dynamo_core::version::{KeyState, Seen, Stamp, TOMBSTONE_EXPIRY_MS};
 use dynamo_core::visibility;
@@ -52,7 +52,7 @@ impl Replica {
     }
 
     /// Coordinates `update` and stores the resulting state.
-    pub(crate) fn update(&mut self, update: TypedUpdate) -> Result<VersionedWrite, TypedUpdateError> {
+    pub(crate) fn update(&mut self, update: TypedUpdate) -> Result<NewVersion, TypedUpdateError> {
         let outcome = crdt::create_version(
             self.data_type,
             self.record.as_ref(),
@@ -67,7 +67,7 @@ impl Replica {
     }
 
     /// Applies `operation` with an optional context. Panics if the write is rejected.
-    pub(crate) fn write(&mut self, operation: TypedOperation, context: Option<&Seen>) -> VersionedWrite {
+    pub(crate) fn write(&mut self, operation: TypedOperation, context: Option<&Seen>) -> NewVersion {
         self.update(TypedUpdate {
             context: context.cloned(),
             ..update(operation)

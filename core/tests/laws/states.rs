@@ -13,7 +13,7 @@ fn dots(state: &KeyState) -> Vec<Dot> {
 }
 
 /// Coordinates a put on a node that has not coordinated any write before.
-fn put(stored: &KeyState, context: Seen, content: Content) -> replica::VersionedWrite {
+fn put(stored: &KeyState, context: Seen, content: Content) -> replica::NewVersion {
     let mut epochs = EpochAllocator::new(
         Incarnation {
             generation: 1,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use dynamo_clock as clock;
 use dynamo_core::{
     crdt,
-    replica::VersionedWrite,
+    replica::NewVersion,
     retry::{Attempt, PARTIAL_SEARCH_VALID_MS, RetryDecision},
     version::{KeyState, WriteId},
 };
@@ -206,7 +206,7 @@ fn busy_failure(key: &DataKey) -> Failure {
 /// Reports a dot that was assigned outside the storage writer to the simulator, if the node runs in one.
 fn notify_simulator(replica: &LocalReplica, command: &Command, write: &VersionedWrite) {
     if let Some(simulation) = replica.records.store.simulation() {
-        let coordinated = VersionedWrite {
+        let coordinated = NewVersion {
             state: write.delta.clone(),
             entry: None,
             delta: write.delta.clone(),

@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use dynamo_core::{
     is_mutant,
-    replica::{self, VersionedWrite},
+    replica::{self, NewVersion},
     retry,
     version::{KeyState, Receipt, WriteId},
 };
@@ -307,7 +307,7 @@ impl Committer {
         if let Some((simulation, intent)) = observed {
             simulation.on_dot_assigned(key, &intent, &coordinated);
         }
-        let VersionedWrite {
+        let NewVersion {
             state,
             entry,
             dot,

@@ -15,7 +15,7 @@
 use std::{num::NonZero, sync::Arc};
 
 use dynamo_core::{
-    replica::{EpochAllocator, EpochEntry, SiblingCaps, VersionedWrite},
+    replica::{EpochAllocator, EpochEntry, NewVersion, SiblingCaps},
     types::{Incarnation, KeyHash},
     version::KeyState,
 };
@@ -65,7 +65,7 @@ pub(super) struct UpdateSnapshot {
 pub(super) struct ComputedUpdate {
     pub(super) entry_before: Option<EpochEntry>,
     pub(super) incarnation: Incarnation,
-    pub(super) write: VersionedWrite,
+    pub(super) write: NewVersion,
 }
 
 impl Offloader {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use dynamo_core::{
     crdt::{self, DataType, TypedUpdate},
-    replica::{self, EpochAllocator, EpochEntry, SiblingCaps, Update, VersionedWrite},
+    replica::{self, EpochAllocator, EpochEntry, NewVersion, SiblingCaps, Update},
     version::{Content, Dot, KeyState, Receipt, WriteId},
 };
 use tokio::sync::oneshot;
@@ -93,7 +93,7 @@ impl WriteIntent {
         entry: Option<&EpochEntry>,
         epochs: &mut EpochAllocator,
         caps: SiblingCaps,
-    ) -> Result<VersionedWrite, WriteError> {
+    ) -> Result<NewVersion, WriteError> {
         match self {
             Self::Siblings(update) => {
                 replica::create_version(state, entry, epochs, update, caps).map_err(WriteError::Refused)

@@ -4,7 +4,7 @@
 use std::{cell::RefCell, rc::Rc, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use dynamo_core::replica::VersionedWrite;
+use dynamo_core::replica::NewVersion;
 use dynamo_storage::{
     Batch, CacheLookup, DiskUsage, KeyRange, KeySpace, Page, ScanLimit, SizeEstimate, Store, StoreError,
     StoreHealth,
@@ -28,7 +28,7 @@ pub trait StoreObserver {
         computer: ComputerIx,
         location: &StorageKey,
         intent: &WriteIntent,
-        write: &VersionedWrite,
+        write: &NewVersion,
     );
     /// Called before the batch is applied to the store.
     fn on_write(&self, computer: ComputerIx, kind: StoreKind, batch: &Batch);
@@ -246,7 +246,7 @@ impl Simulation for SimulatedStore {
         })
     }
 
-    fn on_dot_assigned(&self, location: &StorageKey, intent: &WriteIntent, write: &VersionedWrite) {
+    fn on_dot_assigned(&self, location: &StorageKey, intent: &WriteIntent, write: &NewVersion) {
         notify_observer(|observer| observer.on_dot_assigned(self.computer, location, intent, write));
     }
 }

@@ -2,7 +2,7 @@
 
 use dynamo_core::{
     bucket::Conflict,
-    replica::VersionedWrite,
+    replica::NewVersion,
     version::{Content, Dot, KeyState, Stamp},
 };
 use dynamo_storage::writer::WriteIntent;
@@ -21,7 +21,7 @@ pub fn on_dot_assigned(
     node: NodeIx,
     key: KeyIx,
     intent: &WriteIntent,
-    write: &VersionedWrite,
+    write: &NewVersion,
 ) {
     let dot = write.dot;
     let number = match intent {

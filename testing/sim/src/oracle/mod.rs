@@ -11,7 +11,7 @@ use bytes::Bytes;
 use dynamo_core::{
     bucket::Conflict,
     membership::{RingVersion, View},
-    replica::VersionedWrite,
+    replica::NewVersion,
     ring::{Placement, Ring},
     types::{ClusterId, KeyHash, MemberId},
     version::{Dot, KeyState, Seen},
@@ -379,7 +379,7 @@ impl StoreObserver for RefCell<Oracle> {
         computer: ComputerIx,
         location: &StorageKey,
         intent: &WriteIntent,
-        write: &VersionedWrite,
+        write: &NewVersion,
     ) {
         let (oracle, node) = (&mut *self.borrow_mut(), computer - 1);
         if let Some(key) = oracle.keys.find(&location.data_key())
