@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::{Observation, Preempted};
-use crate::is_mutant;
+use crate::mutant;
 use crate::retry::RETRY_WINDOW_MS;
 use crate::version::Revision;
 
@@ -90,9 +90,8 @@ impl Ballots {
             round: ballot.round,
             sequence: held.map_or(u16::MAX, |state| state.sequence),
         };
-        let highest = observation
-            .highest_revision()
-            .filter(|_| !is_mutant("RestoredHeadWins"));
+        let highest = observation.highest_revision();
+        mutant!("RestoredHeadWins", let highest = None);
         if let Some(foreign) = highest.filter(|highest| *highest > proposed) {
             return Err(Preempted(foreign.round));
         }
@@ -105,8 +104,12 @@ impl Ballots {
                 .checkpoints
                 .iter()
                 .take_while(|(at_ms, _)| at_ms + RETRY_WINDOW_MS < now_ms);
-            expired.any(|(_, sequence)| head.sequence <= *sequence) && !is_mutant("HeadReceiptsNeverExpire")
+            expired.any(|(_, sequence)| head.sequence <= *sequence)
         });
+        mutant!(
+            "HeadReceiptsNeverExpire",
+            observation.are_receipts_expired = false
+        );
         Ok(())
     }
 
@@ -135,11 +138,8 @@ impl Ballots {
     /// Gives up `ballot` after a proposal that may have reached some replicas but no majority. A head of the
     /// held ballot is therefore always on a majority.
     pub fn abandon(&mut self, partition: u64, ballot: Ballot) {
-        if let Some(state) = self
-            .0
-            .get_mut(&partition)
-            .filter(|_| !is_mutant("FailedBallotReused"))
-        {
+        mutant!("FailedBallotReused", return);
+        if let Some(state) = self.0.get_mut(&partition) {
             state.held.take_if(|held| *held == ballot);
         }
     }

@@ -2,7 +2,7 @@
 
 use super::{Ballot, ConditionVerdict, ConditionalWrite, evaluate};
 use crate::crdt::plain_op_id;
-use crate::is_mutant;
+use crate::mutant;
 use crate::retry::{Attempt, ReceiptLookup};
 use crate::version::{
     Actor, CONDITIONAL_INCARNATION, Dot, Head, KeyState, Receipt, Revision, Seen, Sibling, WriteId,
@@ -216,7 +216,8 @@ impl Observation {
     }
 
     fn report(&self, verdict: Verdict) -> Decision {
-        if self.is_settled() || is_mutant("NoWriteBack") {
+        mutant!("NoWriteBack", return Decision::Reply(verdict));
+        if self.is_settled() {
             Decision::Reply(verdict)
         } else {
             Decision::WriteBack(verdict, None)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use super::{Ballot, Preempted};
-use crate::is_mutant;
+use crate::mutant;
 use crate::ring::PARTITIONS_MAX;
 use crate::types::KeyHash;
 
@@ -52,7 +52,8 @@ impl Promises {
     /// If a higher round was promised.
     pub fn check_vote(&self, hash: KeyHash, round: u32) -> Result<(), Preempted> {
         let promised = self.round(hash);
-        if promised > round && !is_mutant("NoFencing") {
+        mutant!("NoFencing", return Ok(()));
+        if promised > round {
             return Err(Preempted(promised));
         }
         Ok(())

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use super::{Ballot, Observation};
 use crate::coordinator::{Candidate, FailedReplica, FailureKind, ReplicaFailure, ReplicaRead};
-use crate::is_mutant;
+use crate::mutant;
 use crate::quorum::Quorum;
 use crate::retry::ReceiptLookup;
 use crate::types::MemberId;
@@ -90,10 +90,8 @@ enum RoundPhase {
 
 impl Round {
     /// Creates a round that reads at least `read_count` primaries of each ring, and at least a majority.
-    pub fn new(ballot: Ballot, mut rings: Vec<Vec<Candidate>>, read_count: u32) -> Self {
-        if is_mutant("MajorityOfOneRing") {
-            rings.drain(..rings.len() - 1);
-        }
+    pub fn new(ballot: Ballot, rings: Vec<Vec<Candidate>>, read_count: u32) -> Self {
+        mutant!("MajorityOfOneRing", let rings = rings[rings.len() - 1..].to_vec());
         Self {
             rings,
             phase: RoundPhase::Reading,

@@ -3,7 +3,7 @@
 use super::write_targets::{WriteProgress, WriteTally, WriteTargets};
 use super::{Candidates, FailedReplica, FailureKind, ReplicaFailure};
 use crate::types::MemberId;
-use crate::{is_mutant, quorum::Quorum};
+use crate::{mutant, quorum::Quorum};
 
 /// An input to the put state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -318,9 +318,10 @@ impl PutCoordinator {
     /// could miss a write that is acknowledged earlier.
     fn unmet_condition(&self) -> Option<(&'static str, u32, u32)> {
         let (tally, w) = (self.targets.tally(), self.quorum.w);
+        mutant!("WriteCountsFallbackEarly", return self.shortfall(tally));
         self.shortfall(tally).or_else(|| {
             let awaits_primaries = tally.primaries < w && self.targets.best_case().primaries >= w;
-            (awaits_primaries && !is_mutant("WriteCountsFallbackEarly")).then_some(("w", w, tally.primaries))
+            awaits_primaries.then_some(("w", w, tally.primaries))
         })
     }
 
