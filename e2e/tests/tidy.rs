@@ -213,8 +213,9 @@ fn doc_lines_are_within_length_limit() {
 
 #[test]
 fn tests_referenced_in_guarantees_doc_exist() {
-    let guarantees =
-        fs::read_to_string(root().join("docs/guarantees.md")).expect("there is docs/guarantees.md");
+    let guarantees = ["docs/guarantee-tests.md", "docs/retries.md"]
+        .map(|page| fs::read_to_string(root().join(page)).expect(page))
+        .concat();
     let functions: BTreeSet<String> = read_texts(|path| has_extension(path, "rs"))
         .into_iter()
         .flat_map(|(_, text)| functions(&text))
@@ -242,11 +243,12 @@ fn tests_referenced_in_guarantees_doc_exist() {
 #[test]
 fn every_mutant_has_a_test_and_every_mutation_test_a_mutant() {
     let sources = read_texts(|path| has_extension(path, "rs"));
-    let marker = ["is_mutant", "(\""].concat();
+    let marker = ["mutant", "!("].concat();
     let in_code: BTreeSet<&str> = sources
         .iter()
+        .filter(|(path, _)| !path.ends_with("core/src/mutants.rs"))
         .flat_map(|(_, text)| text.split(&marker).skip(1))
-        .filter_map(|rest| rest.split('"').next())
+        .filter_map(|rest| rest.split('"').nth(1))
         .collect();
 
     let simulated = fs::read_to_string(root().join("testing/sim/tests/mutants/main.rs")).unwrap();

@@ -1,4 +1,4 @@
-//! Runs the commands and example code of docs/clients.md verbatim against a real ring. Requires Python, Go,
+//! Runs the commands and example code of docs/grpc.md verbatim against a real ring. Requires Python, Go,
 //! Maven, Node and access to their package registries.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test")]
@@ -48,8 +48,8 @@ fn shell(work_dir: &Path, lines: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn client_examples_in_docs_read_merge_and_write() {
-    let page =
-        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/clients.md")).unwrap();
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
+    let page = fs::read_to_string(docs.join("grpc.md")).unwrap();
     let mut ring = ProcessCluster::start(3, 3).await;
     let client = client(&ring).await;
     for value in ["potato", "onion"] {
@@ -74,13 +74,7 @@ async fn client_examples_in_docs_read_merge_and_write() {
     program("Python", "python", "main.py");
     assert_eq!(shell(work_dir, "python main.py"), "milk,onion,potato\n");
     // The recipes continue the Python example.
-    let recipes = [
-        "Python",
-        "A cart",
-        "A session",
-        "A counter",
-        "Only if nothing else",
-    ];
+    let recipes = ["Python", "A cart", "A session", "A counter", "Conditional writes"];
     let recipes = recipes.map(|heading| block(&page, heading, "python")).concat();
     fs::write(
         work_dir.join("recipes.py"),
@@ -102,7 +96,7 @@ async fn client_examples_in_docs_read_merge_and_write() {
     assert_eq!(shell(work_dir, "go mod tidy && go run ."), "milk,onion,potato\n");
 
     fs::create_dir_all(work_dir.join("src/main/java")).unwrap();
-    fs::write(work_dir.join("pom.xml"), block(&page, "Java", "xml")).unwrap();
+    fs::copy(docs.join("examples/pom.xml"), work_dir.join("pom.xml")).unwrap();
     program("Java", "java", "src/main/java/Shop.java");
     // Maven ends its output with an ANSI colour reset, even without a terminal.
     let stdout = shell(work_dir, "mvn --quiet compile exec:java").replace("\u{1b}[0m", "");
