@@ -13,7 +13,7 @@ use crate::version::{
     put_actor, read_actor, seal_frame,
 };
 use crate::wire::{DecodeError, Reader, put_varint};
-use crate::{crdt::plain_op_id, is_mutant, retry};
+use crate::{crdt::plain_op_id, mutant, retry};
 
 const ENTRY_FORMAT_VERSION: u8 = 1;
 /// The number of siblings at which a delete in a last-write-wins bucket also replaces the tombstones of
@@ -228,28 +228,28 @@ pub fn create_lww_version(
     wall_ms: u64,
 ) -> Result<NewVersion, UpdateRejected> {
     if !update.stamp.is_plausible(wall_ms) {
-        if is_mutant("StampsStayAhead") {
-            return Err(UpdateRejected::SiblingsTooLarge {
-                bytes: 0,
-                bytes_max: 0,
-            });
-        }
+        mutant!("StampsStayAhead", {
+            let (bytes, bytes_max) = (0, 0);
+            return Err(UpdateRejected::SiblingsTooLarge { bytes, bytes_max });
+        });
         // The wall clock was corrected after the timestamp was taken.
         update.stamp = Stamp::from_ms(wall_ms);
     }
     if let Some(stored) = stored {
         // Check for a retry before extending the context: the original write must not supersede siblings that
         // only the retry has seen.
-        if let Some(first) =
-            find_original_write(stored, &update).filter(|_| !is_mutant("RetrySupersedesLater"))
-        {
-            return Ok(first);
+        let original = find_original_write(stored, &update);
+        mutant!("RetrySupersedesLater", let original = None);
+        if let Some(original) = original {
+            return Ok(original);
         }
-        if !is_mutant("SlowClockHidesItsWrite") {
-            update.stamp = advance_past_siblings(stored, update.stamp);
-        }
+        let stamp = advance_past_siblings(stored, update.stamp);
+        mutant!("SlowClockHidesItsWrite", let stamp = update.stamp);
+        update.stamp = stamp;
         let is_retained = |sibling: &Sibling| {
-            update.is_retry_of(sibling) || (is_mutant("WrongStampStays") && sibling.stamp >= update.stamp)
+            let is_retry = update.is_retry_of(sibling);
+            mutant!("WrongStampStays", return is_retry || sibling.stamp >= stamp);
+            is_retry
         };
         if stored.siblings().values().any(is_retained) {
             let older = stored
@@ -461,16 +461,12 @@ pub(crate) fn next_entry(
     epochs: &mut EpochAllocator,
     known_max: impl Fn(Actor) -> u64,
 ) -> EpochEntry {
-    if is_mutant("PlainCounters") {
-        let actor = Actor {
-            incarnation: epochs.incarnation.id,
-            epoch: 1,
-        };
-        return EpochEntry {
-            actor,
-            counter: known_max(actor) + 1,
-        };
-    }
+    mutant!("PlainCounters", {
+        let (incarnation, epoch) = (epochs.incarnation.id, 1);
+        let actor = Actor { incarnation, epoch };
+        let counter = known_max(actor) + 1;
+        return EpochEntry { actor, counter };
+    });
     if let Some(EpochEntry { actor, counter }) = entry.copied() {
         let is_current_incarnation = actor.incarnation == epochs.incarnation.id;
         if is_current_incarnation && known_max(actor) <= counter && counter < COUNTER_MAX {

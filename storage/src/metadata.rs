@@ -37,8 +37,8 @@
 
 use bytes::Bytes;
 use dynamo_core::{
-    is_mutant,
     membership::{SelfHistory, View},
+    mutant,
     replica::EpochAllocator,
     trust::{self, EPOCH_FIRST, StartupIncarnation},
     types::{ClusterId, Incarnation, MemberId, Zone},
@@ -171,11 +171,10 @@ pub fn start_with(
     has_region_port: bool,
 ) -> Result<StartupState, MetadataError> {
     let recovered = store.sequence();
-    let random_id = if is_mutant("SameIncarnationAfterLoss") && recovered == 0 {
-        dynamo_core::types::digest_u64(peer_address.as_bytes())
-    } else {
-        random_id
-    };
+    mutant!("SameIncarnationAfterLoss", let random_id = match recovered {
+        0 => dynamo_core::types::digest_u64(peer_address.as_bytes()),
+        _ => random_id,
+    });
     let view = read_opaque(store, meta::VIEW, "reading the gossip view")?;
     let decoded = view.clone().and_then(|view| View::decode(view).ok());
     let identity = read(store, "identity", meta::IDENTITY, read_identity)?;
@@ -192,24 +191,21 @@ pub fn start_with(
             incarnation: last.incarnation,
             shutdown: Err("a region's volumes may all have been restored from snapshots"),
         }),
-        Some(last) => Some(trust::LastRun {
-            incarnation: last.incarnation,
-            shutdown: read_clean_stop(store, last)?.or_else(|reason| {
-                if is_mutant("UncleanStopKeepsIncarnation") {
-                    Ok(EPOCH_FIRST)
-                } else {
-                    Err(reason)
-                }
-            }),
-        }),
+        Some(last) => {
+            let (incarnation, shutdown) = (last.incarnation, read_clean_stop(store, last)?);
+            mutant!("UncleanStopKeepsIncarnation", let shutdown = shutdown.or(Ok(EPOCH_FIRST)));
+            Some(trust::LastRun {
+                incarnation,
+                shutdown,
+            })
+        }
     };
     // A store that started empty and never received a ring has never served, so it restarts at the first
     // generation. With a later generation it would look like the legitimate successor of the incarnation
     // whose disk it replaced, and would never be marked suspect.
     let never_served = has_no_ring && !is_confirmed && suspect.is_none() && home.is_none();
-    let last_run = last_run.filter(|last_run| {
-        last_run.shutdown.is_ok() || !never_served || is_mutant("RestartHidesEmptiedDisk")
-    });
+    mutant!("RestartHidesEmptiedDisk", let never_served = false);
+    let last_run = last_run.filter(|last_run| last_run.shutdown.is_ok() || !never_served);
     let StartupIncarnation {
         incarnation,
         next_epoch,
@@ -237,6 +233,8 @@ pub fn start_with(
         is_confirmed || origin == IncarnationOrigin::Moved,
         recovered,
     );
+    let is_fresh = !is_confirmed;
+    mutant!("EmptiedStoreAgesAtStop", let is_fresh = last.is_none());
     let startup = StartupState {
         identity,
         incarnation,
@@ -247,11 +245,7 @@ pub fn start_with(
         later_incarnations: history.unconfirmed,
         recovered_sequence: history.recovered,
         start_sequence: recovered,
-        is_fresh: if is_mutant("EmptiedStoreAgesAtStop") {
-            last.is_none()
-        } else {
-            !is_confirmed
-        },
+        is_fresh,
         suspect,
         view,
         excess_policies: read_opaque(store, meta::EXCESS_POLICIES, "reading bucket policies")?,
@@ -475,7 +469,7 @@ fn read_clean_stop(store: &dyn Store, last: PreviousRun) -> Result<Result<u64, &
             if (incarnation, starts) == (last.incarnation, last.starts) {
                 Ok(next_epoch)
             } else {
-                Err("the clean-stop marker belongs to another start")
+                Err("the clean-stop marker was not written by the previous process")
             }
         }
         Ok(None) => Err("the last stop was not clean"),

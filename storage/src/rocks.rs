@@ -45,7 +45,7 @@ use open::{check_column_families, directory_error, format_error, open_error, pre
 use options::{
     CompactionSizes, database_options, family_name, family_options, no_stall_write_options, write_options,
 };
-use patches::{FENCE_FAMILY, PatchGate};
+use patches::{DOWNGRADE_GUARD_FAMILY, PatchGate};
 use record_cache::RecordCache;
 use runs::RunFiles;
 
@@ -105,7 +105,7 @@ impl RocksStore {
             database.set_env(env);
             runs.set_env(env);
         }
-        let has_fence = check_column_families(path, &database)?;
+        let has_downgrade_guard = check_column_families(path, &database)?;
         let descriptor = |space| {
             let mut options = family(space)?;
             if space == KeySpace::Data {
@@ -113,9 +113,14 @@ impl RocksStore {
             }
             Ok(ColumnFamilyDescriptor::new(family_name(space), options))
         };
-        let fence = has_fence.then(|| Ok(ColumnFamilyDescriptor::new(FENCE_FAMILY, Options::default())));
+        let guard = has_downgrade_guard.then(|| {
+            Ok(ColumnFamilyDescriptor::new(
+                DOWNGRADE_GUARD_FAMILY,
+                Options::default(),
+            ))
+        });
         let families: Result<Vec<_>, OpenError> =
-            KeySpace::ALL.into_iter().map(descriptor).chain(fence).collect();
+            KeySpace::ALL.into_iter().map(descriptor).chain(guard).collect();
         let db =
             DB::open_cf_descriptors(&database, path, families?).map_err(|error| open_error(path, &error))?;
         let store = Self {
@@ -128,7 +133,7 @@ impl RocksStore {
             unsynced_options: write_options(false),
             no_stall_options: no_stall_write_options(),
             runs: RunFiles::open(path, runs).map_err(|error| directory_error(path, &error))?,
-            patches: PatchGate::new(has_fence),
+            patches: PatchGate::new(has_downgrade_guard),
             buffers_bytes: options.write_buffer_bytes as u64,
             sizes: CompactionSizes::for_reserve(reserve),
         };
@@ -203,8 +208,8 @@ impl Store for RocksStore {
         } else {
             &self.unsynced_options
         };
-        if self.patches.needs_fence(&batch) {
-            self.create_fence()?;
+        if self.patches.needs_downgrade_guard(&batch) {
+            self.create_downgrade_guard()?;
         }
         let writes = self.encode(&batch)?;
         let written = self
@@ -214,7 +219,7 @@ impl Store for RocksStore {
     }
 
     fn try_write(&self, batch: &Batch) -> Result<bool, StoreError> {
-        if self.patches.needs_fence(batch) {
+        if self.patches.needs_downgrade_guard(batch) {
             return Ok(false);
         }
         let writes = self.encode(batch)?;

@@ -7,7 +7,7 @@ use super::operation::{DataType, LeafType, OperationError, TypedOperation};
 use super::partial::{self, UntouchedEntries};
 use super::read::{EncodedSiblings, OtherType, resolve};
 use super::value::Value;
-use crate::is_mutant;
+use crate::mutant;
 use crate::replica::{EpochAllocator, EpochEntry, NewVersion, merge, next_entry};
 use crate::types::OpId;
 use crate::version::{Content, Dot, Head, KeyState, Seen, Sibling, Stamp};
@@ -67,9 +67,8 @@ pub struct HeadFilter {
 impl HeadFilter {
     /// Returns the record's head if it has a version that may still lose against another proposal.
     pub fn undecided<'a>(&self, record: &'a KeyState) -> Option<&'a Head> {
-        let head = record
-            .head(self.region)
-            .filter(|_| !is_mutant("UpdateCopiesProposal"))?;
+        mutant!("UpdateCopiesProposal", return None);
+        let head = record.head(self.region)?;
         head.write
             .siblings()
             .keys()

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use dynamo_core::{
-    is_mutant,
+    mutant,
     types::MemberId,
     version::{KeyState, Receipt, WriteId},
 };
@@ -130,8 +130,8 @@ impl LocalReplica {
     /// Returns a copy of `delta` to store as a hint for this node if the store may still turn out to be
     /// rolled back and be quarantined, so that the write survives the quarantine.
     pub(super) fn safety_hint(&self, delta: &KeyState) -> Option<Box<KeyState>> {
-        let is_needed = self.trust.may_be_quarantined() && !is_mutant("UnconfirmedStoreKeepsNoHints");
-        is_needed.then(|| Box::new(delta.clone()))
+        mutant!("UnconfirmedStoreKeepsNoHints", return None);
+        self.trust.may_be_quarantined().then(|| Box::new(delta.clone()))
     }
 
     /// Stores `hint`, the extra copy of a committed write that survives a quarantine of the store, if it is

@@ -337,7 +337,10 @@ fn invalid_clean_stop_marker_starts_a_new_incarnation() {
         batch
     };
     let other_start = |store: &MemoryStore| write(store, meta_batch(meta::STARTS, &varint(2)));
-    assert_renewed(&other_start, "the clean-stop marker belongs to another start");
+    assert_renewed(
+        &other_start,
+        "the clean-stop marker was not written by the previous process",
+    );
     let other_incarnation = |store: &MemoryStore| {
         write(
             store,

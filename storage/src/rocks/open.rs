@@ -12,7 +12,7 @@ use rocksdb::{DB, Direction, ErrorKind, IteratorMode, Options};
 use super::{
     corruption,
     options::family_name,
-    patches::{self, FENCE_FAMILY},
+    patches::{self, DOWNGRADE_GUARD_FAMILY},
 };
 use crate::{
     KeySpace, StoreError, directory,
@@ -143,7 +143,8 @@ fn permission_error(path: PathBuf, reason: String) -> OpenError {
 }
 
 /// Rejects a database with unknown column families. RocksDB would reject it too, but its error does not
-/// distinguish a newer release from another application. Returns true if the database has the [`FENCE_FAMILY`].
+/// distinguish a newer release from another application. Returns true if the database has the
+/// [`DOWNGRADE_GUARD_FAMILY`].
 pub(super) fn check_column_families(path: &Path, database: &Options) -> Result<bool, OpenError> {
     if !path.join("CURRENT").exists() {
         return Ok(false);
@@ -152,9 +153,9 @@ pub(super) fn check_column_families(path: &Path, database: &Options) -> Result<b
     let known = KeySpace::ALL.map(family_name);
     if families
         .iter()
-        .all(|name| name == FENCE_FAMILY || known.contains(&name.as_str()))
+        .all(|name| name == DOWNGRADE_GUARD_FAMILY || known.contains(&name.as_str()))
     {
-        return Ok(families.iter().any(|name| name == FENCE_FAMILY));
+        return Ok(families.iter().any(|name| name == DOWNGRADE_GUARD_FAMILY));
     }
     Err(OpenError::Format {
         path: path.to_owned(),

@@ -2,8 +2,8 @@
 //! applies the patches when it reads, flushes or compacts the record, so all readers get whole records.
 //!
 //! An older release has no merge operator. It would treat a patch in the write-ahead log as corruption and
-//! discard the rest of the log. Before its first patch, a store therefore gets a *fence*: an empty column
-//! family. Older releases reject a store with an unknown column family before they open it.
+//! discard the rest of the log. Before its first patch, a store therefore gets a downgrade guard: an empty
+//! column family. Older releases reject a store with an unknown column family before they open it.
 
 use std::sync::atomic::{
     AtomicBool,
@@ -19,7 +19,7 @@ use super::{RocksStore, store_error, write_options};
 use crate::{Batch, KeyChange, StoreError, format, keys::meta};
 
 /// The name of the column family that keeps older releases from opening the store.
-pub(super) const FENCE_FAMILY: &str = "patches";
+pub(super) const DOWNGRADE_GUARD_FAMILY: &str = "patches";
 /// On average, one in this many versions of a record is stored whole. This bounds the number of patches that
 /// a read applies.
 const WHOLE_RECORD_INTERVAL: u8 = 64;
@@ -28,17 +28,17 @@ const WHOLE_RECORD_INTERVAL: u8 = 64;
 pub(super) struct PatchGate {
     /// True once the cluster's upgrade is finished.
     is_enabled: AtomicBool,
-    has_fence: AtomicBool,
-    /// Held while the fence is created, because several writer shards may need it at once.
-    fence_lock: Mutex<()>,
+    has_downgrade_guard: AtomicBool,
+    /// Held while the downgrade guard is created, because several writer shards may need it at once.
+    creation_lock: Mutex<()>,
 }
 
 impl PatchGate {
-    pub(super) fn new(has_fence: bool) -> Self {
+    pub(super) fn new(has_downgrade_guard: bool) -> Self {
         Self {
             is_enabled: AtomicBool::new(false),
-            has_fence: AtomicBool::new(has_fence),
-            fence_lock: Mutex::default(),
+            has_downgrade_guard: AtomicBool::new(has_downgrade_guard),
+            creation_lock: Mutex::default(),
         }
     }
 
@@ -46,9 +46,9 @@ impl PatchGate {
         self.is_enabled.store(true, Relaxed);
     }
 
-    /// Returns true if `batch` could contain patches, but the store has no fence yet.
-    pub(super) fn needs_fence(&self, batch: &Batch) -> bool {
-        batch.has_bases() && self.is_enabled.load(Relaxed) && !self.has_fence.load(Acquire)
+    /// Returns true if `batch` could contain patches, but the store has no downgrade guard yet.
+    pub(super) fn needs_downgrade_guard(&self, batch: &Batch) -> bool {
+        batch.has_bases() && self.is_enabled.load(Relaxed) && !self.has_downgrade_guard.load(Acquire)
     }
 
     /// Returns the patch to store for the change at `index` of `batch`, or `None` to store the whole value.
@@ -56,16 +56,16 @@ impl PatchGate {
         let (base, record) = (batch.base_of(index)?, change.value.as_ref()?);
         // The second byte of a record belongs to its checksum, so the choice needs no state.
         let is_due_whole = record.get(1)?.is_multiple_of(WHOLE_RECORD_INTERVAL);
-        let is_allowed = self.is_enabled.load(Relaxed) && self.has_fence.load(Acquire);
+        let is_allowed = self.is_enabled.load(Relaxed) && self.has_downgrade_guard.load(Acquire);
         (is_allowed && !is_due_whole).then(|| patch::diff(base, record))?
     }
 }
 
 impl RocksStore {
     /// Durably makes the store unreadable for releases that cannot apply patches.
-    pub(super) fn create_fence(&self) -> Result<(), StoreError> {
-        let _guard = self.patches.fence_lock.lock();
-        if self.patches.has_fence.load(Acquire) {
+    pub(super) fn create_downgrade_guard(&self) -> Result<(), StoreError> {
+        let _lock = self.patches.creation_lock.lock();
+        if self.patches.has_downgrade_guard.load(Acquire) {
             return Ok(());
         }
         let operation = || "enabling patches of large records".to_owned();
@@ -74,11 +74,11 @@ impl RocksStore {
         self.db
             .put_opt(meta::FORMAT, marker, &write_options(true))
             .map_err(|error| store_error(operation(), &error))?;
-        rocksdb::create_unused_family(&self.db, FENCE_FAMILY).map_err(|reason| StoreError::Io {
+        rocksdb::create_unused_family(&self.db, DOWNGRADE_GUARD_FAMILY).map_err(|reason| StoreError::Io {
             operation: operation(),
             reason,
         })?;
-        self.patches.has_fence.store(true, Release);
+        self.patches.has_downgrade_guard.store(true, Release);
         Ok(())
     }
 }

@@ -7,12 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dynamo_core::{
-    is_mutant,
-    replica::{self, NewVersion},
-    retry,
-    version::{KeyState, Receipt, WriteId},
-};
+use dynamo_core::{mutant, replica, retry, version::KeyState};
 use parking_lot::Mutex;
 
 pub(super) use self::commit::{DueSync, DueWrite};
@@ -23,8 +18,7 @@ use super::{
     epochs::SharedEpochAllocator,
     group::{Epoch, Group, ReadyGroup, Record},
     observer::{ChangeObserver, PreviousRecord},
-    offload::{KEY_SHARE_BYTES, OFFLOAD_BYTES, UpdateSnapshot, UpdateStage},
-    operation::{AssignedDot, Preparation, PrepareOutcome, WriteIntent, WriterOperation},
+    operation::{PrepareOutcome, WriteIntent, WriterOperation},
     reclaim::Reclaimer,
 };
 use crate::{CacheLookup, KeySpace, Store, StoreError, keys::StorageKey, records};
@@ -32,6 +26,8 @@ use crate::{CacheLookup, KeySpace, Store, StoreError, keys::StorageKey, records}
 mod admission;
 
 mod barrier;
+
+mod client_write;
 
 mod cold_reads;
 
@@ -247,108 +243,17 @@ impl Committer {
         Ok(())
     }
 
-    fn apply_client_write(
-        &self,
-        key: &StorageKey,
-        intent: WriteIntent,
-        write_id: Option<WriteId>,
-        stage: UpdateStage,
-        group: &mut Group,
-    ) -> Preparation {
-        if let Some(replay) = self.replay(key, write_id, group)? {
-            return Ok(replay);
-        }
-        let record = self.record(key, group)?;
-        read_epoch(key, record, |space| self.store.get(space, key.as_bytes()))
-            .map_err(|error| self.on_read_error(error))?;
-        let (state, entry) = (record.state.as_ref(), record.epoch.entry());
-        let computed = match (stage, &intent) {
-            (UpdateStage::Computed(mut computed), _) => {
-                let incarnation = self.epochs.with(|epochs| epochs.incarnation());
-                if entry != computed.entry_before.as_ref() || incarnation != Some(computed.incarnation) {
-                    return Ok(PrepareOutcome::Queue(intent, OFFLOAD_BYTES));
-                }
-                // Peers' writes may have been merged since the snapshot.
-                computed.write.state = replica::merge(state.cloned(), &computed.write.state).state;
-                Some(computed.write)
-            }
-            (stage, WriteIntent::Typed { .. }) => {
-                let bytes = state.map_or(0, KeyState::value_bytes);
-                let is_large = bytes >= OFFLOAD_BYTES;
-                if matches!(stage, UpdateStage::New)
-                    && (is_large || record.decoded_bytes + bytes > KEY_SHARE_BYTES)
-                {
-                    return Ok(PrepareOutcome::Queue(intent, bytes));
-                }
-                if is_large {
-                    let snapshot = UpdateSnapshot {
-                        state: state.cloned(),
-                        entry: entry.copied(),
-                        epochs: self.epochs.reserve().ok_or(WriteError::Stopped)?,
-                    };
-                    return Ok(PrepareOutcome::Compute(intent, Box::new(snapshot)));
-                }
-                record.decoded_bytes += bytes;
-                None
-            }
-            _ => None,
-        };
-        let observed = self
-            .store
-            .simulation()
-            .map(|simulation| (simulation, intent.clone()));
-        let coordinated = match computed {
-            Some(write) => write,
-            None => self
-                .epochs
-                .with(|epochs| intent.apply(state, entry, epochs, self.options.caps))
-                .ok_or(WriteError::Stopped)??,
-        };
-        if let Some((simulation, intent)) = observed {
-            simulation.on_dot_assigned(key, &intent, &coordinated);
-        }
-        let NewVersion {
-            state,
-            entry,
-            dot,
-            delta,
-            replayed,
-        } = coordinated;
-        record.mark = None;
-        let replaced = overwrite::replaced_record(record, &state, &delta);
-        match entry {
-            Some(entry) => {
-                record.set(Some(state));
-                record.epoch = Epoch::Updated(entry);
-            }
-            None => self.count_unchanged(),
-        }
-        self.notify_applied(record.state.as_ref());
-        self.log(key, write_id.map(|id| Receipt { id, dot: Some(dot) }).as_slice());
-        Ok(PrepareOutcome::Applied(
-            AssignedDot {
-                dot,
-                delta,
-                replayed,
-                replaced,
-            },
-            group.add_waiter(),
-        ))
-    }
-
     fn merge(&self, key: &StorageKey, delta: &KeyState, group: &mut Group) -> Result<(), WriteError> {
         let record = self.record(key, group)?;
-        if is_mutant("OverwriteInsteadOfMerge") {
-            record.state = None;
-        }
-        if is_mutant("IgnoreSeenInMerge") {
+        mutant!("OverwriteInsteadOfMerge", record.state = None);
+        mutant!("IgnoreSeenInMerge", {
             let (mut all, empty) = (KeyState::new(), dynamo_core::version::Seen::new());
             for (dot, sibling) in record.state.iter().chain([delta]).flat_map(KeyState::siblings) {
                 all.merge(&KeyState::from_write(&empty, *dot, sibling.clone()));
             }
             record.set(Some(all));
             return Ok(());
-        }
+        });
         if record.state.is_none() && *delta == KeyState::new() {
             // The replay of a write whose record has been garbage-collected.
             return Ok(());
@@ -384,7 +289,9 @@ impl Committer {
                 // `Unreadable` forces a rebuild. Only hints are deleted here, and their accounting needs the
                 // stored size.
                 let stored = self.store.get(KeySpace::Data, key.as_bytes()).ok();
-                let stored = stored.filter(|_| state.is_none() || is_mutant("TreeKeepsDamagedRecord"));
+                let is_deleted = state.is_none();
+                mutant!("TreeKeepsDamagedRecord", let is_deleted = true);
+                let stored = stored.filter(|_| is_deleted);
                 let stored = stored.map_or(PreviousRecord::Unreadable, PreviousRecord::Known);
                 let mark = records::read_mark(&*self.store, key).ok().flatten();
                 let mut record = Record::new(stored, None, mark);

@@ -11,7 +11,7 @@
 //! the space of deleted values.
 
 use dynamo_clock as clock;
-use dynamo_core::is_mutant;
+use dynamo_core::mutant;
 
 use super::WriteError;
 use crate::{DiskUsage, Store};
@@ -52,11 +52,8 @@ impl SpaceNeed {
     /// Returns the free bytes required to accept this kind of write. `free_bytes_min` is the requirement for
     /// new data; deletes need less.
     fn required_free_bytes(self, free_bytes_min: u64) -> u64 {
-        match if is_mutant("DeletesNeedFreeSpace") {
-            Self::Data
-        } else {
-            self
-        } {
+        mutant!("DeletesNeedFreeSpace", return free_bytes_min);
+        match self {
             Self::Data => free_bytes_min,
             Self::Tombstone => free_bytes_min / 4 * 3,
             Self::Removal => free_bytes_min / 2,

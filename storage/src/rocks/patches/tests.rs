@@ -86,9 +86,9 @@ impl GrowingSet {
     }
 }
 
-fn has_fence(path: &Path) -> bool {
+fn has_downgrade_guard(path: &Path) -> bool {
     let families = DB::list_cf(&Options::default(), path).unwrap();
-    families.iter().any(|name| name == FENCE_FAMILY)
+    families.iter().any(|name| name == DOWNGRADE_GUARD_FAMILY)
 }
 
 fn stored_format(store: &RocksStore) -> u8 {
@@ -102,9 +102,15 @@ fn store_keeps_the_released_format_until_it_writes_a_patch() {
     let mut set = GrowingSet::create(&store);
     assert!(set.grow(&store, 20) > 60_000);
     store.enable_patches();
-    assert_eq!((has_fence(directory.path()), stored_format(&store)), (false, 2));
+    assert_eq!(
+        (has_downgrade_guard(directory.path()), stored_format(&store)),
+        (false, 2)
+    );
     assert!(set.grow(&store, 200) < 3_000);
-    assert_eq!((has_fence(directory.path()), stored_format(&store)), (true, 3));
+    assert_eq!(
+        (has_downgrade_guard(directory.path()), stored_format(&store)),
+        (true, 3)
+    );
     drop(store);
     let store = open(directory.path());
     store.enable_patches();

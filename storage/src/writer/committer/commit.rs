@@ -16,7 +16,7 @@ use std::{
 
 use bytes::Bytes;
 use dynamo_clock as clock;
-use dynamo_core::is_mutant;
+use dynamo_core::mutant;
 
 use super::{Committer, Group, ReadyGroup};
 use crate::{
@@ -68,8 +68,8 @@ impl DueWrite {
     /// Writes and syncs. The caller must pass the result to [`Committer::on_write_finished`].
     pub(in crate::writer) fn run(self) -> Result<(), StoreError> {
         if !self.batch.is_empty() {
-            self.store
-                .write(self.batch, self.sync && !is_mutant("AckBeforeSync"))
+            mutant!("AckBeforeSync", return self.store.write(self.batch, false));
+            self.store.write(self.batch, self.sync)
         } else if self.sync {
             self.store.sync()
         } else {
@@ -229,25 +229,29 @@ impl Committer {
         sequence: u64,
         result: Result<(), StoreError>,
     ) -> Result<(), StoreError> {
-        match result {
-            Ok(()) => {
-                if bytes > 0 {
-                    self.on_written(&ready, bytes);
-                }
-                if ready.sync && self.unsynced_since_ms.is_some() {
-                    // The current sequence number may include other shards' writes from after the sync.
-                    let mut coverage = self.current_coverage();
-                    coverage.sequence = coverage.sequence.min(sequence);
-                    self.on_synced(coverage);
-                }
-            }
-            Err(_) if is_mutant("IgnoreFailedSync") => {}
-            Err(error) => {
-                // Record the error before the waiters are dropped, because they then read it from the queue.
-                self.shared.fail_queues(&error);
-                return Err(error);
-            }
+        if let Err(error) = result {
+            mutant!("IgnoreFailedSync", {
+                self.acknowledge(ready);
+                return Ok(());
+            });
+            // Record the error before the waiters are dropped, because they then read it from the queue.
+            self.shared.fail_queues(&error);
+            return Err(error);
         }
+        if bytes > 0 {
+            self.on_written(&ready, bytes);
+        }
+        if ready.sync && self.unsynced_since_ms.is_some() {
+            // The current sequence number may include other shards' writes from after the sync.
+            let mut coverage = self.current_coverage();
+            coverage.sequence = coverage.sequence.min(sequence);
+            self.on_synced(coverage);
+        }
+        self.acknowledge(ready);
+        Ok(())
+    }
+
+    fn acknowledge(&self, ready: ReadyGroup) {
         let counters = &self.shared.counters;
         counters.groups.fetch_add(1, Relaxed);
         counters.operations.fetch_add(ready.operations, Relaxed);
@@ -257,7 +261,6 @@ impl Committer {
         for waiter in ready.waiters {
             let _ = waiter.send(Ok(committed));
         }
-        Ok(())
     }
 
     fn on_written(&mut self, ready: &ReadyGroup, bytes: usize) {

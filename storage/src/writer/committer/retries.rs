@@ -6,8 +6,11 @@ use dynamo_core::{
     version::{KeyState, Receipt, Seen, WriteId},
 };
 
-use super::{AssignedDot, Committer, Group, PrepareOutcome, WriteError};
-use crate::{keys::StorageKey, writer::MergeSource};
+use super::{Committer, Group, PrepareOutcome, WriteError};
+use crate::{
+    keys::StorageKey,
+    writer::{MergeSource, operation::AssignedDot},
+};
 
 impl Committer {
     /// Handles a retry of a write that has a receipt. Returns `None` for any other write.
