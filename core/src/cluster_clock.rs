@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::is_mutant;
+use crate::mutant;
 use crate::types::MemberId;
 use crate::version::STAMP_AHEAD_MS_MAX;
 
@@ -75,7 +75,8 @@ impl ClusterClock {
         let reference = self
             .cluster_offset
             .or(self.floor_offset.max(Some(local.wall_offset())));
-        match reference.filter(|_| !is_mutant("OwnClockTrusted")) {
+        mutant!("OwnClockTrusted", let reference = None);
+        match reference {
             Some(offset) if differs(offset, local.wall_offset()) => local.at(offset),
             _ => local.wall_ms,
         }

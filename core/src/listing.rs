@@ -15,7 +15,7 @@ use crate::version::KeyState;
 use crate::wire::{DecodeError, Reader};
 use crate::{
     coordinator::{Candidate, FailedReplica, FailureKind},
-    is_mutant,
+    mutant,
 };
 
 mod buffer;
@@ -184,11 +184,7 @@ impl RangeListing {
     /// [`Quorum::not_found_quorum`](crate::quorum::Quorum::not_found_quorum) as `needed`. Keys whose values
     /// have all expired by `wall_ms` are omitted.
     pub fn new(candidates: Vec<Candidate>, needed: u32, after: Option<Position>, wall_ms: u64) -> Self {
-        let needed = if is_mutant("ListingReadsOneReplica") {
-            1
-        } else {
-            needed
-        };
+        mutant!("ListingReadsOneReplica", let needed = 1);
         let mut spares = Vec::with_capacity(candidates.len());
         let mut failed = Vec::new();
         for Candidate {

@@ -44,7 +44,7 @@ use crate::version::{open_frame, seal_frame};
 use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
 use crate::{
     anti_entropy::{ExchangeMode, ExchangeReport},
-    is_mutant,
+    mutant,
 };
 
 const FORMAT_VERSION: u8 = 1;
@@ -141,12 +141,9 @@ impl Recovery {
     /// Starts recovery of a store that lost writes, in a process that started at `start_ms`. No data is
     /// pulled for `longest_deadline_ms`, the longest time that any request may take on any node.
     pub fn begin(start_ms: u64, longest_deadline_ms: u64) -> Self {
+        mutant!("RecoveryEndsEarly", let longest_deadline_ms = 0);
         Self {
-            earliest_ms: if is_mutant("RecoveryEndsEarly") {
-                start_ms
-            } else {
-                start_ms.saturating_add(longest_deadline_ms)
-            },
+            earliest_ms: start_ms.saturating_add(longest_deadline_ms),
             ring_partitions: 0,
             partitions: BTreeMap::new(),
             has_placement: false,
@@ -490,11 +487,8 @@ impl Recovery {
             .is_some_and(|is_rolled_back| !is_rolled_back.partial);
         let stuck = move |(_, partition): &(&PartitionId, &PartitionRecovery)| {
             let will_merge = is_rolled_back && partition.suspects.is_subset(&self.rolled_back_members);
-            !is_mutant("StalledRecoveryNotReported")
-                && !partition.recovered
-                && !partition.loss_accepted
-                && !will_merge
-                && partition.is_stuck()
+            mutant!("StalledRecoveryNotReported", return false);
+            !partition.recovered && !partition.loss_accepted && !will_merge && partition.is_stuck()
         };
         self.partitions.iter().filter(stuck).map(|(id, _)| *id)
     }

@@ -40,7 +40,7 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    is_mutant,
+    mutant,
     recovery::Recovery,
     types::{Incarnation, MemberId, PartitionId},
 };
@@ -313,8 +313,9 @@ impl Trust {
     }
 
     fn has_timed_out(&self, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.active_since_ms) > WAIT_MS_MAX
-            && (self.gossip_rounds >= ROUNDS_MIN || is_mutant("SleepCountsAsWaiting"))
+        let has_waited = now_ms.saturating_sub(self.active_since_ms) > WAIT_MS_MAX;
+        mutant!("SleepCountsAsWaiting", return has_waited);
+        has_waited && self.gossip_rounds >= ROUNDS_MIN
     }
 
     /// Returns true if a peer has confirmed since startup that the local store was not wiped or rolled back.
@@ -409,10 +410,12 @@ impl Trust {
     ///   basis.
     pub fn cannot_confirm_peer(&self, view_is_complete: bool, peer_has_ring: bool, now_ms: u64) -> bool {
         if self.is_fresh() {
-            return !is_mutant("EmptiedPeerConfirms");
+            mutant!("EmptiedPeerConfirms", return false);
+            return true;
         }
-        (!view_is_complete && !is_mutant("SuspectPeerConfirms"))
-            || (self.blocks_reads(now_ms) && !peer_has_ring && !is_mutant("UnconfirmedPeerConfirms"))
+        mutant!("SuspectPeerConfirms", let view_is_complete = true);
+        mutant!("UnconfirmedPeerConfirms", let peer_has_ring = true);
+        !view_is_complete || (self.blocks_reads(now_ms) && !peer_has_ring)
     }
 
     /// Returns the first of `peers` that has not confirmed yet that the local store is current. Until all

@@ -10,7 +10,7 @@ pub use quota::{TopicQuota, TopicSize, eviction_victim};
 
 use crate::types::digest_u64;
 use crate::version::KeyState;
-use crate::{is_mutant, visibility::VisibleRecord};
+use crate::{mutant, visibility::VisibleRecord};
 
 /// Returns the new cached state of a watched key, given the cached state `cached` and the latest `read`. The
 /// result is never older than `cached`.
@@ -21,9 +21,7 @@ pub fn advance(cached: &KeyState, read: KeyState, wall_ms: u64) -> KeyState {
     let was_recreated = cached.is_deleted(wall_ms)
         && !read.is_deleted(wall_ms)
         && !read.siblings().keys().any(|dot| cached.seen().contains(dot));
-    if is_mutant("WatchShowsLastRead") {
-        return read;
-    }
+    mutant!("WatchShowsLastRead", return read);
     let mut merged = cached.clone();
     merged.merge(&read);
     if was_recreated || merged.siblings() == read.siblings() {

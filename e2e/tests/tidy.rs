@@ -104,11 +104,7 @@ fn crates_depend_on_each_other_in_one_direction() {
             "history",
         ),
         ("testing/support", "", ""),
-        (
-            "tools/kvbench",
-            "client core lane local node proto storage tls",
-            "",
-        ),
+        ("tools/kvbench", "client core local proto", ""),
         (
             "tools/local",
             "core proto tls",

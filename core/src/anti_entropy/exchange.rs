@@ -23,7 +23,7 @@ use std::collections::VecDeque;
 use super::lists::{KeyLists, ListSide, RecordHashes};
 use super::tree::MerkleTree;
 use crate::version::KeyState;
-use crate::{is_mutant, listing::Position};
+use crate::{listing::Position, mutant};
 
 /// Maximum number of Merkle tree hashes requested in one anti-entropy message.
 pub const HASHES_PER_MESSAGE: usize = 256;
@@ -79,7 +79,7 @@ pub enum PullResult {
     /// The peer's state was received and durably merged.
     Merged {
         /// The merged state has changes that the peer lacks.
-        peer_lacks: bool,
+        is_peer_behind: bool,
     },
     /// The peer sent nothing, because it has no changes beyond the local state in the request. See
     /// [`has_changes_for`].
@@ -287,13 +287,16 @@ impl Exchange {
     /// An unexpected or invalid response ends the exchange as unfinished.
     pub fn step(&mut self, event: ExchangeEvent) -> ExchangeEffect {
         let stage = std::mem::replace(&mut self.stage, Stage::Done);
-        let mut event = event;
-        if let ExchangeEvent::PeerHashes { suspect, .. }
-        | ExchangeEvent::PeerKeys { suspect, .. }
-        | ExchangeEvent::Pulled { suspect, .. } = &mut event
-        {
-            *suspect &= !is_mutant("SuspectsAreSources");
-        }
+        mutant!("SuspectsAreSources", let event = {
+            let mut event = event;
+            if let ExchangeEvent::PeerHashes { suspect, .. }
+            | ExchangeEvent::PeerKeys { suspect, .. }
+            | ExchangeEvent::Pulled { suspect, .. } = &mut event
+            {
+                *suspect = false;
+            }
+            event
+        });
         let is_valid = match (stage, event) {
             (Stage::New, ExchangeEvent::Start) => return self.request_hashes(0, vec![0]),
             (Stage::Hashes { level, nodes }, ExchangeEvent::PeerHashes { hashes, suspect }) => {
@@ -478,9 +481,9 @@ impl Exchange {
         }
         for (position, result) in positions.into_iter().zip(results) {
             let push = match result {
-                PullResult::Merged { peer_lacks } => {
+                PullResult::Merged { is_peer_behind } => {
                     self.report.keys_pulled += 1;
-                    *peer_lacks
+                    *is_peer_behind
                 }
                 PullResult::NothingNewer => true,
                 PullResult::Gone => false,

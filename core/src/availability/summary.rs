@@ -247,7 +247,7 @@ impl<'a> Findings<'a> {
             } else {
                 format_names(&members.iter().collect::<Vec<_>>())
             };
-            let [have, get, answer, wait] = if is_plural {
+            let [have, get, not_responding, wait] = if is_plural {
                 ["have", "get", "do not answer", "wait"]
             } else {
                 ["has", "gets", "does not answer", "waits"]
@@ -256,7 +256,7 @@ impl<'a> Findings<'a> {
                 ReplicaProblem::Stuck => {
                     format!("{member_names} {have} lost data that cannot be recovered from other members")
                 }
-                ReplicaProblem::Unreachable => format!("{member_names} {answer}"),
+                ReplicaProblem::Unreachable => format!("{member_names} {not_responding}"),
                 ReplicaProblem::Restoring => "a backup is being restored".to_owned(),
                 ReplicaProblem::Recovering => {
                     format!("{member_names} {have} lost data and {get} it back from other members")

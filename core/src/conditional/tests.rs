@@ -423,19 +423,19 @@ fn round_needs_a_majority_of_every_ring_and_ignores_suspect_stores() {
 #[test]
 fn promise_fences_lower_rounds_and_rival_owners_also_after_a_partition_split() {
     let ballot = |round, owner| Ballot { round, owner };
-    let (whole, half) = (0..=u64::MAX >> 3, 0..=u64::MAX >> 4);
+    let (full, half) = (0..=u64::MAX >> 3, 0..=u64::MAX >> 4);
     let mut promises = Promises::default();
-    assert_eq!(promises.promise(&whole, KEY, ballot(5, 1)), Ok(false));
-    promises.on_persisted(&whole, ballot(5, 1));
-    assert_eq!(promises.promise(&whole, KEY, ballot(5, 1)), Ok(true));
+    assert_eq!(promises.promise(&full, KEY, ballot(5, 1)), Ok(false));
+    promises.on_persisted(&full, ballot(5, 1));
+    assert_eq!(promises.promise(&full, KEY, ballot(5, 1)), Ok(true));
     assert_eq!(promises.promise(&half, KEY, ballot(5, 2)), Err(Preempted(5)));
     assert_eq!(
         (promises.check_vote(KEY, 4), promises.check_vote(KEY, 5)),
         (Err(Preempted(5)), Ok(()))
     );
     assert_eq!(promises.check_vote(KeyHash(u64::MAX), 4), Ok(()));
-    promises.inherit(&whole, ballot(5, 2));
-    assert_eq!(promises.promise(&whole, KEY, ballot(5, 1)), Err(Preempted(5)));
+    promises.inherit(&full, ballot(5, 2));
+    assert_eq!(promises.promise(&full, KEY, ballot(5, 1)), Err(Preempted(5)));
     assert_eq!(promises.promise(&half, KEY, ballot(6, 2)), Ok(false));
     assert_eq!(promises.overlapping(&(1 << 60..=1 << 60)).count(), 1);
 }

@@ -6,7 +6,7 @@ use crate::membership::detector::PeerLatency;
 use crate::quorum::Quorum;
 use crate::types::MemberId;
 use crate::version::KeyState;
-use crate::{bucket::ReadRepair, is_mutant};
+use crate::{bucket::ReadRepair, mutant};
 /// An input to the get state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GetEvent {
@@ -304,9 +304,10 @@ impl GetCoordinator {
     /// respond or is merely rejecting requests, because that primary may be the only one with the latest
     /// write. An empty fallback counts only together with a primary's record.
     fn counted_responses(&self, tally: ReadTally) -> u32 {
+        let primaries_awaited = tally.primaries_pending + tally.primaries_rejecting;
+        mutant!("ReadCountsFallbackEarly", let primaries_awaited = 0);
         let is_sloppy = tally.primaries < self.quorum.r
-            && (tally.primaries_pending + tally.primaries_rejecting == 0
-                || is_mutant("ReadCountsFallbackEarly"))
+            && primaries_awaited == 0
             && self.read_repair != ReadRepair::Blocking;
         if !is_sloppy {
             return tally.primaries;
@@ -375,13 +376,11 @@ impl GetCoordinator {
         self.has_replied = true;
         let tally = self.reads.tally();
         let acks = self.counted_responses(tally);
+        let fallbacks_counted = acks - tally.primaries;
+        mutant!("ReadCountsFallbackEarly", let fallbacks_counted = 0);
         effects.push(GetEffect::Reply(GetOutcome {
             acks,
-            fallbacks_counted: if is_mutant("ReadCountsFallbackEarly") {
-                0
-            } else {
-                acks - tally.primaries
-            },
+            fallbacks_counted,
             result,
         }));
     }

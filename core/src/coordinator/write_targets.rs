@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::candidates::{Candidates, FallbackPool};
 use super::{FailedReplica, FailureKind, ReplicaFailure};
 use crate::{
-    is_mutant,
+    mutant,
     types::{MemberId, Zone},
 };
 
@@ -110,9 +110,8 @@ impl WriteTargets {
             });
             if let Some(node) = nodes.get(&primary.member) {
                 let node: &WriteTarget = node;
-                if !is_mutant("PartnerCountsOnce") {
-                    slots.push((slot, node.position));
-                }
+                mutant!("PartnerCountsOnce", continue);
+                slots.push((slot, node.position));
                 continue;
             }
             let node = WriteTarget {

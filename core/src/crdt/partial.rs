@@ -47,7 +47,7 @@ enum Run {
 #[derive(Default)]
 struct Selection {
     /// True if everything at and below this entry is selected.
-    is_whole: bool,
+    is_fully_selected: bool,
     children: BTreeMap<(LeafType, Bytes), Selection>,
 }
 
@@ -127,7 +127,7 @@ pub(super) fn split(
     for value in values {
         merged.absorb(value);
     }
-    let is_complete = !selection.is_whole && !merged.has_duplicate_increments();
+    let is_complete = !selection.is_fully_selected && !merged.has_duplicate_increments();
     is_complete.then_some((merged, UntouchedEntries { kind, actors, runs }))
 }
 
@@ -274,7 +274,7 @@ impl Selection {
         let element = element.map(|element| (EntryKey::element(element).leaf_type, element.clone()));
         let path = field.into_iter().chain(element);
         let target = path.fold(self, |parent, key| parent.children.entry(key).or_default());
-        !std::mem::replace(&mut target.is_whole, true)
+        !std::mem::replace(&mut target.is_fully_selected, true)
     }
 }
 
@@ -382,7 +382,10 @@ impl Splitter<'_> {
             } else {
                 0
             };
-            if is_in_all && key.leaf_type == LeafType::Set && !child.is_some_and(|child| child.is_whole) {
+            if is_in_all
+                && key.leaf_type == LeafType::Set
+                && !child.is_some_and(|child| child.is_fully_selected)
+            {
                 runs.extend(self.split_set_field(entries, child.unwrap_or(&Selection::default()))?);
             } else {
                 for ((key, contents), sequence) in entries {

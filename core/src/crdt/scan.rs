@@ -1,4 +1,4 @@
-//! Walks over the encoded entries of a set or map without decoding or allocating. [`Value`](super::Value)
+//! Scans the encoded entries of a set or map without decoding or allocating. [`Value`](super::Value)
 //! documents the encoding.
 //!
 //! A scan checks bounds, but not the order of entries or the validity of dots. It relies on the checksum of

@@ -8,7 +8,7 @@
 
 use super::view::View;
 use crate::{
-    is_mutant,
+    mutant,
     types::{Incarnation, MemberId},
 };
 
@@ -49,7 +49,9 @@ impl SelfHistory {
         was_confirmed: bool,
         recovered: u64,
     ) -> Self {
-        match (persisted.filter(|_| !is_mutant("RestartDropsHistory")), last) {
+        mutant!("RestartDropsHistory", let persisted = None);
+        mutant!("EmptyStoreComparesOldIncarnation", let was_confirmed = true);
+        match (persisted, last) {
             // Keep the unconfirmed history, so that restarts cannot hide data that an earlier incarnation
             // lost.
             (Some(mut persisted), Some(last)) => {
@@ -57,9 +59,7 @@ impl SelfHistory {
                 persisted
             }
             _ => Self {
-                previous: last.filter(|last| {
-                    (was_confirmed || is_mutant("EmptyStoreComparesOldIncarnation")) && *last != current
-                }),
+                previous: last.filter(|last| was_confirmed && *last != current),
                 unconfirmed: Vec::new(),
                 recovered,
             },
@@ -86,10 +86,8 @@ impl SelfHistory {
         };
         let between =
             previous.generation < peer_known.generation && peer_known.generation <= current.generation;
-        !is_mutant("LaterGenerationHidesLoss")
-            && between
-            && peer_known != current
-            && !self.unconfirmed.contains(&peer_known)
+        mutant!("LaterGenerationHidesLoss", return false);
+        between && peer_known != current && !self.unconfirmed.contains(&peer_known)
     }
 }
 

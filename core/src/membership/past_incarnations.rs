@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::entry::MemberEntry;
 use crate::{
-    is_mutant,
+    mutant,
     types::{Incarnation, MemberId},
 };
 
@@ -68,9 +68,12 @@ impl PastIncarnations {
             Some(_) => {}
             None => entries.insert(index, entry),
         }
-        if entries.len() > 1 && is_mutant("ShortIncarnationEvictsOlder") {
-            entries.remove(0);
-        }
+        mutant!(
+            "ShortIncarnationEvictsOlder",
+            if entries.len() > 1 {
+                entries.remove(0);
+            }
+        );
         if entries.len() > PAST_INCARNATIONS_MAX {
             let (old, new) = (&entries[0], &entries[1]);
             let is_much_later = new.incarnation.generation > old.incarnation.generation + 1;
@@ -89,5 +92,6 @@ pub(super) fn is_conflicting_incarnation(local: Incarnation, remote: Incarnation
 /// Returns true for two different incarnations of the same generation, neither of which can be the other's
 /// successor.
 pub(super) fn are_rival_incarnations(first: Incarnation, second: Incarnation) -> bool {
-    first.id != second.id && first.generation == second.generation && !is_mutant("LargerIdHidesLoss")
+    mutant!("LargerIdHidesLoss", return false);
+    first.id != second.id && first.generation == second.generation
 }

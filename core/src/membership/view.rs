@@ -28,7 +28,7 @@ use super::policies::{Policies, PolicyEntry, PolicyEntryError};
 use crate::transition::{LocalProgress, NextRings, ProposeRejected, StepMark, Transition, TransitionState};
 use crate::types::{ClusterId, Incarnation, MemberId};
 use crate::wire::DecodeError;
-use crate::{is_mutant, ring::Ring};
+use crate::{mutant, ring::Ring};
 
 /// Maximum number of members in a node's membership view.
 pub const MEMBERS_MAX: usize = crate::ring::MEMBERS_MAX;
@@ -517,7 +517,8 @@ impl View {
             // higher proves nothing.
             let unknown = claimed().all(|progress| progress.incarnation.id != entry.incarnation.id)
                 && claimed().any(|progress| progress.incarnation.generation <= entry.incarnation.generation);
-            has_less_synced || (unknown && !is_mutant("LargerIdHidesLoss"))
+            mutant!("LargerIdHidesLoss", let unknown = false);
+            has_less_synced || unknown
         })
     }
 
@@ -549,10 +550,8 @@ impl View {
             .map(NextRings::encode);
         let past_incarnations = self.past_incarnations.iter().filter(|entry| {
             let current = self.entries.get(&entry.member);
-            current.is_some_and(|current| {
-                are_rival_incarnations(current.incarnation, entry.incarnation)
-                    && !is_mutant("RingComesWithoutRivals")
-            })
+            mutant!("RingComesWithoutRivals", return false);
+            current.is_some_and(|current| are_rival_incarnations(current.incarnation, entry.incarnation))
         });
         delta.members.splice(0..0, past_incarnations.cloned());
         delta.members.truncate(DELTA_ENTRIES_MAX);
@@ -586,10 +585,11 @@ impl View {
     fn merge_member_entry(&mut self, entry: MemberEntry, changes: &mut ViewChanges) {
         let known = self.entries.get(&entry.member).map(MemberEntry::order);
         if let Some(known) = known.filter(|known| *known >= entry.order()) {
+            mutant!("RivalIncarnationForgotten", return);
             // Of two incarnations of the same generation, the one that sorts lower may be the genuine one.
             // Keep its entry, so that the member can learn of the conflict even from peers that saw the other
             // incarnation first.
-            if are_rival_incarnations(known.0, entry.incarnation) && !is_mutant("RivalIncarnationForgotten") {
+            if are_rival_incarnations(known.0, entry.incarnation) {
                 self.past_incarnations.insert(entry);
             }
             return;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Recovery;
 use crate::version::KeyState;
-use crate::{is_mutant, types::MemberId};
+use crate::{mutant, types::MemberId};
 
 /// A store that was rolled back to an earlier snapshot and still holds that snapshot's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,7 +123,8 @@ impl Recovery {
         if !self.has_placement {
             return RollbackDecision::Undecided;
         }
-        if self.partitions.is_empty() || is_mutant("OlderStoresQuarantined") {
+        mutant!("OlderStoresQuarantined", return RollbackDecision::Quarantine);
+        if self.partitions.is_empty() {
             return RollbackDecision::Quarantine;
         }
         let others = self.other_primaries();

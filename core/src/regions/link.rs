@@ -6,7 +6,7 @@ use super::{
     REGISTRATIONS_MAX, RegionName, RegionNames, RegionStage, Registration, heartbeat::BEATS_TOLERATED,
 };
 use crate::formats::{Formats, REGIONS};
-use crate::is_mutant;
+use crate::mutant;
 use crate::types::ClusterId;
 
 /// The revision of the protocol between regions that this release supports. `region.proto` marks its fields.
@@ -115,7 +115,7 @@ impl RegionProfile {
                 u64::from(self.factor),
                 u64::from(other.factor),
             ),
-            ("background.reapGraceMs", self.grace_ms, other.grace_ms),
+            ("background.gcGraceMs", self.grace_ms, other.grace_ms),
         ];
         match settings.into_iter().find(|(_, own, others)| own != others) {
             Some((setting, own, others)) => differ(format!(
@@ -166,7 +166,9 @@ impl RegionProfile {
                 if !other.is_behind(self) {
                     return Ok(());
                 }
-                if !other.is_rollback_confirmed && !is_mutant("OneNodeProvesRollback") {
+                let is_confirmed = other.is_rollback_confirmed;
+                mutant!("OneNodeProvesRollback", let is_confirmed = true);
+                if !is_confirmed {
                     let message = format!(
                         "a node of region {other_name} has outdated state, and has not compared it with a \
                          majority of its members yet; start the other members of {other_name}"

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::QueueProgress;
 use crate::availability::PartitionSet;
-use crate::is_mutant;
+use crate::mutant;
 use crate::types::{ClusterId, PartitionId};
 
 /// Maximum number of checkpoints that wait for the source's queues.
@@ -77,8 +77,8 @@ impl SourceReport {
             let queues = report.queues.values().map(|queue| (queue.id, queue.gaps));
             (report.cluster, report.is_complete, queues.collect::<Vec<_>>())
         };
-        (identity(self) == identity(earlier) && self.unavailable == earlier.unavailable)
-            || is_mutant("WatermarkIgnoresGaps")
+        mutant!("WatermarkIgnoresGaps", return true);
+        identity(self) == identity(earlier) && self.unavailable == earlier.unavailable
     }
 
     /// Returns true if this region has the writes of `member` up to `number`, by this report or by the repair

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::{Slot, Transition, slots};
 use crate::ring::{Placement, Ring};
 use crate::types::{KeyHash, MemberId, PartitionId};
-use crate::{is_mutant, membership::RingVersion};
+use crate::{membership::RingVersion, mutant};
 
 /// The placement of keys in the current ring and in the other rings of a [`Transition`]. Cheap to rebuild,
 /// because the placements of unchanged rings are reused.
@@ -251,10 +251,10 @@ impl Layouts {
     /// New replicas may already be pulling their partitions, so every later write must also reach them, even
     /// if the sender has lost its record of that ring.
     pub fn is_behind(&self, newest: RingVersion) -> bool {
-        !(is_mutant("ForgottenRingNotFenced")
-            || is_mutant("KnownWithOldWritesInFlight")
-            || is_mutant("SyncsBeforeAllAreKnown"))
-            && self.marked.is_some_and(|marked| newest < marked)
+        mutant!("ForgottenRingNotFenced", return false);
+        mutant!("KnownWithOldWritesInFlight", return false);
+        mutant!("SyncsBeforeAllAreKnown", return false);
+        self.marked.is_some_and(|marked| newest < marked)
     }
 
     fn alive<'a>(&'a self, members: &'a [MemberId]) -> impl Iterator<Item = MemberId> + 'a {

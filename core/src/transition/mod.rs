@@ -40,7 +40,7 @@ use std::sync::Arc;
 
 use crate::ring::Ring;
 use crate::types::{ClusterId, Incarnation, MemberId};
-use crate::{is_mutant, membership::RingVersion};
+use crate::{membership::RingVersion, mutant};
 
 mod codec;
 mod layouts;
@@ -366,13 +366,9 @@ impl Transition {
             return Err(ProposeRejected::NotAMember);
         }
         let reads = |proposal: &&RingProposal| self.has_ever_read(proposal.version());
-        if let Some(read_proposal) = self
-            .next_rings
-            .proposals
-            .iter()
-            .find(reads)
-            .filter(|_| !is_mutant("ProposesWhileReading"))
-        {
+        let read_proposal = self.next_rings.proposals.iter().find(reads);
+        mutant!("ProposesWhileReading", let read_proposal = None);
+        if let Some(read_proposal) = read_proposal {
             return Err(ProposeRejected::Reading(read_proposal.ring.epoch()));
         }
         if self.write_rings().count() > SUPERSEDED_MAX + 1 && !self.adds_dead_members(&dead) {
@@ -509,7 +505,8 @@ impl Transition {
     /// If the sender knows no ring that could list this member, the write is a delayed one for a ring that
     /// the member has left. It would never be deleted here, and could reappear when the member rejoins.
     pub fn should_accept_early_write(&self, sender: &MemberId, base: u64, newest: RingVersion) -> bool {
-        let may_join = self.lists(&self.me) || newest > self.newest() || is_mutant("LeaverAcceptsLateWrites");
+        let may_join = self.lists(&self.me) || newest > self.newest();
+        mutant!("LeaverAcceptsLateWrites", let may_join = true);
         let epoch = self.base.epoch();
         may_join && (base > epoch || (base == epoch && self.base.index_of(sender).is_some()))
     }
@@ -591,7 +588,8 @@ impl Transition {
             .filter(|member| self.base.index_of(member).is_some())
             .collect();
         let retained = std::mem::take(&mut self.next_rings.retained);
-        if dead.is_empty() || is_mutant("RetainedRingsDropped") {
+        mutant!("RetainedRingsDropped", let dead = BTreeSet::new());
+        if dead.is_empty() {
             self.next_rings.proposals = superseded;
             return;
         }

@@ -1,14 +1,15 @@
 //! The steps of a ring transition: which step is due on this member, and which members it waits for.
 
-use super::{LocalProgress, MemberId, Step, StepMark, Transition, is_mutant};
+use super::{LocalProgress, MemberId, Step, StepMark, Transition};
+use crate::mutant;
 
 impl Transition {
     /// Returns true once this member may start pulling its partitions of the next ring. From then on, every
     /// new write also goes to the new replicas.
     pub fn can_sync(&self) -> bool {
-        self.next().is_some_and(|next| {
-            is_mutant("SyncsBeforeAllAreKnown") || self.have_all_marked(next.version(), Step::Known)
-        })
+        mutant!("SyncsBeforeAllAreKnown", return self.next().is_some());
+        self.next()
+            .is_some_and(|next| self.have_all_marked(next.version(), Step::Known))
     }
 
     /// Returns the members that have not responded since this member lost its transition state. Empty if the

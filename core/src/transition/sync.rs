@@ -19,7 +19,7 @@ use super::queue::ExchangeQueue;
 use super::{Layouts, slots};
 use crate::ring::{PARTITIONS_MAX, Placement};
 use crate::types::{KeyHash, MemberId, PartitionId};
-use crate::{is_mutant, membership::RingVersion};
+use crate::{membership::RingVersion, mutant};
 
 /// The progress of pulling a member's partitions for one proposed ring. Exchanges may start only once
 /// [`can_sync`](super::Transition::can_sync) is true, because only then do new writes reach the new replica
@@ -143,13 +143,12 @@ fn sources(
         if let Some(predecessor) = predecessor.filter(|member| layouts.has_complete_data(member)) {
             sources.insert(predecessor);
         } else {
-            let superseded = layouts
-                .superseded()
-                .filter(|_| !is_mutant("SupersededRingNotPulled"));
+            let is_source = |member: &&MemberId| *member != me && !dead.contains(*member);
+            sources.extend(old.iter().filter(is_source).cloned());
+            mutant!("SupersededRingNotPulled", continue);
+            let superseded = layouts.superseded();
             let others = superseded.flat_map(|placement| primaries(placement, hash, n));
-            let candidates = old.iter().chain(others);
-            let others = candidates.filter(|member| *member != me && !dead.contains(*member));
-            sources.extend(others.cloned());
+            sources.extend(others.filter(is_source).cloned());
         }
     }
     sources

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use super::Layouts;
 use super::queue::ExchangeQueue;
 use crate::types::{MemberId, PartitionId};
-use crate::{is_mutant, membership::RingVersion};
+use crate::{membership::RingVersion, mutant};
 
 /// The partitions for which this node has records without being a primary (strays), and the primaries that
 /// each must still be handed off to.
@@ -87,8 +87,8 @@ impl UnownedPartitions {
     pub fn erasable(&self, layouts: &Layouts) -> Option<PartitionId> {
         let is_same_base = self.base == Some(RingVersion::from(layouts.base().ring().as_ref()));
         let is_replicated = |partition| {
-            owners(layouts, partition)
-                .all(|owner| layouts.has_complete_data(owner) || is_mutant("StraysErasedForDeadOwner"))
+            mutant!("StraysErasedForDeadOwner", return true);
+            owners(layouts, partition).all(|owner| layouts.has_complete_data(owner))
         };
         self.erasable
             .iter()

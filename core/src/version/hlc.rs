@@ -1,6 +1,6 @@
 //! Write timestamps from a hybrid logical clock (HLC) that recovers when the wall clock is corrected.
 
-use crate::is_mutant;
+use crate::mutant;
 
 /// The tolerated clock skew, in milliseconds. A timestamp further in the future is assumed to come from a
 /// wrong clock.
@@ -54,11 +54,12 @@ impl Hlc {
     /// Returns the next timestamp at the wall-clock time `now_ms`.
     pub fn tick(&mut self, now_ms: u64) -> Stamp {
         let (now, next) = (Stamp::from_ms(now_ms), self.last.next());
-        self.last = if next.is_plausible(now_ms) || is_mutant("StampsStayAhead") {
+        self.last = if next.is_plausible(now_ms) {
             now.max(next)
         } else {
             now
         };
+        mutant!("StampsStayAhead", self.last = now.max(next));
         self.last
     }
 }

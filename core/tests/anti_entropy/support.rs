@@ -320,7 +320,7 @@ impl Session {
         self.traffic.bytes += key.as_bytes().len() + remote.encode().len();
         a.merge(key, remote);
         PullResult::Merged {
-            peer_lacks: a.records[key] != *remote,
+            is_peer_behind: a.records[key] != *remote,
         }
     }
 

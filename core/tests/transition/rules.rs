@@ -369,8 +369,9 @@ fn suspect_store_is_trusted_only_after_syncing_for_the_newest_ring() {
     assert!(!alone.is_state_complete() && alone.can_be_trusted(None));
 }
 
-/// Every member starts with no remembered state. Without this rule, a member that dies before contacting any
-/// peer could never be replaced.
+/// A member that receives its first ring has incomplete transition state until all its peers have responded.
+/// A proposal does not wait for the peers that it declares dead. Otherwise a member that dies before
+/// contacting any peer could never be replaced.
 #[test]
 fn never_contacted_member_can_be_declared_dead() {
     let mut member = Transition::new(name(1), incarnation(1), Arc::new(ring(1, &OLD)), true);

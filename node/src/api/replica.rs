@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use dynamo_core::{
     conditional::Preempted,
-    is_mutant,
+    mutant,
     types::MemberId,
     version::{KeyState, WriteId},
 };
@@ -105,10 +105,10 @@ async fn serve_request(
     let handler = async {
         admission?;
         match request.request {
-            Some(RequestKind::Read(asked)) => read(&api.replica, &asked).await.map(ResponseKind::Read),
-            Some(RequestKind::Write(asked)) => {
+            Some(RequestKind::Read(body)) => read(&api.replica, &body).await.map(ResponseKind::Read),
+            Some(RequestKind::Write(body)) => {
                 // Boxed, so that it does not enlarge the future of a read.
-                let write = Box::pin(write(&api.replica, sender, asked));
+                let write = Box::pin(write(&api.replica, sender, body));
                 let response = write.await?;
                 api.cluster.regions.on_replica_write(sender);
                 Ok(ResponseKind::Write(response))
@@ -136,11 +136,10 @@ async fn serve_request(
 
 async fn read(replica: &LocalReplica, request: &ReadRequest) -> Result<ReadResponse, Failure> {
     let key = convert::record_key(&request.bucket, &request.key)?;
-    if !request.fallback
-        && !replica.cluster.serving_rings()?.is_primary(&key)
-        && !is_mutant("EmptyFallbackIsPrimary")
-        && !is_mutant("AddressIsIdentity")
-    {
+    let is_misrouted = !request.fallback && !replica.cluster.serving_rings()?.is_primary(&key);
+    mutant!("EmptyFallbackIsPrimary", let is_misrouted = false);
+    mutant!("AddressIsIdentity", let is_misrouted = false);
+    if is_misrouted {
         // This node may already have handed the record over to its new primaries.
         let message = format!(
             "replica read rejected: this node is no longer a primary of the key with hash {}",

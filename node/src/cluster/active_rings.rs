@@ -8,8 +8,8 @@ use std::{
 
 use dynamo_core::{
     bucket::BucketPolicy,
-    is_mutant,
     membership::RingVersion,
+    mutant,
     quorum::Quorum,
     ring::{Member, Placement},
     transition::Layouts,
@@ -235,19 +235,17 @@ impl ActiveRings {
                 fallbacks: Box::new(fallbacks),
             };
         }
-        if is_mutant("BaseLeftTooEarly")
-            && let Some(next) = self
-                .layouts
-                .reading()
-                .filter(|read_placement| read_placement.ring().epoch() > self.placement().ring().epoch())
-        {
-            let (primaries, _) = split_primaries(next, next.ring().partition_of(hash), replicas);
-            return PreferenceNodes {
-                primaries,
-                partners: Vec::new(),
-                fallbacks: Box::new(std::iter::empty()),
-            };
-        }
+        mutant!("BaseLeftTooEarly", {
+            let is_next = |reading: &&Placement| reading.ring().epoch() > self.placement().ring().epoch();
+            if let Some(next) = self.layouts.reading().filter(is_next) {
+                let (primaries, _) = split_primaries(next, next.ring().partition_of(hash), replicas);
+                return PreferenceNodes {
+                    primaries,
+                    partners: Vec::new(),
+                    fallbacks: Box::new(std::iter::empty()),
+                };
+            }
+        });
         let partners = self.partners(hash, &primaries);
         let fallbacks = fallbacks.chain(self.new_members(hash));
         // A leaving member receives no new hints, so that it can drain its existing ones.
@@ -281,10 +279,10 @@ impl ActiveRings {
         let slots = self.layouts.slots(hash, primaries.len() as u32);
         let find_member = |id: &MemberId| {
             let mut next_rings = self.layouts.proposed();
-            if is_mutant("SupersededRingDropped") {
+            mutant!("SupersededRingDropped", {
                 let ring = next_rings.next_back()?.ring();
                 return ring.index_of(id).map(|index| &ring.members()[index]);
-            }
+            });
             next_rings.find_map(|placement| {
                 let ring = placement.ring();
                 ring.index_of(id).map(|index| &ring.members()[index])

@@ -2,7 +2,7 @@
 
 use dynamo_core::{
     coordinator::{Candidate, Candidates},
-    is_mutant,
+    mutant,
     ring::Member,
     types::PartitionId,
 };
@@ -34,18 +34,16 @@ impl Cluster {
         replicas: Option<u32>,
     ) -> Result<Candidates, Failure> {
         let list = rings.read_list(partition, replicas)?;
-        let mut candidates = self.candidates(rings, list);
-        if is_mutant("EmptyFallbackIsPrimary") {
-            for primary in candidates
-                .primaries
-                .iter_mut()
-                .filter(|primary| !primary.reachable)
-            {
-                if !candidates.fallbacks.is_empty() {
+        let candidates = self.candidates(rings, list);
+        mutant!("EmptyFallbackIsPrimary", let candidates = {
+            let mut candidates = candidates;
+            for primary in &mut candidates.primaries {
+                if !primary.reachable && !candidates.fallbacks.is_empty() {
                     *primary = candidates.fallbacks.remove(0);
                 }
             }
-        }
+            candidates
+        });
         Ok(candidates)
     }
 

@@ -16,11 +16,11 @@ use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{
     bucket::Buckets,
-    is_mutant,
     membership::{
         Announcer, Delta, DeltaRejection, DeltaRequest, DigestReply, LogEntry, MemberEntry, PolicyEntryError,
-        RingVersion, SelfHistory, View, ViewChanges, ViewDigest,
+        RingVersion, SelfHistory, View, ViewChanges, ViewDigest, history,
     },
+    mutant,
     ring::{Member, Ring, WEIGHT_MAX},
     transition::{LocalProgress, ProposeRejected, StepMark, Transition},
     types::{ClusterId, Incarnation, MemberId, Zone},
@@ -223,7 +223,9 @@ impl Membership {
                 Some(bytes) => View::decode(bytes.clone())?,
                 None => View::new(identity.cluster, membership.new_entry(identity), None),
             };
-            if !view.formats().admits(formats_read) && !is_mutant("OlderReleaseStarts") {
+            let is_readable = view.formats().admits(formats_read);
+            mutant!("OlderReleaseStarts", let is_readable = true);
+            if !is_readable {
                 return Err(ReleaseTooOld(identity.cluster).into());
             }
             if let Some(excess) = startup.excess_policies.clone() {
@@ -239,9 +241,7 @@ impl Membership {
                     ..entry
                 }
             });
-            if startup.later_incarnations.len()
-                >= dynamo_core::membership::history::UNCONFIRMED_INCARNATIONS_MAX
-            {
+            if startup.later_incarnations.len() >= history::UNCONFIRMED_INCARNATIONS_MAX {
                 Limit::UnconfirmedRestarts.record();
             }
             let mut view = view.with_history(SelfHistory {

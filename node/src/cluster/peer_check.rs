@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use dynamo_core::{
-    is_mutant, membership,
+    membership, mutant,
     transition::FencingError,
     types::{Incarnation, MemberId},
 };
@@ -50,7 +50,9 @@ pub(crate) fn check_header(membership: &Membership, header: Option<&Header>) -> 
         .header("")
         .ok_or_else(|| not_ready(&membership.not_ready_reason()))?;
     let remote = header.ok_or_else(|| Failure::invalid("a message between nodes must have a header"))?;
-    if remote.cluster_id != local.cluster_id && !is_mutant("AddressIsIdentity") {
+    let is_foreign = remote.cluster_id != local.cluster_id;
+    mutant!("AddressIsIdentity", let is_foreign = false);
+    if is_foreign {
         return Err(Failure::new(
             Reason::ForeignCluster,
             format!(
@@ -59,8 +61,9 @@ pub(crate) fn check_header(membership: &Membership, header: Option<&Header>) -> 
             ),
         ));
     }
-    if !remote.recipient.is_empty() && remote.recipient != local.member_id && !is_mutant("AddressIsIdentity")
-    {
+    let is_misdirected = !remote.recipient.is_empty() && remote.recipient != local.member_id;
+    mutant!("AddressIsIdentity", let is_misdirected = false);
+    if is_misdirected {
         return Err(Failure::new(
             Reason::WrongRecipient,
             format!(
@@ -117,9 +120,8 @@ fn check_sender(
 ) -> Result<(), Failure> {
     let member = MemberId::new(&header.member_id).map_err(|error| Failure::invalid(error.to_string()))?;
     let (base_epoch, read_epoch) = (header.ring_epoch, header.reads_epoch);
-    if is_mutant("RemovedMemberAdmitted") || is_mutant("AddressIsIdentity") {
-        return Ok(());
-    }
+    mutant!("RemovedMemberAdmitted", return Ok(()));
+    mutant!("AddressIsIdentity", return Ok(()));
     let incarnation = header.incarnation.map(|incarnation| Incarnation {
         generation: incarnation.generation,
         id: incarnation.id,

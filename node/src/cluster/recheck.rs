@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use dynamo_core::{
     coordinator::{FailureKind, ReplicaFailure},
-    is_mutant,
+    mutant,
     types::MemberId,
 };
 use parking_lot::Mutex;
@@ -48,9 +48,7 @@ pub(crate) async fn recheck<T, F: Future<Output = Result<T, ReplicaFailure>>>(
         sent: false,
         kind: FailureKind::Unreachable,
     };
-    if is_mutant("PrimaryNotRechecked") {
-        return Err(failure);
-    }
+    mutant!("PrimaryNotRechecked", return Err(failure));
     if cluster.peers.is_reachable(&to.member) {
         match call().await {
             Err(error) if error.kind == FailureKind::Unreachable => failure = error,

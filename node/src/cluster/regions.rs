@@ -126,7 +126,7 @@ impl Regions {
             links.push(link);
         }
         for link in self.links.load().iter() {
-            if !links.iter().any(|kept| kept.name == link.name) {
+            if !links.iter().any(|current| current.name == link.name) {
                 link.removed.cancel();
                 self.add_gap();
             }

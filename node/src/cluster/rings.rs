@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwapOption;
 use dynamo_core::{
-    is_mutant,
     membership::RingVersion,
+    mutant,
     transition::{Layouts, RingSync, Step, SyncProgress, UnownedPartitions},
     types::{MemberId, PartitionId},
 };
@@ -99,9 +99,8 @@ impl Rings {
 
     /// Returns the ring that was newest when the oldest in-flight operation started.
     pub(crate) fn oldest_operation_ring(&self) -> Option<RingVersion> {
-        self.operations
-            .oldest()
-            .filter(|_| !is_mutant("KnownWithOldWritesInFlight"))
+        mutant!("KnownWithOldWritesInFlight", return None);
+        self.operations.oldest()
     }
 
     /// Returns the newest ring that was known when this node last cleared all its garbage collection marks,

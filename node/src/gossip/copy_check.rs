@@ -20,9 +20,10 @@ use crate::{
     replica::LocalReplica,
 };
 
-/// Delay between probes while the node determines whether its member has moved.
+/// Delay between probes while a node that started at a new address checks whether its store was moved there
+/// or is a copy of a running node's.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
-/// Interval between checks that no other node acts as this member at the address from which it has moved.
+/// Interval between checks that no other node acts as this member at its previous address.
 const WATCH_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of other members that a node probes to determine whether its store has moved or is a copy.
 /// The same limit applies to seeds.
@@ -147,7 +148,7 @@ async fn on_copy_detected(replica: &LocalReplica, inactive: &InactiveStore) {
         cluster = %inactive.cluster_id,
         home = inactive.home,
         "this store is a copy of a member that runs elsewhere; waiting for `dynamoctl new-cluster` or \
-         `dynamoctl moved`"
+         `dynamoctl confirm-move`"
     );
     if let Err(error) = replica
         .cluster
@@ -162,7 +163,7 @@ async fn on_copy_detected(replica: &LocalReplica, inactive: &InactiveStore) {
     }
 }
 
-/// Handles `dynamoctl moved`: confirms that the member has moved to this node's address, and activates the
+/// Handles `dynamoctl confirm-move`: confirms that the member has moved to this node's address, and activates the
 /// node. Returns false if the node already acts as the member.
 ///
 /// # Errors

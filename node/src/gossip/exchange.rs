@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dynamo_clock as clock;
-use dynamo_core::{is_mutant, membership::DeltaRequest, types::MemberId};
+use dynamo_core::{membership::DeltaRequest, mutant, types::MemberId};
 use dynamo_proto::peer::{GossipRequest, GossipResponse};
 use futures::future::BoxFuture;
 
@@ -178,14 +178,11 @@ async fn merge_and_apply(replica: &Arc<LocalReplica>, delta: dynamo_proto::peer:
         .me()
         .and_then(|me| delta.take_member(&me.member))
     {
-        if is_mutant("RingKeptBeforeSuspicion") {
-            replica
-                .cluster
-                .membership
-                .merge(&replica.records.writer, delta.clone())
-                .await;
+        mutant!("RingKeptBeforeSuspicion", {
+            let membership = &replica.cluster.membership;
+            membership.merge(&replica.records.writer, delta.clone()).await;
             delta.ring = None;
-        }
+        });
         let outcome = replica
             .cluster
             .membership
@@ -203,7 +200,9 @@ async fn merge_and_apply(replica: &Arc<LocalReplica>, delta: dynamo_proto::peer:
         .await;
     replica.on_policies_changed(&old_policies).await;
     replica.cluster.peers.on_peer_activity(&outcome.members);
-    if outcome.ring || is_mutant("RingKeptBeforeSuspicion") {
+    let has_ring_changed = outcome.ring;
+    mutant!("RingKeptBeforeSuspicion", let has_ring_changed = true);
+    if has_ring_changed {
         announce_before_leaving(replica).await;
         replica.on_ring_changed();
     }
@@ -217,9 +216,8 @@ fn announce_before_leaving(replica: &Arc<LocalReplica>) -> BoxFuture<'_, ()> {
     Box::pin(async move {
         let leaving_rings = replica.cluster.rings.active().filter(|rings| rings.is_leaving());
         let state = leaving_rings.and_then(|rings| Some((rings, replica.cluster.membership.transition()?)));
-        if state
-            .is_some_and(|(rings, state)| !state.lists(rings.me()) && !is_mutant("LeaverSkipsAnnouncement"))
-        {
+        mutant!("LeaverSkipsAnnouncement", return);
+        if state.is_some_and(|(rings, state)| !state.lists(rings.me())) {
             announce_rings(replica).await;
         }
     })

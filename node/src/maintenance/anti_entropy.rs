@@ -11,8 +11,8 @@ use dynamo_core::{
         Exchange, ExchangeEffect, ExchangeEvent, ExchangeMode, ExchangeReport, KeyPage, KeySummary,
         MerkleTree, PullResult, PushResult, has_changes_for, record_hash,
     },
-    is_mutant,
     listing::Position,
+    mutant,
     types::{MemberId, PartitionId},
     version::KeyState,
 };
@@ -279,9 +279,11 @@ impl ExchangeContext {
             .await;
         match (merged, self.load_unmarked(&position).await) {
             (Ok(_), Ok(Some(local))) => PullResult::Merged {
-                peer_lacks: local != state && has_changes_for(&local, &state),
+                is_peer_behind: local != state && has_changes_for(&local, &state),
             },
-            (Ok(_), Ok(None)) => PullResult::Merged { peer_lacks: false },
+            (Ok(_), Ok(None)) => PullResult::Merged {
+                is_peer_behind: false,
+            },
             _ => PullResult::Failed,
         }
     }
@@ -308,7 +310,8 @@ impl ExchangeContext {
                 Err(()) => results.push(PushResult::Failed),
             }
         }
-        if states.is_empty() || is_mutant("OneWayExchange") {
+        mutant!("OneWayExchange", return ExchangeEvent::Pushed(results));
+        if states.is_empty() {
             return ExchangeEvent::Pushed(results);
         }
         let throttle = &self.maintenance.throttle;

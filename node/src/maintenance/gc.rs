@@ -17,7 +17,7 @@ use dynamo_core::{
         GcCoordinator, GcEffect, GcEvent, GcParticipants, GcProposal, GcReport, GcRound, GcTarget, GcVote,
         NodeCondition,
     },
-    is_mutant,
+    mutant,
     types::{MemberId, PartitionId},
     version::KeyState,
 };
@@ -80,16 +80,14 @@ async fn run_round(
     });
     let mut participants = GcParticipants::for_partition(rings.layouts(), partition, rings.me());
     participants.primaries.extend(regions.by_id.keys().cloned());
-    if is_mutant("GcByTimeOnly") {
+    mutant!("GcByTimeOnly", {
         participants.primaries.retain(|member| member == rings.me());
         participants.members.retain(|member| member == rings.me());
-    }
-    if is_mutant("GcSkipsUnreachableMembers") {
-        let peers = &replica.cluster.peers;
-        participants
-            .members
-            .retain(|member| member == rings.me() || peers.is_reachable(member));
-    }
+    });
+    mutant!("GcSkipsUnreachableMembers", {
+        let (peers, members) = (&replica.cluster.peers, &mut participants.members);
+        members.retain(|member| member == rings.me() || peers.is_reachable(member));
+    });
     let mut machine = GcCoordinator::new(round, participants, proposals.collect());
     let (event_sender, mut events) = mpsc::channel(64);
     let timeout = if regions.by_id.is_empty() {

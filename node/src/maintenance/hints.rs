@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use dynamo_core::{is_mutant, types::MemberId, version::KeyState};
+use dynamo_core::{mutant, types::MemberId, version::KeyState};
 use dynamo_storage::{DataKey, ScanLimit, hints::Hint};
 use futures::future::join_all;
 
@@ -27,10 +27,8 @@ const PAGE: ScanLimit = ScanLimit {
 /// hints.
 pub(crate) async fn deliver(maintenance: &Maintenance) -> bool {
     let Some(rings) = maintenance.cluster.rings.active() else {
-        if !maintenance.replica.records.hints.is_empty()
-            && is_unlisted(&maintenance.cluster.membership)
-            && !is_mutant("RemovedMemberKeepsHints")
-        {
+        mutant!("RemovedMemberKeepsHints", return true);
+        if !maintenance.replica.records.hints.is_empty() && is_unlisted(&maintenance.cluster.membership) {
             // Tombstone garbage collection does not consult a node outside the ring. If the node rejoined,
             // its hints would resurrect deleted keys.
             tracing::warn!("no ring lists this node; discarding its hints");
@@ -38,7 +36,9 @@ pub(crate) async fn deliver(maintenance: &Maintenance) -> bool {
         }
         return true;
     };
-    if maintenance.replica.trust.may_be_quarantined() && !is_mutant("RemovedMemberAdmitted") {
+    let may_be_quarantined = maintenance.replica.trust.may_be_quarantined();
+    mutant!("RemovedMemberAdmitted", let may_be_quarantined = false);
+    if may_be_quarantined {
         // The hints of a rolled-back volume may hold records that have since been garbage-collected.
         return true;
     }
@@ -46,7 +46,8 @@ pub(crate) async fn deliver(maintenance: &Maintenance) -> bool {
     for owner in maintenance.replica.records.hints.owners().into_keys() {
         // The hints of a dead or removed owner go to the key's other primaries. A leaving member cannot wait for
         // the removal of a dead owner, because that ring transition waits for its hints.
-        let is_dead = rings.layouts().dead().contains(&owner) && !is_mutant("HintsWaitForDeadOwner");
+        let is_dead = rings.layouts().dead().contains(&owner);
+        mutant!("HintsWaitForDeadOwner", let is_dead = false);
         if is_dead || !rings.layouts().lists(&owner) || maintenance.cluster.peers.is_reachable(&owner) {
             all_delivered &= deliver_to(maintenance, &rings, &owner).await;
         }
@@ -133,14 +134,10 @@ async fn deliver_hint(
     let Hint { key, state, digest } = hint;
     let (_operation, rings) = &maintenance.cluster.rings.begin_operation(rings);
     let targets = rings.layouts().hint_targets(owner, key.hash());
-    if is_mutant("HintDeletedEarly") {
-        let _ = maintenance
-            .replica
-            .records
-            .hints
-            .remove_if(owner, &key, digest)
-            .await;
-    }
+    mutant!("HintDeletedEarly", {
+        let hints = &maintenance.replica.records.hints;
+        let _ = hints.remove_if(owner, &key, digest).await;
+    });
     if !write_durably(maintenance, rings, Task::Hints, &targets, &key, &state).await {
         return false;
     }

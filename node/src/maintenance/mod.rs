@@ -28,7 +28,7 @@
 use std::{sync::Arc, time::Duration};
 
 use dynamo_clock as clock;
-use dynamo_core::{anti_entropy::schedule, is_mutant, trust::Trust, types::MemberId};
+use dynamo_core::{anti_entropy::schedule, mutant, trust::Trust, types::MemberId};
 use dynamo_storage::{ScanLimit, writer::has_free_space};
 use tokio::sync::{RwLock, Semaphore};
 
@@ -265,13 +265,13 @@ async fn anti_entropy_loop(maintenance: Arc<Maintenance>) {
         let due = (!maintenance.replica.trust.is_suspect_anywhere())
             .then(|| {
                 let is_reachable = |member: &MemberId| {
+                    mutant!("OneWayExchange", {
+                        let me = maintenance.cluster.membership.me();
+                        if me.is_some_and(|me| me.member > *member) {
+                            return false;
+                        }
+                    });
                     maintenance.cluster.peers.is_reachable(member)
-                        && !(is_mutant("OneWayExchange")
-                            && maintenance
-                                .cluster
-                                .membership
-                                .me()
-                                .is_some_and(|me| me.member > *member))
                 };
                 maintenance
                     .replica

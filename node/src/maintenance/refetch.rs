@@ -6,7 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dynamo_core::{is_mutant, version::KeyState};
+use dynamo_core::{mutant, version::KeyState};
 use dynamo_storage::DataKey;
 use futures::future::try_join_all;
 
@@ -48,7 +48,8 @@ async fn repair_record(replica: &LocalReplica, key: &DataKey) -> Result<(), Stri
     }
     let dead = rings.layouts().dead();
     let others = rings.primaries_of(rings.partition_of(key)).filter(|member| {
-        *member != rings.me() && (!dead.contains(*member) || is_mutant("RefetchWaitsForDead"))
+        mutant!("RefetchWaitsForDead", return *member != rings.me());
+        *member != rings.me() && !dead.contains(*member)
     });
     let states = try_join_all(others.map(|member| async move {
         let to = replica

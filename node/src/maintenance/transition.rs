@@ -13,8 +13,8 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use dynamo_clock as clock;
 use dynamo_core::{
     anti_entropy::ExchangeMode,
-    is_mutant,
     membership::RingVersion,
+    mutant,
     transition::{LocalProgress, Step},
     types::{MemberId, PartitionId},
     version::KeyState,
@@ -258,9 +258,7 @@ async fn hand_off_next(maintenance: &Arc<Maintenance>, rings: &ActiveRings) -> b
     };
     // Records that are marked for garbage collection would be left out of the exchange and then erased.
     let unmarked = unmark(&maintenance.replica, Some(partition)).await;
-    if is_mutant("StrayErasedEarly") {
-        let _ = erase(maintenance, partition).await;
-    }
+    mutant!("StrayErasedEarly", _ = erase(maintenance, partition).await);
     let report = anti_entropy::run(maintenance, Task::Transfer, partition, &owner, ExchangeMode::Both).await;
     let complete = unmarked && report.is_some_and(|report| report.complete);
     maintenance

@@ -21,8 +21,8 @@ pub(crate) fn value_capacity(bytes_max: u32) -> usize {
     }
 }
 
-/// Selects as many values as fit in `capacity` bytes, preferring the smallest. Returns them in their
-/// original order, and the dots of the omitted values.
+/// Selects as many values as fit in `capacity` bytes, preferring the smallest. `versions` must be sorted
+/// by dot. Returns the selected values in that order, and the dots of the omitted values.
 ///
 /// # Errors
 /// RESOURCE_EXHAUSTED if not even one value fits.

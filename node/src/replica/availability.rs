@@ -10,7 +10,7 @@ use dynamo_clock as clock;
 use dynamo_core::{
     availability::{self, Availability, MemberReport, PartitionSet, QuorumNeeds, UnavailablePartitions},
     bucket::BucketPolicy,
-    is_mutant,
+    mutant,
     types::{MemberId, PartitionId},
 };
 use dynamo_proto::admin::{self as pb, StatusResponse};
@@ -32,10 +32,13 @@ impl LocalReplica {
         let partitions = rings.placement().ring().partitions();
         let hash = rings.placement().ring().hash();
         let report = statuses.iter().map(|(member, status)| {
-            let report = match status {
-                Ok(Some(_)) if is_mutant("StatusIgnoresPeers") && member != rings.me() => {
-                    Some(MemberReport::default())
+            mutant!(
+                "StatusIgnoresPeers",
+                if status.is_ok() && member != rings.me() {
+                    return (member.clone(), Some(MemberReport::default()));
                 }
+            );
+            let report = match status {
                 Ok(Some(status)) => {
                     let hint_bytes = status.hint_owners.iter().map(|owner| owner.bytes).sum();
                     Some(MemberReport {

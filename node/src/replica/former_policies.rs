@@ -20,7 +20,7 @@ use dynamo_core::{
         BucketPolicy,
         former::{FormerPolicies, can_serve_reads},
     },
-    is_mutant,
+    mutant,
     quorum::Quorum,
     types::MemberId,
     version::KeyState,
@@ -167,9 +167,7 @@ impl LocalReplica {
     /// Fetches the writes to `key` that the local replica may have missed before its bucket's N, R or W was
     /// changed. Returns false if too few of the relevant primaries respond.
     pub(super) async fn fetch_missed_writes(&self, key: &DataKey) -> bool {
-        if is_mutant("FormerReplicasForgotten") {
-            return true;
-        }
+        mutant!("FormerReplicasForgotten", return true);
         let Some(rings) = self.cluster.rings.active() else {
             return true;
         };

@@ -27,7 +27,7 @@ mod write;
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use dynamo_core::{
-    anti_entropy::ExchangeSchedule, formats::REGIONS, is_mutant, regions::RegionStage, types::PartitionId,
+    anti_entropy::ExchangeSchedule, formats::REGIONS, mutant, regions::RegionStage, types::PartitionId,
     version::Stamp,
 };
 use parking_lot::Mutex;
@@ -137,7 +137,7 @@ impl LocalReplica {
         {
             return false;
         }
-        let has_data = self.records.has_any() || !self.records.hints.is_empty();
+        let has_data = self.records.has_records_or_hints();
         regions.has_data.fetch_or(has_data, Relaxed);
         !has_data && self.cluster.rings.active().is_some()
     }
@@ -171,10 +171,9 @@ impl LocalReplica {
     /// Returns true if the local replica of `partition` must not count towards a quorum, because the store
     /// may have lost writes.
     pub(crate) fn is_suspect(&self, partition: PartitionId) -> bool {
-        !is_mutant("EmptiedCountsInReads")
-            && self
-                .trust
-                .is_suspect(partition, || self.cluster.membership.knows_all_rings())
+        mutant!("EmptiedCountsInReads", return false);
+        self.trust
+            .is_suspect(partition, || self.cluster.membership.knows_all_rings())
     }
 
     /// Returns the timestamp for a new version.

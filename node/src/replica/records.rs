@@ -9,8 +9,8 @@ use dynamo_core::{
     conditional::Promises,
     coordinator::{Ack, FailureKind, ReplicaFailure},
     gc::{self, GcMark},
-    is_mutant,
     listing::Position,
+    mutant,
     types::PartitionId,
     version::{Hlc, KeyState},
 };
@@ -105,8 +105,10 @@ impl Records {
                 .await
             }
             Ok(CacheLookup::Hit(stored)) => Ok(stored),
-            Err(_) if is_mutant("ReadErrorIsAbsent") => Ok(None),
-            Err(error) => Err(error),
+            Err(error) => {
+                mutant!("ReadErrorIsAbsent", return Ok(None));
+                Err(error)
+            }
         };
         if matches!(stored, Err(StoreError::Damaged { .. })) {
             self.corrupt.enqueue(key);
@@ -258,6 +260,10 @@ impl Records {
     /// Returns true if the data store contains any record.
     pub(crate) fn has_any(&self) -> bool {
         records::has_any(self.store.as_ref(), &HashRange::all(&(0..=u64::MAX))).unwrap_or(false)
+    }
+
+    pub(crate) fn has_records_or_hints(&self) -> bool {
+        self.has_any() || !self.hints.is_empty()
     }
 
     /// Reads the records of a garbage collection round in one blocking task. A record that cannot be read

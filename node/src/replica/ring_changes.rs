@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use dynamo_clock as clock;
 use dynamo_core::{
-    is_mutant,
     membership::RingVersion,
+    mutant,
     quorum::Quorum,
     ring::Ring,
     transition::{Layouts, LocalProgress, Step},
@@ -58,7 +58,8 @@ impl LocalReplica {
         if was_removed && (previous.is_some() || has_early_writes || (is_startup && self.records.has_any())) {
             self.cluster.rings.set_active(None);
             let handed_over = previous.is_some_and(|previous| self.has_handed_over(&previous));
-            self.leave(ring, handed_over && !is_mutant("LeaverKeepsItsStore"));
+            mutant!("LeaverKeepsItsStore", let handed_over = false);
+            self.leave(ring, handed_over);
             return;
         }
         if !layouts.lists(&me) {

@@ -3,7 +3,7 @@
 
 use dynamo_clock as clock;
 use dynamo_core::{
-    is_mutant,
+    mutant,
     trust::{DataLoss, Trust},
     types::{Incarnation, MemberId},
 };
@@ -28,9 +28,10 @@ pub(crate) async fn on_peer_response(replica: &LocalReplica, peer: &MemberId, pe
     if !(is_accepted || completes) {
         return;
     }
+    mutant!("FirstPeerDecides", let is_last = true);
     // Keep the record of the previous incarnation until the last peer has responded: another peer may have
     // seen more of that incarnation.
-    let batch = if is_last || is_mutant("FirstPeerDecides") {
+    let batch = if is_last {
         metadata::confirmed_batch()
     } else {
         metadata::partly_confirmed_batch()
@@ -87,9 +88,7 @@ pub(crate) async fn record_gc_agreement(replica: &LocalReplica) -> bool {
 /// lacks. The node continues under a new incarnation with a suspect store. An emptied store is refilled from
 /// the other primaries. A rolled-back store is later quarantined or merged.
 pub(crate) async fn on_data_loss(replica: &LocalReplica, peer_known: Incarnation) {
-    if is_mutant("SameIncarnationAfterLoss") {
-        return;
-    }
+    mutant!("SameIncarnationAfterLoss", return);
     let (current, delay_ms) = (
         replica.cluster.membership.incarnation(),
         replica.config.background.recovery_delay_ms,

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use bytes::Bytes;
 use dynamo_core::{
-    is_mutant,
     listing::PrefixSet,
+    mutant,
     types::{KeyHash, PartitionId},
     version::KeyState,
 };
@@ -67,9 +67,8 @@ impl LocalReplica {
     }
 
     fn first_suspect_partition(&self, hashes: &RangeInclusive<u64>) -> Result<Option<PartitionId>, Failure> {
-        if (!self.trust.blocks_reads() && !self.trust.is_suspect_anywhere())
-            || is_mutant("ListingCountsSuspect")
-        {
+        mutant!("ListingCountsSuspect", return Ok(None));
+        if !self.trust.blocks_reads() && !self.trust.is_suspect_anywhere() {
             return Ok(None);
         }
         let rings = self.cluster.serving_rings()?;

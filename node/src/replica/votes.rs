@@ -9,7 +9,7 @@ use dynamo_clock as clock;
 use dynamo_core::{
     conditional::{Ballot, Preempted},
     coordinator::ReplicaRead,
-    is_mutant,
+    mutant,
     retry::ReceiptLookup,
     version::{KeyState, WriteId},
 };
@@ -65,17 +65,19 @@ impl LocalReplica {
         } else if let Some(id) = write_id {
             lookup = self.search_receipt(key, id, searcher).await?;
         }
-        let mut read = self.read_if_changed(key, known).await.map_err(|error| {
+        let read = self.read_if_changed(key, known).await.map_err(|error| {
             Failure::new(
                 Reason::CorruptRecord,
                 format!("key with hash {}: {error}", key.hash()),
             )
         })?;
-        if is_mutant("RecoveringStoreVotes") && ballot.is_some() {
+        mutant!("RecoveringStoreVotes", let read = {
+            let mut read = read;
             let (ReadIfChanged::Unchanged { suspect } | ReadIfChanged::Changed(ReplicaRead { suspect, .. })) =
                 &mut read;
-            *suspect = false;
-        }
+            *suspect &= ballot.is_none();
+            read
+        });
         Ok(Ok((read, lookup)))
     }
 
@@ -104,9 +106,8 @@ impl LocalReplica {
             .await
             .as_ref()
             .and_then(revision);
-        if let Some(higher) =
-            stored.filter(|_| stored > revision(&proposal) && !is_mutant("RestoredHeadWins"))
-        {
+        mutant!("RestoredHeadWins", let stored = None);
+        if let Some(higher) = stored.filter(|_| stored > revision(&proposal)) {
             return Ok(Err(Preempted(higher.round)));
         }
         let safety_hint = self.safety_hint(&proposal);
@@ -129,7 +130,8 @@ impl LocalReplica {
     fn can_vote(&self, rings: &ActiveRings, key: &DataKey) -> bool {
         let is_recovering = self.is_suspect(rings.partition_of(key))
             || (rings.layouts().in_transition() && self.trust.is_suspect_anywhere());
-        rings.is_primary(key) && (!is_recovering || is_mutant("RecoveringStoreVotes"))
+        mutant!("RecoveringStoreVotes", let is_recovering = false);
+        rings.is_primary(key) && !is_recovering
     }
 
     async fn promise(
@@ -145,9 +147,8 @@ impl LocalReplica {
                 return Ok(result.map(drop));
             }
             let mut batch = Batch::new();
-            if !is_mutant("PromiseNotPersisted") {
-                promises::put(&mut batch, partition, ballot);
-            }
+            promises::put(&mut batch, partition, ballot);
+            mutant!("PromiseNotPersisted", let batch = Batch::new());
             self.records.writer.submit_meta(batch, true)?
         };
         pending.wait().await?;
@@ -161,9 +162,8 @@ impl LocalReplica {
     /// # Errors
     /// If the store fails.
     pub(crate) async fn skip_rounds(&self, round: u32) -> Result<(), WriteError> {
-        if is_mutant("RestoreKeepsRounds") || is_mutant("RestoredHeadWins") {
-            return Ok(());
-        }
+        mutant!("RestoreKeepsRounds", return Ok(()));
+        mutant!("RestoredHeadWins", return Ok(()));
         let pending = {
             let (mut promised, mut batch) = (self.records.promises.lock(), Batch::new());
             let ballot = promised.inherit(&(0..=u64::MAX), Ballot { round, owner: 0 });
@@ -228,11 +228,8 @@ impl LocalReplica {
         imported.map_err(|error| Failure::invalid(format!("cannot decode a peer's receipts: {error}")))?;
         let pending = {
             let (mut promised, mut batch) = (self.records.promises.lock(), Batch::new());
-            for promise in response
-                .promises
-                .iter()
-                .filter(|_| !is_mutant("PromisesNotInherited"))
-            {
+            for promise in &response.promises {
+                mutant!("PromisesNotInherited", break);
                 let partition = promise.hash_first..=promise.hash_last;
                 let ballot =
                     promised.inherit(&partition, ballot_from_proto(promise.ballot.unwrap_or_default()));

@@ -151,7 +151,7 @@ impl Requester {
         };
         if !tls && revision.loaded.policy.step == TlsStep::Require {
             let message = "this cluster does not accept plaintext requests; use https:// with the cluster's ca.crt \
-                 (dynamoctl: --credentials FOLDER)";
+                 (dynamoctl: --credentials DIR)";
             return Err(Failure::new(Reason::TlsRequired, message));
         }
         if let Some(authorization) = &self.authorization {

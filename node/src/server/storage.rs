@@ -4,7 +4,7 @@ use std::{ops::Bound::Unbounded, path::Path, sync::Arc, time::Duration};
 
 use dynamo_clock as clock;
 use dynamo_core::{
-    is_mutant,
+    mutant,
     recovery::Recovery,
     replica::{EpochAllocator, SiblingCaps},
     trust::{IncarnationOrigin, StoreAtStart},
@@ -52,9 +52,7 @@ pub(super) fn open_storage(
     peer_address: &str,
 ) -> anyhow::Result<OpenedStorage> {
     let Stores { data, hints } = stores;
-    if is_mutant("ForgetHintsOnRestart") {
-        erase_records(&*hints)?;
-    }
+    mutant!("ForgetHintsOnRestart", erase_records(&*hints)?);
     let started = metadata::start_with(
         &*data,
         clock::random_u64(),
@@ -80,11 +78,11 @@ pub(super) fn open_storage(
     let receipts =
         ReceiptLog::load(&*data, budget.receipts, clock::monotonic_ms()).inspect_err(on_load_error)?;
     let options = writer_options(config);
-    let epochs = SharedEpochAllocator::new(if is_mutant("PlainCounters") {
+    let epochs = started.epochs();
+    mutant!("PlainCounters", let epochs = {
         EpochAllocator::new(Incarnation::first(digest_u64(peer_address.as_bytes())), 1)
-    } else {
-        started.epochs()
     });
+    let epochs = SharedEpochAllocator::new(epochs);
     #[cfg_attr(
         not(feature = "faults"),
         expect(
@@ -97,7 +95,7 @@ pub(super) fn open_storage(
     let hints = faults.wrap(hints, config.data_dir.join("hints"));
     let trees = PartitionTrees::new();
     let garbage = Arc::new(GarbageTracker::new(
-        config.background.reap_grace_ms,
+        config.background.gc_grace_ms,
         config.background.actors_max,
     ));
     let journal = Arc::new(Journal::new(budget.watch_journal));

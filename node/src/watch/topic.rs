@@ -6,7 +6,7 @@ use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{
     coordinator::GetResult,
-    is_mutant,
+    mutant,
     quorum::{QuorumOverrides, ReplicaCount},
     types::MemberId,
     version::{KeyState, Seen},
@@ -157,9 +157,7 @@ impl Topic {
     }
 
     pub(super) fn on_gap(&self) {
-        if is_mutant("WatchIgnoresGaps") {
-            return;
-        }
+        mutant!("WatchIgnoresGaps", return);
         self.pending.lock().has_gap = true;
     }
 
@@ -400,7 +398,8 @@ impl TopicUpdater {
                 self.update_snapshot(|snapshot| {
                     // A write that the snapshot has received during the read must not be undone.
                     let is_unchanged = digest(snapshot, &key) == before;
-                    if is_unchanged && before.is_some() && !is_mutant("WatchKeepsLostWrite") {
+                    mutant!("WatchKeepsLostWrite", return is_unchanged);
+                    if is_unchanged && before.is_some() {
                         snapshot.replace(&key, &state, self.watches.cluster.clock.expired_until_ms());
                     }
                     is_unchanged
@@ -434,7 +433,7 @@ impl TopicUpdater {
             fanout: ReadFanout::Hedged,
         };
         let deadline = Deadline::from_timeout(None, watches.replica.config.limits.request_timeout_ms);
-        match get::coordinate(&watches.coordinator, &rings, query, deadline)
+        match get::read_quorum(&watches.coordinator, &rings, query, deadline)
             .await?
             .0
             .result

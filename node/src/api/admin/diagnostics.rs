@@ -10,7 +10,7 @@ use dynamo_proto::{
 };
 use futures::future::join_all;
 
-use super::status::STATUS_TIMEOUT;
+use super::status::{STATUS_TIMEOUT, reachable_destination};
 use crate::{api::Api, telemetry::activity};
 
 /// Returns the `limit` busiest buckets, clients and keys of the cluster. Omits the keys of the buckets for
@@ -89,7 +89,6 @@ async fn request_all(api: &Api, request: &DiagnoseRequest) -> (Vec<DiagnoseRespo
     (responses, missing)
 }
 
-/// Returns the last error of a member that is known to be unreachable, without contacting it.
 async fn request_one(
     api: &Api,
     member: &MemberId,
@@ -99,11 +98,7 @@ async fn request_one(
     if member == me {
         return Ok(local(api, request));
     }
-    if let Some(error) = api.cluster.peers.last_error(member) {
-        return Err(error);
-    }
-    let to = api.cluster.membership.destination(member);
-    let to = to.ok_or("its address is not known yet")?;
+    let to = reachable_destination(api, member)?;
     api.cluster
         .peers
         .diagnose(&to, request.clone(), STATUS_TIMEOUT)

@@ -14,7 +14,7 @@ use futures::future::join_all;
 use super::{maintenance, quarantine};
 use crate::{
     api::Api,
-    cluster::ActiveRings,
+    cluster::{ActiveRings, peers::Destination},
     maintenance::regions,
     replica::{LocalReplica, availability::MemberStatusResult, cloned_volumes},
 };
@@ -221,17 +221,20 @@ pub(crate) async fn request_all(
     join_all(requests).await.into_iter().collect()
 }
 
-/// Requests one member's status. Returns the last error of a member that is known to be unreachable, without
-/// contacting it: the failure detector already probes it.
 async fn request_one(api: &Api, member: &MemberId, timeout: Duration) -> MemberStatusResult {
     if api.cluster.membership.me().is_some_and(|me| me.member == *member) {
         return Ok(Some(local(api)));
     }
+    let to = reachable_destination(api, member)?;
+    api.cluster.peers.fetch_status(&to, timeout).await
+}
+
+/// Returns the destination of `member`, or its last error if it is known to be unreachable. Such a member
+/// needs no request, because the failure detector already probes it.
+pub(super) fn reachable_destination(api: &Api, member: &MemberId) -> Result<Destination, String> {
     if let Some(error) = api.cluster.peers.last_error(member) {
         return Err(error);
     }
-    match api.cluster.membership.destination(member) {
-        Some(peer) => api.cluster.peers.fetch_status(&peer, timeout).await,
-        None => Err("its address is not known yet".to_owned()),
-    }
+    let to = api.cluster.membership.destination(member);
+    to.ok_or_else(|| "its address is not known yet".to_owned())
 }

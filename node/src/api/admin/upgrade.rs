@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dynamo_core::{formats::FORMATS, is_mutant, types::MemberId};
+use dynamo_core::{formats::FORMATS, mutant, types::MemberId};
 use dynamo_proto::{
     admin::FinishUpgradeResponse,
     peer::{UpgradeCheckRequest, region_request, region_response},
@@ -40,7 +40,8 @@ pub(crate) async fn finish(
         let links = replica.cluster.regions.links();
         let checks = links.iter().map(|link| region_blocker(replica, link));
         blockers.extend(join_all(checks).await.into_iter().flatten());
-        if !blockers.is_empty() && !is_mutant("UpgradeSkipsMemberCheck") {
+        mutant!("UpgradeSkipsMemberCheck", blockers.clear());
+        if !blockers.is_empty() {
             let message = format!("the upgrade cannot be finished: {}", blockers.join("; "));
             return Err(Failure::new(Reason::OlderRelease, message));
         }

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use dynamo_core::{
     formats::FORMATS,
-    is_mutant,
     membership::ProbeResult,
+    mutant,
     types::{ClusterId, Incarnation, MemberId},
 };
 use dynamo_proto::peer::{HandshakeRequest, Header, Standing};
@@ -35,15 +35,12 @@ impl Peers {
         let Ok(mut client) = self.connect(address) else {
             return ProbeResult::NoMember;
         };
+        // After an upgrade is finished, nodes reject a caller that does not declare the formats it can read.
+        let formats_read = FORMATS;
+        mutant!("ProbeOmitsFormats", let formats_read = 0);
         let request = handshake_request(Header {
             cluster_id: Bytes::copy_from_slice(&cluster_id.0),
-            // After an upgrade is finished, nodes reject a caller that does not declare the formats it can
-            // read.
-            formats_read: if is_mutant("ProbeOmitsFormats") {
-                0
-            } else {
-                FORMATS
-            },
+            formats_read,
             ..Header::default()
         });
         // Use half the timeout, because the caller may be serving a peer's call that has the full timeout.

@@ -2,8 +2,8 @@
 //! tombstone, no trace of the deletion remains.
 
 use dynamo_core::{
-    is_mutant,
     listing::Position,
+    mutant,
     recovery::{is_resurrected, may_resurrect_keys},
     trust::Trust,
 };
@@ -19,7 +19,7 @@ const LOGGED_KEYS_MAX: usize = 100;
 /// is 0 unless the other side's data is older by enough to resurrect deleted keys. Two intact replicas are
 /// never treated as differing in age, unless they are clones that have just formed a new cluster.
 pub(super) fn newer_snapshot_times(replica: &LocalReplica, peer: &TreeHashesResponse) -> (u64, u64) {
-    let grace_ms = replica.config.background.reap_grace_ms;
+    let grace_ms = replica.config.background.gc_grace_ms;
     let newer = |older_ms, newer_ms| {
         if may_resurrect_keys(older_ms, newer_ms, grace_ms) {
             newer_ms
@@ -64,7 +64,7 @@ pub(super) async fn report_resurrected(replica: &LocalReplica, missing: &[Positi
     if missing.len() >= dynamo_core::anti_entropy::exchange::LOCAL_ONLY_KEYS_MAX {
         Limit::ReturnedKeys.record();
     }
-    let grace_ms = replica.config.background.reap_grace_ms;
+    let grace_ms = replica.config.background.gc_grace_ms;
     for position in missing {
         let Ok(key) = DataKey::parse(position.as_bytes().clone()) else {
             continue;
@@ -72,7 +72,8 @@ pub(super) async fn report_resurrected(replica: &LocalReplica, missing: &[Positi
         let Ok(Some(state)) = replica.records.load_unmarked(&key).await else {
             continue;
         };
-        if !is_resurrected(&state, newer_ms, grace_ms) || is_mutant("ResurrectedKeysNotReported") {
+        mutant!("ResurrectedKeysNotReported", continue);
+        if !is_resurrected(&state, newer_ms, grace_ms) {
             continue;
         }
         match replica.trust.record_resurrected_key(key.hash()) {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{
     gc::{GcRound, ROUND_KEYS_MAX},
-    is_mutant,
+    mutant,
     types::PartitionId,
 };
 use dynamo_storage::{
@@ -100,7 +100,7 @@ async fn drop_page(
         .records
         .load_gc_states(keys, replica.cluster.clock.expired_until_ms())
         .await?;
-    let grace_ms = replica.config.background.reap_grace_ms;
+    let grace_ms = replica.config.background.gc_grace_ms;
     let (mut swaps, mut all_dropped) = (Vec::new(), true);
     for ((key, mark), record) in marks.into_iter().zip(replicas) {
         let record = match record {
@@ -113,11 +113,11 @@ async fn drop_page(
         };
         // A mark that cannot be decoded counts as stale.
         let is_kept = ages.as_deref_mut().zip(record.mark).is_some_and(|(ages, mark)| {
-            let age_ms = if is_mutant("MarksAgeWithTheirRecord") {
-                record.quiet_ms
-            } else {
-                ages.observe(mark.round)
-            };
+            mutant!(
+                "MarksAgeWithTheirRecord",
+                return !mark.is_stale(node_condition(replica, &key), record.quiet_ms, grace_ms)
+            );
+            let age_ms = ages.observe(mark.round);
             !mark.is_stale(node_condition(replica, &key), age_ms, grace_ms)
         });
         if is_kept {

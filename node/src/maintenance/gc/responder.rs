@@ -5,7 +5,7 @@ use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{
     gc::{self, GcProposal, GcRejection, GcReplicaState, GcRound, GcTarget, GcVote, ROUND_KEYS_MAX, Removal},
-    is_mutant,
+    mutant,
     types::PartitionId,
     version::KeyState,
 };
@@ -109,14 +109,15 @@ fn check_regions(replica: &LocalReplica, regions_digest: u64) -> Result<(), GcRe
     if roster.as_ref().map_or(0, |roster| roster.digest()) != regions_digest {
         return Err(GcRejection::OtherEpoch);
     }
-    let Some(roster) = roster.filter(|roster| roster.is_linked() && !is_mutant("GcIgnoresRegions")) else {
+    mutant!("GcIgnoresRegions", return Ok(()));
+    let Some(roster) = roster.filter(|roster| roster.is_linked()) else {
         return Ok(());
     };
     if roster.stage.is_incomplete() {
         return Err(GcRejection::Suspect);
     }
     let heartbeats = replica.cluster.regions.heartbeats.lock();
-    let is_steady = heartbeats.is_steady(clock::monotonic_ms(), replica.config.background.reap_grace_ms);
+    let is_steady = heartbeats.is_steady(clock::monotonic_ms(), replica.config.background.gc_grace_ms);
     is_steady.then_some(()).ok_or(GcRejection::NotQuiet)
 }
 
@@ -212,7 +213,7 @@ fn decide(
         target: request.truncated.map_or(GcTarget::Absent, GcTarget::Truncated),
     };
     let condition = super::node_condition(replica, key);
-    let grace_ms = replica.config.background.reap_grace_ms;
+    let grace_ms = replica.config.background.gc_grace_ms;
     match step {
         GcStep::Agree | GcStep::Clear => (gc::agree(condition, round, &proposal, record, grace_ms), None),
         GcStep::Prepare => {

@@ -7,8 +7,8 @@ use std::{collections::BTreeSet, sync::Arc};
 use dynamo_clock as clock;
 use dynamo_core::{
     anti_entropy::{Exchange, ExchangeEffect, ExchangeEvent, ExchangeMode},
-    is_mutant,
     listing::Position,
+    mutant,
     types::{MemberId, PartitionId},
 };
 use dynamo_proto::peer::{TreeHashesRequest, TreeKeysRequest};
@@ -135,14 +135,14 @@ async fn exchange_if_due(
     };
     if is_pulled || exchange.run_with_other_primaries(&unavailable).await {
         record(|repair| &mut repair.pulled);
-        if spread(maintenance, partition).await {
+        if copy_to_primaries(maintenance, partition).await {
             record(|repair| &mut repair.finished);
         }
     }
 }
 
 /// Copies a partition to its reachable primaries. Returns true if it is then on a write quorum.
-async fn spread(maintenance: &Arc<Maintenance>, partition: PartitionId) -> bool {
+async fn copy_to_primaries(maintenance: &Arc<Maintenance>, partition: PartitionId) -> bool {
     let (replica, cluster) = (&maintenance.replica, &maintenance.cluster);
     // During a transition, the next ring's primaries may already have copied the partition from their
     // predecessors.
@@ -155,7 +155,8 @@ async fn spread(maintenance: &Arc<Maintenance>, partition: PartitionId) -> bool 
     };
     let mut holders = BTreeSet::from([rings.me()]);
     for member in rings.primaries_of(partition) {
-        if member != rings.me() && cluster.peers.is_reachable(member) && !is_mutant("OneReplicaStoresPull") {
+        mutant!("OneReplicaStoresPull", break);
+        if member != rings.me() && cluster.peers.is_reachable(member) {
             let report =
                 anti_entropy::run(maintenance, Task::Exchange, partition, member, ExchangeMode::Both).await;
             holders.extend(report.filter(|report| report.complete).map(|_| member));
@@ -190,7 +191,8 @@ impl RegionExchange<'_> {
         let others = primaries
             .iter()
             .filter(|member| **member != first && !unavailable.contains(member));
-        for member in others.filter(|_| !is_mutant("RepairReadsOnePrimary")) {
+        for member in others {
+            mutant!("RepairReadsOnePrimary", break);
             self.member.clone_from(member);
             if !self.run().await || self.primaries != primaries {
                 return false;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use dynamo_core::{
     gc::{GcRejection, GcTarget, GcVote, ROUND_KEYS_MAX, combine_commits, combine_votes},
-    is_mutant,
+    mutant,
     regions::RegionStage,
     types::{MemberId, PartitionId},
 };
@@ -59,9 +59,7 @@ pub(crate) fn role(replica: &LocalReplica) -> GcRole {
         digest: roster.digest(),
         ..GcRegions::default()
     };
-    if is_mutant("GcIgnoresRegions") {
-        return GcRole::Coordinator(Arc::new(regions));
-    }
+    mutant!("GcIgnoresRegions", return GcRole::Coordinator(Arc::new(regions)));
     let Ok(local) = local_profile(replica) else {
         return GcRole::Blocked;
     };

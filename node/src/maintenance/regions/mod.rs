@@ -136,7 +136,7 @@ pub(crate) fn local_profile(replica: &LocalReplica) -> Result<RegionProfile, Fai
             .unwrap_or_default(),
         factor: ring.factor(),
         partitions: ring.partitions(),
-        grace_ms: replica.config.background.reap_grace_ms,
+        grace_ms: replica.config.background.gc_grace_ms,
         formats: cluster.membership.formats(),
         ring_epoch: ring.epoch(),
         policies_digest: cluster.membership.buckets_digest(),
@@ -180,7 +180,7 @@ async fn send_with_bases(
     let kind = match step {
         Request::Handshake(_) | Request::SourceReport(_) | Request::UpgradeCheck(_) => CallKind::Control,
         // A later response could not be merged.
-        _ => CallKind::Bulk(Duration::from_millis(config.background.reap_grace_ms / 2)),
+        _ => CallKind::Bulk(Duration::from_millis(config.background.gc_grace_ms / 2)),
     };
     let bytes_max =
         config.region_message_bytes_max(link.profile_if_up().map_or(0, |remote| remote.value_bytes_max));
@@ -229,8 +229,13 @@ async fn call(
     step: Request,
 ) -> Result<RegionReply, LinkProblem> {
     let reply = send(replica, link, member, step).await?;
-    check_link(&profile_for_call(replica)?, &reply.remote)?;
+    check_reply(replica, &reply)?;
     Ok(reply)
+}
+
+/// Checks that this region may exchange data with the region that sent `reply`.
+fn check_reply(replica: &LocalReplica, reply: &RegionReply) -> Result<(), LinkProblem> {
+    check_link(&profile_for_call(replica)?, &reply.remote)
 }
 
 fn profile_for_call(replica: &LocalReplica) -> Result<RegionProfile, LinkProblem> {

@@ -7,12 +7,12 @@ use std::{
 };
 
 use dynamo_clock as clock;
-use dynamo_core::{anti_entropy::PullResult, is_mutant, regions::check_link, types::MemberId};
+use dynamo_core::{anti_entropy::PullResult, mutant, types::MemberId};
 use dynamo_proto::peer::{FetchKey, FetchRequest, StoreRequest, StoredState, fetched::Result as FetchResult};
 use dynamo_storage::DataKey;
 use futures::future::join_all;
 
-use super::{Request, Response, encoding::FetchBases, profile_for_call, quorums, send_with_bases};
+use super::{Request, Response, check_reply, encoding::FetchBases, quorums, send_with_bases};
 use crate::{
     cluster::{
         ActiveRings,
@@ -55,11 +55,9 @@ pub(super) async fn pull(
     slot.on_result(response_bytes, requested_ms, link.progress.lock().round_trip_ms);
     let reply = reply.map_err(|problem| problem.message)?;
     // The link check rejects most old responses too, by the heartbeat in their profile.
-    let accepts_stale = is_mutant("StalePullMerged");
-    if !accepts_stale {
-        let verdict = profile_for_call(replica).and_then(|local| check_link(&local, &reply.remote));
-        verdict.map_err(|problem| problem.message)?;
-    }
+    let verdict = check_reply(replica, &reply);
+    mutant!("StalePullMerged", let verdict = Ok(()));
+    verdict.map_err(|problem| problem.message)?;
     let mut response = match reply.step {
         Some(Response::Fetch(response)) if !response.fetched.is_empty() => response,
         _ => return Err(format!("region {} sent no records", link.name)),
@@ -68,7 +66,8 @@ pub(super) async fn pull(
     applied.ok_or_else(|| format!("region {} sent a patch that does not apply", link.name))?;
     // The tombstone that supersedes an older value may have been collected; see `dynamo_core::gc`.
     let age_ms = clock::monotonic_ms().saturating_sub(requested_ms);
-    if age_ms > replica.config.background.reap_grace_ms / 2 && !accepts_stale {
+    mutant!("StalePullMerged", let age_ms = 0);
+    if age_ms > replica.config.background.gc_grace_ms / 2 {
         return Err(format!(
             "dropped a response from region {} that took {age_ms} ms",
             link.name
@@ -80,7 +79,9 @@ pub(super) async fn pull(
             Some(FetchResult::State(state)) => {
                 let position = key.position.clone();
                 records.push(StoredState { position, state });
-                PullResult::Merged { peer_lacks: false }
+                PullResult::Merged {
+                    is_peer_behind: false,
+                }
             }
             Some(FetchResult::NoNews(_)) => PullResult::NothingNewer,
             Some(FetchResult::Gone(_)) => PullResult::Gone,

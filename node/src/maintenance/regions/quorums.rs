@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use dynamo_core::{
     bucket::BucketPolicy,
-    is_mutant,
+    mutant,
     types::{MemberId, PartitionId},
 };
 use dynamo_storage::DataKey;
@@ -34,7 +34,8 @@ fn has_enough<'a>(
     holders: &BTreeSet<&MemberId>,
 ) -> bool {
     let (held, missing): (Vec<_>, Vec<_>) = primaries.partition(|member| holders.contains(member));
-    held.len() >= w as usize || missing.is_empty() || (is_mutant("OneReplicaStoresPull") && !held.is_empty())
+    mutant!("OneReplicaStoresPull", let w = w.min(1));
+    held.len() >= w as usize || missing.is_empty()
 }
 
 /// Returns the lowest W of any bucket.

@@ -64,7 +64,7 @@ pub(crate) fn local(replica: &LocalReplica) -> Option<RegionsStatus> {
         rejects_reads: cluster.is_incomplete_region() || replica.is_undecided_region(),
         links,
         removed: removed.into_iter().map(to_removed).collect(),
-        has_data: is_deciding.then(|| replica.records.has_any() || !replica.records.hints.is_empty()),
+        has_data: is_deciding.then(|| replica.records.has_records_or_hints()),
         copied_partitions: Bytes::new(),
         policy_conflicts: conflicts.into_iter().map(to_conflict).collect(),
     })
