@@ -14,7 +14,7 @@ mod kv;
 
 pub(crate) mod region;
 
-pub(crate) mod set_aside;
+pub(crate) mod quarantine;
 
 pub(crate) mod precedence;
 
@@ -138,7 +138,8 @@ pub(crate) enum Commands {
     Repair(admin::Repair),
     AcceptLoss(admin::AcceptLoss),
     Salvage(admin::Salvage),
-    SetAside(set_aside::SetAside),
+    #[command(alias = "set-aside")]
+    Quarantine(quarantine::Quarantine),
     FinishUpgrade(admin::FinishUpgrade),
     Tasks(admin::Tasks),
     Bucket(admin::Bucket),
@@ -151,7 +152,8 @@ pub(crate) enum Commands {
     Bootstrap(Bootstrap),
     Join(Join),
     NewCluster(NewCluster),
-    Moved(Moved),
+    #[command(alias = "moved")]
+    ConfirmMove(ConfirmMove),
     Completion(Completion),
 }
 
@@ -496,8 +498,8 @@ pub(crate) struct NewCluster {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  dynamoctl --admin 127.0.0.1:7702 moved")]
-pub(crate) struct Moved {}
+  dynamoctl --admin 127.0.0.1:7702 confirm-move")]
+pub(crate) struct ConfirmMove {}
 
 /// Generate a shell completion script
 #[derive(Debug, Args)]
@@ -597,6 +599,8 @@ mod tests {
             "dynamoctl hints --all",
             "dynamoctl repair 17",
             "dynamoctl finish-upgrade --yes",
+            "dynamoctl set-aside delete --yes",
+            "dynamoctl moved",
             "dynamoctl tasks",
             "dynamoctl tasks pause exchange --all",
             "dynamoctl bucket set b --conflict lww --read-repair blocking --ttl 1h -n 3 -r 2 -w 2",

@@ -60,10 +60,7 @@ impl Kubernetes {
         timeout: Duration,
     ) -> Result<Self, Failure> {
         let server = Server::connect(context, timeout).await?;
-        let (namespace, name) = cluster
-            .split_once('/')
-            .unwrap_or((server.namespace.as_str(), cluster));
-        let (namespace, name) = (namespace.to_owned(), name.to_owned());
+        let (namespace, name) = server.namespace_and_name(cluster);
         let full_name = format!("{namespace}/{name}");
         let object = object(&server, &namespace, &name).await?;
 

@@ -24,6 +24,8 @@ const DURATION_BUCKETS_S: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
 /// operator manages it.
 const SERIES_TTL: Duration = Duration::from_mins(5);
 
+const BACKUP_MISSED_RUNS: &str = "dynamo_backup_missed_runs";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
     /// One JSON object per line.
@@ -51,7 +53,7 @@ pub struct Metrics {
     duration: Histogram<f64>,
     errors: Counter<u64>,
     leader: Gauge<u64>,
-    backup_turns_missed: PerObjectGauge<3>,
+    backup_missed_runs: PerObjectGauge<3>,
     claims_terminating: PerObjectGauge<2>,
     partitions_stuck: PerObjectGauge<2>,
     expansions_blocked: PerObjectGauge<3>,
@@ -122,9 +124,9 @@ impl Metrics {
             .with_description("Log lines that were not written.")
             .with_callback(log::observe_dropped_lines)
             .build();
-        let backup_turns_missed = PerObjectGauge::new(
+        let backup_missed_runs = PerObjectGauge::new(
             &registry,
-            "dynamo_backup_turns_missed",
+            BACKUP_MISSED_RUNS,
             "Scheduled runs of a DynamoBackup since its last complete backup finished.",
             ["namespace", "dynamo_cluster", "backup"],
         )?;
@@ -149,7 +151,7 @@ impl Metrics {
         )?;
         Ok(Self {
             expansions_blocked,
-            backup_turns_missed,
+            backup_missed_runs,
             claims_terminating,
             partitions_stuck,
             duration: meter
@@ -188,8 +190,8 @@ impl Metrics {
 
     /// Records the number of scheduled runs since the last complete backup. The labels are namespace, cluster
     /// and DynamoBackup.
-    pub fn backup_turns_missed(&self, labels: [&str; 3], runs: u32) {
-        self.backup_turns_missed.set(labels, runs.into());
+    pub fn record_missed_backups(&self, labels: [&str; 3], runs: u32) {
+        self.backup_missed_runs.set(labels, runs.into());
     }
 
     /// Sets a cluster's gauges for data at risk: the number of deleted PVCs that pods still use, and the
@@ -213,7 +215,7 @@ impl Metrics {
 
     fn expire(&self, after: Duration) {
         self.expansions_blocked.expire(after);
-        self.backup_turns_missed.expire(after);
+        self.backup_missed_runs.expire(after);
         self.claims_terminating.expire(after);
         self.partitions_stuck.expire(after);
     }
@@ -224,7 +226,14 @@ impl Metrics {
     /// Fails if a metric cannot be encoded.
     pub fn encode(&self) -> Result<String, prometheus::Error> {
         self.expire(SERIES_TTL);
-        TextEncoder::new().encode_to_string(&self.registry.gather())
+        let mut families = self.registry.gather();
+        let missed_runs = families.iter().find(|family| family.name() == BACKUP_MISSED_RUNS);
+        if let Some(mut alias) = missed_runs.cloned() {
+            alias.set_name("dynamo_backup_turns_missed".to_owned());
+            alias.set_help(format!("Alias of {BACKUP_MISSED_RUNS}"));
+            families.push(alias);
+        }
+        TextEncoder::new().encode_to_string(&families)
     }
 }
 
@@ -292,13 +301,14 @@ mod tests {
         metrics.record_reconcile(Duration::from_millis(3), None);
         metrics.record_reconcile(Duration::from_millis(3), Some("apply"));
         metrics.set_leader(true);
-        metrics.backup_turns_missed(["shop", "demo", "nightly"], 2);
+        metrics.record_missed_backups(["shop", "demo", "nightly"], 2);
         metrics.record_data_risks(["shop", "demo"], 3, 256);
         let text = metrics.encode().unwrap();
         for line in [
             "dynamo_operator_reconcile_duration_seconds_bucket{result=\"ok\",le=\"0.005\"} 1",
             "dynamo_operator_reconcile_errors_total{step=\"apply\"} 1",
             "dynamo_operator_leader 1",
+            "dynamo_backup_missed_runs{backup=\"nightly\",dynamo_cluster=\"demo\",namespace=\"shop\"} 2",
             "dynamo_backup_turns_missed{backup=\"nightly\",dynamo_cluster=\"demo\",namespace=\"shop\"} 2",
             "dynamo_claims_terminating{dynamo_cluster=\"demo\",namespace=\"shop\"} 3",
             "dynamo_partitions_stuck{dynamo_cluster=\"demo\",namespace=\"shop\"} 256",
@@ -312,7 +322,7 @@ mod tests {
     #[test]
     fn missed_runs_metric_of_deleted_backup_is_removed() {
         let metrics = Metrics::new().unwrap();
-        metrics.backup_turns_missed(["shop", "demo", "nightly"], 2);
+        metrics.record_missed_backups(["shop", "demo", "nightly"], 2);
         metrics.expire(Duration::ZERO);
         assert!(!metrics.encode().unwrap().contains("nightly"));
     }

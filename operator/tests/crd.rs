@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use dynamo_operator::crd::{
-    DynamoCluster, Tls,
+    DynamoCluster, DynamoClusterSpec, Tls,
     backup::DynamoBackup,
     definition::{definitions, yaml},
 };
@@ -218,6 +218,13 @@ fn crd_has_expected_names_scale_subresource_and_columns() {
             "Ready", "Members", "Status", "Epoch", "Progress", "Version", "Regions", "Age"
         ]
     );
+}
+
+#[test]
+fn tombstone_gc_falls_back_to_its_alias_for_each_field() {
+    let spec = json!({"tombstoneGc": {"graceSeconds": 90}, "reaping": {"intervalSeconds": 30}});
+    let spec: DynamoClusterSpec = serde_json::from_value(spec).unwrap();
+    assert_eq!(spec.gc_interval_and_grace_seconds(), (30, 90));
 }
 
 #[test]

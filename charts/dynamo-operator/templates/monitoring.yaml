@@ -48,9 +48,15 @@ spec:
 ---
 {{- /* Alerts and dashboard are plain files, so that Helm does not evaluate their template braces. */}}
 {{- $rules := list }}
+{{- $disabled := default list $monitoring.disabledAlerts }}
+{{- $standardNames := dict "ViewsDiffer" "PeerUnreachable" "NotWhole" "RecoveryIncomplete" "ComparedLate" "AntiEntropyOverdue" }}
 {{- range (.Files.Get "files/alerts.yaml" | fromYaml).groups }}
 {{- range .rules }}
-{{- if not (has .alert (default list $monitoring.disabledAlerts)) }}
+{{- $standard := default .alert (get $standardNames .alert) }}
+{{- if not (or (has .alert $disabled) (has $standard $disabled)) }}
+{{- if $monitoring.standardAlertNames }}
+{{- $_ := set . "alert" $standard }}
+{{- end }}
 {{- $rules = append $rules . }}
 {{- end }}
 {{- end }}

@@ -86,7 +86,7 @@ pub(crate) struct AcceptLoss {
     pub(crate) yes: bool,
 }
 
-/// Merge the records of a quarantined (set-aside) store back into the cluster
+/// Merge the records of a quarantined store back into the cluster
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -148,7 +148,7 @@ Examples:
   dynamoctl tasks pause exchange
   dynamoctl tasks pause hints --all")]
     Pause {
-        /// Task name: hints (hinted handoff), exchange (anti-entropy), recovery, reap (tombstone garbage
+        /// Task name: hints (hinted handoff), exchange (anti-entropy), recovery, gc (tombstone garbage
         /// collection) or rebuild
         name: String,
     },
@@ -157,7 +157,7 @@ Examples:
 Examples:
   dynamoctl tasks resume exchange")]
     Resume {
-        /// Task name: hints (hinted handoff), exchange (anti-entropy), recovery, reap (tombstone garbage
+        /// Task name: hints (hinted handoff), exchange (anti-entropy), recovery, gc (tombstone garbage
         /// collection) or rebuild
         name: String,
     },

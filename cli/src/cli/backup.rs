@@ -8,11 +8,10 @@ use crate::values;
 
 /// Back up and restore the cluster
 ///
-/// A PLACE is a backup destination: a directory, s3://BUCKET/PATH for S3-compatible storage, gs://BUCKET/PATH
-/// for Google Cloud Storage or az://CONTAINER/PATH for Azure. A BACKUP is a destination followed by a backup
-/// number, such as s3://acme/demo/42, or s3://acme/demo/latest for the newest complete backup. Credentials
-/// come from environment variables such as AWS_ENDPOINT, AWS_REGION, AWS_ACCESS_KEY_ID and
-/// AWS_SECRET_ACCESS_KEY.
+/// A DESTINATION is a directory, s3://BUCKET/PATH for S3-compatible storage, gs://BUCKET/PATH for Google
+/// Cloud Storage or az://CONTAINER/PATH for Azure. A BACKUP is a destination followed by a backup number,
+/// such as s3://acme/demo/42, or s3://acme/demo/latest for the newest complete backup. Credentials come from
+/// environment variables such as AWS_ENDPOINT, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 ///
 /// The command connects directly to every member, at its advertised admin address.
 #[derive(Debug, Args)]
@@ -77,8 +76,7 @@ Examples:
   dynamoctl backup create s3://acme/demo --resume 7f3a91bc")]
 pub(crate) struct BackupCreate {
     /// Backup destination: a directory, or an s3://, gs:// or az:// URL
-    #[arg(value_name = "PLACE")]
-    pub(crate) place: String,
+    pub(crate) destination: String,
     /// After the backup, delete this cluster's backups that are older than its newest NUMBER complete ones
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keep: Option<u64>,
@@ -116,8 +114,7 @@ Examples:
   dynamoctl backup list /mnt/backups")]
 pub(crate) struct BackupList {
     /// Backup destination: a directory, or an s3://, gs:// or az:// URL
-    #[arg(value_name = "PLACE")]
-    pub(crate) place: String,
+    pub(crate) destination: String,
     #[command(flatten)]
     pub(crate) credentials: Credentials,
 }
@@ -132,7 +129,7 @@ Examples:
   dynamoctl backup verify /mnt/backups/latest
   dynamoctl backup verify /mnt/backups/latest --identity-file key.txt")]
 pub(crate) struct BackupVerify {
-    /// Backup to verify: PLACE/NUMBER or PLACE/latest
+    /// Backup to verify: DESTINATION/NUMBER or DESTINATION/latest
     #[arg(value_name = "BACKUP")]
     pub(crate) backup: String,
     #[command(flatten)]
@@ -158,7 +155,7 @@ Examples:
   dynamoctl backup restore s3://acme/demo/latest
   dynamoctl backup restore /mnt/backups/42 --only carts --prefix user-7 --into carts-old")]
 pub(crate) struct BackupRestore {
-    /// Backup to restore: PLACE/NUMBER or PLACE/latest
+    /// Backup to restore: DESTINATION/NUMBER or DESTINATION/latest
     #[arg(value_name = "BACKUP")]
     pub(crate) backup: String,
     /// Restore only this bucket; the cluster does not have to be empty
@@ -211,7 +208,7 @@ pub(crate) struct BackupCancelRestore {
 Examples:
   dynamoctl backup delete /mnt/backups/40")]
 pub(crate) struct BackupDelete {
-    /// Backup to delete: PLACE/NUMBER
+    /// Backup to delete: DESTINATION/NUMBER
     #[arg(value_name = "BACKUP")]
     pub(crate) backup: String,
     /// Skip the confirmation prompt

@@ -67,7 +67,7 @@ mod tests {
             "bucket delete-policy ''",
             "bucket set '' --ttl 1s",
             "bucket ensure '' --conflict lww",
-            "set-aside delete '' --yes",
+            "quarantine delete '' --yes",
             "salvage ''",
             "backup restore d/1 --only ''",
             "backup restore d/1 --only a --into ''",

@@ -1,7 +1,7 @@
 //! The `backup` command, which creates, lists, verifies, restores and deletes backups.
 //!
-//! A backup destination (`PLACE` on the command line) stores one backup repository. Commands that read or
-//! write a backup hold a lease there, which protects its files from concurrent deletion.
+//! A backup destination stores one backup repository. Commands that read or write a backup hold a lease
+//! there, which protects its files from concurrent deletion.
 
 mod cancel;
 
@@ -123,7 +123,7 @@ fn parse_address(address: &str) -> Result<(&str, Selector), Failure> {
     parsed.ok_or_else(|| {
         let cause = "the address must end with the number of a backup, or with latest";
         Failure::new(format!("cannot find the backup {address}"), cause)
-            .hint("`dynamoctl backup list PLACE` shows all")
+            .hint("`dynamoctl backup list DESTINATION` shows all")
     })
 }
 
@@ -255,7 +255,7 @@ fn new_id() -> String {
 }
 
 async fn list(options: &BackupList, output: Output) -> Result<ExitCode, Failure> {
-    let repository = open_repository(&options.place, options.credentials, false, output).await?;
+    let repository = open_repository(&options.destination, options.credentials, false, output).await?;
     let list_failed = |error: Error| to_failure("cannot list the backups", &error);
     let all = repository.load_all().await.map_err(list_failed)?;
     let unfinished = repository.unfinished().await.map_err(list_failed)?;
@@ -267,7 +267,8 @@ async fn list(options: &BackupList, output: Output) -> Result<ExitCode, Failure>
         .iter()
         .map(|(id, backup)| json!({ "id": id, "began_ms": backup.began_ms, "records": backup.records() }));
     let json = json!({
-        "place": options.place, "backups": json.collect::<Vec<_>>(), "unfinished": open.collect::<Vec<_>>(),
+        "destination": options.destination, "place": options.destination,
+        "backups": json.collect::<Vec<_>>(), "unfinished": open.collect::<Vec<_>>(),
     });
     output.print(&json, |output| {
         let mut text = format_list(&all, output);
@@ -277,7 +278,7 @@ async fn list(options: &BackupList, output: Output) -> Result<ExitCode, Failure>
                 text,
                 "\nnot finished: {id}, begun {started_at}, with {records} records so far. If it is no longer \
                  running, resume it with: {}",
-                resume_command(&options.place, id, backup)
+                resume_command(&options.destination, id, backup)
             );
         }
         text
@@ -300,7 +301,7 @@ fn summary_json(name: &BackupName, backup: &Contents) -> Value {
     json!({
         "number": name.number, "id": name.id, "cluster_id": backup.cluster, "began_ms": backup.began_ms,
         "ended_ms": backup.ended_ms, "records": backup.records(), "bytes": bytes, "new_bytes": new_bytes,
-        "complete": backup.is_complete(), "lacks": backup.lacks(),
+        "complete": backup.is_complete(), "missing_members": backup.lacks(), "lacks": backup.lacks(),
         "encrypted_to": backup.encryption.as_ref().map(|encryption| &encryption.recipients),
     })
 }
@@ -483,7 +484,10 @@ async fn delete(options: &BackupDelete, output: Output) -> Result<ExitCode, Fail
         .delete(std::slice::from_ref(&name))
         .await
         .map_err(|error| to_failure(&error))?;
-    let json = json!({ "number": name.number, "id": name.id, "bytes": deleted.bytes, "files_stay": deleted.files_in_use });
+    let json = json!({
+        "number": name.number, "id": name.id, "bytes": deleted.bytes,
+        "files_in_use": deleted.files_in_use, "files_stay": deleted.files_in_use,
+    });
     output.print(&json, |_| {
         format!("deleted backup {}{}", name.number, describe_freed(&deleted))
     })?;

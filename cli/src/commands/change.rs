@@ -255,6 +255,7 @@ async fn status(global: &Global, options: &ChangeStatus, output: Output) -> Resu
         last
     };
     let mut json = render::transition_json(&last);
+    json["out_of_space"] = json!(out_of_space);
     json["without_room"] = json!(out_of_space);
     output.print(&json, |_| {
         let lines = out_of_space

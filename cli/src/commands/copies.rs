@@ -1,4 +1,4 @@
-//! The `new-cluster` and `moved` commands, which activate a node that runs on a copy of a member's data.
+//! The `new-cluster` and `confirm-move` commands, which activate a node that runs on a copied volume.
 
 use std::process::ExitCode;
 
@@ -118,7 +118,7 @@ async fn warning_of(global: &Global, address: &str) -> Option<String> {
     Some(status.ok()?.warning).filter(|warning| !warning.is_empty())
 }
 
-pub(crate) async fn moved(global: &Global, output: Output) -> Result<(), Failure> {
+pub(crate) async fn confirm_move(global: &Global, output: Output) -> Result<(), Failure> {
     let admin = Admin::connect_any(global).await?;
     let send = |mut stub: AdminClient<_>, request| async move { stub.moved(request).await };
     let attempted = "cannot confirm that the member has moved";

@@ -287,6 +287,9 @@ async fn primaries(global: &Global, options: &Repair, admin: &Admin) -> Result<(
     Ok((list.partition, primaries.map(|entry| entry.member_id).collect()))
 }
 
+/// The name of the task `gc` in the protocol and in JSON output.
+const GC_TASK: &str = "reap";
+
 pub(crate) async fn tasks(global: &Global, options: &Tasks, output: Output) -> Result<ExitCode, Failure> {
     let change = match &options.action {
         None => None,
@@ -296,7 +299,7 @@ pub(crate) async fn tasks(global: &Global, options: &Tasks, output: Output) -> R
     let query = |admin: Admin| async move {
         if let Some((name, paused)) = change {
             let request = PauseTaskRequest {
-                name: name.clone(),
+                name: if name == "gc" { GC_TASK } else { name }.to_owned(),
                 paused,
             };
             let send = |mut stub: AdminClient<_>, request| async move { stub.pause_task(request).await };
@@ -333,7 +336,7 @@ fn tasks_text(results: &[NodeResult<TasksResponse>], output: Output) -> String {
         for task in &response.tasks {
             columns.row([
                 result.name(),
-                task.name.clone(),
+                task.name.replace(GC_TASK, "gc"),
                 if task.paused { "paused" } else { "runs" }.to_owned(),
                 task.operations.to_string(),
             ]);

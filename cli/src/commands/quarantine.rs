@@ -1,4 +1,4 @@
-//! The `set-aside` command, which lists and deletes quarantined stores.
+//! The `quarantine` command, which lists and deletes quarantined stores.
 
 use std::process::ExitCode;
 
@@ -16,7 +16,7 @@ use super::{
 use crate::{
     cli::{
         Global,
-        set_aside::{SetAside, SetAsideAction, SetAsideDelete},
+        quarantine::{Quarantine, QuarantineAction, QuarantineDelete},
     },
     connect::Admin,
     failure::Failure,
@@ -26,26 +26,27 @@ use crate::{
 
 const DELETE: &str = "cannot delete quarantined stores";
 
-pub(crate) async fn set_aside(
+pub(crate) async fn quarantine(
     global: &Global,
-    options: &SetAside,
+    options: &Quarantine,
     output: Output,
 ) -> Result<ExitCode, Failure> {
     match &options.action {
         None => list(global, options.all, output).await,
-        Some(SetAsideAction::Delete(_)) if options.all => Err(Failure::new(
+        Some(QuarantineAction::Delete(_)) if options.all => Err(Failure::new(
             DELETE,
             "--all lists the stores of every member, but deletion applies to one member at a time",
         )
         .hint("select the member with --admin")),
-        Some(SetAsideAction::Delete(options)) => delete(global, options, output).await,
+        Some(QuarantineAction::Delete(options)) => delete(global, options, output).await,
     }
 }
 
 async fn list(global: &Global, all: bool, output: Output) -> Result<ExitCode, Failure> {
     let results = fan_out::query(global, all, |admin| async move { stores(&admin).await }).await?;
     let json = fan_out::nodes_json(&results, |stores| {
-        Map::from_iter([("set_aside".to_owned(), stores.iter().map(store_json).collect())])
+        let stores: Value = stores.iter().map(store_json).collect();
+        Map::from_iter(["quarantined", "set_aside"].map(|name| (name.to_owned(), stores.clone())))
     });
     output.print(&json, |output| text(&results, output))?;
     Ok(fan_out::exit_code(&results))
@@ -68,7 +69,7 @@ async fn stores(admin: &Admin) -> Result<Vec<SetAsideStore>, Failure> {
     Ok(data.set_aside)
 }
 
-async fn delete(global: &Global, options: &SetAsideDelete, output: Output) -> Result<ExitCode, Failure> {
+async fn delete(global: &Global, options: &QuarantineDelete, output: Output) -> Result<ExitCode, Failure> {
     let admin = Admin::connect_any(global).await?;
     if !options.yes {
         let mut matching = stores(&admin).await?;

@@ -23,7 +23,8 @@ mod availability;
 pub(super) mod regions;
 
 /// Prints the status. The exit code is 1 if a node is unreachable or not ready, or if some keys cannot be
-/// read or written. The state of the links to other regions does not affect it.
+/// read or written. A link to another region affects it only while this region rejects reads, as it does
+/// during its initial copy.
 pub(crate) async fn status(global: &Global, options: &Status, output: Output) -> Result<ExitCode, Failure> {
     let query = |admin: Admin| request_status(admin, options.all);
     let mut results = fan_out::query(global, options.all, query).await?;
@@ -70,7 +71,7 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
     let mut json = json!({
         "ready": ready,
         "available": worst.map(is_available),
-        "sentence": available_text(worst),
+        "summary": available_text(worst), "sentence": available_text(worst),
         "command": Some(&command).filter(|command| !command.is_empty()),
         "nodes": nodes.collect::<Vec<_>>(),
     });
@@ -229,18 +230,21 @@ pub(super) fn status_json(status: &StatusResponse) -> Map<String, Value> {
     let available = status.availability.as_ref().map(|availability| {
         json!({
             "partitions": availability.partitions, "unreadable": availability.unreadable, "unwritable": availability.unwritable,
-            "failed": availability.failed, "sentence": availability.sentence, "command": availability.command,
+            "failed": availability.failed, "command": availability.command,
+            "summary": availability.sentence, "sentence": availability.sentence,
             "remaining_ms": availability.remaining_ms, "degraded": availability.degraded, "stuck": availability.stuck,
             "lost_from_ms": availability.lost_from_ms, "lost_until_ms": availability.lost_until_ms,
         })
     });
     let data = status.data.as_ref().map(|data| {
         let quarantined = data.set_aside.iter();
-        let quarantined = quarantined.map(|store| json!({ "name": store.name, "bytes": store.bytes }));
+        let quarantined: Vec<_> = quarantined
+            .map(|store| json!({ "name": store.name, "bytes": store.bytes }))
+            .collect();
         json!({
             "refuses_writes": data.refuses_writes, "restore_id": data.restore_id,
             "remaining_ms": data.remaining_ms, "returned_keys": data.returned_keys,
-            "set_aside": quarantined.collect::<Vec<_>>(),
+            "quarantined": quarantined, "set_aside": quarantined,
         })
     });
     let object = json!({

@@ -56,12 +56,10 @@ impl Inspector {
         timeout: Duration,
     ) -> Result<Self, Failure> {
         let server = Server::connect(context, timeout).await?;
-        let (namespace, name) = cluster
-            .split_once('/')
-            .unwrap_or((server.namespace.as_str(), cluster));
+        let (namespace, name) = server.namespace_and_name(cluster);
         Ok(Self {
-            name: name.to_owned(),
-            namespace: namespace.to_owned(),
+            name,
+            namespace,
             server,
         })
     }

@@ -46,16 +46,14 @@ impl RegionCluster {
     ) -> Result<Self, Failure> {
         let mut server = Server::connect(context, timeout).await?;
         server.rbac_hint = RBAC_HINT;
-        let (namespace, name) = cluster
-            .split_once('/')
-            .unwrap_or((server.namespace.as_str(), cluster));
-        let spec = object(&server, namespace, name).await?.data["spec"].take();
+        let (namespace, name) = server.namespace_and_name(cluster);
+        let spec = object(&server, &namespace, &name).await?.data["spec"].take();
         let found = Self {
             region: spec["region"].as_str().unwrap_or_default().to_owned(),
             regions: Vec::deserialize(&spec["regions"]).unwrap_or_default(),
             context: context.map(ToOwned::to_owned),
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
+            namespace,
+            name,
             server,
         };
         if found.region.is_empty() {

@@ -35,6 +35,12 @@ impl fmt::Debug for Server {
 }
 
 impl Server {
+    /// Splits `NAMESPACE/NAME`. A plain `NAME` is in the namespace of the kubeconfig context.
+    pub(super) fn namespace_and_name(&self, cluster: &str) -> (String, String) {
+        let (namespace, name) = cluster.split_once('/').unwrap_or((&self.namespace, cluster));
+        (namespace.to_owned(), name.to_owned())
+    }
+
     /// Reads the kubeconfig, as kubectl does.
     pub(super) async fn connect(context: Option<&str>, timeout: Duration) -> Result<Self, Failure> {
         let failed = |cause: String| {

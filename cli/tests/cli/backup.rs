@@ -82,6 +82,7 @@ async fn backup_taken_during_a_node_crash_restores_into_a_different_topology() {
     stop.store(true, Ordering::Relaxed);
     writer_task.await.unwrap();
     let created: Value = serde_json::from_slice(&created.stdout).unwrap();
+    assert_eq!(created["missing_members"], created["lacks"]);
     let missing_members: Vec<&String> = created["lacks"].as_object().unwrap().keys().collect();
     assert!(
         missing_members.iter().all(|member| *member == "node-2"),

@@ -533,7 +533,7 @@ async fn status_reports_key_availability_first_and_in_its_exit_code() {
             (json["ready"].as_bool(), json["available"].as_bool()),
             (Some(code == 0), Some(code == 0))
         );
-        assert_eq!(json["sentence"], lines[0]);
+        assert_eq!([&json["summary"], &json["sentence"]], [lines[0]; 2]);
         assert_eq!(
             json["nodes"][0]["availability"]["unreadable"],
             availability.unreadable

@@ -279,6 +279,10 @@ async fn background_tasks_are_paused_and_resumed() {
         .success()
         .text();
     assert!(has_line(&stdout, "exchange runs"), "{stdout}");
+    for name in ["gc", "reap"] {
+        let output = run_admin(&admin, &["tasks", "pause", name]).await.success();
+        assert!(has_line(&output.text(), "gc paused"));
+    }
     let unknown = run_admin(&admin, &["tasks", "pause", "sleep"]).await;
     assert!(
         unknown.code == 1 && unknown.stderr.contains("cannot pause \"sleep\""),
@@ -548,6 +552,6 @@ async fn new_cluster_and_moved_commands_activate_cloned_nodes() {
         output.contains(&format!("already serves as its member in cluster {id}")),
         "{output}"
     );
-    let output = run_admin(&first, &["moved"]).await.success().text();
+    let output = run_admin(&first, &["confirm-move"]).await.success().text();
     assert!(output.contains("now serves as its member"), "{output}");
 }

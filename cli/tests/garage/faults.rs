@@ -148,7 +148,7 @@ async fn backup_reports_a_lost_zone_and_misses_only_its_unreplicated_writes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_garbage_collected_between_backups_are_not_resurrected() {
     let garage = Garage::start().await;
-    let config = "background: {reapGraceMs: 500, reapIntervalMs: 500, exchangeIntervalMs: 1000}";
+    let config = "background: {gcGraceMs: 500, gcIntervalMs: 500, exchangeIntervalMs: 1000}";
     let old = ring_with(3, 3, 3, 16, |settings| set_node_config(settings, config)).await;
     import(&old, 0..20_000, "a", &[]).await;
     garage

@@ -60,6 +60,10 @@ fn push_fields(page: &mut Page, path: &str, object: &Value) {
     let (mut rows, mut sections) = (Vec::new(), Vec::new());
     let mut rules: Vec<String> = messages(object).map(|message| format!("- {message}")).collect();
     for (name, schema) in object["properties"].as_object().unwrap() {
+        // The glossary lists the aliases.
+        if text(&schema["description"]).starts_with("Alias of ") {
+            continue;
+        }
         let mut field = Field::default();
         if items(&object["required"]).iter().any(|required| required == name) {
             field.constraints.push("required".to_owned());

@@ -115,7 +115,7 @@ fn operator_metrics() -> Metrics {
     let recorder = dynamo_operator::telemetry::Metrics::new().unwrap();
     recorder.record_reconcile(Duration::ZERO, Some("apply"));
     recorder.set_leader(true);
-    recorder.backup_turns_missed(["shop", "demo", "nightly"], 0);
+    recorder.record_missed_backups(["shop", "demo", "nightly"], 0);
     recorder.record_data_risks(["shop", "demo"], 0, 0);
     recorder.record_blocked_expansions(["shop", "demo"], &[("MaxSizeReached", 0)]);
     let metrics = parse(&recorder.encode().unwrap());
@@ -208,24 +208,17 @@ fn rows(metrics: &Metrics, has_fixed_values: impl Fn(&str) -> bool) -> Vec<[Stri
                 code(label)
             }
         });
-        let counter = format!("{name}_total");
-        let meaning = if metrics
-            .get(&counter)
-            .is_some_and(|other| other.help == metric.help)
-        {
-            format!(
-                "Same value as {}, for compatibility with early releases",
-                code(&counter)
-            )
-        } else {
-            escape(metric.help.trim_end_matches('.')).replace("docs/limits.md", "[Limits](../limits.md)")
-        };
+        let meaning = escape(metric.help.trim_end_matches('.'));
         [
             code(name),
             metric.kind.clone(),
             labels.collect::<Vec<_>>().join("<br>"),
-            meaning,
+            meaning.replace("docs/limits.md", "[Limits](../limits.md)"),
         ]
     };
-    metrics.iter().map(row).collect()
+    // The glossary lists the aliases.
+    let standard = metrics
+        .iter()
+        .filter(|(_, metric)| !metric.help.starts_with("Alias of "));
+    standard.map(row).collect()
 }

@@ -32,7 +32,7 @@ use futures::TryStreamExt as _;
 mod churn;
 
 const NAME: &str = "no_acknowledged_write_is_lost_and_counters_are_exact";
-/// The tombstone grace period is longer than any fault; see `spec.reaping.graceSeconds`.
+/// The tombstone grace period is longer than any fault; see `spec.tombstoneGc.graceSeconds`.
 const INTERVALS: MaintenanceIntervals = MaintenanceIntervals {
     anti_entropy: 5,
     gc: 10,

@@ -3,7 +3,19 @@
 use dynamo_core::admission;
 use serde::{Deserialize, Serialize};
 
-/// Intervals and rate limits of background maintenance.
+/// Returns an error message for each setting that the configuration file has under both of its names.
+pub(super) fn alias_conflicts(file: &str) -> Vec<String> {
+    let file: serde_yaml::Value = serde_yaml::from_str(file).unwrap_or_default();
+    let is_set = |name: &str| file["background"].get(name).is_some();
+    [("gcIntervalMs", "reapIntervalMs"), ("gcGraceMs", "reapGraceMs")]
+        .into_iter()
+        .filter(|(name, alias)| is_set(name) && is_set(alias))
+        .map(|(name, alias)| format!("background.{name} and its alias {alias} are both set: remove one"))
+        .collect()
+}
+
+/// Intervals and rate limits of background maintenance. `--print-config` prints a setting that has an alias
+/// under that released name, which scripts and older nodes expect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct BackgroundConfig {
@@ -14,11 +26,13 @@ pub struct BackgroundConfig {
     /// with one other primary, so all N - 1 are covered in N - 1 intervals.
     pub exchange_interval_ms: u64,
     /// Milliseconds between scans for tombstones to garbage-collect, 10..=86400000.
-    pub reap_interval_ms: u64,
+    #[serde(alias = "reapIntervalMs", rename(serialize = "reapIntervalMs"))]
+    pub gc_interval_ms: u64,
     /// Milliseconds that a tombstone must remain unchanged on all replicas before it is garbage-collected,
     /// 100..=2592000000. Must exceed the longest request, process pause and message delay; use less than a
     /// minute only in tests.
-    pub reap_grace_ms: u64,
+    #[serde(alias = "reapGraceMs", rename(serialize = "reapGraceMs"))]
+    pub gc_grace_ms: u64,
     /// Number of entries (actors) in a key's version vector above which the entries of actors that no longer
     /// write are pruned, 4..=10000.
     pub actors_max: usize,
@@ -40,8 +54,8 @@ impl Default for BackgroundConfig {
         Self {
             hints_interval_ms: 10_000,
             exchange_interval_ms: 60_000,
-            reap_interval_ms: 300_000,
-            reap_grace_ms: 600_000,
+            gc_interval_ms: 300_000,
+            gc_grace_ms: 600_000,
             actors_max: 50,
             recovery_delay_ms: super::REQUEST_TIMEOUT_MS_MAX,
             operations_per_s_max: 5_000,
@@ -76,8 +90,8 @@ impl BackgroundConfig {
             10,
             DAY_MS,
         );
-        check_range("background.reapIntervalMs", self.reap_interval_ms, 10, DAY_MS);
-        check_range("background.reapGraceMs", self.reap_grace_ms, 100, 30 * DAY_MS);
+        check_range("background.gcIntervalMs", self.gc_interval_ms, 10, DAY_MS);
+        check_range("background.gcGraceMs", self.gc_grace_ms, 100, 30 * DAY_MS);
         check_range("background.actorsMax", self.actors_max as u64, 4, 10_000);
         check_range("background.recoveryDelayMs", self.recovery_delay_ms, 0, 600_000);
         check_range(

@@ -33,7 +33,7 @@ impl Config {
 impl BackgroundConfig {
     /// Returns the interval between a node's handshakes with each other region. Two fit between heartbeats.
     pub(crate) fn region_handshake_interval(&self) -> Duration {
-        Duration::from_millis((self.reap_grace_ms / 20).min(10_000))
+        Duration::from_millis((self.gc_grace_ms / 20).min(10_000))
     }
 
     /// Returns the interval of anti-entropy with each other region, in milliseconds.

@@ -90,7 +90,7 @@ fn every_setting_is_documented_with_its_default() {
     );
     assert!(settings.len() > 30);
     for (path, default) in settings {
-        let row = format!("| `{path}` | {default}");
+        let row = format!("| `{}` | {default}", path.replace(".reap", ".gc"));
         assert!(
             page.contains(&row),
             "docs/configuration.md has no row that begins with {row}"
@@ -129,6 +129,17 @@ fn every_setting_with_a_default_rejects_an_empty_or_null_value_by_name() {
             let error = load(&file, &[]).unwrap_err();
             assert!(error.contains(path.trim_end_matches('s')), "{file}: {error}");
         }
+    }
+}
+
+#[test]
+fn setting_can_be_given_by_its_name_or_its_alias_but_not_both() {
+    for (name, alias) in [("gcGraceMs", "reapGraceMs"), ("gcIntervalMs", "reapIntervalMs")] {
+        let config = |key| load(&format!("background: {{{key}: 500}}"), &[]).unwrap();
+        assert_eq!(config(name), config(alias));
+        assert_ne!(config(name), Config::default());
+        let error = load(&format!("background: {{{name}: 500, {alias}: 600}}"), &[]).unwrap_err();
+        assert!(error.contains(name) && error.contains(alias), "{error}");
     }
 }
 

@@ -62,7 +62,7 @@ async fn run(
     let mut report = CountBucketsResponse {
         partitions,
         waits_for: unreachable_members(&replica.cluster, rings),
-        grace_ms: replica.config.background.reap_grace_ms,
+        grace_ms: replica.config.background.gc_grace_ms,
         ..CountBucketsResponse::default()
     };
     let mut totals = Counts::new();

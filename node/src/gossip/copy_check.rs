@@ -163,8 +163,8 @@ async fn on_copy_detected(replica: &LocalReplica, inactive: &InactiveStore) {
     }
 }
 
-/// Handles `dynamoctl confirm-move`: confirms that the member has moved to this node's address, and activates the
-/// node. Returns false if the node already acts as the member.
+/// Handles `dynamoctl confirm-move`: confirms that the member has moved to this node's address, and
+/// activates the node. Returns false if the node already acts as the member.
 ///
 /// # Errors
 /// FAILED_PRECONDITION if the member still responds at its home address.

@@ -48,7 +48,7 @@ async fn compare_with(maintenance: &Arc<Maintenance>, member: &MemberId) {
         tracing::warn!("{warning}");
     }
     let local_ms = maintenance.replica.trust.read(Trust::snapshot_ms);
-    if peer_ms == 0 || !may_resurrect_keys(peer_ms, local_ms, maintenance.config.background.reap_grace_ms) {
+    if peer_ms == 0 || !may_resurrect_keys(peer_ms, local_ms, maintenance.config.background.gc_grace_ms) {
         return;
     }
     // Only anti-entropy reports resurrected keys, so run it before read repair spreads them.

@@ -26,7 +26,7 @@ pub(super) async fn decide(replica: &LocalReplica) {
     });
     let peer_states: BTreeMap<_, _> = join_all(peer_states).await.into_iter().collect();
     let was_queried = replica.trust.read(Trust::was_queried_by_rolled_back_peer);
-    let grace_ms = replica.config.background.reap_grace_ms;
+    let grace_ms = replica.config.background.gc_grace_ms;
     match replica
         .trust
         .with_recovery(|recovery| recovery.decide_rollback(&peer_states, was_queried, grace_ms))

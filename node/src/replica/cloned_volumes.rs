@@ -84,10 +84,10 @@ pub(crate) fn warning(replica: &LocalReplica) -> Option<String> {
         .chain([replica.trust.read(Trust::snapshot_ms)]);
     let timestamps: BTreeSet<u64> = timestamps.filter(|snapshot_ms| *snapshot_ms > 0).collect();
     let (oldest_ms, newest_ms) = (*timestamps.first()?, *timestamps.last()?);
-    may_resurrect_keys(oldest_ms, newest_ms, replica.config.background.reap_grace_ms).then(|| {
+    may_resurrect_keys(oldest_ms, newest_ms, replica.config.background.gc_grace_ms).then(|| {
         format!(
             "keys deleted between {} and {} may have reappeared: the volume snapshots of this cluster are \
-             further apart than background.reapGraceMs",
+             further apart than background.gcGraceMs",
             rollback::format_time(oldest_ms),
             rollback::format_time(newest_ms)
         )

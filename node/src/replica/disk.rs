@@ -13,7 +13,7 @@ impl LocalReplica {
         (disk.free_bytes < required_bytes).then(|| {
             format!(
                 "its disk has {} MiB left and writes need {} MiB: enlarge the disk, delete data \
-                 (`dynamoctl bucket list`), or delete quarantined stores (`dynamoctl set-aside`)",
+                 (`dynamoctl bucket list`), or delete quarantined stores (`dynamoctl quarantine`)",
                 disk.free_bytes / MIB,
                 required_bytes.div_ceil(MIB)
             )

@@ -26,6 +26,14 @@ mod gc;
 
 mod requests;
 
+/// The metrics that are also exported under a released name, with that alias.
+const ALIASES: [(&str, &str); 4] = [
+    ("dynamo_gc_backlog_records", "dynamo_reap_backlog_records"),
+    ("dynamo_gc_deferred_total", "dynamo_reap_deferred_total"),
+    ("dynamo_gc_lag_seconds", "dynamo_reap_lag_seconds"),
+    ("dynamo_gc_removed_total", "dynamo_reaped_total"),
+];
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClientOperation {
     Get,
@@ -206,7 +214,10 @@ impl Metrics {
         let total = |name: &'static str, text: &'static str| Total {
             last_value: AtomicU64::new(0),
             counter: totals.u64_counter(name).with_description(text).build(),
-            gauge: gauge(name, text),
+            gauge: meter
+                .u64_gauge(name)
+                .with_description(format!("Alias of {name}_total"))
+                .build(),
         };
         Ok(Self {
             requests: requests::RequestMetrics::new()?,
@@ -259,7 +270,7 @@ impl Metrics {
             ),
             pulled_bytes: labelled(
                 "dynamo_pulled_bytes",
-                "Bytes of records pulled from peers: by anti-entropy exchange, as a single page, or as ingested sorted runs",
+                "Bytes of records pulled from peers: by anti-entropy (exchange), as a small partition in one response (page), or by bulk transfer (run)",
                 &["exchange", "page", "run"].map(|method| KeyValue::new("by", method)),
             ),
             gc: gc::GcMetrics::new(&meter),
@@ -394,8 +405,7 @@ impl Metrics {
         }
     }
 
-    /// Counts the bytes of records fetched from a peer. `method` is `exchange` (anti-entropy), `page` (a
-    /// small partition in one response) or `run` (a bulk transfer of sorted records).
+    /// Counts the bytes of records fetched from a peer. `method` is `exchange`, `page` or `run`.
     pub(crate) fn record_pulled(&self, method: &'static str, bytes: u64) {
         self.pulled_bytes.add(bytes, &[KeyValue::new("by", method)]);
     }
@@ -449,6 +459,13 @@ impl Metrics {
             .build_info
             .record(1, &[KeyValue::new("release", env!("CARGO_PKG_VERSION"))]);
         let mut families = self.registry.gather();
+        for (name, alias) in ALIASES {
+            if let Some(mut family) = families.iter().find(|family| family.name() == name).cloned() {
+                family.set_name(alias.to_owned());
+                family.set_help(format!("Alias of {name}"));
+                families.push(family);
+            }
+        }
         families.extend(self.requests.gather());
         families.extend(self.activity.gather(&snapshot.bucket_sizes));
         Ok(TextEncoder::new().encode_to_string(&families)?)
@@ -470,7 +487,7 @@ mod tests {
 
     #[test]
     fn peer_series_are_removed_when_members_leave() {
-        let store: Arc<dyn Store> = Arc::new(MemoryStore::non_blocking());
+        let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
         let metrics = metrics(&store);
         let peer_series = |peers: &[(&str, bool)]| {
             let peers = peers.iter().map(|(peer, up)| ((*peer).to_owned(), *up));
@@ -491,16 +508,22 @@ mod tests {
     }
 
     #[test]
-    fn monotonic_metric_is_a_counter_and_keeps_its_legacy_name() {
-        let store: Arc<dyn Store> = Arc::new(MemoryStore::non_blocking());
+    fn alias_has_the_value_of_its_metric() {
+        let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
         let metrics = metrics(&store);
         for hints_declined in [0, 3, 3, 5] {
             let snapshot = Snapshot {
                 hints_declined,
                 ..Snapshot::default()
             };
+            metrics.gc.set_backlog(hints_declined);
             let text = metrics.encode(&snapshot).unwrap();
-            for name in ["dynamo_hints_declined_total", "dynamo_hints_declined"] {
+            for name in [
+                "dynamo_hints_declined_total",
+                "dynamo_hints_declined",
+                "dynamo_gc_backlog_records",
+                "dynamo_reap_backlog_records",
+            ] {
                 let line = format!("\n{name} {hints_declined}\n");
                 assert!(text.contains(&line), "{line} {text}");
             }

@@ -67,7 +67,7 @@ async fn cloned_volumes_wait_until_promoted_to_a_new_cluster() {
     let spec = ClusterSpec {
         configure: |config| {
             fast(config);
-            config.background.reap_grace_ms = 600_000;
+            config.background.gc_grace_ms = 600_000;
         },
         ..ClusterSpec::new(3, 3)
     };

@@ -63,11 +63,11 @@ async fn replica_that_missed_a_delete_does_not_resurrect_the_key() {
             "no GC while a member is down"
         );
     }
-    assert_eq!(cluster.metric_sum("dynamo_reaped_total", "").await, 0);
+    assert_eq!(cluster.metric_sum("dynamo_gc_removed_total", "").await, 0);
     cluster.start_node(2).await;
     wait_for_gc(&cluster, "key").await;
     until("the removal is counted", || async {
-        cluster.metric_sum("dynamo_reaped_total", "").await == 1
+        cluster.metric_sum("dynamo_gc_removed_total", "").await == 1
     })
     .await;
     cluster.wait_ready().await;
@@ -258,7 +258,7 @@ async fn expired_keys_are_collected_under_load_despite_background_throttling() {
     until("2,000 expired keys are removed while writes continue", || async {
         let first = written.fetch_add(500, std::sync::atomic::Ordering::Relaxed);
         put_expiring(&cluster, "sessions", first..first + 500).await;
-        cluster.metric_sum("dynamo_reaped_total", "").await >= 2000
+        cluster.metric_sum("dynamo_gc_removed_total", "").await >= 2000
     })
     .await;
 }
@@ -276,25 +276,25 @@ async fn backlog_metric_counts_records_blocked_by_a_stopped_member() {
             .await;
         expected += u64::from(primaries[0] != Cluster::id(2));
     }
-    let backlog = async |cluster: &Cluster| cluster.metric_sum("dynamo_reap_backlog_records", "").await;
+    let backlog = async |cluster: &Cluster| cluster.metric_sum("dynamo_gc_backlog_records", "").await;
     until("the backlog is reported", || async {
         backlog(&cluster).await == expected
     })
     .await;
     assert!(
         cluster
-            .metric_sum("dynamo_reap_deferred_total", "unreachable")
+            .metric_sum("dynamo_gc_deferred_total", "unreachable")
             .await
             >= expected
     );
     cluster.start_node(2).await;
     until("the backlog is collected", || async {
-        backlog(&cluster).await == 0 && cluster.metric_sum("dynamo_reaped_total", "").await >= 60
+        backlog(&cluster).await == 0 && cluster.metric_sum("dynamo_gc_removed_total", "").await >= 60
     })
     .await;
     cluster.pause(0, "reap", true).await;
     until("a paused collector shows as lag", || async {
-        cluster.metric(0, "dynamo_reap_lag_seconds", "").await >= 2
+        cluster.metric(0, "dynamo_gc_lag_seconds", "").await >= 2
     })
     .await;
 }
@@ -314,7 +314,7 @@ async fn bucket_with_one_replica_is_collected_without_anti_entropy() {
     cluster.set_bucket(bucket).await;
     put_expiring(&cluster, "cache", 0..50).await;
     until("all expired keys are removed", || async {
-        cluster.metric_sum("dynamo_reaped_total", "").await >= 50
+        cluster.metric_sum("dynamo_gc_removed_total", "").await >= 50
     })
     .await;
 }
@@ -368,7 +368,7 @@ async fn backdated_tombstones_are_collected_while_more_are_written() {
             ..v1::DeleteRequest::default()
         });
     }
-    let removed = || cluster.metric_sum("dynamo_reaped_total", "");
+    let removed = || cluster.metric_sum("dynamo_gc_removed_total", "");
     until("both sessions are collected", || async { removed().await == 2 }).await;
     cluster.kv(0).delete(deletes[0].clone()).await.unwrap();
     until("the first tombstone is collected", || async {

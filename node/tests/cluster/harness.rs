@@ -138,8 +138,8 @@ pub(crate) fn fast(config: &mut Config) {
     let background = &mut config.background;
     background.hints_interval_ms = 200;
     background.exchange_interval_ms = 300;
-    background.reap_interval_ms = 200;
-    background.reap_grace_ms = 500;
+    background.gc_interval_ms = 200;
+    background.gc_grace_ms = 500;
     background.recovery_delay_ms = 500;
     background.p99_target_ms = 30_000;
 }

@@ -313,7 +313,7 @@ async fn older_snapshot_is_merged_when_it_cannot_resurrect_deleted_keys() {
     let spec = ClusterSpec {
         configure: |config| {
             no_repair(config);
-            config.background.reap_grace_ms = 600_000;
+            config.background.gc_grace_ms = 600_000;
         },
         ..ClusterSpec::new(3, 3)
     };

@@ -286,14 +286,11 @@ async fn keys_deleted_during_a_cut_never_return_and_a_rolled_back_region_is_reje
     eu.delete("key", count).await;
     eu.wait_graces(3).await;
     assert_eq!(
-        eu.metric_sum("dynamo_reaped_total", "").await,
+        eu.metric_sum("dynamo_gc_removed_total", "").await,
         0,
         "us has not consented"
     );
-    assert_eq!(
-        eu.metric_sum("dynamo_reap_backlog_records", "").await,
-        count as u64
-    );
+    assert_eq!(eu.metric_sum("dynamo_gc_backlog_records", "").await, count as u64);
     heal(&eu, &us);
     for site in [&eu, &us] {
         wait_collected(site, "key", count).await;

@@ -65,7 +65,7 @@ fn disable_background_work(config: &mut Config) {
     const DAY_MS: u64 = 86_400_000;
     config.background.hints_interval_ms = DAY_MS / 24;
     config.background.exchange_interval_ms = DAY_MS;
-    config.background.reap_interval_ms = DAY_MS;
+    config.background.gc_interval_ms = DAY_MS;
     config.limits.peer_timeout_ms = 30_000;
     config.limits.request_timeout_ms = 30_000;
 }

@@ -53,8 +53,8 @@ fn fast(config: &mut Config) {
     let background = &mut config.background;
     background.hints_interval_ms = 300;
     background.exchange_interval_ms = 1000;
-    background.reap_interval_ms = 300;
-    background.reap_grace_ms = 1000;
+    background.gc_interval_ms = 300;
+    background.gc_grace_ms = 1000;
     // No request in these tests takes longer than this.
     background.recovery_delay_ms = 2000;
     background.p99_target_ms = 30_000;

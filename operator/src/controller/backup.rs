@@ -73,7 +73,7 @@ pub async fn reconcile<A: Admin>(
         };
         context
             .metrics
-            .backup_turns_missed([&namespace, cluster, &cached.name_any()], missed_runs);
+            .record_missed_backups([&namespace, cluster, &cached.name_any()], missed_runs);
     }
     let api =
         Api::<DynamoBackup>::namespaced(context.client.clone(), &cached.namespace().unwrap_or_default());

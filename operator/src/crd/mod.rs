@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 pub use auto_expand::AutoExpand;
 pub use backup::Restore;
 pub use cors::Cors;
+pub use gc::{Reaping, TombstoneGc};
 pub use pods::{
     ClientService, HostAntiAffinity, ImagePullPolicy, Placement, ResourceAmounts, Resources, ServiceType,
     TaintEffect, Toleration, TolerationOperator,
@@ -41,6 +42,7 @@ pub mod conditions;
 mod cors;
 pub mod defaults;
 pub mod definition;
+mod gc;
 mod pods;
 pub mod quantity;
 mod regions;
@@ -186,6 +188,12 @@ mod ui;
         "region cannot be changed, because the other regions know this cluster by that name: check that the \
          manifest is meant for this Kubernetes cluster"
     ).field_path(".region"),
+    validation = Rule::new("!has(self.tombstoneGc) || !has(self.tombstoneGc.intervalSeconds) || self.reaping.intervalSeconds in [300, self.tombstoneGc.intervalSeconds]").message(
+        "tombstoneGc.intervalSeconds and its alias reaping.intervalSeconds must not differ: remove the alias"
+    ).field_path(".tombstoneGc.intervalSeconds"),
+    validation = Rule::new("!has(self.tombstoneGc) || !has(self.tombstoneGc.graceSeconds) || self.reaping.graceSeconds in [600, self.tombstoneGc.graceSeconds]").message(
+        "tombstoneGc.graceSeconds and its alias reaping.graceSeconds must not differ: remove the alias"
+    ).field_path(".tombstoneGc.graceSeconds"),
 )]
 pub struct DynamoClusterSpec {
     /// Number of members (storage nodes) in the ring, 1 to 100 and at least replication.factor. Default: 3.
@@ -235,6 +243,9 @@ pub struct DynamoClusterSpec {
     #[serde(default)]
     pub anti_entropy: AntiEntropy,
     /// Tombstone garbage collection: when nodes remove the records of deleted keys from disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tombstone_gc: Option<TombstoneGc>,
+    /// Alias of tombstoneGc, for the fields that are not set there.
     #[serde(default)]
     pub reaping: Reaping,
     /// Container image of the nodes, 1 to 512 characters, such as registry.example.net/dynamo-node:0.1.0.
@@ -583,23 +594,6 @@ pub struct AntiEntropy {
     #[serde(default = "defaults::anti_entropy_interval_seconds")]
     #[schemars(range(min = 1, max = 86_400))]
     pub interval_seconds: i32,
-}
-
-/// Tombstone garbage collection: when nodes remove the records of deleted keys from disk.
-#[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Reaping {
-    /// Seconds between scans for removable tombstones, 1 to 86400. Default: 300. A tombstone is the record
-    /// that marks a key as deleted. A change causes a rolling restart.
-    #[serde(default = "defaults::reaping_interval_seconds")]
-    #[schemars(range(min = 1, max = 86_400))]
-    pub interval_seconds: i32,
-    /// Grace period in seconds for which a tombstone must be unchanged on all replicas before it is removed,
-    /// 1 to 2592000 (30 days). Default: 600. It must be longer than any request, process pause or message
-    /// delay; use less than 60 only in tests. A change causes a rolling restart.
-    #[serde(default = "defaults::reaping_grace_seconds")]
-    #[schemars(range(min = 1, max = 2_592_000))]
-    pub grace_seconds: i32,
 }
 
 /// Limits that each node enforces.

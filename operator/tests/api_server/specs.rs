@@ -70,6 +70,7 @@ async fn invalid_specs_are_rejected_with_helpful_messages() {
         (json!({"durability": {"mode": "never"}}), &["spec.durability.mode", "\"every\", \"interval\", \"oneOfN\", \"buffered\""]),
         (json!({"hints": {"bytesMax": -1}}), &["spec.hints.bytesMax", "greater than or equal to 0"]),
         (json!({"antiEntropy": {"intervalSeconds": 0}}), &["spec.antiEntropy.intervalSeconds", "greater than or equal to 1"]),
+        (json!({"tombstoneGc": {"graceSeconds": 90}, "reaping": {"graceSeconds": 60}}), &["spec.tombstoneGc.graceSeconds", "must not differ"]),
         (json!({"reaping": {"graceSeconds": 0}}), &["spec.reaping.graceSeconds", "greater than or equal to 1"]),
         (json!({"durability": {"intervalMs": 0}}), &["spec.durability.intervalMs", "greater than or equal to 1"]),
         (json!({"image": "not an image"}), &["spec.image", "must be a reference such as"]),

@@ -418,8 +418,8 @@ impl Knobs {
         let background = &mut config.background;
         background.hints_interval_ms = 500;
         background.exchange_interval_ms = self.exchange_interval_ms;
-        background.reap_interval_ms = 1000;
-        background.reap_grace_ms = self.grace_ms;
+        background.gc_interval_ms = 1000;
+        background.gc_grace_ms = self.grace_ms;
         background.actors_max = self.actors_max;
         background.recovery_delay_ms = self.message_lifetime_ms();
         if let Some(per_s) = self.background_per_s {

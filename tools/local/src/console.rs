@@ -141,7 +141,7 @@ impl Console {
             }
             Ok(Command::Apply(action, target)) => targets::apply(rings, action, &target)
                 .await
-                .map(|()| print_line(action.confirmation(&target))),
+                .map(|()| print_line(action.confirmation(&target, self.interactive))),
         };
         if let Err(error) = result {
             output::print_error(&error);

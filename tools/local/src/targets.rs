@@ -17,10 +17,12 @@ pub(crate) enum Action {
 
 impl Action {
     /// Returns the line to print after the action has succeeded.
-    pub(crate) fn confirmation(self, target: &str) -> String {
+    pub(crate) fn confirmation(self, target: &str, is_interactive: bool) -> String {
         match self {
             Self::Kill => format!("killed {target}"),
             Self::Stop => format!("stopped {target}"),
+            Self::Start if is_interactive => format!("started {target}"),
+            // The client libraries' test fixtures wait for exactly this line.
             Self::Start => format!("{target} runs and serves"),
             Self::Pause => format!("paused {target}"),
             Self::Resume => format!("resumed {target}"),
@@ -74,6 +76,12 @@ fn resolve<'a>(regions: &[&str], target: &'a str) -> Result<(Range<usize>, &'a s
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn start_confirmation_keeps_its_released_text_for_programs() {
+        assert_eq!(Action::Start.confirmation("all", true), "started all");
+        assert_eq!(Action::Start.confirmation("all", false), "all runs and serves");
+    }
 
     #[test]
     fn targets_name_their_region_only_if_there_are_regions() {

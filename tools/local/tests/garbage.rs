@@ -21,7 +21,7 @@ use dynamo_local::LocalRing;
 use dynamo_test_cluster::{ProcessCluster, client, http_get, set_node_config};
 use tokio::task::JoinSet;
 
-const CONFIG: &str = "background: {reapGraceMs: 10000, reapIntervalMs: 5000}";
+const CONFIG: &str = "background: {gcGraceMs: 10000, gcIntervalMs: 5000}";
 const TTL: Duration = Duration::from_secs(5);
 /// More than the nodes admit at once, so that the background throttle is at its minimum.
 const WRITERS: u64 = 1000;
@@ -100,7 +100,7 @@ async fn disk_usage_levels_off_under_sustained_writes_of_expiring_keys() {
         ticks.tick().await;
         let sample = Sample {
             written: written.load(Relaxed),
-            removed: metric(&ring, "dynamo_reaped_total"),
+            removed: metric(&ring, "dynamo_gc_removed_total"),
             disk_bytes: disk_bytes(ring.dir()),
         };
         println!(
@@ -110,7 +110,7 @@ async fn disk_usage_levels_off_under_sustained_writes_of_expiring_keys() {
             sample.removed,
             sample.disk_bytes >> 20,
             metric(&ring, "dynamo_background_operations_per_second") / 3,
-            metric(&ring, "dynamo_reap_deferred_total"),
+            metric(&ring, "dynamo_gc_deferred_total"),
         );
         samples.push(sample);
     }

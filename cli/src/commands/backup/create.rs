@@ -51,11 +51,11 @@ pub(super) async fn create(
     let started_at = Instant::now();
     let recipients = Recipients::load(&options.encrypt_to, &options.encrypt_to_file);
     let recipients = recipients.map_err(|error| to_failure("cannot create a backup", &error))?;
-    let repository = open_repository(&options.place, options.credentials, true, output).await?;
+    let repository = open_repository(&options.destination, options.credentials, true, output).await?;
     let checked = repository.check_new_destination().await;
     checked.map_err(|error| to_failure("cannot create a backup", &error))?;
     #[cfg(unix)]
-    restrict_new_files(&options.place);
+    restrict_new_files(&options.destination);
     let cluster = Cluster::discover(global).await?;
     cluster.check_reachable().await?;
     let cluster_id = values::show_cluster_id(&cluster.layout().cluster_id);
@@ -287,7 +287,7 @@ impl BackupJob<'_> {
                 .unwrap_or_else(|_| lease_id.to_owned()),
             Err(_) => lease_id.to_owned(),
         };
-        let command = resume_command(&self.options.place, &lease_id, &backup);
+        let command = resume_command(&self.options.destination, &lease_id, &backup);
         let hint = format!("progress is kept for a day; to resume: {command}");
         AttemptError {
             failure: attempt_error

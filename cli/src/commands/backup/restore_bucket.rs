@@ -20,8 +20,8 @@ use dynamo_client::{Client, Context, Error, Found, PutEntry, ReadOptions, Typed,
 use dynamo_core::{
     bucket::Conflict,
     crdt::ValueView,
-    is_mutant,
     listing::Position,
+    mutant,
     version::{KeyState, Stamp},
     visibility,
 };
@@ -242,8 +242,8 @@ pub(super) async fn restore_bucket(
     let number = source.name.number;
     let json = json!({
         "number": number, "id": source.name.id, "bucket": bucket, "into": into, "restored": total.restored,
-        "left_alone": total.existing, "gone": total.gone, "damaged": total.damage, "omitted": total.omitted.len(),
-        "too_large": total.too_large,
+        "existing": total.existing, "left_alone": total.existing, "gone": total.gone, "damaged": total.damage,
+        "omitted": total.omitted.len(), "too_large": total.too_large,
     });
     output.print(&json, |_| {
         let existing = match total.existing {
@@ -323,7 +323,9 @@ async fn prepare_bucket(
     else {
         return Ok((conflict_rule(&backup_policy), conflict_rule(&backup_policy)));
     };
-    if existing.is_none() && (is_mutant("RestoreSetsPolicy") || is_unused(&admin, into, output).await?) {
+    let is_new = existing.is_none() && is_unused(&admin, into, output).await?;
+    mutant!("RestoreSetsPolicy", let is_new = existing.is_none());
+    if is_new {
         if let Err(failure) = set_bucket(&admin, backup_policy.clone()).await {
             if (
                 backup_policy.replicas,

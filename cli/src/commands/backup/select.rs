@@ -5,7 +5,7 @@ use dynamo_backup::{
     BackupName,
     repository::{Repository, Selector},
 };
-use dynamo_core::{is_mutant, types::digest_u64};
+use dynamo_core::{mutant, types::digest_u64};
 use dynamo_proto::admin::{RestoringResponse, restoring_response::Stage};
 use dynamo_proto::backup_error::CONFLICTING_RESTORE;
 
@@ -63,10 +63,11 @@ pub(super) async fn select_backup(
         .map_err(|error| super::to_failure(format!("cannot list the backups in {destination}"), &error))?;
     let in_progress = names.iter().find(|name| id(name) == current.restore_id);
     let is_selected = |name: &BackupName| match &selector {
-        Selector::Latest => !is_mutant("LatestLookedUpAgain"),
+        Selector::Latest => true,
         Selector::Number(number, id) => name.number == *number && id.as_ref().is_none_or(|id| name.id == *id),
     };
     let can_resume = stage != Stage::CalledOff;
+    mutant!("LatestLookedUpAgain", let can_resume = can_resume && !matches!(selector, Selector::Latest));
     let is_same_destination = current
         .backup
         .starts_with(&format!("{}/", repository.destination.display_address()));

@@ -161,7 +161,7 @@ pub(crate) fn transition_json(transition: &TransitionResponse) -> Value {
         })
     });
     json!({
-        "under_way": in_progress,
+        "in_progress": in_progress, "under_way": in_progress,
         "base": { "epoch": transition.base_epoch, "hash": hash(transition.base_hash), "members": transition.base_members },
         "next": next,
         "step": in_progress.then_some(&transition.step), "waits_for": transition.waits_for,

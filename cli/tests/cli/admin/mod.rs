@@ -418,7 +418,7 @@ impl Admin for FakeAdmin {
             operations: 7,
         };
         Ok(Response::new(TasksResponse {
-            tasks: vec![task("hints"), task("exchange")],
+            tasks: vec![task("hints"), task("exchange"), task("reap")],
             foreground_p99_us: 2500,
             operations_per_s: 400,
         }))
@@ -429,7 +429,7 @@ impl Admin for FakeAdmin {
         request: Request<PauseTaskRequest>,
     ) -> Result<Response<PauseTaskResponse>, Status> {
         let request = request.into_inner();
-        if !["hints", "exchange"].contains(&request.name.as_str()) {
+        if !["hints", "exchange", "reap"].contains(&request.name.as_str()) {
             return Err(Status::not_found("no task has this name"));
         }
         let mut paused = self.paused.lock().unwrap();

@@ -60,7 +60,7 @@ impl InactiveStore {
             format!(
                 "copy: this store is a copy of the data of {member}, which runs elsewhere (last address: \
                  {home}) in cluster {cluster_id}. Run `dynamoctl new-cluster` to form a separate cluster from \
-                 the copies, or stop the original and run `dynamoctl moved` to replace it with this node"
+                 the copies, or stop the original and run `dynamoctl confirm-move` to replace it with this node"
             )
         } else {
             format!("moving: checking whether {member} is still running at its previous address {home}")

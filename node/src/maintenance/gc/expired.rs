@@ -44,7 +44,7 @@ pub(super) async fn drop_values(maintenance: &Maintenance) {
             };
             let (wall_ms, grace_ms) = (
                 cluster.clock.expired_until_ms(),
-                maintenance.config.background.reap_grace_ms,
+                maintenance.config.background.gc_grace_ms,
             );
             // A record without siblings has no age, and the backlog metric counts it at once.
             let expired = page

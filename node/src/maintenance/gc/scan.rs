@@ -47,9 +47,9 @@ const IN_FLIGHT_ROUNDS: usize = 32;
 /// credit, which lets the scan bypass the background throttle.
 const CREDIT_POLL: Duration = Duration::from_millis(50);
 
-/// Runs the tombstone garbage collection loop, pausing for `background.reapIntervalMs` before each scan.
+/// Runs the tombstone garbage collection loop, pausing for `background.gcIntervalMs` before each scan.
 pub(crate) async fn run(maintenance: Arc<Maintenance>) {
-    let interval_ms = maintenance.config.background.reap_interval_ms;
+    let interval_ms = maintenance.config.background.gc_interval_ms;
     let metrics = &maintenance.metrics.gc;
     metrics.set_next_scan(interval_ms);
     let mut mark_ages = MarkAges::default();
@@ -188,8 +188,8 @@ impl Scan {
         let candidates = entries.into_iter().filter_map(|(key, state)| {
             let (target, replacement) =
                 gc::collection_target(&state, wall_ms, settings.actors_max, &retired)?;
-            let is_overdue = gc::is_overdue(&state, wall_ms, settings.reap_grace_ms);
-            if self.maintenance.replica.records.garbage.quiet_ms(Some(&state)) < settings.reap_grace_ms {
+            let is_overdue = gc::is_overdue(&state, wall_ms, settings.gc_grace_ms);
+            if self.maintenance.replica.records.garbage.quiet_ms(Some(&state)) < settings.gc_grace_ms {
                 self.backlog += u64::from(is_overdue);
                 return None;
             }

@@ -93,7 +93,7 @@ async fn advance(replica: &Arc<LocalReplica>, elapsed_ms: u64) -> Result<(), Fai
     }
     let settings = regions.settings();
     let names = settings.as_ref().map(|settings| &settings.names);
-    let grace_ms = replica.config.background.reap_grace_ms;
+    let grace_ms = replica.config.background.gc_grace_ms;
     let is_beat_due = regions.heartbeats.lock().is_due(clock::monotonic_ms(), grace_ms);
     let remotes: Vec<_> = regions
         .links()

@@ -25,17 +25,17 @@ impl GcMetrics {
     pub(super) fn new(meter: &Meter) -> Self {
         let counter = |name, text| meter.u64_counter(name).with_description(text).build();
         let metrics = Self {
-            removed: counter("dynamo_reaped", "Deleted and expired records removed, and version vectors truncated"),
-            deferred: counter("dynamo_reap_deferred", "Removals that a member refused; a later scan retries them"),
+            removed: counter("dynamo_gc_removed", "Deleted and expired records removed, and version vectors truncated"),
+            deferred: counter("dynamo_gc_deferred", "Removals that a member refused; a later scan retries them"),
             backlog: meter
-                .u64_gauge("dynamo_reap_backlog_records")
+                .u64_gauge("dynamo_gc_backlog_records")
                 .with_description("Deleted and expired records, older than two grace periods, that the latest scan could not remove")
                 .build(),
             due_ms: Arc::new(AtomicU64::new(u64::MAX)),
         };
         let due_ms = Arc::clone(&metrics.due_ms);
         meter
-            .u64_observable_gauge("dynamo_reap_lag_seconds")
+            .u64_observable_gauge("dynamo_gc_lag_seconds")
             .with_description("Seconds since a garbage collection scan was due that has not completed")
             .with_callback(move |gauge| {
                 gauge.observe(
@@ -71,7 +71,7 @@ impl GcMetrics {
         self.backlog.record(records, &[]);
     }
 
-    /// Records that the next garbage collection scan is due in `interval_ms`. `dynamo_reap_lag_seconds`
+    /// Records that the next garbage collection scan is due in `interval_ms`. `dynamo_gc_lag_seconds`
     /// counts from that time.
     pub(crate) fn set_next_scan(&self, interval_ms: u64) {
         self.due_ms.store(clock::monotonic_ms() + interval_ms, Relaxed);

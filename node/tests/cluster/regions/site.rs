@@ -38,7 +38,7 @@ pub(super) const GRACE_MS: u64 = 4000;
 
 pub(super) fn configure(config: &mut Config) {
     fast(config);
-    config.background.reap_grace_ms = GRACE_MS;
+    config.background.gc_grace_ms = GRACE_MS;
     config.background.operations_per_s_max = 100_000;
     config.regions.listen = Some("127.0.0.1:0".parse().unwrap());
 }
@@ -52,7 +52,7 @@ pub(super) fn notifications_only(config: &mut Config) {
 /// Like [`notifications_only`], with the default grace period.
 pub(super) fn long_grace(config: &mut Config) {
     notifications_only(config);
-    config.background.reap_grace_ms = Config::default().background.reap_grace_ms;
+    config.background.gc_grace_ms = Config::default().background.gc_grace_ms;
 }
 
 pub(super) fn spec(nodes: usize, configure: fn(&mut Config)) -> ClusterSpec {

@@ -19,6 +19,8 @@ pub(super) fn config(cluster: &ValidatedCluster) -> Result<String, serde_yaml::E
         names::nodes_service(&cluster.name),
         cluster.namespace
     );
+    let (gc_interval_s, gc_grace_s) = spec.gc_interval_and_grace_seconds();
+    // Use the settings' released names: older nodes know no others, and a new text would restart the pods.
     let mut config = json!({
         "seeds": [seeds],
         "replication": {"readQuorum": cluster.read_quorum, "writeQuorum": cluster.write_quorum},
@@ -35,8 +37,8 @@ pub(super) fn config(cluster: &ValidatedCluster) -> Result<String, serde_yaml::E
         "background": {
             "hintsIntervalMs": milliseconds(spec.hints.interval_seconds),
             "exchangeIntervalMs": milliseconds(spec.anti_entropy.interval_seconds),
-            "reapIntervalMs": milliseconds(spec.reaping.interval_seconds),
-            "reapGraceMs": milliseconds(spec.reaping.grace_seconds),
+            "reapIntervalMs": milliseconds(gc_interval_s),
+            "reapGraceMs": milliseconds(gc_grace_s),
         },
         "limits": {
             "valueBytesMax": spec.limits.value_bytes_max,

@@ -193,8 +193,8 @@ fn shorten_intervals(config: &mut Config) {
     let background = &mut config.background;
     background.hints_interval_ms = 500;
     background.exchange_interval_ms = 1000;
-    background.reap_interval_ms = 1000;
-    background.reap_grace_ms = 60_000;
+    background.gc_interval_ms = 1000;
+    background.gc_grace_ms = 60_000;
     background.recovery_delay_ms = 500;
     background.p99_target_ms = 30_000;
     config.shutdown_grace_s = 10;

@@ -5,7 +5,7 @@ use std::{cmp::Reverse, time::Duration};
 
 use bytes::Bytes;
 use dynamo_client::{Client, Context, Error, Found, MapUpdate, OpId, PutEntry, Typed, WriteOptions, Written};
-use dynamo_core::{crdt::OPERATION_PARTS_MAX, is_mutant, types::KeyHash};
+use dynamo_core::{crdt::OPERATION_PARTS_MAX, mutant, types::KeyHash};
 
 use super::{BackedUpKey, Plain, put_plain};
 use crate::{
@@ -77,9 +77,10 @@ impl Creator<'_> {
         let (empty, expiry_ms) = (Context::none(), first.expires_at_ms);
         let put = async || {
             let value = first.value.clone();
-            if is_mutant("RestoreOverwrites") {
-                return self.client.put_with(key, value, &empty, &options).await;
-            }
+            mutant!(
+                "RestoreOverwrites",
+                return self.client.put_with(key, value, &empty, &options).await
+            );
             let put = self.client.put_if_until(key, value, &empty, &options, expiry_ms);
             put.await
         };

@@ -1,8 +1,8 @@
-//! Arguments of `set-aside`, which lists and deletes quarantined stores.
+//! Arguments of `quarantine`, which lists and deletes quarantined stores.
 
 use clap::{Args, Subcommand};
 
-/// List or delete quarantined (set-aside) stores
+/// List or delete quarantined stores
 ///
 /// A node quarantines its store if the store is corrupt, or older than writes that the node has acknowledged.
 /// The node then recovers its data from the other members. It keeps up to three quarantined stores, and
@@ -11,20 +11,20 @@ use clap::{Args, Subcommand};
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  dynamoctl set-aside                       # lists each store with its size, time and reason
-  dynamoctl set-aside --all
-  dynamoctl set-aside delete set-aside-1")]
-pub(crate) struct SetAside {
+  dynamoctl quarantine                      # lists each store with its size, time and reason
+  dynamoctl quarantine --all
+  dynamoctl quarantine delete set-aside-1")]
+pub(crate) struct Quarantine {
     /// Query every member known to the node, each at its own admin address
     #[arg(long)]
     pub(crate) all: bool,
     #[command(subcommand)]
-    pub(crate) action: Option<SetAsideAction>,
+    pub(crate) action: Option<QuarantineAction>,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum SetAsideAction {
-    Delete(SetAsideDelete),
+pub(crate) enum QuarantineAction {
+    Delete(QuarantineDelete),
 }
 
 /// Delete quarantined stores on one node, after confirmation
@@ -33,10 +33,10 @@ pub(crate) enum SetAsideAction {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  dynamoctl set-aside delete set-aside-1
-  dynamoctl set-aside delete --yes          # all quarantined stores on the node
-  dynamoctl set-aside delete --yes --admin cart-b-0.cart-nodes:7702")]
-pub(crate) struct SetAsideDelete {
+  dynamoctl quarantine delete set-aside-1
+  dynamoctl quarantine delete --yes         # all quarantined stores on the node
+  dynamoctl quarantine delete --yes --admin cart-b-0.cart-nodes:7702")]
+pub(crate) struct QuarantineDelete {
     /// Name of the store, such as set-aside-1 [default: all quarantined stores on the node]
     #[arg(value_name = "STORE", value_parser = crate::values::target_name)]
     pub(crate) store: Option<String>,
