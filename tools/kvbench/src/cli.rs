@@ -1,10 +1,6 @@
 //! The command line.
 
-mod benchmarks;
-
-pub(crate) use benchmarks::{Join, Paper, Restart, Scenario};
-
-use std::{path::PathBuf, str::FromStr, time::Duration};
+use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
@@ -24,7 +20,7 @@ const NETWORK_CACHE_MIB: u32 = 16;
 /// Default number of warm-up operations on the network volume, which is enough to fill the small caches.
 const NETWORK_WARM_UP: u64 = 20_000;
 
-/// Measures the cost of an operation in Dynamo, in other stores, and in bare RocksDB.
+/// Measures the cost of an operation in Dynamo and in Cassandra.
 ///
 /// The main metric is the total server CPU time per operation, which depends little on other load on the
 /// machine. Everything runs on loopback, in temporary directories.
@@ -37,16 +33,14 @@ pub(crate) struct Cli {
 
 const EXAMPLES: &str = "\
 Examples:
-  kvbench run --target ours --workload put --closed 64
-  kvbench run --target ours --workload a --rate 2000 --secs 120 --json ours.json --svg ours.svg
-  kvbench run --target ours --workload put --then get --durability synced --volume network --dist uniform
-  kvbench pair --a ours --b cassandra --workload get,put,f --durability synced --conflict siblings
-  kvbench pair --a ours --b ours --b-node-binary old/dynamo-node --workload put-if,put-if-new
-  kvbench pair --a ours --route client --b ours --b-route random --nodes 6 --metric mean,p999
-  kvbench join
-  kvbench paper --out results
+  kvbench run --target dynamo --workload put --closed 64
+  kvbench run --target dynamo --workload a --rate 2000 --secs 120 --json dynamo.json
+  kvbench run --target dynamo --workload put --then get --durability synced --volume network --dist uniform
+  kvbench pair --a dynamo --b cassandra --workload get,put,f --durability synced --conflict siblings
+  kvbench pair --a dynamo --b dynamo --b-node-binary old/dynamo-node --workload put-if,put-if-new
+  kvbench pair --a dynamo --route client --b dynamo --b-route random --nodes 6 --metric mean,p999
+  kvbench restart --records 1000000
 
-In arguments and output, `ours` is Dynamo, and a `peer` is another store.
 Exit code: 0 if the benchmark produced a result, otherwise 1.";
 
 #[derive(Debug, Subcommand)]
@@ -55,18 +49,8 @@ pub(crate) enum Command {
     Run(Run),
     /// Compare two systems: measure them alternately, several times, and print the ratio of a metric
     Pair(Pair),
-    /// Compare Dynamo's latency during a node join and hinted handoff with its baseline latency
-    Join(Join),
     /// Compare Dynamo with another store: time from kill -9 of a node to its first get, and memory usage
     Restart(Restart),
-    /// Repeat and plot the measurements of the Dynamo paper, on the local disk and on a network volume
-    Paper(Paper),
-    /// Benchmark RocksDB in this process; the job and the results are JSON
-    #[command(hide = true)]
-    DriveStore {
-        /// The job, as JSON
-        job: String,
-    },
 }
 
 /// Options shared by all benchmarks: the servers, the data set and the measurement.
@@ -81,9 +65,9 @@ pub(crate) struct Bench {
     /// Which Dynamo node coordinates a request
     #[arg(long, value_enum, default_value_t = Route::Owner)]
     pub(crate) route: Route,
-    /// How Dynamo resolves concurrent writes [default: lww; siblings for the workload siblings]
-    #[arg(long, value_enum)]
-    pub(crate) conflict: Option<Conflict>,
+    /// How Dynamo resolves concurrent writes
+    #[arg(long, value_enum, default_value_t = Conflict::Lww)]
+    pub(crate) conflict: Conflict,
     /// Key distribution of the workload
     #[arg(long, value_enum, default_value_t = Distribution::Zipf)]
     pub(crate) dist: Distribution,
@@ -134,7 +118,7 @@ pub(crate) struct Bench {
     /// Seconds to measure the CPU usage of idle servers; 0 assumes that they use none
     #[arg(long, default_value_t = 10.0, value_name = "S", value_parser = seconds)]
     pub(crate) idle_secs: f64,
-    /// CPU cores that other processes may use; a pair or round that exceeds this is discarded
+    /// CPU cores that other processes may use; a pair that exceeds this is discarded
     #[arg(long, default_value_t = 0.3, value_name = "CORES", value_parser = cores)]
     pub(crate) foreign_max: f64,
     /// Directory for the files of the servers [default: a temporary directory, removed at the end]
@@ -175,9 +159,6 @@ pub(crate) struct Run {
     pub(crate) secs: f64,
     #[command(flatten)]
     pub(crate) bench: Bench,
-    /// File to write a plot of the latencies to, as SVG
-    #[arg(long, value_name = "FILE")]
-    pub(crate) svg: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
@@ -201,20 +182,14 @@ pub(crate) struct Pair {
     /// Seconds of each run
     #[arg(long, default_value_t = 25.0, value_name = "S", value_parser = seconds)]
     pub(crate) secs: f64,
-    /// Number of operations in flight, or `best` to search for each system's most efficient concurrency
-    #[arg(long, default_value = "64", value_name = "TASKS|best")]
-    pub(crate) closed: Concurrency,
-    /// Like --closed, for system a only
-    #[arg(long, value_name = "TASKS|best")]
-    pub(crate) a_closed: Option<Concurrency>,
-    /// Like --closed, for system b only
-    #[arg(long, value_name = "TASKS|best")]
-    pub(crate) b_closed: Option<Concurrency>,
+    /// Number of operations in flight
+    #[arg(long, default_value_t = 64, value_name = "TASKS", value_parser = clap::value_parser!(u32).range(1..=4096))]
+    pub(crate) closed: u32,
     /// Operations per second for latency metrics [default: half of the slower system's closed-loop
     /// throughput]
     #[arg(long, value_name = "PER_S", value_parser = rate)]
     pub(crate) rate: Option<f64>,
-    /// Use TLS for the servers and the client of system a, which must be ours or etcd
+    /// Use TLS for the servers and the client of system a, which must be Dynamo
     #[arg(long)]
     pub(crate) a_tls: bool,
     /// Like --route, for system b only; use it to compare two Dynamo configurations
@@ -234,9 +209,18 @@ pub(crate) struct Pair {
     pub(crate) one_at_a_time: bool,
     #[command(flatten)]
     pub(crate) bench: Bench,
-    /// File to write a plot of the ratios of the first metric to, as SVG
-    #[arg(long, value_name = "FILE")]
-    pub(crate) svg: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Restart {
+    /// Number of rounds; each kills one node of each system
+    #[arg(long, visible_alias = "pairs", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    pub(crate) rounds: u32,
+    /// System to compare Dynamo with
+    #[arg(long, value_enum, default_value_t = Kind::Cassandra)]
+    pub(crate) peer: Kind,
+    #[command(flatten)]
+    pub(crate) bench: Bench,
 }
 
 /// The metric that is compared.
@@ -263,13 +247,6 @@ pub(crate) enum Metric {
     P999,
 }
 
-/// The number of operations in flight.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Concurrency {
-    Tasks(u32),
-    Best,
-}
-
 impl Metric {
     /// Returns true for latency metrics, which are measured in an open loop.
     pub(crate) fn is_latency(self) -> bool {
@@ -292,20 +269,6 @@ impl Metric {
     }
 }
 
-impl FromStr for Concurrency {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if text == "best" {
-            return Ok(Self::Best);
-        }
-        let tasks = text.parse().ok().filter(|tasks| (1..=4096).contains(tasks));
-        tasks
-            .map(Self::Tasks)
-            .ok_or_else(|| "expected a number from 1 to 4096, or `best`".to_owned())
-    }
-}
-
 impl Bench {
     pub(crate) fn plan(&self, workload: Workload) -> Plan {
         Plan {
@@ -318,16 +281,12 @@ impl Bench {
         }
     }
 
-    pub(crate) fn shape(&self, workload: Workload) -> SystemConfig {
-        let implied = match workload {
-            Workload::Siblings => Conflict::Siblings,
-            _ => Conflict::Lww,
-        };
+    pub(crate) fn shape(&self) -> SystemConfig {
         SystemConfig {
             nodes: self.nodes,
             durability: self.durability,
             route: self.route,
-            conflict: self.conflict.unwrap_or(implied),
+            conflict: self.conflict,
             threads: self.threads,
             background: self.background,
             tls: false,
@@ -466,29 +425,22 @@ mod tests {
             Ok(Command::Run(run)) => Some(run.pacing.pace()),
             _ => None,
         };
-        assert_eq!(pace("kvbench run --target ours"), Some(Pace::Closed(64)));
+        assert_eq!(pace("kvbench run --target dynamo"), Some(Pace::Closed(64)));
         assert_eq!(
-            pace("kvbench run --target ours --closed 3"),
+            pace("kvbench run --target dynamo --closed 3"),
             Some(Pace::Closed(3))
         );
         assert_eq!(
-            pace("kvbench run --target ours --rate 50.5"),
+            pace("kvbench run --target dynamo --rate 50.5"),
             Some(Pace::Rate(50.5))
         );
-        assert_eq!(pace("kvbench run --target ours --rate 50 --closed 3"), None);
-        assert_eq!(pace("kvbench run --target ours --rate 0"), None);
-    }
-
-    #[test]
-    fn concurrency_parses_as_a_positive_number_or_best() {
-        assert_eq!("best".parse(), Ok(Concurrency::Best));
-        assert_eq!("256".parse(), Ok(Concurrency::Tasks(256)));
-        assert!("0".parse::<Concurrency>().is_err() && "x".parse::<Concurrency>().is_err());
+        assert_eq!(pace("kvbench run --target dynamo --rate 50 --closed 3"), None);
+        assert_eq!(pace("kvbench run --target dynamo --rate 0"), None);
     }
 
     #[test]
     fn last_value_of_a_repeated_flag_wins() {
-        let line = "kvbench run --target ours --secs 120 --records 1 --secs 5";
+        let line = "kvbench run --target dynamo --secs 120 --records 1 --secs 5";
         let Ok(Command::Run(run)) = parse(line).map(|cli| cli.command) else {
             panic!("scripts/bench relies on repeated flags");
         };
@@ -497,29 +449,21 @@ mod tests {
 
     #[test]
     fn incompatible_metrics_cannot_be_mixed() {
-        let pair = |metrics: &str| match parse(&format!("kvbench pair --a ours --b ours --metric {metrics}"))
-            .map(|cli| cli.command)
-        {
-            Ok(Command::Pair(pair)) => pair,
-            other => panic!("{other:?}"),
-        };
-        let table2 = pair("mean,p999");
-        assert_eq!(table2.metric, [Metric::Mean, Metric::P999]);
-        assert!(table2.is_latency().unwrap());
-        assert_eq!(table2.workload(), Workload::A);
+        let pair =
+            |metrics: &str| match parse(&format!("kvbench pair --a dynamo --b dynamo --metric {metrics}"))
+                .map(|cli| cli.command)
+            {
+                Ok(Command::Pair(pair)) => pair,
+                other => panic!("{other:?}"),
+            };
+        let latencies = pair("mean,p999");
+        assert_eq!(latencies.metric, [Metric::Mean, Metric::P999]);
+        assert!(latencies.is_latency().unwrap());
+        assert_eq!(latencies.workload(), Workload::A);
         assert!(!pair("put-per-cpu").is_latency().unwrap());
         assert_eq!(pair("put-per-cpu,cpu-per-put").workload(), Workload::Put);
         assert!(pair("mean,cpu-per-put").is_latency().is_err());
         assert!(pair("put-per-cpu --workload put,f").stages().is_err());
         assert!(pair("put-per-cpu,get-per-cpu --workload a").stages().is_err());
-    }
-
-    #[test]
-    fn siblings_workload_uses_the_siblings_conflict_policy() {
-        let Ok(Command::Run(run)) = parse("kvbench run --target ours").map(|cli| cli.command) else {
-            panic!("the command line should parse");
-        };
-        assert_eq!(run.bench.shape(Workload::Put).conflict, Conflict::Lww);
-        assert_eq!(run.bench.shape(Workload::Siblings).conflict, Conflict::Siblings);
     }
 }

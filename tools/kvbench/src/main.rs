@@ -1,10 +1,9 @@
-//! `kvbench` measures the cost of an operation in Dynamo and in other stores. `docs/performance.md` describes
+//! `kvbench` measures the cost of an operation in Dynamo and in Cassandra. `docs/performance.md` describes
 //! the method.
 //!
 //! Modules in reading order: [`system`] defines a system under test, which `servers` and `target` implement.
-//! `storage_bench` measures RocksDB without servers. `load` generates requests, and `measure` and
-//! `stats` turn runs into results. [`testbed`] is a running system with its records. `commands` and `report`
-//! tie everything together.
+//! `load` generates requests, and `measure` and `stats` turn runs into results. [`testbed`] is a running
+//! system with its records. `commands` and `report` tie everything together.
 
 mod testbed;
 
@@ -13,8 +12,6 @@ mod rng;
 mod cli;
 
 mod commands;
-
-mod storage_bench;
 
 mod load;
 

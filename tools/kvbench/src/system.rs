@@ -6,7 +6,6 @@ use anyhow::{Result, bail};
 use bytes::Bytes;
 use clap::ValueEnum;
 use dynamo_client::Context;
-use dynamo_local::LocalRing;
 use futures::future::BoxFuture;
 use serde::Serialize;
 
@@ -47,36 +46,30 @@ pub(crate) trait Target: Send + Sync {
     }
 }
 
-/// Counts of the reads that found a key, by the number of versions that they returned.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+/// The reads that found a key, and the total number of versions that they returned.
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct SiblingCounts {
-    /// Reads that returned one, two, three, and four or more versions.
-    pub(crate) reads: [u64; 4],
-    /// Total number of versions returned.
-    pub(crate) versions: u64,
+    reads: u64,
+    versions: u64,
 }
 
 impl SiblingCounts {
     pub(crate) fn record(&mut self, versions: usize) {
-        self.reads[versions.clamp(1, self.reads.len()) - 1] += 1;
+        self.reads += 1;
         self.versions += versions as u64;
     }
 
     /// Returns the reads between `self` and `later`.
     pub(crate) fn until(self, later: Self) -> Self {
         Self {
-            reads: std::array::from_fn(|index| later.reads[index] - self.reads[index]),
+            reads: later.reads - self.reads,
             versions: later.versions - self.versions,
         }
     }
 
-    pub(crate) fn total(self) -> u64 {
-        self.reads.iter().sum()
-    }
-
     /// Returns the mean number of versions per read, or `None` without reads.
     pub(crate) fn mean(self) -> Option<f64> {
-        (self.total() > 0).then(|| self.versions as f64 / self.total() as f64)
+        (self.reads > 0).then(|| self.versions as f64 / self.reads as f64)
     }
 }
 
@@ -96,13 +89,12 @@ pub(crate) enum Durability {
 }
 
 impl Durability {
-    /// Distinguishes `Synced` from `Written`, the only modes of the other stores. `Kind::check` rejects the
-    /// rest for them.
+    /// Distinguishes `Synced` from `Written`, the only modes of Cassandra. `Kind::check` rejects the rest.
     pub(crate) fn is_synced(self) -> bool {
         self == Self::Synced
     }
 
-    /// Returns true if the other stores also support this mode.
+    /// Returns true if Cassandra also supports this mode.
     pub(crate) fn is_common(self) -> bool {
         matches!(self, Self::Written | Self::Synced)
     }
@@ -124,7 +116,7 @@ pub(crate) enum Route {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Conflict {
-    /// The last write wins, as in all the other stores except Garage.
+    /// The last write wins, as in Cassandra.
     Lww,
     /// Concurrent values are kept as siblings; a put passes the context of the last operation on its key, or
     /// reads the key first if another put is using that context.
@@ -156,7 +148,7 @@ pub(crate) struct SystemConfig {
     pub(crate) threads: Option<u16>,
     /// Dynamo only.
     pub(crate) background: Background,
-    /// Whether the servers and the client use TLS. Dynamo and etcd only.
+    /// Whether the servers and the client use TLS. Dynamo only.
     pub(crate) tls: bool,
     /// Dynamo only.
     pub(crate) volume: Volume,
@@ -169,23 +161,6 @@ impl SystemConfig {
     }
 }
 
-#[cfg(test)]
-impl SystemConfig {
-    /// Returns the default three-node configuration.
-    pub(crate) fn three_nodes(durability: Durability) -> Self {
-        Self {
-            nodes: 3,
-            durability,
-            route: Route::Owner,
-            conflict: Conflict::Lww,
-            threads: None,
-            background: Background::Default,
-            tls: false,
-            volume: Volume::Local,
-        }
-    }
-}
-
 /// Running servers, which are killed on drop.
 pub(crate) trait Servers: Send {
     /// Returns the PIDs of all server processes, whose CPU time and memory are measured.
@@ -195,19 +170,13 @@ pub(crate) trait Servers: Send {
     fn connect(&self) -> BoxFuture<'_, Result<Arc<dyn Target>>>;
 
     /// Returns a client that connects only to the server with the given index, counted from 0.
-    fn connect_to(&self, _: usize) -> BoxFuture<'_, Result<Arc<dyn Target>>> {
-        Box::pin(async { bail!("this system does not support connecting to a single server") })
-    }
+    fn connect_to(&self, index: usize) -> BoxFuture<'_, Result<Arc<dyn Target>>>;
 
     /// Kills a server with SIGKILL and waits for it to exit.
-    fn kill(&mut self, _: usize) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async { bail!("this system does not support killing and restarting a server") })
-    }
+    fn kill(&mut self, index: usize) -> BoxFuture<'_, Result<()>>;
 
     /// Restarts a killed server on its existing files, without waiting for it to be ready.
-    fn restart(&mut self, _: usize) -> Result<()> {
-        bail!("this system does not support killing and restarting a server")
-    }
+    fn restart(&mut self, index: usize) -> Result<()>;
 
     /// Switches the simulated network volume on or off. Servers start on the local disk.
     fn set_volume(&self, volume: Volume) -> Result<()> {
@@ -215,17 +184,6 @@ pub(crate) trait Servers: Send {
             Volume::Local => Ok(()),
             Volume::Network => bail!("this system does not support the simulated network volume"),
         }
-    }
-
-    /// Applies the route and the durability of `shape`, and keeps the data. A change of the durability
-    /// restarts the servers. The route applies to clients that connect later.
-    fn reconfigure(self: Box<Self>, _: SystemConfig) -> BoxFuture<'static, Result<Box<dyn Servers>>> {
-        Box::pin(async { bail!("this system does not support reconfiguration") })
-    }
-
-    /// Returns the Dynamo cluster, for admin requests, or `None` for other systems.
-    fn ring(&self) -> Option<&LocalRing> {
-        None
     }
 
     /// Describes the guarantee of an acknowledged write, for the report.
@@ -248,7 +206,7 @@ mod tests {
             counts.record(versions);
         }
         let interval = earlier.until(counts);
-        assert_eq!((interval.reads, interval.mean()), ([2, 0, 1, 1], Some(3.0)));
+        assert_eq!((interval.reads, interval.mean()), (4, Some(3.0)));
         assert_eq!(counts.until(counts).mean(), None);
     }
 }

@@ -8,7 +8,6 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use dynamo_local::LocalRing;
 use serde::Serialize;
 use tempfile::TempDir;
 use tokio::time::sleep;
@@ -19,7 +18,7 @@ use crate::{
         drive::{self, Pace, StopCondition, drive},
         recorder::{Latency, Recorder, latency},
         warm::{WarmUp, warm_up},
-        workload::{Distribution, Load, Workload},
+        workload::{Load, Workload},
     },
     measure::{
         Clocks, Cores,
@@ -30,11 +29,8 @@ use crate::{
     servers::Kind,
     stats::median,
     system::{Servers, SiblingCounts, SystemConfig, Target},
-    volume::Volume,
 };
 
-/// Duration of a closed-loop run that determines a system's throughput.
-pub(crate) const PROBE_DURATION: Duration = Duration::from_secs(10);
 /// Number of samples into which the idle measurement is split, to get a confidence interval.
 const IDLE_SAMPLES: u32 = 5;
 /// CPU usage per server, in cores, below which the servers have finished their compactions.
@@ -99,7 +95,6 @@ pub(crate) struct RunResult {
     pub(crate) memory: Vec<Memory>,
     /// Mean number of values per read; 1 without siblings.
     pub(crate) siblings_per_read: Option<f64>,
-    /// `None` for bare RocksDB.
     pub(crate) storage: Option<StorageUse>,
     /// Hedged requests: client requests beyond one per operation.
     pub(crate) hedges: Option<u64>,
@@ -146,42 +141,16 @@ impl TestBed {
     /// Switches to `workload` and warms up again. Does nothing if the workload is unchanged.
     pub(crate) async fn switch_to(&mut self, workload: Workload, bench: &Bench) -> Result<()> {
         if workload != self.load.plan.workload {
-            self.set_workload(workload, self.load.plan.distribution);
+            self.load = self.load.followed_by(workload);
             self.settle(bench).await?;
-            self.warm_up(bench).await?;
+            self.warm = warm(self.kind, &self.target, &self.load, &self.pids, bench).await?;
         }
         Ok(())
     }
 
-    /// Warms the servers up for the current workload.
-    pub(crate) async fn warm_up(&mut self, bench: &Bench) -> Result<()> {
-        self.warm = warm(self.kind, &self.target, &self.load, &self.pids, bench).await?;
-        Ok(())
-    }
-
-    /// Switches the workload without a warm-up.
-    pub(crate) fn set_workload(&mut self, workload: Workload, distribution: Distribution) {
-        self.load = self.load.followed_by(workload, distribution);
-    }
-
-    /// Switches the simulated network volume on or off. The servers must have been started with it.
-    pub(crate) fn set_volume(&self, volume: Volume) -> Result<()> {
-        self.servers.set_volume(volume)
-    }
-
-    /// Applies the route and the durability of `shape`, and connects a new client. Keeps the records.
-    pub(crate) async fn reconfigure(mut self, shape: SystemConfig) -> Result<Self> {
-        drop(self.target);
-        self.servers = self.servers.reconfigure(shape).await?;
-        self.target = self.servers.connect().await.context("cannot reconnect")?;
-        self.pids = self.servers.pids();
-        self.shape = shape;
-        Ok(self)
-    }
-
     /// Waits until the servers have finished the compactions of earlier writes, which would otherwise count
     /// as idle CPU usage or as the cost of the next workload.
-    pub(crate) async fn settle(&self, bench: &Bench) -> Result<()> {
+    async fn settle(&self, bench: &Bench) -> Result<()> {
         if bench.settle().is_zero() {
             return Ok(());
         }
@@ -234,21 +203,10 @@ impl TestBed {
         elapsed: Duration,
         bystanders: &[u32],
     ) -> Result<RunResult> {
-        self.measure_until(pace, StopCondition::Elapsed(elapsed), bystanders)
-            .await
-    }
-
-    /// Like [`Self::measure`], with an arbitrary stop condition.
-    pub(crate) async fn measure_until(
-        &self,
-        pace: Pace,
-        until: StopCondition,
-        bystanders: &[u32],
-    ) -> Result<RunResult> {
         let (siblings, hedges) = (self.siblings(), self.target.hedges());
         let written_before = written_bytes(&self.pids);
         let before = Clocks::read(&self.pids, bystanders)?;
-        let recorder = self.drive(pace, until).await?;
+        let recorder = self.drive(pace, StopCondition::Elapsed(elapsed)).await?;
         let cores = before.until(&Clocks::read(&self.pids, bystanders)?);
         Ok(RunResult {
             load_average: load_average()?,
@@ -280,26 +238,11 @@ impl TestBed {
     }
 
     /// Returns the reads since the client connected. The counts are zero for a system without siblings.
-    pub(crate) fn siblings(&self) -> SiblingCounts {
+    fn siblings(&self) -> SiblingCounts {
         self.target.siblings().unwrap_or_default()
     }
 
-    /// Returns the request rate: `requested` if set, or else the fraction `share` of the throughput of a
-    /// closed loop with 64 tasks.
-    pub(crate) async fn choose_rate(&self, requested: Option<f64>, share: f64) -> Result<f64> {
-        if let Some(rate) = requested {
-            return Ok(rate);
-        }
-        let result = self.measure(Pace::Closed(64), PROBE_DURATION, &[]).await?;
-        let rate = share * result.operations_per_s;
-        log_progress(&format!(
-            "{}: {:.0} operations/s in a closed loop; using a rate of {rate:.0}/s",
-            self.kind, result.operations_per_s
-        ));
-        Ok(rate)
-    }
-
-    /// Runs the current workload without measuring the servers, which may therefore exit during the run.
+    /// Runs the current workload without measuring the servers.
     pub(crate) async fn drive(&self, pace: Pace, until: StopCondition) -> Result<Recorder> {
         drive(&self.target, &self.load, pace, until).await
     }
@@ -312,12 +255,6 @@ impl TestBed {
     /// Returns each server's current memory usage.
     pub(crate) fn memory(&self) -> Result<Vec<Memory>> {
         memory(&self.pids)
-    }
-
-    /// Returns the Dynamo cluster, for admin requests. Fails for other systems.
-    pub(crate) fn ring(&self) -> Result<&LocalRing> {
-        let ring = self.servers.ring();
-        ring.with_context(|| format!("{} is not a Dynamo cluster", self.kind))
     }
 
     /// Kills one server with SIGKILL.

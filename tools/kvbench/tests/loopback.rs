@@ -49,8 +49,8 @@ fn number(value: &Value, path: &str) -> f64 {
 fn run_produces_a_complete_report() {
     // Not in the system's temporary directory, because writes to a tmpfs do not count as disk writes.
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let line =
-        "run --target ours --workload f --then put --rate 200 --secs 1 --nodes 2 --svg run.svg --dir .";
+    // `ours` is an alias of `dynamo`, and its name in the JSON report.
+    let line = "run --target ours --workload f --then put --rate 200 --secs 1 --nodes 2 --dir .";
     let (report, _) = kvbench(&dir, line);
     assert_eq!(
         json!([report["command"], report["target"]]),
@@ -82,15 +82,14 @@ fn run_produces_a_complete_report() {
         number(puts, "/storage/disk_bytes") > 2.0 * 100.0 * 1024.0,
         "{puts}"
     );
-    assert!(read(&dir, "run.svg").ends_with("</svg>\n"));
 }
 
 #[test]
 fn pair_measures_put_and_get_metrics_under_their_own_workloads() {
     let dir = tempfile::tempdir().unwrap();
-    let line = "pair --a ours --b ours --metric put-per-cpu,get-per-cpu,cpu-per-put --one-at-a-time --pairs 1 \
-                --secs 0.3 --nodes 1 --closed 8 --svg pair.svg";
-    let (report, _) = kvbench(&dir, line);
+    let line = "pair --a dynamo --b dynamo --metric put-per-cpu,get-per-cpu,cpu-per-put --one-at-a-time --pairs 1 \
+                --secs 0.3 --nodes 1 --closed 8";
+    let (report, stdout) = kvbench(&dir, line);
     let (puts, gets) = (&report["outcomes"][0], &report["outcomes"][1]);
     let metrics = |outcome: &Value| -> Value {
         let results = outcome["results"].as_array().unwrap();
@@ -106,7 +105,7 @@ fn pair_measures_put_and_get_metrics_under_their_own_workloads() {
             |outcome: &Value| ["reads", "writes"].map(|kind| !outcome["pairs"][0][side][kind].is_null());
         assert_eq!([has(puts), has(gets)], [[false, true], [true, false]]);
     }
-    assert!(read(&dir, "pair.svg").contains("put-per-cpu of ours (a) / ours (b)"));
+    assert!(stdout.contains("| dynamo (a) | dynamo (b) |"), "{stdout}");
 }
 
 #[test]
@@ -122,7 +121,7 @@ fn pair_runs_each_workload_with_the_default_settings_on_two_binaries() {
     fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).unwrap();
     let workloads = ["get", "put", "f", "put-if", "put-if-new"];
     let line = format!(
-        "pair --a ours --b ours --b-node-binary other-node --workload {} --durability synced \
+        "pair --a dynamo --b dynamo --b-node-binary other-node --workload {} --durability synced \
          --conflict siblings --pairs 1 --secs 0.3 --nodes 1 --closed 8",
         workloads.join(",")
     );
@@ -146,7 +145,7 @@ fn pair_runs_each_workload_with_the_default_settings_on_two_binaries() {
 fn network_volume_delays_the_reads_and_syncs_of_a_node() {
     let dir = tempfile::tempdir().unwrap();
     let run =
-        "run --target ours --nodes 1 --volume network --durability synced --warm-up 0 --rate 50 --secs 1";
+        "run --target dynamo --nodes 1 --volume network --durability synced --warm-up 0 --rate 50 --secs 1";
     // 128 MiB of values, so that most are in table files instead of memtables.
     let reads = "--workload get --read-latency-ms 100 --records 4096 --value-bytes 32768 --cache-mib 1 \
                  --dist uniform";
@@ -161,52 +160,21 @@ fn network_volume_delays_the_reads_and_syncs_of_a_node() {
 fn unsupported_options_are_rejected_before_any_server_starts() {
     let dir = tempfile::tempdir().unwrap();
     for (flags, message) in [
-        ("--volume network", "--volume network is not supported for etcd"),
+        (
+            "--volume network",
+            "--volume network is not supported for cassandra",
+        ),
         (
             "--workload get,put-if",
-            "conditional puts are not supported for etcd",
+            "conditional puts are not supported for cassandra",
         ),
     ] {
-        let output = execute(&dir, &format!("pair --a ours --b etcd {flags}"));
+        let output = execute(&dir, &format!("pair --a dynamo --b cassandra {flags}"));
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success(), "{stderr}");
         assert!(
             stderr.contains(message) && !stderr.contains("starting"),
             "{stderr}"
         );
-    }
-}
-
-#[test]
-fn paper_reports_and_plots_the_selected_scenarios_on_both_volumes() {
-    let dir = tempfile::tempdir().unwrap();
-    let line = "paper --out out --scenarios steady,buffered,node-down --nodes 4 --rate 100 --secs 0.5 \
-                --sync-latency-ms 50";
-    let (report, stdout) = kvbench(&dir, line);
-    let samples = report["samples"].as_array().unwrap();
-    let runs: Value = samples
-        .iter()
-        .map(|sample| json!([sample["scenario"], sample["volume"]]))
-        .collect();
-    let expected = ["buffered", "steady", "node-down"].map(|name| [[name, "local"], [name, "network"]]);
-    assert_eq!(runs, json!(expected.concat()));
-    let steady = &samples[3];
-    // The nodes were restarted with synced writes, and are still on the simulated volume.
-    assert!(number(steady, "/writes/p50_us") >= 50e3, "{steady}");
-    assert!(
-        number(steady, "/siblings/reads/0") > 0.0 && number(steady, "/node_requests/3") > 0.0,
-        "{steady}"
-    );
-    assert!(stdout.contains("| one node down | network |"), "{stdout}");
-    assert_eq!(read(&dir, "out/paper.md").trim(), stdout.trim());
-    for plot in [
-        "latency",
-        "buffering",
-        "imbalance",
-        "efficiency",
-        "siblings",
-        "coordination",
-    ] {
-        assert!(read(&dir, &format!("out/paper-{plot}.svg")).ends_with("</svg>\n"));
     }
 }

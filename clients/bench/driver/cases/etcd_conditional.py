@@ -58,9 +58,9 @@ def run(flags: Namespace, report: Report) -> None:
             "per second": [[cost.per_second for cost in each] for each in rounds],
             "per server CPU-second": [[1e6 / cost.server_us for cost in each] for each in rounds],
         }
-        for metric, (ours, theirs) in metrics.items():
-            ratios = [a / b for a, b in zip(ours, theirs, strict=True)]
-            report.row(operation, metric, *map(_median_and_range, (ours, theirs, ratios)))
+        for metric, (dynamo_values, etcd_values) in metrics.items():
+            ratios = [a / b for a, b in zip(dynamo_values, etcd_values, strict=True)]
+            report.row(operation, metric, *map(_median_and_range, (dynamo_values, etcd_values, ratios)))
 
 
 def _median_and_range(values: Sequence[float]) -> str:

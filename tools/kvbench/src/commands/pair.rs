@@ -6,21 +6,23 @@ use anyhow::{Result, ensure};
 use serde::Serialize;
 use serde_json::json;
 
-use super::{best, rounds::BenchmarkResult};
+use super::rounds::BenchmarkResult;
 use crate::{
-    cli::{self, Concurrency, Metric},
+    cli::{self, Metric},
     load::{
         drive::{Pace, StopCondition},
         warm::WarmUp,
         workload::Workload,
     },
-    report::{self, svg},
+    report,
     system::SystemConfig,
-    testbed::{PROBE_DURATION, RunResult, TestBed, log_progress},
+    testbed::{RunResult, TestBed, log_progress},
 };
 
 /// Request rate, as a fraction of the slower system's closed-loop throughput.
 const RATE_SHARE: f64 = 0.5;
+/// Duration of the closed-loop run that determines a system's throughput.
+const PROBE_DURATION: Duration = Duration::from_secs(10);
 /// Unmeasured load after a system is resumed. For 2 s after a pause, a Dynamo node treats every write as a
 /// possible retry, which costs more or fails.
 const RAMP_UP: Duration = Duration::from_secs(3);
@@ -105,7 +107,6 @@ pub(crate) async fn run(options: &cli::Pair) -> Result<()> {
         println!("{}\n", report::results(&idle));
     }
     println!("{}", report::summary::pair_summary(&names, &outcomes));
-    report::write(options.svg.as_deref(), || plot(&names, &outcomes[0]))?;
     if options.one_at_a_time {
         a.resume().await?;
         b.resume().await?;
@@ -142,11 +143,11 @@ async fn measure_pairs(
     b: &TestBed,
     metrics: &[Metric],
 ) -> Result<Vec<Pair>> {
-    let paces = paces(options, a, b).await?;
+    let pace = pace(options, a, b).await?;
     let mut pairs = Vec::new();
     for number in 1..=options.pairs {
-        let result_a = measure(options, a, b, paces[0]).await?;
-        let result_b = measure(options, b, a, paces[1]).await?;
+        let result_a = measure(options, a, b, pace).await?;
+        let result_b = measure(options, b, a, pace).await?;
         let pair = Pair::new(result_a, result_b, metrics, options.bench.foreign_max);
         let ratios: Vec<String> = pair
             .compared
@@ -163,23 +164,6 @@ async fn measure_pairs(
     Ok(pairs)
 }
 
-/// Plots the ratios of the first metric.
-fn plot(names: &[String; 2], outcome: &Outcome) -> String {
-    let first = outcome.results.first();
-    let metric = first.map_or("", |result| &result.name);
-    let point = |pair: &Pair| {
-        let ratio = pair
-            .compared
-            .first()
-            .map_or(f64::NAN, |comparison| comparison.ratio);
-        (ratio, pair.dropped.is_none())
-    };
-    let points: Vec<(f64, bool)> = outcome.pairs.iter().map(point).collect();
-    let interval = first.and_then(|result| result.value);
-    let title = format!("{metric} of {} / {}", names[0], names[1]);
-    svg::ratios(&title, &points, interval)
-}
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Side {
     A,
@@ -187,7 +171,7 @@ enum Side {
 }
 
 fn shape(options: &cli::Pair, side: Side) -> SystemConfig {
-    let shape = options.bench.shape(options.workload());
+    let shape = options.bench.shape();
     match side {
         Side::A => SystemConfig {
             tls: options.a_tls,
@@ -260,12 +244,9 @@ async fn run_exclusively<T>(
     result
 }
 
-/// Returns the load patterns of systems a and b.
-async fn paces(options: &cli::Pair, a: &TestBed, b: &TestBed) -> Result<[Pace; 2]> {
-    let closed = [
-        closed_loop_pace(options, options.a_closed, a, b).await?,
-        closed_loop_pace(options, options.b_closed, b, a).await?,
-    ];
+/// Returns the load pattern of both systems.
+async fn pace(options: &cli::Pair, a: &TestBed, b: &TestBed) -> Result<Pace> {
+    let closed = Pace::Closed(options.closed);
     if !options.is_latency()? {
         return Ok(closed);
     }
@@ -273,35 +254,17 @@ async fn paces(options: &cli::Pair, a: &TestBed, b: &TestBed) -> Result<[Pace; 2
         rate
     } else {
         let result_a = run_exclusively(options, a, async || {
-            a.measure(closed[0], PROBE_DURATION, &b.pids).await
+            a.measure(closed, PROBE_DURATION, &b.pids).await
         })
         .await?;
         let result_b = run_exclusively(options, b, async || {
-            b.measure(closed[1], PROBE_DURATION, &a.pids).await
+            b.measure(closed, PROBE_DURATION, &a.pids).await
         })
         .await?;
         RATE_SHARE * result_a.operations_per_s.min(result_b.operations_per_s)
     };
     log_progress(&format!("request rate for both systems: {rate:.0} operations/s"));
-    Ok([Pace::Rate(rate); 2])
-}
-
-async fn closed_loop_pace(
-    options: &cli::Pair,
-    requested: Option<Concurrency>,
-    bed: &TestBed,
-    other: &TestBed,
-) -> Result<Pace> {
-    Ok(Pace::Closed(match requested.unwrap_or(options.closed) {
-        Concurrency::Tasks(tasks) => tasks,
-        Concurrency::Best => {
-            let steps = run_exclusively(options, bed, async || {
-                best::steps(bed, PROBE_DURATION, &other.pids).await
-            })
-            .await?;
-            steps[best::best(&steps)?].0
-        }
-    }))
+    Ok(Pace::Rate(rate))
 }
 
 impl Pair {

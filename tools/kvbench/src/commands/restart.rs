@@ -14,6 +14,7 @@ use super::rounds::{Benchmark, Round, Section, measure, publish};
 use crate::{
     cli,
     load::workload::Workload,
+    servers::Kind,
     system::Target,
     testbed::{TestBed, log_progress},
 };
@@ -25,6 +26,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the first successful read.
 const RESTART_TIMEOUT: Duration = Duration::from_mins(5);
 
+// These are also field names in the JSON report, where Dynamo is called `ours`.
 const DYNAMO_DOWNTIME: &str = "ours, s from kill -9 to the first get";
 const PEER_DOWNTIME: &str = "peer, s from kill -9 to the first get";
 const DYNAMO_MIB: &str = "ours, MiB (PSS)";
@@ -32,22 +34,22 @@ const PEER_MIB: &str = "peer, MiB (PSS)";
 
 const RESTART: [Benchmark; 1] = [Benchmark {
     name: "restart-time",
-    description: "time from kill -9 of a node to its first successful get, ours / peer",
+    description: "time from kill -9 of a node to its first successful get, dynamo / peer",
     compute: |round| round.ratio(DYNAMO_DOWNTIME, PEER_DOWNTIME),
 }];
 
 const MEMORY: [Benchmark; 1] = [Benchmark {
     name: "memory",
-    description: "memory of a node (PSS) with all records loaded and warm, ours / peer",
+    description: "memory of a node (PSS) with all records loaded and warm, dynamo / peer",
     compute: |round| round.ratio(DYNAMO_MIB, PEER_MIB),
 }];
 
 pub(crate) async fn run(options: &cli::Restart) -> Result<()> {
     let bench = &options.bench;
-    let shape = bench.shape(Workload::A);
+    let shape = bench.shape();
     options.peer.check(shape, &[])?;
     let mut beds = [
-        TestBed::prepare(crate::servers::Kind::Ours, shape, Workload::A, bench).await?,
+        TestBed::prepare(Kind::Dynamo, shape, Workload::A, bench).await?,
         TestBed::prepare(options.peer, shape, Workload::A, bench).await?,
     ];
     let memory = memory(&beds)?;
@@ -65,7 +67,7 @@ pub(crate) async fn run(options: &cli::Restart) -> Result<()> {
     })
     .await?;
     let note = format!(
-        "ours: {}\n{} (peer): {}\n{} records; each round kills one node per system while the other system is paused",
+        "dynamo: {}\n{} (peer): {}\n{} records; each round kills one node per system while the other system is paused",
         beds[0].guarantee(),
         options.peer,
         beds[1].guarantee(),

@@ -10,15 +10,15 @@ use crate::{
     cli::Bench,
     report,
     stats::{Interval, bootstrap},
-    testbed::{RunResult, log_progress},
+    testbed::log_progress,
 };
 
 /// The measurements of one round, by name.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Round {
     pub(crate) figures: BTreeMap<String, f64>,
-    /// The reason why the round is discarded, if it is.
-    pub(crate) dropped: Option<String>,
+    /// Always `null` in the JSON report: no round is discarded.
+    pub(crate) dropped: (),
 }
 
 /// A benchmark, with the function that computes its value from a round.
@@ -57,35 +57,11 @@ impl Round {
     pub(crate) fn ratio(&self, a: &str, b: &str) -> Option<f64> {
         Some(self.get(a)? / self.get(b)?).filter(|ratio| ratio.is_finite())
     }
-
-    /// Marks the round as discarded if the run is invalid or other processes used more than `foreign_max`
-    /// cores.
-    pub(crate) fn check(&mut self, run: &str, figures: &RunResult, foreign_max: f64) {
-        let foreign = figures.cores.foreign;
-        let void = figures
-            .void
-            .as_ref()
-            .map(|reason| format!("{run} is invalid: {reason}"));
-        let disturbed =
-            || (foreign > foreign_max).then(|| format!("{run}: other processes used {foreign:.2} cores"));
-        self.dropped = self.dropped.take().or(void).or_else(disturbed);
-    }
-
-    /// Records the latencies of a run, if it has any.
-    pub(crate) fn record_latency(&mut self, run: &str, figures: &RunResult) {
-        if let Some(latency) = &figures.latency {
-            self.set(format!("{run}, samples"), latency.samples as f64);
-            self.set(format!("{run}, p50 us"), latency.p50_us);
-            self.set(format!("{run}, p99 us"), latency.p99_us);
-            self.set(format!("{run}, p99.9 us"), latency.p999_us);
-        }
-    }
 }
 
 impl Benchmark {
     pub(crate) fn summarize(&self, rounds: &[Round]) -> BenchmarkResult {
-        let valid = rounds.iter().filter(|round| round.dropped.is_none());
-        let ratios: Vec<f64> = valid.filter_map(self.compute).collect();
+        let ratios: Vec<f64> = rounds.iter().filter_map(self.compute).collect();
         BenchmarkResult::new(self.name, self.description, &ratios)
     }
 }
@@ -100,17 +76,15 @@ impl BenchmarkResult {
     }
 }
 
-/// Runs `count` rounds, numbered from 1, and prints whether each is valid.
+/// Runs `count` rounds, numbered from 1.
 pub(crate) async fn measure(
     count: u32,
     mut round: impl AsyncFnMut(u32) -> Result<Round>,
 ) -> Result<Vec<Round>> {
     let mut rounds = Vec::new();
     for number in 1..=count {
-        let round = round(number).await?;
-        let dropped = round.dropped.as_deref().unwrap_or("valid");
-        log_progress(&format!("round {number}: {dropped}"));
-        rounds.push(round);
+        log_progress(&format!("round {number}"));
+        rounds.push(round(number).await?);
     }
     Ok(rounds)
 }
@@ -147,9 +121,7 @@ pub(crate) fn publish(command: &str, bench: &Bench, metadata: Value, sections: &
     }
     report::write_json(bench.json.as_deref(), command, report)?;
     match missing {
-        Some(name) => {
-            None.with_context(|| format!("no result for {name}: no valid round, see the reasons above"))
-        }
+        Some(name) => None.with_context(|| format!("no result for {name}: no round has a finite ratio")),
         None => Ok(()),
     }
 }
@@ -172,10 +144,8 @@ mod tests {
     }
 
     #[test]
-    fn result_ignores_dropped_rounds() {
-        let mut disturbed = round(90.0, 1.0);
-        disturbed.dropped = Some("a: other processes used 0.50 cores".to_owned());
-        let results = BENCHMARK.summarize(&[round(3.0, 2.0), disturbed, round(3.0, 2.0)]);
+    fn result_is_computed_from_the_ratio_of_each_round() {
+        let results = BENCHMARK.summarize(&[round(3.0, 2.0), round(6.0, 4.0)]);
         let ratio = results.value.unwrap();
         assert!((ratio.low - 1.5).abs() < 1e-9 && (ratio.high - 1.5).abs() < 1e-9);
     }

@@ -7,13 +7,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, future, stream};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::{
     runtime::Handle,
-    sync::{Semaphore, mpsc, watch},
+    sync::{Semaphore, mpsc},
     time::{sleep, timeout},
 };
 
@@ -26,8 +26,6 @@ use crate::system::Target;
 /// Timeout for the operations in flight at the end of an open loop. Operations that exceed it count as
 /// failed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum duration of an open loop.
-const DURATION_MAX: Duration = Duration::from_hours(1);
 /// Maximum write attempts per record during the initial load.
 const LOAD_ATTEMPTS: u32 = 10;
 /// Delay between write attempts during the initial load.
@@ -49,8 +47,6 @@ pub(crate) enum StopCondition {
     Elapsed(Duration),
     /// After this many operations in total. Closed loop only.
     Operations(u64),
-    /// When the channel's value becomes true, or after an hour. Open loop only.
-    Signal(watch::Receiver<bool>),
 }
 
 impl Display for Pace {
@@ -77,18 +73,9 @@ pub(crate) async fn drive(
             run_closed_loop(target, load, tasks, total.div_ceil(u64::from(tasks)), None).await
         }
         (Pace::Rate(rate), StopCondition::Elapsed(elapsed)) => {
-            let (_stop_tx, stop_rx) = watch::channel(false);
-            run_open_loop(target, load, rate, elapsed, stop_rx).await
+            run_open_loop(target, load, rate, elapsed).await
         }
-        (Pace::Rate(rate), StopCondition::Signal(stop_rx)) => {
-            run_open_loop(target, load, rate, DURATION_MAX, stop_rx).await
-        }
-        (Pace::Closed(_), StopCondition::Signal(_)) => {
-            bail!("a closed loop must stop after a duration or an operation count")
-        }
-        (Pace::Rate(_), StopCondition::Operations(_)) => {
-            bail!("an open loop must stop after a duration or on a signal")
-        }
+        (Pace::Rate(_), StopCondition::Operations(_)) => bail!("an open loop must stop after a duration"),
     }
 }
 
@@ -165,7 +152,6 @@ async fn run_open_loop(
     load: &Arc<Load>,
     rate: f64,
     elapsed: Duration,
-    stop_rx: watch::Receiver<bool>,
 ) -> Result<Recorder> {
     let count = (rate * elapsed.as_secs_f64()) as u64;
     if count == 0 || count > u64::from(u32::MAX) {
@@ -191,9 +177,6 @@ async fn run_open_loop(
             let mut source = load.source(load.streams(1));
             let start_time = Instant::now();
             for number in 0..count {
-                if *stop_rx.borrow() {
-                    return number;
-                }
                 let due = start_time + Duration::from_secs_f64(number as f64 / rate);
                 // Late operations are sent immediately and keep their scheduled time. There is no back-off.
                 if let Some(early) = due.checked_duration_since(Instant::now()) {
@@ -213,22 +196,19 @@ async fn run_open_loop(
                     completions.add_permits(1);
                 });
             }
-            count
         }
     };
     let thread = std::thread::Builder::new().name("pace".to_owned()).spawn(sender);
     let thread = thread.context("cannot start the pacing thread")?;
     // Returns `None` when the thread exits and drops the sender.
     let _ = exit_rx.recv().await;
-    let Ok(sent) = thread.join() else {
-        bail!("the pacing thread panicked");
-    };
-    let all_done = completions.acquire_many(sent as u32);
+    ensure!(thread.join().is_ok(), "the pacing thread panicked");
+    let all_done = completions.acquire_many(count as u32);
     let in_time = timeout(DRAIN_TIMEOUT, all_done).await.is_ok();
     let mut total = recorder.lock().clone();
     if !in_time {
         let completed = total.succeeded() + total.failed();
-        for _ in completed..sent {
+        for _ in completed..count {
             total.record_failure(format!(
                 "no response within {} s of the end of the run",
                 DRAIN_TIMEOUT.as_secs()
@@ -266,19 +246,6 @@ mod tests {
         }
     }
 
-    /// A target that reports every put on a channel.
-    struct Reporting(mpsc::UnboundedSender<()>);
-
-    impl Target for Reporting {
-        fn put(&self, _: Bytes, _: Bytes) -> BoxFuture<'_, Result<()>> {
-            Box::pin(future::ready(self.0.send(()).context("the receiver was dropped")))
-        }
-
-        fn get(&self, _: Bytes) -> BoxFuture<'_, Result<Option<Bytes>>> {
-            Box::pin(async { bail!("only puts here") })
-        }
-    }
-
     fn slow(service_time: Duration) -> (Arc<dyn Target>, Arc<Load>) {
         let load = Load::new(Plan {
             workload: Workload::Put,
@@ -305,31 +272,6 @@ mod tests {
         );
         // 40 operations of 10 ms each are scheduled within 200 ms, so the last one waits for at least 200 ms.
         assert!(recorder.latency().unwrap().max_us >= 190_000.0);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn open_loop_ends_on_the_stop_signal() {
-        let (_, load) = slow(Duration::ZERO);
-        let (serve, mut served) = mpsc::unbounded_channel();
-        let target: Arc<dyn Target> = Arc::new(Reporting(serve));
-        let (stop_tx, stop_rx) = watch::channel(false);
-        let pace = Pace::Rate(1000.0);
-        let (recorder, ()) = future::join(
-            drive(&target, &load, pace, StopCondition::Signal(stop_rx)),
-            async {
-                for _ in 0..20 {
-                    served.recv().await.unwrap();
-                }
-                stop_tx.send(true).unwrap();
-            },
-        )
-        .await;
-        let recorder = recorder.unwrap();
-        assert!(
-            recorder.succeeded() >= 20 && recorder.failed() == 0,
-            "{}",
-            recorder.succeeded()
-        );
     }
 
     #[tokio::test(flavor = "multi_thread")]

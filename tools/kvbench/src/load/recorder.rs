@@ -18,8 +18,8 @@ const SLIP_P99_MAX: Duration = Duration::from_millis(2);
 const P999_SAMPLES_MIN: u64 = 100_000;
 /// Maximum number of distinct error messages that are counted separately.
 const FAILURE_KINDS_MAX: usize = 8;
-/// Percentiles that are plotted.
-const PLOTTED_PERCENTILES: [f64; 14] = [
+/// Percentiles of [`Latency::curve`].
+const CURVE_PERCENTILES: [f64; 14] = [
     0.0, 10.0, 25.0, 50.0, 75.0, 90.0, 95.0, 99.0, 99.5, 99.9, 99.95, 99.99, 99.999, 100.0,
 ];
 
@@ -46,7 +46,7 @@ pub(crate) struct Latency {
     pub(crate) max_us: f64,
     /// Whether there are enough samples for the 99.9th percentile.
     pub(crate) p999_counts: bool,
-    /// (percentile, microseconds) points for plots.
+    /// (percentile, microseconds) points for the JSON report.
     pub(crate) curve: Vec<(f64, f64)>,
 }
 
@@ -162,7 +162,7 @@ pub(crate) fn latency(histogram: &Histogram<u64>) -> Option<Latency> {
         p999_us: at(99.9),
         max_us: histogram.max() as f64 / 1e3,
         p999_counts: histogram.len() >= P999_SAMPLES_MIN,
-        curve: PLOTTED_PERCENTILES
+        curve: CURVE_PERCENTILES
             .map(|percentile| (percentile, at(percentile)))
             .to_vec(),
     })

@@ -1,11 +1,8 @@
-//! YCSB's core workloads, except E (range scans), which hash-partitioned stores do not support.
+//! YCSB's core workloads, except D (inserts) and E (range scans).
 
-use std::{
-    collections::BTreeSet,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
 };
 
 use anyhow::{Result, ensure};
@@ -13,20 +10,20 @@ use bytes::Bytes;
 use clap::ValueEnum;
 use dynamo_client::Context;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-use super::zipf::{Scrambled, Zipf, fnv};
+use super::zipf::{Scrambled, fnv};
 use crate::{rng::Rng, system::Target};
 
 /// YCSB's keys: `user` and a number of 20 digits.
 const KEY_BYTES_MIN: usize = 24;
 /// Size of the incompressible random buffer from which values are sliced.
 const RANDOM_BYTES: usize = 1 << 20;
-/// Number of the first record that conditional puts create, far above the loaded and inserted records.
+/// Number of the first record that conditional puts create, far above the loaded records.
 const CONDITIONAL_RECORDS_START: u64 = 1 << 48;
 
 /// A mix of operations.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Workload {
     /// Half reads, half writes
@@ -35,16 +32,12 @@ pub(crate) enum Workload {
     B,
     /// Reads
     C,
-    /// 95 % reads of recently inserted records, 5 % inserts
-    D,
     /// Half reads, half read-modify-writes: the shopping cart of the Dynamo paper
     F,
     /// Writes
     Put,
     /// Reads only; the same as workload c
     Get,
-    /// Read-modify-writes of one key
-    Siblings,
     /// Conditional puts without contention: each task has its own key and passes the context of the key's
     /// last write; Dynamo only
     PutIf,
@@ -52,8 +45,8 @@ pub(crate) enum Workload {
     PutIfNew,
 }
 
-/// The key distribution. Workloads d, siblings, put-if and put-if-new ignore it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+/// The key distribution. Workloads put-if and put-if-new ignore it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Distribution {
     /// YCSB's scrambled Zipfian, theta 0.99
@@ -63,7 +56,7 @@ pub(crate) enum Distribution {
 }
 
 /// The parameters of a load.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize)]
 pub(crate) struct Plan {
     pub(crate) workload: Workload,
     pub(crate) distribution: Distribution,
@@ -78,7 +71,6 @@ pub(crate) struct Plan {
 pub(crate) enum Operation {
     Read(u64),
     Write(u64),
-    Insert(u64),
     Modify(u64),
     /// A conditional put on a key that no other operation is using.
     PutIf,
@@ -98,7 +90,6 @@ pub(crate) enum Outcome {
 pub(crate) struct Load {
     pub(crate) plan: Plan,
     random: Bytes,
-    inserted: Frontier,
     /// Number of random number streams allocated so far.
     streams: AtomicU64,
     totals: Arc<Totals>,
@@ -120,7 +111,6 @@ pub(crate) struct OperationGenerator {
     load: Arc<Load>,
     rng: Rng,
     popular: Scrambled,
-    latest: Option<Zipf>,
 }
 
 impl Plan {
@@ -149,9 +139,9 @@ impl Workload {
     fn reads_percent(self) -> u64 {
         match self {
             Self::A | Self::F => 50,
-            Self::B | Self::D => 95,
+            Self::B => 95,
             Self::C | Self::Get => 100,
-            Self::Put | Self::Siblings | Self::PutIf | Self::PutIfNew => 0,
+            Self::Put | Self::PutIf | Self::PutIfNew => 0,
         }
     }
 }
@@ -166,11 +156,9 @@ impl Load {
         let random = (0..(RANDOM_BYTES + plan.value_bytes).div_ceil(8))
             .flat_map(|_| rng.next().to_le_bytes())
             .collect();
-        let inserted = Frontier::new(plan.records);
         Arc::new(Self {
             plan,
             random,
-            inserted,
             streams: AtomicU64::default(),
             totals,
             idle_records: Mutex::default(),
@@ -179,10 +167,9 @@ impl Load {
 
     /// Returns a load with another workload on the same records. It does not repeat this load's key sequence,
     /// which may still be cached.
-    pub(crate) fn followed_by(&self, workload: Workload, distribution: Distribution) -> Arc<Self> {
+    pub(crate) fn followed_by(&self, workload: Workload) -> Arc<Self> {
         let plan = Plan {
             workload,
-            distribution,
             ..self.plan
         };
         let next = Self::with_totals(plan, Arc::clone(&self.totals));
@@ -203,7 +190,6 @@ impl Load {
             load: Arc::clone(self),
             rng: Rng::stream(plan.seed, number),
             popular: Scrambled::new(plan.records),
-            latest: (plan.workload == Workload::D).then(|| Zipf::new(plan.records)),
         }
     }
 
@@ -236,13 +222,6 @@ impl Load {
                 return Ok(found.map_or(Outcome::Missing, |_| Outcome::Done));
             }
             Operation::Write(record) => target.put(self.key(record), value).await?,
-            Operation::Insert(record) => {
-                let result = target.put(self.key(record), value).await;
-                // Mark failed inserts as done too, or the frontier would stall. Reads of such a record count
-                // as missing.
-                self.inserted.complete(record);
-                result?;
-            }
             Operation::Modify(record) => target.read_modify_write(self.key(record), value).await?,
             Operation::PutIf => {
                 let idle = self.idle_records.lock().pop();
@@ -272,11 +251,8 @@ impl OperationGenerator {
         let workload = self.load.plan.workload;
         let reads = self.rng.below(100) < workload.reads_percent();
         let operation = match (workload, reads) {
-            (Workload::Siblings, _) => Operation::Modify(0),
             (Workload::PutIf, _) => Operation::PutIf,
             (Workload::PutIfNew, _) => Operation::PutIfNew,
-            (Workload::D, true) => Operation::Read(self.recent()),
-            (Workload::D, false) => Operation::Insert(self.load.inserted.allocate()),
             (_, true) => Operation::Read(self.record()),
             (Workload::F, false) => Operation::Modify(self.record()),
             (_, false) => Operation::Write(self.record()),
@@ -289,64 +265,17 @@ impl OperationGenerator {
     }
 
     /// Draws a loaded record from the key distribution.
-    pub(crate) fn record(&mut self) -> u64 {
+    fn record(&mut self) -> u64 {
         match self.load.plan.distribution {
             Distribution::Zipf => self.popular.record(&mut self.rng),
             Distribution::Uniform => self.rng.below(self.load.plan.records),
         }
     }
-
-    /// YCSB's `SkewedLatestGenerator`: the last record is the most popular one.
-    fn recent(&mut self) -> u64 {
-        let count = self.load.inserted.count();
-        let Some(latest) = &mut self.latest else {
-            return count - 1;
-        };
-        latest.grow(count);
-        count - 1 - latest.rank(&mut self.rng).min(count - 1)
-    }
-}
-
-/// Tracks inserts that complete out of order, and exposes their contiguous prefix to readers. This is YCSB's
-/// `AcknowledgedCounterGenerator`.
-struct Frontier {
-    next: AtomicU64,
-    count: AtomicU64,
-    ahead: Mutex<BTreeSet<u64>>,
-}
-
-impl Frontier {
-    fn new(count: u64) -> Self {
-        Self {
-            next: AtomicU64::new(count),
-            count: AtomicU64::new(count),
-            ahead: Mutex::default(),
-        }
-    }
-
-    fn allocate(&self) -> u64 {
-        self.next.fetch_add(1, Ordering::Relaxed)
-    }
-
-    fn complete(&self, record: u64) {
-        let mut ahead = self.ahead.lock();
-        ahead.insert(record);
-        let mut count = self.count.load(Ordering::Relaxed);
-        while ahead.remove(&count) {
-            count += 1;
-        }
-        self.count.store(count, Ordering::Relaxed);
-    }
-
-    /// Returns the length of the contiguous prefix of inserted records.
-    fn count(&self) -> u64 {
-        self.count.load(Ordering::Relaxed)
-    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashMap;
+    use std::collections::{BTreeSet, HashMap};
 
     use super::*;
 
@@ -361,16 +290,15 @@ mod tests {
         })
     }
 
-    /// Returns the percentages of reads, writes, inserts and read-modify-writes.
-    fn shares(workload: Workload) -> [i64; 4] {
+    /// Returns the percentages of reads, writes and read-modify-writes.
+    fn shares(workload: Workload) -> [i64; 3] {
         let mut source = load(workload, Distribution::Zipf).source(0);
-        let mut counts = [0_i64; 4];
+        let mut counts = [0_i64; 3];
         for _ in 0..10_000 {
             let kind = match source.next().0 {
                 Operation::Read(_) => 0,
                 Operation::Write(_) | Operation::PutIf | Operation::PutIfNew => 1,
-                Operation::Insert(_) => 2,
-                Operation::Modify(_) => 3,
+                Operation::Modify(_) => 2,
             };
             counts[kind] += 1;
         }
@@ -380,14 +308,12 @@ mod tests {
     #[test]
     fn operation_mixes_match_ycsb() {
         let expected = [
-            (Workload::A, [50, 50, 0, 0]),
-            (Workload::B, [95, 5, 0, 0]),
-            (Workload::C, [100, 0, 0, 0]),
-            (Workload::D, [95, 0, 5, 0]),
-            (Workload::F, [50, 0, 0, 50]),
-            (Workload::Put, [0, 100, 0, 0]),
-            (Workload::Get, [100, 0, 0, 0]),
-            (Workload::Siblings, [0, 0, 0, 100]),
+            (Workload::A, [50, 50, 0]),
+            (Workload::B, [95, 5, 0]),
+            (Workload::C, [100, 0, 0]),
+            (Workload::F, [50, 0, 50]),
+            (Workload::Put, [0, 100, 0]),
+            (Workload::Get, [100, 0, 0]),
         ];
         for (workload, shares_expected) in expected {
             for (found, expected) in shares(workload).into_iter().zip(shares_expected) {
@@ -440,36 +366,5 @@ mod tests {
         }
         plan.key_bytes = 23;
         assert!(plan.check().is_err());
-    }
-
-    #[test]
-    fn workload_d_reads_only_inserted_records_and_favors_the_newest() {
-        let load = load(Workload::D, Distribution::Zipf);
-        let mut source = load.source(0);
-        let mut newest = 0;
-        for _ in 0..10_000 {
-            match source.next().0 {
-                Operation::Insert(record) => load.inserted.complete(record),
-                Operation::Read(record) => {
-                    assert!(record < load.inserted.count());
-                    newest += u32::from(record + 1 == load.inserted.count());
-                }
-                other => panic!("{other:?} in d"),
-            }
-        }
-        // Expect 1 / zeta(1000..1500) of the 9,500 reads.
-        assert!((1000..1500).contains(&newest), "{newest}");
-    }
-
-    #[test]
-    fn frontier_advances_only_over_contiguous_completed_inserts() {
-        let frontier = Frontier::new(10);
-        let allocated: Vec<u64> = (0..3).map(|_| frontier.allocate()).collect();
-        assert_eq!(allocated, [10, 11, 12]);
-        frontier.complete(12);
-        frontier.complete(11);
-        assert_eq!(frontier.count(), 10);
-        frontier.complete(10);
-        assert_eq!(frontier.count(), 13);
     }
 }

@@ -12,20 +12,15 @@ const SCRAMBLED_ZETA: f64 = 26.469_028_201_783_02;
 
 /// A Zipfian generator of ranks. Rank 0 is the most popular.
 #[derive(Debug, Clone)]
-pub(crate) struct Zipf {
+struct Zipf {
     items: u64,
     zeta: f64,
     eta: f64,
 }
 
 impl Zipf {
-    /// Creates a generator over `items` items, which must be at least 1. Takes O(items) time.
-    pub(crate) fn new(items: u64) -> Self {
-        Self::with_zeta(items, zeta(0, items, 0.0))
-    }
-
     fn with_zeta(items: u64, zeta_of_items: f64) -> Self {
-        let eta = (1.0 - (2.0 / items as f64).powf(1.0 - THETA)) / (1.0 - zeta(0, 2, 0.0) / zeta_of_items);
+        let eta = (1.0 - (2.0 / items as f64).powf(1.0 - THETA)) / (1.0 - zeta(2) / zeta_of_items);
         Self {
             items,
             zeta: zeta_of_items,
@@ -33,14 +28,7 @@ impl Zipf {
         }
     }
 
-    /// Extends the generator to `items` items. Takes time linear in the number of new items.
-    pub(crate) fn grow(&mut self, items: u64) {
-        if items > self.items {
-            *self = Self::with_zeta(items, zeta(self.items, items, self.zeta));
-        }
-    }
-
-    pub(crate) fn rank(&self, rng: &mut Rng) -> u64 {
+    fn rank(&self, rng: &mut Rng) -> u64 {
         self.rank_at(rng.unit())
     }
 
@@ -88,9 +76,9 @@ pub(crate) fn fnv(number: u64) -> u64 {
     hash.cast_signed().unsigned_abs()
 }
 
-/// Returns the sum of 1 / k^theta for k up to `items`, given the partial `sum` up to `known`.
-fn zeta(known: u64, items: u64, sum: f64) -> f64 {
-    (known..items).fold(sum, |sum, index| sum + 1.0 / ((index + 1) as f64).powf(THETA))
+/// Returns the sum of 1 / k^theta for k up to `items`.
+fn zeta(items: u64) -> f64 {
+    (1..=items).map(|rank| 1.0 / (rank as f64).powf(THETA)).sum()
 }
 
 #[cfg(test)]
@@ -109,7 +97,7 @@ mod tests {
     #[test]
     fn rank_frequencies_follow_zipfs_law() {
         let items = 1000;
-        let zipf = Zipf::new(items);
+        let zipf = Zipf::with_zeta(items, zeta(items));
         let hits = hits(items, 400_000, |rng| zipf.rank(rng));
         // The generator is exact for the first two ranks, and approximate beyond.
         for (rank, tolerance) in [(0, 0.02), (1, 0.03), (10, 0.2), (100, 0.25)] {
@@ -128,28 +116,15 @@ mod tests {
     /// + ...
     #[test]
     fn zeta_constant_for_ten_billion_items_is_correct() {
-        let riemann =
-            zeta(0, 1_000_000, 0.0) - 1e6_f64.powf(1.0 - THETA) / (1.0 - THETA) - 0.5 / 1e6_f64.powf(THETA);
+        let riemann = zeta(1_000_000) - 1e6_f64.powf(1.0 - THETA) / (1.0 - THETA) - 0.5 / 1e6_f64.powf(THETA);
         let expected = 1e10_f64.powf(1.0 - THETA) / (1.0 - THETA) + riemann;
         assert!((SCRAMBLED_ZETA - expected).abs() < 1e-6, "{expected}");
     }
 
     #[test]
-    fn grown_distribution_equals_one_created_at_that_size() {
-        let mut grown = Zipf::new(10);
-        grown.grow(500);
-        grown.grow(400);
-        let reference = Zipf::new(500);
-        for step in 0..1000 {
-            let unit = f64::from(step) / 1000.0;
-            assert_eq!(grown.rank_at(unit), reference.rank_at(unit));
-        }
-    }
-
-    #[test]
     fn ranks_stay_in_range() {
         for items in [1, 2, 3, 1000] {
-            let zipf = Zipf::new(items);
+            let zipf = Zipf::with_zeta(items, zeta(items));
             assert_eq!(zipf.rank_at(0.0), 0);
             assert!(zipf.rank_at(1.0 - f64::EPSILON) < items);
         }

@@ -1,10 +1,6 @@
-//! Reports results as tables on stdout, as JSON and as SVG plots.
-
-pub(crate) mod bars;
+//! Reports results as tables on stdout and as JSON.
 
 pub(crate) mod summary;
-
-pub(crate) mod svg;
 
 use std::{collections::BTreeSet, fmt::Write as _, fs, path::Path};
 
@@ -173,20 +169,13 @@ pub(crate) fn rounds_table(note: &str, rounds: &[Round], benchmarks: &[Benchmark
     let mut table = table(["metric", "median"].map(str::to_owned).into_iter().chain(numbers));
     let names: BTreeSet<&String> = rounds.iter().flat_map(|round| round.figures.keys()).collect();
     for name in names {
-        let valid = rounds.iter().filter(|round| round.dropped.is_none());
-        let values: Vec<f64> = valid.filter_map(|round| round.get(name)).collect();
+        let values: Vec<f64> = rounds.iter().filter_map(|round| round.get(name)).collect();
         let cell = |value: Option<f64>| right_aligned(value.map_or("-".to_owned(), significant));
         let per_round = rounds.iter().map(|round| cell(round.get(name)));
-        let cells = [Cell::new(name), cell(median(&values))];
+        let cells = [Cell::new(name.replace("ours,", "dynamo,")), cell(median(&values))];
         table.add_row(cells.into_iter().chain(per_round));
     }
-    let mut text = format!("{note}\n{table}\n");
-    for (number, round) in rounds.iter().enumerate() {
-        if let Some(reason) = &round.dropped {
-            let _ = writeln!(text, "round {} is dropped: {reason}", number + 1);
-        }
-    }
-    text + &results(benchmarks)
+    format!("{note}\n{table}\n{}", results(benchmarks))
 }
 
 /// Formats a value with a precision that suits its magnitude.
@@ -230,10 +219,11 @@ pub(crate) fn markdown_table(headers: &[&str], rows: &[Vec<String>]) -> String {
 
 /// Writes a JSON report, adding the machine description and the time.
 pub(crate) fn write_json(path: Option<&Path>, command: &str, report: Value) -> Result<()> {
-    write(path, || {
-        let report = add_metadata(command, report);
-        serde_json::to_string_pretty(&report).map_or_else(|error| error.to_string(), |text| text + "\n")
-    })
+    let Some(path) = path else { return Ok(()) };
+    let text = serde_json::to_string_pretty(&add_metadata(command, report))? + "\n";
+    fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))?;
+    log_progress(&format!("wrote {}", path.display()));
+    Ok(())
 }
 
 fn add_metadata(command: &str, report: Value) -> Value {
@@ -248,14 +238,6 @@ fn add_metadata(command: &str, report: Value) -> Value {
         document.extend(report);
     }
     document
-}
-
-/// Writes a file if `path` is set.
-pub(crate) fn write(path: Option<&Path>, text: impl FnOnce() -> String) -> Result<()> {
-    let Some(path) = path else { return Ok(()) };
-    fs::write(path, text()).with_context(|| format!("cannot write {}", path.display()))?;
-    log_progress(&format!("wrote {}", path.display()));
-    Ok(())
 }
 
 fn p999_label(figures: &Value) -> &'static str {
@@ -306,32 +288,28 @@ mod tests {
     }
 
     #[test]
-    fn rounds_table_lists_dropped_rounds_with_the_reason() {
-        let mut rounds = [1.0, 3.0, 80.0].map(|value| {
+    fn rounds_table_lists_the_median_and_each_round() {
+        let rounds = [1.0, 3.0, 80.0].map(|value| {
             let mut round = Round::default();
             round.set("us", value);
             round
         });
-        rounds[2].dropped = Some("too loud".to_owned());
         let text = rounds_table("a note", &rounds, &[]);
-        assert!(
-            text.starts_with("a note\n") && text.contains("round 3 is dropped: too loud"),
-            "{text}"
-        );
+        assert!(text.starts_with("a note\n"), "{text}");
         let row: Vec<&str> = text
             .lines()
             .find(|line| line.trim_start().starts_with("us"))
             .unwrap()
             .split_whitespace()
             .collect();
-        assert_eq!(row, ["us", "2.00", "1.00", "3.00", "80.0"]);
+        assert_eq!(row, ["us", "3.00", "1.00", "3.00", "80.0"]);
     }
 
     #[test]
     fn report_includes_format_target_and_machine() {
-        let report = add_metadata("run", json!({ "target": Kind::Etcd }));
+        let report = add_metadata("run", json!({ "target": Kind::Cassandra }));
         assert_eq!(report["format"], FORMAT);
-        assert_eq!(report["target"], "etcd");
+        assert_eq!(report["target"], "cassandra");
         assert!(report["machine"]["processors"].as_u64() > Some(0), "{report}");
     }
 

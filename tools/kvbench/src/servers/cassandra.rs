@@ -66,10 +66,10 @@ pub(crate) fn start(dir: &Path, shape: SystemConfig) -> BoxFuture<'_, Result<Box
         }
         let servers: Box<dyn Servers> = Box::new(Running {
             children,
-            connect_to: Some(Box::new({
+            connect_to: Box::new({
                 let hosts = hosts.clone();
                 move |index| Box::pin(target::cassandra::connect_to(hosts[index].clone()))
-            })),
+            }),
             connect: Box::new(move || Box::pin(target::cassandra::connect(hosts.clone()))),
             guarantee: guarantee(shape.durability).to_owned(),
         });

@@ -211,8 +211,7 @@ pub(crate) type ConnectTo = Box<dyn Fn(usize) -> BoxFuture<'static, Result<Arc<d
 pub(crate) struct Running {
     pub(crate) children: Vec<Child>,
     pub(crate) connect: Connect,
-    /// `None` if no benchmark needs a single-server client for this system.
-    pub(crate) connect_to: Option<ConnectTo>,
+    pub(crate) connect_to: ConnectTo,
     pub(crate) guarantee: String,
 }
 
@@ -226,10 +225,7 @@ impl Servers for Running {
     }
 
     fn connect_to(&self, index: usize) -> BoxFuture<'_, Result<Arc<dyn Target>>> {
-        match &self.connect_to {
-            Some(connect) => connect(index),
-            None => Box::pin(async { bail!("this system does not support connecting to a single server") }),
-        }
+        (self.connect_to)(index)
     }
 
     fn kill(&mut self, index: usize) -> BoxFuture<'_, Result<()>> {
@@ -259,8 +255,8 @@ impl Running {
     }
 }
 
-/// Returns the loopback address of server `i`, counted from 0. Each server has its own address, because some
-/// stores require the same port on every node.
+/// Returns the loopback address of server `i`, counted from 0. Each server has its own address, because
+/// Cassandra requires the same port on every node.
 pub(crate) fn host(i: u16) -> Ipv4Addr {
     Ipv4Addr::from(u32::from(Ipv4Addr::LOCALHOST) + u32::from(i))
 }

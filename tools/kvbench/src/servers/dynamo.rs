@@ -12,10 +12,6 @@ use dynamo_local::{LocalRing, NetworkLocation, ProcessState, RequestedLayout, Se
 use dynamo_proto::admin::{Bucket, SetBucketRequest, bucket};
 use futures::{FutureExt as _, future::BoxFuture};
 
-pub(crate) mod transition;
-
-pub(crate) mod metrics;
-
 use crate::{
     system::{Background, Conflict, Durability, Servers, SystemConfig, Target},
     target::{self, dynamo::Contexts},
@@ -37,8 +33,6 @@ pub(crate) struct NodeOptions {
 
 struct DynamoServers {
     ring: LocalRing,
-    /// Kept for restarting the ring with another durability.
-    settings: Settings,
     shape: SystemConfig,
     guarantee: String,
     contexts: Arc<Contexts>,
@@ -64,7 +58,14 @@ pub(crate) async fn start(dir: &Path, shape: SystemConfig, node: &NodeOptions) -
             .map(NetworkVolume::command_prefix)
             .unwrap_or_default(),
     };
+    let durability = match shape.durability {
+        Durability::Written => "interval",
+        Durability::Synced => "every",
+        Durability::OneOfN => "one-of-n",
+        Durability::Buffered => "buffered",
+    };
     let settings = Settings {
+        durability: Some(durability.to_owned()),
         options: config_flags(dir, shape.background, node.cache_mib)?,
         layout: RequestedLayout {
             nodes: Some(u32::from(shape.nodes)),
@@ -76,31 +77,16 @@ pub(crate) async fn start(dir: &Path, shape: SystemConfig, node: &NodeOptions) -
         log_level: "warn".to_owned(),
         ..Settings::new(dir.join("ring"), binary)
     };
-    let ring = start_ring(&settings, shape.durability).await?;
+    let ring = LocalRing::start(settings).await;
+    let ring = ring.context("cannot start the Dynamo nodes")?;
     set_bucket(&ring, shape.conflict).await?;
     Ok(Box::new(DynamoServers {
         guarantee: guarantee(&ring, shape),
         ring,
-        settings,
         shape,
         contexts: Arc::default(),
         volume,
     }))
-}
-
-async fn start_ring(settings: &Settings, durability: Durability) -> Result<LocalRing> {
-    let mode = match durability {
-        Durability::Written => "interval",
-        Durability::Synced => "every",
-        Durability::OneOfN => "one-of-n",
-        Durability::Buffered => "buffered",
-    };
-    let settings = Settings {
-        durability: Some(mode.to_owned()),
-        ..settings.clone()
-    };
-    let ring = LocalRing::start(settings).await;
-    ring.context("cannot start the Dynamo nodes")
 }
 
 /// Writes a configuration file for the settings that have no flag, and returns the flags that load it.
@@ -166,7 +152,7 @@ async fn set_bucket(ring: &LocalRing, conflict: Conflict) -> Result<()> {
 }
 
 /// Returns the member name of the node with the given index.
-pub(crate) fn member(index: usize) -> String {
+fn member(index: usize) -> String {
     format!("node-{}", index + 1)
 }
 
@@ -214,28 +200,6 @@ impl Servers for DynamoServers {
             (None, Volume::Local) => Ok(()),
             (None, Volume::Network) => bail!("the nodes were started without the simulated network volume"),
         }
-    }
-
-    fn reconfigure(mut self: Box<Self>, shape: SystemConfig) -> BoxFuture<'static, Result<Box<dyn Servers>>> {
-        async move {
-            if shape.durability != self.shape.durability {
-                self.ring
-                    .stop("all")
-                    .await
-                    .context("cannot stop the Dynamo nodes")?;
-                // Releases the locks on the directory and the ports.
-                drop(self.ring);
-                self.ring = start_ring(&self.settings, shape.durability).await?;
-            }
-            self.shape = shape;
-            self.guarantee = guarantee(&self.ring, shape);
-            Ok(self as Box<dyn Servers>)
-        }
-        .boxed()
-    }
-
-    fn ring(&self) -> Option<&LocalRing> {
-        Some(&self.ring)
     }
 
     fn guarantee(&self) -> &str {

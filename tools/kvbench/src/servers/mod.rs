@@ -4,10 +4,6 @@ pub(crate) mod cassandra;
 
 pub(crate) mod child;
 
-pub(crate) mod etcd;
-
-pub(crate) mod garage;
-
 pub(crate) mod dynamo;
 
 use std::{
@@ -15,7 +11,7 @@ use std::{
     path::Path,
 };
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use clap::ValueEnum;
 use serde::Serialize;
 
@@ -30,35 +26,31 @@ use crate::{
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Kind {
     /// Dynamo
-    Ours,
+    #[value(alias = "ours")]
+    #[serde(rename = "ours")]
+    Dynamo,
     /// Apache Cassandra, reads and writes at QUORUM
     Cassandra,
-    /// etcd, linearizable reads
-    Etcd,
-    /// Garage K2V
-    Garage,
-    /// Bare RocksDB with Dynamo's settings, without a network
-    Rocks,
 }
 
 impl Kind {
     /// Fails if the system does not support `shape` or one of the workloads.
     pub(crate) fn check(self, shape: SystemConfig, workloads: &[Workload]) -> Result<()> {
+        if self == Self::Dynamo {
+            return Ok(());
+        }
         ensure!(
-            self == Self::Ours || shape.durability.is_common(),
+            shape.durability.is_common(),
             "{self} supports only --durability written and synced"
         );
+        ensure!(!shape.tls, "TLS is not supported for {self}, only for dynamo");
         ensure!(
-            !shape.tls || matches!(self, Self::Ours | Self::Etcd),
-            "TLS is not supported for {self}, only for ours and etcd"
+            shape.volume == Volume::Local,
+            "--volume network is not supported for {self}, only for dynamo"
         );
         ensure!(
-            self == Self::Ours || shape.volume == Volume::Local,
-            "--volume network is not supported for {self}, only for ours"
-        );
-        ensure!(
-            self == Self::Ours || !workloads.iter().any(|workload| workload.is_conditional()),
-            "conditional puts are not supported for {self}, only for ours"
+            !workloads.iter().any(|workload| workload.is_conditional()),
+            "conditional puts are not supported for {self}, only for dynamo"
         );
         Ok(())
     }
@@ -72,11 +64,8 @@ impl Kind {
         node: &dynamo::NodeOptions,
     ) -> Result<Box<dyn Servers>> {
         match self {
-            Self::Ours => dynamo::start(dir, shape, node).await,
+            Self::Dynamo => dynamo::start(dir, shape, node).await,
             Self::Cassandra => cassandra::start(dir, shape).await,
-            Self::Etcd => etcd::start(dir, shape).await,
-            Self::Garage => garage::start(dir, shape).await,
-            Self::Rocks => bail!("rocks has no servers: use `kvbench run`"),
         }
     }
 }

@@ -2,8 +2,4 @@
 
 pub(crate) mod cassandra;
 
-pub(crate) mod etcd;
-
-pub(crate) mod garage;
-
 pub(crate) mod dynamo;
