@@ -72,6 +72,8 @@ pub mod anti_entropy;
 
 pub mod recovery;
 
+pub mod restore;
+
 pub mod trust;
 
 pub mod gc;

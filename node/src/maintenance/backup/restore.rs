@@ -1,13 +1,15 @@
-//! Restores backup records into this node.
-//!
-//! Only an empty cluster accepts a restore. Merged into existing data, old states could delete newer writes
-//! or resurrect keys whose tombstones were garbage-collected.
+//! Restores backup records into this node. [`RestorePhase`] decides which steps are allowed.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use dynamo_clock as clock;
 use dynamo_core::{
-    anti_entropy::record_hash, conditional, is_mutant, recovery::Recovery, regions::Roster, trust::Trust,
+    anti_entropy::record_hash,
+    conditional, mutant,
+    recovery::Recovery,
+    regions::Roster,
+    restore::{BeginRestore, Enrollment, RestorePhase, RestorePreconditions, RestoreRejection},
+    trust::Trust,
     version::KeyState,
 };
 use dynamo_proto::admin::{
@@ -40,122 +42,89 @@ pub(crate) async fn begin(
     request: RestoreRequest,
 ) -> Result<RestoreResponse, Status> {
     let rings = replica.cluster.serving_rings()?;
-    let recovery = replica
+    let phase = current_phase(replica, tracker).await;
+    let (cluster, trust) = (&replica.cluster, &replica.trust);
+    let preconditions = RestorePreconditions {
+        has_data: phase == RestorePhase::Idle && !request.joins && has_data(&replica.records).await?,
+        completed: completed_restore_id(&replica.records).await?,
+        is_unconfirmed: trust.read(|trust| trust.accepts_confirmation(false, clock::monotonic_ms())),
+        is_linked: cluster.membership.roster.satisfies(Roster::is_linked),
+    };
+    let action = phase.on_begin(request.restore_id, request.joins, preconditions);
+    let mut response = RestoreResponse::default();
+    match action.map_err(rejection_status)? {
+        BeginRestore::Enroll { .. } if request.dry_run => {}
+        BeginRestore::Enroll { lost } => enroll(replica, tracker, &rings, request, lost).await?,
+        BeginRestore::Resume { finished, lost } => {
+            (response.again, response.finished, response.lost) = (true, finished, lost);
+        }
+        BeginRestore::AlreadyComplete => response.finished = true,
+    }
+    Ok(response)
+}
+
+async fn current_phase(replica: &LocalReplica, tracker: &RestoreTracker) -> RestorePhase {
+    let info = tracker.get().await;
+    let phase =
+        |recovery: &mut Recovery| RestorePhase::of(recovery, info.stage == Stage::CalledOff, info.lost);
+    replica.trust.with_recovery(phase).unwrap_or(RestorePhase::Idle)
+}
+
+fn rejection_status(rejection: RestoreRejection) -> Status {
+    match rejection {
+        RestoreRejection::Unconfirmed => Status::unavailable(rejection.to_string()),
+        _ => Status::failed_precondition(rejection.to_string()),
+    }
+}
+
+async fn has_data(local: &Records) -> Result<bool, Status> {
+    let has_records = read_store(&local.store, "looking for records", |store| {
+        records::has_any(store, &HashRange::all(&(0..=u64::MAX)))
+    });
+    Ok(has_records.await.map_err(|error| data_loss_status(&error))? || !local.hints.is_empty())
+}
+
+/// Durably enters [`RestorePhase::Filling`].
+async fn enroll(
+    replica: &LocalReplica,
+    tracker: &RestoreTracker,
+    rings: &ActiveRings,
+    request: RestoreRequest,
+    lost: bool,
+) -> Result<(), Status> {
+    let (id, cluster) = (request.restore_id, &replica.cluster);
+    // An older `dynamoctl` does not call `raise_tokens`.
+    skip_rounds(replica, conditional::round_at(cluster.clock.now_ms())).await?;
+    if cluster.regions.settings().is_some() {
+        // A restored cluster has data, and must not join the database of another region.
+        let (membership, writer) = (&cluster.membership, &replica.records.writer);
+        membership.update_roster(writer, Roster::found_database).await?;
+    }
+    let filling = RestoreInfo {
+        id,
+        backup: request.backup,
+        stage: Stage::Filling,
+        lost,
+        incarnations: BTreeSet::new(),
+    };
+    tracker.update(&replica.records, |info| *info = filling).await?;
+    replica
         .trust
-        .with_recovery(|recovery| (recovery.restore(), recovery.is_recovered()));
-    // Ignore a recovery that is complete but not yet cleared, as happens right after a restore.
-    let recovery = recovery
-        .filter(|(_, is_recovered)| !is_recovered)
-        .map(|(restore, _)| restore);
-    let (stage, lost) = {
-        let info = tracker.get().await;
-        (info.stage, info.lost)
-    };
-    match recovery {
-        // The node moves from a cancelled restore directly to the next, and serves no reads in between.
-        Some(Some(restore))
-            if stage == Stage::CalledOff && request.joins && restore.id != request.restore_id => {}
-        Some(Some(_)) if stage == Stage::CalledOff => {
-            return Err(Status::failed_precondition(
-                "a restore was cancelled, but not on all members: run `dynamoctl backup cancel-restore` \
-                 again",
-            ));
+        .update(|trust| trust.begin_recovery(Recovery::restoring(id)));
+    replica.plan_recovery(rings.layouts(), rings.me());
+    if let Err(error) = persist_progress(replica).await {
+        if lost {
+            start_full_recovery(replica, rings);
+        } else {
+            replica.trust.update(Trust::on_recovered);
         }
-        Some(Some(restore)) if restore.id == request.restore_id => {
-            return Ok(RestoreResponse {
-                again: true,
-                finished: restore.finished,
-                lost,
-            });
-        }
-        Some(Some(_)) => {
-            return Err(Status::failed_precondition(
-                "another backup is being restored here",
-            ));
-        }
-        _ => {}
+        return Err(error);
     }
-    let already_finished = RestoreResponse {
-        finished: true,
-        ..RestoreResponse::default()
-    };
-    let has_lost = match recovery {
-        Some(Some(_)) => lost,
-        Some(None) => true,
-        None => false,
-    };
-    if request.joins && !(is_mutant("EmptiedCannotRejoin") && has_lost) {
-        if completed_restore_id(&replica.records).await? == Some(request.restore_id) {
-            return Ok(already_finished);
-        }
-        // A peer must first confirm whether an earlier incarnation of this member accepted writes.
-        if replica
-            .trust
-            .read(|trust| trust.accepts_confirmation(false, clock::monotonic_ms()))
-        {
-            return Err(Status::unavailable(
-                "cannot join the restore: no peer has confirmed the node's store yet, so it may be stale; \
-                 retry shortly",
-            ));
-        }
-    } else if has_lost {
-        return Err(Status::failed_precondition("the node is recovering lost data"));
-    } else {
-        let has_records = read_store(&replica.records.store, "looking for records", |store| {
-            records::has_any(store, &HashRange::all(&(0..=u64::MAX)))
-        });
-        if has_records.await.map_err(|error| data_loss_status(&error))? || !replica.records.hints.is_empty() {
-            if completed_restore_id(&replica.records).await? == Some(request.restore_id) {
-                return Ok(already_finished);
-            }
-            return Err(Status::failed_precondition("the node already holds data"));
-        }
-    }
-    let membership = &replica.cluster.membership;
-    if membership.roster.satisfies(Roster::is_linked) {
-        return Err(Status::failed_precondition(
-            "the cluster is linked to other regions, where a restore would resurrect deleted keys; restore into \
-             a new cluster before linking it, or use `dynamoctl backup restore --only BUCKET`",
-        ));
-    }
-    if !request.dry_run {
-        // An older `dynamoctl` does not call `raise_tokens`.
-        skip_rounds(replica, conditional::round_at(replica.cluster.clock.now_ms())).await?;
-        if replica.cluster.regions.settings().is_some() {
-            // A restored cluster has data, and must not join the database of another region.
-            membership
-                .update_roster(&replica.records.writer, Roster::found_database)
-                .await?;
-        }
-        tracker
-            .update(&replica.records, |info| {
-                *info = RestoreInfo {
-                    id: request.restore_id,
-                    backup: request.backup,
-                    stage: Stage::Filling,
-                    lost: has_lost,
-                    incarnations: BTreeSet::new(),
-                }
-            })
-            .await?;
-        replica
-            .trust
-            .update(|trust| trust.begin_recovery(Recovery::restoring(request.restore_id)));
-        replica.plan_recovery(rings.layouts(), rings.me());
-        if let Err(error) = persist_progress(replica).await {
-            if has_lost {
-                start_full_recovery(replica, &rings);
-            } else {
-                replica.trust.update(Trust::on_recovered);
-            }
-            return Err(error);
-        }
-        tracing::warn!(
-            restore = request.restore_id,
-            "restore started; reads are rejected until it completes"
-        );
-    }
-    Ok(RestoreResponse::default())
+    tracing::warn!(
+        restore = id,
+        "restore started; reads are rejected until it completes"
+    );
+    Ok(())
 }
 
 /// Makes this node's future fencing tokens greater than those of the cluster that a backup was taken from.
@@ -191,19 +160,15 @@ pub(crate) async fn status(
     replica: &LocalReplica,
     tracker: &RestoreTracker,
 ) -> Result<RestoringResponse, Status> {
-    let running = replica
-        .trust
-        .with_recovery(|recovery| recovery.restore())
-        .flatten();
-    let completed = completed_restore_id(&replica.records).await?;
-    let info = tracker.get().await;
-    let (id, stage) = match (running, completed) {
-        (Some(restore), _) if info.stage == Stage::CalledOff => (restore.id, Stage::CalledOff),
-        (Some(restore), _) if restore.finished => (restore.id, Stage::Filled),
-        (Some(restore), _) => (restore.id, Stage::Filling),
-        (None, Some(id)) => (id, Stage::Over),
-        (None, None) => return Ok(RestoringResponse::default()),
+    let phase = current_phase(replica, tracker).await;
+    let (id, stage) = match (phase, completed_restore_id(&replica.records).await?) {
+        (RestorePhase::Filling(restore), _) => (restore.id, Stage::Filling),
+        (RestorePhase::Filled(restore), _) => (restore.id, Stage::Filled),
+        (RestorePhase::Cancelled(restore), _) => (restore.id, Stage::CalledOff),
+        (_, Some(id)) => (id, Stage::Over),
+        (_, None) => return Ok(RestoringResponse::default()),
     };
+    let info = tracker.get().await;
     Ok(RestoringResponse {
         restore_id: id,
         backup: if info.id == id {
@@ -222,7 +187,7 @@ pub(crate) async fn ingest(
     request: TakeInRequest,
 ) -> Result<TakeInResponse, Status> {
     let rings = maintenance.cluster.serving_rings()?;
-    ensure_enrolled(&maintenance.replica, request.restore_id)?;
+    ensure_active(&maintenance.replica, tracker, request.restore_id).await?;
     let bytes = request
         .records
         .iter()
@@ -291,14 +256,7 @@ pub(crate) async fn finish(
         // A retry: the restore is already complete.
         return Ok(RestoredResponse {});
     }
-    ensure_enrolled(replica, request.restore_id)?;
-    let lost = {
-        let info = tracker.get().await;
-        if info.stage == Stage::CalledOff {
-            return Err(Status::failed_precondition("this restore was cancelled"));
-        }
-        info.lost && !request.accept_loss
-    };
+    let lost = ensure_active(replica, tracker, request.restore_id).await?.lost && !request.accept_loss;
     if request.everywhere {
         let persisted = replica
             .records
@@ -341,16 +299,12 @@ async fn run_cancellation(
 ) -> Result<CallOffResponse, Status> {
     // Serialize cancellations, so that a retry waits for the one in progress.
     let _guard = tracker.cancel_lock.lock().await;
-    let Some(restore) = maintenance
-        .replica
-        .trust
-        .with_recovery(|recovery| recovery.restore())
-        .flatten()
-    else {
+    let replica = &maintenance.replica;
+    let Some(restore) = current_phase(replica, tracker).await.enrollment() else {
         return Ok(CallOffResponse::default());
     };
     tracker
-        .update(&maintenance.replica.records, |info| {
+        .update(&replica.records, |info| {
             if info.id != restore.id {
                 // An earlier release started this restore, so its records cannot be identified.
                 *info = RestoreInfo {
@@ -361,27 +315,23 @@ async fn run_cancellation(
             info.stage = Stage::CalledOff;
         })
         .await?;
-    wait_for_hint_delivery(&maintenance.replica.records).await;
+    wait_for_hint_delivery(&replica.records).await;
     let (incarnations, lost) = {
         let info = tracker.get().await;
         (info.incarnations.clone(), info.lost)
     };
     // Also needed on the second call: members that had not yet cleaned up may have replicated restored
     // versions along with client writes.
-    let records = if is_mutant("CancelledRestoreStays") {
-        0
-    } else {
-        undo::remove_restored_writes(maintenance, &incarnations).await?
-    };
-    if everywhere && !is_mutant("RestoreCannotEnd") {
+    mutant!("CancelledRestoreStays", let incarnations = BTreeSet::new());
+    let records = undo::remove_restored_writes(maintenance, &incarnations).await?;
+    mutant!("RestoreCannotEnd", let everywhere = false);
+    if everywhere {
         if !lost {
-            resume_reads(&maintenance.replica, false, lost).await?;
+            resume_reads(replica, false, lost).await?;
         }
-        resume_reads(&maintenance.replica, true, lost).await?;
+        resume_reads(replica, true, lost).await?;
         tracker
-            .update(&maintenance.replica.records, |info| {
-                *info = RestoreInfo::default();
-            })
+            .update(&replica.records, |info| *info = RestoreInfo::default())
             .await?;
         tracing::warn!(restore = restore.id, "restore cancelled; serving reads again");
     }
@@ -429,18 +379,13 @@ fn start_full_recovery(replica: &LocalReplica, rings: &ActiveRings) {
     replica.cluster.rings.restart_sync(rings.layouts(), rings.me());
 }
 
-/// Fails unless this node is enrolled in the restore with ID `restore`.
-fn ensure_enrolled(replica: &LocalReplica, restore: u64) -> Result<(), Status> {
-    let current = replica
-        .trust
-        .with_recovery(|recovery| recovery.restore())
-        .flatten();
-    if current.is_some_and(|current| current.id == restore) {
-        return Ok(());
-    }
-    Err(Status::failed_precondition(
-        "the node is not part of this restore: the restore has not begun on this node, or has ended",
-    ))
+async fn ensure_active(
+    replica: &LocalReplica,
+    tracker: &RestoreTracker,
+    id: u64,
+) -> Result<Enrollment, Status> {
+    let phase = current_phase(replica, tracker).await;
+    phase.ensure_active(id).map_err(rejection_status)
 }
 
 async fn persist_progress(replica: &LocalReplica) -> Result<(), Status> {
