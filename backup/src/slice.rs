@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 
-use dynamo_core::is_mutant;
+use dynamo_core::mutant;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::{
@@ -177,8 +177,9 @@ impl<'a> SliceReader<'a> {
     /// Creates a reader that returns all readable records, and reports missing or damaged files in
     /// [`damages`](Self::damages).
     pub fn lenient(destination: &'a Destination, slice: &'a Slice) -> Self {
+        mutant!("CorruptFileAbortsRestore", return Self::new(destination, slice));
         Self {
-            skips_damage: !is_mutant("CorruptFileAbortsRestore"),
+            skips_damage: true,
             ..Self::new(destination, slice)
         }
     }

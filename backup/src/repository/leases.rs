@@ -22,7 +22,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dynamo_core::is_mutant;
+use dynamo_core::mutant;
 use tokio::{sync::oneshot, task::JoinHandle};
 
 use super::{
@@ -128,20 +128,19 @@ impl ObservedLease {
     pub(super) fn protection(&self, file: &str, files_of: &BTreeMap<String, BTreeSet<String>>) -> Protection {
         // The files of a backup that was deleted earlier are unknown, so assume that it needs every file.
         let backup_contains = |name: &str| files_of.get(name).is_none_or(|files| files.contains(file));
-        let (lease_id, others) = match &self.kind {
+        let (is_owned, others) = match &self.kind {
             LeaseKind::Unspecified => (false, true),
             LeaseKind::Reader(name) => (false, backup_contains(name)),
             LeaseKind::Writer(backup, referenced) => {
                 let shared = backup.shares.as_deref();
                 let shared = shared.is_none_or(|name| !name.is_empty() && backup_contains(name));
-                let lease_id = file.starts_with(&format!("files/{}/", backup.id));
-                (lease_id, referenced.contains(file) || shared)
+                let is_owned = file.starts_with(&format!("files/{}/", backup.id));
+                (is_owned, referenced.contains(file) || shared)
             }
         };
-        match (
-            lease_id,
-            (others && !self.is_expired()) || is_mutant("BackupLeasesNeverExpire"),
-        ) {
+        let is_protected = others && !self.is_expired();
+        mutant!("BackupLeasesNeverExpire", let is_protected = true);
+        match (is_owned, is_protected) {
             (true, _) => Protection::Owned,
             (false, true) => Protection::WhileAlive,
             (false, false) => Protection::Unprotected,

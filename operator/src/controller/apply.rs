@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use dynamo_core::is_mutant;
+use dynamo_core::mutant;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use kube::{
     Api, Client, Resource as _, ResourceExt as _,
@@ -116,10 +116,9 @@ pub async fn apply<A: Admin>(
     let mut outcome = Outcome::default();
     let mut secrets_written = true;
     // Certificates expire regardless, so renew them even if the cluster is paused or stalled.
-    if let (Some(tls_secrets), true) = (
-        &observed.secrets,
-        cluster.initialized && !(cluster.spec.paused && is_mutant("PausedCertificatesExpire")),
-    ) {
+    let tls_secrets = observed.secrets.as_ref().filter(|_| cluster.initialized);
+    mutant!("PausedCertificatesExpire", let tls_secrets = tls_secrets.filter(|_| !cluster.spec.paused));
+    if let Some(tls_secrets) = tls_secrets {
         secrets_written = match &desired.renewal {
             Some(renewal) => secrets::write_all(client, cluster, tls_secrets, renewal, &mut outcome).await,
             None => cluster.tls_migration.is_none(),

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use dynamo_core::{is_mutant, regions::RegionNames, ring::MEMBERS_MAX, types::ClusterId};
+use dynamo_core::{mutant, regions::RegionNames, ring::MEMBERS_MAX, types::ClusterId};
 use jiff::Timestamp;
 use kube::{Resource as _, ResourceExt as _};
 
@@ -92,8 +92,9 @@ pub fn validate(
     let quorum = |quorum: Option<i32>| u32::try_from(quorum.unwrap_or(majority)).unwrap_or(1);
     let terminating = observed
         .members_with_deleted_pvc()
-        .filter(|member| rings.may_hold_data(member) && !is_mutant("DeletedPvcsIgnored"));
+        .filter(|member| rings.may_hold_data(member));
     let terminating: Vec<String> = terminating.map(ToOwned::to_owned).collect();
+    mutant!("DeletedPvcsIgnored", let terminating = Vec::new());
     let cluster_id = cluster_id?;
     let mut valid = ValidatedCluster {
         name: cluster.name_any(),

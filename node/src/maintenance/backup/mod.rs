@@ -19,7 +19,7 @@ use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 
 use dynamo_core::{
     anti_entropy::{ExchangeMode, MerkleTree, record_hash},
-    is_mutant,
+    mutant,
     types::{KeyHash, MemberId, PartitionId},
     version::KeyState,
 };
@@ -283,9 +283,8 @@ async fn catch_up_from(
         .await;
         match report {
             Some(report) if report.complete => return Ok(()),
-            Some(report)
-                if (report.finished || report.peer_suspect) && !is_mutant("BackupWaitsForSuspects") =>
-            {
+            Some(report) if report.finished || report.peer_suspect => {
+                mutant!("BackupWaitsForSuspects", continue);
                 return Err("its store is suspect");
             }
             _ => {}
@@ -386,7 +385,8 @@ fn ensure_unchanged(cluster: &Cluster, before: &Moment) -> Result<(), Status> {
 /// Returns true if the node's incarnation and rings are the same at two points of a backup. Ignores the base
 /// ring if `before` has none, because older `dynamoctl` releases do not send it.
 fn is_same_moment(now: &Moment, before: &Moment) -> bool {
-    let has_base = before.base_epoch != 0 && !is_mutant("BackupIgnoresBaseRing");
+    let has_base = before.base_epoch != 0;
+    mutant!("BackupIgnoresBaseRing", let has_base = false);
     let base = |moment: &Moment| (moment.base_epoch, moment.base_hash);
     let rest = |moment: &Moment| (moment.incarnation_id, moment.ring_epoch, moment.ring_hash);
     rest(now) == rest(before) && (!has_base || base(now) == base(before))

@@ -1,6 +1,6 @@
 //! Derives each planned member's state from its pod and its node's status report. Performs no I/O.
 
-use dynamo_core::is_mutant;
+use dynamo_core::mutant;
 use dynamo_proto::admin as pb;
 
 use super::{
@@ -274,7 +274,9 @@ fn classify_report<'a>(
             Some(report),
         ),
         NodeState::Valid => {
-            match not_serving_reason(cluster, pod, report).filter(|_| !is_mutant("RecoveringMemberServes")) {
+            let reason = not_serving_reason(cluster, pod, report);
+            mutant!("RecoveringMemberServes", let reason = None);
+            match reason {
                 Some(reason) => (MemberState::Recovering, reason, Some(report)),
                 None => (MemberState::Valid, String::new(), Some(report)),
             }

@@ -3,7 +3,7 @@
 //! The main case is a recovery deadlock: several suspect stores wait for each other, because an acknowledged
 //! write may be missing from all of them.
 
-use dynamo_core::is_mutant;
+use dynamo_core::mutant;
 
 use super::{Planner, ReconcileState, Step, proposers};
 use crate::{
@@ -29,9 +29,8 @@ impl Planner<'_> {
     /// Returns the problem in the members' availability report, if the report includes a command for an
     /// administrator to run.
     fn reported_problem(&self) -> Option<(&'static str, String)> {
-        let availability = worst_availability(self.members).filter(|availability| {
-            !availability.command.is_empty() && !is_mutant("StalledRecoveryNotInStatus")
-        })?;
+        mutant!("StalledRecoveryNotInStatus", return None);
+        let availability = worst_availability(self.members).filter(|worst| !worst.command.is_empty())?;
         if self.cluster.should_stop || (availability.stuck > 0 && self.may_accept_loss()) {
             return None;
         }
