@@ -1,19 +1,20 @@
 //! A cache of the Kubernetes nodes, maintained by a single watch that all clusters share.
 
 use std::{
-    collections::BTreeMap,
-    mem::take,
-    pin::pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use futures::StreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::core::v1::Node;
 use kube::{
-    Api, Client, ResourceExt as _,
+    Api, Client,
     api::ListParams,
-    runtime::{watcher, watcher::Event},
+    runtime::{
+        WatchStreamExt as _,
+        reflector::{self, ObjectRef, Store},
+        watcher::{self, Event},
+    },
 };
 
 use crate::controller::{k8s::ObserveError, model::objects::K8sNode};
@@ -21,15 +22,13 @@ use crate::controller::{k8s::ObserveError, model::objects::K8sNode};
 /// Delay before a failed watch is restarted.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-type NodesByName = BTreeMap<String, K8sNode>;
-
 /// A shared cache of the Kubernetes nodes. It is populated only while the watch is healthy.
 #[derive(Clone, Debug, Default)]
 pub struct K8sNodes(Arc<Mutex<CacheState>>);
 
 #[derive(Debug, Default)]
 struct CacheState {
-    nodes: Option<NodesByName>,
+    nodes: Option<Store<Node>>,
     /// The version of the Kubernetes node cache. Incremented when the cache is refilled or cleared, a node is
     /// added or removed, or a node's labels, taints or cordon state change.
     version: u64,
@@ -50,8 +49,9 @@ impl K8sNodes {
     /// Returns all Kubernetes nodes, from the cache or else with a list request. Returns `None` if the
     /// operator is not allowed to list them.
     pub async fn all(&self, client: &Client) -> Result<Option<Vec<K8sNode>>, ObserveError> {
-        if let Some(nodes) = &self.state().nodes {
-            return Ok(Some(nodes.values().cloned().collect()));
+        if let Some(mut nodes) = self.state().nodes.as_ref().map(Store::state) {
+            nodes.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
+            return Ok(Some(nodes.iter().map(|node| K8sNode::from(&**node)).collect()));
         }
         match Api::<Node>::all(client.clone())
             .list(&ListParams::default())
@@ -70,49 +70,42 @@ impl K8sNodes {
     /// back to list requests.
     pub async fn watch(&self, client: &Client) {
         loop {
-            let mut events = pin!(watcher(
-                Api::<Node>::all(client.clone()),
-                watcher::Config::default()
-            ));
-            let mut fresh = NodesByName::new();
-            while let Some(event) = events.next().await {
-                match event {
-                    Ok(Event::Init) => fresh.clear(),
-                    Ok(Event::InitApply(node)) => drop(fresh.insert(node.name_any(), K8sNode::from(&node))),
-                    Ok(Event::InitDone) => self.state().replace(Some(take(&mut fresh))),
-                    Ok(Event::Apply(node)) => {
-                        self.state().update(node.name_any(), Some(K8sNode::from(&node)));
+            let (store, mut writer) = reflector::store::<Node>();
+            let events = watcher::watcher(Api::all(client.clone()), watcher::Config::default());
+            let mut events = Box::pin(events.modify(trim).inspect_err(|error| {
+                tracing::debug!(%error, "failed to watch Kubernetes nodes; falling back to list requests");
+            }));
+            while let Some(Ok(event)) = events.next().await {
+                let is_change = match &event {
+                    Event::Init | Event::InitApply(_) => false,
+                    Event::InitDone | Event::Delete(_) => true,
+                    // Most events change only fields that no cluster uses, such as a node's images.
+                    Event::Apply(node) => {
+                        let old = store.get(&ObjectRef::from_obj(node));
+                        old.as_deref().map(K8sNode::from) != Some(node.into())
                     }
-                    Ok(Event::Delete(node)) => self.state().update(node.name_any(), None),
-                    Err(error) => {
-                        tracing::debug!(%error, "failed to watch Kubernetes nodes; falling back to list requests");
-                        break;
-                    }
+                };
+                writer.apply_watcher_event(&event);
+                if is_change {
+                    self.publish(Some(store.clone()));
                 }
             }
-            self.state().replace(None);
+            // A `Store` stays ready after its watch fails, and would serve stale nodes.
+            self.publish(None);
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
+
+    fn publish(&self, nodes: Option<Store<Node>>) {
+        let mut state = self.state();
+        state.nodes = nodes;
+        state.version += 1;
+    }
 }
 
-impl CacheState {
-    fn replace(&mut self, nodes: Option<NodesByName>) {
-        self.nodes = nodes;
-        self.version += 1;
-    }
-
-    /// Updates or removes a cached node. Ignores changes to fields that no cluster uses, such as a node's
-    /// images, which cause most events.
-    fn update(&mut self, name: String, node: Option<K8sNode>) {
-        let Some(nodes) = &mut self.nodes else { return };
-        if nodes.get(&name) == node.as_ref() {
-            return;
-        }
-        match node {
-            Some(node) => nodes.insert(name, node),
-            None => nodes.remove(&name),
-        };
-        self.version += 1;
-    }
+/// Drops the status, annotations and managed fields, which make up most of a Node's size.
+fn trim(node: &mut Node) {
+    node.status = None;
+    node.metadata.annotations = None;
+    node.metadata.managed_fields = None;
 }
