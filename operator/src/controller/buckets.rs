@@ -71,29 +71,23 @@ pub async fn reconcile<A: Admin>(
         .map(|id| id.to_string());
     let old = object.status.clone().unwrap_or_default();
     let written = old.observed_generation == object.metadata.generation && old.cluster_id == cluster_id;
-    let make_update =
-        |truth, reason, message: String| ConditionUpdate::new(conditions::READY, truth, reason, message);
+    let not_applied = |reason, message: String| {
+        let update = ConditionUpdate::new(conditions::READY, ConditionStatus::False, reason, message);
+        (false, update)
+    };
     let (applied, update) = match cluster.as_ref().filter(|_| cluster_id.is_some()) {
         None => {
             let message = format!(
                 "DynamoCluster {:?} does not exist in this namespace or is not initialized yet",
                 object.spec.cluster
             );
-            (
-                false,
-                make_update(ConditionStatus::False, "ClusterNotFound", message),
-            )
+            not_applied("ClusterNotFound", message)
         }
         Some(cluster) => {
             match sync_policy(&object, &context, cluster, written && !object.spec.enforce).await? {
                 Ok(synced) => (true, ready_condition(synced)),
-                Err(AdminError::Rejected { reason: cause, .. }) => {
-                    (false, make_update(ConditionStatus::False, "Refused", cause))
-                }
-                Err(error) => (
-                    false,
-                    make_update(ConditionStatus::False, "NoMember", error.to_string()),
-                ),
+                Err(AdminError::Rejected { reason: cause, .. }) => not_applied("Refused", cause),
+                Err(error) => not_applied("NoMember", error.to_string()),
             }
         }
     };

@@ -276,7 +276,7 @@ async fn publish<A: Admin>(
         );
         let event = Event {
             type_: cluster_event.type_,
-            reason: cluster_event.reason.into(),
+            reason: cluster_event.reason,
             // Events that differ only in their note are merged and keep the first note, so one member's event
             // would hide those of other members. Hashing the note into the action keeps the events distinct.
             action: format!("Reconcile-{:016x}", digest_u64(cluster_event.message.as_bytes())),

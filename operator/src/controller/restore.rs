@@ -1,15 +1,11 @@
 //! Implements `spec.restore` of a DynamoCluster. Once all members of a new cluster are serving, one Job
 //! restores the backup, and clients are admitted afterwards.
 //!
-//! The restore advances once per pass of the DynamoCluster controller. `restore_state` reads its state.
-//!
-//! ```text
-//!   pending ── Job succeeds ──▶ done
-//!      ├─ spec names another backup ──▶ delete Job, members cancel ──▶ pending, with a new Job
-//!      └─ spec.restore is removed ──▶ delete Job, members cancel ──▶ ordinary cluster
-//! ```
+//! The restore advances once per pass of the DynamoCluster controller. `restore_state` determines whether it
+//! is pending, and [`Phase`] is the state machine of a pending restore. If the user removes `spec.restore`
+//! before it is done, the operator deletes the Job and cancels the restore on all members.
 
-use dynamo_core::{is_mutant, types::MemberId};
+use dynamo_core::{mutant, types::MemberId};
 use futures::future::join_all;
 use k8s_openapi::{
     api::{batch::v1::Job, core::v1::Pod},
@@ -21,6 +17,10 @@ use kube::{
 };
 use serde_json::{Value, json};
 
+use self::{
+    job::FROM_ANNOTATION,
+    phase::{Observation, Phase},
+};
 use super::{
     context::Context,
     jobs::{
@@ -34,27 +34,29 @@ use super::{
     },
     names, observe,
     restore_state::{DONE, NOT_NEW, state},
+    status::set_condition,
 };
 use crate::{
     admin::Admin,
     crd::{
         DynamoCluster, DynamoClusterStatus,
         backup::{Restore, RestoredBackup},
-        conditions::{self, ConditionStatus, ConditionUpdate, condition},
+        conditions::{
+            self,
+            ConditionStatus::{False, True},
+            ConditionUpdate,
+        },
     },
 };
 
 mod identity;
 mod job;
+mod phase;
 
 /// The remedy for a restore that cannot finish.
 const SKIP_RESTORE_HINT: &str = "To admit clients without the restore, remove spec.restore";
-/// Job annotation with the value of `spec.restore.from` that the Job was created for.
-const FROM_ANNOTATION: &str = "dynamo.rs/restore-from";
 /// Condition reason: a started restore is being cancelled.
 const CANCELLING: &str = "Cancelling";
-/// Condition reason: the Secret in `spec.restore.identitySecret`, or its key, does not exist.
-const IDENTITY_MISSING: &str = "IdentityMissing";
 
 /// Advances the restore of a new cluster from the backup in `spec.restore`: creates, checks or cancels the
 /// restore Job, and updates the conditions in `status`. Errors are reported in the `Restored` condition.
@@ -64,8 +66,6 @@ pub async fn advance<A: Admin>(
     cluster: &ValidatedCluster,
     status: &mut DynamoClusterStatus,
 ) {
-    let make_update =
-        |truth, reason, message| ConditionUpdate::new(conditions::RESTORED, truth, reason, message);
     if !cluster.initialized {
         // The annotations are being written in this pass. Until then only the status records the restore
         // state, so keep its condition.
@@ -77,66 +77,220 @@ pub async fn advance<A: Admin>(
         return;
     }
     let result = match (&source.spec.restore, cluster.restore) {
-        (None, Some(RestoreState::Pending)) => cancel_restore(context, source).await,
+        (_, Some(RestoreState::Pending)) if source.spec.paused => Ok(not_restored(
+            "Paused",
+            "spec.paused is true, so the operator changes nothing",
+        )),
+        (Some(restore), Some(RestoreState::Pending)) => reconcile_job(context, source, restore, status).await,
+        (None, Some(RestoreState::Pending)) => match cancel_restore(context, source).await.transpose() {
+            Some(waiting) => waiting,
+            None => return,
+        },
         (None, _) => return,
-        (Some(_), None) => {
-            let message = "spec.restore has no effect: it applies only to new clusters, and this cluster already \
-                 existed. To restore a single bucket, use dynamoctl backup restore --only";
-            Ok(Some(make_update(
-                ConditionStatus::False,
-                NOT_NEW,
-                message.to_owned(),
-            )))
-        }
-        (Some(_), Some(RestoreState::Done)) => Ok(Some(make_update(
-            ConditionStatus::True,
-            "Restored",
-            restored_message(status.restored.as_ref()),
-        ))),
-        (Some(restore), Some(RestoreState::Pending)) => {
-            reconcile_job(context, source, restore, status).await.map(Some)
-        }
+        (Some(_), Some(RestoreState::Done)) => Ok(restored(status.restored.as_ref())),
+        (Some(_), None) => Ok(not_restored(
+            NOT_NEW,
+            "spec.restore has no effect: it applies only to new clusters, and this cluster already existed. \
+             To restore a single bucket, use dynamoctl backup restore --only",
+        )),
     };
-    let update = match result {
-        Ok(Some(update)) => update,
-        Ok(None) => return,
-        Err(error) => {
-            let reason = if is_permanent_rejection(&error) {
-                "ObjectRefused"
-            } else {
-                "Retrying"
-            };
-            let message = match &source.spec.restore {
-                Some(restore) => format!("cannot restore {}: {error}. {SKIP_RESTORE_HINT}", restore.from),
-                None => format!("cannot cancel the restore: {error}"),
-            };
-            make_update(ConditionStatus::False, reason, message)
-        }
-    };
+    let update = result.unwrap_or_else(|error| {
+        let message = match &source.spec.restore {
+            Some(restore) => format!("cannot restore {}: {error}. {SKIP_RESTORE_HINT}", restore.from),
+            None => format!("cannot cancel the restore: {error}"),
+        };
+        let is_refused = is_permanent_rejection(&error);
+        not_restored(if is_refused { "ObjectRefused" } else { "Retrying" }, message)
+    });
     // Ready must stay false until the data is restored. Members are unready during a restore, which is
     // expected and needs no intervention.
     if cluster.restore == Some(RestoreState::Pending)
         && (is_ready(status) || update.reason != "WaitingForMembers")
     {
-        let pending = |type_, truth| ConditionUpdate::new(type_, truth, "Restoring", update.message.clone());
-        set_condition(
-            source,
-            status,
-            pending(conditions::READY, ConditionStatus::False),
-            context,
-        );
-        set_condition(
-            source,
-            status,
-            pending(conditions::RECONCILING, ConditionStatus::True),
-            context,
-        );
+        for (type_, truth) in [(conditions::READY, False), (conditions::RECONCILING, True)] {
+            let restoring = ConditionUpdate::new(type_, truth, "Restoring", &update.message);
+            set_condition(source, status, restoring, (context.now)());
+        }
     }
-    set_condition(source, status, update, context);
+    set_condition(source, status, update, (context.now)());
 }
 
 fn is_ready(status: &DynamoClusterStatus) -> bool {
     conditions::is_true(&status.conditions, conditions::READY)
+}
+
+fn not_restored(reason: &'static str, message: impl Into<String>) -> ConditionUpdate {
+    ConditionUpdate::new(conditions::RESTORED, False, reason, message)
+}
+
+fn restored(backup: Option<&RestoredBackup>) -> ConditionUpdate {
+    let summary = match backup {
+        None => "the volumes already contain the restored backup".into(),
+        Some(backup) => format!(
+            "the cluster was restored from backup {} of {}, which has {} records",
+            backup.number, backup.from, backup.records
+        ),
+    };
+    let message = format!("{summary}. The restore will not be repeated");
+    ConditionUpdate::new(conditions::RESTORED, True, "Restored", message)
+}
+
+/// Observes the restore Job, executes the action of its [`Phase`], and returns the `Restored` condition.
+async fn reconcile_job<A: Admin>(
+    context: &Context<A>,
+    source: &DynamoCluster,
+    restore: &Restore,
+    status: &mut DynamoClusterStatus,
+) -> Result<ConditionUpdate, kube::Error> {
+    let (client, namespace) = (&context.client, source.namespace().unwrap_or_default());
+    let credentials = credentials::read(client, &namespace, restore.credentials.as_deref()).await?;
+    let invocation = pods::Invocation {
+        subcommand: "restore",
+        location: &restore.from,
+        credentials: credentials.as_ref(),
+        identity: restore.identity_secret.as_ref(),
+        options: Vec::new(),
+        pod_template: restore.pod_template.as_ref(),
+    };
+    let mut wanted = match job::restore(source, &invocation, &context.dynamoctl_image) {
+        Ok(job) => job,
+        Err(cause) => {
+            let message = format!("spec.restore.{cause}. {SKIP_RESTORE_HINT}");
+            return Ok(not_restored("PodTemplateRefused", message));
+        }
+    };
+    let hash = hash_of(&wanted).map_err(kube::Error::SerdeError)?;
+    let annotations = wanted.annotations_mut();
+    annotations.insert(FROM_ANNOTATION.into(), restore.from.clone());
+    annotations.insert(names::DESIRED_HASH.into(), hash);
+    let jobs = Api::<Job>::namespaced(client.clone(), &namespace);
+    let job = jobs.get_opt(&wanted.name_any()).await?;
+    let pods = match job {
+        Some(_) => job_pods(context, source).await?,
+        None => Vec::new(),
+    };
+    let pod = pods.iter().max_by_key(|pod| &pod.metadata.creation_timestamp);
+    let old = source.status.as_ref().map(|status| &status.conditions);
+    let old = old.and_then(|old| conditions::find(old, conditions::RESTORED));
+    let observed = Observation {
+        wanted: &wanted,
+        job: job.as_ref(),
+        pod,
+        output: &pod.map(outcome::termination_message).unwrap_or_default(),
+        is_ready: is_ready(status),
+        is_cancelling: old.is_some_and(|old| old.reason == CANCELLING),
+    };
+    apply_phase(context, source, restore, &observed, status).await
+}
+
+/// Executes the action of the restore's phase, and returns the `Restored` condition.
+async fn apply_phase<A: Admin>(
+    context: &Context<A>,
+    source: &DynamoCluster,
+    restore: &Restore,
+    observed: &Observation<'_>,
+    status: &mut DynamoClusterStatus,
+) -> Result<ConditionUpdate, kube::Error> {
+    let (client, namespace) = (&context.client, source.namespace().unwrap_or_default());
+    let (name, from) = (observed.wanted.name_any(), &restore.from);
+    let jobs = Api::<Job>::namespaced(client.clone(), &namespace);
+    let phase = Phase::of(observed);
+    if let Phase::Outdated(job) | Phase::Conflicting(job) = phase {
+        delete(&jobs, &name, job.uid()).await?;
+    }
+    if let Phase::Cancelling = phase
+        && let Some(cause) = cancel_on_members(context, source).await?
+    {
+        let message = format!("{from} will be restored once all members have cancelled the previous restore");
+        return Ok(not_restored(CANCELLING, format!("{message}: {cause}")));
+    }
+    if let Phase::Starting | Phase::Cancelling | Phase::Running(_) = phase
+        && let Some(problem) = identity::find_problem(client, &namespace, restore).await?
+    {
+        return Ok(not_restored("IdentityMissing", problem));
+    }
+    let (reason, message) = match phase {
+        Phase::WaitingForMembers => {
+            let message = format!("{from} will be restored as soon as all members are serving");
+            ("WaitingForMembers", message)
+        }
+        Phase::Starting | Phase::Cancelling => {
+            ensure_service_account(client, source).await?;
+            create_job(client, observed.wanted, "DynamoCluster").await?;
+            ("Restoring", format!("Job {name} is restoring {from}"))
+        }
+        Phase::Running(_) if !observed.output.is_empty() => {
+            let cause = outcome::failure_message(observed.output, "");
+            let message = format!("the restore of {from} failed and is being retried: {cause}");
+            ("RestoreFailed", format!("{message}. {SKIP_RESTORE_HINT}"))
+        }
+        Phase::Running(job) => {
+            let cause = match observed.pod {
+                None => Some(missing_pod_reason(client, job).await),
+                Some(pod) => outcome::pending_reason(pod),
+            };
+            match cause {
+                Some(cause) => ("Restoring", format!("Job {name} is not running yet: {cause}")),
+                None => ("Restoring", format!("Job {name} is restoring {from}")),
+            }
+        }
+        Phase::Succeeded(job, at) => {
+            let from = job.annotations().get(FROM_ANNOTATION).unwrap_or(from);
+            return record_success(context, source, observed, from, Time(at), status).await;
+        }
+        Phase::Outdated(_) => (
+            "Restoring",
+            format!("Job {name} is being recreated to restore {from}"),
+        ),
+        Phase::Superseded | Phase::Conflicting(_) => {
+            let message = "the members are cancelling the previous restore";
+            (
+                CANCELLING,
+                format!("{message}. {from} will be restored afterwards"),
+            )
+        }
+        Phase::NameTaken(job) => {
+            let cause = name_conflict_message(owner_of(job).as_deref(), "DynamoCluster");
+            (
+                "NameTaken",
+                format!("cannot write Job {name}: {cause}. {SKIP_RESTORE_HINT}"),
+            )
+        }
+    };
+    Ok(not_restored(reason, message))
+}
+
+/// Records a successful restore in the status, and in the annotation one pass later. Once the annotation
+/// marks the restore as done, the Job is never read again.
+async fn record_success<A: Admin>(
+    context: &Context<A>,
+    source: &DynamoCluster,
+    observed: &Observation<'_>,
+    from: &str,
+    time: Time,
+    status: &mut DynamoClusterStatus,
+) -> Result<ConditionUpdate, kube::Error> {
+    if status.restored.is_some() {
+        set_annotation(context, source, &json!(DONE)).await?;
+    } else {
+        let namespace = source.namespace().unwrap_or_default();
+        let pod = observed.pod.map(ResourceExt::name_any);
+        // Read the log, because the termination message may be from an earlier, failed attempt.
+        let log = final_output(&context.client, &namespace, pod.as_deref(), "").await?;
+        let result = outcome::parse_json_output(&log);
+        status.restored = Some(RestoredBackup {
+            from: from.into(),
+            time,
+            number: result["number"].as_i64().unwrap_or_default(),
+            records: result["records"].as_i64().unwrap_or_default(),
+        });
+    }
+    let mut update = restored(status.restored.as_ref());
+    if outcome::is_partial_restore(observed.output) {
+        let damage = outcome::failure_message(observed.output, "");
+        update.message = format!("{}. But {damage}", update.message);
+    }
+    Ok(update)
 }
 
 /// Cancels a pending restore after the user has removed `spec.restore`. Returns the `Restored` condition that
@@ -145,20 +299,12 @@ async fn cancel_restore<A: Admin>(
     context: &Context<A>,
     source: &DynamoCluster,
 ) -> Result<Option<ConditionUpdate>, kube::Error> {
-    let pending = |reason, message| {
-        let update = ConditionUpdate::new(conditions::RESTORED, ConditionStatus::False, reason, message);
-        Ok(Some(update))
-    };
-    if source.spec.paused {
-        let message = "spec.paused is true, so the operator changes nothing";
-        return pending("Paused", message.into());
-    }
     if let Some(cause) = cancel_on_members(context, source).await? {
         let message = format!(
             "spec.restore was removed. Clients are admitted once all members have cancelled the restore: \
              {cause}"
         );
-        return pending(CANCELLING, message);
+        return Ok(Some(not_restored(CANCELLING, message)));
     }
     set_annotation(context, source, &Value::Null).await?;
     Ok(None)
@@ -170,31 +316,26 @@ async fn cancel_on_members<A: Admin>(
     context: &Context<A>,
     source: &DynamoCluster,
 ) -> Result<Option<String>, kube::Error> {
-    let (name, namespace) = (
-        names::restore_job(&source.name_any()),
-        source.namespace().unwrap_or_default(),
-    );
+    let name = names::restore_job(&source.name_any());
+    let namespace = source.namespace().unwrap_or_default();
     // Delete the Job first, or it would start another pod.
     let jobs = Api::<Job>::namespaced(context.client.clone(), &namespace);
     let job = jobs.get_opt(&name).await?;
     if let Some(job) = job.filter(|job| controller_uid(job) == source.metadata.uid.as_deref()) {
         delete(&jobs, &name, job.uid()).await?;
     }
-    let pods = Api::<Pod>::namespaced(context.client.clone(), &namespace);
-    let pods = pods.list(&pods_of(&name)).await?;
     let is_running = |pod: &&Pod| {
         let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
         !matches!(phase, Some("Succeeded" | "Failed"))
     };
-    if let Some(pod) = pods.items.iter().find(is_running) {
+    if let Some(pod) = job_pods(context, source).await?.iter().find(is_running) {
         return Ok(Some(format!("pod {} is terminating", pod.name_any())));
     }
     if source.status.as_ref().is_none_or(|status| status.ring.is_none()) {
         // Without a ring, no member can have started the restore.
         return Ok(None);
     }
-    let observed = observe::observe(context, source).await;
-    let observed = match observed {
+    let observed = match observe::observe(context, source).await {
         Ok(observed) => observed,
         Err(error) => return Ok(Some(error.to_string())),
     };
@@ -202,11 +343,9 @@ async fn cancel_on_members<A: Admin>(
         return Ok(Some("no member responds".into()));
     };
     let admin = context.admin.with_credentials(observed.credentials.clone());
+    mutant!("RestoreNotCancelled", return Ok(None));
     // Two phases, so that all members receive the cancellation before any of them serves reads.
-    for everywhere in [false, true]
-        .into_iter()
-        .filter(|_| !is_mutant("RestoreNotCancelled"))
-    {
+    for everywhere in [false, true] {
         let send_cancel = |member: &MemberId| {
             let address = observed.pods.get(member.as_str()).and_then(|pod| pod.ip);
             let response = observed.reports.get(member.as_str());
@@ -234,8 +373,11 @@ async fn cancel_on_members<A: Admin>(
     Ok(None)
 }
 
-fn pods_of(job: &str) -> ListParams {
-    ListParams::default().labels(&format!("batch.kubernetes.io/job-name={job}"))
+async fn job_pods<A: Admin>(context: &Context<A>, source: &DynamoCluster) -> Result<Vec<Pod>, kube::Error> {
+    let job = names::restore_job(&source.name_any());
+    let params = ListParams::default().labels(&format!("batch.kubernetes.io/job-name={job}"));
+    let pods = Api::<Pod>::namespaced(context.client.clone(), &source.namespace().unwrap_or_default());
+    Ok(pods.list(&params).await?.items)
 }
 
 /// Sets the restore annotation of the DynamoCluster. JSON null removes the annotation.
@@ -247,228 +389,9 @@ async fn set_annotation<A: Admin>(
     let change = json!({"metadata": {"uid": source.uid(), "annotations": {names::RESTORE: value}}});
     let namespace = source.namespace().unwrap_or_default();
     let clusters = Api::<DynamoCluster>::namespaced(context.client.clone(), &namespace);
-    let marked = clusters
-        .patch_metadata(
-            &source.name_any(),
-            &PatchParams::default(),
-            &Patch::Merge(&change),
-        )
+    let (name, params) = (source.name_any(), PatchParams::default());
+    let patched = clusters
+        .patch_metadata(&name, &params, &Patch::Merge(&change))
         .await;
-    marked.map(drop)
-}
-
-fn set_condition<A>(
-    source: &DynamoCluster,
-    status: &mut DynamoClusterStatus,
-    update: ConditionUpdate,
-    context: &Context<A>,
-) {
-    let old = source.status.as_ref().map(|status| status.conditions.as_slice());
-    let new = condition(
-        old.unwrap_or_default(),
-        update,
-        source.metadata.generation,
-        (context.now)(),
-    );
-    match status
-        .conditions
-        .iter_mut()
-        .find(|known| known.type_ == new.type_)
-    {
-        Some(known) => *known = new,
-        None => status.conditions.push(new),
-    }
-}
-
-fn restored_message(restored: Option<&RestoredBackup>) -> String {
-    restored.map_or_else(
-        || "the volumes already contain the restored backup. The restore will not be repeated".into(),
-        |backup| {
-            format!(
-                "the cluster was restored from backup {} of {}, which has {} records. The restore will not \
-                 be repeated",
-                backup.number, backup.from, backup.records
-            )
-        },
-    )
-}
-
-/// Creates, replaces or checks the restore Job, and returns the `Restored` condition.
-async fn reconcile_job<A: Admin>(
-    context: &Context<A>,
-    source: &DynamoCluster,
-    restore: &Restore,
-    status: &mut DynamoClusterStatus,
-) -> Result<ConditionUpdate, kube::Error> {
-    let (client, namespace) = (&context.client, source.namespace().unwrap_or_default());
-    let pending = |reason, message: String| {
-        Ok(ConditionUpdate::new(
-            conditions::RESTORED,
-            ConditionStatus::False,
-            reason,
-            message,
-        ))
-    };
-    if source.spec.paused {
-        let message = "spec.paused is true, so the operator changes nothing";
-        return pending("Paused", message.into());
-    }
-    let credentials = credentials::read(client, &namespace, restore.credentials.as_deref()).await?;
-    let invocation = pods::Invocation {
-        subcommand: "restore",
-        location: &restore.from,
-        credentials: credentials.as_ref(),
-        identity: restore.identity_secret.as_ref(),
-        options: Vec::new(),
-        pod_template: restore.pod_template.as_ref(),
-    };
-    let mut wanted = match job::restore(source, &invocation, &context.dynamoctl_image) {
-        Ok(job) => job,
-        Err(cause) => {
-            return pending(
-                "PodTemplateRefused",
-                format!("spec.restore.{cause}. {SKIP_RESTORE_HINT}"),
-            );
-        }
-    };
-    let (name, hash) = (
-        wanted.name_any(),
-        hash_of(&wanted).map_err(kube::Error::SerdeError)?,
-    );
-    wanted
-        .annotations_mut()
-        .insert(FROM_ANNOTATION.into(), restore.from.clone());
-    let api = Api::<Job>::namespaced(client.clone(), &namespace);
-    let job = api.get_opt(&name).await?;
-    let is_owned = |job: &&Job| controller_uid(*job) == source.metadata.uid.as_deref();
-    let cancelling = || {
-        let message = format!(
-            "the members are cancelling the previous restore. {} will be restored afterwards",
-            restore.from
-        );
-        pending(CANCELLING, message)
-    };
-    let reason = source.status.as_ref().and_then(|status| {
-        let known = conditions::find(&status.conditions, conditions::RESTORED)?;
-        Some(known.reason.as_str())
-    });
-    let is_other_backup = job
-        .as_ref()
-        .filter(is_owned)
-        .filter(|job| outcome::job_result(job).is_none_or(|end| end.failed.is_some()))
-        .is_some_and(|job| is_of_another_backup(job, &wanted));
-    if reason == Some(CANCELLING) && (is_other_backup || job.is_none()) {
-        if let Some(cause) = cancel_on_members(context, source).await? {
-            let message = format!(
-                "{} will be restored once all members have cancelled the previous restore: {cause}",
-                restore.from
-            );
-            return pending(CANCELLING, message);
-        }
-    } else if is_other_backup {
-        // Record the cancellation in the status before deleting the Job. The Job is the only other evidence
-        // that the members have started a restore.
-        return cancelling();
-    }
-    let Some(job) = job.filter(|_| !is_other_backup) else {
-        if !is_ready(status) && reason != Some(CANCELLING) {
-            let message = format!(
-                "{} will be restored as soon as all members are serving",
-                restore.from
-            );
-            return pending("WaitingForMembers", message);
-        }
-        if let Some(problem) = identity::find_problem(client, &namespace, restore).await? {
-            return pending(IDENTITY_MISSING, problem);
-        }
-        ensure_service_account(client, source).await?;
-        wanted.annotations_mut().insert(names::DESIRED_HASH.into(), hash);
-        create_job(client, &wanted, "DynamoCluster").await?;
-        return pending("Restoring", format!("Job {name} is restoring {}", restore.from));
-    };
-    if !is_owned(&&job) {
-        let cause = name_conflict_message(owner_of(&job).as_deref(), "DynamoCluster");
-        let message = format!("cannot write Job {name}: {cause}. {SKIP_RESTORE_HINT}");
-        return pending("NameTaken", message);
-    }
-    let pods = Api::<Pod>::namespaced(client.clone(), &namespace)
-        .list(&pods_of(&name))
-        .await?;
-    let pods = pods.items.iter();
-    let pod = pods.max_by_key(|pod| pod.metadata.creation_timestamp.clone());
-    let output = pod.map(outcome::termination_message).unwrap_or_default();
-    let end = outcome::job_result(&job);
-    if let Some(end) = end.as_ref().filter(|end| end.failed.is_none()) {
-        // Write the status before the annotation. Once the restore is marked done, the Job is never read
-        // again.
-        if status.restored.is_some() {
-            set_annotation(context, source, &json!(DONE)).await?;
-        } else {
-            let pod = pod.map(ResourceExt::name_any);
-            // Read the log, because the termination message may be from an earlier, failed attempt.
-            let last =
-                outcome::parse_json_output(&final_output(client, &namespace, pod.as_deref(), "").await?);
-            let number = |field: &str| last[field].as_i64().unwrap_or_default();
-            let from = job.annotations().get(FROM_ANNOTATION).unwrap_or(&restore.from);
-            status.restored = Some(RestoredBackup {
-                from: from.clone(),
-                time: Time(end.at),
-                number: number("number"),
-                records: number("records"),
-            });
-        }
-        let mut message = restored_message(status.restored.as_ref());
-        if outcome::is_partial_restore(&output) {
-            message = format!("{message}. But {}", outcome::failure_message(&output, ""));
-        }
-        return Ok(ConditionUpdate::new(
-            conditions::RESTORED,
-            ConditionStatus::True,
-            "Restored",
-            message,
-        ));
-    }
-    // The other restore was started manually, or by an older operator that did not cancel it when the spec
-    // changed.
-    if outcome::is_conflicting_restore(&output) {
-        delete(&api, &name, job.uid()).await?;
-        return cancelling();
-    }
-    // Job templates are immutable, so recreate the Job.
-    if end.is_some() || job.annotations().get(names::DESIRED_HASH) != Some(&hash) {
-        delete(&api, &name, job.uid()).await?;
-        return pending(
-            "Restoring",
-            format!("Job {name} is being recreated to restore {}", restore.from),
-        );
-    }
-    if let Some(problem) = identity::find_problem(client, &namespace, restore).await? {
-        return pending(IDENTITY_MISSING, problem);
-    }
-    if !output.is_empty() {
-        let message = format!(
-            "the restore of {} failed and is being retried: {}. {SKIP_RESTORE_HINT}",
-            restore.from,
-            outcome::failure_message(&output, "")
-        );
-        return pending("RestoreFailed", message);
-    }
-    let cause = match pod {
-        None => Some(missing_pod_reason(client, &job).await),
-        Some(pod) => outcome::pending_reason(pod),
-    };
-    match cause {
-        Some(cause) => pending("Restoring", format!("Job {name} is not running yet: {cause}")),
-        None => pending("Restoring", format!("Job {name} is restoring {}", restore.from)),
-    }
-}
-
-/// Returns true if `job` restores a different backup than `wanted`. Different credentials or a different
-/// image do not count.
-fn is_of_another_backup(job: &Job, wanted: &Job) -> bool {
-    match job.annotations().get(FROM_ANNOTATION) {
-        Some(from) => wanted.annotations().get(FROM_ANNOTATION) != Some(from),
-        // Jobs created by earlier releases lack the annotation.
-        None => job::location(job) != job::location(wanted),
-    }
+    patched.map(drop)
 }

@@ -47,7 +47,7 @@ pub struct ClusterEvent {
     /// Normal or Warning.
     pub type_: EventType,
     /// Machine-readable reason, in CamelCase.
-    pub reason: &'static str,
+    pub reason: String,
     /// Human-readable message.
     pub message: String,
 }
@@ -237,8 +237,8 @@ pub fn events(
     if let Some(condition) = find(&new.conditions, conditions::QUORUM_AVAILABLE) {
         let before = find(&old.conditions, conditions::QUORUM_AVAILABLE).map(quorum_status);
         match (before, quorum_status(condition)) {
-            (Some("True" | "Unknown"), "False") => events.push(warning("QuorumLost", condition)),
-            (Some("False"), "True") => events.push(normal("QuorumRestored", condition)),
+            (Some("True" | "Unknown"), "False") => events.push(warning("QuorumLost", &condition.message)),
+            (Some("False"), "True") => events.push(normal("QuorumRestored", &condition.message)),
             _ => {}
         }
     }
@@ -253,9 +253,9 @@ pub fn events(
                 "Founding" | "Bootstrapping" | "Joining" | "QuorumLost" | "ProposingRing" | "RingChanging"
             );
         match stalled {
-            Some(stalled) if changed => events.push(warning(static_reason(&stalled.reason), stalled)),
+            Some(stalled) if changed => events.push(warning(&stalled.reason, &stalled.message)),
             None if changed && !known => {
-                let reason = static_reason(&ready.reason);
+                let reason = ready.reason.as_str();
                 let quiet = matches!(
                     reason,
                     "AllMembersValid"
@@ -270,9 +270,9 @@ pub fn events(
                         | "Stopping"
                 );
                 events.push(if quiet {
-                    normal(reason, ready)
+                    normal(reason, &ready.message)
                 } else {
-                    warning(reason, ready)
+                    warning(reason, &ready.message)
                 });
             }
             _ => {}
@@ -325,15 +325,11 @@ fn action_event(done: &CompletedAction, status: &DynamoClusterStatus) -> Cluster
             format!("{member} started the transition to ring {epoch}: {description}"),
         ),
         CompletedAction::LossAccepted(member, description) => {
-            return ClusterEvent {
-                type_: EventType::Warning,
-                reason: "LossAccepted",
-                message: format!(
-                    "accepted possible data loss through {member}, because storage.whenSeveralLost is \
-                     Continue. All members continue with the data of the remaining replicas. Previous \
-                     status: {description}"
-                ),
-            };
+            let message = format!(
+                "accepted possible data loss through {member}, because storage.whenSeveralLost is Continue. \
+                 All members continue with the data of the remaining replicas. Previous status: {description}"
+            );
+            return warning("LossAccepted", message);
         }
         CompletedAction::Scaled(set, _, 0) => (
             "PodsStopped",
@@ -363,90 +359,37 @@ fn action_event(done: &CompletedAction, status: &DynamoClusterStatus) -> Cluster
             ),
         ),
     };
+    normal(reason, message)
+}
+
+fn normal(reason: &str, message: impl Into<String>) -> ClusterEvent {
     ClusterEvent {
         type_: EventType::Normal,
-        reason,
-        message,
+        reason: reason.into(),
+        message: message.into(),
     }
 }
 
-fn normal(reason: &'static str, condition: &Condition) -> ClusterEvent {
-    ClusterEvent {
-        type_: EventType::Normal,
-        reason,
-        message: condition.message.clone(),
-    }
-}
-
-fn warning(reason: &'static str, condition: &Condition) -> ClusterEvent {
+fn warning(reason: &str, message: impl Into<String>) -> ClusterEvent {
     ClusterEvent {
         type_: EventType::Warning,
-        reason,
-        message: condition.message.clone(),
+        ..normal(reason, message)
     }
 }
 
-/// Maps a condition's reason back to the `&'static str` that events require. Returns `StatusChanged` for a
-/// reason that is not listed.
-fn static_reason(reason: &str) -> &'static str {
-    const REASONS: [&str; 52] = [
-        "AcceptingLoss",
-        "AllMembersValid",
-        "BadAnnotation",
-        "Bootstrapping",
-        "ClaimsTerminating",
-        "DataInDoubt",
-        "Evacuated",
-        "EvacuationBlocked",
-        "ForeignVolume",
-        "Founding",
-        "InvalidSpec",
-        "Joining",
-        "MembersNeedHelp",
-        "MembersNotValid",
-        "NameTaken",
-        "NoSuchZone",
-        "NoVolume",
-        "NodeRefused",
-        "NoNode",
-        "ObjectRefused",
-        "Paused",
-        "PodCannotStart",
-        "PodRefused",
-        "PodTemplateRefused",
-        "ProposingRing",
-        "QuorumLost",
-        "RemovingPods",
-        "RemovingZone",
-        "RepairWaits",
-        "Repairing",
-        "ReplacingVolume",
-        "ResizeStuck",
-        "Resizing",
-        "Restoring",
-        "RingChanging",
-        "RingLost",
-        "RingMismatch",
-        "RingSpreading",
-        "RingUnknown",
-        "RollingRestart",
-        "ScaleDownBlocked",
-        "Stopped",
-        "Stopping",
-        "VolumeLost",
-        "VolumeNotChanged",
-        "VolumesGrowing",
-        "VolumesLost",
-        "WaitingForApproval",
-        "WaitingForPods",
-        "ZoneEmpty",
-        "ZoneMismatch",
-        "ZonesUnknown",
-    ];
-    REASONS
-        .into_iter()
-        .find(|known| *known == reason)
-        .unwrap_or("StatusChanged")
+/// Adds a condition to `status`, or replaces the condition of that type.
+pub(super) fn set_condition(
+    source: &DynamoCluster,
+    status: &mut DynamoClusterStatus,
+    update: ConditionUpdate,
+    now: Timestamp,
+) {
+    let old = source.status.as_ref().map_or(&[][..], |old| &old.conditions);
+    let new = conditions::condition(old, update, source.metadata.generation, now);
+    match status.conditions.iter_mut().find(|c| c.type_ == new.type_) {
+        Some(known) => *known = new,
+        None => status.conditions.push(new),
+    }
 }
 
 /// Returns an `UpgradeAvailable` event when the operator's default node image first differs from the
@@ -456,14 +399,10 @@ fn upgrade(old: &DynamoClusterStatus, new: &DynamoClusterStatus) -> Option<Clust
         .new_image
         .as_ref()
         .filter(|_| new.new_image != old.new_image)?;
-    Some(ClusterEvent {
-        type_: EventType::Normal,
-        reason: "UpgradeAvailable",
-        message: format!(
-            "the operator's default node image is {image}. To upgrade the cluster, set spec.image to that \
-             image"
-        ),
-    })
+    let message = format!(
+        "the operator's default node image is {image}. To upgrade the cluster, set spec.image to that image"
+    );
+    Some(normal("UpgradeAvailable", message))
 }
 
 /// Returns a `SharedHost` warning if members share a Kubernetes node and the sharing has changed since the
@@ -493,11 +432,7 @@ fn shared_hosts(old: &DynamoClusterStatus, new: &DynamoClusterStatus) -> Option<
         "several members run on the same Kubernetes node and would fail together: {}",
         text.join("; ")
     );
-    Some(ClusterEvent {
-        type_: EventType::Warning,
-        reason: "SharedHost",
-        message: truncate(message, 900),
-    })
+    Some(warning("SharedHost", truncate(message, 900)))
 }
 
 /// Returns the status reports of the cluster's members.

@@ -14,6 +14,8 @@ use crate::{
     crd::DynamoCluster,
 };
 
+/// Job annotation with the value of `spec.restore.from` that the Job was created for.
+pub(super) const FROM_ANNOTATION: &str = "dynamo.rs/restore-from";
 /// Index of the backup location in the container's arguments.
 const LOCATION_ARGUMENT: usize = 3;
 

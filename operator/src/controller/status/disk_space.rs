@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 
-use super::{ClusterEvent, warning};
+use super::{ClusterEvent, set_condition, warning};
 use crate::{
     controller::{
         message::{format_bytes, format_list},
@@ -59,9 +59,7 @@ pub fn add_disk_space_status(
         None => progress(settings, &plan.volumes),
     };
     let update = ConditionUpdate::new(DISK_SPACE_SUFFICIENT, truth, reason, message);
-    let old = source.status.as_ref().map_or(&[][..], |old| &old.conditions);
-    let condition = conditions::condition(old, update, source.metadata.generation, now);
-    status.conditions.push(condition);
+    set_condition(source, status, update, now);
     counts
 }
 
@@ -147,5 +145,5 @@ pub(super) fn warning_event(old: &DynamoClusterStatus, new: &DynamoClusterStatus
     let [before, now] = [old, new].map(|status| conditions::find(&status.conditions, DISK_SPACE_SUFFICIENT));
     let now = now.filter(|now| before.is_none_or(|before| before.reason != now.reason))?;
     let reason = BLOCKED_REASONS.into_iter().find(|reason| *reason == now.reason)?;
-    Some(warning(reason, now))
+    Some(warning(reason, &now.message))
 }

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use dynamo_core::ring::Placement;
+
 use super::regions::{NEW_REGION, REJECTS_READS};
 use crate::{
     controller::{
@@ -16,10 +18,17 @@ use crate::{
     },
     crd::{
         DynamoClusterStatus,
-        conditions::{self, ConditionStatus, ConditionUpdate, truncate},
+        conditions::{
+            self, ConditionStatus,
+            ConditionStatus::{False, True, Unknown},
+            ConditionUpdate, truncate,
+        },
     },
     ring,
 };
+
+/// The status, reason and message of a condition.
+type Finding = (ConditionStatus, &'static str, String);
 
 /// Reason and message of a problem that needs manual intervention, if there is one.
 type StallProblem<'a> = Option<&'a (&'static str, String)>;
@@ -44,11 +53,6 @@ pub(super) fn ready(
     let valid = wanted().filter(is_serving).count();
     let rings: BTreeSet<_> = wanted().map(MemberView::ring).collect();
     let matches_spec = plan.change == NextRing::None && cluster.rings.change.is_none();
-    let update =
-        |truth, reason, message: String| ConditionUpdate::new(conditions::READY, truth, reason, message);
-    if let Some((reason, message)) = stall {
-        return update(ConditionStatus::False, reason, message.clone());
-    }
     let ring_version = plan.ring.as_ref().map(|ring| ring.ring().version());
     let agreed = rings.len() == 1 && ring_version.is_some() && rings.contains(&ring_version);
     // After a change, Ready waits for the last restart, resize and volume replacement.
@@ -56,36 +60,19 @@ pub(super) fn ready(
         plan.state,
         ReconcileState::Progressing("RollingRestart" | "Resizing" | "ClaimsTerminating", _)
     );
-    let available = quorum.truth == ConditionStatus::True || is_restoring;
-    if valid == total && agreed && matches_spec && !restarts && available {
-        return update(
-            ConditionStatus::True,
-            "AllMembersValid",
-            format!("{valid} of {total} members are serving"),
-        );
-    }
-    match &plan.state {
-        _ if quorum.truth == ConditionStatus::False => {
-            update(ConditionStatus::False, "QuorumLost", quorum.message.clone())
-        }
-        ReconcileState::Progressing(reason, message) => {
-            update(ConditionStatus::False, reason, message.clone())
-        }
-        ReconcileState::Paused => update(
-            ConditionStatus::False,
-            "Paused",
-            format!(
-                "{valid} of {total} members are serving. spec.paused is true, so the operator makes no \
-                 changes"
-            ),
-        ),
-        ReconcileState::Stopped => update(ConditionStatus::False, "Stopped", STOPPED.into()),
-        ReconcileState::Steady | ReconcileState::Stalled(..) => update(
-            ConditionStatus::False,
-            "MembersNotValid",
-            format!("{valid} of {total} members are serving"),
-        ),
-    }
+    let available = quorum.truth == True || is_restoring;
+    let is_ready = valid == total && agreed && matches_spec && !restarts && available;
+    let serving = format!("{valid} of {total} members are serving");
+    let (truth, reason, message) = match (stall, &plan.state) {
+        (Some((reason, message)), _) => (False, *reason, message.clone()),
+        _ if is_ready => (True, "AllMembersValid", serving),
+        _ if quorum.truth == False => (False, "QuorumLost", quorum.message.clone()),
+        (_, ReconcileState::Progressing(reason, message)) => (False, *reason, message.clone()),
+        (_, ReconcileState::Paused) => (False, "Paused", format!("{serving}. {PAUSED}")),
+        (_, ReconcileState::Stopped) => (False, "Stopped", STOPPED.into()),
+        (_, ReconcileState::Steady | ReconcileState::Stalled(..)) => (False, "MembersNotValid", serving),
+    };
+    ConditionUpdate::new(conditions::READY, truth, reason, message)
 }
 
 /// Adjusts the `Ready` and `QuorumAvailable` conditions of a new region that rejects reads. The region stays
@@ -94,64 +81,46 @@ pub(super) fn for_new_region(
     mut ready: ConditionUpdate,
     mut quorum: ConditionUpdate,
 ) -> (ConditionUpdate, ConditionUpdate) {
-    if ready.truth == ConditionStatus::True {
+    if ready.truth == True {
         ready.message = format!("{}; {REJECTS_READS}", ready.message);
     }
-    if quorum.truth == ConditionStatus::True {
+    if quorum.truth == True {
         let message = format!("{REJECTS_READS}. The condition Linked shows the progress");
-        quorum = ConditionUpdate::new(quorum.type_, ConditionStatus::False, NEW_REGION, message);
+        quorum = ConditionUpdate::new(quorum.type_, False, NEW_REGION, message);
     }
     (ready, quorum)
 }
 
 const STOPPED: &str = "spec.stopped is true, so the cluster has no pods. Its volumes are retained";
+const PAUSED: &str = "spec.paused is true, so the operator makes no changes";
 
 pub(super) fn reconciling(
     reconcile_state: &ReconcileState,
     stall: StallProblem,
     errors: &[ApplyError],
 ) -> ConditionUpdate {
-    let update = |truth, reason, message: String| {
-        ConditionUpdate::new(conditions::RECONCILING, truth, reason, message)
-    };
-    match (reconcile_state, stall) {
+    let (truth, reason, message) = match (reconcile_state, stall) {
         (ReconcileState::Progressing(reason, message), Some((stall, _))) if reason != stall => {
-            update(ConditionStatus::True, reason, message.clone())
+            (True, *reason, message.clone())
         }
-        (_, Some((reason, message))) => update(ConditionStatus::False, reason, message.clone()),
-        _ if !errors.is_empty() => update(ConditionStatus::True, "Retrying", errors[0].to_string()),
+        (_, Some((reason, message))) => (False, *reason, message.clone()),
+        _ if !errors.is_empty() => (True, "Retrying", errors[0].to_string()),
         (ReconcileState::Progressing(reason, message) | ReconcileState::Stalled(reason, message), None) => {
-            update(ConditionStatus::True, reason, message.clone())
+            (True, *reason, message.clone())
         }
-        (ReconcileState::Paused, None) => update(
-            ConditionStatus::False,
-            "Paused",
-            "spec.paused is true, so the operator makes no changes".into(),
-        ),
-        (ReconcileState::Stopped, None) => update(ConditionStatus::False, "Stopped", STOPPED.into()),
-        (ReconcileState::Steady, None) => update(
-            ConditionStatus::False,
-            "Steady",
-            "the cluster matches its spec".into(),
-        ),
-    }
+        (ReconcileState::Paused, None) => (False, "Paused", PAUSED.into()),
+        (ReconcileState::Stopped, None) => (False, "Stopped", STOPPED.into()),
+        (ReconcileState::Steady, None) => (False, "Steady", "the cluster matches its spec".into()),
+    };
+    ConditionUpdate::new(conditions::RECONCILING, truth, reason, message)
 }
 
 pub(super) fn stalled(stall: StallProblem) -> ConditionUpdate {
-    match stall {
-        Some((reason, message)) => ConditionUpdate::new(
-            conditions::STALLED,
-            ConditionStatus::True,
-            reason,
-            message.clone(),
-        ),
-        None => ConditionUpdate::new(
-            conditions::STALLED,
-            ConditionStatus::False,
-            "NotStalled",
-            "no manual intervention is needed",
-        ),
-    }
+    let (truth, reason, message) = match stall {
+        Some((reason, message)) => (True, *reason, message.as_str()),
+        None => (False, "NotStalled", "no manual intervention is needed"),
+    };
+    ConditionUpdate::new(conditions::STALLED, truth, reason, message)
 }
 
 pub(super) fn quorum(
@@ -159,146 +128,119 @@ pub(super) fn quorum(
     plan: &Plan<'_>,
     old: &DynamoClusterStatus,
 ) -> ConditionUpdate {
-    let update = |truth, reason, message: String| {
-        ConditionUpdate::new(conditions::QUORUM_AVAILABLE, truth, reason, message)
-    };
-    let down = || {
-        let down = plan
-            .members
-            .iter()
-            .filter(|member| member.counts_for_health() && member.state != MemberState::Valid);
-        let labels: Vec<String> = down
-            .map(|m| format!("{} {}", m.label(), m.state.as_str()))
-            .collect();
-        truncate(labels.join(", "), 700)
-    };
     // Stopping a cluster, or starting it again, is not reported as a loss of quorum.
     let before = conditions::find(&old.conditions, conditions::QUORUM_AVAILABLE);
-    let starting = before.is_some_and(|before| matches!(before.reason.as_str(), "Stopped" | "Starting"));
-    let starting_condition = || {
-        update(
-            ConditionStatus::Unknown,
-            "Starting",
-            format!("members are starting: {}", down()),
-        )
+    let was_stopped = before.is_some_and(|before| matches!(before.reason.as_str(), "Stopped" | "Starting"));
+    let was_known = before.is_some_and(|before| before.status != Unknown.as_str());
+    let (truth, reason, message) = match plan.ring.as_deref() {
+        _ if cluster.should_stop => (Unknown, "Stopped", STOPPED.into()),
+        None if was_stopped => starting(&plan.members),
+        None if old.ring.is_none() => (Unknown, "NoRing", "there is no ring yet".into()),
+        None => {
+            let message = format!("no member has reported the ring: {}", list_down(&plan.members));
+            (Unknown, "RingUnknown", message)
+        }
+        Some(_) if cluster.restore == Some(RestoreState::Pending) => {
+            let message = "a backup is being restored. Clients can connect once the restore is complete";
+            (Unknown, "Restoring", message.into())
+        }
+        Some(ring) => partition_quorum(&plan.members, ring, cluster, was_stopped, was_known),
     };
-    if cluster.should_stop {
-        return update(ConditionStatus::Unknown, "Stopped", STOPPED.into());
-    }
-    let Some(placement) = plan.ring.as_deref() else {
-        return match &old.ring {
-            _ if starting => starting_condition(),
-            None => update(ConditionStatus::Unknown, "NoRing", "there is no ring yet".into()),
-            Some(_) => update(
-                ConditionStatus::Unknown,
-                "RingUnknown",
-                format!("no member has reported the ring: {}", down()),
-            ),
-        };
+    ConditionUpdate::new(conditions::QUORUM_AVAILABLE, truth, reason, message)
+}
+
+/// Evaluates `QuorumAvailable` for a running cluster. `was_stopped` and `was_known` describe the previous
+/// condition.
+fn partition_quorum(
+    members: &[MemberView],
+    placement: &Placement,
+    cluster: &ValidatedCluster,
+    was_stopped: bool,
+    was_known: bool,
+) -> Finding {
+    let (total, needed) = (placement.ring().partitions(), cluster.quorum_needed());
+    let without_quorum = |counts: fn(&MemberView) -> bool| {
+        let has_vote = |id: &str| members.iter().any(|member| member.id == id && counts(member));
+        ring::partitions_without_quorum(placement, needed, has_vote)
     };
-    if cluster.restore == Some(RestoreState::Pending) {
-        let message = "a backup is being restored. Clients can connect once the restore is complete";
-        return update(ConditionStatus::Unknown, "Restoring", message.into());
-    }
-    let needed = cluster.quorum_needed();
-    let is_serving = |id: &str| {
-        plan.members
-            .iter()
-            .any(|member| member.id == id && member.state == MemberState::Valid)
-    };
-    let lacks_data = |member: &MemberView| member.report.is_some_and(|report| report.partitions_suspect > 0);
-    // While the initial members join, there is no earlier quorum that could have been lost.
-    let is_joining = |id: &str| {
-        let is_joining = [
-            MemberState::Valid,
-            MemberState::Recovering,
-            MemberState::Unassigned,
-            MemberState::Joining,
-        ];
-        let member = plan.members.iter().find(|member| member.id == id);
-        member.is_some_and(|member| is_joining.contains(&member.state) && !lacks_data(member))
-    };
-    // A running member with suspect partitions does not count as starting.
-    let starting = starting
-        && plan.members.iter().any(|member| {
-            member.counts_for_health() && member.state != MemberState::Valid && !lacks_data(member)
-        });
     // Prefer the nodes' availability report. Unlike the operator, the nodes know how many replicas each
     // bucket needs, which disks are full, and which nodes can reach each other.
-    let availability = worst_availability(&plan.members);
-    let known = before.is_some_and(|condition| condition.status != ConditionStatus::Unknown.as_str())
-        || plan.members.iter().any(lacks_data)
-        || plan
-            .members
-            .iter()
-            .all(|member| member.state == MemberState::Valid);
-    let total = placement.ring().partitions();
-    let unavailable = match availability {
-        Some(summary) => summary.unreadable.max(summary.unwritable),
-        None => ring::partitions_without_quorum(placement, needed, is_serving),
+    let report = worst_availability(members);
+    let lost = match report {
+        Some(report) => report.unreadable.max(report.unwritable),
+        None => without_quorum(is_valid),
     };
-    match unavailable {
-        1.. if starting => starting_condition(),
-        lost @ 1.. if !known && ring::partitions_without_quorum(placement, needed, is_joining) == 0 => {
-            update(
-                ConditionStatus::Unknown,
-                "Joining",
-                format!(
-                    "{lost} of {total} partitions are waiting for members to join: {}",
-                    down()
-                ),
-            )
-        }
-        0 => update(
-            ConditionStatus::True,
-            "EveryPartitionHasQuorum",
-            match availability {
-                Some(summary) => truncate(summary.sentence.clone(), 900),
-                None => format!("{total} of {total} partitions have at least {needed} available replicas"),
-            },
-        ),
-        lost => update(
-            ConditionStatus::False,
-            "QuorumLost",
-            match availability {
-                Some(summary) => {
-                    let sentence = summary.sentence.trim_end_matches('.');
-                    truncate(format!("{sentence}. Members not serving: {}", down()), 1000)
-                }
-                None => format!(
-                    "{lost} of {total} partitions have fewer than {needed} available replicas: {}",
-                    down()
-                ),
-            },
-        ),
+    if lost == 0 {
+        let message = match report {
+            Some(report) => truncate(report.sentence.clone(), 900),
+            None => format!("{total} of {total} partitions have at least {needed} available replicas"),
+        };
+        return (True, "EveryPartitionHasQuorum", message);
     }
+    // A running member with suspect partitions does not count as starting.
+    if was_stopped && members.iter().any(|m| is_down(m) && !lacks_data(m)) {
+        return starting(members);
+    }
+    // While the initial members join, there is no earlier quorum that could have been lost.
+    let is_new = !was_known && !members.iter().any(lacks_data) && !members.iter().all(is_valid);
+    let down = list_down(members);
+    if is_new && without_quorum(is_valid_or_joining) == 0 {
+        let message = format!("{lost} of {total} partitions are waiting for members to join: {down}");
+        return (Unknown, "Joining", message);
+    }
+    let message = match report.map(|report| report.sentence.trim_end_matches('.')) {
+        Some(sentence) => truncate(format!("{sentence}. Members not serving: {down}"), 1000),
+        None => format!("{lost} of {total} partitions have fewer than {needed} available replicas: {down}"),
+    };
+    (False, "QuorumLost", message)
+}
+
+fn starting(members: &[MemberView]) -> Finding {
+    let message = format!("members are starting: {}", list_down(members));
+    (Unknown, "Starting", message)
+}
+
+fn is_valid(member: &MemberView) -> bool {
+    member.state == MemberState::Valid
+}
+
+fn is_valid_or_joining(member: &MemberView) -> bool {
+    use MemberState::{Joining, Recovering, Unassigned, Valid};
+    matches!(member.state, Valid | Recovering | Unassigned | Joining)
+}
+
+fn lacks_data(member: &MemberView) -> bool {
+    member.report.is_some_and(|report| report.partitions_suspect > 0)
+}
+
+fn is_down(member: &MemberView) -> bool {
+    member.counts_for_health() && !is_valid(member)
+}
+
+fn list_down(members: &[MemberView]) -> String {
+    let down = members.iter().filter(|member| is_down(member));
+    let labels = down.map(|member| format!("{} {}", member.label(), member.state.as_str()));
+    truncate(labels.collect::<Vec<_>>().join(", "), 700)
 }
 
 pub(super) fn balanced(cluster: &ValidatedCluster, plan: &Plan<'_>) -> ConditionUpdate {
-    let update = |truth, reason, message: String| {
-        ConditionUpdate::new(conditions::RING_BALANCED, truth, reason, message)
+    let (truth, reason, message) = match (plan.ring.as_deref(), &cluster.rings.change) {
+        (None, _) => (Unknown, "NoRing", "no member has reported the ring".into()),
+        (_, Some(change)) => {
+            let (epoch, step) = (change.ring.epoch, &change.step);
+            let message = format!("the transition to ring {epoch} is in progress, at step {step}");
+            (False, "RingChanging", message)
+        }
+        _ if plan.change != NextRing::None => {
+            let message = "the spec requires a ring change, which has not started yet";
+            (False, "ChangeWanted", message.into())
+        }
+        (Some(placement), None) => balance(placement),
     };
-    let Some(placement) = plan.ring.as_deref() else {
-        return update(
-            ConditionStatus::Unknown,
-            "NoRing",
-            "no member has reported the ring".into(),
-        );
-    };
-    if let Some(change) = &cluster.rings.change {
-        let message = format!(
-            "the transition to ring {} is in progress, at step {}",
-            change.ring.epoch, change.step
-        );
-        return update(ConditionStatus::False, "RingChanging", message);
-    }
-    if plan.change != NextRing::None {
-        return update(
-            ConditionStatus::False,
-            "ChangeWanted",
-            "the spec requires a ring change, which has not started yet".into(),
-        );
-    }
+    ConditionUpdate::new(conditions::RING_BALANCED, truth, reason, message)
+}
+
+fn balance(placement: &Placement) -> Finding {
     let ring = placement.ring();
     let weights: u32 = ring.members().iter().map(|member| member.weight).sum();
     let imbalance = ring.members().iter().enumerate().find_map(|(index, member)| {
@@ -316,20 +258,18 @@ pub(super) fn balanced(cluster: &ValidatedCluster, plan: &Plan<'_>) -> Condition
         })
     });
     match (imbalance, placement.zone_violations()) {
-        (Some(imbalance), _) => update(ConditionStatus::False, "UnevenShares", imbalance),
-        (None, 0) => update(
-            ConditionStatus::True,
-            "EvenShares",
-            "every member owns its fair share of partitions, and replicas are spread as evenly as the \
-             zones allow"
-                .into(),
-        ),
-        (None, count) => update(
-            ConditionStatus::False,
-            "ZonesTooSmall",
-            format!(
-                "the replicas of {count} partitions are not spread over the zones as evenly as possible: some zone has too few members"
-            ),
-        ),
+        (Some(imbalance), _) => (False, "UnevenShares", imbalance),
+        (None, 0) => {
+            let message = "every member owns its fair share of partitions, and replicas are spread as evenly \
+                           as the zones allow";
+            (True, "EvenShares", message.into())
+        }
+        (None, count) => {
+            let message = format!(
+                "the replicas of {count} partitions are not spread over the zones as evenly as possible: \
+                 some zone has too few members"
+            );
+            (False, "ZonesTooSmall", message)
+        }
     }
 }

@@ -9,9 +9,8 @@ use dynamo_proto::{
     regions::{combine, state_name},
 };
 use jiff::Timestamp;
-use kube::runtime::events::EventType;
 
-use super::{ClusterEvent, count, dampen, time};
+use super::{ClusterEvent, count, dampen, normal, set_condition, time, warning};
 use crate::{
     controller::{
         message::format_list,
@@ -111,8 +110,7 @@ pub fn add_regions_status(
             names::region_service(&cluster.name)
         );
     }
-    let condition = conditions::condition(&old.conditions, update, source.metadata.generation, observed.at);
-    status.conditions.push(condition);
+    set_condition(source, status, update, observed.at);
 }
 
 fn is_replicating(state: State) -> bool {
@@ -299,18 +297,12 @@ pub(super) fn link_event(old: &DynamoClusterStatus, new: &DynamoClusterStatus) -
     let condition = find(&new.conditions, conditions::LINKED)?;
     let before = find(&old.conditions, conditions::LINKED);
     let was_linked = conditions::is_true(&old.conditions, conditions::LINKED);
-    let (type_, reason) = if condition.status == "True" {
-        (!was_linked).then_some((EventType::Normal, state_name(State::Linked)))?
-    } else {
-        let outage = was_linked.then_some(State::RegionUnreachable);
-        let mut reasons = NEEDS_ACTION.into_iter().chain(outage).map(state_name);
-        let reason = reasons.find(|reason| *reason == condition.reason)?;
-        let is_new = before.is_none_or(|before| before.reason != reason);
-        is_new.then_some((EventType::Warning, reason))?
-    };
-    Some(ClusterEvent {
-        type_,
-        reason,
-        message: condition.message.clone(),
-    })
+    if condition.status == "True" {
+        return (!was_linked).then(|| normal(state_name(State::Linked), &condition.message));
+    }
+    let outage = was_linked.then_some(State::RegionUnreachable);
+    let mut reasons = NEEDS_ACTION.into_iter().chain(outage).map(state_name);
+    let reason = reasons.find(|reason| *reason == condition.reason)?;
+    let is_new = before.is_none_or(|before| before.reason != reason);
+    is_new.then(|| warning(reason, &condition.message))
 }

@@ -2,9 +2,8 @@
 //! Performs no I/O.
 
 use dynamo_tls::nodes::TlsStep;
-use kube::runtime::events::EventType;
 
-use super::{ClusterEvent, dampen, time};
+use super::{ClusterEvent, dampen, set_condition, time, warning};
 use crate::{
     controller::{
         certificates::{
@@ -53,8 +52,7 @@ pub fn add_security_status(
         .or_else(|| migration_progress(cluster, observed, &tls_state, migration, renewal, &security))
         .or_else(|| legacy_policy_problem(cluster, observed))
         .unwrap_or_else(|| completed_condition(renewal, &omitted_fields));
-    let condition = conditions::condition(&old.conditions, update, source.metadata.generation, observed.at);
-    status.conditions.push(condition);
+    set_condition(source, status, update, observed.at);
     status.security = Some(security);
 }
 
@@ -348,8 +346,6 @@ fn completed_condition(renewal: &Renewal, omitted_fields: &[&str]) -> ConditionU
 /// Returns a warning event when the reason of the `Secured` condition changes to one that needs an
 /// administrator's attention.
 pub(super) fn warning_event(old: &DynamoClusterStatus, new: &DynamoClusterStatus) -> Option<ClusterEvent> {
-    let reason =
-        |status: &DynamoClusterStatus| Some(find(&status.conditions, conditions::SECURED)?.reason.clone());
     let reasons = [
         "NodesTooOld",
         "CertificateRejected",
@@ -360,10 +356,8 @@ pub(super) fn warning_event(old: &DynamoClusterStatus, new: &DynamoClusterStatus
         "EarlierNetworkPolicy",
         "LeftOut",
     ];
-    let now = reason(new).filter(|now| reason(old).as_ref() != Some(now))?;
-    Some(ClusterEvent {
-        type_: EventType::Warning,
-        reason: reasons.into_iter().find(|known| *known == now)?,
-        message: find(&new.conditions, conditions::SECURED)?.message.clone(),
-    })
+    let [before, now] = [old, new].map(|status| find(&status.conditions, conditions::SECURED));
+    let now = now.filter(|now| before.is_none_or(|before| before.reason != now.reason))?;
+    let reason = reasons.into_iter().find(|reason| *reason == now.reason)?;
+    Some(warning(reason, &now.message))
 }

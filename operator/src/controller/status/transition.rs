@@ -1,9 +1,8 @@
 //! Status fields and events that describe ring transitions.
 
 use jiff::Timestamp;
-use kube::runtime::events::EventType;
 
-use super::{ClusterEvent, count};
+use super::{ClusterEvent, count, normal};
 use crate::{
     controller::{
         model::{cluster::ValidatedCluster, observed::Preview, rings::Rings},
@@ -83,15 +82,12 @@ pub(super) fn completion_event(old: &DynamoClusterStatus, new: &DynamoClusterSta
     // The transition is also absent from the status if no member responded, which does not mean that it has
     // ended.
     let has_responses = new.nodes.iter().any(|node| node.state == "Valid");
-    has_responses.then(|| ClusterEvent {
-        type_: EventType::Normal,
-        reason: "RingChangeCompleted",
-        message: format!(
-            "the transition to ring {} is complete. The ring has {} members. The operator first observed \
-             the transition at {}",
-            ring.epoch,
-            new.nodes.iter().filter(|node| node.owned > 0).count(),
-            previous.since
-        ),
-    })
+    let message = format!(
+        "the transition to ring {} is complete. The ring has {} members. The operator first observed the \
+         transition at {}",
+        ring.epoch,
+        new.nodes.iter().filter(|node| node.owned > 0).count(),
+        previous.since
+    );
+    has_responses.then(|| normal("RingChangeCompleted", message))
 }

@@ -48,5 +48,5 @@ pub(super) fn warning_event(old: &DynamoClusterStatus, new: &DynamoClusterStatus
         conditions::find(&status.conditions, ZONES_SUFFICIENT).filter(|condition| condition.status == "False")
     });
     now.filter(|_| before.is_none())
-        .map(|condition| warning(TOO_FEW_ZONES, condition))
+        .map(|condition| warning(TOO_FEW_ZONES, &condition.message))
 }

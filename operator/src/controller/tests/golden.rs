@@ -245,7 +245,7 @@ fn template_hash_changes_only_with_pod_configuration() {
 }
 
 #[test]
-fn cors_origins_reach_the_node_configuration_only_if_there_are_any() {
+fn optional_settings_reach_the_node_configuration_only_if_set() {
     let config = |spec: Value| -> Value {
         let data = World::initialized(spec).desired().config_map.data.unwrap();
         serde_yaml::from_str(&data["dynamo.yaml"]).unwrap()
@@ -255,4 +255,7 @@ fn cors_origins_reach_the_node_configuration_only_if_there_are_any() {
     for unset in [json!({}), json!({"cors": {"allowedOrigins": []}})] {
         assert_eq!(config(unset).get("cors"), None);
     }
+    let limits = config(json!({"limits": {"fairSharing": false, "slowRequestMs": 250}}));
+    assert_eq!(limits["limits"]["fairSharing"], false);
+    assert_eq!(limits["log"]["slowRequestMs"], 250);
 }

@@ -127,14 +127,14 @@ impl World {
     }
 
     /// Computes and stores the status. Returns it with the reasons of its events.
-    fn write_status(&mut self) -> (DynamoClusterStatus, Vec<&'static str>) {
+    fn write_status(&mut self) -> (DynamoClusterStatus, Vec<String>) {
         let valid = self.validated().unwrap();
         let mut status = status_of(self, None, self.observed.at);
         let members = self.full_plan(&valid).members;
         add_regions_status(&self.source, &valid, &self.observed, &members, &mut status);
         let events = events(&self.source, &status, &[]);
         self.source.status = Some(status.clone());
-        (status, events.iter().map(|event| event.reason).collect())
+        (status, events.into_iter().map(|event| event.reason).collect())
     }
 
     /// Asserts the status and reason of `Linked`, the column `REGIONS`, and a phrase of the message.

@@ -250,12 +250,12 @@ fn errors_needing_manual_action_set_stalled_with_reason() {
     assert_eq!(reported[0].type_, EventType::Warning);
 }
 
-fn reasons(emitted: &[ClusterEvent]) -> Vec<&'static str> {
-    emitted.iter().map(|event| event.reason).collect()
+fn reasons(emitted: &[ClusterEvent]) -> Vec<String> {
+    emitted.iter().map(|event| event.reason.clone()).collect()
 }
 
 /// Returns the reasons of the events that are emitted when the cluster changes from `from` to `to`.
-fn event_reasons(from: &World, to: &mut World, completed: &[CompletedAction]) -> Vec<&'static str> {
+fn event_reasons(from: &World, to: &mut World, completed: &[CompletedAction]) -> Vec<String> {
     to.source.status = Some(status_of(from, None, NOW));
     let status = status_of(to, None, LATER);
     reasons(&events(&to.source, &status, completed))

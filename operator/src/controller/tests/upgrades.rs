@@ -65,7 +65,7 @@ fn upgrade_available_event_is_emitted_once() {
         let emitted = events(&world.source, &status_of(world, None, NOW), &[]);
         emitted.into_iter().map(|event| event.reason).collect::<Vec<_>>()
     };
-    assert!(reasons(&world).contains(&"UpgradeAvailable"));
+    assert!(reasons(&world).contains(&"UpgradeAvailable".into()));
     world.source.status = Some(status);
     assert_eq!(reasons(&world), [] as [&str; 0]);
     check(&running("dynamo-node:test"), "rest: Steady");
