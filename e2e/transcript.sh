@@ -1,0 +1,67 @@
+# shellcheck shell=bash
+# Sourced by e2e/quickstart: runs the examples of a Markdown page, and checks the output that they show.
+# The caller sets WORK to a temporary directory.
+
+# code_blocks FILE HEADING LANGUAGE: prints the code blocks of a language between a heading and the next.
+code_blocks() {
+    awk -v heading="$2" -v fence="\`\`\`$3" '
+        /^```/ { in_block = !in_block; is_selected = in_block && in_section && $0 == fence; next }
+        is_selected { print; found = 1 }
+        !in_block && /^#+ / { in_section = substr($0, index($0, " ") + 1) == heading }
+        END { exit !found }
+    ' "$1" || die "$1 has no $3 block below '$2'"
+}
+
+# Removes the differences between two runs of a command: column widths, timestamps and digests.
+normalize() { sed -E 's/ +/ /g; s/[0-9-]{10}T[0-9:.]+Z/TIME/g; s/\b[0-9a-f]{16}\b/DIGEST/g'; }
+
+# has_lines LINES: succeeds if each of the lines is in $WORK/output. A final `...` matches the rest of a line.
+has_lines() {
+    local expected output
+    output=$'\n'$(normalize <"$WORK/output")$'\n'
+    while IFS= read -r expected; do
+        [[ $expected == *... ]] && expected=${expected%...} || expected+=$'\n'
+        [[ $expected == $'\n' || $output == *$'\n'"$expected"* ]] || return 1
+    done < <(normalize <<<"$1")
+}
+
+# run_step LINE EXPECTED_OUTPUT: runs one line of a transcript.
+#   $ COMMAND                  runs in this shell, and must succeed
+#   $ COMMAND # repeat until   polls a state that changes in the background, for up to two minutes
+#   $ export NAME=...          runs the line that `make run` or `make kube-up` has printed to $WORK/started
+#   ring> COMMAND              is sent to the prompt of `make run`, which reads $WORK/input
+run_step() {
+    local command=${1#* } deadline=$((SECONDS + 120)) status offset
+    echo "$1"
+    if [[ $1 == 'ring> '* ]]; then
+        offset=$(wc -c <"$WORK/started")
+        echo "$command" >"$WORK/input"
+        command="tail -c +$((offset + 1)) $WORK/started # repeat until the prompt responds"
+    elif [[ $command == export\ *=...* ]]; then
+        command=$(grep -m 1 "^ *${command%%...*}" "$WORK/started") || die "no such line was printed"
+    fi
+    while true; do
+        status=0
+        eval "$command" </dev/null >"$WORK/output" 2>&1 || status=$?
+        ((status == 0)) && has_lines "$2" && break
+        [[ $command == *'# repeat until'* ]] && ((SECONDS < deadline)) ||
+            die "'$1' exited with $status and printed:"$'\n'"$(<"$WORK/output")"$'\n'"but the page shows:"$'\n'"$2"
+        sleep 0.5
+    done
+    awk 1 "$WORK/output"
+}
+
+# replay FILE HEADING...: runs the `console` blocks below the headings in one subshell.
+replay() (
+    transcript=$(for heading in "${@:2}"; do code_blocks "$1" "$heading" console; done) || exit
+    step='' shown=''
+    while IFS= read -r line; do
+        if [[ $line == @(\$|ring\>)\ * ]]; then
+            [[ -z $step ]] || run_step "$step" "$shown"
+            step=$line shown=''
+        else
+            shown+=$line$'\n'
+        fi
+    done <<<"$transcript"
+    run_step "$step" "$shown"
+)
