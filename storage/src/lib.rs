@@ -174,8 +174,8 @@ pub trait Store: Send + Sync + 'static {
     fn sequence(&self) -> u64;
 
     /// Returns true if calls may block on disk I/O, so that async tasks must run them on another thread. A
-    /// non-blocking store is called inline, also by its writer, so that results do not depend on thread
-    /// scheduling. Its writes are synced immediately.
+    /// non-blocking store is called only from async tasks, so that results do not depend on thread
+    /// scheduling.
     fn is_blocking(&self) -> bool {
         true
     }

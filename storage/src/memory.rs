@@ -29,7 +29,6 @@ pub trait Simulation {
 #[derive(Debug, Clone, Default)]
 pub struct MemoryStore {
     state: std::sync::Arc<Mutex<MemoryState>>,
-    non_blocking: bool,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -47,14 +46,6 @@ impl MemoryStore {
     /// Creates an empty store.
     pub fn new() -> Self {
         Self::default()
-    }
-
-    /// Creates an empty in-memory store whose calls run inline on async tasks. See [`Store::is_blocking`].
-    pub fn non_blocking() -> Self {
-        Self {
-            non_blocking: true,
-            ..Self::default()
-        }
     }
 
     /// Simulates a power failure that loses all unsynced batches.
@@ -81,7 +72,6 @@ impl MemoryStore {
     pub fn snapshot(&self) -> Self {
         let snapshot = Self {
             state: std::sync::Arc::new(Mutex::new(self.state.lock().clone())),
-            non_blocking: self.non_blocking,
         };
         snapshot.crash();
         snapshot
@@ -213,10 +203,6 @@ impl Store for MemoryStore {
 
     fn sequence(&self) -> u64 {
         self.state.lock().sequence
-    }
-
-    fn is_blocking(&self) -> bool {
-        !self.non_blocking
     }
 }
 

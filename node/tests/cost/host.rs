@@ -1,4 +1,4 @@
-//! A host whose storage writers run inline. A dedicated writer thread would batch operations depending on
+//! A host whose storage writers run as tasks. A dedicated writer thread would batch operations depending on
 //! timing, which would make allocation counts nondeterministic.
 
 #[path = "../support/disk.rs"]

@@ -137,7 +137,7 @@ proptest! {
         prefix in prop::option::of(0..4u8),
         entries in 1..5usize,
     ) {
-        let store: Arc<dyn Store> = Arc::new(MemoryStore::non_blocking());
+        let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
         let index = ListingIndex::new(1, IndexCoverage::UpTo(Bytes::new()));
         block_on(async {
             let writer = writer(&store);
@@ -167,7 +167,7 @@ proptest! {
 /// Each record has one index entry, and hints have none. Overwriting a record writes no entry.
 #[test]
 fn writer_maintains_one_index_entry_per_record() {
-    let store: Arc<dyn Store> = Arc::new(MemoryStore::non_blocking());
+    let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
     let entries = || {
         let page = store
             .scan(KeySpace::Meta, (Bound::Unbounded, Bound::Unbounded), ALL)

@@ -80,7 +80,7 @@ impl Committer {
         let mark_count = records::count_marks(&*store).unwrap_or(u64::MAX);
         let mut committer = Self {
             reclaimer,
-            cold_reads: ColdReads::new(&*store, shared.shard.count),
+            cold_reads: ColdReads::new(shared.shard.count),
             store,
             epochs,
             disk_space: DiskSpaceMonitor::new(options.free_bytes_min),

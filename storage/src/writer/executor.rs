@@ -1,11 +1,7 @@
-//! The writer's executors. Each takes groups from the same queue and passes them to the same [`Committer`],
-//! which only one executor holds at a time. `shards.rs` chooses, for each shard:
-//!
-//! | store | executor |
-//! |---|---|
-//! | may block | [`run_thread`] on a dedicated thread, and a [`WriterTask`] if there is a tokio runtime |
-//! | never blocks | an [`InlineWriter`], in the call that submits the operation |
-//! | simulated | [`run_simulated`], a task that does the thread's work, and a [`WriterTask`] |
+//! Runs a writer shard. A thread ([`run_thread`]) and an async task ([`WriterTask`]) take groups from the
+//! same queue, and pass them to the same [`Committer`], which only one of them holds at a time. If the store
+//! never blocks, as in the simulator, a second task does the thread's work ([`run_simulated`]), so that the
+//! order of events is deterministic.
 //!
 //! The task prepares puts and merges, also while the thread writes and syncs the preceding group. It writes a
 //! group itself if that needs no sync and the store does not stall, because handing a write to another thread
@@ -160,7 +156,7 @@ fn commit_until_closed(slot: &CommitterSlot) -> Option<()> {
     }
 }
 
-/// Does the work of [`run_thread`] in the simulator. The simulated disk latency elapses after a group's versions
+/// Does the work of [`run_thread`] in a task. A simulated disk's latency elapses after a group's versions
 /// are assigned and before the group is written. Returns `None` if the store fails.
 pub(super) async fn run_simulated(slot: Arc<CommitterSlot>, ended: oneshot::Sender<()>) -> Option<()> {
     loop {
@@ -170,8 +166,8 @@ pub(super) async fn run_simulated(slot: Arc<CommitterSlot>, ended: oneshot::Send
             work = ThreadWork::Group(pass_barriers(&slot, operations).await?);
         }
         let write = slot.prepare(work)?;
-        if let Some(write) = &write {
-            tokio::time::sleep(write.simulated_latency()).await;
+        if let Some(latency) = write.as_ref().and_then(DueWrite::simulated_latency) {
+            tokio::time::sleep(latency).await;
         }
         slot.write_and_sync(write, closed)?;
         if closed {
@@ -239,35 +235,5 @@ impl WriterTask {
 impl Drop for WriterTask {
     fn drop(&mut self) {
         self.0.shared.queue().on_task_ended();
-    }
-}
-
-/// A writer without a thread: each operation runs in the call that submits it.
-pub(super) struct InlineWriter {
-    pub(super) slot: CommitterSlot,
-    pub(super) ended: Mutex<Option<oneshot::Sender<()>>>,
-}
-
-impl InlineWriter {
-    /// Commits all queued operations and syncs.
-    pub(super) fn run(&self) {
-        let queue = self.slot.shared.queue();
-        let closed = self.slot.with(|committer| {
-            loop {
-                match queue.take(Some(Duration::ZERO)) {
-                    ThreadWork::Group(operations) => {
-                        committer.prepare_all(operations)?;
-                        committer.write_next()?;
-                    }
-                    ThreadWork::Idle => return committer.sync().map(|()| false),
-                    ThreadWork::Closed => return committer.sync().map(|()| true),
-                }
-            }
-        });
-        if closed == Some(true)
-            && let Some(ended) = self.ended.lock().take()
-        {
-            self.slot.end(ended);
-        }
     }
 }

@@ -40,8 +40,8 @@ pub struct Offloader {
     /// reads.
     queues: Box<[Semaphore]>,
     threads: Arc<Semaphore>,
-    /// Whether large values are processed on the blocking thread pool. False for non-blocking and simulated
-    /// stores, whose results must not depend on thread scheduling.
+    /// Whether large values are processed on the blocking thread pool. False for non-blocking stores,
+    /// whose results must not depend on thread scheduling.
     uses_threads: bool,
 }
 

@@ -51,8 +51,7 @@ struct QueueState {
 /// how they alternate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ActiveRunner {
-    /// Only the writer thread takes operations, because there is no async task or it has ended. An inline
-    /// writer counts as the thread.
+    /// Only the writer thread takes operations, because there is no async task or it has ended.
     ThreadOnly,
     /// The writer thread prepares the next operations, because they may block or the task has a backlog.
     Thread,

@@ -1,6 +1,6 @@
 //! Starts the writer's shards, and routes operations to them (`docs/adr/0032-sharded-writer.md`).
 //!
-//! Each shard owns a range of key hashes, and has its own queue, committer and executor. An operation without
+//! Each shard owns a range of key hashes, and has its own queue, committer and thread. An operation without
 //! a key runs on the first shard, inside a *barrier* that gives it the same order as a single writer would:
 //!
 //! ```text
@@ -22,7 +22,7 @@ use super::{
     ChangeObserver, FailureSignal, SharedEpochAllocator, WriteError, WriterOptions,
     committer::Committer,
     counters::AtomicCounters,
-    executor::{self, CommitterSlot, InlineWriter, WriterTask},
+    executor::{self, CommitterSlot, WriterTask},
     operation::WriterOperation,
     queue::WriterQueue,
     reclaim::Reclaimer,
@@ -109,7 +109,7 @@ pub(super) enum BarrierStep {
 pub(super) struct Shards {
     /// The first shard's view.
     pub(super) shared: Arc<WriterShared>,
-    executors: Vec<Executor>,
+    threads: Vec<JoinHandle<()>>,
     ended: Mutex<Option<Vec<oneshot::Receiver<()>>>>,
     /// Held while a barrier is queued or the queues are closed. All shards therefore get the same barriers in
     /// the same order, which prevents deadlocks.
@@ -118,17 +118,8 @@ pub(super) struct Shards {
     prefetch_from: Option<Weak<dyn Store>>,
 }
 
-/// The execution context of a shard's operations. See `executor.rs`.
-enum Executor {
-    /// A dedicated thread, optionally helped by an async task for writes that need no disk I/O.
-    Thread(Option<JoinHandle<()>>),
-    Inline(Box<InlineWriter>),
-    /// Tasks of the simulator.
-    Simulated,
-}
-
 impl Shards {
-    /// Starts `count` shards, or one if the store neither blocks nor is simulated.
+    /// Starts `count` shards. A store that never blocks requires a tokio runtime.
     pub(super) fn start(
         store: &Arc<dyn Store>,
         epochs: &SharedEpochAllocator,
@@ -136,19 +127,14 @@ impl Shards {
         observer: Option<&Arc<dyn ChangeObserver>>,
         count: usize,
     ) -> io::Result<(Self, FailureSignal)> {
-        let (is_blocking, is_simulated) = (store.is_blocking(), store.simulation().is_some());
-        let count = if is_blocking || is_simulated {
-            count.max(1)
-        } else {
-            1
-        };
-        let runtime = Handle::try_current().ok().filter(|_| is_blocking || is_simulated);
+        let (is_blocking, count) = (store.is_blocking(), count.max(1));
+        let runtime = Handle::try_current().ok();
         let (failed_sender, failed) = oneshot::channel();
         let mut shards = Self {
             shared: Arc::new(WriterShared {
                 shard: HashShard { index: 0, count },
                 queues: (0..count)
-                    .map(|_| WriterQueue::new(runtime.is_some(), is_simulated))
+                    .map(|_| WriterQueue::new(runtime.is_some(), !is_blocking))
                     .collect(),
                 counters: Arc::default(),
                 // Everything in a newly opened store is durable.
@@ -157,7 +143,7 @@ impl Shards {
                 first_error: Arc::default(),
                 failed: Arc::new(Mutex::new(Some(failed_sender))),
             }),
-            executors: Vec::new(),
+            threads: Vec::new(),
             ended: Mutex::default(),
             barrier_order: Mutex::default(),
             prefetch_from: is_blocking.then(|| Arc::downgrade(store)),
@@ -177,10 +163,18 @@ impl Shards {
                 Arc::clone(&reclaimer),
             );
             let (ended_sender, ended) = oneshot::channel();
-            let slot = CommitterSlot::new(committer, shared);
-            shards
-                .executors
-                .push(Executor::start(&**store, slot, runtime.as_ref(), ended_sender)?);
+            let slot = Arc::new(CommitterSlot::new(committer, shared));
+            let for_thread = Arc::clone(&slot);
+            if is_blocking {
+                let thread = std::thread::Builder::new().name("dynamo-writer".to_owned());
+                let run = move || executor::run_thread(&for_thread, ended_sender);
+                shards.threads.push(thread.spawn(run)?);
+            } else {
+                tokio::spawn(executor::run_simulated(for_thread, ended_sender));
+            }
+            if let Some(runtime) = &runtime {
+                runtime.spawn(WriterTask(slot).run());
+            }
             shards.ended.get_mut().get_or_insert_default().push(ended);
         }
         Ok((shards, FailureSignal { failed }))
@@ -188,7 +182,7 @@ impl Shards {
 
     /// Returns the index of the shard that owns `key`.
     pub(super) fn index_of(&self, key: &StorageKey) -> usize {
-        shard_index(key.hash(), self.executors.len())
+        shard_index(key.hash(), self.shared.shard.count)
     }
 
     /// Queues an operation on the shard of its key, or inside a barrier if it has no key. All keys of a
@@ -199,12 +193,10 @@ impl Shards {
         }
         let index = match operation.first_key() {
             Some(key) => self.index_of(key),
-            None if self.executors.len() == 1 => 0,
+            None if self.shared.shard.count == 1 => 0,
             None => return self.push_in_barrier(operation),
         };
-        self.shared.queues[index].push(operation)?;
-        self.executors[index].wake();
-        Ok(())
+        self.shared.queues[index].push(operation)
     }
 
     fn push_in_barrier(&self, operation: WriterOperation) -> Result<(), WriteError> {
@@ -250,7 +242,6 @@ impl Shards {
     fn close_queues(&self) {
         let _order = self.barrier_order.lock();
         self.shared.queues.iter().for_each(WriterQueue::close);
-        self.executors.iter().for_each(Executor::wake);
     }
 }
 
@@ -259,49 +250,9 @@ impl Drop for Shards {
     /// closing.
     fn drop(&mut self) {
         self.close_queues();
-        for executor in &mut self.executors {
-            if let Executor::Thread(thread) = executor
-                && let Some(thread) = thread.take()
-            {
-                // A panic in the thread was already reported through the failure signal.
-                let _ = thread.join();
-            }
-        }
-    }
-}
-
-impl Executor {
-    fn start(
-        store: &dyn Store,
-        slot: CommitterSlot,
-        runtime: Option<&Handle>,
-        ended: oneshot::Sender<()>,
-    ) -> io::Result<Self> {
-        if store.is_blocking() {
-            let slot = Arc::new(slot);
-            let for_thread = Arc::clone(&slot);
-            let thread = std::thread::Builder::new()
-                .name("dynamo-writer".to_owned())
-                .spawn(move || executor::run_thread(&for_thread, ended))?;
-            if let Some(runtime) = runtime {
-                runtime.spawn(WriterTask(slot).run());
-            }
-            Ok(Self::Thread(Some(thread)))
-        } else if store.simulation().is_some() {
-            let slot = Arc::new(slot);
-            tokio::spawn(executor::run_simulated(Arc::clone(&slot), ended));
-            tokio::spawn(WriterTask(slot).run());
-            Ok(Self::Simulated)
-        } else {
-            let ended = Mutex::new(Some(ended));
-            Ok(Self::Inline(Box::new(InlineWriter { slot, ended })))
-        }
-    }
-
-    /// Runs an inline executor. The queue itself wakes the others.
-    fn wake(&self) {
-        if let Self::Inline(inline) = self {
-            inline.run();
+        for thread in self.threads.drain(..) {
+            // A panic in the thread was already reported through the failure signal.
+            let _ = thread.join();
         }
     }
 }

@@ -23,7 +23,7 @@ const COLD_KEYS_MAX: usize = 128;
 
 /// The writes that wait for their records to be read.
 pub(super) struct ColdReads {
-    /// Runs the reads. `None` if the store neither blocks nor is simulated, or the writer was started outside a runtime.
+    /// Runs the reads. `None` if the writer was started outside a runtime.
     runtime: Option<Handle>,
     waiting: BTreeMap<StorageKey, Vec<WriterOperation>>,
     /// This shard's share of [`COLD_KEYS_MAX`].
@@ -45,11 +45,9 @@ impl Drop for LoadedOnDrop {
 }
 
 impl ColdReads {
-    pub(super) fn new(store: &dyn Store, shards: usize) -> Self {
+    pub(super) fn new(shards: usize) -> Self {
         Self {
-            runtime: Handle::try_current()
-                .ok()
-                .filter(|_| store.is_blocking() || store.simulation().is_some()),
+            runtime: Handle::try_current().ok(),
             waiting: BTreeMap::new(),
             keys_max: COLD_KEYS_MAX.div_ceil(shards),
             operations: 0,

@@ -22,7 +22,6 @@ use super::{Committer, Group, ReadyGroup};
 use crate::{
     Batch, CacheLookup, KeySpace, Store, StoreError,
     keys::StorageKey,
-    memory::Simulation,
     writer::{Committed, Durability},
 };
 
@@ -59,10 +58,11 @@ pub(in crate::writer) struct SyncCoverage {
 }
 
 impl DueWrite {
-    /// Returns the disk latency that the simulator waits for before it runs the write.
-    pub(in crate::writer) fn simulated_latency(&self) -> Duration {
-        let simulation = self.store.simulation().filter(|_| !self.batch.is_empty());
-        simulation.map_or(Duration::ZERO, Simulation::write_time)
+    /// Returns the disk latency to wait for before the write, or `None` outside the simulator.
+    pub(in crate::writer) fn simulated_latency(&self) -> Option<Duration> {
+        let simulation = self.store.simulation()?;
+        let write_time = (!self.batch.is_empty()).then(|| simulation.write_time());
+        Some(write_time.unwrap_or_default())
     }
 
     /// Writes and syncs. The caller must pass the result to [`Committer::on_write_finished`].
@@ -191,7 +191,7 @@ impl Committer {
     }
 
     /// Writes the oldest unwritten group. Blocks on disk I/O.
-    pub(in crate::writer) fn write_next(&mut self) -> Result<(), StoreError> {
+    fn write_next(&mut self) -> Result<(), StoreError> {
         let result = self.start_write().map_or(Ok(()), DueWrite::run);
         self.on_write_finished(result)
     }
@@ -313,14 +313,5 @@ impl Committer {
         self.unsynced_since_ms = has_newer_writes.then_some(coverage.at_ms);
         self.shared.counters.syncs.fetch_add(1, Relaxed);
         self.shared.synced_sequence.fetch_max(coverage.sequence, Relaxed);
-    }
-
-    pub(in crate::writer) fn sync(&mut self) -> Result<(), StoreError> {
-        if self.unsynced_since_ms.is_some() {
-            let coverage = self.current_coverage();
-            self.store.sync()?;
-            self.on_synced(coverage);
-        }
-        Ok(())
     }
 }
