@@ -1,4 +1,4 @@
-//! Applies a retried write once. See `docs/adr/0029-write-receipts.md`.
+//! Applies a retried write once. `docs/retries.md` has the design.
 //!
 //! Every replica keeps a [`Receipt`] of each recent write that has an op ID. A coordinator always checks its
 //! own receipts. If it may have missed an earlier attempt, it first [searches](ReceiptSearch) the receipts of
@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 
 use crate::crdt::OP_IDS_MIN;
-use crate::is_mutant;
+use crate::mutant;
 use crate::version::{Dot, KeyState, Receipt, Seen, WriteId};
 
 /// How long a replica keeps a receipt, unless the receipts exceed their memory budget.
@@ -17,7 +17,7 @@ pub const RETRY_WINDOW_MS: u64 = 60_000;
 pub const UNACKNOWLEDGED_INCREMENTS_MAX: usize = OP_IDS_MIN;
 /// How long a search that missed a primary justifies applying an increment. That primary may then have returned,
 /// and evicted the op ID of its own attempt.
-pub const PARTIAL_SEARCH_VALID_MS: u64 = 500;
+const PARTIAL_SEARCH_VALID_MS: u64 = 500;
 /// How long after a pause a coordinator evicts no op ID of an increment that it had not acknowledged. Until
 /// then, other coordinators may apply retries after searches that missed this node.
 const SETTLE_MS: u64 = 2 * PARTIAL_SEARCH_VALID_MS;
@@ -52,18 +52,6 @@ impl Attempt {
         match self {
             Self::Retry { age_ms } => Some(age_ms),
             _ => None,
-        }
-    }
-
-    /// Returns the state of this attempt `elapsed_ms` after it arrived. `may_be_applied` is true if the node
-    /// has since tried to execute it, with an unknown result.
-    #[must_use]
-    pub fn after(self, elapsed_ms: u64, may_be_applied: bool) -> Self {
-        match self.age_ms().or(may_be_applied.then_some(1)) {
-            Some(age_ms) => Self::Retry {
-                age_ms: age_ms + elapsed_ms,
-            },
-            None => self,
         }
     }
 }
@@ -190,6 +178,29 @@ impl ReceiptSearch {
     }
 }
 
+/// The times of an increment's check for other attempts, in monotonic milliseconds.
+#[derive(Debug, Clone, Copy)]
+pub struct IncrementCheck {
+    pub started_ms: u64,
+    pub ended_ms: u64,
+    /// The result of [`Outages::settled_at_ms`] at the start.
+    pub settled_at_ms: Option<u64>,
+    /// True if another attempt may still surface, and a primary did not respond.
+    pub is_partial: bool,
+}
+
+impl IncrementCheck {
+    /// Returns true if the check must be repeated before the increment is applied. Other coordinators may have
+    /// applied a retry while this process was paused or settling, and a primary that the search missed may
+    /// have returned. `settled_at_ms` is the current result of [`Outages::settled_at_ms`].
+    pub fn is_outdated(&self, now_ms: u64, settled_at_ms: Option<u64>) -> bool {
+        let was_paused = settled_at_ms != self.settled_at_ms;
+        let has_settled = settled_at_ms.is_some_and(|at_ms| self.started_ms < at_ms && at_ms <= now_ms);
+        let has_expired = self.is_partial && now_ms > self.ended_ms + PARTIAL_SEARCH_VALID_MS;
+        was_paused || has_settled || has_expired
+    }
+}
+
 /// The retried increments of one key that a coordinator has applied while a primary did not respond. That
 /// primary may hold their first attempts, so the value must retain their op IDs until the primary returns or
 /// the retry window ends.
@@ -310,8 +321,9 @@ pub fn late_attempts(
     dot_of: impl Fn(WriteId) -> Option<Dot>,
 ) -> Seen {
     let is_superseded = |dot: Dot| stored.seen().contains(&dot) && !stored.siblings().contains_key(&dot);
+    mutant!("LateAttemptSurvives", return Seen::new());
     let siblings = incoming.base().siblings().iter();
-    let new = siblings.filter(|(dot, _)| !stored.seen().contains(dot) && !is_mutant("LateAttemptSurvives"));
+    let new = siblings.filter(|(dot, _)| !stored.seen().contains(dot));
     let late = new.filter(|(_, sibling)| {
         let id = |op_id| WriteId::of_content(&op_id, &sibling.content, sibling.expires_at_ms);
         sibling.op_id.map(id).and_then(&dot_of).is_some_and(is_superseded)

@@ -18,6 +18,7 @@ mod decide;
 mod promises;
 mod restore;
 mod round;
+mod round_retries;
 
 pub use ballots::{Ballot, Ballots};
 pub use condition::{ConditionVerdict, ConditionalWrite, coordinator, evaluate, quorums, stamp};
@@ -25,6 +26,7 @@ pub use decide::{Decision, Observation, Verdict, fencing_token};
 pub use promises::Promises;
 pub use restore::{round_after_backup, round_at};
 pub use round::{Preempted, Promise, Round, RoundEffect, RoundEvent, RoundFailure};
+pub use round_retries::{AfterRound, RING_PAUSE_MS, RoundRetries};
 
 #[cfg(test)]
 mod tests;

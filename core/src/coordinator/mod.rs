@@ -33,6 +33,8 @@ pub mod put;
 
 mod candidates;
 
+mod outcome;
+
 mod write_targets;
 
 mod read_targets;
@@ -40,7 +42,8 @@ mod read_targets;
 pub use crate::bucket::ReadRepair;
 pub use candidates::{Candidate, Candidates};
 pub use get::{GetCoordinator, GetEffect, GetEvent, GetOutcome, GetResult, ReplicaRead};
-pub use put::{Ack, PutCoordinator, PutEffect, PutEvent, WriteFailure, WriteOutcome, WriteState};
+pub use outcome::{Attempts, WriteState};
+pub use put::{Ack, PutCoordinator, PutEffect, PutEvent, WriteFailure, WriteOutcome};
 
 use crate::types::MemberId;
 

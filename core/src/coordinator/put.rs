@@ -1,7 +1,7 @@
 //! The state machine of a put or delete. Paper: §4.5, §4.6, §5.
 
 use super::write_targets::{WriteProgress, WriteTally, WriteTargets};
-use super::{Candidates, FailedReplica, FailureKind, ReplicaFailure};
+use super::{Candidates, FailedReplica, FailureKind, ReplicaFailure, WriteState};
 use crate::types::MemberId;
 use crate::{mutant, quorum::Quorum};
 
@@ -70,18 +70,6 @@ pub struct WriteOutcome {
     pub zones: u32,
     /// The reason why the write missed its quorum; `None` if the write succeeded.
     pub failure: Option<WriteFailure>,
-}
-
-/// Whether a write took effect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WriteState {
-    /// A quorum acknowledged the write.
-    Applied,
-    /// Some nodes may have the write. Until it is repaired, one read may see it and the next read may miss
-    /// it.
-    Partial,
-    /// The write was not stored, and no message in flight can still store it. It is safe to retry.
-    NotApplied,
 }
 
 /// The reason why a write did not reach its quorum.

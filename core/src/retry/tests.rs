@@ -233,3 +233,20 @@ fn context_of_one_attempt_covers_the_others() {
     cover_other_attempts(&stored, &mut context);
     assert_eq!(context, Seen::from_iter([dot(1), dot(2)]));
 }
+
+#[test]
+fn check_of_an_increment_is_repeated_after_a_pause_or_an_old_partial_search() {
+    let check = |settled_at_ms, is_partial| IncrementCheck {
+        started_ms: 100,
+        ended_ms: 110,
+        settled_at_ms,
+        is_partial,
+    };
+    assert!(!check(None, false).is_outdated(5000, None));
+    assert!(!check(None, true).is_outdated(610, None));
+    assert!(check(None, true).is_outdated(611, None));
+    assert!(check(None, false).is_outdated(500, Some(1400)), "paused");
+    assert!(!check(Some(200), false).is_outdated(199, Some(200)));
+    assert!(check(Some(200), false).is_outdated(200, Some(200)), "settled");
+    assert!(!check(Some(100), false).is_outdated(200, Some(100)));
+}

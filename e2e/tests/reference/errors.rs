@@ -21,7 +21,7 @@ const RETRIES: &str = "\
 Rust client classifies it. A read is always safe to retry. For a write, safety depends on the outcome, not on \
 the reason: `dynamo-outcome` is `not_applied` if nothing was stored, `partial` if some nodes may have stored \
 the write, or `unknown` if an earlier attempt may have been applied. Unless it is `not_applied`, retry with \
-the same `op_id` or `Idempotency-Key`, which nodes deduplicate [within limits](../guarantees.md#retries).";
+the same `op_id` or `Idempotency-Key`, which nodes deduplicate [within limits](../retries.md).";
 
 const GRPC_NOTE: &str = "\
 The column *HTTP* is the status to which the HTTP API maps a reason. Reasons that concern only other nodes, \
@@ -91,15 +91,12 @@ fn errors_page_is_current() {
     let http_rows =
         HTTP_MEANINGS.map(|(name, meaning)| [code(name), join(&http_reasons[name]), meaning.to_owned()]);
 
-    let mut page = Page::new("Error reasons", "node/src/failure.rs and node/src/api/http");
+    let mut page = Page::new("Error reasons", "node/src/failure/reason.rs and node/src/api/http");
     page.push(INTRODUCTION);
     page.push(RETRIES);
     page.push("## gRPC and HTTP");
     page.push(GRPC_NOTE);
     page.push_table(["reason", "gRPC code", "HTTP", "retry", "meaning"], &rows);
-    page.push(
-        "`UNKNOWN` stands for a failure without a known reason, such as a broken connection to a peer.",
-    );
     page.push("## HTTP only");
     page.push_table(["reason", "HTTP", "meaning"], &http_rows);
     page.check("errors");
@@ -116,7 +113,7 @@ struct Reason {
 }
 
 fn reasons() -> Vec<Reason> {
-    let text = source::read("node/src/failure.rs");
+    let text = source::read("node/src/failure/reason.rs");
     let arms = |function: &str, result: &str| {
         captures(
             &format!(r"([^=]+)=>[\s{{]*{result}"),

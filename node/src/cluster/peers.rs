@@ -280,7 +280,7 @@ impl Peers {
         .await
     }
 
-    pub(crate) async fn coordinate(
+    pub(crate) async fn forward_write(
         &self,
         to: &Destination,
         request: CoordinateRequest,

@@ -3,7 +3,6 @@
 use std::{sync::Arc, time::Duration};
 
 use dynamo_proto::peer;
-use tonic::Status;
 
 use crate::{
     coordinator::{Coordinator, conditional, write},
@@ -17,10 +16,10 @@ use crate::{
 ///
 /// # Errors
 /// As [`write::serve`]; FAILED_PRECONDITION if this node is not in the key's preference list.
-pub(crate) async fn coordinate(
+pub(crate) async fn serve(
     coordinator: &Arc<Coordinator>,
     request: peer::CoordinateRequest,
-) -> Result<peer::CoordinateResponse, Status> {
+) -> Result<peer::CoordinateResponse, Failure> {
     use peer::{coordinate_request::Request as RequestKind, coordinate_response::Response as ResponseKind};
     let deadline = Deadline::from_timeout(Some(Duration::from_millis(request.timeout_ms.into())), 0);
     let permit = coordinator.admit()?;
@@ -31,7 +30,7 @@ pub(crate) async fn coordinate(
     let any_value = request.any_value;
     let write_if = |write, permit| async move {
         let request = ConditionalRequest::from_write(write, any_value)?;
-        conditional::coordinate_forwarded(coordinator, request, deadline, permit).await
+        conditional::serve_forwarded(coordinator, request, deadline, permit).await
     };
     let write = match request.request {
         Some(RequestKind::Put(put)) => ClientWrite::Put(put),
@@ -47,15 +46,10 @@ pub(crate) async fn coordinate(
             return write_if(request.update.map(ClientWrite::Update), permit).await;
         }
         Some(RequestKind::GetLinearizable(get)) => {
-            return conditional::coordinate_forwarded(
-                coordinator,
-                ConditionalRequest::Get(get),
-                deadline,
-                permit,
-            )
-            .await;
+            return conditional::serve_forwarded(coordinator, ConditionalRequest::Get(get), deadline, permit)
+                .await;
         }
-        None => return Err(Failure::invalid("a coordinate request must contain a write").into()),
+        None => return Err(Failure::invalid("a coordinate request must contain a write")),
     };
     let _key_permit = write::admit_key(coordinator, &write)?;
     let command = write::validate(&coordinator.replica, &rings, &write, deadline).await;
@@ -69,9 +63,9 @@ pub(crate) async fn coordinate(
              forwarding node disagree about the ring or about which replicas are reachable; nothing was \
              written"
         );
-        return Err(Failure::new(Reason::StaleRing, message).not_applied().into());
+        return Err(Failure::new(Reason::StaleRing, message).not_applied());
     }
-    let reply = write::coordinate_once(coordinator, &rings, command, deadline).await?;
+    let reply = write::apply_once(coordinator, &rings, command, deadline).await?;
     Ok(peer::CoordinateResponse {
         response: Some(match write {
             ClientWrite::Put(_) => ResponseKind::Put(reply.into_put()),

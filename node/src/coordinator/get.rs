@@ -57,7 +57,7 @@ const FOLLOW_UP_TIMEOUT_FACTOR: u32 = 2;
 /// # Errors
 /// UNAVAILABLE while this node must not coordinate reads, or if a value has expired only by this node's
 /// unverified clock.
-pub(crate) async fn coordinate(
+pub(crate) async fn read_quorum(
     coordinator: &Arc<Coordinator>,
     rings: &Arc<ActiveRings>,
     query: Query,

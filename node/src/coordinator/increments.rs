@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use dynamo_clock as clock;
 use dynamo_core::{
+    coordinator::WriteState,
     crdt,
     replica::NewVersion,
-    retry::{Attempt, PARTIAL_SEARCH_VALID_MS, RetryDecision},
+    retry::{Attempt, IncrementCheck, RetryDecision},
     version::{KeyState, WriteId},
 };
-use dynamo_proto::v1::write_outcome::State;
 use dynamo_storage::DataKey;
 
 use super::{Coordinator, increment_guard::IncrementGuard, offload, put::PreparedAttempt, retry};
@@ -46,7 +46,7 @@ enum IncrementPlan {
 ///
 /// # Errors
 /// If another attempt may be applied, or earlier updates of the key take too long.
-pub(super) async fn prepare(
+pub(super) async fn deduplicate(
     coordinator: &Arc<Coordinator>,
     rings: &Arc<ActiveRings>,
     command: &Command,
@@ -59,7 +59,18 @@ pub(super) async fn prepare(
         let (settled_at_ms, started_ms) = (retries.settled_at_ms(), clock::monotonic_ms());
         let attempt = retries.assess(attempt);
         let plan = plan(coordinator, rings, command, id, attempt, deadline).await?;
-        let planned_ms = clock::monotonic_ms();
+        let check = IncrementCheck {
+            started_ms,
+            ended_ms: clock::monotonic_ms(),
+            settled_at_ms,
+            is_partial: matches!(
+                plan,
+                IncrementPlan::ApplyContested {
+                    verified_ms: None,
+                    ..
+                }
+            ),
+        };
         let slot = match plan {
             IncrementPlan::Replay(write) => return Ok(PreparedAttempt::preassigned(Some(write))),
             IncrementPlan::Apply => {
@@ -70,19 +81,7 @@ pub(super) async fn prepare(
             }
             IncrementPlan::ApplyContested { .. } => coordinator.key_locks.acquire(key, deadline).await?,
         };
-        // Other coordinators may have applied a retry while this process was paused or settling, and a primary
-        // that the search missed may have returned.
-        let now_ms = clock::monotonic_ms();
-        let was_paused = retries.settled_at_ms() != settled_at_ms;
-        let has_settled = settled_at_ms.is_some_and(|at_ms| started_ms < at_ms && at_ms <= now_ms);
-        let is_outdated = matches!(
-            plan,
-            IncrementPlan::ApplyContested {
-                verified_ms: None,
-                ..
-            }
-        ) && now_ms > planned_ms + PARTIAL_SEARCH_VALID_MS;
-        if !(was_paused || has_settled || is_outdated) {
+        if !check.is_outdated(clock::monotonic_ms(), retries.settled_at_ms()) {
             break (plan, slot);
         }
     };
@@ -191,7 +190,7 @@ fn unknown_failure(key: &DataKey, cause: &str) -> Failure {
          with the same op id",
         key.hash()
     );
-    Failure::new(Reason::QuorumNotMet, message).with_state(State::Unknown)
+    Failure::new(Reason::QuorumNotMet, message).with_state(WriteState::Unknown)
 }
 
 fn busy_failure(key: &DataKey) -> Failure {

@@ -2,7 +2,7 @@
 //! An ordinary write there supersedes all of them.
 
 use dynamo_core::{
-    is_mutant, replica,
+    mutant, replica,
     version::{Content, KeyState, Seen, Stamp},
 };
 
@@ -35,8 +35,8 @@ pub(super) struct SearchStart {
 impl SearchStart {
     /// Returns `None` unless the command puts a value into a last-write-wins bucket.
     pub(super) async fn record(replica: &LocalReplica, command: &Command) -> Option<Self> {
-        if !matches!(command.change, WriteEffect::Lww(Content::Value(_))) || is_mutant("SearchHidesLaterPut")
-        {
+        mutant!("SearchHidesLaterPut", return None);
+        if !matches!(command.change, WriteEffect::Lww(Content::Value(_))) {
             return None;
         }
         let stored = load(replica, command).await.unwrap_or_default();

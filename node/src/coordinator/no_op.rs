@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use dynamo_core::{
-    is_mutant,
+    coordinator::WriteState,
+    mutant,
     types::MemberId,
     version::{KeyState, Receipt, WriteId},
 };
-use dynamo_proto::v1::write_outcome::State;
 use dynamo_storage::DataKey;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::timeout;
@@ -36,9 +36,7 @@ pub(crate) async fn log_receipt(
     let (Some(id), Some(rings)) = (write.removal_id(), coordinator.cluster.rings.active()) else {
         return Ok(());
     };
-    if is_mutant("NoOpLeavesNoReceipt") {
-        return Ok(());
-    }
+    mutant!("NoOpLeavesNoReceipt", return Ok(()));
     let (bucket, version) = write.bucket()?;
     let policy = policies::get(&coordinator.replica, bucket, version, deadline).await?;
     let required = convert::quorum(&rings.quorum_of(&policy)?, &write.quorum_overrides())?.pw;
@@ -52,7 +50,7 @@ pub(crate) async fn log_receipt(
                 key.hash()
             ),
         )
-        .with_state(State::Unknown)),
+        .with_state(WriteState::Unknown)),
         _ => Ok(()),
     }
 }

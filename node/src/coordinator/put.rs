@@ -10,8 +10,8 @@ use dynamo_core::{
         WriteState,
     },
     crdt::{self, DataType, LeafType, TypedOperation, TypedUpdate, ValueView},
-    is_mutant,
     membership::RingVersion,
+    mutant,
     replica::Update,
     types::MemberId,
     version::{Content, KeyState, Receipt, Seen, Stamp},
@@ -102,13 +102,13 @@ enum PutInput {
 
 type PendingInput = BoxFuture<'static, PutInput>;
 
-/// Coordinates a write as one of the key's first N reachable nodes. Replica writes that are still in flight
-/// continue in the background after the reply, because a slow primary may still need a hint on a fallback
-/// node.
+/// Stores a write locally and on the key's other replicas, and waits for its quorum. Replica writes that are
+/// still in flight continue in the background after the reply, because a slow primary may still need a hint on
+/// a fallback node.
 ///
 /// # Errors
-/// The failure's outcome reports whether the write may have been applied.
-pub(crate) async fn coordinate(
+/// The failure's state reports whether the write may have been applied.
+pub(crate) async fn replicate(
     replica: &Arc<LocalReplica>,
     rings: &Arc<ActiveRings>,
     command: Command,
@@ -314,10 +314,13 @@ impl RunningPut {
     }
 
     fn send(&mut self, member: MemberId, hint_for: Option<MemberId>, effects: &mut Vec<PutEffect>) {
-        if is_mutant("HintCountedTwice") && hint_for.is_some() {
-            let result = Ok(Ack { durable: true });
-            return self.machine.step(PutEvent::PeerDone { member, result }, effects);
-        }
+        mutant!(
+            "HintCountedTwice",
+            if hint_for.is_some() {
+                let result = Ok(Ack { durable: true });
+                return self.machine.step(PutEvent::PeerDone { member, result }, effects);
+            }
+        );
         if let (Some(to), Some((_, delta))) = (
             self.replica.cluster.membership.destination(&member),
             &self.prepared,
@@ -391,11 +394,12 @@ impl RunningPut {
                 Limit::OpIds.record();
             }
             let mut context = reply_context(&client_context, prepared.dot, &prepared.delta, is_typed);
-            if is_mutant("MergedContextReply")
-                && let Ok(Some(stored)) = replica.records.load(&key).await
-            {
-                context.union(stored.seen());
-            }
+            mutant!(
+                "MergedContextReply",
+                if let Ok(Some(stored)) = replica.records.load(&key).await {
+                    context.union(stored.seen());
+                }
+            );
             let (delta, receipt, replaced) = (prepared.delta.encode(), prepared.receipt, prepared.replaced);
             let value = resulting_value(&replica, &key, reply_type, &prepared.delta).await;
             let committed = Box::pin(async move {
@@ -516,14 +520,16 @@ impl Command {
     /// Builds the operation for the storage writer, timestamped with this node's clock.
     pub(super) fn intent(&self, replica: &LocalReplica) -> WriteIntent {
         let stamp = replica.stamp();
-        let update = |content: &Content| Update {
-            content: content.clone(),
-            context: self.context.clone().unwrap_or_default(),
-            op_id: self
-                .op_id
-                .filter(|_| !is_mutant("ForgetOpIds") || *content == Content::Tombstone),
-            stamp,
-            expires_at_ms: self.expires_at_ms,
+        let update = |content: &Content| {
+            let op_id = self.op_id;
+            mutant!("ForgetOpIds", let op_id = op_id.filter(|_| *content == Content::Tombstone));
+            Update {
+                content: content.clone(),
+                context: self.context.clone().unwrap_or_default(),
+                op_id,
+                stamp,
+                expires_at_ms: self.expires_at_ms,
+            }
         };
         match &self.change {
             WriteEffect::Siblings(content) => WriteIntent::Siblings(update(content)),
@@ -611,7 +617,14 @@ fn finish(
     served_by: ServedBy,
     value: Option<ValueView>,
 ) -> Result<QuorumWrite, Failure> {
-    let reported = outcome_to_proto(&outcome);
+    let reported = v1::WriteOutcome {
+        state: v1::write_outcome::State::Applied.into(),
+        acks: outcome.acks,
+        primaries: outcome.primaries,
+        durable: outcome.durable,
+        fallbacks_counted: outcome.fallbacks_counted,
+        zones: outcome.zones,
+    };
     match (outcome.failure, context) {
         (None, Some(context)) => Ok(QuorumWrite {
             context,
@@ -619,7 +632,7 @@ fn finish(
             served_by,
             value,
         }),
-        (failure, _) => Err(write_failure(command, failure.as_ref(), outcome.state).with_outcome(reported)),
+        (failure, _) => Err(write_failure(command, failure.as_ref(), outcome.state).with_acks(reported)),
     }
 }
 
@@ -637,32 +650,9 @@ fn write_failure(command: &Command, failure: Option<&WriteFailure>, state: Write
     };
     let advice = match state {
         WriteState::NotApplied => "nothing was sent or stored: it is safe to retry",
-        WriteState::Applied | WriteState::Partial => {
-            "some replicas may have stored the write: retry with the same op id"
-        }
+        _ => "some replicas may have stored the write: retry with the same op id",
     };
-    Failure::new(
-        reason,
-        format!(
-            "failed to write the key with hash {}: {cause}; {advice}",
-            command.key.hash()
-        ),
-    )
-}
-
-fn outcome_to_proto(outcome: &WriteOutcome) -> v1::WriteOutcome {
-    use v1::write_outcome::State;
-    let state = match outcome.state {
-        WriteState::Applied => State::Applied,
-        WriteState::Partial => State::Partial,
-        WriteState::NotApplied => State::NotApplied,
-    };
-    v1::WriteOutcome {
-        state: state.into(),
-        acks: outcome.acks,
-        primaries: outcome.primaries,
-        durable: outcome.durable,
-        fallbacks_counted: outcome.fallbacks_counted,
-        zones: outcome.zones,
-    }
+    let hash = command.key.hash();
+    let message = format!("failed to write the key with hash {hash}: {cause}; {advice}");
+    Failure::new(reason, message).with_state(state)
 }

@@ -222,7 +222,7 @@ async fn read(
             ReadFanout::Hedged
         },
     };
-    let (outcome, served_by) = get::coordinate(coordinator, &rings, query, deadline).await?;
+    let (outcome, served_by) = get::read_quorum(coordinator, &rings, query, deadline).await?;
     let bytes_max = reply_size::value_capacity(request.reply_bytes_max);
     let state = match &outcome.result {
         GetResult::Found(state) => Some(state),

@@ -6,7 +6,8 @@ use std::{sync::Arc, time::Duration};
 
 use dynamo_core::{
     conditional::Promise,
-    is_mutant,
+    coordinator::WriteState,
+    mutant,
     retry::{Attempt, RETRY_WINDOW_MS, ReceiptSearch, RetryDecision},
     version::{KeyState, Receipt, WriteId},
 };
@@ -35,7 +36,7 @@ const UNREACHABLE_WAIT_MIN: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 /// If the search cannot tell whether an earlier attempt was applied.
-pub(super) async fn prepare(
+pub(super) async fn deduplicate(
     coordinator: &Arc<Coordinator>,
     rings: &Arc<ActiveRings>,
     command: &mut Command,
@@ -120,7 +121,7 @@ pub(super) fn forgotten_failure(key: &DataKey) -> Failure {
         key.hash(),
         RETRY_WINDOW_MS / 1000
     );
-    Failure::new(Reason::OutcomeUnknown, message).with_state(State::Unknown)
+    Failure::new(Reason::OutcomeUnknown, message).with_state(WriteState::Unknown)
 }
 
 /// Queries the key's primaries until the search is complete. Also returns the merge of their records. Leaves
@@ -162,9 +163,13 @@ pub(super) async fn search(
                     .as_ref()
                     .is_some_and(|state| state.seen().contains(&dot))
             };
-            lookup.receipt.take_if(|receipt| {
-                read.suspect && !receipt.dot.is_some_and(has_record) && !is_mutant("ReplayWithoutRecord")
-            });
+            let lacks_record = lookup
+                .receipt
+                .is_some_and(|receipt| !receipt.dot.is_some_and(has_record));
+            mutant!("ReplayWithoutRecord", let lacks_record = false);
+            if read.suspect && lacks_record {
+                lookup.receipt = None;
+            }
             search.on_response(&lookup, read.suspect);
             if let Some(record) = read.state {
                 state.merge(&record);

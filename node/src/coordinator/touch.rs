@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use dynamo_core::is_mutant;
+use dynamo_core::mutant;
 use dynamo_proto::v1;
-use tonic::Status;
 
 use super::{Arrival, Coordinator, Permit, conditional, read};
 use crate::{
@@ -24,13 +23,13 @@ pub(crate) async fn serve(
     deadline: Deadline,
     arrival: Arrival,
     permit: Permit,
-) -> Result<v1::GetResponse, Status> {
+) -> Result<v1::GetResponse, Failure> {
     let (ttl_ms, tolerance_ms) = (request.ttl_ms, request.tolerance_ms);
     let Some(get) = request.get.filter(|_| tolerance_ms < ttl_ms) else {
         let message = format!(
             "a touch needs a key, and a TTL ({ttl_ms} ms) that is greater than its tolerance ({tolerance_ms} ms)"
         );
-        return Err(Failure::invalid(message).not_applied().into());
+        return Err(Failure::invalid(message).not_applied());
     };
     let (bucket, key) = (get.bucket.clone(), get.key.clone());
     let get = v1::GetRequest {
@@ -43,7 +42,7 @@ pub(crate) async fn serve(
     let mut current = current.map_err(Failure::not_applied)?;
     if current.typed.is_some() {
         let message = "only plain values can be touched; to renew a data type, set a TTL in an update";
-        return Err(Failure::new(Reason::WrongKind, message).not_applied().into());
+        return Err(Failure::new(Reason::WrongKind, message).not_applied());
     }
     let now_ms = coordinator.cluster.clock.now_ms();
     let expires_at_ms = now_ms.saturating_add(ttl_ms);
@@ -51,9 +50,11 @@ pub(crate) async fn serve(
         return Ok(current);
     }
     // The call may have ended before the read did, so the value may be from a later write with its own TTL.
-    if arrival.may_be_overtaken() && !is_mutant("DelayedAttemptIsFirst") {
+    let is_delayed = arrival.may_be_overtaken();
+    mutant!("DelayedAttemptIsFirst", let is_delayed = false);
+    if is_delayed {
         let message = "the TTL was not renewed, because the client may have repeated the request; try again";
-        return Err(Failure::new(Reason::WriteTimedOut, message).not_applied().into());
+        return Err(Failure::new(Reason::WriteTimedOut, message).not_applied());
     }
     let value = current.versions[0].value.clone();
     let put = v1::PutRequest {

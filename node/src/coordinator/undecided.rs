@@ -25,7 +25,7 @@ const GETS_MAX: usize = 3;
 ///
 /// # Errors
 /// If the value has expired only by this node's unverified clock, because the update would discard the value.
-pub(super) async fn prepare(
+pub(super) async fn resolve(
     coordinator: &Arc<Coordinator>,
     rings: &ActiveRings,
     command: &mut Command,

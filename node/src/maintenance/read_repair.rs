@@ -110,7 +110,7 @@ async fn repair(coordinator: &Arc<Coordinator>, key: DataKey) {
         fanout: ReadFanout::All,
     };
     let deadline = Deadline::after(coordinator.cluster.peers.call_timeout());
-    if let Err(failure) = get::coordinate(coordinator, &rings, query, deadline).await {
+    if let Err(failure) = get::read_quorum(coordinator, &rings, query, deadline).await {
         tracing::debug!(
             ?failure,
             "background read repair failed for a replica that a hedged read did not query"

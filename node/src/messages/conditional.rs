@@ -7,7 +7,6 @@ use dynamo_proto::{
         update_if_response,
     },
 };
-use tonic::Status;
 
 use super::write::{ClientWrite, WriteReply};
 use crate::failure::Failure;
@@ -84,7 +83,7 @@ impl ConditionalRequest {
 
 impl ConditionalReply {
     /// Converts the coordinator's response to a forwarded operation, and increments its hop count.
-    pub(crate) fn from_forwarded(response: peer::CoordinateResponse) -> Result<Self, Status> {
+    pub(crate) fn from_forwarded(response: peer::CoordinateResponse) -> Result<Self, Failure> {
         use delete_if_response::Result as OfDelete;
         use put_if_response::Result as OfPut;
         use update_if_response::Result as OfUpdate;

@@ -14,7 +14,6 @@ use dynamo_core::{
 };
 use dynamo_proto::{peer, v1};
 use dynamo_storage::DataKey;
-use tonic::Status;
 
 use super::{convert, data_types, old_import::is_old_import};
 use crate::{
@@ -502,14 +501,14 @@ fn overrides(
 
 impl WriteReply {
     /// Converts the coordinator's response to a forwarded write, and increments its hop count.
-    pub(crate) fn from_forwarded(response: peer::CoordinateResponse) -> Result<Self, Status> {
+    pub(crate) fn from_forwarded(response: peer::CoordinateResponse) -> Result<Self, Failure> {
         use peer::coordinate_response::Response;
         let (context, outcome, info, typed) = match response.response {
             Some(Response::Put(put)) => (put.context, put.outcome, put.info, None),
             Some(Response::Delete(delete)) => (delete.context, delete.outcome, delete.info, None),
             Some(Response::Update(update)) => (update.context, update.outcome, update.info, update.typed),
             _ => {
-                return Err(Status::internal(
+                return Err(Failure::internal(
                     "the coordinator returned an unexpected response type for a forwarded write",
                 ));
             }

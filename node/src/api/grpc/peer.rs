@@ -28,7 +28,7 @@ use crate::{
         peers::PROTOCOL_VERSIONS,
     },
     coordinator::{forwarded, locate, yield_for_cancellation},
-    failure::{self, Failure, Reason},
+    failure::{Failure, Reason},
     gossip::{self, copy_check},
     maintenance::{
         anti_entropy,
@@ -196,15 +196,16 @@ impl Peer for PeerService {
         let mut request = request.into_inner();
         let header = request.header.take();
         let traceparent = std::mem::take(&mut request.traceparent);
-        let coordinated = Box::pin(forwarded::coordinate(&self.api.coordinator, request));
+        let coordinated = Box::pin(forwarded::serve(&self.api.coordinator, request));
         let coordinated = traces::in_server_span("coordinate", traceparent, coordinated, |response| {
-            traces::SpanOutcome::of_reason(response.as_ref().err().map(failure::reason_label))
+            traces::SpanOutcome::of_reason(response.as_ref().err().map(|failure| failure.reason.name()))
         });
         let response = async { Ok(coordinated.await) };
         self.serve_data_routed_by(RoutedBy::Receiver, header.as_ref(), response)
             .await?
             .into_inner()
             .map(Response::new)
+            .map_err(Status::from)
     }
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {

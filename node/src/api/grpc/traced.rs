@@ -11,7 +11,7 @@ use tonic::{
 };
 
 use crate::{
-    failure::UNKNOWN_REASON,
+    failure::Reason,
     telemetry::traces::{self, SpanOutcome, TraceParent},
 };
 
@@ -61,5 +61,5 @@ fn failure_reason(response: &http::Response<Body>) -> Option<&str> {
     let reason = headers
         .get("dynamo-reason")
         .and_then(|reason| reason.to_str().ok());
-    Some(reason.unwrap_or(UNKNOWN_REASON))
+    Some(reason.unwrap_or(Reason::Unknown.name()))
 }

@@ -184,7 +184,7 @@ impl<'a> Call<'a> {
             read_repair: policy.read_repair,
             fanout: ReadFanout::Hedged,
         };
-        let (outcome, _) = get::coordinate(&self.api.coordinator, &rings, query, self.deadline()).await?;
+        let (outcome, _) = get::read_quorum(&self.api.coordinator, &rings, query, self.deadline()).await?;
         let GetResult::Found(state) = outcome.result else {
             return Ok(true);
         };

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use dynamo_core::{
-    is_mutant,
+    mutant,
     version::{Actor, Context, Dot, Seen},
 };
 use dynamo_proto::{
@@ -55,9 +55,10 @@ impl Call<'_> {
             .await?
             .into_inner();
         let is_wildcard = *tags == EntityTags::Any;
-        let any_value = (is_wildcard && !is_mutant("WildcardNeedsVersion")).then_some(AnyValue {
+        let any_value = is_wildcard.then_some(AnyValue {
             keeps_expiry: keeps_ttl,
         });
+        mutant!("WildcardNeedsVersion", let any_value = None);
         for _ in 0..WILDCARD_ATTEMPTS_MAX {
             if keeps_ttl {
                 keep_expiry(&mut write, &current);
@@ -82,9 +83,10 @@ impl Call<'_> {
                 return Ok(response::write_precondition_failed(&current));
             }
         }
-        if is_mutant("WildcardNeedsVersion") {
-            return Ok(response::write_precondition_failed(&current));
-        }
+        mutant!(
+            "WildcardNeedsVersion",
+            return Ok(response::write_precondition_failed(&current))
+        );
         let message = "the key changed during every attempt to write it; nothing was written: try again";
         Err(Failure::new(Reason::Overloaded, message).into())
     }
@@ -128,7 +130,8 @@ impl Call<'_> {
             .kv
             .write_if(self.request(Some(write.with_context(context.clone()))), any_value)
             .await;
-        Ok(match reply.map_err(HttpError::from_write_status)? {
+        let reply = reply.map_err(|failure| HttpError::from_write_status(failure.into()))?;
+        Ok(match reply {
             ConditionalReply::Current(current) => Err(current),
             ConditionalReply::Written(reply) if is_update => {
                 Ok(self.update_response(&context, &reply.into_update()))

@@ -3,6 +3,7 @@
 use axum::body::Body as Content;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
+use dynamo_core::coordinator::WriteState;
 use dynamo_proto::v1::{self, typed_value::Value as Typed};
 use serde_json::{Value, json};
 use tonic::{
@@ -12,7 +13,7 @@ use tonic::{
 };
 
 use super::parse::encode_token;
-use crate::failure::{Failure, Reason, reason_label, reason_of};
+use crate::failure::{Failure, Reason, reason_label, reason_of, state_name};
 
 pub(super) const REASON: &str = "dynamo-reason";
 pub(super) const CONTEXT: &str = "dynamo-context";
@@ -30,7 +31,7 @@ pub(super) struct HttpError {
     pub(super) reason: &'static str,
     message: String,
     /// The value of the `Dynamo-Outcome` header, which is sent only for writes.
-    outcome: &'static str,
+    state: WriteState,
 }
 
 impl HttpError {
@@ -41,24 +42,14 @@ impl HttpError {
             status,
             reason,
             message: message.into(),
-            outcome: "not_applied",
+            state: WriteState::NotApplied,
         }
     }
 
-    /// Converts the gRPC status of a failed write to an HTTP error. The outcome, which reports whether the
-    /// write may have been applied, comes from the status's metadata and defaults to `unknown`.
+    /// Converts the gRPC status of a failed write to an HTTP error. A status without an outcome gives `unknown`.
     pub(super) fn from_write_status(status: Status) -> Self {
-        let outcome = match status
-            .metadata()
-            .get(OUTCOME)
-            .and_then(|outcome| outcome.to_str().ok())
-        {
-            Some("not_applied") => "not_applied",
-            Some("partial") => "partial",
-            _ => "unknown",
-        };
         Self {
-            outcome,
+            state: Failure::from_status(&status).state.unwrap_or(WriteState::Unknown),
             ..status.into()
         }
     }
@@ -74,8 +65,8 @@ impl HttpError {
     /// Adapts the error of a write with an `Idempotency-Key`. If the node could not serve it, an earlier
     /// attempt may still have been applied.
     pub(super) fn for_possible_retry(mut self) -> Self {
-        if self.outcome == "not_applied" && (self.is_transient() || self.status.is_server_error()) {
-            self.outcome = "unknown";
+        if self.is_transient() || self.status.is_server_error() {
+            self.state = self.state.after(WriteState::Unknown);
         }
         self
     }
@@ -84,7 +75,7 @@ impl HttpError {
         let mut response = with_body(self.status, TEXT, format!("{}: {}\n", self.reason, self.message));
         set_header(&mut response, REASON, self.reason);
         if is_write {
-            set_header(&mut response, OUTCOME, self.outcome);
+            set_header(&mut response, OUTCOME, state_name(self.state));
         }
         match self.status {
             StatusCode::UNAUTHORIZED => set_header(&mut response, "www-authenticate", "Bearer"),
@@ -192,7 +183,7 @@ pub(super) fn precondition_failed(current: &v1::GetResponse, as_json: bool) -> H
 /// Builds the 412 response to a write. The body is the current value.
 pub(super) fn write_precondition_failed(current: &v1::GetResponse) -> HttpResponse {
     let mut response = precondition_failed(current, false);
-    set_header(&mut response, OUTCOME, "not_applied");
+    set_header(&mut response, OUTCOME, state_name(WriteState::NotApplied));
     response
 }
 

@@ -12,22 +12,21 @@ use dynamo_core::{
 };
 use dynamo_proto::v1;
 use dynamo_storage::{DataKey, KeySpace, StoreError, records};
-use tonic::{Code, Status};
 
 use super::CheckedRequest;
 use crate::{
     cluster::{ActiveRings, ServedBy},
     coordinator::{
         Coordinator,
+        forward::{self, Forwarded},
         get::{self, Query, ReadFanout},
         key_locks::timeout_failure,
         offload,
         put::PreparedAttempt,
-        read,
-        write::{self, Forwarded, forward},
+        read, write,
     },
     deadline::Deadline,
-    failure::{self, Failure, Reason},
+    failure::{Failure, Reason},
     messages::{
         conditional::ConditionalReply,
         write::{Command, VersionedWrite, WriteEffect},
@@ -49,7 +48,7 @@ pub(super) async fn route(
     coordinator: &Arc<Coordinator>,
     checked: &Arc<CheckedRequest>,
     deadline: Deadline,
-) -> Result<ConditionalReply, Status> {
+) -> Result<ConditionalReply, Failure> {
     checked.require_write()?;
     let rings = coordinator
         .replica
@@ -66,13 +65,13 @@ pub(super) async fn route(
             break;
         };
         if first == *rings.me() {
-            match Box::pin(coordinate(coordinator, checked, deadline)).await {
+            match Box::pin(check_and_write(coordinator, checked, deadline)).await {
                 Err(failure) if failure.reason == Reason::StaleRing => break,
-                result => return Ok(result?),
+                result => return result,
             }
         }
         let request = checked.request.clone().into_forwarded(checked.policy.version);
-        match forward(
+        match forward::send(
             &coordinator.replica,
             request,
             checked.request.any_value(),
@@ -84,31 +83,31 @@ pub(super) async fn route(
         {
             Ok(Forwarded::Done(response)) => return ConditionalReply::from_forwarded(*response),
             Ok(Forwarded::NotSent) => unresponsive = Some(first),
-            Err(status) if is_unsupported(&status) => {
+            Err(failure) if is_unsupported(&failure) => {
                 let message = format!(
                     "{first}, the coordinator of the key with hash {hash}, runs an older release without \
                      this conditional write; nothing was written: upgrade all nodes first"
                 );
-                return Err(Failure::new(Reason::OlderRelease, message).not_applied().into());
+                return Err(Failure::new(Reason::OlderRelease, message).not_applied());
             }
-            Ok(Forwarded::DiskFull(status)) | Err(status) => return Err(status),
+            Ok(Forwarded::DiskFull(failure)) | Err(failure) => return Err(failure),
         }
     }
     let message = format!(
         "no primary of the key with hash {hash} can be reached, or the nodes do not agree yet on its \
          coordinator; nothing was written: try again"
     );
-    Err(Failure::new(Reason::QuorumNotMet, message).not_applied().into())
+    Err(Failure::new(Reason::QuorumNotMet, message).not_applied())
 }
 
-/// Returns true if the status comes from an older release without conditional writes, which sees an empty
+/// Returns true if the failure comes from an older release without conditional writes, which sees an empty
 /// request. Newer releases attach an outcome to every rejection.
-fn is_unsupported(status: &Status) -> bool {
-    status.code() == Code::InvalidArgument && failure::to_error(status).outcome.is_none()
+fn is_unsupported(failure: &Failure) -> bool {
+    failure.reason == Reason::InvalidArgument && failure.state.is_none()
 }
 
 /// Evaluates and executes a conditional write under the per-key lock, as the key's first reachable primary.
-pub(super) async fn coordinate(
+pub(super) async fn check_and_write(
     coordinator: &Arc<Coordinator>,
     checked: &Arc<CheckedRequest>,
     deadline: Deadline,
@@ -147,7 +146,7 @@ pub(super) async fn coordinate(
     if deadline.remaining() < WRITE_TIME_MIN {
         return Err(timeout_failure(key));
     }
-    let reply = write::coordinate(
+    let reply = write::apply(
         coordinator,
         &rings,
         command,
@@ -249,7 +248,7 @@ async fn read_current_state(
         read_repair: policy.read_repair,
         fanout: ReadFanout::Hedged,
     };
-    let (outcome, served_by) = get::coordinate(coordinator, rings, query, deadline).await?;
+    let (outcome, served_by) = get::read_quorum(coordinator, rings, query, deadline).await?;
     let found = match outcome.result {
         GetResult::Found(state) => Some(state),
         GetResult::Absent(state) => state,

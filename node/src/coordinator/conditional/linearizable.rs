@@ -4,12 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use dynamo_clock as clock;
 use dynamo_core::{
-    conditional::{self, Ballot, Preempted, Round, RoundFailure},
-    coordinator::{FailedReplica, FailureKind},
+    conditional::{self, AfterRound, Ballot, Preempted, RING_PAUSE_MS, Round, RoundFailure, RoundRetries},
+    coordinator::{FailedReplica, WriteState},
     regions::Roster,
     retry::Attempt,
 };
-use dynamo_proto::v1::write_outcome::State;
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -26,14 +25,11 @@ use crate::{
     messages::conditional::ConditionalReply,
 };
 
-/// The pause before another round while this node and a replica use different rings.
-const RING_PAUSE: Duration = Duration::from_millis(20);
-
 /// Executes a conditional operation on this node.
 ///
 /// # Errors
-/// The failure's outcome reports whether a write may have been applied.
-pub(super) async fn coordinate(
+/// The failure's state reports whether a write may have been applied.
+pub(super) async fn run_rounds(
     coordinator: &Arc<Coordinator>,
     checked: &Arc<CheckedRequest>,
     attempt: Attempt,
@@ -43,21 +39,23 @@ pub(super) async fn coordinate(
     let mut operation = RunningOperation {
         coordinator,
         checked,
-        attempt,
         origin,
         deadline,
         started: Instant::now(),
-        may_be_applied: false,
-        is_last_try: false,
+        retries: RoundRetries::new(attempt),
     };
     let _key_lock = coordinator.key_locks.acquire(&checked.key, deadline).await?;
     loop {
         match operation.run_round().await {
             Ok(Some(reply)) => return Ok(reply),
             Ok(None) => {}
-            Err(failure) if operation.may_be_applied => return Err(failure.with_state(State::Partial)),
-            Err(failure) if failure.outcome.is_none() => return Err(failure.not_applied()),
-            Err(failure) => return Err(failure),
+            Err(failure) => {
+                let rounds = operation.retries.attempts().state();
+                return Err(match failure.state {
+                    Some(_) => failure.after(rounds),
+                    None => failure.with_state(rounds),
+                });
+            }
         }
     }
 }
@@ -65,14 +63,10 @@ pub(super) async fn coordinate(
 struct RunningOperation<'a> {
     coordinator: &'a Arc<Coordinator>,
     checked: &'a Arc<CheckedRequest>,
-    attempt: Attempt,
     origin: Origin,
     deadline: Deadline,
     started: Instant,
-    /// True once a round has failed whose proposal includes the write and may be on a replica.
-    may_be_applied: bool,
-    /// True once a round has lacked a quorum. The next round waits for slow primaries until the deadline.
-    is_last_try: bool,
+    retries: RoundRetries,
 }
 
 impl RunningOperation<'_> {
@@ -99,6 +93,7 @@ impl RunningOperation<'_> {
         if !has_quorum && self.origin == Origin::Peer {
             return Err(self.failure(Reason::QuorumNotMet, &[]));
         }
+        let is_last = self.retries.on_round_started(has_quorum);
         let peer_timeout = coordinator.cluster.peers.call_timeout();
         let mut round = RoundDriver {
             coordinator,
@@ -107,7 +102,7 @@ impl RunningOperation<'_> {
             ballot,
             machine,
             operation,
-            timeout: if self.is_last_try && has_quorum {
+            timeout: if is_last {
                 peer_timeout.max(self.deadline.remaining())
             } else {
                 peer_timeout
@@ -116,7 +111,6 @@ impl RunningOperation<'_> {
             running: SmallTaskSet::new(),
             proposal: ProposalProgress::default(),
         };
-        self.is_last_try |= !has_quorum;
         let stamp = conditional::stamp(policy.conflict, replica.stamp());
         let observation = round.read(checked.write.as_ref().map(|write| write.id)).await;
         let observation = observation.and_then(|mut observation| {
@@ -142,8 +136,9 @@ impl RunningOperation<'_> {
             rings: Arc::clone(&rings),
             served_by: rings.served_by(&read_quorum, round.machine.acks().0),
             attempt: self
-                .attempt
-                .after(self.started.elapsed().as_millis() as u64, self.may_be_applied),
+                .retries
+                .attempts()
+                .next(self.started.elapsed().as_millis() as u64),
             partition,
             ballot,
             stamp,
@@ -159,7 +154,10 @@ impl RunningOperation<'_> {
             && let Err(failure) = round.propose(proposal, is_write.then_some(write_quorum)).await
         {
             let may_be_stored = round.machine.may_be_stored();
-            self.may_be_applied |= is_write && (may_be_stored || plan.is_replay);
+            if is_write {
+                self.retries
+                    .on_write_proposal_failed(may_be_stored, plan.is_replay);
+            }
             if may_be_stored && !matches!(failure, RoundFailure::Preempted(_)) {
                 coordinator.conditional.ballots.lock().abandon(partition, ballot);
             }
@@ -215,33 +213,29 @@ impl RunningOperation<'_> {
         ballot: Ballot,
         failure: RoundFailure,
     ) -> Result<(), Failure> {
-        match failure {
-            RoundFailure::Preempted(round) => {
+        let remaining_ms = self.deadline.remaining().as_millis() as u64;
+        match self.retries.on_round_failed(failure, remaining_ms) {
+            AfterRound::Retry => {}
+            AfterRound::RaiseBallot(round) => {
                 let (now_ms, random) = (clock::monotonic_ms(), clock::random_u64());
                 let mut ballots = self.coordinator.conditional.ballots.lock();
                 ballots.on_preempted(partition, ballot, round, now_ms, random);
             }
-            RoundFailure::Unavailable(failed)
-                if failed
-                    .iter()
-                    .any(|replica| replica.kind == FailureKind::StaleEpoch)
-                    && self.deadline.remaining() > RING_PAUSE =>
-            {
+            AfterRound::UpdateRing => {
                 self.coordinator.cluster.wakeups.trigger_gossip();
-                sleep(RING_PAUSE).await;
+                sleep(Duration::from_millis(RING_PAUSE_MS)).await;
             }
-            RoundFailure::Unavailable(_) if !self.is_last_try => self.is_last_try = true,
-            RoundFailure::Unavailable(failed) => return Err(self.failure(Reason::QuorumNotMet, &failed)),
-            RoundFailure::TimedOut(failed) => return Err(self.failure(Reason::WriteTimedOut, &failed)),
+            AfterRound::Unavailable(failed) => return Err(self.failure(Reason::QuorumNotMet, &failed)),
+            AfterRound::TimedOut(failed) => return Err(self.failure(Reason::WriteTimedOut, &failed)),
         }
         Ok(())
     }
 
     fn failure(&self, reason: Reason, failed: &[FailedReplica]) -> Failure {
-        let (operation, advice) = match (&self.checked.write, self.may_be_applied) {
+        let (operation, advice) = match (&self.checked.write, self.retries.attempts().state()) {
             (None, _) => ("linearizable get", "try again"),
-            (Some(_), false) => ("conditional write", "nothing was written: try again"),
-            (Some(_), true) => (
+            (Some(_), WriteState::NotApplied) => ("conditional write", "nothing was written: try again"),
+            (Some(_), _) => (
                 "conditional write",
                 "it may still take effect: retry with the same op id",
             ),

@@ -16,17 +16,16 @@ mod route;
 
 use std::sync::Arc;
 
-use dynamo_core::{conditional::Ballots, is_mutant};
+use dynamo_core::{conditional::Ballots, mutant};
 use dynamo_proto::{peer, v1};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tonic::Status;
 
 use self::{health::CoordinatorHealth, request::CheckedRequest};
 use super::{Arrival, Coordinator, Permit, read, write};
 use crate::{
     deadline::Deadline,
-    failure::{self, Failure},
+    failure::Failure,
     messages::{
         conditional::{ConditionalReply, ConditionalRequest},
         convert,
@@ -45,7 +44,7 @@ pub(super) struct ConditionalState {
 /// Serves a conditional write and records its metrics.
 ///
 /// # Errors
-/// The status's outcome reports whether the write may have been applied.
+/// The failure's state reports whether the write may have been applied.
 pub(crate) async fn serve_write(
     coordinator: &Arc<Coordinator>,
     mut write: ClientWrite,
@@ -53,17 +52,18 @@ pub(crate) async fn serve_write(
     deadline: Deadline,
     arrival: Arrival,
     permit: Permit,
-) -> Result<ConditionalReply, Status> {
+) -> Result<ConditionalReply, Failure> {
     let (started, operation) = (Instant::now(), write::operation(&write));
     let attempt = (!write.op_id().is_empty()).then(|| write.attempt());
-    if (arrival.is_hedged() || arrival.may_be_overtaken()) && !is_mutant("HedgeOutlivesRejection") {
+    let has_other_attempt = arrival.is_hedged() || arrival.may_be_overtaken();
+    mutant!("HedgeOutlivesRejection", let has_other_attempt = false);
+    if has_other_attempt {
         // If this attempt is rejected, its receipt must stop a hedge that is still on its way.
         write.mark_possible_retry();
     }
     let request = ConditionalRequest::Write(write, any_value);
-    let mut result = execute(coordinator, request, Origin::from(arrival), deadline, permit).await;
-    write::record_result(coordinator, operation, attempt, started, &mut result);
-    result
+    let result = execute(coordinator, request, Origin::from(arrival), deadline, permit).await;
+    write::conclude(coordinator, operation, attempt, started, result)
 }
 
 /// Serves a linearizable get and records its metrics.
@@ -76,7 +76,7 @@ pub(crate) async fn serve_get(
     deadline: Deadline,
     arrival: Arrival,
     permit: Permit,
-) -> Result<v1::GetResponse, Status> {
+) -> Result<v1::GetResponse, Failure> {
     let (started, absent_ok) = (Instant::now(), get.absent_ok);
     let hash = convert::record_key(&get.bucket, &get.key)?.hash();
     let result = self::get(coordinator, get, deadline, arrival, permit).await;
@@ -85,9 +85,11 @@ pub(crate) async fn serve_get(
             return Ok(current);
         }
         let (context, info) = (current.context, current.info);
-        Err(read::not_found_failure(hash, v1::NotFound { context, info }).into())
+        Err(read::not_found_failure(hash, v1::NotFound { context, info }))
     });
-    let label = result.as_ref().map_or_else(failure::reason_label, |_| "ok");
+    let label = result
+        .as_ref()
+        .map_or_else(|failure| failure.reason.name(), |_| "ok");
     coordinator.record_request(ClientOperation::Get, label, started.elapsed());
     result
 }
@@ -99,7 +101,7 @@ pub(super) async fn get(
     deadline: Deadline,
     arrival: Arrival,
     permit: Permit,
-) -> Result<v1::GetResponse, Status> {
+) -> Result<v1::GetResponse, Failure> {
     let result = execute(
         coordinator,
         ConditionalRequest::Get(get),
@@ -108,21 +110,19 @@ pub(super) async fn get(
         permit,
     )
     .await;
-    result
-        .map(ConditionalReply::into_get)
-        .map_err(failure::into_read_status)
+    result.map(ConditionalReply::into_get).map_err(Failure::into_read)
 }
 
 /// Coordinates a conditional operation that another node has forwarded.
 ///
 /// # Errors
 /// As [`serve_write`]. Also if another node is in a better position to coordinate.
-pub(super) async fn coordinate_forwarded(
+pub(super) async fn serve_forwarded(
     coordinator: &Arc<Coordinator>,
     request: ConditionalRequest,
     deadline: Deadline,
     permit: Permit,
-) -> Result<peer::CoordinateResponse, Status> {
+) -> Result<peer::CoordinateResponse, Failure> {
     let encode = request.response_encoder();
     let response = Some(encode(
         execute(coordinator, request, Origin::Peer, deadline, permit).await?,
@@ -157,7 +157,7 @@ async fn execute(
     origin: Origin,
     deadline: Deadline,
     permit: Permit,
-) -> Result<ConditionalReply, Status> {
+) -> Result<ConditionalReply, Failure> {
     // Waiting for the per-key lock is not a sign of overload, and must not lower the concurrency limit.
     let (coordinator, permit) = (Arc::clone(coordinator), permit.untimed());
     let task = tokio::spawn(traces::with_trace_context(timeline::inherit(async move {
@@ -171,20 +171,25 @@ async fn execute(
                 route::route(coordinator, checked, origin, deadline).await
             }
             (true, Origin::Peer) => {
-                let coordinated =
-                    linearizable::coordinate(coordinator, checked, checked.attempt, origin, deadline);
-                Ok(Box::pin(coordinated).await?)
+                Box::pin(linearizable::run_rounds(
+                    coordinator,
+                    checked,
+                    checked.attempt,
+                    origin,
+                    deadline,
+                ))
+                .await
             }
             (false, Origin::Client | Origin::RoutingClient) => {
                 Box::pin(best_effort::route(coordinator, checked, deadline)).await
             }
             (false, Origin::Peer) => {
-                Ok(Box::pin(best_effort::coordinate(coordinator, checked, deadline)).await?)
+                Box::pin(best_effort::check_and_write(coordinator, checked, deadline)).await
             }
         }
     })));
     task.await.unwrap_or_else(|error| {
-        Err(Status::internal(format!(
+        Err(Failure::internal(format!(
             "the conditional operation ended early: {error}"
         )))
     })

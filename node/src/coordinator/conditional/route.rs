@@ -5,20 +5,22 @@
 
 use std::sync::Arc;
 
-use dynamo_core::{retry::Attempt, types::MemberId};
-use dynamo_proto::v1::write_outcome::State;
+use dynamo_core::{
+    coordinator::{Attempts, WriteState},
+    retry::Attempt,
+    types::MemberId,
+};
 use tokio::time::Instant;
-use tonic::Status;
 
 use super::{CheckedRequest, Origin, health::wait_until_stalled, linearizable};
 use crate::{
     cluster::ActiveRings,
     coordinator::{
         Coordinator,
-        write::{self, Forwarded},
+        forward::{self, Forwarded},
     },
     deadline::Deadline,
-    failure::{self, Failure, Reason},
+    failure::{Failure, Reason},
     messages::conditional::{ConditionalReply, ConditionalRequest},
 };
 
@@ -28,39 +30,42 @@ pub(super) async fn route(
     checked: &Arc<CheckedRequest>,
     origin: Origin,
     deadline: Deadline,
-) -> Result<ConditionalReply, Status> {
+) -> Result<ConditionalReply, Failure> {
     let rings = coordinator
         .replica
         .rings_for_write()
         .map_err(Failure::not_applied)?;
-    let (started, mut may_be_applied, mut tried) = (Instant::now(), false, Vec::new());
-    let mut status = loop {
-        let attempt = checked
-            .attempt
-            .after(started.elapsed().as_millis() as u64, may_be_applied);
+    let (started, mut attempts, mut tried) = (Instant::now(), Attempts::new(checked.attempt), Vec::new());
+    let failure = loop {
+        let attempt = attempts.next(started.elapsed().as_millis() as u64);
         let target = next_coordinator(coordinator, &rings, checked, &tried);
         let result = if target == *rings.me() {
-            let coordinated = linearizable::coordinate(coordinator, checked, attempt, origin, deadline);
-            Box::pin(coordinated).await.map_err(Status::from)
+            Box::pin(linearizable::run_rounds(
+                coordinator,
+                checked,
+                attempt,
+                origin,
+                deadline,
+            ))
+            .await
         } else {
             forward(coordinator, checked, attempt, &target, origin, deadline).await
         };
-        let Err(status) = result else { return result };
-        may_be_applied |= !failure::is_not_applied(&status);
+        let Err(failure) = result else { return result };
+        attempts.on_failure(failure.state);
         tried.push(target);
         let is_exhausted = tried.contains(&next_coordinator(coordinator, &rings, checked, &tried));
-        if is_exhausted || deadline.remaining().is_zero() || !can_fail_over(&status) {
-            break status;
+        if is_exhausted || deadline.remaining().is_zero() || !can_fail_over(failure.reason) {
+            break failure.after(attempts.state());
         }
     };
-    if may_be_applied {
-        failure::retract_not_applied(&mut status, State::Partial);
-    } else if let Some(write) = &checked.write
+    if let Some(write) = &checked.write
+        && failure.state == Some(WriteState::NotApplied)
         && coordinator.replica.has_seen_write(&checked.key, write.id).await
     {
-        failure::retract_not_applied(&mut status, State::Unknown);
+        return Err(failure.after(WriteState::Unknown));
     }
-    Err(status)
+    Err(failure)
 }
 
 /// Returns the key's first responsive primary that has not been tried, or else this node.
@@ -86,16 +91,14 @@ fn next_coordinator(
 
 /// Returns true if another coordinator may succeed. An overloaded coordinator is not replaced, because
 /// competing ballots would add to the load.
-fn can_fail_over(status: &Status) -> bool {
+fn can_fail_over(reason: Reason) -> bool {
     matches!(
-        failure::reason_of(status),
-        Some(
-            Reason::QuorumNotMet
-                | Reason::WriteTimedOut
-                | Reason::NotReady
-                | Reason::StaleRing
-                | Reason::OlderRelease
-        )
+        reason,
+        Reason::QuorumNotMet
+            | Reason::WriteTimedOut
+            | Reason::NotReady
+            | Reason::StaleRing
+            | Reason::OlderRelease
     )
 }
 
@@ -107,7 +110,7 @@ async fn forward(
     target: &MemberId,
     origin: Origin,
     deadline: Deadline,
-) -> Result<ConditionalReply, Status> {
+) -> Result<ConditionalReply, Failure> {
     let mut request = checked.request.clone();
     if let (ConditionalRequest::Write(request, _), Some(write)) = (&mut request, &checked.write) {
         request.set_attempt(write.op_id, attempt);
@@ -115,10 +118,10 @@ async fn forward(
     let (request, hash) = (request.into_forwarded(checked.policy.version), checked.key.hash());
     let forwarded = tokio::select! {
         biased;
-        forwarded = write::forward(&coordinator.replica, request, checked.request.any_value(), hash, target, deadline) => forwarded?,
+        forwarded = forward::send(&coordinator.replica, request, checked.request.any_value(), hash, target, deadline) => forwarded?,
         () = wait_until_stalled(coordinator, target, origin) => {
             let message = format!("{target}, the coordinator of the key with hash {hash}, stopped responding");
-            return Err(Failure::new(Reason::WriteTimedOut, message).with_state(State::Partial).into());
+            return Err(Failure::new(Reason::WriteTimedOut, message).with_state(WriteState::Partial));
         }
     };
     match forwarded {
@@ -126,11 +129,11 @@ async fn forward(
             coordinator.conditional.health.on_response(target);
             ConditionalReply::from_forwarded(*response)
         }
-        Forwarded::DiskFull(status) => Err(status),
+        Forwarded::DiskFull(failure) => Err(failure),
         Forwarded::NotSent => {
             let message =
                 format!("cannot reach {target}, the coordinator of the key with hash {hash}; try again");
-            Err(Failure::new(Reason::QuorumNotMet, message).not_applied().into())
+            Err(Failure::new(Reason::QuorumNotMet, message).not_applied())
         }
     }
 }

@@ -21,7 +21,7 @@ use prometheus::{
 };
 
 use super::ClientOperation;
-use crate::failure::{Reason, UNKNOWN_REASON};
+use crate::failure::Reason;
 
 /// The bucket bounds of the request latency histogram, from 100 µs to 10 s, about three per decade.
 const SECONDS: [f64; 16] = [
@@ -107,7 +107,7 @@ impl RequestMetrics {
             }
             let result = label(series, "result");
             // UNKNOWN is a forwarded write that failed without a reason, for example on a broken connection.
-            if result == UNKNOWN_REASON || Reason::parse(result).is_some_and(Reason::is_server_error) {
+            if Reason::parse(result).is_some_and(Reason::is_server_error) {
                 *errors.entry(result).or_default() += histogram.get_sample_count();
             }
         }

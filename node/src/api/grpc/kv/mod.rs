@@ -23,7 +23,7 @@ use crate::{
     config::{BATCH_KEYS_MAX, PAGE_KEYS_MAX},
     coordinator::{Arrival, Permit, list, write::ContextSource, yield_for_cancellation},
     deadline::Deadline,
-    failure::{self, Failure, Reason},
+    failure::{Failure, Reason},
     limit::Limit,
     messages::{
         conditional::ConditionalReply,
@@ -307,7 +307,7 @@ impl KeyValue for KvService {
         let results = results.into_iter().map(|result| v1::PutResult {
             result: Some(match result {
                 Ok(reply) => v1::put_result::Result::Response(reply.into_put()),
-                Err(status) => v1::put_result::Result::Error(failure::to_error(&status)),
+                Err(failure) => v1::put_result::Result::Error(failure.into()),
             }),
         });
         Ok(Response::new(v1::BatchPutResponse {
@@ -404,7 +404,7 @@ impl KvService {
         &self,
         request: Request<Option<ClientWrite>>,
         any_value: Option<AnyValue>,
-    ) -> Result<ConditionalReply, Status> {
+    ) -> Result<ConditionalReply, Failure> {
         let requester = Requester::from_request(&request);
         let (deadline, write) = self.begin(request).await;
         self.operation(&requester, deadline)
@@ -412,7 +412,7 @@ impl KvService {
             .await
     }
 
-    async fn write<T>(&self, request: Request<T>, wrap: fn(T) -> ClientWrite) -> Result<WriteReply, Status> {
+    async fn write<T>(&self, request: Request<T>, wrap: fn(T) -> ClientWrite) -> Result<WriteReply, Failure> {
         let requester = Requester::from_request(&request);
         let (deadline, request) = self.begin(request).await;
         self.operation(&requester, deadline)

@@ -7,11 +7,10 @@ use dynamo_core::{
     types::PartitionId,
 };
 use dynamo_proto::{peer::AnyValue, v1};
-use tonic::Status;
 
 use super::{
     authorize,
-    record::{ErrorReason, MeasuredResponse, RequestRecord, RequestSummary},
+    record::{MeasuredResponse, RequestRecord, RequestSummary},
 };
 use crate::{
     api::Api,
@@ -64,7 +63,7 @@ impl<'a> Operation<'a> {
         self,
         write: ClientWrite,
         source: ContextSource,
-    ) -> impl Future<Output = Result<WriteReply, Status>> {
+    ) -> impl Future<Output = Result<WriteReply, Failure>> {
         let rights: &[Right] = match &write {
             ClientWrite::Update(update) if update.return_value => &[Right::Write, Right::Read],
             _ => &[Right::Write],
@@ -75,10 +74,10 @@ impl<'a> Operation<'a> {
     }
 
     /// Needs only the right to write, like a forced delete: the values that it reads are not returned.
-    pub(super) async fn overwrite(self, request: v1::OverwriteRequest) -> Result<WriteReply, Status> {
+    pub(super) async fn overwrite(self, request: v1::OverwriteRequest) -> Result<WriteReply, Failure> {
         let Some(put) = request.put.filter(|put| put.context.is_empty()) else {
             let message = "an Overwrite must contain a put without a context; send a context with Put";
-            return Err(Failure::invalid(message).not_applied().into());
+            return Err(Failure::invalid(message).not_applied());
         };
         let (r, pr) = (request.r, request.pr);
         self.write(ClientWrite::Put(put), ContextSource::Read { r, pr })
@@ -89,7 +88,7 @@ impl<'a> Operation<'a> {
         self,
         write: Option<ClientWrite>,
         any_value: Option<AnyValue>,
-    ) -> Result<ConditionalReply, Status> {
+    ) -> Result<ConditionalReply, Failure> {
         let write =
             write.ok_or_else(|| Failure::invalid("the request must contain a write").not_applied())?;
         write.bucket().map_err(Failure::not_applied)?;
@@ -102,7 +101,7 @@ impl<'a> Operation<'a> {
         .await
     }
 
-    pub(super) async fn get_linearizable(self, get: v1::GetRequest) -> Result<v1::GetResponse, Status> {
+    pub(super) async fn get_linearizable(self, get: v1::GetRequest) -> Result<v1::GetResponse, Failure> {
         let summary = RequestSummary::read(ClientOperation::Get, &get.bucket, &get.key);
         self.run_with_permit(summary, &[Right::Read], |permit| {
             conditional::serve_get(
@@ -119,7 +118,7 @@ impl<'a> Operation<'a> {
     pub(super) async fn get_and_touch(
         self,
         request: v1::GetAndTouchRequest,
-    ) -> Result<v1::GetResponse, Status> {
+    ) -> Result<v1::GetResponse, Failure> {
         let summary = match &request.get {
             Some(get) => RequestSummary::read(ClientOperation::Get, &get.bucket, &get.key),
             None => RequestSummary::read(ClientOperation::Get, "", &Bytes::new()),
@@ -169,27 +168,27 @@ impl<'a> Operation<'a> {
         Ok(response)
     }
 
-    fn run<T: MeasuredResponse, E: ErrorReason, F: Future<Output = Result<T, E>>>(
+    fn run<T: MeasuredResponse, F: Future<Output = Result<T, Failure>>>(
         self,
         summary: RequestSummary,
         rights: &'static [Right],
         serve: impl FnOnce() -> F,
-    ) -> impl Future<Output = Result<T, E>> {
+    ) -> impl Future<Output = Result<T, Failure>> {
         self.run_with_permit(summary, rights, |_| serve())
     }
 
     /// Admits a request, serves it, and records the result. `serve` may take the request's permit.
-    async fn run_with_permit<T: MeasuredResponse, E: ErrorReason, F: Future<Output = Result<T, E>>>(
+    async fn run_with_permit<T: MeasuredResponse, F: Future<Output = Result<T, Failure>>>(
         self,
         summary: RequestSummary,
         rights: &'static [Right],
         serve: impl FnOnce(&mut Permit) -> F,
-    ) -> Result<T, E> {
+    ) -> Result<T, Failure> {
         let mut record = RequestRecord::start(self.api, self.requester, summary);
         let (slot, mut permit) = match self.admit(&mut record, rights).await {
             Ok(admitted) => admitted,
             Err(failure) => {
-                let result = Err(failure.into());
+                let result = Err(failure);
                 record.set_result(&result);
                 return result;
             }

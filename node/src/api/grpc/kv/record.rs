@@ -9,13 +9,12 @@ use dynamo_core::types::KeyHash;
 use dynamo_proto::{admin::SlowRequest, v1};
 use prost::Message as _;
 use tokio::time::Instant;
-use tonic::Status;
 
 use crate::{
     api::Api,
     config::KEY_BYTES_MAX,
-    coordinator::Permit,
-    failure::{self, Failure, Reason},
+    coordinator::{Permit, write::operation},
+    failure::{Failure, Reason},
     messages::{
         conditional::ConditionalReply,
         convert,
@@ -66,11 +65,6 @@ pub(super) trait MeasuredResponse {
     }
 }
 
-/// An error that is returned to a client.
-pub(super) trait ErrorReason: From<Failure> {
-    fn reason(&self) -> &'static str;
-}
-
 impl RequestSummary {
     pub(super) fn read(operation: ClientOperation, bucket: &str, key: &Bytes) -> Self {
         Self {
@@ -82,20 +76,20 @@ impl RequestSummary {
     }
 
     pub(super) fn write(write: &ClientWrite) -> Self {
-        let (operation, bucket, key, value_bytes) = match write {
-            ClientWrite::Put(put) => (ClientOperation::Put, &put.bucket, &put.key, put.value.len()),
-            ClientWrite::Delete(delete) => (ClientOperation::Delete, &delete.bucket, &delete.key, 0),
+        let (bucket, key, value_bytes) = match write {
+            ClientWrite::Put(put) => (&put.bucket, &put.key, put.value.len()),
+            ClientWrite::Delete(delete) => (&delete.bucket, &delete.key, 0),
             ClientWrite::Update(update) => {
                 let bytes = update
                     .operation
                     .as_ref()
                     .map_or(0, v1::update_request::Operation::encoded_len);
-                (ClientOperation::Update, &update.bucket, &update.key, bytes)
+                (&update.bucket, &update.key, bytes)
             }
         };
         Self {
             value_bytes,
-            ..Self::read(operation, bucket, key)
+            ..Self::read(operation(write), bucket, key)
         }
     }
 
@@ -122,10 +116,10 @@ impl<'a> RequestRecord<'a> {
         }
     }
 
-    pub(super) fn set_result(&mut self, result: &Result<impl MeasuredResponse, impl ErrorReason>) {
+    pub(super) fn set_result(&mut self, result: &Result<impl MeasuredResponse, Failure>) {
         match result {
             Ok(response) => (self.result, self.values) = (RESULT_OK, response.values()),
-            Err(error) => self.result = error.reason(),
+            Err(failure) => self.result = failure.reason.name(),
         }
     }
 
@@ -226,15 +220,3 @@ impl MeasuredResponse for ConditionalReply {
 
 /// The start of a listing.
 impl MeasuredResponse for Permit {}
-
-impl ErrorReason for Failure {
-    fn reason(&self) -> &'static str {
-        self.reason.name()
-    }
-}
-
-impl ErrorReason for Status {
-    fn reason(&self) -> &'static str {
-        failure::reason_label(self)
-    }
-}

@@ -6,21 +6,19 @@ use std::{sync::Arc, time::Duration};
 use dynamo_core::transit::TransitDelays;
 use dynamo_mux::{BackpressureLimits, ClientProtocol, MuxService, StartedRequest};
 use dynamo_proto::v1::{
-    self, Error, Request, Requests, Response, delete_if_response, put_if_response,
-    request::Request as RequestKind, response::Response as ResponseKind, update_if_response,
+    self, Request, Requests, Response, delete_if_response, put_if_response, request::Request as RequestKind,
+    response::Response as ResponseKind, update_if_response,
 };
-use futures::TryFutureExt as _;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::Instant;
-use tonic::Status;
 
 use super::operations::Operation;
 use crate::{
     api::Api,
     coordinator::{Arrival, Coordinator, write::ContextSource},
     deadline::Deadline,
-    failure::{Failure, to_error},
+    failure::Failure,
     memory::SMALL_RESPONSE_BYTES,
     messages::write::{ClientWrite, WriteReply},
     net::ConnectionInfo,
@@ -94,17 +92,17 @@ impl MuxService for ClientStream {
                     request.request,
                 );
                 let result = traces::in_server_span(method, request.traceparent, result, |result| {
-                    traces::SpanOutcome::of_reason(result.as_ref().err().map(|error| error.reason.as_str()))
+                    traces::SpanOutcome::of_reason(result.as_ref().err().map(|failure| failure.reason.name()))
                 });
                 let mut result = result.await;
                 if let Ok(response) = &mut result
                     && let Err(failure) = charge(&api.coordinator, &connection, response)
                 {
-                    result = Err(failure.into());
+                    result = Err(failure);
                 }
                 Some(Response {
                     id: request.id,
-                    response: Some(result.unwrap_or_else(ResponseKind::Error)),
+                    response: Some(result.unwrap_or_else(|failure| ResponseKind::Error(failure.into()))),
                 })
             });
             StartedRequest {
@@ -116,9 +114,14 @@ impl MuxService for ClientStream {
     }
 }
 
-async fn serve_request(operation: Operation<'_>, kind: Option<RequestKind>) -> Result<ResponseKind, Error> {
+/// Serves one request. Writes and linearizable gets are boxed, so that they do not enlarge the future of a get.
+async fn serve_request(operation: Operation<'_>, kind: Option<RequestKind>) -> Result<ResponseKind, Failure> {
     let (write, respond): (_, fn(_) -> _) = match kind {
-        None => return Err(Failure::invalid("a request on a stream must contain an operation").into()),
+        None => {
+            return Err(Failure::invalid(
+                "a request on a stream must contain an operation",
+            ));
+        }
         Some(RequestKind::Get(get)) => return Ok(ResponseKind::Get(operation.get(get).await?)),
         Some(RequestKind::ReplicaGet(get)) => {
             return Ok(ResponseKind::ReplicaGet(operation.replica_get(get).await?));
@@ -127,30 +130,30 @@ async fn serve_request(operation: Operation<'_>, kind: Option<RequestKind>) -> R
             return Ok(ResponseKind::GetRing(operation.get_ring(request)?));
         }
         Some(RequestKind::GetLinearizable(get)) => {
-            return boxed(operation.get_linearizable(get))
+            return Box::pin(operation.get_linearizable(get))
                 .await
                 .map(ResponseKind::Get);
         }
         Some(RequestKind::GetAndTouch(request)) => {
-            return boxed(operation.get_and_touch(request))
+            return Box::pin(operation.get_and_touch(request))
                 .await
                 .map(ResponseKind::Get);
         }
         Some(RequestKind::Overwrite(request)) => {
             return Ok(ResponseKind::Put(
-                boxed(operation.overwrite(request)).await?.into_put(),
+                Box::pin(operation.overwrite(request)).await?.into_put(),
             ));
         }
         Some(RequestKind::PutIf(request)) => {
-            let reply = boxed(operation.write_if(request.put.map(ClientWrite::Put), None)).await?;
+            let reply = Box::pin(operation.write_if(request.put.map(ClientWrite::Put), None)).await?;
             return Ok(ResponseKind::PutIf(reply.into_put_if()));
         }
         Some(RequestKind::UpdateIf(request)) => {
-            let reply = boxed(operation.write_if(request.update.map(ClientWrite::Update), None)).await?;
+            let reply = Box::pin(operation.write_if(request.update.map(ClientWrite::Update), None)).await?;
             return Ok(ResponseKind::UpdateIf(reply.into_update_if()));
         }
         Some(RequestKind::DeleteIf(request)) => {
-            let reply = boxed(operation.write_if(request.delete.map(ClientWrite::Delete), None)).await?;
+            let reply = Box::pin(operation.write_if(request.delete.map(ClientWrite::Delete), None)).await?;
             return Ok(ResponseKind::DeleteIf(reply.into_delete_if()));
         }
         Some(RequestKind::Put(put)) => (ClientWrite::Put(put), |reply: WriteReply| {
@@ -163,14 +166,9 @@ async fn serve_request(operation: Operation<'_>, kind: Option<RequestKind>) -> R
             ResponseKind::Update(reply.into_update())
         }),
     };
-    boxed(operation.write(write, ContextSource::Request))
+    Box::pin(operation.write(write, ContextSource::Request))
         .await
         .map(respond)
-}
-
-/// Runs an operation on the heap, so that it does not enlarge the future of a get.
-fn boxed<T>(operation: impl Future<Output = Result<T, Status>>) -> impl Future<Output = Result<T, Error>> {
-    Box::pin(operation).map_err(|status| to_error(&status))
 }
 
 /// Counts a large read response against the node's memory budget for as long as it waits in the stream's send

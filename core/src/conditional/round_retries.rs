@@ -1,0 +1,130 @@
+//! Decides whether a conditional operation runs another [round](super::Round) after a failed one.
+
+use super::RoundFailure;
+use crate::{
+    coordinator::{Attempts, FailedReplica, FailureKind, WriteState},
+    retry::Attempt,
+};
+
+/// The pause before another round while the coordinator and a replica use different rings.
+pub const RING_PAUSE_MS: u64 = 20;
+
+/// The retry policy of one conditional operation at one coordinator.
+#[derive(Debug, Clone, Copy)]
+pub struct RoundRetries {
+    attempts: Attempts,
+    /// True once a round has lacked a quorum. The next round without a quorum ends the operation.
+    has_missed_quorum: bool,
+}
+
+/// The step that follows a failed round.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AfterRound {
+    /// Start another round at once.
+    Retry,
+    /// Start another round with a ballot above this round number.
+    RaiseBallot(u32),
+    /// Request the current ring, and start another round after [`RING_PAUSE_MS`].
+    UpdateRing,
+    /// Fail, because too few primaries are available.
+    Unavailable(Vec<FailedReplica>),
+    /// Fail, because the deadline has passed.
+    TimedOut(Vec<FailedReplica>),
+}
+
+impl RoundRetries {
+    pub fn new(received: Attempt) -> Self {
+        Self {
+            attempts: Attempts::new(received),
+            has_missed_quorum: false,
+        }
+    }
+
+    /// Returns the results of the failed rounds.
+    pub fn attempts(&self) -> &Attempts {
+        &self.attempts
+    }
+
+    /// Records the start of a round. Returns true if the round is the last one, and should wait for slow
+    /// primaries until the deadline.
+    pub fn on_round_started(&mut self, has_reachable_quorum: bool) -> bool {
+        self.has_missed_quorum |= !has_reachable_quorum;
+        self.has_missed_quorum && has_reachable_quorum
+    }
+
+    /// Records that the proposal of a write has failed. The write may still take effect if a replica may have
+    /// stored the proposal, or if the proposal only repeated an earlier attempt.
+    pub fn on_write_proposal_failed(&mut self, may_be_stored: bool, is_replay: bool) {
+        if may_be_stored || is_replay {
+            self.attempts.on_failure(Some(WriteState::Partial));
+        }
+    }
+
+    /// Records a failed round, `remaining_ms` before the operation's deadline.
+    pub fn on_round_failed(&mut self, failure: RoundFailure, remaining_ms: u64) -> AfterRound {
+        let has_other_ring = |replica: &FailedReplica| replica.kind == FailureKind::StaleEpoch;
+        match failure {
+            RoundFailure::Preempted(round) => AfterRound::RaiseBallot(round),
+            RoundFailure::TimedOut(failed) => AfterRound::TimedOut(failed),
+            RoundFailure::Unavailable(failed) => {
+                if failed.iter().any(has_other_ring) && remaining_ms > RING_PAUSE_MS {
+                    AfterRound::UpdateRing
+                } else if self.has_missed_quorum {
+                    AfterRound::Unavailable(failed)
+                } else {
+                    self.has_missed_quorum = true;
+                    AfterRound::Retry
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn failed(kind: FailureKind) -> Vec<FailedReplica> {
+        let member = crate::types::MemberId::new("n1").unwrap();
+        vec![FailedReplica { member, kind }]
+    }
+
+    #[test]
+    fn missed_quorum_is_retried_once_and_a_changed_ring_until_the_deadline() {
+        let mut retries = RoundRetries::new(Attempt::First);
+        let (slow, stale) = (failed(FailureKind::TimedOut), failed(FailureKind::StaleEpoch));
+        for (is_last, replicas, remaining_ms, expected) in [
+            (false, &stale, 100, AfterRound::UpdateRing),
+            (false, &slow, 100, AfterRound::Retry),
+            (true, &stale, 100, AfterRound::UpdateRing),
+            (
+                true,
+                &stale,
+                RING_PAUSE_MS,
+                AfterRound::Unavailable(stale.clone()),
+            ),
+        ] {
+            assert_eq!(retries.on_round_started(true), is_last);
+            let failure = RoundFailure::Unavailable(replicas.clone());
+            assert_eq!(retries.on_round_failed(failure, remaining_ms), expected);
+        }
+
+        let mut isolated = RoundRetries::new(Attempt::First);
+        assert!(!isolated.on_round_started(false));
+        let next = isolated.on_round_failed(RoundFailure::Unavailable(slow.clone()), 100);
+        assert_eq!(next, AfterRound::Unavailable(slow));
+    }
+
+    #[test]
+    fn failed_proposal_may_take_effect_if_it_was_stored_or_a_replay() {
+        for (may_be_stored, is_replay, expected) in [
+            (false, false, WriteState::NotApplied),
+            (true, false, WriteState::Partial),
+            (false, true, WriteState::Partial),
+        ] {
+            let mut retries = RoundRetries::new(Attempt::First);
+            retries.on_write_proposal_failed(may_be_stored, is_replay);
+            assert_eq!(retries.attempts().state(), expected);
+        }
+    }
+}

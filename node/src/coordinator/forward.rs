@@ -1,0 +1,117 @@
+//! Forwards a write to a node that may coordinate it. [`forwarded`](super::forwarded) is the receiving side.
+
+use std::sync::Arc;
+
+use dynamo_core::{
+    coordinator::{Candidates, FailureKind, WriteState},
+    mutant,
+    types::{KeyHash, MemberId},
+};
+use dynamo_proto::peer;
+
+use crate::{
+    cluster::ActiveRings,
+    deadline::Deadline,
+    failure::{Failure, Reason},
+    messages::write::{ClientWrite, Command, WriteReply},
+    replica::LocalReplica,
+    telemetry::traces,
+};
+
+/// Forwards an unconditional write to the first candidate that accepts it. Returns `None` if that candidate is
+/// this node: a new replica of the key, or a fallback that reaches no primary and stores the write as a hint.
+pub(super) async fn to_coordinator(
+    replica: &LocalReplica,
+    rings: &ActiveRings,
+    candidates: &Candidates,
+    write: &ClientWrite,
+    command: &Command,
+    deadline: Deadline,
+) -> Result<Option<WriteReply>, Failure> {
+    let is_leaving = |member: &MemberId| {
+        mutant!("ForwardedToLeavers", return false);
+        rings.is_removal_imminent(member)
+    };
+    let (hash, mut rejection) = (command.key.hash(), None);
+    for candidate in candidates.coordinators(is_leaving) {
+        if candidate.member == *rings.me() {
+            return Ok(None);
+        }
+        // Make the coordinator use at least this version of the bucket's policy.
+        let request = write.clone().into_forwarded(command.bucket_version);
+        match send(replica, request, None, hash, &candidate.member, deadline).await? {
+            Forwarded::Done(response) => return WriteReply::from_forwarded(*response).map(Some),
+            Forwarded::DiskFull(failure) => rejection = Some(failure),
+            Forwarded::NotSent => {}
+        }
+    }
+    Err(rejection.unwrap_or_else(|| {
+        let message = format!(
+            "write failed and nothing was written: no node that may coordinate the key with hash {hash} can be \
+             reached; try again"
+        );
+        Failure::new(Reason::QuorumNotMet, message).not_applied()
+    }))
+}
+
+/// The result of forwarding a write. Unless it is `Done`, the write may be forwarded to another node.
+pub(super) enum Forwarded {
+    Done(Box<peer::CoordinateResponse>),
+    /// The node to which the write was forwarded rejected it because its disk is full. Another node may
+    /// accept it.
+    DiskFull(Failure),
+    NotSent,
+}
+
+/// Forwards a write to `target`. Fails if the write may have been applied without a response, so that the
+/// caller never sends it twice.
+pub(super) async fn send(
+    replica: &LocalReplica,
+    request: peer::coordinate_request::Request,
+    any_value: Option<peer::AnyValue>,
+    hash: KeyHash,
+    target: &MemberId,
+    deadline: Deadline,
+) -> Result<Forwarded, Failure> {
+    let Some(to) = replica.cluster.membership.destination(target) else {
+        return Ok(Forwarded::NotSent);
+    };
+    replica.metrics.record_forward();
+    let remaining = deadline.remaining();
+    let request = peer::CoordinateRequest {
+        header: Some(to.header()),
+        // The coordinator times out slightly earlier, so its response arrives before this node counts the
+        // call as failed.
+        timeout_ms: remaining.as_millis() as u32,
+        request: Some(request),
+        any_value,
+        traceparent: String::new(),
+    };
+    // Use a separate task, so that a dead peer is detected even if the client cancels the request.
+    let cluster = Arc::clone(&replica.cluster);
+    let call = async move { cluster.peers.forward_write(&to, request, remaining).await };
+    let call = tokio::spawn(traces::with_trace_context(call));
+    let result = call
+        .await
+        .map_err(|error| Failure::internal(format!("the forwarding task ended early: {error}")))?;
+    match result {
+        Ok(response) => Ok(Forwarded::Done(Box::new(response))),
+        Err(error) if error.kind == FailureKind::StaleEpoch => {
+            replica.cluster.wakeups.trigger_gossip();
+            Ok(Forwarded::NotSent)
+        }
+        Err(error) if error.responded => match Failure::from_status(&error.status) {
+            failure if failure.reason == Reason::DiskFull => Ok(Forwarded::DiskFull(failure)),
+            failure => Err(failure),
+        },
+        Err(error) if error.sent => {
+            let message = format!(
+                "coordinator {target} did not respond to the write of the key with hash {hash} ({}); some \
+                 replicas may have stored the write: retry with the same op id",
+                error.status.message()
+            );
+            Err(Failure::new(Reason::WriteTimedOut, message).with_state(WriteState::Partial))
+        }
+        Err(_) => Ok(Forwarded::NotSent),
+    }
+}
