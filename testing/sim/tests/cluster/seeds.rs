@@ -1,5 +1,7 @@
 //! Runs a fixed set of seeds, and checks that runs are reproducible.
 
+use std::{iter, sync::Mutex, thread};
+
 use dynamo_history::case_count;
 use dynamo_sim::features::{Coverage, Feature, covering_seeds};
 use dynamo_sim::nemesis::Fault;
@@ -28,12 +30,28 @@ fn sum(all_stats: &[Stats], field: fn(&Stats) -> u64) -> u64 {
 /// Under any fault, no write is lost, no value is invented, and all replicas converge.
 #[test]
 fn invariants_hold_for_every_pair_of_features() {
-    let (mut coverage, mut all_stats) = (Coverage::default(), Vec::new());
-    for seed in covering_seeds().into_iter().chain(1..=case_count(300, 4)) {
-        let job = combinations::random(seed);
+    let seeds = covering_seeds().into_iter().chain(1..=case_count(300, 4));
+    let jobs: Vec<Job> = seeds.map(combinations::random).collect();
+    let mut coverage = Coverage::default();
+    for job in &jobs {
         coverage.add(&job.knobs);
-        all_stats.push(check_job(&job, ""));
     }
+    // This is the longest test of its tier, so it uses all cores.
+    let queue = Mutex::new(jobs.iter());
+    let next_job = || queue.lock().unwrap().next();
+    let run_jobs = || {
+        iter::from_fn(next_job)
+            .map(|job| check_job(job, ""))
+            .collect::<Vec<_>>()
+    };
+    let all_stats: Vec<Stats> = thread::scope(|scope| {
+        let cores = 0..thread::available_parallelism().unwrap().get();
+        let workers: Vec<_> = cores.map(|_| scope.spawn(run_jobs)).collect();
+        workers
+            .into_iter()
+            .flat_map(|worker| worker.join().unwrap())
+            .collect()
+    });
     assert_eq!(
         coverage.missing_pairs(),
         [],
