@@ -91,7 +91,10 @@ fn errors_page_is_current() {
     let http_rows =
         HTTP_MEANINGS.map(|(name, meaning)| [code(name), join(&http_reasons[name]), meaning.to_owned()]);
 
-    let mut page = Page::new("Error reasons", "node/src/failure/reason.rs and node/src/api/http");
+    let mut page = Page::new(
+        "Error reasons",
+        "node/src/failure/reason.rs and node/src/api/http",
+    );
     page.push(INTRODUCTION);
     page.push(RETRIES);
     page.push("## gRPC and HTTP");

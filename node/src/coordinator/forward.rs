@@ -18,8 +18,8 @@ use crate::{
     telemetry::traces,
 };
 
-/// Forwards an unconditional write to the first candidate that accepts it. Returns `None` if that candidate is
-/// this node: a new replica of the key, or a fallback that reaches no primary and stores the write as a hint.
+/// Forwards an unconditional write to the first candidate that accepts it. Returns `None` if that is this
+/// node: a new replica of the key, or a fallback that reaches no primary and stores the write as a hint.
 pub(super) async fn to_coordinator(
     replica: &LocalReplica,
     rings: &ActiveRings,

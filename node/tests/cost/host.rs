@@ -5,7 +5,7 @@
 mod disk;
 
 /// RocksDB, declared as a store that never blocks.
-pub(crate) const INLINE: disk::Disk = disk::Disk {
+pub(crate) const NON_BLOCKING: disk::Disk = disk::Disk {
     blocks: false,
     is_cold: |_| false,
     wait: || (),

@@ -23,7 +23,7 @@ use clock::PausedClock;
 use dynamo_node::Config;
 use futures::FutureExt as _;
 use harness::{Cluster, ClusterSpec};
-use host::INLINE;
+use host::NON_BLOCKING;
 use tokio::{runtime, sync::oneshot};
 
 /// Counts the allocations of every thread in this process.
@@ -81,7 +81,7 @@ fn put_and_get_costs_match_the_expected_table() {
         let cluster = Arc::new(
             Cluster::start(ClusterSpec {
                 configure: disable_background_work,
-                start: |config| dynamo_node::start_on(INLINE, config).boxed(),
+                start: |config| dynamo_node::start_on(NON_BLOCKING, config).boxed(),
                 ..ClusterSpec::new(3, 0)
             })
             .await,

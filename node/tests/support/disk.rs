@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Disk {
-    /// See [`Store::blocks`].
+    /// See [`Store::is_blocking`].
     pub(crate) blocks: bool,
     /// Returns true if the record with this key is not cached.
     pub(crate) is_cold: fn(&[u8]) -> bool,
@@ -62,6 +62,9 @@ impl Store for Wrapped {
     fn get_cached(&self, space: KeySpace, key: &[u8]) -> Result<CacheLookup, StoreError> {
         if (self.1.is_cold)(key) {
             return Ok(CacheLookup::Miss);
+        }
+        if !self.1.blocks {
+            return self.0.get(space, key).map(CacheLookup::Hit);
         }
         self.0.get_cached(space, key)
     }

@@ -55,8 +55,7 @@ mod tests;
 ///
 /// Every member gets at least one token, and exactly the floor or ceiling of its weighted share. The result
 /// is deterministic on all platforms. CPU time is bounded: up to about 0.2 s with 256 partitions. With 16384
-/// partitions it is about 1 s to add or remove a member, and 2 to 5 s to create a first ring or remove a zone
-/// (`examples/claim_time.rs`).
+/// partitions it is about 1 s to add or remove a member, and 2 to 5 s to create a first ring or remove a zone.
 ///
 /// # Errors
 /// If the partition count, the replication factor or a member is out of range, a member is listed twice, or

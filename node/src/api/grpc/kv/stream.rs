@@ -114,7 +114,7 @@ impl MuxService for ClientStream {
     }
 }
 
-/// Serves one request. Writes and linearizable gets are boxed, so that they do not enlarge the future of a get.
+/// Serves one request. Writes and linearizable gets are boxed, to keep the future of a get small.
 async fn serve_request(operation: Operation<'_>, kind: Option<RequestKind>) -> Result<ResponseKind, Failure> {
     let (write, respond): (_, fn(_) -> _) = match kind {
         None => {
