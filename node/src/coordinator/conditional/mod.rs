@@ -2,8 +2,8 @@
 //! protocol.
 //!
 //! ```text
-//!   serve ─▶ request (validation) ─┬─▶ route ─▶ linearizable ─▶ round (promises, votes) and plan (the decision)
-//!                                  └─▶ best_effort, until the cluster's upgrade is finished
+//!   execute ─▶ request (validation) ─┬─▶ route ─▶ linearizable ─▶ round (promises, votes), plan (decision)
+//!                                    └─▶ best_effort, until the cluster's upgrade is finished
 //! ```
 
 mod best_effort;
