@@ -63,10 +63,10 @@ fn crates_depend_on_each_other_in_one_direction() {
         (
             "cli",
             "backup client core proto tls",
-            "lane local test-cluster test-support",
+            "mux local test-cluster test-support",
         ),
         ("clients/conformance/rust", "client", "test-cluster test-support"),
-        ("clients/rust", "core lane proto tls", "test-support"),
+        ("clients/rust", "core mux proto tls", "test-support"),
         ("clock", "", ""),
         ("core", "", "history"),
         ("daemon", "", ""),
@@ -77,7 +77,7 @@ fn crates_depend_on_each_other_in_one_direction() {
         ),
         (
             "node",
-            "clock core daemon lane proto storage tls",
+            "clock core daemon mux proto storage tls",
             "client history local test-cluster test-support",
         ),
         (
@@ -100,7 +100,7 @@ fn crates_depend_on_each_other_in_one_direction() {
         ("testing/seeded", "", ""),
         (
             "testing/sim",
-            "backup core lane node proto seeded storage",
+            "backup core mux node proto seeded storage",
             "history",
         ),
         ("testing/support", "", ""),
