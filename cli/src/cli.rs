@@ -138,7 +138,6 @@ pub(crate) enum Commands {
     Repair(admin::Repair),
     AcceptLoss(admin::AcceptLoss),
     Salvage(admin::Salvage),
-    #[command(alias = "set-aside")]
     Quarantine(quarantine::Quarantine),
     FinishUpgrade(admin::FinishUpgrade),
     Tasks(admin::Tasks),
@@ -152,9 +151,12 @@ pub(crate) enum Commands {
     Bootstrap(Bootstrap),
     Join(Join),
     NewCluster(NewCluster),
-    #[command(alias = "moved")]
     ConfirmMove(ConfirmMove),
     Completion(Completion),
+    /// Alias of quarantine
+    SetAside(quarantine::Quarantine),
+    /// Alias of confirm-move
+    Moved(ConfirmMove),
 }
 
 #[derive(Debug, Args)]

@@ -143,7 +143,9 @@ pub(crate) async fn run(cli: &Cli, output: Output) -> Result<ExitCode, Failure> 
         Commands::Repair(repair) => return maintenance::repair(global, repair, output).await,
         Commands::AcceptLoss(loss) => return maintenance::accept_loss(global, loss, output).await,
         Commands::Salvage(options) => return salvage::salvage(global, options, output).await,
-        Commands::Quarantine(options) => return quarantine::quarantine(global, options, output).await,
+        Commands::Quarantine(options) | Commands::SetAside(options) => {
+            return quarantine::quarantine(global, options, output).await;
+        }
         Commands::FinishUpgrade(options) => upgrade::finish(global, options, output).await?,
         Commands::Tasks(tasks) => return maintenance::tasks(global, tasks, output).await,
         Commands::Bucket(bucket) => return buckets::bucket(global, bucket, output).await,
@@ -156,7 +158,7 @@ pub(crate) async fn run(cli: &Cli, output: Output) -> Result<ExitCode, Failure> 
         Commands::Bootstrap(bootstrap) => bootstrap::bootstrap(global, bootstrap, output).await?,
         Commands::Join(join) => bootstrap::join(global, join, output).await?,
         Commands::NewCluster(options) => return copies::new_cluster(global, options, output).await,
-        Commands::ConfirmMove(_) => copies::confirm_move(global, output).await?,
+        Commands::ConfirmMove(_) | Commands::Moved(_) => copies::confirm_move(global, output).await?,
         Commands::Completion(completion) => {
             let binary = std::env::args_os().next().unwrap_or_default();
             let mut command = cli::with_invoked_name(Cli::command(), &binary);

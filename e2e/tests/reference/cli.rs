@@ -48,7 +48,9 @@ fn check_page(binary: &str, source: &str) {
 
 /// Appends a command and, recursively, its subcommands. Omits the options in `global`.
 fn push_command(page: &mut Page, path: &[&str], global: &[Entry]) {
-    let help = Help::of(path);
+    let mut help = Help::of(path);
+    // The glossary lists the aliases.
+    help.commands.retain(|entry| !entry.text.starts_with("Alias of "));
     let is_root = path.len() == 1;
     if !is_root {
         page.push(format!("{} {}", "#".repeat(path.len()), path.join(" ")));
