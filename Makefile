@@ -49,7 +49,7 @@ profile: ## record a perf flame graph of a node under load; PUTS=100 (%) TASKS=6
 check: ## check formatting, and run the unit and deterministic tests of crates changed since BASE=
 	@scripts/check $(BASE)
 
-test: ## run the CI suite, from lint to end-to-end tests; takes about 30 minutes, or 65 with empty caches
+test: ## run the CI suite, from lint to end-to-end tests; takes about 45 minutes, and over 75 with empty caches
 	@scripts/test
 
 test-unit: ## run unit tests, property tests and multi-process tests on loopback
