@@ -164,7 +164,7 @@ mutants! {
     PrimaryNotRechecked: plans::rolling_outage 0, ["I24"];
     ListingReadsOneReplica: plans::observed_outages 0, ["I25"];
     ListingCountsSuspect: plans::observed_rebuild 1, ["I25", "I26"];
-    WatchIgnoresGaps: plans::watched_journal_gap 1, ["I26"];
+    WatchIgnoresGaps: plans::watched_journal_gap 14, ["I26"];
     WatchShowsLastRead: plans::watched_lagging_replicas 0, ["I26"];
 
     NoFencing: conditional_plans::competing_coordinators 1, ["I27"];
