@@ -55,6 +55,18 @@ impl Failure {
         }
     }
 
+    /// Returns the gRPC code of the failure's status.
+    pub(crate) fn code(&self) -> Code {
+        self.code_and_name().0
+    }
+
+    /// Returns the write's state as its status reports it. A status without a reason, such as that of
+    /// [`Failure::internal`], has no details and reports no state.
+    pub(crate) fn reported_state(&self) -> Option<WriteState> {
+        let (_, name) = self.code_and_name();
+        self.state.filter(|_| !name.is_empty())
+    }
+
     fn code_and_name(&self) -> (Code, &str) {
         match self.unknown_reason.as_deref() {
             Some((code, name)) => (*code, name),

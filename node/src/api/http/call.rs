@@ -1,6 +1,6 @@
 //! Translates an HTTP request into calls to the gRPC service.
 
-use std::{future::ready, sync::Arc, task::Poll};
+use std::{convert::identity, future::ready, sync::Arc, task::Poll};
 
 use axum::body::Body as Content;
 use bytes::Bytes;
@@ -411,34 +411,15 @@ impl<'a> Call<'a> {
     }
 
     pub(super) async fn send(&self, write: ClientWrite, context: Bytes) -> Result<HttpResponse, HttpError> {
-        let request_context = context.clone();
-        let response = match write {
-            ClientWrite::Put(put) => {
-                let reply = self.kv.put(self.request(v1::PutRequest { context, ..put })).await;
-                reply.map(|reply| {
-                    let reply = reply.get_ref();
-                    self.write_response(&request_context, &reply.context, reply.info.as_ref())
-                })
-            }
-            ClientWrite::Delete(delete) => {
-                let reply = self
-                    .kv
-                    .delete(self.request(v1::DeleteRequest { context, ..delete }))
-                    .await;
-                reply.map(|reply| {
-                    let reply = reply.get_ref();
-                    self.write_response(&request_context, &reply.context, reply.info.as_ref())
-                })
-            }
-            ClientWrite::Update(update) => {
-                let reply = self
-                    .kv
-                    .update(self.request(v1::UpdateRequest { context, ..update }))
-                    .await;
-                reply.map(|reply| self.update_response(&request_context, reply.get_ref()))
-            }
-        };
-        response.map_err(HttpError::from_write_status)
+        let is_update = matches!(write, ClientWrite::Update(_));
+        let request = self.request(write.with_context(context.clone()));
+        let reply = Box::pin(self.kv.write(request, identity)).await;
+        let reply = reply.map_err(HttpError::from_write_failure)?;
+        Ok(if is_update {
+            self.update_response(&context, &reply.into_update())
+        } else {
+            self.write_response(&context, &reply.context, reply.info.as_ref())
+        })
     }
 
     /// Builds the response to a plain PUT or DELETE.

@@ -130,7 +130,7 @@ impl Call<'_> {
             .kv
             .write_if(self.request(Some(write.with_context(context.clone()))), any_value)
             .await;
-        let reply = reply.map_err(|failure| HttpError::from_write_status(failure.into()))?;
+        let reply = reply.map_err(HttpError::from_write_failure)?;
         Ok(match reply {
             ConditionalReply::Current(current) => Err(current),
             ConditionalReply::Written(reply) if is_update => {

@@ -13,7 +13,7 @@ use tonic::{
 };
 
 use super::parse::encode_token;
-use crate::failure::{Failure, Reason, reason_label, reason_of, state_name};
+use crate::failure::{Failure, Reason, reason_of, state_name};
 
 pub(super) const REASON: &str = "dynamo-reason";
 pub(super) const CONTEXT: &str = "dynamo-context";
@@ -46,11 +46,36 @@ impl HttpError {
         }
     }
 
-    /// Converts the gRPC status of a failed write to an HTTP error. A status without an outcome gives `unknown`.
-    pub(super) fn from_write_status(status: Status) -> Self {
+    /// Creates the error response that corresponds to a reason and its gRPC code.
+    fn from_reason(reason: Reason, code: Code, message: impl Into<String>) -> Self {
+        let status = match (reason, code) {
+            (Reason::PutTooLarge | Reason::ValueTooLarge | Reason::WatchTooLarge, _) => {
+                StatusCode::PAYLOAD_TOO_LARGE
+            }
+            (Reason::DiskFull | Reason::QuotaExceeded, _) => StatusCode::INSUFFICIENT_STORAGE,
+            (Reason::TlsRequired, _) | (_, Code::PermissionDenied) => StatusCode::FORBIDDEN,
+            (
+                Reason::WrongKind | Reason::TooManySiblings | Reason::OtherPolicy | Reason::BucketNotEmpty,
+                _,
+            )
+            | (_, Code::Aborted) => StatusCode::CONFLICT,
+            (_, Code::InvalidArgument) => StatusCode::BAD_REQUEST,
+            (_, Code::Unauthenticated) => StatusCode::UNAUTHORIZED,
+            (_, Code::ResourceExhausted) => StatusCode::TOO_MANY_REQUESTS,
+            (_, Code::Unavailable | Code::FailedPrecondition) => StatusCode::SERVICE_UNAVAILABLE,
+            (_, Code::DeadlineExceeded) => StatusCode::GATEWAY_TIMEOUT,
+            (_, Code::Unimplemented) => StatusCode::NOT_IMPLEMENTED,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        Self::new(status, reason.name(), message)
+    }
+
+    /// Converts the failure of a write to an HTTP error. A failure that reports no state gives `unknown`.
+    pub(super) fn from_write_failure(failure: Failure) -> Self {
+        let state = failure.reported_state().unwrap_or(WriteState::Unknown);
         Self {
-            state: Failure::from_status(&status).state.unwrap_or(WriteState::Unknown),
-            ..status.into()
+            state,
+            ..failure.into()
         }
     }
 
@@ -92,38 +117,14 @@ impl HttpError {
 
 impl From<Status> for HttpError {
     fn from(status: Status) -> Self {
-        let reason = reason_label(&status);
-        let code = match (reason_of(&status), status.code()) {
-            (Some(Reason::PutTooLarge | Reason::ValueTooLarge | Reason::WatchTooLarge), _) => {
-                StatusCode::PAYLOAD_TOO_LARGE
-            }
-            (Some(Reason::DiskFull | Reason::QuotaExceeded), _) => StatusCode::INSUFFICIENT_STORAGE,
-            (Some(Reason::TlsRequired), _) | (_, Code::PermissionDenied) => StatusCode::FORBIDDEN,
-            (
-                Some(
-                    Reason::WrongKind
-                    | Reason::TooManySiblings
-                    | Reason::OtherPolicy
-                    | Reason::BucketNotEmpty,
-                ),
-                _,
-            )
-            | (_, Code::Aborted) => StatusCode::CONFLICT,
-            (_, Code::InvalidArgument) => StatusCode::BAD_REQUEST,
-            (_, Code::Unauthenticated) => StatusCode::UNAUTHORIZED,
-            (_, Code::ResourceExhausted) => StatusCode::TOO_MANY_REQUESTS,
-            (_, Code::Unavailable | Code::FailedPrecondition) => StatusCode::SERVICE_UNAVAILABLE,
-            (_, Code::DeadlineExceeded) => StatusCode::GATEWAY_TIMEOUT,
-            (_, Code::Unimplemented) => StatusCode::NOT_IMPLEMENTED,
-            _ => StatusCode::INTERNAL_SERVER_ERROR,
-        };
-        Self::new(code, reason, status.message())
+        let reason = reason_of(&status).unwrap_or(Reason::Unknown);
+        Self::from_reason(reason, status.code(), status.message())
     }
 }
 
 impl From<Failure> for HttpError {
     fn from(failure: Failure) -> Self {
-        Status::from(failure).into()
+        Self::from_reason(failure.reason, failure.code(), failure.message)
     }
 }
 

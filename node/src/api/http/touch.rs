@@ -1,7 +1,7 @@
 //! `POST ?touch=`: reads a value and renews its TTL.
 
 use bytes::Bytes;
-use dynamo_proto::v1::{self, key_value_server::KeyValue as _};
+use dynamo_proto::v1;
 
 use super::{
     call::Call,
@@ -38,8 +38,8 @@ pub(super) async fn serve(mut call: Call<'_>, key: Bytes, ttl_ms: u64) -> Result
         dw,
         zones,
     };
-    let reply = call.kv.get_and_touch(call.request(request)).await;
-    let mut current = reply.map_err(HttpError::from_write_status)?.into_inner();
+    let reply = Box::pin(call.kv.touch(call.request(request))).await;
+    let mut current = reply.map_err(HttpError::from_write_failure)?;
     if current.deleted_concurrently {
         current.versions.clear();
     }

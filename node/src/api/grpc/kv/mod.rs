@@ -139,22 +139,7 @@ impl KeyValue for KvService {
         &self,
         request: Request<v1::GetAndTouchRequest>,
     ) -> Result<Response<v1::GetResponse>, Status> {
-        let requested = request
-            .get_ref()
-            .get
-            .as_ref()
-            .map_or(0, |get| get.reply_bytes_max);
-        let limit = limit::reply_bytes_max(requested, request.metadata());
-        let requester = Requester::from_request(&request);
-        let (deadline, mut request) = self.begin(request).await;
-        if let Some(get) = &mut request.get {
-            get.reply_bytes_max = limit;
-        }
-        self.respond(
-            self.operation(&requester, deadline)
-                .get_and_touch(request)
-                .await?,
-        )
+        Ok(Response::new(self.touch(request).await?))
     }
 
     async fn delete(
@@ -412,7 +397,39 @@ impl KvService {
             .await
     }
 
-    async fn write<T>(&self, request: Request<T>, wrap: fn(T) -> ClientWrite) -> Result<WriteReply, Failure> {
+    /// Serves a `GetAndTouch`. Like [`Self::respond`], fails if the memory budget for responses is full.
+    pub(crate) async fn touch(
+        &self,
+        request: Request<v1::GetAndTouchRequest>,
+    ) -> Result<v1::GetResponse, Failure> {
+        let requested = request
+            .get_ref()
+            .get
+            .as_ref()
+            .map_or(0, |get| get.reply_bytes_max);
+        let limit = limit::reply_bytes_max(requested, request.metadata());
+        let requester = Requester::from_request(&request);
+        let (deadline, mut request) = self.begin(request).await;
+        if let Some(get) = &mut request.get {
+            get.reply_bytes_max = limit;
+        }
+        let current = self
+            .operation(&requester, deadline)
+            .get_and_touch(request)
+            .await?;
+        self.api
+            .coordinator
+            .memory
+            .admit_response(current.encoded_len())?;
+        Ok(current)
+    }
+
+    /// Serves the unconditional write that `wrap` builds from the request's message.
+    pub(crate) async fn write<T>(
+        &self,
+        request: Request<T>,
+        wrap: fn(T) -> ClientWrite,
+    ) -> Result<WriteReply, Failure> {
         let requester = Requester::from_request(&request);
         let (deadline, request) = self.begin(request).await;
         self.operation(&requester, deadline)
