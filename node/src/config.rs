@@ -444,10 +444,6 @@ impl Config {
                     path: path.clone(),
                     source,
                 })?;
-                let conflicts = background::alias_conflicts(&text);
-                if !conflicts.is_empty() {
-                    return Err(ConfigError::Invalid(conflicts));
-                }
                 serde_yaml::from_str(&text).map_err(|source| ConfigError::Parse {
                     path: path.clone(),
                     source,

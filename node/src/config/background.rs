@@ -3,17 +3,6 @@
 use dynamo_core::admission;
 use serde::{Deserialize, Serialize};
 
-/// Returns an error message for each setting that the configuration file has under both of its names.
-pub(super) fn alias_conflicts(file: &str) -> Vec<String> {
-    let file: serde_yaml::Value = serde_yaml::from_str(file).unwrap_or_default();
-    let is_set = |name: &str| file["background"].get(name).is_some();
-    [("gcIntervalMs", "reapIntervalMs"), ("gcGraceMs", "reapGraceMs")]
-        .into_iter()
-        .filter(|(name, alias)| is_set(name) && is_set(alias))
-        .map(|(name, alias)| format!("background.{name} and its alias {alias} are both set: remove one"))
-        .collect()
-}
-
 /// Intervals and rate limits of background maintenance. `--print-config` prints a setting that has an alias
 /// under that released name, which scripts and older nodes expect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

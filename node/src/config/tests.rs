@@ -139,7 +139,7 @@ fn setting_can_be_given_by_its_name_or_its_alias_but_not_both() {
         assert_eq!(config(name), config(alias));
         assert_ne!(config(name), Config::default());
         let error = load(&format!("background: {{{name}: 500, {alias}: 600}}"), &[]).unwrap_err();
-        assert!(error.contains(name) && error.contains(alias), "{error}");
+        assert!(error.contains(&format!("duplicate field `{name}`")), "{error}");
     }
 }
 
