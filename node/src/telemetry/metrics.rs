@@ -18,7 +18,10 @@ use opentelemetry::{
     metrics::{Counter, Gauge, Histogram, MeterProvider as _},
 };
 use opentelemetry_sdk::metrics::SdkMeterProvider;
-use prometheus::{Registry, TextEncoder};
+use prometheus::{
+    Registry, TextEncoder,
+    proto::{self, MetricFamily, MetricType},
+};
 
 use super::{activity::Activity, observed, slow_requests::SlowRequestLog};
 
@@ -27,11 +30,16 @@ mod gc;
 mod requests;
 
 /// The metrics that are also exported under a released name, with that alias.
-const ALIASES: [(&str, &str); 4] = [
+const ALIASES: [(&str, &str); 9] = [
     ("dynamo_gc_backlog_records", "dynamo_reap_backlog_records"),
     ("dynamo_gc_deferred_total", "dynamo_reap_deferred_total"),
     ("dynamo_gc_lag_seconds", "dynamo_reap_lag_seconds"),
     ("dynamo_gc_removed_total", "dynamo_reaped_total"),
+    ("dynamo_hints_declined_total", "dynamo_hints_declined"),
+    ("dynamo_read_errors_total", "dynamo_read_errors"),
+    ("dynamo_writer_batches_total", "dynamo_writer_batches"),
+    ("dynamo_writer_operations_total", "dynamo_writer_operations"),
+    ("dynamo_writer_syncs_total", "dynamo_writer_syncs"),
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,13 +102,11 @@ struct Totals {
     hints_declined: Total,
 }
 
-/// A counter that another component maintains and that is copied at each scrape. It is also exported as a
-/// gauge without the `_total` suffix, for compatibility with early releases.
+/// A counter that another component maintains and that is copied at each scrape.
 #[derive(Debug)]
 struct Total {
     last_value: AtomicU64,
     counter: Counter<u64>,
-    gauge: Gauge<u64>,
 }
 
 impl Total {
@@ -108,7 +114,6 @@ impl Total {
         // Scrapes may run concurrently.
         let before = self.last_value.fetch_max(value, Ordering::Relaxed);
         self.counter.add(value.saturating_sub(before), &[]);
-        self.gauge.record(value, &[]);
     }
 }
 
@@ -178,6 +183,23 @@ fn new_registry() -> anyhow::Result<(Registry, SdkMeterProvider)> {
     Ok((registry, provider))
 }
 
+/// Copies a metric under the name `alias`. A counter's alias without the `_total` suffix is a gauge, because
+/// it was released as one.
+fn copy_as_alias(family: &MetricFamily, alias: &str) -> MetricFamily {
+    let mut copy = family.clone();
+    copy.set_name(alias.to_owned());
+    copy.set_help(format!("Alias of {}", family.name()));
+    if family.get_field_type() == MetricType::COUNTER && !alias.ends_with("_total") {
+        copy.set_field_type(MetricType::GAUGE);
+        for metric in copy.mut_metric() {
+            let mut gauge = proto::Gauge::default();
+            gauge.set_value(metric.get_counter().get_value());
+            metric.set_gauge(gauge);
+        }
+    }
+    copy
+}
+
 impl Metrics {
     /// Creates the instruments. Each entry of `streams` and `stores` is paired with its label value.
     ///
@@ -209,15 +231,9 @@ impl Metrics {
             counter.add(0, &[]);
             counter
         };
-        // Use a second meter, because instrument names must be unique within a meter.
-        let totals = provider.meter("dynamo-totals");
         let total = |name: &'static str, text: &'static str| Total {
             last_value: AtomicU64::new(0),
-            counter: totals.u64_counter(name).with_description(text).build(),
-            gauge: meter
-                .u64_gauge(name)
-                .with_description(format!("Alias of {name}_total"))
-                .build(),
+            counter: counter(name, text),
         };
         Ok(Self {
             requests: requests::RequestMetrics::new()?,
@@ -460,11 +476,9 @@ impl Metrics {
             .record(1, &[KeyValue::new("release", env!("CARGO_PKG_VERSION"))]);
         let mut families = self.registry.gather();
         for (name, alias) in ALIASES {
-            if let Some(mut family) = families.iter().find(|family| family.name() == name).cloned() {
-                family.set_name(alias.to_owned());
-                family.set_help(format!("Alias of {name}"));
-                families.push(family);
-            }
+            let family = families.iter().find(|family| family.name() == name);
+            let aliased = family.map(|family| copy_as_alias(family, alias));
+            families.extend(aliased);
         }
         families.extend(self.requests.gather());
         families.extend(self.activity.gather(&snapshot.bucket_sizes));
@@ -528,6 +542,7 @@ mod tests {
                 assert!(text.contains(&line), "{line} {text}");
             }
             assert!(text.contains("# TYPE dynamo_hints_declined_total counter"));
+            assert!(text.contains("# TYPE dynamo_hints_declined gauge"));
         }
     }
 
