@@ -201,12 +201,15 @@ pub(super) async fn apply_once(
         Ok(prepared) => apply(coordinator, rings, command, prepared, deadline).await,
         Err(failure) => Err(failure),
     };
-    result.map_err(
-        |failure| match write_id.and_then(|id| replica.receipt(&key, id)) {
-            Some(_) => failure.after(WriteState::Unknown),
-            None => failure,
-        },
-    )
+    result.map_err(|failure| {
+        // Every other state already reports that the write may have been applied.
+        if failure.state == Some(WriteState::NotApplied)
+            && write_id.is_some_and(|id| replica.receipt(&key, id).is_some())
+        {
+            return failure.after(WriteState::Unknown);
+        }
+        failure
+    })
 }
 
 /// Replicates a write and builds its reply. The reply's context is the request's context plus the new dot.
