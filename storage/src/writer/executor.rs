@@ -1,7 +1,7 @@
 //! Runs a writer shard. A thread ([`run_thread`]) and an async task ([`WriterTask`]) take groups from the
 //! same queue, and pass them to the same [`Committer`], which only one of them holds at a time. If the store
-//! never blocks, as in the simulator, a second task does the thread's work ([`run_simulated`]), so that the
-//! order of events is deterministic.
+//! never blocks, as in the simulator, a second task does the thread's work ([`run_non_blocking`]), so that
+//! the order of events is deterministic.
 //!
 //! The task prepares puts and merges, also while the thread writes and syncs the preceding group. It writes a
 //! group itself if that needs no sync and the store does not stall, because handing a write to another thread
@@ -156,11 +156,12 @@ fn commit_until_closed(slot: &CommitterSlot) -> Option<()> {
     }
 }
 
-/// Does the work of [`run_thread`] in a task. A simulated disk's latency elapses after a group's versions
-/// are assigned and before the group is written. Returns `None` if the store fails.
-pub(super) async fn run_simulated(slot: Arc<CommitterSlot>, ended: oneshot::Sender<()>) -> Option<()> {
+/// Does the work of [`run_thread`] in a task, for a store that never blocks. A simulated disk's latency
+/// elapses after a group's versions are assigned and before the group is written. Returns `None` if the store
+/// fails.
+pub(super) async fn run_non_blocking(slot: Arc<CommitterSlot>, ended: oneshot::Sender<()>) -> Option<()> {
     loop {
-        let mut work = slot.shared.queue().take_simulated(slot.next_wait()?).await;
+        let mut work = slot.shared.queue().take_async(slot.next_wait()?).await;
         let closed = matches!(work, ThreadWork::Closed);
         if let ThreadWork::Group(operations) = work {
             work = ThreadWork::Group(pass_barriers(&slot, operations).await?);
@@ -178,7 +179,7 @@ pub(super) async fn run_simulated(slot: Arc<CommitterSlot>, ended: oneshot::Send
 }
 
 /// Prepares `operations` up to their last barrier step, and returns the rest. A step would block the
-/// simulator's only thread, so this waits for the other shards asynchronously.
+/// runtime's thread, so this waits for the other shards asynchronously.
 async fn pass_barriers(
     slot: &CommitterSlot,
     operations: Vec<WriterOperation>,
@@ -191,7 +192,7 @@ async fn pass_barriers(
         };
         let signals = slot.with(|committer| {
             committer.prepare_all(std::mem::take(&mut rest))?;
-            committer.start_simulated_barrier_step(step)
+            committer.start_async_barrier_step(step)
         })?;
         let result = signals.wait().await;
         slot.with(|_| result)?;

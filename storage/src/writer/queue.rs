@@ -30,8 +30,8 @@ pub(super) struct WriterQueue {
     state: Mutex<QueueState>,
     /// Wakes the writer thread when it has work, or the queue is closed.
     thread_wakeup: Condvar,
-    /// Replaces `thread_wakeup` in the simulator, where a task does the thread's work.
-    simulated_wakeup: Option<Notify>,
+    /// Replaces `thread_wakeup` for a non-blocking store, where a task does the thread's work.
+    async_wakeup: Option<Notify>,
     /// Wakes the writer's async task when operations are submitted, or the queue is closed.
     submitted: Notify,
 }
@@ -70,8 +70,8 @@ pub(super) enum ThreadWork {
 
 impl WriterQueue {
     /// Creates an empty write queue. `with_task` is true if an async task serves it in addition to the writer
-    /// thread.
-    pub(super) fn new(with_task: bool, is_simulated: bool) -> Self {
+    /// thread. `is_blocking` is false if the store never blocks, so that a task does the thread's work.
+    pub(super) fn new(with_task: bool, is_blocking: bool) -> Self {
         Self {
             state: Mutex::new(QueueState {
                 operations: VecDeque::new(),
@@ -86,7 +86,7 @@ impl WriterQueue {
                 failed: None,
             }),
             thread_wakeup: Condvar::new(),
-            simulated_wakeup: is_simulated.then(Notify::new),
+            async_wakeup: (!is_blocking).then(Notify::new),
             submitted: Notify::new(),
         }
     }
@@ -131,7 +131,7 @@ impl WriterQueue {
     }
 
     fn wake_thread(&self) {
-        match &self.simulated_wakeup {
+        match &self.async_wakeup {
             Some(wakeup) => wakeup.notify_one(),
             None => drop(self.thread_wakeup.notify_one()),
         }
@@ -218,10 +218,10 @@ impl WriterQueue {
         state.take_thread_work()
     }
 
-    /// Like [`take`](Self::take), but waits in simulated time.
-    pub(super) async fn take_simulated(&self, wait: Option<Duration>) -> ThreadWork {
+    /// Like [`take`](Self::take), but waits without blocking the thread.
+    pub(super) async fn take_async(&self, wait: Option<Duration>) -> ThreadWork {
         if let Some(wakeup) = self
-            .simulated_wakeup
+            .async_wakeup
             .as_ref()
             .filter(|_| wait != Some(Duration::ZERO))
         {

@@ -134,7 +134,7 @@ impl Shards {
             shared: Arc::new(WriterShared {
                 shard: HashShard { index: 0, count },
                 queues: (0..count)
-                    .map(|_| WriterQueue::new(runtime.is_some(), !is_blocking))
+                    .map(|_| WriterQueue::new(runtime.is_some(), is_blocking))
                     .collect(),
                 counters: Arc::default(),
                 // Everything in a newly opened store is durable.
@@ -170,7 +170,7 @@ impl Shards {
                 let run = move || executor::run_thread(&for_thread, ended_sender);
                 shards.threads.push(thread.spawn(run)?);
             } else {
-                tokio::spawn(executor::run_simulated(for_thread, ended_sender));
+                tokio::spawn(executor::run_non_blocking(for_thread, ended_sender));
             }
             if let Some(runtime) = &runtime {
                 runtime.spawn(WriterTask(slot).run());

@@ -16,7 +16,7 @@ impl BarrierSignals {
         signals.try_for_each(|signal| signal.blocking_recv().map_err(|_| shard_failed()))
     }
 
-    /// Like [`block`](Self::block), for the simulator's task.
+    /// Like [`block`](Self::block), for the task that serves a non-blocking store.
     pub(in crate::writer) async fn wait(self) -> Result<(), StoreError> {
         for signal in self.0 {
             signal.await.map_err(|_| shard_failed())?;
@@ -58,7 +58,7 @@ impl Committer {
     }
 
     /// Starts `step` after the operations of the open group, without blocking.
-    pub(in crate::writer) fn start_simulated_barrier_step(
+    pub(in crate::writer) fn start_async_barrier_step(
         &mut self,
         step: BarrierStep,
     ) -> Result<BarrierSignals, StoreError> {
