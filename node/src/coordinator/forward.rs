@@ -1,4 +1,5 @@
-//! Forwards a write to a node that may coordinate it. [`forwarded`](super::forwarded) is the receiving side.
+//! Forwards a write to a node that may coordinate it. [`peer_request`](super::peer_request) is the receiving
+//! side.
 
 use std::sync::Arc;
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   serve ─▶ route ─┬─▶ apply_once ─▶ apply ─▶ put::replicate
-//!                   └─▶ forward, at most one hop ─▶ forwarded::serve ─▶ apply_once
+//!                   └─▶ forward, at most one hop ─▶ peer_request::serve ─▶ apply_once
 //! ```
 
 use std::{sync::Arc, time::Duration};

@@ -27,7 +27,7 @@ use crate::{
         peer_check::{self, RoutedBy},
         peers::PROTOCOL_VERSIONS,
     },
-    coordinator::{forwarded, locate, yield_for_cancellation},
+    coordinator::{locate, peer_request, yield_for_cancellation},
     failure::{Failure, Reason},
     gossip::{self, copy_check},
     maintenance::{
@@ -196,7 +196,7 @@ impl Peer for PeerService {
         let mut request = request.into_inner();
         let header = request.header.take();
         let traceparent = std::mem::take(&mut request.traceparent);
-        let coordinated = Box::pin(forwarded::serve(&self.api.coordinator, request));
+        let coordinated = Box::pin(peer_request::serve(&self.api.coordinator, request));
         let coordinated = traces::in_server_span("coordinate", traceparent, coordinated, |response| {
             traces::SpanOutcome::of_reason(response.as_ref().err().map(|failure| failure.reason.name()))
         });
