@@ -15,8 +15,8 @@ use tokio::runtime::{Builder, Runtime};
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// The exit code after a failure of the storage or of an essential task. A supervisor restarts the process,
-/// and RocksDB recovers the synced data.
+/// The exit code after a failure of the storage or of an essential task, and after a restart that the node
+/// requested. A supervisor restarts the process, and RocksDB recovers the synced data.
 const EXIT_RESTART: u8 = 75;
 
 fn main() -> ExitCode {
@@ -62,6 +62,10 @@ fn serve(config: Config) -> ExitCode {
                 reason,
                 "shutting down after a storage failure; restart the node to reopen the store"
             );
+            ExitCode::from(EXIT_RESTART)
+        }
+        Ok(ExitReason::RestartRequested(reason)) => {
+            tracing::warn!(reason, "exiting so that the process supervisor restarts the node");
             ExitCode::from(EXIT_RESTART)
         }
         Err(error) if error.is::<TaskFailure>() => {

@@ -98,9 +98,11 @@ const HEALTH_INTERVAL: Duration = Duration::from_millis(250);
 pub enum ExitReason {
     /// The node shut down cleanly.
     Stopped,
-    /// A store failed, or the node requested a restart. Holds the reason.
-    /// No write was acknowledged as durable without being on disk.
+    /// A store failed. Holds the reason. No write was acknowledged as durable without being on disk.
     StorageFailed(String),
+    /// The node requested a restart, for example to start with an empty store after it has left the ring.
+    /// Holds the reason.
+    RestartRequested(String),
 }
 
 /// A handle to a started node, for reading its addresses and stopping it.
@@ -118,7 +120,7 @@ pub struct RunningNode {
     tasks: Supervisor,
 }
 
-/// Runs a node until `stop` completes, or its store or an essential task fails.
+/// Runs a node until `stop` completes, its store or an essential task fails, or it requests a restart.
 ///
 /// # Errors
 /// As [`start`] and [`RunningNode::run_until`].
@@ -481,7 +483,7 @@ impl RunningNode {
     }
 
     /// Serves until `stop` completes, then drains for `drainS` seconds so that clients are routed elsewhere
-    /// before this node rejects them. Returns early if the store fails.
+    /// before this node rejects them. Returns early if the store fails or the node requests a restart.
     ///
     /// # Errors
     /// A [`TaskFailure`](crate::TaskFailure) if an essential task has ended. Otherwise as
@@ -497,22 +499,26 @@ impl RunningNode {
         tokio::select! {
             biased;
             () = stop => {}
-            reason = self.storage_failed() => return Ok(ExitReason::StorageFailed(reason)),
+            reason = self.wait_for_exit_reason() => return Ok(reason),
             failure = task_failed => return Err(failure.into()),
         }
         self.stop().await
     }
 
     /// Waits until a store fails or the node requests a restart, and returns the reason.
-    pub async fn storage_failed(&mut self) -> String {
+    pub async fn wait_for_exit_reason(&mut self) -> ExitReason {
         tokio::select! {
             error = self.failure.failed() => {
                 quarantine_if_damaged(&self.api.config.data_dir, &error);
-                error.to_string()
+                ExitReason::StorageFailed(error.to_string())
             }
-            error = self.hints_failure.failed() => format!("hints: {error}"),
-            reason = store_health::wait_for_failure(&self.api.maintenance) => reason,
-            reason = self.api.cluster.process.wait_for_restart_request() => reason,
+            error = self.hints_failure.failed() => ExitReason::StorageFailed(format!("hints: {error}")),
+            reason = store_health::wait_for_failure(&self.api.maintenance) => {
+                ExitReason::StorageFailed(reason)
+            }
+            reason = self.api.cluster.process.wait_for_restart_request() => {
+                ExitReason::RestartRequested(reason)
+            }
         }
     }
 

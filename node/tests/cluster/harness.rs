@@ -214,7 +214,12 @@ impl Cluster {
     /// Restarts nodes that have shut themselves down, as a supervisor would.
     pub(crate) async fn restart_exited(&mut self) {
         for index in self.running() {
-            if self.node_mut(index).storage_failed().now_or_never().is_some() {
+            if self
+                .node_mut(index)
+                .wait_for_exit_reason()
+                .now_or_never()
+                .is_some()
+            {
                 self.restart_node(index).await;
             }
         }
@@ -223,7 +228,7 @@ impl Cluster {
     /// Waits for node `index` to shut itself down, then cleans it up.
     pub(crate) async fn wait_for_exit(&mut self, index: usize) {
         let mut running = self.take_node(index);
-        within_deadline(&format!("node {index} exits"), running.storage_failed()).await;
+        within_deadline(&format!("node {index} exits"), running.wait_for_exit_reason()).await;
         running.stop().await.unwrap();
     }
 
