@@ -48,6 +48,7 @@ use crate::{
     messages::{convert, write::ClientWrite},
     net::ConnectionInfo,
     security::Requester,
+    telemetry::metrics::ClientOperation,
 };
 
 /// The size above which the context in a write's response is shortened. A response carries the context twice,
@@ -98,7 +99,7 @@ impl<'a> Call<'a> {
             (&Method::PUT | &Method::POST | &Method::DELETE, Some(key)) => {
                 // Authorize before reading the body, so that unauthorized clients cannot use up the byte
                 // budget.
-                self.authorize(Right::Write)?;
+                self.authorize_write(&key)?;
                 if method == Method::PUT {
                     body::check_is_whole_value(self.head)?;
                 }
@@ -586,6 +587,19 @@ impl<'a> Call<'a> {
 
     fn authorize(&self, right: Right) -> Result<(), Failure> {
         authorize(&self.api.security, &self.requester(), right, &self.parsed.bucket)
+    }
+
+    /// Checks the right to write `key`, and records a denial as a failed request.
+    fn authorize_write(&self, key: &Bytes) -> Result<(), Failure> {
+        self.authorize(Right::Write).map_err(|failure| {
+            let kind = match self.head.method {
+                Method::PUT => ClientOperation::Put,
+                Method::DELETE => ClientOperation::Delete,
+                _ => ClientOperation::Update,
+            };
+            self.kv
+                .reject(&self.requester(), kind, &self.parsed.bucket, key, failure)
+        })
     }
 
     fn requester(&self) -> Requester {

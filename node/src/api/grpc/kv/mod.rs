@@ -2,6 +2,7 @@
 
 use std::{pin::Pin, sync::Arc};
 
+use bytes::Bytes;
 use dynamo_core::{
     access::{Action, Right},
     listing::PrefixSet,
@@ -16,7 +17,10 @@ use futures::{Stream, StreamExt as _, future::join_all, stream::Empty};
 use prost::Message;
 use tonic::{Request, Response, Status, Streaming, body::Body, service::Interceptor};
 
-use self::operations::Operation;
+use self::{
+    operations::Operation,
+    record::{RequestRecord, RequestSummary},
+};
 use super::{deadline, response_budget::PrechargedBody};
 use crate::{
     api::{Api, admin::buckets},
@@ -32,6 +36,7 @@ use crate::{
     },
     net::ConnectionInfo,
     security::{Requester, Security},
+    telemetry::metrics::ClientOperation,
     watch::{self, EncodedEvents, EventEncoding},
 };
 
@@ -256,7 +261,9 @@ impl KeyValue for KvService {
         let requester = &Requester::from_request(&request);
         let (deadline, request) = self.begin(request).await;
         let count = request.requests.len();
-        let (operation, permit) = self.begin_batch(requester, deadline, count)?;
+        let bucket = request.requests.first().map_or("", |get| get.bucket.as_str());
+        let (operation, permit) =
+            self.begin_batch(requester, deadline, ClientOperation::Get, bucket, count)?;
         let reads = request.requests.into_iter().map(|mut item| {
             item.reply_bytes_max = limit;
             async move { operation.get(item).await }
@@ -284,7 +291,10 @@ impl KeyValue for KvService {
     ) -> Result<Response<v1::BatchPutResponse>, Status> {
         let requester = &Requester::from_request(&request);
         let (deadline, request) = self.begin(request).await;
-        let (operation, permit) = self.begin_batch(requester, deadline, request.requests.len())?;
+        let count = request.requests.len();
+        let bucket = request.requests.first().map_or("", |put| put.bucket.as_str());
+        let (operation, permit) =
+            self.begin_batch(requester, deadline, ClientOperation::Put, bucket, count)?;
         let puts = request.requests.into_iter().map(ClientWrite::Put);
         let writes = puts.map(|put| async move { operation.write(put, ContextSource::Request).await });
         let results = join_all(writes).await;
@@ -437,6 +447,20 @@ impl KvService {
             .await
     }
 
+    /// Records a request that is rejected before its admission, and returns the failure unchanged. `key` is
+    /// empty if the request has no single key.
+    pub(crate) fn reject(
+        &self,
+        requester: &Requester,
+        kind: ClientOperation,
+        bucket: &str,
+        key: &Bytes,
+        failure: Failure,
+    ) -> Failure {
+        let summary = RequestSummary::read(kind, bucket, key);
+        RequestRecord::start(&self.api, requester, summary).reject(failure)
+    }
+
     fn operation<'a>(&'a self, requester: &'a Requester, deadline: Deadline) -> Operation<'a> {
         Operation {
             api: &self.api,
@@ -447,19 +471,24 @@ impl KvService {
         }
     }
 
-    /// Admits a batch of `keys` as one request, and returns the operation for each of its keys.
+    /// Admits a batch of `keys` as one request, and returns the operation for each of its keys. A rejected
+    /// batch is recorded as one request of this `kind` for `first_bucket`, so that shedding stays cheap.
     fn begin_batch<'a>(
         &'a self,
         requester: &'a Requester,
         deadline: Deadline,
+        kind: ClientOperation,
+        first_bucket: &str,
         keys: usize,
     ) -> Result<(Operation<'a>, Permit), Failure> {
-        check_batch_size(keys)?;
+        let permit = check_batch_size(keys).and_then(|()| self.api.coordinator.admit());
+        let permit =
+            permit.map_err(|failure| self.reject(requester, kind, first_bucket, &Bytes::new(), failure))?;
         let operation = Operation {
             batch_keys: Some(keys),
             ..self.operation(requester, deadline)
         };
-        Ok((operation, self.api.coordinator.admit()?))
+        Ok((operation, permit))
     }
 
     /// Releases a batch's permit. Waiting for a bucket's share is not a sign of overload, and must not lower

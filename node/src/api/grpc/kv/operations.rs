@@ -75,9 +75,13 @@ impl<'a> Operation<'a> {
 
     /// Needs only the right to write, like a forced delete: the values that it reads are not returned.
     pub(super) async fn overwrite(self, request: v1::OverwriteRequest) -> Result<WriteReply, Failure> {
-        let Some(put) = request.put.filter(|put| put.context.is_empty()) else {
-            let message = "an Overwrite must contain a put without a context; send a context with Put";
-            return Err(Failure::invalid(message).not_applied());
+        let put = match request.put {
+            Some(put) if put.context.is_empty() => put,
+            put => {
+                let message = "an Overwrite must contain a put without a context; send a context with Put";
+                let write = ClientWrite::Put(put.unwrap_or_default());
+                return Err(self.reject_write(&write, Failure::invalid(message)));
+            }
         };
         let (r, pr) = (request.r, request.pr);
         self.write(ClientWrite::Put(put), ContextSource::Read { r, pr })
@@ -89,9 +93,14 @@ impl<'a> Operation<'a> {
         write: Option<ClientWrite>,
         any_value: Option<AnyValue>,
     ) -> Result<ConditionalReply, Failure> {
-        let write =
-            write.ok_or_else(|| Failure::invalid("the request must contain a write").not_applied())?;
-        write.bucket().map_err(Failure::not_applied)?;
+        let write = write.ok_or_else(|| {
+            // The kind of a missing write is unknown here, so it is recorded as an empty put.
+            let empty = ClientWrite::Put(v1::PutRequest::default());
+            self.reject_write(&empty, Failure::invalid("the request must contain a write"))
+        })?;
+        write
+            .bucket()
+            .map_err(|failure| self.reject_write(&write, failure))?;
         // A failed condition returns the current value, so the caller also needs read access.
         let (summary, rights) = (RequestSummary::write(&write), &[Right::Write, Right::Read]);
         self.run_with_permit(summary, rights, |permit| {
@@ -166,6 +175,12 @@ impl<'a> Operation<'a> {
             }
         }
         Ok(response)
+    }
+
+    /// Records a write that is rejected before its admission, and marks its failure as not applied.
+    fn reject_write(self, write: &ClientWrite, failure: Failure) -> Failure {
+        let record = RequestRecord::start(self.api, self.requester, RequestSummary::write(write));
+        record.reject(failure.not_applied())
     }
 
     fn run<T: MeasuredResponse, F: Future<Output = Result<T, Failure>>>(

@@ -123,6 +123,13 @@ impl<'a> RequestRecord<'a> {
         }
     }
 
+    /// Reports a request that is rejected before its admission, and returns the failure unchanged.
+    pub(super) fn reject(mut self, failure: Failure) -> Failure {
+        self.result = failure.reason.name();
+        drop(self);
+        failure
+    }
+
     pub(super) fn has_failed(&self) -> bool {
         let expected = [RESULT_OK, RESULT_CANCELLED, Reason::KeyNotFound.name()];
         !expected.contains(&self.result)
