@@ -128,7 +128,7 @@ pub(crate) async fn members(global: &Global, output: Output) -> Result<(), Failu
             "ZONE",
             "RING",
             "REACHABLE",
-            "LIFE",
+            "INCARNATION",
             "RELEASE",
             "CLIENT",
             "PEER",
