@@ -135,25 +135,41 @@ impl RegionProfile {
     }
 
     /// Returns true if `newcomer`, which joined through another region, cannot hold keys whose tombstones
-    /// this region has collected. That needs a third region that both know, and without whose consent this
-    /// region collects nothing. The newcomer must also have the current heartbeats, and trust no rejected
-    /// region.
+    /// this region has collected. The newcomer must have the current heartbeats. There must also be a third
+    /// region without whose consent this region collects nothing, in one of two ways:
+    ///
+    /// - Both trust that region, and the newcomer trusts no region that this one has rejected.
+    /// - The newcomer knows this region, and that region or its successor. A collection without the newcomer's
+    ///   sponsor would have [advanced this region's heartbeat](super::HeartbeatLog).
     fn can_accept(&self, newcomer: &Self) -> bool {
-        let mut has_common_region = false;
-        for (name, claimed) in &newcomer.registrations {
-            let Some(known) = self.registrations.get(name) else {
-                continue;
-            };
-            if known.is_held_by(claimed.cluster) {
-                has_common_region |= known.cluster != self.cluster;
-                if claimed.heartbeat + BEATS_TOLERATED < known.heartbeat {
-                    return false;
-                }
-            } else if known.generation >= claimed.generation && !claimed.is_unlinked {
-                return false;
-            }
-        }
-        has_common_region
+        mutant!("NewcomerNeedsItsSponsor", return false);
+        let registrations = newcomer.registrations.iter();
+        let pairs: Vec<(&Registration, &Registration)> = registrations
+            .filter_map(|(name, claimed)| Some((self.registrations.get(name)?, claimed)))
+            .collect();
+        let any = |holds: &dyn Fn(&Registration, &Registration) -> bool| {
+            pairs.iter().any(|(known, claimed)| holds(known, claimed))
+        };
+        let is_outdated = any(&|known, claimed| {
+            known.is_held_by(claimed.cluster) && claimed.heartbeat + BEATS_TOLERATED < known.heartbeat
+        });
+        let has_common_region =
+            any(&|known, claimed| known.is_held_by(claimed.cluster) && known.cluster != self.cluster);
+        let trusts_rejected_region = any(&|known, claimed| {
+            !known.is_held_by(claimed.cluster)
+                && known.generation >= claimed.generation
+                && !claimed.is_unlinked
+        });
+        let knows_this_region = any(&|_, claimed| claimed.is_held_by(self.cluster));
+        mutant!("ReplacedSponsorSplitsRegions", let knows_this_region = false);
+        let waits_for_known_region = any(&|known, claimed| {
+            !known.is_unlinked && known.cluster != self.cluster && known.generation <= claimed.generation
+        });
+        let has_contested_name =
+            any(&|known, claimed| known.generation == claimed.generation && known.cluster != claimed.cluster);
+        !is_outdated
+            && ((has_common_region && !trusts_rejected_region)
+                || (knows_this_region && waits_for_known_region && !has_contested_name))
     }
 
     /// Checks that this region recognizes `other` as the current, intact holder of its name.
@@ -214,7 +230,7 @@ impl RegionProfile {
             }
             Some(holder) if !holder.is_unlinked && holder.cluster != self.cluster => format!(
                 "the name {name} is held by cluster {}; the new cluster takes it over once that one has been \
-                 silent for {} s",
+                 silent for {} s, and all other listed regions have been linked",
                 holder.cluster,
                 self.grace_ms / 1000
             ),

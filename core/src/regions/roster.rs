@@ -215,11 +215,14 @@ impl Roster {
 
     /// Registers a new cluster under its region's name. A cluster that holds the name is replaced only if
     /// `is_holder_silent`, so that a second cluster with the same manifest cannot displace a running region.
+    /// Replacing a cluster unlinks it, and so waits for [unregistered regions](Self::first_unregistered).
     pub fn admit(&mut self, newcomer: &RegionProfile, is_holder_silent: bool) {
         let name = newcomer.names.own();
-        let is_available = self.registrations.get(name).is_none_or(|holder| {
-            holder.is_unlinked || (holder.cluster != newcomer.cluster && is_holder_silent)
-        });
+        let can_replace = is_holder_silent && self.first_unregistered(&newcomer.names).is_none();
+        let is_available = self
+            .registrations
+            .get(name)
+            .is_none_or(|holder| holder.is_unlinked || (holder.cluster != newcomer.cluster && can_replace));
         if is_available && newcomer.stage == RegionStage::New && self.stage.database().is_some() {
             self.register(name, newcomer.cluster);
         }

@@ -200,13 +200,15 @@ fn removed_region_can_return_within_a_day_and_never_after() {
 
 #[test]
 fn replaced_region_cannot_return_directly_or_through_a_region_that_it_sponsors() {
-    let (mut eu, mut old) = linked(THREE);
-    let mut new = Region::new("us", 3, THREE, false);
+    let (mut eu, mut old) = linked(BOTH);
+    let mut new = Region::new("us", 3, BOTH, false);
     assert!(!new.join(&mut eu, false), "the holder is still running");
     assert!(new.join(&mut eu, true));
     assert_eq!(eu.handshake(&mut new), LinkState::Linked);
     assert_eq!(eu.handshake(&mut old), LinkState::Unlinked);
 
+    eu.set_list(THREE);
+    old.set_list(THREE);
     let mut ap = Region::new("ap", 4, THREE, false);
     let step = choose_join_step(&ap.profile(), &[&old.profile(), &eu.profile()]);
     assert_eq!(step, JoinStep::Join(eu.names.own().clone()));
@@ -228,6 +230,53 @@ fn survivors_link_although_the_sponsor_of_one_was_lost_before_they_met() {
     assert_eq!(us.roster.digest(), ap.roster.digest());
     let linked: Vec<&str> = us.roster.linked().map(|(name, _)| name.as_str()).collect();
     assert_eq!(linked, ["ap"]);
+}
+
+#[test]
+fn replacement_waits_for_a_region_that_may_have_joined_through_the_lost_one() {
+    let (mut eu, mut us) = linked(THREE);
+    let mut ap = Region::new("ap", 3, THREE, false);
+    assert!(ap.join(&mut eu, false));
+    let mut new_eu = Region::new("eu", 4, THREE, false);
+    assert!(!new_eu.join(&mut us, true));
+    assert_eq!(us.handshake(&mut ap), LinkState::Linked);
+    assert!(new_eu.join(&mut us, true));
+}
+
+/// Returns `us`, which was away while `ap` was replaced through `eu`, and the new `ap`.
+fn absent_during_replacement() -> (Region, Region) {
+    let (mut eu, mut us) = linked(THREE);
+    assert!(Region::new("ap", 3, THREE, false).join(&mut eu, false));
+    assert_eq!(us.handshake(&mut eu), LinkState::Linked);
+    let mut ap = Region::new("ap", 4, THREE, false);
+    assert!(ap.join(&mut eu, true));
+    (us, ap)
+}
+
+#[test]
+fn region_that_missed_the_replacement_of_all_others_links_again() {
+    let (mut us, mut ap) = absent_during_replacement();
+    let mut eu = Region::new("eu", 5, THREE, false);
+    assert!(eu.join(&mut ap, true));
+    assert_eq!(us.handshake(&mut ap), LinkState::Linked);
+    assert_eq!(us.roster.digest(), eu.roster.digest());
+}
+
+#[test]
+fn region_that_has_unlinked_the_sponsor_accepts_a_newcomer_unless_it_may_have_collected_tombstones() {
+    let (mut us, ap) = absent_during_replacement();
+    us.roster.unlink(&RegionName::new("eu").unwrap());
+    assert_eq!(us.clone().handshake(&mut ap.clone()), LinkState::Linked);
+
+    let mut with_old_ap = us.clone();
+    let own = with_old_ap.roster.registrations.get_mut(us.names.own());
+    own.unwrap().heartbeat += 4;
+    assert_eq!(with_old_ap.handshake(&mut ap.clone()), LinkState::RegionsDiffer);
+
+    us.roster.unlink(ap.names.own());
+    assert_eq!(us.clone().handshake(&mut ap.clone()), LinkState::RegionsDiffer);
+    assert!(Region::new("eu", 5, THREE, false).join(&mut us, false));
+    assert_eq!(us.handshake(&mut ap.clone()), LinkState::RegionsDiffer);
 }
 
 #[test]
@@ -281,14 +330,22 @@ fn rolled_back_region_is_rejected_and_its_counter_cannot_catch_up() {
 }
 
 #[test]
-fn heartbeat_is_steady_after_four_recent_increases() {
+fn heartbeat_is_steady_after_four_recent_increases_with_the_same_regions() {
     let mut log = HeartbeatLog::default();
     for beat in 0..=4 {
-        assert!(!log.is_steady(beat * 60_000, GRACE_MS) && log.is_due(beat * 60_000, GRACE_MS));
-        log.observe(Some(100 + beat), beat * 60_000);
+        assert!(!log.is_steady(1, beat * 60_000, GRACE_MS) && log.is_due(beat * 60_000, GRACE_MS));
+        log.observe(Some(100 + beat), 1, beat * 60_000);
     }
     assert!(!log.is_due(299_999, GRACE_MS));
-    assert!(log.is_steady(540_000, GRACE_MS) && !log.is_steady(540_001, GRACE_MS));
+    assert!(log.is_steady(1, 540_000, GRACE_MS) && !log.is_steady(1, 540_001, GRACE_MS));
+    // A region is unlinked.
+    for beat in 5..=8 {
+        assert!(!log.is_steady(2, beat * 60_000, GRACE_MS));
+        log.observe(Some(100 + beat), 2, beat * 60_000);
+    }
+    assert!(!log.is_steady(2, 480_000, GRACE_MS));
+    log.observe(Some(109), 2, 540_000);
+    assert!(log.is_steady(2, 540_000, GRACE_MS));
 }
 
 fn push(queue: &mut NotificationQueue, key: &[u8], now_ms: u64) -> bool {

@@ -117,7 +117,8 @@ fn check_regions(replica: &LocalReplica, regions_digest: u64) -> Result<(), GcRe
         return Err(GcRejection::Suspect);
     }
     let heartbeats = replica.cluster.regions.heartbeats.lock();
-    let is_steady = heartbeats.is_steady(clock::monotonic_ms(), replica.config.background.gc_grace_ms);
+    let grace_ms = replica.config.background.gc_grace_ms;
+    let is_steady = heartbeats.is_steady(regions_digest, clock::monotonic_ms(), grace_ms);
     is_steady.then_some(()).ok_or(GcRejection::NotQuiet)
 }
 

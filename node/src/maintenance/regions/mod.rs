@@ -91,7 +91,10 @@ pub(super) async fn run(maintenance: Arc<Maintenance>) {
             let own = regions
                 .settings()
                 .and_then(|settings| current.heartbeat(settings.names.own()));
-            regions.heartbeats.lock().observe(own, clock::monotonic_ms());
+            regions
+                .heartbeats
+                .lock()
+                .observe(own, current.digest(), clock::monotonic_ms());
             // A region's heartbeat reaches every node by gossip, whereas its requests may reach only some.
             for (name, registration) in current.linked() {
                 let before = previous
