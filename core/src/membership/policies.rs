@@ -4,6 +4,7 @@
 //! Gossip always carries the whole set. For each name the larger (version, bytes) wins. A name that is
 //! missing from a set counts as deleted up to that set's *floor*. So a purged policy needs no tombstone, and
 //! a node with an outdated view cannot bring it back. All views converge, whatever the order of messages.
+//! In a region, bucket policies first [merge by setting](super::policy_edits).
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

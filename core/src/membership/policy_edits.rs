@@ -11,10 +11,13 @@
 //! The record applies only to the entry that it repeats. For a policy without a record, as after a change by
 //! an older release, the higher version wins.
 
+use std::collections::BTreeMap;
+
 use super::buckets::tombstone;
 use super::policies::PolicyEntry;
 use super::view::View;
 use crate::bucket::BucketPolicy;
+use crate::mutant;
 use crate::types::digest_u64;
 use crate::wire::{Reader, put_varint};
 
@@ -223,6 +226,30 @@ impl View {
             }
         }
         conflicts
+    }
+
+    /// Merges a peer's policies by setting, where both have recorded their changes. By version alone, a change
+    /// that one member has pulled from another region could undo a later change at another member. Returns the
+    /// names of the entries that have changed.
+    pub(super) fn merge_gossiped_edits(&mut self, remote: &[(String, PolicyEntry)]) -> Vec<String> {
+        mutant!("GossipUndoesPolicyChange", return Vec::new());
+        let remote: BTreeMap<&str, &PolicyEntry> =
+            remote.iter().map(|(name, entry)| (&**name, entry)).collect();
+        let mut changed = Vec::new();
+        for (&name, &record) in &remote {
+            if let Some(bucket) = name.strip_prefix(EDITS_PREFIX)
+                && let Some(&entry) = remote.get(bucket)
+                && self.policy(bucket) != Some(entry)
+                && self.edited_policy(bucket).is_some()
+            {
+                let before = self.policy(bucket).cloned();
+                self.merge_edited_policy(bucket, entry, record);
+                if self.policy(bucket) != before.as_ref() {
+                    changed.extend([name.to_owned(), bucket.to_owned()]);
+                }
+            }
+        }
+        changed
     }
 
     /// Merges another region's policy `entry` of `bucket`, with the `record` of its changes.

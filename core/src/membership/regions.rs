@@ -17,6 +17,7 @@ use super::policies::{PolicyEntry, REGION_PREFIX, is_setting};
 use super::view::View;
 use crate::bucket::BucketPolicy;
 use crate::formats::REGIONS;
+use crate::mutant;
 use crate::regions::{RegionName, RegionStage, Registration, Roster};
 use crate::types::{ClusterId, digest_u64};
 use crate::wire::{put_bytes, put_varint};
@@ -200,6 +201,7 @@ impl View {
         let raised: Vec<(String, PolicyEntry)> = self.bucket_entries().filter_map(raise).collect();
         self.policy_set_mut().merge(raised);
         for (bucket, record) in remote_edits {
+            mutant!("MostEditedPolicyWins", break);
             if let Some(entry) = remote.get(bucket) {
                 self.merge_edited_policy(bucket, entry, record);
             }

@@ -568,8 +568,11 @@ impl View {
     }
 
     fn merge_policies(&mut self, policies: Vec<(String, PolicyEntry)>, changes: &mut ViewChanges) {
+        changes.policies = self.merge_gossiped_edits(&policies);
         let (changed, errors) = self.policies.merge(policies);
-        changes.policies = changed;
+        changes.policies.extend(changed);
+        changes.policies.sort_unstable();
+        changes.policies.dedup();
         changes.rejected.extend(errors.into_iter().map(Into::into));
     }
 

@@ -173,6 +173,23 @@ fn later_change_of_a_setting_wins_and_only_a_concurrent_one_is_a_conflict() {
 }
 
 #[test]
+fn change_that_one_member_has_pulled_does_not_undo_a_later_change_at_another_member() {
+    let [mut eu, mut us] = regions();
+    let mut peer = upgraded(1).for_new_cluster(eu.cluster_id());
+    exchange(&mut peer, &mut eu);
+    for (now_ms, w) in [(10, 3), (20, 1)] {
+        edit(&mut us, now_ms, |policy| policy.w = Some(w));
+    }
+    pull_policies(&mut eu, &us, false);
+    edit(&mut peer, 30, |policy| policy.ttl_ms = None);
+    exchange(&mut peer, &mut eu);
+    assert_eq!(peer.buckets_digest(), eu.buckets_digest());
+    let (policy, conflicts) = converge(&mut us, &mut eu);
+    let policy = policy.unwrap();
+    assert_eq!((policy.w, policy.ttl_ms, conflicts), (Some(1), None, vec![]));
+}
+
+#[test]
 fn deletion_of_a_policy_is_ordered_with_a_change_as_a_whole() {
     for (deleted_ms, rule, conflict) in [(10, Some(Conflict::Lww), "ttl"), (30, None, "deletion")] {
         let [mut eu, mut us] = regions();
