@@ -180,6 +180,7 @@ pub fn start_with(
     let identity = read(store, "identity", meta::IDENTITY, read_identity)?;
     let has_no_ring = identity.is_none() || decoded.as_ref().is_some_and(|view| view.ring().is_none());
     let is_region = has_region_port || decoded.as_ref().is_some_and(|view| view.roster().is_linked());
+    mutant!("RegionKeepsIncarnation", let is_region = false);
     let home = decoded.map(|view| view.me().peer_address.clone());
     let home = home.filter(|home| !home.is_empty() && home != peer_address);
     let last = read_previous_run(store)?;

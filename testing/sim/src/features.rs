@@ -1,6 +1,6 @@
 //! Swarm testing: each seed enables a random subset of all features and faults, so that all combinations occur.
 
-use std::collections::BTreeSet;
+use std::{cmp::Reverse, collections::BTreeSet};
 
 use clap::ValueEnum;
 
@@ -37,6 +37,10 @@ pub enum Feature {
     DeadMembers,
     /// Two to five linked regions.
     Regions,
+    /// Regions are lost and replaced, or restored from snapshots. Implies `regions`.
+    LostRegions,
+    /// Regions change one bucket's policy concurrently, and their partition counts. Implies `regions`.
+    RegionSettings,
     /// Backups, and changes of a conflict rule.
     Maintenance,
     /// An unfinished upgrade, with nodes of the previous release.
@@ -45,6 +49,8 @@ pub enum Feature {
     ReplicaChanges,
     /// A restore into a new cluster, where the histories continue.
     Restore,
+    /// Restores of single buckets into the running cluster. Implies `mixed`.
+    BucketRestore,
     /// Steps of wall clocks.
     WrongClocks,
     /// Wiped disks.
@@ -58,7 +64,11 @@ pub enum Feature {
 }
 
 /// The pairs of features that the product does not allow together.
-const EXCLUSIVE_PAIRS: [(Feature, Feature); 1] = [(Feature::Regions, Feature::Upgrade)];
+const EXCLUSIVE_PAIRS: [(Feature, Feature); 3] = [
+    (Feature::Regions, Feature::Upgrade),
+    (Feature::LostRegions, Feature::Upgrade),
+    (Feature::RegionSettings, Feature::Upgrade),
+];
 /// The number of seeds from which [`covering_seeds`] selects.
 const CANDIDATE_SEEDS: u64 = 2000;
 
@@ -66,7 +76,8 @@ impl Feature {
     /// Returns the per-mille share of the seeds that enable the feature. Slow features are rarer.
     fn per_mille(self) -> u64 {
         match self {
-            Self::Observers | Self::OtherBuckets => 600,
+            // The last two apply only to seeds with regions.
+            Self::Observers | Self::OtherBuckets | Self::LostRegions | Self::RegionSettings => 600,
             Self::Conditional | Self::WriterShards | Self::LongTtls => 400,
             Self::Hedging
             | Self::Mixed
@@ -75,7 +86,12 @@ impl Feature {
             | Self::RarePaths
             | Self::WrongClocks => 300,
             Self::AimedFaults | Self::Churn | Self::Restore | Self::Upgrade | Self::DiskLoss => 200,
-            Self::DeadMembers | Self::Regions | Self::ReplicaChanges | Self::LargeSets | Self::Limits => 120,
+            Self::BucketRestore
+            | Self::DeadMembers
+            | Self::Regions
+            | Self::ReplicaChanges
+            | Self::LargeSets
+            | Self::Limits => 120,
             Self::ExpiredReceipts => 50,
         }
     }
@@ -95,6 +111,9 @@ impl Feature {
             Self::Churn => knobs.ring_changes > 0,
             Self::DeadMembers => knobs.dead > 0,
             Self::Regions => knobs.regions.is_some(),
+            Self::LostRegions => knobs.regions.is_some_and(|regions| regions.loses_regions),
+            Self::RegionSettings => knobs.regions.is_some_and(|regions| regions.changes_settings),
+            Self::BucketRestore => knobs.restores_buckets,
             Self::Maintenance => knobs.maintenance,
             Self::Upgrade => knobs.upgrade,
             Self::ReplicaChanges => knobs.changes_replicas,
@@ -131,7 +150,9 @@ impl Knobs {
         (knobs.long_ttls, knobs.large_sets) = (has(Feature::LongTtls), has(Feature::LargeSets));
         knobs.outlasts_receipts = has(Feature::ExpiredReceipts);
         knobs.aims_faults = has(Feature::AimedFaults);
+        knobs.restores_buckets = has(Feature::BucketRestore);
         if has(Feature::Mixed)
+            || knobs.restores_buckets
             || knobs.aims_faults
             || knobs.long_ttls
             || knobs.large_sets
@@ -164,8 +185,14 @@ impl Knobs {
             // Majorities of N and of N - 1 replicas overlap, so the guarantees hold throughout.
             (knobs.changes_replicas, knobs.r, knobs.w) = (true, knobs.n / 2 + 1, knobs.n / 2 + 1);
         }
-        if has(Feature::Regions) && !forced.contains(&Feature::Upgrade) {
+        let forces_regions =
+            forced.contains(&Feature::LostRegions) || forced.contains(&Feature::RegionSettings);
+        if (has(Feature::Regions) || forces_regions) && !forced.contains(&Feature::Upgrade) {
             knobs = knobs.with_regions();
+        }
+        if let Some(regions) = &mut knobs.regions {
+            regions.loses_regions = has(Feature::LostRegions);
+            regions.changes_settings = has(Feature::RegionSettings);
         }
         if has(Feature::Restore) {
             knobs.restore_after_ms = Some(rng.between(knobs.safety_ms / 3, 2 * knobs.safety_ms / 3));
@@ -203,8 +230,10 @@ impl Coverage {
 }
 
 /// Returns a few seeds that together enable every possible pair of features, as far as the first seeds do.
+/// Prefers small clusters, and omits seeds with more than two regions, which cost several times as much.
 pub fn covering_seeds() -> Vec<u64> {
-    let candidates: Vec<Knobs> = (1..=CANDIDATE_SEEDS).map(Knobs::from_seed).collect();
+    let candidates = (1..=CANDIDATE_SEEDS).map(Knobs::from_seed);
+    let candidates: Vec<Knobs> = candidates.filter(|knobs| knobs.region_count() <= 2).collect();
     let (mut seeds, mut coverage) = (Vec::new(), Coverage::default());
     loop {
         let gain = |knobs: &&Knobs| {
@@ -212,7 +241,10 @@ pub fn covering_seeds() -> Vec<u64> {
                 .filter(|pair| !coverage.0.contains(pair))
                 .count()
         };
-        let Some(best) = candidates.iter().max_by_key(gain).filter(|best| gain(best) > 0) else {
+        let best = candidates
+            .iter()
+            .max_by_key(|knobs| (gain(knobs), Reverse(knobs.nodes)));
+        let Some(best) = best.filter(|best| gain(best) > 0) else {
             return seeds;
         };
         seeds.push(best.seed);

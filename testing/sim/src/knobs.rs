@@ -139,6 +139,8 @@ pub struct Knobs {
     /// The time in the plan at which the cluster is backed up and destroyed. The backup is restored into a new
     /// cluster, where the plan and all histories continue.
     pub restore_after_ms: Option<u64>,
+    /// An administrator restores single buckets while the clients run.
+    pub restores_buckets: bool,
     /// The only node whose clock is stepped. `None` allows all.
     pub wrong_clock: Option<NodeIx>,
     /// Number of shards of each node's storage writer.
@@ -352,6 +354,7 @@ impl Knobs {
             changes_replicas: false,
             limits_buckets: false,
             restore_after_ms: None,
+            restores_buckets: false,
             wrong_clock: None,
             writer_shards: 1,
             leave_s: 0,

@@ -100,6 +100,12 @@ impl KeyLedger {
         holders.fold(0, |set, (node, _)| set | 1 << node)
     }
 
+    /// Replaces the dots that a node has ever stored in a record, and ever synced.
+    pub fn reset_node(&mut self, node: NodeIx, stored: Seen, synced: Seen) {
+        self.stored.insert(node, stored);
+        self.synced.insert(node, synced);
+    }
+
     /// Returns the dots that all of `nodes` have synced.
     pub fn synced_by_all(&self, nodes: &[NodeIx]) -> Seen {
         let synced_by = |node| self.synced.get(node).cloned().unwrap_or_default();

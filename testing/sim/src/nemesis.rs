@@ -153,6 +153,15 @@ pub enum Fault {
     Unlist(RegionIx, u64),
     /// All disks of the region are rolled back by at least this many milliseconds.
     RollBackRegion(RegionIx, u64, u64),
+    /// The region is destroyed, and a new cluster takes its name. With the flag, an administrator first
+    /// declares the region lost.
+    ReplaceRegion(RegionIx, bool),
+    /// All volumes of the region are snapshotted at once, and restored this many milliseconds later. With the
+    /// flag, the nodes stop for the snapshot.
+    RestoreRegionSnapshot(RegionIx, bool, u64),
+    /// An administrator changes a bucket's TTL (`true`) or its read repair (`false`) at the node.
+    EditPolicy(NodeIx, bool),
+    DoublePartitions(RegionIx),
     /// A client in the region puts keys of the `siblings` bucket in order, without contexts, at this rate per
     /// second. The last field is the number of keys.
     PutKeys(RegionIx, u64, usize),
@@ -255,10 +264,16 @@ pub fn plan(knobs: &Knobs) -> FaultPlan {
     if knobs.limits_buckets {
         plan.extend(limits_plan(knobs));
     }
-    if knobs.regions.is_some() {
+    if let Some(regions) = knobs.regions {
         // The oracle cannot assign a foreign node to a region.
         plan.retain(|(_, fault)| !matches!(fault, Fault::ForeignNode(..)));
         plan.extend(region_plan(knobs));
+        if regions.loses_regions {
+            plan.extend(region_loss_plan(knobs));
+        }
+        if regions.changes_settings {
+            plan.extend(region_settings_plan(knobs));
+        }
     }
     plan.sort_by_key(|(at_ms, _)| *at_ms);
     plan
@@ -288,6 +303,57 @@ fn region_plan(knobs: &Knobs) -> FaultPlan {
         (rng.below(knobs.safety_ms), fault)
     };
     (0..knobs.safety_ms / 4000).map(random_fault).collect()
+}
+
+/// Generates two losses or rollbacks of regions. In half of the seeds with more than two regions, one region
+/// is down throughout, and so misses both.
+fn region_loss_plan(knobs: &Knobs) -> FaultPlan {
+    let mut rng = Rng::new(knobs.seed, "lost regions");
+    let (count, mut plan) = (knobs.region_count(), FaultPlan::new());
+    let mut regions: Vec<RegionIx> = (0..count).collect();
+    let mut at_ms = rng.between(1000, knobs.safety_ms / 3);
+    if count > 2 && rng.coin() {
+        let absent = regions.swap_remove(rng.index(count));
+        plan.push((at_ms, Fault::RegionOutage(absent, knobs.safety_ms)));
+    }
+    let replaces_per_mille = [0, 500, 1000][rng.index(3)];
+    for _ in 0..2 {
+        at_ms += rng.between(100, 1000);
+        let region = regions[rng.index(regions.len())];
+        if rng.per_mille(replaces_per_mille) {
+            plan.push((at_ms, Fault::ReplaceRegion(region, rng.coin())));
+        } else if rng.coin() {
+            plan.push((
+                at_ms,
+                Fault::RestoreRegionSnapshot(region, rng.coin(), rng.between(100, 600)),
+            ));
+        } else {
+            // Heartbeats stop during an outage, so that an older snapshot is tolerated.
+            let age_ms = rng.between(500, 3000);
+            plan.push((
+                at_ms,
+                Fault::CutRegionPair(region, age_ms + rng.between(2500, 5000)),
+            ));
+            plan.push((at_ms, Fault::RestoreRegionSnapshot(region, rng.coin(), age_ms)));
+        }
+    }
+    plan
+}
+
+/// Generates changes of one bucket's policy at random nodes, and sometimes doubles a region's partitions.
+fn region_settings_plan(knobs: &Knobs) -> FaultPlan {
+    let mut rng = Rng::new(knobs.seed, "region settings");
+    let (cut_at_ms, cut_ms) = (rng.below(knobs.safety_ms), rng.between(500, 4000));
+    let mut plan = vec![(cut_at_ms, Fault::CutRegions(cut_ms))];
+    for _ in 0..8 {
+        let edit = Fault::EditPolicy(rng.index(knobs.nodes), rng.coin());
+        plan.push((cut_at_ms + rng.below(cut_ms + 1000), edit));
+    }
+    if rng.per_mille(300) {
+        let doubling = Fault::DoublePartitions(rng.index(knobs.region_count()));
+        plan.push((rng.below(knobs.safety_ms), doubling));
+    }
+    plan
 }
 
 /// Generates backups and changes of a conflict rule.

@@ -40,6 +40,10 @@ pub struct RegionKnobs {
     /// The first cluster runs alone for this long before it gets a region list, so the other regions copy
     /// the database during the faults. `None` links the regions before the clients start.
     pub link_after_ms: Option<u64>,
+    /// Adds lost regions and their replacement to the plan, or restores of a region's volumes from snapshots.
+    pub loses_regions: bool,
+    /// Adds changes of one bucket's policy in different regions to the plan, and of a region's partition count.
+    pub changes_settings: bool,
 }
 
 impl Default for RegionKnobs {
@@ -52,6 +56,8 @@ impl Default for RegionKnobs {
             remote_per_mille: 300,
             removal_ms: dynamo_node::Config::default().regions.removal_ms,
             link_after_ms: None,
+            loses_regions: false,
+            changes_settings: false,
         }
     }
 }
@@ -80,6 +86,8 @@ impl Knobs {
         let is_small = usize::from(count > 3);
         let members = (self.nodes - self.spare_nodes).min(self.n.max(3) as usize + 1 - is_small);
         let spare_nodes = self.spare_nodes.min(2 - is_small);
+        // A node's handshakes with each region dominate the cost, and their rate follows the grace period.
+        let grace_ms_min = GRACE_MS_MIN + 2000 * (count as u64 - 2);
         let knobs = Self {
             regions: Some(RegionKnobs {
                 count,
@@ -101,7 +109,7 @@ impl Knobs {
             safety_ms: self.safety_ms.max(12_000),
             // Anti-entropy between regions runs at a tenth of this rate.
             exchange_interval_ms: self.exchange_interval_ms.min(2000),
-            grace_ms: self.grace_ms.max(GRACE_MS_MIN),
+            grace_ms: self.grace_ms.max(grace_ms_min),
             // A new region copies the database by anti-entropy.
             anti_entropy: true,
             // Regions can be linked only after the upgrade is finished.
@@ -117,7 +125,7 @@ impl Knobs {
                 delete: 6,
                 ..knobs.mix
             },
-            grace_ms: GRACE_MS_MIN,
+            grace_ms: grace_ms_min,
             fault_gap_ms: 3 * knobs.fault_gap_ms,
             safety_ms: knobs.safety_ms.max(20_000),
             ..knobs

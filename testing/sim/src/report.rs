@@ -9,7 +9,7 @@ use crate::{NodeIx, RegionIx};
 /// An invariant violation.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Violation {
-    /// `I1` to `I39`, `panic`, or `start` if a node or the cluster failed to start.
+    /// `I1` to `I43`, `panic`, or `start` if a node or the cluster failed to start.
     pub invariant: String,
     pub at_ms: u64,
     pub message: String,
@@ -37,6 +37,8 @@ pub struct Stats {
     /// Watches that reached `Ready`, and the `Changed` events of all watches.
     pub watches: u64,
     pub watch_events: u64,
+    /// Expired values that watches reported.
+    pub watched_expiries: u64,
     /// Nodes that a rolling outage has taken down and restored.
     pub rolling_outages: u64,
     /// Writes rejected for too many siblings. `sibling_limit_keys` is a bit set of their keys.
@@ -108,6 +110,15 @@ pub struct Stats {
     pub leases_granted: u64,
     /// Records that were restored into a new cluster.
     pub restored_records: u64,
+    /// Keys for which the restore of one bucket got a definite result.
+    pub bucket_keys_restored: u64,
+    /// Lost regions whose successor has joined, and their writes that other regions had.
+    pub regions_replaced: u64,
+    pub writes_of_lost_regions: u64,
+    /// Regions whose volumes were restored from a recent snapshot.
+    pub regions_rolled_back: u64,
+    /// Checks that the last change of a bucket's policy holds in all regions.
+    pub policy_changes_checked: u64,
     /// Acknowledged writes whose context came from a get in another region.
     pub cross_region_writes: u64,
     /// The share of `garbage_collected` of each region, without conditionally written keys.

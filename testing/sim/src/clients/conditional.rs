@@ -105,6 +105,12 @@ impl ConditionalClient {
         }
     }
 
+    /// Creates the key if it has no value. Returns `None` without a definite result.
+    pub async fn create(mut self, key: KeyIx) -> Option<()> {
+        self.key = key;
+        self.write(Condition::default()).await.map(drop)
+    }
+
     /// Obtains a condition, and sends writes that each build on the previous result.
     async fn visit_key(&mut self) -> Option<()> {
         let mut condition = match self.rng.index(8) {
@@ -171,7 +177,7 @@ impl ConditionalClient {
             } else {
                 self.send(call).await
             };
-            if !is_guaranteed(&mut self.world.oracle()) {
+            if !is_guaranteed(&mut self.world.oracle(), self.key) {
                 return None;
             }
             match reply {
@@ -254,7 +260,7 @@ impl ConditionalClient {
     }
 
     fn record_read(&self, began: Tick, response: GetResponse) -> Option<Condition> {
-        is_guaranteed(&mut self.world.oracle()).then_some(())?;
+        is_guaranteed(&mut self.world.oracle(), self.key).then_some(())?;
         let (value, token) = (
             self.parse_value(&response)?,
             fencing_token(response.info.as_ref()),
@@ -281,7 +287,7 @@ impl ConditionalClient {
             _ => None,
         };
         let number = number.filter(|number| (*number as usize) < oracle.register(key).writes.len());
-        if number.is_none() && is_guaranteed(oracle) {
+        if number.is_none() && is_guaranteed(oracle, key) {
             oracle.report_violation("I27", format!("key {key} has the values {:?}", response.versions));
         }
         number.map(Some)

@@ -9,10 +9,14 @@ use super::http::HttpRequest;
 use crate::host;
 use crate::invariants::conditional::{is_guaranteed, is_upgrade_finished};
 use crate::invariants::leases::{self, Grant, LEASE_TTL_MS};
+use crate::keys::KeyIx;
 use crate::rng::Rng;
 use crate::world::{RunPhase, World};
 
+pub const BUCKET: &str = "leases";
 pub const CLIENT_COUNT: usize = 2;
+/// A key of region 0, whose primaries and guarantees stand for those of the leases.
+const PROXY_KEY: KeyIx = 0;
 const LEASE_COUNT: usize = 3;
 const THINK_MS: u64 = 200;
 
@@ -60,12 +64,12 @@ impl LeaseClient {
     async fn acquire(&mut self, lease: usize) -> bool {
         let request = HttpRequest {
             method: "PUT",
-            target: format!("/v1/leases/{lease}?ttl={}s", LEASE_TTL_MS / 1000),
+            target: format!("/v1/{BUCKET}/{lease}?ttl={}s", LEASE_TTL_MS / 1000),
             headers: vec![("if-none-match", "*".to_owned())],
             body: self.rng.bits().to_string(),
         };
         let (began_ms, is_checked) = (host::now_ms(), is_upgrade_finished(&self.world.oracle()));
-        let node = choose_node(&self.world, &mut self.rng, 0, 0);
+        let node = choose_node(&self.world, &mut self.rng, 0, PROXY_KEY);
         let Some(response) = request.send(node).await.filter(|response| response.status == 204) else {
             return false;
         };
@@ -78,7 +82,7 @@ impl LeaseClient {
         };
         tracing::debug!("n{node} grants {grant:?}");
         let oracle = &mut self.world.oracle();
-        if is_checked && is_guaranteed(oracle) {
+        if is_checked && is_guaranteed(oracle, PROXY_KEY) {
             leases::on_grant(oracle, grant);
         }
         true

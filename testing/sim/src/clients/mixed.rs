@@ -96,6 +96,18 @@ impl MixedClient {
         }
     }
 
+    /// Adds an item to the key, but without `replaces` only if the key has no value. Returns `None` without a
+    /// definite result.
+    pub async fn restore(mut self, key: KeyIx, replaces: bool) -> Option<()> {
+        self.key = key;
+        let precondition = if replaces {
+            Precondition::None
+        } else {
+            Precondition::Absent
+        };
+        self.write(ItemChange::Add, precondition).await.map(drop)
+    }
+
     /// I37: a write that is repeated after the retry window is a new write. Needs a healthy cluster.
     pub async fn repeat_after_retry_window(self) {
         let region = self.world.oracle().home_region(0);

@@ -62,7 +62,7 @@ pub fn parse_write_number(bytes: &[u8]) -> Option<u32> {
 fn decode_context(oracle: &Oracle, key: KeyIx, context: &Bytes) -> Seen {
     let hash = oracle.keys.get(key).storage_key.hash();
     without_folds(
-        &Context::decode(context, oracle.cluster_id(0), hash)
+        &Context::decode(context, oracle.database_id(), hash)
             .unwrap_or_default()
             .seen,
     )
@@ -185,14 +185,14 @@ impl SimulatedClient {
     fn choose_region(&mut self) -> RegionIx {
         let knobs = &self.world.knobs;
         let home = self.client_index % knobs.region_count();
-        if knobs
+        let is_remote = knobs
             .regions
-            .is_some_and(|regions| self.rng.per_mille(regions.remote_per_mille))
-        {
-            knobs.next_region(home)
-        } else {
-            home
+            .is_some_and(|regions| self.rng.per_mille(regions.remote_per_mille));
+        let region = if is_remote { knobs.next_region(home) } else { home };
+        if self.world.oracle().lost_region == Some(region) {
+            return knobs.next_region(region);
         }
+        region
     }
 
     /// Writes in `region` with the context of the preceding get, which may have gone to another region.
@@ -510,6 +510,8 @@ impl SimulatedClient {
     /// Sends a request to a random node, usually a primary.
     async fn send(&mut self, request: Request) -> Option<Response> {
         let (world, key) = (&self.world, self.key);
+        // The region's successor has no bucket policies yet.
+        (world.oracle().lost_region != Some(self.region)).then_some(())?;
         let node = choose_node(world, &mut self.rng, self.region, key);
         let (timeout_ms, wait_ms) = (world.knobs.timeout_ms, response_wait_ms(&world.knobs));
         // If the node was powered off, the stream may still be waiting for a SYN retransmission.

@@ -21,6 +21,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::{decode_context, parse_write_number};
 use crate::host::net;
+use crate::invariants::expiry::{self, ExpiringValues};
 use crate::invariants::observers::{self, GuaranteedWrites, LiveKeys, PermanentValues};
 use crate::keys::{KeyIx, KeyModel};
 use crate::oracle::computer;
@@ -212,7 +213,7 @@ impl Observer {
         let result = timeout(WATCH_IDLE_TIMEOUT, connect(node).watch(request)).await;
         let mut events = result.ok()?.ok()?.into_inner();
         let (mut live, mut delivered) = (LiveKeys::new(), BTreeMap::<KeyIx, Seen>::new());
-        let (mut shown, mut is_ready) = (BTreeMap::new(), false);
+        let (mut shown, mut expiring, mut is_ready) = (BTreeMap::new(), ExpiringValues::default(), false);
         loop {
             let violation = match timeout(WATCH_IDLE_TIMEOUT, events.message())
                 .await
@@ -220,7 +221,13 @@ impl Observer {
                 .ok()??
                 .event?
             {
-                Event::Alive(_) => continue,
+                Event::Alive(_) => {
+                    // A node that has reached no peer since its start does not know the cluster's time.
+                    if is_ready && self.world.knobs.r > 1 && self.world.has_run_since(node, began_ms) {
+                        self.report_wrong_expiry(node, expiring.find_late());
+                    }
+                    continue;
+                }
                 Event::Changed(Changed {
                     key, found: response, ..
                 }) => {
@@ -232,8 +239,11 @@ impl Observer {
                         .filter_map(|version| parse_write_number(&version.value));
                     let (writes, delivered) = (writes.collect(), delivered.entry(key).or_default());
                     tracing::debug!("a watch at n{node} shows key {key}: {writes:?}");
+                    let expiries_ms = expiring.on_change(key, &context, &response);
+                    self.report_wrong_expiry(node, expiry::find_early(key, &expiries_ms));
                     let oracle = &mut self.world.oracle();
                     oracle.stats.watch_events += 1;
+                    oracle.stats.watched_expiries += expiries_ms.len() as u64;
                     let violation = observers::check_order(oracle, self.region, key, &writes, delivered);
                     delivered.union(&context);
                     if response.versions.is_empty() && response.typed.is_none() {
@@ -260,6 +270,14 @@ impl Observer {
             if is_ready {
                 view?.replace(Some(shown.clone()));
             }
+        }
+    }
+
+    /// I43: a watch reports an expiry on time.
+    fn report_wrong_expiry(&self, node: NodeIx, violation: Option<String>) {
+        let oracle = &mut self.world.oracle();
+        if let Some(message) = violation.filter(|_| expiry::is_guaranteed(oracle, node)) {
+            oracle.report_violation("I43", format!("a watch at n{node}: {message}"));
         }
     }
 

@@ -246,6 +246,14 @@ pub fn clock_skew_ms(computer: ComputerIx) -> i64 {
     with_scheduler(|scheduler| scheduler.computers[computer].skew_ms)
 }
 
+/// Returns true if a computer's clocks have been neither stepped nor given a rate.
+pub fn has_exact_clock(computer: ComputerIx) -> bool {
+    with_scheduler(|scheduler| {
+        let state = &scheduler.computers[computer];
+        state.skew_ms == 0 && state.rate.is_none()
+    })
+}
+
 /// Sets the rate of a computer's clocks, in millionths, from its next start.
 pub fn set_clock_rate(computer: ComputerIx, rate: u64) {
     with_scheduler(|scheduler| scheduler.computers[computer].rate = Some(rate));

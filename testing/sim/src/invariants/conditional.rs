@@ -18,11 +18,13 @@ pub fn is_upgrade_finished(oracle: &Oracle) -> bool {
     nodes.all(|node| node.view.as_ref().is_some_and(is_finished))
 }
 
-/// Returns true if the guarantees apply to a response that arrives now. They end permanently once a node may
-/// have voted from a rolled-back store.
-pub fn is_guaranteed(oracle: &mut Oracle) -> bool {
-    oracle.are_registers_void |= oracle.may_have_read_stale_store();
-    !oracle.are_registers_void
+/// Returns true if the guarantees apply to a response for `key` that arrives now. They end permanently once a
+/// node may have voted from a rolled-back store, or the key's region is lost or rolled back.
+pub fn is_guaranteed(oracle: &mut Oracle, key: KeyIx) -> bool {
+    if oracle.may_have_read_stale_store() {
+        oracle.end_all_histories();
+    }
+    !oracle.ended_histories.contains(&key)
 }
 
 /// Checks I27 to I29 on the histories so far.
@@ -36,7 +38,9 @@ pub fn check_histories(oracle: &mut Oracle) {
 
 /// Checks I33 to I36 on the histories of the mixed keys. Call this when no client is running.
 pub fn check_mixed_histories(oracle: &mut Oracle) {
-    let violation = oracle.mixed.iter().find_map(|(key, history)| {
+    let histories = oracle.mixed.iter();
+    let mut histories = histories.filter(|(key, _)| !oracle.ended_histories.contains(key));
+    let violation = histories.find_map(|(key, history)| {
         let conditions = mixed::Conditions {
             conflict: oracle.keys.get(*key).conflict,
             has_fresh_reads: oracle.knobs.has_overlapping_quorums(),
@@ -45,7 +49,7 @@ pub fn check_mixed_histories(oracle: &mut Oracle) {
     });
     let may_have_expired = oracle.knobs.long_ttls && oracle.majority_skew_ms > LONG_TTL_MS / 4;
     if let Some((key, (invariant, message))) =
-        violation.filter(|_| !may_have_expired && is_guaranteed(oracle))
+        violation.filter(|(key, _)| !may_have_expired && is_guaranteed(oracle, *key))
     {
         let conflict = oracle.keys.get(key).conflict;
         oracle.report_violation(invariant, format!("key {key} ({conflict:?}): {message}"));

@@ -1,4 +1,4 @@
-//! The invariants I1 to I37, listed in `docs/simulation.md`. Each submodule has the checks for one kind of
+//! The invariants I1 to I43, listed in `docs/simulation.md`. Each submodule has the checks for one kind of
 //! event, and each check names its invariant.
 //!
 //! Some invariants are checked elsewhere. I14 (determinism) is a test, and the host also aborts a run that
@@ -14,11 +14,13 @@ use crate::oracle::Oracle;
 pub mod backups;
 pub mod conditional;
 pub mod dots;
+pub mod expiry;
 pub mod final_state;
 pub mod leases;
 pub mod linearizability;
 pub mod mixed;
 pub mod observers;
+pub mod policies;
 pub mod records;
 pub mod regions;
 pub mod responses;

@@ -12,6 +12,9 @@ use crate::regions::REGION_NAMES;
 /// persists. Returns `None` in a run without regions.
 pub fn find_non_convergence(oracle: &Oracle) -> Option<(&'static str, String)> {
     oracle.knobs.regions?;
+    if oracle.rejected_region.is_none() && !oracle.have_equal_policies() {
+        return Some(("I42", "the bucket policies differ".to_owned()));
+    }
     let difference = oracle.keys.all().find_map(|key| find_difference(oracle, key));
     difference.map(|message| ("I31", message)).or_else(|| {
         let tombstone = oracle.keys.all().find_map(|key| find_tombstone(oracle, key));

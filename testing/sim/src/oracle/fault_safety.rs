@@ -27,6 +27,7 @@ impl Oracle {
         let unrecovered = self.count_unrecovered_except(victim);
         let none_dead = self.cluster_nodes(victim).all(|node| !self.nodes[node].is_dead);
         unrecovered <= self.knobs.w.saturating_sub(2) as usize
+            && !self.is_being_replaced(victim)
             && (unrecovered == 0 || none_dead)
             && self.can_lose_votes(victim)
             && !self.nodes.iter().any(super::ObservedNode::has_corruption)
@@ -38,6 +39,7 @@ impl Oracle {
     pub fn can_declare_dead(&self, victim: NodeIx) -> bool {
         self.is_ring_member(victim)
             && !self.nodes[victim].is_dead
+            && !self.is_being_replaced(victim)
             && self.other_live_nodes(victim).count() >= self.knobs.n as usize
             && self
                 .other_live_nodes(victim)
@@ -162,6 +164,10 @@ impl Oracle {
         let lowest_n = self.knobs.n - u32::from(self.knobs.changes_replicas);
         !(self.knobs.has_conditional_writes() || self.knobs.changes_replicas)
             || self.cluster_nodes(victim).filter(has_lost_data).count() <= lowest_n as usize / 2
+    }
+
+    fn is_being_replaced(&self, victim: NodeIx) -> bool {
+        self.lost_region == Some(self.knobs.region_of(victim))
     }
 
     /// Returns the nodes of the victim's cluster, including the victim.

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::Oracle;
-use crate::host;
 use crate::keys::KeyIx;
 use crate::regions::REGIONS_MAX;
 use crate::report::{LagSummary, percentile};
+use crate::{RegionIx, host};
 
 #[derive(Default)]
 pub struct LagMeter {
@@ -16,9 +16,20 @@ pub struct LagMeter {
     /// For each region, the other regions' writes that no watermark has covered, with their acknowledgement
     /// times.
     pub unchecked: [Vec<(u32, u64)>; REGIONS_MAX],
+    /// The writes that watermarks cover, whether checked or not.
+    acknowledged: Vec<u32>,
 }
 
 impl LagMeter {
+    /// Makes the region's watermarks from now on responsible for all earlier writes.
+    pub(super) fn recheck_all(&mut self, region: RegionIx) {
+        self.unchecked[region] = self
+            .acknowledged
+            .iter()
+            .map(|number| (*number, host::now_ms()))
+            .collect();
+    }
+
     pub fn summary(&self) -> LagSummary {
         let mut lags_ms = self.lags_ms.clone();
         lags_ms.sort_unstable();
@@ -44,6 +55,9 @@ impl Oracle {
                 .push((number, host::now_ms()));
             self.measure_lag(key);
             let source = self.ledger.write(number).region;
+            self.lag
+                .acknowledged
+                .extend((w >= self.knobs.w).then_some(number));
             for region in
                 (0..self.knobs.region_count()).filter(|region| *region != source && w >= self.knobs.w)
             {

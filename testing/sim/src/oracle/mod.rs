@@ -26,7 +26,7 @@ use dynamo_storage::{
 use crate::{
     Knobs, NodeIx, RegionIx,
     host::{self, ComputerIx, disk::StoreObserver, node::Volume},
-    invariants::{self, conditional, dots, leases::Grant, records, rings},
+    invariants::{self, conditional, dots, leases::Grant, policies::TtlChange, records, rings},
     keys::{KeyIx, KeyModel, SimulatedKeys},
     ledger::WriteLedger,
     mixed_history::MixedHistory,
@@ -38,6 +38,7 @@ use crate::{
 pub mod disks;
 pub mod fault_safety;
 pub mod lag;
+pub mod regions;
 
 /// Maximum number of violations that a run reports.
 const VIOLATIONS_MAX: usize = 5;
@@ -86,8 +87,15 @@ pub struct Oracle {
     pub majority_skew_ms: u64,
     /// The number of times that the database was restored into a new cluster.
     pub restore_count: u8,
-    /// A fault that the guarantees of conditional writes exclude has occurred, so the histories have ended.
-    pub are_registers_void: bool,
+    /// For each region, the number of new clusters that have replaced it since the last restore.
+    pub replacements: [u8; REGIONS_MAX],
+    /// The keys whose histories have ended, after a fault that the guarantees of conditional writes exclude.
+    pub ended_histories: BTreeSet<KeyIx>,
+    pub ttl_changes: Vec<TtlChange>,
+    /// A policy was changed in a region with a wrong clock, which can reorder the changes.
+    pub has_inexact_policy_times: bool,
+    /// A region that was destroyed, until its successor is bootstrapped.
+    pub lost_region: Option<RegionIx>,
     /// The nodes of all regions, followed by copies and nodes of other clusters.
     pub nodes: Vec<ObservedNode>,
     /// Nodes of another cluster.
@@ -147,7 +155,11 @@ impl Oracle {
             grants: Vec::new(),
             majority_skew_ms: 0,
             restore_count: 0,
-            are_registers_void: false,
+            replacements: Default::default(),
+            ended_histories: BTreeSet::new(),
+            ttl_changes: Vec::new(),
+            has_inexact_policy_times: false,
+            lost_region: None,
             replicas: knobs.n,
             replicas_max: knobs.n,
             knobs,
@@ -188,9 +200,20 @@ impl Oracle {
         self.mixed.entry(key).or_default()
     }
 
-    /// Returns the ID of a region's cluster. Contexts are bound to the ID of region 0 in all regions.
+    pub fn end_all_histories(&mut self) {
+        self.ended_histories.extend(self.keys.all());
+    }
+
+    /// Returns the ID of the first cluster of region 0, to which the contexts of all regions are bound.
+    pub fn database_id(&self) -> ClusterId {
+        ClusterId([7 + 16 * self.restore_count; 16])
+    }
+
+    /// Returns the ID of a region's current cluster.
     pub fn cluster_id(&self, region: RegionIx) -> ClusterId {
-        ClusterId([7 + region as u8 + 16 * self.restore_count; 16])
+        let mut id = self.database_id().0.map(|byte| byte + region as u8);
+        id[0] ^= self.replacements[region];
+        ClusterId(id)
     }
 
     /// Returns the region that receives a key's conditional writes, which are linearizable only within a

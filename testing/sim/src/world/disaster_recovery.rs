@@ -11,15 +11,15 @@ use dynamo_storage::memory::MemoryStore;
 
 use super::{World, backups::RETRY_MS, restores::SimulatedMembers};
 use crate::{
-    host,
+    RegionIx, host,
     invariants::backups,
-    oracle::{ObservedNode, computer},
+    oracle::{ObservedNode, ObservedRings, computer},
 };
 
 /// Time within which a healthy cluster must be backed up or restored.
 const TIMEOUT_MS: u64 = 60_000;
-/// Longer than any request of the administrator to the old cluster.
-const DOWNTIME_MS: u64 = 3500;
+/// Longer than any request to the old cluster.
+pub(super) const DOWNTIME_MS: u64 = 3500;
 const RESTORE_ID: u64 = 1;
 
 impl World {
@@ -71,9 +71,17 @@ impl World {
         Ok(backup)
     }
 
-    /// Kills all nodes, erases their disks, and holds them down. The computers keep their clocks.
     async fn destroy_clusters(&self) {
-        for node in 0..self.knobs.nodes {
+        (0..self.knobs.region_count()).for_each(|region| self.erase_region(region));
+        host::sleep(DOWNTIME_MS).await;
+        let mut oracle = self.oracle();
+        oracle.replacements = Default::default();
+        oracle.restore_count += 1;
+    }
+
+    /// Kills the region's nodes, erases their disks, and holds them down. The computers keep their clocks.
+    pub(super) fn erase_region(&self, region: RegionIx) {
+        for node in self.knobs.nodes_of(region) {
             let volume = self.volume(node);
             self.process(node).held_down = true;
             self.process(node).snapshots.clear();
@@ -84,10 +92,7 @@ impl World {
             self.oracle().nodes[node] = ObservedNode::new(volume);
             self.oracle().ledger.set_lost(node, false);
         }
-        host::sleep(DOWNTIME_MS).await;
-        let mut oracle = self.oracle();
-        oracle.rings = Default::default();
-        oracle.restore_count += 1;
+        self.oracle().rings[region] = ObservedRings::default();
     }
 
     async fn restore_records(

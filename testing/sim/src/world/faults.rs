@@ -169,6 +169,12 @@ impl World {
             }
             Fault::Unlist(region, ms) => self.unlist_other_region(region, ms).await,
             Fault::RollBackRegion(region, back_ms, ms) => self.roll_back_region(region, back_ms, ms).await,
+            Fault::ReplaceRegion(region, unlinks) => Box::pin(self.replace_region(region, unlinks)).await,
+            Fault::RestoreRegionSnapshot(region, is_cold, age_ms) => {
+                self.restore_region_snapshot(region, is_cold, age_ms).await;
+            }
+            Fault::EditPolicy(node, changes_ttl) => drop(self.edit_policy(node, changes_ttl).await),
+            Fault::DoublePartitions(region) => self.double_partitions(region).await,
             Fault::PutKeys(region, per_s, count) => self.put_keys(region, per_s, count).await,
             Fault::DeleteKeys(read_region, write_region) => self.delete_keys(read_region, write_region).await,
             Fault::LinkStatus(region) => self.record_link_state(region).await,
@@ -235,9 +241,7 @@ impl World {
     pub(super) async fn restart_after(self: &Rc<Self>, node: NodeIx, ms: u64) {
         self.wait_unless_healed(ms).await;
         self.process(node).held_down = false;
-        if !host::is_running(computer(node)) {
-            self.start(node);
-        }
+        self.start(node);
     }
 
     fn pause(&self, node: NodeIx, ms: u64) {

@@ -23,6 +23,8 @@ pub(super) enum TargetMembers {
     Random(u64),
     /// The members in the bit set.
     Exactly(u32),
+    /// The current members, with twice as many partitions.
+    DoubledPartitions,
 }
 
 impl World {
@@ -117,6 +119,15 @@ fn commit_request(oracle: &Oracle, node: NodeIx, target_members: TargetMembers) 
         TargetMembers::Random(random) => {
             random_target(oracle, region, transition.base(), &mut Rng::new(random, "target"))
         }
+        TargetMembers::DoubledPartitions => RingTarget {
+            members: members_of(transition.base())
+                .into_iter()
+                .filter(|node| !oracle.nodes[*node].is_dead)
+                .map(|node| target_member(oracle, node))
+                .collect(),
+            partitions: PARTITIONS_MAX.min(2 * transition.base().partitions()),
+            ..RingTarget::default()
+        },
         TargetMembers::Exactly(bits) => RingTarget {
             members: oracle
                 .knobs
@@ -184,8 +195,7 @@ fn random_target(oracle: &Oracle, region: RegionIx, base: &Ring, rng: &mut Rng) 
     {
         new.replaces = removed.id.to_string();
     }
-    // Regions with different partition counts do not converge.
-    let doubles = kind == 10 && base.partitions() < PARTITIONS_MAX && oracle.knobs.regions.is_none();
+    let doubles = kind == 10 && base.partitions() < PARTITIONS_MAX;
     RingTarget {
         members,
         dead: Vec::new(),

@@ -26,12 +26,15 @@ use crate::{
 
 mod admin;
 mod backups;
+mod bucket_restore;
 mod disaster_recovery;
 mod faults;
 mod limits;
+mod lost_regions;
 mod members;
 mod phases;
 mod quiet;
+mod region_settings;
 mod regions;
 mod releases;
 mod restores;
@@ -90,7 +93,7 @@ pub struct World {
     clock_stepped: Cell<bool>,
     disk_rolled_back: Cell<bool>,
     restores: RefCell<restores::Restores>,
-    /// Held while the administrator changes the bucket policies.
+    /// Held while the administrator changes the bucket policies, and while a fault could undo such a change.
     policy_lock: tokio::sync::Mutex<()>,
     /// For each region, whether its list currently omits the other region.
     is_unlisting: [Cell<bool>; REGIONS_MAX],
@@ -172,7 +175,11 @@ impl World {
         Ok(nodes.len() - 1)
     }
 
+    /// Starts the node's process, unless it is running.
     fn start(self: &Rc<Self>, node: NodeIx) {
+        if host::is_running(computer(node)) {
+            return;
+        }
         let (world, volume, stop) = (Rc::clone(self), self.volume(node), Rc::new(Notify::new()));
         self.process(node).stop = Rc::clone(&stop);
         self.process(node).stable_since_ms = Some(host::now_ms());
@@ -195,7 +202,7 @@ impl World {
             tracing::info!("EXITED: {end:?}");
             let oracle = &mut world.oracle();
             match end {
-                Ok(ExitReason::Stopped | ExitReason::StorageFailed(_)) => {}
+                Ok(ExitReason::Stopped | ExitReason::StorageFailed(_) | ExitReason::RestartRequested(_)) => {}
                 Err(error) if error.is::<dynamo_node::ReleaseTooOld>() => {
                     oracle.stats.downgrades_rejected += 1;
                 }

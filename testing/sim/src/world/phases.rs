@@ -111,11 +111,13 @@ impl World {
         let mixed = (0..mixed_count).map(|index| MixedClient::new(world(), index));
         let lease_count = if knobs.leases { leases::CLIENT_COUNT } else { 0 };
         let leases = (0..lease_count).map(|index| LeaseClient::new(world(), index));
+        let restore = knobs.restores_buckets.then(|| world().restore_buckets());
         plain
             .map(|client| spawn_local(client.run()))
             .chain(conditional.map(|client| spawn_local(client.run())))
             .chain(mixed.map(|client| spawn_local(client.run())))
             .chain(leases.map(|client| spawn_local(client.run())))
+            .chain(restore.map(spawn_local))
             .collect()
     }
 

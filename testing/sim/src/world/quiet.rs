@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     NodeIx, host,
-    invariants::{final_state, regions},
+    invariants::{final_state, policies, regions},
 };
 
 const CONVERGENCE_TIMEOUT_MS: u64 = 120_000;
@@ -41,6 +41,7 @@ impl World {
             }
             self.read_corrupt_records().await;
             self.accept_losses().await;
+            self.equalize_partitions().await;
             host::sleep(POLL_MS).await;
         }
         self.quiet_after_ms.set(host::now_ms() - began_ms);
@@ -48,6 +49,7 @@ impl World {
         for region in accepted_regions {
             final_state::check_acknowledged_writes_survive(&mut self.oracle(), region);
         }
+        policies::check_last_change_holds(&mut self.oracle());
         join_all(nodes.clone().map(|node| self.check_trees(node))).await;
         self.check_restored().await;
         if self.disk_rolled_back.get() {
@@ -108,7 +110,7 @@ impl World {
             if data.stuck.iter().any(|bits| *bits != 0) {
                 tracing::info!("ACCEPTING DATA LOSS at n{node}");
                 self.oracle().stats.accepted_losses += 1;
-                self.oracle().are_registers_void = true;
+                self.oracle().end_all_histories();
                 let request = AcceptLossRequest {
                     partitions: Vec::new(),
                     everywhere: true,

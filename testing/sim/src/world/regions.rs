@@ -84,17 +84,18 @@ impl World {
             if host::now_ms() > deadline_ms {
                 return Some(reason);
             }
+            self.equalize_partitions().await;
             host::sleep(POLL_MS).await;
         }
     }
 
-    /// Waits for a region that was linked during the faults to copy the database. Returns false if that
+    /// Waits for a region that was linked or replaced during the faults to copy the database. Returns false if that
     /// region may still reject reads.
     pub(super) async fn await_late_link(&self) -> bool {
         let is_late = self
             .knobs
             .regions
-            .is_some_and(|regions| regions.link_after_ms.is_some());
+            .is_some_and(|regions| regions.link_after_ms.is_some() || regions.loses_regions);
         !is_late || self.await_link().await.is_none()
     }
 
@@ -103,6 +104,9 @@ impl World {
     pub(super) async fn find_broken_link(&self) -> Option<String> {
         if self.knobs.regions.is_none() || self.oracle().rejected_region.is_some() {
             return None;
+        }
+        if let Some(region) = self.oracle().lost_region {
+            return Some(format!("region {} has not been replaced", REGION_NAMES[region]));
         }
         let links = join_all((0..self.knobs.region_count()).map(|region| self.worst_link(region))).await;
         let mut links = links.into_iter().flatten();
@@ -182,9 +186,7 @@ impl World {
     /// region must be rejected afterwards.
     pub(super) async fn unlist_other_region(&self, region: RegionIx, ms: u64) {
         // A cluster that has not joined the database yet would start its own.
-        let is_late = |regions: RegionKnobs| regions.link_after_ms.is_some();
-        let may_be_new = region > 0 && self.knobs.regions.is_some_and(is_late);
-        if may_be_new || self.is_unlisting[region].replace(true) {
+        if !self.oracle().is_complete(region) || self.is_unlisting[region].replace(true) {
             return self.skip_fault();
         }
         if self.knobs.regions.is_some_and(|regions| ms > regions.removal_ms) {
@@ -196,7 +198,7 @@ impl World {
         self.is_unlisting[region].set(false);
     }
 
-    async fn list_all(&self, region: RegionIx) {
+    pub(super) async fn list_all(&self, region: RegionIx) {
         self.update_lists(region, &(0..self.knobs.region_count()).collect::<Vec<_>>())
             .await;
     }

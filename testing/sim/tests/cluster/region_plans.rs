@@ -1,4 +1,5 @@
-//! Fault plans for two regions. Unless stated otherwise, a plan puts all keys in `eu` and later deletes them.
+//! Fault plans for regions. Unless stated otherwise, a plan has two regions, puts all keys in `eu` and later
+//! deletes them.
 
 use dynamo_sim::nemesis::Fault;
 use dynamo_sim::regions::RegionKnobs;
@@ -102,6 +103,52 @@ pub(crate) fn region_rolled_back(seed: u64, region: RegionIx, cut_ms: u64) -> Jo
         (33_900, Fault::LinkStatus(US)),
     ];
     job(&two_regions(seed, 34_000), &plan)
+}
+
+/// Returns settings with `count` regions of three nodes, and three random clients.
+fn busy_regions(seed: u64, count: usize, safety_ms: u64) -> Knobs {
+    Knobs {
+        regions: Some(RegionKnobs {
+            count,
+            ..RegionKnobs::default()
+        }),
+        nodes: 3 * count,
+        clients: 3,
+        ..two_regions(seed, safety_ms)
+    }
+}
+
+/// While a third region is down, first `us` and then `eu` is lost and replaced.
+pub(crate) fn two_replacements_during_outage(seed: u64) -> Job {
+    let plan = [
+        (1000, Fault::RegionOutage(2, 20_000)),
+        (1500, Fault::ReplaceRegion(US, false)),
+        (1600, Fault::ReplaceRegion(EU, false)),
+    ];
+    job(&busy_regions(seed, 3, 20_000), &plan)
+}
+
+/// During an outage of the link, `us` stops for a snapshot, runs for a second, and is restored from it.
+pub(crate) fn cold_snapshot_restored(seed: u64) -> Job {
+    let plan = [
+        (1000, Fault::CutRegions(6000)),
+        (1000, Fault::RestoreRegionSnapshot(US, true, 1000)),
+    ];
+    job(&busy_regions(seed, 2, 8000), &plan)
+}
+
+/// During an outage of the link, `eu` doubles its partitions and changes a policy three times. Later, `us`
+/// changes the policy's TTL.
+pub(crate) fn settings_changed_during_cut(seed: u64) -> Job {
+    let plan = [
+        (1000, Fault::CutRegions(2000)),
+        (1100, Fault::EditPolicy(0, true)),
+        (1200, Fault::EditPolicy(1, false)),
+        (1300, Fault::EditPolicy(2, false)),
+        (1400, Fault::DoublePartitions(EU)),
+        (2000, Fault::EditPolicy(3, true)),
+    ];
+    job(&busy_regions(seed, 2, 4000), &plan)
 }
 
 /// Puts `keys` keys in `eu` at 1,000 per second, and deletes none. Without `regions`, `eu` runs alone.

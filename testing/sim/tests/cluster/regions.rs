@@ -1,4 +1,4 @@
-//! Scripted runs with two regions.
+//! Scripted runs with regions.
 
 use dynamo_sim::regions::RegionKnobs;
 use dynamo_sim::report::RegionResults;
@@ -61,6 +61,27 @@ fn response_that_is_delayed_past_garbage_collection_resurrects_nothing() {
     assert!(before_delivery.delayed_connections > 0, "{before_delivery:?}");
     assert!(before_delivery.collected_by_region[US] > 0, "{before_delivery:?}");
     assert_eq!(results.live_keys, [0, 0]);
+}
+
+#[test]
+fn region_that_missed_the_replacement_of_all_others_links_and_no_replicated_write_is_lost() {
+    let (Report { stats, .. }, _) = run(&region_plans::two_replacements_during_outage(1));
+    assert!(
+        stats.regions_replaced == 2 && stats.writes_of_lost_regions > 0,
+        "{stats:?}"
+    );
+}
+
+#[test]
+fn region_restored_from_a_cold_snapshot_reuses_no_dot() {
+    let (report, _) = run(&region_plans::cold_snapshot_restored(1));
+    assert_eq!(report.stats.regions_rolled_back, 1);
+}
+
+#[test]
+fn last_policy_change_holds_and_regions_converge_after_doubling_their_partitions() {
+    let (Report { stats, .. }, _) = run(&region_plans::settings_changed_during_cut(1));
+    assert_eq!((stats.policy_changes_checked, stats.transitions), (1, 2));
 }
 
 #[test]

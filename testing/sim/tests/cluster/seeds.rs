@@ -69,6 +69,8 @@ fn invariants_hold_for_every_pair_of_features() {
             && sum(&all_stats, |stats| stats.hedged_writes) > count
             && sum(&all_stats, |stats| stats.leases_granted) > count
             && sum(&all_stats, |stats| stats.restored_records) > count
+            && sum(&all_stats, |stats| stats.bucket_keys_restored) > 0
+            && sum(&all_stats, |stats| stats.watched_expiries) > 0
             && sum(&all_stats, |stats| stats.transitions) > 0
             && sum(&all_stats, |stats| stats.released) > count,
         "{all_stats:?}"

@@ -179,8 +179,8 @@ mutants! {
     RestoreKeepsRounds: combinations::random 5, ["I27", "I28"];
     OwnClockTrusted: combinations::random 1, ["I33"];
     UpdateCopiesProposal: combinations::random 22, ["I34"];
-    NoOpLeavesNoReceipt: combinations::random 1, ["I33"];
-    WildcardNeedsVersion: combinations::random 1, ["I34", "I36"];
+    NoOpLeavesNoReceipt: combinations::random 4, ["I33"];
+    WildcardNeedsVersion: combinations::random 2, ["I34", "I36"];
     HeadReceiptsNeverExpire: combinations::random 26, ["I37"];
     HintsWaitForDeadOwner: combinations::hint_holder_leaves_with_dead_owner 1, ["I10", "I13"];
     WatchKeepsLostWrite: combinations::watched_write_is_lost 1, ["I26"];
@@ -188,7 +188,11 @@ mutants! {
     GcIgnoresRegions: region_plans::deletes_during_cut 1, ["I7"];
     MarksAgeWithTheirRecord: region_plans::old_tombstones_on_slow_link 1, ["I13", "I32"];
     StalePullMerged: region_plans::response_delayed_past_gc 1, ["I7"];
-    WatermarkIgnoresGaps: combinations::random_with_regions 2, ["I40"];
+    WatermarkIgnoresGaps: combinations::random_with_regions 4, ["I40"];
     OneReplicaStoresPull: combinations::random_with_regions 2, ["I40"];
     OneNodeProvesRollback: combinations::random_with_regions 4, ["I41"];
+    RegionKeepsIncarnation: combinations::random_with_region_changes 3, ["I3"];
+    MostEditedPolicyWins: combinations::random_with_region_changes 18, ["I42"];
+    NewcomerNeedsItsSponsor: combinations::random_with_region_changes 2, ["I31"];
+    ReplacedSponsorSplitsRegions: combinations::random_with_region_changes 4, ["I31"];
 }
