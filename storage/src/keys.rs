@@ -308,10 +308,14 @@ impl StorageKey {
         DataKey(self.bytes.slice(self.key_offset..))
     }
 
+    pub(super) fn is_hint(&self) -> bool {
+        self.key_offset > 0
+    }
+
     /// Returns the record's [listing index](super::listing_index) entry, or `None` for a hint, because
     /// hints are not indexed.
     pub(super) fn to_index_entry(&self) -> Option<Bytes> {
-        (self.key_offset == 0).then(|| index_entry(&self.bytes))
+        (!self.is_hint()).then(|| index_entry(&self.bytes))
     }
 }
 

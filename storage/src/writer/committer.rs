@@ -286,12 +286,12 @@ impl Committer {
             (Ok(()), None) => Ok(()),
             (Err(WriteError::Read(StoreError::Damaged { .. })), state) => {
                 // The Merkle tree may still have the record's hash from before the corruption, so
-                // `Unreadable` forces a rebuild. Only hints are deleted here, and their accounting needs the
-                // stored size.
+                // `Unreadable` forces a rebuild. Hints are in no tree, and their accounting needs the stored
+                // size.
                 let stored = self.store.get(KeySpace::Data, key.as_bytes()).ok();
-                let is_deleted = state.is_none();
-                mutant!("TreeKeepsDamagedRecord", let is_deleted = true);
-                let stored = stored.filter(|_| is_deleted);
+                let is_hint = key.is_hint();
+                mutant!("TreeKeepsDamagedRecord", let is_hint = true);
+                let stored = stored.filter(|_| is_hint);
                 let stored = stored.map_or(PreviousRecord::Unreadable, PreviousRecord::Known);
                 let mark = records::read_mark(&*self.store, key).ok().flatten();
                 let mut record = Record::new(stored, None, mark);

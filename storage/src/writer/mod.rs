@@ -422,8 +422,8 @@ impl Writer {
         self.repair(storage_key.into(), Some(state)).await
     }
 
-    /// Deletes a record if it fails its checksum. Use this only for records that no other node can repair,
-    /// such as hints.
+    /// Deletes a record if it fails its checksum. Use this only for records that no other node can repair:
+    /// hints, and records that no other primary has.
     ///
     /// # Errors
     /// See [`WriteError`].

@@ -261,7 +261,13 @@ async fn repair_replaces_a_corrupt_record_and_merges_an_intact_record() {
     put(&writer, "both", "x").await.unwrap();
 
     flip(&store, KeySpace::Data, "record");
+    recorder.take();
     writer.remove_corrupt(key("record")).await.unwrap();
+    assert_eq!(
+        recorder.take(),
+        [(false, false)],
+        "a Merkle tree cannot remove the record's hash by its corrupt bytes"
+    );
     writer.remove_corrupt(key("whole")).await.unwrap();
     assert_eq!(stored(&store, KeySpace::Data, "record"), None);
     assert!(stored(&store, KeySpace::Data, "whole").is_some());
