@@ -170,13 +170,9 @@ impl Mappings {
     fn read() -> Self {
         let compact = |text: &str| text.split_whitespace().collect::<String>();
         let response = source::read("node/src/api/http/response.rs");
-        let body = compact(between(
-            &response,
-            "match (reason_of(&status), status.code()) {",
-            "};",
-        ));
+        let body = compact(between(&response, "match (reason, code) {", "};"));
         // Each alternative of a pattern tests either the reason or the code. There are no guards.
-        let alternative = r"\|?\((?:Some\([\w:|,]+\),_|_,[\w:|]+),?\)";
+        let alternative = r"\|?\((?:[\w:|]+,_|_,[\w:|]+),?\)";
         let arm = format!(r"((?:{alternative})+|_)=>\{{?StatusCode::(\w+)[}},]");
         assert_eq!(
             Regex::new(&arm).unwrap().replace_all(&body, ""),

@@ -178,7 +178,7 @@ mutants! {
     RestoredHeadWins: combinations::random_with_restore 4, ["I27", "I29", "I33"];
     RestoreKeepsRounds: combinations::random 5, ["I27", "I28"];
     OwnClockTrusted: combinations::random 1, ["I33"];
-    UpdateCopiesProposal: combinations::random 22, ["I34"];
+    UpdateCopiesProposal: combinations::random 257, ["I34"];
     NoOpLeavesNoReceipt: combinations::random 4, ["I33"];
     WildcardNeedsVersion: combinations::random 2, ["I34", "I36"];
     HeadReceiptsNeverExpire: combinations::random 26, ["I37"];
