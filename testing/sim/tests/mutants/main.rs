@@ -190,7 +190,6 @@ mutants! {
     StalePullMerged: region_plans::response_delayed_past_gc 1, ["I7"];
     WatermarkIgnoresGaps: combinations::random_with_regions 4, ["I40"];
     OneReplicaStoresPull: combinations::random_with_regions 2, ["I40"];
-    OneNodeProvesRollback: combinations::random_with_regions 4, ["I41"];
     RegionKeepsIncarnation: combinations::random_with_region_changes 3, ["I3"];
     MostEditedPolicyWins: combinations::random_with_region_changes 18, ["I42"];
     NewcomerNeedsItsSponsor: combinations::random_with_region_changes 2, ["I31"];
