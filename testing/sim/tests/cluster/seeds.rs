@@ -12,6 +12,9 @@ use dynamo_sim::{Job, Knobs};
 use super::combinations;
 use super::support::{run_and_check, sim_command};
 
+/// No feature selects watched expiries or records that change their owners, so other seeds may have none.
+const SEED_WITH_EXPIRIES_AND_HANDOFFS: u64 = 50_780;
+
 /// Runs a job in which no invariant may be violated. `flags` reproduce the job with `dynamo-sim`.
 fn check_job(job: &Job, flags: &str) -> Stats {
     let (seed, report) = (job.knobs.seed, job.run(sim_command()).unwrap());
@@ -31,6 +34,7 @@ fn sum(all_stats: &[Stats], field: fn(&Stats) -> u64) -> u64 {
 #[test]
 fn invariants_hold_for_every_pair_of_features() {
     let seeds = covering_seeds().into_iter().chain(1..=case_count(300, 4));
+    let seeds = seeds.chain([SEED_WITH_EXPIRIES_AND_HANDOFFS]);
     let jobs: Vec<Job> = seeds.map(combinations::random).collect();
     let mut coverage = Coverage::default();
     for job in &jobs {
