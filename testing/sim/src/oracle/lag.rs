@@ -21,7 +21,7 @@ pub struct LagMeter {
 }
 
 impl LagMeter {
-    /// Makes the region's watermarks from now on responsible for all earlier writes.
+    /// Marks all acknowledged writes as unchecked for the region, so that its later watermarks must cover them.
     pub(super) fn recheck_all(&mut self, region: RegionIx) {
         self.unchecked[region] = self
             .acknowledged

@@ -250,6 +250,11 @@ impl Oracle {
         ring.is_some_and(|ring| members_of(ring).contains(&node))
     }
 
+    /// Returns true if the node is a member of its region's serving ring, and is not permanently lost.
+    pub fn is_live_member(&self, node: NodeIx) -> bool {
+        self.is_ring_member(node) && !self.nodes[node].is_dead
+    }
+
     /// Returns the key's primaries in the region's serving ring.
     pub fn primaries(&self, region: RegionIx, key: KeyIx) -> Vec<NodeIx> {
         let serving = self.serving(region);

@@ -19,7 +19,9 @@ pub fn heartbeat_in(view: &View, region: RegionIx) -> u64 {
 impl Oracle {
     /// Returns the live members of the region's serving ring.
     pub fn live_members(&self, region: RegionIx) -> impl Iterator<Item = NodeIx> {
-        self.live_nodes(region).filter(|node| self.is_ring_member(*node))
+        self.knobs
+            .nodes_of(region)
+            .filter(|node| self.is_live_member(*node))
     }
 
     fn member_views(&self, region: RegionIx) -> impl Iterator<Item = &View> {
@@ -118,8 +120,8 @@ impl Oracle {
         self.ended_histories.extend(keys.collect::<Vec<_>>());
     }
 
-    /// Forgets what the region's nodes had stored before their disks were replaced, so that the region's next
-    /// watermarks are checked against its new disks.
+    /// Resets the ledger's dots of each node of the region to the contents of its replaced disk, so that later
+    /// watermarks are checked against the new disks.
     pub fn reload_region(&mut self, region: RegionIx) {
         for node in self.knobs.nodes_of(region) {
             for key in self.keys.all() {

@@ -156,7 +156,7 @@ impl World {
         self.oracle().changed_rule = changed_rule;
         let nodes = self.knobs.nodes_of(0);
         for node in nodes.clone().cycle().skip(host::now_ms() as usize % nodes.len()) {
-            let is_member = self.oracle().is_ring_member(node) && !self.oracle().nodes[node].is_dead;
+            let is_member = self.oracle().is_live_member(node);
             if is_member && self.set_buckets(node, n, r, w).await {
                 break;
             }

@@ -34,7 +34,7 @@ impl World {
         }
     }
 
-    /// Returns the keys with a history of which a backup has a value.
+    /// Takes a backup, and returns the register and mixed keys that have a value in it.
     async fn back_up_keys(&self) -> Option<Vec<KeyIx>> {
         let (mut next, mut records) = (Some(0), BTreeMap::new());
         while let Some(hash_first) = next {

@@ -61,12 +61,12 @@ impl World {
         self.oracle().stats.regions_replaced += 1;
     }
 
-    /// Declares a region lost at one random node of the other regions after another, until one accepts.
+    /// Declares a region lost. Tries random members of the other regions until one accepts the request.
     async fn unlink(&self, region: RegionIx) {
         let mut rng = Rng::new(self.knobs.seed ^ host::now_ms(), "unlink");
         loop {
             let (node, name) = (rng.index(self.knobs.nodes), REGION_NAMES[region].to_owned());
-            let is_member = self.oracle().is_ring_member(node) && !self.oracle().nodes[node].is_dead;
+            let is_member = self.oracle().is_live_member(node);
             let request = UnlinkRegionRequest { region: name };
             if is_member
                 && host::is_running(computer(node))

@@ -21,7 +21,7 @@ impl World {
                 && view.is_some_and(|view| view.roster().is_linked())
         };
         let _guard = self.lock_policies_when(is_linked).await?;
-        let is_member = self.oracle().is_ring_member(node) && !self.oracle().nodes[node].is_dead;
+        let is_member = self.oracle().is_live_member(node);
         let (mut admin, began_ms) = (is_member.then(|| admin(node))?, host::now_ms());
         let listed = admin.list_buckets(ListBucketsRequest {}).await.ok()?.into_inner();
         let mut buckets = listed.buckets.into_iter();

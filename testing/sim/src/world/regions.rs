@@ -89,8 +89,8 @@ impl World {
         }
     }
 
-    /// Waits for a region that was linked or replaced during the faults to copy the database. Returns false if that
-    /// region may still reject reads.
+    /// Waits for a region that was linked or replaced during the faults to copy the database. Returns false
+    /// if that region may still reject reads.
     pub(super) async fn await_late_link(&self) -> bool {
         let is_late = self
             .knobs
