@@ -23,9 +23,9 @@ pub enum Feature {
     LargeSets,
     /// A write that is repeated after the retry window. Implies `mixed`.
     ExpiredReceipts,
-    /// Network cuts during the proposals of conditional writes. Implies `mixed`.
+    /// Network cuts and full disks during the proposals of conditional writes. Implies `mixed`.
     AimedFaults,
-    /// Conditional writes with TTLs that end during the run.
+    /// Mixed keys with TTLs that end during the run, which clients also acquire as leases. Implies `mixed`.
     Leases,
     /// Hedged puts, overwrites and conditional writes, whose attempts can be delayed.
     Hedging,
@@ -151,7 +151,9 @@ impl Knobs {
         knobs.outlasts_receipts = has(Feature::ExpiredReceipts);
         knobs.aims_faults = has(Feature::AimedFaults);
         knobs.restores_buckets = has(Feature::BucketRestore);
+        knobs.leases = has(Feature::Leases);
         if has(Feature::Mixed)
+            || knobs.leases
             || knobs.restores_buckets
             || knobs.aims_faults
             || knobs.long_ttls
@@ -165,7 +167,6 @@ impl Knobs {
         }
         knobs.hedges = has(Feature::Hedging);
         knobs.reports_attempts |= knobs.hedges;
-        knobs.leases = has(Feature::Leases);
         knobs.observers = has(Feature::Observers);
         knobs.maintenance = has(Feature::Maintenance);
         knobs.upgrade = has(Feature::Upgrade);

@@ -31,6 +31,9 @@ const MIXED_KINDS: [Conflict; 8] = [
     Conflict::Map,
 ];
 
+/// In runs with leases, one in this many mixed keys is also a lease.
+const MIXED_KEYS_PER_LEASE: usize = 4;
+
 /// The model that a key's operations are checked against. Keys of all models share the same buckets.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum KeyModel {
@@ -48,6 +51,9 @@ pub struct KeyInfo {
     /// The conflict rule of the key's bucket. The bucket is named after the rule.
     pub conflict: Conflict,
     pub model: KeyModel,
+    /// Clients also compete for this mixed key as a [lease](crate::clients::leases). All its values expire during
+    /// the run.
+    pub is_lease: bool,
 }
 
 /// All keys of a run, ordered by their model. The ledger's keys of the `siblings` bucket come first.
@@ -78,6 +84,9 @@ impl SimulatedKeys {
                 storage_key,
                 conflict,
                 model,
+                is_lease: knobs.leases
+                    && key > first_mixed
+                    && (key - first_mixed) % MIXED_KEYS_PER_LEASE == 1,
             })
         };
         Self((0..first_mixed + knobs.mixed_keys).filter_map(info).collect())

@@ -83,7 +83,7 @@ pub struct Knobs {
     pub aims_faults: bool,
     /// Clients hedge the first attempts of their puts, overwrites and conditional writes.
     pub hedges: bool,
-    /// HTTP clients compete for leases.
+    /// Some mixed keys have a short TTL, and HTTP clients also compete for them as leases.
     pub leases: bool,
     /// Clients mark their retries, as the client libraries do. Older libraries do not.
     pub reports_attempts: bool,
@@ -370,7 +370,7 @@ impl Knobs {
     }
 
     pub fn has_conditional_writes(&self) -> bool {
-        self.conditional_keys + self.mixed_keys > 0 || self.leases
+        self.conditional_keys + self.mixed_keys > 0
     }
 
     /// Returns the maximum time that an operation's messages can be in flight: the request timeout, plus a

@@ -51,6 +51,8 @@ pub struct MixedWrite {
     pub may_act_late: bool,
     /// The write's read counted a fallback.
     pub is_sloppy: bool,
+    /// The write's TTL has not ended before this tick.
+    pub may_expire_from: Tick,
 }
 
 /// A linearizable get.
@@ -67,6 +69,8 @@ pub struct MixedHistory {
     /// A write's number is its index.
     pub writes: Vec<MixedWrite>,
     pub reads: Vec<MixedRead>,
+    /// The requests for the key as a lease. They create a value without an item.
+    pub acquisitions: Vec<MixedWrite>,
     last_tick: Tick,
 }
 
@@ -80,19 +84,24 @@ impl MixedHistory {
     /// Records the start of a write, and returns its number.
     pub fn begin_write(&mut self, change: ItemChange, precondition: Precondition) -> usize {
         let began = self.tick();
-        self.writes.push(MixedWrite {
+        self.writes.push(MixedWrite::new(began, change, precondition));
+        self.writes.len() - 1
+    }
+}
+
+impl MixedWrite {
+    pub fn new(began: Tick, change: ItemChange, precondition: Precondition) -> Self {
+        Self {
             began,
             change,
             precondition,
             outcome: MixedOutcome::Unknown,
             may_act_late: false,
             is_sloppy: false,
-        });
-        self.writes.len() - 1
+            may_expire_from: Tick::MAX,
+        }
     }
-}
 
-impl MixedWrite {
     /// Returns true if the write was acknowledged before `tick`.
     pub fn is_applied_before(&self, tick: Tick) -> bool {
         matches!(self.outcome, MixedOutcome::Applied(ended) if ended < tick)

@@ -151,14 +151,15 @@ pub enum Fault {
     RegionOutage(RegionIx, u64),
     /// The region's list omits the other regions. The change reaches one node after the other.
     Unlist(RegionIx, u64),
-    /// All disks of the region are rolled back by at least this many milliseconds.
+    /// All disks of the region are rolled back by at least this many milliseconds, after which the other regions
+    /// must reject it.
     RollBackRegion(RegionIx, u64, u64),
     /// The region is destroyed, and a new cluster takes its name. With the flag, an administrator first
     /// declares the region lost.
     ReplaceRegion(RegionIx, bool),
-    /// All volumes of the region are snapshotted at once, and restored this many milliseconds later. With the
-    /// flag, the nodes stop for the snapshot.
-    RestoreRegionSnapshot(RegionIx, bool, u64),
+    /// All volumes of the region are snapshotted at once, and restored this many milliseconds later, after which
+    /// the region must link again. With the flag, the nodes stop for the snapshot.
+    RestoreRecentSnapshot(RegionIx, bool, u64),
     /// An administrator changes a bucket's TTL (`true`) or its read repair (`false`) at the node.
     EditPolicy(NodeIx, bool),
     DoublePartitions(RegionIx),
@@ -297,12 +298,26 @@ fn region_plan(knobs: &Knobs) -> FaultPlan {
             4 => Fault::RegionOutage(region, duration_ms),
             5 => Fault::RefuseRegion(region, duration_ms),
             6 => Fault::CutRegionPair(region, duration_ms),
-            7 => Fault::StaggeredRestart(rng.index(knobs.nodes), duration_ms),
+            7 => {
+                // The node must miss several heartbeats, and start well before the faults end.
+                let down_ms = rng.between(knobs.grace_ms / 2, knobs.grace_ms);
+                let at_ms = rng.below(knobs.safety_ms.saturating_sub(down_ms + 3000).max(1));
+                return (at_ms, Fault::StaggeredRestart(rng.index(knobs.nodes), down_ms));
+            }
             _ => Fault::Unlist(region, duration_ms),
         };
         (rng.below(knobs.safety_ms), fault)
     };
-    (0..knobs.safety_ms / 4000).map(random_fault).collect()
+    let mut plan: FaultPlan = (0..knobs.safety_ms / 4000).map(random_fault).collect();
+    if let Some(link_ms) = knobs.regions.and_then(|regions| regions.link_after_ms) {
+        // The new regions then copy from a cluster with a replica that responds, but has missed writes.
+        let stale = Fault::DiskFull(
+            rng.index(knobs.initial_members(0).len()),
+            link_ms + rng.below(6000),
+        );
+        plan.push((rng.below(link_ms / 2), stale));
+    }
+    plan
 }
 
 /// Generates two losses or rollbacks of regions. In half of the seeds with more than two regions, one region
@@ -325,7 +340,7 @@ fn region_loss_plan(knobs: &Knobs) -> FaultPlan {
         } else if rng.coin() {
             plan.push((
                 at_ms,
-                Fault::RestoreRegionSnapshot(region, rng.coin(), rng.between(100, 600)),
+                Fault::RestoreRecentSnapshot(region, rng.coin(), rng.between(100, 600)),
             ));
         } else {
             // Heartbeats stop during an outage, so that an older snapshot is tolerated.
@@ -334,7 +349,7 @@ fn region_loss_plan(knobs: &Knobs) -> FaultPlan {
                 at_ms,
                 Fault::CutRegionPair(region, age_ms + rng.between(2500, 5000)),
             ));
-            plan.push((at_ms, Fault::RestoreRegionSnapshot(region, rng.coin(), age_ms)));
+            plan.push((at_ms, Fault::RestoreRecentSnapshot(region, rng.coin(), age_ms)));
         }
     }
     plan

@@ -78,14 +78,22 @@ impl Knobs {
     /// Turns the run into one with regions, each a smaller version of this run's cluster. In half of the
     /// seeds, keys stay deleted for long enough to be garbage collected during the faults.
     #[must_use]
-    pub fn with_regions(self) -> Self {
+    pub fn with_regions(mut self) -> Self {
         let mut rng = Rng::new(self.seed, "regions");
         let mut layout_rng = Rng::new(self.seed, "region layout");
         let count = [2, 2, 2, 2, 2, 2, 3, 3, 4, 5][layout_rng.index(10)];
         // More regions have fewer nodes each, to bound the cost of a seed.
+        if count > 2 && self.n > 3 {
+            let scale = |quorum: u32| {
+                (3 * quorum)
+                    .div_ceil(self.n)
+                    .min(if quorum < self.n { 2 } else { 3 })
+            };
+            (self.n, self.r, self.w) = (3, scale(self.r), scale(self.w));
+        }
         let is_small = usize::from(count > 3);
         let members = (self.nodes - self.spare_nodes).min(self.n.max(3) as usize + 1 - is_small);
-        let spare_nodes = self.spare_nodes.min(2 - is_small);
+        let spare_nodes = self.spare_nodes.min(if count > 2 { 1 } else { 2 });
         // A node's handshakes with each region dominate the cost, and their rate follows the grace period.
         let grace_ms_min = GRACE_MS_MIN + 2000 * (count as u64 - 2);
         let knobs = Self {

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{
+    mutant,
     regions::{LinkProblem, LinkState, RegionName, RegionStage, check_partitions, check_value_limits},
     types::PartitionId,
 };
@@ -86,10 +87,10 @@ fn link_status(replica: &LocalReplica, link: &RemoteRegion, partitions: &[Partit
     let local = local_profile(replica).ok();
     let progress = link.progress.lock();
     let up_since_ms = *progress.up_since_ms.as_ref().unwrap_or(&u64::MAX);
-    status.lag_ms = now_ms.saturating_sub(progress.watermark_ms.unwrap_or(link.listed_ms));
-    status.replicated_until_ms = progress
-        .watermark_ms
-        .map(|_| wall_ms.saturating_sub(status.lag_ms));
+    let watermark_ms = progress.watermark_ms;
+    mutant!("OwnHandshakeMeansCurrent", let watermark_ms = watermark_ms.max(progress.up_since_ms.is_ok().then_some(now_ms)));
+    status.lag_ms = now_ms.saturating_sub(watermark_ms.unwrap_or(link.listed_ms));
+    status.replicated_until_ms = watermark_ms.map(|_| wall_ms.saturating_sub(status.lag_ms));
     let left = partitions.iter().filter(|partition| {
         let is_unrepaired = |repair: &LocalRepair| !repair.finished.contains(*partition);
         progress.repair.as_ref().is_some_and(is_unrepaired)

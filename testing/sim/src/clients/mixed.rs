@@ -26,6 +26,7 @@ use super::http::HttpRequest;
 use super::{ATTEMPTS_MAX, choose_node};
 use crate::host::{self, net};
 use crate::invariants::conditional::is_upgrade_finished;
+use crate::invariants::leases::{HELD_MS_MIN, LEASE_TTL_MS};
 use crate::keys::{KeyIx, KeyModel};
 use crate::mixed_history::{ItemChange, MixedOutcome, MixedRead, Precondition, WRITES_MAX};
 use crate::nemesis::Fault;
@@ -108,19 +109,33 @@ impl MixedClient {
         self.write(ItemChange::Add, precondition).await.map(drop)
     }
 
-    /// I37: a write that is repeated after the retry window is a new write. Needs a healthy cluster.
-    pub async fn repeat_after_retry_window(self) {
-        let region = self.world.oracle().home_region(0);
-        let node = self.world.oracle().primaries(region, 0)[0];
+    /// I37: a write that is repeated after the retry window is a new write. Needs a healthy cluster. Call this
+    /// after the histories have been checked, because it replaces the value of a mixed key.
+    pub async fn repeat_after_retry_window(mut self) {
+        let keys = self.world.oracle().keys.clone();
+        let has_plain_values =
+            |key: &KeyIx| matches!(keys.get(*key).conflict, Conflict::Siblings | Conflict::Lww);
+        let Some(key) = keys.with_model(KeyModel::Mixed).find(has_plain_values) else {
+            return;
+        };
+        self.key = key;
+        let region = self.world.oracle().home_region(key);
+        let node = self.world.oracle().primaries(region, key)[0];
         let put = |headers: &[(&'static str, &str)]| HttpRequest {
             method: "PUT",
-            target: "/v1/repeated/key".to_owned(),
+            target: self.path() + "?w=all",
             headers: headers
                 .iter()
                 .map(|(name, value)| (*name, (*value).to_owned()))
                 .collect(),
             body: headers.len().to_string(),
         };
+        let delete = HttpRequest {
+            method: "DELETE",
+            body: String::new(),
+            ..put(&[])
+        };
+        delete.send(node).await;
         let create = put(&[("idempotency-key", "repeated"), ("if-none-match", "*")]);
         let status = async |request: &HttpRequest| request.send(node).await.map(|response| response.status);
         if (status(&create).await, status(&put(&[])).await) != (Some(204), Some(204)) {
@@ -161,6 +176,7 @@ impl MixedClient {
             _ => change,
         };
         let precondition = match self.rng.index(8) {
+            _ if self.should_aim_fault(change, Precondition::Version) => Precondition::Version,
             0..3 => Precondition::Version,
             3 => Precondition::Present,
             4 if change == ItemChange::Add => Precondition::Absent,
@@ -247,7 +263,7 @@ impl MixedClient {
                 .concat()
                 .into(),
             attempt: Some(Attempt::default()),
-            ttl_ms: if world.knobs.long_ttls { LONG_TTL_MS } else { 0 },
+            ttl_ms: self.ttl_ms().unwrap_or(0),
             w: quorum,
             pw: quorum,
             dw: quorum,
@@ -291,34 +307,70 @@ impl MixedClient {
 
     /// Records the start of a write and returns its number, unless the key has had all its writes.
     fn begin_write(&self, change: ItemChange, precondition: Precondition) -> Option<usize> {
-        let oracle = &mut self.world.oracle();
-        let history = oracle.mixed(self.key);
-        (history.writes.len() < WRITES_MAX).then(|| history.begin_write(change, precondition))
+        let (oracle, key) = (&mut self.world.oracle(), self.key);
+        let history = oracle.mixed(key);
+        let number =
+            (history.writes.len() < WRITES_MAX).then(|| history.begin_write(change, precondition))?;
+        if oracle.keys.get(key).is_lease {
+            let world = Rc::clone(&self.world);
+            spawn_local(async move {
+                host::sleep(HELD_MS_MIN).await;
+                let oracle = &mut world.oracle();
+                let history = oracle.mixed(key);
+                history.writes[number].may_expire_from = history.tick();
+            });
+        }
+        Some(number)
+    }
+
+    /// Returns the TTL of the current key's values.
+    fn ttl_ms(&self) -> Option<u64> {
+        if self.world.oracle().keys.get(self.key).is_lease {
+            Some(LEASE_TTL_MS)
+        } else {
+            self.world.knobs.long_ttls.then_some(LONG_TTL_MS)
+        }
     }
 
     fn should_aim_fault(&self, change: ItemChange, precondition: Precondition) -> bool {
         let conflict = self.world.oracle().keys.get(self.key).conflict;
         self.world.knobs.aims_faults
             && self.world.phase.get() == RunPhase::Safety
+            && host::now_ms() >= self.world.aimed_until_ms.get()
             && (change, precondition) == (ItemChange::Add, Precondition::Version)
             && matches!(conflict, Conflict::Counter | Conflict::Set | Conflict::Map)
     }
 
-    /// Sends a conditional update to its coordinator, and cuts that node off at about the time of the proposal,
-    /// which random faults rarely hit. Each side of the cut then gets an unconditional update, and the majority
+    /// Sends a conditional update to its coordinator, so that only that node stores the proposal, which random
+    /// faults rarely achieve: the node is cut off at about the time of the proposal, or after the other primaries
+    /// have rejected it with full disks. Each side of the cut then gets an unconditional update, and the majority
     /// gets a retry.
     async fn send_interrupted_attempt(&mut self, number: usize, request: &HttpRequest) -> MixedOutcome {
         let region = self.world.oracle().home_region(self.key);
-        let [coordinator, other, ..] = self.world.oracle().primaries(region, self.key)[..] else {
+        let primaries = self.world.oracle().primaries(region, self.key);
+        let [coordinator, other, ..] = primaries[..] else {
             return MixedOutcome::Unknown;
         };
+        self.world.aimed_until_ms.set(host::now_ms() + AIMED_CUT_MS);
+        let world = Rc::clone(&self.world);
+        let inject = |fault: Fault| {
+            let world = Rc::clone(&world);
+            spawn_local(async move { Box::pin(world.inject(fault)).await });
+        };
         let round_trip_ms = 2 + 2 * self.world.knobs.quality.delay_mean_us / 1000;
-        let cut_after_ms = net::CLIENT_DELAY_MS_MAX + 1 + self.rng.below(round_trip_ms);
-        let (world, mut minority, mut majority) = (Rc::clone(&self.world), self.fork(), self.fork());
+        let mut cut_after_ms = net::CLIENT_DELAY_MS_MAX + 1 + self.rng.below(round_trip_ms);
+        if self.rng.per_mille(700) {
+            cut_after_ms += 2 * round_trip_ms;
+            for voter in &primaries[1..] {
+                inject(Fault::DiskFull(*voter, cut_after_ms + 2 * round_trip_ms));
+            }
+        }
+        let (mut minority, mut majority) = (self.fork(), self.fork());
         let interruption = async {
             host::sleep(cut_after_ms).await;
-            let cut = Fault::OneWay(coordinator, true, AIMED_CUT_MS);
-            spawn_local(async move { Box::pin(world.inject(cut)).await });
+            if world.phase.get() == RunPhase::Safety {
+                inject(Fault::OneWay(coordinator, true, AIMED_CUT_MS));
+            }
             host::sleep(3 * round_trip_ms).await;
             futures::join!(minority.add_at(coordinator), async {
                 majority.add_at(other).await;
@@ -410,8 +462,8 @@ impl MixedClient {
             ),
             (ItemChange::Add, _) => ("PUT", Vec::new(), Some(number.to_string())),
         };
-        if knobs.long_ttls && change == ItemChange::Add {
-            query.push(format!("ttl={}s", LONG_TTL_MS / 1000));
+        if let Some(ttl_ms) = self.ttl_ms().filter(|_| change == ItemChange::Add) {
+            query.push(format!("ttl={ttl_ms}ms"));
         }
         let quorum = if self.quorum() == Level::All {
             "all"

@@ -4,7 +4,7 @@ use dynamo_core::formats::LINEARIZABLE_WRITES;
 use dynamo_core::membership::View;
 use dynamo_core::version::KeyState;
 
-use super::{linearizability, mixed};
+use super::{leases, linearizability, mixed};
 use crate::NodeIx;
 use crate::clients::{mixed::LONG_TTL_MS, parse_write_number};
 use crate::keys::KeyIx;
@@ -44,6 +44,7 @@ pub fn check_mixed_histories(oracle: &mut Oracle) {
         let conditions = mixed::Conditions {
             conflict: oracle.keys.get(*key).conflict,
             has_fresh_reads: oracle.knobs.has_overlapping_quorums(),
+            may_expire_early: oracle.keys.get(*key).is_lease && !leases::has_reliable_time(oracle),
         };
         Some((*key, mixed::check(history, conditions).err()?))
     });

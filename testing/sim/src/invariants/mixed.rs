@@ -12,15 +12,23 @@ pub struct Conditions {
     pub conflict: Conflict,
     /// A read that counts no fallback includes all acknowledged writes.
     pub has_fresh_reads: bool,
+    /// Wrong clocks may have made any value expire.
+    pub may_expire_early: bool,
 }
 
 pub fn check(history: &MixedHistory, conditions: Conditions) -> Result<(), Finding> {
     let checker = Checker {
         writes: &history.writes,
+        acquisitions: &history.acquisitions,
         conditions,
     };
     for read in &history.reads {
         checker.check_present_items(read)?;
+    }
+    if conditions.may_expire_early {
+        return Ok(());
+    }
+    for read in &history.reads {
         (0..history.writes.len()).try_for_each(|number| checker.check_survival(number, read))?;
     }
     (0..history.writes.len()).try_for_each(|number| checker.check_precondition(number))
@@ -28,6 +36,7 @@ pub fn check(history: &MixedHistory, conditions: Conditions) -> Result<(), Findi
 
 struct Checker<'a> {
     writes: &'a [MixedWrite],
+    acquisitions: &'a [MixedWrite],
     conditions: Conditions,
 }
 
@@ -54,12 +63,14 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// I33: an acknowledged item is present, unless a concurrent or later write may have removed it.
+    /// I33: an acknowledged item is present, unless a concurrent or later write may have removed it, or its
+    /// TTL may have ended.
     fn check_survival(&self, number: usize, read: &MixedRead) -> Result<(), Finding> {
         let write = &self.writes[number];
         if write.change != ItemChange::Add
             || !write.is_applied_before(read.began)
             || read.items.contains_key(&number)
+            || write.may_expire_from < read.ended
         {
             return Ok(());
         }
@@ -73,7 +84,9 @@ impl Checker<'_> {
         let may_have_removed = |other: usize| {
             self.can_remove(other, number) && self.writes[other].may_act_between(since, read.ended)
         };
-        if (0..self.writes.len()).any(may_have_removed) {
+        let may_have_replaced =
+            |acquisition: &MixedWrite| self.is_put() && acquisition.may_act_between(since, read.ended);
+        if (0..self.writes.len()).any(may_have_removed) || self.acquisitions.iter().any(may_have_replaced) {
             return Ok(());
         }
         Err((
@@ -94,7 +107,12 @@ impl Checker<'_> {
             |other: &MixedWrite| other.change == ItemChange::Add && other.is_applied_before(write.began);
         let may_be_deleted =
             |other: &MixedWrite| other.change != ItemChange::Add && other.may_act_between(0, ended);
-        if self.writes.iter().any(is_created) && !self.writes.iter().any(may_be_deleted) {
+        // In an `lww` bucket, an expired value hides the concurrent ones.
+        let mut all_writes = self.writes.iter().chain(self.acquisitions);
+        let may_have_expired =
+            all_writes.any(|other| other.may_expire_from < ended && other.may_act_between(0, ended));
+        if self.writes.iter().any(is_created) && !self.writes.iter().any(may_be_deleted) && !may_have_expired
+        {
             return Err((
                 "I36",
                 format!("write {number} found no value, although the key had one: {write:?}"),
@@ -103,13 +121,17 @@ impl Checker<'_> {
         Ok(())
     }
 
-    fn can_remove(&self, remover: usize, number: usize) -> bool {
-        let is_put = matches!(
+    /// Returns true if adding an item replaces the others.
+    fn is_put(&self) -> bool {
+        matches!(
             self.conditions.conflict,
             Conflict::Siblings | Conflict::Lww | Conflict::Register
-        );
+        )
+    }
+
+    fn can_remove(&self, remover: usize, number: usize) -> bool {
         match self.writes[remover].change {
-            ItemChange::Add => is_put && remover != number,
+            ItemChange::Add => self.is_put() && remover != number,
             ItemChange::Remove(item) => item == number,
             ItemChange::Delete => true,
         }

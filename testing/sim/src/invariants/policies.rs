@@ -1,7 +1,9 @@
 //! Checks the changes that administrators in different regions make to one bucket's policy (I42).
 
-use crate::clients::leases::BUCKET;
 use crate::oracle::Oracle;
+
+/// The bucket whose policy is changed. It has ledger keys and mixed keys.
+pub const BUCKET: &str = "register";
 
 /// A request that may have set the bucket's TTL.
 #[derive(Clone, Copy, Debug)]

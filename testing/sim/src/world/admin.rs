@@ -16,6 +16,7 @@ use super::{RunPhase, World};
 use crate::{
     NodeIx, RegionIx,
     host::{self, net},
+    invariants::policies,
     keys::KeyInfo,
     oracle::{computer, member},
 };
@@ -219,7 +220,7 @@ impl World {
         let mut admin = admin(node);
         for (name, conflict) in buckets {
             let conflict = bucket::Conflict::from_str_name(&format!("CONFLICT_{conflict:?}").to_uppercase());
-            let bucket = Some(Bucket {
+            let bucket = Bucket {
                 name,
                 conflict: conflict.unwrap_or_default().into(),
                 replicas: n,
@@ -227,13 +228,25 @@ impl World {
                 write_quorum: w,
                 read_repair: read_repair.into(),
                 ..Bucket::default()
-            });
+            };
             let limits = limits.clone();
-            if admin
-                .set_bucket(SetBucketRequest { bucket, limits })
-                .await
-                .is_err()
-            {
+            let is_edited = self.knobs.regions.is_some_and(|regions| regions.changes_settings);
+            let is_set = if is_edited && bucket.name == policies::BUCKET {
+                let keep_ttl = |listed: &mut Bucket| {
+                    *listed = Bucket {
+                        ttl_ms: listed.ttl_ms,
+                        ..bucket
+                    };
+                };
+                self.update_policy(node, limits, keep_ttl).await.is_some()
+            } else {
+                let bucket = Some(bucket);
+                admin
+                    .set_bucket(SetBucketRequest { bucket, limits })
+                    .await
+                    .is_ok()
+            };
+            if !is_set {
                 return false;
             }
         }

@@ -40,34 +40,52 @@ impl World {
         None
     }
 
-    /// Takes a backup. `pause_ms` simulates the latency of the backup destination, between a primary's
-    /// `Gather` response and the request for its records.
-    pub(super) async fn back_up(&self, pause_ms: u64) {
-        let (began_ms, required_writes) = (host::now_ms(), backups::required_writes(&self.oracle()));
-        let mut next = Some(0);
-        while let Some(hash_first) = next.filter(|_| self.phase.get() != RunPhase::Quiet) {
-            let Some((hash_last, complete_records)) = self.back_up_partition(hash_first, pause_ms).await
-            else {
-                host::sleep(RETRY_MS).await;
-                continue;
-            };
-            if let Some(records) = complete_records {
-                backups::check_complete(
-                    &mut self.oracle(),
-                    hash_first..=hash_last,
-                    &records,
-                    &required_writes,
-                );
-            }
-            next = hash_last.checked_add(1);
-        }
+    /// Takes a backup during the faults, and returns the records of the partitions that missed no member. Returns
+    /// `None` if the quiet phase begins first. `pause_ms` simulates the latency of the backup destination, between
+    /// a primary's `Gather` response and the request for its records.
+    pub(super) async fn back_up(&self, pause_ms: u64) -> Option<BTreeMap<KeyIx, KeyState>> {
+        let (began_ms, is_cancelled) = (host::now_ms(), || self.phase.get() == RunPhase::Quiet);
+        let records = self.back_up_partitions(pause_ms, false, is_cancelled).await;
         let stats = &mut self.oracle().stats;
         stats.backup_ms_max = stats.backup_ms_max.max(host::now_ms() - began_ms);
+        records
+    }
+
+    /// Backs up all partitions, and checks those that missed no member. Repeats a partition that failed, and with
+    /// `must_be_complete` one that missed a member. Returns `None` once `is_cancelled` returns true.
+    pub(super) async fn back_up_partitions(
+        &self,
+        pause_ms: u64,
+        must_be_complete: bool,
+        is_cancelled: impl Fn() -> bool,
+    ) -> Option<BTreeMap<KeyIx, KeyState>> {
+        let required_writes = backups::required_writes(&self.oracle());
+        let (mut next, mut backup) = (Some(0), BTreeMap::new());
+        while let Some(hash_first) = next {
+            if is_cancelled() {
+                return None;
+            }
+            match self.back_up_partition(hash_first, pause_ms).await {
+                Some((hash_last, Some(records))) => {
+                    backups::check_complete(
+                        &mut self.oracle(),
+                        hash_first..=hash_last,
+                        &records,
+                        &required_writes,
+                    );
+                    backup.extend(records);
+                    next = hash_last.checked_add(1);
+                }
+                Some((hash_last, None)) if !must_be_complete => next = hash_last.checked_add(1),
+                _ => host::sleep(RETRY_MS).await,
+            }
+        }
+        Some(backup)
     }
 
     /// Backs up one partition. Returns its last hash and its records. The records are `None` if a member was
     /// missing.
-    pub(super) async fn back_up_partition(
+    async fn back_up_partition(
         &self,
         hash_first: u64,
         pause_ms: u64,

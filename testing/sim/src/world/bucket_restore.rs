@@ -1,7 +1,7 @@
 //! Restores one bucket into the running cluster, with the requests of `dynamoctl backup restore --only`. The
 //! restored values are new writes, so they join the histories of their keys.
 
-use std::{collections::BTreeMap, rc::Rc, time::Duration};
+use std::{rc::Rc, time::Duration};
 
 use dynamo_backup::restore::Restorer;
 
@@ -36,12 +36,7 @@ impl World {
 
     /// Takes a backup, and returns the register and mixed keys that have a value in it.
     async fn back_up_keys(&self) -> Option<Vec<KeyIx>> {
-        let (mut next, mut records) = (Some(0), BTreeMap::new());
-        while let Some(hash_first) = next {
-            let (hash_last, partition) = self.back_up_partition(hash_first, 0).await?;
-            records.extend(partition.unwrap_or_default());
-            next = hash_last.checked_add(1);
-        }
+        let mut records = self.back_up(0).await?;
         records.retain(|key, state| {
             self.oracle().keys.get(*key).model != KeyModel::Ledger && state.value_bytes() > 0
         });

@@ -6,13 +6,13 @@ use std::{rc::Rc, time::Duration};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use dynamo_backup::{Record, restore::Restorer};
-use dynamo_core::formats::FORMATS;
+use dynamo_core::{formats::FORMATS, version::KeyState};
 use dynamo_storage::memory::MemoryStore;
 
 use super::{World, backups::RETRY_MS, restores::SimulatedMembers};
 use crate::{
     RegionIx, host,
-    invariants::backups,
+    keys::KeyIx,
     oracle::{ObservedNode, ObservedRings, computer},
 };
 
@@ -46,29 +46,16 @@ impl World {
     }
 
     async fn back_up_completely(&self) -> anyhow::Result<Vec<Record>> {
-        let (deadline_ms, required_writes) = (
-            host::now_ms() + TIMEOUT_MS,
-            backups::required_writes(&self.oracle()),
-        );
-        let (mut next, mut backup) = (Some(0), Vec::new());
-        while let Some(hash_first) = next {
-            let Some((hash_last, Some(records))) = self.back_up_partition(hash_first, 0).await else {
-                ensure!(
-                    host::now_ms() < deadline_ms,
-                    "the backup of a healthy cluster stays incomplete"
-                );
-                host::sleep(RETRY_MS).await;
-                continue;
-            };
-            let oracle = &mut self.oracle();
-            backups::check_complete(oracle, hash_first..=hash_last, &records, &required_writes);
-            backup.extend(records.iter().map(|(key, state)| Record {
-                position: Bytes::copy_from_slice(oracle.keys.get(*key).storage_key.as_bytes()),
-                state: state.encode(),
-            }));
-            next = hash_last.checked_add(1);
-        }
-        Ok(backup)
+        let deadline_ms = host::now_ms() + TIMEOUT_MS;
+        let records = self
+            .back_up_partitions(0, true, || host::now_ms() >= deadline_ms)
+            .await;
+        let records = records.context("the backup of a healthy cluster stays incomplete")?;
+        let to_record = |(key, state): (KeyIx, KeyState)| Record {
+            position: Bytes::copy_from_slice(self.oracle().keys.get(key).storage_key.as_bytes()),
+            state: state.encode(),
+        };
+        Ok(records.into_iter().map(to_record).collect())
     }
 
     async fn destroy_clusters(&self) {

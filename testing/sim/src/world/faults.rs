@@ -142,7 +142,7 @@ impl World {
             }
             Fault::Replicas(n) => self.change_policies(None, Some(n)).await,
             Fault::Rule(index) => self.change_policies(Some(RULES[index]), None).await,
-            Fault::Backup(pause_ms) => self.back_up(pause_ms).await,
+            Fault::Backup(pause_ms) => drop(self.back_up(pause_ms).await),
             Fault::Restore(backup, pause_ms) => self.restore(backup, pause_ms).await,
             Fault::CancelRestore => self.restore(0, 0).await,
             Fault::OlderRelease(node, ms) => self.downgrade_temporarily(node, ms).await,
@@ -170,8 +170,8 @@ impl World {
             Fault::Unlist(region, ms) => self.unlist_other_region(region, ms).await,
             Fault::RollBackRegion(region, back_ms, ms) => self.roll_back_region(region, back_ms, ms).await,
             Fault::ReplaceRegion(region, unlinks) => Box::pin(self.replace_region(region, unlinks)).await,
-            Fault::RestoreRegionSnapshot(region, is_cold, age_ms) => {
-                self.restore_region_snapshot(region, is_cold, age_ms).await;
+            Fault::RestoreRecentSnapshot(region, is_cold, age_ms) => {
+                self.restore_recent_snapshot(region, is_cold, age_ms).await;
             }
             Fault::EditPolicy(node, changes_ttl) => drop(self.edit_policy(node, changes_ttl).await),
             Fault::DoublePartitions(region) => self.double_partitions(region).await,

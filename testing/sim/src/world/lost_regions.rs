@@ -80,7 +80,7 @@ impl World {
 
     /// Takes a snapshot of all volumes of a region, and restores it `age_ms` later. With `is_cold`, the nodes
     /// stop for the snapshot. The rollback is skipped unless it is recent enough for the region to link again.
-    pub(super) async fn restore_region_snapshot(
+    pub(super) async fn restore_recent_snapshot(
         self: &Rc<Self>,
         region: RegionIx,
         is_cold: bool,

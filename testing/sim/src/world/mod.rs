@@ -97,6 +97,8 @@ pub struct World {
     policy_lock: tokio::sync::Mutex<()>,
     /// For each region, whether its list currently omits the other region.
     is_unlisting: [Cell<bool>; REGIONS_MAX],
+    /// The end of the latest fault that a client has aimed at a proposal.
+    pub(crate) aimed_until_ms: Cell<u64>,
     link_states: RefCell<Vec<(RegionIx, String)>>,
     timeline: RefCell<Vec<Stats>>,
     quiet_after_ms: Cell<u64>,
@@ -118,6 +120,7 @@ pub fn run(knobs: Knobs, plan: FaultPlan) -> Report {
         restores: RefCell::default(),
         policy_lock: tokio::sync::Mutex::default(),
         is_unlisting: Default::default(),
+        aimed_until_ms: Cell::default(),
         link_states: RefCell::default(),
         timeline: RefCell::default(),
         quiet_after_ms: Cell::new(0),

@@ -1,19 +1,22 @@
 //! Changes of settings that all regions share: one bucket's policy, and the partition count.
 
-use dynamo_proto::admin::{Bucket, ListBucketsRequest, SetBucketRequest, bucket::ReadRepair};
+use dynamo_proto::admin::{
+    Bucket, BucketLimits, ListBucketsRequest, SetBucketRequest,
+    bucket::{Conflict, ReadRepair},
+};
 
 use super::{World, admin::admin, members::TargetMembers};
 use crate::{
-    NodeIx, RegionIx,
-    clients::leases::BUCKET,
-    host,
-    invariants::policies::TtlChange,
+    NodeIx, RegionIx, host,
+    invariants::policies::{BUCKET, TtlChange},
     oracle::{Oracle, computer},
 };
 
+/// A TTL that outlasts the steps of wrong clocks.
+const TTL_MS_MIN: u64 = 90 * 365 * 24 * 3_600_000;
+
 impl World {
-    /// Changes the default TTL of the leases' bucket to a new value, or else its read repair. Like
-    /// `dynamoctl bucket set`, sends the other settings back as the node has listed them.
+    /// Changes the default TTL of [`BUCKET`] to a new value, or else its read repair.
     pub(super) async fn edit_policy(&self, node: NodeIx, changes_ttl: bool) -> Option<()> {
         let is_linked = |oracle: &Oracle| {
             let view = oracle.nodes[node].view.as_ref();
@@ -22,24 +25,36 @@ impl World {
         };
         let _guard = self.lock_policies_when(is_linked).await?;
         let is_member = self.oracle().is_live_member(node);
-        let (mut admin, began_ms) = (is_member.then(|| admin(node))?, host::now_ms());
+        let edit = |bucket: &mut Bucket| match (changes_ttl, bucket.read_repair()) {
+            (true, _) => bucket.ttl_ms = TTL_MS_MIN + host::now_ms(),
+            (false, ReadRepair::Off) => bucket.set_read_repair(ReadRepair::Async),
+            (false, _) => bucket.set_read_repair(ReadRepair::Off),
+        };
+        self.update_policy(is_member.then_some(node)?, None, edit).await
+    }
+
+    /// Applies `edit` to the policy of [`BUCKET`]. Like `dynamoctl bucket set`, sends the other settings back as
+    /// the node has listed them. Returns `None` if a request fails.
+    pub(super) async fn update_policy(
+        &self,
+        node: NodeIx,
+        limits: Option<BucketLimits>,
+        edit: impl FnOnce(&mut Bucket),
+    ) -> Option<()> {
+        let (mut admin, began_ms) = (admin(node), host::now_ms());
         let listed = admin.list_buckets(ListBucketsRequest {}).await.ok()?.into_inner();
         let mut buckets = listed.buckets.into_iter();
         let mut bucket = buckets.find(|bucket| bucket.name == BUCKET).unwrap_or(Bucket {
             name: BUCKET.to_owned(),
+            conflict: Conflict::Register.into(),
             ..Bucket::default()
         });
-        if changes_ttl {
-            bucket.ttl_ms = began_ms;
-        } else if bucket.read_repair() == ReadRepair::Off {
-            bucket.set_read_repair(ReadRepair::Async);
-        } else {
-            bucket.set_read_repair(ReadRepair::Off);
-        }
-        let (ttl_ms, listed_version) = (bucket.ttl_ms, bucket.version);
+        let (listed_ttl_ms, listed_version) = (bucket.ttl_ms, bucket.version);
+        edit(&mut bucket);
+        let ttl_ms = bucket.ttl_ms;
         let request = SetBucketRequest {
             bucket: Some(bucket),
-            limits: None,
+            limits,
         };
         let response = admin
             .set_bucket(request)
@@ -47,22 +62,21 @@ impl World {
             .ok()
             .map(tonic::Response::into_inner);
         tracing::info!("POLICY at n{node} with TTL {ttl_ms}: {response:?}");
-        let mut peers = self.knobs.nodes_of(self.knobs.region_of(node));
-        self.oracle().has_inexact_policy_times |= !peers.all(|peer| host::has_exact_clock(computer(peer)));
-        let version = response
-            .as_ref()
-            .and_then(|set| Some(set.bucket.as_ref()?.version));
+        let changed = response.as_ref().and_then(|set| set.bucket.as_ref());
         // If another change has arrived since the listing, the request may have set the listed TTL again.
-        if changes_ttl || version != Some(listed_version + 1) {
-            self.oracle().ttl_changes.push(TtlChange {
+        if ttl_ms != listed_ttl_ms || changed.is_none_or(|changed| changed.version > listed_version + 1) {
+            let mut peers = self.knobs.nodes_of(self.knobs.region_of(node));
+            let oracle = &mut self.oracle();
+            oracle.has_inexact_policy_times |= !peers.all(|peer| host::has_exact_clock(computer(peer)));
+            oracle.ttl_changes.push(TtlChange {
                 ttl_ms,
                 began_ms,
                 acked_ms: response.as_ref().map(|_| host::now_ms()),
-                is_new_value: changes_ttl,
-                has_reached_all: response.is_some_and(|set| set.unreached.is_empty()),
+                is_new_value: ttl_ms != listed_ttl_ms,
+                has_reached_all: response.as_ref().is_some_and(|set| set.unreached.is_empty()),
             });
         }
-        Some(())
+        response.map(drop)
     }
 
     pub(super) async fn double_partitions(&self, region: RegionIx) {

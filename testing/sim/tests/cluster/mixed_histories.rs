@@ -27,6 +27,7 @@ fn violation(
     let conditions = Conditions {
         conflict,
         has_fresh_reads: true,
+        may_expire_early: false,
     };
     check(&history, conditions).err().map(|(invariant, _)| invariant)
 }
@@ -62,5 +63,24 @@ fn checker_accepts_only_the_effects_of_acknowledged_writes() {
             expected,
             "{conflict:?} {writes:?} {items:?}"
         );
+    }
+}
+
+#[test]
+fn item_may_be_missing_only_once_its_ttl_may_have_ended() {
+    let mut history = MixedHistory::default();
+    history.begin_write(Add, Precondition::None);
+    history.writes[0].outcome = MixedOutcome::Applied(history.tick());
+    let (began, ended, items) = (history.tick(), history.tick(), [].into());
+    history.reads.push(MixedRead { began, ended, items });
+    let conditions = Conditions {
+        conflict: Conflict::Set,
+        has_fresh_reads: true,
+        may_expire_early: false,
+    };
+    for (may_expire_from, expected) in [(began, None), (ended + 1, Some("I33"))] {
+        history.writes[0].may_expire_from = may_expire_from;
+        let violation = check(&history, conditions).err();
+        assert_eq!(violation.map(|(invariant, _)| invariant), expected);
     }
 }
