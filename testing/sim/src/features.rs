@@ -23,7 +23,7 @@ pub enum Feature {
     LargeSets,
     /// A write that is repeated after the retry window. Implies `mixed`.
     ExpiredReceipts,
-    /// Network cuts and full disks during the proposals of conditional writes. Implies `mixed`.
+    /// Network cuts during the proposals of conditional writes. Implies `mixed`.
     AimedFaults,
     /// Mixed keys with TTLs that end during the run, which clients also acquire as leases. Implies `mixed`.
     Leases,

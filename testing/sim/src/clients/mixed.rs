@@ -176,7 +176,9 @@ impl MixedClient {
             _ => change,
         };
         let precondition = match self.rng.index(8) {
-            _ if self.should_aim_fault(change, Precondition::Version) => Precondition::Version,
+            3..7 if write_count > 0 && self.should_aim_fault(change, Precondition::Version) => {
+                Precondition::Version
+            }
             0..3 => Precondition::Version,
             3 => Precondition::Present,
             4 if change == ItemChange::Add => Precondition::Absent,
@@ -342,9 +344,8 @@ impl MixedClient {
     }
 
     /// Sends a conditional update to its coordinator, so that only that node stores the proposal, which random
-    /// faults rarely achieve: the node is cut off at about the time of the proposal, or after the other primaries
-    /// have rejected it with full disks. Each side of the cut then gets an unconditional update, and the majority
-    /// gets a retry.
+    /// faults rarely achieve: the responses to the coordinator's read are held until the coordinator has been cut
+    /// off. Each side of the cut then gets an unconditional update, and the majority gets a retry.
     async fn send_interrupted_attempt(&mut self, number: usize, request: &HttpRequest) -> MixedOutcome {
         let region = self.world.oracle().home_region(self.key);
         let primaries = self.world.oracle().primaries(region, self.key);
@@ -358,12 +359,9 @@ impl MixedClient {
             spawn_local(async move { Box::pin(world.inject(fault)).await });
         };
         let round_trip_ms = 2 + 2 * self.world.knobs.quality.delay_mean_us / 1000;
-        let mut cut_after_ms = net::CLIENT_DELAY_MS_MAX + 1 + self.rng.below(round_trip_ms);
-        if self.rng.per_mille(700) {
-            cut_after_ms += 2 * round_trip_ms;
-            for voter in &primaries[1..] {
-                inject(Fault::DiskFull(*voter, cut_after_ms + 2 * round_trip_ms));
-            }
+        let cut_after_ms = 4 * net::CLIENT_DELAY_MS_MAX + self.rng.below(round_trip_ms);
+        for voter in &primaries[1..] {
+            inject(Fault::Clog(*voter, cut_after_ms + 1));
         }
         let (mut minority, mut majority) = (self.fork(), self.fork());
         let interruption = async {
