@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use dynamo_history::is_exhaustive;
 use dynamo_proto::{
-    admin::{ListBucketsRequest, bucket::Conflict, region_link::State},
+    admin::{ListBucketsRequest, PeersRequest, bucket::Conflict, region_link::State},
     v1::{self, typed_value, update_request::Operation, watch_request::What},
 };
 use futures::{StreamExt as _, stream};
@@ -98,6 +98,28 @@ async fn new_region_accepts_writes_but_serves_reads_only_after_copying_all_data(
     // A context from before the link stays valid.
     us.put_ok(2, put("early", "second", &early.context)).await;
     eu.wait_for_values("early", &["second"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn conditional_writes_in_a_new_region_do_not_mark_its_members_unreachable() {
+    let us = Site::start("us", BOTH, spec(3, notifications_only)).await;
+    us.put_ok(0, put("early", "first", &Bytes::new())).await;
+    for key in 0..10 {
+        let create = put(&format!("lease-{key}"), "holder", &Bytes::new());
+        let status = put_if(&us, 0, create).await.unwrap_err();
+        assert_eq!(reason_of(&status), (Code::Unavailable, "NOT_READY".into()));
+        let peers = us
+            .admin(0)
+            .peers(PeersRequest {})
+            .await
+            .unwrap()
+            .into_inner()
+            .peers;
+        assert!(
+            peers.len() == 3 && peers.iter().all(|peer| peer.reachable),
+            "{peers:?}"
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -31,10 +31,10 @@ pub(super) async fn route(
     origin: Origin,
     deadline: Deadline,
 ) -> Result<ConditionalReply, Failure> {
-    let rings = coordinator
-        .replica
-        .rings_for_write()
-        .map_err(Failure::not_applied)?;
+    let replica = &coordinator.replica;
+    // Every peer would reject the operation as not ready, and this node would then mark it as unreachable.
+    replica.check_region_complete().map_err(Failure::not_applied)?;
+    let rings = replica.rings_for_write().map_err(Failure::not_applied)?;
     let (started, mut attempts, mut tried) = (Instant::now(), Attempts::new(checked.attempt), Vec::new());
     let failure = loop {
         let attempt = attempts.next(started.elapsed().as_millis() as u64);
@@ -61,7 +61,7 @@ pub(super) async fn route(
     };
     if let Some(write) = &checked.write
         && failure.state == Some(WriteState::NotApplied)
-        && coordinator.replica.has_seen_write(&checked.key, write.id).await
+        && replica.has_seen_write(&checked.key, write.id).await
     {
         return Err(failure.after(WriteState::Unknown));
     }
