@@ -5,7 +5,10 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dynamo_clock as clock;
-use dynamo_core::regions::{LinkProblem, LinkState, RegionProfile, RegionStage, check_link};
+use dynamo_core::{
+    mutant,
+    regions::{LinkProblem, LinkState, RegionProfile, RegionStage, check_link},
+};
 use dynamo_proto::peer::{RegionHandshakeRequest, RegionHandshakeResponse};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -45,11 +48,27 @@ pub(super) async fn join(replica: &Arc<LocalReplica>, link: &RemoteRegion, spons
 
 /// Runs one handshake and records its result in the link. Returns true if the link is up.
 async fn perform(replica: &Arc<LocalReplica>, link: &RemoteRegion, join: Bytes) -> bool {
+    let regions_digest = || {
+        replica
+            .cluster
+            .membership
+            .roster
+            .get()
+            .map(|roster| roster.digest())
+    };
     let mut attempts = 0;
     let (reply, sent_ms, elapsed) = loop {
         let (started, sent_ms) = (Instant::now(), replica.cluster.clock.now_ms());
         let request = Request::Handshake(RegionHandshakeRequest { join: join.clone() });
+        let digest = regions_digest();
         let reply = send(replica, link, "", request).await;
+        // The response may be from a cluster that has been replaced since. Judging it would report the successor
+        // as unlinked, with the advice to erase it.
+        let is_outdated = reply.is_ok() && regions_digest() != digest;
+        mutant!("OutdatedHandshakeJudged", let is_outdated = false);
+        if is_outdated {
+            continue;
+        }
         attempts += 1;
         if reply.is_ok() || attempts == ATTEMPTS || started.elapsed() > QUICK_FAILURE {
             break (reply, sent_ms, started.elapsed());

@@ -135,7 +135,8 @@ impl World {
         join_all(nodes.map(|node| self.restart_after(node, 1))).await;
     }
 
-    /// Returns true if every majority of the members' `views` has a heartbeat that the other regions accept.
+    /// Returns true if every majority of the members' `views` has a heartbeat that the other regions accept. Views
+    /// from before the region's first link have none, because the region then collects tombstones alone.
     fn is_rollback_tolerated(&self, region: RegionIx, views: &[View]) -> bool {
         let mut heartbeats: Vec<u64> = views.iter().map(|view| heartbeat_in(view, region)).collect();
         heartbeats.sort_unstable();
@@ -143,7 +144,8 @@ impl World {
         let current_views = oracle.nodes.iter().filter_map(|node| node.view.as_ref());
         let latest = current_views.map(|view| heartbeat_in(view, region)).max();
         let restored = heartbeats.get(heartbeats.len() / 2);
-        restored.is_some_and(|restored| Some(restored + HEARTBEATS_TOLERATED) >= latest)
+        views.iter().all(|view| view.roster().is_linked())
+            && restored.is_some_and(|restored| Some(restored + HEARTBEATS_TOLERATED) >= latest)
     }
 
     /// Takes the policy lock at a time when `condition` holds. Returns `None` if the fault phase ends first.

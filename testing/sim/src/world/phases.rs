@@ -79,7 +79,7 @@ impl World {
         if self.knobs.limits_buckets {
             self.lift_limits().await;
         }
-        if liveness_ms > 0 && self.await_late_link().await {
+        if liveness_ms > 0 && self.await_serving_regions().await {
             self.break_minority();
             self.isolate_regions();
             host::sleep(LIVENESS_GRACE_MS).await;

@@ -89,14 +89,24 @@ impl World {
         }
     }
 
-    /// Waits for a region that was linked or replaced during the faults to copy the database. Returns false
-    /// if that region may still reject reads.
-    pub(super) async fn await_late_link(&self) -> bool {
-        let is_late = self
-            .knobs
-            .regions
-            .is_some_and(|regions| regions.link_after_ms.is_some() || regions.loses_regions);
-        !is_late || self.await_link().await.is_none()
+    /// Waits for a region that was linked or replaced during the faults to copy the database, and for all regions
+    /// to receive the reset conflict rule. Returns false if a region may still reject requests.
+    pub(super) async fn await_serving_regions(&self) -> bool {
+        let Some(regions) = self.knobs.regions else {
+            return true;
+        };
+        let is_late = regions.link_after_ms.is_some() || regions.loses_regions;
+        if is_late && self.await_link().await.is_some() {
+            return false;
+        }
+        let deadline_ms = host::now_ms() + LINK_MS;
+        while self.oracle().changed_rule.is_some() && !self.oracle().have_equal_policies() {
+            if host::now_ms() > deadline_ms {
+                return false;
+            }
+            host::sleep(POLL_MS).await;
+        }
+        true
     }
 
     /// I31: returns a description of a member that does not report a working link. Returns `None` without

@@ -118,6 +118,16 @@ fn busy_regions(seed: u64, count: usize, safety_ms: u64) -> Knobs {
     }
 }
 
+/// The responses of `us` to the handshakes of `eu` arrive only after `us` has been destroyed and replaced.
+pub(crate) fn handshake_delayed_past_replacement(seed: u64) -> Job {
+    let mut plan: Vec<_> = (0..3)
+        .map(|node| (1000, Fault::DelayResponses(node, 9400)))
+        .collect();
+    plan.push((2000, Fault::ReplaceRegion(US, false)));
+    plan.extend((0..10).map(|nth| (10_400 + 50 * nth, Fault::LinkStatus(EU))));
+    job(&two_regions(seed, 12_000), &plan)
+}
+
 /// While a third region is down, first `us` and then `eu` is lost and replaced.
 pub(crate) fn two_replacements_during_outage(seed: u64) -> Job {
     let plan = [

@@ -64,6 +64,14 @@ fn response_that_is_delayed_past_garbage_collection_resurrects_nothing() {
 }
 
 #[test]
+fn delayed_handshake_of_a_replaced_cluster_does_not_report_its_successor_as_unlinked() {
+    let (report, results) = run(&region_plans::handshake_delayed_past_replacement(1));
+    assert_eq!(report.at(10_300).regions_replaced, 1);
+    let states = link_states(&results, EU);
+    assert!(states.len() == 10 && !states.contains(&"Unlinked"), "{states:?}");
+}
+
+#[test]
 fn region_that_missed_the_replacement_of_all_others_links_and_no_replicated_write_is_lost() {
     let (Report { stats, .. }, _) = run(&region_plans::two_replacements_during_outage(1));
     assert!(

@@ -5,6 +5,7 @@
 //! code, so the following seeds are tried too.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+#[allow(dead_code, reason = "shared with the other runs")]
 #[path = "../cluster/combinations.rs"]
 mod combinations;
 #[path = "../cluster/conditional_plans.rs"]
@@ -175,12 +176,12 @@ mutants! {
     PromisesNotInherited: conditional_plans::voters_replaced_after_deletes 1, ["I28"];
     FailedBallotReused: conditional_plans::proposals_on_a_minority 1, ["I27", "I29"];
 
-    RestoredHeadWins: combinations::random_with_restore 4, ["I27", "I29", "I33"];
+    RestoredHeadWins: combinations::random 5, ["I27", "I28", "I29", "I33"];
     RestoreKeepsRounds: combinations::random 5, ["I27", "I28"];
     OwnClockTrusted: combinations::random 1, ["I33"];
-    UpdateCopiesProposal: combinations::random 257, ["I34"];
-    NoOpLeavesNoReceipt: combinations::random 4, ["I33"];
-    WildcardNeedsVersion: combinations::random 2, ["I34", "I36"];
+    UpdateCopiesProposal: combinations::random 48, ["I34"];
+    NoOpLeavesNoReceipt: combinations::random 5, ["I33"];
+    WildcardNeedsVersion: combinations::random 1, ["I34", "I36"];
     HeadReceiptsNeverExpire: combinations::random 26, ["I37"];
     HintsWaitForDeadOwner: combinations::hint_holder_leaves_with_dead_owner 1, ["I10", "I13"];
     WatchKeepsLostWrite: combinations::watched_write_is_lost 1, ["I26"];
@@ -188,7 +189,11 @@ mutants! {
     GcIgnoresRegions: region_plans::deletes_during_cut 1, ["I7"];
     MarksAgeWithTheirRecord: region_plans::old_tombstones_on_slow_link 1, ["I13", "I32"];
     StalePullMerged: region_plans::response_delayed_past_gc 1, ["I7"];
+    OutdatedHandshakeJudged: region_plans::handshake_delayed_past_replacement 1, ["I41"];
     WatermarkIgnoresGaps: combinations::random_with_regions 4, ["I40"];
+    OwnHandshakeMeansCurrent: combinations::random_with_regions 1, ["I40"];
+    RepairReadsOnePrimary: combinations::random_with_regions 80, ["I40"];
+    OneNodeProvesRollback: combinations::random_with_regions 8, ["I41"];
     OneReplicaStoresPull: combinations::random_with_regions 2, ["I40"];
     RegionKeepsIncarnation: combinations::random_with_region_changes 3, ["I3"];
     MostEditedPolicyWins: combinations::random_with_region_changes 18, ["I42"];
