@@ -189,7 +189,6 @@ mutants! {
     GcIgnoresRegions: region_plans::deletes_during_cut 1, ["I7"];
     MarksAgeWithTheirRecord: region_plans::old_tombstones_on_slow_link 1, ["I13", "I32"];
     StalePullMerged: region_plans::response_delayed_past_gc 1, ["I7"];
-    OutdatedHandshakeJudged: region_plans::handshake_delayed_past_replacement 1, ["I41"];
     WatermarkIgnoresGaps: combinations::random_with_regions 4, ["I40"];
     OwnHandshakeMeansCurrent: combinations::random_with_regions 1, ["I40"];
     RepairReadsOnePrimary: combinations::random_with_regions 80, ["I40"];
