@@ -142,7 +142,7 @@ pub(crate) fn two_replacements_during_outage(seed: u64) -> Job {
 pub(crate) fn cold_snapshot_restored(seed: u64) -> Job {
     let plan = [
         (1000, Fault::CutRegions(6000)),
-        (1000, Fault::RestoreRegionSnapshot(US, true, 1000)),
+        (1000, Fault::RestoreRecentSnapshot(US, true, 1000)),
     ];
     job(&busy_regions(seed, 2, 8000), &plan)
 }
