@@ -34,7 +34,10 @@ use crate::{
         Api,
         admin::buckets,
         grpc::{
-            kv::{KvService, authorize},
+            kv::{
+                KvService, authorize,
+                record::{RequestSummary, record_http_request},
+            },
             request_budget::ByteBudget,
         },
     },
@@ -79,11 +82,33 @@ impl<'a> Call<'a> {
         }
     }
 
-    pub(super) async fn serve(
-        mut self,
-        body: &mut Body,
-        budget: &ByteBudget,
-    ) -> Result<HttpResponse, HttpError> {
+    /// Serves the request. A request for keys is recorded if it is slow or fails.
+    pub(super) async fn serve(self, body: &mut Body, budget: &ByteBudget) -> Result<HttpResponse, HttpError> {
+        let (api, requester, summary) = (self.api, self.requester(), self.summary());
+        let response = Box::pin(self.dispatch(body, budget));
+        match summary {
+            Some(summary) => {
+                record_http_request(api, &requester, summary, response, |error| error.reason).await
+            }
+            None => response.await,
+        }
+    }
+
+    /// Returns `None` for a change of a bucket's policy, and for an unknown method.
+    fn summary(&self) -> Option<RequestSummary> {
+        let operation = match (&self.head.method, &self.parsed.key) {
+            (&Method::GET | &Method::HEAD, Some(_)) => ClientOperation::Get,
+            (&Method::GET | &Method::HEAD, None) => ClientOperation::ListKeys,
+            (&Method::PUT, Some(_)) => ClientOperation::Put,
+            (&Method::DELETE, Some(_)) => ClientOperation::Delete,
+            (&Method::POST, Some(_)) => ClientOperation::Update,
+            _ => return None,
+        };
+        let key = self.parsed.key.clone().unwrap_or_default();
+        Some(RequestSummary::read(operation, &self.parsed.bucket, &key))
+    }
+
+    async fn dispatch(mut self, body: &mut Body, budget: &ByteBudget) -> Result<HttpResponse, HttpError> {
         let method = &self.head.method;
         let is_read = matches!(*method, Method::GET | Method::HEAD);
         match (method, self.parsed.key.clone()) {
@@ -99,7 +124,7 @@ impl<'a> Call<'a> {
             (&Method::PUT | &Method::POST | &Method::DELETE, Some(key)) => {
                 // Authorize before reading the body, so that unauthorized clients cannot use up the byte
                 // budget.
-                self.authorize_write(&key)?;
+                self.authorize(Right::Write)?;
                 if method == Method::PUT {
                     body::check_is_whole_value(self.head)?;
                 }
@@ -587,19 +612,6 @@ impl<'a> Call<'a> {
 
     fn authorize(&self, right: Right) -> Result<(), Failure> {
         authorize(&self.api.security, &self.requester(), right, &self.parsed.bucket)
-    }
-
-    /// Checks the right to write `key`, and records a denial as a failed request.
-    fn authorize_write(&self, key: &Bytes) -> Result<(), Failure> {
-        self.authorize(Right::Write).map_err(|failure| {
-            let kind = match self.head.method {
-                Method::PUT => ClientOperation::Put,
-                Method::DELETE => ClientOperation::Delete,
-                _ => ClientOperation::Update,
-            };
-            self.kv
-                .reject(&self.requester(), kind, &self.parsed.bucket, key, failure)
-        })
     }
 
     fn requester(&self) -> Requester {

@@ -128,7 +128,7 @@ async fn serve(api: Arc<Api>, budget: Arc<ByteBudget>, request: Request<Body>) -
             return Ok(response);
         }
         let parsed = ParsedRequest::parse(&head)?;
-        Box::pin(Call::new(&api, &head, parsed).serve(&mut body, &budget)).await
+        Call::new(&api, &head, parsed).serve(&mut body, &budget).await
     };
     let result: Result<_, HttpError> = result.await;
     let mut response = result.unwrap_or_else(|mut error| {

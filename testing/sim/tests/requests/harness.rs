@@ -334,13 +334,20 @@ impl Cluster {
         panic!("no key satisfies the predicate");
     }
 
+    /// Sends an HTTP request without a body, such as `GET /metrics`. Returns the response with its headers.
+    pub(crate) async fn http(&self, index: usize, port: u16, request: &str) -> String {
+        let mut stream = net::connect_to(computer(id(index)), port).await.unwrap();
+        let request =
+            format!("{request} HTTP/1.1\r\nhost: node\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        response
+    }
+
     /// Returns the sum of all series of a metric.
     pub(crate) async fn metric(&self, index: usize, name: &str) -> u64 {
-        let mut stream = net::connect_to(computer(id(index)), 9700).await.unwrap();
-        let request = b"GET /metrics HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n";
-        stream.write_all(request).await.unwrap();
-        let mut text = String::new();
-        stream.read_to_string(&mut text).await.unwrap();
+        let text = self.http(index, 9700, "GET /metrics").await;
         let series = text
             .lines()
             .filter(|line| line.starts_with(&format!("{name}{{")) || line.starts_with(&format!("{name} ")));

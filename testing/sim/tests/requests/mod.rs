@@ -19,3 +19,5 @@ mod limits;
 mod reconnect;
 
 mod sloppy;
+
+mod slow_requests;

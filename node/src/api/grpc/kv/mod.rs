@@ -46,7 +46,7 @@ mod limit;
 
 mod operations;
 
-mod record;
+pub(crate) mod record;
 
 mod stream;
 
@@ -447,20 +447,6 @@ impl KvService {
             .await
     }
 
-    /// Records a request that is rejected before its admission, and returns the failure unchanged. `key` is
-    /// empty if the request has no single key.
-    pub(crate) fn reject(
-        &self,
-        requester: &Requester,
-        kind: ClientOperation,
-        bucket: &str,
-        key: &Bytes,
-        failure: Failure,
-    ) -> Failure {
-        let summary = RequestSummary::read(kind, bucket, key);
-        RequestRecord::start(&self.api, requester, summary).reject(failure)
-    }
-
     fn operation<'a>(&'a self, requester: &'a Requester, deadline: Deadline) -> Operation<'a> {
         Operation {
             api: &self.api,
@@ -482,8 +468,10 @@ impl KvService {
         keys: usize,
     ) -> Result<(Operation<'a>, Permit), Failure> {
         let permit = check_batch_size(keys).and_then(|()| self.api.coordinator.admit());
-        let permit =
-            permit.map_err(|failure| self.reject(requester, kind, first_bucket, &Bytes::new(), failure))?;
+        let permit = permit.map_err(|failure| {
+            let summary = RequestSummary::read(kind, first_bucket, &Bytes::new());
+            RequestRecord::start(&self.api, requester, summary).reject(failure)
+        })?;
         let operation = Operation {
             batch_keys: Some(keys),
             ..self.operation(requester, deadline)

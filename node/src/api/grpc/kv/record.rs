@@ -1,11 +1,14 @@
 //! Reports each client request to the node's activity statistics and, if it was slow or failed, to the log of
 //! slow requests.
 
-use std::time::Duration;
+use std::{cell::Cell, time::Duration};
 
 use bytes::Bytes;
 use dynamo_clock as clock;
-use dynamo_core::types::KeyHash;
+use dynamo_core::{
+    access::{Action, Right},
+    types::KeyHash,
+};
 use dynamo_proto::{admin::SlowRequest, v1};
 use prost::Message as _;
 use tokio::time::Instant;
@@ -29,8 +32,20 @@ use crate::{
     },
 };
 
+tokio::task_local! {
+    /// The highest severity that has been recorded for the current HTTP request.
+    static RECORDED: Cell<Severity>;
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Severity {
+    Normal,
+    Slow,
+    Failed,
+}
+
 /// The parts of a request that outlive it.
-pub(super) struct RequestSummary {
+pub(crate) struct RequestSummary {
     pub(super) operation: ClientOperation,
     /// As the client sent it, so not validated.
     pub(super) bucket: String,
@@ -46,6 +61,8 @@ pub(super) struct RequestRecord<'a> {
     pub(super) timeline: Timeline,
     /// Only authorized callers can add buckets and keys to the statistics.
     pub(super) is_authorized: bool,
+    /// True for an HTTP request, whose gRPC operations have their own records.
+    is_http: bool,
     started: Instant,
     result: &'static str,
     values: ValueSizes,
@@ -66,7 +83,7 @@ pub(super) trait MeasuredResponse {
 }
 
 impl RequestSummary {
-    pub(super) fn read(operation: ClientOperation, bucket: &str, key: &Bytes) -> Self {
+    pub(crate) fn read(operation: ClientOperation, bucket: &str, key: &Bytes) -> Self {
         Self {
             operation,
             bucket: bucket.to_owned(),
@@ -102,6 +119,38 @@ impl RequestSummary {
     }
 }
 
+/// Runs `serve`, and records the HTTP request if it fails or is slow outside its gRPC operations: in its
+/// parameters, its body, or the read before its write. `reason` returns the name of an error.
+pub(crate) async fn record_http_request<T, E>(
+    api: &Api,
+    requester: &Requester,
+    summary: RequestSummary,
+    serve: impl Future<Output = Result<T, E>>,
+    reason: fn(&E) -> &'static str,
+) -> Result<T, E> {
+    let serve_and_record = async {
+        let mut record = RequestRecord::start(api, requester, summary);
+        record.is_http = true;
+        let result = record.timeline.scope(serve).await;
+        record.result = result.as_ref().map_or_else(reason, |_| RESULT_OK);
+        if record.has_failed() {
+            let summary = &record.summary;
+            let right = if summary.is_write() {
+                Right::Write
+            } else {
+                Right::Read
+            };
+            record.is_authorized = api
+                .security
+                .allows(requester, Action::Bucket(right, &summary.bucket));
+        }
+        result
+    };
+    RECORDED
+        .scope(Cell::new(Severity::Normal), serve_and_record)
+        .await
+}
+
 impl<'a> RequestRecord<'a> {
     pub(super) fn start(api: &'a Api, requester: &'a Requester, summary: RequestSummary) -> Self {
         Self {
@@ -110,6 +159,7 @@ impl<'a> RequestRecord<'a> {
             summary,
             timeline: Timeline::default(),
             is_authorized: false,
+            is_http: false,
             started: Instant::now(),
             result: RESULT_CANCELLED,
             values: ValueSizes::default(),
@@ -133,6 +183,16 @@ impl<'a> RequestRecord<'a> {
     pub(super) fn has_failed(&self) -> bool {
         let expected = [RESULT_OK, RESULT_CANCELLED, Reason::KeyNotFound.name()];
         !expected.contains(&self.result)
+    }
+
+    fn severity(&self, latency: Duration) -> Severity {
+        if self.has_failed() {
+            Severity::Failed
+        } else if latency >= Duration::from_millis(self.api.config.log.slow_request_ms) {
+            Severity::Slow
+        } else {
+            Severity::Normal
+        }
     }
 
     fn to_slow_request(&self, request: &FinishedRequest<'_>) -> SlowRequest {
@@ -162,25 +222,33 @@ impl<'a> RequestRecord<'a> {
 
 impl Drop for RequestRecord<'_> {
     fn drop(&mut self) {
+        let latency = self.started.elapsed();
+        let severity = self.severity(latency);
+        let recorded = RECORDED.try_with(|recorded| recorded.replace(severity.max(recorded.get())));
+        if self.is_http && recorded.is_ok_and(|recorded| recorded >= severity) {
+            return;
+        }
         let bucket = convert::valid_bucket_name(&self.summary.bucket).filter(|_| self.is_authorized);
         let has_key = bucket.is_some() && self.summary.key.len() <= KEY_BYTES_MAX;
         let request = FinishedRequest {
             bucket: bucket.unwrap_or(OTHER_BUCKETS),
             key: if has_key { &self.summary.key } else { &[] },
             is_write: self.summary.is_write(),
-            has_failed: self.has_failed(),
+            has_failed: severity == Severity::Failed,
             request_bytes: self.summary.value_bytes as u64,
             response_bytes: self.values.bytes as u64,
             siblings: self.values.count as u64,
-            latency: self.started.elapsed(),
+            latency,
             queue_time: self.timeline.queue_time(),
         };
         let metrics = &self.api.metrics;
-        metrics
-            .activity
-            .record(&request, clock::monotonic_ms(), || self.requester.name());
-        if request.has_failed || request.latency >= Duration::from_millis(self.api.config.log.slow_request_ms)
-        {
+        // A successful HTTP request is counted by its gRPC operations.
+        if !self.is_http || request.has_failed {
+            metrics
+                .activity
+                .record(&request, clock::monotonic_ms(), || self.requester.name());
+        }
+        if severity > Severity::Normal {
             metrics
                 .slow_requests
                 .record(self.to_slow_request(&request), request.has_failed);
