@@ -92,9 +92,7 @@ impl LocalReplica {
     pub(crate) fn rings_for_write(&self) -> Result<Arc<ActiveRings>, Failure> {
         self.check_region_decided()?;
         if !self.trust.can_coordinate() {
-            return Err(not_ready(
-                "waiting for a peer to confirm that local data is not stale",
-            ));
+            return Err(not_ready(self.trust.blocked_reason()));
         }
         self.cluster.serving_rings()
     }
@@ -161,9 +159,7 @@ impl LocalReplica {
     /// As `serving_rings`, and at startup until a peer has confirmed that the local store is not stale.
     pub(crate) fn confirmed_rings(&self) -> Result<Arc<ActiveRings>, Failure> {
         if self.trust.blocks_reads() {
-            return Err(not_ready(
-                "waiting for a peer to confirm that local data is not stale",
-            ));
+            return Err(not_ready(self.trust.blocked_reason()));
         }
         self.cluster.serving_rings()
     }

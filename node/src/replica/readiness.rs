@@ -28,7 +28,7 @@ impl LocalReplica {
             ));
         }
         if self.trust.blocks_reads() {
-            return Some("confirming: waiting for a peer to confirm that local data is not stale".to_owned());
+            return Some(format!("confirming: {}", self.trust.blocked_reason()));
         }
         if self.cluster.clock.is_starting() {
             return Some(CHECKING_CLOCK.to_owned());

@@ -68,6 +68,15 @@ impl StoreTrust {
         self.is_restricted(|trust| trust.blocks_reads(clock::monotonic_ms()))
     }
 
+    /// Returns the reason to report while the node rejects all reads, or cannot coordinate writes.
+    pub(crate) fn blocked_reason(&self) -> &'static str {
+        if self.read(Trust::is_rolled_back) {
+            "the disk was rolled back; checking the other replicas before its data is merged or quarantined"
+        } else {
+            "waiting for a peer to confirm that local data is not stale"
+        }
+    }
+
     /// Returns true if the node may coordinate writes, which assigns their dots (version IDs). At startup,
     /// that may have to wait for a peer to confirm that the store is not stale; see
     /// [`Trust::can_coordinate`].
