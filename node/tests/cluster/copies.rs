@@ -10,7 +10,7 @@ use tonic::Code;
 
 use crate::{
     harness::{Cluster, ClusterSpec, fast, put, reason_of, until},
-    rebuilds::snapshot_before_gc,
+    rebuilds::{member_entry, snapshot_before_gc},
 };
 
 /// Returns a cluster that holds one value, and copies of its volumes taken while it was stopped.
@@ -169,10 +169,18 @@ async fn concurrent_requests_form_the_new_cluster_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cloned_volume_replaces_its_original_only_after_admin_confirmation() {
     let (mut cluster, mut volumes) = start_and_clone().await;
+    let synced = member_entry(&cluster, 0, 0).await.synced;
     cluster.put_ok(0, put("after", "original", &Bytes::new())).await;
     let mut copies = Cluster::on_volumes(ClusterSpec::fast(1, 3), volumes.drain(..1).collect()).await;
     wait_until_copies(&copies, &[0]).await;
     assert_intact(&cluster).await;
+    // A peer without this announcement would confirm the stale copy (ADR 6).
+    for peer in [1, 2] {
+        until("the peer knows that the original has later writes", || async {
+            member_entry(&cluster, peer, 0).await.synced > synced
+        })
+        .await;
+    }
     cluster.stop_node(0).await;
     copies.restart_node(0).await;
     wait_until_copies(&copies, &[0]).await;
@@ -187,6 +195,10 @@ async fn cloned_volume_replaces_its_original_only_after_admin_confirmation() {
     })
     .await;
     let copies = copies.into_inner();
+    assert!(
+        copies.has_record(0, "after").await,
+        "the member is ready before it has recovered"
+    );
     assert_eq!(copies.read(0, "after").await.unwrap(), ["original"]);
     assert_eq!(cluster.read(1, "after").await.unwrap(), ["original"]);
 }
