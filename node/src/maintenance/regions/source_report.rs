@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use dynamo_core::{regions::RegionName, types::MemberId};
+use dynamo_core::{mutant, regions::RegionName, types::MemberId};
 use dynamo_proto::peer::{RegionQueueRequest, RegionQueueResponse, SourceReportResponse};
 use futures::future::join_all;
 
@@ -73,6 +73,7 @@ fn combine(
     let unavailable: BTreeSet<String> = unavailable.map(ToString::to_string).collect();
     let mut hint_owners = responses.iter().flat_map(|(_, response)| &response.hint_owners);
     let has_pending_hints = hint_owners.any(|owner| !unavailable.contains(owner));
+    mutant!("RepairReadsOnePrimary", let has_pending_hints = false);
     let unavailable: Vec<String> = unavailable.into_iter().collect();
     let newest = Some(ring_version_to_proto(rings.newest()));
     let obstacle = if unavailable.len() >= quorums::lowest_w(&replica.cluster, rings) {

@@ -189,13 +189,13 @@ mutants! {
     GcIgnoresRegions: region_plans::deletes_during_cut 1, ["I7"];
     MarksAgeWithTheirRecord: region_plans::old_tombstones_on_slow_link 1, ["I13", "I32"];
     StalePullMerged: region_plans::response_delayed_past_gc 1, ["I7"];
-    WatermarkIgnoresGaps: combinations::random_with_regions 4, ["I40"];
+    WatermarkIgnoresGaps: combinations::random_with_regions 7, ["I31", "I40"];
     OwnHandshakeMeansCurrent: combinations::random_with_regions 1, ["I40"];
-    RepairReadsOnePrimary: combinations::random_with_regions 80, ["I40"];
+    RepairReadsOnePrimary: combinations::random_with_regions 131, ["I40"];
     OneNodeProvesRollback: combinations::random_with_regions 8, ["I41"];
     OneReplicaStoresPull: combinations::random_with_regions 2, ["I40"];
-    RegionKeepsIncarnation: combinations::random_with_region_changes 3, ["I3"];
+    RegionKeepsIncarnation: combinations::random_with_region_changes 9, ["I3"];
     MostEditedPolicyWins: combinations::random_with_region_changes 18, ["I42"];
-    NewcomerNeedsItsSponsor: combinations::random_with_region_changes 2, ["I31"];
+    NewcomerNeedsItsSponsor: combinations::random_with_region_changes 4, ["I31"];
     ReplacedSponsorSplitsRegions: combinations::random_with_region_changes 4, ["I31"];
 }
