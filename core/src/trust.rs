@@ -7,7 +7,7 @@
 //! [`Confirmation`]: whether a peer has confirmed, since this process started, that the store is not stale.
 //!
 //! ```text
-//!   start at a new address    start at the same address    start with a store that was never confirmed
+//!   start at a new address    start at the same address    the same, but the store was never confirmed
 //!          │                          │                               │
 //!          ▼       on_activated       ▼      timeout, or no peers     ▼
 //!      Inactive ────────────────▶ Awaiting ─────────────────────▶ Unconfirmed
@@ -155,9 +155,9 @@ impl Trust {
     /// Creates the local store's trust state at startup. `now_ms` is the current monotonic time.
     pub fn new(store: StoreAtStart, now_ms: u64) -> Self {
         let confirmation = match (store.was_confirmed, store.has_new_address) {
-            (false, _) => Confirmation::Unconfirmed,
-            (true, true) => Confirmation::Inactive,
+            (_, true) => Confirmation::Inactive,
             (true, false) => Confirmation::Awaiting,
+            (false, false) => Confirmation::Unconfirmed,
         };
         Self {
             confirmation,

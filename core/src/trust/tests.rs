@@ -47,6 +47,16 @@ fn moved_store_starts_its_timeout_when_activated() {
     );
 }
 
+/// A snapshot from the first seconds of a cluster has data, but no confirmation.
+#[test]
+fn moved_store_awaits_a_peer_even_if_it_was_never_confirmed() {
+    let mut trust = Trust::new(store(IncarnationOrigin::Moved, false), 0);
+    trust.on_activated(1000);
+    assert!(trust.blocks_reads(1000));
+    trust.on_confirmed();
+    assert!(!trust.blocks_reads(1000));
+}
+
 #[test]
 fn sole_member_does_not_wait_and_keeps_serving_when_the_ring_grows() {
     let mut trust = Trust::new(store(IncarnationOrigin::Kept, true), 0);
