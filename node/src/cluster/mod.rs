@@ -52,6 +52,8 @@ pub(crate) struct Cluster {
     pub(crate) process: Process,
     /// Start time of the last round that fetched bucket policies from all members. Locked during a round.
     pub(crate) last_policy_fetch: tokio::sync::Mutex<Option<Instant>>,
+    /// Digest of the bucket policies that were last reconciled with the members. Locked during a round.
+    pub(crate) reconciled_policies: tokio::sync::Mutex<Option<u64>>,
     shared_probes: SharedProbes,
 }
 
@@ -67,6 +69,7 @@ impl Cluster {
             wakeups: Wakeups::default(),
             process: Process::new(),
             last_policy_fetch: tokio::sync::Mutex::default(),
+            reconciled_policies: tokio::sync::Mutex::default(),
             shared_probes: SharedProbes::default(),
         }
     }

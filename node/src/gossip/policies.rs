@@ -176,6 +176,29 @@ pub(crate) async fn exists(replica: &Arc<LocalReplica>, bucket: &str, deadline: 
     has_policy()
 }
 
+/// Exchanges the policies with the reachable members, unless they are unchanged since the last such exchange.
+/// Takes at most half of the remaining time.
+///
+/// A new policy can lose against one that another member has created concurrently. After the exchange, this
+/// node has the winner, and no member that responded can create another policy for that bucket.
+pub(crate) async fn reconcile(replica: &Arc<LocalReplica>, deadline: Deadline) {
+    let cluster = &replica.cluster;
+    let round = async {
+        let mut reconciled = cluster.reconciled_policies.lock().await;
+        let digest = Some(cluster.membership.buckets_digest());
+        if *reconciled == digest {
+            return;
+        }
+        let members = cluster.other_members();
+        let reachable = members.iter().filter(|member| cluster.peers.is_reachable(member));
+        let results = join_all(reachable.map(|member| push_to(replica, member))).await;
+        if !results.contains(&false) {
+            *reconciled = digest;
+        }
+    };
+    let _ = timeout(deadline.remaining() / 2, round).await;
+}
+
 /// Returns the bucket's policy at version `version_min` or newer. If the local version is older, first
 /// queries the other members.
 ///

@@ -16,7 +16,7 @@ use futures::TryStreamExt as _;
 use tokio::time::timeout;
 
 use crate::{
-    cluster::{ActiveRings, Cluster, membership::Membership},
+    cluster::{ActiveRings, membership::Membership},
     coordinator::{Coordinator, list},
     deadline::Deadline,
     failure::{Failure, Reason},
@@ -171,6 +171,7 @@ pub(crate) async fn ensure(
             }
         }
     }
+    policies::reconcile(&coordinator.replica, deadline).await;
     let current = coordinator.cluster.bucket(name);
     if let Some(response) = response_if_matching(&current, &requested) {
         return Ok(response);
@@ -219,13 +220,17 @@ async fn has_keys(coordinator: &Arc<Coordinator>, bucket: &str, deadline: Deadli
 
 /// Answers `EnsureBucket` without changing anything, for callers that may not create policies. Returns `None`
 /// unless this node already has a policy for the bucket with the requested conflict rule.
-pub(crate) fn match_existing(
-    cluster: &Cluster,
+pub(crate) async fn match_existing(
+    coordinator: &Coordinator,
     request: v1::EnsureBucketRequest,
+    deadline: Deadline,
 ) -> Result<Option<v1::EnsureBucketResponse>, Failure> {
-    let requested = requested_policy(request)?;
-    let has_policy = cluster.membership.has_policy(&requested.name);
-    Ok(response_if_matching(&cluster.bucket(&requested.name), &requested).filter(|_| has_policy))
+    let (cluster, requested) = (&coordinator.cluster, requested_policy(request)?);
+    if !cluster.membership.has_policy(&requested.name) {
+        return Ok(None);
+    }
+    policies::reconcile(&coordinator.replica, deadline).await;
+    Ok(response_if_matching(&cluster.bucket(&requested.name), &requested))
 }
 
 /// Returns the `EnsureBucket` response, which reports the current TTL, or `None` if the current and the

@@ -2,6 +2,8 @@
 
 mod harness;
 
+mod buckets;
+
 mod cancellation;
 
 mod counters;

@@ -231,7 +231,9 @@ impl KeyValue for KvService {
             let mut rights = [Right::Read, Right::Write].into_iter();
             let has_access =
                 rights.any(|right| security.allows(&requester, Action::Bucket(right, &request.bucket)));
-            return if has_access && let Some(response) = buckets::match_existing(&self.api.cluster, request)?
+            return if has_access
+                && let Some(response) =
+                    buckets::match_existing(&self.api.coordinator, request, deadline).await?
             {
                 Ok(Response::new(response))
             } else {
