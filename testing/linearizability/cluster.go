@@ -79,13 +79,7 @@ func (c *cluster) destroy() {
 func (c *cluster) finishUpgrade() {
 	c.nodes[0].awaitCtl("finish-upgrade", "--yes")
 	for _, n := range c.nodes {
-		c.await(n.name+" serves linearizable gets", func() error {
-			reply, err := send(waitTimeout, n.ip, "GET", "default/absent?linearizable", "")
-			if err == nil && reply.status != http.StatusNotFound {
-				err = fmt.Errorf("%v", reply)
-			}
-			return err
-		})
+		c.awaitStatus(n, "GET", "default/absent?linearizable", http.StatusNotFound)
 	}
 }
 
@@ -165,6 +159,17 @@ func (c *cluster) awaitRing(members []*node) {
 			return err
 		})
 	}
+}
+
+// awaitStatus repeats a request without a body until its response has the status.
+func (c *cluster) awaitStatus(n *node, verb, path string, status int) {
+	c.await(fmt.Sprintf("%s %s returns %d at %s", verb, path, status, n.name), func() error {
+		reply, err := send(waitTimeout, n.ip, verb, path, "")
+		if err == nil && reply.status != status {
+			err = fmt.Errorf("%v", reply)
+		}
+		return err
+	})
 }
 
 // await polls until condition returns nil, and fails the test after waitTimeout.

@@ -53,9 +53,11 @@ var (
 		func(s *planState) bool { return s.hasBackup }}
 	restoreKeysStep = step{"restore-deleted-keys", (*lifecycle).restoreDeletedKeys,
 		func(s *planState) bool { return s.backupHasRegisters && s.isLinearizable }}
+	tenantStep = step{"bulk-load-and-quota", (*lifecycle).runTenant, func(s *planState) bool { return s.isLinearizable }}
 
 	// The steps that every plan has at random positions.
-	floatingSteps = []step{scaleOutStep, scaleInStep, policyStep, exportStep, restoreBucketsStep, restoreKeysStep}
+	floatingSteps = []step{scaleOutStep, scaleInStep, policyStep, exportStep, restoreBucketsStep, restoreKeysStep,
+		tenantStep}
 	// The steps that a long plan repeats. Without a backup in between, two restores use the same backup.
 	repeatableSteps = slices.Concat(floatingSteps, []step{upgradeStep, backupStep, restoreStep})
 )
