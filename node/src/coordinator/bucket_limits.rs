@@ -12,7 +12,7 @@ use crate::{
     failure::{Failure, Reason},
     limit::Limit,
     replica::LocalReplica,
-    telemetry::timeline::{self, WaitCause},
+    telemetry::timeline::{Timeline, WaitCause},
 };
 
 /// The interval at which a node recomputes its share of the request rates.
@@ -56,13 +56,14 @@ impl BucketLimiter {
         bucket: &str,
         adds_data: bool,
         deadline: Deadline,
+        timeline: &Timeline,
     ) -> Result<(), Failure> {
         let Some(limits) = self.replica.cluster.membership.limits.get(bucket) else {
             return Ok(());
         };
         let delay = self.reserve(bucket, limits, adds_data, deadline)?;
         if !delay.is_zero() {
-            let _wait = timeline::wait_for(WaitCause::Queue);
+            let _wait = timeline.begin(WaitCause::Queue);
             // Boxed, so that the timer does not enlarge the future of every request.
             Box::pin(sleep(delay)).await;
         }

@@ -11,7 +11,7 @@ use crate::{
     deadline::Deadline,
     failure::{Failure, Reason},
     limit::Limit,
-    telemetry::timeline::{self, WaitCause},
+    telemetry::timeline::{Timeline, WaitCause},
 };
 
 type StartSignal = oneshot::Sender<Started>;
@@ -26,6 +26,7 @@ pub(crate) struct ShareSlot<'a> {
     flow: FlowId,
     batch_keys: usize,
     state: SlotState,
+    has_succeeded: bool,
     /// True if the request belongs to a light workload beside a bulk load.
     pub(crate) is_protected: bool,
 }
@@ -49,11 +50,13 @@ impl FairShare {
         is_write: bool,
         batch_keys: usize,
         deadline: Deadline,
+        timeline: &Timeline,
     ) -> Result<Option<ShareSlot<'_>>, Failure> {
         let Some(mut slot) = self.enter(bucket, is_write, batch_keys) else {
             return Ok(None);
         };
         if matches!(slot.state, SlotState::Waiting(..)) {
+            let _wait = timeline.begin(WaitCause::Queue);
             // Boxed, so that it does not enlarge the future of every request.
             Box::pin(slot.wait(deadline)).await?;
         }
@@ -85,6 +88,7 @@ impl FairShare {
             flow,
             batch_keys,
             state,
+            has_succeeded: false,
             is_protected,
         })
     }
@@ -103,7 +107,6 @@ impl ShareSlot<'_> {
         let SlotState::Waiting(position, receiver) = &mut self.state else {
             return Ok(());
         };
-        let _wait = timeline::wait_for(WaitCause::Queue);
         let result = tokio::time::timeout(deadline.remaining() / 2, &mut *receiver).await;
         let started = if let Ok(Ok(started)) = result {
             started
@@ -123,12 +126,8 @@ impl ShareSlot<'_> {
     }
 
     /// Ends a request that succeeded, so that its latency counts.
-    pub(crate) fn finish(self) {
-        if let SlotState::Running(started, at) = self.state {
-            let latency_us = at.elapsed().as_micros() as u64;
-            let mut scheduler = self.scheduler.lock();
-            scheduler.on_success(self.flow, started, latency_us, clock::monotonic_ms());
-        }
+    pub(crate) fn finish(mut self) {
+        self.has_succeeded = true;
     }
 }
 
@@ -136,7 +135,12 @@ impl Drop for ShareSlot<'_> {
     fn drop(&mut self) {
         let (mut scheduler, now_ms) = (self.scheduler.lock(), clock::monotonic_ms());
         let started = match &mut self.state {
-            SlotState::Running(started, _) => Some(*started),
+            SlotState::Running(started, at) => {
+                if self.has_succeeded {
+                    scheduler.on_success(self.flow, *started, at.elapsed().as_micros() as u64, now_ms);
+                }
+                Some(*started)
+            }
             SlotState::Waiting(position, receiver) => {
                 scheduler.dequeue(self.flow, *position);
                 receiver.try_recv().ok()

@@ -98,7 +98,8 @@ impl Timeline {
         members
     }
 
-    fn begin(&self, cause: WaitCause<'_>) -> Option<TimedWait> {
+    /// Starts a wait. Returns `None` if the timeline cannot track another member or wait.
+    pub(crate) fn begin(&self, cause: WaitCause<'_>) -> Option<TimedWait> {
         let mut waits = self.0.lock();
         let index = match cause {
             WaitCause::Queue => QUEUE,

@@ -268,4 +268,9 @@ async fn unread_responses_stay_within_the_budget_and_small_reads_continue() {
         cluster.metric(0, "dynamo_responses_refused_total", "").await >= rejected + 40
     })
     .await;
+    until("each refused response is an error of its bucket", || async {
+        cluster.metric(0, "dynamo_bucket_errors_total", "default").await
+            == cluster.metric(0, "dynamo_responses_refused_total", "").await
+    })
+    .await;
 }

@@ -42,13 +42,13 @@ use crate::{
         },
     },
     config::{PAGE_KEYS_MAX, REQUEST_TIMEOUT_MS_MAX},
-    coordinator::{
-        get::{self, Query, ReadFanout},
-        no_op, read,
-    },
+    coordinator::get::{self, Query, ReadFanout},
     deadline::Deadline,
     failure::Failure,
-    messages::{convert, write::ClientWrite},
+    messages::{
+        convert,
+        write::{ClientWrite, WriteReply},
+    },
     net::ConnectionInfo,
     security::Requester,
     telemetry::metrics::ClientOperation,
@@ -381,7 +381,7 @@ impl<'a> Call<'a> {
             && !matches!(&change, WriteOperation::Update(Operation::Set(set)) if !set.remove.is_empty());
         let blind = matches!(change, WriteOperation::Put(_)) && self.parsed.flag("blind")?;
         let keeps_ttl = matches!(change, WriteOperation::Put(_)) && self.parsed.take_keyword("ttl", "keep");
-        let mut write = self.write_request(key.clone(), change)?;
+        let write = self.write_request(key.clone(), change)?;
         self.parsed.finish()?;
         if keeps_ttl && (blind || matches!(&write, ClientWrite::Put(put) if put.ttl_ms > 0)) {
             return Err(Failure::invalid("ttl=keep cannot be combined with blind or another ttl").into());
@@ -393,30 +393,8 @@ impl<'a> Call<'a> {
             tags("if-none-match")?,
         ) {
             (None, None, None) if blind || only_adds => self.send(write, Bytes::new()).await,
-            (None, None, None) => {
-                let current = self.read_before_write(key).await?;
-                let is_removal = self.head.method != Method::PUT;
-                if is_removal && response::value_count(&current) == 0 {
-                    no_op::log_receipt(&self.api.coordinator, &write, self.deadline()).await?;
-                    return Ok(response::empty(StatusCode::NO_CONTENT));
-                }
-                if let ClientWrite::Delete(delete) = &mut write {
-                    // In an `lww` bucket, this makes a logout win against a concurrent renewal.
-                    delete.force = true;
-                }
-                if keeps_ttl {
-                    keep_expiry(&mut write, &current);
-                }
-                let mut response = self.send(write, current.context).await?;
-                response::add_info_headers(&mut response, current.info.as_ref());
-                Ok(response)
-            }
-            (Some(context), None, None) => {
-                if keeps_ttl {
-                    keep_expiry(&mut write, &self.read_before_write(key).await?);
-                }
-                self.send(write, context).await
-            }
+            (Some(context), None, None) if !keeps_ttl => self.send(write, context).await,
+            (context, None, None) => self.read_and_write(key, write, context, keeps_ttl).await,
             (None, None, Some(EntityTags::Any)) if !matches!(write, ClientWrite::Delete(_)) => {
                 self.create(write).await
             }
@@ -429,23 +407,26 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Reads the key on behalf of a write. Write permission is sufficient, because the value is not returned
-    /// to the client.
-    async fn read_before_write(&self, key: Bytes) -> Result<v1::GetResponse, HttpError> {
-        let _permit = self.api.coordinator.admit()?;
-        Ok(read::serve(&self.api.coordinator, self.get_request(key), self.deadline()).await?)
-    }
-
     pub(super) async fn send(&self, write: ClientWrite, context: Bytes) -> Result<HttpResponse, HttpError> {
         let is_update = matches!(write, ClientWrite::Update(_));
         let request = self.request(write.with_context(context.clone()));
         let reply = Box::pin(self.kv.write(request, identity)).await;
         let reply = reply.map_err(HttpError::from_write_failure)?;
-        Ok(if is_update {
-            self.update_response(&context, &reply.into_update())
+        Ok(self.written_response(is_update, &context, reply))
+    }
+
+    /// Builds the response to a write that was applied with `context`.
+    pub(super) fn written_response(
+        &self,
+        is_update: bool,
+        context: &Bytes,
+        reply: WriteReply,
+    ) -> HttpResponse {
+        if is_update {
+            self.update_response(context, &reply.into_update())
         } else {
-            self.write_response(&context, &reply.context, reply.info.as_ref())
-        })
+            self.write_response(context, &reply.context, reply.info.as_ref())
+        }
     }
 
     /// Builds the response to a plain PUT or DELETE.
@@ -453,7 +434,7 @@ impl<'a> Call<'a> {
     /// The context of a reply is the request's context plus the new version. It grows with every write if
     /// clients take turns and never read. An oversized context is therefore reduced to the new version, which
     /// already supersedes the rest.
-    pub(super) fn write_response(
+    fn write_response(
         &self,
         request_context: &Bytes,
         reply_context: &Bytes,
@@ -480,11 +461,7 @@ impl<'a> Call<'a> {
     ///
     /// If the update was applied on top of versions that the request's context does not cover, the reply
     /// repeats that context. It does not identify the new value, so it is not sent as an `ETag`.
-    pub(super) fn update_response(
-        &self,
-        request_context: &Bytes,
-        reply: &v1::UpdateResponse,
-    ) -> HttpResponse {
+    fn update_response(&self, request_context: &Bytes, reply: &v1::UpdateResponse) -> HttpResponse {
         let value = reply.typed.as_ref();
         let mut response =
             value.map_or_else(|| response::empty(StatusCode::NO_CONTENT), response::from_typed);
@@ -606,7 +583,7 @@ impl<'a> Call<'a> {
     }
 
     /// Returns the deadline of a step of the request that starts now.
-    fn deadline(&self) -> Deadline {
+    pub(super) fn deadline(&self) -> Deadline {
         Deadline::from_timeout(None, self.api.config.limits.request_timeout_ms)
     }
 
@@ -614,7 +591,7 @@ impl<'a> Call<'a> {
         authorize(&self.api.security, &self.requester(), right, &self.parsed.bucket)
     }
 
-    fn requester(&self) -> Requester {
+    pub(super) fn requester(&self) -> Requester {
         Requester::from_request(&self.request(()))
     }
 

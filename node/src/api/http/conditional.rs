@@ -133,12 +133,7 @@ impl Call<'_> {
         let reply = reply.map_err(HttpError::from_write_failure)?;
         Ok(match reply {
             ConditionalReply::Current(current) => Err(current),
-            ConditionalReply::Written(reply) if is_update => {
-                Ok(self.update_response(&context, &reply.into_update()))
-            }
-            ConditionalReply::Written(reply) => {
-                Ok(self.write_response(&context, &reply.context, reply.info.as_ref()))
-            }
+            ConditionalReply::Written(reply) => Ok(self.written_response(is_update, &context, reply)),
         })
     }
 }

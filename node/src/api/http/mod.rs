@@ -9,6 +9,7 @@
 //! Each request is translated into calls to the gRPC service, so authorization, limits, load shedding and
 //! metrics are implemented only once.
 
+mod read_and_write;
 mod response;
 
 mod parse;

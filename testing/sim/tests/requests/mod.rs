@@ -23,3 +23,5 @@ mod reconnect;
 mod sloppy;
 
 mod slow_requests;
+
+mod tenants;

@@ -2,7 +2,6 @@
 
 use std::{pin::Pin, sync::Arc};
 
-use bytes::Bytes;
 use dynamo_core::{
     access::{Action, Right},
     listing::PrefixSet,
@@ -14,13 +13,10 @@ use dynamo_proto::{
     v1::{self, key_value_server::KeyValue},
 };
 use futures::{Stream, StreamExt as _, future::join_all, stream::Empty};
-use prost::Message;
+use prost::Message as _;
 use tonic::{Request, Response, Status, Streaming, body::Body, service::Interceptor};
 
-use self::{
-    operations::Operation,
-    record::{RequestRecord, RequestSummary},
-};
+use self::operations::Operation;
 use super::{deadline, response_budget::PrechargedBody};
 use crate::{
     api::{Api, admin::buckets},
@@ -78,16 +74,6 @@ impl KvService {
         request.reply_bytes_max = limit;
         watch::open(&self.api.watches, request, requester, connection, encoding).await
     }
-
-    /// Wraps the result of a read in a gRPC response. Fails with `OVERLOADED` if responses that clients have
-    /// not read yet fill their memory budget.
-    fn respond<T: Message>(&self, message: T) -> Result<Response<T>, Status> {
-        self.api
-            .coordinator
-            .memory
-            .admit_response(message.encoded_len())?;
-        Ok(Response::new(message))
-    }
 }
 
 /// Rejects requests that are addressed to another cluster. This happens when a client uses an address that
@@ -122,7 +108,9 @@ impl KeyValue for KvService {
         let requester = Requester::from_request(&request);
         let (deadline, mut request) = self.begin(request).await;
         request.reply_bytes_max = limit;
-        self.respond(self.operation(&requester, deadline).get(request).await?)
+        Ok(Response::new(
+            self.operation(&requester, deadline).get(request).await?,
+        ))
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::PutResponse>, Status> {
@@ -199,11 +187,8 @@ impl KeyValue for KvService {
         let requester = Requester::from_request(&request);
         let (deadline, mut request) = self.begin(request).await;
         request.reply_bytes_max = limit;
-        self.respond(
-            self.operation(&requester, deadline)
-                .get_linearizable(request)
-                .await?,
-        )
+        let operation = self.operation(&requester, deadline);
+        Ok(Response::new(operation.get_linearizable(request).await?))
     }
 
     /// An empty placeholder stream. The watch's events are sent already encoded, in a [`PrechargedBody`] that
@@ -251,7 +236,7 @@ impl KeyValue for KvService {
     ) -> Result<Response<v1::ReplicaGetResponse>, Status> {
         let requester = Requester::from_request(&request);
         let operation = self.operation(&requester, self.deadline(&request));
-        self.respond(operation.replica_get(request.into_inner()).await?)
+        Ok(Response::new(operation.replica_get(request.into_inner()).await?))
     }
 
     async fn batch_get(
@@ -263,9 +248,9 @@ impl KeyValue for KvService {
         let requester = &Requester::from_request(&request);
         let (deadline, request) = self.begin(request).await;
         let count = request.requests.len();
-        let bucket = request.requests.first().map_or("", |get| get.bucket.as_str());
+        let bucket = request.requests.first().map_or("", |get| &get.bucket).to_owned();
         let (operation, permit) =
-            self.begin_batch(requester, deadline, ClientOperation::Get, bucket, count)?;
+            self.begin_batch(requester, deadline, ClientOperation::Get, &bucket, count)?;
         let reads = request.requests.into_iter().map(|mut item| {
             item.reply_bytes_max = limit;
             async move { operation.get(item).await }
@@ -284,7 +269,13 @@ impl KeyValue for KvService {
             }
         }
         self.end_batch(permit);
-        self.respond(reply.finish(count))
+        let response = reply.finish(count);
+        if let Err(failure) = self.api.coordinator.memory.admit_response(response.encoded_len()) {
+            return Err(operation
+                .reject_batch(ClientOperation::Get, &bucket, failure)
+                .into());
+        }
+        Ok(Response::new(response))
     }
 
     async fn batch_put(
@@ -345,7 +336,30 @@ impl KeyValue for KvService {
         );
         let operation = self.operation(&requester, self.deadline(&request));
         let request = request.into_inner();
-        let permit = operation.admit_listing(&request.bucket).await?;
+        let bucket = request.bucket.clone();
+        let start = |permit| self.start_listing(request, connection, permit);
+        Ok(Response::new(operation.list(&bucket, start).await?))
+    }
+
+    async fn get_ring(
+        &self,
+        request: Request<v1::GetRingRequest>,
+    ) -> Result<Response<v1::GetRingResponse>, Status> {
+        let requester = Requester::from_request(&request);
+        let (deadline, request) = self.begin(request).await;
+        Ok(Response::new(
+            self.operation(&requester, deadline).get_ring(request)?,
+        ))
+    }
+}
+
+impl KvService {
+    fn start_listing(
+        &self,
+        request: v1::ListKeysRequest,
+        connection: ConnectionInfo,
+        permit: Permit,
+    ) -> Result<KeyStream, Failure> {
         let rings = self.api.cluster.serving_rings()?;
         let bucket = convert::bucket_name(&request.bucket)?.to_owned();
         let page_size = match request.page_size {
@@ -353,9 +367,9 @@ impl KeyValue for KvService {
             size if size <= PAGE_KEYS_MAX => size,
             size => {
                 Limit::PageKeys.record();
-                return Err(
-                    Failure::invalid(format!("page_size is {size} but must be 1..={PAGE_KEYS_MAX}")).into(),
-                );
+                return Err(Failure::invalid(format!(
+                    "page_size is {size} but must be 1..={PAGE_KEYS_MAX}"
+                )));
             }
         };
         let listing = list::Listing {
@@ -375,27 +389,10 @@ impl KeyValue for KvService {
             .coordinator
             .memory
             .admit_response(list::BLOCKED_LISTING_BYTES)?;
-        Ok(Response::new(Box::pin(list::stream(
-            Arc::clone(&self.api.coordinator),
-            rings,
-            listing,
-            permit,
-        )?)))
+        let coordinator = Arc::clone(&self.api.coordinator);
+        Ok(Box::pin(list::stream(coordinator, rings, listing, permit)?))
     }
 
-    async fn get_ring(
-        &self,
-        request: Request<v1::GetRingRequest>,
-    ) -> Result<Response<v1::GetRingResponse>, Status> {
-        let requester = Requester::from_request(&request);
-        let (deadline, request) = self.begin(request).await;
-        Ok(Response::new(
-            self.operation(&requester, deadline).get_ring(request)?,
-        ))
-    }
-}
-
-impl KvService {
     /// Serves a conditional write. Only HTTP requests have `any_value`.
     pub(crate) async fn write_if(
         &self,
@@ -409,7 +406,7 @@ impl KvService {
             .await
     }
 
-    /// Serves a `GetAndTouch`. Like [`Self::respond`], fails if the memory budget for responses is full.
+    /// Serves a `GetAndTouch`.
     pub(crate) async fn touch(
         &self,
         request: Request<v1::GetAndTouchRequest>,
@@ -425,15 +422,7 @@ impl KvService {
         if let Some(get) = &mut request.get {
             get.reply_bytes_max = limit;
         }
-        let current = self
-            .operation(&requester, deadline)
-            .get_and_touch(request)
-            .await?;
-        self.api
-            .coordinator
-            .memory
-            .admit_response(current.encoded_len())?;
-        Ok(current)
+        self.operation(&requester, deadline).get_and_touch(request).await
     }
 
     /// Serves the unconditional write that `wrap` builds from the request's message.
@@ -449,7 +438,7 @@ impl KvService {
             .await
     }
 
-    fn operation<'a>(&'a self, requester: &'a Requester, deadline: Deadline) -> Operation<'a> {
+    pub(crate) fn operation<'a>(&'a self, requester: &'a Requester, deadline: Deadline) -> Operation<'a> {
         Operation {
             api: &self.api,
             requester,
@@ -459,8 +448,7 @@ impl KvService {
         }
     }
 
-    /// Admits a batch of `keys` as one request, and returns the operation for each of its keys. A rejected
-    /// batch is recorded as one request of this `kind` for `first_bucket`, so that shedding stays cheap.
+    /// Admits a batch of `keys` as one request, and returns the operation for each of its keys.
     fn begin_batch<'a>(
         &'a self,
         requester: &'a Requester,
@@ -469,15 +457,12 @@ impl KvService {
         first_bucket: &str,
         keys: usize,
     ) -> Result<(Operation<'a>, Permit), Failure> {
-        let permit = check_batch_size(keys).and_then(|()| self.api.coordinator.admit());
-        let permit = permit.map_err(|failure| {
-            let summary = RequestSummary::read(kind, first_bucket, &Bytes::new());
-            RequestRecord::start(&self.api, requester, summary).reject(failure)
-        })?;
         let operation = Operation {
             batch_keys: Some(keys),
             ..self.operation(requester, deadline)
         };
+        let permit = check_batch_size(keys).and_then(|()| self.api.coordinator.admit());
+        let permit = permit.map_err(|failure| operation.reject_batch(kind, first_bucket, failure))?;
         Ok((operation, permit))
     }
 

@@ -9,7 +9,7 @@ use dynamo_core::{
 use dynamo_proto::{peer::AnyValue, v1};
 
 use super::{
-    authorize,
+    KeyStream, authorize,
     record::{MeasuredResponse, RequestRecord, RequestSummary},
 };
 use crate::{
@@ -31,7 +31,7 @@ use crate::{
 
 /// One request of a client, or one key of a batch.
 #[derive(Clone, Copy)]
-pub(super) struct Operation<'a> {
+pub(crate) struct Operation<'a> {
     pub(super) api: &'a Api,
     pub(super) requester: &'a Requester,
     pub(super) deadline: Deadline,
@@ -64,13 +64,24 @@ impl<'a> Operation<'a> {
         write: ClientWrite,
         source: ContextSource,
     ) -> impl Future<Output = Result<WriteReply, Failure>> {
-        let rights: &[Right] = match &write {
-            ClientWrite::Update(update) if update.return_value => &[Right::Write, Right::Read],
-            _ => &[Right::Write],
-        };
-        self.run(RequestSummary::write(&write), rights, move || {
-            write::serve(&self.api.coordinator, write, source, self.deadline, self.arrival)
-        })
+        self.run(
+            RequestSummary::write(&write),
+            required_rights(&write),
+            move || write::serve(&self.api.coordinator, write, source, self.deadline, self.arrival),
+        )
+    }
+
+    /// Admits and records an unconditional write as one request, however many steps `serve` needs for it.
+    pub(crate) fn write_in_steps<T: MeasuredResponse, F: Future<Output = Result<T, Failure>>>(
+        self,
+        write: ClientWrite,
+        serve: impl FnOnce(ClientWrite) -> F,
+    ) -> impl Future<Output = Result<T, Failure>> {
+        self.run(
+            RequestSummary::write(&write),
+            required_rights(&write),
+            move || serve(write),
+        )
     }
 
     /// Needs only the right to write, like a forced delete: the values that it reads are not returned.
@@ -144,12 +155,17 @@ impl<'a> Operation<'a> {
         .await
     }
 
-    /// Admits a listing of `bucket`. Its pages are not recorded, because the client sets their pace.
-    pub(super) async fn admit_listing(self, bucket: &str) -> Result<Permit, Failure> {
+    /// Admits a listing of `bucket`, and calls `start`. Its pages are not recorded, because the client sets their
+    /// pace.
+    pub(super) async fn list(
+        self,
+        bucket: &str,
+        start: impl FnOnce(Permit) -> Result<KeyStream, Failure>,
+    ) -> Result<KeyStream, Failure> {
         let summary = RequestSummary::read(ClientOperation::ListKeys, bucket, &Bytes::new());
         let mut record = RequestRecord::start(self.api, self.requester, summary);
         let result = self.admit(&mut record, &[Right::Read]).await;
-        let result = result.map(|(_, permit)| permit.untimed());
+        let result = result.and_then(|(_, permit)| start(permit.untimed()));
         record.set_result(&result);
         result
     }
@@ -177,6 +193,12 @@ impl<'a> Operation<'a> {
         Ok(response)
     }
 
+    /// Records a rejected batch as one request for `first_bucket`, so that shedding stays cheap.
+    pub(super) fn reject_batch(self, kind: ClientOperation, first_bucket: &str, failure: Failure) -> Failure {
+        let summary = RequestSummary::read(kind, first_bucket, &Bytes::new());
+        RequestRecord::start(self.api, self.requester, summary).reject(failure)
+    }
+
     /// Records a write that is rejected before its admission, and marks its failure as not applied.
     fn reject_write(self, write: &ClientWrite, failure: Failure) -> Failure {
         let record = RequestRecord::start(self.api, self.requester, RequestSummary::write(write));
@@ -192,7 +214,8 @@ impl<'a> Operation<'a> {
         self.run_with_permit(summary, rights, |_| serve())
     }
 
-    /// Admits a request, serves it, and records the result. `serve` may take the request's permit.
+    /// Admits a request, serves it, and records the result. `serve` may take the request's permit. A read
+    /// fails with `OVERLOADED` if responses that clients have not read yet fill their memory budget.
     async fn run_with_permit<T: MeasuredResponse, F: Future<Output = Result<T, Failure>>>(
         self,
         summary: RequestSummary,
@@ -208,7 +231,13 @@ impl<'a> Operation<'a> {
                 return result;
             }
         };
-        let result = record.timeline.scope(serve(&mut permit)).await;
+        let mut result = record.timeline.scope(serve(&mut permit)).await;
+        // The response to a batch is checked as a whole.
+        if let (Ok(response), None) = (&result, self.batch_keys)
+            && let Err(failure) = self.api.coordinator.memory.admit_response(response.read_bytes())
+        {
+            result = Err(failure);
+        }
         record.set_result(&result);
         drop(permit);
         if let Some(slot) = slot.filter(|_| !record.has_failed()) {
@@ -236,17 +265,17 @@ impl<'a> Operation<'a> {
         let mut slot = None;
         // The coordinator rejects an invalid name.
         if let Some(bucket) = convert::valid_bucket_name(&summary.bucket) {
-            let limits = coordinator
+            let (deadline, timeline) = (self.deadline, &record.timeline);
+            coordinator
                 .bucket_limiter
-                .admit(bucket, summary.adds_data(), self.deadline);
-            record.timeline.scope(limits).await?;
+                .admit(bucket, summary.adds_data(), deadline, timeline)
+                .await?;
             if self.api.config.limits.fair_sharing {
                 let batch_keys = self.batch_keys.unwrap_or(1);
-                let share =
-                    coordinator
-                        .fair_share
-                        .acquire(bucket, summary.is_write(), batch_keys, self.deadline);
-                slot = record.timeline.scope(share).await?;
+                slot = coordinator
+                    .fair_share
+                    .acquire(bucket, summary.is_write(), batch_keys, deadline, timeline)
+                    .await?;
             }
         }
         let permit = match self.batch_keys {
@@ -254,5 +283,13 @@ impl<'a> Operation<'a> {
             None => coordinator.admit_with_share(slot.as_ref())?,
         };
         Ok((slot, permit))
+    }
+}
+
+/// Returns the permissions that an unconditional write needs.
+fn required_rights(write: &ClientWrite) -> &'static [Right] {
+    match write {
+        ClientWrite::Update(update) if update.return_value => &[Right::Write, Right::Read],
+        _ => &[Right::Write],
     }
 }

@@ -13,10 +13,11 @@ use dynamo_proto::{admin::SlowRequest, v1};
 use prost::Message as _;
 use tokio::time::Instant;
 
+use super::KeyStream;
 use crate::{
     api::Api,
     config::KEY_BYTES_MAX,
-    coordinator::{Permit, write::operation},
+    coordinator::write::operation,
     failure::{Failure, Reason},
     messages::{
         conditional::ConditionalReply,
@@ -70,15 +71,21 @@ pub(super) struct RequestRecord<'a> {
 
 /// The number of values in a response, and their bytes.
 #[derive(Default, Clone, Copy)]
-pub(super) struct ValueSizes {
+pub(crate) struct ValueSizes {
     count: usize,
     bytes: usize,
 }
 
 /// A response to a client.
-pub(super) trait MeasuredResponse {
+pub(crate) trait MeasuredResponse {
     fn values(&self) -> ValueSizes {
         ValueSizes::default()
+    }
+
+    /// Returns the bytes that must fit into the memory budget for responses. Returns 0 after a write, whose
+    /// response must not be discarded.
+    fn read_bytes(&self) -> usize {
+        0
     }
 }
 
@@ -120,7 +127,7 @@ impl RequestSummary {
 }
 
 /// Runs `serve`, and records the HTTP request if it fails or is slow outside its gRPC operations: in its
-/// parameters, its body, or the read before its write. `reason` returns the name of an error.
+/// parameters or its body. `reason` returns the name of an error.
 pub(crate) async fn record_http_request<T, E>(
     api: &Api,
     requester: &Requester,
@@ -257,6 +264,10 @@ impl Drop for RequestRecord<'_> {
 }
 
 impl MeasuredResponse for v1::GetResponse {
+    fn read_bytes(&self) -> usize {
+        self.values().bytes + self.context.len()
+    }
+
     fn values(&self) -> ValueSizes {
         let plain: usize = self.versions.iter().map(|version| version.value.len()).sum();
         ValueSizes {
@@ -267,6 +278,10 @@ impl MeasuredResponse for v1::GetResponse {
 }
 
 impl MeasuredResponse for v1::ReplicaGetResponse {
+    fn read_bytes(&self) -> usize {
+        self.values().bytes
+    }
+
     fn values(&self) -> ValueSizes {
         ValueSizes {
             count: 0,
@@ -285,6 +300,13 @@ impl MeasuredResponse for WriteReply {
 }
 
 impl MeasuredResponse for ConditionalReply {
+    fn read_bytes(&self) -> usize {
+        match self {
+            Self::Written(_) => 0,
+            Self::Current(current) => current.read_bytes(),
+        }
+    }
+
     fn values(&self) -> ValueSizes {
         match self {
             Self::Written(reply) => reply.values(),
@@ -293,5 +315,4 @@ impl MeasuredResponse for ConditionalReply {
     }
 }
 
-/// The start of a listing.
-impl MeasuredResponse for Permit {}
+impl MeasuredResponse for KeyStream {}

@@ -95,10 +95,8 @@ impl MuxService for ClientStream {
                     traces::SpanOutcome::of_reason(result.as_ref().err().map(|failure| failure.reason.name()))
                 });
                 let mut result = result.await;
-                if let Ok(response) = &mut result
-                    && let Err(failure) = charge(&api.coordinator, &connection, response)
-                {
-                    result = Err(failure);
+                if let Ok(response) = &mut result {
+                    charge(&api.coordinator, &connection, response);
                 }
                 Some(Response {
                     id: request.id,
@@ -172,12 +170,8 @@ async fn serve_request(operation: Operation<'_>, kind: Option<RequestKind>) -> R
 }
 
 /// Counts a large read response against the node's memory budget for as long as it waits in the stream's send
-/// queue. Fails with `OVERLOADED` if the budget is full.
-fn charge(
-    coordinator: &Coordinator,
-    connection: &ConnectionInfo,
-    response: &mut ResponseKind,
-) -> Result<(), Failure> {
+/// queue.
+fn charge(coordinator: &Coordinator, connection: &ConnectionInfo, response: &mut ResponseKind) {
     let bytes = response.encoded_len();
     let field = match response {
         ResponseKind::ReplicaGet(get) => get.state.as_mut(),
@@ -194,14 +188,12 @@ fn charge(
         _ => None,
     };
     if let Some(field) = field.filter(|_| bytes >= SMALL_RESPONSE_BYTES) {
-        coordinator.memory.admit_response(bytes)?;
         *field = coordinator
             .memory
             .responses
             .hold(connection, bytes)
             .attach(field.clone());
     }
-    Ok(())
 }
 
 /// Returns the method name of the equivalent unary call.
