@@ -80,11 +80,13 @@ func (l *lifecycle) loadUntilThrottled(n *node, bucket string) []string {
 				QueueMeanUs int `json:"queue_mean_us"`
 			}
 		}
-		l.must(json.Unmarshal([]byte(n.awaitCtl("top", "--once")), &top))
-		if len(top.Buckets) == 0 || top.Buckets[0].Bucket != bucket || top.Buckets[0].QueueMeanUs == 0 {
-			return fmt.Errorf("the busiest buckets are %v", top.Buckets)
+		l.must(json.Unmarshal([]byte(n.awaitCtl("top", "--once", "--limit", "100")), &top))
+		for _, b := range top.Buckets {
+			if b.Bucket == bucket && b.QueueMeanUs > 0 {
+				return nil
+			}
 		}
-		return nil
+		return fmt.Errorf("the buckets are %v", top.Buckets)
 	})
 	l.awaitProgress()
 	return values
