@@ -75,6 +75,8 @@ pub struct Round {
     zones_needed: u32,
     accepted: Vec<MemberId>,
     failed: Vec<FailedReplica>,
+    /// The members that have reported a suspect store, and so cannot vote.
+    suspects: Vec<MemberId>,
     /// The number of replicas that have stored the proposal, or still may.
     may_store: usize,
     observation: Observation,
@@ -99,6 +101,7 @@ impl Round {
             zones_needed: 0,
             accepted: Vec::new(),
             failed: Vec::new(),
+            suspects: Vec::new(),
             may_store: 0,
             observation: Observation::new(ballot),
         }
@@ -112,8 +115,13 @@ impl Round {
         self
     }
 
-    /// Processes an event. Ignores responses of an earlier phase.
+    /// Processes an event. Responses of an earlier phase count towards no quorum.
     pub fn step(&mut self, event: RoundEvent) -> Option<RoundEffect> {
+        if let RoundEvent::ReadDone(member, Ok(Ok(promise))) = &event
+            && promise.read.suspect
+        {
+            self.suspects.push(member.clone());
+        }
         match (self.phase, event) {
             (RoundPhase::Reading, RoundEvent::Start) => {
                 let members = self.select_members();
@@ -132,7 +140,12 @@ impl Round {
                 if matches!(result, Ok(Err(_)) | Err(ReplicaFailure { sent: false, .. })) {
                     self.may_store = self.may_store.saturating_sub(1);
                 }
-                self.on_response(member, result.map_err(|failure| failure.kind))
+                // A recovering replica rejects a vote like one with another ring, which would cause more rounds.
+                let result = result.map_err(|failure| match failure.kind {
+                    FailureKind::StaleEpoch if self.suspects.contains(&member) => FailureKind::Suspect,
+                    kind => kind,
+                });
+                self.on_response(member, result)
             }
             (RoundPhase::Reading | RoundPhase::Voting, RoundEvent::DeadlineReached) => {
                 Some(self.fail(RoundFailure::TimedOut(self.failed.clone())))
@@ -187,6 +200,9 @@ impl Round {
         self.phase = RoundPhase::Voting;
         self.needed = quorum.map_or(0, |quorum| quorum.w.max(quorum.pw).max(quorum.dw));
         self.zones_needed = quorum.map_or(0, |quorum| quorum.zones);
+        if !self.is_quorum(|member| !self.suspects.contains(member)) {
+            return self.fail(RoundFailure::Unavailable(self.failed.clone()));
+        }
         for candidate in self.rings.iter_mut().flatten() {
             candidate.reachable |= self.accepted.contains(&candidate.member);
         }

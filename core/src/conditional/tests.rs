@@ -4,7 +4,8 @@ use bytes::Bytes;
 
 use super::*;
 use crate::bucket::Conflict;
-use crate::coordinator::{Candidate, FailureKind, ReplicaFailure, ReplicaRead};
+use crate::coordinator::{Candidate, FailedReplica, FailureKind, ReplicaFailure, ReplicaRead};
+use crate::quorum::Quorum;
 use crate::retry::{Attempt, RETRY_WINDOW_MS, ReceiptLookup};
 use crate::types::{KeyHash, MemberId, Zone};
 use crate::version::{
@@ -386,13 +387,48 @@ fn forged_context_does_not_hide_later_conditional_writes() {
     assert_eq!(register.get((0, &[0, 1], &[0, 1])), current("a"));
 }
 
+fn promise(index: usize, suspect: bool) -> RoundEvent {
+    let (read, lookup) = (ReplicaRead { state: None, suspect }, ReceiptLookup::default());
+    RoundEvent::ReadDone(member(index), Ok(Ok(Promise { read, lookup })))
+}
+
+#[test]
+fn round_that_needs_the_vote_of_a_recovering_replica_fails_and_names_it() {
+    let propose = || RoundEvent::Propose(Some(Quorum::new(3, 2, 3).unwrap()));
+    let rejection = RoundEvent::VoteDone(
+        member(2),
+        Err(ReplicaFailure {
+            sent: false,
+            kind: FailureKind::StaleEpoch,
+        }),
+    );
+    let early = vec![promise(2, true), promise(0, false), promise(1, false), propose()];
+    let late = vec![
+        promise(0, false),
+        promise(1, false),
+        propose(),
+        promise(2, true),
+        rejection,
+    ];
+    for (events, may_be_stored) in [(early, false), (late, true)] {
+        let mut round = Round::new(Ballot { round: 1, owner: 1 }, vec![ring([0, 1, 2])], 2);
+        round.step(RoundEvent::Start);
+        let effect = events.into_iter().fold(None, |_, event| round.step(event));
+        let failed = vec![FailedReplica {
+            member: member(2),
+            kind: FailureKind::Suspect,
+        }];
+        assert_eq!(
+            effect,
+            Some(RoundEffect::Failed(RoundFailure::Unavailable(failed)))
+        );
+        assert_eq!(round.may_be_stored(), may_be_stored);
+    }
+}
+
 #[test]
 fn round_needs_a_majority_of_every_ring_and_ignores_suspect_stores() {
     let ballot = Ballot { round: 1, owner: 1 };
-    let promise = |index, suspect| {
-        let (read, lookup) = (ReplicaRead { state: None, suspect }, ReceiptLookup::default());
-        RoundEvent::ReadDone(member(index), Ok(Ok(Promise { read, lookup })))
-    };
     for (first, second) in [(2, 3), (3, 2)] {
         let mut round = Round::new(ballot, vec![ring([0, 1, 2]), ring([0, 1, 3])], 2);
         assert_eq!(
