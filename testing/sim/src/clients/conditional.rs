@@ -347,7 +347,10 @@ impl ConditionalClient {
     async fn should_retry(&mut self, attempt: u32) -> bool {
         let (phase, began_ms) = self.began;
         let must_succeed = matches!(phase, RunPhase::Liveness | RunPhase::Quiet);
-        if !must_succeed || self.world.knobs.has_slow_network() {
+        let knobs = &self.world.knobs;
+        // Recovering primaries do not vote, and two of them can wait for an administrator.
+        let lacks_voters = knobs.w > knobs.n / 2 + 1 && self.world.oracle().has_recovering_member();
+        if !must_succeed || knobs.has_slow_network() || lacks_voters {
             return attempt < ATTEMPTS_MAX && self.rng.per_mille(700);
         }
         if host::now_ms() > began_ms + PROGRESS_TIMEOUT_MS {

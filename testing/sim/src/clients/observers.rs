@@ -239,7 +239,7 @@ impl Observer {
                         .filter_map(|version| parse_write_number(&version.value));
                     let (writes, delivered) = (writes.collect(), delivered.entry(key).or_default());
                     tracing::debug!("a watch at n{node} shows key {key}: {writes:?}");
-                    let expiries_ms = expiring.on_change(key, &context, &response);
+                    let expiries_ms = expiring.on_change(&self.world.oracle(), key, &context, &response);
                     self.report_wrong_expiry(node, expiry::find_early(key, &expiries_ms));
                     let oracle = &mut self.world.oracle();
                     oracle.stats.watch_events += 1;

@@ -7,7 +7,8 @@ use dynamo_core::version::Seen;
 use dynamo_proto::v1::GetResponse;
 
 use super::leases::has_reliable_time;
-use crate::keys::KeyIx;
+use crate::clients::parse_write_number;
+use crate::keys::{KeyIx, KeyModel};
 use crate::oracle::{Oracle, computer};
 use crate::{NodeIx, host};
 
@@ -25,7 +26,14 @@ pub fn is_guaranteed(oracle: &Oracle, node: NodeIx) -> bool {
 
 impl ExpiringValues {
     /// Records a `Changed` event. Returns the expiry times of the values that have disappeared without a write.
-    pub fn on_change(&mut self, key: KeyIx, context: &Seen, response: &GetResponse) -> Vec<u64> {
+    /// Omits writes that were applied twice, because a repair removes a superseded duplicate under the same context.
+    pub fn on_change(
+        &mut self,
+        oracle: &Oracle,
+        key: KeyIx,
+        context: &Seen,
+        response: &GetResponse,
+    ) -> Vec<u64> {
         let versions = response
             .versions
             .iter()
@@ -36,7 +44,11 @@ impl ExpiringValues {
         let previous = self.0.insert(key, (context.clone(), shown.clone()));
         let previous = previous.filter(|(previous, _)| previous == context && !context.is_empty());
         let values = previous.into_iter().flat_map(|(_, values)| values);
-        let expired = values.filter(|(value, _)| !shown.contains_key(value));
+        let is_duplicated = |value: &Bytes| {
+            oracle.keys.get(key).model == KeyModel::Ledger
+                && parse_write_number(value).is_some_and(|number| oracle.ledger.write(number).dots.len() > 1)
+        };
+        let expired = values.filter(|(value, _)| !shown.contains_key(value) && !is_duplicated(value));
         expired.map(|(_, expires_at_ms)| expires_at_ms).collect()
     }
 

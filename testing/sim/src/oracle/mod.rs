@@ -255,6 +255,11 @@ impl Oracle {
         self.is_ring_member(node) && !self.nodes[node].is_dead
     }
 
+    /// Returns true if the store of a live member is missing data.
+    pub fn has_recovering_member(&self) -> bool {
+        (0..self.nodes.len()).any(|node| self.is_live_member(node) && !self.nodes[node].is_intact())
+    }
+
     /// Returns the key's primaries in the region's serving ring.
     pub fn primaries(&self, region: RegionIx, key: KeyIx) -> Vec<NodeIx> {
         let serving = self.serving(region);
