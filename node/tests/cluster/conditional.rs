@@ -305,7 +305,8 @@ async fn counter_delete_keeps_only_the_unseen_increment_and_is_collected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn conditional_import_of_old_values_never_overwrites_concurrent_puts() {
     const KEYS: usize = 300;
-    const CONCURRENCY: usize = 32;
+    // Each race has four requests. A slow node sheds requests once 64 are in flight.
+    const CONCURRENCY: usize = 12;
     let cluster = Cluster::start(ClusterSpec::fast(3, 0)).await;
     for (bucket, conflict) in [("lww", Conflict::Lww), ("registers", Conflict::Register)] {
         set_policy(&cluster, bucket, conflict).await;

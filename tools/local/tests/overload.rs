@@ -1,5 +1,5 @@
 //! Overload test with about 8,000 unthrottled writers. The ring sheds the excess load, serves the rest, and
-//! recovers fully afterwards. `OVERLOAD_S` sets the duration in seconds; `make soak` uses one minute.
+//! recovers fully afterwards. `OVERLOAD_S` sets the minimum duration in seconds; `make soak` uses 60.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,9 @@ use dynamo_test_support::until_every;
 use futures::future::join_all;
 
 /// Number of unthrottled writers. Exceeds the nodes' combined admission limit, however fast the nodes are.
-const OVERLOAD_WRITERS: u32 = NODES * 1024 + 2000;
+const OVERLOAD_WRITERS: u32 = INITIAL_BURST + 2000;
+/// The requests that the nodes admit before they have measured a latency. On a slow machine, many time out.
+const INITIAL_BURST: u32 = NODES * 1024;
 const NODES: u32 = 6;
 /// Writers per client, because a connection carries a limited number of requests.
 const PER_CLIENT: u32 = 500;
@@ -111,14 +113,15 @@ async fn overload_is_shed_early_and_cluster_recovers() {
     let before = highest_peak_kib(&ring);
 
     let shed = || total(&ring, "dynamo_requests_shed_total", &[]);
-    // On a busy machine it takes longer to overload the nodes.
-    let has_shed_enough = || shed() > SHED_MIN;
+    let finished = || total(&ring, "dynamo_request_duration_seconds_count", &[r#"op="put""#]);
+    // A busy machine needs longer to reach an overload, and to get well past the initial burst.
+    let is_steady = || shed() > SHED_MIN && finished() > 4 * u64::from(INITIAL_BURST);
     let (overload, overload_per_s) = run_writers(
         &ring,
         1,
         OVERLOAD_WRITERS,
         Duration::from_secs(seconds()),
-        has_shed_enough,
+        is_steady,
     )
     .await;
     let (acked, unknown, not_applied) = overload.counts();
