@@ -188,6 +188,7 @@ impl MixedClient {
         if self.world.knobs.hedges && is_put && precondition == Precondition::None {
             return Box::pin(self.overwrite()).await;
         }
+        let window_end_ms = host::now_ms() + self.world.knobs.grace_ms;
         let (number, request) = self.write(change, precondition).await?;
         // HTTP attempts are all alike, so a repetition stands for a first attempt that arrives late.
         self.rng.per_mille(400).then(|| {
@@ -196,8 +197,24 @@ impl MixedClient {
                 host::sleep(client.rng.below(3000)).await;
                 let node = client.choose_node();
                 Box::pin(client.send_attempt(number, &request, node)).await;
+                if host::now_ms() > window_end_ms {
+                    client.on_repeated_after_grace_period(number);
+                }
             })
         })
+    }
+
+    /// Allows a repetition to have been a new write, if its condition can hold again. Garbage collection removes
+    /// the receipts in a key's head, and the simulated grace period is shorter than the retry window.
+    fn on_repeated_after_grace_period(&self, number: usize) {
+        let oracle = &mut self.world.oracle();
+        let write = &mut oracle.mixed(self.key).writes[number];
+        if matches!(write.precondition, Precondition::Absent | Precondition::Present) {
+            write.may_act_late = true;
+            if matches!(write.outcome, MixedOutcome::Rejected(_)) {
+                write.outcome = MixedOutcome::Unknown;
+            }
+        }
     }
 
     fn fork(&mut self) -> Self {
