@@ -12,7 +12,6 @@ use std::{
     },
 };
 
-use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{
     bucket::Buckets,
@@ -42,6 +41,7 @@ use crate::{
 use inactive::InactiveView;
 
 mod assign;
+mod header;
 
 pub(crate) use assign::InitialSettings;
 
@@ -135,29 +135,12 @@ impl ViewSnapshot {
 impl MembershipState {
     fn header(&self, recipient: &str) -> Option<Header> {
         let view = self.view.as_ref()?;
-        Some(Header {
-            cluster_id: Bytes::copy_from_slice(&view.cluster_id().0),
-            member_id: view.me().member.as_str().to_owned(),
-            incarnation: Some(dynamo_proto::peer::Incarnation {
-                generation: self.incarnation.generation,
-                id: self.incarnation.id,
-            }),
-            ring_epoch: view.ring().map_or(0, |ring| ring.epoch()),
-            recipient: recipient.to_owned(),
-            reads_epoch: view
-                .transition()
-                .and_then(Transition::read_ring)
-                .map_or(0, |ring| ring.epoch()),
-            newest: view.transition().map(|transition| {
-                let newest = transition.newest();
-                dynamo_proto::peer::RingVersion {
-                    epoch: newest.epoch,
-                    hash: newest.hash,
-                }
-            }),
-            formats_read: self.formats_read,
-            formats_written: view.formats().generation(),
-        })
+        Some(header::from_view(
+            view,
+            self.incarnation,
+            self.formats_read,
+            recipient,
+        ))
     }
 }
 
