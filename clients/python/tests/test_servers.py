@@ -248,3 +248,24 @@ def test_gunicorn_with_preload(dynamo: Ring, tmp_path: Path, worker: str) -> Non
     finally:
         server.terminate()
         server.wait()
+
+
+@pytest.mark.parametrize("ending", ["", "kv.close()"])
+def test_no_grpc_call_is_left_for_the_interpreter_to_finalize(dynamo: Ring, ending: str) -> None:
+    program = f"""
+        import atexit, gc, grpc, threading
+        @atexit.register
+        def report():
+            for thread in threading.enumerate():
+                if thread.name.startswith("dynamo-kv"):
+                    thread.join()
+            print(sum(issubclass(type(other), grpc.RpcError) for other in gc.get_objects()))
+        from dynamo_kv import Client
+        from tests.helpers import streams_of, wait_until
+        gc.disable()
+        kv = Client("exit", timeout=60, attempt_timeout=30)
+        wait_until(lambda: kv.put("a", "x") and any(stream.is_ready() for stream in streams_of(kv)))
+        {ending}
+    """
+    command = [sys.executable, "-c", textwrap.dedent(program)]
+    assert subprocess.check_output(command, cwd=ROOT, text=True, timeout=120) == "0\n"

@@ -300,6 +300,11 @@ class Stream:
                     break
         except grpc.RpcError as error:
             cause = Failure.from_rpc(error).message
+            # The error is the call itself, and its traceback would keep it alive in a reference cycle.
+            error.__traceback__ = None
+        # A call's finalizer takes a lock (``_Rendezvous.__del__`` in grpc/_channel.py). At interpreter exit, one of
+        # gRPC's daemon threads can be stopped while it holds that lock, so the call must be freed before then.
+        self._call = None
         self._end(cause)
         with self._lock:
             calls = list(self._unary_calls.values())
