@@ -56,7 +56,8 @@ def forbid_endpoints(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def has_ended(streams: list[Stream]) -> bool:
-    return all(stream._call.done() for stream in streams)
+    # A stream frees its call once the call is done.
+    return all((call := stream._call) is None or call.done() for stream in streams)
 
 
 def is_denied(kv: Client) -> bool:
