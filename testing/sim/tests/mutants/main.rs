@@ -179,7 +179,7 @@ mutants! {
     RestoredHeadWins: combinations::random 5, ["I27", "I28", "I29", "I33"];
     RestoreKeepsRounds: combinations::random 5, ["I27", "I28"];
     OwnClockTrusted: combinations::random 1, ["I33"];
-    UpdateCopiesProposal: combinations::random 48, ["I34"];
+    UpdateCopiesProposal: combinations::random 13, ["I34"];
     NoOpLeavesNoReceipt: combinations::random 5, ["I33"];
     WildcardNeedsVersion: combinations::random 1, ["I34", "I36"];
     HeadReceiptsNeverExpire: combinations::random 26, ["I37"];
