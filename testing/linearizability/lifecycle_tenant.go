@@ -24,8 +24,8 @@ const (
 
 func tenantKey(index int) string { return fmt.Sprint(tenantSecret, index) }
 
-// runTenant loads a new bucket beside the checked clients, empties it while it is over its quota, and checks the
-// diagnostics of both.
+// runTenant runs a bulk load in a new bucket beside the checked clients. It then sets a quota below the bucket's
+// size, and checks that puts fail, that deletes succeed, and that the diagnostics name the bucket.
 func (l *lifecycle) runTenant() {
 	bucket, n := "tenant-"+uniqueID(), pick(l.random, l.nodes)
 	l.createBucket(bucket, "siblings")
