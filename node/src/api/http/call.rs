@@ -412,20 +412,15 @@ impl<'a> Call<'a> {
         let request = self.request(write.with_context(context.clone()));
         let reply = Box::pin(self.kv.write(request, identity)).await;
         let reply = reply.map_err(HttpError::from_write_failure)?;
-        Ok(self.written_response(is_update, &context, reply))
+        Ok(self.write_response(is_update, &context, reply))
     }
 
     /// Builds the response to a write that was applied with `context`.
-    pub(super) fn written_response(
-        &self,
-        is_update: bool,
-        context: &Bytes,
-        reply: WriteReply,
-    ) -> HttpResponse {
+    pub(super) fn write_response(&self, is_update: bool, context: &Bytes, reply: WriteReply) -> HttpResponse {
         if is_update {
             self.update_response(context, &reply.into_update())
         } else {
-            self.write_response(context, &reply.context, reply.info.as_ref())
+            self.put_or_delete_response(context, &reply.context, reply.info.as_ref())
         }
     }
 
@@ -434,7 +429,7 @@ impl<'a> Call<'a> {
     /// The context of a reply is the request's context plus the new version. It grows with every write if
     /// clients take turns and never read. An oversized context is therefore reduced to the new version, which
     /// already supersedes the rest.
-    fn write_response(
+    fn put_or_delete_response(
         &self,
         request_context: &Bytes,
         reply_context: &Bytes,

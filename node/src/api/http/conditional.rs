@@ -133,7 +133,7 @@ impl Call<'_> {
         let reply = reply.map_err(HttpError::from_write_failure)?;
         Ok(match reply {
             ConditionalReply::Current(current) => Err(current),
-            ConditionalReply::Written(reply) => Ok(self.written_response(is_update, &context, reply)),
+            ConditionalReply::Written(reply) => Ok(self.write_response(is_update, &context, reply)),
         })
     }
 }

@@ -77,7 +77,7 @@ impl Call<'_> {
         let (source, arrival) = (ContextSource::Request, Arrival::default());
         let reply = write::serve(coordinator, write, source, self.deadline(), arrival).await?;
         let sizes = reply.values();
-        let mut response = self.written_response(is_update, &context, reply);
+        let mut response = self.write_response(is_update, &context, reply);
         response::add_info_headers(&mut response, read_info.as_ref());
         Ok(WriteResponse(response, sizes))
     }

@@ -64,11 +64,9 @@ impl<'a> Operation<'a> {
         write: ClientWrite,
         source: ContextSource,
     ) -> impl Future<Output = Result<WriteReply, Failure>> {
-        self.run(
-            RequestSummary::write(&write),
-            required_rights(&write),
-            move || write::serve(&self.api.coordinator, write, source, self.deadline, self.arrival),
-        )
+        self.write_in_steps(write, move |write| {
+            write::serve(&self.api.coordinator, write, source, self.deadline, self.arrival)
+        })
     }
 
     /// Admits and records an unconditional write as one request, however many steps `serve` needs for it.
