@@ -1,7 +1,7 @@
 //! The metrics per bucket. They use the Prometheus library directly, because the OpenTelemetry SDK cannot
 //! remove the series of a bucket that is no longer used.
 
-use std::{cmp::Reverse, collections::HashMap};
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use prometheus::{
     Counter, CounterVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGaugeVec,
@@ -27,7 +27,7 @@ pub(super) struct BucketMetrics {
     queue_time: CounterVec,
     stored_bytes: IntGaugeVec,
     /// The series of the buckets that have a label, and of [`OTHER_BUCKETS`].
-    series: HashMap<String, BucketSeries>,
+    series: BTreeMap<String, BucketSeries>,
     /// No label can be idle before this time.
     next_eviction_ms: u64,
 }
@@ -66,7 +66,7 @@ impl BucketMetrics {
             latency: HistogramVec::new(latency.buckets(SECONDS.to_vec()), &["bucket"])?,
             queue_time: CounterVec::new(queue_time, &["bucket"])?,
             stored_bytes: IntGaugeVec::new(stored_bytes, &["bucket"])?,
-            series: HashMap::new(),
+            series: BTreeMap::new(),
             next_eviction_ms: 0,
         };
         metrics.registry.register(Box::new(metrics.requests.clone()))?;

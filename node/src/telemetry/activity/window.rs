@@ -1,6 +1,6 @@
 //! The requests of one period.
 
-use std::{collections::HashMap, hash::Hash};
+use std::{collections::BTreeMap, hash::Hash};
 
 use bytes::Bytes;
 use datasketches::frequencies::{ErrorType, FrequentItemsSketch};
@@ -25,7 +25,7 @@ pub(super) struct TrackedKey {
 
 #[derive(Default)]
 pub(super) struct ActivityWindow {
-    buckets: HashMap<String, BucketTotals>,
+    buckets: BTreeMap<String, BucketTotals>,
     clients: Sketch<String>,
     keys: Sketch<TrackedKey>,
     large_keys: LargestKeys,
