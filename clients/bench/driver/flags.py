@@ -57,6 +57,10 @@ def parse_flags(arguments: Sequence[str]) -> Namespace:
     shared = add_case("tenants", tenants, "get", concurrency=256)
     shared.add_argument("--nodes", type=_count, default=3, help="cluster size")
     shared.add_argument("--rate", type=_count, default=100, help="operations per second of the light workload")
+    shared.add_argument("--one-node", action="store_true", help="send the light workload only to the first node")
+    shared.add_argument(
+        "--sharing", type=_subset(("false", "true")), default="false,true", help="values of limits.fairSharing"
+    )
     shared.add_argument("--bulk", type=_subset(tenants.BULK_LOADS), default="puts,import", help="bulk loads")
     shared.add_argument("--count", type=_count, default=30_000, help="writes per bulk load")
     shared.add_argument("--secs", type=_seconds, default=10, help="duration of the light workload alone")

@@ -2,11 +2,16 @@
 
 mod policy;
 
-use dynamo_clock as clock;
-use parking_lot::Mutex;
-use tokio::{sync::oneshot, time::Instant};
+use std::time::Duration;
 
-use self::policy::{Entered, FlowId, Scheduler, Started};
+use parking_lot::Mutex;
+use tokio::{
+    sync::{Notify, oneshot},
+    time::Instant,
+};
+
+pub(crate) use self::policy::BulkLoads;
+use self::policy::{Entered, FlowId, Scheduler, Started, WaitLimits};
 use crate::{
     deadline::Deadline,
     failure::{Failure, Reason},
@@ -17,12 +22,16 @@ use crate::{
 type StartSignal = oneshot::Sender<Started>;
 
 /// Shares one node among the buckets whose requests it receives from clients.
-#[derive(Default)]
-pub(crate) struct FairShare(Mutex<Scheduler<StartSignal>>);
+pub(crate) struct FairShare {
+    scheduler: Mutex<Scheduler<StartSignal>>,
+    /// The origin of the scheduler's clock.
+    created_at: Instant,
+    bulk_load: Notify,
+}
 
 /// A request that counts against its bucket's share until this guard is dropped.
 pub(crate) struct ShareSlot<'a> {
-    scheduler: &'a Mutex<Scheduler<StartSignal>>,
+    share: &'a FairShare,
     flow: FlowId,
     batch_keys: usize,
     state: SlotState,
@@ -33,14 +42,23 @@ pub(crate) struct ShareSlot<'a> {
 
 enum SlotState {
     Waiting(u64, oneshot::Receiver<Started>),
-    Running(Started, Instant),
+    /// The duration is the start time on the scheduler's clock.
+    Running(Started, Duration),
 }
 
 impl FairShare {
+    pub(super) fn new() -> Self {
+        Self {
+            scheduler: Mutex::default(),
+            created_at: Instant::now(),
+            bulk_load: Notify::new(),
+        }
+    }
+
     /// Waits until a request may start. `batch_keys` is the size of its batch, or 1. Returns `None` if the
     /// node already tracks the maximum number of buckets.
     ///
-    /// A request waits for at most half of its remaining time, and then starts regardless.
+    /// A request waits for at most three quarters of its remaining time, and then starts regardless.
     ///
     /// # Errors
     /// RESOURCE_EXHAUSTED instead, for a key of a batch. Starting whole batches would defeat the limit.
@@ -65,17 +83,44 @@ impl FairShare {
 
     /// Returns true while the requests of a bulk load may have to wait.
     pub(crate) fn is_limiting(&self) -> bool {
-        self.0.lock().is_limiting(clock::monotonic_ms())
+        self.scheduler.lock().is_limiting(self.now_ms())
+    }
+
+    /// Waits until a request has arrived during a bulk load since the previous call.
+    pub(crate) async fn wait_for_bulk_load(&self) {
+        self.bulk_load.notified().await;
+    }
+
+    /// Returns the bulk loads that no light workload on this node limits.
+    pub(crate) fn take_report(&self) -> Option<BulkLoads> {
+        self.scheduler.lock().take_report(self.now_ms())
+    }
+
+    /// Records a peer's bulk loads, and returns their concurrency limit if this node has a light workload.
+    pub(crate) fn on_report(&self, loads: &BulkLoads) -> Option<f64> {
+        self.scheduler.lock().on_report(loads, self.now_ms())
+    }
+
+    pub(crate) fn on_peer_limit(&self, limit: f64) {
+        self.scheduler.lock().on_peer_limit(limit, self.now_ms());
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.created_at.elapsed().as_millis() as u64
     }
 
     fn enter(&self, bucket: &str, is_write: bool, batch_keys: usize) -> Option<ShareSlot<'_>> {
-        let (mut scheduler, now_ms) = (self.0.lock(), clock::monotonic_ms());
+        let (mut scheduler, now) = (self.scheduler.lock(), self.created_at.elapsed());
+        let now_ms = now.as_millis() as u64;
         let (flow, entered) = scheduler.enter(bucket, is_write, batch_keys, now_ms)?;
+        if scheduler.has_bulk_load(now_ms) {
+            self.bulk_load.notify_one();
+        }
         let (state, is_protected) = match entered {
             Entered::Started {
                 started,
                 is_protected,
-            } => (SlotState::Running(started, Instant::now()), is_protected),
+            } => (SlotState::Running(started, now), is_protected),
             Entered::MustWait => {
                 let (sender, receiver) = oneshot::channel();
                 let position = scheduler.enqueue(flow, sender);
@@ -84,7 +129,7 @@ impl FairShare {
             }
         };
         Some(ShareSlot {
-            scheduler: &self.0,
+            share: self,
             flow,
             batch_keys,
             state,
@@ -107,7 +152,10 @@ impl ShareSlot<'_> {
         let SlotState::Waiting(position, receiver) = &mut self.state else {
             return Ok(());
         };
-        let result = tokio::time::timeout(deadline.remaining() / 2, &mut *receiver).await;
+        let latency = Duration::from_micros(self.share.scheduler.lock().last_latency_us(self.flow));
+        let limits = WaitLimits::new(*position, self.batch_keys, deadline.remaining(), latency);
+        let latest_start = Instant::now() + limits.total;
+        let result = tokio::time::timeout_at(latest_start, &mut *receiver).await;
         let started = if let Ok(Ok(started)) = result {
             started
         } else if self.batch_keys > 1 {
@@ -116,12 +164,18 @@ impl ShareSlot<'_> {
                            batches at a time, or retry later";
             return Err(Failure::new(Reason::Overloaded, message).not_applied());
         } else {
-            let mut scheduler = self.scheduler.lock();
+            let mut scheduler = self.share.scheduler.lock();
             scheduler.dequeue(self.flow, *position);
             let started = receiver.try_recv();
-            started.unwrap_or_else(|_| scheduler.start(self.flow, clock::monotonic_ms()))
+            started.unwrap_or_else(|_| scheduler.start(self.flow, self.share.now_ms()))
         };
-        self.state = SlotState::Running(started, Instant::now());
+        // Set before the pause, so that a request that is cancelled during it releases its slot.
+        self.state = SlotState::Running(started, self.share.created_at.elapsed());
+        let pause = Duration::from_micros(started.pause_us).min(limits.pause);
+        if !pause.is_zero() {
+            tokio::time::sleep_until(latest_start.min(Instant::now() + pause)).await;
+            self.state = SlotState::Running(started, self.share.created_at.elapsed());
+        }
         Ok(())
     }
 
@@ -133,11 +187,17 @@ impl ShareSlot<'_> {
 
 impl Drop for ShareSlot<'_> {
     fn drop(&mut self) {
-        let (mut scheduler, now_ms) = (self.scheduler.lock(), clock::monotonic_ms());
+        let (mut scheduler, now) = (self.share.scheduler.lock(), self.share.created_at.elapsed());
+        let now_ms = now.as_millis() as u64;
         let started = match &mut self.state {
             SlotState::Running(started, at) => {
                 if self.has_succeeded {
-                    scheduler.on_success(self.flow, *started, at.elapsed().as_micros() as u64, now_ms);
+                    scheduler.on_success(
+                        self.flow,
+                        *started,
+                        now.saturating_sub(*at).as_micros() as u64,
+                        now_ms,
+                    );
                 }
                 Some(*started)
             }

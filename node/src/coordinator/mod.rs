@@ -40,7 +40,7 @@ mod undecided;
 pub(crate) mod write;
 
 pub(crate) use arrival::Arrival;
-pub(crate) use fair_share::ShareSlot;
+pub(crate) use fair_share::{BulkLoads, ShareSlot};
 pub(crate) use limiter::{KeyPermit, Permit};
 
 use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
@@ -99,7 +99,7 @@ impl Coordinator {
             cluster: Arc::clone(&replica.cluster),
             limiter: RequestLimiter::new(&replica.config),
             bucket_limiter: BucketLimiter::new(Arc::clone(&replica)),
-            fair_share: FairShare::default(),
+            fair_share: FairShare::new(),
             skipped_reads: SkippedReads::default(),
             key_locks: Arc::default(),
             increment_slots: KeySemaphores::new(UNACKNOWLEDGED_INCREMENTS_MAX),

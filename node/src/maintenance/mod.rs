@@ -8,6 +8,7 @@
 //!   disk space      reports a full disk, evicts quarantined stores  every 5 seconds
 //!   read repair     compares primaries that gets skipped (§5)       soon after the gets
 //!   regions         replicates writes to other regions              see `regions`
+//!   load reports    fetches peers' limits for bulk loads            during a bulk load
 //!   ------------------------------------------ throttled ------------------------------------------
 //!   rebuild         builds Merkle trees from the records            at startup
 //!                   and the listing index                           if it is incomplete
@@ -67,6 +68,8 @@ mod disk_space;
 mod gossip;
 
 mod idle;
+
+mod load_reports;
 
 mod promise_transfer;
 
@@ -146,6 +149,7 @@ pub(crate) fn start(maintenance: &Arc<Maintenance>, coordinator: &Arc<Coordinato
     tasks.spawn_finite("cloned volumes", cloned_volumes::compare(shared()));
     tasks.spawn_loop("disk space", disk_space::monitor(shared()));
     tasks.spawn_loop("regions", regions::run(shared()));
+    tasks.spawn_loop("load reports", load_reports::run(Arc::clone(coordinator)));
 }
 
 /// Returns the result of a child task, or `None` if it was cancelled. A panic continues in the caller, where

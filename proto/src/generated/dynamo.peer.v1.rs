@@ -9,7 +9,8 @@ pub struct Header {
     pub member_id: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "3")]
     pub incarnation: ::core::option::Option<Incarnation>,
-    /// The epoch of the sender's base ring. A receiver that has retired that ring rejects data requests.
+    /// The epoch of the sender's base ring, or 0 if none of its rings lists the sender. A receiver that has
+    /// retired that ring rejects data requests.
     #[prost(uint64, tag = "4")]
     pub ring_epoch: u64,
     /// The intended recipient's member ID. Addresses are reused, so any other member rejects the message. Empty
@@ -968,6 +969,24 @@ pub struct DiagnoseResponse {
     pub slow_requests: ::prost::alloc::vec::Vec<super::super::admin::v1::SlowRequest>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportLoadRequest {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The buckets that have a bulk load.
+    #[prost(string, repeated, tag = "2")]
+    pub buckets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The most requests that one of the loads has run concurrently since the previous report.
+    #[prost(uint64, tag = "3")]
+    pub running: u64,
+}
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct ReportLoadResponse {
+    /// The requests that each load may run concurrently. Below 1, the share of the time in which one may run.
+    /// Absent if no other bucket is in light use on this node.
+    #[prost(double, optional, tag = "1")]
+    pub limit: ::core::option::Option<f64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangesRequest {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
@@ -1678,6 +1697,32 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("dynamo.peer.v1.Peer", "Diagnose"));
             self.inner.unary(req, path, codec).await
         }
+        /// Reports the bulk loads that the sender coordinates, and returns the concurrency limit that protects this
+        /// node's other buckets. Not implemented by older releases.
+        pub async fn report_load(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportLoadRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportLoadResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/dynamo.peer.v1.Peer/ReportLoad",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("dynamo.peer.v1.Peer", "ReportLoad"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Long-polls for the keys of a bucket that have changed on this node. Used by watches. Not implemented by
         /// older releases.
         pub async fn changes(
@@ -1868,6 +1913,15 @@ pub mod peer_server {
             request: tonic::Request<super::DiagnoseRequest>,
         ) -> std::result::Result<
             tonic::Response<super::DiagnoseResponse>,
+            tonic::Status,
+        >;
+        /// Reports the bulk loads that the sender coordinates, and returns the concurrency limit that protects this
+        /// node's other buckets. Not implemented by older releases.
+        async fn report_load(
+            &self,
+            request: tonic::Request<super::ReportLoadRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportLoadResponse>,
             tonic::Status,
         >;
         /// Long-polls for the keys of a bucket that have changed on this node. Used by watches. Not implemented by
@@ -2644,6 +2698,49 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DiagnoseSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/dynamo.peer.v1.Peer/ReportLoad" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportLoadSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::ReportLoadRequest>
+                    for ReportLoadSvc<T> {
+                        type Response = super::ReportLoadResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReportLoadRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::report_load(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportLoadSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

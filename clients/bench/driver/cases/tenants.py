@@ -32,7 +32,7 @@ def run(flags: Namespace, report: Report) -> None:
         *("bulk writes per second", "bulk writes failed"),
     )
     with TemporaryDirectory() as directory:
-        for sharing in ("false", "true"):
+        for sharing in flags.sharing:
             _configure_nodes(Path(directory), f"limits: {{fairSharing: {sharing}}}")
             with start_cluster(flags.nodes, None, "--programs", directory) as cluster:
                 _measure_cluster(flags, report, cluster, sharing, Path(directory))
@@ -49,7 +49,8 @@ def _configure_nodes(directory: Path, yaml: str) -> None:
 def _measure_cluster(flags: Namespace, report: Report, cluster: Cluster, sharing: str, directory: Path) -> None:
     # One second of the light workload.
     job = Job("light", flags.operations, flags.keys, flags.value_bytes, 64, flags.rate, flags.rate)
-    with start_program(flags.languages[0], cluster.client_env) as light:
+    one_node = {"DYNAMO_ENDPOINT": cluster.nodes[0].endpoint, "DYNAMO_ROUTING": "off"}
+    with start_program(flags.languages[0], one_node if flags.one_node else cluster.client_env) as light:
         light.create_keys(job)
         cluster.wait_for_age(flags.settle_secs)
         for name in ("none", *flags.bulk):

@@ -1,10 +1,10 @@
-//! Fetches a peer's status and diagnostics for cluster-wide views.
+//! Fetches a peer's status, diagnostics and limit for bulk loads. These calls bypass the failure detector.
 
 use std::{sync::Arc, time::Duration};
 
 use dynamo_proto::{
     admin::StatusResponse,
-    peer::{DiagnoseRequest, DiagnoseResponse, SeeRequest},
+    peer::{DiagnoseRequest, DiagnoseResponse, ReportLoadRequest, SeeRequest},
 };
 use tonic::{Code, Response, Status};
 
@@ -34,6 +34,18 @@ impl Peers {
         let call = |peer: Arc<Peer>| async move { peer.client.clone().diagnose(request).await };
         let response = self.inspect(to, timeout, call).await?;
         response.ok_or_else(|| "it runs an older release".to_owned())
+    }
+
+    /// Reports bulk loads, and returns the peer's concurrency limit for them. Returns `None` if the peer sets no
+    /// limit, runs an older release or does not respond.
+    pub(crate) async fn report_load(
+        &self,
+        to: &Destination,
+        request: ReportLoadRequest,
+        timeout: Duration,
+    ) -> Option<f64> {
+        let call = |peer: Arc<Peer>| async move { peer.client.clone().report_load(request).await };
+        self.inspect(to, timeout, call).await.ok()??.limit
     }
 
     /// Makes a call that bypasses the failure detector, so that viewing a peer does not change the node's

@@ -4,10 +4,19 @@
 //! The reads and the writes of each bucket are two *flows*. A flow that keeps many requests in flight is a
 //! *bulk load*, and any other flow is *light*. While a light flow of another bucket is in use, bulk loads have
 //! a concurrency limit. It falls when a light request is slower than usual, and rises when one is not.
+//! A limit below 1 is a duty cycle: requests run one at a time, with pauses between them.
 
-use std::collections::{BTreeMap, HashMap};
+mod baseline;
+mod peers;
+mod wait;
+
+use std::collections::BTreeMap;
 
 use dynamo_core::bucket::BUCKETS_MAX;
+
+use self::baseline::Baseline;
+pub(crate) use self::peers::BulkLoads;
+pub(super) use self::wait::WaitLimits;
 
 /// A flow is a bulk load if, in two consecutive [periods](PERIOD_MS), this many requests arrive while
 /// [`BUSY_REQUESTS`] others are in flight. The number in flight need not be steady, because most of a backlog
@@ -22,12 +31,16 @@ const BULK_LINGER_MS: u64 = 1000;
 const LIGHT_LINGER_MS: u64 = 5000;
 /// The concurrency limit before any light request has been slow.
 const LIMIT_INITIAL: f64 = 64.0;
+/// The lowest concurrency limit. Even one request at a time per node can keep small nodes busy.
+const LIMIT_MIN: f64 = 0.25;
+/// The longest pause between two requests at a limit below 1.
+const PAUSE_MAX_US: f64 = 20_000.0;
 /// The factors by which a fast light request raises the limit: before the first slow one, and afterwards. A
 /// slow one at least halves it, so about one light request in 70 is slow in the steady state.
 const GROWTH_INITIAL: f64 = 1.25;
 const GROWTH: f64 = 1.01;
 /// One in this many of a bulk load's callers may always run, which bounds how much it is slowed.
-const SLOWDOWN_MAX: u64 = 64;
+const SLOWDOWN_MAX: f64 = 64.0;
 /// A request stops counting against the limit after one to two of these periods. It then waits for a failed
 /// replica or a lock, and must not hold up the others.
 const PERIOD_MS: u64 = 100;
@@ -36,8 +49,6 @@ const PERIOD_MS: u64 = 100;
 const WAITING_MAX: usize = 4096;
 /// The weight of one caller, which the keys of a batch share.
 const CALLER: u64 = 1 << 20;
-/// A light request is never slow below this latency.
-const SLOW_MIN_US: f64 = 1000.0;
 /// The latency above which a light request is slow until its flow's usual latency is known.
 const SLOW_DEFAULT_US: f64 = 5000.0;
 /// The age at which a usual latency that was measured without a bulk load is measured again beside one.
@@ -51,6 +62,8 @@ pub(super) struct FlowId(usize);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Started {
     at_ms: u64,
+    /// The time for which the request must pause before it runs. Always 0 unless the request was queued.
+    pub(super) pause_us: u64,
 }
 
 pub(super) enum Entered {
@@ -65,9 +78,9 @@ pub(super) enum Entered {
 /// Decides when requests start. `W` wakes a waiting request. Times are from one monotonic clock.
 pub(super) struct Scheduler<W> {
     /// The index of each bucket's reads in `flows`. Its writes follow.
-    buckets: HashMap<String, usize>,
+    buckets: BTreeMap<String, usize>,
     flows: Vec<Flow<W>>,
-    /// The end of the latest bulk load of any flow.
+    /// The end of the latest bulk load of any flow, on this node or as reported by a peer.
     bulk_until_ms: u64,
     /// Until this time, a flow is busy, and may be a bulk load that is not recognized yet.
     busy_until_ms: u64,
@@ -79,6 +92,7 @@ pub(super) struct Scheduler<W> {
     lowered_ms: Option<u64>,
     /// The most requests that a bulk load has run concurrently since the last light request.
     running_max: usize,
+    peers: peers::PeerState,
     waiting: usize,
     next_position: u64,
     /// No bucket can be idle before this time.
@@ -96,23 +110,17 @@ struct Flow<W> {
     /// The requests that found the flow busy in `period`, and in the period before it.
     busy_arrivals: [usize; 2],
     bulk_until_ms: u64,
+    /// The end of the bucket's bulk load on other nodes.
+    peer_bulk_until_ms: u64,
     last_used_ms: u64,
+    last_latency_us: u64,
     baseline: Option<Baseline>,
-}
-
-/// A light flow's usual latency, smoothed like TCP's round-trip time (RFC 6298).
-#[derive(Clone, Copy)]
-struct Baseline {
-    mean_us: f64,
-    deviation_us: f64,
-    /// Until this time, latencies beside a bulk load are ignored.
-    valid_until_ms: u64,
 }
 
 impl<W> Default for Scheduler<W> {
     fn default() -> Self {
         Self {
-            buckets: HashMap::new(),
+            buckets: BTreeMap::new(),
             flows: Vec::new(),
             bulk_until_ms: 0,
             busy_until_ms: 0,
@@ -120,6 +128,7 @@ impl<W> Default for Scheduler<W> {
             limit: LIMIT_INITIAL,
             lowered_ms: None,
             running_max: 0,
+            peers: peers::PeerState::default(),
             waiting: 0,
             next_position: 0,
             next_eviction_ms: 0,
@@ -150,12 +159,10 @@ impl<W> Scheduler<W> {
         if flow.busy_arrivals[0].min(flow.busy_arrivals[1]) >= BULK_ARRIVALS
             || flow.in_flight >= FLOOD_REQUESTS
         {
-            if now_ms >= self.bulk_until_ms {
-                (self.limit, self.lowered_ms) = (LIMIT_INITIAL, None);
-            }
+            let is_new = now_ms >= flow.bulk_until_ms;
             flow.bulk_until_ms = now_ms + BULK_LINGER_MS;
-            self.bulk_until_ms = flow.bulk_until_ms;
-            if flow.in_flight == FLOOD_REQUESTS && now_ms >= self.limited_until_ms {
+            self.extend_bulk_period(now_ms);
+            if is_new {
                 self.protect_recent_buckets(now_ms);
             }
         }
@@ -163,7 +170,7 @@ impl<W> Scheduler<W> {
         if may_wait && !(self.flows[id.0].waiting.is_empty() && self.has_capacity(id, now_ms)) {
             return Some((id, Entered::MustWait));
         }
-        let is_protected = now_ms < self.bulk_until_ms && self.is_light(id, now_ms);
+        let is_protected = self.has_bulk_load(now_ms) && self.is_light(id, now_ms);
         if is_protected {
             self.protect_until(now_ms + LIGHT_LINGER_MS, now_ms);
         }
@@ -185,6 +192,11 @@ impl<W> Scheduler<W> {
         self.next_position
     }
 
+    /// Returns the latency of the flow's latest successful request.
+    pub(super) fn last_latency_us(&self, id: FlowId) -> u64 {
+        self.flows[id.0].last_latency_us
+    }
+
     pub(super) fn dequeue(&mut self, id: FlowId, position: u64) {
         self.waiting -= usize::from(self.flows[id.0].waiting.remove(&position).is_some());
     }
@@ -196,7 +208,12 @@ impl<W> Scheduler<W> {
         }
         let (_, waiter) = self.flows[id.0].waiting.pop_first()?;
         self.waiting -= 1;
-        Some((waiter, self.start(id, now_ms)))
+        let idle_ratio = (1.0 / self.flow_limit(id, now_ms) - 1.0).max(0.0);
+        let started = Started {
+            pause_us: (self.flows[id.0].last_latency_us as f64 * idle_ratio).min(PAUSE_MAX_US) as u64,
+            ..self.start(id, now_ms)
+        };
+        Some((waiter, started))
     }
 
     /// Starts a request regardless of the limit.
@@ -207,7 +224,10 @@ impl<W> Scheduler<W> {
         if now_ms < flow.bulk_until_ms {
             self.running_max = self.running_max.max(running);
         }
-        Started { at_ms: now_ms }
+        Started {
+            at_ms: now_ms,
+            pause_us: 0,
+        }
     }
 
     /// Unregisters a request. `started` is `None` if it never ran.
@@ -229,25 +249,25 @@ impl<W> Scheduler<W> {
 
     /// Learns from the latency of a successful request.
     pub(super) fn on_success(&mut self, id: FlowId, started: Started, latency_us: u64, now_ms: u64) {
+        self.flows[id.0].last_latency_us = latency_us;
         if !self.is_light(id, now_ms) {
             return;
         }
         let (flow, latency_us) = (&mut self.flows[id.0], latency_us as f64);
         if now_ms >= self.bulk_until_ms {
             if now_ms >= self.busy_until_ms {
-                flow.learn(latency_us, now_ms + BASELINE_AGE_MAX_MS);
+                flow.learn(latency_us, now_ms, now_ms + BASELINE_AGE_MAX_MS);
             }
             return;
         }
-        let slow_us = flow.baseline.map_or(SLOW_DEFAULT_US, |baseline| {
-            let margin_us = baseline.mean_us.max(4.0 * baseline.deviation_us);
-            (baseline.mean_us + margin_us).max(SLOW_MIN_US)
-        });
+        let slow_us = flow
+            .baseline
+            .map_or(SLOW_DEFAULT_US, |baseline| baseline.slow_us());
         // At the lowest limit, a latency is the best that limiting can achieve.
-        if self.limit < 2.0 && flow.baseline.is_none_or(|known| now_ms >= known.valid_until_ms) {
-            flow.learn(latency_us, 0);
+        if self.limit < 2.0 * LIMIT_MIN && flow.baseline.is_none_or(|known| now_ms >= known.valid_until_ms) {
+            flow.learn(latency_us, now_ms, 0);
         }
-        let running = std::mem::take(&mut self.running_max) as f64;
+        let running = std::mem::take(&mut self.running_max).max(self.peers.running(now_ms)) as f64;
         if latency_us <= slow_us {
             if running + 1.0 > self.limit {
                 self.limit *= self.lowered_ms.map_or(GROWTH_INITIAL, |_| GROWTH);
@@ -258,17 +278,49 @@ impl<W> Scheduler<W> {
             } else {
                 self.limit
             };
-            self.limit = (used / (latency_us / slow_us).clamp(2.0, 8.0)).max(1.0);
+            self.limit = (used / (latency_us / slow_us).clamp(2.0, 8.0)).max(LIMIT_MIN);
             self.lowered_ms = Some(now_ms);
         }
     }
 
-    pub(super) fn is_limiting(&self, now_ms: u64) -> bool {
-        now_ms < self.bulk_until_ms.min(self.limited_until_ms)
+    /// Returns true if this node or a peer has a bulk load.
+    pub(super) fn has_bulk_load(&self, now_ms: u64) -> bool {
+        now_ms < self.bulk_until_ms
     }
 
-    /// Limits a flood from its start if another bucket was in use shortly before.
+    pub(super) fn is_limiting(&self, now_ms: u64) -> bool {
+        self.has_bulk_load(now_ms) && self.node_limit(now_ms).is_some()
+    }
+
+    /// Returns the lower of the limits that protect the light flows of this node and of its peers.
+    fn node_limit(&self, now_ms: u64) -> Option<f64> {
+        let limits = [self.local_limit(now_ms), self.peers.limit(now_ms)];
+        limits.into_iter().flatten().reduce(f64::min)
+    }
+
+    fn local_limit(&self, now_ms: u64) -> Option<f64> {
+        (now_ms < self.limited_until_ms).then_some(self.limit)
+    }
+
+    /// Returns the concurrency limit of a bulk load, which is infinite while no light flow is in use.
+    fn flow_limit(&self, id: FlowId, now_ms: u64) -> f64 {
+        let guaranteed = (self.flows[id.0].callers / CALLER) as f64 / SLOWDOWN_MAX;
+        self.node_limit(now_ms)
+            .map_or(f64::INFINITY, |limit| limit.max(guaranteed))
+    }
+
+    fn extend_bulk_period(&mut self, now_ms: u64) {
+        if now_ms >= self.bulk_until_ms {
+            (self.limit, self.lowered_ms) = (LIMIT_INITIAL, None);
+        }
+        self.bulk_until_ms = now_ms + BULK_LINGER_MS;
+    }
+
+    /// Limits a bulk load from its start if another bucket was in use shortly before.
     fn protect_recent_buckets(&mut self, now_ms: u64) {
+        if now_ms < self.limited_until_ms {
+            return;
+        }
         let light = (0..self.flows.len()).filter(|other| self.is_light(FlowId(*other), now_ms));
         let last_used_ms = light.map(|other| self.flows[other].last_used_ms).max();
         if let Some(last_used_ms) = last_used_ms.filter(|at_ms| *at_ms > 0) {
@@ -285,19 +337,18 @@ impl<W> Scheduler<W> {
 
     /// Returns true if neither flow of the bucket is a bulk load. A bucket is not protected from itself.
     fn is_light(&self, id: FlowId, now_ms: u64) -> bool {
-        now_ms
-            >= self.flows[id.0]
-                .bulk_until_ms
-                .max(self.flows[id.0 ^ 1].bulk_until_ms)
+        let flows = [&self.flows[id.0], &self.flows[id.0 ^ 1]];
+        flows
+            .iter()
+            .all(|flow| now_ms >= flow.bulk_until_ms.max(flow.peer_bulk_until_ms))
     }
 
     fn has_capacity(&mut self, id: FlowId, now_ms: u64) -> bool {
         let flow = &mut self.flows[id.0];
-        if now_ms >= flow.bulk_until_ms.min(self.limited_until_ms) && flow.waiting.is_empty() {
+        if now_ms >= flow.bulk_until_ms && flow.waiting.is_empty() {
             return true;
         }
-        let guaranteed = (flow.callers / CALLER / SLOWDOWN_MAX) as usize;
-        now_ms >= self.limited_until_ms || flow.running(now_ms) < guaranteed.max(self.limit as usize)
+        flow.running(now_ms) < (self.flow_limit(id, now_ms) as usize).max(1)
     }
 
     fn bucket_index(&mut self, bucket: &str, now_ms: u64) -> Option<usize> {
@@ -349,7 +400,9 @@ impl<W> Flow<W> {
             period: 0,
             busy_arrivals: [0; 2],
             bulk_until_ms: 0,
+            peer_bulk_until_ms: 0,
             last_used_ms: 0,
+            last_latency_us: 0,
             baseline: None,
         }
     }
@@ -371,16 +424,11 @@ impl<W> Flow<W> {
         self.running[0] + self.running[1]
     }
 
-    fn learn(&mut self, latency_us: f64, valid_until_ms: u64) {
-        let baseline = self.baseline.get_or_insert(Baseline {
-            mean_us: latency_us,
-            deviation_us: 0.0,
-            valid_until_ms,
-        });
-        // One outlier, such as a request at the start of a bulk load, must not raise the baseline much.
-        let error_us = latency_us.min(4.0 * baseline.mean_us.max(SLOW_MIN_US)) - baseline.mean_us;
-        baseline.mean_us += error_us / 16.0;
-        baseline.deviation_us += (error_us.abs() - baseline.deviation_us) / 16.0;
+    fn learn(&mut self, latency_us: f64, now_ms: u64, valid_until_ms: u64) {
+        let baseline = self
+            .baseline
+            .get_or_insert_with(|| Baseline::new(latency_us, now_ms));
+        baseline.add(latency_us, now_ms);
         baseline.valid_until_ms = valid_until_ms;
     }
 }

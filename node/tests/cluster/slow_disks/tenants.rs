@@ -20,6 +20,7 @@ use super::{COLD, disk::Disk};
 use crate::harness::{Cluster, ClusterSpec, get, put, until, within_deadline};
 
 const BULK_CALLERS: usize = 64;
+const QUEUE_SECONDS: &str = "dynamo_bucket_queue_seconds_total";
 const READ_TIME: Duration = Duration::from_millis(2);
 
 static DISK: Mutex<()> = Mutex::new(());
@@ -46,15 +47,18 @@ fn cold_get(bucket: &str, index: usize) -> v1::GetRequest {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn bulk_load_waits_for_a_light_workload_without_failing_and_diagnostics_name_it() {
+/// Sends a bulk load to node 0, and a light workload to the last node until the disk's queue stays short. All
+/// nodes use the same disk.
+async fn run_both_workloads(nodes: usize) -> Cluster {
+    static EXCLUSIVE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let _disk = EXCLUSIVE.lock().await;
     let cluster = Cluster::start(ClusterSpec {
         configure: |config| {
             config.limits.request_timeout_ms = 30_000;
             config.log.slow_request_ms = 2;
         },
         start: |config| dynamo_node::start_on(SERIAL, config).boxed(),
-        ..ClusterSpec::new(1, 1).with_factor(1)
+        ..ClusterSpec::new(nodes, 1).with_factor(1)
     })
     .await;
     cluster.put_ok(0, put("warm", "value", &Bytes::new())).await;
@@ -73,15 +77,14 @@ async fn bulk_load_waits_for_a_light_workload_without_failing_and_diagnostics_na
         DISK_QUEUE.load(Relaxed) >= 16
     })
     .await;
-    let queue_seconds = "dynamo_bucket_queue_seconds_total";
-    assert_eq!(cluster.metric(0, queue_seconds, "").await, 0);
+    assert_eq!(cluster.metric(0, QUEUE_SECONDS, "").await, 0);
 
     let light_workload = async {
         let mut short_queues = 0;
         while short_queues < 50 {
             let is_short = DISK_QUEUE.load(Relaxed) <= 8;
             short_queues = if is_short { short_queues + 1 } else { 0 };
-            cluster.kv(0).get(cold_get("light", 0)).await.unwrap();
+            cluster.kv(nodes - 1).get(cold_get("light", 0)).await.unwrap();
         }
     };
     within_deadline("the disk's queue stays short", light_workload).await;
@@ -89,8 +92,19 @@ async fn bulk_load_waits_for_a_light_workload_without_failing_and_diagnostics_na
     for caller in callers {
         caller.await.unwrap();
     }
-    assert!(cluster.metric(0, queue_seconds, "bulk").await > 0);
+    assert!(cluster.metric(0, QUEUE_SECONDS, "bulk").await > 0);
+    cluster
+}
 
+#[tokio::test(flavor = "multi_thread")]
+async fn bulk_load_waits_for_a_light_workload_on_another_node() {
+    let cluster = run_both_workloads(2).await;
+    assert_eq!(cluster.metric(1, QUEUE_SECONDS, "").await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bulk_load_waits_for_a_light_workload_without_failing_and_diagnostics_name_it() {
+    let cluster = run_both_workloads(1).await;
     let mut diagnostics = DiagnosticsClient::new(cluster.channel(0, cluster.node(0).admin));
     let top = diagnostics.top(TopRequest::default()).await.unwrap().into_inner();
     let queue_us = |name: &str| {

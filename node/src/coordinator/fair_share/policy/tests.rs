@@ -84,8 +84,8 @@ fn bucket_that_is_alone_on_a_node_is_not_limited() {
     assert!(run(256, Some("bulk")).light_p99_us > 50_000);
 }
 
-/// Returns a scheduler that has lowered the limit to 1 at 10 s, and the bulk load's flow, which has 200 keys of
-/// batches in flight.
+/// Returns a scheduler that has lowered the limit to its minimum at 10 s, and the bulk load's flow, which has
+/// 200 keys of batches in flight.
 fn limited() -> (Scheduler<()>, FlowId) {
     let mut scheduler = Scheduler::default();
     let (bulk, _) = (0..200)
@@ -132,6 +132,108 @@ fn stuck_request_does_not_hold_up_its_flow_and_the_limit_ends_with_the_light_wor
 }
 
 #[test]
+fn limit_below_one_pauses_between_requests_unless_the_flow_has_many_callers() {
+    for (callers, latency_us, pause_us) in [
+        (2, 2000, 6000),
+        (2, 50_000, 20_000),
+        (31, 2000, 2000),
+        (63, 2000, 0),
+    ] {
+        let (mut scheduler, flow) = limited();
+        let running = scheduler.start(flow, 10_000);
+        assert_eq!(send(&mut scheduler, flow, callers, 1, 10_000), 0);
+        scheduler.on_success(flow, running, latency_us, 10_002);
+        scheduler.leave(flow, 100, Some(running), 10_002);
+        let ((), next) = scheduler.start_next(flow, 10_002).unwrap();
+        assert_eq!(next.pause_us, pause_us, "{callers} callers");
+        assert!(scheduler.start_next(flow, 10_002).is_none());
+    }
+}
+
+/// Runs one read that succeeds after `latency_us`.
+fn read(scheduler: &mut Scheduler<()>, bucket: &str, latency_us: u64, now_ms: u64) {
+    let Some((flow, Entered::Started { started, .. })) = scheduler.enter(bucket, false, 1, now_ms) else {
+        panic!("a light request had to wait");
+    };
+    scheduler.on_success(flow, started, latency_us, now_ms);
+    scheduler.leave(flow, 1, Some(started), now_ms);
+}
+
+fn peer_load() -> BulkLoads {
+    BulkLoads {
+        buckets: vec!["bulk".to_owned()],
+        running: 32,
+    }
+}
+
+#[test]
+fn node_without_a_light_flow_follows_a_peer_until_its_limit_expires() {
+    let mut scheduler = Scheduler::<()>::default();
+    let (flow, _) = scheduler.enter("bulk", true, 100, 1000).unwrap();
+    assert!(scheduler.take_report(1000).is_none());
+    assert_eq!(send(&mut scheduler, flow, 199, 100, 1000), 199);
+    let report = scheduler.take_report(1000).unwrap();
+    assert_eq!((report.buckets, report.running), (peer_load().buckets, 200));
+
+    scheduler.on_peer_limit(3.0, 1200);
+    assert_eq!(send(&mut scheduler, flow, 10, 100, 1200), 3);
+    assert_eq!(send(&mut scheduler, flow, 0, 100, 2200), 7);
+}
+
+#[test]
+fn occasional_light_request_does_not_keep_a_node_from_following_a_peer() {
+    let mut scheduler = Scheduler::<()>::default();
+    read(&mut scheduler, "light", 1000, 1000);
+    let (flow, _) = scheduler.enter("bulk", true, 100, 1000).unwrap();
+    send(&mut scheduler, flow, 199, 100, 1000);
+    assert!(scheduler.take_report(1199).is_none());
+    assert!(scheduler.take_report(1200).is_some());
+    scheduler.on_peer_limit(3.0, 1200);
+    assert_eq!(send(&mut scheduler, flow, 0, 100, 1200), 3);
+}
+
+#[test]
+fn peer_load_is_limited_only_by_other_buckets_and_is_not_reported_again() {
+    let mut scheduler = Scheduler::<()>::default();
+    read(&mut scheduler, "bulk", 1000, 1000);
+    assert_eq!(scheduler.on_report(&peer_load(), 1100), None);
+    read(&mut scheduler, "bulk", 100_000, 1150);
+    assert_eq!(scheduler.on_report(&peer_load(), 1200), None);
+    assert!(scheduler.take_report(1200).is_none());
+
+    read(&mut scheduler, "light", 100_000, 1250);
+    assert_eq!(scheduler.on_report(&peer_load(), 1300), Some(4.0));
+    assert_eq!(scheduler.on_report(&peer_load(), 1250 + LIGHT_LINGER_MS), None);
+}
+
+#[test]
+fn delay_before_the_first_report_of_a_peer_load_does_not_become_the_baseline() {
+    // The light flow starts before or during the bulk load.
+    for first_ms in [1000, 20_000] {
+        let mut scheduler = Scheduler::<()>::default();
+        for now_ms in (first_ms..22_000).step_by(10) {
+            let latency_us = if now_ms < 20_000 { 1000 } else { 50_000 };
+            read(&mut scheduler, "light", latency_us, now_ms);
+        }
+        assert_eq!(scheduler.on_report(&peer_load(), 22_000), Some(LIMIT_INITIAL));
+        read(&mut scheduler, "light", 50_000, 22_010);
+        assert_eq!(scheduler.on_report(&peer_load(), 22_100), Some(4.0));
+    }
+}
+
+#[test]
+fn usual_outliers_of_a_light_flow_do_not_lower_the_limit() {
+    let mut scheduler = Scheduler::<()>::default();
+    for now_ms in (1000..40_000).step_by(10) {
+        if now_ms >= 30_000 {
+            assert_eq!(scheduler.on_report(&peer_load(), now_ms), Some(LIMIT_INITIAL));
+        }
+        let latency_us = if now_ms % 200 == 0 { 10_000 } else { 500 };
+        read(&mut scheduler, "light", latency_us, now_ms);
+    }
+}
+
+#[test]
 fn slowdown_is_bounded_by_the_number_of_callers() {
     let (mut scheduler, flow) = limited();
     assert_eq!(send(&mut scheduler, flow, 640, 1, 10_000), 10);
@@ -148,7 +250,15 @@ fn backlog_that_arrives_in_bursts_is_a_bulk_load_and_a_single_burst_is_not() {
                 .filter_map(|_| scheduler.enter("bulk", true, 1, now_ms))
                 .collect();
             for (flow, _) in flows {
-                scheduler.leave(flow, 1, Some(Started { at_ms: now_ms }), now_ms);
+                scheduler.leave(
+                    flow,
+                    1,
+                    Some(Started {
+                        at_ms: now_ms,
+                        pause_us: 0,
+                    }),
+                    now_ms,
+                );
             }
         }
         scheduler.enter("light", false, 1, 1200);
