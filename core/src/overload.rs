@@ -6,6 +6,9 @@
 //! serve within the target. While the latency is below the target and the limit is being reached, the limit
 //! grows slowly, because a higher limit affects latency only after the queue has turned over.
 //!
+//! Under overload, many requests arrive with little time left, because they have waited in the client or been
+//! retried. The node rejects those first, because they would use a slot and then time out.
+//!
 //! Rejecting a request is very cheap, and the client tries another node or backs off. Paper: §2.2, §6.5.
 //! Background work is throttled in a similar way; see [`admission`](crate::admission).
 
@@ -26,6 +29,8 @@ pub struct ConcurrencyLimiter {
     latency_target_ms: u64,
     limit: u64,
     in_flight: u64,
+    /// The time that a request needs to have left on a busy node: twice the recent mean latency.
+    remaining_min_ms: u64,
     sample: LoadSample,
 }
 
@@ -47,6 +52,7 @@ impl ConcurrencyLimiter {
             latency_target_ms,
             limit: limit_max,
             in_flight: 0,
+            remaining_min_ms: 0,
             sample: LoadSample {
                 started_ms: now_ms,
                 ..LoadSample::default()
@@ -60,6 +66,12 @@ impl ConcurrencyLimiter {
         self.in_flight += u64::from(is_admitted);
         self.sample.in_flight_max = self.sample.in_flight_max.max(self.in_flight);
         is_admitted
+    }
+
+    /// Returns true if the node is busy, and a request would probably miss its deadline. Such requests may
+    /// still use a quarter of the limit, so that clients with short timeouts cannot leave the node idle.
+    pub fn is_too_late(&self, remaining_ms: impl FnOnce() -> u64) -> bool {
+        self.in_flight > self.limit / 4 && remaining_ms() < self.remaining_min_ms
     }
 
     /// Like [`try_acquire`](Self::try_acquire), but up to the configured maximum. For the requests of a light
@@ -91,6 +103,9 @@ impl ConcurrencyLimiter {
     }
 
     fn adjust(&mut self, elapsed_ms: u64) {
+        // The cap keeps requests that wait for a stalled disk from excluding fast requests.
+        let latency_ms = (self.sample.latency_sum_ms / self.sample.completed).min(self.latency_target_ms);
+        self.remaining_min_ms = 2 * latency_ms;
         let limit_min = LIMIT_MIN.min(self.limit_max);
         if self.sample.latency_sum_ms > self.sample.completed * self.latency_target_ms {
             let sustainable = self.sample.completed * self.latency_target_ms / elapsed_ms;
@@ -197,6 +212,17 @@ mod tests {
         );
         small.release(Some(9000), 9000);
         assert_eq!(small.limit(), 2);
+    }
+
+    #[test]
+    fn request_with_little_time_left_is_rejected_only_by_a_busy_node() {
+        for (in_flight, latency_ms, remaining_min_ms) in [(17, 100, 0), (18, 100, 200), (64, 2000, 250)] {
+            let mut limiter = ConcurrencyLimiter::new(64, 125, 0);
+            assert!((0..in_flight).all(|_| limiter.try_acquire()));
+            limiter.release(Some(latency_ms), latency_ms);
+            let admitted = (0..1000).find(|remaining_ms| !limiter.is_too_late(|| *remaining_ms));
+            assert_eq!(admitted, Some(remaining_min_ms));
+        }
     }
 
     #[test]

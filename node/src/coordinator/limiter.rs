@@ -12,7 +12,7 @@ use dynamo_core::{
 };
 use parking_lot::Mutex;
 
-use crate::config::Config;
+use crate::{config::Config, deadline::Deadline};
 
 /// The target mean request latency is the peer timeout divided by this value, so that slower requests still
 /// finish in time.
@@ -54,11 +54,14 @@ impl RequestLimiter {
         }
     }
 
-    /// Acquires a permit. Returns the current limit as the error if no slot is free. A protected request may
-    /// exceed a lowered limit.
-    pub(super) fn try_acquire(&self, is_protected: bool) -> Result<Permit, u64> {
+    /// Acquires a permit. Returns the current limit as the error if no slot is free, or if an overloaded node
+    /// would miss the deadline. A protected request may exceed a lowered limit.
+    pub(super) fn try_acquire(&self, is_protected: bool, deadline: Option<Deadline>) -> Result<Permit, u64> {
         let mut limiter = self.limiter.lock();
-        if !(limiter.try_acquire() || (is_protected && limiter.try_acquire_up_to_max())) {
+        let is_too_late =
+            deadline.is_some_and(|deadline| limiter.is_too_late(|| deadline.remaining().as_millis() as u64));
+        let is_admitted = !is_too_late && limiter.try_acquire();
+        if !(is_admitted || (is_protected && limiter.try_acquire_up_to_max())) {
             return Err(limiter.limit());
         }
         Ok(Permit {
@@ -130,7 +133,7 @@ mod tests {
         let limiter = RequestLimiter::new(&config);
         let admit = |key: &str| {
             Some((
-                limiter.try_acquire(false).ok()?,
+                limiter.try_acquire(false, None).ok()?,
                 limiter.try_acquire_key("bucket", key.as_bytes())?,
             ))
         };

@@ -62,6 +62,7 @@ use self::{
 use crate::{
     cluster::{ActiveRings, Cluster, ServedBy},
     config::Config,
+    deadline::Deadline,
     failure::{Failure, Reason},
     limit::Limit,
     memory::NodeMemory,
@@ -123,17 +124,25 @@ impl Coordinator {
     /// RESOURCE_EXHAUSTED at the limit. The request is shed immediately instead of being queued past its
     /// deadline.
     pub(crate) fn admit(&self) -> Result<Permit, Failure> {
-        self.admit_with_share(None)
+        self.acquire_permit(false, None)
     }
 
-    /// Like [`Self::admit`], for a request that has a slot in its bucket's share of the node.
-    pub(crate) fn admit_with_share(&self, slot: Option<&ShareSlot<'_>>) -> Result<Permit, Failure> {
-        let is_protected = slot.is_some_and(|slot| slot.is_protected);
-        self.limiter.try_acquire(is_protected).map_err(|limit| {
+    /// Like [`Self::admit`], but under overload prefers requests that have enough time left, and those that
+    /// their bucket's share protects.
+    pub(crate) fn admit_with_share(
+        &self,
+        slot: Option<&ShareSlot<'_>>,
+        deadline: Deadline,
+    ) -> Result<Permit, Failure> {
+        self.acquire_permit(slot.is_some_and(|slot| slot.is_protected), Some(deadline))
+    }
+
+    fn acquire_permit(&self, is_protected: bool, deadline: Option<Deadline>) -> Result<Permit, Failure> {
+        self.limiter.try_acquire(is_protected, deadline).map_err(|limit| {
             self.metrics.record_shed();
             Limit::RequestsInFlight.record();
             let message = format!(
-                "request rejected at the concurrency limit: {limit} requests are in flight on this \
+                "request rejected at the concurrency limit: up to {limit} requests are in flight on this \
                  node; try another node or retry later"
             );
             Failure::new(Reason::Overloaded, message).not_applied()

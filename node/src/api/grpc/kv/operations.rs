@@ -278,7 +278,7 @@ impl<'a> Operation<'a> {
         }
         let permit = match self.batch_keys {
             Some(_) => Permit::IN_BATCH,
-            None => coordinator.admit_with_share(slot.as_ref())?,
+            None => coordinator.admit_with_share(slot.as_ref(), self.deadline)?,
         };
         Ok((slot, permit))
     }
