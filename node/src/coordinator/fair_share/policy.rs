@@ -163,6 +163,10 @@ impl<W> Scheduler<W> {
             flow.bulk_until_ms = now_ms + BULK_LINGER_MS;
             self.extend_bulk_period(now_ms);
             if is_new {
+                if now_ms >= self.flows[id.0 ^ 1].bulk_until_ms {
+                    // The bucket was light until now, so its own first requests may have set the limit.
+                    (self.limited_until_ms, self.peers) = (0, peers::PeerState::default());
+                }
                 self.protect_recent_buckets(now_ms);
             }
         }

@@ -234,6 +234,15 @@ fn usual_outliers_of_a_light_flow_do_not_lower_the_limit() {
 }
 
 #[test]
+fn bucket_that_becomes_a_bulk_load_is_not_bound_by_the_limit_that_protected_it() {
+    let (mut scheduler, _) = limited();
+    for _ in 0..200 {
+        let entered = scheduler.enter("light", false, 1, 10_001);
+        assert!(matches!(entered, Some((_, Entered::Started { .. }))));
+    }
+}
+
+#[test]
 fn slowdown_is_bounded_by_the_number_of_callers() {
     let (mut scheduler, flow) = limited();
     assert_eq!(send(&mut scheduler, flow, 640, 1, 10_000), 10);
