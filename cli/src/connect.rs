@@ -9,6 +9,7 @@ use std::{
 
 use dynamo_client::{Builder, Client, Coordination, Dial};
 use dynamo_proto::admin::{TasksRequest, admin_client::AdminClient};
+use dynamo_tls::tcp::first_success;
 use dynamo_tls::{CREDENTIALS_DIR, Credentials};
 use tonic::{
     Request, Response, Status,
@@ -25,8 +26,12 @@ use crate::{
 
 /// Response size limit. Even a ring with 16,384 partitions and thousands of members is far smaller.
 pub(crate) const RECEIVE_BYTES_MAX: usize = 64 << 20;
-/// Timeout for a direct connection to an admin port. It is short, so that the next address is tried soon.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Caps `--timeout` for a direct connection. It leaves time to repeat a lost DNS query, which takes 5 s.
+const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(10);
+/// The client library's default, which `dynamoctl` only raises.
+const CLIENT_CONNECT_TIMEOUT_MIN: Duration = Duration::from_millis(500);
+/// The delay before the next admin address is tried in parallel.
+const NEXT_ADDRESS_DELAY: Duration = Duration::from_secs(1);
 
 /// Default ports, used if no address is given and for all nodes on Kubernetes.
 const CLIENT_PORT: u16 = 7700;
@@ -143,7 +148,11 @@ pub(crate) async fn privileged_client(global: &Global) -> Result<Client, Failure
 }
 
 async fn single_op_client_for(global: &Global, purpose: Purpose<'_>) -> Result<Client, Failure> {
-    let (builder, _) = configure(global, purpose, Client::builder()).await?;
+    // Shorter than an attempt, and short enough to try every endpoint.
+    let connect_timeout = global.timeout / 3 / global.endpoint.len().max(1) as u32;
+    let builder = Client::builder()
+        .connect_timeout(connect_timeout.clamp(CLIENT_CONNECT_TIMEOUT_MIN, CONNECT_TIMEOUT_MAX));
+    let (builder, _) = configure(global, purpose, builder).await?;
     let client = builder
         .ring_aware(false)
         .deadline(global.timeout)
@@ -221,26 +230,43 @@ async fn configure(
 impl Admin {
     /// Connects to the first admin address that accepts a connection.
     pub(crate) async fn connect_any(global: &Global) -> Result<Self, Failure> {
-        let mut failure = None;
-        for address in admin_addresses(global).await? {
-            let found = async {
+        Self::connect_first(&mut admin_addresses(global).await?, global).await
+    }
+
+    /// Connects to the first of `addresses` that accepts a connection, and removes it from the list.
+    pub(crate) async fn connect_first(addresses: &mut Vec<String>, global: &Global) -> Result<Self, Failure> {
+        let attempts = addresses
+            .clone()
+            .into_iter()
+            .enumerate()
+            .map(|(index, address)| async move {
                 let admin = Self::connect_to(&address, global).await?;
                 match on_kubernetes(global).await? {
                     // A port-forward succeeds even if no node is listening, so probe the node.
-                    Some(_) => admin.probe().await,
-                    None => Ok(admin),
+                    Some(_) => Ok((index, admin.probe().await?)),
+                    None => Ok((index, admin)),
                 }
-            };
-            match found.await {
-                Ok(admin) => return Ok(admin),
-                Err(error) => failure = Some(error),
-            }
-        }
-        Err(failure.unwrap_or_else(|| Failure::new("cannot reach a node", "no --admin address is given")))
+            });
+        let (index, admin) = first_success(attempts, NEXT_ADDRESS_DELAY)
+            .await
+            .map_err(|failure| {
+                failure.unwrap_or_else(|| Failure::new("cannot reach a node", "no --admin address is given"))
+            })?;
+        addresses.remove(index);
+        Ok(admin)
     }
 
     /// Connects to the admin port at `address`.
     pub(crate) async fn connect_to(address: &str, global: &Global) -> Result<Self, Failure> {
+        Self::connect_within(address, global, CONNECT_TIMEOUT_MAX).await
+    }
+
+    /// Like [`connect_to`](Self::connect_to), but a direct connection may take at most `timeout_max`.
+    pub(crate) async fn connect_within(
+        address: &str,
+        global: &Global,
+        timeout_max: Duration,
+    ) -> Result<Self, Failure> {
         let timeout = global.timeout;
         let plaintext = address.strip_prefix("http://");
         let host = plaintext.unwrap_or_else(|| address.strip_prefix("https://").unwrap_or(address));
@@ -260,7 +286,7 @@ impl Admin {
         let endpoint = Endpoint::from_shared(format!("http://{host}")).map_err(|error| failed(&error))?;
         let (time_limit, keepalive) = match kubernetes {
             Some(_) => (timeout, KEEPALIVE_THROUGH_KUBERNETES),
-            None => (CONNECT_TIMEOUT.min(timeout), KEEPALIVE),
+            None => (timeout_max.min(timeout), KEEPALIVE),
         };
         let endpoint = endpoint
             .http2_keep_alive_interval(keepalive.0)

@@ -39,20 +39,21 @@ pub(super) async fn query_any<T>(
     global: &Global,
     request: impl AsyncFn(&Admin) -> Result<T, Failure>,
 ) -> Result<(T, Admin), Failure> {
-    let (mut older_release, mut unreachable) = (None, None);
-    for address in connect::admin_addresses(global).await? {
-        match Admin::connect_to(&address, global).await {
-            Ok(admin) => match request(&admin).await {
-                Ok(response) => return Ok((response, admin)),
-                Err(failure) if failure.is_older_release() => older_release = Some(failure),
-                Err(failure) if failure.is_unresponsive() => unreachable = Some(failure),
-                Err(failure) => return Err(failure),
-            },
-            Err(failure) => unreachable = Some(failure),
+    let (mut addresses, mut older_release) = (connect::admin_addresses(global).await?, None);
+    let last_failure = loop {
+        let admin = match Admin::connect_first(&mut addresses, global).await {
+            Ok(admin) => admin,
+            Err(failure) => break failure,
+        };
+        match request(&admin).await {
+            Ok(response) => return Ok((response, admin)),
+            Err(failure) if failure.is_older_release() => older_release = Some(failure),
+            Err(failure) if !failure.is_unresponsive() => return Err(failure),
+            Err(failure) if addresses.is_empty() => break failure,
+            Err(_) => {}
         }
-    }
-    let failure = older_release.or(unreachable);
-    Err(failure.unwrap_or_else(|| Failure::new("cannot reach a node", "no --admin address is given")))
+    };
+    Err(older_release.unwrap_or(last_failure))
 }
 
 pub(super) fn missing_json(missing: &[MissingMember]) -> Value {

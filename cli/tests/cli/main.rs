@@ -26,6 +26,8 @@ mod commands;
 
 mod conditional;
 
+mod connections;
+
 mod diagnostics;
 
 mod expiry;

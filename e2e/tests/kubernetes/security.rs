@@ -185,6 +185,8 @@ async fn run_under_load(
 /// empty. Returns whether it succeeded, and its output.
 async fn dynamoctl(cluster: &Cluster, account: &str, args: &[&str]) -> anyhow::Result<(bool, String)> {
     let (namespace, name) = (cluster.namespace, cluster.name);
+    // Other scenarios keep the machine busy, and the default timeout does not cover a lost DNS query.
+    let args = [&["--timeout=20s"], args].concat();
     let (mounts, volumes) = if account.is_empty() {
         (String::new(), String::new())
     } else {

@@ -44,14 +44,26 @@ pub async fn connect_first<C, F: Future<Output = io::Result<C>>>(
     addresses: impl IntoIterator<Item = SocketAddr>,
     connect: impl Fn(SocketAddr) -> F,
 ) -> io::Result<C> {
-    let mut addresses = addresses.into_iter();
-    let (mut attempts, mut first_error) = (FuturesUnordered::new(), None);
+    let result = first_success(addresses.into_iter().map(connect), NEXT_ATTEMPT_DELAY).await;
+    result.map_err(|error| error.unwrap_or_else(|| io::ErrorKind::NotFound.into()))
+}
+
+/// Returns the result of the first attempt that succeeds. The next attempt starts when one fails, or after
+/// `delay`.
+///
+/// # Errors
+/// The first error if all attempts fail, or `None` if there is no attempt.
+pub async fn first_success<T, E>(
+    mut attempts: impl Iterator<Item: Future<Output = Result<T, E>>>,
+    delay: Duration,
+) -> Result<T, Option<E>> {
+    let (mut running, mut first_error) = (FuturesUnordered::new(), None);
     loop {
-        attempts.extend(addresses.next().map(&connect));
-        match timeout(NEXT_ATTEMPT_DELAY, attempts.next()).await {
-            Ok(Some(Ok(connection))) => return Ok(connection),
+        running.extend(attempts.next());
+        match timeout(delay, running.next()).await {
+            Ok(Some(Ok(result))) => return Ok(result),
             Ok(Some(Err(error))) => first_error = first_error.or(Some(error)),
-            Ok(None) => return Err(first_error.unwrap_or_else(|| io::ErrorKind::NotFound.into())),
+            Ok(None) => return Err(first_error),
             // No attempt has finished yet.
             Err(_) => {}
         }

@@ -23,6 +23,8 @@ use crate::{
 const RECEIVE_BYTES_MAX: usize = 1 << 30;
 /// How long an unreachable member is skipped, because each connection attempt can take a second.
 const RECONNECT_DELAY: Duration = Duration::from_secs(3);
+/// Timeout for connecting to a member that was unreachable before.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of attempts to connect to all members before reporting that none is reachable.
 const CONNECT_ATTEMPTS: u32 = 3;
 
@@ -108,6 +110,7 @@ impl<'a> Cluster<'a> {
             links.get(&holder.admin_address).cloned()
         };
         let credential_mtimes = self.credential_mtimes();
+        let was_down = matches!(cached, Some(Link::Down(..)));
         match cached {
             Some(Link::Up(cached_mtimes, stub)) if cached_mtimes == credential_mtimes => return Ok(*stub),
             Some(Link::Down(since, reason)) if since.elapsed() < RECONNECT_DELAY => {
@@ -118,7 +121,12 @@ impl<'a> Cluster<'a> {
         if holder.admin_address.is_empty() {
             return Err(unreachable_error("its admin address is not known".to_owned()));
         }
-        match Admin::connect_to(&holder.admin_address, self.global).await {
+        let connected = if was_down {
+            Admin::connect_within(&holder.admin_address, self.global, RECONNECT_TIMEOUT).await
+        } else {
+            Admin::connect_to(&holder.admin_address, self.global).await
+        };
+        match connected {
             Ok(admin) => {
                 let stub = BackupClient::new(admin.channel).max_decoding_message_size(RECEIVE_BYTES_MAX);
                 self.set_link(holder, Link::Up(credential_mtimes, Box::new(stub.clone())));
