@@ -50,7 +50,6 @@ limits! {
     StalledListing = "stalled_listing",
     RequestsInFlight = "requests_in_flight",
     HotKey = "hot_key",
-    FairShare = "fair_share",
     WriteQueue = "write_queue",
     PeerQueue = "peer_queue",
     DiskSpace = "disk_space",

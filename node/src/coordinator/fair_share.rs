@@ -11,11 +11,9 @@ use tokio::{
 };
 
 pub(crate) use self::policy::BulkLoads;
-use self::policy::{Entered, FlowId, Scheduler, Started, WaitLimits};
+use self::policy::{Entered, FlowId, Scheduler, Started};
 use crate::{
     deadline::Deadline,
-    failure::{Failure, Reason},
-    limit::Limit,
     telemetry::timeline::{Timeline, WaitCause},
 };
 
@@ -59,9 +57,6 @@ impl FairShare {
     /// node already tracks the maximum number of buckets.
     ///
     /// A request waits for at most three quarters of its remaining time, and then starts regardless.
-    ///
-    /// # Errors
-    /// RESOURCE_EXHAUSTED instead, for a key of a batch. Starting whole batches would defeat the limit.
     pub(crate) async fn acquire(
         &self,
         bucket: &str,
@@ -69,16 +64,14 @@ impl FairShare {
         batch_keys: usize,
         deadline: Deadline,
         timeline: &Timeline,
-    ) -> Result<Option<ShareSlot<'_>>, Failure> {
-        let Some(mut slot) = self.enter(bucket, is_write, batch_keys) else {
-            return Ok(None);
-        };
+    ) -> Option<ShareSlot<'_>> {
+        let mut slot = self.enter(bucket, is_write, batch_keys)?;
         if matches!(slot.state, SlotState::Waiting(..)) {
             let _wait = timeline.begin(WaitCause::Queue);
             // Boxed, so that it does not enlarge the future of every request.
-            Box::pin(slot.wait(deadline)).await?;
+            Box::pin(slot.wait(deadline)).await;
         }
-        Ok(Some(slot))
+        Some(slot)
     }
 
     /// Returns true while the requests of a bulk load may have to wait.
@@ -91,7 +84,7 @@ impl FairShare {
         self.bulk_load.notified().await;
     }
 
-    /// Returns the bulk loads that no light workload on this node limits.
+    /// Returns the bulk loads to report to peers, if any.
     pub(crate) fn take_report(&self) -> Option<BulkLoads> {
         self.scheduler.lock().take_report(self.now_ms())
     }
@@ -101,7 +94,7 @@ impl FairShare {
         self.scheduler.lock().on_report(loads, self.now_ms())
     }
 
-    pub(crate) fn on_peer_limit(&self, limit: f64) {
+    pub(crate) fn on_peer_limit(&self, limit: Option<f64>) {
         self.scheduler.lock().on_peer_limit(limit, self.now_ms());
     }
 
@@ -148,35 +141,30 @@ fn wake(scheduler: &mut Scheduler<StartSignal>, flow: FlowId, now_ms: u64) {
 }
 
 impl ShareSlot<'_> {
-    async fn wait(&mut self, deadline: Deadline) -> Result<(), Failure> {
+    async fn wait(&mut self, deadline: Deadline) {
         let SlotState::Waiting(position, receiver) = &mut self.state else {
-            return Ok(());
+            return;
         };
-        let latency = Duration::from_micros(self.share.scheduler.lock().last_latency_us(self.flow));
-        let limits = WaitLimits::new(*position, self.batch_keys, deadline.remaining(), latency);
-        let latest_start = Instant::now() + limits.total;
+        let scheduler = &self.share.scheduler;
+        let limit = scheduler
+            .lock()
+            .wait_limit(self.flow, *position, self.batch_keys, deadline.remaining());
+        let latest_start = Instant::now() + limit;
         let result = tokio::time::timeout_at(latest_start, &mut *receiver).await;
         let started = if let Ok(Ok(started)) = result {
             started
-        } else if self.batch_keys > 1 {
-            Limit::FairShare.record();
-            let message = "the request timed out waiting for its bucket's share of a busy node; send fewer \
-                           batches at a time, or retry later";
-            return Err(Failure::new(Reason::Overloaded, message).not_applied());
         } else {
-            let mut scheduler = self.share.scheduler.lock();
-            scheduler.dequeue(self.flow, *position);
+            let mut scheduler = scheduler.lock();
             let started = receiver.try_recv();
-            started.unwrap_or_else(|_| scheduler.start(self.flow, self.share.now_ms()))
+            started.unwrap_or_else(|_| scheduler.start_overdue(self.flow, *position, self.share.now_ms()))
         };
         // Set before the pause, so that a request that is cancelled during it releases its slot.
         self.state = SlotState::Running(started, self.share.created_at.elapsed());
-        let pause = Duration::from_micros(started.pause_us).min(limits.pause);
+        let pause = Duration::from_micros(started.pause_us);
         if !pause.is_zero() {
             tokio::time::sleep_until(latest_start.min(Instant::now() + pause)).await;
             self.state = SlotState::Running(started, self.share.created_at.elapsed());
         }
-        Ok(())
     }
 
     /// Ends a request that succeeded, so that its latency counts.
@@ -208,5 +196,38 @@ impl Drop for ShareSlot<'_> {
         };
         scheduler.leave(self.flow, self.batch_keys, started, now_ms);
         wake(&mut scheduler, self.flow, now_ms);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::join_all;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn throttled_batches_run_at_a_steady_rate_that_meets_their_deadline() {
+        let share = FairShare::new();
+        let backlog: Vec<_> = (0..200).map(|_| share.enter("bulk", true, 100)).collect();
+        drop(backlog);
+        share.on_peer_limit(Some(0.25));
+        let deadline = Deadline::after(Duration::from_millis(500));
+        let write_key = |_| async {
+            let slot = share
+                .acquire("bulk", true, 100, deadline, &Timeline::default())
+                .await;
+            let started_ms = share.now_ms();
+            // sleep: the duration of a write, on the paused clock.
+            tokio::time::sleep(Duration::from_millis(2)).await;
+            slot.unwrap().finish();
+            started_ms
+        };
+        let mut starts_ms = join_all((0..800).map(write_key)).await;
+        starts_ms.sort_unstable();
+        assert!((350..=376).contains(&starts_ms[799]), "{starts_ms:?}");
+        assert!(
+            starts_ms.windows(10).all(|run| run[9] >= run[0] + 2),
+            "{starts_ms:?}"
+        );
     }
 }

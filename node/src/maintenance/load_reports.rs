@@ -42,9 +42,7 @@ pub(super) async fn run(coordinator: Arc<Coordinator>) {
                 .map(|member| report(cluster, member, &loads));
             let mut limits: Vec<_> = join_all(reports).await.into_iter().flatten().collect();
             limits.sort_by(|(_, left), (_, right)| left.total_cmp(right));
-            if let Some((_, lowest)) = limits.first() {
-                share.on_peer_limit(*lowest);
-            }
+            share.on_peer_limit(limits.first().map(|(_, lowest)| *lowest));
             recipients = limits
                 .into_iter()
                 .take(FANOUT)

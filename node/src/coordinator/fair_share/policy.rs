@@ -10,13 +10,12 @@ mod baseline;
 mod peers;
 mod wait;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use dynamo_core::bucket::BUCKETS_MAX;
 
 use self::baseline::Baseline;
 pub(crate) use self::peers::BulkLoads;
-pub(super) use self::wait::WaitLimits;
 
 /// A flow is a bulk load if, in two consecutive [periods](PERIOD_MS), this many requests arrive while
 /// [`BUSY_REQUESTS`] others are in flight. The number in flight need not be steady, because most of a backlog
@@ -84,8 +83,8 @@ pub(super) struct Scheduler<W> {
     bulk_until_ms: u64,
     /// Until this time, a flow is busy, and may be a bulk load that is not recognized yet.
     busy_until_ms: u64,
-    /// The end of the period in which `limit` applies.
-    limited_until_ms: u64,
+    /// The time of the latest request of a light flow. Up to date only during a bulk load.
+    last_light_ms: Option<u64>,
     /// The requests that each bulk load may run concurrently.
     limit: f64,
     /// When `limit` last fell, since it has applied.
@@ -113,6 +112,10 @@ struct Flow<W> {
     /// The end of the bucket's bulk load on other nodes.
     peer_bulk_until_ms: u64,
     last_used_ms: u64,
+    /// The time of the latest request, unless the bucket has been a bulk load since.
+    last_light_ms: Option<u64>,
+    /// The requests that have started at their wait limit since one last started in its turn.
+    overdue_starts: usize,
     last_latency_us: u64,
     baseline: Option<Baseline>,
 }
@@ -124,7 +127,7 @@ impl<W> Default for Scheduler<W> {
             flows: Vec::new(),
             bulk_until_ms: 0,
             busy_until_ms: 0,
-            limited_until_ms: 0,
+            last_light_ms: None,
             limit: LIMIT_INITIAL,
             lowered_ms: None,
             running_max: 0,
@@ -163,20 +166,19 @@ impl<W> Scheduler<W> {
             flow.bulk_until_ms = now_ms + BULK_LINGER_MS;
             self.extend_bulk_period(now_ms);
             if is_new {
-                if now_ms >= self.flows[id.0 ^ 1].bulk_until_ms {
-                    // The bucket was light until now, so its own first requests may have set the limit.
-                    (self.limited_until_ms, self.peers) = (0, peers::PeerState::default());
-                }
-                self.protect_recent_buckets(now_ms);
+                self.end_protection(id);
+                self.update_last_light_request(now_ms);
             }
         }
         let may_wait = batch_keys > 1 || self.waiting < WAITING_MAX;
         if may_wait && !(self.flows[id.0].waiting.is_empty() && self.has_capacity(id, now_ms)) {
             return Some((id, Entered::MustWait));
         }
-        let is_protected = self.has_bulk_load(now_ms) && self.is_light(id, now_ms);
+        let is_light = self.is_light(id, now_ms);
+        self.flows[id.0].last_light_ms = is_light.then_some(now_ms);
+        let is_protected = is_light && self.has_bulk_load(now_ms);
         if is_protected {
-            self.protect_until(now_ms + LIGHT_LINGER_MS, now_ms);
+            self.set_last_light_request(Some(now_ms), now_ms);
         }
         let started = self.start(id, now_ms);
         Some((
@@ -196,9 +198,17 @@ impl<W> Scheduler<W> {
         self.next_position
     }
 
-    /// Returns the latency of the flow's latest successful request.
-    pub(super) fn last_latency_us(&self, id: FlowId) -> u64 {
-        self.flows[id.0].last_latency_us
+    /// Returns the longest time for which the request at `position` may wait, if its deadline is after
+    /// `remaining`.
+    pub(super) fn wait_limit(
+        &self,
+        id: FlowId,
+        position: u64,
+        batch_keys: usize,
+        remaining: Duration,
+    ) -> Duration {
+        let latency = Duration::from_micros(self.flows[id.0].last_latency_us);
+        wait::limit(position, batch_keys, remaining, latency)
     }
 
     pub(super) fn dequeue(&mut self, id: FlowId, position: u64) {
@@ -212,7 +222,14 @@ impl<W> Scheduler<W> {
         }
         let (_, waiter) = self.flows[id.0].waiting.pop_first()?;
         self.waiting -= 1;
-        let idle_ratio = (1.0 / self.flow_limit(id, now_ms) - 1.0).max(0.0);
+        let limit = self.flow_limit(id, now_ms);
+        // Overdue requests did not pause, so this request also pauses for them.
+        let starts = 1 + std::mem::take(&mut self.flows[id.0].overdue_starts);
+        let idle_ratio = if limit < 1.0 {
+            starts as f64 / limit - 1.0
+        } else {
+            0.0
+        };
         let started = Started {
             pause_us: (self.flows[id.0].last_latency_us as f64 * idle_ratio).min(PAUSE_MAX_US) as u64,
             ..self.start(id, now_ms)
@@ -220,8 +237,14 @@ impl<W> Scheduler<W> {
         Some((waiter, started))
     }
 
-    /// Starts a request regardless of the limit.
-    pub(super) fn start(&mut self, id: FlowId, now_ms: u64) -> Started {
+    /// Starts a queued request that has reached its wait limit.
+    pub(super) fn start_overdue(&mut self, id: FlowId, position: u64, now_ms: u64) -> Started {
+        self.dequeue(id, position);
+        self.flows[id.0].overdue_starts += 1;
+        self.start(id, now_ms)
+    }
+
+    fn start(&mut self, id: FlowId, now_ms: u64) -> Started {
         let flow = &mut self.flows[id.0];
         let running = flow.running(now_ms) + 1;
         flow.running[0] += 1;
@@ -236,12 +259,12 @@ impl<W> Scheduler<W> {
 
     /// Unregisters a request. `started` is `None` if it never ran.
     pub(super) fn leave(&mut self, id: FlowId, batch_keys: usize, started: Option<Started>, now_ms: u64) {
-        let flow = &mut self.flows[id.0];
-        if !flow.waiting.is_empty() {
+        if !self.flows[id.0].waiting.is_empty() {
             // A queue of batches drains for longer than it takes to arrive.
-            flow.bulk_until_ms = now_ms + BULK_LINGER_MS;
-            self.bulk_until_ms = flow.bulk_until_ms;
+            self.flows[id.0].bulk_until_ms = now_ms + BULK_LINGER_MS;
+            self.extend_bulk_period(now_ms);
         }
+        let flow = &mut self.flows[id.0];
         flow.in_flight -= 1;
         flow.callers -= CALLER / batch_keys as u64;
         flow.advance(now_ms);
@@ -257,8 +280,9 @@ impl<W> Scheduler<W> {
         if !self.is_light(id, now_ms) {
             return;
         }
+        let has_bulk_load = self.has_bulk_load(now_ms);
         let (flow, latency_us) = (&mut self.flows[id.0], latency_us as f64);
-        if now_ms >= self.bulk_until_ms {
+        if !has_bulk_load {
             if now_ms >= self.busy_until_ms {
                 flow.learn(latency_us, now_ms, now_ms + BASELINE_AGE_MAX_MS);
             }
@@ -303,7 +327,12 @@ impl<W> Scheduler<W> {
     }
 
     fn local_limit(&self, now_ms: u64) -> Option<f64> {
-        (now_ms < self.limited_until_ms).then_some(self.limit)
+        self.has_light_request_within(LIGHT_LINGER_MS, now_ms)
+            .then_some(self.limit)
+    }
+
+    fn has_light_request_within(&self, period_ms: u64, now_ms: u64) -> bool {
+        self.last_light_ms.is_some_and(|at_ms| now_ms < at_ms + period_ms)
     }
 
     /// Returns the concurrency limit of a bulk load, which is infinite while no light flow is in use.
@@ -314,29 +343,30 @@ impl<W> Scheduler<W> {
     }
 
     fn extend_bulk_period(&mut self, now_ms: u64) {
-        if now_ms >= self.bulk_until_ms {
+        if !self.has_bulk_load(now_ms) {
             (self.limit, self.lowered_ms) = (LIMIT_INITIAL, None);
         }
         self.bulk_until_ms = now_ms + BULK_LINGER_MS;
     }
 
-    /// Limits a bulk load from its start if another bucket was in use shortly before.
-    fn protect_recent_buckets(&mut self, now_ms: u64) {
-        if now_ms < self.limited_until_ms {
-            return;
-        }
-        let light = (0..self.flows.len()).filter(|other| self.is_light(FlowId(*other), now_ms));
-        let last_used_ms = light.map(|other| self.flows[other].last_used_ms).max();
-        if let Some(last_used_ms) = last_used_ms.filter(|at_ms| *at_ms > 0) {
-            self.protect_until(last_used_ms + LIGHT_LINGER_MS, now_ms);
-        }
+    /// Forgets the light requests of a bucket that has become a bulk load, so that its own first requests do not
+    /// limit it.
+    fn end_protection(&mut self, id: FlowId) {
+        self.flows[id.0].last_light_ms = None;
+        self.flows[id.0 ^ 1].last_light_ms = None;
     }
 
-    fn protect_until(&mut self, until_ms: u64, now_ms: u64) {
-        if now_ms >= self.limited_until_ms {
+    /// Finds the latest light request of any flow, after the set of bulk loads has changed.
+    fn update_last_light_request(&mut self, now_ms: u64) {
+        let latest_ms = self.flows.iter().filter_map(|flow| flow.last_light_ms).max();
+        self.set_last_light_request(latest_ms, now_ms);
+    }
+
+    fn set_last_light_request(&mut self, at_ms: Option<u64>, now_ms: u64) {
+        if self.local_limit(now_ms).is_none() {
             (self.limit, self.lowered_ms) = (LIMIT_INITIAL, None);
         }
-        self.limited_until_ms = until_ms;
+        self.last_light_ms = at_ms;
     }
 
     /// Returns true if neither flow of the bucket is a bulk load. A bucket is not protected from itself.
@@ -406,6 +436,8 @@ impl<W> Flow<W> {
             bulk_until_ms: 0,
             peer_bulk_until_ms: 0,
             last_used_ms: 0,
+            last_light_ms: None,
+            overdue_starts: 0,
             last_latency_us: 0,
             baseline: None,
         }

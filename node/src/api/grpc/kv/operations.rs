@@ -229,7 +229,8 @@ impl<'a> Operation<'a> {
                 return result;
             }
         };
-        let mut result = record.timeline.scope(serve(&mut permit)).await;
+        // Pinned here, so that the large future is not copied into the scope.
+        let mut result = record.timeline.scope(std::pin::pin!(serve(&mut permit))).await;
         // The response to a batch is checked as a whole.
         if let (Ok(response), None) = (&result, self.batch_keys)
             && let Err(failure) = self.api.coordinator.memory.admit_response(response.read_bytes())
@@ -273,7 +274,7 @@ impl<'a> Operation<'a> {
                 slot = coordinator
                     .fair_share
                     .acquire(bucket, summary.is_write(), batch_keys, deadline, timeline)
-                    .await?;
+                    .await;
             }
         }
         let permit = match self.batch_keys {

@@ -3,7 +3,7 @@
 //! A node with a bulk load and no light flow cannot measure the delay that it causes. It reports its bulk loads
 //! to peers. A peer with a light flow adapts its limit as if it ran those loads, and returns the limit.
 
-use super::{BULK_LINGER_MS, LIGHT_LINGER_MS, LIMIT_MIN, Scheduler};
+use super::{BULK_LINGER_MS, FlowId, LIMIT_MIN, Scheduler};
 
 /// A node sends no report for this long after a light request. Less frequent requests adapt its own limit too
 /// slowly to protect the light flows of peers.
@@ -19,7 +19,7 @@ pub(crate) struct BulkLoads {
 /// The latest values from peers. They expire, so that a failed peer cannot keep a bulk load limited.
 #[derive(Default)]
 pub(super) struct PeerState {
-    limit: f64,
+    limit: Option<f64>,
     limit_until_ms: u64,
     running: usize,
     running_until_ms: u64,
@@ -27,7 +27,7 @@ pub(super) struct PeerState {
 
 impl PeerState {
     pub(super) fn limit(&self, now_ms: u64) -> Option<f64> {
-        (now_ms < self.limit_until_ms).then_some(self.limit)
+        self.limit.filter(|_| now_ms < self.limit_until_ms)
     }
 
     pub(super) fn running(&self, now_ms: u64) -> usize {
@@ -40,11 +40,10 @@ impl PeerState {
 }
 
 impl<W> Scheduler<W> {
-    /// Returns the bulk loads to report to peers. Returns `None` if there is none, or if a light flow on this
-    /// node already limits them.
+    /// Returns the bulk loads to report to peers. Returns `None` if there is none, or if this node has received a
+    /// light request within [`REPORT_PAUSE_MS`].
     pub(crate) fn take_report(&mut self, now_ms: u64) -> Option<BulkLoads> {
-        let has_recent_light_request = self.limited_until_ms + REPORT_PAUSE_MS > now_ms + LIGHT_LINGER_MS;
-        if !self.has_bulk_load(now_ms) || has_recent_light_request {
+        if !self.has_bulk_load(now_ms) || self.has_light_request_within(REPORT_PAUSE_MS, now_ms) {
             return None;
         }
         let is_bulk = |index: usize| {
@@ -68,16 +67,18 @@ impl<W> Scheduler<W> {
         for bucket in &loads.buckets {
             if let Some(index) = self.bucket_index(bucket, now_ms) {
                 self.flows[index].peer_bulk_until_ms = now_ms + BULK_LINGER_MS;
+                self.end_protection(FlowId(index));
             }
         }
         (self.peers.running, self.peers.running_until_ms) = (loads.running, now_ms + BULK_LINGER_MS);
         self.extend_bulk_period(now_ms);
-        self.protect_recent_buckets(now_ms);
+        self.update_last_light_request(now_ms);
         self.local_limit(now_ms)
     }
 
-    /// Applies the lowest limit that peers have returned for a report.
-    pub(crate) fn on_peer_limit(&mut self, limit: f64, now_ms: u64) {
-        (self.peers.limit, self.peers.limit_until_ms) = (limit.max(LIMIT_MIN), now_ms + BULK_LINGER_MS);
+    /// Applies the lowest limit that peers have returned for a report, or ends the limit if none has.
+    pub(crate) fn on_peer_limit(&mut self, limit: Option<f64>, now_ms: u64) {
+        self.peers.limit = limit.map(|limit| limit.max(LIMIT_MIN));
+        self.peers.limit_until_ms = now_ms + BULK_LINGER_MS;
     }
 }

@@ -175,7 +175,7 @@ fn node_without_a_light_flow_follows_a_peer_until_its_limit_expires() {
     let report = scheduler.take_report(1000).unwrap();
     assert_eq!((report.buckets, report.running), (peer_load().buckets, 200));
 
-    scheduler.on_peer_limit(3.0, 1200);
+    scheduler.on_peer_limit(Some(3.0), 1200);
     assert_eq!(send(&mut scheduler, flow, 10, 100, 1200), 3);
     assert_eq!(send(&mut scheduler, flow, 0, 100, 2200), 7);
 }
@@ -188,8 +188,10 @@ fn occasional_light_request_does_not_keep_a_node_from_following_a_peer() {
     send(&mut scheduler, flow, 199, 100, 1000);
     assert!(scheduler.take_report(1199).is_none());
     assert!(scheduler.take_report(1200).is_some());
-    scheduler.on_peer_limit(3.0, 1200);
+    scheduler.on_peer_limit(Some(3.0), 1200);
     assert_eq!(send(&mut scheduler, flow, 0, 100, 1200), 3);
+    scheduler.on_peer_limit(None, 1200);
+    assert!(send(&mut scheduler, flow, 0, 100, 1200) > 0);
 }
 
 #[test]
@@ -240,6 +242,45 @@ fn bucket_that_becomes_a_bulk_load_is_not_bound_by_the_limit_that_protected_it()
         let entered = scheduler.enter("light", false, 1, 10_001);
         assert!(matches!(entered, Some((_, Entered::Started { .. }))));
     }
+}
+
+#[test]
+fn second_bulk_load_does_not_release_the_first() {
+    let (mut scheduler, flow) = limited();
+    for _ in 0..200 {
+        scheduler.enter("second", true, 100, 10_001);
+    }
+    assert_eq!(send(&mut scheduler, flow, 10, 100, 10_001), 1);
+}
+
+#[test]
+fn peer_load_is_not_bound_by_the_limit_that_protected_its_own_bucket() {
+    let (mut scheduler, _) = limited();
+    let loads = BulkLoads {
+        buckets: vec!["light".to_owned()],
+        running: 32,
+    };
+    assert_eq!(scheduler.on_report(&loads, 10_001), None);
+}
+
+#[test]
+fn bulk_load_that_has_ended_is_not_a_light_workload() {
+    let mut scheduler = Scheduler::<()>::default();
+    for _ in 0..200 {
+        scheduler.enter("earlier", true, 100, 1000);
+    }
+    let (flow, _) = scheduler.enter("bulk", true, 100, 3000).unwrap();
+    assert_eq!(send(&mut scheduler, flow, 199, 100, 3000), 199);
+}
+
+#[test]
+fn overdue_request_lengthens_the_next_pause() {
+    let (mut scheduler, flow) = limited();
+    assert_eq!(send(&mut scheduler, flow, 3, 100, 10_000), 1);
+    let overdue = scheduler.start_overdue(flow, 1, 10_200);
+    scheduler.on_success(flow, overdue, 2000, 10_202);
+    scheduler.leave(flow, 100, Some(overdue), 10_202);
+    assert_eq!(scheduler.start_next(flow, 10_202).unwrap().1.pause_us, 14_000);
 }
 
 #[test]
