@@ -148,25 +148,31 @@ pub(crate) async fn privileged_client(global: &Global) -> Result<Client, Failure
 }
 
 async fn single_op_client_for(global: &Global, purpose: Purpose<'_>) -> Result<Client, Failure> {
-    // Shorter than an attempt, and short enough to try every endpoint.
-    let connect_timeout = global.timeout / 3 / global.endpoint.len().max(1) as u32;
-    let builder = Client::builder()
-        .connect_timeout(connect_timeout.clamp(CLIENT_CONNECT_TIMEOUT_MIN, CONNECT_TIMEOUT_MAX));
-    let (builder, _) = configure(global, purpose, builder).await?;
-    let client = builder
+    let (builder, endpoints) = configure(global, purpose, Client::builder()).await?;
+    let client = with_long_attempts(builder, global, &endpoints)
         .ring_aware(false)
         .deadline(global.timeout)
-        .attempt_timeout(global.timeout.mul_f64(0.4))
         .build();
     let client = client.map_err(|error| Failure::client("cannot create a client", &error))?;
     Ok(client.with_bucket(&global.bucket))
 }
 
+/// Scales the timeouts of one attempt and of a direct connection with `--timeout`.
+fn with_long_attempts(mut builder: Builder, global: &Global, endpoints: &[String]) -> Builder {
+    if global.cluster.is_none() {
+        // Leaves time to try every endpoint.
+        let timeout = global.timeout / 3 / endpoints.len() as u32;
+        builder = builder.connect_timeout(timeout.clamp(CLIENT_CONNECT_TIMEOUT_MIN, CONNECT_TIMEOUT_MAX));
+    }
+    builder.attempt_timeout(global.timeout.mul_f64(0.4))
+}
+
 /// Returns a client for bulk reads and writes. Its per-attempt timeout is long, so that a busy cluster can
 /// finish a batch instead of receiving it twice.
 pub(crate) async fn bulk_client(global: &Global, route: Route) -> Result<Client, Failure> {
-    let builder = Client::builder().attempt_timeout(global.timeout.mul_f64(0.4));
-    connect(global, route, builder).await
+    let (builder, endpoints) = configure(global, Purpose::Keys(&global.bucket), Client::builder()).await?;
+    let builder = with_long_attempts(builder, global, &endpoints);
+    connect(global, route, builder, &endpoints).await
 }
 
 /// Returns a client for `bench-lite`.
@@ -178,11 +184,16 @@ pub(crate) async fn bench(global: &Global, bench: &BenchLite) -> Result<Client, 
     if let Some(zone) = &bench.zone {
         builder = builder.zone(zone);
     }
-    connect(global, bench.route, builder).await
+    let (builder, endpoints) = configure(global, Purpose::Keys(&global.bucket), builder).await?;
+    connect(global, bench.route, builder, &endpoints).await
 }
 
-async fn connect(global: &Global, route: Route, builder: Builder) -> Result<Client, Failure> {
-    let (builder, endpoints) = configure(global, Purpose::Keys(&global.bucket), builder).await?;
+async fn connect(
+    global: &Global,
+    route: Route,
+    builder: Builder,
+    endpoints: &[String],
+) -> Result<Client, Failure> {
     let builder = builder.deadline(global.timeout);
     let client = builder.ring_aware(route == Route::Ring).connect().await;
     let attempted = || format!("cannot reach the cluster at {}", endpoints.join(", "));

@@ -24,7 +24,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// a renewed token.
 const TOKEN_RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The minimum time between two notices of retries. A throttled bulk load is retried all the time.
+/// The minimum time between two notices of retries. A rate-limited bulk load is retried all the time.
 const NOTICE_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The concurrency limit and retry state shared by all batches of a bulk operation.
