@@ -27,6 +27,14 @@ pub(crate) struct FairShare {
     bulk_load: Notify,
 }
 
+/// The size of the batch that a request belongs to.
+#[derive(Clone, Copy)]
+pub(crate) struct BatchSize {
+    pub(crate) keys: usize,
+    /// The most keys that are served at a time.
+    pub(crate) concurrency: usize,
+}
+
 /// A request that counts against its bucket's share until this guard is dropped.
 pub(crate) struct ShareSlot<'a> {
     share: &'a FairShare,
@@ -53,23 +61,24 @@ impl FairShare {
         }
     }
 
-    /// Waits until a request may start. `batch_keys` is the size of its batch, or 1. Returns `None` if the
-    /// node already tracks the maximum number of buckets.
+    /// Waits until a request may start. Returns `None` if the node already tracks the maximum number of buckets.
     ///
     /// A request waits for at most three quarters of its remaining time, and then starts regardless.
     pub(crate) async fn acquire(
         &self,
         bucket: &str,
         is_write: bool,
-        batch_keys: usize,
+        batch: Option<BatchSize>,
         deadline: Deadline,
         timeline: &Timeline,
     ) -> Option<ShareSlot<'_>> {
-        let mut slot = self.enter(bucket, is_write, batch_keys)?;
+        let mut slot = self.enter(bucket, is_write, batch.map_or(1, |batch| batch.keys))?;
         if matches!(slot.state, SlotState::Waiting(..)) {
             let _wait = timeline.begin(WaitCause::Queue);
+            // The waits of keys that are served one after another add up, so they share the time.
+            let rounds = batch.map_or(1, |batch| batch.keys.div_ceil(batch.concurrency));
             // Boxed, so that it does not enlarge the future of every request.
-            Box::pin(slot.wait(deadline)).await;
+            Box::pin(slot.wait(deadline.remaining() / rounds as u32)).await;
         }
         Some(slot)
     }
@@ -141,14 +150,14 @@ fn wake(scheduler: &mut Scheduler<StartSignal>, flow: FlowId, now_ms: u64) {
 }
 
 impl ShareSlot<'_> {
-    async fn wait(&mut self, deadline: Deadline) {
+    async fn wait(&mut self, remaining: Duration) {
         let SlotState::Waiting(position, receiver) = &mut self.state else {
             return;
         };
         let scheduler = &self.share.scheduler;
         let limit = scheduler
             .lock()
-            .wait_limit(self.flow, *position, self.batch_keys, deadline.remaining());
+            .wait_limit(self.flow, *position, self.batch_keys, remaining);
         let latest_start = Instant::now() + limit;
         let result = tokio::time::timeout_at(latest_start, &mut *receiver).await;
         let started = if let Ok(Ok(started)) = result {
@@ -201,33 +210,56 @@ impl Drop for ShareSlot<'_> {
 
 #[cfg(test)]
 mod tests {
-    use futures::future::join_all;
+    use futures::{StreamExt as _, future::join_all, stream};
 
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn throttled_batches_run_at_a_steady_rate_that_meets_their_deadline() {
+    /// Runs eight batches of 100 keys at the lowest limit, with a deadline of 500 ms. Returns the sorted start
+    /// times of their keys.
+    async fn run_throttled_batches(concurrency: usize) -> Vec<u64> {
         let share = FairShare::new();
         let backlog: Vec<_> = (0..200).map(|_| share.enter("bulk", true, 100)).collect();
         drop(backlog);
         share.on_peer_limit(Some(0.25));
         let deadline = Deadline::after(Duration::from_millis(500));
-        let write_key = |_| async {
+        let batch = BatchSize {
+            keys: 100,
+            concurrency,
+        };
+        let serve_key = |_| async {
             let slot = share
-                .acquire("bulk", true, 100, deadline, &Timeline::default())
+                .acquire("bulk", true, Some(batch), deadline, &Timeline::default())
                 .await;
             let started_ms = share.now_ms();
-            // sleep: the duration of a write, on the paused clock.
+            // sleep: the duration of a request, on the paused clock.
             tokio::time::sleep(Duration::from_millis(2)).await;
             slot.unwrap().finish();
             started_ms
         };
-        let mut starts_ms = join_all((0..800).map(write_key)).await;
+        let serve_batch = |_| {
+            stream::iter(0..batch.keys)
+                .map(serve_key)
+                .buffered(concurrency)
+                .collect::<Vec<_>>()
+        };
+        let mut starts_ms = join_all((0..8).map(serve_batch)).await.concat();
         starts_ms.sort_unstable();
+        starts_ms
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn throttled_batches_run_at_a_steady_rate_that_meets_their_deadline() {
+        let starts_ms = run_throttled_batches(100).await;
         assert!((350..=376).contains(&starts_ms[799]), "{starts_ms:?}");
         assert!(
             starts_ms.windows(10).all(|run| run[9] >= run[0] + 2),
             "{starts_ms:?}"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn batch_that_is_served_in_rounds_keeps_a_quarter_of_its_time() {
+        let starts_ms = run_throttled_batches(16).await;
+        assert!((200..=376).contains(&starts_ms[799]), "{starts_ms:?}");
     }
 }

@@ -40,7 +40,7 @@ mod undecided;
 pub(crate) mod write;
 
 pub(crate) use arrival::Arrival;
-pub(crate) use fair_share::{BulkLoads, ShareSlot};
+pub(crate) use fair_share::{BatchSize, BulkLoads, ShareSlot};
 pub(crate) use limiter::{KeyPermit, Permit};
 
 use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};

@@ -40,9 +40,14 @@ pub(super) async fn run(coordinator: Arc<Coordinator>) {
             let reports = recipients
                 .into_iter()
                 .map(|member| report(cluster, member, &loads));
-            let mut limits: Vec<_> = join_all(reports).await.into_iter().flatten().collect();
+            let results = join_all(reports).await;
+            let all_responded = results.iter().all(Result::is_ok);
+            let mut limits: Vec<_> = results.into_iter().flatten().flatten().collect();
             limits.sort_by(|(_, left), (_, right)| left.total_cmp(right));
-            share.on_peer_limit(limits.first().map(|(_, lowest)| *lowest));
+            // One lost response must not release the bulk load.
+            if all_responded || !limits.is_empty() {
+                share.on_peer_limit(limits.first().map(|(_, lowest)| *lowest));
+            }
             recipients = limits
                 .into_iter()
                 .take(FANOUT)
@@ -55,17 +60,21 @@ pub(super) async fn run(coordinator: Arc<Coordinator>) {
     }
 }
 
-/// Returns the member and its limit, or `None` if it sets no limit or does not respond.
-async fn report(cluster: &Cluster, member: MemberId, loads: &BulkLoads) -> Option<(MemberId, f64)> {
-    if !cluster.peers.is_reachable(&member) {
-        return None;
-    }
-    let to = cluster.membership.destination(&member)?;
+/// Returns the member and its limit, or `None` if it sets no limit or is known to be down.
+async fn report(
+    cluster: &Cluster,
+    member: MemberId,
+    loads: &BulkLoads,
+) -> Result<Option<(MemberId, f64)>, String> {
+    let destination = cluster.membership.destination(&member);
+    let Some(to) = destination.filter(|_| cluster.peers.is_reachable(&member)) else {
+        return Ok(None);
+    };
     let request = ReportLoadRequest {
         header: Some(to.header()),
         buckets: loads.buckets.clone(),
         running: loads.running as u64,
     };
     let limit = cluster.peers.report_load(&to, request, REPORT_TIMEOUT).await?;
-    Some((member, limit))
+    Ok(limit.map(|limit| (member, limit)))
 }

@@ -37,15 +37,16 @@ impl Peers {
     }
 
     /// Reports bulk loads, and returns the peer's concurrency limit for them. Returns `None` if the peer sets no
-    /// limit, runs an older release or does not respond.
+    /// limit or runs an older release, and an error if it does not respond.
     pub(crate) async fn report_load(
         &self,
         to: &Destination,
         request: ReportLoadRequest,
         timeout: Duration,
-    ) -> Option<f64> {
+    ) -> Result<Option<f64>, String> {
         let call = |peer: Arc<Peer>| async move { peer.client.clone().report_load(request).await };
-        self.inspect(to, timeout, call).await.ok()??.limit
+        let response = self.inspect(to, timeout, call).await?;
+        Ok(response.and_then(|response| response.limit))
     }
 
     /// Makes a call that bypasses the failure detector, so that viewing a peer does not change the node's

@@ -21,7 +21,7 @@ use super::{deadline, response_budget::PrechargedBody};
 use crate::{
     api::{Api, admin::buckets},
     config::{BATCH_KEYS_MAX, PAGE_KEYS_MAX},
-    coordinator::{Arrival, Permit, list, write::ContextSource, yield_for_cancellation},
+    coordinator::{Arrival, BatchSize, Permit, list, write::ContextSource, yield_for_cancellation},
     deadline::Deadline,
     failure::{Failure, Reason},
     limit::Limit,
@@ -249,18 +249,22 @@ impl KeyValue for KvService {
         let (deadline, request) = self.begin(request).await;
         let count = request.requests.len();
         let bucket = request.requests.first().map_or("", |get| &get.bucket).to_owned();
-        let (operation, permit) =
-            self.begin_batch(requester, deadline, ClientOperation::Get, &bucket, count)?;
-        let reads = request.requests.into_iter().map(|mut item| {
-            item.reply_bytes_max = limit;
-            async move { operation.get(item).await }
-        });
         // Limit the concurrency, because reads that do not fit in the reply are wasted.
         let concurrency = if limit == 0 {
             BATCH_KEYS_MAX
         } else {
             BATCH_READ_CONCURRENCY
         };
+        let size = BatchSize {
+            keys: count,
+            concurrency,
+        };
+        let (operation, permit) =
+            self.begin_batch(requester, deadline, ClientOperation::Get, &bucket, size)?;
+        let reads = request.requests.into_iter().map(|mut item| {
+            item.reply_bytes_max = limit;
+            async move { operation.get(item).await }
+        });
         let mut reads = futures::stream::iter(reads).buffered(concurrency);
         let mut reply = reply_size::ReplyFiller::new(limit);
         while let Some(result) = reads.next().await {
@@ -286,8 +290,12 @@ impl KeyValue for KvService {
         let (deadline, request) = self.begin(request).await;
         let count = request.requests.len();
         let bucket = request.requests.first().map_or("", |put| put.bucket.as_str());
+        let size = BatchSize {
+            keys: count,
+            concurrency: BATCH_KEYS_MAX,
+        };
         let (operation, permit) =
-            self.begin_batch(requester, deadline, ClientOperation::Put, bucket, count)?;
+            self.begin_batch(requester, deadline, ClientOperation::Put, bucket, size)?;
         let puts = request.requests.into_iter().map(ClientWrite::Put);
         let writes = puts.map(|put| async move { operation.write(put, ContextSource::Request).await });
         let results = join_all(writes).await;
@@ -444,24 +452,24 @@ impl KvService {
             requester,
             deadline,
             arrival: Arrival::default(),
-            batch_keys: None,
+            batch: None,
         }
     }
 
-    /// Admits a batch of `keys` as one request, and returns the operation for each of its keys.
+    /// Admits a batch as one request, and returns the operation for each of its keys.
     fn begin_batch<'a>(
         &'a self,
         requester: &'a Requester,
         deadline: Deadline,
         kind: ClientOperation,
         first_bucket: &str,
-        keys: usize,
+        size: BatchSize,
     ) -> Result<(Operation<'a>, Permit), Failure> {
         let operation = Operation {
-            batch_keys: Some(keys),
+            batch: Some(size),
             ..self.operation(requester, deadline)
         };
-        let permit = check_batch_size(keys).and_then(|()| self.api.coordinator.admit());
+        let permit = check_batch_size(size.keys).and_then(|()| self.api.coordinator.admit());
         let permit = permit.map_err(|failure| operation.reject_batch(kind, first_bucket, failure))?;
         Ok((operation, permit))
     }

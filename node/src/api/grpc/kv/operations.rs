@@ -15,7 +15,7 @@ use super::{
 use crate::{
     api::Api,
     coordinator::{
-        Arrival, Permit, ShareSlot, conditional, read, touch,
+        Arrival, BatchSize, Permit, ShareSlot, conditional, read, touch,
         write::{self, ContextSource},
     },
     deadline::Deadline,
@@ -36,8 +36,8 @@ pub(crate) struct Operation<'a> {
     pub(super) requester: &'a Requester,
     pub(super) deadline: Deadline,
     pub(super) arrival: Arrival,
-    /// The number of keys in the batch, which has been admitted as a whole. `None` outside a batch.
-    pub(super) batch_keys: Option<usize>,
+    /// The size of the batch, which has been admitted as a whole. `None` outside a batch.
+    pub(super) batch: Option<BatchSize>,
 }
 
 impl<'a> Operation<'a> {
@@ -232,7 +232,7 @@ impl<'a> Operation<'a> {
         // Pinned here, so that the large future is not copied into the scope.
         let mut result = record.timeline.scope(std::pin::pin!(serve(&mut permit))).await;
         // The response to a batch is checked as a whole.
-        if let (Ok(response), None) = (&result, self.batch_keys)
+        if let (Ok(response), None) = (&result, self.batch)
             && let Err(failure) = self.api.coordinator.memory.admit_response(response.read_bytes())
         {
             result = Err(failure);
@@ -270,14 +270,13 @@ impl<'a> Operation<'a> {
                 .admit(bucket, summary.adds_data(), deadline, timeline)
                 .await?;
             if self.api.config.limits.fair_sharing {
-                let batch_keys = self.batch_keys.unwrap_or(1);
                 slot = coordinator
                     .fair_share
-                    .acquire(bucket, summary.is_write(), batch_keys, deadline, timeline)
+                    .acquire(bucket, summary.is_write(), self.batch, deadline, timeline)
                     .await;
             }
         }
-        let permit = match self.batch_keys {
+        let permit = match self.batch {
             Some(_) => Permit::IN_BATCH,
             None => coordinator.admit_with_share(slot.as_ref(), self.deadline)?,
         };

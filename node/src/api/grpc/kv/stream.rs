@@ -87,7 +87,7 @@ impl MuxService for ClientStream {
                         requester: &requester,
                         deadline,
                         arrival,
-                        batch_keys: None,
+                        batch: None,
                     },
                     request.request,
                 );
