@@ -57,6 +57,13 @@ const BASELINE_AGE_MAX_MS: u64 = 300_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct FlowId(usize);
 
+impl FlowId {
+    /// Returns the index that the reads and the writes of a bucket have in common.
+    fn bucket(self) -> usize {
+        self.0 / 2
+    }
+}
+
 /// The start of a request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Started {
@@ -87,8 +94,8 @@ pub(super) struct Scheduler<W> {
     last_light_ms: Option<u64>,
     /// The requests that each bulk load may run concurrently.
     limit: f64,
-    /// When `limit` last fell, since it has applied.
-    lowered_ms: Option<u64>,
+    /// The latest reduction of `limit`, since it has applied.
+    reduction: Option<Reduction>,
     /// The most requests that a bulk load has run concurrently since the last light request.
     running_max: usize,
     peers: peers::PeerState,
@@ -96,6 +103,14 @@ pub(super) struct Scheduler<W> {
     next_position: u64,
     /// No bucket can be idle before this time.
     next_eviction_ms: u64,
+}
+
+/// Consecutive reductions of the concurrency limit by the slow requests of one bucket.
+#[derive(Clone, Copy)]
+struct Reduction {
+    bucket: usize,
+    previous_limit: f64,
+    at_ms: u64,
 }
 
 struct Flow<W> {
@@ -129,7 +144,7 @@ impl<W> Default for Scheduler<W> {
             busy_until_ms: 0,
             last_light_ms: None,
             limit: LIMIT_INITIAL,
-            lowered_ms: None,
+            reduction: None,
             running_max: 0,
             peers: peers::PeerState::default(),
             waiting: 0,
@@ -298,16 +313,21 @@ impl<W> Scheduler<W> {
         let running = std::mem::take(&mut self.running_max).max(self.peers.running(now_ms)) as f64;
         if latency_us <= slow_us {
             if running + 1.0 > self.limit {
-                self.limit *= self.lowered_ms.map_or(GROWTH_INITIAL, |_| GROWTH);
+                self.limit *= self.reduction.map_or(GROWTH_INITIAL, |_| GROWTH);
             }
-        } else if self.lowered_ms.is_none_or(|at_ms| started.at_ms > at_ms) {
+        } else if self.reduction.is_none_or(|last| started.at_ms > last.at_ms) {
             let used = if running > 0.0 {
                 self.limit.min(running)
             } else {
                 self.limit
             };
+            let own = self.reduction.filter(|last| last.bucket == id.bucket());
+            self.reduction = Some(Reduction {
+                bucket: id.bucket(),
+                previous_limit: own.map_or(self.limit, |own| own.previous_limit),
+                at_ms: now_ms,
+            });
             self.limit = (used / (latency_us / slow_us).clamp(2.0, 8.0)).max(LIMIT_MIN);
-            self.lowered_ms = Some(now_ms);
         }
     }
 
@@ -344,7 +364,7 @@ impl<W> Scheduler<W> {
 
     fn extend_bulk_period(&mut self, now_ms: u64) {
         if !self.has_bulk_load(now_ms) {
-            (self.limit, self.lowered_ms) = (LIMIT_INITIAL, None);
+            (self.limit, self.reduction) = (LIMIT_INITIAL, None);
         }
         self.bulk_until_ms = now_ms + BULK_LINGER_MS;
     }
@@ -354,6 +374,9 @@ impl<W> Scheduler<W> {
     fn end_protection(&mut self, id: FlowId) {
         self.flows[id.0].last_light_ms = None;
         self.flows[id.0 ^ 1].last_light_ms = None;
+        if let Some(own) = self.reduction.take_if(|last| last.bucket == id.bucket()) {
+            self.limit = self.limit.max(own.previous_limit);
+        }
     }
 
     /// Finds the latest light request of any flow, after the set of bulk loads has changed.
@@ -364,7 +387,7 @@ impl<W> Scheduler<W> {
 
     fn set_last_light_request(&mut self, at_ms: Option<u64>, now_ms: u64) {
         if self.local_limit(now_ms).is_none() {
-            (self.limit, self.lowered_ms) = (LIMIT_INITIAL, None);
+            (self.limit, self.reduction) = (LIMIT_INITIAL, None);
         }
         self.last_light_ms = at_ms;
     }

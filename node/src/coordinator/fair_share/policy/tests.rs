@@ -245,6 +245,20 @@ fn bucket_that_becomes_a_bulk_load_is_not_bound_by_the_limit_that_protected_it()
 }
 
 #[test]
+fn new_bulk_load_undoes_its_own_reductions_of_the_limit_and_keeps_those_of_other_buckets() {
+    let mut scheduler = Scheduler::<()>::default();
+    scheduler.on_report(&peer_load(), 1000);
+    read(&mut scheduler, "light", 6000, 1001);
+    read(&mut scheduler, "second", 100_000, 1002);
+    read(&mut scheduler, "second", 100_000, 1003);
+    assert_eq!(scheduler.local_limit(1003), Some(LIMIT_MIN));
+    for _ in 0..FLOOD_REQUESTS {
+        scheduler.enter("second", true, 1, 1004);
+    }
+    assert_eq!(scheduler.local_limit(1004), Some(16.0));
+}
+
+#[test]
 fn second_bulk_load_does_not_release_the_first() {
     let (mut scheduler, flow) = limited();
     for _ in 0..200 {
