@@ -94,7 +94,7 @@ pub(super) struct Scheduler<W> {
     last_light_ms: Option<u64>,
     /// The requests that each bulk load may run concurrently.
     limit: f64,
-    /// The latest reduction of `limit`, since it has applied.
+    /// The latest reduction of `limit`. Cleared when the limit is reset or the reduction is undone.
     reduction: Option<Reduction>,
     /// The most requests that a bulk load has run concurrently since the last light request.
     running_max: usize,
@@ -129,7 +129,7 @@ struct Flow<W> {
     last_used_ms: u64,
     /// The time of the latest request, unless the bucket has been a bulk load since.
     last_light_ms: Option<u64>,
-    /// The requests that have started at their wait limit since one last started in its turn.
+    /// The number of requests that reached their wait limit since the last start from the head of the queue.
     overdue_starts: usize,
     last_latency_us: u64,
     baseline: Option<Baseline>,

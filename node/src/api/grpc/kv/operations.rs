@@ -36,7 +36,7 @@ pub(crate) struct Operation<'a> {
     pub(super) requester: &'a Requester,
     pub(super) deadline: Deadline,
     pub(super) arrival: Arrival,
-    /// The size of the batch, which has been admitted as a whole. `None` outside a batch.
+    /// The size of the enclosing batch, if any. All keys of a batch share one concurrency permit.
     pub(super) batch: Option<BatchSize>,
 }
 

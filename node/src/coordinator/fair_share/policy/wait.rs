@@ -13,7 +13,7 @@ pub(super) fn limit(position: u64, batch_keys: usize, remaining: Duration, laten
     let jitter = position.wrapping_mul(0x9E37_79B9_7F4A_7C15) as f64 / u64::MAX as f64;
     let spare = (remaining / 2).saturating_sub(latency * RESERVED_LATENCIES);
     let latest = remaining / 2 + spare.min(remaining / 4);
-    // A large batch can need most of its time even on an idle node, so its first keys start early.
+    // A large batch can need most of its time even on an idle node, so some keys start early.
     let earliest = remaining / 2 / batch_keys as u32;
     earliest + latest.saturating_sub(earliest).mul_f64(jitter)
 }
