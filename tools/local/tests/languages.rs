@@ -93,20 +93,30 @@ async fn client_examples_in_docs_read_merge_and_write() {
     shell(work_dir, "go mod init shop");
     shell(work_dir, block(&page, "Go", "sh"));
     program("Go", "go", "main.go");
-    assert_eq!(shell(work_dir, "go mod tidy && go run ."), "milk,onion,potato\n");
+    // Each program merges a new sibling.
+    client.put("cart", "rice", &Context::none()).await.unwrap();
+    assert_eq!(
+        shell(work_dir, "go mod tidy && go run ."),
+        "milk,onion,potato,rice\n"
+    );
 
     fs::create_dir_all(work_dir.join("src/main/java")).unwrap();
     fs::copy(docs.join("examples/pom.xml"), work_dir.join("pom.xml")).unwrap();
     program("Java", "java", "src/main/java/Shop.java");
+    client.put("cart", "salt", &Context::none()).await.unwrap();
     // Maven ends its output with an ANSI colour reset, even without a terminal.
     let stdout = shell(work_dir, "mvn --quiet compile exec:java").replace("\u{1b}[0m", "");
-    assert_eq!(stdout, "milk,onion,potato\n");
+    assert_eq!(stdout, "milk,onion,potato,rice,salt\n");
 
     shell(work_dir, block(&page, "JavaScript", "sh"));
     program("JavaScript", "js", "main.js");
-    assert_eq!(shell(work_dir, "node main.js"), "milk,milk,onion,potato\n");
+    client.put("cart", "tea", &Context::none()).await.unwrap();
+    assert_eq!(
+        shell(work_dir, "node main.js"),
+        "milk,onion,potato,rice,salt,tea\n"
+    );
 
     let found = client.get("cart").await.unwrap();
-    assert_eq!(found.single().unwrap(), "milk,milk,onion,potato");
+    assert_eq!(found.single().unwrap(), "milk,onion,potato,rice,salt,tea");
     ring.stop("all").await.unwrap();
 }
