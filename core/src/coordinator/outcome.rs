@@ -22,6 +22,16 @@ impl WriteState {
     pub fn after(self, earlier: Self) -> Self {
         self.max(earlier)
     }
+
+    /// Returns the state of the caller's earlier attempts of a request that has failed. Unless the failure is a
+    /// server error, the request is invalid, and the earlier attempts were rejected too.
+    pub fn of_earlier_attempts(received: Attempt, is_server_error: bool) -> Self {
+        if received.may_be_retry() && is_server_error {
+            Self::Unknown
+        } else {
+            Self::NotApplied
+        }
+    }
 }
 
 /// The failed attempts that a node has made for one request, such as rounds or calls to coordinators.
@@ -68,6 +78,18 @@ mod tests {
         WriteState::{NotApplied, Partial, Unknown},
         *,
     };
+
+    #[test]
+    fn earlier_attempts_are_unknown_only_after_server_error_of_possible_retry() {
+        for (received, is_server_error, state) in [
+            (Attempt::First, true, NotApplied),
+            (Attempt::PossibleRetry, true, Unknown),
+            (Attempt::Retry { age_ms: 5 }, true, Unknown),
+            (Attempt::Retry { age_ms: 5 }, false, NotApplied),
+        ] {
+            assert_eq!(WriteState::of_earlier_attempts(received, is_server_error), state);
+        }
+    }
 
     #[test]
     fn write_is_not_applied_only_if_no_attempt_may_have_stored_it() {

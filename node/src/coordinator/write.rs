@@ -264,11 +264,9 @@ pub(super) fn conclude<T>(
     coordinator.record_request(operation, label, started.elapsed());
     result.map_err(|mut failure| {
         failure.lacks_op_id = attempt.is_none();
-        // An invalid request would have been rejected in its earlier attempts too.
-        if attempt.is_some_and(Attempt::may_be_retry) && failure.reason.is_server_error() {
-            return failure.after(WriteState::Unknown);
-        }
-        failure
+        let received = attempt.unwrap_or(Attempt::First);
+        let earlier = WriteState::of_earlier_attempts(received, failure.reason.is_server_error());
+        failure.after(earlier)
     })
 }
 

@@ -3,7 +3,7 @@
 use axum::body::Body as Content;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use dynamo_core::coordinator::WriteState;
+use dynamo_core::{coordinator::WriteState, retry::Attempt};
 use dynamo_proto::v1::{self, typed_value::Value as Typed};
 use serde_json::{Value, json};
 use tonic::{
@@ -90,9 +90,9 @@ impl HttpError {
     /// Adapts the error of a write with an `Idempotency-Key`. If the node could not serve it, an earlier
     /// attempt may still have been applied.
     pub(super) fn for_possible_retry(mut self) -> Self {
-        if self.is_transient() || self.status.is_server_error() {
-            self.state = self.state.after(WriteState::Unknown);
-        }
+        let is_server_error = self.is_transient() || self.status.is_server_error();
+        let earlier = WriteState::of_earlier_attempts(Attempt::PossibleRetry, is_server_error);
+        self.state = self.state.after(earlier);
         self
     }
 

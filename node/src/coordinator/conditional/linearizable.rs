@@ -53,6 +53,7 @@ pub(super) async fn run_rounds(
                 let rounds = operation.retries.attempts().state();
                 return Err(match failure.state {
                     Some(_) => failure.after(rounds),
+                    // Only a proposal can store the write, and `retries` has recorded every failed one.
                     None => failure.with_state(rounds),
                 });
             }
