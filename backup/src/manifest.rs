@@ -217,7 +217,7 @@ impl Backup {
 
     /// Returns the cluster members that did not send all of their records to this backup, as a map from
     /// member ID to cause. Writes acknowledged only by these members may be missing.
-    pub fn lacks(&self) -> BTreeMap<&str, &str> {
+    pub fn missing_members(&self) -> BTreeMap<&str, &str> {
         let lacks = self.slices.values().flat_map(|slice| &slice.lacks);
         lacks
             .map(|(member, reason)| (member.as_str(), reason.as_str()))
@@ -226,7 +226,7 @@ impl Backup {
 
     /// Returns true if the backup contains every write that was acknowledged before it started.
     pub fn is_complete(&self) -> bool {
-        self.lacks().is_empty()
+        self.missing_members().is_empty()
     }
 
     /// Returns true if both backups are unencrypted, or have the same cluster and recipients. Only such

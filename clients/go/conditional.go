@@ -19,13 +19,13 @@ func (c *Client) Create(ctx context.Context, key string, value []byte, options .
 }
 
 // Replace writes a value only if the key has not changed since found was read. Otherwise it fails with
-// [ErrConflict], and [Error.There] has the current value.
+// [ErrConflict], and [Error.Current] has the current value.
 func (c *Client) Replace(ctx context.Context, found Found, value []byte, options ...WriteOption) (Found, error) {
 	return c.putIf(ctx, "replace", found.Key, value, found.Context, newWrite(options...))
 }
 
 // DeleteIf deletes a key only if it has not changed since found was read. Otherwise it fails with
-// [ErrConflict], and [Error.There] has the current value. If found is [Found.Absent], it fails in the same
+// [ErrConflict], and [Error.Current] has the current value. If found is [Found.Absent], it fails in the same
 // way and sends no request.
 //
 // The result is absent, and has the delete's context and fencing token. DeleteIf accepts the option [Again].
@@ -33,9 +33,7 @@ func (c *Client) DeleteIf(ctx context.Context, found Found, options ...WriteOpti
 	w := newWrite(options...)
 	err = c.doWrite(ctx, "delete_if", found.Key, w, func(o *operation) error {
 		if found.Absent() {
-			conflict := o.newError(ErrConflict, "the key has no value to delete")
-			conflict.There = found
-			return conflict
+			return o.newConflict("the key has no value to delete", found)
 		}
 		request := &pb.DeleteIfRequest{Delete: o.deleteRequest(found.Key, w.id)}
 		request.Delete.Force, request.Delete.Context = false, found.Context
@@ -63,9 +61,7 @@ func (c *Client) Touch(ctx context.Context, found Found, ttl time.Duration) (wri
 	err = c.doWrite(ctx, "touch", found.Key, w, func(o *operation) error {
 		switch {
 		case found.Absent():
-			conflict := o.newError(ErrConflict, "the key has no value to renew")
-			conflict.There = found
-			return conflict
+			return o.newConflict("the key has no value to renew", found)
 		case ttl > 0:
 		case found.isRead:
 			w.defaultExpiresAtMs = found.latestExpiryMs
@@ -153,7 +149,7 @@ func (o *operation) getAndPutIf(w *write) (Found, error) {
 	}
 	found, err = o.touch(found, w)
 	if conflict := (*Error)(nil); errors.As(err, &conflict) && conflict.Kind == ErrConflict {
-		return conflict.There, nil
+		return conflict.Current, nil
 	}
 	return found, err
 }
@@ -212,7 +208,11 @@ func (o *operation) tryPutIf(value, causalContext []byte, w *write) (written Fou
 }
 
 func (o *operation) conflictError(current *pb.GetResponse) error {
-	conflict := o.newError(ErrConflict, "the key is not in the expected state; nothing was written")
-	conflict.There = foundOf(o.key, current)
+	return o.newConflict("the key is not in the expected state; nothing was written", foundOf(o.key, current))
+}
+
+func (o *operation) newConflict(message string, current Found) error {
+	conflict := o.newError(ErrConflict, message)
+	conflict.Current, conflict.There = current, current
 	return conflict
 }

@@ -62,7 +62,7 @@ func TestConditionalWritesOnThreeNodes(t *testing.T) {
 				var conflict *kv.Error
 				if err == nil && deleted.Absent() && deleted.FencingToken > created.FencingToken {
 					winners.Add(1)
-				} else if !errors.As(err, &conflict) || conflict.Kind != kv.ErrConflict || !conflict.There.Absent() {
+				} else if !errors.As(err, &conflict) || conflict.Kind != kv.ErrConflict || !conflict.Current.Absent() {
 					t.Errorf("got %+v, %v; want a higher token or a conflict with an absent key", deleted, err)
 				}
 			})
@@ -85,13 +85,13 @@ func TestReadsAndConflictsHaveTheTokenOfTheLatestWrite(t *testing.T) {
 	if _, err := c.DeleteIf(ctx, first); !errors.As(err, &conflict) || conflict.Kind != kv.ErrConflict {
 		t.Fatal(err)
 	}
-	for _, current := range []kv.Found{conflict.There, found(c.GetLinearizable(ctx, "a"))} {
+	for _, current := range []kv.Found{conflict.Current, found(c.GetLinearizable(ctx, "a"))} {
 		expect(t, current, "2")
 		if current.FencingToken != second.FencingToken {
 			t.Fatalf("got the token %d; want %d", current.FencingToken, second.FencingToken)
 		}
 	}
-	deleted := found(c.DeleteIf(ctx, conflict.There))
+	deleted := found(c.DeleteIf(ctx, conflict.Current))
 	expect(t, found(c.Replace(ctx, deleted, []byte("3"))), "3")
 }
 

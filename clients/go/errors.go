@@ -9,7 +9,7 @@ import (
 
 // The kinds of error. Test for them with [errors.Is], and use [errors.As] with [*Error] for the details.
 var (
-	// ErrConflict means that a conditional write found another state and wrote nothing. See [Error.There].
+	// ErrConflict means that a conditional write found another state and wrote nothing. See [Error.Current].
 	ErrConflict = errors.New("conflict")
 	// ErrInvalid means that the request cannot succeed unless it is changed.
 	ErrInvalid = errors.New("invalid")
@@ -58,7 +58,9 @@ type Error struct {
 	Attempts int
 	// Outcome is empty for reads.
 	Outcome Outcome
-	// There is the key's current state, after a conflict.
+	// Current is the key's state, after a conflict.
+	Current Found
+	// There is the released name of Current, and has the same value.
 	There Found
 
 	cause error

@@ -24,7 +24,7 @@ type Found struct {
 	// It is nil for plain values and absent keys.
 	Data any
 	// FencingToken increases with every conditional write of the key. The result of a conditional write has
-	// that write's token. The result of [Client.GetLinearizable] and [Error.There] have the token of the
+	// that write's token. The result of [Client.GetLinearizable] and [Error.Current] have the token of the
 	// conditional write that stored the value. It is 0 in all other cases, and until the cluster's upgrade is
 	// finished.
 	FencingToken uint64

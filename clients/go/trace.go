@@ -25,7 +25,7 @@ func errorForTrace(err error) error {
 	case !errors.As(err, &failed):
 		// The error comes from the caller's function.
 		return &redactedError{fmt.Sprintf("%T", err), err}
-	case failed.Kind == ErrConflict && failed.There.Absent():
+	case failed.Kind == ErrConflict && failed.Current.Absent():
 		return nil
 	case failed.Kind == ErrConflict:
 		return &redactedError{"CONFLICT", err}

@@ -301,7 +301,7 @@ fn summary_json(name: &BackupName, backup: &Contents) -> Value {
     json!({
         "number": name.number, "id": name.id, "cluster_id": backup.cluster, "began_ms": backup.began_ms,
         "ended_ms": backup.ended_ms, "records": backup.records(), "bytes": bytes, "new_bytes": new_bytes,
-        "complete": backup.is_complete(), "missing_members": backup.lacks(), "lacks": backup.lacks(),
+        "complete": backup.is_complete(), "missing_members": backup.missing_members(), "lacks": backup.missing_members(),
         "encrypted_to": backup.encryption.as_ref().map(|encryption| &encryption.recipients),
     })
 }
@@ -365,9 +365,9 @@ fn format_time(ms: u64) -> String {
 
 /// Describes the writes that an incomplete backup may be missing.
 fn describe_incomplete(backup: &Contents) -> String {
-    let lacks = backup.lacks();
-    let members: Vec<&str> = lacks.keys().copied().collect();
-    let reasons: Vec<String> = lacks
+    let missing = backup.missing_members();
+    let members: Vec<&str> = missing.keys().copied().collect();
+    let reasons: Vec<String> = missing
         .iter()
         .map(|(member, reason)| format!("{member}: {reason}"))
         .collect();
@@ -404,7 +404,7 @@ async fn verify(options: &BackupVerify, output: Output) -> Result<ExitCode, Fail
     }
     if damages.is_empty() {
         output.print(&json, |_| {
-            let lacks = if backup.is_complete() {
+            let missing = if backup.is_complete() {
                 String::new()
             } else {
                 format!("; it lacks {}", describe_incomplete(&backup))
@@ -415,7 +415,7 @@ async fn verify(options: &BackupVerify, output: Output) -> Result<ExitCode, Fail
                 ""
             };
             format!(
-                "backup {}: all {} records are intact{decrypted}{lacks}",
+                "backup {}: all {} records are intact{decrypted}{missing}",
                 name.number,
                 backup.records()
             )

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dynamo_client::{Change, Found, Heard, Watch};
+use dynamo_client::{Change, Coverage, Found, Watch};
 use serde_json::{Value, json};
 
 use super::kv::found_json;
@@ -74,7 +74,7 @@ async fn follow<T: Send + 'static>(
             },
             () = &mut reader_closed => return Ok(()),
             _ = checks.tick() => {
-                let now = connection_warning(watch.heard());
+                let now = connection_warning(watch.coverage());
                 // Report only a state that persists for two consecutive checks.
                 if last.as_ref() == Some(&now) && now != reported {
                     output.note(now.as_deref().unwrap_or("connected to all replicas again"));
@@ -86,7 +86,7 @@ async fn follow<T: Send + 'static>(
     }
 }
 
-fn connection_warning(coverage: Heard) -> Option<String> {
+fn connection_warning(coverage: Coverage) -> Option<String> {
     match (coverage.followed, coverage.replicas) {
         (0, _) => Some("not connected to any replica; retrying".to_owned()),
         (followed, replicas) if followed < replicas => Some(format!(

@@ -156,7 +156,7 @@ func (b *bucket) compareAndSwap(ctx context.Context, key string, value []byte) (
 		found, err = b.client.Create(ctx, key, value)
 	}
 	if conflict := (*kv.Error)(nil); errors.As(err, &conflict) && conflict.Kind == kv.ErrConflict {
-		found, err = conflict.There, nil
+		found, err = conflict.Current, nil
 	}
 	if err == nil {
 		b.results.Store(key, found)

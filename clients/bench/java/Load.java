@@ -174,7 +174,7 @@ public final class Load {
     /** Turns a conflict into a success with the key's current value. */
     private static CompletableFuture<Found> orCurrent(CompletableFuture<Found> write) {
         return write.exceptionallyCompose(error -> cause(error) instanceof ConflictException conflict
-                ? completedFuture(conflict.there())
+                ? completedFuture(conflict.current())
                 : failedFuture(error));
     }
 

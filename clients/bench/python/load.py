@@ -50,7 +50,7 @@ class Workload:
         try:
             self._last_cas[key] = await (self._kv.replace(last, value) if last else self._kv.create(key, value))
         except Conflict as conflict:
-            self._last_cas[key] = conflict.there
+            self._last_cas[key] = conflict.current
 
 
 async def run_job(workload: Workload, job: dict[str, Any]) -> dict[str, Any]:

@@ -27,7 +27,7 @@ interface Bucket {
 type Operation = (bucket: Bucket, key: string, value: Uint8Array) => Promise<unknown>;
 
 function currentValue(error: unknown): Found {
-  if (error instanceof Conflict) return error.there;
+  if (error instanceof Conflict) return error.current;
   throw error;
 }
 

@@ -61,7 +61,7 @@ class Program:
         except Error as error:
             details = {name: getattr(error, name) for name in ERROR_FIELDS if getattr(error, name) is not None}
             if isinstance(error, Conflict):
-                details["there"] = error.there
+                details["there"] = error.current
             [kind] = [name for base, name in KINDS.items() if isinstance(error, base)]
             return answer | {"error": {"kind": kind} | details}
         if call in RESULT_FIELDS:

@@ -83,7 +83,7 @@ def test_conflicts_are_retried_until_the_deadline(dynamo: Ring, monkeypatch: pyt
     monkeypatch.setattr("dynamo_kv._conflict_backoff.monotonic", lambda: 50 * len(rounds))
     with pytest.raises(Conflict) as raised:
         getattr(kv, call)("a", lose)
-    assert (len(rounds), raised.value.outcome, raised.value.there.text) == (3, "not_applied", "other")
+    assert (len(rounds), raised.value.outcome, raised.value.current.text) == (3, "not_applied", "other")
 
 
 def test_an_exception_in_the_function_writes_nothing(dynamo: Ring) -> None:
@@ -136,7 +136,7 @@ def test_conditional_delete_keeps_a_newer_value(dynamo: Ring) -> None:
     new = kv.replace(old, "new")
     with pytest.raises(Conflict) as raised:
         kv.delete_if(old)
-    assert (raised.value.there.text, raised.value.there.fencing_token) == ("new", new.fencing_token)
+    assert (raised.value.current.text, raised.value.current.fencing_token) == ("new", new.fencing_token)
     with pytest.raises(TypeError, match="result of a read"):
         kv.delete_if("a")  # type: ignore[arg-type]
     assert kv.get_linearizable("a").text == "new"

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use crate::{
-    error::{Detail, Error, Outcome, There},
+    error::{CurrentState, Detail, Error, Outcome},
     retry_marker::RetryMarker,
     status::{AttemptFailure, Origin},
     types::Found,
@@ -197,7 +197,7 @@ impl Attempts {
                 context: current_state().context,
             },
             _ if failure.is_conflict() => {
-                let mut found = Box::new(There::new(current_state(), outcome, *detail));
+                let mut found = Box::new(CurrentState::new(current_state(), outcome, *detail));
                 found.is_truncated = failure.key_state.as_ref().is_some_and(|state| state.left_out > 0);
                 Error::Conflict { found }
             }

@@ -10,7 +10,7 @@ use tonic::Code;
 use crate::{
     call::Reply as _,
     client::{Client, invalid_argument},
-    error::{Detail, Error, Outcome, There},
+    error::{CurrentState, Detail, Error, Outcome},
     operation::{Kind, Operation},
     retry_marker::RetryMarker,
     status::AttemptFailure,
@@ -286,6 +286,6 @@ fn absent_conflict(found: &Found, message: &str) -> Error {
         node: String::new(),
         attempts: 0,
     };
-    let found = Box::new(There::new(found.clone(), Outcome::NotApplied, detail));
+    let found = Box::new(CurrentState::new(found.clone(), Outcome::NotApplied, detail));
     Error::Conflict { found }
 }

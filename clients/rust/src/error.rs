@@ -20,7 +20,7 @@ pub enum Error {
     Conflict {
         /// The key's current state. If it has no value, the key was deleted after the write's context was
         /// read.
-        found: Box<There>,
+        found: Box<CurrentState>,
     },
     /// The request can never succeed, for example because of a corrupt context, an overlong key, a zero TTL
     /// or an impossible quorum.
@@ -72,7 +72,7 @@ pub enum Error {
 /// The state of a key that made a conditional write fail. Dereferences to the [`Found`] that a get would have
 /// returned.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct There {
+pub struct CurrentState {
     /// The context with which the next attempt replaces the current values.
     pub context: Context,
     found: Found,
@@ -81,6 +81,9 @@ pub struct There {
     outcome: Outcome,
     detail: Detail,
 }
+
+/// The released name of [`CurrentState`].
+pub type There = CurrentState;
 
 /// The outcome of a failed write. Reads always have [`Outcome::NotApplied`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -188,7 +191,7 @@ impl Error {
     }
 }
 
-impl There {
+impl CurrentState {
     pub(crate) fn new(found: Found, outcome: Outcome, detail: Detail) -> Self {
         Self {
             context: found.context.clone(),
@@ -200,7 +203,7 @@ impl There {
     }
 }
 
-impl std::ops::Deref for There {
+impl std::ops::Deref for CurrentState {
     type Target = Found;
 
     fn deref(&self) -> &Found {

@@ -105,11 +105,11 @@ pub use config::{Builder, Coordination};
 /// For `dynamoctl`, which also connects to the nodes' admin ports.
 #[doc(hidden)]
 pub use dial::{Connection, Dial, Tunnel};
-pub use error::{Detail, Error, Outcome, There};
+pub use error::{CurrentState, Detail, Error, Outcome, There};
 pub use handles::{CounterHandle, FlagHandle, MapHandle, RegisterHandle, SetHandle};
 pub use listing::{KeyFound, KeyPage, ListOptions};
 pub use resolve::ResolveOptions;
 pub use typed::{MapValue, Typed};
 pub use types::{Context, Found, Info, OpId, Quorums, ReadOptions, Replicas, Value, WriteOptions, Written};
 pub use update::{MapUpdate, Update, Updated};
-pub use watch::{Change, Heard, Watch};
+pub use watch::{Change, Coverage, Heard, Watch};

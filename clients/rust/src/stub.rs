@@ -171,7 +171,7 @@ impl Stub {
                     ..v1::Request::default()
                 };
                 match link.request(request).await {
-                    Ok(response) => return answer(response),
+                    Ok(response) => return check_response(response),
                     Err(MuxError::Sent(status) | MuxError::Unsent(status))
                         if status.code() == Code::Unimplemented => {}
                     Err(lost) => return Err(failed(&lost)),
@@ -200,10 +200,10 @@ pub(crate) fn with_timeout<T>(message: T, attempt_timeout: Duration) -> Request<
     request
 }
 
-fn answer(answer: Option<WireResponse>) -> Result<WireResponse, AttemptFailure> {
-    match answer {
+fn check_response(response: Option<WireResponse>) -> Result<WireResponse, AttemptFailure> {
+    match response {
         Some(WireResponse::Error(error)) => Err(AttemptFailure::from_error(error)),
-        Some(answer) => Ok(answer),
+        Some(response) => Ok(response),
         None => Err(unexpected_response()),
     }
 }

@@ -25,7 +25,7 @@ use crate::{
 /// update whose outcome was unknown, give it the same [`WriteOptions::op_id`] again within that time.
 #[derive(Debug, Clone)]
 #[must_use = "nothing is sent before an operation such as `increment` is awaited"]
-pub struct Update<Answer = Written> {
+pub struct Update<Output = Written> {
     client: Client,
     key: Bytes,
     context: Context,
@@ -35,7 +35,7 @@ pub struct Update<Answer = Written> {
     initial_ttl: Option<Duration>,
     keep_expiry: bool,
     is_conditional: bool,
-    answer: PhantomData<fn() -> Answer>,
+    output: PhantomData<fn() -> Output>,
 }
 
 /// The result of an update with [`Update::returning`].
@@ -53,13 +53,13 @@ mod sealed {
     use super::{Typed, Updated, Written};
 
     /// The result type of a CRDT update: `Written`, or `Updated` if the caller requested the new value.
-    pub trait Answer: Sized {
+    pub trait Output: Sized {
         const WITH_VALUE: bool;
 
         fn new(written: Written, value: Option<Typed>) -> Self;
     }
 
-    impl Answer for Written {
+    impl Output for Written {
         const WITH_VALUE: bool = false;
 
         fn new(written: Written, _: Option<Typed>) -> Self {
@@ -67,7 +67,7 @@ mod sealed {
         }
     }
 
-    impl Answer for Updated {
+    impl Output for Updated {
         const WITH_VALUE: bool = true;
 
         fn new(written: Written, value: Option<Typed>) -> Self {
@@ -104,7 +104,7 @@ impl Client {
             initial_ttl: None,
             keep_expiry: true,
             is_conditional: false,
-            answer: PhantomData,
+            output: PhantomData,
         }
     }
 }
@@ -129,12 +129,12 @@ impl Update {
             initial_ttl: self.initial_ttl,
             keep_expiry: self.keep_expiry,
             is_conditional: self.is_conditional,
-            answer: PhantomData,
+            output: PhantomData,
         }
     }
 }
 
-impl<Answer: sealed::Answer> Update<Answer> {
+impl<Output: sealed::Output> Update<Output> {
     /// Sets the context from a get or update of the key. Removals require it, and affect only the writes that
     /// it covers.
     pub fn context(mut self, context: &Context) -> Self {
@@ -188,7 +188,7 @@ impl<Answer: sealed::Answer> Update<Answer> {
     /// # Errors
     /// See [`Client::put`]. [`Error::InvalidArgument`] if the bucket has another type, a TTL is zero, or
     /// several expiry options are set.
-    pub async fn increment(self, by: i64) -> Result<Answer, Error> {
+    pub async fn increment(self, by: i64) -> Result<Output, Error> {
         self.send(Wire::Increment(by)).await
     }
 
@@ -196,7 +196,7 @@ impl<Answer: sealed::Answer> Update<Answer> {
     ///
     /// # Errors
     /// See [`Update::increment`].
-    pub async fn add<B: AsRef<[u8]>>(self, members: impl IntoIterator<Item = B>) -> Result<Answer, Error> {
+    pub async fn add<B: AsRef<[u8]>>(self, members: impl IntoIterator<Item = B>) -> Result<Output, Error> {
         let none: [&[u8]; 0] = [];
         self.set(members, none).await
     }
@@ -205,7 +205,7 @@ impl<Answer: sealed::Answer> Update<Answer> {
     ///
     /// # Errors
     /// See [`Update::increment`]; [`Error::InvalidArgument`] without a context.
-    pub async fn remove<B: AsRef<[u8]>>(self, members: impl IntoIterator<Item = B>) -> Result<Answer, Error> {
+    pub async fn remove<B: AsRef<[u8]>>(self, members: impl IntoIterator<Item = B>) -> Result<Output, Error> {
         let none: [&[u8]; 0] = [];
         self.set(none, members).await
     }
@@ -218,7 +218,7 @@ impl<Answer: sealed::Answer> Update<Answer> {
         self,
         add: impl IntoIterator<Item = A>,
         remove: impl IntoIterator<Item = R>,
-    ) -> Result<Answer, Error> {
+    ) -> Result<Output, Error> {
         let update = set_update(add, remove);
         self.send(Wire::Set(update)).await
     }
@@ -227,7 +227,7 @@ impl<Answer: sealed::Answer> Update<Answer> {
     ///
     /// # Errors
     /// See [`Update::increment`].
-    pub async fn enable(self) -> Result<Answer, Error> {
+    pub async fn enable(self) -> Result<Output, Error> {
         self.send(Wire::Flag(true)).await
     }
 
@@ -235,7 +235,7 @@ impl<Answer: sealed::Answer> Update<Answer> {
     ///
     /// # Errors
     /// See [`Update::remove`].
-    pub async fn disable(self) -> Result<Answer, Error> {
+    pub async fn disable(self) -> Result<Output, Error> {
         self.send(Wire::Flag(false)).await
     }
 
@@ -243,7 +243,7 @@ impl<Answer: sealed::Answer> Update<Answer> {
     ///
     /// # Errors
     /// See [`Update::increment`].
-    pub async fn register(self, value: impl Into<Bytes>) -> Result<Answer, Error> {
+    pub async fn register(self, value: impl Into<Bytes>) -> Result<Output, Error> {
         self.send(Wire::Register(value.into())).await
     }
 
@@ -251,7 +251,7 @@ impl<Answer: sealed::Answer> Update<Answer> {
     ///
     /// # Errors
     /// See [`Update::increment`].
-    pub async fn map(self, update: MapUpdate) -> Result<Answer, Error> {
+    pub async fn map(self, update: MapUpdate) -> Result<Output, Error> {
         self.send(Wire::Map(v1::MapUpdate {
             fields: update.fields,
         }))
@@ -273,7 +273,7 @@ impl<Answer: sealed::Answer> Update<Answer> {
         self.client.find(&self.key).await
     }
 
-    async fn send(self, wire: Wire) -> Result<Answer, Error> {
+    async fn send(self, wire: Wire) -> Result<Output, Error> {
         let (options, quorums) = (&self.options, self.client.quorums);
         let (ttl_ms, initial_ttl_ms) = self.ttls_ms()?;
         let message = v1::UpdateRequest {
@@ -289,7 +289,7 @@ impl<Answer: sealed::Answer> Update<Answer> {
             zones: options.zones.map(Replicas::encode),
             bucket_version: self.client.bucket_version(),
             expires_at_ms: self.expires_at_ms,
-            return_value: Answer::WITH_VALUE,
+            return_value: Output::WITH_VALUE,
             ttl_ms,
             initial_ttl_ms,
             keep_expiry: self.keep_expiry,
@@ -300,10 +300,10 @@ impl<Answer: sealed::Answer> Update<Answer> {
             self.send_unconditional(message).await?
         };
         let value = match value {
-            None if Answer::WITH_VALUE => self.find().await.map_err(Error::after_write)?.typed,
+            None if Output::WITH_VALUE => self.find().await.map_err(Error::after_write)?.typed,
             value => value,
         };
-        Ok(Answer::new(written, value))
+        Ok(Output::new(written, value))
     }
 
     async fn send_unconditional(

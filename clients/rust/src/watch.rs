@@ -37,7 +37,7 @@ const BUFFERED_CHANGES_MAX: usize = 16;
 #[must_use = "a watch ends when it is dropped"]
 pub struct Watch<T> {
     changes: mpsc::Receiver<Result<T, Error>>,
-    heard: Arc<Mutex<Heard>>,
+    coverage: Arc<Mutex<Coverage>>,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -63,13 +63,16 @@ pub enum Change {
 /// The replica coverage of a watch. If it follows fewer than all replicas, a change may be delivered late.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
-pub struct Heard {
+pub struct Coverage {
     /// The number of replicas that the watch receives changes from; for a prefix, the minimum over all
     /// partitions. 0 while no node responds.
     pub followed: u32,
     /// N, the bucket's replication factor. 0 until a node has reported it.
     pub replicas: u32,
 }
+
+/// The released name of [`Coverage`].
+pub type Heard = Coverage;
 
 impl Client {
     /// Watches a key. Delivers its current state, even if it is absent, and then each change, deletion and
@@ -121,7 +124,7 @@ impl<T: Send + 'static> Watch<T> {
         };
         Self {
             changes,
-            heard: coverage,
+            coverage,
             _task: AbortOnDropHandle::new(client.shared.runtime.spawn(task.run())),
         }
     }
@@ -133,8 +136,13 @@ impl<T: Send + 'static> Watch<T> {
 
     /// Returns how many of the replicas the watch receives changes from, as of the node's last heartbeat. The
     /// result is not updated while the buffer of undelivered changes is full.
-    pub fn heard(&self) -> Heard {
-        *self.heard.lock()
+    pub fn coverage(&self) -> Coverage {
+        *self.coverage.lock()
+    }
+
+    /// Calls [`Self::coverage`]. This is its released name.
+    pub fn heard(&self) -> Coverage {
+        self.coverage()
     }
 }
 
@@ -157,7 +165,7 @@ struct WatchTask<T, F> {
     client: Client,
     target: What,
     delivered: Delivered,
-    coverage: Arc<Mutex<Heard>>,
+    coverage: Arc<Mutex<Coverage>>,
     /// Converts a change into the caller's item type, or drops it.
     convert: F,
     sender: mpsc::Sender<Result<T, Error>>,
@@ -248,7 +256,7 @@ impl<T, F: FnMut(Change) -> Option<T>> WatchTask<T, F> {
             };
             match event.event {
                 Some(Event::Alive(v1::Alive { followed, replicas })) => {
-                    *self.coverage.lock() = Heard { followed, replicas };
+                    *self.coverage.lock() = Coverage { followed, replicas };
                 }
                 Some(Event::Changed(changed)) => self.changed(changed).await?,
                 Some(Event::Ready(_)) => {

@@ -48,12 +48,15 @@ export class DynamoError extends Error {
 export class Conflict extends DynamoError {
   override readonly name = "Conflict";
   /** The current state of the key, which is absent if it was deleted or has expired. */
+  readonly current: Found;
+  /** The released name of `current`. */
   readonly there: Found;
 
-  constructor(there: Found, details: Details = {}) {
-    const problem = there.exists ? "the key already exists or has changed" : "the key was deleted or has expired";
+  constructor(current: Found, details: Details = {}) {
+    const problem = current.exists ? "the key already exists or has changed" : "the key was deleted or has expired";
     super(problem, { ...details, reason: "CONFLICT" });
-    this.there = there;
+    this.current = current;
+    this.there = current;
   }
 }
 

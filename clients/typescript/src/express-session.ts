@@ -138,8 +138,8 @@ export class DynamoStore extends session.Store {
         if (!(error instanceof Conflict)) throw error;
         // If the data changed between two conflicts, a concurrent save succeeded, and counts as the later save. The
         // first conflict proves nothing, because the read may have been stale. A touch does not change the data.
-        if (round > 1 && error.there.text() !== found.text()) return;
-        found = error.there;
+        if (round > 1 && error.current.text() !== found.text()) return;
+        found = error.current;
         if (isLive(found) && !(await backoff.waitForRetry())) throw error;
       }
     }

@@ -30,7 +30,7 @@ export async function traced<T>(
   try {
     return await run(api.isSpanContextValid(context) ? { traceparent } : {});
   } catch (error) {
-    const isMiss = error instanceof Conflict && !error.there.exists;
+    const isMiss = error instanceof Conflict && !error.current.exists;
     if (!isMiss) {
       // The error's message is omitted, because it can contain the key.
       const type = (error instanceof DynamoError && error.reason) || (error instanceof Error ? error.name : "_OTHER");

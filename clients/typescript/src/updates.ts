@@ -107,7 +107,7 @@ async function getThenTouch(operation: Operation, ttlMs: bigint): Promise<Found>
   try {
     return await touch(operation, found, ttlMs);
   } catch (error) {
-    if (error instanceof Conflict) return error.there;
+    if (error instanceof Conflict) return error.current;
     throw error;
   }
 }

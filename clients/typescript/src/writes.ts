@@ -115,8 +115,8 @@ export async function deleteIf(operation: Operation, found: Found): Promise<Foun
   return writeResult(operation, [], result.value);
 }
 
-export function conflict(operation: Operation, there: GetResponse): Conflict {
-  return new Conflict(foundOut(operation.settings.bucket, operation.key, there), operation.details());
+export function conflict(operation: Operation, current: GetResponse): Conflict {
+  return new Conflict(foundOut(operation.settings.bucket, operation.key, current), operation.details());
 }
 
 /** Deletes the versions that the context covers, or all current versions if there is no context. */

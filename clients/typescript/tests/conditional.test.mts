@@ -72,7 +72,7 @@ test("a conditional delete keeps a newer value", async () => {
   const { fencingToken } = await kv.replace(old, "new");
   const error = await kv.deleteIf(old).catch((error) => error);
   assert(error instanceof Conflict);
-  assert.deepEqual([error.there.text(), error.there.fencingToken], ["new", fencingToken]);
+  assert.deepEqual([error.current.text(), error.current.fencingToken], ["new", fencingToken]);
   // @ts-expect-error
   await assert.rejects(kv.deleteIf("a"), TypeError);
   assert.equal((await kv.getLinearizable("a")).text(), "new");

@@ -79,7 +79,7 @@ function formatFound(found: Found): object {
 
 function formatError(error: unknown): object {
   if (!(error instanceof DynamoError)) throw error;
-  const there = error instanceof Conflict ? formatFound(error.there) : undefined;
+  const there = error instanceof Conflict ? formatFound(error.current) : undefined;
   return { error: { ...error, kind: error.name.toLowerCase(), there } };
 }
 

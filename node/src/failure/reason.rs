@@ -53,7 +53,7 @@ pub(crate) enum Reason {
     NotAMember,
     /// FAILED_PRECONDITION: two nodes use the same member ID, and the request involves the node that runs on
     /// a copy of the other node's data.
-    Namesake,
+    DuplicateMemberId,
     /// FAILED_PRECONDITION: the two nodes have no protocol version in common.
     UnsupportedProtocol,
     /// ALREADY_EXISTS: this node belongs to another cluster, or was bootstrapped with a different initial
@@ -131,7 +131,7 @@ impl Reason {
         Self::ForeignCluster,
         Self::WrongRecipient,
         Self::NotAMember,
-        Self::Namesake,
+        Self::DuplicateMemberId,
         Self::UnsupportedProtocol,
         Self::AlreadyBootstrapped,
         Self::AlreadyAssigned,
@@ -186,7 +186,7 @@ impl Reason {
             Self::ForeignCluster
             | Self::WrongRecipient
             | Self::NotAMember
-            | Self::Namesake
+            | Self::DuplicateMemberId
             | Self::UnsupportedProtocol
             | Self::AlreadyAssigned
             | Self::NoRing
@@ -269,7 +269,7 @@ impl Reason {
             Self::ForeignCluster => "FOREIGN_CLUSTER",
             Self::WrongRecipient => "WRONG_RECIPIENT",
             Self::NotAMember => "NOT_A_MEMBER",
-            Self::Namesake => "NAMESAKE",
+            Self::DuplicateMemberId => "NAMESAKE",
             Self::UnsupportedProtocol => "UNSUPPORTED_PROTOCOL",
             Self::AlreadyBootstrapped => "ALREADY_BOOTSTRAPPED",
             Self::AlreadyAssigned => "ALREADY_ASSIGNED",

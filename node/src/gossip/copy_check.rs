@@ -182,7 +182,7 @@ pub(crate) async fn confirm_move(replica: &LocalReplica) -> Result<bool, Failure
             "cannot confirm the move to this node: member {} is still running at {}: stop that node first",
             inactive.member, inactive.home
         );
-        return Err(Failure::new(Reason::Namesake, message));
+        return Err(Failure::new(Reason::DuplicateMemberId, message));
     }
     replica
         .cluster
@@ -315,7 +315,7 @@ pub(crate) async fn reject_if_copy(replica: &LocalReplica, header: &Header) -> R
             let message = format!(
                 "{member} runs at {address}; another node with the same member ID has a copy of its data"
             );
-            Err(Failure::new(Reason::Namesake, message))
+            Err(Failure::new(Reason::DuplicateMemberId, message))
         }
         _ => Ok(()),
     }

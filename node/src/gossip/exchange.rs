@@ -132,7 +132,7 @@ pub(crate) async fn exchange(
             Some(response)
         }
         Err(status) => {
-            if reason_of(&status) == Some(Reason::Namesake) {
+            if reason_of(&status) == Some(Reason::DuplicateMemberId) {
                 replica.trust.on_id_conflict(status.message());
             }
             tracing::debug!(?target, error = status.message(), "gossip failed");

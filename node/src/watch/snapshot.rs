@@ -125,11 +125,11 @@ impl DisplayRules {
                 ..v1::GetResponse::default()
             };
         };
-        let left_out = visible.plain.len() as u32 + u32::from(visible.typed.is_some());
+        let omitted_count = visible.plain.len() as u32 + u32::from(visible.typed.is_some());
         // Omit an oversized value instead of failing, so that it cannot end the watch for all other keys.
         read::found_response(self.scope, hash, state, visible, bytes_max).unwrap_or_else(|_| {
             v1::GetResponse {
-                left_out,
+                left_out: omitted_count,
                 ..v1::GetResponse::default()
             }
         })

@@ -7,7 +7,7 @@ use dynamo_client::{Client, Context, Error, Typed};
 use dynamo_proto::{
     admin::{self, bucket::Conflict},
     v1::{
-        self, request::Request as Asked, response::Response as Answer, typed_value::Value,
+        self, request::Request as RequestBody, response::Response as ResponseBody, typed_value::Value,
         update_request::Operation,
     },
 };
@@ -57,13 +57,16 @@ async fn connection_age_limit_does_not_interrupt_calls_or_streams() {
         wait_for_goaway(address).await;
         let request = v1::Request {
             id,
-            request: Some(Asked::Get(get("key"))),
+            request: Some(RequestBody::Get(get("key"))),
             ..v1::Request::default()
         };
         let requests = vec![request];
         sender.send(v1::Requests { requests }).await.unwrap();
         let response = responses.message().await.unwrap().unwrap().responses.remove(0);
-        assert!(matches!(response.response, Some(Answer::Get(_))), "{response:?}");
+        assert!(
+            matches!(response.response, Some(ResponseBody::Get(_))),
+            "{response:?}"
+        );
         client.get("key").await.unwrap();
         client.refresh_ring().await.unwrap();
     }

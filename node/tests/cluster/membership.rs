@@ -6,7 +6,7 @@ use bytes::Bytes;
 use dynamo_history::assert_read;
 use dynamo_proto::{
     admin::{BootstrapRequest, JoinRequest, MembershipLogRequest, RingRequest},
-    peer::{self, replica_request::Request, replica_response::Response as Answer},
+    peer::{self, replica_request::Request, replica_response::Response as ResponseBody},
 };
 use prost::Message as _;
 use tokio::{
@@ -275,7 +275,7 @@ async fn early_write_is_discarded_when_the_next_ring_omits_the_receiver() {
     let read = send_replica_requests(cluster.node(0).peer, &[read_with_header(header(0, None))])
         .await
         .remove(0);
-    let Some(Answer::Read(read)) = read.response else {
+    let Some(ResponseBody::Read(read)) = read.response else {
         panic!("{read:?}")
     };
     let write = Request::Write(peer::WriteRequest {
@@ -290,7 +290,7 @@ async fn early_write_is_discarded_when_the_next_ring_omits_the_receiver() {
             let reply = send_replica_requests(cluster.node(early).peer, &message)
                 .await
                 .remove(0);
-            matches!(reply.response, Some(Answer::Write(_)))
+            matches!(reply.response, Some(ResponseBody::Write(_)))
         })
         .await;
     }
@@ -342,11 +342,11 @@ async fn node_of_another_cluster_is_rejected() {
     let outcomes: Vec<_> = responses
         .into_iter()
         .map(|response| match response.response {
-            Some(Answer::Refusal(refusal)) => refusal.reason,
+            Some(ResponseBody::Refusal(refusal)) => refusal.reason,
             reply => format!("{reply:?}"),
         })
         .collect();
-    let absent = Answer::Read(peer::ReadResponse::default());
+    let absent = ResponseBody::Read(peer::ReadResponse::default());
     let expected = [
         "FOREIGN_CLUSTER",
         "WRONG_RECIPIENT",

@@ -28,7 +28,7 @@ use crate::{
 
 mod balancer;
 mod failover;
-mod mistakes;
+mod misconfiguration;
 mod security;
 mod site;
 mod traffic;

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use alloc_tracker::Session;
 use bytes::Bytes;
 use dynamo_proto::v1::{
-    self, Request, Requests, Responses, request::Request as Asked, response::Response as Answer,
+    self, Request, Requests, Responses, request::Request as RequestBody, response::Response as ResponseBody,
 };
 use dynamo_test_support::{eventually, within_deadline};
 use futures::channel::mpsc;
@@ -189,7 +189,7 @@ impl Client {
     }
 
     /// Sends a request on the multiplexed stream, as clients do. The nodes' timers are paused.
-    async fn send(&mut self, body: Asked) -> Answer {
+    async fn send(&mut self, body: RequestBody) -> ResponseBody {
         self.last_id += 1;
         let request = Request {
             id: self.last_id,
@@ -215,7 +215,7 @@ impl Client {
             context: self.contexts.get(&key).cloned().unwrap_or_default(),
             ..v1::PutRequest::default()
         };
-        let Answer::Put(response) = self.send(Asked::Put(request)).await else {
+        let ResponseBody::Put(response) = self.send(RequestBody::Put(request)).await else {
             panic!("unexpected response to a put");
         };
         self.contexts.insert(key, response.context);
@@ -226,7 +226,7 @@ impl Client {
             key: key_name(key),
             ..v1::GetRequest::default()
         };
-        let Answer::Get(response) = self.send(Asked::Get(request)).await else {
+        let ResponseBody::Get(response) = self.send(RequestBody::Get(request)).await else {
             panic!("unexpected response to a get");
         };
         assert_eq!(response.versions.len(), 1);

@@ -84,12 +84,12 @@ pub enum Error {
     #[error("cannot create certificates for the ring: {0}")]
     Security(String),
     /// A required binary was not found.
-    #[error("cannot find the binary {name} in {places}; build it with `cargo build --workspace`")]
+    #[error("cannot find the binary {name} in {directories}; build it with `cargo build --workspace`")]
     BinaryNotFound {
         /// The name of the binary.
         name: String,
         /// The directories that were searched.
-        places: String,
+        directories: String,
     },
     /// Starting, signalling or waiting for a process failed.
     #[error("cannot {what} {who}: {source}")]

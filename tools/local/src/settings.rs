@@ -105,6 +105,6 @@ pub fn find_binary(name: &str, dir: Option<&Path>) -> Result<PathBuf, Error> {
         .join(" and ");
     binary.ok_or_else(|| Error::BinaryNotFound {
         name: name.to_owned(),
-        places: searched,
+        directories: searched,
     })
 }

@@ -111,7 +111,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     for line in std::io::stdin().lines() {
         let line: Line = serde_json::from_str(&line?)?;
         let response = match &mut driver {
-            Some(driver) if line.call != "open" => Driver::answer(driver, &line).await,
+            Some(driver) if line.call != "open" => Driver::execute(driver, &line).await,
             _ => {
                 driver = Some(Driver::open(&line)?);
                 done(())
@@ -147,9 +147,9 @@ impl Driver {
         })
     }
 
-    async fn answer(&mut self, line: &Line) -> Value {
-        let answer = Box::pin(self.call(line)).await;
-        answer.unwrap_or_else(|error| json!({ "error": self.error(line, &line.key, &error) }))
+    async fn execute(&mut self, line: &Line) -> Value {
+        let result = Box::pin(self.call(line)).await;
+        result.unwrap_or_else(|error| json!({ "error": self.error(line, &line.key, &error) }))
     }
 
     async fn call(&mut self, line: &Line) -> Result<Value, Error> {
@@ -278,7 +278,7 @@ impl Driver {
             }
             tokio::time::sleep(Duration::from_millis(line.pause_ms)).await;
         }
-        let coverage = watch.heard();
+        let coverage = watch.coverage();
         json!({ "told": events, "followed": coverage.followed, "replicas": coverage.replicas })
     }
 

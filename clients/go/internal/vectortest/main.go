@@ -371,7 +371,7 @@ func errorOf(err error) answer {
 		details["outcome"] = string(failed.Outcome)
 	}
 	if failed.Kind == kv.ErrConflict {
-		details["there"] = foundOf(failed.There)
+		details["there"] = foundOf(failed.Current)
 	}
 	return answer{"error": details}
 }

@@ -71,8 +71,17 @@ OUTCOMES = {
 class Conflict(Error):
     """The condition of a conditional write failed."""
 
-    there: Found
+    current: Found
     """The key's current values. Falsy if the key was deleted or has expired."""
+
+    @property
+    def there(self) -> Found:
+        """The released name of ``current``."""
+        return self.current
+
+    @there.setter
+    def there(self, found: Found) -> None:
+        self.current = found
 
 
 class Invalid(Error, ValueError):

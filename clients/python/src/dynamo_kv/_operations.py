@@ -357,7 +357,7 @@ class Operations:
                 try:
                     return (yield from self._put_if(operation, self.put_request(key, value, found.context, ttl_ms)))
                 except Conflict as conflict:
-                    found = conflict.there
+                    found = conflict.current
             return replace(found, values=(), expires_at=None) if found.deleted else found
 
     def _put_if(self, operation: Operation, request: kv.PutRequest) -> Steps[Found]:
@@ -366,11 +366,11 @@ class Operations:
             return self._write_result(request, reply.written)
         raise self._conflict(operation, reply.there)
 
-    def _conflict(self, operation: Operation, there: kv.GetResponse) -> Conflict:
-        current = decode_found(self.bucket, operation.key, there)
+    def _conflict(self, operation: Operation, reply: kv.GetResponse) -> Conflict:
+        current = decode_found(self.bucket, operation.key, reply)
         message = "the key has a different value" if current else "the value was deleted or has expired"
         error = operation.error(Conflict, message, reason="CONFLICT")
-        error.there = current
+        error.current = current
         return error
 
     # --- Buckets
@@ -393,7 +393,7 @@ def require_value(operation: Operation, found: Found, message: str) -> None:
     """Raises a conflict if ``found``, the condition of a write, is absent."""
     if not found:
         error = operation.error(AbsentConflict, message, reason="CONFLICT")
-        error.there = found
+        error.current = found
         raise error
 
 

@@ -104,7 +104,7 @@ class SessionStore(SessionBase):
                 _client().replace(found, data, ttl=age)
                 return
             except Conflict as conflict:
-                found = conflict.there
+                found = conflict.current
             # The last save wins, as in Django's own backends. A concurrent save that is not older counts as the later
             # one, so this one is done. Retrying it would make n parallel saves cost n²/2 writes.
             # The first conflict proves no concurrent save, because the read may have been stale.

@@ -232,7 +232,7 @@ class Cache(BaseCache):
                 # Unlike `Client.touch`, this removes the expiry if the TTL is None.
                 self._client.replace(found, found.value, ttl=ttl)
             except Conflict as conflict:
-                current = conflict.there
+                current = conflict.current
                 if not current:
                     return False
                 # An expiry that changed between two conflicts comes from a concurrent touch or set, which counts as

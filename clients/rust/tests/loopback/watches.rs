@@ -29,7 +29,7 @@ async fn watch_fails_over_between_primaries_until_it_is_dropped() {
     first.changed(key.as_bytes(), 1, &[b"on"]).await;
     first.ready().await;
     assert_eq!(watch.next().await.unwrap().unwrap().single().unwrap(), "on");
-    assert_eq!((first.node, watch.heard().followed), (3, 2));
+    assert_eq!((first.node, watch.coverage().followed), (3, 2));
     drop(first);
 
     let second = cluster.watcher().await;

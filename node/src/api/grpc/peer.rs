@@ -168,7 +168,7 @@ impl Peer for PeerService {
         {
             let message =
                 format!("another node is running as {me}, and this gossip is intended for that node");
-            return Err(Failure::new(Reason::Namesake, message).into());
+            return Err(Failure::new(Reason::DuplicateMemberId, message).into());
         }
         if let (Some(digest), Some(cluster_id)) = (request.digest, self.api.cluster.membership.cluster_id()) {
             let digest = digest_from_proto(cluster_id, sender, digest)

@@ -234,10 +234,10 @@ mod tests {
             let escaped = escape(&key);
             prop_assert!(escaped.split('/').all(|segment| segment != "." && segment != ".."));
             let request = Request::get(format!("/v1/carts/{escaped}?add={escaped}&add=a+b")).body(());
-            let mut asked = ParsedRequest::parse(&request.unwrap().into_parts().0).unwrap();
-            prop_assert!(asked.finish().is_err());
-            prop_assert_eq!(asked.take_all("add"), [&key[..], b"a b"]);
-            prop_assert_eq!(asked.key.unwrap(), key);
+            let mut parsed = ParsedRequest::parse(&request.unwrap().into_parts().0).unwrap();
+            prop_assert!(parsed.finish().is_err());
+            prop_assert_eq!(parsed.take_all("add"), [&key[..], b"a b"]);
+            prop_assert_eq!(parsed.key.unwrap(), key);
         }
     }
 }

@@ -50,7 +50,7 @@ fn classify_response(reason: Option<Reason>, past_handshake: bool, status: Statu
             | Reason::ForeignCluster
             | Reason::WrongRecipient
             | Reason::NotAMember
-            | Reason::Namesake
+            | Reason::DuplicateMemberId
             | Reason::UnsupportedProtocol
             | Reason::TlsRequired
             | Reason::NoIdentity,

@@ -1,8 +1,8 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use dynamo_proto::peer::{
-    Header, ReadRequest, ReadResponse, ReplicaRequests, ReplicaResponse, replica_request::Request as Asked,
-    replica_response::Response as Answer,
+    Header, ReadRequest, ReadResponse, ReplicaRequests, ReplicaResponse,
+    replica_request::Request as RequestBody, replica_response::Response as ResponseBody,
 };
 use futures::{StreamExt as _, task::noop_waker};
 
@@ -18,12 +18,12 @@ fn header(ring_epoch: u64) -> Arc<Header> {
     })
 }
 
-fn read(key_bytes: usize) -> (String, Asked) {
+fn read(key_bytes: usize) -> (String, RequestBody) {
     let read = ReadRequest {
         key: vec![7; key_bytes].into(),
         ..ReadRequest::default()
     };
-    (String::new(), Asked::Read(read))
+    (String::new(), RequestBody::Read(read))
 }
 
 fn push(state: &mut MuxState<PeerProtocol>, ring_epoch: u64, key_bytes: usize) -> (u64, ResponseReceiver) {
@@ -66,7 +66,7 @@ fn responses_are_matched_to_callers_in_any_order() {
     state.take_batch();
     let response = |id| ReplicaResponse {
         id,
-        response: Some(Answer::Read(ReadResponse::default())),
+        response: Some(ResponseBody::Read(ReadResponse::default())),
     };
     state.on_response(response(second));
     assert!(first_rx.try_recv().is_err());

@@ -3,8 +3,8 @@
 use std::future::pending;
 
 use dynamo_proto::peer::{
-    Header, ReadRequest, ReadResponse, ReplicaRequests, ReplicaResponse, replica_request::Request as Asked,
-    replica_response::Response as Answer,
+    Header, ReadRequest, ReadResponse, ReplicaRequests, ReplicaResponse,
+    replica_request::Request as RequestBody, replica_response::Response as ResponseBody,
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex},
@@ -33,7 +33,7 @@ impl MuxService for Echo {
         let begin = |request: dynamo_proto::peer::ReplicaRequest| StartedRequest {
             bytes: request.encoded_len(),
             response: Box::pin(async move {
-                let Some(Asked::Read(read)) = request.request else {
+                let Some(RequestBody::Read(read)) = request.request else {
                     return None;
                 };
                 if read.key == SILENT {
@@ -45,7 +45,7 @@ impl MuxService for Echo {
                 };
                 Some(ReplicaResponse {
                     id: request.id,
-                    response: Some(Answer::Read(response)),
+                    response: Some(ResponseBody::Read(response)),
                 })
             }),
         };
@@ -78,12 +78,12 @@ async fn read_key(
     let response = mux
         .request(
             Arc::new(Header::default()),
-            (String::new(), Asked::Read(read)),
+            (String::new(), RequestBody::Read(read)),
             open,
         )
         .await?;
     match response.response {
-        Some(Answer::Read(ReadResponse { state: Some(key), .. })) => Ok(key.into()),
+        Some(ResponseBody::Read(ReadResponse { state: Some(key), .. })) => Ok(key.into()),
         other => panic!("{other:?}"),
     }
 }

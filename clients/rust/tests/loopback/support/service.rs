@@ -58,35 +58,45 @@ impl Service {
     }
 
     async fn dispatch(&self, request: v1::request::Request) -> Result<v1::response::Response, Status> {
-        use v1::{request::Request as Asked, response::Response as Answer};
+        use v1::{request::Request as RequestBody, response::Response as ResponseBody};
         if self.0.foreign.load(Ordering::SeqCst) {
             return Err(status(Code::FailedPrecondition, "FOREIGN_CLUSTER", Vec::new()));
         }
         Ok(match request {
-            Asked::Get(get) => Answer::Get(self.get(Request::new(get)).await?.into_inner()),
-            Asked::Put(put) => Answer::Put(self.put(Request::new(put)).await?.into_inner()),
-            Asked::Delete(delete) => Answer::Delete(self.delete(Request::new(delete)).await?.into_inner()),
-            Asked::Update(update) => Answer::Update(self.update(Request::new(update)).await?.into_inner()),
-            Asked::ReplicaGet(get) => {
-                Answer::ReplicaGet(self.replica_get(Request::new(get)).await?.into_inner())
+            RequestBody::Get(get) => ResponseBody::Get(self.get(Request::new(get)).await?.into_inner()),
+            RequestBody::Put(put) => ResponseBody::Put(self.put(Request::new(put)).await?.into_inner()),
+            RequestBody::Delete(delete) => {
+                ResponseBody::Delete(self.delete(Request::new(delete)).await?.into_inner())
+            }
+            RequestBody::Update(update) => {
+                ResponseBody::Update(self.update(Request::new(update)).await?.into_inner())
+            }
+            RequestBody::ReplicaGet(get) => {
+                ResponseBody::ReplicaGet(self.replica_get(Request::new(get)).await?.into_inner())
             }
             _ if self.0.without_handshake.load(Ordering::SeqCst) => {
                 return Err(status(Code::InvalidArgument, "INVALID_ARGUMENT", Vec::new()));
             }
             // A handshake is not recorded as a ring refresh or probe.
-            Asked::GetRing(_) if self.0.frozen.load(Ordering::SeqCst) => std::future::pending().await,
-            Asked::GetRing(_) => Answer::GetRing(v1::GetRingResponse::default()),
-            Asked::Overwrite(put) => Answer::Put(self.overwrite(Request::new(put)).await?.into_inner()),
-            Asked::GetAndTouch(get) => Answer::Get(self.get_and_touch(Request::new(get)).await?.into_inner()),
-            Asked::PutIf(put) => Answer::PutIf(self.put_if(Request::new(put)).await?.into_inner()),
-            Asked::UpdateIf(update) => {
-                Answer::UpdateIf(self.update_if(Request::new(update)).await?.into_inner())
+            RequestBody::GetRing(_) if self.0.frozen.load(Ordering::SeqCst) => std::future::pending().await,
+            RequestBody::GetRing(_) => ResponseBody::GetRing(v1::GetRingResponse::default()),
+            RequestBody::Overwrite(put) => {
+                ResponseBody::Put(self.overwrite(Request::new(put)).await?.into_inner())
             }
-            Asked::DeleteIf(delete) => {
-                Answer::DeleteIf(self.delete_if(Request::new(delete)).await?.into_inner())
+            RequestBody::GetAndTouch(get) => {
+                ResponseBody::Get(self.get_and_touch(Request::new(get)).await?.into_inner())
             }
-            Asked::GetLinearizable(get) => {
-                Answer::Get(self.get_linearizable(Request::new(get)).await?.into_inner())
+            RequestBody::PutIf(put) => {
+                ResponseBody::PutIf(self.put_if(Request::new(put)).await?.into_inner())
+            }
+            RequestBody::UpdateIf(update) => {
+                ResponseBody::UpdateIf(self.update_if(Request::new(update)).await?.into_inner())
+            }
+            RequestBody::DeleteIf(delete) => {
+                ResponseBody::DeleteIf(self.delete_if(Request::new(delete)).await?.into_inner())
+            }
+            RequestBody::GetLinearizable(get) => {
+                ResponseBody::Get(self.get_linearizable(Request::new(get)).await?.into_inner())
             }
         })
     }

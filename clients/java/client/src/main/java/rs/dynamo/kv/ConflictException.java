@@ -4,15 +4,20 @@ package rs.dynamo.kv;
 public final class ConflictException extends DynamoException {
     private static final long serialVersionUID = 1;
 
-    private final transient Found there;
+    private final transient Found current;
 
-    ConflictException(Found there, Details details) {
-        super(there.isPresent() ? "the key has a conflicting value" : "the key was deleted or has expired", details);
-        this.there = there;
+    ConflictException(Found current, Details details) {
+        super(current.isPresent() ? "the key has a conflicting value" : "the key was deleted or has expired", details);
+        this.current = current;
     }
 
     /** Returns the key's current state, which is absent if the key was deleted or has expired. */
+    public Found current() {
+        return current;
+    }
+
+    /** Calls {@link #current}. This is its released name. */
     public Found there() {
-        return there;
+        return current();
     }
 }

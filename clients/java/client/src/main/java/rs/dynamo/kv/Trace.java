@@ -84,8 +84,8 @@ class Trace {
         @Override
         void end(Throwable error) {
             boolean isMiss = error instanceof ConflictException conflict
-                    && conflict.there() != null
-                    && conflict.there().isAbsent();
+                    && conflict.current() != null
+                    && conflict.current().isAbsent();
             if (error != null && !isMiss) {
                 String reason = error instanceof DynamoException dynamoError ? dynamoError.reason() : "";
                 String type = reason.isEmpty() ? error.getClass().getName() : reason;

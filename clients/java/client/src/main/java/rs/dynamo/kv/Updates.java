@@ -88,7 +88,7 @@ final class Updates {
                         ? completedFuture(found)
                         : new Updates(op).touch(found, ttlMs))
                 .exceptionallyCompose(error -> Threads.cause(error) instanceof ConflictException conflict
-                        ? completedFuture(conflict.there())
+                        ? completedFuture(conflict.current())
                         : failedFuture(error));
     }
 
@@ -204,7 +204,7 @@ final class Updates {
                         return failedFuture(error);
                     }
                     return op.pause(pause.getAsLong())
-                            .thenCompose(paused -> readsAgain ? readAgain() : completedFuture(conflict.there()))
+                            .thenCompose(paused -> readsAgain ? readAgain() : completedFuture(conflict.current()))
                             .thenCompose(next -> swap(next, plan, readsAgain));
                 });
     }

@@ -64,7 +64,7 @@ class ConditionalTest {
                     winners++;
                 } else {
                     assertTrue(assertInstanceOf(ConflictException.class, result)
-                            .there()
+                            .current()
                             .isAbsent());
                 }
             }
@@ -78,14 +78,14 @@ class ConditionalTest {
         Found first = kv.create("a", "1");
         Found second = kv.updateAtomic("a", current -> new byte[] {(byte) (current.value()[0] + 1)});
         assertTrue(0 < first.fencingToken() && first.fencingToken() < second.fencingToken());
-        Found there =
-                assertThrows(ConflictException.class, () -> kv.deleteIf(first)).there();
-        for (Found current : List.of(there, kv.getLinearizable("a"))) {
+        Found current =
+                assertThrows(ConflictException.class, () -> kv.deleteIf(first)).current();
+        for (Found current : List.of(current, kv.getLinearizable("a"))) {
             assertEquals("2", current.text());
             assertEquals(second.fencingToken(), current.fencingToken());
         }
-        assertThrows(InvalidException.class, () -> kv.withBucket("other").deleteIf(there));
-        assertEquals("3", kv.replace(kv.deleteIf(there), "3").text());
+        assertThrows(InvalidException.class, () -> kv.withBucket("other").deleteIf(current));
+        assertEquals("3", kv.replace(kv.deleteIf(current), "3").text());
     }
 
     @Test

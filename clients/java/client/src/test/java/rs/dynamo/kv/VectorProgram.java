@@ -275,7 +275,7 @@ final class VectorProgram {
                 error.attempts()));
         error.outcome().ifPresent(outcome -> json.put("outcome", outcome.name().toLowerCase(Locale.ROOT)));
         if (error instanceof ConflictException conflict) {
-            json.put("there", toJson(conflict.there()));
+            json.put("there", toJson(conflict.current()));
         }
         return json;
     }
