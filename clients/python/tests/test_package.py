@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 import venv
+import warnings
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from dynamo_kv import Conflict, Invalid, _kv_pb2
+from dynamo_kv._tracing import Span
 from dynamo_kv.testing import Ring
 
 from . import generate_async
@@ -93,6 +95,17 @@ def test_calls_are_spans(dynamo: Ring) -> None:
     assert not any("secret" in span.to_json() for span in finished)
     errors = [(span.name, span.status.description) for span in finished if not span.status.is_ok]
     assert errors == [("create carts", "CONFLICT"), ("update carts", "KeyError")]
+
+
+def test_spans_do_not_repeat_the_applications_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+    provider = TracerProvider()
+    monkeypatch.setattr(trace, "get_tracer_provider", lambda: provider)
+    with warnings.catch_warnings(record=True) as shown:
+        warnings.simplefilter("default")
+        for _ in range(3):
+            Span("get", "carts").end(None)
+            warnings.warn("from the application", stacklevel=1)
+    assert [str(warning.message) for warning in shown].count("from the application") == 1
 
 
 @pytest.mark.long

@@ -17,6 +17,27 @@ else:
     _HAS_OPENTELEMETRY = True
 
 
+class TracerCache:
+    """The tracer of the application's provider.
+
+    The SDK's ``TracerProvider.get_tracer`` calls ``warnings.filterwarnings``, after which Python repeats the warnings
+    that it has already shown. It therefore must not run for every operation.
+    """
+
+    def __init__(self) -> None:
+        self._entry: tuple[trace.TracerProvider, trace.Tracer] | None = None
+
+    def current(self) -> trace.Tracer:
+        """Returns the tracer, and creates a new one if the provider has changed."""
+        provider, entry = trace.get_tracer_provider(), self._entry
+        if entry is None or entry[0] is not provider:
+            entry = self._entry = provider, trace.get_tracer("dynamo_kv", tracer_provider=provider)
+        return entry[1]
+
+
+_tracers = TracerCache()
+
+
 class Span:
     """The span of one operation. A no-op without OpenTelemetry."""
 
@@ -29,13 +50,11 @@ class Span:
                 "db.collection.name": bucket or "default",
             }
             name = f"{operation} {bucket or 'default'}"
-            self._span = trace.get_tracer("dynamo_kv").start_span(
-                name, kind=trace.SpanKind.CLIENT, attributes=attributes
-            )
+            self._span = _tracers.current().start_span(name, kind=trace.SpanKind.CLIENT, attributes=attributes)
 
     def headers(self) -> tuple[tuple[str, str], ...]:
         """Returns the W3C trace context headers, which make this span the parent of the nodes' spans."""
-        if self._span is None:
+        if self._span is None or self._span is trace.INVALID_SPAN:
             return ()
         carrier: dict[str, str] = {}
         TraceContextTextMapPropagator().inject(carrier, trace.set_span_in_context(self._span))
@@ -54,4 +73,4 @@ class Span:
 
 def is_miss(error: BaseException) -> bool:
     """Returns true if the error only reports that the key has no value."""
-    return isinstance(error, Absent) or (isinstance(error, Conflict) and not getattr(error, "there", True))
+    return isinstance(error, Absent) or (isinstance(error, Conflict) and not getattr(error, "current", True))
