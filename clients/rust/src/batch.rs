@@ -567,7 +567,7 @@ impl Batched for v1::PutRequest {
                 ring_epoch = ring_epoch.max(response.ring_epoch());
                 let reported = response.info().map_or(0, |info| info.bucket_version);
                 bucket_version = bucket_version.max(reported);
-                Ok(Written::new(response.context, response.outcome, response.info))
+                Ok(Written::new(&response.context, response.outcome, response.info))
             }
             Some(v1::put_result::Result::Error(error)) => Err(AttemptFailure::from_error(error)),
             None => Err(empty_result()),

@@ -109,7 +109,7 @@ impl Client {
         let (mut puts, mut oversized) = (Vec::new(), Vec::new());
         for (key, read) in keys.iter().zip(reads.into_results()) {
             let context = match read {
-                Ok(reply) if reply.left_out == 0 => Context::from_bytes(reply.context),
+                Ok(reply) if reply.left_out == 0 => Context::of_response(&reply.context, None),
                 Err(Error::NotFound { context }) => context,
                 _ => {
                     oversized.push(key);

@@ -270,7 +270,7 @@ impl Client {
             });
         let reply = Box::pin(reply).await?;
         self.shared.on_write_served(&self.bucket, operation, reply.info());
-        Ok(Written::new(reply.context, reply.outcome, reply.info))
+        Ok(Written::new(&reply.context, reply.outcome, reply.info))
     }
 
     /// Deletes exactly the versions that the context covers. A concurrent put survives.
@@ -299,7 +299,7 @@ impl Client {
             });
         let reply = Box::pin(reply).await?;
         self.shared.on_write_served(&self.bucket, operation, reply.info());
-        Ok(Written::new(reply.context, reply.outcome, reply.info))
+        Ok(Written::new(&reply.context, reply.outcome, reply.info))
     }
 
     pub(crate) fn get_request(&self, key: Bytes, options: &ReadOptions, absent_ok: bool) -> v1::GetRequest {

@@ -59,7 +59,7 @@ impl Client {
                     });
             if let Some(reply) = self.unless_unimplemented(Box::pin(reply).await)? {
                 self.shared.on_write_served(&self.bucket, operation, reply.info());
-                return Ok(Written::new(reply.context, reply.outcome, reply.info));
+                return Ok(Written::new(&reply.context, reply.outcome, reply.info));
             }
         }
         Box::pin(self.read_and_put(put, options.deadline, attempts.for_next_request())).await

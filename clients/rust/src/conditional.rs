@@ -257,7 +257,7 @@ impl Client {
         let reply = Box::pin(self.shared.call_marked(operation, send)).await?;
         self.shared.on_write_served(&self.bucket, operation, reply.info());
         let typed = reply.typed.and_then(Typed::decode);
-        Ok((Written::new(reply.context, reply.outcome, reply.info), typed))
+        Ok((Written::new(&reply.context, reply.outcome, reply.info), typed))
     }
 
     fn conflict(&self, current: v1::GetResponse) -> AttemptFailure {

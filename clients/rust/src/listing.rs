@@ -90,7 +90,7 @@ impl Client {
             let contexts = page
                 .contexts
                 .into_iter()
-                .map(|context| Some(Context::from_bytes(context)));
+                .map(|context| Some(Context::of_response(&context, None)));
             let found = page.keys.into_iter().zip(contexts.chain(std::iter::repeat(None)));
             stream::iter(found.map(|(key, context)| Ok(KeyFound { key, context })))
         });

@@ -175,12 +175,17 @@ impl Context {
 
     /// Restores a context from the result of [`Context::as_bytes`].
     pub fn from_bytes(bytes: impl Into<Bytes>) -> Self {
-        Self::of_response(bytes.into(), None)
+        Self {
+            bytes: bytes.into(),
+            fencing_token: FencingToken::default(),
+        }
     }
 
-    fn of_response(bytes: Bytes, info: Option<&v1::ResponseInfo>) -> Self {
+    /// Copies the context of a response. Callers keep contexts, and a slice would keep the whole receive buffer
+    /// in memory, including the responses to other requests.
+    pub(crate) fn of_response(bytes: &[u8], info: Option<&v1::ResponseInfo>) -> Self {
         Self {
-            bytes,
+            bytes: Bytes::copy_from_slice(bytes),
             fencing_token: FencingToken(info.map_or(0, |info| info.fencing_token)),
         }
     }
@@ -357,7 +362,7 @@ impl From<v1::GetResponse> for Found {
                 })
                 .collect(),
             typed: reply.typed.and_then(Typed::decode),
-            context: Context::of_response(reply.context, reply.info.as_ref()),
+            context: Context::of_response(&reply.context, reply.info.as_ref()),
             deleted_concurrently: reply.deleted_concurrently,
             info: reply.info.unwrap_or_default().into(),
         }
@@ -373,7 +378,7 @@ impl Written {
     }
 
     pub(crate) fn new(
-        context: Bytes,
+        context: &[u8],
         outcome: Option<v1::WriteOutcome>,
         info: Option<v1::ResponseInfo>,
     ) -> Self {
@@ -419,12 +424,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn context_does_not_retain_the_receive_buffer() {
+        let buffer = Bytes::from(vec![7; 4096]);
+        let found = Found::from(v1::GetResponse {
+            context: buffer.slice(..3),
+            ..v1::GetResponse::default()
+        });
+        assert!(buffer.is_unique());
+        assert_eq!(found.context.as_bytes()[..], [7; 3]);
+    }
+
+    #[test]
     fn fencing_token_does_not_affect_the_equality_of_contexts() {
         let info = v1::ResponseInfo {
             fencing_token: 7,
             ..v1::ResponseInfo::default()
         };
-        let written = Written::new("context".into(), None, Some(info));
+        let written = Written::new(b"context", None, Some(info));
         assert_eq!(written.fencing_token(), 7);
         let stored = Context::from_bytes(written.context.as_bytes().clone());
         assert!(HashSet::from([stored]).contains(&written.context));

@@ -326,7 +326,7 @@ impl<Output: sealed::Output> Update<Output> {
             .shared
             .on_write_served(bucket, operation, reply.info());
         let value = reply.typed.and_then(Typed::decode);
-        Ok((Written::new(reply.context, reply.outcome, reply.info), value))
+        Ok((Written::new(&reply.context, reply.outcome, reply.info), value))
     }
 }
 
