@@ -301,7 +301,8 @@ fn summary_json(name: &BackupName, backup: &Contents) -> Value {
     json!({
         "number": name.number, "id": name.id, "cluster_id": backup.cluster, "began_ms": backup.began_ms,
         "ended_ms": backup.ended_ms, "records": backup.records(), "bytes": bytes, "new_bytes": new_bytes,
-        "complete": backup.is_complete(), "missing_members": backup.missing_members(), "lacks": backup.missing_members(),
+        "complete": backup.is_complete(), "missing_members": backup.missing_members(),
+        "lacks": backup.missing_members(),
         "encrypted_to": backup.encryption.as_ref().map(|encryption| &encryption.recipients),
     })
 }

@@ -78,14 +78,14 @@ class ConditionalTest {
         Found first = kv.create("a", "1");
         Found second = kv.updateAtomic("a", current -> new byte[] {(byte) (current.value()[0] + 1)});
         assertTrue(0 < first.fencingToken() && first.fencingToken() < second.fencingToken());
-        Found current =
+        Found latest =
                 assertThrows(ConflictException.class, () -> kv.deleteIf(first)).current();
-        for (Found current : List.of(current, kv.getLinearizable("a"))) {
+        for (Found current : List.of(latest, kv.getLinearizable("a"))) {
             assertEquals("2", current.text());
             assertEquals(second.fencingToken(), current.fencingToken());
         }
-        assertThrows(InvalidException.class, () -> kv.withBucket("other").deleteIf(current));
-        assertEquals("3", kv.replace(kv.deleteIf(current), "3").text());
+        assertThrows(InvalidException.class, () -> kv.withBucket("other").deleteIf(latest));
+        assertEquals("3", kv.replace(kv.deleteIf(latest), "3").text());
     }
 
     @Test
