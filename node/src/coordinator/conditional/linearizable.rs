@@ -4,8 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use dynamo_clock as clock;
 use dynamo_core::{
-    conditional::{self, AfterRound, Ballot, Preempted, RING_PAUSE_MS, Round, RoundFailure, RoundRetries},
+    conditional::{
+        self, AfterRound, Ballot, Observation, Preempted, RING_PAUSE_MS, Round, RoundFailure, RoundRetries,
+    },
     coordinator::{FailedReplica, WriteState},
+    quorum::Quorum,
     regions::Roster,
     retry::Attempt,
 };
@@ -13,10 +16,11 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     CheckedRequest, Origin,
-    plan::Planner,
+    plan::{Planner, RoundPlan},
     round::{ProposalProgress, RoundDriver},
 };
 use crate::{
+    cluster::{ActiveRings, OperationGuard},
     coordinator::{
         Coordinator, format_failed_replicas, key_locks::timeout_failure, offload, task_set::SmallTaskSet,
     },
@@ -70,7 +74,7 @@ struct RunningOperation<'a> {
     retries: RoundRetries,
 }
 
-impl RunningOperation<'_> {
+impl<'a> RunningOperation<'a> {
     /// Runs one round. Returns `None` if the operation must start over.
     async fn run_round(&mut self) -> Result<Option<ConditionalReply>, Failure> {
         let (coordinator, checked) = (self.coordinator, self.checked);
@@ -88,40 +92,9 @@ impl RunningOperation<'_> {
             .as_ref()
             .map_or(bucket_quorum, |write| write.command.quorum);
         let (read_quorum, write_quorum) = conditional::quorums(&bucket_quorum, &requested);
-        let machine = Round::new(ballot, coordinator.cluster.voters(&rings, key), read_quorum.r)
-            .in_region(coordinator.cluster.head_region());
-        let has_quorum = machine.has_reachable_quorum();
-        if !has_quorum && self.origin == Origin::Peer {
-            return Err(self.failure(Reason::QuorumNotMet, &[]));
-        }
-        let is_last = self.retries.on_round_started(has_quorum);
-        let peer_timeout = coordinator.cluster.peers.call_timeout();
-        let mut round = RoundDriver {
-            coordinator,
-            rings: &rings,
-            key,
-            ballot,
-            machine,
-            operation,
-            timeout: if is_last {
-                peer_timeout.max(self.deadline.remaining())
-            } else {
-                peer_timeout
-            },
-            deadline: self.deadline,
-            running: SmallTaskSet::new(),
-            proposal: ProposalProgress::default(),
-        };
+        let mut round = self.start_round(&rings, operation, ballot, &read_quorum)?;
         let stamp = conditional::stamp(policy.conflict, replica.stamp());
-        let observation = round.read(checked.write.as_ref().map(|write| write.id)).await;
-        let observation = observation.and_then(|mut observation| {
-            let ballots = coordinator.conditional.ballots.lock();
-            let reviewed = ballots.review(partition, &mut observation, clock::monotonic_ms());
-            reviewed
-                .map(|()| observation)
-                .map_err(|Preempted(round)| RoundFailure::Preempted(round))
-        });
-        let observation = match observation {
+        let observation = match self.observe(&mut round, partition).await {
             Ok(observation) => observation,
             Err(failure) => return self.on_failure(partition, ballot, failure).await.map(|()| None),
         };
@@ -150,6 +123,77 @@ impl RunningOperation<'_> {
         let Some(mut plan) = plan.flatten()? else {
             return Ok(None);
         };
+        match self
+            .execute_plan(&mut round, partition, &mut plan, write_quorum)
+            .await
+        {
+            Ok(()) => Ok(plan.reply),
+            Err(failure) => self.on_failure(partition, ballot, failure).await.map(|()| None),
+        }
+    }
+
+    /// Selects the voters and the timeout of a round. A forwarded operation fails if too few voters are
+    /// reachable, so that its sender can try another coordinator.
+    fn start_round<'r>(
+        &mut self,
+        rings: &'r Arc<ActiveRings>,
+        operation: Arc<OperationGuard>,
+        ballot: Ballot,
+        read_quorum: &Quorum,
+    ) -> Result<RoundDriver<'r>, Failure>
+    where
+        'a: 'r,
+    {
+        let (coordinator, key) = (self.coordinator, &self.checked.key);
+        let machine = Round::new(ballot, coordinator.cluster.voters(rings, key), read_quorum.r)
+            .in_region(coordinator.cluster.head_region());
+        let has_quorum = machine.has_reachable_quorum();
+        if !has_quorum && self.origin == Origin::Peer {
+            return Err(self.failure(Reason::QuorumNotMet, &[]));
+        }
+        let is_last = self.retries.on_round_started(has_quorum);
+        let peer_timeout = coordinator.cluster.peers.call_timeout();
+        Ok(RoundDriver {
+            coordinator,
+            rings,
+            key,
+            ballot,
+            machine,
+            operation,
+            timeout: if is_last {
+                peer_timeout.max(self.deadline.remaining())
+            } else {
+                peer_timeout
+            },
+            deadline: self.deadline,
+            running: SmallTaskSet::new(),
+            proposal: ProposalProgress::default(),
+        })
+    }
+
+    /// Reads the key from a majority, and fails if its revision is higher than the ballot has proposed.
+    async fn observe(
+        &self,
+        round: &mut RoundDriver<'_>,
+        partition: u64,
+    ) -> Result<Box<Observation>, RoundFailure> {
+        let write_id = self.checked.write.as_ref().map(|write| write.id);
+        let mut observation = round.read(write_id).await?;
+        let ballots = self.coordinator.conditional.ballots.lock();
+        ballots
+            .review(partition, &mut observation, clock::monotonic_ms())
+            .map_err(|Preempted(round)| RoundFailure::Preempted(round))?;
+        Ok(observation)
+    }
+
+    /// Collects the votes for the plan's proposal, if it has one, and adds their count to the plan's reply.
+    async fn execute_plan(
+        &mut self,
+        round: &mut RoundDriver<'_>,
+        partition: u64,
+        plan: &mut RoundPlan,
+        write_quorum: Quorum,
+    ) -> Result<(), RoundFailure> {
         let is_write = matches!(plan.reply, Some(ConditionalReply::Written(_)));
         if let Some(proposal) = &plan.proposal
             && let Err(failure) = round.propose(proposal, is_write.then_some(write_quorum)).await
@@ -160,15 +204,16 @@ impl RunningOperation<'_> {
                     .on_write_proposal_failed(may_be_stored, plan.is_replay);
             }
             if may_be_stored && !matches!(failure, RoundFailure::Preempted(_)) {
-                coordinator.conditional.ballots.lock().abandon(partition, ballot);
+                let mut ballots = self.coordinator.conditional.ballots.lock();
+                ballots.abandon(partition, round.ballot);
             }
-            return self.on_failure(partition, ballot, failure).await.map(|()| None);
+            return Err(failure);
         }
         if let Some(ConditionalReply::Written(reply)) = &mut plan.reply {
             let (acks, zones) = round.machine.acks();
             reply.report_votes(acks, zones, &write_quorum);
         }
-        Ok(plan.reply)
+        Ok(())
     }
 
     async fn acquire_ballot(&self, partition: u64) -> Result<Ballot, Failure> {
