@@ -181,8 +181,8 @@ impl Context {
         }
     }
 
-    /// Copies the context of a response. Callers keep contexts, and a slice would keep the whole receive buffer
-    /// in memory, including the responses to other requests.
+    /// Copies the context of a response. Callers keep contexts, and a slice would retain the receive buffer,
+    /// including the responses to other requests.
     pub(crate) fn of_response(bytes: &[u8], info: Option<&v1::ResponseInfo>) -> Self {
         Self {
             bytes: Bytes::copy_from_slice(bytes),

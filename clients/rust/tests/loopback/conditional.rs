@@ -31,7 +31,9 @@ async fn conditional_put_goes_to_the_first_primary_and_a_conflict_has_the_curren
     let Error::Conflict { found } = error else {
         panic!("{error}");
     };
-    assert_eq!(found.single().unwrap().as_ref(), b"mine");
+    // Uses the type's released name.
+    let current: &dynamo_client::There = &found;
+    assert_eq!(current.single().unwrap().as_ref(), b"mine");
     client.put_if(&key, "new", &written.context).await.unwrap();
     let request_counts: Vec<usize> = cluster
         .nodes

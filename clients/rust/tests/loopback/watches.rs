@@ -34,7 +34,9 @@ async fn watch_fails_over_between_primaries_until_it_is_dropped() {
 
     let second = cluster.watcher().await;
     assert_eq!(second.node, cluster.primaries(&key)[1]);
-    assert_eq!((watch.heard().followed, watch.heard().replicas), (0, 3));
+    // Uses the type's released name.
+    let coverage: dynamo_client::Heard = watch.heard();
+    assert_eq!((coverage.followed, coverage.replicas), (0, 3));
     second.ready().await;
     assert!(watch.next().await.unwrap().unwrap().is_absent());
     drop(watch);
