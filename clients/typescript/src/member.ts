@@ -3,6 +3,7 @@
 import type { SecureContext } from "node:tls";
 import { type Endpoint, endpointOf } from "./config.js";
 import { Failure } from "./failure.js";
+import type { FlushScheduler } from "./flush-scheduler.js";
 import { type GetRingResponse, KeyValue } from "./kv_pb.js";
 import { type Candidate, type Ring, uuidOf } from "./ring.js";
 import { ServeStream } from "./stream.js";
@@ -29,6 +30,7 @@ export class Member implements Candidate {
   constructor(
     readonly id: string,
     readonly address: string,
+    private readonly scheduler: FlushScheduler,
     private readonly onSuspicion: () => void,
   ) {
     this.#endpoint = endpointOf(address);
@@ -42,7 +44,7 @@ export class Member implements Candidate {
   connect({ cluster, epoch }: Ring, { tls, authorization }: Identity, timeoutMs: number): void {
     if (this.stream || !this.#endpoint || performance.now() < this.#pausedUntil) return;
     const metadata = { "dynamo-cluster": cluster, ...(authorization ? { authorization } : {}) };
-    const stream = new ServeStream(this.#endpoint, tls, metadata, () => this.#onFailure(stream));
+    const stream = new ServeStream(this.#endpoint, tls, metadata, this.scheduler, () => this.#onFailure(stream));
     this.stream = stream;
     const handshake = stream.send({
       method: KeyValue.method.getRing,

@@ -2,6 +2,7 @@
 
 import type { RoutingConfig } from "./config.js";
 import { Failure } from "./failure.js";
+import { FlushScheduler } from "./flush-scheduler.js";
 import { HedgeBudget, HedgeDelay } from "./hedging.js";
 import { KeyValue } from "./kv_pb.js";
 import { type Identity, Member } from "./member.js";
@@ -19,6 +20,7 @@ export class Router {
   readonly hedgeBudget = new HedgeBudget();
   readonly getDelay = new HedgeDelay();
   readonly otherDelay = new HedgeDelay();
+  readonly #scheduler = new FlushScheduler();
   #ring: Ring | undefined;
   #members: Member[] = [];
   /** The primaries of each partition. */
@@ -107,7 +109,7 @@ export class Router {
     };
     const members = (ring?.members ?? []).map(({ memberId, clientAddress, zone }) => {
       const known = isSameCluster && previous.find(({ id, address }) => id === memberId && address === clientAddress);
-      return Object.assign(known || new Member(memberId, clientAddress, onSuspicion), { zone });
+      return Object.assign(known || new Member(memberId, clientAddress, this.#scheduler, onSuspicion), { zone });
     });
     for (const member of previous) if (!members.includes(member)) member.disconnect();
     this.#ring = ring;

@@ -10,6 +10,7 @@ import { BACKLOG_BYTES_MAX, type Method } from "./channel.js";
 import type { Endpoint } from "./config.js";
 import { Connection } from "./connection.js";
 import { Failure } from "./failure.js";
+import type { FlushScheduler } from "./flush-scheduler.js";
 import { frame } from "./framing.js";
 import { KeyValue, type RequestSchema, RequestsSchema, ResponsesSchema } from "./kv_pb.js";
 
@@ -94,6 +95,7 @@ export class ServeStream {
     endpoint: Endpoint,
     tls: SecureContext | undefined,
     private readonly metadata: Record<string, string>,
+    private readonly scheduler: FlushScheduler,
     private readonly onEnd: () => void,
   ) {
     this.#connection = new Connection(endpoint, tls, () => this.#end());
@@ -138,10 +140,17 @@ export class ServeStream {
     return pending;
   }
 
+  /** Sends the queued requests as one message. */
+  flush(): void {
+    if (this.#queue.length > 0 && this.#call?.writable) this.#call.write(frame(this.#queue));
+    this.#queue = [];
+    this.#queuedBytes = 0;
+  }
+
   /** Ends the request side. The connection closes when no request is pending. */
   halfClose(): void {
     if (!this.#isOpen) return;
-    this.#flush();
+    this.flush();
     this.#isOpen = false;
     this.#call?.end();
     if (this.#pending.size === 0) this.#connection.close();
@@ -162,17 +171,10 @@ export class ServeStream {
   }
 
   #enqueue(bytes: Uint8Array): void {
-    // Requests from the same turn of the event loop share a message.
-    if (this.#queue.length === 0) setImmediate(() => this.#flush());
-    else if (this.#queuedBytes + bytes.length > MESSAGE_BYTES_MAX) this.#flush();
+    this.scheduler.onRequest(this);
+    if (this.#queuedBytes + bytes.length > MESSAGE_BYTES_MAX) this.flush();
     this.#queue.push(bytes);
     this.#queuedBytes += bytes.length;
-  }
-
-  #flush(): void {
-    if (this.#queue.length > 0 && this.#call?.writable) this.#call.write(frame(this.#queue));
-    this.#queue = [];
-    this.#queuedBytes = 0;
   }
 
   #sendUnary(pending: Pending): void {

@@ -22,6 +22,9 @@ from ._streams import Stream
 
 T = TypeVar("T")
 
+# The limits on deferring a flush in a busy event loop. The time limit is half of the shortest hedge delay.
+FLUSH_TURNS_MAX, FLUSH_DEFERRAL_MAX_S = 4, 0.01
+
 
 def open_channel(target: str, options: list[tuple[str, Any]], credentials: Any) -> Any:
     """Opens a channel to one node."""
@@ -129,14 +132,13 @@ class Bridge:
         self.loop = loop
         self._unflushed: set[Stream] = set()
         self._answered: deque[asyncio.Future[None]] = deque()
-        self._is_waking = False
+        self._is_waking = self._has_woken = False
 
     async def await_response(self, step: AwaitResponse) -> None:
         """Waits until one of the step's exchanges has a result, or the step's time has passed."""
         future: asyncio.Future[None] = self.loop.create_future()
         if not self._unflushed:
-            # The tasks that are runnable now add their requests to the same messages.
-            self.loop.call_soon(self._flush)
+            self._schedule_flush(1, monotonic() + FLUSH_DEFERRAL_MAX_S)
         for exchange in step.exchanges:
             exchange.wake = lambda _: self._wake_threadsafe(future)
             self._unflushed.add(exchange.stream)
@@ -147,7 +149,17 @@ class Bridge:
             finally:
                 timer.cancel()
 
-    def _flush(self) -> None:
+    def _schedule_flush(self, turn: int, deadline: float) -> None:
+        """Flushes after the tasks that are runnable now, so that their requests share messages."""
+        self._has_woken = False
+        self.loop.call_soon(self._flush, turn, deadline)
+
+    def _flush(self, turn: int, deadline: float) -> None:
+        if (self._answered or self._has_woken) and turn < FLUSH_TURNS_MAX and monotonic() < deadline:
+            # The callers of these responses often send another request, and a message costs more than a request.
+            self._wake_answered()
+            self._schedule_flush(turn + 1, deadline)
+            return
         while self._unflushed:
             self._unflushed.pop().flush()
 
@@ -162,6 +174,7 @@ class Bridge:
     def _wake_answered(self) -> None:
         self._is_waking = False
         while self._answered:
+            self._has_woken = True
             wake(self._answered.popleft())
 
 

@@ -1,0 +1,40 @@
+// Decides when a client's streams send their queued requests. Larger messages cost the nodes less per request.
+
+const TURNS_MAX = 4;
+/** Half of the shortest hedge delay. */
+const DEFERRAL_MAX_MS = 10;
+
+interface Flushable {
+  flush(): void;
+}
+
+export class FlushScheduler {
+  readonly #streams = new Set<Flushable>();
+  #hasMoreRequests = false;
+  #deadline = 0;
+
+  /** Schedules a flush after this turn of the event loop. Further requests defer it by one turn at a time. */
+  onRequest(stream: Flushable): void {
+    const now = performance.now();
+    // An overdue flush is scheduled again, because fake timers in an application's tests can discard it.
+    this.#hasMoreRequests = this.#streams.size > 0 && now < this.#deadline;
+    if (!this.#hasMoreRequests) {
+      this.#deadline = now + DEFERRAL_MAX_MS;
+      this.#schedule(1, this.#deadline);
+    }
+    this.#streams.add(stream);
+  }
+
+  #schedule(turn: number, deadline: number): void {
+    setImmediate(() => {
+      if (this.#hasMoreRequests && turn < TURNS_MAX && performance.now() < deadline) {
+        this.#hasMoreRequests = false;
+        this.#schedule(turn + 1, deadline);
+        return;
+      }
+      const streams = [...this.#streams];
+      this.#streams.clear();
+      for (const stream of streams) stream.flush();
+    });
+  }
+}
