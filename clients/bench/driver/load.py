@@ -15,8 +15,8 @@ from .process import BenchError, Child, output_of, spawn
 # Rust is first, because the other clients are compared with it.
 LANGUAGES = ("rust", "go", "java", "typescript", "python")
 OPERATIONS = ("get", "put_seen", "put", "session", "touch", "cas", "atomic")
-# A JIT compiler needs several seconds of load.
-WARM_UP_S = {"java": 12.0, "typescript": 4.0}
+# A JIT compiler needs load for a while. On two busy cores, the Java client keeps getting faster for about a minute.
+WARM_UP_S = {"java": 60.0, "typescript": 4.0}
 DEFAULT_WARM_UP_S = 1.0
 # The time that a job may take beyond its schedule. It only detects a program that hangs.
 JOB_TIMEOUT_S = 300
