@@ -155,6 +155,8 @@ def test_streams_use_tls_and_follow_the_credentials(tmp_path: Path, monkeypatch:
         directory = shutil.copytree(ring.credentials, tmp_path / "credentials")
         with Client(credentials=directory, endpoint=ring.endpoint) as kv:
             wait_for_streams(kv, 1)
+            # A denied ring request would stop the routing, and discard the stream whose handshake has failed.
+            monkeypatch.setattr(Router, "_is_ring_due", lambda *_: False)
             old = streams_of(kv)
             with (directory / "tls.crt").open("a") as certificate:
                 certificate.write("\n")
