@@ -1,8 +1,10 @@
 // Decides when a client's streams send their queued requests. Larger messages cost the nodes less per request.
 
+import { DELAY_MIN_MS } from "./hedging.js";
+
 const TURNS_MAX = 4;
-/** Half of the shortest hedge delay. */
-const DEFERRAL_MAX_MS = 10;
+/** Leaves time for a response before a deferred request is hedged. */
+const DEFERRAL_MAX_MS = DELAY_MIN_MS / 2;
 
 interface Flushable {
   flush(): void;

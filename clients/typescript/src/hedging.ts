@@ -1,7 +1,7 @@
 // The delay and the budget of hedged requests. See clients/conformance/routing.md.
 
 const DELAY_INITIAL_MS = 100;
-const DELAY_MIN_MS = 20;
+export const DELAY_MIN_MS = 20;
 const SAMPLES_MAX = 128;
 const SAMPLES_PER_UPDATE = 16;
 const BUDGET_MAX = 100;

@@ -15,6 +15,7 @@ import grpc.aio
 from ._clock import GrpcTimeout, call_later, monotonic, wait
 from ._config import Credentials, Endpoint
 from ._failures import STREAM_ENDED, STREAM_TIMED_OUT, Failure
+from ._hedging import DELAY_MIN_S
 from ._nodes import Nodes
 from ._process import NOT_PICKLABLE, process
 from ._steps import WATCH, Attempt, AwaitAdmission, AwaitResolution, AwaitResponse, Pause, Receive, Steps
@@ -22,8 +23,8 @@ from ._streams import Stream
 
 T = TypeVar("T")
 
-# The limits on deferring a flush in a busy event loop. The time limit is half of the shortest hedge delay.
-FLUSH_TURNS_MAX, FLUSH_DEFERRAL_MAX_S = 4, 0.01
+# The limits on deferring a flush in a busy event loop. They leave time for a response before a request is hedged.
+FLUSH_TURNS_MAX, FLUSH_DEFERRAL_MAX_S = 4, DELAY_MIN_S / 2
 
 
 def open_channel(target: str, options: list[tuple[str, Any]], credentials: Any) -> Any:
