@@ -214,6 +214,12 @@ pub trait Admin: Send + Sync + 'static {
         &self,
         node: IpAddr,
     ) -> impl Future<Output = Result<pb::AcceptLossResponse, AdminError>> + Send;
+    /// Returns the ID of the restore that the node has completed, if any.
+    fn completed_restore(&self, node: IpAddr)
+    -> impl Future<Output = Result<Option<u64>, AdminError>> + Send;
+    /// Completes the restore `id` on the node, after another member has completed it. Has no effect on a node
+    /// that is not part of that restore.
+    fn complete_restore(&self, node: IpAddr, id: u64) -> impl Future<Output = Result<(), AdminError>> + Send;
     /// Cancels the node's unfinished restore of a backup, if it has one. Call it on all members with
     /// `everywhere` false, then again with `everywhere` true, which lets the members serve reads again.
     fn cancel_restore(
@@ -330,6 +336,35 @@ impl Admin for GrpcAdmin {
         };
         let call = async { self.connect(node).await?.accept_loss(request).await };
         call_with_timeout(node, "AcceptLoss", CHANGE_TIMEOUT, call).await
+    }
+
+    async fn completed_restore(&self, node: IpAddr) -> Result<Option<u64>, AdminError> {
+        let call = async {
+            let mut client = BackupClient::new(self.channel(node).await?);
+            client.restoring(pb::RestoringRequest {}).await
+        };
+        let status = call_with_timeout(node, "Restoring", CALL_TIMEOUT, call).await?;
+        Ok((status.stage() == pb::restoring_response::Stage::Over).then_some(status.restore_id))
+    }
+
+    async fn complete_restore(&self, node: IpAddr, id: u64) -> Result<(), AdminError> {
+        let request = pb::RestoredRequest {
+            restore_id: id,
+            everywhere: true,
+            accept_loss: false,
+        };
+        let call = async {
+            BackupClient::new(self.channel(node).await?)
+                .restored(request)
+                .await
+        };
+        match call_with_timeout(node, "Restored", CHANGE_TIMEOUT, call).await {
+            Err(AdminError::Rejected {
+                code: tonic::Code::FailedPrecondition,
+                ..
+            }) => Ok(()),
+            result => result.map(drop),
+        }
     }
 
     async fn cancel_restore(&self, node: IpAddr, everywhere: bool) -> Result<(), AdminError> {

@@ -5,8 +5,7 @@
 //! is pending, and [`Phase`] is the state machine of a pending restore. If the user removes `spec.restore`
 //! before it is done, the operator deletes the Job and cancels the restore on all members.
 
-use dynamo_core::{mutant, types::MemberId};
-use futures::future::join_all;
+use dynamo_core::mutant;
 use k8s_openapi::{
     api::{batch::v1::Job, core::v1::Pod},
     apimachinery::pkg::apis::meta::v1::Time,
@@ -49,6 +48,7 @@ use crate::{
     },
 };
 
+mod cancel;
 mod identity;
 mod job;
 mod phase;
@@ -339,38 +339,9 @@ async fn cancel_on_members<A: Admin>(
         Ok(observed) => observed,
         Err(error) => return Ok(Some(error.to_string())),
     };
-    let Some(ring) = &observed.ring else {
-        return Ok(Some("no member responds".into()));
-    };
     let admin = context.admin.with_credentials(observed.credentials.clone());
     mutant!("RestoreNotCancelled", return Ok(None));
-    // Two phases, so that all members receive the cancellation before any of them serves reads.
-    for everywhere in [false, true] {
-        let send_cancel = |member: &MemberId| {
-            let address = observed.pods.get(member.as_str()).and_then(|pod| pod.ip);
-            let response = observed.reports.get(member.as_str());
-            let report = response.and_then(|response| response.as_ref().ok());
-            let is_ready = report.is_some_and(|report| report.not_ready_reason.is_empty());
-            let (member, admin) = (member.clone(), &admin);
-            async move {
-                let address = address.ok_or_else(|| format!("{member} is not running"))?;
-                match admin.cancel_restore(address, everywhere).await {
-                    // A member of an earlier release that is serving cannot be in a restore.
-                    Err(error) if is_ready && error.is_unimplemented() => Ok(()),
-                    Err(error) if error.is_unimplemented() => Err(format!(
-                        "{member} runs a release that cannot cancel a restore: set spec.image to a newer \
-                         release, and delete the pod"
-                    )),
-                    results => results.map_err(|error| format!("{member}: {error}")),
-                }
-            }
-        };
-        let results = join_all(ring.ring().members().iter().map(|member| send_cancel(&member.id))).await;
-        if let Some(reason) = results.into_iter().find_map(Result::err) {
-            return Ok(Some(reason));
-        }
-    }
-    Ok(None)
+    Ok(cancel::end_restore(&admin, &observed).await.err())
 }
 
 async fn job_pods<A: Admin>(context: &Context<A>, source: &DynamoCluster) -> Result<Vec<Pod>, kube::Error> {

@@ -18,7 +18,7 @@ use dynamo_operator_sim::{
 use dynamo_tls::nodes::TlsStep;
 use k8s_openapi::api::{
     batch::v1::{CronJob, Job},
-    core::v1::{Event, Pod, Secret, Service},
+    core::v1::{Event, PersistentVolumeClaim, Pod, Secret, Service},
 };
 use kube::{
     ResourceExt,
@@ -568,6 +568,27 @@ async fn restore_can_be_corrected_or_cancelled() {
         (jobs(&world).await.len(), is_open_to_clients(&world).await),
         (0, true)
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_that_one_member_has_completed_is_completed_instead_of_cancelled() {
+    let (simulated, operator) = restoring_cluster().await;
+    let world = &simulated.world;
+    let claims = world
+        .api::<PersistentVolumeClaim>()
+        .list(&ListParams::default())
+        .await
+        .unwrap();
+    let uids: Vec<String> = claims.iter().map(|claim| claim.uid().unwrap()).collect();
+    let mut volume = world.nodes.volume(&uids[1]).unwrap();
+    volume.completed_restore = Some(7);
+    world.nodes.set_volume(&uids[1], volume);
+    world.patch_spec("demo", json!({"restore": null})).await.unwrap();
+    world.settle(&operator).await;
+    let completed = uids
+        .iter()
+        .map(|uid| world.nodes.volume(uid).unwrap().completed_restore);
+    assert_eq!(completed.collect::<Vec<_>>(), [Some(7); 3]);
 }
 
 /// Clients are admitted only after all members have cancelled the restore.

@@ -35,6 +35,8 @@ pub struct Volume {
     pub data_bytes: u64,
     /// Kubelet turns left until the data is recovered; 0 if it is intact.
     pub rebuild_turns_left: u32,
+    /// The ID of the restore that the node has completed.
+    pub completed_restore: Option<u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -600,6 +602,21 @@ impl Admin for FakeAdmin {
     async fn accept_loss(&self, node: IpAddr) -> Result<pb::AcceptLossResponse, AdminError> {
         self.call(node, "accept loss", true, |state| state.accept_loss(node))
             .await
+    }
+
+    async fn completed_restore(&self, node: IpAddr) -> Result<Option<u64>, AdminError> {
+        self.call(node, "query restore", false, |state| {
+            Ok(state.volume(node)?.completed_restore)
+        })
+        .await
+    }
+
+    async fn complete_restore(&self, node: IpAddr, id: u64) -> Result<(), AdminError> {
+        self.call(node, "complete restore", true, |state| {
+            state.volume(node)?.completed_restore = Some(id);
+            Ok(())
+        })
+        .await
     }
 
     async fn cancel_restore(&self, node: IpAddr, _everywhere: bool) -> Result<(), AdminError> {
