@@ -4,7 +4,7 @@
 mod reason;
 mod wire;
 
-use dynamo_core::coordinator::WriteState;
+use dynamo_core::{coordinator::WriteState, retry::Attempt};
 use dynamo_proto::v1;
 use dynamo_storage::writer::WriteError;
 use tonic::Code;
@@ -99,6 +99,13 @@ impl Failure {
         }
         self.state = combined;
         self
+    }
+
+    /// Accounts for the earlier attempts that the client has reported in its request.
+    pub(crate) fn after_client_attempts(self, received: Attempt) -> Self {
+        // A full bucket is not a server error, but the earlier attempt may have been the write that filled it.
+        let is_valid_request = self.reason.is_server_error() || self.reason == Reason::QuotaExceeded;
+        self.after(WriteState::of_earlier_attempts(received, is_valid_request))
     }
 
     /// Converts the failure of a linearizable get, which runs like a conditional write, to that of a read.

@@ -4,7 +4,7 @@ use tonic::Code;
 
 use crate::{
     runner::{RunOutput, command, run, run_with},
-    support::{Action, Cluster, not_applied},
+    support::{Action, Cluster, not_applied, partial},
 };
 
 async fn import_stdin(cluster: &Cluster, text: &[u8], extra_args: &[&str]) -> RunOutput {
@@ -101,6 +101,24 @@ async fn csv_numbers_round_trip_through_a_counter_bucket() {
     let mut lines: Vec<&str> = csv.lines().skip(1).collect();
     lines.sort_unstable();
     assert_eq!(lines, ["about,7,,", "home,120,,"]);
+}
+
+#[tokio::test]
+async fn counter_bucket_is_detected_after_an_attempt_that_may_have_been_applied() {
+    let cluster = Cluster::start(1).await;
+    let reject = |reason| Action::Fail(not_applied(Code::InvalidArgument, reason));
+    cluster.nodes[0].script([
+        Action::PutFirst("".into()),
+        Action::Fail(partial(1)),
+        reject("INVALID_ARGUMENT"),
+        reject("INVALID_CONTEXT"),
+    ]);
+    let extra_args = ["--format", "csv", "--route", "endpoint"];
+    import_stdin(&cluster, b"key,value\nhome,120\n", &extra_args)
+        .await
+        .success();
+    let csv = run(&cluster, &["export", "--format", "csv"]).await.success();
+    assert_eq!(csv.text().lines().nth(1), Some("home,120,,"));
 }
 
 #[tokio::test]

@@ -23,10 +23,10 @@ impl WriteState {
         self.max(earlier)
     }
 
-    /// Returns the state of the caller's earlier attempts of a request that has failed. Unless the failure is a
-    /// server error, the request is invalid, and the earlier attempts were rejected too.
-    pub fn of_earlier_attempts(received: Attempt, is_server_error: bool) -> Self {
-        if received.may_be_retry() && is_server_error {
+    /// Returns the state of the caller's earlier attempts of a request that has failed. If the request itself
+    /// is invalid, the earlier attempts were rejected too.
+    pub fn of_earlier_attempts(received: Attempt, is_valid_request: bool) -> Self {
+        if received.may_be_retry() && is_valid_request {
             Self::Unknown
         } else {
             Self::NotApplied
@@ -80,14 +80,14 @@ mod tests {
     };
 
     #[test]
-    fn earlier_attempts_are_unknown_only_after_server_error_of_possible_retry() {
-        for (received, is_server_error, state) in [
+    fn earlier_attempts_are_unknown_only_for_a_valid_possible_retry() {
+        for (received, is_valid_request, state) in [
             (Attempt::First, true, NotApplied),
             (Attempt::PossibleRetry, true, Unknown),
             (Attempt::Retry { age_ms: 5 }, true, Unknown),
             (Attempt::Retry { age_ms: 5 }, false, NotApplied),
         ] {
-            assert_eq!(WriteState::of_earlier_attempts(received, is_server_error), state);
+            assert_eq!(WriteState::of_earlier_attempts(received, is_valid_request), state);
         }
     }
 

@@ -11,7 +11,6 @@ use bytes::Bytes;
 use dynamo_core::{
     coordinator::WriteState,
     mutant,
-    retry::Attempt,
     types::KeyHash,
     version::{Context, Seen},
 };
@@ -63,7 +62,7 @@ pub(crate) async fn serve(
     arrival: Arrival,
 ) -> Result<WriteReply, Failure> {
     let (started, operation) = (Instant::now(), operation(&write));
-    let attempt = (!write.op_id().is_empty()).then(|| write.attempt());
+    let lacks_op_id = write.op_id().is_empty();
     let _key_permit = admit_key(coordinator, &write)?;
     let result = route(coordinator, write, source, deadline, arrival).await;
     if let Err(failure) = &result
@@ -71,7 +70,7 @@ pub(crate) async fn serve(
     {
         coordinator.metrics.record_quorum_failure(operation);
     }
-    conclude(coordinator, operation, attempt, started, result)
+    conclude(coordinator, operation, lacks_op_id, started, result)
 }
 
 /// Completes the write's context, validates the write, and applies it here or forwards it to a primary.
@@ -249,12 +248,11 @@ pub(super) async fn apply(
     })
 }
 
-/// Records the result and latency of a client's write, and adds the client's own earlier attempts to the state
-/// of a failure. `attempt` is `None` if the write has no op ID.
+/// Records the result and latency of a client's write, and sets [`Failure::lacks_op_id`].
 pub(super) fn conclude<T>(
     coordinator: &Coordinator,
     operation: ClientOperation,
-    attempt: Option<Attempt>,
+    lacks_op_id: bool,
     started: Instant,
     result: Result<T, Failure>,
 ) -> Result<T, Failure> {
@@ -263,10 +261,8 @@ pub(super) fn conclude<T>(
         .map_or_else(|failure| failure.reason.name(), |_| "ok");
     coordinator.record_request(operation, label, started.elapsed());
     result.map_err(|mut failure| {
-        failure.lacks_op_id = attempt.is_none();
-        let received = attempt.unwrap_or(Attempt::First);
-        let earlier = WriteState::of_earlier_attempts(received, failure.reason.is_server_error());
-        failure.after(earlier)
+        failure.lacks_op_id = lacks_op_id;
+        failure
     })
 }
 

@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use dynamo_client::{Context, Error, OpId, PutEntry, Value, WriteOptions, Written};
 
-use super::store::{Loader, Outcome, Put, concurrently, failed};
+use super::store::{Loader, Outcome, Put, concurrently, failed, is_invalid};
 use crate::{failure::lacks_conditional_writes, formats::Plain};
 
 /// The treatment of the records of a key that exists.
@@ -126,7 +126,7 @@ impl Loader<'_> {
                 Err(Error::Conflict { .. }) => set_all(outcomes, records, || Outcome::Existing),
                 Err(error) => {
                     set_all(outcomes, records, || failed(records[0].key, &error));
-                    if matches!(error, Error::InvalidArgument { .. }) {
+                    if is_invalid(&error) {
                         typed.extend(records.iter().map(|put| put.index));
                     }
                 }

@@ -307,7 +307,7 @@ impl<'a> Loader<'a> {
             for (put, written) in sent.into_iter().zip(written) {
                 if let Err(error) = written {
                     outcomes[put.index] = failed(put.key, &error);
-                    if matches!(error, Error::InvalidArgument { .. }) {
+                    if is_invalid(&error) {
                         invalid.push(put.index);
                     }
                 }
@@ -320,6 +320,13 @@ impl<'a> Loader<'a> {
 /// Runs single-key requests concurrently, and returns their results in order.
 pub(super) async fn concurrently<F: Future>(requests: Vec<F>) -> Vec<F::Output> {
     stream::iter(requests).buffered(KEY_CONCURRENCY).collect().await
+}
+
+/// Returns true if a node rejected the request as invalid, even after an attempt with an unknown outcome.
+pub(super) fn is_invalid(error: &Error) -> bool {
+    error
+        .detail()
+        .is_some_and(|detail| detail.code == tonic::Code::InvalidArgument)
 }
 
 /// Classifies a failed put.

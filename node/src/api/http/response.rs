@@ -90,8 +90,8 @@ impl HttpError {
     /// Adapts the error of a write with an `Idempotency-Key`. If the node could not serve it, an earlier
     /// attempt may still have been applied.
     pub(super) fn for_possible_retry(mut self) -> Self {
-        let is_server_error = self.is_transient() || self.status.is_server_error();
-        let earlier = WriteState::of_earlier_attempts(Attempt::PossibleRetry, is_server_error);
+        let is_valid_request = self.is_transient() || self.status.is_server_error();
+        let earlier = WriteState::of_earlier_attempts(Attempt::PossibleRetry, is_valid_request);
         self.state = self.state.after(earlier);
         self
     }

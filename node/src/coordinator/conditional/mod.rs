@@ -54,7 +54,7 @@ pub(crate) async fn serve_write(
     permit: Permit,
 ) -> Result<ConditionalReply, Failure> {
     let (started, operation) = (Instant::now(), write::operation(&write));
-    let attempt = (!write.op_id().is_empty()).then(|| write.attempt());
+    let lacks_op_id = write.op_id().is_empty();
     let has_other_attempt = arrival.is_hedged() || arrival.may_be_overtaken();
     mutant!("HedgeOutlivesRejection", let has_other_attempt = false);
     if has_other_attempt {
@@ -63,7 +63,7 @@ pub(crate) async fn serve_write(
     }
     let request = ConditionalRequest::Write(write, any_value);
     let result = execute(coordinator, request, Origin::from(arrival), deadline, permit).await;
-    write::conclude(coordinator, operation, attempt, started, result)
+    write::conclude(coordinator, operation, lacks_op_id, started, result)
 }
 
 /// Serves a linearizable get and records its metrics.

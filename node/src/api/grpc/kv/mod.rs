@@ -294,9 +294,15 @@ impl KeyValue for KvService {
             keys: count,
             concurrency: BATCH_KEYS_MAX,
         };
-        let (operation, permit) =
-            self.begin_batch(requester, deadline, ClientOperation::Put, bucket, size)?;
+        let admission = self.begin_batch(requester, deadline, ClientOperation::Put, bucket, size);
         let puts = request.requests.into_iter().map(ClientWrite::Put);
+        let (operation, permit) = match admission {
+            Ok(admitted) => admitted,
+            Err(failure) => {
+                let attempts = puts.map(|put| put.attempt());
+                return Err(attempts.fold(failure, Failure::after_client_attempts).into());
+            }
+        };
         let writes = puts.map(|put| async move { operation.write(put, ContextSource::Request).await });
         let results = join_all(writes).await;
         self.end_batch(permit);

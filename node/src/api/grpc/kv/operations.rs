@@ -224,7 +224,7 @@ impl<'a> Operation<'a> {
         let (slot, mut permit) = match self.admit(&mut record, rights).await {
             Ok(admitted) => admitted,
             Err(failure) => {
-                let result = Err(failure);
+                let result = Err(failure.after_client_attempts(record.summary.attempt));
                 record.set_result(&result);
                 return result;
             }
@@ -242,7 +242,7 @@ impl<'a> Operation<'a> {
         if let Some(slot) = slot.filter(|_| !record.has_failed()) {
             slot.finish();
         }
-        result
+        result.map_err(|failure| failure.after_client_attempts(record.summary.attempt))
     }
 
     /// Authorizes a request, and waits until its bucket's limits and share of the node let it start. A

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{
     access::{Action, Right},
+    retry::Attempt,
     types::KeyHash,
 };
 use dynamo_proto::{admin::SlowRequest, v1};
@@ -52,6 +53,7 @@ pub(crate) struct RequestSummary {
     pub(super) bucket: String,
     key: Bytes,
     value_bytes: usize,
+    pub(super) attempt: Attempt,
 }
 
 /// A request in progress, which is reported when this record is dropped.
@@ -96,6 +98,7 @@ impl RequestSummary {
             bucket: bucket.to_owned(),
             key: key.clone(),
             value_bytes: 0,
+            attempt: Attempt::First,
         }
     }
 
@@ -113,6 +116,7 @@ impl RequestSummary {
         };
         Self {
             value_bytes,
+            attempt: write.attempt(),
             ..Self::read(operation(write), bucket, key)
         }
     }
