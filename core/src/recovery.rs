@@ -391,7 +391,8 @@ impl Recovery {
             let weight = if report.not_ready { 1 } else { FAILURE_WEIGHT };
             *partition.failures.entry(source.clone()).or_default() += weight;
         }
-        if started_ms < self.earliest_ms || !partition.others.contains(source) {
+        // An exchange that started before a restore cannot have pulled the backup's records.
+        if started_ms < self.earliest_ms || self.restore.is_some() || !partition.others.contains(source) {
             return false;
         }
         if report.complete {

@@ -95,6 +95,10 @@ impl From<Option<Recovery>> for Integrity {
     }
 }
 
+/// Distinguishes the successive recoveries and restores of one process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RecoveryId(u64);
+
 /// The kind of data loss detected when peers remember a later state of a member than its store has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataLoss {
@@ -129,6 +133,7 @@ pub struct Trust {
     /// [`confirmation`](Self::confirmation) accounts for that.
     confirmation: Confirmation,
     integrity: Integrity,
+    recovery_id: RecoveryId,
     origin: IncarnationOrigin,
     was_confirmed: bool,
     /// True if the base ring lists no other member.
@@ -162,6 +167,7 @@ impl Trust {
         Self {
             confirmation,
             integrity: store.recovery.into(),
+            recovery_id: RecoveryId(0),
             origin: store.origin,
             was_confirmed: store.was_confirmed,
             is_sole_member: false,
@@ -256,8 +262,10 @@ impl Trust {
     }
 
     /// Marks the local store as lacking writes and starts `recovery`, replacing any recovery in progress.
-    pub fn begin_recovery(&mut self, recovery: Recovery) {
+    pub fn begin_recovery(&mut self, recovery: Recovery) -> RecoveryId {
         self.integrity = Some(recovery).into();
+        self.recovery_id.0 += 1;
+        self.recovery_id
     }
 
     /// Runs `update` on the recovery in progress, and leaves `RolledBack` if `update` decides to merge.
@@ -274,12 +282,14 @@ impl Trust {
         Some(result)
     }
 
-    /// Records that the store has recovered its lost writes and is intact. Ignored if the store is rolled
-    /// back: in that case the rollback was detected after the recovery had finished.
-    pub fn on_recovered(&mut self) {
-        if !self.is_rolled_back() {
+    /// Records that the recovery `id` has ended, so that the store is intact. Returns false, and changes
+    /// nothing, if a restore or another data loss has replaced that recovery.
+    pub fn on_recovered(&mut self, id: RecoveryId) -> bool {
+        let is_current = id == self.recovery_id;
+        if is_current {
             self.integrity = Integrity::Intact;
         }
+        is_current
     }
 
     /// Sets the time that the store's data dates from, used to date a rolled-back volume, in Unix
@@ -340,6 +350,11 @@ impl Trust {
             Integrity::Intact => None,
             Integrity::Suspect(recovery) | Integrity::RolledBack(recovery) => Some(recovery),
         }
+    }
+
+    /// Returns the ID of the most recent recovery.
+    pub fn recovery_id(&self) -> RecoveryId {
+        self.recovery_id
     }
 
     /// Returns true if the node must reject all reads, because its store may be stale or may be a copy.

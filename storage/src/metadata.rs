@@ -391,6 +391,13 @@ pub fn restored_batch(restore: u64) -> Batch {
     meta_batch(meta::RESTORED, &varint(restore))
 }
 
+/// Returns a batch that undoes [`restored_batch`].
+pub fn clear_restored_batch() -> Batch {
+    let mut batch = Batch::new();
+    batch.delete(KeySpace::Meta, meta::RESTORED);
+    batch
+}
+
 /// Returns the number of the backup restore that initialized the store, if any.
 ///
 /// # Errors

@@ -1,7 +1,7 @@
 //! Cancels a restore, which makes the members remove the restored records.
 
-use dynamo_proto::admin::{CallOffRequest, Holder};
-use futures::future::join_all;
+use dynamo_proto::admin::{CallOffRequest, Holder, RestoringRequest};
+use futures::future::{join_all, try_join_all};
 
 use super::{MemberClient, Members, RestoreError, RestoreStep, Restorer};
 
@@ -17,10 +17,12 @@ impl<M: Members> Restorer<'_, M> {
     /// records, but continue to reject reads.
     pub(super) async fn cancel_others(&self, id: u64) -> Result<(), RestoreError> {
         let checks = self.layout.holders.iter().map(|holder| async move {
-            let state = self.restore_state_of(holder).await;
-            (!state.is_ok_and(|state| state.restore_id == id)).then_some(holder)
+            let send = |mut stub: MemberClient<M>| async move { stub.restoring(RestoringRequest {}).await };
+            let state = self.call_with_retries(holder, send).await;
+            let state = state.map_err(|error| error.in_step(RestoreStep::Cancel, holder));
+            state.map(|state| (state.restore_id != id).then_some(holder))
         });
-        let others: Vec<&Holder> = join_all(checks).await.into_iter().flatten().collect();
+        let others: Vec<&Holder> = try_join_all(checks).await?.into_iter().flatten().collect();
         self.send_cancel(&others, false).await.map(drop)
     }
 

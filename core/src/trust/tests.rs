@@ -124,10 +124,11 @@ fn rolled_back_store_blocks_reads_until_it_is_merged() {
     let mut trust = Trust::new(store(IncarnationOrigin::Kept, true), 0);
     trust.set_snapshot_ms(500);
     trust.on_confirmed();
+    let earlier = trust.recovery_id();
     trust.on_data_loss(OWN, OTHER, 0, 0);
     assert!(trust.blocks_reads(0) && trust.may_be_quarantined() && !trust.is_healthy());
     assert_eq!(trust.reported_snapshot_ms(), 500);
-    trust.on_recovered();
+    trust.on_recovered(earlier);
     assert!(
         trust.is_rolled_back(),
         "an earlier recovery does not cover the rollback"
@@ -143,6 +144,16 @@ fn rolled_back_store_blocks_reads_until_it_is_merged() {
         !trust.is_rolled_back(),
         "an outdated report does not reopen the decision"
     );
-    trust.on_recovered();
+    trust.on_recovered(trust.recovery_id());
     assert!(trust.is_healthy());
+}
+
+#[test]
+fn end_of_a_recovery_does_not_end_the_restore_that_replaced_it() {
+    let mut trust = Trust::new(store(IncarnationOrigin::Kept, true), 0);
+    trust.on_confirmed();
+    let recovery = trust.begin_recovery(Recovery::begin(0, 0));
+    let restore = trust.begin_recovery(Recovery::restoring(7));
+    assert!(!trust.on_recovered(recovery) && !trust.is_healthy());
+    assert!(trust.on_recovered(restore) && trust.is_healthy());
 }

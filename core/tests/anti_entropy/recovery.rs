@@ -477,6 +477,9 @@ fn restoring_store_serves_no_reads_until_the_restore_finishes() {
         recovery.set_partitions(BTreeMap::from([(PARTITION, others(n))]), 1);
         let restore = |finished| Some(Restore { id: 7, finished });
         assert_eq!(recovery.restore(), restore(false));
+        for source in others(n) {
+            assert!(!recovery.on_exchange_ended(PARTITION, &source, EARLIEST_MS, &COMPLETE));
+        }
         assert!(!recovery.can_serve_reads(PARTITION));
         assert_eq!(
             recovery.next(EARLIEST_MS, &|_| true, 0),

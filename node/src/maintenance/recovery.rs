@@ -13,7 +13,7 @@ use dynamo_core::{
     trust::Trust,
     types::{MemberId, PartitionId},
 };
-use dynamo_storage::metadata;
+use dynamo_storage::writer::WriteError;
 
 use super::{Task, anti_entropy, bulk, promise_transfer::PromiseTransfer};
 use crate::{maintenance::Maintenance, replica::LocalReplica};
@@ -132,22 +132,19 @@ fn is_recovered(replica: &LocalReplica) -> bool {
 }
 
 /// Persists the recovery progress. Clears the suspect state once the recovery is complete.
+pub(crate) async fn try_persist_progress(replica: &LocalReplica) -> Result<(), WriteError> {
+    // Read first, so that the result of the check is never attributed to a later recovery.
+    let id = replica.trust.read(Trust::recovery_id);
+    let completed = is_recovered(replica).then_some(id);
+    replica
+        .trust
+        .persist_recovery(&replica.records.writer, completed)
+        .await
+}
+
+/// Calls [`try_persist_progress`], and logs a failure.
 pub(crate) async fn persist_progress(replica: &LocalReplica) {
-    let is_complete = is_recovered(replica);
-    let Some(progress) = replica.trust.with_recovery(|recovery| recovery.encode()) else {
-        return;
-    };
-    let batch = if is_complete {
-        metadata::clear_suspect_batch()
-    } else {
-        metadata::suspect_batch(&progress)
-    };
-    match replica.records.writer.write_meta(batch, true).await {
-        Ok(_) if is_complete => {
-            replica.trust.update(Trust::on_recovered);
-            tracing::info!("the store is fully recovered");
-        }
-        Ok(_) => {}
-        Err(error) => tracing::warn!(%error, "failed to persist the recovery progress"),
+    if let Err(error) = try_persist_progress(replica).await {
+        tracing::warn!(%error, "failed to persist the recovery progress");
     }
 }

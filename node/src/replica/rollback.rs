@@ -133,9 +133,11 @@ async fn begin_recovery(replica: &LocalReplica) {
         replica.plan_recovery(rings.layouts(), rings.me());
         replica.cluster.rings.restart_sync(rings.layouts(), rings.me());
     }
-    let progress = replica.trust.with_recovery(|recovery| recovery.encode());
-    let progress = metadata::suspect_batch(&progress.unwrap_or_default());
-    if let Err(error) = replica.records.writer.write_meta(progress, true).await {
+    if let Err(error) = replica
+        .trust
+        .persist_recovery(&replica.records.writer, None)
+        .await
+    {
         tracing::error!(%error, "failed to persist that the store is suspect");
     }
 }

@@ -1,4 +1,5 @@
-//! Shares the trust state machine ([`dynamo_core::trust`]) between tasks, and supplies it with the time.
+//! Shares the trust state machine ([`dynamo_core::trust`]) between tasks, supplies it with the time, and
+//! persists its recovery state.
 
 use std::{
     collections::BTreeSet,
@@ -8,8 +9,12 @@ use std::{
 use dynamo_clock as clock;
 use dynamo_core::{
     recovery::Recovery,
-    trust::{StoreAtStart, Trust},
+    trust::{RecoveryId, StoreAtStart, Trust},
     types::{KeyHash, PartitionId},
+};
+use dynamo_storage::{
+    metadata,
+    writer::{WriteError, Writer},
 };
 use parking_lot::Mutex;
 
@@ -104,6 +109,31 @@ impl StoreTrust {
     /// Runs `action` on the recovery in progress. Returns `None` if the store is intact.
     pub(crate) fn with_recovery<T>(&self, action: impl FnOnce(&mut Recovery) -> T) -> Option<T> {
         self.update(|trust| trust.update_recovery(action))
+    }
+
+    /// Durably writes the state of the recovery in progress, if any. If that recovery is `completed`, marks the
+    /// store as intact instead.
+    pub(crate) async fn persist_recovery(
+        &self,
+        writer: &Writer,
+        completed: Option<RecoveryId>,
+    ) -> Result<(), WriteError> {
+        // Queued under the lock, so that an older state cannot overwrite a newer state on disk.
+        let write = self.read(|trust| {
+            let recovery = trust.recovery()?;
+            let batch = if completed == Some(trust.recovery_id()) {
+                metadata::clear_suspect_batch()
+            } else {
+                metadata::suspect_batch(&recovery.encode())
+            };
+            Some(writer.submit_meta(batch, true))
+        });
+        let Some(write) = write else { return Ok(()) };
+        write?.wait().await?;
+        if completed.is_some_and(|id| self.update(|trust| trust.on_recovered(id))) {
+            tracing::info!("the store is fully recovered");
+        }
+        Ok(())
     }
 
     /// Returns the number of partitions that a recovery in progress has yet to recover.

@@ -56,6 +56,10 @@ pub(super) async fn cancel(
         if !confirm().await? {
             return Ok(ExitCode::FAILURE);
         }
+        if restorer.current_restore().await.as_ref() != Some(&current) {
+            let cause = "the state of the restore changed before the confirmation; nothing was removed";
+            return Err(Failure::new(ATTEMPTED, cause).hint("run the same command again"));
+        }
     }
     let records = tokio::select! {
         result = restorer.cancel() => result.map_err(|error| restore_failure(&error))?,

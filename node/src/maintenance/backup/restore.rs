@@ -9,7 +9,6 @@ use dynamo_core::{
     recovery::Recovery,
     regions::Roster,
     restore::{BeginRestore, Enrollment, RestorePhase, RestorePreconditions, RestoreRejection},
-    trust::Trust,
     version::KeyState,
 };
 use dynamo_proto::admin::{
@@ -41,6 +40,11 @@ pub(crate) async fn begin(
     tracker: &RestoreTracker,
     request: RestoreRequest,
 ) -> Result<RestoreResponse, Status> {
+    let _step = if request.dry_run {
+        None
+    } else {
+        Some(tracker.lock_step().await)
+    };
     let rings = replica.cluster.serving_rings()?;
     let phase = current_phase(replica, tracker).await;
     let (cluster, trust) = (&replica.cluster, &replica.trust);
@@ -108,7 +112,7 @@ async fn enroll(
         incarnations: BTreeSet::new(),
     };
     tracker.update(&replica.records, |info| *info = filling).await?;
-    replica
+    let recovery_id = replica
         .trust
         .update(|trust| trust.begin_recovery(Recovery::restoring(id)));
     replica.plan_recovery(rings.layouts(), rings.me());
@@ -116,7 +120,7 @@ async fn enroll(
         if lost {
             start_full_recovery(replica, rings);
         } else {
-            replica.trust.update(Trust::on_recovered);
+            replica.trust.update(|trust| trust.on_recovered(recovery_id));
         }
         return Err(error);
     }
@@ -227,9 +231,13 @@ pub(crate) async fn ingest(
     for member in maintenance.cluster.membership.entries() {
         incarnations.remove(&member.incarnation.id);
     }
+    let step = tracker.lock_step().await;
+    // The restore may have ended, or been replaced, while this request was throttled.
+    ensure_active(&maintenance.replica, tracker, request.restore_id).await?;
     let _cancel_guard = tracker
         .record_incarnations(&maintenance.replica.records, request.restore_id, &incarnations)
         .await?;
+    drop(step);
     let mut pending = pending.into_iter();
     while pending.len() > 0 {
         let merges = pending.by_ref().take(MERGE_BATCH_RECORDS);
@@ -252,6 +260,7 @@ pub(crate) async fn finish(
     tracker: &RestoreTracker,
     request: RestoredRequest,
 ) -> Result<RestoredResponse, Status> {
+    let _step = tracker.lock_step().await;
     if request.everywhere && !replica.trust.is_suspect_anywhere() {
         // A retry: the restore is already complete.
         return Ok(RestoredResponse {});
@@ -272,10 +281,6 @@ pub(crate) async fn finish(
             .await?;
     }
     resume_reads(replica, request.everywhere, lost).await?;
-    if request.everywhere && !lost {
-        // Clear the suspect state now, so that the node is ready when the command returns.
-        recovery::persist_progress(replica).await;
-    }
     Ok(RestoredResponse {})
 }
 
@@ -287,8 +292,12 @@ pub(crate) async fn cancel(
     request: CallOffRequest,
 ) -> Result<CallOffResponse, Status> {
     let (maintenance, tracker) = (Arc::clone(maintenance), Arc::clone(tracker));
-    let task =
-        tokio::spawn(async move { run_cancellation(&maintenance, &tracker, request.everywhere).await });
+    // Acquired outside the task, so that an abandoned request that is still waiting cannot cancel a later restore.
+    let step = tracker.lock_step().await;
+    let task = tokio::spawn(async move {
+        let _step = step;
+        run_cancellation(&maintenance, &tracker, request.everywhere).await
+    });
     task.await.map_err(|error| Status::internal(error.to_string()))?
 }
 
@@ -297,8 +306,6 @@ async fn run_cancellation(
     tracker: &RestoreTracker,
     everywhere: bool,
 ) -> Result<CallOffResponse, Status> {
-    // Serialize cancellations, so that a retry waits for the one in progress.
-    let _guard = tracker.cancel_lock.lock().await;
     let replica = &maintenance.replica;
     let Some(restore) = current_phase(replica, tracker).await.enrollment() else {
         return Ok(CallOffResponse::default());
@@ -315,6 +322,15 @@ async fn run_cancellation(
             info.stage = Stage::CalledOff;
         })
         .await?;
+    if completed_restore_id(&replica.records).await? == Some(restore.id) {
+        // A disconnect or a crash has interrupted `finish` after its first write.
+        let cleared = replica
+            .records
+            .writer
+            .write_meta(metadata::clear_restored_batch(), true)
+            .await;
+        cleared.map_err(|error| Status::unavailable(error.to_string()))?;
+    }
     wait_for_hint_delivery(&replica.records).await;
     let (incarnations, lost) = {
         let info = tracker.get().await;
@@ -389,16 +405,6 @@ async fn ensure_active(
 }
 
 async fn persist_progress(replica: &LocalReplica) -> Result<(), Status> {
-    let progress = replica
-        .trust
-        .with_recovery(|recovery| recovery.encode())
-        .unwrap_or_default();
-    let result = replica
-        .records
-        .writer
-        .write_meta(metadata::suspect_batch(&progress), true)
-        .await;
-    result
-        .map(drop)
-        .map_err(|error| Status::unavailable(error.to_string()))
+    let result = recovery::try_persist_progress(replica).await;
+    result.map_err(|error| Status::unavailable(error.to_string()))
 }

@@ -1,12 +1,12 @@
 //! Restore metadata that is not part of the recovery state. It is persisted, so that a restore survives
 //! restarts.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use dynamo_core::wire::{DecodeError, Reader, put_bytes, put_varint};
 use dynamo_proto::admin::restoring_response::Stage;
 use dynamo_storage::{Batch, KeySpace, Store, StoreError, format};
-use tokio::sync::{Mutex, RwLock, RwLockReadGuard};
+use tokio::sync::{Mutex, OwnedMutexGuard, RwLock, RwLockReadGuard};
 use tonic::Status;
 
 use super::data_loss_status;
@@ -40,8 +40,7 @@ pub(crate) struct RestoreInfo {
 /// The restore metadata and its locks. A task holds the read lock while it merges restored records.
 pub(crate) struct RestoreTracker {
     info: RwLock<RestoreInfo>,
-    /// Held while the data of a cancelled restore is removed.
-    pub(super) cancel_lock: Mutex<()>,
+    step_lock: Arc<Mutex<()>>,
 }
 
 impl RestoreTracker {
@@ -54,8 +53,14 @@ impl RestoreTracker {
         });
         Self {
             info: RwLock::new(info.unwrap_or_default()),
-            cancel_lock: Mutex::default(),
+            step_lock: Arc::default(),
         }
+    }
+
+    /// Serializes the steps of restores, so that no step changes the phase between another step's check and its
+    /// writes. Must be called before the metadata is locked.
+    pub(super) async fn lock_step(&self) -> OwnedMutexGuard<()> {
+        Arc::clone(&self.step_lock).lock_owned().await
     }
 
     pub(crate) async fn get(&self) -> RwLockReadGuard<'_, RestoreInfo> {
@@ -82,37 +87,32 @@ impl RestoreTracker {
     }
 
     /// Persists the incarnations that wrote a batch of records, before the batch is merged. The restore
-    /// cannot be cancelled while the returned guard is held.
+    /// cannot end while the returned guard is held. The caller must hold the [step lock](Self::lock_step), and
+    /// have checked that `restore` is in progress.
     pub(crate) async fn record_incarnations(
         &self,
         records: &Records,
         restore: u64,
         incarnations: &BTreeSet<u64>,
     ) -> Result<RwLockReadGuard<'_, RestoreInfo>, Status> {
-        loop {
-            let info = self.get().await;
-            if info.id == restore {
-                if info.stage == Stage::CalledOff {
-                    return Err(Status::failed_precondition("this restore was cancelled"));
-                }
-                if incarnations.is_subset(&info.incarnations) {
-                    return Ok(info);
-                }
-            }
-            drop(info);
-            self.update(records, |info| {
-                // An earlier release started this restore and stored no metadata.
-                if info.id != restore {
-                    *info = RestoreInfo {
-                        id: restore,
-                        stage: Stage::Filling,
-                        ..RestoreInfo::default()
-                    };
-                }
-                info.incarnations.extend(incarnations);
-            })
-            .await?;
+        let info = self.get().await;
+        if info.id == restore && incarnations.is_subset(&info.incarnations) {
+            return Ok(info);
         }
+        drop(info);
+        self.update(records, |info| {
+            // An earlier release started this restore and stored no metadata.
+            if info.id != restore {
+                *info = RestoreInfo {
+                    id: restore,
+                    stage: Stage::Filling,
+                    ..RestoreInfo::default()
+                };
+            }
+            info.incarnations.extend(incarnations);
+        })
+        .await?;
+        Ok(self.get().await)
     }
 }
 

@@ -384,6 +384,11 @@ impl Cluster {
         self.nodes[index].volume.data.faults().stalled_until_ms = host::now_ms() + ms;
     }
 
+    /// Makes each write to a node's data store take `ms`.
+    pub(crate) fn slow_down_disk(&self, index: usize, ms: u64) {
+        self.nodes[index].volume.data.faults().write_ms = ms;
+    }
+
     /// Kills a node's process.
     pub(crate) fn kill(&self, index: usize) {
         host::kill(computer(id(index)));

@@ -20,6 +20,8 @@ mod limits;
 
 mod reconnect;
 
+mod restores;
+
 mod sloppy;
 
 mod slow_requests;
