@@ -18,7 +18,7 @@ use dynamo_operator_sim::{
 use dynamo_tls::nodes::TlsStep;
 use k8s_openapi::api::{
     batch::v1::{CronJob, Job},
-    core::v1::{Event, PersistentVolumeClaim, Pod, Secret, Service},
+    core::v1::{Event, Pod, Secret, Service},
 };
 use kube::{
     ResourceExt,
@@ -574,12 +574,7 @@ async fn restore_can_be_corrected_or_cancelled() {
 async fn restore_that_one_member_has_completed_is_completed_instead_of_cancelled() {
     let (simulated, operator) = restoring_cluster().await;
     let world = &simulated.world;
-    let claims = world
-        .api::<PersistentVolumeClaim>()
-        .list(&ListParams::default())
-        .await
-        .unwrap();
-    let uids: Vec<String> = claims.iter().map(|claim| claim.uid().unwrap()).collect();
+    let uids: Vec<String> = world.pvcs().await.into_iter().map(|(_, uid, _)| uid).collect();
     let mut volume = world.nodes.volume(&uids[1]).unwrap();
     volume.completed_restore = Some(7);
     world.nodes.set_volume(&uids[1], volume);
