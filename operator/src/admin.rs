@@ -23,6 +23,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of slow calls. Bootstrap, Join and Commit sync to disk, which is slow under load, and planning a
 /// large ring takes time.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of one round of a restore's cancellation, in which a node waits up to 10 s for hint delivery and then
+/// scans its records. A retry repeats both. A longer timeout would delay the cluster's other reconciliation.
+const CANCEL_RESTORE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum response size. A ring with 16384 partitions and 100 members is well below this limit.
 const RING_BYTES_MAX: usize = 1 << 20;
 
@@ -215,11 +218,13 @@ pub trait Admin: Send + Sync + 'static {
         node: IpAddr,
     ) -> impl Future<Output = Result<pb::AcceptLossResponse, AdminError>> + Send;
     /// Returns the ID of the restore that the node has completed, if any.
-    fn completed_restore(&self, node: IpAddr)
-    -> impl Future<Output = Result<Option<u64>, AdminError>> + Send;
+    fn completed_restore_id(
+        &self,
+        node: IpAddr,
+    ) -> impl Future<Output = Result<Option<u64>, AdminError>> + Send;
     /// Completes the restore `id` on the node, after another member has completed it. Has no effect on a node
     /// that is not part of that restore.
-    fn complete_restore(&self, node: IpAddr, id: u64) -> impl Future<Output = Result<(), AdminError>> + Send;
+    fn finish_restore(&self, node: IpAddr, id: u64) -> impl Future<Output = Result<(), AdminError>> + Send;
     /// Cancels the node's unfinished restore of a backup, if it has one. Call it on all members with
     /// `everywhere` false, then again with `everywhere` true, which lets the members serve reads again.
     fn cancel_restore(
@@ -338,7 +343,7 @@ impl Admin for GrpcAdmin {
         call_with_timeout(node, "AcceptLoss", CHANGE_TIMEOUT, call).await
     }
 
-    async fn completed_restore(&self, node: IpAddr) -> Result<Option<u64>, AdminError> {
+    async fn completed_restore_id(&self, node: IpAddr) -> Result<Option<u64>, AdminError> {
         let call = async {
             let mut client = BackupClient::new(self.channel(node).await?);
             client.restoring(pb::RestoringRequest {}).await
@@ -347,7 +352,7 @@ impl Admin for GrpcAdmin {
         Ok((status.stage() == pb::restoring_response::Stage::Over).then_some(status.restore_id))
     }
 
-    async fn complete_restore(&self, node: IpAddr, id: u64) -> Result<(), AdminError> {
+    async fn finish_restore(&self, node: IpAddr, id: u64) -> Result<(), AdminError> {
         let request = pb::RestoredRequest {
             restore_id: id,
             everywhere: true,
@@ -372,7 +377,7 @@ impl Admin for GrpcAdmin {
             let mut client = BackupClient::new(self.channel(node).await?);
             client.call_off(pb::CallOffRequest { everywhere }).await
         };
-        call_with_timeout(node, "CallOff", CHANGE_TIMEOUT, call)
+        call_with_timeout(node, "CallOff", CANCEL_RESTORE_TIMEOUT, call)
             .await
             .map(drop)
     }
@@ -539,4 +544,35 @@ fn parse_report(node: IpAddr, status: pb::StatusResponse) -> Result<NodeReport, 
         availability: status.availability,
         regions: status.regions,
     })
+}
+
+// Only Linux assigns all of 127.0.0.0/8 to the loopback interface.
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod tests {
+    use std::convert::Infallible;
+
+    use tonic::{
+        body::Body,
+        transport::{Server, server::TcpIncoming},
+    };
+
+    use super::*;
+
+    #[tokio::test]
+    async fn cancellation_outlasts_a_node_that_waits_for_hint_delivery() {
+        // The port is fixed, so each test process uses its own loopback address.
+        let node = IpAddr::from((0x7f80_0000 | std::process::id()).to_be_bytes());
+        let listener = TcpIncoming::bind((node, ADMIN_PORT).into()).unwrap();
+        let slow_node = tower::service_fn(|_: http::Request<Body>| async {
+            tokio::time::sleep(Duration::from_secs(10)).await;
+            Ok::<_, Infallible>(tonic::Status::data_loss("the scan failed").into_http::<Body>())
+        });
+        tokio::spawn(Server::builder().serve_with_incoming(slow_node, listener));
+        let error = GrpcAdmin::default()
+            .cancel_restore(node, false)
+            .await
+            .unwrap_err();
+        assert!(error.to_string().contains("the scan failed"), "{error}");
+    }
 }

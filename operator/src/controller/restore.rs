@@ -357,7 +357,11 @@ async fn set_annotation<A: Admin>(
     source: &DynamoCluster,
     value: &Value,
 ) -> Result<(), kube::Error> {
-    let change = json!({"metadata": {"uid": source.uid(), "annotations": {names::RESTORE: value}}});
+    let mut change = json!({"metadata": {"uid": source.uid(), "annotations": {names::RESTORE: value}}});
+    if value.is_null() {
+        // The removal is final, so it must fail if `spec.restore` was set again during the cancellation.
+        change["metadata"]["resourceVersion"] = json!(source.resource_version());
+    }
     let namespace = source.namespace().unwrap_or_default();
     let clusters = Api::<DynamoCluster>::namespaced(context.client.clone(), &namespace);
     let (name, params) = (source.name_any(), PatchParams::default());

@@ -586,6 +586,26 @@ async fn restore_that_one_member_has_completed_is_completed_instead_of_cancelled
     assert_eq!(completed.collect::<Vec<_>>(), [Some(7); 3]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn restore_that_is_requested_again_during_a_cancellation_still_runs() {
+    let (simulated, operator) = restoring_cluster().await;
+    let world = &simulated.world;
+    let removed = world.patch_spec("demo", json!({"restore": null})).await.unwrap();
+    let mut pass = Box::pin(operator.reconcile(&removed));
+    while count_cancel_requests(&operator) == 0 {
+        assert!(futures::poll!(&mut pass).is_pending());
+        tokio::task::yield_now().await;
+    }
+    world.patch_spec("demo", restore_spec()).await.unwrap();
+    // The pass may end with a conflict.
+    let _ = pass.await;
+    world.run_rounds(&operator, 4).await;
+    assert_eq!(
+        (jobs(world).await.len(), is_open_to_clients(world).await),
+        (1, false)
+    );
+}
+
 /// Clients are admitted only after all members have cancelled the restore.
 #[tokio::test(start_paused = true)]
 async fn clients_are_blocked_until_all_members_acknowledge_cancelled_restore() {

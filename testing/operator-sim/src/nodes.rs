@@ -604,14 +604,14 @@ impl Admin for FakeAdmin {
             .await
     }
 
-    async fn completed_restore(&self, node: IpAddr) -> Result<Option<u64>, AdminError> {
+    async fn completed_restore_id(&self, node: IpAddr) -> Result<Option<u64>, AdminError> {
         self.call(node, "query restore", false, |state| {
             Ok(state.volume(node)?.completed_restore)
         })
         .await
     }
 
-    async fn complete_restore(&self, node: IpAddr, id: u64) -> Result<(), AdminError> {
+    async fn finish_restore(&self, node: IpAddr, id: u64) -> Result<(), AdminError> {
         self.call(node, "complete restore", true, |state| {
             state.volume(node)?.completed_restore = Some(id);
             Ok(())

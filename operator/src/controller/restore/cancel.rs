@@ -13,9 +13,9 @@ use crate::{
 /// Cancels the restore on all members. If any member has already completed the restore, completes it on all
 /// members instead, because that member can no longer remove its records. The error is the reason for waiting.
 pub(super) async fn end_restore(admin: &impl Admin, observed: &Observed) -> Result<(), String> {
-    let completed = call_members(observed, |address| admin.completed_restore(address)).await?;
+    let completed = call_members(observed, |address| admin.completed_restore_id(address)).await?;
     if let Some(id) = completed.into_iter().flatten().next() {
-        call_members(observed, |address| admin.complete_restore(address, id)).await?;
+        call_members(observed, |address| admin.finish_restore(address, id)).await?;
     }
     // Two phases, so that all members receive the cancellation before any of them serves reads.
     for everywhere in [false, true] {
