@@ -17,7 +17,6 @@ use std::{
 use dynamo_proto::admin::{
     Holder, HoldersResponse, RaiseTokensRequest, RestoreRequest, RestoreResponse, RestoredRequest,
     RestoringRequest, RestoringResponse, StoredRecord, TakeInRequest, backup_client::BackupClient,
-    restoring_response::Stage,
 };
 use futures::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep};
@@ -30,6 +29,7 @@ use tonic::{
 use crate::Record;
 
 mod cancel;
+mod states;
 
 /// Delay between retries of a call to a member.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -103,6 +103,14 @@ pub enum RestoreError {
     /// Records cannot be restored, because all primaries of their partition have been declared dead.
     #[error("all primaries of a partition have been declared dead, so no member can store its records")]
     NoPrimary,
+    /// The restore that was to be cancelled or replaced is complete on at least one member.
+    #[error("a member has already completed the restore; no data was removed")]
+    AlreadyComplete,
+    /// A cancellation has raced with the completion of the restore. The restore has now ended on all members.
+    #[error(
+        "some members completed the restore and others cancelled it, so part of the backup may be missing"
+    )]
+    PartlyComplete,
 }
 
 /// A step of the restore protocol.
@@ -148,7 +156,7 @@ pub struct Restorer<'a, M> {
 
 impl<M: Members> Restorer<'_, M> {
     /// Queries all members for the restore that they are running or have finished, or `None` if no member
-    /// reports one. If the responses differ, prefers a cancelled restore, then one that is still loading.
+    /// reports one. A restore counts as complete once any member has completed it, unless it is being cancelled.
     pub async fn current_restore(&self) -> Option<RestoringResponse> {
         let calls = self
             .layout
@@ -156,19 +164,8 @@ impl<M: Members> Restorer<'_, M> {
             .iter()
             .map(|holder| self.restore_state_of(holder));
         // Ignore errors: members of earlier releases do not implement this call.
-        let state = join_all(calls).await.into_iter().flatten();
-        let urgency = |stage| match stage {
-            Stage::Unspecified => 0,
-            Stage::Filled => 1,
-            // A member in this stage has confirmation that all members have all records, so the restore can
-            // no longer be cancelled.
-            Stage::Over => 2,
-            Stage::Filling => 3,
-            Stage::CalledOff => 4,
-        };
-        state
-            .filter(|state| state.restore_id != 0)
-            .max_by_key(|state| (urgency(state.stage()), !state.backup.is_empty()))
+        let states: Vec<_> = join_all(calls).await.into_iter().flatten().collect();
+        states::cluster_state(&states).cloned()
     }
 
     /// Puts all members into restore mode for the restore `id`, and returns how far an earlier attempt got.
@@ -185,23 +182,18 @@ impl<M: Members> Restorer<'_, M> {
         }
         // Do a dry run on all members first, so that no member of a non-empty cluster stops serving.
         let dry_runs = join_all(self.primaries().map(|holder| self.dry_run_join(holder, id))).await;
-        let mut finished = dry_runs
-            .iter()
-            .flatten()
-            .filter(|response| response.finished)
-            .peekable();
-        if finished.peek().is_some() {
+        let is_in_progress = dry_runs.iter().flatten().any(|response| response.again);
+        if dry_runs.iter().flatten().any(|response| response.finished) {
             // A member forgets the restore once it is notified that all members know of its completion.
-            let is_over = finished.all(|response| !response.again);
-            return Ok(if is_over {
-                RestoreStart::AlreadyRestored
-            } else {
+            return Ok(if is_in_progress {
                 RestoreStart::Finishing
+            } else {
+                RestoreStart::AlreadyRestored
             });
         }
         // If any member is already in the restore, the cluster was empty when it began. Members that have
         // data or have lost it may then join too.
-        let joins = replace_other || dry_runs.iter().flatten().any(|response| response.again);
+        let joins = replace_other || is_in_progress;
         if !joins {
             for (holder, response) in self.primaries().zip(dry_runs) {
                 response.map_err(|error| error.in_step(RestoreStep::Check, holder))?;

@@ -18,7 +18,7 @@ use super::{
     cluster::Cluster,
     decrypt::load_identities,
     format_damages, interrupted, restore_bucket,
-    select::{Selection, id, select_backup},
+    select::{Selection, describe_backup, id, select_backup},
     to_failure,
 };
 use crate::{
@@ -61,8 +61,12 @@ pub(super) async fn restore(
                 source.close().await;
                 restored
             }
-            Selection::AlreadyRestored(backup) => {
-                report_already_restored(&json!({ "records": 0 }), &backup, output)
+            Selection::AlreadyRestored(finished) => {
+                let result = restorer
+                    .finish(finished.restore_id, RestoreStart::Finishing)
+                    .await;
+                result.map_err(|error| restore_failure(&error))?;
+                report_already_restored(&json!({ "records": 0 }), &describe_backup(&finished), output)
             }
         };
     };
@@ -208,6 +212,13 @@ async fn restore_slice(
 
 /// Converts a halted restore into a failure, with a hint for the step that failed.
 pub(super) fn restore_failure(error: &RestoreError) -> Failure {
+    if matches!(
+        error,
+        RestoreError::AlreadyComplete | RestoreError::PartlyComplete
+    ) {
+        return Failure::new(cancel::ATTEMPTED, error.to_string())
+            .hint("the cluster is serving reads; another full restore needs a new cluster");
+    }
     let failure = Failure::new(ATTEMPTED, error.to_string());
     let RestoreError::Member { step, member, .. } = error else {
         return failure;

@@ -20,7 +20,7 @@ pub(super) enum Selection {
         replace_other: bool,
     },
     /// The cluster was already restored from this backup, which has since been deleted from the destination.
-    AlreadyRestored(String),
+    AlreadyRestored(RestoringResponse),
 }
 
 /// Derives the id that identifies a restore to the members from the backup's name, so that a rerun resumes
@@ -83,7 +83,7 @@ pub(super) async fn select_backup(
             open(repository, options, &same, false, output).await
         }
         None if stage == Stage::Over && selector == Selector::Latest && is_same_destination => {
-            Ok(Selection::AlreadyRestored(describe_backup(&current)))
+            Ok(Selection::AlreadyRestored(current))
         }
         // The members will reject the restore, because they already hold data.
         None if stage == Stage::Over => open(repository, options, &selector, false, output).await,

@@ -37,7 +37,7 @@ mod quiet;
 mod region_settings;
 mod regions;
 mod releases;
-mod restores;
+pub mod restores;
 mod status;
 mod volumes;
 

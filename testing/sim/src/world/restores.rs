@@ -24,7 +24,8 @@ use super::{
 };
 use crate::host;
 
-const BUCKET: &str = "restored";
+/// The bucket of the backups' records.
+pub const BUCKET: &str = "restored";
 /// Number of keys per backup. Backup `n` has consecutive keys starting at `n`, each with the value `n`.
 const KEYS: u8 = 12;
 /// The value that a client writes to some of those keys during the restore.
@@ -176,7 +177,7 @@ impl World {
 }
 
 /// Returns a backup record as a member of the other cluster would have written it.
-fn backup_record(backup: u8, key: u8) -> anyhow::Result<Record> {
+pub fn backup_record(backup: u8, key: u8) -> anyhow::Result<Record> {
     let actor = Actor {
         incarnation: backup.into(),
         epoch: 1,

@@ -1,13 +1,17 @@
-//! Steps of restores that overlap on a node with a slow disk. The tests play the role of `dynamoctl`.
+//! Steps of restores that overlap or are interrupted. The tests play the role of `dynamoctl`.
 
 use std::{cell::Cell, time::Duration};
 
-use dynamo_backup::restore::{CallError, MemberClient, Members, Restorer};
+use dynamo_backup::restore::{CallError, MemberClient, Members, RestoreStart, Restorer};
 use dynamo_proto::admin::{
-    CallOffRequest, Holder, HoldersResponse, PauseTaskRequest, RestoreRequest, RestoredRequest,
-    RestoringRequest, TakeInRequest, backup_client::BackupClient, restoring_response::Stage,
+    CallOffRequest, Holder, HoldersRequest, HoldersResponse, PauseTaskRequest, RestoreRequest,
+    RestoredRequest, RestoringRequest, TakeInRequest, backup_client::BackupClient, restoring_response::Stage,
 };
-use dynamo_sim::host;
+use dynamo_proto::v1::GetRequest;
+use dynamo_sim::{
+    host,
+    world::restores::{BUCKET, backup_record},
+};
 use tonic::{Code, Status, transport::Channel};
 
 use super::harness::{Cluster, ClusterOptions, channel, run};
@@ -15,7 +19,11 @@ use super::harness::{Cluster, ClusterOptions, channel, run};
 const WRITE_MS: u64 = 40;
 
 fn node() -> BackupClient<Channel> {
-    BackupClient::new(channel(0, 7702))
+    member(0)
+}
+
+fn member(index: usize) -> BackupClient<Channel> {
+    BackupClient::new(channel(index, 7702))
 }
 
 async fn prepare(cluster: &Cluster) {
@@ -135,6 +143,27 @@ fn restore_that_is_cancelled_after_an_interrupted_finish_is_not_reported_as_comp
     });
 }
 
+struct Transport;
+
+impl Members for Transport {
+    type Credentials = fn(tonic::Request<()>) -> Result<tonic::Request<()>, Status>;
+
+    async fn call<T, F>(
+        &self,
+        holder: &Holder,
+        send: impl FnOnce(MemberClient<Self>) -> F,
+    ) -> Result<T, CallError>
+    where
+        F: Future<Output = Result<tonic::Response<T>, Status>>,
+    {
+        let index = holder.member_id.strip_prefix("node-").unwrap().parse().unwrap();
+        let response = send(BackupClient::with_interceptor(channel(index, 7702), Ok)).await;
+        response
+            .map(tonic::Response::into_inner)
+            .map_err(|status| CallError::from_status(&status))
+    }
+}
+
 /// A transport to node 0 that loses its first call.
 #[derive(Default)]
 struct LossyTransport {
@@ -172,5 +201,110 @@ fn lost_status_call_does_not_cancel_the_restore_that_is_resumed() {
         };
         restorer.begin(1, "backup", true).await.unwrap();
         assert_eq!(current_restore().await, (1, Stage::Filling));
+    });
+}
+
+/// The key that the backups of these tests contain. Its value is the number of the backup.
+const KEY: u8 = b'k';
+
+async fn layout(cluster: &Cluster) -> HoldersResponse {
+    cluster.wait_settled().await;
+    node().holders(HoldersRequest {}).await.unwrap().into_inner()
+}
+
+/// Begins the restore of backup 1 on all members, and sends its record.
+async fn load_first_backup(layout: &HoldersResponse) -> Restorer<'_, Transport> {
+    let restorer = Restorer {
+        members: &Transport,
+        layout,
+        retry_timeout: Duration::from_secs(10),
+        notify: &|_| (),
+    };
+    restorer.begin(1, "first", false).await.unwrap();
+    restorer
+        .send_records(1, vec![backup_record(1, KEY).unwrap()])
+        .await
+        .unwrap();
+    restorer
+}
+
+async fn read_values(cluster: &Cluster, index: usize) -> Vec<Vec<u8>> {
+    let request = GetRequest {
+        bucket: BUCKET.to_owned(),
+        key: vec![KEY].into(),
+        ..GetRequest::default()
+    };
+    let versions = cluster
+        .kv(index)
+        .get(request)
+        .await
+        .unwrap()
+        .into_inner()
+        .versions;
+    versions.into_iter().map(|version| version.value.into()).collect()
+}
+
+/// Moves each member from `Filling` to its stage of restore 1.
+async fn advance_to(stages: [Stage; 3]) {
+    for (index, stage) in stages.into_iter().enumerate() {
+        let mut request = RestoredRequest {
+            restore_id: 1,
+            ..RestoredRequest::default()
+        };
+        if stage != Stage::Filling {
+            member(index).restored(request).await.unwrap();
+        }
+        if stage == Stage::Over {
+            request.everywhere = true;
+            member(index).restored(request).await.unwrap();
+        } else if stage == Stage::CalledOff {
+            member(index).call_off(CallOffRequest::default()).await.unwrap();
+        }
+    }
+}
+
+#[test]
+fn restore_that_a_member_has_completed_is_neither_cancelled_nor_replaced() {
+    use Stage::{CalledOff, Filled, Filling, Over, Unspecified};
+    for (before, message, after) in [
+        ([Over, Filled, Filling], "no data was removed", [Over; 3]),
+        ([Over; 3], "no data was removed", [Over; 3]),
+        (
+            [Over, CalledOff, Filled],
+            "may be missing",
+            [Over, Unspecified, Over],
+        ),
+    ] {
+        for replaces in [false, true] {
+            run(ClusterOptions::new(3), 7, move |cluster| async move {
+                let layout = layout(&cluster).await;
+                let restorer = load_first_backup(&layout).await;
+                advance_to(before).await;
+                let error = if replaces {
+                    restorer.begin(2, "second", true).await.unwrap_err()
+                } else {
+                    restorer.cancel().await.unwrap_err()
+                };
+                assert!(error.to_string().contains(message), "{before:?}: {error}");
+                for (index, expected) in after.into_iter().enumerate() {
+                    let state = member(index).restoring(RestoringRequest {}).await.unwrap();
+                    assert_eq!(state.into_inner().stage(), expected, "{before:?}");
+                    assert_eq!(read_values(&cluster, index).await, [[1]]);
+                }
+            });
+        }
+    }
+}
+
+#[test]
+fn repeated_restore_finishes_on_the_only_member_that_is_still_filling() {
+    run(ClusterOptions::new(3), 9, |cluster| async move {
+        let layout = layout(&cluster).await;
+        let restorer = load_first_backup(&layout).await;
+        advance_to([Stage::Filling, Stage::Over, Stage::Over]).await;
+        let start = restorer.begin(1, "first", false).await.unwrap();
+        assert_eq!(start, RestoreStart::Finishing);
+        restorer.finish(1, start).await.unwrap();
+        assert_eq!(current_restore().await, (1, Stage::Over));
     });
 }
