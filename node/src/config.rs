@@ -110,6 +110,10 @@ pub struct Flags {
     /// Prints the effective configuration as YAML and exits.
     #[arg(long)]
     pub print_config: bool,
+    /// Serves the fault injection API on the admin port. Only for tests; release builds do not have it.
+    #[cfg(feature = "fault-hooks")]
+    #[arg(long, env = "DYNAMO_ENABLE_FAULTS", hide = true)]
+    pub enable_faults: bool,
 }
 
 const EXAMPLES: &str = "\
@@ -198,6 +202,9 @@ pub struct Config {
     /// Multi-region replication. Not part of the configuration file, for the same reason.
     #[serde(skip)]
     pub regions: RegionsConfig,
+    /// Whether tests can inject faults. Has no effect without the `fault-hooks` feature.
+    #[serde(skip)]
+    pub enable_faults: bool,
 }
 
 /// Addresses to listen on. Port 0 selects a free port, and `[::]` means all IPv4 and IPv6 addresses.
@@ -339,6 +346,7 @@ impl Default for Config {
             drain_s: 0,
             leave_s: 8,
             security_dir: None,
+            enable_faults: cfg!(feature = "faults"),
             regions: RegionsConfig::default(),
         }
     }
@@ -492,6 +500,10 @@ impl Config {
         set(&mut self.drain_s, flags.drain_s.as_ref());
         set(&mut self.leave_s, flags.leave_s.as_ref());
         self.security_dir.clone_from(&flags.security_dir);
+        #[cfg(feature = "fault-hooks")]
+        {
+            self.enable_faults |= flags.enable_faults;
+        }
         self.regions.listen = flags.region_listen;
         self.limits.threads = flags.threads.or(self.limits.threads);
         set(

@@ -10,8 +10,8 @@ use dynamo_node::{Config, ExitReason, Flags, TaskFailure, init_logging, init_tra
 use tokio::runtime::{Builder, Runtime};
 
 /// glibc's allocator takes its slow path for allocations above one kilobyte, which includes every record.
-/// jemalloc takes minutes to compile, so only performance builds (profile `dist`) use it.
-#[cfg(all(feature = "jemalloc", target_os = "linux"))]
+/// jemalloc takes minutes to compile, so development builds do not use it.
+#[cfg(all(target_os = "linux", any(feature = "jemalloc", not(dynamo_checkout))))]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

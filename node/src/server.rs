@@ -558,16 +558,17 @@ impl RunningNode {
     }
 }
 
-#[cfg(feature = "faults")]
-#[expect(clippy::unnecessary_wraps, reason = "the same shape as without the feature")]
+#[cfg(feature = "fault-hooks")]
 fn fault_service(
     api: &Arc<Api>,
 ) -> Option<dynamo_proto::fault::fault_server::FaultServer<crate::api::faults::FaultService>> {
     let service = crate::api::faults::FaultService::new(Arc::clone(api));
-    Some(dynamo_proto::fault::fault_server::FaultServer::new(service))
+    api.faults
+        .is_enabled()
+        .then(|| dynamo_proto::fault::fault_server::FaultServer::new(service))
 }
 
-#[cfg(not(feature = "faults"))]
+#[cfg(not(feature = "fault-hooks"))]
 fn fault_service(_api: &Arc<Api>) -> Option<AdminServer<AdminService>> {
     None
 }

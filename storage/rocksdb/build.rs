@@ -1,5 +1,6 @@
-//! Locates the official prebuilt RocksDB library, or lets `librocksdb-sys` compile RocksDB if
-//! `ROCKSDB_COMPILE=1`.
+//! Locates the official prebuilt RocksDB library, or completes the one that `librocksdb-sys` compiles.
+//! RocksDB is compiled if `ROCKSDB_COMPILE=1`, and in builds outside a checkout, such as
+//! `cargo install --git`.
 //!
 //! `.cargo/config.toml` sets `ROCKSDB_LIB_DIR`, so that `librocksdb-sys` compiles nothing and links the
 //! library in the search path (`try_to_find_and_link_lib` in its `build.rs`). This script adds the real
@@ -17,7 +18,13 @@ use std::{
 const NO_RELEASE: i32 = 3;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    for variable in ["ROCKSDB_COMPILE", "DYNAMO_CACHE", "XDG_CACHE_HOME", "HOME"] {
+    for variable in [
+        "ROCKSDB_COMPILE",
+        "ROCKSDB_LIB_DIR",
+        "DYNAMO_CACHE",
+        "XDG_CACHE_HOME",
+        "HOME",
+    ] {
         println!("cargo:rerun-if-env-changed={variable}");
     }
     println!("cargo:rerun-if-changed=fetch");
@@ -25,10 +32,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     // The directory name of `librocksdb-sys` ends with `+VERSION`.
     let headers = env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?;
     let version = headers.rsplit('+').next().unwrap_or_default();
-    // Parse the variable the same way as `librocksdb-sys`.
-    let is_compiled =
-        env::var("ROCKSDB_COMPILE").is_ok_and(|value| value == "1" || value.eq_ignore_ascii_case("true"));
+    // The same decision as in `librocksdb-sys`.
+    let is_compiled = env::var_os("ROCKSDB_LIB_DIR").is_none()
+        || env::var("ROCKSDB_COMPILE").is_ok_and(|value| value == "1" || value.eq_ignore_ascii_case("true"));
     let build = if is_compiled {
+        link_hardware_crc32c(&Path::new(&headers).join("rocksdb"))?;
         format!("compiled for {}", target_cpu()?)
     } else {
         link_prebuilt(version)?;
@@ -38,36 +46,58 @@ fn main() -> Result<(), Box<dyn Error>> {
     // `cfg!` would describe the host of this script, not the target.
     let os = env::var("CARGO_CFG_TARGET_OS")?;
     match (os.as_str(), env::var("CARGO_CFG_TARGET_ENV")?.as_str()) {
-        ("linux", "gnu") => link_overrides("without_disk", &[]),
-        ("macos", _) => require_full_fsync(),
+        ("linux", "gnu") => {
+            link_overrides("without_disk", &[])?;
+            link_overrides("malloc_conf", &[])
+        }
+        ("linux", _) => link_overrides("malloc_conf", &[]),
+        ("macos", _) => link_overrides("full_fsync", &[]),
         _ => Ok(()),
     }
 }
 
-/// Fails unless RocksDB is compiled to sync with `F_FULLFSYNC`. With plain `fsync`, macOS can lose
-/// acknowledged writes in a power failure. `.cargo/config.toml` sets the flag, but Cargo reads that file only
-/// when it runs inside the checkout.
-fn require_full_fsync() -> Result<(), Box<dyn Error>> {
-    const FLAG: &str = "-DHAVE_FULLFSYNC";
-    let variable = format!("CXXFLAGS_{}", env::var("TARGET")?);
-    println!("cargo:rerun-if-env-changed={variable}");
-    if env::var(&variable).is_ok_and(|flags| flags.contains(FLAG)) {
-        return Ok(());
-    }
-    Err(format!("RocksDB needs {FLAG} in {variable} for durable writes; run cargo in the checkout").into())
+/// Compiles RocksDB's CRC32C with the CPU's instruction, which `librocksdb-sys` enables only for some Rust
+/// target features. The linker then has no use for the portable version in that crate's archive.
+///
+/// On x86-64, the instruction is part of x86-64-v2, the documented minimum. On arm64, RocksDB checks the CPU
+/// at run time (`Choose_Extend` in util/crc32c.cc).
+fn link_hardware_crc32c(sources: &Path) -> Result<(), Box<dyn Error>> {
+    let features = env::var("CARGO_CFG_TARGET_FEATURE").unwrap_or_default();
+    let has = |feature| features.split(',').any(|enabled| enabled == feature);
+    let mut build = cc::Build::new();
+    match env::var("CARGO_CFG_TARGET_ARCH")?.as_str() {
+        "x86_64" if !has("sse4.2") => build.flag("-msse4.2"),
+        "aarch64" if env::var("CARGO_CFG_TARGET_OS")? == "linux" && !(has("crc") && has("aes")) => build
+            .flag("-march=armv8-a+crc+crypto")
+            .define("ROCKSDB_AUXV_GETAUXVAL_PRESENT", None)
+            .file(sources.join("util/crc32c_arm64.cc")),
+        _ => return Ok(()),
+    };
+    build
+        .cpp(true)
+        .std("c++20")
+        .flags(["-include", "cstdint"])
+        .warnings(false)
+        .includes([sources, &sources.join("include")])
+        .define("NDEBUG", None)
+        .define("ROCKSDB_PLATFORM_POSIX", None)
+        .file(sources.join("util/crc32c.cc"));
+    link_whole_archive(&mut build, "hardware_crc32c")
 }
 
-/// Compiles and links a C file whose functions override functions that RocksDB calls.
+/// Compiles and links a C file whose symbols override those of a library.
 fn link_overrides(name: &str, flags: &[&str]) -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed={name}.c");
-    cc::Build::new()
-        .file(format!("{name}.c"))
-        .flags(flags)
+    link_whole_archive(cc::Build::new().file(format!("{name}.c")).flags(flags), name)
+}
+
+/// Compiles an archive and links all of it, although no Rust code references its symbols.
+fn link_whole_archive(build: &mut cc::Build, name: &str) -> Result<(), Box<dyn Error>> {
+    build
         .opt_level(3)
         .cargo_metadata(false)
-        .compile(&format!("dynamo_{name}"));
+        .try_compile(&format!("dynamo_{name}"))?;
     println!("cargo:rustc-link-search=native={}", env::var("OUT_DIR")?);
-    // Link the whole archive, because no Rust code references the overriding functions.
     println!("cargo:rustc-link-lib=static:+whole-archive=dynamo_{name}");
     Ok(())
 }

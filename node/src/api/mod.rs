@@ -2,7 +2,7 @@
 //! protocol logic.
 
 pub(crate) mod admin;
-#[cfg(feature = "faults")]
+#[cfg(feature = "fault-hooks")]
 pub(crate) mod faults;
 pub(crate) mod grpc;
 pub(crate) mod health;

@@ -17,11 +17,25 @@ use super::{store::FaultyStore, unsynced::WalTracker};
 /// The injected faults of one node. Clones share their state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Faults {
+    is_enabled: bool,
     settings: Arc<RwLock<SetRequest>>,
     logs: Arc<WalTracker>,
 }
 
 impl Faults {
+    /// Returns hooks without faults. Unless `is_enabled`, they take no lock and leave the store unwrapped.
+    pub(crate) fn new(is_enabled: bool) -> Self {
+        Self {
+            is_enabled,
+            ..Self::default()
+        }
+    }
+
+    /// Returns true if the node may serve the fault service.
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.is_enabled
+    }
+
     /// Replaces the current fault settings.
     pub(crate) fn set(&self, settings: SetRequest) -> io::Result<()> {
         if settings.lose_unsynced {
@@ -58,7 +72,8 @@ impl Faults {
     /// dropped.
     pub(crate) async fn before_request(&self, to: &MemberId) {
         for fault in self.faults_for(to.as_str()) {
-            tokio::time::sleep(Duration::from_millis(fault.delay_ms.into())).await;
+            // Boxed, so that the timer does not enlarge the future of every request.
+            Box::pin(tokio::time::sleep(Duration::from_millis(fault.delay_ms.into()))).await;
             hang_if(fault.drop_requests).await;
         }
     }
@@ -85,11 +100,17 @@ impl Faults {
 
     /// Wraps `store`, whose files are in `path`, so that it fails according to the fault settings.
     pub(crate) fn wrap(&self, store: Arc<dyn Store>, path: PathBuf) -> Arc<dyn Store> {
+        if !self.is_enabled {
+            return store;
+        }
         self.logs.add(path.clone());
         Arc::new(FaultyStore::new(store, path, self.clone()))
     }
 
     fn faults_for(&self, peer: &str) -> Vec<PeerFault> {
+        if !self.is_enabled {
+            return Vec::new();
+        }
         let mut faults = self.settings().peers;
         faults.retain(|fault| fault.member_id.is_empty() || fault.member_id == peer);
         faults

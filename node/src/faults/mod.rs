@@ -1,25 +1,25 @@
 //! Fault injection for tests: dropped and delayed messages, a failing or full disk, and clock skew.
 //!
-//! Requires the `faults` feature. Without the feature, the hooks are no-ops and the fault service does not
-//! exist.
+//! Requires the `fault-hooks` feature and [`Config::enable_faults`](crate::Config::enable_faults). Otherwise
+//! the hooks are no-ops and the fault service does not exist.
 
-#[cfg(feature = "faults")]
+#[cfg(feature = "fault-hooks")]
 mod active;
 
-#[cfg(feature = "faults")]
+#[cfg(feature = "fault-hooks")]
 mod store;
 
-#[cfg(feature = "faults")]
+#[cfg(feature = "fault-hooks")]
 mod unsynced;
 
-#[cfg(feature = "faults")]
+#[cfg(feature = "fault-hooks")]
 pub(crate) use active::Faults;
 
-#[cfg(not(feature = "faults"))]
+#[cfg(not(feature = "fault-hooks"))]
 pub(crate) use inactive::Faults;
 
-/// No-op hooks for builds without the `faults` feature.
-#[cfg(not(feature = "faults"))]
+/// No-op hooks for builds without the `fault-hooks` feature.
+#[cfg(not(feature = "fault-hooks"))]
 mod inactive {
     use std::{path::PathBuf, sync::Arc};
 
@@ -37,6 +37,10 @@ mod inactive {
         reason = "the same shape as with the feature"
     )]
     impl Faults {
+        pub(crate) fn new(_is_enabled: bool) -> Self {
+            Self
+        }
+
         /// Called before a request is sent to a peer.
         pub(crate) async fn before_request(&self, _to: &MemberId) {}
 

@@ -83,14 +83,7 @@ pub(super) fn open_storage(
         EpochAllocator::new(Incarnation::first(digest_u64(peer_address.as_bytes())), 1)
     });
     let epochs = SharedEpochAllocator::new(epochs);
-    #[cfg_attr(
-        not(feature = "faults"),
-        expect(
-            clippy::default_constructed_unit_structs,
-            reason = "no unit struct with the feature"
-        )
-    )]
-    let faults = Faults::default();
+    let faults = Faults::new(config.enable_faults);
     let store = faults.wrap(data, config.data_dir.join("data"));
     let hints = faults.wrap(hints, config.data_dir.join("hints"));
     let trees = PartitionTrees::new();

@@ -120,6 +120,8 @@ impl NodeRunner for ClusterSpec {
             security_dir: self.security.as_ref().map(|dir| dir.join("nodes")),
             shutdown_grace_s: 5,
             leave_s: 0,
+            // Several test executables share this file.
+            enable_faults: env!("CARGO_CRATE_NAME") == "faults",
             ..Config::default()
         };
         // Long enough for a busy machine.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use dynamo_history::assert_read;
-use dynamo_proto::{admin, v1};
+use dynamo_proto::{admin, fault, v1};
 use tonic::Code;
 use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
@@ -320,6 +320,16 @@ async fn reflection_lists_only_the_services_of_each_port() {
         assert_eq!(own.collect::<Vec<_>>(), [service]);
         assert!(listed.contains(&"grpc.health.v1.Health".to_owned()), "{listed:?}");
     }
+}
+
+/// Development builds contain the fault hooks, and `make run` and `make kube-up` run such builds.
+#[tokio::test(flavor = "multi_thread")]
+async fn fault_service_is_absent_unless_enabled() {
+    let cluster = Cluster::start(ClusterSpec::new(1, 1).with_factor(1)).await;
+    let address = format!("http://{}", cluster.node(0).admin);
+    let mut faults = fault::fault_client::FaultClient::connect(address).await.unwrap();
+    let status = faults.set(fault::SetRequest::default()).await.unwrap_err();
+    assert_eq!(status.code(), Code::Unimplemented);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-//! Fault injection tests (feature `faults`) with real nodes in one process: cut and slow links, full disks
+//! Fault injection tests with real nodes in one process: cut and slow links, full disks
 //! and failing reads. The module `namespaces` runs node processes instead, and needs root.
 #![allow(missing_docs, clippy::unwrap_used, clippy::panic, reason = "tests")]
 

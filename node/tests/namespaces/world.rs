@@ -127,6 +127,7 @@ impl World {
         let ring = ProcessCluster::start_with(spec.nodes as u32, spec.zones, |settings| {
             settings.layout.partitions = Some(PARTITIONS);
             settings.locations = network.hosts();
+            settings.options.push("--enable-faults".to_owned());
             // Port reservations do not reach beyond this namespace, so `LocalRing` must choose its lock file.
             settings.port_base = None;
             set_node_config(settings, &serde_yaml::to_string(&config).unwrap());

@@ -1,5 +1,5 @@
 //! Re-exports the `rocksdb` crate, linked against the official prebuilt RocksDB library, or against one
-//! compiled for the target CPU (`ROCKSDB_COMPILE=1`). `build.rs` locates the library.
+//! compiled from source. `build.rs` selects the library.
 
 pub use rocksdb::*;
 
