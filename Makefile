@@ -14,7 +14,7 @@ FLAGS = $(if $(NODES),--nodes $(NODES)) $(if $(ZONES),--zones $(ZONES)) $(if $(N
 	$(if $(REGIONS),--regions $(REGIONS))
 
 .DEFAULT_GOAL := help
-.PHONY: help build run tour bench bench-lite profile check test test-unit test-clients test-processes test-api test-e2e test-monitoring test-mutants test-outside soak sim lint advisories docs crates images release release-build release-publish compat cross-check test-release kube-up kube-down crds reference protos clean
+.PHONY: help build run tour bench bench-lite profile check test test-all test-unit test-clients test-processes test-api test-e2e test-monitoring test-mutants test-ui test-outside soak sim lint lint-clients advisories docs crates images release release-build release-publish compat cross-check test-release kube-up kube-down crds reference protos clean
 # Run one recipe at a time, because each already uses all cores.
 .NOTPARALLEL:
 
@@ -28,7 +28,7 @@ help: ## print this list
 	@echo 'Only for run: DATA=<directory>. By default, data is stored in'
 	@echo '~/.local/share/dynamo-kubernetes/local, where each combination of NODES, ZONES and REGIONS has its own directory.'
 
-build: ## install build dependencies and build all binaries
+build: ## install build dependencies and build all binaries except the benchmarks
 	@scripts/build
 
 run: ## start 6 local nodes in 3 zones, with a prompt; Ctrl-C stops them and keeps their data
@@ -49,11 +49,14 @@ profile: ## record a perf flame graph of a node under load; PUTS=100 (%) TASKS=6
 check: ## check formatting, and run the unit and deterministic tests of crates changed since BASE=
 	@scripts/check $(BASE)
 
-test: ## run the CI suite, from lint to end-to-end tests; takes about 45 minutes, and over 75 with empty caches
+test: ## test every part of the product; needs only what `make run` needs
+	@scripts/test quick
+
+test-all: ## run the whole suite, from lint to a kind cluster; needs root and other languages (docs/testing.md)
 	@scripts/test
 
-test-unit: ## run unit tests, property tests and multi-process tests on loopback
-	@scripts/test logic unit
+test-unit: ## run unit tests, property tests, simulations and multi-process tests on loopback
+	@scripts/test quick logic unit
 
 test-clients: ## test the Python, Go, TypeScript and Java clients against real nodes
 	@scripts/test clients
@@ -74,9 +77,12 @@ test-monitoring: ## test the chart's alerts with recorded outages; builds Promet
 	@scripts/monitoring
 
 test-mutants: ## run the mutation tests: check that the tests detect each injected bug
-	@scripts/mutants
+	@scripts/test mutants
 
-test-outside: ## test building dynamoctl and client applications without a checkout
+test-ui: ## test the node's web page in Chromium
+	@scripts/test ui
+
+test-outside: ## test installing the binaries and building client applications without a checkout
 	@scripts/test outside
 
 soak: ## run soak tests with history checks: MINUTES=30 of faults, CHANGES=40 resizes; SEED=n replays
@@ -85,11 +91,14 @@ soak: ## run soak tests with history checks: MINUTES=30 of faults, CHANGES=40 re
 sim: ## run the simulator on new seeds for MINUTES=10; prints any failing seed and its run
 	@scripts/setup && cargo run --profile simulation --bin dynamo-sim -- --minutes $(or $(MINUTES),10)
 
-lint: ## check formatting, clippy, the manual, the workflows, and the licences and sources of crates
+lint: ## check formatting, clippy, the scripts, the manual, the workflows, and the licences of crates
 	@scripts/test lint
 
+lint-clients: ## run the linters and type checkers of the Go, Python, TypeScript and Java code
+	@scripts/test lint-clients
+
 advisories: ## check the Rust dependencies against the RustSec advisory database; needs access to GitHub
-	@scripts/setup lint
+	@scripts/setup advisories
 	@"$(CACHE)/tools/bin/cargo-deny" --workspace check advisories
 
 docs: ## build the manual as a searchable site in the cache, and check its links
@@ -129,11 +138,11 @@ crds: ## regenerate crds/ and the chart's copy from the Rust types
 
 reference: ## regenerate docs/reference from the source
 	@scripts/setup
-	cargo build --workspace --bins --test compatible
-	UPDATE_GENERATED=1 cargo test --workspace --test repository reference::
+	cargo build --bins --test compatible
+	UPDATE_GENERATED=1 cargo test --test repository reference::
 
 protos: ## regenerate proto/src/generated from the .proto files
-	UPDATE_GENERATED=1 cargo test --workspace --test generated
+	UPDATE_GENERATED=1 cargo test --test generated
 
 clean: ## remove cached binaries and images; keep tools, clusters and the data of `make run`
 	@scripts/clean

@@ -44,7 +44,7 @@ run_step() {
         status=0
         eval "$command" </dev/null >"$WORK/output" 2>&1 || status=$?
         ((status == 0)) && has_lines "$2" && break
-        [[ $command == *'# repeat until'* ]] && ((SECONDS < deadline)) ||
+        [[ $command == *'# repeat until'* && $SECONDS -lt $deadline ]] ||
             die "'$1' exited with $status and printed:"$'\n'"$(<"$WORK/output")"$'\n'"but the page shows:"$'\n'"$2"
         sleep 0.5
     done

@@ -34,9 +34,6 @@ TOOLS=$CACHE/tools/bin
 # The environment of test builds. Test executables contain the paths of the binaries that they run, so these
 # builds use the same target directory as a plain `cargo test`.
 TEST_BUILD_ENV=(env -u CARGO_TARGET_DIR)
-# Cargo arguments for builds with fault injection. They use their own target directory, because tests with
-# and without the feature run concurrently.
-WITH_FAULTS=(--features dynamo-node/faults --target-dir "$CARGO_TARGET_DIR/faults")
 
 log() { printf '%s: %s\n' "${0##*/}" "$*" >&2; }
 die() {

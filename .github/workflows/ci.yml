@@ -20,7 +20,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        tier: [lint, logic, unit, clients, processes, api, e2e]
+        tier: [quick, lint, lint-clients, seeds, logic, unit, clients, processes, api, e2e, bench]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     # Debian 12 is the tested platform, and the oldest that release binaries support. Network namespaces and
@@ -59,4 +59,4 @@ jobs:
       - uses: ./.github/actions/setup
         with:
           cache: compat
-      - run: make compat cross-check
+      - run: scripts/setup clients && make compat cross-check

@@ -13,7 +13,14 @@ concurrency:
   group: nightly
 
 jobs:
-  soak:
+  test:
+    name: make ${{ matrix.target }}
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [sim, test-mutants, test-ui, test-monitoring, test-outside, test-release, soak]
+        include:
+          - {target: sim, variables: MINUTES=60}
     runs-on: ubuntu-24.04
     # The maximum for a GitHub-hosted runner.
     timeout-minutes: 360
@@ -32,8 +39,8 @@ jobs:
           fetch-depth: 0
       - uses: ./.github/actions/setup
         with:
-          cache: soak
-      - run: DOCKER_HOST=unix:///run/dynamo-kind/docker.sock make soak
+          cache: ${{ matrix.target }}
+      - run: DOCKER_HOST=unix:///run/dynamo-kind/docker.sock make ${{ matrix.target }} ${{ matrix.variables }}
 
   advisories:
     runs-on: ubuntu-24.04

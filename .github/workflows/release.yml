@@ -66,6 +66,7 @@ jobs:
       - uses: actions/download-artifact@v5
         with:
           path: /cache/release/build
+      - run: scripts/setup release
       - name: Log in to the registry
         env:
           TOKEN: ${{ github.token }}

@@ -6,8 +6,8 @@ use anyhow::Context as _;
 
 use crate::cluster::Cluster;
 
-/// The base image of all the project's images.
-const BASE_IMAGE: &str = "dynamo-base:debian13";
+/// The base image with this machine's libraries, which `scripts/images --quick` builds.
+const BASE_IMAGE: &str = "dynamo-base:dev";
 
 /// Builds an image from (local path, path in the image) pairs, and loads it onto every Kubernetes node. The
 /// first file is the entrypoint.

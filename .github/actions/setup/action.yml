@@ -41,6 +41,3 @@ runs:
           ${{ inputs.cache }}-${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.cargo/*',
           'rust-toolchain.toml', 'scripts/tools.txt', 'e2e/kind/tools/go.sum') }}
         restore-keys: ${{ inputs.cache }}-${{ runner.arch }}-
-    - name: Install the remaining requirements
-      shell: bash
-      run: scripts/setup test

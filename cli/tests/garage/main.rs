@@ -1,7 +1,7 @@
 //! Verifies the guarantees in `docs/backup.md` against Garage, with large data sets and faults. Each test
 //! prints its measurements.
 //!
-//! `cargo test --workspace --test garage -- --test-threads 1 --nocapture`
+//! `cargo test --test garage -- --test-threads 1 --nocapture`
 #![allow(missing_docs, clippy::unwrap_used, clippy::panic, reason = "tests")]
 
 use std::io::Write as _;

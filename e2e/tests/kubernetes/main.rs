@@ -1,10 +1,10 @@
 //! End-to-end tests on a real Kubernetes cluster: install, serve requests, lose pods and a zone, uninstall.
 //!
 //! Scenarios share one installed cluster and run in the order of [`STAGES`]. Fault tests use a second
-//! `DynamoCluster` with six members, the lab. Its image has fault hooks, which the release image lacks.
+//! `DynamoCluster` with six members, the lab. Its image enables the fault hooks.
 //!
 //! Arguments select scenarios by substring, along with their prerequisites. Without arguments, the scenarios
-//! for `make test` run; `DYNAMO_TEST_FULL=1` adds the rest. The tests need a Kubernetes cluster that has the
+//! for `make test-e2e` run; `DYNAMO_TEST_FULL=1` adds the rest. The tests need a Kubernetes cluster that has the
 //! images: create one with `e2e/kind/up`, or set `KUBECONFIG`.
 
 mod cancelled_restore;
@@ -139,7 +139,7 @@ const STAGES: &[&[Sequence]] = &[
                 lab_lifecycle::lab_cluster_starts_with_six_members_and_fault_hooks,
                 Needed
             ),
-            scenario!(hooks::the_release_image_has_no_fault_hooks),
+            scenario!(hooks::only_the_fault_image_serves_the_fault_api),
         ],
     ],
     &[&[

@@ -5,4 +5,5 @@
 mod floods;
 mod kills;
 mod overload;
+mod quick_start;
 mod rings;

@@ -1,17 +1,17 @@
-//! Tests for users without a checkout: installing `dynamoctl` from a git repository or from packaged crates,
-//! and building an application on `dynamo-client`. Each test starts in an empty directory, without a C++
-//! compiler, cmake or `protoc`, and runs the result against a real ring.
+//! Tests for users without a checkout: installing the binaries from a git repository, from packaged crates or
+//! from the archive, and building an application on `dynamo-client`. Each test starts in an empty directory,
+//! without cmake, Maven or `protoc`, and runs the result against a real ring. Only the node needs a C++ compiler.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test")]
 
 use std::{
     env, fs,
-    os::unix::fs::symlink,
+    os::unix::fs::{PermissionsExt as _, symlink},
     path::{Path, PathBuf},
     process::Command,
 };
 
-use dynamo_test_cluster::{ProcessCluster, client, lock_exclusive, temp_dir};
+use dynamo_test_cluster::{ProcessCluster, client, lock_exclusive, reserve_ring_ports, temp_dir};
 use tempfile::TempDir;
 
 /// The only tools that users need: Rust, plus the C compiler and binutils for linking.
@@ -152,6 +152,36 @@ impl UserEnvironment {
         assert_eq!(dynamoctl(&["get", "cart", "--raw"]), "potato");
         ring.stop("all").await.unwrap();
     }
+
+    /// Starts a local cluster from the binaries in `bin` twice, and checks that it keeps a value. Returns the
+    /// cluster's data directory.
+    fn use_local_cluster(&self, bin: &Path) -> PathBuf {
+        let data = self.work_dir.path().join("data");
+        let port = reserve_ring_ports(1, 6).to_string();
+        let dynamoctl = |args: &[&str]| {
+            let mut command = self.command(bin.join("dynamo-local"), &["--port-base", &port, "--data"]);
+            output(command.arg(&data).args(["--", "dynamoctl"]).args(args))
+        };
+        dynamoctl(&["put", "cart", "potato"]);
+        assert!(dynamoctl(&["get", "cart", "--raw"]).contains("potato"));
+        data
+    }
+}
+
+/// Returns the contents of the files named `name` below `dir`.
+fn read_all(dir: &Path, name: &str) -> String {
+    let read = |path: PathBuf| match path {
+        _ if path.is_dir() => read_all(&path, name),
+        _ if path.ends_with(name) => fs::read_to_string(path).unwrap(),
+        _ => String::new(),
+    };
+    let entries = fs::read_dir(dir).unwrap();
+    entries.map(|entry| read(entry.unwrap().path())).collect()
+}
+
+/// Returns the shared libraries that the dynamic linker loads for a binary, with their paths.
+fn loaded_libraries(user: &UserEnvironment, binary: &Path) -> String {
+    output(user.command(binary, &[]).env("LD_TRACE_LOADED_OBJECTS", "1"))
 }
 
 /// Runs the command, asserts that it succeeds, and returns its standard output.
@@ -191,6 +221,67 @@ async fn dynamoctl_installs_from_a_git_repository() {
         ],
     ));
     user.use_dynamoctl("there").await;
+}
+
+/// Runs the command of the installation guide. The first run compiles RocksDB, which takes half an hour of CPU
+/// time.
+#[tokio::test(flavor = "multi_thread")]
+async fn cargo_installs_a_local_cluster_with_a_production_node() {
+    let _exclusive = lock_exclusive().await;
+    let user = UserEnvironment::new();
+    let guide = fs::read_to_string(root().join("docs/install.md")).unwrap();
+    let line = guide.lines().find(|line| line.starts_with("cargo install "));
+    let url = format!("file://{}", user.repository().display());
+    let words = line.unwrap().split(' ').skip(1);
+    let args: Vec<&str> = words
+        .map(|word| if word == "URL" { &url } else { word })
+        .collect();
+    // The builds of RocksDB and jemalloc need the system's tools, but must not need Maven.
+    let maven = user.tools.path().join("mvn");
+    fs::write(&maven, "#!/bin/sh\nexit 1\n").unwrap();
+    fs::set_permissions(maven, fs::Permissions::from_mode(0o755)).unwrap();
+    output(
+        user.command("cargo", &args)
+            .env("CARGO_INSTALL_ROOT", user.work_dir.path())
+            .env("DYNAMO_CACHE", user.work_dir.path().join("cache"))
+            .env("PATH", format!("{}:/usr/bin:/bin", user.tools.path().display())),
+    );
+
+    let bin = user.work_dir.path().join("bin");
+    let data = user.use_local_cluster(&bin);
+    let rocksdb_logs = read_all(&data, "LOG");
+    assert!(
+        rocksdb_logs.contains("Fast CRC32 supported: Supported"),
+        "{rocksdb_logs}"
+    );
+    let node = bin.join("dynamo-node");
+    assert!(!loaded_libraries(&user, &node).contains("rocksdb"));
+    // With this option, jemalloc prints its settings.
+    let mut version = user.command(&node, &["--version"]);
+    let settings = version.env("MALLOC_CONF", "confirm_conf:true").output().unwrap();
+    let settings = String::from_utf8_lossy(&settings.stderr);
+    assert!(settings.contains("tcache_max:131072"), "{settings}");
+    let mut with_faults = user.command(&node, &["--enable-faults", "--print-config"]);
+    assert_eq!(with_faults.output().unwrap().status.code(), Some(2));
+}
+
+/// Packs the development build. The `release` tier tests the archive of an optimized release.
+#[tokio::test(flavor = "multi_thread")]
+async fn unpacked_archive_runs_a_local_cluster() {
+    let _exclusive = lock_exclusive().await;
+    let user = UserEnvironment::new();
+    let dir = user.work_dir.path();
+    let archive = dir.join("dynamo.tar.gz");
+    let mut pack = Command::new(root().join("scripts/archive"));
+    output(pack.arg(&archive).env("QUICK", "1"));
+    output(Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(dir));
+
+    let bin = dir.join("dynamo/bin");
+    user.use_local_cluster(&bin);
+    for library in loaded_libraries(&user, &bin.join("dynamo-node")).lines() {
+        let is_packed = library.contains(dir.to_str().unwrap());
+        assert!(is_packed || !library.contains("rocksdb"), "{library}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -254,7 +345,7 @@ async fn readme_example_runs_with_client_as_git_dependency() {
     let mut lines: Vec<&str> = printed.lines().collect();
     lines.sort_unstable();
     assert_eq!(lines, ["onion", "potato"]);
-    let binary = client(&ring).await.get("cart:alice").await.unwrap();
-    assert_eq!(binary.single().unwrap(), "potato, onion");
+    let cart = client(&ring).await.get("cart:alice").await.unwrap();
+    assert_eq!(cart.single().unwrap(), "potato, onion");
     ring.stop("all").await.unwrap();
 }

@@ -79,7 +79,7 @@ impl Chromium {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .unwrap_or_else(|error| panic!("cannot start Node.js ({error}); run `scripts/setup test`"));
+            .unwrap_or_else(|error| panic!("cannot start Node.js ({error}); run `scripts/setup unit`"));
         let results = BufReader::new(process.stdout.take().unwrap()).lines();
         Self { process, results }
     }

@@ -66,7 +66,7 @@ impl Nginx {
             ])
             .kill_on_drop(true)
             .spawn()
-            .unwrap_or_else(|error| panic!("cannot start nginx ({error}); `scripts/setup test` installs it"));
+            .unwrap_or_else(|error| panic!("cannot start nginx ({error}); `scripts/setup unit` installs it"));
         let socket = &dir.path().join("socket");
         until("nginx listens", || {
             let exited = process.try_wait().unwrap();

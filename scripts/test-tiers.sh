@@ -1,0 +1,158 @@
+# shellcheck shell=bash
+# Sourced by scripts/test: the contents of each tier. scripts/test-steps.sh has the steps.
+
+# nextest filters (https://nexte.st/docs/filtersets/) that assign each Rust test to exactly one tier.
+QUICK_TESTS='
+    (kind(lib) | kind(bin) | binary(=compatible) | binary(=generated) | binary(=protocol) | binary(=power)
+        | binary(=operator) | binary(=repository))
+    | (binary(=simulation) & test(/^(requests|cluster::conditional)::/))
+    | (binary(=processes) & test(/^(quick_start::|rings::(data_survives_|zone_crash_))/))'
+QUICK_TARGETS=(--lib --bins --test={compatible,generated,operator,power,processes,protocol,repository,simulation})
+DETERMINISTIC_TESTS='
+    package(dynamo-core) | package(dynamo-sim) | binary(=cost) | binary(=operator) | binary(=power)'
+ROOT_TESTS='binary(=faults) & test(/^namespaces::/)'
+
+# The nextest profile of timing-dependent tests.
+TIMED=default
+
+tier_quick() {
+    prepare scripts/build "${RELEASE_BINARIES[@]}" || return
+    prepare "$KIND/build-tools" helm >/dev/null
+    nextest "Rust tests" "$TIMED" "${QUICK_TARGETS[@]}" --filterset "$QUICK_TESTS"
+}
+
+tier_lint() {
+    step scripts/docs --check
+    step scripts/version --check
+    step scripts/test-setup
+    step scripts/test-ci
+    step "$KIND/test-preflight"
+    step cargo fmt --all --check
+    step check_shell_scripts
+    # With tests, the node has its fault hooks. Cargo's --all-targets omits the targets with `test = false`.
+    clippy --workspace --all-targets
+    clippy --workspace --test={api_server,garage,garbage,kubernetes,languages,large_cluster,mutants,outside,soak}
+    # The node as it is released.
+    clippy --package dynamo-node
+    # Omits advisories (`make advisories`): they need GitHub, and a new one would fail an unrelated change.
+    step "$TOOLS/cargo-deny" --workspace check bans licenses sources
+    step "$TOOLS/actionlint" -shellcheck="$TOOLS/shellcheck" -pyflakes= .github/workflows/*.yml
+}
+
+check_shell_scripts() {
+    # Scripts have a shebang, and sourced files a directive, in their first line.
+    git grep --untracked -nE '^(#!.*\b(ba)?sh$|# shellcheck shell=)' | sed -n 's/:1:.*//p' |
+        xargs "$TOOLS/shellcheck" --external-sources --source-path=SCRIPTDIR
+}
+
+tier_lint_clients() {
+    local directory
+    for directory in python bench go typescript java; do script_test "clients/$directory/test" lint; done
+    script_test testing/linearizability/test lint
+    step check_go_format e2e/kind/tools
+}
+
+check_go_format() { diff <(gofmt -d "$1") /dev/null; }
+
+tier_logic() {
+    prepare scripts/build "${RELEASE_BINARIES[@]}" || return
+    prepare "$KIND/build-tools" helm >/dev/null
+    # Timing-dependent tiers run concurrently, so these tests get only idle CPU time. The kernel divides CPU time
+    # among sessions first (https://man7.org/linux/man-pages/man7/sched.7.html, "The autogroup feature").
+    # shellcheck disable=SC2034 # Read by `nextest`.
+    local PRIORITY=(setsid --wait bash -c '{ echo 19 >/proc/self/autogroup; } 2>/dev/null; exec nice -n 19 "$@"' idle)
+    nextest "Rust tests" untimed --lib --test={cost,operator,power,protocol,simulation} \
+        --filterset "($DETERMINISTIC_TESTS) - ($QUICK_TESTS)"
+}
+
+tier_unit() {
+    prepare scripts/build "${RELEASE_BINARIES[@]}" || return
+    nextest "Rust tests" "$TIMED" --filterset "not (($QUICK_TESTS) | ($DETERMINISTIC_TESTS) | ($ROOT_TESTS))"
+    cargo_test 15m --doc
+}
+
+tier_clients() {
+    prepare scripts/build dynamo-node dynamo-local dynamoctl dynamo-vectors || return
+    script_test scripts/clients
+    script_test clients/bench/test go
+}
+
+tier_processes() {
+    prepare scripts/build dynamo-local dynamo-node dynamoctl || return
+    nextest "Rust tests" "$TIMED" --test faults --filterset "$ROOT_TESTS"
+    script_test e2e/quickstart local
+    script_test testing/linearizability/test
+}
+
+tier_api() { prepare "$KIND/build-tools" api >/dev/null && cargo_test 15m --test api_server; }
+
+tier_e2e() {
+    create_cluster || return
+    script_test e2e/quickstart kubernetes "$CLUSTER"
+    on_kind kubernetes
+    # Even an idle cluster takes CPU time from the later tiers.
+    is_compiling || delete_cluster
+}
+
+tier_bench() {
+    prepare scripts/build dynamo-node || return
+    # kvbench shares no build with the other tests, and its tests measure nothing.
+    local PROFILE=${PROFILE/dev/unoptimized}
+    PATH=$BIN_DIR:$PATH nextest kvbench "$TIMED" --package dynamo-benches
+}
+
+tier_seeds() {
+    prepare scripts/build dynamo-sim || return
+    script_test scripts/seeds
+}
+
+tier_mutants() {
+    prepare scripts/mutants --no-run || return
+    script_test scripts/mutants
+}
+
+tier_ui() { script_test node node/ui/test/run.mjs "$RUN/screenshots"; }
+
+tier_outside() {
+    prepare scripts/build "${RELEASE_BINARIES[@]}" || return
+    # No timeout, because one test compiles RocksDB.
+    nextest "Rust tests" untimed --test outside --test languages
+}
+
+tier_release() { create_cluster && script_test e2e/quickstart release "$CLUSTER"; }
+
+tier_upgrade() {
+    local -x DYNAMO_RELEASED_COMMIT=9a2d3f1b
+    local -x DYNAMO_RELEASED=$CACHE/releases/$DYNAMO_RELEASED_COMMIT
+    prepare testing/linearizability/build-release "$DYNAMO_RELEASED_COMMIT" "$DYNAMO_RELEASED" || return
+    create_cluster && on_kind kubernetes older_release_is_upgraded
+    is_compiling || delete_cluster
+}
+
+tier_soak() {
+    export SOAK_MINUTES=${MINUTES:-30} SOAK_CHANGES=${CHANGES:-40} SOAK_SEED=${SEED:-}
+    [[ $SOAK_MINUTES =~ ^[0-9]+$ ]] || die "MINUTES is '$SOAK_MINUTES' but must be a number"
+    [[ $SOAK_CHANGES =~ ^[0-9]+$ ]] || die "CHANGES is '$SOAK_CHANGES' but must be a number"
+    local -x DYNAMO_TEST_FULL=1
+    local TIMED=untimed
+    tier_quick
+    tier_logic
+    tier_unit
+    tier_mutants
+    script_test clients/python/test -m long
+    script_test clients/go/test long
+    script_test clients/bench/test
+    PUTS=200000 tier_processes
+    script_test testing/linearizability/test soak
+    tier_api
+    tier_bench
+    OVERLOAD_S=60 nextest overload untimed --test processes overload::
+    nextest garbage untimed --test garbage
+    nextest large_cluster untimed --test large_cluster --no-capture
+    # With an empty target directory, `make tour` uses the unoptimized binaries of a first `make run`.
+    step env CARGO_TARGET_DIR="$RUN/first-run" make tour
+    tier_upgrade
+    create_cluster || return
+    on_kind kubernetes
+    on_kind soak
+}
