@@ -107,6 +107,13 @@ impl Ballots {
             expired.any(|(_, sequence)| head.sequence <= *sequence)
         });
         mutant!(
+            "HeadReceiptsExpireEarly",
+            observation.are_receipts_expired = held.zip(head).is_some_and(|(state, head)| {
+                let mut checkpoints = state.checkpoints.iter();
+                checkpoints.any(|(at_ms, sequence)| at_ms + 5000 < now_ms && head.sequence <= *sequence)
+            })
+        );
+        mutant!(
             "HeadReceiptsNeverExpire",
             observation.are_receipts_expired = false
         );

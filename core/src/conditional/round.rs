@@ -121,6 +121,7 @@ impl Round {
             && promise.read.suspect
         {
             self.suspects.push(member.clone());
+            mutant!("WaitsForRecoveringVoter", self.suspects.clear());
         }
         match (self.phase, event) {
             (RoundPhase::Reading, RoundEvent::Start) => {

@@ -3,6 +3,7 @@
 use std::{cmp::Reverse, collections::BTreeSet};
 
 use clap::ValueEnum;
+use dynamo_core::retry::RETRY_WINDOW_MS;
 
 use crate::Knobs;
 use crate::nemesis::FaultClass;
@@ -21,7 +22,8 @@ pub enum Feature {
     LongTtls,
     /// Sets that are replicated as patches. Implies `mixed`.
     LargeSets,
-    /// A write that is repeated after the retry window. Implies `mixed`.
+    /// A grace period that is longer than the retry window, as in production, and writes that are repeated late
+    /// in the window and after it. Implies `mixed`.
     ExpiredReceipts,
     /// Network cuts during the proposals of conditional writes. Implies `mixed`.
     AimedFaults,
@@ -194,6 +196,10 @@ impl Knobs {
         if let Some(regions) = &mut knobs.regions {
             regions.loses_regions = has(Feature::LostRegions);
             regions.changes_settings = has(Feature::RegionSettings);
+        }
+        if knobs.outlasts_receipts {
+            // Half of the window leaves time for fast clocks and slow requests.
+            (knobs.grace_ms, knobs.repeat_ms_max) = (RETRY_WINDOW_MS + 5000, RETRY_WINDOW_MS / 2);
         }
         if has(Feature::Restore) {
             knobs.restore_after_ms = Some(rng.between(knobs.safety_ms / 3, 2 * knobs.safety_ms / 3));

@@ -15,6 +15,8 @@ use crate::{NodeIx, RegionIx};
 
 /// Maximum time that a network segment is in flight. The nodes' delays are derived from this bound.
 pub const SEGMENT_LIFETIME_MS: u64 = 1500;
+/// The usual maximum delay before an HTTP client repeats a write.
+pub const REPEAT_MS_MAX: u64 = 3000;
 /// Length of the fault phase in runs with disk rollbacks. Nodes announce their synced position every ten
 /// seconds, and a rollback within that interval is undetectable, so these runs are longer.
 const ROLLBACK_SAFETY_MS: u64 = 18_000;
@@ -79,6 +81,9 @@ pub struct Knobs {
     pub large_sets: bool,
     /// At the end of the run, a client repeats a write after its receipt has expired.
     pub outlasts_receipts: bool,
+    /// The maximum time from the start of an HTTP write to its repetition, if the write has a wildcard
+    /// condition.
+    pub repeat_ms_max: u64,
     /// The HTTP clients cut coordinators off while they propose.
     pub aims_faults: bool,
     /// Clients hedge the first attempts of their puts, overwrites and conditional writes.
@@ -311,6 +316,7 @@ impl Knobs {
             long_ttls: false,
             large_sets: false,
             outlasts_receipts: false,
+            repeat_ms_max: REPEAT_MS_MAX,
             aims_faults: false,
             hedges: false,
             leases: false,

@@ -71,6 +71,8 @@ pub struct MixedHistory {
     pub reads: Vec<MixedRead>,
     /// The requests for the key as a lease. They create a value without an item.
     pub acquisitions: Vec<MixedWrite>,
+    /// The last time that a primary garbage collected the key's record.
+    pub collected: Option<Tick>,
     last_tick: Tick,
 }
 

@@ -102,6 +102,8 @@ pub struct Stats {
     pub conditional_unknown: u64,
     /// Acknowledgements of conditional writes that had been acknowledged before.
     pub conditional_replays: u64,
+    /// Conditional operations that failed promptly because they needed the vote of a recovering primary.
+    pub conditional_without_voters: u64,
     pub linearizable_reads: u64,
     /// Writes of the mixed keys that were acknowledged, and that were rejected by their condition.
     pub mixed_applied: u64,

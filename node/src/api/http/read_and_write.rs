@@ -1,6 +1,8 @@
 //! Serves the unconditional writes that must read their key first, for its causal context or its expiry.
 
 use bytes::Bytes;
+use dynamo_core::mutant;
+use dynamo_proto::v1::UpdateRequest;
 use tonic::codegen::http::{Method, StatusCode};
 
 use super::{
@@ -67,6 +69,9 @@ impl Call<'_> {
             // In an `lww` bucket, this makes a logout win against a concurrent renewal.
             delete.force = true;
         }
+        if let ClientWrite::Update(update) = &mut write {
+            self.inherit_expiry(update, current.typed_expires_at_ms);
+        }
         if keeps_ttl {
             keep_expiry(&mut write, &current);
         }
@@ -80,5 +85,20 @@ impl Call<'_> {
         let mut response = self.write_response(is_update, &context, reply);
         response::add_info_headers(&mut response, read_info.as_ref());
         Ok(WriteResponse(response, sizes))
+    }
+
+    /// Makes a removal that would keep the value's expiry fall back to `expires_at_ms`, the expiry that its read
+    /// has found (0 for none). The coordinator may have no value to take the expiry from: it has missed the
+    /// value, has it only in an undecided conditional write, or the value has just expired. The removal would
+    /// then leave an empty value that never expires.
+    fn inherit_expiry(&self, update: &mut UpdateRequest, expires_at_ms: u64) {
+        mutant!("RemovalDropsExpiry", return);
+        let cluster = &self.api.cluster;
+        let now_ms = cluster.clock.now_ms();
+        let sets_expiry = (update.expires_at_ms, update.ttl_ms, update.initial_ttl_ms) != (0, 0, 0)
+            || cluster.bucket(&update.bucket).expires_at_ms(now_ms).is_some();
+        if expires_at_ms != 0 && !sets_expiry {
+            update.initial_ttl_ms = expires_at_ms.saturating_sub(now_ms).max(1);
+        }
     }
 }

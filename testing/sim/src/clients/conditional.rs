@@ -20,7 +20,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::{ATTEMPTS_MAX, attempt_field, choose_node, hedging, parse_write_number, response_wait_ms};
 use crate::NodeIx;
 use crate::host::{self, net};
-use crate::invariants::conditional::{is_guaranteed, is_upgrade_finished};
+use crate::invariants::conditional::{is_guaranteed, is_upgrade_finished, lacks_voters};
 use crate::keys::{KeyIx, KeyModel};
 use crate::oracle::computer;
 use crate::register::{ConditionalOutcome, RegisterValue, Tick};
@@ -28,7 +28,7 @@ use crate::rng::Rng;
 use crate::world::{RunPhase, World};
 
 /// I30: while at most a minority of nodes is faulty and the network is not slow, an operation gets a definite
-/// result within this time.
+/// result within this time. If its key [lacks voters](lacks_voters), a prompt QUORUM_NOT_MET also counts.
 const PROGRESS_TIMEOUT_MS: u64 = 4000;
 const RETRY_PAUSE_MS: u64 = 50;
 
@@ -66,6 +66,8 @@ pub struct ConditionalClient {
     key: KeyIx,
     /// The phase in which the current operation began, and its start time.
     began: (RunPhase, u64),
+    /// The latest attempt failed with QUORUM_NOT_MET, well before its deadline.
+    has_failed_promptly: bool,
 }
 
 impl ConditionalClient {
@@ -77,6 +79,7 @@ impl ConditionalClient {
             connections: BTreeMap::new(),
             key: 0,
             began: (RunPhase::Safety, 0),
+            has_failed_promptly: false,
         }
     }
 
@@ -86,6 +89,9 @@ impl ConditionalClient {
         loop {
             host::sleep(1 + self.rng.exponential(self.world.knobs.think_ms)).await;
             if self.world.phase.get() == RunPhase::Quiet {
+                if has_started {
+                    Box::pin(self.write_key_without_voters()).await;
+                }
                 return;
             }
             has_started |= is_upgrade_finished(&self.world.oracle());
@@ -109,6 +115,15 @@ impl ConditionalClient {
     pub async fn create(mut self, key: KeyIx) -> Option<()> {
         self.key = key;
         self.write(Condition::default()).await.map(drop)
+    }
+
+    /// Writes a key that lacks voters, if there is one. The liveness phase is skipped while a store recovers, so
+    /// I30 would otherwise rarely see such a write.
+    async fn write_key_without_voters(&mut self) -> Option<()> {
+        let mut keys = self.world.oracle().keys.with_model(KeyModel::Register);
+        self.key = keys.find(|key| lacks_voters(&self.world.oracle(), *key))?;
+        let condition = self.read_linearizable().await?;
+        self.write(condition).await.map(drop)
     }
 
     /// Obtains a condition, and sends writes that each build on the previous result.
@@ -347,11 +362,13 @@ impl ConditionalClient {
     async fn should_retry(&mut self, attempt: u32) -> bool {
         let (phase, began_ms) = self.began;
         let must_succeed = matches!(phase, RunPhase::Liveness | RunPhase::Quiet);
-        let knobs = &self.world.knobs;
-        // Recovering primaries do not vote, and two of them can wait for an administrator.
-        let lacks_voters = knobs.w > knobs.n / 2 + 1 && self.world.oracle().has_recovering_member();
-        if !must_succeed || knobs.has_slow_network() || lacks_voters {
+        let has_failed_promptly = std::mem::take(&mut self.has_failed_promptly);
+        if !must_succeed || self.world.knobs.has_slow_network() {
             return attempt < ATTEMPTS_MAX && self.rng.per_mille(700);
+        }
+        if has_failed_promptly && lacks_voters(&self.world.oracle(), self.key) {
+            self.world.oracle().stats.conditional_without_voters += 1;
+            return false;
         }
         if host::now_ms() > began_ms + PROGRESS_TIMEOUT_MS {
             let message = format!(
@@ -397,7 +414,8 @@ impl ConditionalClient {
             KeyValueClient::new(net::channel(computer(node), &endpoint))
         };
         let connection = self.connections.entry(node).or_insert_with(connect);
-        let since_ms = host::now_ms().saturating_sub(net::SYN_RETRANSMIT_MS);
+        let sent_ms = host::now_ms();
+        let since_ms = sent_ms.saturating_sub(net::SYN_RETRANSMIT_MS);
         let response = Box::pin(call.send(connection, Duration::from_millis(world.knobs.timeout_ms)));
         let wait = Duration::from_millis(response_wait_ms(&world.knobs));
         let reply = tokio::time::timeout(wait, response).await.unwrap_or_else(|_| {
@@ -407,14 +425,18 @@ impl ConditionalClient {
             }
             Err(Status::deadline_exceeded("no response"))
         });
+        self.has_failed_promptly = false;
         if let Err(status) = &reply {
             tracing::debug!(
                 "k{} key {key}: request to n{node} failed: {}",
                 self.client_index,
                 status.message()
             );
+            let reason = status.metadata().get("dynamo-reason");
+            self.has_failed_promptly = reason.is_some_and(|reason| reason == "QUORUM_NOT_MET")
+                && host::now_ms() - sent_ms < world.knobs.timeout_ms / 2;
             // A status without a reason comes from the transport, and the connection may be dead.
-            if !status.metadata().contains_key("dynamo-reason") {
+            if reason.is_none() {
                 self.connections.remove(&node);
             }
         }

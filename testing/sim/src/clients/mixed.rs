@@ -28,6 +28,7 @@ use crate::host::{self, net};
 use crate::invariants::conditional::is_upgrade_finished;
 use crate::invariants::leases::{HELD_MS_MIN, LEASE_TTL_MS};
 use crate::keys::{KeyIx, KeyModel};
+use crate::knobs::REPEAT_MS_MAX;
 use crate::mixed_history::{ItemChange, MixedOutcome, MixedRead, Precondition, WRITES_MAX};
 use crate::nemesis::Fault;
 use crate::oracle::{ObservedNode, computer};
@@ -188,28 +189,32 @@ impl MixedClient {
         if self.world.knobs.hedges && is_put && precondition == Precondition::None {
             return Box::pin(self.overwrite()).await;
         }
-        let window_end_ms = host::now_ms() + self.world.knobs.grace_ms;
+        let began_ms = host::now_ms();
         let (number, request) = self.write(change, precondition).await?;
         // HTTP attempts are all alike, so a repetition stands for a first attempt that arrives late.
         self.rng.per_mille(400).then(|| {
             let mut client = self.fork();
+            let can_hold_again = matches!(precondition, Precondition::Absent | Precondition::Present);
+            let remaining_ms = (began_ms + self.world.knobs.repeat_ms_max).saturating_sub(host::now_ms());
+            let delay_ms_max = REPEAT_MS_MAX.max(if can_hold_again { remaining_ms } else { 0 });
             spawn_local(async move {
-                host::sleep(client.rng.below(3000)).await;
+                host::sleep(client.rng.below(delay_ms_max)).await;
                 let node = client.choose_node();
                 Box::pin(client.send_attempt(number, &request, node)).await;
-                if host::now_ms() > window_end_ms {
-                    client.on_repeated_after_grace_period(number);
+                if can_hold_again {
+                    client.allow_new_write_after_collection(number);
                 }
             })
         })
     }
 
-    /// Allows a repetition to have been a new write, if its condition can hold again. Garbage collection removes
-    /// the receipts in a key's head, and the simulated grace period is shorter than the retry window.
-    fn on_repeated_after_grace_period(&self, number: usize) {
+    /// Allows a repetition to have been a new write if the key was garbage collected since the first attempt,
+    /// along with the receipts in its head. That takes a grace period shorter than the retry window.
+    fn allow_new_write_after_collection(&self, number: usize) {
         let oracle = &mut self.world.oracle();
-        let write = &mut oracle.mixed(self.key).writes[number];
-        if matches!(write.precondition, Precondition::Absent | Precondition::Present) {
+        let history = oracle.mixed(self.key);
+        let write = &mut history.writes[number];
+        if history.collected.is_some_and(|collected| collected > write.began) {
             write.may_act_late = true;
             if matches!(write.outcome, MixedOutcome::Rejected(_)) {
                 write.outcome = MixedOutcome::Unknown;

@@ -1,7 +1,11 @@
 //! Checks of the keys that are written conditionally.
 
+use std::sync::Arc;
+
 use dynamo_core::formats::LINEARIZABLE_WRITES;
 use dynamo_core::membership::View;
+use dynamo_core::ring::Placement;
+use dynamo_core::transition::Transition;
 use dynamo_core::version::KeyState;
 
 use super::{leases, linearizability, mixed};
@@ -25,6 +29,24 @@ pub fn is_guaranteed(oracle: &mut Oracle, key: KeyIx) -> bool {
         oracle.end_all_histories();
     }
     !oracle.ended_histories.contains(&key)
+}
+
+/// Returns true if a write of `key` needs more than a majority of its primaries, and one of them is recovering
+/// and so does not vote. During a ring transition, the primaries of every ring that receives writes count.
+pub fn lacks_voters(oracle: &Oracle, key: KeyIx) -> bool {
+    let (knobs, region) = (&oracle.knobs, oracle.home_region(key));
+    let is_recovering = |node: &NodeIx| !oracle.nodes[*node].is_dead && !oracle.nodes[*node].is_intact();
+    if knobs.w <= knobs.n / 2 + 1 || !knobs.nodes_of(region).any(|node| is_recovering(&node)) {
+        return false;
+    }
+    let transitions = oracle
+        .live_nodes(region)
+        .filter_map(|node| oracle.nodes[node].transition());
+    let mut rings = transitions.flat_map(Transition::write_rings);
+    rings.any(|ring| {
+        let primaries = oracle.primaries_in(&Placement::new(Arc::clone(ring)), key);
+        primaries.iter().any(is_recovering)
+    })
 }
 
 /// Checks I27 to I29 on the histories so far.

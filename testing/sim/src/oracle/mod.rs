@@ -255,11 +255,6 @@ impl Oracle {
         self.is_ring_member(node) && !self.nodes[node].is_dead
     }
 
-    /// Returns true if the store of a live member is missing data.
-    pub fn has_recovering_member(&self) -> bool {
-        (0..self.nodes.len()).any(|node| self.is_live_member(node) && !self.nodes[node].is_intact())
-    }
-
     /// Returns the key's primaries in the region's serving ring.
     pub fn primaries(&self, region: RegionIx, key: KeyIx) -> Vec<NodeIx> {
         let serving = self.serving(region);
@@ -301,7 +296,18 @@ impl Oracle {
         match self.keys.get(key).model {
             KeyModel::Ledger => {}
             KeyModel::Register => return conditional::on_record_change(self, node, key, after.as_ref()),
-            KeyModel::Mixed => return tracing::debug!("key {key}, hint for {owner:?}: {after:?}"),
+            KeyModel::Mixed => {
+                // Only garbage collection marks a record.
+                let mark = self.nodes[node].read_stored(kind, KeySpace::Marks, &change.key);
+                if let Some(history) = self
+                    .mixed
+                    .get_mut(&key)
+                    .filter(|_| after.is_none() && mark.is_some())
+                {
+                    history.collected = Some(history.tick());
+                }
+                return tracing::debug!("key {key}, hint for {owner:?}: {after:?}");
+            }
         }
         tracing::debug!(
             "key {key}, hint for {owner:?}: {}",

@@ -33,11 +33,12 @@ impl World {
         }
         // Requests that clients abandoned may still be in flight.
         host::sleep(self.knobs.call_timeout_ms).await;
+        // Garbage collection takes at least one grace period, and two more if a round has left marks behind.
+        let timeout_ms = CONVERGENCE_TIMEOUT_MS.max(4 * self.knobs.grace_ms);
         while let Some((invariant, message)) = self.find_pending_work().await {
-            if host::now_ms() - began_ms > CONVERGENCE_TIMEOUT_MS {
-                return self
-                    .oracle()
-                    .report_violation(invariant, format!("two minutes after the last fault: {message}"));
+            if host::now_ms() - began_ms > timeout_ms {
+                let message = format!("{} s after the last fault: {message}", timeout_ms / 1000);
+                return self.oracle().report_violation(invariant, message);
             }
             self.read_corrupt_records().await;
             self.accept_losses().await;

@@ -66,6 +66,16 @@ fn wiped_store_does_not_vote_until_it_has_recovered() {
 }
 
 #[test]
+fn write_that_needs_a_recovering_primary_fails_promptly() {
+    assert!(run_plan(conditional_plans::required_voter_wiped).conditional_without_voters > 0);
+}
+
+#[test]
+fn rejected_write_stays_rejected_throughout_the_retry_window() {
+    assert!(run(&conditional_plans::late_repetitions(1), "seed").mixed_rejected > 10);
+}
+
+#[test]
 fn history_stays_linearizable_while_all_primaries_are_replaced() {
     assert_eq!(run_plan(conditional_plans::all_voters_replaced).transitions, 1);
 }

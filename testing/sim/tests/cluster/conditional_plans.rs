@@ -68,6 +68,32 @@ pub(crate) fn voter_wiped(seed: u64) -> Job {
     job(&conditional(seed, 4, 5000), &plan)
 }
 
+/// Writes need all three primaries, and node 1 is still recovering its disk when the faults end.
+pub(crate) fn required_voter_wiped(seed: u64) -> Job {
+    let knobs = Knobs {
+        w: 3,
+        // A recovery waits until all earlier requests have timed out, which outlasts the time limit of I30.
+        timeout_ms: 4000,
+        call_timeout_ms: 1500,
+        conditional_clients: 2,
+        ..conditional(seed, 4, 2000)
+    };
+    job(&knobs, &[(1500, Fault::WipeDisk(1, 50))])
+}
+
+/// Conditional writes are repeated long after the grace period, on keys that mostly still have a value and so
+/// were not garbage collected.
+pub(crate) fn late_repetitions(seed: u64) -> Job {
+    let knobs = Knobs {
+        conditional_clients: 0,
+        mixed_keys: 60,
+        repeat_ms_max: 30_000,
+        think_ms: 1000,
+        ..conditional(seed, 0, 12_000)
+    };
+    job(&knobs, &[])
+}
+
 /// The next ring has no member in common with the base ring.
 pub(crate) fn all_voters_replaced(seed: u64) -> Job {
     let knobs = Knobs {
