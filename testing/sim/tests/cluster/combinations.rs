@@ -26,15 +26,6 @@ pub(crate) fn random_with_regions(seed: u64) -> Job {
     Job::new(Knobs::with_features(seed, &[Feature::Regions]))
 }
 
-/// Returns the run of `dynamo-sim --with lost-regions,region-settings --seed`.
-#[allow(dead_code, reason = "only the mutation tests run these slow seeds")]
-pub(crate) fn random_with_region_changes(seed: u64) -> Job {
-    Job::new(Knobs::with_features(
-        seed,
-        &[Feature::LostRegions, Feature::RegionSettings],
-    ))
-}
-
 /// Node 3 holds hints for node 0. Node 0 is then declared dead, and the next ring lists neither node.
 pub(crate) fn hint_holder_leaves_with_dead_owner(seed: u64) -> Job {
     let plan = [

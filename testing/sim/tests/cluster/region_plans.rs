@@ -161,6 +161,24 @@ pub(crate) fn settings_changed_during_cut(seed: u64) -> Job {
     job(&busy_regions(seed, 2, 4000), &plan)
 }
 
+/// `eu` keeps acknowledging puts while its link to `us` works but takes half a second in each direction.
+pub(crate) fn puts_over_slow_link(seed: u64) -> Job {
+    let plan = [
+        (0, Fault::SlowRegions(500, 3000)),
+        (0, Fault::PutKeys(EU, 15, KEYS)),
+    ];
+    job(&two_regions(seed, 3000), &plan)
+}
+
+/// With W = 3, a node of `us` is down, so `us` can store the keys only on fewer nodes than a write quorum.
+pub(crate) fn pulls_without_write_quorum(seed: u64) -> Job {
+    let knobs = Knobs {
+        w: 3,
+        ..two_regions(seed, 5000)
+    };
+    job(&knobs, &[(0, Fault::Kill(5, 5000)), (100, PUT_ALL.1)])
+}
+
 /// Puts `keys` keys in `eu` at 1,000 per second, and deletes none. Without `regions`, `eu` runs alone.
 pub(crate) fn steady_puts(seed: u64, keys: usize, regions: Option<RegionKnobs>) -> Job {
     let knobs = Knobs {

@@ -93,6 +93,18 @@ fn last_policy_change_holds_and_regions_converge_after_doubling_their_partitions
 }
 
 #[test]
+fn watermark_does_not_pass_writes_that_are_still_crossing_the_link() {
+    let (_, results) = run(&region_plans::puts_over_slow_link(1));
+    assert_eq!(results.live_keys, [KEYS, KEYS]);
+}
+
+#[test]
+fn watermark_does_not_pass_writes_that_no_write_quorum_has_stored() {
+    let (_, results) = run(&region_plans::pulls_without_write_quorum(1));
+    assert_eq!(results.live_keys, [KEYS, KEYS]);
+}
+
+#[test]
 fn deletes_arrive_when_a_removed_region_is_listed_again_in_time() {
     for deleting in [EU, US] {
         let (report, results) = run(&region_plans::listed_again_in_time(1, deleting));

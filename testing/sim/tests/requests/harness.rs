@@ -336,9 +336,20 @@ impl Cluster {
 
     /// Sends an HTTP request without a body, such as `GET /metrics`. Returns the response with its headers.
     pub(crate) async fn http(&self, index: usize, port: u16, request: &str) -> String {
+        self.http_with_headers(index, port, request, &[]).await
+    }
+
+    /// Like [`http`](Self::http), with additional header lines such as `if-match: *`.
+    pub(crate) async fn http_with_headers(
+        &self,
+        index: usize,
+        port: u16,
+        request: &str,
+        headers: &[&str],
+    ) -> String {
         let mut stream = net::connect_to(computer(id(index)), port).await.unwrap();
-        let request =
-            format!("{request} HTTP/1.1\r\nhost: node\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+        let headers = [&["host: node", "connection: close", "content-length: 0"], headers].concat();
+        let request = format!("{request} HTTP/1.1\r\n{}\r\n\r\n", headers.join("\r\n"));
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).await.unwrap();

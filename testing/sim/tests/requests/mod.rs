@@ -6,11 +6,15 @@ mod buckets;
 
 mod cancellation;
 
+mod conditional_writes;
+
 mod counters;
 
 mod deadlines;
 
 mod drain;
+
+mod expiry;
 
 mod hedged_writes;
 

@@ -1,0 +1,64 @@
+//! Conditional writes under contention, and their fencing tokens after a restore.
+
+use std::time::Duration;
+
+use dynamo_core::version::Revision;
+use dynamo_proto::{
+    admin::{FinishUpgradeRequest, RaiseTokensRequest, backup_client::BackupClient},
+    v1::{PutIfRequest, put_if_response},
+};
+use futures::future::join_all;
+use tokio::time::sleep;
+
+use super::harness::{Cluster, ClusterOptions, channel, put, run};
+
+/// Runs `scenario` on three nodes whose conditional writes are linearizable.
+fn check(scenario: impl AsyncFnOnce(&Cluster) + 'static) {
+    run(ClusterOptions::new(3), 1, async move |cluster| {
+        let request = FinishUpgradeRequest::default();
+        cluster.admin(0).finish_upgrade(request).await.unwrap();
+        sleep(Duration::from_secs(3)).await;
+        scenario(&cluster).await;
+    });
+}
+
+/// The slow disks make all writers read the same version. Only one writer can replace each version, so a
+/// condition on the version that was read would fail for the others.
+#[test]
+fn wildcard_holds_for_every_writer_in_a_queue() {
+    const WRITERS: usize = 24;
+    check(async |cluster| {
+        let created = cluster.http(0, 7700, "PUT /v1/jobs/j?w=all").await;
+        assert!(created.starts_with("HTTP/1.1 204"), "{created}");
+        (0..cluster.len()).for_each(|index| cluster.slow_down_disk(index, 5));
+        let replace = |_| cluster.http_with_headers(0, 7700, "PUT /v1/jobs/j", &["if-match: *"]);
+        for response in join_all((0..WRITERS).map(replace)).await {
+            assert!(response.starts_with("HTTP/1.1 204"), "{response}");
+        }
+    });
+}
+
+/// The key is not in the backup, so no restored record raises the round of its partition.
+#[test]
+fn fencing_tokens_exceed_those_of_the_cluster_that_was_backed_up() {
+    // The first round is behind the round that a node derives from its clock, and the second is ahead of it.
+    for highest_round in [1000, 3 << 30] {
+        check(async move |cluster| {
+            for index in 0..cluster.len() {
+                let request = RaiseTokensRequest {
+                    highest_round,
+                    backup_ms: 0,
+                };
+                let mut member = BackupClient::new(channel(index, 7702));
+                member.raise_tokens(request).await.unwrap();
+            }
+            let put = Some(put("lease", "holder", 2));
+            let response = cluster.kv(0).put_if(PutIfRequest { put }).await.unwrap();
+            let Some(put_if_response::Result::Written(written)) = response.into_inner().result else {
+                panic!("the key already has a value");
+            };
+            let revision = Revision::from_u64(written.info.unwrap().fencing_token).unwrap();
+            assert!(revision.round > highest_round, "{revision:?}");
+        });
+    }
+}
