@@ -2,10 +2,13 @@
 # Sourced by scripts/test: the contents of each tier. scripts/test-steps.sh has the steps.
 
 # nextest filters (https://nexte.st/docs/filtersets/) that assign each Rust test to exactly one tier.
+# `make test` omits the tests that explore many states or seeds.
 QUICK_TESTS='
-    (kind(lib) | kind(bin) | binary(=compatible) | binary(=generated) | binary(=protocol) | binary(=power)
-        | binary(=operator) | binary(=repository))
-    | (binary(=simulation) & test(/^(requests|cluster::conditional)::/))
+    ((kind(lib) | kind(bin)) - (package(dynamo-core) & test(/::exhaustive_/)))
+    | binary(=compatible) | binary(=generated) | binary(=protocol) | binary(=power) | binary(=repository)
+    | (binary(=operator) - test(/^simulated::(crash|events|faults|idle_load)::/))
+    | (binary(=operator) & test(/^simulated::crash::scale_out_/))
+    | (binary(=simulation) & test(/^(requests::|cluster::(conditional::|seeds::histories_))/) - test(/_random_/))
     | (binary(=processes) & test(/^(quick_start::|rings::(data_survives_|zone_crash_))/))'
 QUICK_TARGETS=(--lib --bins --test={compatible,generated,operator,power,processes,protocol,repository,simulation})
 DETERMINISTIC_TESTS='
@@ -107,7 +110,9 @@ tier_seeds() {
 }
 
 tier_mutants() {
-    prepare scripts/mutants --no-run || return
+    prepare scripts/build dynamo-node || return
+    # Builds the plans and the other tests. scripts/mutants runs them.
+    ! is_compiling || { cargo_test 0 --tests && cargo_test 0 --test mutants; }
     script_test scripts/mutants
 }
 

@@ -78,7 +78,7 @@ fn crates_depend_on_each_other_in_one_direction() {
         (
             "node",
             "clock core daemon mux proto storage tls",
-            "client history local test-cluster test-support",
+            "client history local node test-cluster test-support",
         ),
         (
             "operator",
@@ -110,6 +110,7 @@ fn crates_depend_on_each_other_in_one_direction() {
             "core proto tls",
             "client history test-cluster test-support",
         ),
+        ("tools/unpack-conda", "", ""),
         ("transport/mux", "proto", ""),
         ("transport/tls", "", ""),
     ];

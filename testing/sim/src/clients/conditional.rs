@@ -25,7 +25,7 @@ use crate::keys::{KeyIx, KeyModel};
 use crate::oracle::computer;
 use crate::register::{ConditionalOutcome, RegisterValue, Tick};
 use crate::rng::Rng;
-use crate::world::{RunPhase, World};
+use crate::world::{LIVENESS_GRACE_MS, RunPhase, World};
 
 /// I30: while at most a minority of nodes is faulty and the network is not slow, an operation gets a definite
 /// result within this time. If its key [lacks voters](lacks_voters), a prompt QUORUM_NOT_MET also counts.
@@ -122,6 +122,7 @@ impl ConditionalClient {
     async fn write_key_without_voters(&mut self) -> Option<()> {
         let mut keys = self.world.oracle().keys.with_model(KeyModel::Register);
         self.key = keys.find(|key| lacks_voters(&self.world.oracle(), *key))?;
+        host::sleep(LIVENESS_GRACE_MS).await;
         let condition = self.read_linearizable().await?;
         self.write(condition).await.map(drop)
     }

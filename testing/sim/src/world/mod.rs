@@ -41,6 +41,8 @@ pub mod restores;
 mod status;
 mod volumes;
 
+/// Time for nodes to reconnect and detect failures before operations must succeed.
+pub const LIVENESS_GRACE_MS: u64 = 1500;
 /// Interval between sweeps, and thus the maximum delay of a message that a node's timer triggers.
 pub const SWEEP_MS: u64 = 10;
 /// Interval between volume snapshots.

@@ -15,7 +15,7 @@ use dynamo_core::coordinator::ReadRepair;
 use futures::future::join_all;
 use tokio::task::{JoinHandle, spawn_local};
 
-use super::{RunPhase, World};
+use super::{LIVENESS_GRACE_MS, RunPhase, World};
 use crate::{
     clients::{
         SimulatedClient,
@@ -34,9 +34,6 @@ use crate::{
     oracle::ObservedNode,
     rng::Rng,
 };
-
-/// Time for nodes to reconnect and detect failures before operations must succeed.
-const LIVENESS_GRACE_MS: u64 = 1500;
 
 impl World {
     pub(super) async fn run_plan(self: &Rc<Self>, plan: FaultPlan) -> anyhow::Result<()> {

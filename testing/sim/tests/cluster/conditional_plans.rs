@@ -73,12 +73,12 @@ pub(crate) fn required_voter_wiped(seed: u64) -> Job {
     let knobs = Knobs {
         w: 3,
         // A recovery waits until all earlier requests have timed out, which outlasts the time limit of I30.
-        timeout_ms: 4000,
+        timeout_ms: 5000,
         call_timeout_ms: 1500,
         conditional_clients: 2,
         ..conditional(seed, 4, 2000)
     };
-    job(&knobs, &[(1500, Fault::WipeDisk(1, 50))])
+    job(&knobs, &[(1990, Fault::WipeDisk(1, 5))])
 }
 
 /// Conditional writes are repeated long after the grace period, on keys that mostly still have a value and so
