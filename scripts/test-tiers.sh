@@ -36,7 +36,7 @@ tier_lint() {
     clippy --workspace --all-targets
     clippy --workspace --test={api_server,garage,garbage,kubernetes,languages,large_cluster,mutants,outside,soak}
     # The node as it is released.
-    clippy --package dynamo-node
+    clippy --workspace --bin dynamo-node
     # Omits advisories (`make advisories`): they need GitHub, and a new one would fail an unrelated change.
     step "$TOOLS/cargo-deny" --workspace check bans licenses sources
     step "$TOOLS/actionlint" -shellcheck="$TOOLS/shellcheck" -pyflakes= .github/workflows/*.yml

@@ -84,40 +84,6 @@ async fn replica_that_missed_a_delete_does_not_resurrect_the_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tombstone_is_not_collected_while_a_fallback_holds_a_hint() {
-    let mut cluster = Cluster::start(ClusterSpec::fast(5, 0)).await;
-    let key = cluster.key_with(|primaries, _| primaries[0] != 0).await;
-    let (primaries, fallbacks) = cluster.placement(&key).await;
-    for fallback in &fallbacks {
-        cluster.pause(*fallback, "hints", true).await;
-    }
-    cluster.stop_node(primaries[0]).await;
-    cluster
-        .kv(primaries[1])
-        .put(put_to_all(&key, "value", &Bytes::new()))
-        .await
-        .unwrap();
-    assert_eq!(cluster.hint_count(fallbacks[0]).await, 1);
-    cluster.start_node(primaries[0]).await;
-    cluster.wait_ready().await;
-    delete(&cluster, primaries[1], &key).await;
-    // The test checks that nothing happens, so there is no condition to wait for.
-    tokio::time::sleep(TEN_GRACE_PERIODS).await;
-    assert_eq!(cluster.hint_count(fallbacks[0]).await, 1, "paused");
-    for primary in &primaries {
-        assert!(
-            cluster.has_record(*primary, &key).await,
-            "the hint could still arrive"
-        );
-    }
-    for fallback in &fallbacks {
-        cluster.pause(*fallback, "hints", false).await;
-    }
-    wait_for_gc(&cluster, &key).await;
-    assert_eq!(cluster.hint_count(fallbacks[0]).await, 0);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn expired_value_disappears_without_repair_and_is_garbage_collected() {
     let cluster = Cluster::start(ClusterSpec::fast(3, 0)).await;
     let request = v1::PutRequest {

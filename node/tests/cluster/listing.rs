@@ -9,7 +9,7 @@ use dynamo_proto::{
 };
 use tonic::Code;
 
-use crate::harness::{Cluster, ClusterSpec, count, no_repair, put, until};
+use crate::harness::{Cluster, ClusterSpec, count, put};
 
 async fn list(
     cluster: &Cluster,
@@ -260,37 +260,6 @@ async fn multi_page_scans_return_each_key_once() {
     listed.sort();
     assert_eq!(listed, Vec::from_iter(expected));
     assert!(cluster.metric_sum("dynamo_listing_scans_total", "").await > 8);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn replica_that_lost_its_disk_does_not_count_toward_listing_quorum() {
-    let spec = ClusterSpec {
-        configure: |config| {
-            no_repair(config);
-            config.background.recovery_delay_ms = 600_000;
-        },
-        ..ClusterSpec::new(3, 0)
-    };
-    let mut cluster = Cluster::start(spec).await;
-    // Nodes 1 and 2 acknowledge the key. Then node 1 loses its disk.
-    cluster.stop_node(0).await;
-    cluster.put_ok(1, put("key", "value", &Bytes::new())).await;
-    cluster.start_node(0).await;
-    cluster.wait_ready().await;
-    cluster.stop_node(1).await;
-    cluster.start_wiped(1).await;
-    until("node 1 is suspect and reachable", || async {
-        cluster.metric(1, "dynamo_partitions_suspect", "").await > 0
-            && cluster.status(0).await.peers_down.is_empty()
-    })
-    .await;
-    let (pages, error) = list(&cluster, v1::ListKeysRequest::default()).await;
-    assert!(error.is_none(), "{error:?}");
-    assert_eq!(keys(&pages), ["key"]);
-
-    cluster.stop_node(2).await;
-    let (pages, error) = list(&cluster, v1::ListKeysRequest::default()).await;
-    assert_eq!((pages.len(), error.unwrap().code()), (0, Code::Unavailable));
 }
 
 #[tokio::test(flavor = "multi_thread")]

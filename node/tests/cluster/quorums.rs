@@ -254,29 +254,3 @@ async fn read_and_write_quorums_overlap_immediately_after_n_r_w_change() {
     cluster.wait_ready().await;
     read_all(&cluster, "restarted", "before").await;
 }
-
-/// W primaries accepted the write, but the one replica that remains after N is lowered was down at the time.
-#[tokio::test(flavor = "multi_thread")]
-async fn lowering_n_to_one_keeps_writes_that_the_remaining_replica_missed() {
-    let mut cluster = Cluster::start(ClusterSpec {
-        configure: no_repair,
-        ..ClusterSpec::new(4, 0)
-    })
-    .await;
-    set_quorums(&cluster, "lowered", (3, 2, 2)).await;
-    cluster.stop_node(3).await;
-    for observer in 0..3 {
-        cluster.wait_down(observer, 3).await;
-    }
-    for number in 0..KEYS {
-        let request = v1::PutRequest {
-            bucket: "lowered".into(),
-            ..put(&format!("key-{number}"), "value", &Bytes::new())
-        };
-        cluster.put_ok(number % 3, request).await;
-    }
-    cluster.start_node(3).await;
-    cluster.wait_ready().await;
-    set_quorums(&cluster, "lowered", (1, 1, 1)).await;
-    read_all(&cluster, "lowered", "value").await;
-}

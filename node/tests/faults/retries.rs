@@ -119,7 +119,7 @@ async fn retries_report_unknown_before_they_evict_the_op_id_of_a_hidden_attempt(
             rejected.push(op_id);
         }
     }
-    assert_eq!(rejected, Vec::from_iter(256..=RETRIES));
+    assert_eq!(rejected, (256..=RETRIES).collect::<Vec<_>>());
     // First attempts stay available.
     cluster.kv(1).update(increment(RETRIES + 1, 1, 0)).await.unwrap();
     heal(&cluster).await;

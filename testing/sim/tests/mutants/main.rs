@@ -3,7 +3,7 @@
 //!
 //! A plan fixes the settings and the faults. Its seed varies the timing and the clients' random choices. A test
 //! runs the variations in order until one detects the mutant. That variation must then pass without the mutant.
-#![allow(clippy::unwrap_used, reason = "tests")]
+#![allow(clippy::panic, clippy::unwrap_used, reason = "tests")]
 
 #[allow(dead_code, reason = "shared with the other runs")]
 #[path = "../cluster/combinations.rs"]
