@@ -26,6 +26,9 @@ timed() {
 # prepare COMMAND...: installs or builds something.
 prepare() { ! is_compiling || timed "$*" "$@"; }
 
+# build BINARY...: builds binaries into $BIN_DIR.
+build() { ! is_compiling || timed scripts/build scripts/build "$@"; }
+
 # step COMMAND...: runs a check.
 step() { is_compiling || timed "$*" "$@"; }
 

@@ -19,8 +19,8 @@ ROOT_TESTS='binary(=faults) & test(/^namespaces::/)'
 TIMED=default
 
 tier_quick() {
-    prepare scripts/build "${RELEASE_BINARIES[@]}" || return
-    prepare "$KIND/build-tools" helm >/dev/null
+    prepare "$KIND/build-tools" helm >/dev/null || return
+    build "${RELEASE_BINARIES[@]}" || return
     nextest "Rust tests" "$TIMED" "${QUICK_TARGETS[@]}" --filterset "$QUICK_TESTS"
 }
 
@@ -58,8 +58,8 @@ tier_lint_clients() {
 check_go_format() { diff <(gofmt -d "$1") /dev/null; }
 
 tier_logic() {
-    prepare scripts/build "${RELEASE_BINARIES[@]}" || return
-    prepare "$KIND/build-tools" helm >/dev/null
+    prepare "$KIND/build-tools" helm >/dev/null || return
+    build "${RELEASE_BINARIES[@]}" || return
     # Timing-dependent tiers run concurrently, so these tests get only idle CPU time. The kernel divides CPU time
     # among sessions first (https://man7.org/linux/man-pages/man7/sched.7.html, "The autogroup feature").
     # shellcheck disable=SC2034 # Read by `nextest`.
@@ -69,19 +69,19 @@ tier_logic() {
 }
 
 tier_unit() {
-    prepare scripts/build "${RELEASE_BINARIES[@]}" || return
+    build "${RELEASE_BINARIES[@]}" || return
     nextest "Rust tests" "$TIMED" --filterset "not (($QUICK_TESTS) | ($DETERMINISTIC_TESTS) | ($ROOT_TESTS))"
     cargo_test 15m --doc
 }
 
 tier_clients() {
-    prepare scripts/build dynamo-node dynamo-local dynamoctl dynamo-vectors || return
+    build dynamo-node dynamo-local dynamoctl dynamo-vectors || return
     script_test scripts/clients
     script_test clients/bench/test go
 }
 
 tier_processes() {
-    prepare scripts/build dynamo-local dynamo-node dynamoctl || return
+    build dynamo-local dynamo-node dynamoctl || return
     nextest "Rust tests" "$TIMED" --test faults --filterset "$ROOT_TESTS"
     script_test e2e/quickstart local
     script_test testing/linearizability/test
@@ -98,19 +98,19 @@ tier_e2e() {
 }
 
 tier_bench() {
-    prepare scripts/build dynamo-node || return
+    build dynamo-node || return
     # kvbench shares no build with the other tests, and its tests measure nothing.
     local PROFILE=${PROFILE/dev/unoptimized}
     PATH=$BIN_DIR:$PATH nextest kvbench "$TIMED" --package dynamo-benches
 }
 
 tier_seeds() {
-    prepare scripts/build dynamo-sim || return
+    build dynamo-sim || return
     script_test scripts/seeds
 }
 
 tier_mutants() {
-    prepare scripts/build dynamo-node || return
+    build dynamo-node || return
     # Builds the plans and the other tests. scripts/mutants runs them.
     ! is_compiling || { cargo_test 0 --tests && cargo_test 0 --test mutants; }
     script_test scripts/mutants
@@ -119,7 +119,7 @@ tier_mutants() {
 tier_ui() { script_test node node/ui/test/run.mjs "$RUN/screenshots"; }
 
 tier_outside() {
-    prepare scripts/build "${RELEASE_BINARIES[@]}" || return
+    build "${RELEASE_BINARIES[@]}" || return
     # No timeout, because one test compiles RocksDB.
     nextest "Rust tests" untimed --test outside --test languages
 }

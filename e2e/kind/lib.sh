@@ -89,6 +89,8 @@ apt_install() {
     # Another test tier may be installing packages too.
     local arguments=(-o DPkg::Lock::Timeout=300 install -y --no-install-recommends "$@")
     timeout 600 apt-get "${arguments[@]}" && return
+    # An interrupted installation blocks all later ones.
+    timeout 300 dpkg --configure --pending || true
     timeout 300 apt-get update
     timeout 600 apt-get "${arguments[@]}"
 }

@@ -119,7 +119,7 @@ pub fn set_node_config(settings: &mut Settings, yaml: &str) {
 
 /// Returns the path of one of the workspace's binaries. Cargo builds only the binaries of the test's own
 /// package for it. Any other binary comes from the directory `DYNAMO_BINARIES` if that is set, and otherwise
-/// from the directory of the package's binaries, where `cargo test --workspace` puts it.
+/// from the directory of the package's binaries, where a plain `cargo test` puts it.
 pub fn binary(name: &str) -> PathBuf {
     const PREFIX: &str = "CARGO_BIN_EXE_";
     if let Some(path) = std::env::var_os(format!("{PREFIX}{name}")) {

@@ -84,7 +84,9 @@ pub enum Error {
     #[error("cannot create certificates for the ring: {0}")]
     Security(String),
     /// A required binary was not found.
-    #[error("cannot find the binary {name} in {directories}; build it with `cargo build --workspace`")]
+    #[error(
+        "cannot find the binary {name} in {directories}; install it in the same way as dynamo-local, or run `make build` in a checkout"
+    )]
     BinaryNotFound {
         /// The name of the binary.
         name: String,
