@@ -160,7 +160,7 @@ impl UserEnvironment {
         let port = reserve_ring_ports(1, 6).to_string();
         let dynamoctl = |args: &[&str]| {
             let mut command = self.command(bin.join("dynamo-local"), &["--port-base", &port, "--data"]);
-            output(command.arg(&data).args(["--", "dynamoctl"]).args(args))
+            output(command.arg(&data).arg("--").arg(bin.join("dynamoctl")).args(args))
         };
         dynamoctl(&["put", "cart", "potato"]);
         assert!(dynamoctl(&["get", "cart", "--raw"]).contains("potato"));
