@@ -243,7 +243,7 @@ async fn cargo_installs_a_local_cluster_with_a_production_node() {
     output(
         user.command("cargo", &args)
             .env("CARGO_INSTALL_ROOT", user.work_dir.path())
-            .env("DYNAMO_CACHE", user.work_dir.path().join("cache"))
+            .env("DYNAMO_CACHE", user.cache_dir.join("empty"))
             .env("PATH", format!("{}:/usr/bin:/bin", user.tools.path().display())),
     );
 
