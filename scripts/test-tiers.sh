@@ -101,7 +101,10 @@ tier_bench() {
     build dynamo-node || return
     # kvbench shares no build with the other tests, and its tests measure nothing.
     local PROFILE=${PROFILE/dev/unoptimized}
-    PATH=$BIN_DIR:$PATH nextest kvbench "$TIMED" --package dynamo-benches
+    # kvbench runs the node binary in its own directory.
+    mkdir -p "target/$PROFILE"
+    ln -sf "$BIN_DIR/dynamo-node" "target/$PROFILE/"
+    nextest kvbench "$TIMED" --package dynamo-benches
 }
 
 tier_seeds() {
