@@ -75,12 +75,12 @@ pub const RESUMES: &str = "dynamo.rs/resumes";
 pub const RESTORE: &str = "dynamo.rs/restore";
 /// Set on a StatefulSet's pod template by `kubectl rollout restart`: the time of the request.
 pub const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
-/// Annotations that keep Argo CD from pruning PVCs or reporting them as out of sync. Argo CD may treat the
-/// PVCs as its own because of their label `app.kubernetes.io/instance`.
+/// Annotations that keep Argo CD from pruning PVCs, deleting them with an application, or reporting them as out
+/// of sync. Argo CD may treat the PVCs as its own because of their label `app.kubernetes.io/instance`.
 /// <https://argo-cd.readthedocs.io/en/stable/user-guide/sync-options/#no-prune-resources>
 /// <https://argo-cd.readthedocs.io/en/stable/user-guide/compare-options/#ignoring-resources-that-are-extraneous>
 pub const NO_PRUNE_ANNOTATIONS: [(&str, &str); 2] = [
-    ("argocd.argoproj.io/sync-options", "Prune=false"),
+    ("argocd.argoproj.io/sync-options", "Prune=false,Delete=false"),
     ("argocd.argoproj.io/compare-options", "IgnoreExtraneous"),
 ];
 
@@ -234,6 +234,11 @@ pub fn ordinal(stateful_set: &str, member_id: &str) -> Option<u32> {
 /// Returns a member's DNS name, which resolves from every namespace.
 pub fn host(cluster: &str, namespace: &str, member_id: &str) -> String {
     format!("{member_id}.{}.{namespace}.svc", nodes_service(cluster))
+}
+
+/// Returns the audience of the ServiceAccount tokens that a cluster accepts.
+pub fn token_audience(cluster: &str, namespace: &str) -> String {
+    format!("dynamo.rs/{namespace}/{cluster}")
 }
 
 /// Returns the labels that select all of a cluster's Dynamo pods.

@@ -368,7 +368,7 @@ impl RenewalBuilder<'_> {
         let step = self.migration.step;
         let policy = Policy {
             step,
-            audience: format!("dynamo.rs/{}/{}", self.cluster.namespace, self.cluster.name),
+            audience: names::token_audience(&self.cluster.name, &self.cluster.namespace),
             namespace: self.cluster.namespace.clone(),
             token_issuer: tokens.issuer,
             token_keys: tokens.keys,

@@ -38,7 +38,7 @@ impl fmt::Debug for StoredSecret {
 /// The observed Secrets and other security state of a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct TlsSecrets {
-    /// Secrets that the operator created for this DynamoCluster, by name.
+    /// Secrets that the operator created for this DynamoCluster, or that the cluster adopts, by name.
     pub owned: BTreeMap<String, StoredSecret>,
     /// Secrets that the operator created for another DynamoCluster of the same name, which was deleted or
     /// from which this one was copied.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use dynamo_tls::nodes::TlsStep;
+use dynamo_tls::nodes::{self, TlsStep};
 use k8s_openapi::api::{core::v1::Secret, networking::v1::NetworkPolicy};
 use kube::{Api, Client, ResourceExt as _, api::ListParams};
 
@@ -13,7 +13,7 @@ use crate::{
         k8s::{ObserveError, list},
         model::{
             objects::{PodInfo, StatefulSetInfo, controller_uid},
-            tls::TlsSecrets,
+            tls::{StoredSecret, TlsSecrets},
         },
         names,
     },
@@ -52,14 +52,16 @@ pub async fn read_tls_secrets(
         legacy_policy: check_legacy_policy(client, cluster).await?,
         ..TlsSecrets::default()
     };
-    for secret in list::<Secret>(client, &namespace, &labels, "Secrets").await? {
+    let listed = list::<Secret>(client, &namespace, &labels, "Secrets").await?;
+    let predecessor = predecessor_uid(&listed, &cluster.name_any(), &namespace);
+    for secret in &listed {
         let group = match secret.annotations().get(names::ISSUED_FOR) {
-            Some(issued_for) if *issued_for == uid => &mut secrets.owned,
+            Some(issued_for) if *issued_for == uid || Some(issued_for) == predecessor => &mut secrets.owned,
             Some(_) => &mut secrets.foreign,
             // The operator did not create this Secret.
             None => continue,
         };
-        group.insert(secret.name_any(), (&secret).into());
+        group.insert(secret.name_any(), secret.into());
     }
     let user_provided = security.map(|security| [security.public_certificate, security.ca.secret_name]);
     for name in user_provided.into_iter().flatten().flatten() {
@@ -75,6 +77,19 @@ pub async fn read_tls_secrets(
             .extend(secret.map(|secret| (name, (&secret).into())));
     }
     Ok(Some(secrets))
+}
+
+/// Returns the UID of an earlier DynamoCluster with this name and namespace whose Secrets have no owner, as
+/// after a Velero restore. The cluster adopts these Secrets, so that its clients' certificates stay valid. A
+/// copy in another namespace must not share the original's CA.
+fn predecessor_uid<'a>(secrets: &'a [Secret], cluster: &str, namespace: &str) -> Option<&'a String> {
+    let name = names::nodes_secret(cluster);
+    let secret = secrets
+        .iter()
+        .find(|secret| secret.name_any() == name && controller_uid(*secret).is_none())?;
+    let policy = nodes::policy(&StoredSecret::from(secret).files).ok()?;
+    let issued_for = secret.annotations().get(names::ISSUED_FOR);
+    issued_for.filter(|_| policy.audience == names::token_audience(cluster, namespace))
 }
 
 /// Checks for the NetworkPolicy that an earlier operator release created for this cluster. Returns `None` if
