@@ -24,6 +24,9 @@ pub const BUCKETS_MAX: usize = 1_000;
 pub const BUCKET_NAME_BYTES_MAX: usize = 63;
 /// Longest time to live: a hundred years, in milliseconds.
 pub const TTL_MS_MAX: u64 = 100 * 366 * 24 * 3_600 * 1_000;
+/// The absolute expiry with which a write requests no expiry, even in a bucket with a TTL. Nodes of earlier
+/// releases store this time, which has the same effect.
+pub const NO_EXPIRY_MS: u64 = u64::MAX;
 /// Highest version of a bucket policy. Never reached in practice: a change adds 1 and a deletion about 100,
 /// and each is a synced write.
 pub const BUCKET_VERSION_MAX: u64 = (1 << 48) - 1;

@@ -1,5 +1,6 @@
 //! Parses expiry times in import files: Unix seconds, Unix milliseconds or a date.
 
+use dynamo_core::bucket::NO_EXPIRY_MS;
 use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
 
 /// The years 1980 and 10000 in Unix seconds. Within this range, seconds and milliseconds do not overlap, so
@@ -7,15 +8,18 @@ use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
 const FIRST_S: u64 = 315_532_800;
 const END_S: u64 = 253_402_300_800;
 
-/// Parses an expiry time into Unix milliseconds. Returns `None` for "never".
+/// Parses an expiry time into Unix milliseconds. Returns [`NO_EXPIRY_MS`] for "never", and `None` if no time
+/// is given, so that the bucket's TTL applies.
 pub(super) fn parse_expiry(text: &str) -> Result<Option<u64>, String> {
     let text = text.trim();
-    if matches!(text, "" | "null" | "-1") {
-        return Ok(None);
+    match text {
+        "" | "null" => return Ok(None),
+        "-1" => return Ok(Some(NO_EXPIRY_MS)),
+        _ => {}
     }
     if let Ok(number) = text.parse::<u64>() {
         return match number {
-            0 => Ok(None),
+            0 => Ok(Some(NO_EXPIRY_MS)),
             // 1 is long past in any unit, and is not plausible as a TTL.
             1 => Ok(Some(number)),
             // Applications use the largest integers to mean "never". If given as a TTL, the write time has
@@ -33,7 +37,7 @@ pub(super) fn parse_expiry(text: &str) -> Result<Option<u64>, String> {
             number / 1000.0
         };
         return match seconds {
-            0.0 => Ok(None),
+            0.0 => Ok(Some(NO_EXPIRY_MS)),
             _ if (FIRST_S as f64..END_S as f64).contains(&seconds) => Ok(Some((seconds * 1000.0) as u64)),
             _ => Err(ambiguous_unit_message(text)),
         };
@@ -95,8 +99,11 @@ mod tests {
         assert_eq!(parse_expiry("4000000000"), Ok(Some(4_000_000_000_000)));
         let never = i64::MAX.unsigned_abs() + 1_800_000_000_000;
         assert_eq!(parse_expiry(&never.to_string()), Ok(Some(never)));
-        for never in ["", "0", "0.0", "-1", "null", " "] {
-            assert_eq!(parse_expiry(never), Ok(None), "{never:?}");
+        for never in ["0", "0.0", "-1"] {
+            assert_eq!(parse_expiry(never), Ok(Some(NO_EXPIRY_MS)), "{never:?}");
+        }
+        for absent in ["", "null", " "] {
+            assert_eq!(parse_expiry(absent), Ok(None), "{absent:?}");
         }
         for text in [
             "3600",

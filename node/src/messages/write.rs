@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use dynamo_core::{
-    bucket::{BucketPolicy, Conflict},
+    bucket::{BucketPolicy, Conflict, NO_EXPIRY_MS},
     crdt::{self, DataType, OperationError, TypedOperation},
     quorum::{Quorum, QuorumOverrides},
     retry::Attempt,
@@ -330,6 +330,7 @@ fn put_command(
             .expires_at_ms(rules.now_ms)
             .or((put.default_expires_at_ms > 0).then_some(put.default_expires_at_ms)),
         (0, ttl_ms) => Some(rules.now_ms.saturating_add(ttl_ms)),
+        (NO_EXPIRY_MS, _) => None,
         (expires_at_ms, _) => Some(expires_at_ms),
     };
     Ok(Command {
@@ -458,6 +459,7 @@ fn update_expiry(rules: &WriteRules<'_>, update: &v1::UpdateRequest) -> Result<(
                 let expiry = policy.expires_at_ms(now_ms);
                 (expiry, update.keep_expiry && expiry.is_none())
             }
+            (NO_EXPIRY_MS, 0, 0) => (None, false),
             (expires_at_ms, 0, 0) => (Some(expires_at_ms), false),
             (0, ttl_ms, 0) => (Some(now_ms.saturating_add(ttl_ms)), false),
             (0, 0, ttl_ms) => (Some(now_ms.saturating_add(ttl_ms)), true),
