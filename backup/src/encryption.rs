@@ -25,7 +25,7 @@ pub mod index;
 mod keys;
 
 use index::IndexKey;
-pub use keys::{Identities, Recipients};
+pub use keys::{Identities, Recipients, has_private_key};
 
 /// The confidential part of a manifest.
 #[derive(Serialize, Deserialize)]

@@ -14,6 +14,7 @@
 //! formats, [`slice`] merges the incremental files of a slice, and [`repository`] finds backups and garbage
 //! collects unreferenced files. [`encryption`] optionally encrypts files and manifests. [`restore`]
 //! coordinates the members of a cluster during a restore.
+//! [`retention`] selects the backups to prune.
 #![warn(missing_docs)]
 
 use std::fmt::Write as _;
@@ -25,6 +26,7 @@ pub mod file;
 pub mod manifest;
 pub mod repository;
 pub mod restore;
+pub mod retention;
 pub mod slice;
 
 pub use destination::{Access, Destination};

@@ -12,6 +12,10 @@ use crate::{
     hex,
 };
 
+mod bucket;
+
+pub use bucket::Bucket;
+
 /// Number of slices: equal ranges of the hash space, each with its own files. It is independent of the
 /// cluster's partition count.
 pub const SLICES: u32 = 256;
@@ -30,7 +34,7 @@ const CHECKSUM_BYTES: usize = CHECKSUM_FIELD.len() + 64 + 3;
 pub struct Backup {
     /// Manifest format version. Versions newer than this release supports are rejected.
     pub format: u32,
-    /// Sequence number within the repository. Concurrently created backups may have the same number.
+    /// Sequence number, in the order of publication. Concurrently created backups may have the same number.
     pub number: u64,
     /// Random backup ID.
     pub id: String,
@@ -40,6 +44,9 @@ pub struct Backup {
     pub release: String,
     /// Time at which the backup started, in Unix milliseconds.
     pub began_ms: u64,
+    /// `None` in manifests of earlier releases: use [`start_order`](Self::start_order).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start: Option<StartOrder>,
     /// End time in Unix milliseconds, or 0 while the backup is in progress.
     pub ended_ms: u64,
     /// Number of ring partitions (Q). Informational: the backup can be restored with a different number.
@@ -52,7 +59,7 @@ pub struct Backup {
     pub highest_round: u32,
     /// The cluster's members at the time of the backup. Informational: a restore does not use them.
     pub members: Vec<Member>,
-    /// The policies of all buckets that have one. Empty in an encrypted backup until it is
+    /// The policies and limits of all buckets with a policy. Empty in an encrypted backup until it is
     /// [unsealed](crate::Decrypter::unseal).
     pub buckets: Vec<Bucket>,
     /// Present if the backup is encrypted.
@@ -61,6 +68,9 @@ pub struct Backup {
     /// The backup's data, split into equal ranges of the hash space (slices), by slice index. A finished
     /// backup has all [`SLICES`].
     pub slices: BTreeMap<u32, Slice>,
+    /// Estimated number of records that were neither deleted nor expired. `None` if unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub live_records: Option<u64>,
     /// While the backup is in progress, the name of the backup whose files it reuses, or an empty string if
     /// it reuses none. [`ANY_BACKUP`](crate::repository::ANY_BACKUP) before that is decided. `None` in a
     /// finished backup, and in manifests of earlier releases.
@@ -69,6 +79,24 @@ pub struct Backup {
     /// True if the backup's process stopped before finishing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
+}
+
+/// A logical timestamp that orders the backups of a repository by their start, whatever the clocks of the
+/// machines that created them. A resumed backup keeps its timestamp.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct StartOrder {
+    /// The highest backup number that was published before the start. The backup's own number is higher.
+    pub after: u64,
+    /// Orders the backups with the same `after`.
+    pub rank: u64,
+}
+
+impl StartOrder {
+    /// Returns the timestamp of backup `number`, assuming that it overlapped no other backup.
+    pub(crate) fn from_number(number: u64) -> Self {
+        let after = number.saturating_sub(1);
+        Self { after, rank: 0 }
+    }
 }
 
 fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
@@ -99,25 +127,6 @@ pub struct Member {
     pub id: String,
     /// Zone, or empty if the cluster has no zones.
     pub zone: String,
-}
-
-/// A bucket policy, with the fields and enum names of `dynamo.admin.v1.Bucket`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Bucket {
-    /// Bucket name.
-    pub name: String,
-    /// Conflict resolution, such as `CONFLICT_SIBLINGS`.
-    pub conflict: String,
-    /// Replication factor (N), or 0 for the cluster's default.
-    pub replicas: u32,
-    /// Read quorum (R), or 0 for the cluster's default.
-    pub read_quorum: u32,
-    /// Write quorum (W), or 0 for the cluster's default.
-    pub write_quorum: u32,
-    /// Time to live in milliseconds, or 0 for no expiry.
-    pub ttl_ms: u64,
-    /// Read repair mode, such as `READ_REPAIR_ASYNC`.
-    pub read_repair: String,
 }
 
 /// A backup's data for one range of the hash space.
@@ -169,6 +178,7 @@ impl Backup {
             cluster,
             release: env!("CARGO_PKG_VERSION").to_owned(),
             began_ms,
+            start: None,
             ended_ms: 0,
             partitions: 0,
             factor: 0,
@@ -177,6 +187,7 @@ impl Backup {
             buckets: Vec::new(),
             encryption: None,
             slices: BTreeMap::new(),
+            live_records: None,
             shares: None,
             stopped: false,
         }
@@ -236,7 +247,12 @@ impl Backup {
         own.map(|own| &own.key_id) == other.map(|other| &other.key_id)
     }
 
-    /// Returns the total number of records.
+    /// Returns the logical start time. Backups of earlier releases are ordered by their numbers.
+    pub fn start_order(&self) -> StartOrder {
+        self.start.unwrap_or_else(|| StartOrder::from_number(self.number))
+    }
+
+    /// Returns the total number of records, including tombstones.
     pub fn records(&self) -> u64 {
         self.slices.values().map(|slice| slice.records).sum()
     }

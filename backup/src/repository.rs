@@ -18,7 +18,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use crate::{
     destination::Destination,
     error::{Error, Kind},
-    manifest::Backup,
+    manifest::{Backup, StartOrder},
 };
 
 mod leases;
@@ -42,7 +42,7 @@ pub struct Repository {
 /// The identifier of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BackupName {
-    /// Sequence number, which orders backups.
+    /// Sequence number, in the order of publication.
     pub number: u64,
     /// Random ID, which distinguishes concurrently created backups with the same number.
     pub id: String,
@@ -51,7 +51,7 @@ pub struct BackupName {
 /// The user's choice of a backup in a repository: `latest`, `NUMBER` or `NUMBER-ID`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Selector {
-    /// The newest complete backup.
+    /// The complete backup that started last.
     Latest,
     /// A backup number, with the ID if several backups have that number.
     Number(u64, Option<String>),
@@ -120,8 +120,13 @@ impl BackupName {
     }
 }
 
+/// Orders backups by their start. The clock decides only between backups that started simultaneously.
+fn sort_key(backup: &Backup) -> (StartOrder, u64) {
+    (backup.start_order(), backup.began_ms)
+}
+
 impl Repository {
-    /// Returns the names of all backups, oldest first.
+    /// Returns the names of all backups, sorted by number.
     ///
     /// # Errors
     /// Fails if the listing fails.
@@ -144,8 +149,8 @@ impl Repository {
         Backup::decode(&object, &self.destination.get(&object).await?)
     }
 
-    /// Loads all manifests, oldest first, with a separate result for each. Backups that are deleted
-    /// concurrently are omitted.
+    /// Loads all manifests in the order of their start, with a separate result for each. Backups that are
+    /// deleted concurrently are omitted.
     ///
     /// # Errors
     /// Fails if the listing fails.
@@ -157,12 +162,29 @@ impl Repository {
         });
         let loaded = stream::iter(loads.collect::<Vec<_>>()).buffered(CONCURRENCY);
         let existing = |(_, loaded): &(BackupName, Result<Backup, Error>)| !matches!(loaded, Err(error) if error.kind == Kind::Missing);
-        Ok(loaded
-            .collect::<Vec<_>>()
-            .await
-            .into_iter()
-            .filter(existing)
-            .collect())
+        let mut all: Vec<_> = loaded.collect().await;
+        all.retain(existing);
+        all.sort_by_key(|(name, backup)| match backup {
+            Ok(backup) => sort_key(backup),
+            Err(_) => (StartOrder::from_number(name.number), 0),
+        });
+        Ok(all)
+    }
+
+    /// Returns the logical start time of a new backup, which follows all finished and unfinished backups.
+    ///
+    /// # Errors
+    /// Fails if a listing fails.
+    pub async fn next_start(&self) -> Result<StartOrder, Error> {
+        // Read the leases first, because a backup publishes its manifest before it deletes its lease.
+        let unfinished = self.unfinished().await?;
+        let after = self.names().await?.last().map_or(0, |name| name.number);
+        let successors = unfinished.iter().map(|(_, backup)| {
+            let mut start = backup.start_order();
+            start.rank += 1;
+            start
+        });
+        Ok(successors.fold(StartOrder { after, rank: 0 }, StartOrder::max))
     }
 
     /// Finds and loads the selected backup.
@@ -178,15 +200,22 @@ impl Repository {
                 loaded => loaded.map(|backup| (name, backup)),
             };
         }
-        let mut names = self.names().await?;
-        while let Some(name) = names.pop() {
+        let mut latest: Option<(BackupName, Backup)> = None;
+        for name in self.names().await?.into_iter().rev() {
+            let latest_key = latest.as_ref().map(|(_, backup)| sort_key(backup));
+            // The remaining backups were published before `latest` started.
+            if latest_key.is_some_and(|(start, _)| name.number <= start.after) {
+                break;
+            }
             match self.load(&name).await {
-                Ok(backup) if backup.is_complete() => return Ok((name, backup)),
+                Ok(backup) if backup.is_complete() && Some(sort_key(&backup)) > latest_key => {
+                    latest = Some((name, backup));
+                }
                 Err(error) if error.kind != Kind::Missing => return Err(error),
                 _ => {}
             }
         }
-        Err(self.missing("there is no complete backup; `dynamoctl backup list` shows all"))
+        latest.ok_or_else(|| self.missing("there is no complete backup; `dynamoctl backup list` shows all"))
     }
 
     /// Resolves a backup number to its name, without reading the manifest.

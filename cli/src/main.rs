@@ -47,7 +47,7 @@ fn main() -> ExitCode {
         targets::check(&cli, &matches, is_variable_empty)?;
         Ok(cli)
     });
-    let cli = match parsed {
+    let cli = match parsed.map_err(cli::backup::hide_private_key) {
         Ok(cli) => cli,
         Err(error) => {
             let _ = error.print();

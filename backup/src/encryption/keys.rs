@@ -181,7 +181,8 @@ fn parse_private_key(text: &str) -> Result<(String, PrivateKey), &'static str> {
     })
 }
 
-fn has_private_key(text: &str) -> bool {
+/// Returns true if `text` may contain a private key, and must therefore not be printed.
+pub fn has_private_key(text: &str) -> bool {
     let text = text.to_ascii_uppercase();
     text.contains(PRIVATE_KEY_PREFIX) || text.contains("PRIVATE KEY-----")
 }

@@ -463,3 +463,35 @@ async fn new_destination_is_rejected_if_its_directories_have_unrelated_files() {
     create(repository.clone(), "aaaaaaaa".to_owned()).await;
     repository.check_new_destination().await.unwrap();
 }
+
+#[tokio::test]
+async fn backups_are_ordered_by_their_start_even_if_clocks_run_backwards() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = Repository {
+        destination: Destination::unsynced(dir.path()),
+    };
+    let start = async |number, id: &str, began_ms| {
+        let manifest = Backup {
+            start: Some(repository.next_start().await.unwrap()),
+            began_ms,
+            ..backup(number, id, &[])
+        };
+        let (lease, contents) = (format!("open/{id}"), manifest.encode().unwrap());
+        repository.destination.put(&lease, contents).await.unwrap();
+        manifest
+    };
+    let publish = async |manifest: Backup| {
+        repository.publish(&manifest).await.unwrap();
+        repository.find(&Selector::Latest).await.unwrap().0.number
+    };
+    // Backups 1 and 5 are from an earlier release.
+    assert_eq!(publish(backup(1, "aaaaaaaa", &[])).await, 1);
+    let stalled = start(3, "bbbbbbbb", 6).await;
+    assert_eq!(publish(start(2, "cccccccc", 5).await).await, 2);
+    assert_eq!(publish(stalled).await, 2);
+    assert_eq!(publish(start(4, "dddddddd", 4).await).await, 4);
+    assert_eq!(publish(backup(5, "eeeeeeee", &[])).await, 5);
+    let all = repository.load_all().await.unwrap();
+    let numbers: Vec<u64> = all.iter().map(|(name, _)| name.number).collect();
+    assert_eq!(numbers, [1, 3, 2, 4, 5]);
+}

@@ -2,9 +2,13 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, error::ErrorKind};
+use dynamo_backup::encryption::has_private_key;
 
 use crate::values;
+
+/// The environment variable of `--encrypt-to`.
+pub(crate) const RECIPIENTS_VARIABLE: &str = "DYNAMO_BACKUP_ENCRYPT_TO";
 
 /// Back up and restore the cluster
 ///
@@ -76,10 +80,14 @@ Examples:
   dynamoctl backup create s3://acme/demo --resume 7f3a91bc")]
 pub(crate) struct BackupCreate {
     /// Backup destination: a directory, or an s3://, gs:// or az:// URL
+    #[arg(value_parser = parse_location)]
     pub(crate) destination: String,
     /// After the backup, delete this cluster's backups that are older than its newest NUMBER complete ones
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keep: Option<u64>,
+    /// Apply --keep even if the newer backups are nearly empty or no longer encrypted
+    #[arg(long, requires = "keep")]
+    pub(crate) force_prune: bool,
     /// Resume an interrupted backup, using the id from its error message
     #[arg(long, value_name = "ID")]
     pub(crate) resume: Option<String>,
@@ -88,7 +96,7 @@ pub(crate) struct BackupCreate {
     #[arg(
         long,
         value_name = "RECIPIENT",
-        env = "DYNAMO_BACKUP_ENCRYPT_TO",
+        env = RECIPIENTS_VARIABLE,
         value_delimiter = ',',
         hide_env_values = true,
         allow_hyphen_values = true
@@ -114,6 +122,7 @@ Examples:
   dynamoctl backup list /mnt/backups")]
 pub(crate) struct BackupList {
     /// Backup destination: a directory, or an s3://, gs:// or az:// URL
+    #[arg(value_parser = parse_location)]
     pub(crate) destination: String,
     #[command(flatten)]
     pub(crate) credentials: Credentials,
@@ -130,7 +139,7 @@ Examples:
   dynamoctl backup verify /mnt/backups/latest --identity-file key.txt")]
 pub(crate) struct BackupVerify {
     /// Backup to verify: DESTINATION/NUMBER or DESTINATION/latest
-    #[arg(value_name = "BACKUP")]
+    #[arg(value_name = "BACKUP", value_parser = parse_location)]
     pub(crate) backup: String,
     #[command(flatten)]
     pub(crate) decryption: Decryption,
@@ -146,7 +155,7 @@ pub(crate) struct BackupVerify {
 /// backup cancel-restore` cancels the restore.
 ///
 /// If backup files are corrupt or missing, the command restores everything else, lists those files, and
-/// fails.
+/// fails. Every later run for that backup repeats the list and fails too.
 ///
 /// With --only, one bucket is restored into a running cluster. By default, existing keys are left unchanged.
 #[derive(Debug, Args)]
@@ -156,7 +165,7 @@ Examples:
   dynamoctl backup restore /mnt/backups/42 --only carts --prefix user-7 --into carts-old")]
 pub(crate) struct BackupRestore {
     /// Backup to restore: DESTINATION/NUMBER or DESTINATION/latest
-    #[arg(value_name = "BACKUP")]
+    #[arg(value_name = "BACKUP", value_parser = parse_location)]
     pub(crate) backup: String,
     /// Restore only this bucket; the cluster does not have to be empty
     #[arg(long, value_name = "BUCKET", value_parser = values::target_name)]
@@ -209,11 +218,29 @@ Examples:
   dynamoctl backup delete /mnt/backups/40")]
 pub(crate) struct BackupDelete {
     /// Backup to delete: DESTINATION/NUMBER
-    #[arg(value_name = "BACKUP")]
+    #[arg(value_name = "BACKUP", value_parser = parse_location)]
     pub(crate) backup: String,
     /// Skip the confirmation prompt
     #[arg(long)]
     pub(crate) yes: bool,
     #[command(flatten)]
     pub(crate) credentials: Credentials,
+}
+
+/// Rejects a private key as a destination or backup, which is how `--identity KEY` parses.
+fn parse_location(text: &str) -> Result<String, &'static str> {
+    if has_private_key(text) {
+        return Err("expected a location, but found a private key");
+    }
+    Ok(text.to_owned())
+}
+
+/// Replaces a usage error that quotes a private key from the command line.
+pub(crate) fn hide_private_key(error: clap::Error) -> clap::Error {
+    if !error.use_stderr() || !has_private_key(&error.to_string()) {
+        return error;
+    }
+    let message = "a private key was given on the command line; pass the name of its file with \
+                   --identity-file FILE (--identity selects cloud credentials, and takes no value)\n";
+    clap::Error::raw(ErrorKind::InvalidValue, message)
 }

@@ -11,20 +11,26 @@ use dynamo_backup::{
     Backup, BackupName, Bucket, Encrypter, Error, Kind, Member, Recipients, Repository, SLICES, Slice,
     repository::{ANY_BACKUP, Lease},
 };
-use dynamo_proto::admin::{self, ListBucketsRequest, admin_client::AdminClient, bucket};
+use dynamo_proto::admin::{self, ListBucketsResponse};
 use dynamo_proto::backup_error::RESUME_ID;
 use futures::{StreamExt as _, stream};
 use serde_json::json;
 
 use super::{
     cluster::Cluster,
-    describe_freed, describe_incomplete, display_name, interrupted, new_id, open_repository, resume_command,
+    describe_incomplete, interrupted, live_records, new_id, open_repository,
+    prune::Prune,
+    resume_command,
     slice_backup::{BaseSlice, SliceWorker},
     sources::Sources,
     summary_json, to_failure,
 };
 use crate::{
-    cli::{Global, backup::BackupCreate},
+    cli::{
+        Global,
+        backup::{BackupCreate, RECIPIENTS_VARIABLE},
+    },
+    commands::buckets,
     connect::Admin,
     failure::Failure,
     output::Output,
@@ -49,8 +55,7 @@ pub(super) async fn create(
     output: Output,
 ) -> Result<ExitCode, Failure> {
     let started_at = Instant::now();
-    let recipients = Recipients::load(&options.encrypt_to, &options.encrypt_to_file);
-    let recipients = recipients.map_err(|error| to_failure("cannot create a backup", &error))?;
+    let recipients = load_recipients(options)?;
     let repository = open_repository(&options.destination, options.credentials, true, output).await?;
     let checked = repository.check_new_destination().await;
     checked.map_err(|error| to_failure("cannot create a backup", &error))?;
@@ -70,7 +75,14 @@ pub(super) async fn create(
     let mut result = job.attempt(options.resume.as_deref()).await;
     if result.as_ref().is_err_and(|attempt_error| attempt_error.full) {
         // Backups beyond `--keep` and orphaned files may be using the space, so delete them and retry.
-        match job.delete_old().await {
+        let free_space = async {
+            let prune = Prune::plan(&repository, options, &cluster_id, None).await?;
+            if let Some(withheld) = &prune.withheld {
+                output.note(&format!("warning: {withheld}"));
+            }
+            prune.run(&repository).await
+        };
+        match free_space.await {
             Ok(Some(deleted)) => {
                 output.note(&format!("the destination was full; {deleted}. Trying again"));
                 result = job.attempt(None).await;
@@ -80,33 +92,50 @@ pub(super) async fn create(
         }
     }
     let backup = result.map_err(|attempt_error| attempt_error.failure)?;
-    let deleted = match options.keep {
-        Some(_) => match job.delete_old().await {
-            Err(error) if error.kind == Kind::Retained => {
-                output.note(&format!("older backups are retained: {error}"));
-                None
-            }
-            deleted => deleted.map_err(|error| {
-                to_failure(
-                    "the backup was created, but older backups cannot be deleted",
-                    &error,
-                )
-            })?,
-        },
-        None => None,
-    };
     let name = BackupName {
         number: backup.number,
         id: backup.id.clone(),
     };
-    let seconds = started_at.elapsed().as_secs_f64();
     let mut json = summary_json(&name, &backup);
+    let mut lines = Vec::new();
+    if options.keep.is_some() {
+        let prune_failed = |error: Error| {
+            to_failure(
+                "the backup was created, but older backups cannot be deleted",
+                &error,
+            )
+        };
+        let prune = Prune::plan(&repository, options, &cluster_id, Some(&name)).await;
+        let prune = prune.map_err(prune_failed)?;
+        match prune.run(&repository).await {
+            Err(error) if error.kind == Kind::Retained => {
+                output.note(&format!("older backups are retained: {error}"));
+            }
+            deleted => lines.extend(deleted.map_err(prune_failed)?),
+        }
+        if let Some(withheld) = prune.withheld {
+            lines.push(format!("warning: {withheld}"));
+            json["prune_withheld"] = json!(withheld);
+        }
+    }
+    let seconds = started_at.elapsed().as_secs_f64();
     json["seconds"] = json!((seconds * 1000.0).round() / 1000.0);
-    output.print(&json, |_| {
-        let deleted = deleted.map_or_else(String::new, |deleted| format!("\n{deleted}"));
-        summary(&backup, seconds) + &deleted
-    })?;
+    lines.insert(0, summary(&backup, seconds));
+    output.print(&json, |_| lines.join("\n"))?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns `None` for an unencrypted backup. Unlike other variables, an empty [`RECIPIENTS_VARIABLE`] does not
+/// count as unset, because a failed lookup of the key must not turn encryption off.
+fn load_recipients(options: &BackupCreate) -> Result<Option<Recipients>, Failure> {
+    let attempted = "cannot create a backup";
+    let is_variable_empty = std::env::var_os(RECIPIENTS_VARIABLE).is_some_and(|value| value.is_empty());
+    if is_variable_empty && options.encrypt_to.is_empty() {
+        return Err(Failure::new(attempted, format!("{RECIPIENTS_VARIABLE} is empty"))
+            .hint("set the variable to an age public key (age1...), or unset it"));
+    }
+    Recipients::load(&options.encrypt_to, &options.encrypt_to_file)
+        .map_err(|error| to_failure(attempted, &error))
 }
 
 /// Tightens the process's umask, so that other users cannot read the files of a backup in the directory
@@ -188,6 +217,8 @@ async fn resume_backup(
         );
         return Err(failure.hint("use the same --encrypt-to options as before, or omit --resume"));
     }
+    // An earlier release recorded only the number, which changes when the backup is resumed.
+    backup.start = Some(backup.start_order());
     (backup.stopped, backup.shares) = (false, Some(ANY_BACKUP.to_owned()));
     let replace = async {
         lease.set_contents(backup.encode()?);
@@ -229,6 +260,8 @@ impl BackupJob<'_> {
         let lease_id = new_id();
         let cluster_id = values::show_cluster_id(&self.cluster.layout().cluster_id);
         let mut backup = Backup::new(0, lease_id.clone(), cluster_id, values::now_ms());
+        let start = self.repository.next_start().await;
+        backup.start = Some(start.map_err(|error| backup_failed(&error))?);
         backup.highest_round = self.cluster.layout().highest_round;
         backup.shares = Some(ANY_BACKUP.to_owned());
         self.set_policies(&mut backup, Vec::new()).map_err(failed)?;
@@ -340,6 +373,12 @@ impl BackupJob<'_> {
         });
         let incomplete = incomplete.collect();
         self.back_up_slices(backup, lease, incomplete).await?;
+        match live_records::estimate(self.cluster, backup).await {
+            Ok(count) => backup.live_records = Some(count),
+            Err(cause) => self.output.note(&format!(
+                "cannot sample the records: {cause}; --keep counts this backup's deleted keys as data"
+            )),
+        }
         self.ensure_files_exist(backup, lease).await?;
         backup.ended_ms = values::now_ms();
         backup.shares = None;
@@ -350,7 +389,7 @@ impl BackupJob<'_> {
             .await
             .map_err(|error| backup_failed(&error))?;
         let newest = names.last().map_or(0, |name| name.number);
-        backup.number = backup.number.max(newest + 1);
+        backup.number = backup.number.max(newest.max(backup.start_order().after) + 1);
         self.repository
             .publish(backup)
             .await
@@ -372,12 +411,14 @@ impl BackupJob<'_> {
         let abandoned = self.repository.abandoned().await;
         let mut abandoned =
             abandoned.map_err(|error| to_failure("cannot list interrupted backups", &error))?;
-        let since = previous.map_or(0, |previous| previous.began_ms);
+        let since = previous.map(Backup::start_order);
         abandoned.retain(|(_, abandoned)| {
-            abandoned.cluster == backup.cluster && abandoned.id != backup.id && abandoned.began_ms > since
+            abandoned.cluster == backup.cluster
+                && abandoned.id != backup.id
+                && Some(abandoned.start_order()) > since
         });
         abandoned.retain(|(_, abandoned)| abandoned.has_same_encryption(backup));
-        abandoned.sort_by_key(|(_, abandoned)| abandoned.began_ms);
+        abandoned.sort_by_key(|(_, abandoned)| abandoned.start_order());
         Ok(abandoned)
     }
 
@@ -432,29 +473,6 @@ impl BackupJob<'_> {
         Ok(())
     }
 
-    /// Deletes unreferenced files and the backups beyond `--keep`. Returns a summary, or `None` if nothing
-    /// was deleted.
-    async fn delete_old(&self) -> Result<Option<String>, Error> {
-        let cluster = values::show_cluster_id(&self.cluster.layout().cluster_id);
-        let all = match self.options.keep {
-            Some(_) => self.repository.load_all().await?,
-            None => Vec::new(),
-        };
-        let old = beyond_retention(&all, &cluster, self.options.keep.unwrap_or_default() as usize);
-        let deleted = self.repository.delete(&old).await?;
-        if old.is_empty() {
-            let size = values::size(deleted.bytes);
-            return Ok((deleted.bytes > 0).then(|| format!("deleted unreferenced files, which freed {size}")));
-        }
-        let removed = old.iter().take(deleted.backups);
-        let numbers: Vec<String> = removed.map(|name| display_name(name, &all)).collect();
-        Ok(Some(format!(
-            "deleted {}{}",
-            numbers.join(", "),
-            describe_freed(&deleted)
-        )))
-    }
-
     /// Returns the next backup number, and the newest readable backup whose files `new` can reuse: one with
     /// the same cluster and encryption.
     async fn find_previous(&self, new: &Backup) -> Result<(u64, Option<(BackupName, Backup)>), Failure> {
@@ -492,7 +510,7 @@ impl BackupJob<'_> {
         Ok((number, None))
     }
 
-    /// Records the cluster's topology (for information) and its bucket policies in the manifest.
+    /// Records the cluster's topology (for information) and its bucket policies and limits in the manifest.
     async fn record_metadata(&self, backup: &mut Backup) -> Result<(), Failure> {
         let layout = self.cluster.layout();
         backup.partitions = layout.partitions.len() as u32;
@@ -502,12 +520,25 @@ impl BackupJob<'_> {
             zone: holder.zone.clone(),
         };
         backup.members = layout.holders.iter().map(member).collect();
-        let admin = Admin::connect_any(self.global).await?;
-        let send = |mut stub: AdminClient<_>, request| async move { stub.list_buckets(request).await };
-        let listed = admin
-            .call("cannot list the buckets", ListBucketsRequest {}, send)
-            .await?;
-        self.set_policies(backup, listed.buckets.iter().map(policy).collect())
+        let ListBucketsResponse { buckets, limits, .. } = self.list_buckets().await?;
+        let buckets = buckets.iter().map(|policy| Bucket::from_listing(policy, &limits));
+        self.set_policies(backup, buckets.collect())
+    }
+
+    /// Lists the buckets, preferably on a member whose release reports their limits.
+    async fn list_buckets(&self) -> Result<ListBucketsResponse, Failure> {
+        let listing = buckets::list(&Admin::connect_any(self.global).await?).await?;
+        if !listing.supports_limits {
+            for holder in &self.cluster.layout().holders {
+                if let Ok(admin) = Admin::connect_to(&holder.admin_address, self.global).await
+                    && let Ok(listing) = buckets::list(&admin).await
+                    && listing.supports_limits
+                {
+                    return Ok(listing);
+                }
+            }
+        }
+        Ok(listing)
     }
 
     /// Stores the bucket policies in the manifest. With an encrypter, also marks the backup as encrypted.
@@ -568,49 +599,12 @@ fn interleaved_slices() -> impl Iterator<Item = u32> {
     (0..SLICES).map(|index| index % 16 * 16 + index / 16)
 }
 
-fn policy(bucket: &admin::Bucket) -> Bucket {
-    Bucket {
-        name: bucket.name.clone(),
-        conflict: bucket::Conflict::try_from(bucket.conflict)
-            .unwrap_or_default()
-            .as_str_name()
-            .to_owned(),
-        replicas: bucket.replicas,
-        read_quorum: bucket.read_quorum,
-        write_quorum: bucket.write_quorum,
-        ttl_ms: bucket.ttl_ms,
-        read_repair: bucket::ReadRepair::try_from(bucket.read_repair)
-            .unwrap_or_default()
-            .as_str_name()
-            .to_owned(),
-    }
-}
-
 /// Returns the slices whose files are read in full and verified before backup `number` reuses them.
 fn slices_to_verify(number: u64, base: &BTreeMap<u32, Slice>) -> BTreeSet<u32> {
     let files = base.values().flat_map(|slice| &slice.files);
     let all = files.map(|file| file.bytes).sum::<u64>() <= FULL_VERIFY_BYTES_MAX;
     let due = |slice: &u32| all || u64::from(*slice) % VERIFY_CYCLE == number % VERIFY_CYCLE;
     base.keys().copied().filter(due).collect()
-}
-
-/// Returns this cluster's backups that are older than its newest `keep` complete ones.
-fn beyond_retention(
-    all: &[(BackupName, Result<Backup, Error>)],
-    cluster: &str,
-    keep: usize,
-) -> Vec<BackupName> {
-    let own = all.iter().filter_map(|(name, backup)| {
-        let backup = backup.as_ref().ok()?;
-        (backup.cluster == cluster).then_some((name, backup.is_complete()))
-    });
-    let own: Vec<_> = own.collect();
-    let complete = own.iter().rev().filter(|(_, complete)| *complete);
-    let Some((oldest, _)) = complete.clone().nth(keep.saturating_sub(1)) else {
-        return Vec::new();
-    };
-    let old = own.iter().map(|(name, _)| *name).filter(|name| name < oldest);
-    old.cloned().collect()
 }
 
 #[cfg(test)]
@@ -649,36 +643,5 @@ mod tests {
             (slices_to_verify(40, &large).len(), read.len() as u32),
             (8, SLICES)
         );
-    }
-
-    #[test]
-    fn retention_prunes_backups_older_than_the_retained_complete_backups() {
-        let backup = |number, cluster: &str, complete: bool| {
-            let mut backup = Backup::new(number, "aa".to_owned(), cluster.to_owned(), 0);
-            let lacks = (!complete).then(|| ("n1".to_owned(), "away".to_owned()));
-            let slice = Slice {
-                lacks: lacks.into_iter().collect(),
-                ..Slice::default()
-            };
-            backup.slices.insert(0, slice);
-            let id = "aa".to_owned();
-            (BackupName { number, id }, Ok(backup))
-        };
-        let all = [
-            backup(1, "c", true),
-            backup(2, "other", true),
-            backup(3, "c", false),
-            backup(4, "c", true),
-            backup(5, "c", false),
-            backup(6, "c", true),
-        ];
-        let old = |keep| {
-            beyond_retention(&all, "c", keep)
-                .iter()
-                .map(|name| name.number)
-                .collect::<Vec<_>>()
-        };
-        assert_eq!((old(1), old(2)), (vec![1, 3, 4, 5], vec![1, 3]));
-        assert_eq!((old(3), old(4)), (vec![], vec![]));
     }
 }

@@ -261,7 +261,12 @@ async fn backups_with_different_recipients_share_no_files() {
         [""; 0],
         "the unencrypted backup is pruned"
     );
-    let unencrypted = create(&ring, location, &[]).await;
+    let unencrypted = create(&ring, location, &["--keep", "2"]).await;
+    let withheld = unencrypted.json()["prune_withheld"].to_string();
+    assert!(
+        withheld.contains("backup 2, because newer backups are not encrypted"),
+        "{unencrypted}"
+    );
     assert!(
         unencrypted.stderr.contains("the new backup is not encrypted"),
         "{unencrypted}"
@@ -308,6 +313,19 @@ async fn misplaced_private_key_is_rejected_and_never_printed() {
             "{rejected}"
         );
     }
+    let joined = format!("--identity={}", FIRST.private);
+    for arguments in [
+        &["backup", "restore", "backups/1", "--identity", FIRST.private][..],
+        &["backup", "verify", "backups/1", &joined],
+        &["backup", "verify", "--identity", FIRST.private],
+        &["backup", "list", "--identity", FIRST.private],
+    ] {
+        let rejected = run("UNUSED", arguments).await;
+        assert!(
+            rejected.code == 64 && rejected.stderr.contains("--identity-file"),
+            "{rejected}"
+        );
+    }
     assert!(!location.exists());
     let rejected = run("DYNAMO_BACKUP_IDENTITY_FILE", &["backup", "restore", "backups/1"]).await;
     assert!(rejected.stderr.contains("name of a key file"), "{rejected}");
@@ -317,4 +335,18 @@ async fn misplaced_private_key_is_rejected_and_never_printed() {
     run("DYNAMO_BACKUP_IDENTITY_FILE", &["backup", "restore", "--help"])
         .await
         .success();
+}
+
+#[tokio::test]
+async fn empty_recipient_variable_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = command(&["127.0.0.1:1".to_owned()]);
+    command
+        .env("DYNAMO_ADMIN", "127.0.0.1:1")
+        .env("DYNAMO_BACKUP_ENCRYPT_TO", "");
+    let rejected = run_with(command, &["backup", "create", dir.path().to_str().unwrap()], b"").await;
+    assert!(
+        rejected.code == 1 && rejected.stderr.contains("DYNAMO_BACKUP_ENCRYPT_TO is empty"),
+        "{rejected}"
+    );
 }

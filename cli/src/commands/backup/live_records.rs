@@ -1,0 +1,103 @@
+//! Estimates how many of a backup's records are neither deleted nor expired. A mass deletion replaces values
+//! with tombstones, so the record count alone does not show that a backup is nearly empty.
+//!
+//! The sample comes from the cluster, because an incremental backup reads only the changed records, and cannot
+//! decrypt its own files. Records are ordered by hash, so the first records are a uniform sample.
+
+use std::collections::HashMap;
+
+use dynamo_backup::{
+    Backup,
+    restore::{CallError, Members as _},
+};
+use dynamo_core::version::KeyState;
+use dynamo_proto::admin::{ChangesRequest, GatherRequest, Holder, Moment};
+
+use super::{
+    cluster::{Cluster, Stub},
+    diff::{Span, spans},
+};
+use crate::values;
+
+/// The sample ends once it has this many live records, or this many bytes.
+const SAMPLE_LIVE_RECORDS: u64 = 50;
+const SAMPLE_BYTES: usize = 8 << 20;
+
+#[derive(Default)]
+struct Sample {
+    records: u64,
+    live: u64,
+    bytes: usize,
+    /// The token that each member requires for reading records, by member ID.
+    moments: HashMap<String, Moment>,
+}
+
+/// Returns the estimate, or the last error if no record could be sampled.
+pub(super) async fn estimate(cluster: &Cluster<'_>, backup: &Backup) -> Result<u64, String> {
+    let layout = cluster.layout();
+    let (mut sample, mut last_error) = (Sample::default(), None);
+    let slices = backup.slices.iter().filter(|(_, slice)| slice.records > 0);
+    for span in slices.flat_map(|(number, _)| spans(*number, layout.partitions.len() as u32)) {
+        let primaries = layout.partitions[span.partition as usize].holders.iter();
+        let mut primaries: Vec<&Holder> = primaries
+            .filter_map(|index| layout.holders.get(*index as usize))
+            .collect();
+        primaries.sort_by_key(|primary| !sample.moments.contains_key(&primary.member_id));
+        for primary in primaries {
+            match sample.read(cluster, primary, &span).await {
+                Ok(()) => break,
+                Err(error) => last_error = Some(error.reason),
+            }
+        }
+        if sample.is_full() {
+            break;
+        }
+    }
+    match (backup.records() * sample.live).checked_div(sample.records) {
+        Some(estimate) => Ok(estimate),
+        None => last_error.map_or(Ok(0), Err),
+    }
+}
+
+impl Sample {
+    fn is_full(&self) -> bool {
+        self.live >= SAMPLE_LIVE_RECORDS || self.bytes >= SAMPLE_BYTES
+    }
+
+    async fn read(&mut self, cluster: &Cluster<'_>, primary: &Holder, span: &Span) -> Result<(), CallError> {
+        let (hash_first, hash_last) = (*span.hashes.start(), *span.hashes.end());
+        let mut moment = self.moments.remove(&primary.member_id);
+        if moment.is_none() {
+            let request = GatherRequest {
+                partition: span.partition,
+                hash_first,
+                hash_last,
+            };
+            let send = |mut stub: Stub| async move { stub.gather(request).await };
+            moment = cluster.call(primary, send).await?.moment;
+        }
+        let request = ChangesRequest {
+            moment,
+            ranges: vec![hash_first, hash_last],
+            known: None,
+        };
+        let send = |mut stub: Stub| async move { stub.changes(request).await };
+        let mut responses = cluster.call(primary, send).await?;
+        let now_ms = values::now_ms();
+        while !self.is_full() {
+            let response = responses.message().await;
+            let Some(response) = response.map_err(|status| CallError::from_status(&status))? else {
+                break;
+            };
+            for record in response.records {
+                self.records += 1;
+                self.bytes += record.position.len() + record.state.len();
+                self.live +=
+                    u64::from(KeyState::decode(record.state).is_ok_and(|state| !state.is_deleted(now_ms)));
+            }
+        }
+        self.moments
+            .extend(moment.map(|moment| (primary.member_id.clone(), moment)));
+        Ok(())
+    }
+}

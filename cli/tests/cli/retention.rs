@@ -1,0 +1,66 @@
+//! Pruning with `backup create --keep`, against a real node.
+
+use dynamo_backup::Backup;
+use dynamo_local::LocalRing;
+use tempfile::TempDir;
+
+use crate::{
+    rings::{ctl, files, ring},
+    runner::RunOutput,
+};
+
+/// Runs a command line in which `DIR` is the backup destination.
+async fn run(ring: &LocalRing, dir: &TempDir, line: &str) -> RunOutput {
+    let line = line.replace("DIR", dir.path().to_str().unwrap());
+    ctl(ring, &line.split(' ').collect::<Vec<_>>()).await.success()
+}
+
+async fn numbers(ring: &LocalRing, dir: &TempDir) -> Vec<u64> {
+    let listing = run(ring, dir, "backup list DIR -o json").await.json();
+    let backups = listing["backups"].as_array().unwrap().iter();
+    backups.map(|backup| backup["number"].as_u64().unwrap()).collect()
+}
+
+#[tokio::test]
+async fn backups_after_a_mass_deletion_prune_the_last_full_backup_only_if_forced() {
+    let (ring, dir) = (ring(1, 1, 1, 8).await, tempfile::tempdir().unwrap());
+    let run = async |line: &str| run(&ring, &dir, line).await;
+    run("put k v").await;
+    run("backup create DIR").await;
+    run("delete --all --yes").await;
+    let created = run("backup create DIR --keep 1 -o json").await.json();
+    assert_eq!(created["records"], 1, "the tombstone is a record");
+    let withheld = created["prune_withheld"].as_str().unwrap();
+    assert!(
+        withheld.contains("backup 1,") && withheld.contains("dynamoctl backup delete"),
+        "{withheld}"
+    );
+    assert!(run("backup create DIR --keep 1").await.text().contains(withheld));
+    assert_eq!(numbers(&ring, &dir).await, [1, 3]);
+
+    let forced = run("backup create DIR --keep 1 --force-prune -o json")
+        .await
+        .json();
+    assert_eq!(forced.get("prune_withheld"), None);
+    assert_eq!(numbers(&ring, &dir).await, [4]);
+}
+
+#[tokio::test]
+async fn resumed_backup_does_not_displace_a_backup_that_started_later() {
+    let (ring, dir) = (ring(1, 1, 1, 8).await, tempfile::tempdir().unwrap());
+    let run = async |line: &str| run(&ring, &dir, line).await;
+    run("put old v").await;
+    run("backup create DIR").await;
+    // Turn the backup into one that was killed just before its publication.
+    let manifests = dir.path().join("backups");
+    let manifest = manifests.join(files(&manifests).remove(0));
+    let id = Backup::decode("", &std::fs::read(&manifest).unwrap()).unwrap().id;
+    std::fs::create_dir_all(dir.path().join("open")).unwrap();
+    std::fs::rename(manifest, dir.path().join("open").join(&id)).unwrap();
+
+    run("put new v").await;
+    run("backup create DIR").await;
+    run(&format!("backup create DIR --keep 1 --resume {id}")).await;
+    assert_eq!(numbers(&ring, &dir).await, [2, 1]);
+    assert_eq!(run("backup verify DIR/latest -o json").await.json()["records"], 2);
+}
