@@ -14,11 +14,13 @@ mod own;
 
 mod pace;
 
+mod siblings;
+
 pub(super) mod store;
 
 mod tally;
 
-pub(super) mod typed;
+mod typed;
 
 use std::{
     cell::Cell,
@@ -105,7 +107,8 @@ pub(crate) async fn run(global: &Global, import: &Import, output: Output) -> Res
         let (loader, bucket_type) = (&loader, &bucket_type);
         async move {
             ticket.wait().await;
-            let outcomes = loader.store(&next.batch, bucket_type).await;
+            let records = next.batch.records.iter().map(|(_, record)| record);
+            let outcomes = loader.store(records, bucket_type).await;
             (next, outcomes)
         }
     });

@@ -10,6 +10,8 @@ mod backup;
 
 mod bucket_limits;
 
+mod bucket_restore;
+
 mod clouds;
 
 mod rings;
@@ -45,5 +47,7 @@ mod migration;
 mod maintenance;
 
 mod regions;
+
+mod retention;
 
 mod watch;

@@ -1,88 +1,62 @@
 //! `backup restore --only`: restores the keys of one bucket into a running cluster, as new writes.
 //!
 //! Merging the old records would be wrong: a key deleted since the backup would stay deleted, and then
-//! reappear once its tombstone is garbage collected. Instead, each key is created with a conditional write if
-//! it does not exist (`create`). With `--replace`, each key is read first and written with the context of
-//! that read.
+//! reappear once its tombstone is garbage collected. Instead, the visible values are written by the
+//! [`Loader`] of `import`.
 //!
 //! A damaged file loses only its unreadable records, and a value above the cluster's size limit only its own
 //! key. The rest is still restored.
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    process::ExitCode,
-    time::Duration,
-};
+use std::{collections::HashSet, process::ExitCode, time::Duration};
 
 use bytes::Bytes;
 use dynamo_backup::{Damage, Record, Slice, restore::Restorer};
-use dynamo_client::{Client, Context, Error, Found, PutEntry, ReadOptions, Typed, WriteOptions};
+use dynamo_client::{Error, Typed};
 use dynamo_core::{
-    bucket::Conflict,
+    bucket::{Conflict, NO_EXPIRY_MS},
     crdt::ValueView,
     listing::Position,
-    mutant,
-    version::{KeyState, Stamp},
+    version::KeyState,
     visibility,
 };
-use dynamo_proto::admin::{Bucket as Policy, ListBucketsRequest, admin_client::AdminClient, bucket};
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{TryStreamExt as _, stream};
 use serde_json::json;
 
-use self::{create::Creator, missing::NoMatchHints};
-use super::{
-    OpenBackup, SLICE_CONCURRENCY,
-    cluster::Cluster,
-    restore::{policy, set_bucket},
-    to_failure,
-};
+use self::{missing::NoMatchHints, target::Target};
+use super::{OpenBackup, SLICE_CONCURRENCY, cluster::Cluster, to_failure};
 use crate::{
     cli::{Global, Route, backup::BackupRestore},
     commands::{
-        buckets, contents,
-        import::{
-            store::{Loader, Mode},
-            typed,
-        },
+        import::store::{BucketType, Loader, Mode, Outcome},
         throttle::Throttle,
     },
-    connect::{self, Admin},
+    connect,
     failure::Failure,
+    formats::{self, Content, Plain},
     output::Output,
     values,
 };
 
-mod create;
-
 mod missing;
+
+mod target;
 
 /// Maximum number of keys that a single-bucket restore writes in one batch.
 const BATCH_KEYS: usize = 100;
-/// Limit on the value bytes in a batch. The last key may exceed it.
+/// Limit on the record bytes in a batch. The last key may exceed it.
 const BATCH_BYTES: usize = 1 << 20;
-/// Maximum number of concurrent batch requests in a single-bucket restore with `--replace`.
-const BATCH_CONCURRENCY: u32 = 8;
-/// Maximum number of concurrent conditional writes per backup slice, in a single-bucket restore without
-/// `--replace`. `CREATE_CONCURRENCY_MAX` is the total for all slices.
-const CREATE_CONCURRENCY: usize = 16;
-const CREATE_CONCURRENCY_MAX: u32 = (CREATE_CONCURRENCY * SLICE_CONCURRENCY) as u32;
+/// Maximum number of concurrent batches and CRDT updates.
+const CONCURRENCY: u32 = 64;
 /// Maximum number of keys with oversized values that the final error lists.
 const TOO_LARGE_LISTED_MAX: usize = 20;
 
 /// A key and its values in the backup.
 struct BackedUpKey {
     key: Bytes,
-    plain: Vec<Plain>,
-    /// The CRDT value, with its expiry time in Unix milliseconds.
-    typed: Option<(Typed, Option<u64>)>,
-}
-
-/// A plain (non-CRDT) value.
-struct Plain {
-    value: Bytes,
-    stamp: Stamp,
-    /// The value's expiry time in Unix milliseconds, or `None` if it had no expiry in the backup.
-    expires_at_ms: Option<u64>,
+    /// One record for each sibling, or a single record with the CRDT value.
+    records: Vec<formats::Record>,
+    /// True if the key has a CRDT value beside its plain values. A bucket accepts only one kind of value.
+    omits_typed: bool,
 }
 
 /// Per-key outcomes of a single-bucket restore, for the final summary.
@@ -150,16 +124,25 @@ impl Tally {
         .hint(hint))
     }
 
-    /// Counts a backed-up key as restored if `is_created`, and otherwise as already existing in the bucket.
-    fn count_creation(&mut self, backed_up: &BackedUpKey, is_created: bool) {
-        if !is_created {
+    /// Counts a key by the outcomes of its records. Returns a failure that ends the restore.
+    fn count(&mut self, backed_up: &BackedUpKey, outcomes: Vec<Outcome>) -> Result<(), Failure> {
+        let is_existing = outcomes
+            .iter()
+            .any(|outcome| matches!(outcome, Outcome::Existing));
+        let is_expired = outcomes.iter().all(|outcome| matches!(outcome, Outcome::Expired));
+        if let Some(failure) = outcomes.into_iter().find_map(Outcome::into_failure) {
+            return self.count_too_large(failure);
+        }
+        if is_existing {
             self.existing += 1;
-            return;
+        } else if is_expired {
+            self.gone += 1;
+        } else {
+            self.restored += 1;
+            self.omitted
+                .extend(backed_up.omits_typed.then(|| backed_up.key.clone()));
         }
-        self.restored += 1;
-        if backed_up.typed.is_some() && !backed_up.plain.is_empty() {
-            self.omitted.push(backed_up.key.clone());
-        }
+        Ok(())
     }
 
     /// Returns true if the backup has no matching key, not even a deleted one.
@@ -179,7 +162,7 @@ pub(super) async fn restore_bucket(
     let missing = NoMatchHints::new(bucket, prefix);
     missing.check(&source.backup)?;
     let into = options.into.as_deref().unwrap_or(bucket);
-    let (backup_conflict, target_conflict) = prepare_bucket(global, source, bucket, into, output).await?;
+    let target = Target::prepare(global, &source.backup, bucket, into, output).await?;
     if let Err(cause) = raise_tokens(global, source, output).await {
         output.note(&format!(
             "warning: fencing tokens can be lower than in the cluster that was backed up: {cause}. To raise them, \
@@ -195,23 +178,22 @@ pub(super) async fn restore_bucket(
         ));
     };
     let client = connect::bulk_client(global, Route::Ring).await?.with_bucket(into);
-    let (mode, concurrency) = if options.replace {
-        (Mode::Overwrite, BATCH_CONCURRENCY)
+    let mode = if options.replace {
+        Mode::Overwrite
     } else {
-        (Mode::Keep, CREATE_CONCURRENCY_MAX)
+        Mode::Create
     };
     let restorer = BucketRestorer {
         loader: Loader::new(
             client,
             mode,
-            Throttle::new(concurrency, options.give_up_after),
+            Throttle::new(CONCURRENCY, options.give_up_after),
             &on_retry,
         ),
         bucket,
         prefix: prefix.as_bytes(),
         missing: &missing,
-        conflict: backup_conflict,
-        is_lww: target_conflict == Conflict::Lww,
+        target: &target,
     };
     let bar = output.progress(
         Some(source.backup.slices.len() as u64),
@@ -233,6 +215,7 @@ pub(super) async fn restore_bucket(
     if total.is_empty() {
         missing.explain(&source.backup)?;
     }
+    target.restore_limits(global, output).await?;
     for key in &total.omitted {
         output.note(&format!(
             "warning: {:?} has both a CRDT value and plain values; only the plain values were restored",
@@ -289,127 +272,12 @@ async fn raise_tokens(global: &Global, source: &OpenBackup, output: Output) -> R
     raised.map_err(|error| error.to_string())
 }
 
-/// Prepares the target bucket, and returns the conflict rules of the backed-up bucket and of the target.
-///
-/// An unused target gets the policy from the backup. Any other target keeps its own policy, which determines
-/// how its clients write and when their values expire.
-async fn prepare_bucket(
-    global: &Global,
-    source: &OpenBackup,
-    bucket: &str,
-    into: &str,
-    output: Output,
-) -> Result<(Conflict, Conflict), Failure> {
-    let backup_policy = source
-        .backup
-        .buckets
-        .iter()
-        .find(|backup_policy| backup_policy.name == bucket);
-    let had_policy = backup_policy.is_some();
-    let mut backup_policy = backup_policy.map(policy).unwrap_or_default();
-    into.clone_into(&mut backup_policy.name);
-    let (admin, existing) = match list_policies(global).await {
-        Ok(existing) => existing,
-        // There is no policy to restore, so the caller does not need admin access.
-        Err(_) if !had_policy => return Ok((Conflict::Siblings, Conflict::Siblings)),
-        Err(failure) => return Err(failure),
-    };
-    let existing = existing.into_iter().find(|existing| existing.name == into);
-    let default_policy = Policy {
-        name: into.to_owned(),
-        ..Policy::default()
-    };
-    let Some(flags) = buckets::diff_as_flags(existing.as_ref().unwrap_or(&default_policy), &backup_policy)
-    else {
-        return Ok((conflict_rule(&backup_policy), conflict_rule(&backup_policy)));
-    };
-    let is_new = existing.is_none() && is_unused(&admin, into, output).await?;
-    mutant!("RestoreSetsPolicy", let is_new = existing.is_none());
-    if is_new {
-        if let Err(failure) = set_bucket(&admin, backup_policy.clone()).await {
-            if (
-                backup_policy.replicas,
-                backup_policy.read_quorum,
-                backup_policy.write_quorum,
-            ) == (0, 0, 0)
-            {
-                return Err(failure);
-            }
-            // N, R and W may come from a larger cluster, so retry with the defaults.
-            (
-                backup_policy.replicas,
-                backup_policy.read_quorum,
-                backup_policy.write_quorum,
-            ) = (0, 0, 0);
-            set_bucket(&admin, backup_policy.clone()).await?;
-            output.note(&format!(
-                "bucket {into:?} uses this cluster's default N, R and W: {}",
-                failure.line()
-            ));
-        }
-        output.note(&format!(
-            "bucket {into:?} now has the backed-up policy of {bucket:?}"
-        ));
-        return Ok((conflict_rule(&backup_policy), conflict_rule(&backup_policy)));
-    }
-    let current_policy = existing.unwrap_or(default_policy);
-    let (backup_conflict, target_conflict) = (conflict_rule(&backup_policy), conflict_rule(&current_policy));
-    if backup_conflict.data_type() != target_conflict.data_type() {
-        let attempted = format!("cannot restore bucket {bucket:?} into bucket {into:?}");
-        let cause = format!(
-            "the data types differ: {into:?} is in use with `--conflict {}`, and {bucket:?} had `--conflict \
-             {}` in the backup",
-            buckets::conflict(&current_policy),
-            buckets::conflict(&backup_policy)
-        );
-        return Err(Failure::new(attempted, cause).hint(format!(
-            "name a new bucket with --into; or, if no application needs {into:?} as it is: dynamoctl bucket set {into}{flags}"
-        )));
-    }
-    output.note(&format!(
-        "bucket {into:?} keeps its policy, which differs from the backup's; to restore the policy: dynamoctl bucket set \
-         {into}{flags}"
-    ));
-    Ok((backup_conflict, target_conflict))
-}
-
-async fn list_policies(global: &Global) -> Result<(Admin, Vec<Policy>), Failure> {
-    let admin = Admin::connect_any(global).await?;
-    let send = |mut stub: AdminClient<_>, request| async move { stub.list_buckets(request).await };
-    let existing = admin.call("cannot list the buckets", ListBucketsRequest {}, send);
-    let buckets = existing.await?.buckets;
-    Ok((admin, buckets))
-}
-
-/// Returns true if the bucket has neither keys nor tombstones.
-async fn is_unused(admin: &Admin, bucket: &str, output: Output) -> Result<bool, Failure> {
-    let counted = contents::count(admin, bucket, output).await?;
-    Ok(counted.is_some_and(|counted| {
-        let count = counted.buckets.get(bucket);
-        count.is_none_or(|count| count.keys == 0 && count.deleted == 0)
-    }))
-}
-
-fn conflict_rule(policy: &Policy) -> Conflict {
-    match policy.conflict() {
-        bucket::Conflict::Unspecified | bucket::Conflict::Siblings => Conflict::Siblings,
-        bucket::Conflict::Lww => Conflict::Lww,
-        bucket::Conflict::Counter => Conflict::Counter,
-        bucket::Conflict::Set => Conflict::Set,
-        bucket::Conflict::Map => Conflict::Map,
-        bucket::Conflict::Flag => Conflict::Flag,
-        bucket::Conflict::Register => Conflict::Register,
-    }
-}
-
 struct BucketRestorer<'a> {
     loader: Loader<'a>,
     bucket: &'a str,
     prefix: &'a [u8],
     missing: &'a NoMatchHints<'a>,
-    conflict: Conflict,
-    /// True if the target bucket uses last-write-wins.
-    is_lww: bool,
+    target: &'a Target,
 }
 
 impl BucketRestorer<'_> {
@@ -431,15 +299,12 @@ impl BucketRestorer<'_> {
                 if slice.files.len() > 1 && !seen_keys.insert(record.position.clone()) {
                     continue;
                 }
+                let record_bytes = record.state.len();
                 let Some(backed_up) = self.visible_values(&position, record)? else {
                     tally.gone += 1;
                     continue;
                 };
-                bytes += backed_up
-                    .plain
-                    .iter()
-                    .map(|sibling| sibling.value.len())
-                    .sum::<usize>();
+                bytes += record_bytes;
                 batch.push(backed_up);
                 if batch.len() >= BATCH_KEYS || bytes >= BATCH_BYTES {
                     self.put(std::mem::take(&mut batch), &mut tally).await?;
@@ -473,130 +338,60 @@ impl BucketRestorer<'_> {
     /// Returns the values that a get of this record would return now, or `None` if it is deleted or expired.
     fn visible_values(&self, position: &Position, record: Record) -> Result<Option<BackedUpKey>, Failure> {
         let state = KeyState::decode(record.state).map_err(|error| unreadable(&error))?;
-        let visible = visibility::visible_record(self.conflict, &state, values::now_ms());
-        Ok(visible.map(|visible| {
-            let plain = visible.plain.into_iter();
-            let plain = plain.filter_map(|(_, sibling)| {
-                Some(Plain {
-                    value: sibling.value()?.clone(),
-                    stamp: sibling.stamp,
-                    expires_at_ms: sibling.expires_at_ms,
-                })
-            });
-            let expiry_ms = visible.typed_expires_at_ms;
-            BackedUpKey {
-                key: position.key(),
-                plain: plain.collect(),
-                typed: visible.typed.map(|view| (value_of(view), expiry_ms)),
-            }
+        let visible = visibility::visible_record(self.target.backup_conflict, &state, values::now_ms());
+        let Some(mut visible) = visible else {
+            return Ok(None);
+        };
+        visible
+            .plain
+            .sort_by_key(|(_, sibling)| std::cmp::Reverse(sibling.stamp));
+        if self.target.conflict == Conflict::Lww {
+            visible.plain.truncate(1);
+        }
+        // Nodes of earlier releases return `NO_EXPIRY_MS` to clients, so send it only where it is needed.
+        let no_expiry = self.target.may_have_ttl.then_some(NO_EXPIRY_MS);
+        let plain = visible.plain.iter().filter_map(|(_, sibling)| {
+            Some(Content::Plain(Plain {
+                value: sibling.value()?.clone(),
+                expires_at_ms: sibling.expires_at_ms.or(no_expiry),
+                sibling: true,
+                ..Plain::default()
+            }))
+        });
+        let mut contents: Vec<Content> = plain.collect();
+        let omits_typed = visible.typed.is_some() && !contents.is_empty();
+        contents.extend(visible.typed.filter(|_| !omits_typed).map(|view| Content::Typed {
+            value: value_of(view),
+            expires_at_ms: visible.typed_expires_at_ms.or(no_expiry),
+        }));
+        let records = contents.into_iter().map(|content| formats::Record {
+            key: position.key(),
+            content,
+        });
+        Ok(Some(BackedUpKey {
+            key: position.key(),
+            records: records.collect(),
+            omits_typed,
         }))
     }
 
     async fn put(&self, batch: Vec<BackedUpKey>, tally: &mut Tally) -> Result<(), Failure> {
-        if self.loader.mode == Mode::Overwrite {
-            return self.replace(batch, tally).await;
-        }
-        let Loader {
-            client,
-            throttle,
-            on_retry,
-            ..
-        } = &self.loader;
-        let creator = Creator {
-            client,
-            throttle,
-            on_retry,
-            is_lww: self.is_lww,
-        };
-        let creator = &creator;
-        let created = batch
-            .iter()
-            .map(|backed_up| async move { (backed_up, creator.create(backed_up).await) });
-        let created: Vec<_> = created.collect();
-        let mut created = stream::iter(created).buffer_unordered(CREATE_CONCURRENCY);
-        while let Some((backed_up, is_created)) = created.next().await {
-            match is_created {
-                Ok(is_created) => tally.count_creation(backed_up, is_created),
-                Err(failure) => tally.count_too_large(failure)?,
-            }
+        let records: Vec<_> = batch.iter().flat_map(|backed_up| &backed_up.records).collect();
+        // Unlike an import, a restore never converts plain values to the bucket's data type.
+        let no_conversion = BucketType::from(None);
+        let mut outcomes = self
+            .loader
+            .store(records.into_iter(), &no_conversion)
+            .await
+            .into_iter();
+        for backed_up in &batch {
+            tally.count(
+                backed_up,
+                outcomes.by_ref().take(backed_up.records.len()).collect(),
+            )?;
         }
         Ok(())
     }
-
-    async fn replace(&self, batch: Vec<BackedUpKey>, tally: &mut Tally) -> Result<(), Failure> {
-        let Loader {
-            client,
-            throttle,
-            on_retry,
-            ..
-        } = &self.loader;
-        let keys: Vec<&Bytes> = batch.iter().map(|backed_up| &backed_up.key).collect();
-        let read = async |keys: Vec<&Bytes>| client.batch_get_until(keys, &ReadOptions::default()).await;
-        let found = throttle.retry(&keys, on_retry, read).await;
-        let mut entries = Vec::new();
-        let mut typed = Vec::new();
-        for (backed_up, found) in batch.iter().zip(found) {
-            let context = context(&backed_up.key, found)?;
-            entries.extend(
-                backed_up
-                    .plain
-                    .iter()
-                    .map(|sibling| sibling.entry(&backed_up.key, &context)),
-            );
-            typed.extend(
-                backed_up
-                    .typed
-                    .as_ref()
-                    .map(|(value, expiry_ms)| (&backed_up.key, value, *expiry_ms)),
-            );
-        }
-        let mut failures = put_plain(client, throttle, on_retry, entries).await;
-        for (key, value, expiry_ms) in typed {
-            if let Some(failure) = typed::store(&self.loader, key, value, expiry_ms, false)
-                .await
-                .into_failure()
-            {
-                failures.insert(key.clone(), failure);
-            }
-        }
-        tally.restored += (batch.len() - failures.len()) as u64;
-        for failure in failures.into_values() {
-            tally.count_too_large(failure)?;
-        }
-        Ok(())
-    }
-}
-
-/// Returns the context of a read, so that the write supersedes exactly the values that were read.
-fn context(key: &Bytes, found: Result<(Found, Option<u64>), Error>) -> Result<Context, Failure> {
-    match found {
-        Ok((found, _)) => Ok(found.context),
-        // The context covers the key's tombstones.
-        Err(Error::NotFound { context }) => Ok(context),
-        Err(error) => Err(Failure::client(
-            format!("cannot get {:?}", values::show(key)),
-            &error,
-        )),
-    }
-}
-
-/// Writes `entries`, and returns a failure for each key that has a failed entry.
-async fn put_plain(
-    client: &Client,
-    throttle: &Throttle,
-    on_retry: &dyn Fn(&Error, Duration),
-    entries: Vec<(PutEntry, Option<u64>)>,
-) -> BTreeMap<Bytes, Failure> {
-    let write = async |entries| client.batch_put_until(entries, &WriteOptions::default()).await;
-    let written = throttle.retry(&entries, on_retry, write).await;
-    let failures = entries
-        .into_iter()
-        .zip(written)
-        .filter_map(|((entry, _), written)| {
-            let attempted = format!("cannot put {:?}", values::show(&entry.key));
-            Some((entry.key, Failure::client(attempted, &written.err()?)))
-        });
-    failures.collect()
 }
 
 fn value_of(view: ValueView) -> Typed {
@@ -626,19 +421,17 @@ mod tests {
     fn crdt_value_beside_plain_values_is_counted_as_omitted() {
         let mut backed_up = BackedUpKey {
             key: "cart".into(),
-            plain: Vec::new(),
-            typed: Some((Typed::Counter(1), None)),
+            records: Vec::new(),
+            omits_typed: false,
         };
         let mut tally = Tally::default();
-        tally.count_creation(&backed_up, true);
-        backed_up.plain.push(Plain {
-            value: "a".into(),
-            stamp: Stamp::default(),
-            expires_at_ms: None,
-        });
-        tally.count_creation(&backed_up, false);
+        tally.count(&backed_up, vec![Outcome::Stored]).unwrap();
+        backed_up.omits_typed = true;
+        tally.count(&backed_up, vec![Outcome::Existing]).unwrap();
         assert!(tally.omitted.is_empty());
-        tally.count_creation(&backed_up, true);
+        tally
+            .count(&backed_up, vec![Outcome::Expired, Outcome::Stored])
+            .unwrap();
         assert_eq!((tally.restored, tally.existing), (2, 1));
         assert_eq!(tally.omitted, [backed_up.key]);
     }

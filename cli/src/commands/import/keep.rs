@@ -8,9 +8,13 @@ use std::{
 
 use bytes::Bytes;
 use dynamo_client::{Context, Error, OpId, PutEntry, Value, WriteOptions, Written};
+use dynamo_core::mutant;
 
-use super::store::{Loader, Outcome, Put, concurrently, failed, is_invalid};
-use crate::{failure::lacks_conditional_writes, formats::Plain};
+use super::{
+    siblings,
+    store::{Loader, Mode, Outcome, Put, concurrently, failed, is_invalid},
+};
+use crate::formats::Plain;
 
 /// The treatment of the records of a key that exists.
 #[derive(Debug, PartialEq, Eq)]
@@ -22,8 +26,10 @@ enum Plan {
     Renew(Option<Duration>),
     /// Replaces the values that this import has stored.
     Replace,
-    /// Adds the records, starting at this position.
-    Append(usize),
+    /// Adds all records.
+    Append,
+    /// Adds the siblings that an interrupted import has not stored.
+    Resume,
 }
 
 /// A conditional write of the first record of a key.
@@ -41,7 +47,7 @@ fn plan(stored: &[Value], records: &[&Plain], is_own: bool) -> Plan {
         return if records[0].is_update {
             Plan::Replace
         } else {
-            Plan::Append(0)
+            Plan::Append
         };
     }
     if let ([stored], [record]) = (stored, records)
@@ -61,11 +67,13 @@ fn plan(stored: &[Value], records: &[&Plain], is_own: bool) -> Plan {
     if stored_values == records.iter().map(|record| &record.value).collect() {
         return Plan::AlreadyStored;
     }
-    // An import that is interrupted between the siblings of a key leaves the first sibling behind.
-    match (stored, records) {
-        ([stored], [first, _, ..]) if first.sibling && stored.value == first.value => Plan::Append(1),
-        _ => Plan::Keep,
+    // An import that is interrupted between the siblings of a key leaves the first sibling, and maybe others.
+    let is_record = |value: &&Bytes| records.iter().any(|record| record.value == **value);
+    if records[0].sibling && stored_values.contains(&records[0].value) && stored_values.iter().all(is_record)
+    {
+        return Plan::Resume;
     }
+    Plan::Keep
 }
 
 impl Loader<'_> {
@@ -104,7 +112,12 @@ impl Loader<'_> {
                 }
             };
             let plains: Vec<&Plain> = records.iter().map(|put| put.plain).collect();
-            match plan(&found.versions, &plains, self.own.has_all(key, &found)) {
+            let plan = match self.mode {
+                Mode::Create if siblings::is_unfinished(&found.versions, &plains) => Plan::Replace,
+                Mode::Create => Plan::Keep,
+                _ => plan(&found.versions, &plains, self.own.has_all(key, &found)),
+            };
+            match plan {
                 _ if found.typed.is_some() => {
                     set_all(outcomes, records, || Outcome::Existing);
                     typed.extend(records.iter().map(|put| put.index));
@@ -113,16 +126,24 @@ impl Loader<'_> {
                 Plan::AlreadyStored => {}
                 Plan::Renew(ttl) => writes.push(write(found.context, ttl)),
                 Plan::Replace => writes.push(write(found.context, None)),
-                Plan::Append(first) => appended.extend(&records[first..]),
+                Plan::Append => appended.extend(records),
+                Plan::Resume => {
+                    let is_missing = |put: &&Put| found.values().all(|value| *value != put.plain.value);
+                    appended.extend(records.iter().filter(is_missing));
+                }
             }
         }
         let send = async |writes: Vec<FirstWrite>| {
             concurrently(writes.iter().map(|write| self.put_first(write)).collect()).await
         };
         let results = self.throttle.retry(&writes, self.on_retry, send).await;
+        let mut provisional = Vec::new();
         for (FirstWrite { records, .. }, result) in writes.into_iter().zip(results) {
             match result {
-                Ok(_) => appended.extend(&records[1..]),
+                Ok(written) => {
+                    appended.extend(&records[1..]);
+                    provisional.extend(self.is_provisional(records).then_some((records, written.context)));
+                }
                 Err(Error::Conflict { .. }) => set_all(outcomes, records, || Outcome::Existing),
                 Err(error) => {
                     set_all(outcomes, records, || failed(records[0].key, &error));
@@ -133,14 +154,20 @@ impl Loader<'_> {
             }
         }
         self.put(&appended, false, outcomes).await;
+        self.finish_siblings(provisional, outcomes).await;
         for put in puts
             .iter()
-            .filter(|put| matches!(outcomes[put.index], Outcome::Stored))
+            .filter(|put| self.mode == Mode::Keep && matches!(outcomes[put.index], Outcome::Stored))
         {
             self.own.insert(put.key, &put.plain.value);
         }
         typed.sort_unstable();
         typed
+    }
+
+    /// Returns true if the first of a key's `records` gets a [provisional expiry](siblings).
+    fn is_provisional(&self, records: &[Put<'_>]) -> bool {
+        self.mode == Mode::Create && records.len() > 1
     }
 
     async fn put_first(&self, write: &FirstWrite<'_>) -> Result<Written, Error> {
@@ -151,12 +178,18 @@ impl Loader<'_> {
             ..
         } = write;
         let Put { key, plain, .. } = records[0];
+        mutant!("RestoreOverwrites", self.is_unconditional.set(true));
         if !self.is_unconditional.get() {
-            let put =
-                self.client
-                    .put_if_until(key, plain.value.clone(), context, options, plain.expires_at_ms);
+            let expires_at_ms = if self.is_provisional(records) {
+                Some(siblings::provisional_expiry_ms(plain))
+            } else {
+                plain.expires_at_ms
+            };
+            let put = self
+                .client
+                .put_if_until(key, plain.value.clone(), context, options, expires_at_ms);
             match put.await {
-                Err(error) if lacks_conditional_writes(&error) => self.is_unconditional.set(true),
+                Err(error) if self.fall_back(&error) => {}
                 result => return result,
             }
         }
@@ -186,7 +219,7 @@ fn unreadable(key: &[u8], error: &Error) -> Outcome {
         .is_some_and(|detail| detail.code == tonic::Code::PermissionDenied);
     match failed(key, error) {
         Outcome::Rejected(failure) if is_denied => Outcome::Rejected(failure.append_hint(
-            "keeping existing keys needs the permissions read and write; --merge needs only write",
+            "keeping existing keys needs the permissions read and write; `import --merge` needs only write",
         )),
         outcome => outcome,
     }
@@ -233,11 +266,14 @@ mod tests {
 
     #[test]
     fn siblings_are_completed_only_after_an_interrupted_import() {
-        let [a, b] = ["a", "b"].map(|value| Plain {
+        let [a, b, c] = ["a", "b", "c"].map(|value| Plain {
             sibling: true,
             ..record(value, None)
         });
-        assert_eq!(plan(&stored("a", None), &[&a, &b], false), Plan::Append(1));
+        assert_eq!(plan(&stored("a", None), &[&a, &b], false), Plan::Resume);
+        let two = [stored("a", None), stored("c", None)].concat();
+        assert_eq!(plan(&two, &[&a, &b, &c], false), Plan::Resume);
+        assert_eq!(plan(&two, &[&a, &b], false), Plan::Keep);
         assert_eq!(plan(&stored("b", None), &[&a, &b], false), Plan::Keep);
         assert_eq!(
             plan(&stored("a", None), &[&record("a", None), &b], false),

@@ -5,16 +5,19 @@ use std::{cell::Cell, collections::HashMap, time::Duration};
 
 use bytes::Bytes;
 use dynamo_client::{Client, Context, Error, Found, MapUpdate, OpId, PutEntry, ReadOptions, WriteOptions};
-use dynamo_core::crdt::{DataType, LeafType};
+use dynamo_core::{
+    bucket::NO_EXPIRY_MS,
+    crdt::{DataType, LeafType},
+};
 use futures::{StreamExt as _, stream};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::OnceCell;
 
-use super::{batches::Batch, own::OwnValues, typed};
+use super::{own::OwnValues, typed};
 use crate::{
     commands::throttle::{Throttle, is_transient},
-    failure::{Failure, is_awaiting_region_link},
-    formats::{Content, Plain, typed::from_plain},
+    failure::{Failure, is_awaiting_region_link, lacks_conditional_writes},
+    formats::{Content, Plain, Record, typed::from_plain},
     values,
 };
 
@@ -24,12 +27,21 @@ const KEY_CONCURRENCY: usize = 25;
 /// The treatment of keys that already exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::commands) enum Mode {
-    /// Existing keys keep their values.
+    /// Existing keys stay unchanged, and count as existing even if they have the record's value. All records
+    /// of a key must be in one batch. Requires conditional writes.
+    Create,
+    /// Existing keys keep their values. A key that has the record's value can get a later expiry.
     Keep,
     /// The bucket's conflict rule merges the record with the existing values.
     Merge,
     /// The record replaces the existing values.
     Overwrite,
+}
+
+impl Mode {
+    pub(super) fn keeps_existing_keys(self) -> bool {
+        matches!(self, Self::Create | Self::Keep)
+    }
 }
 
 /// The result of importing one record.
@@ -66,12 +78,12 @@ impl Outcome {
 
 /// Writes records to a bucket with throttling and retries, for an import or a single-bucket restore.
 pub(in crate::commands) struct Loader<'a> {
-    pub(in crate::commands) client: Client,
-    pub(in crate::commands) mode: Mode,
-    pub(in crate::commands) throttle: Throttle,
+    pub(super) client: Client,
+    pub(super) mode: Mode,
+    pub(super) throttle: Throttle,
     /// Notifies the user that the cluster is overloaded or unavailable, and how long the import keeps
     /// retrying.
-    pub(in crate::commands) on_retry: &'a dyn Fn(&Error, Duration),
+    pub(super) on_retry: &'a dyn Fn(&Error, Duration),
     /// Whether the bucket has a default TTL, in which case importing a value again must restart its TTL.
     /// Determined by reading back the first stored record.
     has_default_ttl: OnceCell<bool>,
@@ -84,7 +96,7 @@ pub(in crate::commands) struct Loader<'a> {
 
 /// The CRDT type of the import's target bucket, or `None` if it holds plain values. Probed only once the
 /// bucket has rejected a plain value.
-pub(super) type BucketType = OnceCell<Option<DataType>>;
+pub(in crate::commands) type BucketType = OnceCell<Option<DataType>>;
 
 /// A plain value to write, with the index of its record in the batch.
 #[derive(Clone, Copy)]
@@ -113,11 +125,16 @@ impl<'a> Loader<'a> {
     }
 
     /// Stores a batch, and returns one outcome per record.
-    pub(super) async fn store(&self, batch: &Batch, bucket_type: &BucketType) -> Vec<Outcome> {
-        let mut outcomes: Vec<Outcome> = batch.records.iter().map(|_| Outcome::Stored).collect();
+    pub(in crate::commands) async fn store(
+        &self,
+        records: impl ExactSizeIterator<Item = &Record>,
+        bucket_type: &BucketType,
+    ) -> Vec<Outcome> {
+        let mut outcomes: Vec<Outcome> = (0..records.len()).map(|_| Outcome::Stored).collect();
         let (mut puts, mut deletes) = (Vec::new(), Vec::new());
+        let mut updates: HashMap<&Bytes, Vec<_>> = HashMap::new();
         let now_ms = values::now_ms();
-        for (index, (_, record)) in batch.records.iter().enumerate() {
+        for (index, record) in records.enumerate() {
             let key = &record.key;
             let has_expired = record.expires_at_ms().is_some_and(|at_ms| at_ms <= now_ms);
             match &record.content {
@@ -127,9 +144,22 @@ impl<'a> Loader<'a> {
                 _ if has_expired => outcomes[index] = Outcome::Expired,
                 Content::Plain(plain) => puts.push(Put { index, key, plain }),
                 Content::Typed { value, expires_at_ms } => {
-                    outcomes[index] = typed::store(self, key, value, *expires_at_ms, false).await;
+                    updates
+                        .entry(key)
+                        .or_default()
+                        .push((index, value, *expires_at_ms));
                 }
             }
+        }
+        let updates = updates.into_iter().map(|(key, records)| async move {
+            let mut outcomes = Vec::new();
+            for (index, value, expires_at_ms) in records {
+                outcomes.push((index, typed::store(self, key, value, expires_at_ms, false).await));
+            }
+            outcomes
+        });
+        for (index, outcome) in concurrently(updates.collect()).await.into_iter().flatten() {
+            outcomes[index] = outcome;
         }
         self.delete(&deletes, &mut outcomes).await;
         if !matches!(bucket_type.get(), Some(Some(_))) {
@@ -157,7 +187,7 @@ impl<'a> Loader<'a> {
     /// Stores plain values according to the mode. Returns the indexes of the records that may be meant for a
     /// bucket of CRDT values.
     async fn put_plain(&self, puts: &[Put<'_>], outcomes: &mut [Outcome]) -> Vec<usize> {
-        if self.mode == Mode::Keep {
+        if self.mode.keeps_existing_keys() {
             return self.put_absent(puts, outcomes).await;
         }
         let known = self.has_default_ttl.get().copied();
@@ -219,6 +249,16 @@ impl<'a> Loader<'a> {
                 .any(|version| version.expires_at_ms.is_some())
         });
         *probe.await
+    }
+
+    /// Switches to ordinary writes if `error` shows that a node lacks conditional writes, and the mode allows
+    /// that. Returns true if the write should be sent again.
+    pub(super) fn fall_back(&self, error: &Error) -> bool {
+        let can_fall_back = self.mode == Mode::Keep && lacks_conditional_writes(error);
+        if can_fall_back {
+            self.is_unconditional.set(true);
+        }
+        can_fall_back
     }
 
     pub(super) async fn read(&self, keys: &[&Bytes]) -> Vec<Result<Found, Error>> {
@@ -329,6 +369,11 @@ pub(super) fn is_invalid(error: &Error) -> bool {
         .is_some_and(|detail| detail.code == tonic::Code::InvalidArgument)
 }
 
+/// Compares a stored expiry with a record's. Nodes report [`NO_EXPIRY_MS`] as no expiry.
+pub(super) fn is_same_expiry(stored_ms: Option<u64>, record_ms: Option<u64>) -> bool {
+    stored_ms.unwrap_or(NO_EXPIRY_MS) == record_ms.unwrap_or(NO_EXPIRY_MS)
+}
+
 /// Classifies a failed put.
 pub(super) fn failed(key: &[u8], error: &Error) -> Outcome {
     failed_to("put", key, error)
@@ -339,6 +384,11 @@ pub(super) fn failed_to(verb: &str, key: &[u8], error: &Error) -> Outcome {
     let failure = Failure::client(format!("cannot {verb} {:?}", values::show(key)), error);
     if is_awaiting_region_link(error) {
         Outcome::Aborted(failure)
+    } else if lacks_conditional_writes(error) {
+        Outcome::Rejected(failure.hint(
+            "a node runs an older release: upgrade all nodes first. `backup restore --replace` needs no \
+             conditional writes, but overwrites existing keys",
+        ))
     } else if is_transient(error) {
         Outcome::RetriesExhausted(failure)
     } else {
@@ -401,7 +451,7 @@ fn blind_basis(plain: &Plain, found: Result<Found, Error>) -> Result<Option<Cont
             .iter()
             .filter(|version| version.value == plain.value)
     };
-    if stored().any(|version| version.expires_at_ms == plain.expires_at_ms) {
+    if stored().any(|version| is_same_expiry(version.expires_at_ms, plain.expires_at_ms)) {
         return Ok(None);
     }
     // An earlier import may have stored the value with the bucket's TTL. Its op id prevents a duplicate.

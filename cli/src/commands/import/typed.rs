@@ -1,15 +1,18 @@
 //! Imports a CRDT value by applying the difference between the stored value and the one in the file. An equal
 //! value needs no update, so the import is idempotent.
 
+mod progress;
+
 use std::collections::{BTreeSet, HashSet};
 
 use bytes::Bytes;
-use dynamo_client::{Client, Context, Error, MapUpdate, Typed, Update, WriteOptions};
+use dynamo_client::{Client, Context, Error, MapUpdate, OpId, Typed, Update, WriteOptions};
 use dynamo_core::types::KeyHash;
 
-use super::store::{Loader, Mode, Outcome, derive_op_id, failed};
+use self::progress::{remaining_updates, without_stored};
+use super::store::{Loader, Mode, Outcome, derive_op_id, failed, is_same_expiry};
 use crate::{
-    failure::{Failure, lacks_conditional_writes},
+    failure::Failure,
     formats::typed::{to_json, type_name},
     values,
 };
@@ -41,9 +44,20 @@ struct Edits {
     is_lossy: bool,
 }
 
+/// The operations of one update request.
+type Step = Vec<(Bytes, Edit)>;
+
+/// The writer of one key's CRDT value.
+struct ValueWriter<'a> {
+    loader: &'a Loader<'a>,
+    key: &'a Bytes,
+    desired: &'a Typed,
+    expires_at_ms: Option<u64>,
+}
+
 /// Stores a CRDT value according to the loader's mode. With `is_update`, the value replaces one that the same
 /// import has stored.
-pub(in crate::commands) async fn store(
+pub(super) async fn store(
     loader: &Loader<'_>,
     key: &Bytes,
     desired: &Typed,
@@ -54,17 +68,23 @@ pub(in crate::commands) async fn store(
         let attempted = format!("cannot put {:?}", values::show(key));
         Outcome::Rejected(Failure::new(attempted, reason).hint(hint))
     };
+    let writer = ValueWriter {
+        loader,
+        key,
+        desired,
+        expires_at_ms,
+    };
     let found = loader.read_until(&[key]).await.pop();
     let mode = match &found {
-        Some(Ok((found, expiry_ms))) if loader.mode == Mode::Keep => {
+        Some(Ok((found, expiry_ms))) if loader.mode.keeps_existing_keys() => {
             let current = found.typed.as_ref();
             let extends_expiry =
                 expiry_ms.is_some_and(|stored_ms| expires_at_ms.is_none_or(|at_ms| at_ms > stored_ms));
             if loader.own.has_all(key, found) {
                 if is_update { Mode::Overwrite } else { Mode::Merge }
-            } else if current.is_some_and(|current| is_partly_imported(current, desired)) {
-                Mode::Merge
-            } else if current.is_some_and(|current| is_same(current, desired)) {
+            } else if let Some(steps) = current.and_then(|current| remaining_updates(current, desired)) {
+                return writer.create(steps, found.context.clone()).await;
+            } else if loader.mode == Mode::Keep && current.is_some_and(|current| is_same(current, desired)) {
                 if !extends_expiry {
                     loader.own.insert_typed(key, desired);
                     return Outcome::Stored;
@@ -107,10 +127,7 @@ pub(in crate::commands) async fn store(
         );
     }
     // Update the expiry even if the value is unchanged. If the file has no expiry, the bucket's TTL restarts.
-    if changes.all.is_empty()
-        && (current_expiry_ms.is_some() || expires_at_ms.is_some())
-        && current_expiry_ms != expires_at_ms
-    {
+    if changes.all.is_empty() && !is_same_expiry(current_expiry_ms, expires_at_ms) {
         changes.all.push(renewal(desired));
     }
     if context.is_none() && changes.all.iter().any(|(_, change)| change.removes()) {
@@ -124,74 +141,119 @@ pub(in crate::commands) async fn store(
         };
         context = empty;
     }
-    let desired_json = serde_json::Value::from(to_json(desired)).to_string();
-    for (step, part) in split(changes.all).into_iter().enumerate() {
-        let (bucket, is_first) = (loader.client.bucket(), step == 0);
-        let (step, expiry) = (step.to_be_bytes(), expires_at_ms.map(u64::to_be_bytes));
-        let mut parts = vec![
-            bucket.as_bytes(),
-            key,
-            desired_json.as_bytes(),
-            context.as_bytes(),
-            &step,
-        ];
-        parts.extend(expiry.as_ref().map(<[u8; 8]>::as_slice));
-        // Once the first update has succeeded, the key belongs to this import.
-        let is_conditional = loader.mode == Mode::Keep && is_first;
-        // Nodes repeat the rejection of a conditional write for its op id, even after the key is deleted.
-        let op_id = if is_conditional {
-            rand::random()
-        } else {
-            derive_op_id(&parts)
-        };
+    if loader.mode.keeps_existing_keys() && current.is_none() {
+        writer.create(split(changes.all), context).await
+    } else {
+        writer.change(split(changes.all), &context).await
+    }
+}
+
+impl ValueWriter<'_> {
+    /// Builds an absent or unfinished value with conditional updates, so that concurrent writes are kept.
+    async fn create(&self, mut steps: Vec<Step>, mut context: Context) -> Outcome {
+        let (mut has_written, mut is_contended) = (false, false);
+        while let Some(step) = steps.first() {
+            // A busy key could fail every condition, so retry an update that overwrites nothing without one.
+            let is_conditional = !is_contended || step.iter().any(|(_, edit)| !matches!(edit, Edit::Add(_)));
+            match self.send(step, &context, rand::random(), is_conditional).await {
+                Ok(new_context) => {
+                    steps.remove(0);
+                    (context, has_written, is_contended) = (new_context, true, false);
+                }
+                Err(Error::Conflict { found }) => {
+                    let remaining = match &found.typed {
+                        Some(current) if has_written => Some(without_stored(steps, current)),
+                        // The last update of an interrupted command can arrive late.
+                        Some(current) => remaining_updates(current, self.desired),
+                        // The application has deleted the key.
+                        None => has_written.then(Vec::new),
+                    };
+                    let Some(remaining) = remaining else {
+                        return Outcome::Existing;
+                    };
+                    (steps, context, is_contended) = (remaining, found.context, true);
+                }
+                Err(error) => return failed(self.key, &error),
+            }
+        }
+        self.finish()
+    }
+
+    /// Changes the value that was read with `context`.
+    async fn change(&self, steps: Vec<Step>, context: &Context) -> Outcome {
+        let desired_json = serde_json::Value::from(to_json(self.desired)).to_string();
+        for (index, step) in steps.iter().enumerate() {
+            let (number, expiry) = (index.to_be_bytes(), self.expires_at_ms.map(u64::to_be_bytes));
+            let bucket = self.loader.client.bucket();
+            let mut parts = vec![
+                bucket.as_bytes(),
+                self.key,
+                desired_json.as_bytes(),
+                context.as_bytes(),
+                &number,
+            ];
+            parts.extend(expiry.as_ref().map(<[u8; 8]>::as_slice));
+            // Once the first update has succeeded, the key belongs to this import.
+            let is_conditional = self.loader.mode.keeps_existing_keys() && index == 0;
+            // Nodes repeat the rejection of a conditional write for its op id, even after the key is deleted.
+            let op_id = if is_conditional {
+                rand::random()
+            } else {
+                derive_op_id(&parts)
+            };
+            match self.send(step, context, op_id, is_conditional).await {
+                Ok(_) => {}
+                Err(Error::Conflict { .. }) => return Outcome::Existing,
+                Err(error) => return failed(self.key, &error),
+            }
+        }
+        self.finish()
+    }
+
+    /// Sends one update with retries, and returns the context of the reply.
+    async fn send(
+        &self,
+        step: &Step,
+        context: &Context,
+        op_id: OpId,
+        is_conditional: bool,
+    ) -> Result<Context, Error> {
+        let loader = self.loader;
         let options = WriteOptions {
             op_id: Some(op_id),
             ..WriteOptions::default()
         };
-        let update = loader
-            .client
-            .update(bucket, key)
-            .context(&context)
+        let update = loader.client.update(loader.client.bucket(), self.key);
+        let update = update
+            .context(context)
             .options(options)
-            .until(expires_at_ms.unwrap_or(0));
-        let is_map = matches!(desired, Typed::Map(_));
-        let send = async |_| {
+            .until(self.expires_at_ms.unwrap_or(0));
+        let is_map = matches!(self.desired, Typed::Map(_));
+        let attempt = async |_| {
             if is_conditional && !loader.is_unconditional.get() {
-                match send(update.clone().only_if_unchanged(), part.clone(), is_map).await {
-                    Err(error) if lacks_conditional_writes(&error) => loader.is_unconditional.set(true),
+                match send(update.clone().only_if_unchanged(), step.clone(), is_map).await {
+                    Err(error) if loader.fall_back(&error) => {}
                     result => return vec![result],
                 }
             }
-            vec![send(update.clone(), part.clone(), is_map).await]
+            vec![send(update.clone(), step.clone(), is_map).await]
         };
-        match loader.throttle.retry(&[()], loader.on_retry, send).await.pop() {
-            Some(Err(Error::Conflict { .. })) => return Outcome::Existing,
-            Some(Err(error)) => return failed(key, &error),
-            _ => {}
+        let mut results = loader.throttle.retry(&[()], loader.on_retry, attempt).await;
+        Ok(results.remove(0)?.context)
+    }
+
+    fn finish(&self) -> Outcome {
+        if self.loader.mode == Mode::Keep {
+            self.loader.own.insert_typed(self.key, self.desired);
         }
+        Outcome::Stored
     }
-    if loader.mode == Mode::Keep {
-        loader.own.insert_typed(key, desired);
-    }
-    Outcome::Stored
 }
 
 /// Returns true if the values are equal, apart from the order of a map's fields.
 fn is_same(current: &Typed, desired: &Typed) -> bool {
     type_name(current) == type_name(desired)
         && changes(Some(current), desired).is_some_and(|edits| edits.all.is_empty())
-}
-
-/// Returns true if `desired` takes several updates, and `current` is exactly the result of the first ones, as
-/// after an interrupted import.
-fn is_partly_imported(current: &Typed, desired: &Typed) -> bool {
-    let updates = |current| {
-        changes(current, desired)
-            .map(|edits| split(edits.all))
-            .unwrap_or_default()
-    };
-    let (all, remaining) = (updates(None), updates(Some(current)));
-    (1..all.len()).contains(&remaining.len()) && all.ends_with(&remaining)
 }
 
 /// Returns an operation that leaves the value unchanged, used to set a new expiry.
@@ -453,17 +515,6 @@ mod tests {
             );
         }
         assert_eq!(changes(Some(&Typed::Counter(i64::MIN)), &Typed::Counter(1)), None);
-    }
-
-    #[test]
-    fn only_whole_updates_of_a_large_value_count_as_a_partial_import() {
-        let members: Vec<Bytes> = (1000..1450)
-            .map(|number: u32| number.to_string().into())
-            .collect();
-        let first = |count: usize| Typed::Set(members[..count].to_vec());
-        let partial = [1, 199, 200, 400, 450].map(|count| is_partly_imported(&first(count), &first(450)));
-        assert_eq!(partial, [false, false, true, true, false]);
-        assert!(!is_partly_imported(&set(&["a"]), &set(&["a", "b"])));
     }
 
     #[test]

@@ -1,0 +1,207 @@
+//! Restores the policy and the limits of the bucket that `backup restore --only` writes to.
+//!
+//! An unused bucket gets the policy before its keys, and the limits after them, so that the limits cannot stop
+//! the restore. Any other bucket keeps its own policy and limits.
+
+use dynamo_backup::{Backup, Bucket};
+use dynamo_core::{bucket::Conflict, mutant};
+use dynamo_proto::admin::{
+    Bucket as Policy, BucketLimits, SetBucketRequest, admin_client::AdminClient, bucket,
+};
+
+use crate::{
+    cli::Global,
+    commands::{buckets, contents},
+    connect::Admin,
+    failure::Failure,
+    output::Output,
+};
+
+/// The storage quota of a bucket whose limits are yet to be restored: about 8,192 TiB. It lets a resumed restore
+/// distinguish the bucket from a bucket whose limits an administrator has removed.
+const PROVISIONAL_QUOTA_BYTES: u64 = (1 << 53) - 1;
+
+/// The bucket that a restore writes to.
+pub(super) struct Target {
+    /// The conflict rule of the bucket that was backed up.
+    pub(super) backup_conflict: Conflict,
+    pub(super) conflict: Conflict,
+    pub(super) may_have_ttl: bool,
+    /// The limits in the backup, under the target's name.
+    limits: Option<BucketLimits>,
+}
+
+impl Target {
+    /// Prepares the bucket `into` for the keys of `bucket`. Fails if `into` is in use with another data type.
+    pub(super) async fn prepare(
+        global: &Global,
+        backup: &Backup,
+        bucket: &str,
+        into: &str,
+        output: Output,
+    ) -> Result<Self, Failure> {
+        let entry = backup.buckets.iter().find(|entry| entry.name == bucket);
+        let renamed = entry.map(|entry| Bucket {
+            name: into.to_owned(),
+            ..entry.clone()
+        });
+        let request = renamed.as_ref().map(Bucket::to_request).unwrap_or_default();
+        let backup_policy = request.bucket.unwrap_or_default();
+        let has_limits = request.limits.is_some();
+        let target = |policy: &Policy| Self {
+            backup_conflict: conflict_rule(&backup_policy),
+            conflict: conflict_rule(policy),
+            may_have_ttl: policy.ttl_ms > 0,
+            limits: request.limits,
+        };
+        let listing = async {
+            let admin = Admin::connect_any(global).await?;
+            Ok::<_, Failure>((buckets::list(&admin).await?, admin))
+        };
+        let (listing, admin) = match listing.await {
+            Ok(listing) => listing,
+            // There is no policy to restore, so the caller does not need admin access.
+            Err(_) if entry.is_none() => {
+                return Ok(Self {
+                    may_have_ttl: true,
+                    ..target(&backup_policy)
+                });
+            }
+            Err(failure) => return Err(failure),
+        };
+        let existing = listing.buckets.into_iter().find(|policy| policy.name == into);
+        let policy = existing.clone().unwrap_or_default();
+        let flags = buckets::diff_as_flags(&policy, &backup_policy);
+        let lacks_policy = existing.is_none() && (flags.is_some() || has_limits);
+        let is_new = lacks_policy && is_unused(&admin, into, output).await?;
+        mutant!("RestoreSetsPolicy", let is_new = lacks_policy);
+        if is_new {
+            create_policy(&admin, backup_policy.clone(), has_limits, output).await?;
+            output.note(&format!(
+                "bucket {into:?} now has the backed-up policy of {bucket:?}"
+            ));
+            return Ok(target(&backup_policy));
+        }
+        let target = target(&policy);
+        let Some(flags) = flags else {
+            return Ok(target);
+        };
+        if target.backup_conflict.data_type() != target.conflict.data_type() {
+            let attempted = format!("cannot restore bucket {bucket:?} into bucket {into:?}");
+            let cause = format!(
+                "the data types differ: {into:?} is in use with `--conflict {}`, and {bucket:?} had \
+                 `--conflict {}` in the backup",
+                buckets::conflict(&policy),
+                buckets::conflict(&backup_policy)
+            );
+            return Err(Failure::new(attempted, cause).hint(format!(
+                "name a new bucket with --into; or, if no application needs {into:?} as it is: dynamoctl \
+                 bucket set {into}{flags}"
+            )));
+        }
+        output.note(&format!(
+            "bucket {into:?} keeps its policy, which differs from the backup's; to restore the policy: \
+             dynamoctl bucket set {into}{flags}"
+        ));
+        Ok(target)
+    }
+
+    /// Replaces the provisional quota with the backup's limits. Reports any other limits that differ.
+    pub(super) async fn restore_limits(&self, global: &Global, output: Output) -> Result<(), Failure> {
+        let Some(limits) = &self.limits else {
+            return Ok(());
+        };
+        let name = &limits.bucket;
+        let admin = Admin::connect_any(global).await?;
+        let listing = buckets::list(&admin).await?;
+        let mut current = listing.limits.into_iter().find(|limits| limits.bucket == *name);
+        if current
+            .as_ref()
+            .is_some_and(|current| current.storage_bytes == PROVISIONAL_QUOTA_BYTES)
+            && let Some(policy) = listing.buckets.iter().find(|policy| policy.name == *name)
+        {
+            current = set_bucket(&admin, policy, Some(limits)).await?;
+        }
+        if current != self.limits {
+            let show = |limit: u64, unit: &str| match limit {
+                0 => "unlimited".to_owned(),
+                _ => format!("{limit}{unit}"),
+            };
+            output.note(&format!(
+                "bucket {name:?} does not have the backup's limits; to restore them: dynamoctl bucket set \
+                 {name} --rate-limit {} --storage-quota {}",
+                show(limits.requests_per_second, ""),
+                show(limits.storage_bytes, "B")
+            ));
+        }
+        Ok(())
+    }
+}
+
+async fn create_policy(
+    admin: &Admin,
+    mut policy: Policy,
+    has_limits: bool,
+    output: Output,
+) -> Result<(), Failure> {
+    let limits = has_limits.then(|| BucketLimits {
+        storage_bytes: PROVISIONAL_QUOTA_BYTES,
+        ..BucketLimits::default()
+    });
+    let create = async |policy: &Policy| match set_bucket(admin, policy, limits.as_ref()).await {
+        // The cluster accepts no limits until its upgrade is finished. `restore_limits` reports them.
+        Err(failure) if failure.is_older_release() => set_bucket(admin, policy, None).await,
+        result => result,
+    };
+    let Err(failure) = create(&policy).await else {
+        return Ok(());
+    };
+    if (policy.replicas, policy.read_quorum, policy.write_quorum) == (0, 0, 0) {
+        return Err(failure);
+    }
+    // N, R and W may come from a larger cluster, so retry with the defaults.
+    (policy.replicas, policy.read_quorum, policy.write_quorum) = (0, 0, 0);
+    create(&policy).await?;
+    output.note(&format!(
+        "bucket {:?} uses this cluster's default N, R and W: {}",
+        policy.name,
+        failure.line()
+    ));
+    Ok(())
+}
+
+/// Sets a policy, and returns the limits in effect. Nodes of releases without limits return `None`.
+async fn set_bucket(
+    admin: &Admin,
+    policy: &Policy,
+    limits: Option<&BucketLimits>,
+) -> Result<Option<BucketLimits>, Failure> {
+    let attempted = format!("cannot set the bucket {:?}", policy.name);
+    let request = SetBucketRequest {
+        bucket: Some(policy.clone()),
+        limits: limits.cloned(),
+    };
+    let send = |mut stub: AdminClient<_>, request| async move { stub.set_bucket(request).await };
+    Ok(admin.call(attempted, request, send).await?.limits)
+}
+
+/// Returns true if the bucket has neither keys nor tombstones.
+async fn is_unused(admin: &Admin, bucket: &str, output: Output) -> Result<bool, Failure> {
+    let counted = contents::count(admin, bucket, output).await?;
+    Ok(counted.is_some_and(|counted| {
+        let count = counted.buckets.get(bucket);
+        count.is_none_or(|count| count.keys == 0 && count.deleted == 0)
+    }))
+}
+
+fn conflict_rule(policy: &Policy) -> Conflict {
+    match policy.conflict() {
+        bucket::Conflict::Unspecified | bucket::Conflict::Siblings => Conflict::Siblings,
+        bucket::Conflict::Lww => Conflict::Lww,
+        bucket::Conflict::Counter => Conflict::Counter,
+        bucket::Conflict::Set => Conflict::Set,
+        bucket::Conflict::Map => Conflict::Map,
+        bucket::Conflict::Flag => Conflict::Flag,
+        bucket::Conflict::Register => Conflict::Register,
+    }
+}

@@ -1,0 +1,189 @@
+//! Expiry, limits and resumption in `backup restore --only`, against a real node.
+
+use dynamo_client::{Context, WriteOptions};
+use dynamo_test_cluster::ProcessCluster;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::{
+    rings::{client, ctl, put, ring, ring_command, values},
+    runner::{RunOutput, run_with},
+};
+
+/// A node and a backup destination.
+struct Fixture {
+    ring: ProcessCluster,
+    dir: TempDir,
+}
+
+impl Fixture {
+    async fn start() -> Self {
+        Self {
+            ring: ring(1, 1, 1, 8).await,
+            dir: tempfile::tempdir().unwrap(),
+        }
+    }
+
+    /// Runs a command line in which `DIR` is the backup destination.
+    async fn try_run(&self, line: &str) -> RunOutput {
+        let line = line.replace("DIR", self.dir.path().to_str().unwrap());
+        ctl(&self.ring, &line.split(' ').collect::<Vec<_>>()).await
+    }
+
+    async fn run(&self, line: &str) -> RunOutput {
+        self.try_run(line).await.success()
+    }
+
+    async fn import(&self, bucket: &str, records: &[Value]) {
+        let arguments = ["import", "-", "--format", "ndjson", "-b", bucket];
+        let input = json!(records).to_string();
+        run_with(ring_command(&self.ring), &arguments, input.as_bytes())
+            .await
+            .success();
+    }
+
+    async fn export(&self, bucket: &str) -> Vec<String> {
+        let text = self.run(&format!("export -b {bucket}")).await.text();
+        let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+        lines.sort();
+        lines
+    }
+}
+
+#[tokio::test]
+async fn values_keep_their_expiry_or_none_in_every_kind_of_bucket_with_a_ttl() {
+    let fixture = Fixture::start().await;
+    let kinds = [
+        ("siblings", vec![json!("a"), json!("b"), json!("c")]),
+        ("lww", vec![json!("a")]),
+        ("counter", vec![json!(7)]),
+        ("flag", vec![json!(false)]),
+        ("register", vec![json!("a")]),
+        ("set", vec![json!([])]),
+        ("map", vec![json!({ "n": 1 })]),
+    ];
+    for (kind, values) in &kinds {
+        fixture
+            .run(&format!("bucket set {kind} --conflict {kind} --ttl 1h"))
+            .await;
+        let records = [("permanent", 0), ("expiring", 4_000_000_000_000_u64)]
+            .into_iter()
+            .flat_map(|(key, at_ms)| {
+                values
+                    .iter()
+                    .map(move |value| json!({ "key": key, "value": value, "expires_at_ms": at_ms }))
+            });
+        fixture.import(kind, &records.collect::<Vec<_>>()).await;
+    }
+    fixture.run("backup create DIR").await;
+    for (kind, values) in kinds {
+        let original = fixture.export(kind).await;
+        let permanent = original.iter().filter(|line| !line.contains("expires_at_ms"));
+        assert_eq!(permanent.count(), values.len(), "{original:?}");
+        for (into, option) in [(format!("{kind}-a"), ""), (format!("{kind}-b"), " --replace")] {
+            fixture
+                .run(&format!(
+                    "backup restore DIR/1 --only {kind} --into {into}{option}"
+                ))
+                .await;
+            assert_eq!(fixture.export(&into).await, original, "{into}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn unfinished_set_or_map_is_completed_and_any_other_is_left_unchanged() {
+    let fixture = Fixture::start().await;
+    for kind in ["set", "map"] {
+        let record = |key: &str, entries: usize| {
+            let names = (0..entries).map(|number| format!("{number:04}"));
+            // Fields are restored in the order of their types, and counters come first.
+            let others = [json!(true), json!("text"), json!(["a"])].into_iter().cycle();
+            let fields = std::iter::repeat_n(json!(1), 200).chain(others);
+            let value: Value = match kind {
+                "set" => names.collect(),
+                _ => names.zip(fields).collect(),
+            };
+            json!({ "key": key, "value": value })
+        };
+        for (suffix, unfinished, edited) in [("", 450, 450), ("-copy", 200, 449), ("-expected", 450, 449)] {
+            let bucket = format!("{kind}{suffix}");
+            fixture
+                .run(&format!("bucket set {bucket} --conflict {kind}"))
+                .await;
+            fixture
+                .import(
+                    &bucket,
+                    &[record("unfinished", unfinished), record("edited", edited)],
+                )
+                .await;
+        }
+        fixture.run("backup create DIR").await;
+        let restore = format!("backup restore DIR/latest --only {kind} --into {kind}-copy -o json");
+        let result = fixture.run(&restore).await.json();
+        assert_eq!([&result["restored"], &result["existing"]], [1, 1], "{kind}");
+        assert_eq!(
+            fixture.export(&format!("{kind}-copy")).await,
+            fixture.export(&format!("{kind}-expected")).await
+        );
+    }
+}
+
+#[tokio::test]
+async fn unfinished_siblings_are_completed_but_a_resolved_conflict_is_not() {
+    const PROVISIONAL_EXPIRY_MS: u64 = 32_503_680_000_000;
+    let fixture = Fixture::start().await;
+    let (client, none) = (client(&fixture.ring).await, Context::none());
+    for value in ["a", "b", "c"] {
+        put(&client, "unfinished", value, &none).await;
+        put(&client, "resolved", value, &none).await;
+    }
+    fixture.run("backup create DIR").await;
+    let (copy, options) = (client.with_bucket("copy"), WriteOptions::default());
+    let first = copy.put_if_until("unfinished", "c", &none, &options, Some(PROVISIONAL_EXPIRY_MS));
+    first.await.unwrap();
+    put(&copy, "unfinished", "a", &none).await;
+    put(&copy, "resolved", "c", &none).await;
+
+    fixture
+        .run("backup restore DIR/1 --only default --into copy")
+        .await;
+    assert_eq!(values(&copy, "unfinished").await, ["a", "b", "c"]);
+    assert_eq!(values(&copy, "resolved").await, ["c"]);
+    assert!(!fixture.export("copy").await.concat().contains("expires_at_ms"));
+}
+
+#[tokio::test]
+async fn new_bucket_gets_its_limits_after_its_keys_even_in_a_second_run() {
+    let fixture = Fixture::start().await;
+    let limits = async || {
+        let listing = fixture.run("bucket list --no-count -o json").await.json();
+        let mut buckets = listing["buckets"].as_array().unwrap().iter();
+        let copy = buckets.find(|bucket| bucket["name"] == "copy").unwrap();
+        ["requests_per_second", "storage_bytes"].map(|name| copy[name].as_u64().unwrap())
+    };
+    let records: Vec<Value> = (0..50).map(|key| json!({ "key": key, "value": "v" })).collect();
+    fixture.import("tenant", &records).await;
+    fixture
+        .run("bucket set tenant --rate-limit 1 --storage-quota 2B")
+        .await;
+    fixture.run("backup create DIR").await;
+
+    let restore = "backup restore DIR/1 --only tenant --into copy -o json";
+    // This run fails after it has created the policy.
+    assert_eq!(fixture.try_run(&format!("{restore} --prefix typo")).await.code, 1);
+    assert_eq!(fixture.run(restore).await.json()["restored"], 50);
+    assert_eq!(limits().await, [1, 2]);
+
+    fixture
+        .run("bucket set copy --rate-limit unlimited --storage-quota unlimited")
+        .await;
+    let repeated = fixture.run(restore).await;
+    assert!(
+        repeated
+            .stderr
+            .contains("bucket set copy --rate-limit 1 --storage-quota 2B"),
+        "{repeated}"
+    );
+    assert_eq!(limits().await, [0, 0]);
+}
