@@ -5,7 +5,8 @@
 # `make test` omits the tests that explore many states or seeds.
 QUICK_TESTS='
     ((kind(lib) | kind(bin)) - (package(dynamo-core) & test(/::exhaustive_/)))
-    | binary(=compatible) | binary(=generated) | binary(=protocol) | binary(=power) | binary(=repository)
+    | binary(=compatible) | binary(=generated) | binary(=power) | binary(=repository)
+    | (binary(=protocol) - test(/^restore::exhaustive_/))
     | (binary(=operator) - test(/^simulated::(crash|events|faults|idle_load)::/))
     | (binary(=operator) & test(/^simulated::crash::scale_out_/))
     | (binary(=simulation) & test(/^(requests::|cluster::(conditional::|seeds::histories_))/) - test(/_random_/))

@@ -310,8 +310,8 @@ impl<'a> WrittenRings<'a> {
             None => Some(ReplicaProblem::Unreachable),
             Some(_) if replica.can_read => None,
             Some(report) if report.is_starting => Some(ReplicaProblem::Starting),
-            Some(report) if report.stuck.contains(partition) => Some(ReplicaProblem::Stuck),
             Some(report) if report.is_restoring => Some(ReplicaProblem::Restoring),
+            Some(report) if report.stuck.contains(partition) => Some(ReplicaProblem::Stuck),
             Some(_) => Some(ReplicaProblem::Recovering),
         };
         let writes = (replica.is_reachable && !replica.can_write).then_some(ReplicaProblem::Full);

@@ -29,7 +29,7 @@
 //! - [`availability`]: determining which partitions are readable and writable.
 //! - [`anti_entropy`]: Merkle trees and replica synchronization (§4.7).
 //! - [`trust`] and [`recovery`]: detecting that the local store may have lost writes, and recovering them.
-//! - [`restore`]: the steps of restoring a backup.
+//! - [`restore`]: the atomic commit protocol that restores a backup.
 //! - [`gc`]: tombstone garbage collection.
 //! - [`admission`] and [`overload`]: admission control and load shedding (§6.5).
 //! - [`listing`] and [`watch`]: key listings and watches.

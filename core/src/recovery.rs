@@ -24,9 +24,6 @@
 //!   wiped. No better data exists, so each store merges the data of all others and is then recovered.
 //! - An administrator [accepts](Recovery::accept_data_loss) that writes may be lost. Each store then merges
 //!   the data of the primaries that respond.
-//!
-//! A cluster that is restored from a backup also starts with suspect stores. The restore fills them, and they
-//! stay suspect until it reports completion.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -82,9 +79,7 @@ pub struct Recovery {
     /// False until the first placement is set. Until then the store does not count as recovered.
     has_placement: bool,
     running: BTreeSet<PartitionId>,
-    /// The restore that is filling the store. While this is set, nothing is pulled and the store is not
-    /// trusted.
-    restore: Option<Restore>,
+    legacy_restore: Option<(u64, bool)>,
     /// Set if the store was rolled back rather than wiped.
     rollback: Option<RolledBackStore>,
     /// Suspect members that have reported that their stores were rolled back.
@@ -93,14 +88,6 @@ pub struct Recovery {
     counted_exchanges: u64,
     /// Members that have responded before, each with the time since which it has been unavailable, if it is.
     responsive_members: BTreeMap<MemberId, Option<u64>>,
-}
-
-/// A restore from a backup, which fills the stores of all members.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Restore {
-    pub id: u64,
-    /// True once all members have received all their data.
-    pub finished: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -148,7 +135,7 @@ impl Recovery {
             partitions: BTreeMap::new(),
             has_placement: false,
             running: BTreeSet::new(),
-            restore: None,
+            legacy_restore: None,
             rollback: None,
             rolled_back_members: BTreeSet::new(),
             counted_exchanges: 0,
@@ -156,36 +143,10 @@ impl Recovery {
         }
     }
 
-    /// Starts recovery of an empty store that the restore `id` will fill from a backup.
-    pub fn restoring(id: u64) -> Self {
-        Self {
-            restore: Some(Restore { id, finished: false }),
-            ..Self::begin(0, 0)
-        }
-    }
-
-    /// Returns the restore that is filling the store, if any.
-    pub fn restore(&self) -> Option<Restore> {
-        self.restore
-    }
-
-    /// Marks the restore from a backup as finished. All partitions serve reads from now on.
-    pub fn finish_restore(&mut self) {
-        if let Some(restore) = &mut self.restore {
-            restore.finished = true;
-        }
-        for partition in self.partitions.values_mut() {
-            partition.recovered = true;
-        }
-    }
-
-    /// Clears the restore once all members know that it has finished. Partitions that a newer ring has
-    /// assigned to this node in the meantime are then pulled as usual.
-    pub fn clear_restore(&mut self) {
-        self.restore = None;
-        self.partitions
-            .values_mut()
-            .for_each(PartitionRecovery::update_recovered);
+    /// Returns the ID of the restore that an earlier release has stored in place of a recovery, and whether
+    /// all members had received their records.
+    pub fn legacy_restore(&self) -> Option<(u64, bool)> {
+        self.legacy_restore
     }
 
     /// Applies a ring: sets the partitions for which `me` is a primary, and their other primaries. `lowest_w`
@@ -251,9 +212,7 @@ impl Recovery {
                 self.responsive_members.extend(others);
             }
             state.others = others;
-            // Data that a restore supplies cannot come from other members, so the partition is not recovered
-            // even if it needs no sources.
-            if self.restore.is_none() && !self.is_undecided() {
+            if !self.is_undecided() {
                 state.update_recovered();
                 // A member that recovery was waiting for may have been declared dead.
                 let is_rolled_back = self
@@ -278,7 +237,7 @@ impl Recovery {
     /// Returns true if all partitions that the applied ring assigns to this node are fully recovered.
     pub fn is_recovered(&self) -> bool {
         let recovered = || self.partitions.values().all(|partition| partition.recovered);
-        self.has_placement && self.restore.is_none() && !self.is_undecided() && recovered()
+        self.has_placement && !self.is_undecided() && recovered()
     }
 
     /// Returns the next recovery pull to start: a random unrecovered partition, and a random primary of it
@@ -293,7 +252,7 @@ impl Recovery {
         is_available: &dyn Fn(&MemberId) -> bool,
         random: u64,
     ) -> Option<(PartitionId, MemberId)> {
-        if now_ms < self.earliest_ms || self.restore.is_some() || self.is_undecided() {
+        if now_ms < self.earliest_ms || self.is_undecided() {
             return None;
         }
         // Retry a member that was suspect in its last exchange only if no other source is left.
@@ -391,8 +350,7 @@ impl Recovery {
             let weight = if report.not_ready { 1 } else { FAILURE_WEIGHT };
             *partition.failures.entry(source.clone()).or_default() += weight;
         }
-        // An exchange that started before a restore cannot have pulled the backup's records.
-        if started_ms < self.earliest_ms || self.restore.is_some() || !partition.others.contains(source) {
+        if started_ms < self.earliest_ms || !partition.others.contains(source) {
             return false;
         }
         if report.complete {
@@ -434,8 +392,6 @@ impl Recovery {
         else {
             return false;
         };
-        // The other members also lack the data that an unfinished restore has not delivered.
-        partition.recovered = self.restore.is_some();
         partition.loss_accepted = true;
         partition.failures.clear();
         self.responsive_members
@@ -448,7 +404,7 @@ impl Recovery {
     /// that satisfies `is_available` or did so recently. Returns true if any partition changed, in which case
     /// the caller must persist the new state.
     pub fn complete_accepted(&mut self, now_ms: u64, is_available: &dyn Fn(&MemberId) -> bool) -> bool {
-        if now_ms < self.earliest_ms || self.restore.is_some() {
+        if now_ms < self.earliest_ms {
             return false;
         }
         for (member, unavailable_since) in &mut self.responsive_members {
@@ -530,7 +486,7 @@ impl Recovery {
     /// varint   number of partitions, then for each, ascending: varint id, 1 byte recovered flag,
     ///          varint number of sources pulled from, then their length-prefixed ids, ascending
     /// varint   partition count of the ring that the ids refer to
-    /// varint   id of the restore that fills the store; 1 byte: whether it has finished, or 2 for no restore
+    /// varint   0, and the byte 2; earlier releases stored the id of a restore, and 0 or 1
     /// varint   flags: 1 rolled back, 2 merging, 4 partial (0 if not rolled back); varint `as_of_ms`
     /// varint   number of partitions whose loss is accepted, then their ids, ascending
     /// ```
@@ -551,16 +507,8 @@ impl Recovery {
             put_varint(out, u64::from(self.ring_partitions));
             let accepted = self.partitions.iter().filter(|(_, state)| state.loss_accepted);
             let accepted: Vec<_> = accepted.map(|(id, _)| *id).collect();
-            let has_trailer = self.rollback.is_some() || !accepted.is_empty();
-            match self.restore {
-                Some(restore) => {
-                    put_varint(out, restore.id);
-                    out.push(u8::from(restore.finished));
-                }
-                None if has_trailer => out.extend([0, NO_RESTORE]),
-                None => {}
-            }
-            if has_trailer {
+            if self.rollback.is_some() || !accepted.is_empty() {
+                out.extend([0, NO_RESTORE]);
                 let flags = |rollback: RolledBackStore| {
                     1 + 2 * u64::from(rollback.will_merge) + 4 * u64::from(rollback.partial)
                 };
@@ -604,8 +552,7 @@ impl Recovery {
         }
         if reader.remaining() > 0 {
             let (id, flags) = (reader.varint()?, reader.byte()?);
-            let finished = flags != 0;
-            recovery.restore = (flags != NO_RESTORE).then_some(Restore { id, finished });
+            recovery.legacy_restore = (flags != NO_RESTORE).then_some((id, flags != 0));
         }
         if reader.remaining() > 0 {
             let (flags, as_of_ms) = (reader.varint()?, reader.varint()?);

@@ -95,7 +95,7 @@ impl From<Option<Recovery>> for Integrity {
     }
 }
 
-/// Distinguishes the successive recoveries and restores of one process.
+/// Distinguishes the successive recoveries of one process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecoveryId(u64);
 
@@ -283,7 +283,7 @@ impl Trust {
     }
 
     /// Records that the recovery `id` has ended, so that the store is intact. Returns false, and changes
-    /// nothing, if a restore or another data loss has replaced that recovery.
+    /// nothing, if another data loss has replaced that recovery.
     pub fn on_recovered(&mut self, id: RecoveryId) -> bool {
         let is_current = id == self.recovery_id;
         if is_current {

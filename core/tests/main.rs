@@ -9,6 +9,7 @@ mod golden_states;
 mod laws;
 mod membership;
 mod paper_versions;
+mod restore;
 mod ring;
 mod scope;
 mod transition;

@@ -20,7 +20,7 @@ const BYTES_MAX: u64 = 1 << 20;
 /// generator.
 #[test]
 fn core_has_no_io_dependencies() {
-    let allowed = ["bytes", "crc32c", "sha2", "thiserror", "xxhash-rust"];
+    let allowed = ["bytes", "crc32c", "prost", "sha2", "thiserror", "xxhash-rust"];
     let actual = dependencies("core", "dependencies");
     let unexpected: Vec<&String> = actual
         .iter()

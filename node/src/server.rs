@@ -228,6 +228,7 @@ fn wire(
         Arc::clone(&cluster),
         opened.records,
         opened.trust,
+        opened.restore,
     );
     let replica = Arc::new(replica);
     let memory = NodeMemory::new(budget)?;

@@ -239,6 +239,11 @@ impl<S: Store> Store for BufferedStore<S> {
         self.inner.ingest_run(run)
     }
 
+    fn reclaim_range(&self, space: KeySpace, first: &[u8], last: &[u8]) -> Result<(), StoreError> {
+        self.sync()?;
+        self.inner.reclaim_range(space, first, last)
+    }
+
     fn reclaim_space(&self, should_continue: &dyn Fn() -> bool) -> Result<bool, StoreError> {
         self.sync()?;
         self.inner.reclaim_space(should_continue)

@@ -3,7 +3,7 @@
 //! ```text
 //!   data key     key hash, 8 bytes big-endian ‖ bucket name length, 1 byte ‖ bucket ‖ key
 //!   hint key     owner id length, 1 byte ‖ owner ‖ data key (each owner's hints are contiguous)
-//!   meta key     an ASCII name; for promises and receipts, followed by big-endian numbers
+//!   meta key     an ASCII name; for promises, receipts and staged records, followed by big-endian numbers
 //!   index entry  0, 1 byte ‖ bucket name length, 1 byte ‖ bucket ‖ key hash ‖ key (for listings)
 //! ```
 //!
@@ -406,63 +406,7 @@ fn owner_prefix(owner: &MemberId) -> BytesMut {
     bytes
 }
 
-/// Keys of [`KeySpace::Meta`](super::KeySpace::Meta).
-pub mod meta {
-    use std::ops::RangeInclusive;
-
-    use bytes::Bytes;
-
-    /// Metadata key of the store's format version.
-    pub const FORMAT: &[u8] = b"format";
-    /// Metadata key of the node's identity: cluster id, member id, zone and weight.
-    pub const IDENTITY: &[u8] = b"identity";
-    /// Metadata key of the node's current incarnation, a period in which the node has lost no writes.
-    pub const INCARNATION: &[u8] = b"incarnation";
-    /// Metadata key of the number of process starts on this store.
-    pub const STARTS: &[u8] = b"starts";
-    /// Metadata key of the clean-stop marker, which exists only between a clean stop and the next start.
-    pub const CLEAN_STOP: &[u8] = b"clean-stop";
-    pub const VIEW: &[u8] = b"view";
-    /// Metadata key of the bucket policies that do not fit into the encoded gossip view. Older releases
-    /// ignore it.
-    pub const EXCESS_POLICIES: &[u8] = b"excess-policies";
-    /// Metadata key of the comma-separated gossip seed addresses that an administrator supplied.
-    pub const SEEDS: &[u8] = b"seeds";
-    /// Metadata key of a record that exists while the store may lack acknowledged writes.
-    pub const SUSPECT: &[u8] = b"suspect";
-    /// Metadata key of a record that exists once a peer has confirmed that this store was not rolled back.
-    pub const CONFIRMED: &[u8] = b"confirmed";
-    /// Metadata key of the previous incarnation and the sequence number that was recovered after it. The
-    /// record exists until peers have checked both for lost writes.
-    pub const PREVIOUS_INCARNATION: &[u8] = b"past";
-    /// Metadata key of the original node's address. The record exists while this store is a duplicate of a
-    /// running member's store and awaits an administrator's decision.
-    pub const COPY: &[u8] = b"copy";
-    /// Metadata key of the peer address that the member had before it moved to its current address.
-    pub const MOVED: &[u8] = b"moved";
-    /// Metadata key of the listing index's build progress, and of the node's start count at that time.
-    pub const INDEX_COVERAGE: &[u8] = b"listed";
-    /// Metadata key of the number of the backup restore that initialized this store.
-    pub const RESTORED: &[u8] = b"restored";
-    /// Prefix of the metadata keys of [promises](crate::promises).
-    pub(crate) const PROMISE: &[u8] = b"promise/";
-
-    /// Returns the metadata key of the promise for a partition, given as its range of key hashes.
-    pub(crate) fn promise(hashes: &RangeInclusive<u64>) -> Bytes {
-        [
-            PROMISE,
-            &hashes.start().to_be_bytes(),
-            &hashes.end().to_be_bytes(),
-        ]
-        .concat()
-        .into()
-    }
-
-    /// Returns the metadata key of a segment of [receipts](crate::receipts). Older releases ignore it.
-    pub(crate) fn receipts(segment: u64) -> Bytes {
-        [&b"receipts/"[..], &segment.to_be_bytes()].concat().into()
-    }
-}
+pub mod meta;
 
 /// Returns the hash prefix of a data key, without validating the key.
 pub fn hash_of(key: &[u8]) -> KeyHash {

@@ -19,6 +19,7 @@
 //! - [`run`]: bulk ingestion.
 //! - [`writer`] and [`hints`]: the write path.
 //! - [`receipts`] and [`promises`]: the state behind safe retries and conditional writes.
+//! - [`staging`]: the state of a restore, and its staged records.
 //! - [`trees`]: Merkle trees of the records.
 //! - [`bucket_sizes`]: the stored bytes per bucket.
 //! - [`observer`]: passes record changes on to the trees, garbage collection and watches.
@@ -59,6 +60,8 @@ pub mod hints;
 pub mod receipts;
 
 pub mod promises;
+
+pub mod staging;
 
 pub mod trees;
 
@@ -155,6 +158,11 @@ pub trait Store: Send + Sync + 'static {
     /// true. Returns false if it was stopped early. Concurrent writes are allowed.
     fn reclaim_space(&self, _should_continue: &dyn Fn() -> bool) -> Result<bool, StoreError> {
         Ok(true)
+    }
+
+    /// Like [`Store::reclaim_space`], for the keys from `first` to `last` in one step.
+    fn reclaim_range(&self, _space: KeySpace, _first: &[u8], _last: &[u8]) -> Result<(), StoreError> {
+        Ok(())
     }
 
     /// Returns the approximate size of [`KeySpace::Data`].

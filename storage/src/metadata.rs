@@ -28,7 +28,6 @@
 //!   past         incarnation ‖ sequence number ‖ later incarnations
 //!   confirmed    empty
 //!   listed       starts ‖ 1, or 0 ‖ the last data key covered by the listing index
-//!   restored     number of the restore
 //!   view, excess-policies, seeds, suspect, copy, moved: opaque
 //! ```
 //!
@@ -384,26 +383,6 @@ pub fn index_coverage_batch(starts: u64, coverage: &IndexCoverage) -> Batch {
         IndexCoverage::Complete => bytes.push(1),
     }
     meta_batch(meta::INDEX_COVERAGE, &bytes)
-}
-
-/// Returns a batch that records the completed backup restore that initialized this store.
-pub fn restored_batch(restore: u64) -> Batch {
-    meta_batch(meta::RESTORED, &varint(restore))
-}
-
-/// Returns a batch that undoes [`restored_batch`].
-pub fn clear_restored_batch() -> Batch {
-    let mut batch = Batch::new();
-    batch.delete(KeySpace::Meta, meta::RESTORED);
-    batch
-}
-
-/// Returns the number of the backup restore that initialized the store, if any.
-///
-/// # Errors
-/// Fails if the record cannot be read.
-pub fn read_restore_number(store: &dyn Store) -> Result<Option<u64>, MetadataError> {
-    read(store, "restored", meta::RESTORED, Reader::varint)
 }
 
 /// Reads the listing index's build progress. Reports that nothing is indexed if a release that does not

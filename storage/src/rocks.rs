@@ -316,6 +316,10 @@ impl Store for RocksStore {
         self.ingest(run)
     }
 
+    fn reclaim_range(&self, space: KeySpace, first: &[u8], last: &[u8]) -> Result<(), StoreError> {
+        self.compact(space, (Some(first), Some(last)))
+    }
+
     fn reclaim_space(&self, should_continue: &dyn Fn() -> bool) -> Result<bool, StoreError> {
         self.reclaim(should_continue)
     }

@@ -3,10 +3,6 @@
 //! A backup destination stores one backup repository. Commands that read or write a backup hold a lease
 //! there, which protects its files from concurrent deletion.
 
-mod cancel;
-
-mod select;
-
 mod cluster;
 
 mod create;
@@ -14,6 +10,10 @@ mod create;
 mod decrypt;
 
 mod diff;
+
+mod live_records;
+
+mod prune;
 
 mod restore_bucket;
 
@@ -61,7 +61,7 @@ pub(crate) async fn backup(global: &Global, backup: &Backup, output: Output) -> 
         BackupAction::List(options) => list(options, output).await,
         BackupAction::Verify(options) => verify(options, output).await,
         BackupAction::Restore(options) => restore::restore(global, options, output).await,
-        BackupAction::CancelRestore(options) => cancel::cancel(global, options, output).await,
+        BackupAction::CancelRestore(options) => restore::cancel(global, options, output).await,
         BackupAction::Delete(options) => delete(options, output).await,
     }
 }
@@ -242,12 +242,16 @@ impl OpenBackup {
 
 /// Formats the damaged files for display, one per line.
 fn format_damages(damages: &[Damage]) -> String {
-    let line = |damage: &Damage| match damage.records {
-        0 => damage.error.to_string(),
-        1 => format!("{}: 1 record", damage.error),
-        records => format!("{}: {records} records", damage.error),
-    };
+    let line = |damage: &Damage| format_damage(&damage.error.to_string(), damage.records);
     damages.iter().map(line).collect::<Vec<_>>().join("\n")
+}
+
+fn format_damage(reason: &str, records: u64) -> String {
+    match records {
+        0 => reason.to_owned(),
+        1 => format!("{reason}: 1 record"),
+        _ => format!("{reason}: {records} records"),
+    }
 }
 
 fn new_id() -> String {

@@ -20,6 +20,8 @@ use crate::{
 
 mod availability;
 
+mod restore;
+
 pub(super) mod regions;
 
 /// Prints the status. The exit code is 1 if a node is unreachable or not ready, or if some keys cannot be
@@ -84,6 +86,10 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
     output.print(&json, |output| {
         let mut lines = vec![available_text(worst)];
         lines.extend((!command.is_empty()).then(|| format!("next: {command}")));
+        let restore_note = |result: &NodeResult<StatusResponse>| {
+            restore::note(result.response.as_ref().ok()?.data.as_ref()?.restore.as_ref()?)
+        };
+        lines.extend(results.iter().find_map(restore_note));
         lines.extend(clock_warnings(&results));
         lines.push(status_text(&results, output));
         lines.extend(upgrade_note(&results));
@@ -243,6 +249,7 @@ pub(super) fn status_json(status: &StatusResponse) -> Map<String, Value> {
             .collect();
         json!({
             "refuses_writes": data.refuses_writes, "restore_id": data.restore_id,
+            "restore": data.restore.as_ref().map(restore::json),
             "remaining_ms": data.remaining_ms, "returned_keys": data.returned_keys,
             "quarantined": quarantined, "set_aside": quarantined,
         })

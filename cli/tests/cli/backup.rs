@@ -11,7 +11,9 @@ use std::{
 
 use dynamo_client::Context;
 use dynamo_local::LocalRing;
-use dynamo_proto::admin::{RestoringRequest, backup_client::BackupClient, restoring_response::Stage};
+use dynamo_proto::admin::{
+    ListBucketsRequest, RestoringRequest, backup_client::BackupClient, restoring_response::Stage,
+};
 use dynamo_test_support::{eventually, until_every};
 use serde_json::Value;
 
@@ -45,9 +47,20 @@ async fn backup_taken_during_a_node_crash_restores_into_a_different_topology() {
     writer.put("gone", "x", &Context::none()).await.unwrap();
     let gone = writer.get("gone").await.unwrap().context;
     writer.delete("gone", &gone).await.unwrap();
-    ctl(&old, &["bucket", "set", "counters", "--conflict", "counter"])
-        .await
-        .success();
+    ctl(
+        &old,
+        &[
+            "bucket",
+            "set",
+            "counters",
+            "--conflict",
+            "counter",
+            "--storage-quota",
+            "1GiB",
+        ],
+    )
+    .await
+    .success();
     ctl(&old, &["update", "counter", "page", "+41", "-b", "counters"])
         .await
         .success();
@@ -117,6 +130,17 @@ async fn backup_taken_during_a_node_crash_restores_into_a_different_topology() {
         .await
         .success();
     assert_eq!(page.text(), "41");
+    let mut admin = new.admin(&new.nodes()[2]).await.unwrap();
+    let limits = admin
+        .list_buckets(ListBucketsRequest {})
+        .await
+        .unwrap()
+        .into_inner()
+        .limits;
+    assert_eq!(
+        (limits[0].bucket.as_str(), limits[0].storage_bytes),
+        ("counters", 1 << 30)
+    );
 
     // A context from the old cluster is invalid in the new one.
     let error = reader.put("gone", "y", &gone).await.unwrap_err();
@@ -128,10 +152,8 @@ async fn backup_taken_during_a_node_crash_restores_into_a_different_topology() {
     ctl(&new, &["backup", "create", &location]).await.success();
     let latest = ctl(&new, &["backup", "restore", &format!("{location}/latest")]).await;
     assert!(
-        latest
-            .success()
-            .text()
-            .contains("backup 1 was restored here before")
+        latest.code == 1 && latest.stderr.contains("the latest is backup 2"),
+        "{latest}"
     );
     let other = ctl(&new, &["backup", "restore", &format!("{location}/2")]).await;
     assert_eq!(other.code, 1, "{other}");
@@ -473,6 +495,18 @@ async fn restore_reports_corrupt_files_and_loses_only_their_records() {
         present += values(&reader, &format!("k{key}")).await.len() as u64;
     }
     assert_eq!(present, 400 - lost);
+
+    let repeated = ctl(&new, &["backup", "restore", &first, "-o", "json"]).await;
+    assert_eq!(repeated.code, 1, "{repeated}");
+    assert_eq!(
+        serde_json::from_slice::<Value>(&repeated.stdout).unwrap()["missing"],
+        report["missing"]
+    );
+    let status = ctl(&new, &["status"]).await;
+    assert!(
+        status.text().contains("was restored without 2 of its files"),
+        "{status}"
+    );
 }
 
 /// A backup is killed like this when its pod runs out of memory.

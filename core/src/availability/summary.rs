@@ -114,7 +114,10 @@ impl<'a> Findings<'a> {
         let needs_intervention = |problem: &ReplicaProblem| {
             matches!(
                 problem,
-                ReplicaProblem::Stuck | ReplicaProblem::Unreachable | ReplicaProblem::Full
+                ReplicaProblem::Stuck
+                    | ReplicaProblem::Unreachable
+                    | ReplicaProblem::Restoring
+                    | ReplicaProblem::Full
             )
         };
         let is_self_healing = !problems.is_empty() && !problems.keys().any(needs_intervention);
@@ -130,7 +133,10 @@ impl<'a> Findings<'a> {
         }
         let (headline, causes) = (self.describe_availability(), causes.join(", "));
         let separator = if causes.is_empty() { "" } else { ": " };
-        let advice = if self.stuck > 0 {
+        let is_restoring = problems.contains_key(&ReplicaProblem::Restoring);
+        let advice = if is_restoring {
+            "; if the restore command has stopped, run it again".to_owned()
+        } else if self.stuck > 0 {
             match self.lost_ms {
                 Some((from, until)) => format!(
                     "; writes acknowledged between {} and {} may be lost, so an administrator must decide \
@@ -152,7 +158,9 @@ impl<'a> Findings<'a> {
         } else {
             String::new()
         };
-        let command = if self.stuck > 0 {
+        let command = if is_restoring {
+            None
+        } else if self.stuck > 0 {
             Some("dynamoctl accept-loss --yes")
         } else {
             problems

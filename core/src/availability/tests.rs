@@ -246,7 +246,8 @@ fn availability_summary_matches_each_failure_scenario() {
             default_needs(),
             (0..3).map(|index| (index, Some(restoring.clone()))).collect(),
             (16, 0, 16),
-            "no key can be read now, so writes that read first fail too (blind writes succeed): a backup is being restored",
+            "no key can be read now, so writes that read first fail too (blind writes succeed): a backup is being restored; if \
+             the restore command has stopped, run it again",
         ),
         (
             "two have just started",

@@ -149,11 +149,11 @@ fn rolled_back_store_blocks_reads_until_it_is_merged() {
 }
 
 #[test]
-fn end_of_a_recovery_does_not_end_the_restore_that_replaced_it() {
+fn end_of_a_recovery_does_not_end_the_recovery_that_replaced_it() {
     let mut trust = Trust::new(store(IncarnationOrigin::Kept, true), 0);
     trust.on_confirmed();
     let recovery = trust.begin_recovery(Recovery::begin(0, 0));
-    let restore = trust.begin_recovery(Recovery::restoring(7));
+    let next = trust.begin_recovery(Recovery::begin(0, 0));
     assert!(!trust.on_recovered(recovery) && !trust.is_healthy());
-    assert!(trust.on_recovered(restore) && trust.is_healthy());
+    assert!(trust.on_recovered(next) && trust.is_healthy());
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dynamo_core::anti_entropy::{ExchangeMode, ExchangeReport};
-use dynamo_core::recovery::{Recovery, RecoveryProgress, Restore};
+use dynamo_core::recovery::{Recovery, RecoveryProgress};
 use dynamo_core::ring::{Member, Placement, Ring};
 use dynamo_core::types::{ClusterId, MemberId, PartitionId, Zone};
 
@@ -464,37 +464,4 @@ fn recovery_does_not_wait_for_dead_members() {
         (1, 1, 3)
     );
     assert_eq!(sources_needed(3, &["a", "c", "d", "e"]), 0);
-}
-
-/// A store stays suspect until its restore is reported finished, even with no other primaries and across a
-/// restart.
-#[test]
-fn restoring_store_serves_no_reads_until_the_restore_finishes() {
-    for n in [1, 3] {
-        let mut recovery = Recovery::restoring(7);
-        recovery.set_partitions(BTreeMap::from([(PARTITION, others(n))]), 1);
-        let mut recovery = Recovery::decode(recovery.encode(), START_MS, 0).unwrap();
-        recovery.set_partitions(BTreeMap::from([(PARTITION, others(n))]), 1);
-        let restore = |finished| Some(Restore { id: 7, finished });
-        assert_eq!(recovery.restore(), restore(false));
-        for source in others(n) {
-            assert!(!recovery.on_exchange_ended(PARTITION, &source, EARLIEST_MS, &COMPLETE));
-        }
-        assert!(!recovery.can_serve_reads(PARTITION));
-        assert_eq!(
-            recovery.next(EARLIEST_MS, &|_| true, 0),
-            None,
-            "no peer has the missing data"
-        );
-        recovery.finish_restore();
-        let mut recovery = Recovery::decode(recovery.encode(), START_MS, 0).unwrap();
-        recovery.set_partitions(BTreeMap::from([(PARTITION, others(n))]), 1);
-        assert!(recovery.can_serve_reads(PARTITION) && recovery.restore() == restore(true));
-        assert!(
-            !recovery.is_recovered(),
-            "some members may not know of the restore"
-        );
-        recovery.clear_restore();
-        assert!(recovery.is_recovered());
-    }
 }

@@ -14,7 +14,7 @@ use std::{
 
 use dynamo_clock as clock;
 use dynamo_core::{
-    bucket::Buckets,
+    bucket::{BucketPolicy, Buckets},
     membership::{
         Announcer, Delta, DeltaRejection, DeltaRequest, DigestReply, LogEntry, MemberEntry, PolicyEntryError,
         RingVersion, SelfHistory, View, ViewChanges, ViewDigest, history,
@@ -101,8 +101,9 @@ struct MembershipState {
     inactive: Option<InactiveView>,
     /// The member's previous peer address, if it has moved.
     previous_address: Option<String>,
-    /// The view's bucket policies, decoded.
+    /// The view's bucket policies, decoded, and the staged policies of the other buckets.
     buckets: Buckets,
+    staged_buckets: Vec<BucketPolicy>,
     buckets_digest: u64,
     seeds: Vec<String>,
     formats_read: u32,
@@ -192,6 +193,7 @@ impl Membership {
                     .as_ref()
                     .map(|home| String::from_utf8_lossy(home).into_owned()),
                 buckets: Buckets::new(),
+                staged_buckets: Vec::new(),
                 buckets_digest: 0,
                 seeds: deduplicate(seeds),
                 formats_read,

@@ -373,8 +373,8 @@ impl RunningPut {
         let (intent, write_id) = (self.command.intent(&self.replica), self.command.write_id());
         let is_typed = matches!(self.command.change, WriteEffect::Typed(..));
         let has_op_id = self.command.op_id.is_some();
-        // A fallback node or a node with a suspect store may not have the complete value.
-        let is_complete = |_: &DataType| hint_for.is_none() && !self.replica.trust.is_suspect_anywhere();
+        // A fallback node or a node with a suspect or restoring store may not have the complete value.
+        let is_complete = |_: &DataType| hint_for.is_none() && !self.replica.is_incomplete();
         let reply_type = self.command.reply_type().filter(is_complete);
         let client_context = self.command.context.clone().unwrap_or_default();
         let (key, sync) = (self.command.key.clone(), self.command.quorum.dw > 0);

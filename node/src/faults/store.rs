@@ -129,6 +129,10 @@ impl Store for FaultyStore {
         self.store.ingest_run(run)
     }
 
+    fn reclaim_range(&self, space: KeySpace, first: &[u8], last: &[u8]) -> Result<(), StoreError> {
+        self.store.reclaim_range(space, first, last)
+    }
+
     fn reclaim_space(&self, should_continue: &dyn Fn() -> bool) -> Result<bool, StoreError> {
         self.store.reclaim_space(should_continue)
     }

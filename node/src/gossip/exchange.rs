@@ -41,6 +41,7 @@ pub(crate) async fn gossip_with(replica: &Arc<LocalReplica>, target: GossipTarge
     };
     let request = GossipRequest {
         digest: Some(digest_to_proto(&digest)),
+        restore_version: replica.restore.gossip_version(),
         ..GossipRequest::default()
     };
     let Some(response) = exchange(replica, &target, request).await else {
@@ -56,8 +57,12 @@ pub(crate) async fn gossip_with(replica: &Arc<LocalReplica>, target: GossipTarge
     {
         sent = delta.members.len();
         let includes_me = requested.members.iter().any(|member| Some(member) == me.as_ref());
+        let mut delta = delta_to_proto(&delta);
+        if requested.ring {
+            delta.restore = replica.restore.gossip_after(&[]);
+        }
         let request = GossipRequest {
-            delta: Some(delta_to_proto(&delta)),
+            delta: Some(delta),
             ..GossipRequest::default()
         };
         peer_knows_me = exchange(replica, &target, request).await.is_some() || !includes_me;
@@ -160,6 +165,7 @@ async fn merge_and_apply(replica: &Arc<LocalReplica>, delta: dynamo_proto::peer:
     let Some(cluster_id) = replica.cluster.membership.cluster_id() else {
         return true;
     };
+    let restore = delta.restore.clone();
     let mut delta = match delta_from_proto(cluster_id, delta) {
         Ok(delta) => delta,
         Err(error) => {
@@ -191,6 +197,13 @@ async fn merge_and_apply(replica: &Arc<LocalReplica>, delta: dynamo_proto::peer:
         if let Some(peer_known) = outcome.conflicting_incarnation {
             rollback::on_data_loss(replica, peer_known).await;
         }
+    }
+    // Before the ring, with which the node would begin to serve reads.
+    if !restore.is_empty()
+        && let Err(failure) = replica.on_restore_gossip(restore).await
+    {
+        tracing::warn!(error = failure.message, "failed to adopt a peer's restore state");
+        return true;
     }
     let old_policies = replica.cluster.membership.buckets();
     let outcome = replica

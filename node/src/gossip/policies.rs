@@ -284,6 +284,7 @@ async fn push_to(replica: &Arc<LocalReplica>, member: &MemberId) -> bool {
     let request = GossipRequest {
         delta: Some(delta_to_proto(&delta)),
         digest: Some(digest_to_proto(&digest)),
+        restore_version: replica.restore.gossip_version(),
         ..GossipRequest::default()
     };
     let target = GossipTarget::Member(member.clone());

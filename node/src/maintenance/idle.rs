@@ -27,7 +27,7 @@ impl Maintenance {
                 .active()
                 .is_some_and(|rings| !rings.layouts().in_transition())
             && self.cluster.rings.with_unowned(|unowned| unowned.count()) == 0
-            && !self.replica.trust.is_suspect_anywhere()
+            && !self.replica.is_incomplete()
             && self.replica.records.hints.is_empty()
             && self.cluster.peers.with_detector(are_all_reachable)
     }

@@ -9,6 +9,7 @@
 //!   read repair     compares primaries that gets skipped (§5)       soon after the gets
 //!   regions         replicates writes to other regions              see `regions`
 //!   load reports    fetches peers' limits for bulk loads            during a bulk load
+//!   restore         merges or deletes staged records                after a commit or cancellation
 //!   ------------------------------------------ throttled ------------------------------------------
 //!   rebuild         builds Merkle trees from the records            at startup
 //!                   and the listing index                           if it is incomplete
@@ -55,6 +56,8 @@ pub(crate) mod recovery;
 pub(crate) mod refetch;
 
 pub(crate) mod regions;
+
+pub(crate) mod restore;
 
 mod rollback;
 
@@ -144,6 +147,7 @@ pub(crate) fn start(maintenance: &Arc<Maintenance>, coordinator: &Arc<Coordinato
     }
     tasks.spawn_loop("stray records", transition::unowned_loop(shared()));
     tasks.spawn_loop("garbage collection", gc::run(shared()));
+    tasks.spawn_loop("restore", restore::merge::run(Arc::clone(&maintenance.replica)));
     tasks.spawn_loop("refetch", refetch::run(shared()));
     tasks.spawn_loop("read repair", read_repair::run(Arc::clone(coordinator)));
     tasks.spawn_finite("cloned volumes", cloned_volumes::compare(shared()));
@@ -265,8 +269,8 @@ async fn anti_entropy_loop(maintenance: Arc<Maintenance>) {
     loop {
         maintenance.throttle.acquire(Task::Exchange, 0, 0).await;
         let now_ms = clock::monotonic_ms();
-        // Skip anti-entropy while the store is suspect: recovery pulls the missing data.
-        let due = (!maintenance.replica.trust.is_suspect_anywhere())
+        // Skip anti-entropy while a recovery or a restore supplies the missing data.
+        let due = (!maintenance.replica.is_incomplete())
             .then(|| {
                 let is_reachable = |member: &MemberId| {
                     mutant!("OneWayExchange", {

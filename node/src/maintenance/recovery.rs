@@ -132,7 +132,7 @@ fn is_recovered(replica: &LocalReplica) -> bool {
 }
 
 /// Persists the recovery progress. Clears the suspect state once the recovery is complete.
-pub(crate) async fn try_persist_progress(replica: &LocalReplica) -> Result<(), WriteError> {
+async fn try_persist_progress(replica: &LocalReplica) -> Result<(), WriteError> {
     // Read first, so that the result of the check is never attributed to a later recovery.
     let id = replica.trust.read(Trust::recovery_id);
     let completed = is_recovered(replica).then_some(id);

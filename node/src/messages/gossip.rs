@@ -81,6 +81,7 @@ pub(crate) fn digest_from_proto(
 
 pub(crate) fn delta_to_proto(delta: &Delta) -> GossipDelta {
     GossipDelta {
+        restore: Bytes::new(),
         members: delta
             .members
             .iter()

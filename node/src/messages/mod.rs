@@ -1,5 +1,6 @@
 //! Conversions between the core's types and protobuf messages.
 
+pub(crate) mod buckets;
 pub(crate) mod conditional;
 pub(crate) mod convert;
 

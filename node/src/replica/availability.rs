@@ -83,7 +83,7 @@ impl LocalReplica {
                     is_full: self.disk_full_reason().is_some(),
                     declines_hints: self
                         .is_hint_budget_spent(hint_counts.values().map(|count| count.bytes).sum()),
-                    is_restoring: self.restore_id().is_some(),
+                    is_restoring: self.restore.is_in_progress(),
                     is_starting: self.trust.blocks_reads() || !self.trust.can_coordinate(),
                     ..MemberReport::default()
                 })
@@ -135,7 +135,7 @@ impl LocalReplica {
 
     /// Returns the partitions that this node holds but does not serve reads for.
     pub(crate) fn unreadable_partitions(&self, rings: &ActiveRings) -> PartitionSet {
-        if !self.trust.blocks_reads() && !self.trust.is_suspect_anywhere() {
+        if !self.trust.blocks_reads() && !self.is_incomplete() {
             return PartitionSet::default();
         }
         let partitions = (0..rings.placement().ring().partitions()).map(PartitionId);
@@ -149,12 +149,6 @@ impl LocalReplica {
     fn is_hint_budget_spent(&self, hint_bytes: u64) -> bool {
         let bytes_max = self.config.hints.bytes_max;
         hint_bytes >= bytes_max - bytes_max / 64
-    }
-
-    /// Returns the ID of the backup restore in progress on this node.
-    pub(crate) fn restore_id(&self) -> Option<u64> {
-        let restore = self.trust.with_recovery(|recovery| recovery.restore()).flatten();
-        restore.map(|restore| restore.id)
     }
 }
 

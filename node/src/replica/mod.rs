@@ -16,6 +16,7 @@ mod pending_increments;
 mod read;
 mod readiness;
 mod records;
+mod restore;
 mod retries;
 mod ring_changes;
 pub(crate) mod rollback;
@@ -27,8 +28,8 @@ mod write;
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use dynamo_core::{
-    anti_entropy::ExchangeSchedule, formats::REGIONS, mutant, regions::RegionStage, types::PartitionId,
-    version::Stamp,
+    anti_entropy::ExchangeSchedule, formats::REGIONS, mutant, regions::RegionStage, restore::RestoreMember,
+    types::PartitionId, version::Stamp,
 };
 use parking_lot::Mutex;
 
@@ -44,6 +45,7 @@ pub(crate) use corrupt_records::CorruptRecords;
 pub(crate) use pending_increments::PendingIncrement;
 pub(crate) use read::ReadIfChanged;
 pub(crate) use records::{Records, TRANSFER_BYTES_MAX};
+pub(crate) use restore::{RestoreGuard, SharedRestore};
 pub(crate) use retries::{RetryState, Searcher};
 pub(crate) use trust::StoreTrust;
 
@@ -54,6 +56,7 @@ pub(crate) struct LocalReplica {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) records: Records,
     pub(crate) trust: StoreTrust,
+    pub(crate) restore: SharedRestore,
     /// The partitions that this node shares with each peer, and when they were last compared.
     schedule: Mutex<ExchangeSchedule>,
     former_policies: FormerPolicyState,
@@ -67,6 +70,7 @@ impl LocalReplica {
         cluster: Arc<Cluster>,
         records: Records,
         trust: StoreTrust,
+        restore: SharedRestore,
     ) -> Self {
         let replica = Self {
             schedule: Mutex::new(ExchangeSchedule::new(config.background.exchange_interval_ms)),
@@ -76,7 +80,9 @@ impl LocalReplica {
             cluster,
             records,
             trust,
+            restore,
         };
+        replica.stage_policies();
         replica.reserve_bucket_sizes();
         replica.activate_rings(true);
         replica
@@ -165,8 +171,23 @@ impl LocalReplica {
     }
 
     /// Returns true if the local replica of `partition` must not count towards a quorum, because the store
-    /// may have lost writes.
+    /// may have lost writes or a backup is being restored.
     pub(crate) fn is_suspect(&self, partition: PartitionId) -> bool {
+        self.restore.is_in_progress() || self.may_have_lost_writes(partition)
+    }
+
+    /// Returns true if a recovery or a restore is in progress.
+    pub(crate) fn is_incomplete(&self) -> bool {
+        self.restore.is_in_progress() || self.trust.is_suspect_anywhere()
+    }
+
+    /// Returns true if a member that pulls `partition` from this node may not receive all writes.
+    pub(crate) fn is_suspect_source(&self, partition: PartitionId) -> bool {
+        (self.restore.is_in_progress() && !self.restore.read(RestoreMember::is_source))
+            || self.may_have_lost_writes(partition)
+    }
+
+    fn may_have_lost_writes(&self, partition: PartitionId) -> bool {
         mutant!("EmptiedCountsInReads", return false);
         self.trust
             .is_suspect(partition, || self.cluster.membership.knows_all_rings())

@@ -33,8 +33,7 @@ impl LocalReplica {
         if self.cluster.clock.is_starting() {
             return Some(CHECKING_CLOCK.to_owned());
         }
-        let restore = self.trust.with_recovery(|recovery| recovery.restore()).flatten();
-        if restore.is_some_and(|restore| !restore.finished) {
+        if self.restore.is_in_progress() {
             let reason = "restoring: reads are rejected until the restore completes. If it was interrupted, run \
                  `dynamoctl backup restore` again, or cancel it with `dynamoctl backup cancel-restore`";
             return Some(reason.to_owned());

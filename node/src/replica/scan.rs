@@ -68,7 +68,7 @@ impl LocalReplica {
 
     fn first_suspect_partition(&self, hashes: &RangeInclusive<u64>) -> Result<Option<PartitionId>, Failure> {
         mutant!("ListingCountsSuspect", return Ok(None));
-        if !self.trust.blocks_reads() && !self.trust.is_suspect_anywhere() {
+        if !self.trust.blocks_reads() && !self.is_incomplete() {
             return Ok(None);
         }
         let rings = self.cluster.serving_rings()?;
@@ -86,8 +86,10 @@ impl LocalReplica {
         &self,
         request: peer::CountRequest,
     ) -> Result<peer::CountResponse, Failure> {
-        if self.trust.is_suspect_anywhere() {
-            return Err(not_ready("its store is still recovering lost data"));
+        if self.is_incomplete() {
+            return Err(not_ready(
+                "its store is still recovering lost data, or being restored",
+            ));
         }
         let query = IndexQuery {
             bucket: Some(request.bucket).filter(|bucket| !bucket.is_empty()),

@@ -100,8 +100,7 @@ impl StoreTrust {
         self.is_restricted(|trust| trust.is_suspect(partition, knows_all_rings, clock::monotonic_ms()))
     }
 
-    /// Returns true while the store may lack acknowledged writes, because a recovery or restore is in
-    /// progress.
+    /// Returns true while the store may lack acknowledged writes, because a recovery is in progress.
     pub(crate) fn is_suspect_anywhere(&self) -> bool {
         self.is_restricted(|trust| trust.recovery().is_some())
     }

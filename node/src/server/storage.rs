@@ -18,6 +18,7 @@ use dynamo_storage::{
     promises,
     quarantine::{self, Disposal},
     receipts::ReceiptLog,
+    staging,
     trees::PartitionTrees,
     writer::{Durability, FailureSignal, SharedEpochAllocator, Writer, WriterOptions},
 };
@@ -28,7 +29,7 @@ use crate::{
     faults::Faults,
     host::Stores,
     memory::MemoryBudget,
-    replica::{CorruptRecords, Records, RetryState, StoreTrust},
+    replica::{CorruptRecords, Records, RetryState, SharedRestore, StoreTrust},
     watch::Journal,
 };
 
@@ -38,6 +39,7 @@ pub(super) struct OpenedStorage {
     pub(super) records: Records,
     pub(super) journal: Arc<Journal>,
     pub(super) trust: StoreTrust,
+    pub(super) restore: SharedRestore,
     pub(super) faults: Faults,
     pub(super) started: StartupState,
     pub(super) failure: FailureSignal,
@@ -59,7 +61,7 @@ pub(super) fn open_storage(
         peer_address,
         config.regions.listen.is_some(),
     );
-    let started = started.inspect_err(|error| {
+    let mut started = started.inspect_err(|error| {
         if let MetadataError::Store(error) = error {
             quarantine_if_damaged(&config.data_dir, error);
         }
@@ -74,6 +76,7 @@ pub(super) fn open_storage(
         "store open"
     );
     let on_load_error = |error: &StoreError| quarantine_if_damaged(&config.data_dir, error);
+    let restore = staging::load(&*data, &mut started.suspect).inspect_err(on_load_error)?;
     let promises = promises::load(&*data).inspect_err(on_load_error)?;
     let receipts =
         ReceiptLog::load(&*data, budget.receipts, clock::monotonic_ms()).inspect_err(on_load_error)?;
@@ -130,6 +133,7 @@ pub(super) fn open_storage(
             has_new_address: started.home.is_some(),
             recovery,
         }),
+        restore: SharedRestore::new(restore),
         faults,
         started,
         failure,

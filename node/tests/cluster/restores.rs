@@ -1,5 +1,5 @@
-//! Tests of restoring a full backup under failures. The test plays the role of `dynamoctl` and sends the
-//! records.
+//! Tests of restoring a full backup under failures. The test plays the role of an earlier release of
+//! `dynamoctl`.
 
 use bytes::Bytes;
 use dynamo_core::{

@@ -191,6 +191,101 @@ pub struct DataStatus {
     /// Number of deleted keys that stale copies of the data may have resurrected.
     #[prost(uint64, tag = "8")]
     pub returned_keys: u64,
+    /// The cluster's most recent full restore. New and rebuilt members receive it from their peers. Absent if there
+    /// has been none, and on members of earlier releases.
+    #[prost(message, optional, tag = "9")]
+    pub restore: ::core::option::Option<RestoreStatus>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RestoreStatus {
+    #[prost(enumeration = "restore_status::Phase", tag = "1")]
+    pub phase: i32,
+    /// The backup, as DESTINATION/NUMBER-ID. May be empty if an earlier release started the restore.
+    #[prost(string, tag = "2")]
+    pub backup: ::prost::alloc::string::String,
+    /// The number of records in the backup. 0 if an earlier release started the restore.
+    #[prost(uint64, tag = "3")]
+    pub records: u64,
+    /// True if the backup was selected as `latest`, or by an earlier release.
+    #[prost(bool, tag = "4")]
+    pub is_latest: bool,
+    /// The first 16 of the backup's files that could not be restored.
+    #[prost(message, repeated, tag = "5")]
+    pub missing: ::prost::alloc::vec::Vec<MissingFile>,
+    /// The number of all such files. The restore is incomplete if this is not 0.
+    #[prost(uint32, tag = "6")]
+    pub missing_files: u32,
+    /// The number of records in those files, as far as it is known.
+    #[prost(uint64, tag = "7")]
+    pub missing_records: u64,
+}
+/// Nested message and enum types in `RestoreStatus`.
+pub mod restore_status {
+    /// Reads are rejected in all phases except RESTORED and CANCELLED.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Phase {
+        Unspecified = 0,
+        /// The members stage the backup apart from their data. The restore can be cancelled or replaced.
+        Loading = 1,
+        /// The members record the decision to commit.
+        Committing = 2,
+        /// The members merge the staged records into their data.
+        Merging = 3,
+        Restored = 4,
+        /// The members record the decision to cancel.
+        Cancelling = 5,
+        Cancelled = 6,
+    }
+    impl Phase {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "PHASE_UNSPECIFIED",
+                Self::Loading => "PHASE_LOADING",
+                Self::Committing => "PHASE_COMMITTING",
+                Self::Merging => "PHASE_MERGING",
+                Self::Restored => "PHASE_RESTORED",
+                Self::Cancelling => "PHASE_CANCELLING",
+                Self::Cancelled => "PHASE_CANCELLED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "PHASE_UNSPECIFIED" => Some(Self::Unspecified),
+                "PHASE_LOADING" => Some(Self::Loading),
+                "PHASE_COMMITTING" => Some(Self::Committing),
+                "PHASE_MERGING" => Some(Self::Merging),
+                "PHASE_RESTORED" => Some(Self::Restored),
+                "PHASE_CANCELLING" => Some(Self::Cancelling),
+                "PHASE_CANCELLED" => Some(Self::Cancelled),
+                _ => None,
+            }
+        }
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MissingFile {
+    #[prost(string, tag = "1")]
+    pub file: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub records: u64,
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LastCompared {
@@ -4551,6 +4646,9 @@ pub struct HoldersResponse {
     /// round.
     #[prost(uint32, tag = "5")]
     pub highest_round: u32,
+    /// The hash of the ring that `partitions` describes.
+    #[prost(fixed64, tag = "6")]
+    pub ring_hash: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Holder {
@@ -4672,6 +4770,50 @@ pub struct StoredRecord {
     #[prost(bytes = "bytes", tag = "2")]
     pub state: ::prost::bytes::Bytes,
 }
+/// The node for which a call is meant. Any other node rejects the call, because addresses can be reused.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Recipient {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub member_id: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AdvanceRestoreRequest {
+    #[prost(message, optional, tag = "1")]
+    pub recipient: ::core::option::Option<Recipient>,
+    /// An encoded `RestoreCommand` of the crate dynamo-core. Empty to request only the report.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub command: ::prost::bytes::Bytes,
+    /// Lets a node that has lost its disk recover from replicas that have also lost theirs.
+    #[prost(bool, tag = "3")]
+    pub accept_loss: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AdvanceRestoreResponse {
+    /// An encoded `RestoreReport` of the crate dynamo-core.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub report: ::prost::bytes::Bytes,
+    /// The reason that the node cannot merge its staged records now, if any.
+    #[prost(string, tag = "2")]
+    pub merge_error: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StageRecordsRequest {
+    #[prost(message, optional, tag = "1")]
+    pub recipient: ::core::option::Option<Recipient>,
+    /// An encoded `ChunkHeader` of the crate dynamo-core.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub header: ::prost::bytes::Bytes,
+    #[prost(message, repeated, tag = "3")]
+    pub records: ::prost::alloc::vec::Vec<StoredRecord>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StageRecordsResponse {
+    /// The sum of the hashes of the records.
+    #[prost(fixed64, tag = "1")]
+    pub sum: u64,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RestoreRequest {
     /// Identifies the restore. A node that is restoring another backup rejects the request.
@@ -4775,7 +4917,7 @@ pub struct TakeInRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TakeInResponse {
-    /// The sum of the hashes of the merged records.
+    /// The sum of the hashes of the records.
     #[prost(fixed64, tag = "1")]
     pub sum: u64,
 }
@@ -4804,7 +4946,7 @@ pub struct CallOffResponse {
     /// The cancelled restore. 0 if there was none.
     #[prost(fixed64, tag = "1")]
     pub restore_id: u64,
-    /// Number of records that were removed or had their restored versions removed.
+    /// Number of restored records that were removed.
     #[prost(uint64, tag = "2")]
     pub records: u64,
 }
@@ -5010,6 +5152,58 @@ pub mod backup_client {
                 .insert(GrpcMethod::new("dynamo.admin.v1.Backup", "Changes"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Applies a command of the restore protocol, and reports the node's restore state. The command of a
+        /// superseded attempt has no effect. Idempotent.
+        pub async fn advance_restore(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AdvanceRestoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AdvanceRestoreResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/dynamo.admin.v1.Backup/AdvanceRestore",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("dynamo.admin.v1.Backup", "AdvanceRestore"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Stores records from a backup in the node's staging area. Idempotent. Fails with ABORTED if the attempt is
+        /// superseded, the ring has changed, or the node lacks the preceding records.
+        pub async fn stage_records(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StageRecordsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::StageRecordsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/dynamo.admin.v1.Backup/StageRecords",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("dynamo.admin.v1.Backup", "StageRecords"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Starts a restore on an empty node. The node accepts writes from then on, and rejects reads until the
         /// restore has finished. Idempotent. Fails with FAILED_PRECONDITION if the node has records.
         pub async fn restore(
@@ -5061,7 +5255,7 @@ pub mod backup_client {
                 .insert(GrpcMethod::new("dynamo.admin.v1.Backup", "Restoring"));
             self.inner.unary(req, path, codec).await
         }
-        /// Durably merges records from a backup. Fails with FAILED_PRECONDITION if the node is not part of the given
+        /// Durably stores records from a backup. Fails with FAILED_PRECONDITION if the node is not part of the given
         /// restore.
         pub async fn take_in(
             &mut self,
@@ -5084,8 +5278,8 @@ pub mod backup_client {
                 .insert(GrpcMethod::new("dynamo.admin.v1.Backup", "TakeIn"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reports that all records are restored, so that the node serves reads. After calling it on all members,
-        /// call it on each again with `everywhere`; the node then resumes normal operation. Idempotent.
+        /// Reports that all records have been sent. After calling it on all members, call it on each again with
+        /// `everywhere`; the node then merges the records, which may take long, and serves reads. Idempotent.
         pub async fn restored(
             &mut self,
             request: impl tonic::IntoRequest<super::RestoredRequest>,
@@ -5112,7 +5306,6 @@ pub mod backup_client {
         }
         /// Cancels the node's unfinished restore and removes the restored data. Like Restored, it takes two rounds,
         /// and the node serves reads only after the call with `everywhere`. Has no effect if there is no restore.
-        /// May take long; a repeated call waits for the same operation.
         pub async fn call_off(
             &mut self,
             request: impl tonic::IntoRequest<super::CallOffRequest>,
@@ -5209,6 +5402,24 @@ pub mod backup_server {
             &self,
             request: tonic::Request<super::ChangesRequest>,
         ) -> std::result::Result<tonic::Response<Self::ChangesStream>, tonic::Status>;
+        /// Applies a command of the restore protocol, and reports the node's restore state. The command of a
+        /// superseded attempt has no effect. Idempotent.
+        async fn advance_restore(
+            &self,
+            request: tonic::Request<super::AdvanceRestoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AdvanceRestoreResponse>,
+            tonic::Status,
+        >;
+        /// Stores records from a backup in the node's staging area. Idempotent. Fails with ABORTED if the attempt is
+        /// superseded, the ring has changed, or the node lacks the preceding records.
+        async fn stage_records(
+            &self,
+            request: tonic::Request<super::StageRecordsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::StageRecordsResponse>,
+            tonic::Status,
+        >;
         /// Starts a restore on an empty node. The node accepts writes from then on, and rejects reads until the
         /// restore has finished. Idempotent. Fails with FAILED_PRECONDITION if the node has records.
         async fn restore(
@@ -5223,14 +5434,14 @@ pub mod backup_server {
             tonic::Response<super::RestoringResponse>,
             tonic::Status,
         >;
-        /// Durably merges records from a backup. Fails with FAILED_PRECONDITION if the node is not part of the given
+        /// Durably stores records from a backup. Fails with FAILED_PRECONDITION if the node is not part of the given
         /// restore.
         async fn take_in(
             &self,
             request: tonic::Request<super::TakeInRequest>,
         ) -> std::result::Result<tonic::Response<super::TakeInResponse>, tonic::Status>;
-        /// Reports that all records are restored, so that the node serves reads. After calling it on all members,
-        /// call it on each again with `everywhere`; the node then resumes normal operation. Idempotent.
+        /// Reports that all records have been sent. After calling it on all members, call it on each again with
+        /// `everywhere`; the node then merges the records, which may take long, and serves reads. Idempotent.
         async fn restored(
             &self,
             request: tonic::Request<super::RestoredRequest>,
@@ -5240,7 +5451,6 @@ pub mod backup_server {
         >;
         /// Cancels the node's unfinished restore and removes the restored data. Like Restored, it takes two rounds,
         /// and the node serves reads only after the call with `everywhere`. Has no effect if there is no restore.
-        /// May take long; a repeated call waits for the same operation.
         async fn call_off(
             &self,
             request: tonic::Request<super::CallOffRequest>,
@@ -5501,6 +5711,96 @@ pub mod backup_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/dynamo.admin.v1.Backup/AdvanceRestore" => {
+                    #[allow(non_camel_case_types)]
+                    struct AdvanceRestoreSvc<T: Backup>(pub Arc<T>);
+                    impl<
+                        T: Backup,
+                    > tonic::server::UnaryService<super::AdvanceRestoreRequest>
+                    for AdvanceRestoreSvc<T> {
+                        type Response = super::AdvanceRestoreResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AdvanceRestoreRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Backup>::advance_restore(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AdvanceRestoreSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/dynamo.admin.v1.Backup/StageRecords" => {
+                    #[allow(non_camel_case_types)]
+                    struct StageRecordsSvc<T: Backup>(pub Arc<T>);
+                    impl<
+                        T: Backup,
+                    > tonic::server::UnaryService<super::StageRecordsRequest>
+                    for StageRecordsSvc<T> {
+                        type Response = super::StageRecordsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::StageRecordsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Backup>::stage_records(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = StageRecordsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

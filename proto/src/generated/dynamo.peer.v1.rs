@@ -89,6 +89,9 @@ pub struct GossipRequest {
     /// An administrator's AcceptLoss command, sent to all members.
     #[prost(message, optional, tag = "4")]
     pub accept_loss: ::core::option::Option<AcceptLoss>,
+    /// The encoded version of the sender's restore state. Empty if it has none.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub restore_version: ::prost::bytes::Bytes,
 }
 /// Unblocks replicas that are all missing acknowledged writes and waiting to recover from each other. Each
 /// replica resumes once it has the data of all replicas that respond.
@@ -207,6 +210,10 @@ pub struct GossipDelta {
     /// The encoded state of the pending ring transition, or empty.
     #[prost(bytes = "bytes", tag = "5")]
     pub followers: ::prost::bytes::Bytes,
+    /// The encoded state of the cluster's most recent restore, or empty. It always accompanies a ring, so that a
+    /// new or wiped member serves no reads during a restore.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub restore: ::prost::bytes::Bytes,
 }
 /// A ring that some node has accepted.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -39,19 +39,31 @@ impl RocksStore {
                 // covered.
                 let start = (index > 0).then(|| range.start_key.clone()).flatten();
                 let end = ranges.get(index + 1).and_then(|next| next.start_key.clone());
-                let files = self.files(space).map_err(|error| to_error(&error))?;
-                let base = self.int_property(space, properties::BASE_LEVEL)?;
-                let range = (start.as_deref(), end.as_deref());
-                self.require_free_space(largest_compaction(
-                    &files,
-                    base as i32,
-                    self.sizes.compaction,
-                    range,
-                ))?;
-                self.db.compact_range_cf(self.family(space)?, start, end);
+                self.compact(space, (start.as_deref(), end.as_deref()))?;
             }
         }
         Ok(true)
+    }
+
+    /// Compacts a key range if the output is sure to fit on the disk. RocksDB first flushes the memtables that
+    /// overlap the range (`DBImpl::CompactRangeInternal`).
+    pub(super) fn compact(
+        &self,
+        space: KeySpace,
+        range: (Option<&[u8]>, Option<&[u8]>),
+    ) -> Result<(), StoreError> {
+        let files = self
+            .files(space)
+            .map_err(|error| store_error(OPERATION.to_owned(), &error))?;
+        let base = self.int_property(space, properties::BASE_LEVEL)?;
+        self.require_free_space(largest_compaction(
+            &files,
+            base as i32,
+            self.sizes.compaction,
+            range,
+        ))?;
+        self.db.compact_range_cf(self.family(space)?, range.0, range.1);
+        Ok(())
     }
 
     /// Fails unless the disk has `bytes` free, plus space for the write-ahead log of concurrent client

@@ -148,6 +148,10 @@ impl<'a> Cluster<'a> {
 impl Members for Cluster<'_> {
     type Credentials = Bearer;
 
+    async fn fetch_layout(&self) -> Option<HoldersResponse> {
+        layout(self.global).await.ok()
+    }
+
     async fn call<T, F>(&self, holder: &Holder, send: impl FnOnce(Stub) -> F) -> Result<T, CallError>
     where
         F: Future<Output = Result<Response<T>, Status>>,

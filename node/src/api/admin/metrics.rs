@@ -24,7 +24,7 @@ pub(crate) fn encode(api: &Api) -> anyhow::Result<String> {
 
 /// Collects the current values for a metrics scrape.
 fn snapshot(api: &Api) -> Snapshot {
-    let estimate = api.replica.records.store.estimate().unwrap_or_default();
+    let estimate = api.replica.size_estimate();
     let writer = api.replica.records.writer.counters();
     let (in_flight, bound) = api.coordinator.limiter.usage();
     let mut snapshot = Snapshot {

@@ -67,7 +67,7 @@ pub(crate) fn local(api: &Api) -> StatusResponse {
         (Some(_), Some(rings)) if rings.is_in_base_ring() => State::Valid,
         (Some(_), _) => State::Joining,
     };
-    let estimate = api.replica.records.store.estimate().unwrap_or_default();
+    let estimate = api.replica.size_estimate();
     let disk = api
         .replica
         .records
@@ -139,7 +139,8 @@ fn data_status(replica: &LocalReplica, rings: Option<&ActiveRings>) -> DataStatu
         unreadable: to_bitmap(&unreadable.unwrap_or_else(|| gaps.unreadable.into_iter().collect())),
         stuck: to_bitmap(&gaps.stuck.into_iter().collect()),
         refuses_writes: replica.disk_full_reason().unwrap_or_default(),
-        restore_id: replica.restore_id(),
+        restore_id: replica.restore.backup_id(),
+        restore: replica.restore.status(),
         remaining_ms: gaps.remaining_ms,
         last_compared: compared
             .map(|(member, at_ms)| LastCompared {

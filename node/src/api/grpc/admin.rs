@@ -412,7 +412,7 @@ impl Admin for AdminService {
     ) -> Result<Response<SetBucketResponse>, Status> {
         let requester = Requester::from_request(&request);
         let SetBucketRequest { bucket, limits } = request.into_inner();
-        let limits = limits.as_ref().map(buckets::limits_from_proto);
+        let limits = limits.as_ref().map(crate::messages::buckets::limits_from_proto);
         let bucket = bucket.ok_or_else(|| Failure::invalid("the request must contain a bucket"))?;
         self.authorize_policy_change(&requester, &bucket.name)?;
         // The administrator of one bucket may only repeat its current limits, which are then not written.

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use dynamo_proto::admin::{
-    CallOffRequest, CallOffResponse, ChangesRequest, ChangesResponse, GatherRequest, GatherResponse,
-    HandHintsRequest, HandHintsResponse, HoldersRequest, HoldersResponse, RaiseTokensRequest,
-    RaiseTokensResponse, RestoreRequest, RestoreResponse, RestoredRequest, RestoredResponse,
-    RestoringRequest, RestoringResponse, TakeInRequest, TakeInResponse,
+    AdvanceRestoreRequest, AdvanceRestoreResponse, CallOffRequest, CallOffResponse, ChangesRequest,
+    ChangesResponse, GatherRequest, GatherResponse, HandHintsRequest, HandHintsResponse, HoldersRequest,
+    HoldersResponse, RaiseTokensRequest, RaiseTokensResponse, RestoreRequest, RestoreResponse,
+    RestoredRequest, RestoredResponse, RestoringRequest, RestoringResponse, StageRecordsRequest,
+    StageRecordsResponse, TakeInRequest, TakeInResponse,
     backup_server::{Backup, BackupServer},
 };
 use tokio_stream::wrappers::ReceiverStream;
@@ -14,12 +15,30 @@ use tonic::{Request, Response, Status};
 
 use crate::maintenance::{
     Maintenance,
-    backup::{self, RestoreTracker, changes, restore},
+    backup::{self, changes},
+    restore::{self, legacy},
 };
 
 pub(crate) struct BackupService {
     maintenance: Arc<Maintenance>,
-    notes: Arc<RestoreTracker>,
+}
+
+impl BackupService {
+    /// Runs a step of a restore in its own task, so that a disconnect cannot cancel it halfway.
+    async fn run_to_completion<R, T: Send + 'static, F>(
+        &self,
+        step: impl FnOnce(Arc<Maintenance>, R) -> F,
+        request: Request<R>,
+    ) -> Result<Response<T>, Status>
+    where
+        F: Future<Output = Result<T, Status>> + Send + 'static,
+    {
+        let task = tokio::spawn(step(Arc::clone(&self.maintenance), request.into_inner()));
+        let result = task
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
+        result.map(Response::new)
+    }
 }
 
 /// Builds the backup service for the admin port.
@@ -27,7 +46,6 @@ pub(crate) fn service(maintenance: &Arc<Maintenance>) -> BackupServer<BackupServ
     let bytes_max = maintenance.config.peer_message_bytes_max();
     let service = BackupService {
         maintenance: Arc::clone(maintenance),
-        notes: Arc::new(RestoreTracker::load(maintenance.replica.records.store.as_ref())),
     };
     BackupServer::new(service)
         .max_decoding_message_size(bytes_max)
@@ -65,10 +83,19 @@ impl Backup for BackupService {
         Ok(Response::new(ReceiverStream::new(responses)))
     }
 
-    async fn restore(&self, request: Request<RestoreRequest>) -> Result<Response<RestoreResponse>, Status> {
-        restore::begin(&self.maintenance.replica, &self.notes, request.into_inner())
-            .await
-            .map(Response::new)
+    async fn advance_restore(
+        &self,
+        request: Request<AdvanceRestoreRequest>,
+    ) -> Result<Response<AdvanceRestoreResponse>, Status> {
+        self.run_to_completion(restore::advance, request).await
+    }
+
+    async fn stage_records(
+        &self,
+        request: Request<StageRecordsRequest>,
+    ) -> Result<Response<StageRecordsResponse>, Status> {
+        restore::throttle(&self.maintenance, &request.get_ref().records).await;
+        self.run_to_completion(restore::stage, request).await
     }
 
     async fn raise_tokens(
@@ -80,29 +107,26 @@ impl Backup for BackupService {
     }
 
     async fn restoring(&self, _: Request<RestoringRequest>) -> Result<Response<RestoringResponse>, Status> {
-        restore::status(&self.maintenance.replica, &self.notes)
-            .await
-            .map(Response::new)
+        Ok(Response::new(legacy::status(&self.maintenance.replica)))
+    }
+
+    async fn restore(&self, request: Request<RestoreRequest>) -> Result<Response<RestoreResponse>, Status> {
+        self.run_to_completion(legacy::begin, request).await
     }
 
     async fn take_in(&self, request: Request<TakeInRequest>) -> Result<Response<TakeInResponse>, Status> {
-        restore::ingest(&self.maintenance, &self.notes, request.into_inner())
-            .await
-            .map(Response::new)
+        restore::throttle(&self.maintenance, &request.get_ref().records).await;
+        self.run_to_completion(legacy::stage, request).await
     }
 
     async fn restored(
         &self,
         request: Request<RestoredRequest>,
     ) -> Result<Response<RestoredResponse>, Status> {
-        restore::finish(&self.maintenance.replica, &self.notes, request.into_inner())
-            .await
-            .map(Response::new)
+        self.run_to_completion(legacy::finish, request).await
     }
 
     async fn call_off(&self, request: Request<CallOffRequest>) -> Result<Response<CallOffResponse>, Status> {
-        restore::cancel(&self.maintenance, &self.notes, request.into_inner())
-            .await
-            .map(Response::new)
+        self.run_to_completion(legacy::cancel, request).await
     }
 }

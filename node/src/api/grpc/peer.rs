@@ -174,7 +174,8 @@ impl Peer for PeerService {
             let digest = digest_from_proto(cluster_id, sender, digest)
                 .map_err(|error| Failure::invalid(error.to_string()))?;
             if let Some(reply) = self.api.cluster.membership.reply_to_digest(&digest) {
-                response.delta = Some(delta_to_proto(&reply.delta));
+                let delta = response.delta.insert(delta_to_proto(&reply.delta));
+                delta.restore = self.api.replica.restore.gossip_after(&request.restore_version);
                 response.wanted_members = reply
                     .wanted
                     .members

@@ -59,6 +59,42 @@ impl Membership {
             .await
     }
 
+    /// Sets the policies of a backup that is being restored. They apply to the buckets that have no policy, and
+    /// are neither persisted nor gossiped with the view.
+    pub(crate) fn stage_buckets(&self, policies: Vec<BucketPolicy>) {
+        let mut state = self.state.lock();
+        state.staged_buckets = policies;
+        self.reload_settings(&mut state);
+    }
+
+    /// Durably sets the policies of the buckets that have none, and likewise the limits. Skips policies that are
+    /// invalid or exceed the policy limit.
+    ///
+    /// # Errors
+    /// If the node has no ring or cannot persist its view.
+    pub(crate) async fn add_buckets(
+        &self,
+        writer: &Writer,
+        buckets: &[(BucketPolicy, BucketLimits)],
+        now_ms: u64,
+    ) -> Result<(), Failure> {
+        // Each policy takes time in proportion to the existing ones, with the view locked.
+        for batch in buckets.chunks(16) {
+            let add = |view: &mut View| {
+                for (policy, limits) in batch {
+                    view.edit_policy(&policy.name, now_ms, |view| {
+                        let has_policy = view.set_bucket(policy.clone(), true).is_ok();
+                        if has_policy && !limits.is_unlimited() && self.limits.get(&policy.name).is_none() {
+                            view.set_bucket_limits(&policy.name, *limits);
+                        }
+                    });
+                }
+            };
+            self.change_policies(writer, add).await?;
+        }
+        Ok(())
+    }
+
     /// Durably deletes a bucket's policy and limits, but not its data. Returns false if it has no policy.
     ///
     /// # Errors
@@ -88,12 +124,22 @@ impl Membership {
     /// logged and left out.
     pub(super) fn reload_settings(&self, state: &mut MembershipState) {
         let Some(view) = state.view.as_ref() else { return };
-        let (buckets, unreadable) = view.buckets();
+        let (mut buckets, unreadable) = view.buckets();
         for (name, error) in unreadable {
             tracing::warn!(bucket = name, %error, "failed to decode a bucket policy");
         }
         self.roster.reload(view);
         self.limits.replace(view.bucket_limits(&buckets));
+        for staged in &state.staged_buckets {
+            if buckets.get(&staged.name).is_none() {
+                // The version stays that of the default policy, so that it does not decrease at a cancellation.
+                let version = buckets.policy(&staged.name).version;
+                buckets.insert(BucketPolicy {
+                    version,
+                    ..staged.clone()
+                });
+            }
+        }
         (state.buckets, state.buckets_digest) = (buckets, view.buckets_digest());
     }
 

@@ -31,7 +31,12 @@ pub(crate) fn tree_hashes(
 ) -> Result<TreeHashesResponse, Failure> {
     check_count("nodes", request.nodes.len(), HASHES_PER_MESSAGE)?;
     let partition = PartitionId(request.partition);
-    let suspect = replica.is_suspect(partition);
+    // A restore does not load other regions, so they must wait for its end.
+    let suspect = if request.relayed {
+        replica.is_suspect(partition)
+    } else {
+        replica.is_suspect_source(partition)
+    };
     if request.nodes.is_empty() {
         replica.trust.update(Trust::on_query_from_rolled_back_peer);
     }
@@ -86,7 +91,7 @@ pub(crate) async fn tree_keys(
 ) -> Result<TreeKeysResponse, Failure> {
     check_count("leaves", request.leaves.len(), LEAVES_PER_MESSAGE)?;
     let partition = PartitionId(request.partition);
-    let suspect = replica.is_suspect(partition);
+    let suspect = replica.is_suspect_source(partition);
     if replica.records.tree(partition).is_none() {
         return Ok(TreeKeysResponse {
             not_ready: true,
@@ -155,7 +160,7 @@ pub(crate) async fn fetch(replica: &LocalReplica, request: FetchRequest) -> Resu
             .rings
             .active()
             .map(|rings| rings.partition_of(&data_key));
-        response.suspect |= partition.is_some_and(|partition| replica.is_suspect(partition));
+        response.suspect |= partition.is_some_and(|partition| replica.is_suspect_source(partition));
         // An unreadable record has no result, so that it does not block the others.
         let result = match replica.records.load_unmarked(&data_key).await {
             Ok(stored) => Some(fetch_result(stored, &data_key, key)?),

@@ -1,4 +1,4 @@
-//! The node's side of backup and restore. `dynamoctl` drives both.
+//! The node's side of a backup, which `dynamoctl` drives.
 //!
 //! For each hash range, `dynamoctl` first has all members hand over their hints, and *then* has one primary
 //! pull the data of the other primaries. A write that W members acknowledged exists in W locations, each a
@@ -6,14 +6,6 @@
 //! therefore misses a write only if a member failed to respond for each of these W locations.
 
 pub(crate) mod changes;
-
-mod restore_tracker;
-
-pub(crate) mod restore;
-
-mod undo;
-
-pub(crate) use restore_tracker::RestoreTracker;
 
 use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 
@@ -88,6 +80,7 @@ pub(crate) fn holders(replica: &LocalReplica) -> Result<HoldersResponse, Status>
     Ok(HoldersResponse {
         highest_round: replica.highest_round(),
         cluster_id: ring.cluster_id().0.to_vec().into(),
+        ring_hash: ring.hash(),
         factor: ring.factor(),
         holders: alive.iter().map(holder).collect(),
         partitions: (0..ring.partitions()).map(primaries).collect(),

@@ -118,7 +118,7 @@ pub(crate) fn local_queue(
     Ok(RegionQueueResponse {
         queue: Some(queue_to_proto(queue)),
         newest: Some(ring_version_to_proto(rings.newest())),
-        is_recovering: replica.trust.is_suspect_anywhere() || replica.trust.blocks_reads(),
+        is_recovering: replica.is_incomplete() || replica.trust.blocks_reads(),
         hint_owners: hint_owners.keys().map(ToString::to_string).collect(),
     })
 }

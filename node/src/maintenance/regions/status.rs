@@ -50,7 +50,7 @@ pub(crate) fn local(replica: &LocalReplica) -> Option<RegionsStatus> {
         region: name.to_string(),
         remaining_ms: replica.config.regions.removal_ms.saturating_sub(*removed_ms),
     };
-    let is_deciding = stage == RegionStage::Undecided && !replica.trust.is_suspect_anywhere();
+    let is_deciding = stage == RegionStage::Undecided && !replica.is_incomplete();
     let mut conflicts = cluster.membership.policy_conflicts();
     conflicts.retain(|(.., until_ms)| *until_ms > cluster.clock.now_ms());
     let to_conflict = |(bucket, setting, _): (String, &str, u64)| PolicyConflict {

@@ -5,7 +5,7 @@ use std::{rc::Rc, time::Duration};
 
 use dynamo_backup::restore::Restorer;
 
-use super::{RunPhase, World, restores::SimulatedMembers};
+use super::{RunPhase, World};
 use crate::{
     clients::{conditional::ConditionalClient, mixed::MixedClient},
     host,
@@ -47,7 +47,7 @@ impl World {
         // The backup may come from another cluster, whose ballots were ahead.
         if let Some(layout) = self.fetch_holders().await.filter(|_| rng.coin()) {
             let restorer = Restorer {
-                members: &SimulatedMembers,
+                members: &**self,
                 layout: &layout,
                 retry_timeout: Duration::ZERO,
                 notify: &|note| tracing::info!("RESTORE: {note}"),

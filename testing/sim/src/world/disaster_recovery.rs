@@ -1,15 +1,19 @@
 //! Backs up a converged cluster, destroys it, and restores the backup into a new cluster on the same computers.
 //! The oracle keeps its ledger and its histories, so every guarantee is checked across the restore.
 
-use std::{rc::Rc, time::Duration};
+use std::rc::Rc;
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
-use dynamo_backup::{Record, restore::Restorer};
+use dynamo_backup::Record;
 use dynamo_core::{formats::FORMATS, version::KeyState};
 use dynamo_storage::memory::MemoryStore;
 
-use super::{World, backups::RETRY_MS, restores::SimulatedMembers};
+use super::{
+    World,
+    backups::RETRY_MS,
+    restores::{MemoryBackup, backup_record, fail_last_slice},
+};
 use crate::{
     RegionIx, host,
     keys::KeyIx,
@@ -20,7 +24,6 @@ use crate::{
 const TIMEOUT_MS: u64 = 60_000;
 /// Longer than any request to the old cluster.
 pub(super) const DOWNTIME_MS: u64 = 3500;
-const RESTORE_ID: u64 = 1;
 
 impl World {
     pub(super) async fn restore_into_new_cluster(self: &Rc<Self>) -> anyhow::Result<()> {
@@ -30,15 +33,18 @@ impl World {
         tracing::info!("RESTORING {} records into a new cluster", records.len());
         self.destroy_clusters().await;
         self.bootstrap(0).await?;
+        self.begin_wrong_restore(&records).await?;
+        let mut backup = MemoryBackup::new(1, records, async |_, _: &[Record]| Ok(Vec::new()));
+        (backup.summary.highest_round, backup.summary.began_ms) = (highest_round, backup_ms);
         let deadline_ms = host::now_ms() + TIMEOUT_MS;
-        while let Err(error) = self.restore_records(&records, highest_round, backup_ms).await {
+        while let Err(error) = self.run_restorer(&backup.goal(), &backup).await {
             ensure!(
                 host::now_ms() < deadline_ms,
                 "the restore into a new cluster failed: {error:#}"
             );
             host::sleep(RETRY_MS).await;
         }
-        self.oracle().stats.restored_records += records.len() as u64;
+        self.oracle().stats.restored_records += backup.summary.records;
         if self.knobs.regions.is_some() {
             self.link_restored_region().await?;
         }
@@ -82,21 +88,15 @@ impl World {
         self.oracle().rings[region] = ObservedRings::default();
     }
 
-    async fn restore_records(
-        &self,
-        records: &[Record],
-        highest_round: u32,
-        backup_ms: u64,
-    ) -> anyhow::Result<()> {
-        let restorer = Restorer {
-            members: &SimulatedMembers,
-            layout: &self.fetch_holders().await.context("no member responded")?,
-            retry_timeout: Duration::from_secs(2),
-            notify: &|note| tracing::info!("RESTORE: {note}"),
-        };
-        let start = restorer.begin(RESTORE_ID, "backup", false).await?;
-        restorer.raise_tokens(highest_round, backup_ms).await?;
-        restorer.send_records(RESTORE_ID, records.to_vec()).await?;
-        Ok(restorer.finish(RESTORE_ID, start).await?)
+    /// Loads most of a backup with other values for the same keys. The oracle reports any value that remains.
+    async fn begin_wrong_restore(&self, records: &[Record]) -> anyhow::Result<()> {
+        let (mut records, wrong) = (records.to_vec(), backup_record(2, 0)?);
+        for record in &mut records {
+            record.state.clone_from(&wrong.state);
+        }
+        let backup = MemoryBackup::new(2, records, async |slice, _: &[Record]| fail_last_slice(slice));
+        let result = self.run_restorer(&backup.goal(), &backup).await;
+        ensure!(result.is_err(), "a restore has ended without its last slice");
+        Ok(())
     }
 }

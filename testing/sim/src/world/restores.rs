@@ -7,14 +7,20 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::Bytes;
 use dynamo_backup::{
     Record,
-    restore::{CallError, MemberClient, Members, RestoreStart, Restorer},
+    restore::{CallError, MemberClient, Members, NoBackup, RestoreError, Restorer, Source},
 };
-use dynamo_core::version::{Actor, Content, Dot, KeyState, Seen, Sibling, Stamp};
+use dynamo_core::{
+    restore::{BackupSummary, MissingFile, RestoreGoal, RestoreOutcome, RestoreRefusal},
+    version::{Actor, Content, Dot, KeyState, Seen, Sibling, Stamp},
+};
 use dynamo_proto::{
-    admin::{Holder, backup_client::BackupClient, restoring_response::Stage},
+    admin::{
+        Holder, HoldersResponse, RestoringRequest, backup_client::BackupClient, restoring_response::Stage,
+    },
     v1::{PutRequest, request::Request, response::Response},
 };
 use dynamo_storage::DataKey;
+use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -28,6 +34,8 @@ use crate::host;
 pub const BUCKET: &str = "restored";
 /// Number of keys per backup. Backup `n` has consecutive keys starting at `n`, each with the value `n`.
 const KEYS: u8 = 12;
+/// Number of slices per backup.
+const SLICES: u32 = 16;
 /// The value that a client writes to some of those keys during the restore.
 const CLIENT_VALUE: u8 = 0;
 
@@ -47,10 +55,69 @@ pub(super) struct Restores {
     acked_keys: BTreeSet<u8>,
 }
 
-pub(super) struct SimulatedMembers;
+/// A backup in memory.
+pub struct MemoryBackup<F> {
+    pub summary: BackupSummary,
+    records: Vec<Record>,
+    /// Runs before a slice is read, with the slice and its records. Returns the slice's missing files.
+    on_read: F,
+}
 
-impl Members for SimulatedMembers {
+impl<F: AsyncFn(u32, &[Record]) -> Result<Vec<MissingFile>, RestoreError>> MemoryBackup<F> {
+    pub fn new(id: u8, records: Vec<Record>, on_read: F) -> Self {
+        let summary = BackupSummary {
+            id: id.into(),
+            name: format!("backup {id}"),
+            records: records.len() as u64,
+            slices: SLICES,
+            ..BackupSummary::default()
+        };
+        Self {
+            summary,
+            records,
+            on_read,
+        }
+    }
+
+    /// Returns the goal of `dynamoctl backup restore --instead`.
+    pub fn goal(&self) -> RestoreGoal {
+        RestoreGoal::Restore {
+            backup: self.summary.clone(),
+            replaces: true,
+        }
+    }
+}
+
+impl<F: AsyncFn(u32, &[Record]) -> Result<Vec<MissingFile>, RestoreError>> Source for MemoryBackup<F> {
+    async fn read_slice(
+        &self,
+        slice: u32,
+        mut send: impl AsyncFnMut(Vec<Record>) -> Result<(), RestoreError>,
+    ) -> Result<Vec<MissingFile>, RestoreError> {
+        let mut records = self.records.clone();
+        records.retain(|record| self.summary.slice_of(record.fingerprint().key) == slice);
+        let missing = (self.on_read)(slice, &records).await?;
+        if missing.is_empty() {
+            send(records).await?;
+        }
+        Ok(missing)
+    }
+}
+
+/// Interrupts the restore of a [`MemoryBackup`] at its last slice.
+pub fn fail_last_slice(slice: u32) -> Result<Vec<MissingFile>, RestoreError> {
+    if slice + 1 == SLICES {
+        return Err(RestoreError::Failed("interrupted".to_owned()));
+    }
+    Ok(Vec::new())
+}
+
+impl Members for World {
     type Credentials = fn(tonic::Request<()>) -> Result<tonic::Request<()>, Status>;
+
+    async fn fetch_layout(&self) -> Option<HoldersResponse> {
+        self.fetch_holders().await
+    }
 
     async fn call<T, F>(
         &self,
@@ -68,8 +135,8 @@ impl Members for SimulatedMembers {
 }
 
 impl World {
-    /// Restores a backup, replacing any restore in progress. Backup 0 only cancels that restore. Each key
-    /// takes `pause_ms`.
+    /// Restores a backup, replacing any restore in progress. Backup 0 only cancels that restore. The load
+    /// takes `pause_ms` for each key.
     pub(super) async fn restore(&self, backup: u8, pause_ms: u64) {
         let interrupt = CancellationToken::new();
         std::mem::replace(&mut self.restores.borrow_mut().interrupt, interrupt.clone()).cancel();
@@ -92,43 +159,81 @@ impl World {
 
     /// Runs one attempt of the restore command. Returns the number of the backup that the cluster then holds.
     async fn run_command(&self, backup: u8, pause_ms: u64) -> anyhow::Result<u8> {
+        let records = (backup..backup + KEYS).map(|key| backup_record(backup, key));
+        let source = MemoryBackup::new(
+            backup,
+            records.collect::<Result<_, _>>()?,
+            async |_, records: &[Record]| {
+                self.restores.borrow_mut().is_awaited = false;
+                let keys = records.iter().filter_map(|record| record.position.last());
+                let puts = join_all(keys.map(|key| self.put_during_restore(*key)));
+                // Four slices are read at a time.
+                futures::join!(
+                    puts,
+                    host::sleep(4 * pause_ms * u64::from(KEYS) / u64::from(SLICES))
+                );
+                Ok(Vec::new())
+            },
+        );
+        let outcome = match backup {
+            0 => self.run_restorer(&RestoreGoal::Cancel, &NoBackup).await,
+            _ => self.run_restorer(&source.goal(), &source).await,
+        };
+        match outcome {
+            Ok(
+                RestoreOutcome::Restored(restore)
+                | RestoreOutcome::AlreadyRestored(restore)
+                | RestoreOutcome::AlreadyCommitted(restore),
+            ) => Ok(restore.backup.id as u8),
+            Ok(RestoreOutcome::Cancelled(_)) => Ok(0),
+            // The earlier restore has ended before this command.
+            Ok(RestoreOutcome::NothingToCancel) => self.backup_in_stage(Stage::Over).await,
+            Err(RestoreError::Refused(RestoreRefusal::HasData)) => {
+                let earlier = self.backup_in_stage(Stage::Over).await?;
+                anyhow::ensure!(earlier > 0, RestoreRefusal::HasData);
+                Ok(earlier)
+            }
+            Err(RestoreError::Refused(RestoreRefusal::OtherBackupNeeded)) => {
+                Box::pin(self.run_command(self.backup_in_stage(Stage::Filled).await?, pause_ms)).await
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    pub(super) async fn run_restorer(
+        &self,
+        goal: &RestoreGoal,
+        source: &impl Source,
+    ) -> Result<RestoreOutcome, RestoreError> {
         let layout = self.fetch_holders().await;
         let restorer = Restorer {
-            members: &SimulatedMembers,
-            layout: &layout.ok_or_else(|| anyhow::anyhow!("no member responded"))?,
-            retry_timeout: Duration::from_secs(2),
+            members: self,
+            layout: &layout.ok_or_else(|| RestoreError::Stalled("no member responded".to_owned()))?,
+            // In half of the runs, each failure ends the command, and a new attempt takes over.
+            retry_timeout: Duration::from_secs(self.knobs.seed / 4 % 2 * 2),
             notify: &|note| tracing::info!("RESTORE: {note}"),
         };
-        let (id, status) = (u64::from(backup), restorer.current_restore().await);
-        if let Some(completed) = status
-            .as_ref()
-            .filter(|status| status.stage() == Stage::Over && status.restore_id != id)
-        {
-            // The earlier restore is past the point where it can be replaced or cancelled, so finish it.
-            let id = completed.restore_id;
-            restorer.finish(id, RestoreStart::Finishing).await?;
-            return Ok(id as u8);
-        }
-        if backup == 0 {
-            restorer.cancel().await?;
-            return Ok(0);
-        }
-        let replaces =
-            status.is_some_and(|status| status.restore_id != id || status.stage() == Stage::CalledOff);
-        let begun = restorer.begin(id, &format!("backup {backup}"), replaces).await?;
-        self.restores.borrow_mut().is_awaited = false;
-        if matches!(begun, RestoreStart::Started { .. }) {
-            for key in backup..backup + KEYS {
-                restorer
-                    .send_records(id, vec![backup_record(backup, key)?])
-                    .await?;
-                futures::join!(self.put_during_restore(key), host::sleep(pause_ms));
+        Ok(Box::pin(restorer.run(goal, source, host::now_ms()))
+            .await?
+            .outcome)
+    }
+
+    /// Returns the number of the backup for which any member reports `stage`, or 0.
+    async fn backup_in_stage(&self, stage: Stage) -> anyhow::Result<u8> {
+        let layout = self
+            .fetch_holders()
+            .await
+            .ok_or_else(|| anyhow::anyhow!("no member responded"))?;
+        for holder in &layout.holders {
+            let state = BackupClient::new(channel_to(holder))
+                .restoring(RestoringRequest {})
+                .await?
+                .into_inner();
+            if state.stage() == stage {
+                return Ok(state.restore_id as u8);
             }
         }
-        if begun != RestoreStart::AlreadyRestored {
-            restorer.finish(id, begun).await?;
-        }
-        Ok(backup)
+        Ok(0)
     }
 
     async fn put_during_restore(&self, key: u8) {

@@ -37,6 +37,7 @@ mod messages;
 
 pub(crate) use messages::{count, detail, get, reason_of, values};
 
+const CLUSTER_ID: [u8; 16] = [7; 16];
 /// Simulated time within which a condition must become true.
 const DEADLINE: Duration = Duration::from_secs(30);
 /// Simulated time after which a run is considered stuck.
@@ -222,9 +223,8 @@ impl Cluster {
             weight: 1,
             peer_address: format!("{}:7701", id(index)),
         };
-        let cluster_id = Bytes::from_static(&[7; 16]);
         let bootstrap = BootstrapRequest {
-            cluster_id: cluster_id.clone(),
+            cluster_id: Bytes::from_static(&CLUSTER_ID),
             member_id: id(0),
             members: (0..self.len()).map(member).collect(),
             partitions: 16,
@@ -233,16 +233,29 @@ impl Cluster {
         };
         self.admin(0).bootstrap(bootstrap).await.unwrap();
         for index in 1..self.len() {
-            let join = JoinRequest {
-                cluster_id: cluster_id.clone(),
-                member_id: id(index),
-                zone: String::new(),
-                weight: 1,
-                seeds: vec![format!("{}:7701", id(0))],
-            };
-            self.admin(index).join(join).await.unwrap();
+            self.join(index).await;
         }
         self.wait_healthy().await;
+    }
+
+    async fn join(&self, index: usize) {
+        let join = JoinRequest {
+            cluster_id: Bytes::from_static(&CLUSTER_ID),
+            member_id: id(index),
+            zone: String::new(),
+            weight: 1,
+            seeds: vec![format!("{}:7701", id(0))],
+        };
+        self.admin(index).join(join).await.unwrap();
+    }
+
+    /// Restarts a node other than the first with an empty disk, and assigns its identity again.
+    pub(crate) async fn wipe(&self, index: usize) {
+        self.kill(index);
+        self.nodes[index].volume.restore(&Default::default());
+        self.start(index);
+        wait_until("the node responds", || async { self.status(index).await.is_ok() }).await;
+        self.join(index).await;
     }
 
     /// Waits until all nodes are ready and reach each other.

@@ -24,6 +24,7 @@ mod limits;
 
 mod reconnect;
 
+mod legacy_restores;
 mod restores;
 
 mod sloppy;

@@ -1,152 +1,41 @@
-//! Steps of restores that overlap or are interrupted. The tests play the role of `dynamoctl`.
+//! Full restores that are interrupted, overlap, or lose a disk or a member. The tests run the driver of `dynamoctl`.
 
 use std::{cell::Cell, time::Duration};
 
-use dynamo_backup::restore::{CallError, MemberClient, Members, RestoreStart, Restorer};
+use dynamo_backup::{
+    Record,
+    restore::{CallError, MemberClient, Members, NoBackup, RestoreError, Restorer, Source},
+};
+use dynamo_core::restore::{MissingFile, RestoreGoal, RestoreOutcome, RestoreRefusal};
 use dynamo_proto::admin::{
-    CallOffRequest, Holder, HoldersRequest, HoldersResponse, PauseTaskRequest, RestoreRequest,
-    RestoredRequest, RestoringRequest, TakeInRequest, backup_client::BackupClient, restoring_response::Stage,
+    AcceptLossRequest, Bucket, CommitRequest, Holder, HoldersRequest, HoldersResponse, ListBucketsRequest,
+    RestoreRequest, RestoreStatus, RingTarget, SetBucketRequest, TargetMember, backup_client::BackupClient,
+    restore_status::Phase,
 };
 use dynamo_proto::v1::GetRequest;
 use dynamo_sim::{
     host,
-    world::restores::{BUCKET, backup_record},
+    world::restores::{BUCKET, MemoryBackup, backup_record, fail_last_slice},
 };
-use tonic::{Code, Status, transport::Channel};
+use prost::Message as _;
+use tokio::sync::Notify;
+use tonic::{Code, Status};
 
-use super::harness::{Cluster, ClusterOptions, channel, run};
+use super::harness::{Cluster, ClusterOptions, channel, count, id, run, wait_until};
 
-const WRITE_MS: u64 = 40;
-
-fn node() -> BackupClient<Channel> {
-    member(0)
-}
-
-fn member(index: usize) -> BackupClient<Channel> {
-    BackupClient::new(channel(index, 7702))
-}
-
-async fn prepare(cluster: &Cluster) {
-    cluster.wait_settled().await;
-    cluster.slow_down_disk(0, WRITE_MS);
-}
-
-async fn begin(restore_id: u64) -> Result<(), Status> {
-    let request = RestoreRequest {
-        restore_id,
-        ..RestoreRequest::default()
-    };
-    node().restore(request).await.map(drop)
-}
-
-async fn finish(restore_id: u64, everywhere: bool) {
-    let request = RestoredRequest {
-        restore_id,
-        everywhere,
-        accept_loss: false,
-    };
-    node().restored(request).await.unwrap();
-}
-
-async fn cancel() {
-    for everywhere in [false, true] {
-        node().call_off(CallOffRequest { everywhere }).await.unwrap();
-    }
-}
-
-async fn current_restore() -> (u64, Stage) {
-    let status = node().restoring(RestoringRequest {}).await.unwrap().into_inner();
-    (status.restore_id, status.stage())
-}
-
-async fn set_paused(cluster: &Cluster, paused: bool) {
-    let name = "backup".to_owned();
-    let request = PauseTaskRequest { name, paused };
-    cluster.admin(0).pause_task(request).await.unwrap();
-}
-
-#[test]
-fn restore_that_directly_follows_a_cancellation_stays_in_progress() {
-    run(ClusterOptions::new(3), 1, |cluster| async move {
-        prepare(&cluster).await;
-        for id in 1..=50 {
-            begin(id).await.unwrap();
-            // Shifts each cancellation relative to the ticks of the background recovery.
-            host::sleep(2 * WRITE_MS + 7 * id).await;
-            assert_eq!(current_restore().await, (id, Stage::Filling));
-            cancel().await;
-        }
-    });
-}
-
-#[test]
-fn only_one_of_two_concurrent_restores_begins() {
-    run(ClusterOptions::new(3), 2, |cluster| async move {
-        prepare(&cluster).await;
-        let (winner, rejection) = match tokio::join!(begin(1), begin(2)) {
-            (Ok(()), Err(rejection)) => (1, rejection),
-            (Err(rejection), Ok(())) => (2, rejection),
-            results => panic!("{results:?}"),
-        };
-        assert_eq!(rejection.message(), "another backup is being restored here");
-        assert_eq!(current_restore().await, (winner, Stage::Filling));
-    });
-}
-
-#[test]
-fn cancellation_waits_for_a_restore_that_is_beginning() {
-    run(ClusterOptions::new(3), 3, |cluster| async move {
-        prepare(&cluster).await;
-        cluster.stall_disk(0, 500);
-        let (begun, ()) = tokio::join!(begin(1), async {
-            host::sleep(100).await;
-            cancel().await;
-        });
-        begun.unwrap();
-        assert_eq!(current_restore().await, (0, Stage::Unspecified));
-        assert_eq!(cluster.status(0).await.unwrap().not_ready_reason, "");
-    });
-}
-
-#[test]
-fn throttled_records_are_rejected_after_their_restore_has_ended() {
-    run(ClusterOptions::new(3), 4, |cluster| async move {
-        prepare(&cluster).await;
-        begin(1).await.unwrap();
-        set_paused(&cluster, true).await;
-        let records = TakeInRequest {
-            restore_id: 1,
-            records: Vec::new(),
-        };
-        let (late, ()) = tokio::join!(async { node().take_in(records).await }, async {
-            host::sleep(100).await;
-            finish(1, false).await;
-            finish(1, true).await;
-            set_paused(&cluster, false).await;
-        });
-        assert_eq!(late.unwrap_err().code(), Code::FailedPrecondition);
-    });
-}
-
-#[test]
-fn restore_that_is_cancelled_after_an_interrupted_finish_is_not_reported_as_complete() {
-    run(ClusterOptions::new(3), 5, |cluster| async move {
-        prepare(&cluster).await;
-        begin(1).await.unwrap();
-        finish(1, false).await;
-        cluster.stall_disk(0, 500);
-        tokio::time::timeout(Duration::from_millis(100), finish(1, true))
-            .await
-            .unwrap_err();
-        cancel().await;
-        assert_eq!(current_restore().await, (0, Stage::Unspecified));
-    });
-}
+const KEYS: u8 = 60;
 
 struct Transport;
 
 impl Members for Transport {
     type Credentials = fn(tonic::Request<()>) -> Result<tonic::Request<()>, Status>;
+
+    async fn fetch_layout(&self) -> Option<HoldersResponse> {
+        let layout = BackupClient::new(channel(0, 7702))
+            .holders(HoldersRequest {})
+            .await;
+        layout.ok().map(tonic::Response::into_inner)
+    }
 
     async fn call<T, F>(
         &self,
@@ -164,147 +53,316 @@ impl Members for Transport {
     }
 }
 
-/// A transport to node 0 that loses its first call.
-#[derive(Default)]
-struct LossyTransport {
-    has_lost_call: Cell<bool>,
+async fn command(goal: &RestoreGoal, source: &impl Source) -> Result<RestoreOutcome, RestoreError> {
+    let restorer = Restorer {
+        members: &Transport,
+        layout: &Transport.fetch_layout().await.unwrap(),
+        retry_timeout: Duration::from_mins(1),
+        notify: &|_| (),
+    };
+    Ok(Box::pin(restorer.run(goal, source, host::now_ms()))
+        .await?
+        .outcome)
 }
 
-impl Members for LossyTransport {
-    type Credentials = fn(tonic::Request<()>) -> Result<tonic::Request<()>, Status>;
+/// Restores a backup whose values, and the TTL of whose bucket in hours, are `number`.
+async fn restore_with(
+    number: u8,
+    on_read: impl AsyncFn(u32) -> Result<Vec<MissingFile>, RestoreError>,
+) -> Result<RestoreOutcome, RestoreError> {
+    let records = (0..KEYS).map(|key| backup_record(number, key).unwrap());
+    let mut backup = MemoryBackup::new(number, records.collect(), async |slice, _: &[Record]| {
+        on_read(slice).await
+    });
+    let bucket = Some(Bucket {
+        name: BUCKET.to_owned(),
+        ttl_ms: u64::from(number) * 3_600_000,
+        ..Bucket::default()
+    });
+    backup
+        .summary
+        .buckets
+        .push(SetBucketRequest { bucket, limits: None }.encode_to_vec().into());
+    command(&backup.goal(), &backup).await
+}
 
-    async fn call<T, F>(&self, _: &Holder, send: impl FnOnce(MemberClient<Self>) -> F) -> Result<T, CallError>
-    where
-        F: Future<Output = Result<tonic::Response<T>, Status>>,
-    {
-        if !self.has_lost_call.replace(true) {
-            return Err(CallError::from_status(&Status::unavailable("lost")));
-        }
-        let response = send(BackupClient::with_interceptor(channel(0, 7702), Ok)).await;
-        Ok(response.unwrap().into_inner())
+async fn restore(number: u8) -> Result<RestoreOutcome, RestoreError> {
+    restore_with(number, async |_| Ok(Vec::new())).await
+}
+
+async fn interrupt_while_loading(number: u8) {
+    let error = restore_with(number, async |slice| fail_last_slice(slice))
+        .await
+        .unwrap_err();
+    assert_eq!(error.to_string(), "interrupted");
+}
+
+/// Interrupts the restore of backup 1 when node 1 has begun to merge.
+async fn interrupt_while_merging(cluster: &Cluster) {
+    cluster.slow_down_disk(1, 40);
+    tokio::select! {
+        result = restore(1) => panic!("{result:?}"),
+        () = wait_for_phase(cluster, 1, Phase::Merging) => {}
     }
 }
 
-#[test]
-fn lost_status_call_does_not_cancel_the_restore_that_is_resumed() {
-    run(ClusterOptions::new(3), 6, |cluster| async move {
-        prepare(&cluster).await;
-        begin(1).await.unwrap();
-        let restorer = Restorer {
-            members: &LossyTransport::default(),
-            layout: &HoldersResponse {
-                holders: vec![Holder::default()],
-                ..HoldersResponse::default()
-            },
-            retry_timeout: Duration::from_secs(2),
-            notify: &|_| (),
+async fn status(cluster: &Cluster, index: usize) -> RestoreStatus {
+    let status = cluster.status(index).await.unwrap_or_default();
+    status.data.unwrap_or_default().restore.unwrap_or_default()
+}
+
+async fn wait_for_phase(cluster: &Cluster, index: usize, phase: Phase) {
+    wait_until(phase.as_str_name(), || async {
+        status(cluster, index).await.phase() == phase
+    })
+    .await;
+}
+
+/// Returns the values of all keys, read with the quorum `r`.
+async fn read_all(cluster: &Cluster, index: usize, r: u32) -> Result<Vec<u8>, Code> {
+    let (mut values, mut node) = (Vec::new(), cluster.kv(index));
+    for key in 0..KEYS {
+        let request = GetRequest {
+            bucket: BUCKET.to_owned(),
+            key: vec![key].into(),
+            r: count(r),
+            ..GetRequest::default()
         };
-        restorer.begin(1, "backup", true).await.unwrap();
-        assert_eq!(current_restore().await, (1, Stage::Filling));
+        match node.get(request).await {
+            Ok(response) => values.extend(
+                response
+                    .into_inner()
+                    .versions
+                    .into_iter()
+                    .flat_map(|version| version.value),
+            ),
+            Err(status) if status.code() == Code::NotFound => {}
+            Err(status) => return Err(status.code()),
+        }
+    }
+    Ok(values)
+}
+
+async fn ttl_hours(cluster: &Cluster, index: usize) -> Option<u64> {
+    let listing = cluster
+        .admin(index)
+        .list_buckets(ListBucketsRequest {})
+        .await
+        .unwrap();
+    listing
+        .into_inner()
+        .buckets
+        .first()
+        .map(|bucket| bucket.ttl_ms / 3_600_000)
+}
+
+/// Asserts that each of the first three nodes has exactly the backup's records and policy.
+async fn assert_restored(cluster: &Cluster, number: u8) {
+    for index in 0..3 {
+        let status = || async { cluster.status(index).await.unwrap() };
+        assert_eq!(status().await.keys_estimate, u64::from(KEYS));
+        wait_until("the node is ready", || async {
+            status().await.not_ready_reason.is_empty()
+        })
+        .await;
+        assert_eq!(ttl_hours(cluster, index).await, Some(number.into()));
+    }
+    assert_eq!(read_all(cluster, 0, 3).await, Ok(vec![number; KEYS.into()]));
+}
+
+#[test]
+fn cancelled_and_replaced_restores_leave_neither_records_nor_policies() {
+    run(ClusterOptions::new(3), 1, |cluster| async move {
+        interrupt_while_loading(1).await;
+        assert_eq!(
+            ttl_hours(&cluster, 0).await,
+            Some(1),
+            "writes use the staged policy"
+        );
+        let outcome = command(&RestoreGoal::Cancel, &NoBackup).await;
+        assert!(matches!(outcome, Ok(RestoreOutcome::Cancelled(_))), "{outcome:?}");
+        assert_eq!(ttl_hours(&cluster, 0).await, None);
+        assert_eq!(read_all(&cluster, 0, 3).await, Ok(Vec::new()));
+        interrupt_while_loading(2).await;
+        restore(3).await.unwrap();
+        assert_restored(&cluster, 3).await;
     });
 }
 
-/// The key that the backups of these tests contain. Its value is the number of the backup.
-const KEY: u8 = b'k';
-
-async fn layout(cluster: &Cluster) -> HoldersResponse {
-    cluster.wait_settled().await;
-    node().holders(HoldersRequest {}).await.unwrap().into_inner()
+#[test]
+fn suspended_command_cannot_complete_a_later_restore_of_its_backup() {
+    run(ClusterOptions::new(3), 2, |cluster| async move {
+        let (suspended, resumed) = (Notify::new(), Notify::new());
+        let first = restore_with(1, async |slice| {
+            if slice == 15 {
+                suspended.notify_one();
+                resumed.notified().await;
+            }
+            Ok(Vec::new())
+        });
+        let (result, ()) = tokio::join!(first, async {
+            suspended.notified().await;
+            command(&RestoreGoal::Cancel, &NoBackup).await.unwrap();
+            interrupt_while_loading(1).await;
+            resumed.notify_one();
+        });
+        assert!(
+            matches!(result, Err(RestoreError::Refused(RestoreRefusal::Superseded))),
+            "{result:?}"
+        );
+        assert_eq!(read_all(&cluster, 0, 1).await, Err(Code::Unavailable));
+    });
 }
 
-/// Begins the restore of backup 1 on all members, and sends its record.
-async fn load_first_backup(layout: &HoldersResponse) -> Restorer<'_, Transport> {
-    let restorer = Restorer {
-        members: &Transport,
-        layout,
-        retry_timeout: Duration::from_secs(10),
-        notify: &|_| (),
-    };
-    restorer.begin(1, "first", false).await.unwrap();
-    restorer
-        .send_records(1, vec![backup_record(1, KEY).unwrap()])
+#[test]
+fn lost_disks_and_accepted_loss_do_not_open_half_a_restore() {
+    for wiped in [&[2][..], &[1, 2]] {
+        run(ClusterOptions::new(3), 3, move |cluster| async move {
+            cluster.wait_settled().await;
+            interrupt_while_loading(1).await;
+            for index in wiped {
+                cluster.wipe(*index).await;
+            }
+            wait_for_phase(&cluster, 2, Phase::Loading).await;
+            cluster
+                .admin(2)
+                .accept_loss(AcceptLossRequest::default())
+                .await
+                .unwrap();
+            for index in [0, 2] {
+                assert_eq!(read_all(&cluster, index, 1).await, Err(Code::Unavailable));
+            }
+            assert_eq!(cluster.status(0).await.unwrap().availability.unwrap().command, "");
+            restore(1).await.unwrap();
+            assert_restored(&cluster, 1).await;
+        });
+    }
+}
+
+#[test]
+fn restore_finishes_after_a_member_is_declared_dead() {
+    for (is_committed, wiped) in [(false, 0..0), (true, 0..0), (false, 1..3)] {
+        run(ClusterOptions::new(4), 4, move |cluster| async move {
+            cluster.wait_settled().await;
+            if is_committed {
+                interrupt_while_merging(&cluster).await;
+            } else {
+                interrupt_while_loading(1).await;
+            }
+            for index in wiped {
+                cluster.wipe(index).await;
+                wait_for_phase(&cluster, index, Phase::Loading).await;
+            }
+            cluster.kill(3);
+            let members = (0..3).map(|index| TargetMember {
+                member_id: id(index),
+                ..TargetMember::default()
+            });
+            let target = Some(RingTarget {
+                members: members.collect(),
+                dead: vec![id(3)],
+                ..RingTarget::default()
+            });
+            let change = CommitRequest {
+                target,
+                expected_epoch: 1,
+                ..CommitRequest::default()
+            };
+            cluster.admin(0).commit(change).await.unwrap();
+            restore(1).await.unwrap();
+            assert_restored(&cluster, 1).await;
+        });
+    }
+}
+
+#[test]
+fn committed_restore_survives_a_crash_and_is_neither_cancelled_nor_replaced() {
+    for replaces in [false, true] {
+        run(ClusterOptions::new(3), 5, move |cluster| async move {
+            interrupt_while_merging(&cluster).await;
+            cluster.kill(1);
+            cluster.start(1);
+            let outcome = if replaces {
+                restore(2).await
+            } else {
+                command(&RestoreGoal::Cancel, &NoBackup).await
+            };
+            assert!(
+                matches!(outcome, Ok(RestoreOutcome::AlreadyCommitted(_))),
+                "{outcome:?}"
+            );
+            assert_eq!(status(&cluster, 0).await.missing_files, 0);
+            assert_restored(&cluster, 1).await;
+        });
+    }
+}
+
+#[test]
+fn missing_files_stay_in_the_result_after_a_disk_loss() {
+    run(ClusterOptions::new(3), 6, |cluster| async move {
+        cluster.wait_settled().await;
+        let missing = vec![MissingFile {
+            file: "files/a".to_owned(),
+            records: 4,
+            reason: String::new(),
+        }];
+        restore_with(1, async |slice| {
+            Ok(if slice == 0 { missing.clone() } else { Vec::new() })
+        })
         .await
         .unwrap();
-    restorer
+        cluster.wipe(2).await;
+        wait_for_phase(&cluster, 2, Phase::Restored).await;
+        assert_eq!(status(&cluster, 2).await.missing_records, 4);
+        match restore(1).await.unwrap() {
+            RestoreOutcome::AlreadyRestored(restore) => assert_eq!(restore.missing, missing),
+            outcome => panic!("{outcome:?}"),
+        }
+    });
 }
 
-async fn read_values(cluster: &Cluster, index: usize) -> Vec<Vec<u8>> {
-    let request = GetRequest {
-        bucket: BUCKET.to_owned(),
-        key: vec![KEY].into(),
-        ..GetRequest::default()
-    };
-    let versions = cluster
-        .kv(index)
-        .get(request)
-        .await
-        .unwrap()
-        .into_inner()
-        .versions;
-    versions.into_iter().map(|version| version.value.into()).collect()
-}
-
-/// Moves each member from `Filling` to its stage of restore 1.
-async fn advance_to(stages: [Stage; 3]) {
-    for (index, stage) in stages.into_iter().enumerate() {
-        let mut request = RestoredRequest {
-            restore_id: 1,
-            ..RestoredRequest::default()
+#[test]
+fn resumed_restore_reads_only_the_unfinished_and_damaged_slices() {
+    run(ClusterOptions::new(3), 7, |cluster| async move {
+        let damaged = async |slice| {
+            if slice == 0 {
+                Ok(vec![MissingFile::default()])
+            } else {
+                fail_last_slice(slice)
+            }
         };
-        if stage != Stage::Filling {
-            member(index).restored(request).await.unwrap();
-        }
-        if stage == Stage::Over {
-            request.everywhere = true;
-            member(index).restored(request).await.unwrap();
-        } else if stage == Stage::CalledOff {
-            member(index).call_off(CallOffRequest::default()).await.unwrap();
-        }
-    }
+        restore_with(1, damaged).await.unwrap_err();
+        let reads = Cell::new(0);
+        let counted = async |_| {
+            reads.update(|reads| reads + 1);
+            Ok(Vec::new())
+        };
+        restore_with(1, counted).await.unwrap();
+        // Up to four slices were in flight.
+        assert!((2..=5).contains(&reads.get()), "{reads:?}");
+        assert_eq!(status(&cluster, 0).await.missing_files, 0);
+        assert_restored(&cluster, 1).await;
+    });
 }
 
 #[test]
-fn restore_that_a_member_has_completed_is_neither_cancelled_nor_replaced() {
-    use Stage::{CalledOff, Filled, Filling, Over, Unspecified};
-    for (before, message, after) in [
-        ([Over, Filled, Filling], "no data was removed", [Over; 3]),
-        ([Over; 3], "no data was removed", [Over; 3]),
-        (
-            [Over, CalledOff, Filled],
-            "may be missing",
-            [Over, Unspecified, Over],
-        ),
-    ] {
-        for replaces in [false, true] {
-            run(ClusterOptions::new(3), 7, move |cluster| async move {
-                let layout = layout(&cluster).await;
-                let restorer = load_first_backup(&layout).await;
-                advance_to(before).await;
-                let error = if replaces {
-                    restorer.begin(2, "second", true).await.unwrap_err()
-                } else {
-                    restorer.cancel().await.unwrap_err()
-                };
-                assert!(error.to_string().contains(message), "{before:?}: {error}");
-                for (index, expected) in after.into_iter().enumerate() {
-                    let state = member(index).restoring(RestoringRequest {}).await.unwrap();
-                    assert_eq!(state.into_inner().stage(), expected, "{before:?}");
-                    assert_eq!(read_values(&cluster, index).await, [[1]]);
-                }
-            });
-        }
-    }
-}
-
-#[test]
-fn repeated_restore_finishes_on_the_only_member_that_is_still_filling() {
-    run(ClusterOptions::new(3), 9, |cluster| async move {
-        let layout = layout(&cluster).await;
-        let restorer = load_first_backup(&layout).await;
-        advance_to([Stage::Filling, Stage::Over, Stage::Over]).await;
-        let start = restorer.begin(1, "first", false).await.unwrap();
-        assert_eq!(start, RestoreStart::Finishing);
-        restorer.finish(1, start).await.unwrap();
-        assert_eq!(current_restore().await, (1, Stage::Over));
+fn restore_that_an_earlier_dynamoctl_began_is_taken_over() {
+    run(ClusterOptions::new(3), 8, |cluster| async move {
+        let request = RestoreRequest {
+            restore_id: 1,
+            ..RestoreRequest::default()
+        };
+        let mut node = BackupClient::new(channel(1, 7702));
+        node.restore(request.clone()).await.unwrap();
+        interrupt_while_loading(1).await;
+        assert!(
+            node.restore(request)
+                .await
+                .unwrap_err()
+                .message()
+                .contains("newer release")
+        );
+        restore(1).await.unwrap();
+        assert_restored(&cluster, 1).await;
     });
 }

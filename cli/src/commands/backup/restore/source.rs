@@ -1,0 +1,242 @@
+//! Selects the backup of a full restore, and supplies its records and bucket policies.
+
+use std::cell::Cell;
+
+use dynamo_backup::{
+    BackupName, Bucket, Record, SLICES,
+    repository::Selector,
+    restore::{RestoreError, Source},
+};
+use dynamo_core::{
+    mutant,
+    restore::{BackupSummary, MissingFile, Restore, RestorePhase},
+    types::digest_u64,
+    version::KeyState,
+};
+use dynamo_proto::admin::{ListBucketsRequest, admin_client::AdminClient};
+use indicatif::ProgressBar;
+use prost::Message as _;
+
+use crate::{
+    cli::{Global, backup::BackupRestore},
+    commands::backup::{OpenBackup, open_repository, parse_address, to_failure},
+    connect::Admin,
+    failure::Failure,
+    output::Output,
+    values,
+};
+
+/// Opens the requested backup, and returns whether it was requested as `latest`. While a restore of `latest` is
+/// `unfinished`, that name keeps its meaning.
+pub(super) async fn open(
+    unfinished: Option<Restore>,
+    options: &BackupRestore,
+    output: Output,
+) -> Result<(OpenBackup, bool), Failure> {
+    let (destination, mut selector) = parse_address(&options.backup)?;
+    let repository = open_repository(destination, options.credentials, false, output).await?;
+    let is_latest = selector == Selector::Latest;
+    let pinned = unfinished
+        .filter(|restore| is_latest && restore.backup.is_latest && restore.phase() <= RestorePhase::Restored);
+    mutant!("LatestLookedUpAgain", let pinned = None);
+    if let Some(pinned) = pinned {
+        let names = repository.names().await;
+        let names =
+            names.map_err(|error| to_failure(format!("cannot list the backups in {destination}"), &error))?;
+        if let Some(name) = names.into_iter().find(|name| backup_id(name) == pinned.backup.id) {
+            output.note(&format!(
+                "resuming the unfinished restore of backup {}",
+                name.number
+            ));
+            selector = Selector::Number(name.number, Some(name.id));
+        }
+    }
+    let backup = OpenBackup::from_repository(repository, &options.backup, &selector, output).await?;
+    Ok((backup, is_latest))
+}
+
+fn backup_id(name: &BackupName) -> u64 {
+    digest_u64(name.to_string().as_bytes())
+}
+
+pub(super) struct BackupSource<'a> {
+    global: &'a Global,
+    pub(super) backup: &'a OpenBackup,
+    /// The backup's policies, adapted to the cluster's replication factor.
+    buckets: Vec<Bucket>,
+    /// The number of records that had already expired when this command read them.
+    pub(super) expired: Cell<u64>,
+    pub(super) progress: ProgressBar,
+    output: Output,
+}
+
+impl<'a> BackupSource<'a> {
+    /// Creates the source for a cluster with `factor` replicas. If a policy's N, R or W exceeds `factor`, all three
+    /// fall back to the cluster's defaults.
+    pub(super) fn new(global: &'a Global, backup: &'a OpenBackup, factor: u32, output: Output) -> Self {
+        let mut buckets = backup.backup.buckets.clone();
+        for bucket in &mut buckets {
+            if bucket.replicas.max(bucket.read_quorum).max(bucket.write_quorum) > factor {
+                (bucket.replicas, bucket.read_quorum, bucket.write_quorum) = (0, 0, 0);
+            }
+        }
+        Self {
+            global,
+            backup,
+            buckets,
+            expired: Cell::new(0),
+            progress: output.progress(
+                Some(SLICES.into()),
+                "{msg} {wide_bar} {percent} % {elapsed} (eta {eta})",
+            ),
+            output,
+        }
+    }
+
+    pub(super) fn address(&self) -> String {
+        format!(
+            "{}/{}",
+            self.backup.repository.destination.display_address(),
+            self.backup.name
+        )
+    }
+
+    pub(super) fn summary(&self, is_latest: bool) -> BackupSummary {
+        let manifest = &self.backup.backup;
+        BackupSummary {
+            id: backup_id(&self.backup.name),
+            name: self.address(),
+            is_latest,
+            records: manifest.records(),
+            slices: SLICES,
+            buckets: self
+                .buckets
+                .iter()
+                .map(|bucket| bucket.to_request().encode_to_vec().into())
+                .collect(),
+            highest_round: manifest.highest_round,
+            began_ms: manifest.began_ms,
+        }
+    }
+
+    /// Prints a note for each bucket whose policy or limits differ from the backup's.
+    pub(super) async fn report_policies(&self) {
+        let existing = match self.cluster_buckets().await {
+            Ok((_, existing)) => existing,
+            Err(failure) => {
+                return self
+                    .output
+                    .note(&format!("the policies were not checked: {}", failure.line()));
+            }
+        };
+        for (original, wanted) in self.backup.backup.buckets.iter().zip(&self.buckets) {
+            let difference = match existing.iter().find(|bucket| bucket.name == wanted.name) {
+                None => {
+                    "has no policy, because the cluster could not store the policy in the backup".to_owned()
+                }
+                Some(actual) if actual.to_request().bucket != wanted.to_request().bucket => {
+                    "keeps its existing policy, which differs from the policy in the backup".to_owned()
+                }
+                Some(actual) if actual != wanted => format!(
+                    "does not have the backup's limits ({} requests per second and {} bytes; 0 is unlimited), \
+                     because it has its own or the cluster's upgrade is not finished",
+                    wanted.requests_per_second, wanted.storage_bytes
+                ),
+                Some(_) if wanted != original => format!(
+                    "had {} replicas, R {} and W {}, too many for this cluster: it uses the cluster's defaults",
+                    original.replicas, original.read_quorum, original.write_quorum
+                ),
+                Some(_) => continue,
+            };
+            self.output
+                .note(&format!("bucket {:?} {difference}", wanted.name));
+        }
+    }
+
+    async fn cluster_buckets(&self) -> Result<(Admin, Vec<Bucket>), Failure> {
+        let admin = Admin::connect_any(self.global).await?;
+        let send = |mut stub: AdminClient<_>, request| async move { stub.list_buckets(request).await };
+        let listing = admin
+            .call("cannot list the buckets", ListBucketsRequest {}, send)
+            .await?;
+        let buckets = listing
+            .buckets
+            .iter()
+            .map(|policy| Bucket::from_listing(policy, &listing.limits));
+        Ok((admin, buckets.collect()))
+    }
+}
+
+impl Source for BackupSource<'_> {
+    async fn read_slice(
+        &self,
+        slice: u32,
+        mut send: impl AsyncFnMut(Vec<Record>) -> Result<(), RestoreError>,
+    ) -> Result<Vec<MissingFile>, RestoreError> {
+        let absent = || RestoreError::Failed(format!("the backup's manifest lacks slice {slice}"));
+        let mut reader = self
+            .backup
+            .reader(self.backup.backup.slices.get(&slice).ok_or_else(absent)?);
+        let mut expired = 0;
+        while let Some(records) = reader.next().await? {
+            let now_ms = values::now_ms();
+            expired += records
+                .iter()
+                .filter(|record| has_expired(record, now_ms))
+                .count() as u64;
+            send(records).await?;
+        }
+        self.expired.set(self.expired.get() + expired);
+        if !reader.damages().is_empty() {
+            self.backup.mark_damaged(reader.damages()).await;
+        }
+        let missing = reader.damages().iter().map(|damage| MissingFile {
+            file: damage.file.clone(),
+            records: damage.records,
+            reason: damage.error.to_string(),
+        });
+        Ok(missing.collect())
+    }
+
+    async fn create_policies(&self) -> Result<(), RestoreError> {
+        let failed = |failure: Failure| RestoreError::Failed(failure.line());
+        let (admin, existing) = self.cluster_buckets().await.map_err(failed)?;
+        let send = |mut stub: AdminClient<_>, request| async move { stub.set_bucket(request).await };
+        for bucket in self
+            .buckets
+            .iter()
+            .filter(|bucket| existing.iter().all(|other| other.name != bucket.name))
+        {
+            let (attempted, mut request) = (
+                format!("cannot set the bucket {:?}", bucket.name),
+                bucket.to_request(),
+            );
+            if admin.call(&attempted, request.clone(), send).await.is_err() {
+                // The members may not support limits, which `report_policies` then reports.
+                request.limits = None;
+                admin.call(attempted, request, send).await.map_err(failed)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn on_progress(&self, phase: RestorePhase, remaining: usize) {
+        self.progress.set_message(if phase == RestorePhase::Merging {
+            "merging"
+        } else {
+            "loading"
+        });
+        self.progress
+            .set_position(u64::from(SLICES).saturating_sub(remaining as u64));
+    }
+}
+
+/// Returns true if, at the current time `now_ms`, the record has no live value left and at least one of its
+/// siblings has expired.
+fn has_expired(record: &Record, now_ms: u64) -> bool {
+    let state = KeyState::decode(record.state.clone());
+    state.is_ok_and(|state| {
+        let mut siblings = state.siblings().values();
+        state.is_deleted(now_ms) && siblings.any(|sibling| sibling.is_expired(now_ms))
+    })
+}

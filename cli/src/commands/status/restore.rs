@@ -1,0 +1,50 @@
+//! The part of `status` that describes the cluster's most recent full restore.
+
+use dynamo_proto::admin::{RestoreStatus, restore_status::Phase};
+use serde_json::{Value, json};
+
+use crate::output::one_line;
+
+fn phase_name(restore: &RestoreStatus) -> String {
+    restore
+        .phase()
+        .as_str_name()
+        .trim_start_matches("PHASE_")
+        .to_lowercase()
+}
+
+pub(super) fn json(restore: &RestoreStatus) -> Value {
+    let missing = restore.missing.iter();
+    let missing =
+        missing.map(|file| json!({ "file": file.file, "records": file.records, "why": file.reason }));
+    json!({
+        "phase": phase_name(restore), "backup": restore.backup, "records": restore.records,
+        "missing": missing.collect::<Vec<_>>(),
+        "missing_files": restore.missing_files, "missing_records": restore.missing_records,
+    })
+}
+
+/// Returns a line about a restore that is unfinished or incomplete.
+pub(super) fn note(restore: &RestoreStatus) -> Option<String> {
+    let backup = if restore.backup.is_empty() {
+        "BACKUP".to_owned()
+    } else {
+        one_line(&restore.backup)
+    };
+    let command = match restore.phase() {
+        Phase::Restored if restore.missing_files > 0 => {
+            return Some(format!(
+                "warning: {backup} was restored without {} of its files, which hold at least {} records; for the \
+                 list and the remedy: dynamoctl backup restore {backup}",
+                restore.missing_files, restore.missing_records
+            ));
+        }
+        Phase::Restored | Phase::Cancelled => return None,
+        Phase::Cancelling => "cancel-restore".to_owned(),
+        _ => format!("restore {backup}"),
+    };
+    Some(format!(
+        "restore: {}; if its command has stopped: dynamoctl backup {command}",
+        phase_name(restore)
+    ))
+}
