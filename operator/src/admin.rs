@@ -23,9 +23,6 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of slow calls. Bootstrap, Join and Commit sync to disk, which is slow under load, and planning a
 /// large ring takes time.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout of one round of a restore's cancellation, in which a node waits up to 10 s for hint delivery and then
-/// scans its records. A retry repeats both. A longer timeout would delay the cluster's other reconciliation.
-const CANCEL_RESTORE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum response size. A ring with 16384 partitions and 100 members is well below this limit.
 const RING_BYTES_MAX: usize = 1 << 20;
 
@@ -68,6 +65,9 @@ pub struct NodeReport {
     /// The node's view of the replication with other regions. `None` if the node has not loaded a region
     /// list.
     pub regions: Option<pb::RegionsStatus>,
+    /// The cluster's most recent full restore. `None` if there has been none, or the node's release is too old
+    /// to report it.
+    pub restore: Option<pb::RestoreStatus>,
 }
 
 /// The size and the free space of a file system.
@@ -217,21 +217,11 @@ pub trait Admin: Send + Sync + 'static {
         &self,
         node: IpAddr,
     ) -> impl Future<Output = Result<pb::AcceptLossResponse, AdminError>> + Send;
-    /// Returns the ID of the restore that the node has completed, if any.
-    fn completed_restore_id(
+    /// Returns the state of the node's restore, for releases that lack [`NodeReport::restore`].
+    fn restoring(
         &self,
         node: IpAddr,
-    ) -> impl Future<Output = Result<Option<u64>, AdminError>> + Send;
-    /// Completes the restore `id` on the node, after another member has completed it. Has no effect on a node
-    /// that is not part of that restore.
-    fn finish_restore(&self, node: IpAddr, id: u64) -> impl Future<Output = Result<(), AdminError>> + Send;
-    /// Cancels the node's unfinished restore of a backup, if it has one. Call it on all members with
-    /// `everywhere` false, then again with `everywhere` true, which lets the members serve reads again.
-    fn cancel_restore(
-        &self,
-        node: IpAddr,
-        everywhere: bool,
-    ) -> impl Future<Output = Result<(), AdminError>> + Send;
+    ) -> impl Future<Output = Result<pb::RestoringResponse, AdminError>> + Send;
 }
 
 /// The gRPC implementation of [`Admin`]. Each call opens its own connection: pod IPs change often, and one
@@ -343,43 +333,12 @@ impl Admin for GrpcAdmin {
         call_with_timeout(node, "AcceptLoss", CHANGE_TIMEOUT, call).await
     }
 
-    async fn completed_restore_id(&self, node: IpAddr) -> Result<Option<u64>, AdminError> {
+    async fn restoring(&self, node: IpAddr) -> Result<pb::RestoringResponse, AdminError> {
         let call = async {
             let mut client = BackupClient::new(self.channel(node).await?);
             client.restoring(pb::RestoringRequest {}).await
         };
-        let status = call_with_timeout(node, "Restoring", CALL_TIMEOUT, call).await?;
-        Ok((status.stage() == pb::restoring_response::Stage::Over).then_some(status.restore_id))
-    }
-
-    async fn finish_restore(&self, node: IpAddr, id: u64) -> Result<(), AdminError> {
-        let request = pb::RestoredRequest {
-            restore_id: id,
-            everywhere: true,
-            accept_loss: false,
-        };
-        let call = async {
-            BackupClient::new(self.channel(node).await?)
-                .restored(request)
-                .await
-        };
-        match call_with_timeout(node, "Restored", CHANGE_TIMEOUT, call).await {
-            Err(AdminError::Rejected {
-                code: tonic::Code::FailedPrecondition,
-                ..
-            }) => Ok(()),
-            result => result.map(drop),
-        }
-    }
-
-    async fn cancel_restore(&self, node: IpAddr, everywhere: bool) -> Result<(), AdminError> {
-        let call = async {
-            let mut client = BackupClient::new(self.channel(node).await?);
-            client.call_off(pb::CallOffRequest { everywhere }).await
-        };
-        call_with_timeout(node, "CallOff", CANCEL_RESTORE_TIMEOUT, call)
-            .await
-            .map(drop)
+        call_with_timeout(node, "Restoring", CALL_TIMEOUT, call).await
     }
 }
 
@@ -543,36 +502,6 @@ fn parse_report(node: IpAddr, status: pb::StatusResponse) -> Result<NodeReport, 
         security: status.security,
         availability: status.availability,
         regions: status.regions,
+        restore: status.data.and_then(|data| data.restore),
     })
-}
-
-// Only Linux assigns all of 127.0.0.0/8 to the loopback interface.
-#[cfg(test)]
-#[cfg(target_os = "linux")]
-mod tests {
-    use std::convert::Infallible;
-
-    use tonic::{
-        body::Body,
-        transport::{Server, server::TcpIncoming},
-    };
-
-    use super::*;
-
-    #[tokio::test]
-    async fn cancellation_outlasts_a_node_that_waits_for_hint_delivery() {
-        // The port is fixed, so each test process uses its own loopback address.
-        let node = IpAddr::from((0x7f80_0000 | std::process::id()).to_be_bytes());
-        let listener = TcpIncoming::bind((node, ADMIN_PORT).into()).unwrap();
-        let slow_node = tower::service_fn(|_: http::Request<Body>| async {
-            tokio::time::sleep(Duration::from_secs(10)).await;
-            Ok::<_, Infallible>(tonic::Status::data_loss("the scan failed").into_http::<Body>())
-        });
-        tokio::spawn(Server::builder().serve_with_incoming(slow_node, listener));
-        let error = GrpcAdmin::default()
-            .cancel_restore(node, false)
-            .await
-            .unwrap_err();
-        assert!(error.to_string().contains("the scan failed"), "{error}");
-    }
 }

@@ -283,7 +283,7 @@ async fn initialize(client: &Client, inputs: ApplyInputs<'_>) -> Result<(), Appl
             names::INITIALIZED_FOR: source.uid(),
         },
     }});
-    if let Some(restore) = restore_state::initial_annotation(source, inputs.observed) {
+    if let Some(restore) = restore_state::initial_annotation(source) {
         change["metadata"]["annotations"][names::RESTORE] = restore;
     }
     let params = patch_params();

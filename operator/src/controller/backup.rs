@@ -29,10 +29,10 @@ use super::{
     context::Context,
     jobs::{
         api::{create_job, delete, ensure_service_account, final_output, missing_pod_reason},
-        credentials,
+        credentials::{self, Credentials},
     },
-    k8s::{contains_desired, hash_of, is_permanent_rejection, name_conflict_message, owner_of},
-    model::{cluster::RestoreState, objects::controller_uid},
+    k8s::{can_manage, contains_desired, hash_of, is_permanent_rejection, name_conflict_message, owner_of},
+    model::cluster::RestoreState,
     names, restore_state,
 };
 use crate::{
@@ -160,14 +160,7 @@ async fn run_pass<A: Admin>(
     let scheduled = status.next.take().is_some();
     let clusters = Api::<DynamoCluster>::namespaced(client.clone(), &namespace);
     let cluster = clusters.get_opt(&backup.spec.cluster).await?;
-    let has_ring = |cluster: &DynamoCluster| {
-        cluster
-            .status
-            .as_ref()
-            .is_some_and(|status| status.ring.is_some())
-    };
-    let bootstrapped = cluster.filter(has_ring);
-    let cluster = match bootstrapped {
+    let cluster = match cluster {
         Some(cluster) if restore_state::state(&cluster) != Some(RestoreState::Pending) => cluster,
         // Do not back up a cluster whose restore is pending. Its empty backup would become the latest
         // complete one, which is the one to be restored.
@@ -181,14 +174,17 @@ async fn run_pass<A: Admin>(
                 ),
                 None => not_ready(
                     "ClusterNotFound",
-                    format!("there is no bootstrapped DynamoCluster {name:?} in this namespace"),
+                    format!("there is no DynamoCluster {name:?} in this namespace"),
                 ),
             });
         }
     };
-    ensure_service_account(client, &cluster).await?;
     let credentials = credentials::read(client, &namespace, backup.spec.credentials.as_deref()).await?;
     let credentials = credentials.as_ref();
+    if cluster.status.as_ref().is_none_or(|status| status.ring.is_none()) {
+        return suspend_without_ring(context, backup, &cluster, credentials).await;
+    }
+    ensure_service_account(client, &cluster).await?;
     let cron_job = backup.spec.schedule.as_deref().zip(schedule);
     let cron_job = cron_job.map(|(text, schedule)| {
         status.next = schedule.after(now).map(Time).filter(|_| !backup.spec.suspend);
@@ -219,7 +215,46 @@ async fn run_pass<A: Admin>(
         }
     }
     status.observed_generation = backup.metadata.generation;
-    Ok(ready_condition(backup, status, &runs, &next))
+    let mut ready = ready_condition(backup, status, &runs, &next);
+    if let Some(last) = status
+        .last_backup
+        .as_ref()
+        .filter(|last| !last.prune_withheld.is_empty())
+    {
+        ready.message = format!(
+            "{}. Older backups were not pruned: {}",
+            ready.message, last.prune_withheld
+        );
+    }
+    Ok(ready)
+}
+
+/// Suspends the CronJob while the cluster has no ring, because it is new or its volumes are empty. Returns the
+/// Ready condition.
+async fn suspend_without_ring<A: Admin>(
+    context: &Context<A>,
+    backup: &DynamoBackup,
+    cluster: &DynamoCluster,
+    credentials: Option<&Credentials>,
+) -> Result<ConditionUpdate, kube::Error> {
+    let mut suspended = backup.clone();
+    suspended.spec.suspend = true;
+    let cron_job = backup.spec.schedule.as_deref().and_then(|schedule| {
+        jobs::cron_job(
+            &suspended,
+            cluster,
+            credentials,
+            schedule,
+            &context.dynamoctl_image,
+        )
+        .ok()
+    });
+    write_cron_job(&context.client, backup, cron_job).await?;
+    let message = format!(
+        "backups start once DynamoCluster {} has a ring",
+        backup.spec.cluster
+    );
+    Ok(not_ready("ClusterNotFound", message))
 }
 
 /// Returns a DynamoBackup's Ready condition, which reports the running Job, the last result or the next
@@ -325,7 +360,7 @@ async fn runs(client: &Client, backup: &DynamoBackup) -> Result<Vec<BackupRun>, 
 }
 
 /// Applies the `wanted` CronJob, or deletes the existing one if `wanted` is `None`. Returns an error message
-/// if the name is taken by a CronJob that this DynamoBackup does not own.
+/// if the name is taken by a CronJob that this DynamoBackup neither owns nor can adopt.
 async fn write_cron_job(
     client: &Client,
     backup: &DynamoBackup,
@@ -336,7 +371,7 @@ async fn write_cron_job(
     let live = api.get_opt(&name).await?;
     let owned = live
         .as_ref()
-        .filter(|live| controller_uid(*live) == backup.metadata.uid.as_deref());
+        .filter(|live| can_manage(*live, &backup.uid().unwrap_or_default(), &jobs::labels(backup)));
     let Some(mut wanted) = wanted else {
         if let Some(owned) = owned {
             delete(&api, &name, owned.uid()).await?;

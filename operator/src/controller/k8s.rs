@@ -1,14 +1,15 @@
 //! Helpers for Kubernetes objects, events and API errors that all controllers use.
 
-use std::fmt::Debug;
+use std::{collections::BTreeMap, fmt::Debug};
 
 use dynamo_core::types::digest_u64;
 use jiff::Timestamp;
 use k8s_openapi::{NamespaceResourceScope, api::core::v1::Event};
-use kube::{Api, Client, Resource, api::ListParams};
+use kube::{Api, Client, Resource, ResourceExt as _, api::ListParams};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
+use super::model::objects::controller_uid;
 use crate::crd::quantity;
 
 /// An API server error that occurred while observing a cluster.
@@ -86,6 +87,17 @@ pub fn name_conflict_message(owner: Option<&str>, owner_kind: &str) -> String {
             "an object of this name exists and does not belong to this {owner_kind}; delete it if it is unused, \
              or give the {owner_kind} another name"
         ),
+    }
+}
+
+/// Returns true if the object's controller has the UID `owner`, or if the object has no controller and has all
+/// of `labels`. Velero and non-cascading deletions remove owner references.
+pub fn can_manage<K: Resource>(object: &K, owner: &str, labels: &BTreeMap<String, String>) -> bool {
+    match controller_uid(object) {
+        Some(uid) => uid == owner,
+        None => labels
+            .iter()
+            .all(|(key, value)| object.labels().get(key) == Some(value)),
     }
 }
 

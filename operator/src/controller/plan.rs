@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
-use dynamo_core::ring::Placement;
+use dynamo_core::{mutant, ring::Placement};
 use dynamo_proto::admin as pb;
 
 use super::{
@@ -303,12 +303,7 @@ impl Planner<'_> {
             return step;
         }
         let live_ring = self.members.iter().any(|member| member.ring().is_some());
-        let known_ring = self
-            .source
-            .status
-            .as_ref()
-            .is_some_and(|status| status.ring.is_some());
-        match (live_ring, known_ring) {
+        match (live_ring, self.has_had_ring()) {
             (false, false) => self.bootstrap(),
             (false, true) => self.plan_without_ring(),
             (true, _) => self
@@ -321,6 +316,15 @@ impl Planner<'_> {
                 .or_else(|| self.restart())
                 .unwrap_or_else(|| self.idle()),
         }
+    }
+
+    /// Returns true if a ring may ever have existed under this cluster id. A second ring must not use the id,
+    /// because retention would count its backups as successors of those with the lost data.
+    fn has_had_ring(&self) -> bool {
+        let status = self.source.status.as_ref();
+        let is_adopted = self.cluster.is_adopted();
+        mutant!("NewRingUnderAdoptedId", let is_adopted = false);
+        is_adopted || status.is_some_and(|status| status.ring.is_some())
     }
 
     fn stopped(&self) -> ReconcileState {
@@ -445,11 +449,12 @@ impl Planner<'_> {
             return restart;
         }
         if self.in_state(MemberState::Unassigned).count() == self.members.len() {
-            let message =
-                "the cluster had a ring, but all volumes are now empty. The operator makes no changes, \
-                 because a new ring would hide the data loss. Restore the volumes, or delete the \
-                 DynamoCluster and its PVCs and recreate it with empty volumes"
-                    .into();
+            let message = format!(
+                "the cluster has existed before, but all volumes are empty. The operator makes no changes, \
+                 because a new ring would hide the data loss. Restore the volumes. Or, to start empty or \
+                 from a backup in spec.restore, {}",
+                self.cluster.recreation_steps()
+            );
             return (Step::Idle, ReconcileState::Stalled("VolumesLost", message));
         }
         (Step::Idle, self.waiting())

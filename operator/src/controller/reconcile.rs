@@ -199,7 +199,7 @@ async fn run_pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Res
         .record_blocked_expansions([&cluster.namespace, &cluster.name], &blocked);
     status::add_security_status(&source, &cluster, &observed, renewal.as_ref(), &mut status);
     status::add_regions_status(&source, &cluster, &observed, &plan.members, &mut status);
-    restore::advance(context, &source, &cluster, &mut status).await;
+    restore::advance(context, inputs, &mut status).await;
     let cluster_events = status::events(&source, &status, &done);
     apply::patch_status(client, &source, &status).await?;
     publish(context, &source, cluster_events).await;

@@ -2,8 +2,8 @@
 //!
 //! Whether a cluster is new is decided once, when it is initialized, and the restore state is recorded in an
 //! annotation. Tools that replace objects drop annotations, so the state is also recorded in the status,
-//! which user tools do not write. A finished restore is also recorded on the PVCs, for a later DynamoCluster
-//! that adopts them.
+//! which user tools do not write. A finished restore is also marked on the PVCs. That mark only lets a later
+//! DynamoCluster start its members, which must then confirm the backup.
 
 use kube::ResourceExt;
 use serde_json::{Value, json};
@@ -51,7 +51,7 @@ fn state_from_status(cluster: &DynamoCluster) -> Option<RestoreState> {
 
 /// Returns true if the cluster is being initialized for the first time, as opposed to changing its zones or
 /// having lost its annotations.
-fn is_new(cluster: &DynamoCluster) -> bool {
+pub fn is_new(cluster: &DynamoCluster) -> bool {
     let status = cluster.status.as_ref();
     // Other status fields can be set before initialization, for example while the cluster is paused.
     let has_status = status.is_some_and(|status| status.cluster_id.is_some() || status.ring.is_some());
@@ -72,13 +72,9 @@ pub fn blocking_pvcs(cluster: &DynamoCluster, observed: &Observed) -> Vec<String
 /// Returns the restore annotation (`pending` or `done`) to write on the DynamoCluster during
 /// `Step::Initialize`. JSON null removes the annotation, and `None` leaves it unchanged. An existing cluster
 /// that has lost the annotation gets it back from its status.
-pub fn initial_annotation(cluster: &DynamoCluster, observed: &Observed) -> Option<Value> {
-    let adopted = observed.pvcs.values().any(|pvc| pvc.restored && !pvc.deleting);
+pub fn initial_annotation(cluster: &DynamoCluster) -> Option<Value> {
     if is_new(cluster) {
-        return Some(match cluster.spec.restore {
-            None => Value::Null,
-            Some(_) => json!(if adopted { DONE } else { PENDING }),
-        });
+        return Some(json!(cluster.spec.restore.as_ref().map(|_| PENDING)));
     }
     let lost = !cluster.annotations().contains_key(names::RESTORE);
     state(cluster).filter(|_| lost).map(|state| match state {

@@ -61,6 +61,7 @@ pub fn invalid(source: &DynamoCluster, error: &ValidateError, now: Timestamp) ->
     let (reason, stalled) = match error {
         ValidateError::Spec(_) => ("InvalidSpec", true),
         ValidateError::Layout(LayoutError::NoNode { .. }) => ("NoNode", false),
+        ValidateError::AwaitingDeletion(_) => ("Founding", false),
         ValidateError::Layout(LayoutError::Forbidden) => ("ZonesUnknown", true),
         ValidateError::Layout(LayoutError::Annotation { .. }) | ValidateError::ClusterId(_) => {
             ("BadAnnotation", true)

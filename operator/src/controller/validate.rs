@@ -58,6 +58,9 @@ pub enum ValidateError {
          ({0}): delete these PVCs to restore the backup, or remove spec.restore to keep their data"
     )]
     Retained(String),
+    /// The garbage collector has yet to delete a PVC of an earlier cluster with `whenDeleted: Delete`.
+    #[error("waiting for Kubernetes to delete PVC {0}, which belongs to a deleted DynamoCluster")]
+    AwaitingDeletion(String),
 }
 
 /// Validates a cluster and resolves its id, zones, image and TLS migration step.
@@ -74,6 +77,9 @@ pub fn validate(
     let spec_violations = spec_violations(spec);
     if !spec_violations.is_empty() {
         return Err(ValidateError::Spec(spec_violations));
+    }
+    if let Some(pvc) = pvc_awaiting_deletion(cluster, observed) {
+        return Err(ValidateError::AwaitingDeletion(pvc.clone()));
     }
     let retained = restore_state::blocking_pvcs(cluster, observed);
     if !retained.is_empty() {
@@ -134,6 +140,17 @@ pub fn validate(
     valid.tls_migration = migration::next(goal, &tls_state);
     grant_backup_rights(&mut valid, observed.backup_account);
     Ok(valid)
+}
+
+/// Returns a PVC that a new cluster must not adopt, because its only owner is an earlier DynamoCluster.
+fn pvc_awaiting_deletion<'a>(cluster: &DynamoCluster, observed: &'a Observed) -> Option<&'a String> {
+    let (name, _) = observed.pvcs.iter().find(|(_, pvc)| {
+        let [owner] = pvc.owners.as_slice() else {
+            return false;
+        };
+        owner.kind == DynamoCluster::kind(&()) && Some(&owner.uid) != cluster.metadata.uid.as_ref()
+    })?;
+    restore_state::is_new(cluster).then_some(name)
 }
 
 /// Returns the largest size that automatic expansion has given a volume of this cluster. The status preserves
@@ -313,7 +330,7 @@ fn cluster_id(cluster: &DynamoCluster, observed: &Observed) -> Result<ClusterId,
         observed
             .pvcs
             .values()
-            .any(|pvc| pvc.cluster_id.as_ref() == Some(id))
+            .any(|pvc| !pvc.deleting && pvc.cluster_id.as_ref() == Some(id))
     };
     let written = cluster.annotations().get(names::CLUSTER_ID);
     if let Some(text) = written.filter(|id| !layout::is_copied(cluster) || is_on_pvc(id)) {

@@ -180,6 +180,9 @@ pub struct MadeBackup {
     /// missing from the backup.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub lacks: String,
+    /// The reason that older backups were not pruned despite keep, for example that this backup is nearly empty.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub prune_withheld: String,
 }
 
 /// A failed backup Job.
@@ -200,7 +203,7 @@ pub struct FailedBackup {
 pub struct Restore {
     /// The backup to restore, up to 512 characters: the backup destination, as in `to` of a DynamoBackup,
     /// followed by the backup number, such as s3://acme/demo/42. Use latest instead of a number for the
-    /// newest complete backup. Required. A change takes effect immediately while the restore is in progress,
+    /// newest complete backup. Required. A change takes effect immediately until the restore is committed,
     /// and has no effect afterwards.
     #[schemars(length(min = 1, max = 512))]
     #[x_kube(
@@ -250,12 +253,16 @@ pub struct IdentitySecret {
 #[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RestoredBackup {
-    /// Value of spec.restore.from that was restored.
+    /// Value of spec.restore.from that was restored, or the members' name for the backup if the spec does not
+    /// name it.
     pub from: String,
-    /// Time at which the restore finished, in UTC.
+    /// Time at which the operator found the restore finished, in UTC.
     pub time: Time,
     /// Number of the restored backup.
     pub number: i64,
     /// Number of records in the backup.
     pub records: i64,
+    /// The backup's files that could not be restored. Absent if the restore is complete.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub missing: String,
 }

@@ -148,7 +148,7 @@ pub(super) fn buckets(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// 1 to 16 X25519 public keys of age, which are Bech32 strings. `dynamoctl` verifies their checksums.
+/// 1 to 16 X25519 or post-quantum public keys of age, in Bech32. `dynamoctl` verifies their checksums.
 /// <https://age-encryption.org/v1>
 pub(super) fn age_recipients(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
@@ -159,8 +159,9 @@ pub(super) fn age_recipients(_: &mut SchemaGenerator) -> Schema {
         "items": {
             "type": "string",
             "description": "An age public key, which starts with age1, as age-keygen -y prints it.",
-            "maxLength": 62,
-            "pattern": "^age1[02-9ac-hj-np-z]{58}$",
+            "maxLength": 1959,
+            // A post-quantum key has 1952 characters after its prefix. Go limits a repetition to 1000.
+            "pattern": "^age1([02-9ac-hj-np-z]{58}|pq1[02-9ac-hj-np-z]{1000}[02-9ac-hj-np-z]{952})$",
         },
     })
 }

@@ -178,6 +178,14 @@ async fn invalid_backup_specs_are_rejected_with_helpful_messages() {
     for (name, change) in [
         ("a", json!({"to": "gs://acme"})),
         (
+            "classic",
+            json!({"encryption": {"recipients": [format!("age1{}", "x".repeat(58))]}}),
+        ),
+        (
+            "post-quantum",
+            json!({"encryption": {"recipients": [format!("age1pq1{}", "x".repeat(1952))]}}),
+        ),
+        (
             "b",
             json!({"to": "claim://backups/shop/demo/", "schedule": "*/15 0-6  * JAN-mar,12 ?"}),
         ),

@@ -1,24 +1,20 @@
-//! `DynamoBackup` objects, and clusters that are restored from a backup. The tests play the role of the Job
-//! controller.
+//! `DynamoBackup` objects. The tests play the role of the Job controller.
 
 use std::{sync::Arc, time::Duration};
 
 use dynamo_operator::{
     controller::backup,
-    crd::{
-        DynamoCluster,
-        backup::{DynamoBackup, DynamoBackupStatus},
-    },
+    crd::backup::{DynamoBackup, DynamoBackupStatus},
 };
 use dynamo_operator_sim::{
     api_server::LOG,
     faults::{Call, CallOutcome, Faults},
-    world::{Operator, Simulated, World, advance_clock, condition_status, message, now, ready_reason},
+    world::{Operator, Simulated, World, advance_clock, now},
 };
 use dynamo_tls::nodes::TlsStep;
 use k8s_openapi::api::{
     batch::v1::{CronJob, Job},
-    core::v1::{Event, Pod, Secret, Service},
+    core::v1::{Event, Pod, Secret},
 };
 use kube::{
     ResourceExt,
@@ -42,7 +38,7 @@ fn backup(name: &str, schedule: Option<&str>) -> DynamoBackup {
     .unwrap()
 }
 
-async fn create(world: &World, name: &str, schedule: Option<&str>) {
+pub(crate) async fn create(world: &World, name: &str, schedule: Option<&str>) {
     let api = world.api::<DynamoBackup>();
     api.create(&PostParams::default(), &backup(name, schedule))
         .await
@@ -55,7 +51,7 @@ async fn status(world: &World, name: &str) -> DynamoBackupStatus {
 }
 
 /// Reconciles a DynamoBackup once, and returns the reason of its Ready condition.
-async fn reconcile_backup(operator: &Operator, world: &World, name: &str) -> String {
+pub(crate) async fn reconcile_backup(operator: &Operator, world: &World, name: &str) -> String {
     let api = world.api::<DynamoBackup>();
     let object = Arc::new(api.get(name).await.unwrap());
     let _ = backup::reconcile(object, operator.context.clone()).await;
@@ -72,7 +68,7 @@ pub(crate) async fn jobs(world: &World) -> Vec<String> {
 }
 
 /// Returns the `dynamoctl` arguments of a Job.
-async fn args(world: &World, job: &str) -> Vec<String> {
+pub(crate) async fn args(world: &World, job: &str) -> Vec<String> {
     let spec = world.api::<Job>().get(job).await.unwrap().spec.unwrap();
     spec.template.spec.unwrap().containers[0].args.clone().unwrap()
 }
@@ -360,338 +356,23 @@ async fn backup_service_account_is_registered_with_nodes_under_tls() {
     assert!(pod.volumes.unwrap()[0].projected.is_some());
 }
 
-// --- Restoring a new cluster from a backup
-
-fn restore_spec() -> Value {
-    json!({
-        "ring": {"partitions": 16},
-        "restore": {"from": "s3://acme/demo/latest", "credentials": "s3-keys"},
-    })
-}
-
-/// Returns true if the client Service selects the pods.
-async fn is_open_to_clients(world: &World) -> bool {
-    let service = world.api::<Service>().get("demo-client").await.unwrap();
-    let selector = service.spec.unwrap().selector.unwrap();
-    let pods = world.pods().await;
-    pods.iter().all(|pod| {
-        selector
-            .iter()
-            .all(|(key, value)| pod.labels().get(key) == Some(value))
-    })
-}
-
-/// Returns a cluster whose members are serving and whose restore has not finished.
-async fn restoring_cluster() -> (Simulated, Operator) {
-    let simulated = Simulated::new().await;
-    simulated.world.create("demo", restore_spec()).await.unwrap();
-    let operator = simulated.world.operator();
-    simulated
-        .world
-        .run_until_reason(&operator, "demo", "Restoring")
-        .await;
-    (simulated, operator)
-}
-
 #[tokio::test(start_paused = true)]
-async fn new_cluster_admits_clients_after_restore_and_restores_only_once() {
-    let (simulated, operator) = restoring_cluster().await;
-    let world = &simulated.world;
-    assert_eq!(
-        (jobs(world).await, is_open_to_clients(world).await),
-        (vec!["demo-restore".into()], false)
-    );
-    // No backup is scheduled during the restore, because a backup of the empty cluster would become the
-    // latest.
-    create(world, "nightly", Some("15 2 * * *")).await;
-    assert_eq!(reconcile_backup(&operator, world, "nightly").await, "Restoring");
-    assert!(world.api::<CronJob>().get("nightly").await.is_err());
-    let failed = json!({"terminated": {"exitCode": 1, "message": r#"{"error":"no such bucket"}"#}});
-    set_job_pod(world, "demo-restore", "", "Running", failed).await;
-    world.run_rounds(&operator, 2).await;
-    let status = world.status("demo").await;
-    assert!(
-        message(&status, "Restored").contains("no such bucket"),
-        "{status:#?}"
-    );
-    assert_eq!(
-        (ready_reason(&status), is_open_to_clients(world).await),
-        ("Restoring", false)
-    );
-
-    world
-        .api::<Pod>()
-        .delete("demo-restore", &DeleteParams::default())
-        .await
-        .unwrap();
-    finish_job(world, "demo-restore", Ok(r#"{"number":42,"records":7}"#)).await;
-    world.settle(&operator).await;
-    world.run_rounds(&operator, 2).await;
-    let status = world.status("demo").await;
-    assert_eq!(
-        (
-            condition_status(&status, "Restored"),
-            is_open_to_clients(world).await
-        ),
-        ("True", true)
-    );
-    assert_eq!(status.restored.unwrap().number, 42);
-    assert_eq!(reconcile_backup(&operator, world, "nightly").await, "Scheduled");
-
-    // A scale-out, a new operator or a changed `spec.restore` does not restore again.
-    let (api, params) = (world.api::<Job>(), DeleteParams::default());
-    api.delete("demo-restore", &params).await.unwrap();
-    let other = json!({"members": 5, "restore": {"from": "s3://acme/demo/41"}});
-    world.patch_spec("demo", other).await.unwrap();
-    let another = world.operator();
-    world.settle(&another).await;
-    world.run_rounds(&another, 2).await;
-    assert_eq!(
-        (jobs(world).await.len(), is_open_to_clients(world).await),
-        (0, true)
-    );
-
-    // Neither does a new DynamoCluster that adopts the volumes.
-    let old = world.get("demo").await;
-    world
-        .api::<DynamoCluster>()
-        .delete("demo", &params)
-        .await
-        .unwrap();
-    world.kubelet.collect_garbage(&old.uid().unwrap()).await;
-    let mut again = restore_spec();
-    again["members"] = json!(5);
-    world.create("demo", again).await.unwrap();
-    world.settle(&another).await;
-    assert_eq!(
-        (jobs(world).await.len(), is_open_to_clients(world).await),
-        (0, true)
-    );
-    assert_eq!(condition_status(&world.status("demo").await, "Restored"), "True");
-}
-
-#[tokio::test(start_paused = true)]
-async fn restore_completes_once_despite_operator_crash_at_any_write() {
-    let (initial, _) = restoring_cluster().await;
-    finish_job(&initial.world, "demo-restore", Ok(r#"{"number":42,"records":7}"#)).await;
-    for write in 0.. {
-        let mut crashed = false;
-        for fault in [CallOutcome::CrashBefore, CallOutcome::CrashAfter] {
-            let world = initial.fork().world;
-            let crashing = world.operator_with(Faults::at_write(write, fault));
-            world.settle(&crashing).await;
-            crashed = crashing.faults.has_crashed();
-            let successor = world.operator();
-            world.settle(&successor).await;
-            world.run_rounds(&successor, 1).await;
-            assert!(is_open_to_clients(&world).await, "{fault:?} {write}");
-            assert_eq!(
-                world.status("demo").await.restored.unwrap().number,
-                42,
-                "{fault:?} {write}"
-            );
-            assert_eq!(jobs(&world).await, ["demo-restore"]);
-        }
-        if !crashed {
-            assert!(write > 3, "only {write} writes");
-            break;
-        }
-    }
-}
-
-/// A status written before the cluster is initialized does not make it count as an existing cluster.
-#[tokio::test(start_paused = true)]
-async fn cluster_created_paused_starts_restore_when_unpaused() {
-    let world = Simulated::new().await.world;
-    let operator = world.operator();
-    let mut spec = restore_spec();
-    spec["paused"] = json!(true);
-    world.create("demo", spec).await.unwrap();
-    world.run_rounds(&operator, 2).await;
-    world.patch_spec("demo", json!({"paused": false})).await.unwrap();
-    world.run_until_reason(&operator, "demo", "Restoring").await;
-    assert_eq!(
-        (jobs(&world).await, is_open_to_clients(&world).await),
-        (vec!["demo-restore".into()], false)
-    );
-}
-
-/// Returns the number of requests to cancel a restore that were sent to members.
-fn count_cancel_requests(operator: &Operator) -> usize {
-    let writes = operator.faults.writes();
-    writes
-        .iter()
-        .filter(|write| write.contains("cancel restore"))
-        .count()
-}
-
-/// A new backup location starts a new Job, and removing the location leaves the cluster empty. In both cases
-/// the members first cancel the restore in progress.
-#[tokio::test(start_paused = true)]
-async fn restore_can_be_corrected_or_cancelled() {
-    let (initial, _) = restoring_cluster().await;
-    let world = initial.fork().world;
-    let operator = world.operator();
-    let credentials = json!({"restore": {"from": "s3://acme/demo/latest", "credentials": "other-keys"}});
-    world.patch_spec("demo", credentials).await.unwrap();
-    world.run_rounds(&operator, 3).await;
-    assert_eq!(count_cancel_requests(&operator), 0, "the same restore continues");
-    let other = json!({"restore": {"from": "s3://acme/prod/latest"}});
-    world.patch_spec("demo", other).await.unwrap();
-    world.run_rounds(&operator, 4).await;
-    assert!(
-        args(&world, "demo-restore")
-            .await
-            .contains(&"s3://acme/prod/latest".to_owned())
-    );
-    assert_eq!(
-        (count_cancel_requests(&operator), is_open_to_clients(&world).await),
-        (6, false)
-    );
-    world.patch_spec("demo", json!({"restore": null})).await.unwrap();
-    world.settle(&operator).await;
-    world.run_rounds(&operator, 1).await;
-    assert_eq!(
-        (jobs(&world).await.len(), is_open_to_clients(&world).await),
-        (0, true)
-    );
-    assert_eq!(count_cancel_requests(&operator), 12);
-    // From now on, `spec.restore` has no effect, as on any existing cluster.
-    world.patch_spec("demo", restore_spec()).await.unwrap();
-    world.settle(&operator).await;
-    let status = world.status("demo").await;
-    assert!(
-        message(&status, "Restored").contains("has no effect"),
-        "{status:#?}"
-    );
-    assert_eq!(
-        (jobs(&world).await.len(), is_open_to_clients(&world).await),
-        (0, true)
-    );
-}
-
-#[tokio::test(start_paused = true)]
-async fn restore_that_one_member_has_completed_is_completed_instead_of_cancelled() {
-    let (simulated, operator) = restoring_cluster().await;
-    let world = &simulated.world;
-    let uids: Vec<String> = world.pvcs().await.into_iter().map(|(_, uid, _)| uid).collect();
-    let mut volume = world.nodes.volume(&uids[1]).unwrap();
-    volume.completed_restore = Some(7);
-    world.nodes.set_volume(&uids[1], volume);
-    world.patch_spec("demo", json!({"restore": null})).await.unwrap();
-    world.settle(&operator).await;
-    let completed = uids
-        .iter()
-        .map(|uid| world.nodes.volume(uid).unwrap().completed_restore);
-    assert_eq!(completed.collect::<Vec<_>>(), [Some(7); 3]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn restore_that_is_requested_again_during_a_cancellation_still_runs() {
-    let (simulated, operator) = restoring_cluster().await;
-    let world = &simulated.world;
-    let removed = world.patch_spec("demo", json!({"restore": null})).await.unwrap();
-    let mut pass = Box::pin(operator.reconcile(&removed));
-    while count_cancel_requests(&operator) == 0 {
-        assert!(futures::poll!(&mut pass).is_pending());
-        tokio::task::yield_now().await;
-    }
-    world.patch_spec("demo", restore_spec()).await.unwrap();
-    // The pass may end with a conflict.
-    let _ = pass.await;
-    world.run_rounds(&operator, 4).await;
-    assert_eq!(
-        (jobs(world).await.len(), is_open_to_clients(world).await),
-        (1, false)
-    );
-}
-
-/// Clients are admitted only after all members have cancelled the restore.
-#[tokio::test(start_paused = true)]
-async fn clients_are_blocked_until_all_members_acknowledge_cancelled_restore() {
-    let (simulated, operator) = restoring_cluster().await;
-    let world = &simulated.world;
-    let running = json!({"running": {}});
-    set_job_pod(world, "demo-restore", "", "Running", running).await;
-    world.patch_spec("demo", json!({"restore": null})).await.unwrap();
-    world.run_rounds(&operator, 2).await;
-    let status = world.status("demo").await;
-    assert!(
-        message(&status, "Restored").contains("pod demo-restore is terminating"),
-        "{status:#?}"
-    );
-    assert_eq!(
-        count_cancel_requests(&operator),
-        0,
-        "the Job's pod could restart the restore"
-    );
-    let params = DeleteParams::default();
-    world.api::<Pod>().delete("demo-restore", &params).await.unwrap();
-    let unreachable = world.pod_names().await.remove(0);
-    world.nodes.isolate(world.ip(&unreachable).await);
-    world.run_rounds(&operator, 2).await;
-    let status = world.status("demo").await;
-    assert!(message(&status, "Restored").contains(&unreachable), "{status:#?}");
-    assert!(!is_open_to_clients(world).await);
-    world.nodes.heal();
-    world.settle(&operator).await;
-    world.run_rounds(&operator, 1).await;
-    assert!(is_open_to_clients(world).await);
-}
-
-/// `kubectl replace` removes the annotations, as does Argo CD with `Replace=true`.
-#[tokio::test(start_paused = true)]
-async fn restore_continues_when_annotations_are_removed() {
-    let (initial, _) = restoring_cluster().await;
-    for is_cancelled in [false, true] {
-        let world = initial.fork().world;
-        let operator = world.operator();
-        let annotations = world.get("demo").await.annotations().clone();
-        let removals: Value = annotations.keys().map(|key| (key.clone(), Value::Null)).collect();
-        let change = json!({
-            "metadata": {"annotations": removals},
-            "spec": {"restore": if is_cancelled { Value::Null } else { restore_spec()["restore"].clone() }},
-        });
-        let clusters = world.api::<DynamoCluster>();
-        clusters
-            .patch("demo", &PatchParams::default(), &Patch::Merge(change))
-            .await
-            .unwrap();
-        world.run_rounds(&operator, 2).await;
-        let status = world.status("demo").await;
-        assert_ne!(ready_reason(&status), "ForeignVolume", "{status:#?}");
-        if !is_cancelled {
-            assert!(!is_open_to_clients(&world).await, "the restore has not finished");
-            finish_job(&world, "demo-restore", Ok(r#"{"number":42,"records":7}"#)).await;
-        }
-        world.settle(&operator).await;
-        world.run_rounds(&operator, 2).await;
-        assert!(is_open_to_clients(&world).await);
-        let restored = world.status("demo").await.restored.map(|backup| backup.number);
-        assert_eq!(restored, (!is_cancelled).then_some(42));
-        assert_eq!(count_cancel_requests(&operator) > 0, is_cancelled);
-    }
-}
-
-/// Existing data is kept until the user chooses between it and the backup.
-#[tokio::test(start_paused = true)]
-async fn restore_does_not_overwrite_volumes_of_previous_cluster() {
+async fn withheld_pruning_is_reported_until_the_next_backup() {
     let world = serving().await.world;
     let operator = world.operator();
-    let old = world.get("demo").await;
-    let clusters = world.api::<DynamoCluster>();
-    clusters.delete("demo", &DeleteParams::default()).await.unwrap();
-    world.kubelet.collect_garbage(&old.uid().unwrap()).await;
-    world.create("demo", restore_spec()).await.unwrap();
-    world.run_rounds(&operator, 3).await;
-    let status = world.status("demo").await;
-    assert_eq!(ready_reason(&status), "ForeignVolume");
-    assert!(
-        message(&status, "Stalled").contains("remove spec.restore"),
-        "{status:#?}"
-    );
-    assert_eq!(world.pods().await.len(), 0);
-    world.patch_spec("demo", json!({"restore": null})).await.unwrap();
-    world.settle(&operator).await;
-    assert!(is_open_to_clients(&world).await);
+    create(&world, "nightly", Some("15 2 * * *")).await;
+    reconcile_backup(&operator, &world, "nightly").await;
+    let withheld = r#"{"number":41,"complete":true,"prune_withheld":"backup 41 is nearly empty"}"#;
+    for (number, output, ending) in [
+        (1, withheld, "not pruned: backup 41 is nearly empty"),
+        (2, COMPLETE, "is complete"),
+    ] {
+        let job = create_scheduled_job(&world, "nightly", number).await;
+        finish_job(&world, &job, Ok(output)).await;
+        for _ in 0..2 {
+            assert_eq!(reconcile_backup(&operator, &world, "nightly").await, "Complete");
+        }
+        let conditions = status(&world, "nightly").await.conditions;
+        assert!(conditions[0].message.ends_with(ending), "{conditions:?}");
+    }
 }

@@ -90,6 +90,7 @@ impl Pod {
             security: tls_status,
             availability: None,
             regions: None,
+            restore: None,
         }
     }
 }

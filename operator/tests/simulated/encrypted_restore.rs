@@ -1,23 +1,15 @@
 //! A new cluster that is restored from an encrypted backup.
 
-use dynamo_operator::crd::conditions::find;
-use dynamo_operator_sim::world::{Operator, Simulated, World};
+use dynamo_operator_sim::world::Simulated;
+use dynamo_proto::admin::restore_status::Phase;
 use k8s_openapi::api::{batch::v1::Job, core::v1::Secret};
 use kube::api::{DeleteParams, PostParams};
 use serde_json::json;
 
-use super::backups::{finish_job, jobs, set_job_pod};
-
-/// Runs a few rounds, and asserts the reason and a part of the message of the `Restored` condition.
-async fn assert_restored(world: &World, operator: &Operator, reason: &str, part: &str) {
-    world.run_rounds(operator, 3).await;
-    let status = world.status("demo").await;
-    let restored = find(&status.conditions, "Restored").unwrap();
-    assert!(
-        restored.reason == reason && restored.message.contains(part),
-        "{restored:?}"
-    );
-}
+use super::{
+    backups::{finish_job, jobs, set_job_pod},
+    restores::{assert_restored, report},
+};
 
 #[tokio::test(start_paused = true)]
 async fn restore_reports_missing_or_wrong_identity_and_mounts_it_only_into_its_job() {
@@ -69,6 +61,7 @@ async fn restore_reports_missing_or_wrong_identity_and_mounts_it_only_into_its_j
     assert_restored(&world, &operator, "RestoreFailed", "no identity matches").await;
 
     // The user may delete the private key as soon as the Job has finished.
+    world.nodes.set_restore(Some(&report(Phase::Restored)));
     finish_job(&world, "demo-restore", Ok(final_log)).await;
     secrets
         .delete("backup-key", &DeleteParams::default())

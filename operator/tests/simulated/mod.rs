@@ -35,7 +35,9 @@
 //! | several quotas apply, or a quota has a scope | `api_server/quotas` |
 //! | the kubelet defers a resize or cannot complete it | `resources` |
 //! | Kubernetes nodes are drained, the operator is upgraded, the cluster is stopped | `day_two` |
-//! | backups fail, cannot start, or are forbidden; a new cluster is restored from a backup | `backups` |
+//! | backups fail, cannot start, or are forbidden | `backups` |
+//! | a restore fails, is changed or cancelled, lacks files, or loses a member | `restores` |
+//! | Velero restores the namespace; a restored cluster is recreated | `recreation` |
 //! | the private key of an encrypted backup is missing or wrong | `encrypted_restore` |
 //! | a bucket's limits are changed manually, or some nodes do not support limits | `bucket_limits` |
 //! | a cluster migrates to TLS and back; its Secrets are deleted or belong to another cluster | `security` |
@@ -59,10 +61,12 @@ mod faults;
 mod idle_load;
 mod loss;
 mod pass_cost;
+mod recreation;
 mod regions;
 mod rejections;
 mod replica_loss;
 mod resources;
+mod restores;
 mod security;
 mod spec_changes;
 mod tokens;

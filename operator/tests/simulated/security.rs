@@ -43,7 +43,7 @@ async fn secrets(world: &World) -> Vec<String> {
     secrets.iter().map(kube::ResourceExt::name_any).collect()
 }
 
-async fn secret_file(world: &World, secret: &str, key: &str) -> String {
+pub(crate) async fn secret_file(world: &World, secret: &str, key: &str) -> String {
     let secret = world.api::<Secret>().get(secret).await.unwrap();
     String::from_utf8(secret.data.unwrap()[key].0.clone()).unwrap()
 }

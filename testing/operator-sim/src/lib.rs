@@ -36,3 +36,5 @@ pub mod tls;
 pub mod faults;
 
 pub mod world;
+
+mod velero;

@@ -12,7 +12,7 @@ use dynamo_core::{
     types::{ClusterId, MemberId, Zone},
 };
 use dynamo_operator::admin::{Admin, AdminError, BriefReport, Credentials, DiskUsage, NodeReport, NodeState};
-use dynamo_proto::admin as pb;
+use dynamo_proto::admin::{self as pb, restore_status::Phase, restoring_response::Stage};
 use dynamo_tls::{files::Files, nodes::TlsStep};
 
 use crate::{
@@ -35,8 +35,18 @@ pub struct Volume {
     pub data_bytes: u64,
     /// Kubelet turns left until the data is recovered; 0 if it is intact.
     pub rebuild_turns_left: u32,
-    /// The ID of the restore that the node has completed.
-    pub completed_restore: Option<u64>,
+    /// The cluster's most recent restore.
+    pub restore: Option<pb::RestoreStatus>,
+}
+
+impl Volume {
+    fn restore_stage(&self) -> Stage {
+        match self.restore.as_ref().map(pb::RestoreStatus::phase) {
+            None | Some(Phase::Cancelled) => Stage::Unspecified,
+            Some(Phase::Restored) => Stage::Over,
+            Some(_) => Stage::Filling,
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -188,6 +198,13 @@ impl Nodes {
         self.0.lock().unwrap().volumes.insert(pvc_uid.into(), volume);
     }
 
+    /// Sets the state of the restore on all volumes, like `dynamoctl backup restore`.
+    pub fn set_restore(&self, restore: Option<&pb::RestoreStatus>) {
+        for volume in self.0.lock().unwrap().volumes.values_mut() {
+            volume.restore = restore.cloned();
+        }
+    }
+
     /// Sets the size of a volume's file system.
     pub fn set_disk_bytes(&self, pvc_uid: &str, bytes: u64) {
         self.0.lock().unwrap().disk_bytes.insert(pvc_uid.into(), bytes);
@@ -292,6 +309,7 @@ impl State {
             release: "0.1.0".into(),
             not_ready_reason: match (listed, suspect) {
                 (false, _) => "no ring".into(),
+                _ if volume.restore_stage() == Stage::Filling => "restoring: reads are rejected".into(),
                 (true, 0) => String::new(),
                 (true, count) => {
                     format!("suspect: {count} partitions still have to be recovered from other members")
@@ -311,6 +329,7 @@ impl State {
             security: self.tls_dirs.get(&ip).map(TlsDir::status),
             availability,
             regions: None,
+            restore: volume.restore.filter(|_| !self.is_older_release),
         })
     }
 
@@ -604,23 +623,15 @@ impl Admin for FakeAdmin {
             .await
     }
 
-    async fn completed_restore_id(&self, node: IpAddr) -> Result<Option<u64>, AdminError> {
-        self.call(node, "query restore", false, |state| {
-            Ok(state.volume(node)?.completed_restore)
-        })
-        .await
-    }
-
-    async fn finish_restore(&self, node: IpAddr, id: u64) -> Result<(), AdminError> {
-        self.call(node, "complete restore", true, |state| {
-            state.volume(node)?.completed_restore = Some(id);
-            Ok(())
-        })
-        .await
-    }
-
-    async fn cancel_restore(&self, node: IpAddr, _everywhere: bool) -> Result<(), AdminError> {
-        self.call(node, "cancel restore", true, |state| state.volume(node).map(drop))
-            .await
+    async fn restoring(&self, node: IpAddr) -> Result<pb::RestoringResponse, AdminError> {
+        let respond = |state: &mut State| {
+            let volume = state.volume(node)?;
+            Ok(pb::RestoringResponse {
+                stage: volume.restore_stage().into(),
+                backup: volume.restore.clone().unwrap_or_default().backup,
+                ..pb::RestoringResponse::default()
+            })
+        };
+        self.call(node, "query restore", false, respond).await
     }
 }

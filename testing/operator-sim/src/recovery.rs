@@ -45,7 +45,7 @@ impl Nodes {
         self.0.lock().unwrap().rebuild_turns = turns;
     }
 
-    /// Simulates nodes of an older release, which do not report cluster-wide availability.
+    /// Simulates nodes of an older release, which report neither cluster-wide availability nor a restore.
     pub fn simulate_older_release(&self) {
         self.0.lock().unwrap().is_older_release = true;
     }

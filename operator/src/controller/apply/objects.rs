@@ -14,10 +14,10 @@ use serde_json::json;
 use super::{ApplyError, CompletedAction, Outcome, patch_params, steps::delete};
 use crate::controller::{
     build::Desired,
-    k8s::{contains_desired, owner_of},
+    k8s::{can_manage, contains_desired, owner_of},
     model::{
         cluster::ValidatedCluster,
-        objects::{ObjectVersion, StatefulSetInfo, controller_uid},
+        objects::{ObjectVersion, StatefulSetInfo},
         observed::Observed,
     },
     names,
@@ -217,10 +217,5 @@ where
 /// Returns true if the operator may manage the object: this DynamoCluster is its controller, or it has no
 /// controller and has the operator's labels for a cluster of this name.
 pub(super) fn can_adopt<K: Resource>(live: &K, cluster: &ValidatedCluster) -> bool {
-    match controller_uid(live) {
-        Some(uid) => uid == cluster.owner.uid,
-        None => names::labels(&cluster.name)
-            .iter()
-            .all(|(key, value)| live.labels().get(key) == Some(value)),
-    }
+    can_manage(live, &cluster.owner.uid, &names::labels(&cluster.name))
 }

@@ -32,6 +32,13 @@ const JOB_TTL_S: i32 = 3 * 86_400;
 /// <https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/#cron-job-limitations>
 const STARTING_DEADLINE_S: i64 = 3600;
 
+/// Returns the labels of a DynamoBackup's CronJob, Jobs and pods.
+pub(super) fn labels(backup: &DynamoBackup) -> BTreeMap<String, String> {
+    let mut labels = names::backup_labels(&backup.spec.cluster);
+    labels.insert(names::BACKUP.into(), backup.name_any());
+    labels
+}
+
 /// Builds the CronJob of a DynamoBackup.
 ///
 /// # Errors
@@ -102,14 +109,12 @@ pub(super) fn attempt(
     let encrypt_to = recipients.map(|recipient| format!("--encrypt-to={recipient}"));
     let invocation = Invocation {
         subcommand: "create",
-        location: &spec.to,
+        location: Some(&spec.to),
         credentials,
         identity: None,
         options: keep.into_iter().chain(resume).chain(encrypt_to).collect(),
         pod_template: spec.pod_template.as_ref(),
     };
-    let mut labels = names::backup_labels(&spec.cluster);
-    labels.insert(names::BACKUP.into(), backup.name_any());
     let (uid, generation) = (
         backup.uid().unwrap_or_default(),
         backup.metadata.generation.unwrap_or(1),
@@ -122,7 +127,7 @@ pub(super) fn attempt(
     let mut job = job(
         attempt.name.clone(),
         backup.controller_owner_ref(&()),
-        labels,
+        labels(backup),
         pod(cluster, &invocation, image)?,
     );
     job.metadata.namespace = backup.namespace();

@@ -158,6 +158,7 @@ pub(super) fn record_result(status: &mut DynamoBackupStatus, run: &BackupRun, en
     if complete {
         status.last_complete = Some(time.clone());
     }
+    let prune_withheld = result["prune_withheld"].as_str().unwrap_or_default();
     status.last_backup = Some(MadeBackup {
         time,
         job,
@@ -167,6 +168,7 @@ pub(super) fn record_result(status: &mut DynamoBackupStatus, run: &BackupRun, en
         new_bytes: number("new_bytes"),
         complete,
         lacks: truncate(lacks, MESSAGE_BYTES_MAX),
+        prune_withheld: truncate(prune_withheld.into(), MESSAGE_BYTES_MAX),
     });
 }
 

@@ -96,7 +96,7 @@ pub async fn delete<K>(api: &Api<K>, name: &str, uid: Option<String>) -> Result<
 where
     K: Clone + serde::de::DeserializeOwned + std::fmt::Debug,
 {
-    tracing::info!(name, "deleting the Job or CronJob of a backup");
+    tracing::info!(name, "deleting an object of a backup or restore");
     let params = DeleteParams::background().preconditions(Preconditions {
         uid,
         resource_version: None,
@@ -107,17 +107,20 @@ where
     }
 }
 
-/// Creates the backup ServiceAccount unless it already exists. The user may have created it to attach a cloud
-/// workload identity.
-pub async fn ensure_service_account(client: &Client, cluster: &DynamoCluster) -> Result<(), kube::Error> {
+/// Returns the backup ServiceAccount, and creates it if necessary. The user may have created it to attach a
+/// cloud workload identity.
+pub async fn ensure_service_account(
+    client: &Client,
+    cluster: &DynamoCluster,
+) -> Result<ServiceAccount, kube::Error> {
     let account = spec::account(cluster);
     let api = Api::<ServiceAccount>::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
-    if api.get_opt(&account.name_any()).await?.is_some() {
-        return Ok(());
+    if let Some(live) = api.get_opt(&account.name_any()).await? {
+        return Ok(live);
     }
     match api.create(&PostParams::default(), &account).await {
-        Err(kube::Error::Api(status)) if status.is_already_exists() => Ok(()),
-        created => created.map(drop),
+        Err(kube::Error::Api(status)) if status.is_already_exists() => api.get(&account.name_any()).await,
+        created => created,
     }
 }
 

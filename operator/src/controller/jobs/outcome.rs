@@ -1,6 +1,6 @@
 //! Interprets the state of a Job and the output of its `dynamoctl`. No I/O.
 
-use dynamo_proto::backup_error::{CONFLICTING_RESTORE, PARTIAL_RESTORE, RESUME_ID};
+use dynamo_proto::backup_error::{PARTIAL_RESTORE, RESUME_ID};
 use jiff::Timestamp;
 use k8s_openapi::api::{batch::v1::Job, core::v1::Pod};
 use serde_json::Value;
@@ -109,17 +109,11 @@ pub fn is_partial_restore(output: &str) -> bool {
     parse_json_output(output)[PARTIAL_RESTORE] == true || output.contains(legacy::PARTIAL_RESTORE)
 }
 
-/// Returns true if a restore failed because the members are already restoring a different backup.
-pub fn is_conflicting_restore(output: &str) -> bool {
-    parse_json_output(output)[CONFLICTING_RESTORE] == true || output.contains(legacy::CONFLICTING_RESTORE)
-}
-
 /// Phrases in the errors of `dynamoctl` releases that predate [`dynamo_proto::backup_error`]. They describe
 /// released images, so they must not follow changes to the current messages.
 mod legacy {
     pub(super) const RESUME_ID: &str = "--resume ";
     pub(super) const PARTIAL_RESTORE: &str = "cannot restore all of backup";
-    pub(super) const CONFLICTING_RESTORE: &str = "is being restored here";
 }
 
 #[cfg(test)]
@@ -128,13 +122,9 @@ mod tests {
 
     use super::*;
 
-    fn classify(error: &Value) -> (Option<String>, bool, bool) {
+    fn classify(error: &Value) -> (Option<String>, bool) {
         let output = format!("{{\"note\":\"retrying\"}}\n{error}\n");
-        (
-            resume_id(&output),
-            is_partial_restore(&output),
-            is_conflicting_restore(&output),
-        )
+        (resume_id(&output), is_partial_restore(&output))
     }
 
     #[test]
@@ -143,19 +133,14 @@ mod tests {
             (
                 json!({"error": "x", "resume_id": "7f3a"}),
                 json!({"hint": "dynamoctl backup create s3://acme/demo --resume 7f3a"}),
-                (Some("7f3a".to_owned()), false, false),
+                (Some("7f3a".to_owned()), false),
             ),
             (
                 json!({"error": "x", "partial_restore": true}),
                 json!({"error": "cannot restore all of backup 3: a file is missing"}),
-                (None, true, false),
+                (None, true),
             ),
-            (
-                json!({"error": "x", "conflicting_restore": true}),
-                json!({"error": "cannot restore: backup 2 is being restored here"}),
-                (None, false, true),
-            ),
-            (json!({"error": "x"}), Value::Null, (None, false, false)),
+            (json!({"error": "x"}), Value::Null, (None, false)),
         ] {
             assert_eq!(classify(&current), expected, "{current}");
             assert_eq!(classify(&earlier), expected, "{earlier}");

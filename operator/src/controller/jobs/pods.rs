@@ -33,6 +33,9 @@ const TOKEN_LIFETIME_S: i64 = 86_400;
 const PVC_SCHEME: &str = "claim://";
 /// Mount path of the backup PVC.
 const PVC_MOUNT_PATH: &str = "/backups";
+/// Directory in which a restore mounts the backup PVC under its name. The members store the backup's path,
+/// which thereby identifies the PVC.
+const RESTORE_MOUNT_DIR: &str = "/claims/";
 /// Mount path of the object store's custom CA certificate.
 const CA_MOUNT_PATH: &str = "/etc/dynamo-ca";
 /// The environment variable with the nodes' admin address.
@@ -83,10 +86,10 @@ const RULES: Rules = Rules {
 /// The parameters of a `dynamoctl backup` invocation.
 #[derive(Clone, Debug)]
 pub struct Invocation<'a> {
-    /// The subcommand of `dynamoctl backup` to run: `create` or `restore`.
+    /// The subcommand of `dynamoctl backup` to run: `create`, `restore` or `cancel-restore`.
     pub subcommand: &'static str,
-    /// The backup destination, or the backup to restore.
-    pub location: &'a str,
+    /// The backup destination, or the backup to restore. `None` if the subcommand accesses no backup.
+    pub location: Option<&'a str>,
     /// The Secret with the credentials for the backup's object store. Its keys become environment variables
     /// of the pod. If `None`, the pod accesses the object store with its own cloud identity.
     pub credentials: Option<&'a Credentials>,
@@ -115,12 +118,16 @@ pub fn pod(
         });
         volumes.push(volume);
     };
-    let pvc = invocation.location.strip_prefix(PVC_SCHEME);
-    let location = match pvc.map(|pvc| pvc.split_once('/').unwrap_or((pvc, ""))) {
-        None => invocation.location.to_owned(),
+    let pvc = invocation.location.and_then(split_pvc_location);
+    let location = match pvc {
+        None => invocation.location.map(ToOwned::to_owned),
         Some((pvc, dir)) => {
-            mount(pvc_volume(pvc), PVC_MOUNT_PATH, false);
-            format!("{PVC_MOUNT_PATH}/{dir}")
+            let path = match invocation.subcommand {
+                "restore" => format!("{RESTORE_MOUNT_DIR}{pvc}"),
+                _ => PVC_MOUNT_PATH.to_owned(),
+            };
+            mount(pvc_volume(pvc), &path, false);
+            Some(format!("{path}/{dir}"))
         }
     };
     if uses_tls(cluster) {
@@ -147,13 +154,15 @@ pub fn pod(
             true,
         );
     }
-    let uses_workload_identity = pvc.is_none()
+    let uses_workload_identity = location.is_some()
+        && pvc.is_none()
         && invocation
             .credentials
             .is_none_or(|credentials| !credentials.has_keys);
-    let mut args: Vec<String> = ["--output=json", "backup", invocation.subcommand, &location]
+    let mut args: Vec<String> = ["--output=json", "backup", invocation.subcommand]
         .map(ToOwned::to_owned)
         .into();
+    args.extend(location);
     args.extend(uses_workload_identity.then(|| "--identity".into()));
     args.extend(invocation.options.clone());
     let variable = |name: &str, value: String| EnvVar {
@@ -228,6 +237,28 @@ pub fn pod(
             apply_overrides(template, overrides, &RULES)?,
             overrides,
         )),
+    }
+}
+
+/// Splits `claim://PVC/PATH` into the PVC and the path. Returns `None` for any other location.
+fn split_pvc_location(location: &str) -> Option<(&str, &str)> {
+    let rest = location.strip_prefix(PVC_SCHEME)?;
+    Some(rest.split_once('/').unwrap_or((rest, "")))
+}
+
+/// Returns true if `reported`, the destination that `dynamoctl` has restored from, is a spec's `destination`.
+pub fn is_same_destination(destination: &str, reported: &str) -> bool {
+    match (
+        split_pvc_location(destination),
+        reported.strip_prefix(RESTORE_MOUNT_DIR),
+    ) {
+        (None, _) => destination == reported,
+        (Some(_), Some(path)) => destination.strip_prefix(PVC_SCHEME) == Some(path),
+        // Earlier releases mounted every PVC at the same path, so only the directory can be compared.
+        (Some((_, dir)), None) => {
+            let path = format!("{PVC_MOUNT_PATH}/{dir}");
+            reported.starts_with('/') && reported.ends_with(path.trim_end_matches('/'))
+        }
     }
 }
 
@@ -352,7 +383,7 @@ fn client_credentials_volume(cluster: &str, namespace: &str) -> Volume {
     };
     let token = VolumeProjection {
         service_account_token: Some(ServiceAccountTokenProjection {
-            audience: Some(format!("dynamo.rs/{namespace}/{cluster}")),
+            audience: Some(names::token_audience(cluster, namespace)),
             expiration_seconds: Some(TOKEN_LIFETIME_S),
             path: "token".into(),
         }),

@@ -119,6 +119,24 @@ impl ValidatedCluster {
         )
     }
 
+    /// Returns true if the cluster id comes from an earlier DynamoCluster, through its volumes or annotations.
+    /// A new cluster's id is its UID.
+    pub fn is_adopted(&self) -> bool {
+        names::parse_cluster_id(&self.owner.uid) != Some(self.cluster_id)
+    }
+
+    /// Describes how to recreate the cluster with empty volumes and a new id. The steps keep its CA and its
+    /// backup ServiceAccount.
+    pub fn recreation_steps(&self) -> String {
+        let (namespace, name) = (&self.namespace, &self.name);
+        format!(
+            "run `kubectl -n {namespace} delete dync {name} --cascade=orphan` and `kubectl -n {namespace} \
+             delete sts,pvc -l app.kubernetes.io/name=dynamo,app.kubernetes.io/instance={name}`, and create \
+             the DynamoCluster again without annotation {}",
+            names::CLUSTER_ID
+        )
+    }
+
     /// Returns the number of valid primaries that a partition needs to serve both reads and writes.
     pub fn quorum_needed(&self) -> u32 {
         self.read_quorum.max(self.write_quorum)

@@ -94,6 +94,16 @@ impl MemberView<'_> {
         self.wanted || self.listed
     }
 
+    /// Returns true if the member is running and has lost no data: it is serving, or is unready only because
+    /// the cluster is restoring a backup.
+    pub fn is_intact(&self) -> bool {
+        let is_restoring = |report: &NodeReport| {
+            report.partitions_suspect == 0 && report.not_ready_reason.starts_with("restoring:")
+        };
+        self.state == MemberState::Valid
+            || (self.state == MemberState::Recovering && self.report.is_some_and(is_restoring))
+    }
+
     /// Returns the state shown in the status, which is `Leaving` or `Left` for a running member that the spec
     /// no longer includes.
     pub fn display_state(&self) -> &'static str {

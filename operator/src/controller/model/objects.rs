@@ -147,12 +147,12 @@ pub struct PvcInfo {
     /// True if an administrator has annotated the PVC with `dynamo.rs/repair`, to work on its volume. The
     /// member's pod is then kept from running.
     pub repair: bool,
-    /// True if the PVC has the annotations that keep Argo CD from pruning it.
+    /// True if the PVC has the annotations that keep Argo CD from pruning or deleting it.
     pub prune_protected: bool,
     pub deleting: bool,
     /// True if the PVC's member has left the ring, so that its data is obsolete.
     pub left: bool,
-    /// True if the volume holds the backup that the cluster was restored from, plus any later writes.
+    /// True if the PVC has belonged to a restored cluster. Only the member can confirm the volume's contents.
     pub restored: bool,
     pub volume: Option<String>,
     /// The cause of the loss if the PVC's volume, or the Kubernetes node that it is tied to, is confirmed

@@ -293,6 +293,7 @@ mod tests {
                 security: None,
                 availability: None,
                 regions: None,
+                restore: None,
             };
             observed.reports.insert((*member).into(), Ok(report));
             observed

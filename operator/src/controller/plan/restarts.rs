@@ -219,8 +219,7 @@ impl Planner<'_> {
     }
 
     fn may_be_emptied(&self, member: &MemberView) -> bool {
-        let status = self.source.status.as_ref();
-        let never_served = self.ring.is_none() && status.is_none_or(|status| status.ring.is_none());
+        let never_served = self.ring.is_none() && !self.has_had_ring();
         never_served || (self.manual_procedure().is_none() && self.removal_blocker(member).is_none())
     }
 

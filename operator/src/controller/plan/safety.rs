@@ -32,8 +32,7 @@ impl Planner<'_> {
             self.is_intact(id)
         });
         let missing = self.members.iter();
-        let missing = missing
-            .filter(|other| other.id != member.id && other.in_ring && other.state != MemberState::Valid);
+        let missing = missing.filter(|other| other.id != member.id && other.in_ring && !other.is_intact());
         let missing: Vec<String> = missing.map(describe_member).collect();
         (lacking > 0).then(|| {
             format!(
@@ -52,7 +51,10 @@ impl Planner<'_> {
                 MemberState::Unassigned,
                 MemberState::Joining,
             ];
-            other.id != member.id && other.in_ring && is_recovering.contains(&other.state)
+            other.id != member.id
+                && other.in_ring
+                && is_recovering.contains(&other.state)
+                && !other.is_intact()
         };
         let others: Vec<String> = self
             .members
@@ -83,7 +85,7 @@ impl Planner<'_> {
 
     fn is_intact(&self, id: &str) -> bool {
         let mut members = self.members.iter();
-        members.any(|member| member.id == id && member.state == MemberState::Valid)
+        members.any(|member| member.id == id && member.is_intact())
     }
 
     /// Returns true if waiting for the other members to recover, before replacing the volume of `member` on
@@ -112,7 +114,7 @@ impl Planner<'_> {
         let mut others = self
             .members
             .iter()
-            .filter(|other| other.id != member.id && other.in_ring && other.state != MemberState::Valid);
+            .filter(|other| other.id != member.id && other.in_ring && !other.is_intact());
         let stuck =
             |ring, other: &MemberView| ring::partitions_that_need(ring, &other.id, sources, is_source) > 0;
         self.ring

@@ -1,87 +1,64 @@
-//! Builds the Job that restores a backup into a new cluster. No I/O.
+//! Builds the Job that restores a backup into a new cluster, or cancels that restore. No I/O.
 
-use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::{batch::v1::Job, core::v1::ServiceAccount};
 use kube::{Resource as _, ResourceExt as _};
+use serde_json::json;
 
 use crate::{
     controller::{
         jobs::{
+            credentials::Credentials,
             pods::{Invocation, pod},
             spec::job,
         },
+        k8s::hash_of,
         names,
     },
     crd::DynamoCluster,
 };
 
-/// Job annotation with the value of `spec.restore.from` that the Job was created for.
-pub(super) const FROM_ANNOTATION: &str = "dynamo.rs/restore-from";
-/// Index of the backup location in the container's arguments.
-const LOCATION_ARGUMENT: usize = 3;
+/// Number of container restarts, about five minutes of backoff, after which the Job fails and the operator
+/// replaces it. Webhooks inject a workload identity only into new pods.
+const RESTARTS_MAX: i32 = 6;
 
-/// Builds the Job that restores a backup into a new cluster.
-///
-/// The Job retries with exponential backoff until it succeeds, and each attempt resumes the previous one. It
-/// has no TTL, because its completion is the record that the restore has finished.
+/// Builds the Job that restores the backup in `spec.restore`, or cancels the restore if that field is absent.
+/// The Job's hash annotation covers `account`, so that a new workload identity takes effect at once.
 ///
 /// # Errors
 /// Returns a user-facing message if the `podTemplate` is invalid.
-pub(super) fn restore(
+pub(super) fn build(
     cluster: &DynamoCluster,
-    invocation: &Invocation<'_>,
+    credentials: Option<&Credentials>,
+    account: &ServiceAccount,
     image: &str,
 ) -> Result<Job, String> {
-    let name = cluster.name_any();
-    let mut template = pod(cluster, invocation, image)?;
-    if let Some(pod) = &mut template.spec {
-        pod.restart_policy = Some("OnFailure".into());
-    }
+    let (name, restore) = (cluster.name_any(), cluster.spec.restore.as_ref());
+    // The user's `podTemplate` is removed with `spec.restore`, so let a cancellation run where members run.
+    let placement = json!({"spec": {"tolerations": cluster.spec.placement.tolerations}});
+    let (subcommand, option, pod_template) = match restore {
+        Some(restore) => ("restore", "--instead", restore.pod_template.as_ref()),
+        None => ("cancel-restore", "--yes", Some(&placement)),
+    };
+    let invocation = Invocation {
+        subcommand,
+        location: restore.map(|restore| restore.from.as_str()),
+        credentials,
+        identity: restore.and_then(|restore| restore.identity_secret.as_ref()),
+        options: vec![option.into()],
+        pod_template,
+    };
+    let mut template = pod(cluster, &invocation, image)?;
+    template.spec.get_or_insert_default().restart_policy = Some("OnFailure".into());
+    let owner = cluster.controller_owner_ref(&());
     let mut job = job(
         names::restore_job(&name),
-        cluster.controller_owner_ref(&()),
+        owner,
         names::backup_labels(&name),
         template,
     );
     job.metadata.namespace = cluster.namespace();
-    if let Some(spec) = &mut job.spec {
-        spec.backoff_limit = Some(i32::MAX);
-    }
+    job.spec.get_or_insert_default().backoff_limit = Some(RESTARTS_MAX);
+    let hash = hash_of(&(&job, account.uid(), account.annotations())).map_err(|error| error.to_string())?;
+    job.annotations_mut().insert(names::DESIRED_HASH.into(), hash);
     Ok(job)
-}
-
-/// Returns the backup location that a Job's `dynamoctl` writes to or restores from.
-pub(super) fn location(job: &Job) -> Option<&String> {
-    let pod = job.spec.as_ref()?.template.spec.as_ref()?;
-    pod.containers.first()?.args.as_ref()?.get(LOCATION_ARGUMENT)
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::{Value, json};
-
-    use super::*;
-
-    #[test]
-    fn restore_job_retries_until_success() {
-        let invocation = Invocation {
-            subcommand: "restore",
-            location: "s3://acme/demo/latest",
-            credentials: None,
-            identity: None,
-            options: Vec::new(),
-            pod_template: None,
-        };
-        let cluster = json!({"apiVersion": "dynamo.rs/v1alpha1", "kind": "DynamoCluster", "metadata": {"name": "demo"}, "spec": {}});
-        let job = restore(
-            &serde_json::from_value(cluster).unwrap(),
-            &invocation,
-            "dynamoctl:1",
-        )
-        .unwrap();
-        let job = serde_json::to_value(job).unwrap();
-        assert_eq!(job["metadata"]["name"], "demo-restore");
-        assert_eq!(job["spec"]["backoffLimit"], i32::MAX);
-        assert_eq!(job["spec"]["template"]["spec"]["restartPolicy"], "OnFailure");
-        assert_eq!(job["spec"]["ttlSecondsAfterFinished"], Value::Null);
-    }
 }

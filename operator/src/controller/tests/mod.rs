@@ -290,6 +290,7 @@ pub(super) fn unassigned() -> NodeReport {
         security: None,
         availability: None,
         regions: None,
+        restore: None,
     }
 }
 
@@ -311,6 +312,7 @@ fn valid_report(cluster: &ValidatedCluster, ring: &Ring, id: &str, zone: &str) -
         security: None,
         availability: None,
         regions: None,
+        restore: None,
     }
 }
 

@@ -324,6 +324,19 @@ fn address_in_the_spec_overrides_address_in_the_copy() {
 }
 
 #[test]
+fn adopted_volumes_keep_their_region_list_while_their_backup_is_verified() {
+    let mut world = World::initialized(spec("eu", &["eu", "us"]));
+    world.observed.at = Timestamp::now();
+    world.source.metadata.uid = Some("11111111-2222-4333-8444-555555555555".into());
+    world
+        .source
+        .annotations_mut()
+        .insert(names::RESTORE.into(), "pending".into());
+    world.write_secrets();
+    assert!(world.load_security().regions.is_some());
+}
+
+#[test]
 fn region_list_is_withheld_until_the_restore_is_complete() {
     let mut world = World::initialized(spec("eu", &["eu", "us"]));
     world.observed.at = Timestamp::now();

@@ -103,7 +103,8 @@ impl RenewalBuilder<'_> {
         };
         let credentials = self.region_credentials(region)?;
         // A cluster that is empty when it first gets the list is a new region, and would reject the restore.
-        if cluster.restore == Some(RestoreState::Pending) {
+        // Adopted volumes are only verified, and must keep their regions.
+        if cluster.restore == Some(RestoreState::Pending) && !cluster.is_adopted() {
             return Ok(Files::new());
         }
         let mut files = credentials.files(&credentials.server, [REGION_CA, REGION_CERTIFICATE, REGION_KEY]);
