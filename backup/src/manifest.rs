@@ -68,9 +68,10 @@ pub struct Backup {
     /// The backup's data, split into equal ranges of the hash space (slices), by slice index. A finished
     /// backup has all [`SLICES`].
     pub slices: BTreeMap<u32, Slice>,
-    /// Estimated number of records that were neither deleted nor expired. `None` if unknown.
+    /// Estimated lower and upper bound of the number of records that are neither deleted nor expired. They differ
+    /// if keys were deleted while the backup ran. `None` if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub live_records: Option<u64>,
+    pub live_records: Option<[u64; 2]>,
     /// While the backup is in progress, the name of the backup whose files it reuses, or an empty string if
     /// it reuses none. [`ANY_BACKUP`](crate::repository::ANY_BACKUP) before that is decided. `None` in a
     /// finished backup, and in manifests of earlier releases.

@@ -73,8 +73,9 @@ impl Retention<'_> {
 }
 
 fn find_downgrade(older: &Backup, newer: &Backup) -> Option<Downgrade> {
-    let live_records = |backup: &Backup| backup.live_records.unwrap_or_else(|| backup.records());
-    if live_records(newer).saturating_mul(SHRINK_FACTOR_MAX) < live_records(older) {
+    let live_records = |backup: &Backup| backup.live_records.unwrap_or_else(|| [backup.records(); 2]);
+    let ([newer_min, _], [_, older_max]) = (live_records(newer), live_records(older));
+    if newer_min.saturating_mul(SHRINK_FACTOR_MAX) < older_max {
         return Some(Downgrade::NearlyEmpty);
     }
     (older.encryption.is_some() && newer.encryption.is_none()).then_some(Downgrade::Unencrypted)
@@ -95,7 +96,7 @@ mod tests {
             slice.records = word.trim_end_matches(char::is_alphabetic).parse().unwrap();
             slice.lacks.extend(word.ends_with('i').then(Default::default));
             backup.cluster.extend(word.matches('o'));
-            backup.live_records = word.ends_with('t').then_some(0);
+            backup.live_records = word.ends_with('t').then_some([0; 2]);
             backup.encryption = word.ends_with('e').then(|| Encryption {
                 key_id: number.to_string(),
                 recipients: Vec::new(),
@@ -114,6 +115,16 @@ mod tests {
             plan.pruned.iter().map(|name| name.number).collect(),
             plan.withheld.iter().map(|(name, _)| name.number).collect(),
         )
+    }
+
+    #[test]
+    fn backup_during_a_mass_deletion_neither_replaces_nor_is_replaced() {
+        let [full, interrupted, empty] = [[100, 100], [0, 100], [0, 0]].map(|bounds| Backup {
+            live_records: Some(bounds),
+            ..Backup::new(1, String::new(), String::new(), 0)
+        });
+        assert_eq!(find_downgrade(&full, &interrupted), Some(Downgrade::NearlyEmpty));
+        assert_eq!(find_downgrade(&interrupted, &empty), Some(Downgrade::NearlyEmpty));
     }
 
     #[test]

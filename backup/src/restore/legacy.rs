@@ -2,7 +2,7 @@
 //! fence concurrent commands nor record missing files.
 
 use dynamo_core::restore::{
-    BackupSummary, Restore, RestoreGoal, RestoreOutcome,
+    BackupSummary, Restore, RestoreCommand, RestoreGoal, RestoreOutcome,
     RestorePhase::{Cancelling, Committing, Loading, Merging, Restored},
     RestoreRecord, RestoreRefusal,
 };
@@ -54,6 +54,18 @@ impl<M: Members> Restorer<'_, M> {
         (self.notify)("some members run an earlier release: run only one restore command at a time");
         let states: Vec<_> = self.legacy_states().await.into_iter().collect::<Result<_, _>>()?;
         let current = Restore::newest(states.iter().flatten()).filter(|state| state.phase().is_in_progress());
+        let reports = self.send(&RestoreCommand::default(), false).await;
+        let upgraded = reports
+            .into_iter()
+            .filter_map(|report| report.ok()?.record.restore);
+        if upgraded
+            .filter(|state| state.phase() == Merging)
+            .any(|state| !goal.matches(&state))
+        {
+            let reason = "a member was upgraded during the restore, which can no longer be cancelled or replaced; \
+                restore the same backup again, or upgrade the other members first";
+            return Err(RestoreError::Failed(reason.to_owned()));
+        }
         let mut staged_records = 0;
         let outcome = match (current, goal) {
             (Some(current), _) if current.phase() == Merging => {

@@ -106,6 +106,20 @@ async fn backup_taken_during_a_node_crash_restores_into_a_different_topology() {
         .success();
 
     let new = ring(3, 1, 2, 8).await;
+    ctl(
+        &new,
+        &[
+            "bucket",
+            "set",
+            "counters",
+            "--conflict",
+            "counter",
+            "--rate-limit",
+            "900",
+        ],
+    )
+    .await
+    .success();
     ctl(&new, &["backup", "restore", &format!("{location}/1")])
         .await
         .success();
@@ -138,8 +152,8 @@ async fn backup_taken_during_a_node_crash_restores_into_a_different_topology() {
         .into_inner()
         .limits;
     assert_eq!(
-        (limits[0].bucket.as_str(), limits[0].storage_bytes),
-        ("counters", 1 << 30)
+        (limits[0].requests_per_second, limits[0].storage_bytes),
+        (900, 1 << 30)
     );
 
     // A context from the old cluster is invalid in the new one.
@@ -446,6 +460,43 @@ async fn restore_resumes_with_the_same_backup_or_is_cancelled_for_another() {
     assert!(no_op.text().contains("no backup is being restored"));
     ctl(&third, &["backup", "restore", &second]).await.success();
     assert_eq!(values(&reader, "k0").await, ["later", "v0"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn destination_that_disappears_leaves_the_restore_resumable() {
+    let (old, new) = (ring(1, 1, 1, 8).await, ring(1, 1, 1, 8).await);
+    let writer = client(&old).await;
+    for key in 0..100 {
+        put(&writer, &format!("k{key}"), "v", &Context::none()).await;
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let [mounted, unmounted] = ["a", "b"].map(|name| format!("{}/{name}", directory.path().display()));
+    ctl(&old, &["backup", "create", &mounted]).await.success();
+    ctl(&new, &["tasks", "pause", "backup"]).await.success();
+    let restore = ["backup", "restore", &format!("{mounted}/1")];
+    let (failed, ()) = tokio::join!(ctl(&new, &restore), async {
+        until_every(Duration::from_millis(20), "the restore has started", async || {
+            new.status("node-1")
+                .await
+                .unwrap()
+                .not_ready_reason
+                .starts_with("restoring")
+        })
+        .await;
+        std::fs::rename(&mounted, &unmounted).unwrap();
+        ctl(&new, &["tasks", "resume", "backup"]).await.success();
+    });
+    assert!(
+        failed.code == 1 && failed.stderr.contains("to resume"),
+        "{failed}"
+    );
+    let resumed = ctl(&new, &["backup", "restore", &format!("{unmounted}/1")]).await;
+    assert!(
+        resumed
+            .success()
+            .text()
+            .contains("restored backup 1: 100 records")
+    );
 }
 
 /// One file is missing, and another has a corrupt byte.

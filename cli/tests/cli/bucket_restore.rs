@@ -96,10 +96,13 @@ async fn unfinished_set_or_map_is_completed_and_any_other_is_left_unchanged() {
     let fixture = Fixture::start().await;
     for kind in ["set", "map"] {
         let record = |key: &str, entries: usize| {
-            let names = (0..entries).map(|number| format!("{number:04}"));
-            // Fields are restored in the order of their types, and counters come first.
-            let others = [json!(true), json!("text"), json!(["a"])].into_iter().cycle();
-            let fields = std::iter::repeat_n(json!(1), 200).chain(others);
+            // Entries are restored in the order of their hashes.
+            let mut names: Vec<_> = (0..450).map(|number| format!("{number:04}")).collect();
+            names.sort_by_key(|name| dynamo_core::types::digest_u64(name.as_bytes()));
+            let names = names.into_iter().take(entries);
+            let fields = [json!(1), json!(true), json!("text"), json!(["a"])]
+                .into_iter()
+                .cycle();
             let value: Value = match kind {
                 "set" => names.collect(),
                 _ => names.zip(fields).collect(),

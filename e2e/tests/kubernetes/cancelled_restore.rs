@@ -8,19 +8,19 @@ use dynamo_e2e::{
     wait::{self, PollResult},
 };
 use dynamo_operator::{controller::names, crd::conditions};
-use dynamo_proto::admin::{StatusRequest, restore_status::Phase};
+use dynamo_proto::admin::StatusRequest;
 use k8s_openapi::api::{batch::v1::Job, core::v1::PersistentVolumeClaim};
 use kube::{Api, ResourceExt as _};
 use serde_json::json;
 
-use crate::{Suite, data, disaster, seconds};
+use crate::{Suite, data, disaster, log_progress, seconds};
 
 /// Name of the restored cluster, of the `DynamoBackup` and of the PVC that holds the backup.
 const NAME: &str = "cancelled";
 /// Key that a client writes during the restore.
 const KEY: &str = "written-during-the-restore";
 
-/// The members drop the staged records, keep client writes, and serve reads again.
+/// The members delete the restored records, keep client writes, and serve reads again.
 pub(crate) async fn cancelled_restore_keeps_only_client_writes(suite: &Suite) -> anyhow::Result<()> {
     let cluster = suite.cluster.with_name(NAME);
     disaster::create_pvc(&cluster, NAME).await?;
@@ -38,7 +38,7 @@ pub(crate) async fn cancelled_restore_keeps_only_client_writes(suite: &Suite) ->
         },
     });
     cluster.apply(cluster.namespace, &manifest.to_string()).await?;
-    wait_until_loading(&cluster).await?;
+    wait_for_restored_records(&cluster, suite.records as u64 / 2).await?;
     let ready = cluster.condition(conditions::READY).await?;
     ensure!(ready.status == "False", "Ready during the restore: {ready:?}");
 
@@ -107,9 +107,9 @@ async fn block_last_backup_file(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.run_with_docker(&script, seconds(30)).await.map(drop)
 }
 
-/// Waits until each of the three members is loading the backup.
-async fn wait_until_loading(cluster: &Cluster) -> anyhow::Result<()> {
-    wait::until("the members are loading the backup", seconds(240), || async {
+/// Waits until each of the three members stores at least `count` records.
+async fn wait_for_restored_records(cluster: &Cluster, count: u64) -> anyhow::Result<()> {
+    let stored = wait::until("the backup is partly restored", seconds(240), || async {
         let restored = cluster.condition(conditions::RESTORED).await?;
         if restored.reason != "Restoring" {
             return Ok(PollResult::NotYet(format!(
@@ -117,18 +117,19 @@ async fn wait_until_loading(cluster: &Cluster) -> anyhow::Result<()> {
                 restored.reason, restored.message
             )));
         }
-        let mut phases = Vec::new();
+        let mut stored = Vec::new();
         for pod in cluster.pods().await? {
             let (_forward, mut admin) = forward::admin(cluster, &pod.name_any()).await?;
             let status = admin.status(StatusRequest::default()).await?;
-            let restore = status.into_inner().data.and_then(|data| data.restore);
-            phases.push(restore.unwrap_or_default().phase());
+            stored.push(status.into_inner().keys_estimate);
         }
-        Ok(if phases == [Phase::Loading; 3] {
-            PollResult::Done(())
+        Ok(if stored.len() == 3 && stored.iter().all(|keys| *keys >= count) {
+            PollResult::Done(stored)
         } else {
-            PollResult::NotYet(format!("{}; phases: {phases:?}", restored.message))
+            PollResult::NotYet(format!("{}; records per member: {stored:?}", restored.message))
         })
     })
-    .await
+    .await?;
+    log_progress(&format!("records per member before the cancellation: {stored:?}"));
+    Ok(())
 }

@@ -13,7 +13,7 @@ use dynamo_core::{
     mutant,
     types::{MemberId, PartitionId},
 };
-use dynamo_proto::admin::{self as pb, StatusResponse};
+use dynamo_proto::admin::{self as pb, StatusResponse, status_response::State};
 use dynamo_storage::writer::free_bytes_min;
 use prost_types::Timestamp;
 
@@ -166,8 +166,10 @@ fn report_from_status(status: &StatusResponse, hash: u64, partitions: u32) -> Me
     // Uptime has a resolution of one second. Round to the minute, so that the start time is stable and causes
     // no status updates.
     let started_ms = now_ms.saturating_sub(status.uptime_s * 1000);
+    // A wiped member responds before it has received the ring and detected its data loss.
+    let lacks_ring = status.ring_epoch == 0 && matches!(status.state(), State::Unassigned | State::Joining);
     let report = MemberReport {
-        is_starting: status.confirming,
+        is_starting: status.confirming || lacks_ring,
         started_ms: started_ms.next_multiple_of(60_000).min(now_ms),
         unavailable: unavailable.unwrap_or_default(),
         ..MemberReport::default()
@@ -289,6 +291,18 @@ mod tests {
             PartitionSet::all(16),
             "another ring"
         );
+    }
+
+    #[test]
+    fn member_without_a_ring_does_not_count_as_serving() {
+        for (ring_epoch, expected) in [(0, true), (1, false)] {
+            let status = StatusResponse {
+                state: State::Joining.into(),
+                ring_epoch,
+                ..StatusResponse::default()
+            };
+            assert_eq!(report_from_status(&status, 7, 16).is_starting, expected);
+        }
     }
 
     #[test]

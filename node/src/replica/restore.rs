@@ -1,12 +1,20 @@
 //! Shares the member's restore state ([`dynamo_core::restore`]) between tasks, persists its record, and applies
 //! the record's effects on reads and bucket policies.
 
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::SeqCst},
+};
 
 use bytes::Bytes;
+use dynamo_clock as clock;
 use dynamo_core::{
     bucket::{BucketPolicy, limits::BucketLimits},
-    restore::{Restore, RestoreMember, RestorePhase, RestoreRecord, RestoreVersion},
+    recovery::Recovery,
+    restore::{
+        MemberFacts, Restore, RestoreMember, RestorePhase, RestoreRecord, RestoreReport, RestoreVersion,
+    },
+    types::PartitionId,
 };
 use dynamo_proto::admin::{MissingFile, RestoreStatus, SetBucketRequest};
 use dynamo_storage::{Batch, SizeEstimate, staging};
@@ -14,8 +22,9 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{Mutex as AsyncMutex, MutexGuard, Notify};
 
-use super::LocalReplica;
+use super::{LocalReplica, rollback};
 use crate::{
+    cluster::ActiveRings,
     failure::{Failure, Reason},
     messages::buckets::{limits_from_proto, policy_from_proto},
 };
@@ -147,6 +156,9 @@ impl RestoreGuard<'_> {
                     .add_buckets(writer, &policies_of(restore), now_ms)
                     .await?;
             }
+            if restore.phase() == RestorePhase::Restored {
+                replica.recover_unmerged_restore().await;
+            }
             if replica.restore.read(|member| member.record.phase()) != record.phase() {
                 let (backup, missing_files) = (&restore.backup.name, restore.missing.len());
                 tracing::info!(backup, phase = ?restore.phase(), missing_files, "the restore has a new phase");
@@ -180,6 +192,30 @@ impl LocalReplica {
         SizeEstimate {
             keys: data.keys + keys,
             bytes: data.bytes + bytes,
+        }
+    }
+
+    pub(crate) fn restore_report(&self, rings: &ActiveRings, facts: MemberFacts) -> RestoreReport {
+        let ring = rings.placement().ring();
+        let partitions = (0..ring.partitions()).map(PartitionId);
+        let partitions = partitions.filter(|partition| rings.is_partition_primary(*partition));
+        let ranges: Vec<_> = partitions.map(|partition| ring.range(partition)).collect();
+        self.restore.read(|member| member.report(facts, &ranges))
+    }
+
+    /// Starts a recovery if a restore ends that this node has not merged. All members had merged it, so the disk
+    /// was wiped or rolled back since, even if no peer has detected that.
+    async fn recover_unmerged_restore(&self) {
+        let is_unmerged =
+            |rings: Arc<ActiveRings>| !self.restore_report(&rings, MemberFacts::default()).is_merged();
+        if self.restore.is_in_progress()
+            && !self.trust.is_suspect_anywhere()
+            && self.cluster.rings.active().is_some_and(is_unmerged)
+        {
+            tracing::warn!("the store lacks restored records; recovering them from the other primaries");
+            let recovery = Recovery::begin(clock::monotonic_ms(), self.config.background.recovery_delay_ms);
+            self.trust.update(|trust| trust.begin_recovery(recovery));
+            rollback::begin_recovery(self).await;
         }
     }
 

@@ -128,7 +128,7 @@ pub(crate) async fn on_data_loss(replica: &LocalReplica, peer_known: Incarnation
 }
 
 /// Plans and persists a recovery that has just begun.
-async fn begin_recovery(replica: &LocalReplica) {
+pub(super) async fn begin_recovery(replica: &LocalReplica) {
     if let Some(rings) = replica.cluster.rings.active() {
         replica.plan_recovery(rings.layouts(), rings.me());
         replica.cluster.rings.restart_sync(rings.layouts(), rings.me());

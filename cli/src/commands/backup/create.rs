@@ -374,7 +374,7 @@ impl BackupJob<'_> {
         let incomplete = incomplete.collect();
         self.back_up_slices(backup, lease, incomplete).await?;
         match live_records::estimate(self.cluster, backup).await {
-            Ok(count) => backup.live_records = Some(count),
+            Ok(bounds) => backup.live_records = Some(bounds),
             Err(cause) => self.output.note(&format!(
                 "cannot sample the records: {cause}; --keep counts this backup's deleted keys as data"
             )),

@@ -27,15 +27,19 @@ const SAMPLE_BYTES: usize = 8 << 20;
 struct Sample {
     records: u64,
     live: u64,
+    /// The records that are live, or were deleted or expired after `began_ms`. The backup may have their values.
+    recently_live: u64,
+    began_ms: u64,
     bytes: usize,
     /// The token that each member requires for reading records, by member ID.
     moments: HashMap<String, Moment>,
 }
 
-/// Returns the estimate, or the last error if no record could be sampled.
-pub(super) async fn estimate(cluster: &Cluster<'_>, backup: &Backup) -> Result<u64, String> {
+/// Returns a lower and an upper bound, or the last error if no record could be sampled.
+pub(super) async fn estimate(cluster: &Cluster<'_>, backup: &Backup) -> Result<[u64; 2], String> {
     let layout = cluster.layout();
     let (mut sample, mut last_error) = (Sample::default(), None);
+    sample.began_ms = backup.began_ms;
     let slices = backup.slices.iter().filter(|(_, slice)| slice.records > 0);
     for span in slices.flat_map(|(number, _)| spans(*number, layout.partitions.len() as u32)) {
         let primaries = layout.partitions[span.partition as usize].holders.iter();
@@ -53,10 +57,10 @@ pub(super) async fn estimate(cluster: &Cluster<'_>, backup: &Backup) -> Result<u
             break;
         }
     }
-    match (backup.records() * sample.live).checked_div(sample.records) {
-        Some(estimate) => Ok(estimate),
-        None => last_error.map_or(Ok(0), Err),
+    if sample.records == 0 {
+        return last_error.map_or(Ok([0, backup.records()]), Err);
     }
+    Ok([sample.live, sample.recently_live].map(|count| backup.records() * count / sample.records))
 }
 
 impl Sample {
@@ -92,8 +96,15 @@ impl Sample {
             for record in response.records {
                 self.records += 1;
                 self.bytes += record.position.len() + record.state.len();
-                self.live +=
-                    u64::from(KeyState::decode(record.state).is_ok_and(|state| !state.is_deleted(now_ms)));
+                let Ok(state) = KeyState::decode(record.state) else {
+                    continue;
+                };
+                let is_recent = state
+                    .siblings()
+                    .values()
+                    .any(|sibling| sibling.stamp.ms() >= self.began_ms);
+                self.live += u64::from(!state.is_deleted(now_ms));
+                self.recently_live += u64::from(is_recent || !state.is_deleted(self.began_ms));
             }
         }
         self.moments

@@ -238,19 +238,25 @@ fn explain(attempted: &str, error: &RestoreError, unfinished: Option<&Restore>) 
         (RestoreError::Refused(RestoreRefusal::OtherRestore), Some(other)) => {
             Failure::new(attempted, format!("{} is being restored here", describe(other)))
                 .with_field(CONFLICTING_RESTORE, true)
-                .hint(format!("{}; {CANCEL_HINT}; to restore this backup instead: add --instead", resume_other(other)))
+                .hint(format!(
+                    "{}; {CANCEL_HINT}; to restore this backup instead: add --instead",
+                    resume_other(other)
+                ))
         }
         (RestoreError::Refused(RestoreRefusal::OtherBackupNeeded), Some(other)) => failure.hint(format!(
             "{}; if that backup is gone: dynamoctl backup cancel-restore",
             resume_other(other)
         )),
-        (RestoreError::Refused(RestoreRefusal::HasData), _) => failure
-            .hint("a full restore needs a new cluster; `--only BUCKET` restores a single bucket into any cluster"),
-        (RestoreError::Refused(_), _) => failure.hint("`dynamoctl status --all` shows the state of the cluster"),
+        (RestoreError::Refused(RestoreRefusal::HasData), _) => failure.hint(
+            "a full restore needs a new cluster; `--only BUCKET` restores a single bucket into any cluster",
+        ),
+        (RestoreError::Refused(_), _) => {
+            failure.hint("`dynamoctl status --all` shows the state of the cluster")
+        }
         (RestoreError::Source(error), _) => to_failure(attempted, error).append_hint(resume),
         (RestoreError::Member(member, error), _) if error.is_transient => failure.hint(format!(
-            "{resume}. A member that is permanently lost must be declared dead first: dynamoctl change commit \
-             --dead {member}"
+            "{resume}. If {member} has lost its disk, assign it again with `dynamoctl join`. Only if it is \
+             permanently lost: dynamoctl change commit --dead {member}"
         )),
         _ => failure.hint(resume),
     }

@@ -7,7 +7,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use bytes::Bytes;
 use dynamo_client::{Client, Context, Error, MapUpdate, OpId, Typed, Update, WriteOptions};
-use dynamo_core::types::KeyHash;
+use dynamo_core::types::{KeyHash, digest_u64};
 
 use self::progress::{remaining_updates, without_stored};
 use super::store::{Loader, Mode, Outcome, derive_op_id, failed, is_same_expiry};
@@ -351,7 +351,7 @@ fn changes(current: Option<&Typed>, desired: &Typed) -> Option<Edits> {
     if current.is_none() && fields.is_empty() {
         changes.all.push((Bytes::from_static(b"none"), Edit::Drop));
     }
-    for field in fields {
+    for field in scatter(fields.iter().collect(), |(name, _)| name) {
         let mut retained = existing.iter().filter(|(name, _)| !dropped.contains(name));
         let same = retained.find(|current| same_field(current, &field));
         changes.leaf(&field.0, same.map(|(_, value)| value), &field.1)?;
@@ -396,7 +396,7 @@ impl Edits {
             removed.push(Bytes::from_static(b"none"));
         }
         let mut push = |members: Vec<Bytes>, change: fn(Vec<Bytes>) -> Edit| {
-            for members in chunks(members, Bytes::len) {
+            for members in chunks(scatter(members, |member| member), Bytes::len) {
                 self.all.push((name.clone(), change(members)));
             }
         };
@@ -413,6 +413,15 @@ fn split(changes: Vec<(Bytes, Edit)>) -> Vec<Vec<(Bytes, Edit)>> {
     chunks(changes, |(name, change)| name.len() + change.bytes())
 }
 
+/// Orders entries that need several updates by hash. Each update is then a pseudo-random subset, so a value from
+/// which a client has removed entries does not look like an unfinished copy.
+fn scatter<T>(mut entries: Vec<T>, name: impl Fn(&T) -> &Bytes) -> Vec<T> {
+    if entries.len() > PARTS_MAX {
+        entries.sort_by_cached_key(|entry| digest_u64(name(entry)));
+    }
+    entries
+}
+
 fn chunks<T>(all: Vec<T>, size: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
     let (mut chunks, mut bytes) = (Vec::<Vec<T>>::new(), 0);
     for item in all {
@@ -426,6 +435,17 @@ fn chunks<T>(all: Vec<T>, size: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
         bytes += size(&item);
         if let Some(chunk) = chunks.last_mut() {
             chunk.push(item);
+        }
+    }
+    // With a short last update, a value from which a client has removed a few entries would look unfinished.
+    if let [.., previous, last] = chunks.as_mut_slice() {
+        let mut bytes: usize = last.iter().map(&size).sum();
+        while last.len() + 1 < previous.len()
+            && bytes < UPDATE_BYTES
+            && let Some(item) = previous.pop()
+        {
+            bytes += size(&item);
+            last.insert(0, item);
         }
     }
     chunks
@@ -528,6 +548,6 @@ mod tests {
         };
         assert_eq!(sizes(&Typed::Set(members.clone())), [1, 1, 1]);
         let fields = members.into_iter().map(|name| (name, Typed::Counter(1)));
-        assert_eq!(sizes(&Typed::Map(fields.collect())), [200, 200, 50]);
+        assert_eq!(sizes(&Typed::Map(fields.collect())), [200, 125, 125]);
     }
 }

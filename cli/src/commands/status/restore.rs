@@ -33,10 +33,15 @@ pub(super) fn note(restore: &RestoreStatus) -> Option<String> {
     };
     let command = match restore.phase() {
         Phase::Restored if restore.missing_files > 0 => {
+            let extent = match restore.missing_records {
+                0 => "may have been restored incompletely".to_owned(),
+                records => format!(
+                    "was restored without {} of its files, which hold {records} records",
+                    restore.missing_files
+                ),
+            };
             return Some(format!(
-                "warning: {backup} was restored without {} of its files, which hold at least {} records; for the \
-                 list and the remedy: dynamoctl backup restore {backup}",
-                restore.missing_files, restore.missing_records
+                "warning: {backup} {extent}; for the list and the remedy: dynamoctl backup restore {backup}"
             ));
         }
         Phase::Restored | Phase::Cancelled => return None,

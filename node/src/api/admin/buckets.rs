@@ -130,6 +130,7 @@ pub(crate) async fn ensure(
 ) -> Result<v1::EnsureBucketResponse, Failure> {
     let requested = requested_policy(request)?;
     let name = &requested.name;
+    keep_staged_policy(&coordinator.replica, &requested).await?;
     // This node may have missed the policy, and must not replace it on all nodes.
     if !policies::exists(&coordinator.replica, name, deadline).await {
         rings.quorum_of(&requested)?;
@@ -173,6 +174,29 @@ pub(crate) async fn ensure(
         current.conflict, requested.conflict
     );
     Err(Failure::new(Reason::OtherPolicy, message))
+}
+
+/// Stores the policy that a restore has staged for the bucket, if it has the requested conflict rule, so that
+/// the application can still rely on that rule after a cancellation.
+///
+/// # Errors
+/// UNAVAILABLE if the TTLs differ, because the right TTL then depends on the outcome of the restore.
+async fn keep_staged_policy(replica: &Arc<LocalReplica>, requested: &BucketPolicy) -> Result<(), Failure> {
+    let staged = replica.cluster.membership.staged_bucket(&requested.name);
+    let Some(staged) = staged.filter(|staged| staged.conflict == requested.conflict) else {
+        return Ok(());
+    };
+    if staged.ttl_ms != requested.ttl_ms {
+        let message = format!(
+            "the bucket {:?} has another TTL in the backup that is being restored; retry after the restore",
+            requested.name
+        );
+        return Err(Failure::new(Reason::NotReady, message).not_applied());
+    }
+    match policies::set(replica, staged, None, true).await {
+        Err(failure) if failure.reason != Reason::BucketChanged => Err(failure),
+        _ => Ok(()),
+    }
 }
 
 /// Returns true if the bucket has a live key. Like any listing, this sees every write acknowledged before it

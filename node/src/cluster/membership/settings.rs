@@ -67,7 +67,15 @@ impl Membership {
         self.reload_settings(&mut state);
     }
 
-    /// Durably sets the policies of the buckets that have none, and likewise the limits. Skips policies that are
+    /// Returns the bucket's policy if that policy is only staged.
+    pub(crate) fn staged_bucket(&self, name: &str) -> Option<BucketPolicy> {
+        let state = self.state.lock();
+        let staged = state.staged_buckets.iter().find(|policy| policy.name == name)?;
+        let (stored, _) = state.view.as_ref()?.buckets();
+        stored.get(name).is_none().then(|| staged.clone())
+    }
+
+    /// Durably sets the policies of the buckets that have none, and likewise each limit. Skips policies that are
     /// invalid or exceed the policy limit.
     ///
     /// # Errors
@@ -83,9 +91,14 @@ impl Membership {
             let add = |view: &mut View| {
                 for (policy, limits) in batch {
                     view.edit_policy(&policy.name, now_ms, |view| {
-                        let has_policy = view.set_bucket(policy.clone(), true).is_ok();
-                        if has_policy && !limits.is_unlimited() && self.limits.get(&policy.name).is_none() {
-                            view.set_bucket_limits(&policy.name, *limits);
+                        if view.set_bucket(policy.clone(), true).is_ok() && !limits.is_unlimited() {
+                            let own = self.limits.get(&policy.name).unwrap_or_default();
+                            let or = |own: u64, restored: u64| if own > 0 { own } else { restored };
+                            let combined = BucketLimits {
+                                requests_per_second: or(own.requests_per_second, limits.requests_per_second),
+                                storage_bytes: or(own.storage_bytes, limits.storage_bytes),
+                            };
+                            view.set_bucket_limits(&policy.name, combined);
                         }
                     });
                 }

@@ -8,7 +8,6 @@ use dynamo_core::{
     conditional,
     regions::Roster,
     restore::{ChunkHeader, MemberFacts, RestoreCommand, RestorePhase, RestoreRecord, RestoreReport},
-    types::PartitionId,
     version::KeyState,
 };
 use dynamo_proto::admin::{
@@ -106,17 +105,13 @@ async fn current_report(replica: &LocalReplica) -> Result<RestoreReport, Status>
         .await
         .map_err(|error| Status::unavailable(error.to_string()))?;
     let rings = replica.cluster.serving_rings()?;
-    let ring = rings.placement().ring();
     let facts = MemberFacts {
-        ring: (!rings.layouts().in_transition()).then(|| ring.hash()),
+        ring: (!rings.layouts().in_transition()).then(|| rings.placement().ring().hash()),
         has_data: has_records || !replica.records.hints.is_empty(),
         is_recovering: replica.trust.is_suspect_anywhere(),
         is_linked: replica.cluster.membership.roster.satisfies(Roster::is_linked),
     };
-    let partitions = (0..ring.partitions()).map(PartitionId);
-    let partitions = partitions.filter(|partition| rings.is_partition_primary(*partition));
-    let ranges: Vec<_> = partitions.map(|partition| ring.range(partition)).collect();
-    Ok(replica.restore.read(|member| member.report(facts, &ranges)))
+    Ok(replica.restore_report(&rings, facts))
 }
 
 async fn set_record(guard: &RestoreGuard<'_>, record: RestoreRecord) -> Result<(), Status> {

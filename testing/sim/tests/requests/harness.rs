@@ -249,6 +249,10 @@ impl Cluster {
         self.admin(index).join(join).await.unwrap();
     }
 
+    pub(crate) fn volume(&self, index: usize) -> &Volume {
+        &self.nodes[index].volume
+    }
+
     /// Restarts a node other than the first with an empty disk, and assigns its identity again.
     pub(crate) async fn wipe(&self, index: usize) {
         self.kill(index);

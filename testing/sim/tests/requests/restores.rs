@@ -12,7 +12,7 @@ use dynamo_proto::admin::{
     RestoreRequest, RestoreStatus, RingTarget, SetBucketRequest, TargetMember, backup_client::BackupClient,
     restore_status::Phase,
 };
-use dynamo_proto::v1::GetRequest;
+use dynamo_proto::v1::{EnsureBucketRequest, GetRequest};
 use dynamo_sim::{
     host,
     world::restores::{BUCKET, MemoryBackup, backup_record, fail_last_slice},
@@ -364,5 +364,42 @@ fn restore_that_an_earlier_dynamoctl_began_is_taken_over() {
         );
         restore(1).await.unwrap();
         assert_restored(&cluster, 1).await;
+    });
+}
+
+/// The snapshot is so early that the peers cannot detect the rollback.
+#[test]
+fn disk_rolled_back_to_the_load_serves_no_reads_without_the_backup() {
+    let options = ClusterOptions {
+        nodes: 3,
+        configure: |config| config.background.exchange_interval_ms = 3_600_000,
+    };
+    run(options, 9, |cluster| async move {
+        interrupt_while_loading(1).await;
+        let snapshot = cluster.volume(1).snapshot();
+        restore(1).await.unwrap();
+        cluster.kill(1);
+        cluster.volume(1).restore(&snapshot);
+        cluster.start(1);
+        cluster.wait_healthy().await;
+        assert_restored(&cluster, 1).await;
+    });
+}
+
+#[test]
+fn policy_that_an_application_has_ensured_survives_a_cancellation() {
+    run(ClusterOptions::new(3), 10, |cluster| async move {
+        interrupt_while_loading(1).await;
+        for (ttl_ms, expected) in [(0, Some(Code::Unavailable)), (3_600_000, None)] {
+            let request = EnsureBucketRequest {
+                bucket: BUCKET.to_owned(),
+                ttl_ms,
+                ..EnsureBucketRequest::default()
+            };
+            let error = cluster.kv(0).ensure_bucket(request).await.err();
+            assert_eq!(error.map(|status| status.code()), expected);
+        }
+        command(&RestoreGoal::Cancel, &NoBackup).await.unwrap();
+        assert_eq!(ttl_hours(&cluster, 2).await, Some(1));
     });
 }

@@ -188,6 +188,13 @@ impl Source for BackupSource<'_> {
         }
         self.expired.set(self.expired.get() + expired);
         if !reader.damages().is_empty() {
+            // The list of missing files is permanent, so an unmounted destination must not add to it.
+            if !self.backup.repository.names().await?.contains(&self.backup.name) {
+                let address = self.address();
+                return Err(RestoreError::Failed(format!(
+                    "{address} has disappeared from its destination"
+                )));
+            }
             self.backup.mark_damaged(reader.damages()).await;
         }
         let missing = reader.damages().iter().map(|damage| MissingFile {

@@ -57,7 +57,7 @@ pub(super) fn without_stored(mut steps: Vec<Step>, current: &Typed) -> Vec<Step>
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{super::scatter, *};
 
     fn names(count: u32) -> impl Iterator<Item = Bytes> {
         (0..count).map(|number| number.to_string().into())
@@ -70,11 +70,16 @@ mod tests {
         let kinds: [fn(Vec<Bytes>) -> Typed; 2] = [Typed::Set, map];
         for value in kinds {
             for extra in [None, Some(Bytes::from("added by the application"))] {
-                let remaining = [0, 199, 200, 201, 400, 450].map(|count| {
-                    let current = value(names(count).chain(extra.clone()).collect());
+                let remaining = [0, 199, 200, 201, 325, 450].map(|count| {
+                    let written = scatter(names(450).collect(), |name| name).into_iter().take(count);
+                    let current = value(written.chain(extra.clone()).collect());
                     remaining_updates(&current, &value(names(450).collect())).map(|steps| steps.len())
                 });
                 assert_eq!(remaining, [None, None, Some(2), None, Some(1), None]);
+            }
+            for count in 0..201 {
+                let [edited, original] = [count, 201].map(|count| value(names(count).collect()));
+                assert_eq!(remaining_updates(&edited, &original), None, "{count}");
             }
         }
     }
