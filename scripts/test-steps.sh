@@ -40,8 +40,16 @@ clippy() {
         cargo clippy --profile "$PROFILE" --keep-going "$@" -- -D warnings
 }
 
-# logged COMMAND...: runs a test command, and copies its output to $RUN/$TIER.log.
-logged() { "${TEST_ENV[@]}" "$@" 2>&1 | tee "$RUN/$TIER.log"; }
+# logged COMMAND...: runs a test command, and copies its output to $RUN/$TIER.log. The command does not write to
+# a pipe, which a leaked child would keep open.
+logged() {
+    : >"$RUN/$TIER.log"
+    (
+        pid=$BASHPID
+        tail --pid="$pid" --follow --sleep-interval=0.1 --lines=+1 "$RUN/$TIER.log" &
+        exec "${TEST_ENV[@]}" "$@" >>"$RUN/$TIER.log" 2>&1
+    ) | cat
+}
 
 # nextest NAME PROFILE ARGUMENT...: builds or runs Rust tests, with a profile of .config/nextest.toml.
 nextest() {

@@ -56,7 +56,7 @@ tier_lint_clients() {
     step check_go_format e2e/kind/tools
 }
 
-check_go_format() { diff <(gofmt -d "$1") /dev/null; }
+check_go_format() { gofmt -d "$1" | diff - /dev/null; }
 
 tier_logic() {
     prepare "$KIND/build-tools" helm >/dev/null || return
