@@ -88,6 +88,9 @@ pub(crate) struct BackupCreate {
     /// Apply --keep even if the newer backups are nearly empty or no longer encrypted
     #[arg(long, requires = "keep")]
     pub(crate) force_prune: bool,
+    /// Fail unless the cluster has this ID, so that a schedule does not back up an empty replacement
+    #[arg(long, value_name = "UUID", env = "DYNAMO_BACKUP_CLUSTER_ID")]
+    pub(crate) cluster_id: Option<String>,
     /// Resume an interrupted backup, using the id from its error message
     #[arg(long, value_name = "ID")]
     pub(crate) resume: Option<String>,

@@ -109,7 +109,7 @@ async fn unfinished_set_or_map_is_completed_and_any_other_is_left_unchanged() {
             };
             json!({ "key": key, "value": value })
         };
-        for (suffix, unfinished, edited) in [("", 450, 450), ("-copy", 200, 449), ("-expected", 450, 449)] {
+        for (suffix, unfinished, edited) in [("", 450, 450), ("-copy", 150, 449), ("-expected", 450, 449)] {
             let bucket = format!("{kind}{suffix}");
             fixture
                 .run(&format!("bucket set {bucket} --conflict {kind}"))

@@ -64,3 +64,29 @@ async fn resumed_backup_does_not_displace_a_backup_that_started_later() {
     assert_eq!(numbers(&ring, &dir).await, [2, 1]);
     assert_eq!(run("backup verify DIR/latest -o json").await.json()["records"], 2);
 }
+
+#[tokio::test]
+async fn empty_replacement_is_neither_backed_up_for_the_old_cluster_nor_restored_as_latest() {
+    let (old, new, dir) = (
+        ring(1, 1, 1, 8).await,
+        ring(1, 1, 1, 8).await,
+        tempfile::tempdir().unwrap(),
+    );
+    run(&old, &dir, "put k v").await;
+    let status = run(&old, &dir, "status -o json").await.json();
+    let (id, path) = (
+        status["nodes"][0]["cluster_id"].as_str().unwrap(),
+        dir.path().to_str().unwrap(),
+    );
+    let create = ["backup", "create", path, "--cluster-id", id];
+    ctl(&old, &create).await.success();
+    assert!(ctl(&new, &create).await.stderr.contains("is meant for"));
+    assert_eq!(numbers(&new, &dir).await, [1]);
+
+    run(&new, &dir, "backup create DIR").await;
+    let restored = ctl(&new, &["backup", "restore", &format!("{path}/latest")]).await;
+    assert!(
+        restored.code == 1 && restored.stderr.contains("backup 1 of another cluster"),
+        "{restored}"
+    );
+}

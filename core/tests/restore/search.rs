@@ -301,7 +301,7 @@ impl Search {
             for outcome in check_way_out(&nodes) {
                 match outcome {
                     RestoreOutcome::Cancelled(restore) => {
-                        possible.cancelled |= 1 << self.loads.id(restore.load)
+                        possible.cancelled |= 1 << self.loads.id(restore.load);
                     }
                     RestoreOutcome::Restored(restore) | RestoreOutcome::AlreadyCommitted(restore) => {
                         possible.committed |= 1 << self.loads.id(restore.load);

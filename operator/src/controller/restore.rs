@@ -65,11 +65,22 @@ pub async fn advance<A: Admin>(
         return;
     }
     let from = requested_backup(source);
+    let reports = inputs.plan.members.iter().filter_map(|member| member.report);
+    let progress = Progress::of(reports.filter_map(|report| report.restore.clone()));
+    if matches!(progress, Progress::Unfinished) && inputs.cluster.restore != Some(RestoreState::Pending) {
+        report_unmanaged_restore(inputs, status);
+    }
     let update = match inputs.cluster.restore {
+        // The volumes of an earlier cluster, or a restore by a user.
+        None if let Progress::Restored(report) = &progress
+            && report.missing_files > 0
+            && from.is_none() =>
+        {
+            status.restored = Some(result::update(None, report, from, now));
+            Some(result::condition(status.restored.as_ref(), from))
+        }
         None => from.map(|_| not_restored(NOT_NEW, result::NO_EFFECT)),
         Some(RestoreState::Done) => {
-            let reports = inputs.plan.members.iter().filter_map(|member| member.report);
-            let progress = Progress::of(reports.filter_map(|report| report.restore.clone()));
             if let Progress::Restored(report) = progress {
                 status.restored = Some(result::update(status.restored.take(), &report, from, now));
             }
@@ -85,6 +96,22 @@ pub async fn advance<A: Admin>(
     };
     if let Some(update) = update {
         set_condition(source, status, update, now);
+    }
+}
+
+/// Reports a restore that a user has started, or that an earlier cluster has left on these volumes.
+fn report_unmanaged_restore(inputs: ApplyInputs<'_>, status: &mut DynamoClusterStatus) {
+    if conditions::is_true(&status.conditions, STALLED) {
+        return;
+    }
+    let message = format!(
+        "the members reject reads because of a restore that the operator does not run. Unless its command is \
+         still running, run that command again, or: dynamoctl --cluster {}/{} backup cancel-restore",
+        inputs.cluster.namespace, inputs.cluster.name
+    );
+    for (type_, truth) in [(READY, False), (RECONCILING, False), (STALLED, True)] {
+        let update = ConditionUpdate::new(type_, truth, "UnmanagedRestore", &message);
+        set_condition(inputs.source, status, update, inputs.observed.at);
     }
 }
 

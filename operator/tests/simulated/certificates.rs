@@ -2,10 +2,8 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use dynamo_core::types::ClusterId;
 use dynamo_history::case_count;
 use dynamo_operator::{
-    admin::{NodeReport, NodeState},
     controller::{
         certificates::{
             CertificateInfo, CertificatePair,
@@ -24,7 +22,7 @@ use dynamo_operator::{
     },
     crd::DynamoCluster,
 };
-use dynamo_proto::admin::{PlaintextClient, SecurityStatus};
+use dynamo_proto::admin::PlaintextClient;
 use dynamo_tls::{
     CaKind, LoadedSecurity,
     files::Files,
@@ -34,7 +32,10 @@ use dynamo_tls::{
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
+use self::pod::Pod;
 use super::random::Random;
+
+mod pod;
 
 const DAY_S: i64 = 86_400;
 /// A Unix time in 2026.
@@ -49,49 +50,6 @@ impl TimeProvider for Clock {
         Some(UnixTime::since_unix_epoch(Duration::from_secs(
             self.0.unsigned_abs(),
         )))
-    }
-}
-
-/// A member's pod.
-#[derive(Clone, Debug, Default)]
-struct Pod {
-    mounted: bool,
-    /// Index of the last version of the nodes' Secret that the pod's kubelet has seen.
-    secret_version: usize,
-    loaded: Option<Arc<LoadedSecurity>>,
-    unreachable: bool,
-    /// Whether the pod runs an older release that lacks the `guard` step.
-    is_older_release: bool,
-    plaintext_clients: Vec<PlaintextClient>,
-}
-
-impl Pod {
-    fn report(&self, name: &str) -> NodeReport {
-        let tls_status = self.loaded.as_ref().map(|loaded| SecurityStatus {
-            revision: loaded.revision.clone(),
-            step: loaded.policy.step.name().into(),
-            plaintext_clients: self.plaintext_clients.clone(),
-            ..SecurityStatus::default()
-        });
-        NodeReport {
-            has_wrong_clock: false,
-            state: NodeState::Valid,
-            cluster_id: Some(ClusterId([7; 16])),
-            member_id: name.into(),
-            zone: String::new(),
-            ring_epoch: 1,
-            ring_hash: 1,
-            release: String::new(),
-            not_ready_reason: String::new(),
-            hints: 0,
-            partitions_suspect: 0,
-            data_bytes: 0,
-            disk: None,
-            security: tls_status,
-            availability: None,
-            regions: None,
-            restore: None,
-        }
     }
 }
 

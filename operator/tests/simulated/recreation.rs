@@ -139,6 +139,9 @@ async fn namespace_with_volume_data_serves_and_adopts_its_cron_job() {
     assert_eq!(reconcile_backup(&operator, &world, "nightly").await, "Scheduled");
     let cron_job = world.api::<CronJob>().get("nightly").await.unwrap();
     assert_eq!(cron_job.owner_references()[0].kind, "DynamoBackup");
+    let id = world.get("demo").await.annotations()[names::CLUSTER_ID].clone();
+    let variable = json!({"name": "DYNAMO_BACKUP_CLUSTER_ID", "value": id});
+    assert!(json!(cron_job).to_string().contains(&variable.to_string()));
     assert_ne!(cron_job.spec.unwrap().suspend, Some(true));
 }
 
@@ -203,4 +206,34 @@ async fn argo_cd_neither_prunes_nor_deletes_volumes() {
         pvc.annotations()["argocd.argoproj.io/sync-options"],
         "Prune=false,Delete=false"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn unfinished_restore_on_retained_volumes_stalls_with_the_remedy() {
+    let (Simulated { world, .. }, operator) = restoring_cluster().await;
+    world.nodes.set_restore(Some(&report(Phase::Loading)));
+    let mut spec = restore_spec();
+    spec.as_object_mut().unwrap().remove("restore");
+    recreate(&world, spec).await;
+    world.run_rounds(&operator, 10).await;
+    let status = world.status("demo").await;
+    assert_eq!(condition_status(&status, "Stalled"), "True");
+    assert!(message(&status, "Stalled").contains("backup cancel-restore"));
+    world.nodes.set_restore(Some(&report(Phase::Cancelled)));
+    world.run_rounds(&operator, 4).await;
+    assert_eq!(condition_status(&world.status("demo").await, "Ready"), "True");
+}
+
+#[tokio::test(start_paused = true)]
+async fn missing_files_are_reported_for_a_cluster_that_adopts_the_volumes() {
+    let (world, operator) = restored_cluster().await;
+    let mut incomplete = report(Phase::Restored);
+    incomplete.missing_files = 2;
+    world.nodes.set_restore(Some(&incomplete));
+    let mut spec = restore_spec();
+    spec.as_object_mut().unwrap().remove("restore");
+    recreate(&world, spec).await;
+    world.run_rounds(&operator, 10).await;
+    assert_restored(&world, &operator, "FilesMissing", "2 of the backup's files").await;
+    assert!(is_open_to_clients(&world).await);
 }

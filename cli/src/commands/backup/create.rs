@@ -64,6 +64,15 @@ pub(super) async fn create(
     let cluster = Cluster::discover(global).await?;
     cluster.check_reachable().await?;
     let cluster_id = values::show_cluster_id(&cluster.layout().cluster_id);
+    let digits = |id: &str| id.replace('-', "").to_lowercase();
+    if let Some(expected) = options
+        .cluster_id
+        .as_ref()
+        .filter(|id| digits(id) != digits(&cluster_id))
+    {
+        let cause = format!("the cluster has the ID {cluster_id}, but this backup is meant for {expected}");
+        return Err(Failure::new("cannot create a backup", cause));
+    }
     let job = BackupJob {
         global,
         options,

@@ -17,11 +17,9 @@ use crate::{
     values,
 };
 
-/// Maximum number of set members or map fields in one update. Removing a field counts as four operations.
+/// Maximum number of set members or map fields in one update. Removing a field counts as four operations. Their
+/// size needs no limit, because a request may be four times as large as a value.
 const PARTS_MAX: usize = 200;
-/// Size in bytes at which the import of a CRDT value starts a new update request. The last element may exceed
-/// it.
-const UPDATE_BYTES: usize = 512 << 10;
 
 /// An operation on a CRDT value, or on one field of a map.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -318,14 +316,6 @@ impl Edit {
     fn removes(&self) -> bool {
         matches!(self, Self::Remove(_) | Self::Flag(false) | Self::Drop)
     }
-
-    fn bytes(&self) -> usize {
-        match self {
-            Self::Add(members) | Self::Remove(members) => members.iter().map(Bytes::len).sum(),
-            Self::Register(value) => value.len(),
-            _ => 0,
-        }
-    }
 }
 
 /// Returns the operations that turn `current` into `desired`, or `None` if a counter's difference overflows.
@@ -396,7 +386,7 @@ impl Edits {
             removed.push(Bytes::from_static(b"none"));
         }
         let mut push = |members: Vec<Bytes>, change: fn(Vec<Bytes>) -> Edit| {
-            for members in chunks(scatter(members, |member| member), Bytes::len) {
+            for members in chunks(scatter(members, |member| member)) {
                 self.all.push((name.clone(), change(members)));
             }
         };
@@ -410,7 +400,7 @@ fn split(changes: Vec<(Bytes, Edit)>) -> Vec<Vec<(Bytes, Edit)>> {
     if changes.iter().all(|(name, _)| name.is_empty()) {
         return changes.into_iter().map(|change| vec![change]).collect();
     }
-    chunks(changes, |(name, change)| name.len() + change.bytes())
+    chunks(changes)
 }
 
 /// Orders entries that need several updates by hash. Each update is then a pseudo-random subset, so a value from
@@ -422,33 +412,15 @@ fn scatter<T>(mut entries: Vec<T>, name: impl Fn(&T) -> &Bytes) -> Vec<T> {
     entries
 }
 
-fn chunks<T>(all: Vec<T>, size: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
-    let (mut chunks, mut bytes) = (Vec::<Vec<T>>::new(), 0);
-    for item in all {
-        let fits = chunks
-            .last()
-            .is_some_and(|chunk| chunk.len() < PARTS_MAX && bytes < UPDATE_BYTES);
-        if !fits {
-            chunks.push(Vec::new());
-            bytes = 0;
-        }
-        bytes += size(&item);
-        if let Some(chunk) = chunks.last_mut() {
-            chunk.push(item);
-        }
-    }
-    // With a short last update, a value from which a client has removed a few entries would look unfinished.
-    if let [.., previous, last] = chunks.as_mut_slice() {
-        let mut bytes: usize = last.iter().map(&size).sum();
-        while last.len() + 1 < previous.len()
-            && bytes < UPDATE_BYTES
-            && let Some(item) = previous.pop()
-        {
-            bytes += size(&item);
-            last.insert(0, item);
-        }
-    }
-    chunks
+/// Splits entries into updates of equal size. With a short last update, a value from which a client has removed a
+/// few entries could look like an unfinished copy.
+fn chunks<T>(all: Vec<T>) -> Vec<Vec<T>> {
+    let (count, mut entries) = (all.len().div_ceil(PARTS_MAX), all.into_iter());
+    let next = |remaining: usize| {
+        let size = entries.len().div_ceil(remaining);
+        entries.by_ref().take(size).collect()
+    };
+    (1..=count).rev().map(next).collect()
 }
 
 #[cfg(test)]
@@ -548,6 +520,8 @@ mod tests {
         };
         assert_eq!(sizes(&Typed::Set(members.clone())), [1, 1, 1]);
         let fields = members.into_iter().map(|name| (name, Typed::Counter(1)));
-        assert_eq!(sizes(&Typed::Map(fields.collect())), [200, 125, 125]);
+        assert_eq!(sizes(&Typed::Map(fields.collect())), [150; 3]);
+        let large = ["a", "b", "c"].map(|name| (name, Typed::Register(vec![0; 300_000].into())));
+        assert_eq!(sizes(&map(&large)), [3]);
     }
 }

@@ -40,6 +40,8 @@ const RESTORE_MOUNT_DIR: &str = "/claims/";
 const CA_MOUNT_PATH: &str = "/etc/dynamo-ca";
 /// The environment variable with the nodes' admin address.
 const ADMIN_VARIABLE: &str = "DYNAMO_ADMIN";
+/// The environment variable with the ID of the only cluster that may be backed up. Older images ignore it.
+const CLUSTER_ID_VARIABLE: &str = "DYNAMO_BACKUP_CLUSTER_ID";
 /// The environment variable with the path of the age identity file.
 const IDENTITY_VARIABLE: &str = "DYNAMO_BACKUP_IDENTITY_FILE";
 const IDENTITY_VOLUME: &str = "dynamo-backup-identity";
@@ -173,6 +175,12 @@ pub fn pod(
     // The headless Service also resolves to unready members. No member is ready during a restore.
     let admin = format!("{}.{namespace}.svc:7702", names::nodes_service(&name));
     let mut env = vec![variable(ADMIN_VARIABLE, admin)];
+    // The pod can outlive the cluster, and must not back up an empty successor that awaits its restore.
+    let cluster_id = cluster
+        .annotations()
+        .get(names::CLUSTER_ID)
+        .filter(|_| invocation.subcommand == "create");
+    env.extend(cluster_id.map(|id| variable(CLUSTER_ID_VARIABLE, id.clone())));
     if ca.is_some() {
         // All files in these directories are trusted, and no other location is searched: `load_native_certs`
         // in https://docs.rs/rustls-native-certs/0.8.5

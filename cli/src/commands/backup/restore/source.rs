@@ -17,6 +17,7 @@ use dynamo_proto::admin::{ListBucketsRequest, admin_client::AdminClient};
 use indicatif::ProgressBar;
 use prost::Message as _;
 
+use super::ATTEMPTED;
 use crate::{
     cli::{Global, backup::BackupRestore},
     commands::backup::{OpenBackup, open_repository, parse_address, to_failure},
@@ -52,7 +53,37 @@ pub(super) async fn open(
         }
     }
     let backup = OpenBackup::from_repository(repository, &options.backup, &selector, output).await?;
+    if selector == Selector::Latest
+        && let Err(failure) = check_not_empty_successor(&backup).await
+    {
+        backup.close().await;
+        return Err(failure);
+    }
     Ok((backup, is_latest))
+}
+
+/// Fails if the latest backup is empty while a backup of another cluster has data. A schedule has then probably
+/// backed up the new cluster before its restore.
+async fn check_not_empty_successor(latest: &OpenBackup) -> Result<(), Failure> {
+    if latest.backup.records() > 0 {
+        return Ok(());
+    }
+    let all = latest
+        .repository
+        .load_all()
+        .await
+        .map_err(|error| to_failure(ATTEMPTED, &error))?;
+    let mut backups = all.iter().filter_map(|(_, backup)| backup.as_ref().ok());
+    let Some(full) = backups.rfind(|backup| backup.records() > 0 && backup.cluster != latest.backup.cluster)
+    else {
+        return Ok(());
+    };
+    let cause = format!(
+        "the latest backup is empty, but backup {} of another cluster has {} records; select a backup by its number",
+        full.number,
+        full.records()
+    );
+    Err(Failure::new(ATTEMPTED, cause))
 }
 
 fn backup_id(name: &BackupName) -> u64 {

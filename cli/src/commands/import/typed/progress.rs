@@ -70,7 +70,7 @@ mod tests {
         let kinds: [fn(Vec<Bytes>) -> Typed; 2] = [Typed::Set, map];
         for value in kinds {
             for extra in [None, Some(Bytes::from("added by the application"))] {
-                let remaining = [0, 199, 200, 201, 325, 450].map(|count| {
+                let remaining = [0, 149, 150, 151, 300, 450].map(|count| {
                     let written = scatter(names(450).collect(), |name| name).into_iter().take(count);
                     let current = value(written.chain(extra.clone()).collect());
                     remaining_updates(&current, &value(names(450).collect())).map(|steps| steps.len())
