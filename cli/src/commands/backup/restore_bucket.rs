@@ -212,10 +212,10 @@ pub(super) async fn restore_bucket(
         bar.set_message(format!("{} keys", total.restored));
     }
     bar.finish_and_clear();
-    target.restore_limits(global, output).await?;
     if total.is_empty() {
         missing.explain(&source.backup)?;
     }
+    target.restore_limits(global, output).await?;
     for key in &total.omitted {
         output.note(&format!(
             "warning: {:?} has both a CRDT value and plain values; only the plain values were restored",
