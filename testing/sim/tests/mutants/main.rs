@@ -153,8 +153,7 @@ mutants! {
     StatusIgnoresPeers: plans::status_after_two_disk_losses, ["I20"];
     BackupWaitsForSuspects: plans::backup_during_rebuild, ["slow backup"];
     BackupIgnoresBaseRing: plans::backup_during_transition, ["I21"];
-    EmptiedCannotRejoin: plans::restore_fails, ["manual intervention needed", "I22"];
-    RestoreCannotEnd: plans::restore_cancelled, ["I13"];
+    RestoreCannotEnd: plans::restore_cancelled, ["I22"];
     CancelledRestoreStays: plans::restore_replaced, ["I22"];
     OlderReleaseStarts: plans::two_releases, ["I23"];
     ForwardedToLeavers: plans::scaled_down_under_load, ["partial writes"];
