@@ -15,6 +15,8 @@ use crate::version::{
 use crate::wire::{DecodeError, Reader, put_varint};
 use crate::{crdt::plain_op_id, mutant, retry};
 
+mod dead_siblings;
+
 const ENTRY_FORMAT_VERSION: u8 = 1;
 /// The number of siblings at which a delete in a last-write-wins bucket also replaces the tombstones of
 /// earlier deletes that hide no value.
@@ -77,7 +79,8 @@ pub struct NewVersion {
     pub replayed: bool,
 }
 
-/// Limits on a record's size, enforced when a client's write would add a sibling.
+/// Limits on a record's size, enforced when a client's write would add a sibling. Tombstones and expired
+/// values do not count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SiblingCaps {
     /// Maximum number of siblings, including the new sibling.
@@ -93,16 +96,28 @@ impl SiblingCaps {
         bytes: usize::MAX,
     };
 
-    fn check(self, stored: &KeyState, added: &Sibling) -> Result<(), UpdateRejected> {
-        let siblings = stored.siblings().len();
+    fn check(self, stored: &KeyState, added: &Sibling, context: &Seen) -> Result<(), UpdateRejected> {
+        let now_ms = added.stamp.ms();
+        let live = || {
+            stored
+                .siblings()
+                .iter()
+                .filter(move |(_, sibling)| sibling.is_live(now_ms))
+        };
+        if added.is_tombstone() || live().any(|(dot, _)| context.contains(dot)) {
+            return Ok(());
+        }
+        let siblings = live().count();
         if siblings >= self.siblings {
             return Err(UpdateRejected::TooManySiblings {
                 siblings,
                 siblings_max: self.siblings,
             });
         }
-        let bytes = stored.value_bytes();
-        if siblings > 0 && bytes + added.value().map_or(0, Bytes::len) > self.bytes {
+        let bytes: usize = live()
+            .map(|(_, sibling)| dead_siblings::value_bytes(sibling))
+            .sum();
+        if siblings > 0 && bytes + dead_siblings::value_bytes(added) > self.bytes {
             return Err(UpdateRejected::SiblingsTooLarge {
                 bytes,
                 bytes_max: self.bytes,
@@ -121,7 +136,7 @@ pub enum UpdateRejected {
          value with the context that the get returns"
     )]
     TooManySiblings {
-        /// The record's current number of siblings.
+        /// The record's current number of live siblings.
         siblings: usize,
         siblings_max: usize,
     },
@@ -131,7 +146,7 @@ pub enum UpdateRejected {
          get the key, then put one merged value with the returned context"
     )]
     SiblingsTooLarge {
-        /// The current total size of the record's values.
+        /// The current total size of the record's live values.
         bytes: usize,
         bytes_max: usize,
     },
@@ -155,8 +170,8 @@ pub struct MergedRecord {
 /// Advances `epochs` if the write starts a new epoch.
 ///
 /// # Errors
-/// If the write would add a sibling beyond `caps`. A write that supersedes at least one sibling is never
-/// rejected.
+/// If the write would add a sibling beyond `caps`. A delete, or a write that supersedes a live sibling, is
+/// never rejected. Tombstones and expired values beyond `caps` are superseded instead.
 pub fn create_version(
     stored: Option<&KeyState>,
     entry: Option<&EpochEntry>,
@@ -181,11 +196,9 @@ pub fn create_version(
         content,
     };
     if let Some(stored) = stored {
-        let adds_sibling = !stored.siblings().keys().any(|dot| context.contains(dot));
-        if adds_sibling {
-            caps.check(stored, &sibling)?;
-        }
+        caps.check(stored, &sibling, &context)?;
         retry::cover_other_attempts(stored, &mut context);
+        dead_siblings::supersede_excess(stored, &mut sibling, &mut context, caps);
     }
     let entry = next_entry(entry, epochs, |actor| {
         let stored_max = stored.map_or(0, |stored| stored.seen().counter_max(actor));

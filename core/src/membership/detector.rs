@@ -12,12 +12,14 @@
 //! ```
 //! The read timeout for each peer adapts to that peer's round-trip times.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::types::MemberId;
 
 /// Interval between probes of an unreachable peer.
 pub const PROBE_INTERVAL_MS: u64 = 1000;
+/// Time without activity after which a peer is [silent](FailureDetector::is_silent).
+const SILENCE_MS: u64 = 60_000;
 /// Number of consecutive timeouts after which a peer is unreachable.
 pub const TIMEOUTS_MAX: u32 = 3;
 /// The adaptive timeout of a read from a peer is at least the maximum timeout divided by this.
@@ -41,6 +43,8 @@ pub enum NoResponse {
 #[derive(Clone, Debug)]
 pub struct FailureDetector {
     peers: BTreeMap<MemberId, PeerHealth>,
+    /// The peers that no ring lists.
+    unlisted: BTreeSet<MemberId>,
     timeout_max_ms: u64,
 }
 
@@ -48,6 +52,8 @@ pub struct FailureDetector {
 struct PeerHealth {
     /// Time of the peer's last response.
     last_response_ms: Option<u64>,
+    /// Time of the last indirect evidence that the peer is running.
+    last_activity_ms: Option<u64>,
     /// Round-trip time statistics of reads from the peer; `None` before the first sample.
     rtt: Option<RttEstimate>,
     /// Number of consecutive timeouts, the last of which occurred at `timed_out_ms`.
@@ -55,8 +61,8 @@ struct PeerHealth {
     timed_out_ms: u64,
     /// The last error, set while the peer is unreachable.
     error: Option<String>,
-    /// Time of the failure detector's next probe of the peer. Used only while the peer is timing out or
-    /// unreachable.
+    /// Time of the failure detector's next probe of the peer. Used only while the peer is timing out,
+    /// unreachable, or unlisted and without a first response.
     probe_due_ms: u64,
 }
 
@@ -117,6 +123,7 @@ impl FailureDetector {
     pub fn new(timeout_max_ms: u64) -> Self {
         Self {
             peers: BTreeMap::new(),
+            unlisted: BTreeSet::new(),
             timeout_max_ms: timeout_max_ms.max(1),
         }
     }
@@ -234,11 +241,27 @@ impl FailureDetector {
         self.peers.get(member)?.error.as_deref()
     }
 
-    /// Returns all unreachable peers, in ascending order of ID.
+    /// Sets the peers that no ring lists, such as removed members. Each is probed until its state is known. While
+    /// unreachable, they share an average of one probe per [`PROBE_INTERVAL_MS`]. The probes never end, because
+    /// a removed member that returns may know no current member, and must still receive the ring.
+    pub fn set_unlisted(&mut self, unlisted: BTreeSet<MemberId>) {
+        for member in self.unlisted.symmetric_difference(&unlisted) {
+            self.peers.entry(member.clone()).or_default().probe_due_ms = 0;
+        }
+        self.unlisted = unlisted;
+    }
+
+    /// Returns true if the peer has shown no [activity](Self::on_peer_activity) for a minute.
+    pub fn is_silent(&self, member: &MemberId, now_ms: u64) -> bool {
+        let last_ms = self.peers.get(member).and_then(|peer| peer.last_activity_ms);
+        last_ms.is_none_or(|last_ms| last_ms + SILENCE_MS <= now_ms)
+    }
+
+    /// Returns the unreachable peers that are not [unlisted](Self::set_unlisted), in ascending order of ID.
     pub fn unreachable(&self) -> impl Iterator<Item = &MemberId> {
         self.peers
             .iter()
-            .filter(|(_, peer)| peer.error.is_some())
+            .filter(move |(member, peer)| peer.error.is_some() && !self.unlisted.contains(*member))
             .map(|(member, _)| member)
     }
 
@@ -248,20 +271,28 @@ impl FailureDetector {
     pub fn on_peer_activity(&mut self, member: &MemberId, now_ms: u64) {
         if let Some(peer) = self.peers.get_mut(member) {
             peer.probe_due_ms = peer.probe_due_ms.min(now_ms);
+            peer.last_activity_ms = Some(now_ms);
         }
     }
 
     /// Returns the unreachable or timing-out peers that are due for a probe. Each is returned once per
-    /// [`PROBE_INTERVAL_MS`], however often this is called.
+    /// [`PROBE_INTERVAL_MS`], however often this is called. See also [`set_unlisted`](Self::set_unlisted).
     ///
     /// A probe should use a timeout longer than the maximum, so that a slow peer is not mistaken for a failed
     /// one.
     pub fn probes_due(&mut self, now_ms: u64) -> Vec<MemberId> {
         let mut due = Vec::new();
         for (member, peer) in &mut self.peers {
-            let needs_probe = peer.error.is_some() || peer.timeouts > 0;
+            let is_unlisted = self.unlisted.contains(member);
+            let is_unverified = is_unlisted && peer.last_response_ms.is_none();
+            let needs_probe = peer.error.is_some() || peer.timeouts > 0 || is_unverified;
             if needs_probe && peer.probe_due_ms <= now_ms {
-                peer.probe_due_ms = now_ms + PROBE_INTERVAL_MS;
+                let intervals = if is_unlisted && peer.error.is_some() {
+                    self.unlisted.len() as u64
+                } else {
+                    1
+                };
+                peer.probe_due_ms = now_ms + intervals * PROBE_INTERVAL_MS;
                 due.push(member.clone());
             }
         }

@@ -42,7 +42,8 @@ pub struct ViewDigest {
     /// The [`NextRings::hash`](crate::transition::NextRings::hash) of the gossip sender's ring transition
     /// state (proposed rings and their progress); 0 if there is none.
     pub next_rings: u64,
-    /// The versions of the rings in the sender's membership log, in ascending order.
+    /// The versions of the rings in the sender's membership log, in ascending order. A
+    /// [compact digest](super::View::compact_digest) has a hash here instead, and lists only the ring's members.
     pub log: Vec<RingVersion>,
     /// The count and hash of the gossip sender's bucket policies. `None` if the sender does not support
     /// policies.
@@ -120,6 +121,16 @@ impl From<&Ring> for RingVersion {
         Self {
             epoch: ring.epoch(),
             hash: ring.hash(),
+        }
+    }
+}
+
+impl From<&MemberEntry> for MemberDigest {
+    fn from(entry: &MemberEntry) -> Self {
+        Self {
+            member: entry.member.clone(),
+            incarnation: entry.incarnation,
+            version: entry.version,
         }
     }
 }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+mod compact;
 mod identity;
 mod rings;
 
@@ -286,14 +287,9 @@ impl View {
     /// Returns the digest of this membership view that starts a gossip exchange, with versions and hashes in
     /// place of the contents.
     pub fn digest(&self) -> ViewDigest {
-        let digest = |entry: &MemberEntry| MemberDigest {
-            member: entry.member.clone(),
-            incarnation: entry.incarnation,
-            version: entry.version,
-        };
         ViewDigest {
             cluster: self.cluster,
-            members: self.entries.values().map(digest).collect(),
+            members: self.entries.values().map(MemberDigest::from).collect(),
             ring: self.ring().map(|ring| RingVersion::from(ring.as_ref())),
             next_rings: self.next_rings_hash(),
             log: self.log.versions(),
@@ -303,12 +299,17 @@ impl View {
     }
 
     /// Returns the membership state that the sender of a gossip digest lacks, and a request for the state
-    /// that this node lacks. A digest from another cluster gets an empty reply.
+    /// that this node lacks. A digest from another cluster gets an empty delta.
     ///
     /// If a member has two incarnations of one generation, the local entry is sent even if it sorts lower:
     /// one of the two runs on a wiped or copied volume and must find out. If the peer knows a conflicting
     /// incarnation of this member, the reply requests it and omits this node's entry, which would replace it.
     pub fn reply_to_digest(&self, digest: &ViewDigest) -> DigestReply {
+        self.reply_to_compact_digest(digest)
+            .unwrap_or_else(|| self.reply_to_full_digest(digest))
+    }
+
+    fn reply_to_full_digest(&self, digest: &ViewDigest) -> DigestReply {
         let mut delta = self.empty_delta();
         let mut wanted = DeltaRequest::default();
         if digest.cluster != self.cluster {

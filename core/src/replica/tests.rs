@@ -6,6 +6,8 @@ use proptest::test_runner::{Config, RngSeed};
 use super::*;
 use crate::version::{Hlc, STAMP_AHEAD_MS_MAX};
 
+mod dead;
+
 const CAPS: SiblingCaps = SiblingCaps {
     siblings: 100,
     bytes: 1000,

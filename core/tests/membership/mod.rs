@@ -9,5 +9,6 @@ mod encoding;
 mod history;
 mod limits;
 mod regions;
+mod removed;
 mod support;
 mod view;

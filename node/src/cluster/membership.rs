@@ -527,6 +527,10 @@ impl Membership {
         self.state.lock().view.as_ref().map(View::digest)
     }
 
+    pub(crate) fn compact_digest(&self) -> Option<ViewDigest> {
+        self.state.lock().view.as_ref().map(View::compact_digest)
+    }
+
     pub(crate) fn reply_to_digest(&self, digest: &ViewDigest) -> Option<DigestReply> {
         self.state
             .lock()

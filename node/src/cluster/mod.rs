@@ -13,6 +13,7 @@ pub(crate) mod peers;
 pub(crate) mod recheck;
 pub(crate) mod regions;
 mod rings;
+mod unlisted;
 mod wakeups;
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -176,10 +177,12 @@ impl Cluster {
         self.membership.bucket(name)
     }
 
-    /// Returns a predicate that is true for actors whose incarnation has ended according to this node's view.
-    /// Such actors issue no more dots. `foreign` are the current incarnation IDs of other regions' members.
+    /// Returns a predicate that is true for actors whose incarnation has ended, or whose member was removed,
+    /// according to this node's view. Such actors issue no more dots. `foreign` are the current incarnation IDs
+    /// of other regions' members.
     pub(crate) fn retired_actors(&self, foreign: &[u64]) -> impl Fn(Actor) -> bool + use<> {
-        let entries = self.membership.entries();
+        let (mut entries, removed) = (self.membership.entries(), self.membership.removed_members());
+        entries.retain(|entry| !removed.contains(&entry.member));
         let own = entries.iter().map(|entry| entry.incarnation.id);
         let alive: BTreeSet<u64> = own.chain(foreign.iter().copied()).collect();
         move |actor: Actor| !alive.contains(&actor.incarnation)

@@ -6,7 +6,7 @@
 //! detector, whose state is not gossiped.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     future::Future,
     io,
     sync::{
@@ -132,6 +132,11 @@ impl Peers {
 
     pub(crate) fn last_error(&self, member: &MemberId) -> Option<String> {
         self.detector.lock().last_error(member).map(ToOwned::to_owned)
+    }
+
+    /// See [`FailureDetector::set_unlisted`].
+    pub(crate) fn set_unlisted(&self, nodes: BTreeSet<MemberId>) {
+        self.detector.lock().set_unlisted(nodes);
     }
 
     pub(crate) fn probes_due(&self) -> Vec<MemberId> {

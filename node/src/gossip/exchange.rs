@@ -36,15 +36,7 @@ pub(crate) async fn announce_rings(replica: &Arc<LocalReplica>) {
 
 /// Runs a push-pull gossip exchange with a member or seed.
 pub(crate) async fn gossip_with(replica: &Arc<LocalReplica>, target: GossipTarget) {
-    let Some(digest) = replica.cluster.membership.digest() else {
-        return;
-    };
-    let request = GossipRequest {
-        digest: Some(digest_to_proto(&digest)),
-        restore_version: replica.restore.gossip_version(),
-        ..GossipRequest::default()
-    };
-    let Some(response) = exchange(replica, &target, request).await else {
+    let Some(response) = send_digest(replica, &target).await else {
         return;
     };
     let (mut sent, mut peer_knows_me) = (0, true);
@@ -85,6 +77,34 @@ pub(crate) async fn gossip_with(replica: &Arc<LocalReplica>, target: GossipTarge
         rollback::on_peer_response(replica, &peer, peer_is_fresh).await;
     }
     replica.metrics.record_gossip(sent);
+}
+
+/// Sends the compact digest, and then the full digest if the peer requests it. Returns the last response.
+async fn send_digest(replica: &Arc<LocalReplica>, target: &GossipTarget) -> Option<GossipResponse> {
+    let membership = &replica.cluster.membership;
+    for is_compact in [true, false] {
+        let digest = if is_compact {
+            membership.compact_digest()?
+        } else {
+            membership.digest()?
+        };
+        let request = GossipRequest {
+            digest: Some(digest_to_proto(&digest)),
+            restore_version: replica.restore.gossip_version(),
+            ..GossipRequest::default()
+        };
+        let response = exchange(replica, target, request).await?;
+        if !is_full_digest_requested(&response) {
+            return Some(response);
+        }
+    }
+    None
+}
+
+/// Returns true if the peer could not evaluate a compact digest. Such a response does not confirm the local store.
+fn is_full_digest_requested(response: &GossipResponse) -> bool {
+    let first = response.wanted_log.first();
+    first.is_some_and(|version| ring_version_from_proto(*version).is_history_hash())
 }
 
 fn requested_delta(response: GossipResponse) -> DeltaRequest {
@@ -130,6 +150,7 @@ pub(crate) async fn exchange(
                 replica.metrics.record_clock_ahead(clock.ahead_ms());
             }
             if let Some(delta) = response.delta.take()
+                && !is_full_digest_requested(&response)
                 && !merge(replica, delta).await
             {
                 return None;

@@ -113,6 +113,7 @@ async fn gossip_round(replica: &Arc<LocalReplica>) {
 }
 
 fn probe_unreachable(cluster: &Arc<Cluster>) {
+    cluster.peers.set_unlisted(cluster.membership.unlisted_nodes());
     for member in cluster.peers.probes_due() {
         let Some(to) = cluster.membership.destination(&member) else {
             continue;

@@ -53,6 +53,7 @@ mod recovery;
 
 mod regions;
 
+mod removed;
 mod repair;
 
 mod restart;

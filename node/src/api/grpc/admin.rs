@@ -536,7 +536,7 @@ impl Admin for AdminService {
     async fn peers(&self, request: Request<PeersRequest>) -> Result<Response<PeersResponse>, Status> {
         let active_rings = self.api.cluster.rings.active();
         let me = self.api.cluster.membership.me().map(|me| me.member);
-        let entries = self.api.cluster.membership.entries();
+        let entries = self.api.cluster.verify_visible_entries().await;
         let queried = if brief::is_requested(&request) {
             &[]
         } else {

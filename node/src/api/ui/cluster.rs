@@ -20,7 +20,7 @@ use crate::{
         Api,
         admin::{ring_change, status},
     },
-    cluster::{ActiveRings, Cluster, membership::Membership},
+    cluster::{ActiveRings, Cluster},
 };
 
 /// The timeout of each member's status request.
@@ -45,7 +45,7 @@ impl MemberIndexes {
 /// Requests the status of every known member and returns the overview.
 pub(super) async fn collect(api: &Api) -> ClusterJson {
     let rings = api.cluster.rings.active();
-    let mut members = known_members(&api.cluster.membership, rings.as_deref());
+    let mut members = known_members(&api.cluster, rings.as_deref());
     let mut statuses = status::request_all(api, members.keys().cloned(), STATUS_TIMEOUT).await;
     for (member, status) in members.values_mut().zip(statuses.values()) {
         match status {
@@ -98,7 +98,7 @@ pub(super) async fn collect(api: &Api) -> ClusterJson {
 }
 
 /// Returns the members of the current and next ring, and all other nodes in the gossip state.
-fn known_members(membership: &Membership, rings: Option<&ActiveRings>) -> BTreeMap<MemberId, MemberJson> {
+fn known_members(cluster: &Cluster, rings: Option<&ActiveRings>) -> BTreeMap<MemberId, MemberJson> {
     let member = |id: &MemberId, zone: &str, release: String| MemberJson {
         id: id.to_string(),
         zone: zone.to_owned(),
@@ -107,7 +107,7 @@ fn known_members(membership: &Membership, rings: Option<&ActiveRings>) -> BTreeM
         error: None,
     };
     let mut members = BTreeMap::new();
-    for entry in membership.entries() {
+    for entry in cluster.visible_entries() {
         let json = member(&entry.member, entry.zone.as_str(), entry.release);
         members.insert(entry.member, json);
     }

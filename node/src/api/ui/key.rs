@@ -51,7 +51,7 @@ pub(super) async fn find(api: &Api, body: &[u8]) -> Result<KeyJson, Failure> {
     let mut results = join_all(reads).await;
 
     let others: Vec<MemberId> = if query.everywhere {
-        let entries = api.cluster.membership.entries().into_iter();
+        let entries = api.cluster.visible_entries().into_iter();
         entries.map(|entry| entry.member).collect()
     } else if results.iter().any(|read| read.state.is_err()) {
         // Fallback nodes may hold hints.

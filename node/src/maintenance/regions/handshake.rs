@@ -219,10 +219,11 @@ pub(crate) async fn respond(
         return Ok(None);
     }
     let policies = (local.policies_digest != remote.policies_digest).then(|| membership.export_policies());
-    let members = membership.entries();
+    let (members, removed) = (membership.entries(), membership.removed_members());
+    let current = members.iter().filter(|entry| !removed.contains(&entry.member));
     Ok(Some(RegionHandshakeResponse {
         time_ms: replica.cluster.clock.now_ms(),
-        incarnations: members.iter().map(|member| member.incarnation.id).collect(),
+        incarnations: current.map(|member| member.incarnation.id).collect(),
         starts: members.iter().map(|member| member.starts).sum(),
         ..policies.unwrap_or_default()
     }))
