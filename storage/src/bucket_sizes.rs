@@ -194,6 +194,7 @@ mod tests {
             storage_key: key.into(),
             before,
             after: after.map(|bytes| vec![0; bytes].into()),
+            state: None,
         }]);
     }
 

@@ -346,6 +346,7 @@ impl ChangeObserver for HintAccounting {
             storage_key,
             before,
             after,
+            ..
         } in changes
         {
             let Ok((owner, _)) = StorageKey::parse_hint(storage_key.as_bytes()) else {

@@ -22,6 +22,7 @@
 //! - [`staging`]: the state of a restore, and its staged records.
 //! - [`trees`]: Merkle trees of the records.
 //! - [`bucket_sizes`]: the stored bytes per bucket.
+//! - [`gc_schedule`]: the records that garbage collection must read.
 //! - [`observer`]: passes record changes on to the trees, garbage collection and watches.
 //! - [`quarantine`] and [`salvage`]: quarantining unusable stores, and reading them afterwards.
 //! - [`listing_index`]: the per-bucket index for listings.
@@ -66,6 +67,8 @@ pub mod staging;
 pub mod trees;
 
 pub mod bucket_sizes;
+
+pub mod gc_schedule;
 
 pub mod observer;
 

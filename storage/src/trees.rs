@@ -213,6 +213,7 @@ impl ChangeObserver for PartitionTrees {
             storage_key,
             before,
             after,
+            ..
         } in changes
         {
             let partition = trees.shape().partition_of(storage_key.hash());

@@ -38,6 +38,16 @@ fn apply_one(base: &[u8], patch: &[u8]) -> Option<Vec<u8>> {
     apply(base, [patch], usize::MAX)
 }
 
+/// A compaction changes a sibling's bytes and keeps its dot.
+#[test]
+fn patch_depends_on_the_bytes_of_a_sibling_and_not_on_its_dot() {
+    let value = noise(0, 24_000, 256);
+    let (original, compacted) = (record(&[&value]), record(&[&value[4000..]]));
+    let patch = diff(&original, &compacted).unwrap();
+    assert_eq!(apply_one(&original, &patch), Some(compacted.to_vec()));
+    assert_eq!(apply_one(&compacted, &patch), None);
+}
+
 proptest! {
     #![proptest_config(Config { rng_seed: RngSeed::Fixed(30), ..Config::default() })]
 

@@ -93,6 +93,8 @@ struct PendingRun {
     run: SortedRun,
     hashes: Vec<(KeyHash, u64)>,
     sizes: IngestedSizes,
+    /// The records that garbage collection may compact.
+    gc_candidates: Vec<KeyHash>,
 }
 
 impl BulkSource {
@@ -197,7 +199,7 @@ impl BulkSource {
                 sizes.push(key, state);
             });
             let run = store.write_run(&mut records);
-            run.map(|run| run.map(|run| PendingRun { run, hashes, sizes }))
+            run.map(|run| run.map(|run| (run, hashes, sizes)))
         };
         let writing = if is_blocking {
             Either::Left(tokio::task::spawn_blocking(write))
@@ -205,10 +207,11 @@ impl BulkSource {
             Either::Right(async move { Ok(write()) })
         };
         let (mut page, mut bytes, mut record_count, mut last) = (first, 0, 0, Bytes::new());
+        let mut gc_candidates = Vec::new();
         let rest = loop {
             bytes += total_bytes(&page.states);
             record_count += page.states.len();
-            let records = self.validate_page(page.states, &mut last)?;
+            let records = self.validate_page(page.states, &mut last, &mut gc_candidates)?;
             // If the send fails, awaiting `writing` below returns the cause.
             if sender.send(records).await.is_err() || page.next.is_empty() {
                 break None;
@@ -220,13 +223,25 @@ impl BulkSource {
         };
         drop(sender);
         let run = writing.await.context("writing a sorted run")??;
+        let run = run.map(|(run, hashes, sizes)| PendingRun {
+            run,
+            hashes,
+            sizes,
+            gc_candidates,
+        });
         Ok((run, rest))
     }
 
     /// Checks that a bulk-copied page's records decode, belong to the partition and ascend from the key
-    /// `last`, which is advanced. Returns them without those that may be garbage-collected, which are left to
-    /// anti-entropy.
-    fn validate_page(&self, states: Vec<StoredState>, last: &mut Bytes) -> anyhow::Result<RunRecords> {
+    /// `last`, which is advanced. Returns them without those that may be removed or truncated, which are left
+    /// to anti-entropy. Adds the records that may be compacted to `gc_candidates`.
+    fn validate_page(
+        &self,
+        states: Vec<StoredState>,
+        last: &mut Bytes,
+        gc_candidates: &mut Vec<KeyHash>,
+    ) -> anyhow::Result<RunRecords> {
+        let garbage = &self.maintenance.replica.records.garbage;
         let mut records = Vec::with_capacity(states.len());
         for StoredState { position, state } in states {
             let (key, decoded) = parse_record(position.clone(), state.clone())?;
@@ -237,7 +252,10 @@ impl BulkSource {
                 "the peer sent a record that is out of order or outside the partition"
             );
             last.clone_from(&position);
-            if !dynamo_core::gc::can_become_garbage(&decoded, self.maintenance.config.background.actors_max) {
+            if garbage.removal_due_ms(&decoded).is_none() {
+                if garbage.earliest_due_ms(&decoded).is_some() {
+                    gc_candidates.push(key.hash());
+                }
                 records.push((position, state));
             }
         }
@@ -264,7 +282,14 @@ impl BulkSource {
 
     /// Ingests a run on the writer thread, which excludes concurrent writes. Returns false if the store
     /// rejected the run.
-    async fn ingest_run(&self, PendingRun { run, hashes, sizes }: PendingRun) -> anyhow::Result<bool> {
+    async fn ingest_run(&self, pending: PendingRun) -> anyhow::Result<bool> {
+        let PendingRun {
+            run,
+            hashes,
+            sizes,
+            gc_candidates,
+        } = pending;
+        let garbage = Arc::clone(&self.maintenance.replica.records.garbage);
         let (trees, partition, bytes) = (
             Arc::clone(&self.maintenance.replica.records.trees),
             self.partition,
@@ -280,6 +305,7 @@ impl BulkSource {
                 partition,
                 hashes.into_iter().filter(|(key, _)| !existing.contains(key)),
             );
+            garbage.on_ingested(&gc_candidates);
             Ok::<_, StoreError>(true)
         });
         let ingested = ingested.await??;

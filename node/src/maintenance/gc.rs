@@ -22,7 +22,7 @@ use dynamo_core::{
     version::KeyState,
 };
 use dynamo_proto::peer;
-use dynamo_storage::DataKey;
+use dynamo_storage::{DataKey, ScanLimit, StoreError, gc_schedule::DueRanges, read_store};
 use tokio::sync::mpsc;
 
 use self::responder::GcStep;
@@ -42,6 +42,28 @@ pub(super) use scan::run;
 const ROUND_TIMEOUT_FACTOR: u32 = 20;
 /// Timeout of a round in which other regions take part.
 const REGIONS_ROUND_TIMEOUT: Duration = Duration::from_mins(1);
+/// Maximum record bytes that a scan reads at once.
+const PAGE_BYTES: usize = 4 << 20;
+
+/// Reads the next page of at most `entries` records from `due`.
+async fn read_due(
+    replica: &LocalReplica,
+    due: &mut DueRanges,
+    entries: usize,
+) -> Result<Vec<(DataKey, KeyState)>, StoreError> {
+    let limit = ScanLimit {
+        entries,
+        bytes: PAGE_BYTES,
+    };
+    let mut ranges = std::mem::take(due);
+    let (page, rest) = read_store(&replica.records.store, "scanning for garbage", move |store| {
+        let page = ranges.read_page(store, limit)?;
+        Ok((page, ranges))
+    })
+    .await?;
+    *due = rest;
+    Ok(page)
+}
 
 fn node_condition(replica: &LocalReplica, key: &DataKey) -> NodeCondition {
     let partition = replica
@@ -55,8 +77,8 @@ fn node_condition(replica: &LocalReplica, key: &DataKey) -> NodeCondition {
 struct GcCandidate {
     digest: u64,
     target: GcTarget,
-    /// The truncated state, if the record's version vector is truncated instead of the record being removed.
-    replacement: Option<KeyState>,
+    /// The encoded new state, if the record is truncated or compacted instead of being removed.
+    replacement: Option<Bytes>,
 }
 
 async fn run_round(
@@ -174,7 +196,7 @@ impl RunningRound {
     fn keys(&self, step: GcStep, proposals: Vec<GcProposal>) -> Vec<peer::ReapKey> {
         let state_of = |position: &Bytes| {
             let replacement = self.candidates.get(position)?.replacement.as_ref()?;
-            (step == GcStep::Commit).then(|| replacement.encode())
+            (step == GcStep::Commit).then(|| replacement.clone())
         };
         let key = |proposal: GcProposal| peer::ReapKey {
             state: state_of(&proposal.position).unwrap_or_default(),

@@ -219,6 +219,7 @@ mod tests {
             storage_key: DataKey::new(bucket, key).unwrap().into(),
             before: PreviousRecord::Known(None),
             after: Some(Bytes::from_static(b"state")),
+            state: None,
         }]);
     }
 

@@ -258,6 +258,7 @@ async fn overwriting_an_unreadable_record_invalidates_its_partition_tree() {
         storage_key: key(1).into(),
         before: PreviousRecord::Unreadable,
         after: Some(delta(10).encode()),
+        state: None,
     }]);
     assert!(trees.snapshot(partition).is_none());
     assert_eq!(trees.counts(), (Q as usize - 1, 1));

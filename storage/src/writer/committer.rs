@@ -18,7 +18,7 @@ use super::{
     epochs::SharedEpochAllocator,
     group::{Epoch, Group, ReadyGroup, Record},
     observer::{ChangeObserver, PreviousRecord},
-    operation::{PrepareOutcome, WriteIntent, WriterOperation},
+    operation::{PrepareOutcome, Swap, SwapCondition, WriteIntent, WriterOperation},
     reclaim::Reclaimer,
 };
 use crate::{CacheLookup, KeySpace, Store, StoreError, keys::StorageKey, records};
@@ -201,7 +201,7 @@ impl Committer {
                 group.finish(merged, sync, done);
             }
             WriterOperation::Swap { swaps, sync, swapped } => {
-                let apply = |(key, expected, swap)| Ok(self.record(&key, group)?.swap_if(&expected, swap));
+                let apply = |(key, expected, swap)| self.swap(&key, &expected, swap, group);
                 let results: Vec<_> = swaps.into_iter().map(apply).collect();
                 let committed = results.contains(&Ok(true)).then(|| {
                     group.sync |= sync;
@@ -269,6 +269,24 @@ impl Committer {
             self.count_unchanged();
         }
         Ok(())
+    }
+
+    /// Applies the swap if the record is still the expected one, and returns whether it was. A replacement
+    /// restarts the record's quiet time, so that two successive replacements are a grace period apart.
+    fn swap(
+        &self,
+        key: &StorageKey,
+        expected: &SwapCondition,
+        swap: Swap,
+        group: &mut Group,
+    ) -> Result<bool, WriteError> {
+        let record = self.record(key, group)?;
+        let is_replacement = matches!(swap, Swap::Replace(_));
+        let is_swapped = record.swap_if(expected, swap);
+        if is_swapped && is_replacement {
+            self.notify_applied(record.state.as_ref());
+        }
+        Ok(is_swapped)
     }
 
     fn notify_applied(&self, state: Option<&KeyState>) {

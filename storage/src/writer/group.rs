@@ -235,6 +235,7 @@ impl Record {
             ready.changes.push(RecordChange {
                 storage_key,
                 before,
+                state: self.state.filter(|_| after.is_some()),
                 after,
             });
         }

@@ -13,7 +13,7 @@ pub trait ChangeObserver: Send + Sync {
         true
     }
 
-    /// Called for every write or merge, even one that changed nothing, with the record's resulting state.
+    /// Called for every write, merge or replacement, even one that changed nothing, with the resulting state.
     fn on_applied(&self, _state: &KeyState) {}
 
     /// Called after a batch is written, with one entry per changed record.
@@ -28,6 +28,8 @@ pub struct RecordChange {
     pub before: PreviousRecord,
     /// The encoded state after the change, or `None` if the record is now absent.
     pub after: Option<Bytes>,
+    /// The decoded form of `after`.
+    pub state: Option<KeyState>,
 }
 
 /// A record's encoded state before a change.

@@ -28,46 +28,53 @@ fn is_any_absent(cluster: &Cluster, rings: &ActiveRings) -> bool {
             .any(|(name, _)| is_down(name))
 }
 
-/// Scans all partitions of this node, for as long as a member or region is absent.
+/// Reads the expired records in all partitions of this node, for as long as a member or region is absent.
 pub(super) async fn drop_values(maintenance: &Maintenance) {
     let (replica, cluster) = (&maintenance.replica, &maintenance.cluster);
     let Some(rings) = &cluster.rings.active() else {
         return;
     };
+    let (garbage, grace_ms) = (
+        &replica.records.garbage,
+        maintenance.config.background.gc_grace_ms,
+    );
     let partitions = (0..rings.placement().ring().partitions()).map(PartitionId);
     for partition in partitions.filter(|partition| rings.is_partition_primary(*partition)) {
-        let mut after = None;
-        while is_any_absent(cluster, rings) && !replica.is_suspect(partition) {
+        let can_drop = || is_any_absent(cluster, rings) && !replica.is_suspect(partition);
+        if !can_drop() {
+            continue;
+        }
+        let hashes = rings.placement().ring().range(partition);
+        let mut due = garbage
+            .expiries
+            .take_due(&hashes, cluster.clock.expired_until_ms());
+        while !due.is_empty() {
             // Garbage collection logs the errors of the same reads.
-            let Ok(page) = replica.page(partition, after.take(), PAGE_RECORDS).await else {
+            let page = super::read_due(replica, &mut due, PAGE_RECORDS).await;
+            let Some(page) = page.ok().filter(|_| can_drop()) else {
+                garbage.expiries.invalidate(&hashes);
                 break;
             };
-            let (wall_ms, grace_ms) = (
-                cluster.clock.expired_until_ms(),
-                maintenance.config.background.gc_grace_ms,
-            );
+            // A record stays scheduled until a scan finds it without values, because its merge may fail.
+            for (key, record) in &page {
+                garbage.schedule_expiry(key.hash(), record);
+            }
+            let wall_ms = cluster.clock.expired_until_ms();
             // A record without siblings has no age, and the backlog metric counts it at once.
             let expired = page
-                .entries
                 .iter()
                 .filter(|(_, record)| gc::is_overdue(record, wall_ms, grace_ms));
             let merges = expired.filter_map(|(key, record)| {
                 let is_lww = cluster.bucket(key.bucket()).conflict == Conflict::Lww;
-                let quiet_ms = replica.records.garbage.quiet_ms(Some(record));
+                let quiet_ms = garbage.quiet_ms(Some(record));
                 let change = gc::drop_expired_values(record, is_lww, wall_ms, quiet_ms, grace_ms)?;
                 Some(replica.records.merge(key.clone(), change, false))
             });
             let merge_count = join_all(merges).await.len();
-            let bytes: usize = page.entries.iter().map(|(_, record)| record.value_bytes()).sum();
-            let cost = 1
-                + merge_count
-                + page.entries.len() / RECORDS_PER_OPERATION
-                + bytes / BYTES_PER_OPERATION as usize;
+            let bytes: usize = page.iter().map(|(_, record)| record.value_bytes()).sum();
+            let cost =
+                1 + merge_count + page.len() / RECORDS_PER_OPERATION + bytes / BYTES_PER_OPERATION as usize;
             maintenance.throttle.acquire(Task::Gc, cost as u32, 0).await;
-            after = page.entries.last().map(|(key, _)| key.clone());
-            if page.done || after.is_none() {
-                break;
-            }
         }
     }
 }

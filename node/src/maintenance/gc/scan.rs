@@ -1,7 +1,8 @@
-//! The garbage collection scan. The first primary of each partition reads the partition's records, batches
-//! the candidates into rounds, and runs several rounds concurrently.
+//! The garbage collection scan. The first primary of each partition reads the records that are
+//! [due](dynamo_storage::gc_schedule), batches the candidates into rounds, and runs them concurrently.
 
 use std::{
+    cell::RefCell,
     collections::{BTreeMap, BTreeSet},
     pin::pin,
     sync::Arc,
@@ -12,11 +13,12 @@ use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{
     admission::BYTES_PER_OPERATION,
+    formats::Formats,
     gc::{self, CreditAccount, ROUND_KEYS_MAX},
-    types::PartitionId,
-    version::KeyState,
+    types::{KeyHash, PartitionId},
+    version::{Actor, KeyState},
 };
-use dynamo_storage::{DataKey, StoreError};
+use dynamo_storage::StoreError;
 use tokio::{sync::Semaphore, task::JoinSet};
 
 use super::{
@@ -35,8 +37,10 @@ use crate::{
 const PAGE_RECORDS: usize = 2048;
 /// Minimum cost of one read of the garbage collection scan, in background throttle operations.
 const PAGE_COST_MIN: u64 = 128;
-/// A garbage collection round is started once its candidate records have this many bytes of values.
+/// Maximum size of a round with more than one record. Every node accepts a commit message of this size.
 const ROUND_BYTES: usize = 1 << 20;
+/// Upper bound on the bytes of a key's digests and framing in a message.
+const KEY_OVERHEAD_BYTES: usize = 64;
 /// Maximum value bytes of all garbage collection rounds in flight. This bounds the memory that the replicas'
 /// writers need for them.
 const IN_FLIGHT_BYTES: usize = 8 << 20;
@@ -53,8 +57,14 @@ pub(crate) async fn run(maintenance: Arc<Maintenance>) {
     let metrics = &maintenance.metrics.gc;
     metrics.set_next_scan(interval_ms);
     let mut mark_ages = MarkAges::default();
+    let mut previous_formats = Formats::default();
     loop {
         tokio::time::sleep(Duration::from_millis(interval_ms)).await;
+        let formats = maintenance.cluster.membership.formats();
+        if std::mem::replace(&mut previous_formats, formats) != formats {
+            // A finished upgrade can make unchanged records compactable.
+            maintenance.replica.records.garbage.candidates.invalidate_all();
+        }
         let (backlog, is_complete) = match maintenance.cluster.rings.active() {
             None => (0, true),
             Some(rings) if rings.layouts().in_transition() => continue,
@@ -106,6 +116,111 @@ struct RoundResult {
     backlog: u64,
 }
 
+/// The inputs of [`gc::collection_target`] for one partition.
+struct CollectionRules {
+    wall_ms: u64,
+    actors_max: usize,
+    is_retired: Box<dyn Fn(Actor) -> bool + Send + Sync>,
+    formats: Formats,
+}
+
+/// The result of examining a quiet record.
+enum GcFinding {
+    Candidate(GcCandidate),
+    /// The record needs no check until it changes, `next_check_ms` has come, or one of `actors` has retired.
+    Deferred {
+        next_check_ms: Option<u64>,
+        actors: BTreeSet<Actor>,
+    },
+}
+
+impl CollectionRules {
+    /// Examines a quiet record, which decodes its CRDT values.
+    fn examine(&self, state: &KeyState) -> GcFinding {
+        let target_if = |is_retired: &dyn Fn(Actor) -> bool| {
+            gc::collection_target(state, self.wall_ms, self.actors_max, is_retired, self.formats)
+        };
+        let live_actors = RefCell::new(BTreeSet::new());
+        let target = target_if(&|actor: Actor| {
+            let is_retired = (self.is_retired)(actor);
+            if !is_retired {
+                live_actors.borrow_mut().insert(actor);
+            }
+            is_retired
+        });
+        if let Some((target, replacement)) = target {
+            return GcFinding::Candidate(GcCandidate {
+                digest: state.digest(),
+                target,
+                replacement: replacement.as_ref().map(KeyState::encode),
+            });
+        }
+        let mut actors = live_actors.take();
+        if !actors.is_empty() && target_if(&|_: Actor| true).is_none() {
+            actors.clear();
+        }
+        GcFinding::Deferred {
+            next_check_ms: gc::next_check_ms(state, self.wall_ms),
+            actors,
+        }
+    }
+}
+
+/// Schedules a record's next check. Returns a candidate if this node would agree to collect the record now.
+async fn check_record(
+    maintenance: &Maintenance,
+    rules: &Arc<CollectionRules>,
+    hash: KeyHash,
+    state: KeyState,
+) -> Option<GcCandidate> {
+    let (records, grace_ms) = (
+        &maintenance.replica.records,
+        maintenance.config.background.gc_grace_ms,
+    );
+    let (schedule, wall_ms) = (&records.garbage.candidates, rules.wall_ms);
+    let earliest_ms = records.garbage.earliest_due_ms(&state)?;
+    let remaining_ms = grace_ms.saturating_sub(records.garbage.quiet_ms(Some(&state)));
+    let due_ms = earliest_ms.max(wall_ms.saturating_add(remaining_ms));
+    if due_ms > wall_ms {
+        // Every scan counts the overdue records, for the backlog metric.
+        let is_overdue = gc::is_overdue(&state, wall_ms, grace_ms);
+        schedule.insert(hash, if is_overdue { 0 } else { due_ms });
+        return None;
+    }
+    let decoded_bytes = if state.is_collectable(wall_ms) {
+        0
+    } else {
+        state.value_bytes()
+    };
+    // Small values are decoded in this task, and a page can have thousands.
+    tokio::task::coop::consume_budget().await;
+    let rules = Arc::clone(rules);
+    let examine = move || rules.examine(&state);
+    match records
+        .writer
+        .offloader()
+        .decode(hash, decoded_bytes, examine)
+        .await
+    {
+        Some(GcFinding::Candidate(candidate)) => {
+            // The round may fail.
+            schedule.insert(hash, 0);
+            return Some(candidate);
+        }
+        Some(GcFinding::Deferred {
+            next_check_ms,
+            actors,
+        }) => {
+            schedule.insert_on_retirement(hash, actors);
+            if let Some(next_check_ms) = next_check_ms {
+                schedule.insert(hash, next_check_ms);
+            }
+        }
+        None => schedule.insert(hash, 0),
+    }
+    None
+}
+
 impl Scan {
     fn new(maintenance: &Arc<Maintenance>, rings: Arc<ActiveRings>, regions: Option<Arc<GcRegions>>) -> Self {
         Self {
@@ -143,28 +258,40 @@ impl Scan {
     }
 
     async fn scan_partition(&mut self, partition: PartitionId) -> Result<(), StoreError> {
-        let (mut batch, mut after) = (RoundBatch::default(), None);
-        loop {
-            let page = self
-                .maintenance
-                .replica
-                .page(partition, after.take(), PAGE_RECORDS)
-                .await?;
-            after = page.entries.last().map(|(key, _)| key.clone());
-            let bytes: usize = page.entries.iter().map(|(_, state)| state.value_bytes()).sum();
-            let cost =
-                (page.entries.len() / RECORDS_PER_OPERATION) as u64 + bytes as u64 / BYTES_PER_OPERATION;
+        let maintenance = Arc::clone(&self.maintenance);
+        // An administrator's pause also stops a scan that has nothing to read.
+        maintenance.throttle.acquire(Task::Gc, 0, 0).await;
+        let (schedule, rules) = (
+            &maintenance.replica.records.garbage.candidates,
+            Arc::new(self.rules()),
+        );
+        schedule.check_retirements(&rules.is_retired);
+        let hashes = self.rings.placement().ring().range(partition);
+        let mut due = schedule.take_due(&hashes, rules.wall_ms);
+        let mut batch = RoundBatch::default();
+        while !due.is_empty() {
+            let page = super::read_due(&maintenance.replica, &mut due, PAGE_RECORDS).await;
+            let page = page.inspect_err(|_| schedule.invalidate(&hashes))?;
+            let bytes: usize = page.iter().map(|(_, state)| state.value_bytes()).sum();
+            let cost = (page.len() / RECORDS_PER_OPERATION) as u64 + bytes as u64 / BYTES_PER_OPERATION;
             self.acquire_budget(cost.max(PAGE_COST_MIN)).await;
-            for (key, candidate, is_overdue, bytes) in self.candidates(page.entries) {
+            for (key, state) in page {
+                let is_overdue =
+                    gc::is_overdue(&state, rules.wall_ms, maintenance.config.background.gc_grace_ms);
+                let value_bytes = state.value_bytes();
+                let Some(candidate) = check_record(&maintenance, &rules, key.hash(), state).await else {
+                    self.backlog += u64::from(is_overdue);
+                    continue;
+                };
+                let replacement_bytes = candidate.replacement.as_ref().map_or(0, Bytes::len);
+                let bytes = KEY_OVERHEAD_BYTES + key.as_bytes().len() + value_bytes.max(replacement_bytes);
+                let is_full = batch.candidates.len() == ROUND_KEYS_MAX || batch.bytes + bytes > ROUND_BYTES;
+                if is_full && !batch.candidates.is_empty() {
+                    self.start_round(partition, std::mem::take(&mut batch)).await;
+                }
                 batch.candidates.insert(key.as_bytes().clone(), candidate);
                 batch.bytes += bytes;
                 batch.overdue += u64::from(is_overdue);
-                if batch.candidates.len() == ROUND_KEYS_MAX || batch.bytes >= ROUND_BYTES {
-                    self.start_round(partition, std::mem::take(&mut batch)).await;
-                }
-            }
-            if page.done || after.is_none() {
-                break;
             }
         }
         if !batch.candidates.is_empty() {
@@ -173,34 +300,18 @@ impl Scan {
         Ok(())
     }
 
-    /// Returns the records that this node would agree to garbage-collect, as (key, candidate, whether the
-    /// removal is overdue, value bytes).
-    fn candidates(&mut self, entries: Vec<(DataKey, KeyState)>) -> Vec<(DataKey, GcCandidate, bool, usize)> {
+    fn rules(&self) -> CollectionRules {
+        let cluster = &self.maintenance.cluster;
         let foreign = self
             .regions
             .as_ref()
             .map_or(&[][..], |regions| &regions.incarnations);
-        let (wall_ms, retired) = (
-            self.maintenance.cluster.clock.expired_until_ms(),
-            self.maintenance.cluster.retired_actors(foreign),
-        );
-        let settings = &self.maintenance.config.background;
-        let candidates = entries.into_iter().filter_map(|(key, state)| {
-            let (target, replacement) =
-                gc::collection_target(&state, wall_ms, settings.actors_max, &retired)?;
-            let is_overdue = gc::is_overdue(&state, wall_ms, settings.gc_grace_ms);
-            if self.maintenance.replica.records.garbage.quiet_ms(Some(&state)) < settings.gc_grace_ms {
-                self.backlog += u64::from(is_overdue);
-                return None;
-            }
-            let candidate = GcCandidate {
-                digest: state.digest(),
-                target,
-                replacement,
-            };
-            Some((key, candidate, is_overdue, state.value_bytes()))
-        });
-        candidates.collect()
+        CollectionRules {
+            wall_ms: cluster.clock.expired_until_ms(),
+            actors_max: self.maintenance.config.background.actors_max,
+            is_retired: Box::new(cluster.retired_actors(foreign)),
+            formats: cluster.membership.formats(),
+        }
     }
 
     async fn start_round(&mut self, partition: PartitionId, batch: RoundBatch) {

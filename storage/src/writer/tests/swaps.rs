@@ -9,12 +9,17 @@ use crate::writer::observer::RecordChange;
 #[derive(Default)]
 struct Recorder {
     changes: Mutex<Vec<RecordChange>>,
+    last_applied: Mutex<Option<KeyState>>,
     admitted_bytes: AtomicU64,
 }
 
 impl ChangeObserver for Recorder {
     fn can_grow_by(&self, bytes: u64) -> bool {
         bytes <= self.admitted_bytes.load(Relaxed)
+    }
+
+    fn on_applied(&self, state: &KeyState) {
+        *self.last_applied.lock() = Some(state.clone());
     }
 
     fn on_committed(&self, changes: &[RecordChange]) {
@@ -189,6 +194,9 @@ async fn replacement_state_is_stored_without_merging() {
         DURABLE
     );
     assert_eq!(store.state(&key("k")), truncated);
+    // These two notifications restart the record's quiet time, and schedule its next check.
+    assert_eq!(recorder.last_applied.lock().as_ref(), Some(&truncated));
+    assert_eq!(recorder.changes.lock()[1].state.as_ref(), Some(&truncated));
     assert!(
         stored(&store, KeySpace::Epochs, "k").is_some(),
         "the epoch entry is kept"

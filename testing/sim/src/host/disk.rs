@@ -71,6 +71,7 @@ struct StoreState {
     memory: MemoryStore,
     unsynced: Vec<Batch>,
     faults: DiskFaults,
+    scanned_bytes: usize,
 }
 
 /// A simulated store. Clones are handles to the same store.
@@ -98,6 +99,11 @@ impl SimulatedStore {
     /// Returns the underlying store, bypassing faults and the observer.
     pub fn memory(&self) -> MemoryStore {
         self.state.lock().memory.clone()
+    }
+
+    /// Returns the total size of the records that scans have returned.
+    pub fn scanned_bytes(&self) -> usize {
+        self.state.lock().scanned_bytes
     }
 
     /// Replaces the store's contents.
@@ -192,7 +198,12 @@ impl Store for SimulatedStore {
         if with_scheduler(|scheduler| scheduler.rare.should_take(RarePath::ShortPage)) {
             limit.entries = 1;
         }
-        self.memory_for_read(space)?.scan(space, range, limit)
+        let page = self.memory_for_read(space)?.scan(space, range, limit)?;
+        if space == KeySpace::Data {
+            let bytes: usize = page.entries.iter().map(|(_, record)| record.len()).sum();
+            self.state.lock().scanned_bytes += bytes;
+        }
+        Ok(page)
     }
 
     fn get_sorted(

@@ -2,6 +2,8 @@
 
 mod harness;
 
+mod ageing;
+
 mod buckets;
 
 mod cancellation;
@@ -15,6 +17,8 @@ mod deadlines;
 mod drain;
 
 mod expiry;
+
+mod gc_reads;
 
 mod hedged_writes;
 

@@ -1,0 +1,266 @@
+//! An in-memory index of the hash ranges that garbage collection must read, and when.
+//!
+//! The hash space has a fixed number of slots, to bound memory. A slot has one entry: the smallest range
+//! that contains its scheduled records, and their earliest due time. An entry can therefore cause an early or
+//! unnecessary read, but never hides a record.
+//!
+//! A partition is read in full by its first scan after a start, and is tracked from then on. A scan removes
+//! entries before it reads, and the writer adds them after it commits, so a concurrent write is never missed.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::RangeInclusive,
+};
+
+use dynamo_core::{
+    ring::PARTITIONS_MAX,
+    types::KeyHash,
+    version::{Actor, KeyState},
+};
+use parking_lot::Mutex;
+
+use crate::{DataKey, ScanLimit, Store, StoreError, keys::HashRange, records};
+
+/// The number of leading hash bits that select a slot. A table with all slots in use takes about 4 MiB.
+const SLOT_BITS: u32 = 17;
+const SLOT_SHIFT: u32 = u64::BITS - SLOT_BITS;
+/// The 16 hash bits after the slot's bits are a record's offset in the slot.
+const OFFSET_SHIFT: u32 = SLOT_SHIFT - u16::BITS;
+/// If the wall clock steps back by more than this, due times are too late and all partitions are read again.
+const CLOCK_STEP_MS_MAX: u64 = 5000;
+
+const _: () = assert!(
+    PARTITIONS_MAX <= 1 << SLOT_BITS,
+    "a slot must not span partitions"
+);
+
+/// The due times of the records that one background scan must examine.
+#[derive(Default)]
+pub struct GcSchedule(Mutex<ScheduleState>);
+
+#[derive(Default)]
+struct ScheduleState {
+    /// The first and last hash of each tracked partition.
+    tracked: BTreeMap<u64, u64>,
+    timed: BTreeMap<u32, SlotSpan>,
+    /// The records that are due once one of `awaited_actors` has retired.
+    awaiting_retirement: BTreeMap<u32, SlotSpan>,
+    /// One actor of each awaited incarnation.
+    awaited_actors: BTreeMap<u64, Actor>,
+    latest_wall_ms: u64,
+}
+
+/// The range of offsets and the earliest due time, in Unix seconds, of a slot's scheduled records.
+#[derive(Clone, Copy)]
+struct SlotSpan {
+    first: u16,
+    last: u16,
+    due_s: u32,
+}
+
+impl SlotSpan {
+    fn new(hash: KeyHash, due_ms: u64) -> Self {
+        let offset = (hash.0 >> OFFSET_SHIFT) as u16;
+        Self {
+            first: offset,
+            last: offset,
+            due_s: u32::try_from(due_ms / 1000).unwrap_or(u32::MAX),
+        }
+    }
+
+    fn add_to(self, table: &mut BTreeMap<u32, Self>, slot: u32) {
+        let span = table.entry(slot).or_insert(self);
+        span.first = span.first.min(self.first);
+        span.last = span.last.max(self.last);
+        span.due_s = span.due_s.min(self.due_s);
+    }
+
+    fn hashes(self, slot: u32) -> RangeInclusive<u64> {
+        let hash_at = |offset: u16| (u64::from(slot) << SLOT_SHIFT) | (u64::from(offset) << OFFSET_SHIFT);
+        hash_at(self.first)..=(hash_at(self.last) | ((1 << OFFSET_SHIFT) - 1))
+    }
+}
+
+fn slot_of(hash: u64) -> u32 {
+    (hash >> SLOT_SHIFT) as u32
+}
+
+impl GcSchedule {
+    /// Schedules a stored record for the first scan at or after `due_ms`, in Unix milliseconds.
+    pub fn insert(&self, hash: KeyHash, due_ms: u64) {
+        let mut state = self.0.lock();
+        let partition = state.tracked.range(..=hash.0).next_back();
+        if partition.is_some_and(|(_, last)| hash.0 <= *last) {
+            SlotSpan::new(hash, due_ms).add_to(&mut state.timed, slot_of(hash.0));
+        }
+    }
+
+    /// Schedules a record for the first scan after the incarnation of one of `actors` has ended.
+    pub fn insert_on_retirement(&self, hash: KeyHash, actors: impl IntoIterator<Item = Actor>) {
+        let mut state = self.0.lock();
+        for actor in actors {
+            state.awaited_actors.insert(actor.incarnation, actor);
+            SlotSpan::new(hash, 0).add_to(&mut state.awaiting_retirement, slot_of(hash.0));
+        }
+    }
+
+    /// Makes the records that await a retirement due, if any awaited actor has retired.
+    pub fn check_retirements(&self, is_retired: &dyn Fn(Actor) -> bool) {
+        let mut state = self.0.lock();
+        if state.awaited_actors.values().copied().any(is_retired) {
+            state.awaited_actors.clear();
+            for (slot, span) in std::mem::take(&mut state.awaiting_retirement) {
+                span.add_to(&mut state.timed, slot);
+            }
+        }
+    }
+
+    /// Makes the next scan read the whole partition.
+    pub fn invalidate(&self, partition: &RangeInclusive<u64>) {
+        self.0.lock().tracked.remove(partition.start());
+    }
+
+    /// Makes the next scan read all partitions in full.
+    pub fn invalidate_all(&self) {
+        self.0.lock().tracked.clear();
+    }
+
+    /// Removes and returns the partition's due ranges. The caller must schedule each record that needs
+    /// another check, or [invalidate](Self::invalidate) the partition if it does not read them all.
+    pub fn take_due(&self, partition: &RangeInclusive<u64>, wall_ms: u64) -> DueRanges {
+        let mut state = self.0.lock();
+        if state.latest_wall_ms.saturating_sub(wall_ms) > CLOCK_STEP_MS_MAX {
+            *state = ScheduleState::default();
+        }
+        state.latest_wall_ms = state.latest_wall_ms.max(wall_ms);
+        let (first, last) = (*partition.start(), *partition.end());
+        let is_tracked = state.tracked.insert(first, last) == Some(last);
+        let due: Vec<(u32, SlotSpan)> = state
+            .timed
+            .range(slot_of(first)..=slot_of(last))
+            .filter(|(_, span)| !is_tracked || u64::from(span.due_s) <= wall_ms / 1000)
+            .map(|(slot, span)| (*slot, *span))
+            .collect();
+        for (slot, _) in &due {
+            state.timed.remove(slot);
+        }
+        drop(state);
+        if !is_tracked {
+            return DueRanges([HashRange::all(partition)].into());
+        }
+        // Adjacent slots are joined, so that dense garbage is read sequentially.
+        let ranges = due.chunk_by(|left, right| left.0 + 1 == right.0).map(|run| {
+            let [head, tail] = [run[0], run[run.len() - 1]].map(|(slot, span)| span.hashes(slot));
+            HashRange::all(&(*head.start()..=*tail.end()))
+        });
+        DueRanges(ranges.collect())
+    }
+}
+
+/// The ranges of one partition that a scan has yet to read, in ascending order.
+#[derive(Default)]
+pub struct DueRanges(VecDeque<HashRange>);
+
+impl DueRanges {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Reads the next page of records. An empty range counts as one entry of `limit`. May block on disk I/O.
+    ///
+    /// # Errors
+    /// Fails if a record is unreadable or corrupt.
+    pub fn read_page(
+        &mut self,
+        store: &dyn Store,
+        mut limit: ScanLimit,
+    ) -> Result<Vec<(DataKey, KeyState)>, StoreError> {
+        let mut entries = Vec::new();
+        while limit.entries > 0
+            && limit.bytes > 0
+            && let Some(range) = self.0.pop_front()
+        {
+            let page = records::scan(store, &range, limit)?;
+            let size = |(key, state): &(DataKey, KeyState)| key.as_bytes().len() + state.value_bytes();
+            limit.bytes = limit.bytes.saturating_sub(page.entries.iter().map(size).sum());
+            limit.entries = limit.entries.saturating_sub(page.entries.len().max(1));
+            entries.extend(page.entries);
+            if let Some((last, _)) = entries.last().filter(|_| !page.done) {
+                self.0.push_front(range.after(last));
+                break;
+            }
+        }
+        Ok(entries)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Batch, KeySpace, memory::MemoryStore};
+
+    const RING: RangeInclusive<u64> = 0..=u64::MAX;
+    /// The first three hashes share a slot.
+    const HASHES: [u64; 5] = [0, 1 << 40, 1 << 41, 1 << 60, u64::MAX];
+
+    /// Returns the hashes of the records that a scan at `wall_ms` reads.
+    fn scan(schedule: &GcSchedule, wall_ms: u64) -> Vec<u64> {
+        let (store, mut batch) = (MemoryStore::new(), Batch::new());
+        for hash in HASHES {
+            let key = DataKey::with_hash(KeyHash(hash), "bucket", b"key").unwrap();
+            batch.put(KeySpace::Data, key.as_bytes().clone(), KeyState::new().encode());
+        }
+        store.write(batch, false).unwrap();
+        let (mut due, mut hashes) = (schedule.take_due(&RING, wall_ms), Vec::new());
+        let limit = ScanLimit {
+            entries: 2,
+            bytes: 1000,
+        };
+        while !due.is_empty() {
+            let page = due.read_page(&store, limit).unwrap();
+            hashes.extend(page.iter().map(|(key, _)| key.hash().0));
+        }
+        hashes
+    }
+
+    #[test]
+    fn later_scans_read_only_due_records() {
+        let schedule = GcSchedule::default();
+        assert_eq!(scan(&schedule, 0), HASHES);
+        schedule.insert(KeyHash(HASHES[1]), 0);
+        schedule.insert(KeyHash(u64::MAX), 9000);
+        assert_eq!(scan(&schedule, 8999), [HASHES[1]]);
+        assert_eq!(scan(&schedule, 9000), [u64::MAX]);
+        assert!(schedule.take_due(&RING, 9000).is_empty());
+    }
+
+    #[test]
+    fn shared_slot_is_due_with_its_earliest_record() {
+        let schedule = GcSchedule::default();
+        scan(&schedule, 0);
+        schedule.insert(KeyHash(HASHES[2]), 1000);
+        schedule.insert(KeyHash(HASHES[0]), u64::MAX);
+        assert_eq!(scan(&schedule, 1000), HASHES[..3]);
+    }
+
+    #[test]
+    fn invalidation_or_backward_clock_step_repeats_the_full_scan() {
+        let schedule = GcSchedule::default();
+        scan(&schedule, 60_000);
+        schedule.invalidate(&RING);
+        assert_eq!(scan(&schedule, 60_000), HASHES);
+        assert!(scan(&schedule, 59_000).is_empty());
+        assert_eq!(scan(&schedule, 0), HASHES);
+    }
+
+    #[test]
+    fn record_is_due_when_its_awaited_actor_retires() {
+        let (schedule, incarnation, epoch) = (GcSchedule::default(), 7, 1);
+        scan(&schedule, 0);
+        schedule.insert_on_retirement(KeyHash(HASHES[3]), [Actor { incarnation, epoch }]);
+        schedule.check_retirements(&|actor| actor.incarnation != incarnation);
+        assert!(scan(&schedule, 0).is_empty());
+        schedule.check_retirements(&|_| true);
+        assert_eq!(scan(&schedule, 0), [HASHES[3]]);
+    }
+}
