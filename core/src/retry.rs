@@ -6,9 +6,9 @@
 
 use std::collections::VecDeque;
 
-use crate::crdt::OP_IDS_MIN;
+use crate::crdt::{OP_IDS_MIN, deleted_attempts};
 use crate::mutant;
-use crate::version::{Dot, KeyState, Receipt, Seen, WriteId};
+use crate::version::{Dot, KeyState, Receipt, Seen, Sibling, WriteId};
 
 /// How long a replica keeps a receipt, unless the receipts exceed their memory budget.
 pub const RETRY_WINDOW_MS: u64 = 60_000;
@@ -26,6 +26,16 @@ const STALE_REQUESTS_MS: u64 = 2000;
 /// A periodic task that is this late indicates that the process was paused. Shorter than the time after which
 /// the client libraries retry at another node.
 const PAUSE_MS: u64 = 250;
+/// A write that was delayed by less is never rejected for its age.
+const OVERDUE_MS_MIN: u64 = 1000;
+
+/// Returns true if a write was delayed on its way for so long that the receipt of another attempt may be gone.
+/// `evicted_age_ms` returns the local [`ReceiptLookup::evicted_age_ms`]. The limit is half of the receipts'
+/// lifetime, because the other attempt may have been sent first, and peers may evict sooner.
+pub fn is_overdue(delay_ms: u64, evicted_age_ms: impl FnOnce() -> Option<u64>) -> bool {
+    mutant!("OverdueAttemptIsApplied", return false);
+    delay_ms >= OVERDUE_MS_MIN && delay_ms >= evicted_age_ms().unwrap_or(RETRY_WINDOW_MS) / 2
+}
 
 /// What the caller knows about earlier attempts of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -244,6 +254,8 @@ pub struct Outages {
     long_pause: Option<(u64, u64)>,
     /// The end of the latest pause.
     resumed_ms: Option<u64>,
+    /// The start of the process, unless its store was new.
+    restarted_ms: Option<u64>,
 }
 
 impl Outages {
@@ -254,6 +266,7 @@ impl Outages {
             ended_ms: is_restart.then_some(now_ms),
             long_pause: None,
             resumed_ms: None,
+            restarted_ms: is_restart.then_some(now_ms),
         }
     }
 
@@ -270,6 +283,12 @@ impl Outages {
     /// Returns true if an outage ended so recently that the local records may lack the latest retries.
     pub fn is_catching_up(&self, now_ms: u64) -> bool {
         self.has_ended_within(STALE_REQUESTS_MS, now_ms)
+    }
+
+    /// Returns true for one retry window after a restart.
+    pub fn has_restarted_recently(&self, now_ms: u64) -> bool {
+        self.restarted_ms
+            .is_some_and(|at_ms| now_ms < at_ms + RETRY_WINDOW_MS)
     }
 
     /// Returns the end of the settling period of the latest pause, which may be in the past. Each pause changes
@@ -312,37 +331,77 @@ impl Outages {
     }
 }
 
-/// Returns the new versions in `incoming` that repeat a write which `stored` has already superseded, so that
-/// merging them would bring back an overwritten value. `dot_of` looks up a write's receipt. Returns no
-/// version if `incoming` supersedes one that `stored` has not superseded.
+/// Returns the versions in either state that repeat a write which the other state has superseded, so that a
+/// merge would keep an overwritten value. `dot_of` looks up a write's receipt.
 pub fn late_attempts(
     stored: &KeyState,
     incoming: &KeyState,
     dot_of: impl Fn(WriteId) -> Option<Dot>,
 ) -> Seen {
-    let is_superseded = |dot: Dot| stored.seen().contains(&dot) && !stored.siblings().contains_key(&dot);
     mutant!("LateAttemptSurvives", return Seen::new());
-    let siblings = incoming.base().siblings().iter();
-    let new = siblings.filter(|(dot, _)| !stored.seen().contains(dot));
-    let late = new.filter(|(_, sibling)| {
-        let id = |op_id| WriteId::of_content(&op_id, &sibling.content, sibling.expires_at_ms);
-        sibling.op_id.map(id).and_then(&dot_of).is_some_and(is_superseded)
+    let late = overwritten_attempts(incoming, stored, |sibling| {
+        dot_of(WriteId::of_content(
+            &sibling.op_id?,
+            &sibling.content,
+            sibling.expires_at_ms,
+        ))
     });
+    if !late.is_empty() || stored.siblings().len() < 2 {
+        return late;
+    }
+    mutant!("StoredAttemptSurvives", return late);
+    // Both attempts may have arrived before a write whose coordinator had only one of them.
+    overwritten_attempts(stored, incoming.base(), |_| None)
+}
+
+/// Returns the versions of `holder` that `other` has not seen, although it has superseded another attempt of
+/// their write. `logged_dot` returns the dot in a version's receipt.
+fn overwritten_attempts(
+    holder: &KeyState,
+    other: &KeyState,
+    logged_dot: impl Fn(&Sibling) -> Option<Dot>,
+) -> Seen {
+    let is_superseded =
+        |state: &KeyState, dot: &Dot| state.seen().contains(dot) && !state.siblings().contains_key(dot);
+    let overwritten_dot = |sibling: &Sibling| logged_dot(sibling).filter(|dot| is_superseded(other, dot));
+    let is_late = |sibling: &Sibling| {
+        let has_overwritten_copy = (holder.siblings().iter())
+            .any(|(dot, copy)| is_superseded(other, dot) && copy.is_same_operation(sibling));
+        // If both states have superseded the logged attempt, the same rule must not apply to all of `other`.
+        let has_successor = |dot: Dot| {
+            !is_superseded(holder, &dot)
+                || other.siblings().is_empty()
+                || other
+                    .siblings()
+                    .values()
+                    .any(|version| overwritten_dot(version).is_none())
+        };
+        // While another attempt is live, each replica could drop a different one.
+        (has_overwritten_copy || overwritten_dot(sibling).is_some_and(has_successor))
+            && !other
+                .siblings()
+                .values()
+                .any(|version| version.is_same_operation(sibling))
+    };
+    let siblings = holder.base().siblings().iter();
+    let late = siblings.filter(|(dot, sibling)| !other.seen().contains(dot) && is_late(sibling));
     let late: Seen = late.map(|(dot, _)| *dot).collect();
     // If two retried writes have each replaced an attempt of the other, two replicas would drop both writes.
     let superseded = |state: &KeyState| state.seen().without(&state.siblings().keys().copied().collect());
-    if late.is_empty() || superseded(stored).descends(&superseded(incoming)) {
+    if late.is_empty() || superseded(other).descends(&superseded(holder)) {
         late
     } else {
         Seen::new()
     }
 }
 
-/// Supersedes the [late attempts](late_attempts) in a merged record, unless they are its only versions.
-pub fn supersede_late_attempts(merged: &mut KeyState, late: Seen) {
-    if !late.is_empty() && merged.siblings().keys().any(|dot| !late.contains(dot)) {
-        merged.merge(&KeyState::superseding(late));
-    }
+/// Supersedes the [late attempts](late_attempts) in a merged record, and those of deleted CRDT updates, unless
+/// they are its only versions. Returns true if the record changed.
+pub fn supersede_late_attempts(merged: &mut KeyState, mut late: Seen) -> bool {
+    late.union(&deleted_attempts(merged.base()));
+    !late.is_empty()
+        && merged.siblings().keys().any(|dot| !late.contains(dot))
+        && merged.merge(&KeyState::superseding(late))
 }
 
 /// Extends a write's context to the other attempts of the writes that it covers. The client knows only the

@@ -305,7 +305,8 @@ impl ReceiptLog {
             .map_or(self.dropped, |last| self.segments[last].end)
     }
 
-    fn evicted_age_ms(&self, now_ms: u64) -> Option<u64> {
+    /// Returns [`ReceiptLookup::evicted_age_ms`].
+    pub fn evicted_age_ms(&self, now_ms: u64) -> Option<u64> {
         let age_ms = self.time(now_ms).saturating_sub(self.evicted_ms?);
         (age_ms < RETRY_WINDOW_MS).then_some(age_ms)
     }

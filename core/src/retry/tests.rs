@@ -3,6 +3,8 @@ use bytes::Bytes;
 use super::*;
 use crate::version::{Actor, Content, Sibling, Stamp};
 
+mod data_types;
+
 const RETRY: Attempt = Attempt::Retry { age_ms: 500 };
 
 fn dot(incarnation: u64) -> Dot {
@@ -249,4 +251,31 @@ fn check_of_an_increment_is_repeated_after_a_pause_or_an_old_partial_search() {
     assert!(!check(Some(200), false).is_outdated(199, Some(200)));
     assert!(check(Some(200), false).is_outdated(200, Some(200)), "settled");
     assert!(!check(Some(100), false).is_outdated(200, Some(100)));
+}
+
+#[test]
+fn overwrite_of_one_stored_attempt_supersedes_the_other() {
+    let mut stored = write(&[], dot(1), "x");
+    stored.merge(&write(&[], dot(2), "x"));
+    let late = |value| late_attempts(&stored, &write(&[dot(2)], dot(3), value), |_| None);
+    assert_eq!(late("y"), Seen::from_iter([dot(1)]));
+    assert_eq!(late("x"), Seen::new());
+}
+
+#[test]
+fn retries_that_have_replaced_the_same_attempts_do_not_cancel_each_other() {
+    let first_attempts = [dot(1), dot(2)];
+    let stored = write(&first_attempts, dot(3), "x");
+    for value in ["x", "y"] {
+        let incoming = write(&first_attempts, dot(4), value);
+        assert_eq!(late_attempts(&stored, &incoming, |_| Some(dot(1))), Seen::new());
+    }
+}
+
+#[test]
+fn write_is_overdue_after_half_of_the_lifetime_of_receipts() {
+    for (evicted_age_ms, limit_ms) in [(None, 30_000), (Some(8000), 4000), (Some(0), 1000)] {
+        assert!(!is_overdue(limit_ms - 1, || evicted_age_ms));
+        assert!(is_overdue(limit_ms, || evicted_age_ms));
+    }
 }

@@ -7,9 +7,10 @@ use std::{sync::Arc, time::Duration};
 use dynamo_core::{
     conditional::Promise,
     coordinator::WriteState,
+    crdt::{self, DataType, LeafType},
     mutant,
     retry::{Attempt, RETRY_WINDOW_MS, ReceiptSearch, RetryDecision},
-    version::{KeyState, Receipt, WriteId},
+    version::{KeyState, Receipt, TOMBSTONE_EXPIRY_MS, WriteId},
 };
 use dynamo_proto::v1::{self, write_outcome::State};
 use dynamo_storage::DataKey;
@@ -25,12 +26,69 @@ use crate::{
     failure::{Failure, Reason},
     messages::{
         convert,
-        write::{ClientWrite, Command, VersionedWrite, WriteReply},
+        write::{ClientWrite, Command, VersionedWrite, WriteEffect, WriteReply},
     },
 };
 
 /// The least time that a search waits for a primary that the failure detector considers unreachable.
 const UNREACHABLE_WAIT_MIN: Duration = Duration::from_millis(20);
+/// The write ID of a search that is made only for its records.
+const NO_WRITE: WriteId = WriteId(0);
+
+/// Returns true if a write needs [`prepare_typed`].
+pub(super) fn is_affected_by_late_updates(coordinator: &Coordinator, command: &Command) -> bool {
+    match &command.change {
+        WriteEffect::Typed(_, operation) => {
+            operation.is_removal() || is_collection_after_restart(coordinator, command)
+        }
+        _ => command.expires_at_ms == Some(TOMBSTONE_EXPIRY_MS),
+    }
+}
+
+/// Returns true for an update of a set or map that may hold a late attempt from before this node's restart. Once
+/// another actor has built on that attempt, a merge can no longer cancel it.
+fn is_collection_after_restart(coordinator: &Coordinator, command: &Command) -> bool {
+    matches!(
+        command.change,
+        WriteEffect::Typed(DataType::Leaf(LeafType::Set) | DataType::Map, _)
+    ) && coordinator.replica.records.retries.has_restarted_recently()
+}
+
+/// Gives the update or delete of a CRDT the op IDs that identify late attempts. Reads a majority if the local
+/// record may lack some. The write proceeds even if that read fails.
+pub(super) async fn prepare_typed(
+    coordinator: &Arc<Coordinator>,
+    rings: &Arc<ActiveRings>,
+    command: &mut Command,
+    deadline: Deadline,
+) {
+    let (records, key) = (&coordinator.replica.records, &command.key);
+    // If the local record is unreadable, the write reports the error.
+    let Ok(local) = records.load(key).await else {
+        return;
+    };
+    let may_hold_attempt = local.is_some() && is_collection_after_restart(coordinator, command);
+    let mut record = local.unwrap_or_default();
+    let is_behind = (command.context.as_ref())
+        .is_some_and(|context| !record.seen().descends(&crdt::without_folds(context)));
+    let is_primary = || {
+        let primaries = coordinator.cluster.put_candidates(rings, key).primaries;
+        primaries.iter().any(|primary| primary.member == *rings.me())
+    };
+    if (is_behind || may_hold_attempt) && is_primary() {
+        let (_, state) = search(coordinator, rings, key, NO_WRITE, Attempt::First, false, deadline).await;
+        if record.merge(&state) && command.change.content().is_none() {
+            let merge = records.merge(key.clone(), state, false);
+            // The writer keeps its order, so the merge precedes the update even after a timeout.
+            let _ = tokio::time::timeout(deadline.remaining() / 4, merge).await;
+        }
+    }
+    if let WriteEffect::Siblings(tombstone) = &mut command.change
+        && let Some(content) = crdt::with_deleted_op_ids(tombstone, &record)
+    {
+        *tombstone = content;
+    }
+}
 
 /// Searches for an earlier attempt of the write `id`, which has no increments.
 ///
@@ -45,7 +103,15 @@ pub(super) async fn deduplicate(
     deadline: Deadline,
 ) -> Result<PreparedAttempt, Failure> {
     let start = SearchStart::record(&coordinator.replica, command).await;
-    let (search, state) = search(coordinator, rings, &command.key, id, attempt, false, deadline).await;
+    let retries = &coordinator.replica.records.retries;
+    // Another attempt and later writes may have completed while this process was paused.
+    let (search, state) = loop {
+        let (settled_at_ms, attempt) = (retries.settled_at_ms(), retries.assess(attempt));
+        let result = search(coordinator, rings, &command.key, id, attempt, false, deadline).await;
+        if retries.settled_at_ms() == settled_at_ms || matches!(result.0.decide(), RetryDecision::Replay(_)) {
+            break result;
+        }
+    };
     match search.decide() {
         RetryDecision::Replay(receipt) => Ok(PreparedAttempt::preassigned(replay(command, receipt, state))),
         RetryDecision::Forgotten => Err(forgotten_failure(&command.key)),

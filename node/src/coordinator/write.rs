@@ -167,6 +167,9 @@ pub(super) async fn apply_once(
     deadline: Deadline,
 ) -> Result<WriteReply, Failure> {
     let replica = &coordinator.replica;
+    if retry::is_affected_by_late_updates(coordinator, &command) {
+        Box::pin(retry::prepare_typed(coordinator, rings, &mut command, deadline)).await;
+    }
     if command.change.content().is_none() {
         Box::pin(undecided::resolve(coordinator, rings, &mut command, deadline)).await?;
     }

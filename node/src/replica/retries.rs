@@ -5,7 +5,7 @@ use std::{collections::HashSet, time::Duration};
 use dynamo_clock as clock;
 use dynamo_core::{
     patch::RECORD_PATCHES,
-    retry::{Attempt, Outages, RETRY_WINDOW_MS, ReceiptLookup},
+    retry::{Attempt, Outages, RETRY_WINDOW_MS, ReceiptLookup, is_overdue},
     version::{KeyState, Receipt, WriteId},
 };
 use dynamo_storage::{DataKey, writer::WriteError};
@@ -61,6 +61,11 @@ impl RetryState {
     /// See [`Outages::is_catching_up`].
     pub(crate) fn is_catching_up(&self) -> bool {
         self.outages.lock().is_catching_up(clock::monotonic_ms())
+    }
+
+    /// See [`Outages::has_restarted_recently`].
+    pub(crate) fn has_restarted_recently(&self) -> bool {
+        self.outages.lock().has_restarted_recently(clock::monotonic_ms())
     }
 
     /// See [`Outages::settled_at_ms`].
@@ -126,6 +131,16 @@ impl LocalReplica {
         if std::mem::replace(&mut *retries.evictions.lock(), evictions) < evictions {
             Limit::Receipts.record();
         }
+    }
+
+    /// Returns true if a write that was delayed by `delay` must be rejected; see [`is_overdue`].
+    pub(crate) fn is_overdue(&self, delay: Duration) -> bool {
+        is_overdue(delay.as_millis() as u64, || {
+            self.records
+                .writer
+                .receipts()
+                .evicted_age_ms(clock::monotonic_ms())
+        })
     }
 
     /// Returns the logged receipt of a write.

@@ -22,10 +22,9 @@ struct AppliedWrite<'a> {
     dot_info: &'a DotInfo,
 }
 
-/// Returns the value that results from the key's writes in `seen`.
-pub fn expected_value(ledger: &WriteLedger, key: KeyIx, data_type: DataType, seen: &Seen) -> ValueView {
+fn applied_writes<'a>(ledger: &'a WriteLedger, key: KeyIx, seen: &Seen) -> Vec<AppliedWrite<'a>> {
     let entry = &ledger.keys[key];
-    let effects: Vec<AppliedWrite> = entry
+    entry
         .dots
         .iter()
         .filter(|(dot, _)| seen.contains(dot))
@@ -37,7 +36,12 @@ pub fn expected_value(ledger: &WriteLedger, key: KeyIx, data_type: DataType, see
                 dot_info: entry.dot_infos.get(dot)?,
             })
         })
-        .collect();
+        .collect()
+}
+
+/// Returns the value that results from the key's writes in `seen`.
+pub fn expected_value(ledger: &WriteLedger, key: KeyIx, data_type: DataType, seen: &Seen) -> ValueView {
+    let effects = applied_writes(ledger, key, seen);
     if let DataType::Leaf(leaf_type) = data_type {
         return leaf_value(&effects, None, leaf_type);
     }
@@ -53,6 +57,88 @@ pub fn expected_value(ledger: &WriteLedger, key: KeyIx, data_type: DataType, see
         (!is_empty).then_some((field, view))
     };
     ValueView::Map(fields.into_iter().filter_map(visible_field).collect())
+}
+
+/// Returns true if `actual` differs from the [expected value](expected_value) only by cancelled attempts. Nodes
+/// may cancel an attempt if another attempt of its write was removed or overwritten.
+pub fn is_explained_by_late_attempts(
+    ledger: &WriteLedger,
+    key: KeyIx,
+    data_type: DataType,
+    seen: &Seen,
+    actual: &ValueView,
+) -> bool {
+    let effects = applied_writes(ledger, key, seen);
+    match (data_type, actual) {
+        (DataType::Leaf(leaf_type), _) => is_possible_leaf(&effects, None, leaf_type, Some(actual)),
+        (DataType::Map, ValueView::Map(views)) => {
+            let fields: BTreeSet<Field> = effects.iter().flat_map(AppliedWrite::updated_fields).collect();
+            let views: BTreeMap<Field, ValueView> = views.iter().cloned().collect();
+            views.keys().all(|field| fields.contains(field))
+                && fields
+                    .iter()
+                    .all(|field| is_possible_leaf(&effects, Some(field), field.leaf_type, views.get(field)))
+        }
+        (DataType::Map, _) => false,
+    }
+}
+
+/// Checks one leaf for [`is_explained_by_late_attempts`]. `actual` is `None` for an absent field.
+fn is_possible_leaf(
+    effects: &[AppliedWrite],
+    field: Option<&Field>,
+    leaf_type: LeafType,
+    actual: Option<&ValueView>,
+) -> bool {
+    let is_undone = |dot: &Dot, element: Option<&Bytes>| {
+        let is_overwritten = leaf_type == LeafType::Register
+            && effects.iter().any(|later| {
+                later.dot_info.supersedes.contains(dot) && later.operations_on(field).next().is_some()
+            });
+        is_overwritten || is_removed(effects, field, element, dot)
+    };
+    let has_undone_attempt = |effect: &AppliedWrite, element: Option<&Bytes>| {
+        let mut attempts = effect.write.dots.iter();
+        attempts.any(|dot| (effect.write.has_op_id || *dot == effect.dot) && is_undone(dot, element))
+    };
+    let may_be_absent = |element: Option<&Bytes>| {
+        effects.iter().all(|effect| {
+            let is_adding = effect.operations_on(field).any(|operation| match operation {
+                LeafOperation::Add(added) => element.is_some_and(|element| added.contains(element)),
+                operation => !operation.is_removal(),
+            });
+            !is_adding || has_undone_attempt(effect, element)
+        })
+    };
+    match (leaf_value(effects, field, leaf_type), actual) {
+        (expected, Some(actual)) if expected == *actual => true,
+        (ValueView::Set(expected), None) => expected.iter().all(|element| may_be_absent(Some(element))),
+        (ValueView::Set(expected), Some(ValueView::Set(actual))) => {
+            actual.iter().all(|element| expected.contains(element))
+                && expected
+                    .iter()
+                    .all(|element| actual.contains(element) || may_be_absent(Some(element)))
+        }
+        (ValueView::Flag(_), None | Some(ValueView::Flag(false))) | (ValueView::Register(_), None) => {
+            may_be_absent(None)
+        }
+        (ValueView::Register(_), Some(ValueView::Register(Some(value)))) => {
+            let assignment = LeafOperation::Assign(value.clone());
+            let order = |effect: &AppliedWrite| (effect.dot_info.stamp, effect.dot);
+            effects.iter().any(|winner| {
+                winner
+                    .operations_on(field)
+                    .any(|operation| *operation == assignment)
+                    && !is_undone(&winner.dot, None)
+                    && effects.iter().all(|other| {
+                        order(other) <= order(winner)
+                            || other.operations_on(field).next().is_none()
+                            || has_undone_attempt(other, None)
+                    })
+            })
+        }
+        _ => false,
+    }
 }
 
 fn leaf_value(effects: &[AppliedWrite], field: Option<&Field>, leaf_type: LeafType) -> ValueView {

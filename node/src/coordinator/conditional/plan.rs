@@ -116,12 +116,18 @@ impl Planner {
             match (updated, write.content(&self.checked.policy, &superseded)) {
                 (Some(updated), _) => updated,
                 (None, content) => {
-                    let sibling = Sibling {
+                    let mut sibling = Sibling {
                         stamp: self.stamp,
                         expires_at_ms: write.expires_at_ms(observation.record.as_ref(), self.now_ms),
                         op_id: command.op_id,
                         content: content.unwrap_or(Content::Tombstone),
                     };
+                    if sibling.is_tombstone()
+                        && let Some(record) = &observation.record
+                        && let Some(content) = crdt::with_deleted_op_ids(&sibling.content, record)
+                    {
+                        sibling.content = content;
+                    }
                     let superseded = write.superseded_siblings(&self.checked.policy, superseded);
                     let (dot, delta) = observation.version(revision, &superseded, sibling);
                     let context = delta.context_seen();

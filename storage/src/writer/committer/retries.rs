@@ -45,7 +45,7 @@ impl Committer {
         Ok(Some(PrepareOutcome::Applied(assigned, group.add_waiter())))
     }
 
-    /// Returns the versions in `delta` that repeat a write which `stored` has already superseded.
+    /// Returns the versions in `stored` or `delta` that repeat a write which the other state has superseded.
     pub(super) fn late_attempts(
         &self,
         key: &StorageKey,

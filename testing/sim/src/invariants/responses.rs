@@ -51,7 +51,17 @@ pub fn check_get(oracle: &mut Oracle, key: KeyIx, get_result: &GetResult, guaran
         // counts once.
         let expected = (!frontier.is_empty())
             .then(|| data_types::expected_value(&oracle.ledger, key, data_type, &get_result.context));
-        (get_result.typed != expected)
+        let is_explained = |actual: &ValueView| {
+            expected.is_some()
+                && data_types::is_explained_by_late_attempts(
+                    &oracle.ledger,
+                    key,
+                    data_type,
+                    &get_result.context,
+                    actual,
+                )
+        };
+        (get_result.typed != expected && !get_result.typed.as_ref().is_some_and(is_explained))
             .then(|| ("I16", format!("the writes in its context yield {expected:?}")))
     } else if conflict == Conflict::Lww {
         let returns_all_siblings =

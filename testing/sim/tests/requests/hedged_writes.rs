@@ -253,3 +253,35 @@ fn conditional_write_of_a_routing_client_takes_over_from_a_frozen_primary_quickl
         assert!(elapsed_ms <= 70, "{elapsed_ms}");
     });
 }
+
+#[test]
+fn attempt_that_outlasts_the_receipts_is_rejected() {
+    check(Conflict::Siblings, async |cluster| {
+        let mut stream = Stream::open(cluster, 0).await;
+        let sent_at_ms = host::now_ms();
+        overtake(cluster).await;
+        sleep(Duration::from_secs(65)).await;
+        let response = stream
+            .call(Request::Overwrite(overwrite(attempt("k", 0))), sent_at_ms)
+            .await;
+        assert!(
+            matches!(&response, Response::Error(error) if error.reason == "WRITE_TIMED_OUT"),
+            "{response:?}"
+        );
+        assert_eq!(values(&read(cluster, "k").await), ["later"]);
+    });
+}
+
+#[test]
+fn client_whose_clock_was_set_back_succeeds_on_its_next_stream() {
+    check(Conflict::Siblings, async |cluster| {
+        let mut stream = Stream::open(cluster, 0).await;
+        let ring = Request::GetRing(v1::GetRingRequest::default());
+        stream.call(ring, host::now_ms() + 3_600_000).await;
+        stream.call(Request::Put(attempt("k", 0)), host::now_ms()).await;
+        assert!(stream.responses.message().await.unwrap().is_none());
+        let mut stream = Stream::open(cluster, 0).await;
+        stream.call(Request::Put(attempt("k", 1)), host::now_ms()).await;
+        assert_eq!(values(&read(cluster, "k").await), ["hedged"]);
+    });
+}

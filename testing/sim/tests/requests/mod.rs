@@ -31,6 +31,8 @@ mod reconnect;
 mod legacy_restores;
 mod restores;
 
+mod sequential;
+
 mod sloppy;
 
 mod slow_requests;

@@ -323,9 +323,11 @@ impl KeyValue for KvService {
         &self,
         request: Request<Streaming<v1::Requests>>,
     ) -> Result<Response<Self::ServeStream>, Status> {
-        let shutdown = self.api.cluster.process.clients_closing().cancelled_owned();
+        let closing = self.api.cluster.process.clients_closing().child_token();
+        let shutdown = closing.clone().cancelled_owned();
         let stream = stream::ClientStream::new(
             Arc::clone(&self.api),
+            closing,
             Requester::from_request(&request),
             ConnectionInfo::from_extensions(request.extensions()),
         );

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use dynamo_core::transit::TransitDelays;
+use dynamo_core::{coordinator::WriteState, transit::TransitDelays};
 use dynamo_mux::{BackpressureLimits, ClientProtocol, MuxService, StartedRequest};
 use dynamo_proto::v1::{
     self, Request, Requests, Response, delete_if_response, put_if_response, request::Request as RequestKind,
@@ -12,13 +12,14 @@ use dynamo_proto::v1::{
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::operations::Operation;
 use crate::{
     api::Api,
     coordinator::{Arrival, Coordinator, write::ContextSource},
     deadline::Deadline,
-    failure::Failure,
+    failure::{Failure, Reason},
     memory::SMALL_RESPONSE_BYTES,
     messages::write::{ClientWrite, WriteReply},
     net::ConnectionInfo,
@@ -35,6 +36,8 @@ pub(super) const BOUNDS: BackpressureLimits = BackpressureLimits {
 /// The request handler of one client stream.
 pub(super) struct ClientStream {
     api: Arc<Api>,
+    /// Ends the stream after the responses to the requests that were already read.
+    closing: CancellationToken,
     requester: Arc<Requester>,
     connection: ConnectionInfo,
     opened_at: Instant,
@@ -42,9 +45,15 @@ pub(super) struct ClientStream {
 }
 
 impl ClientStream {
-    pub(super) fn new(api: Arc<Api>, requester: Requester, connection: ConnectionInfo) -> Self {
+    pub(super) fn new(
+        api: Arc<Api>,
+        closing: CancellationToken,
+        requester: Requester,
+        connection: ConnectionInfo,
+    ) -> Self {
         Self {
             api,
+            closing,
             requester: Arc::new(requester),
             connection,
             opened_at: Instant::now(),
@@ -52,19 +61,46 @@ impl ClientStream {
         }
     }
 
-    /// Describes a request that has just arrived, and that its client abandons after `timeout`.
-    fn arrival(&self, request: &Request, timeout: Duration) -> Arrival {
+    /// Describes a request that has just arrived, and that its client abandons after `timeout`. Returns `None`
+    /// for a write that is too old to be applied.
+    fn arrival(&self, request: &Request, timeout: Duration) -> Option<Arrival> {
         let hedge_after =
             (request.hedge_after_ms > 0).then(|| Duration::from_millis(request.hedge_after_ms.into()));
         let delay = match (request.sent_at_ms, hedge_after) {
-            (0, None) => return Arrival::default(),
-            (0, Some(_)) => Duration::MAX,
+            (0, None) => return Some(Arrival::default()),
+            (0, Some(_)) => return Some(Arrival::new(Duration::MAX, hedge_after, timeout)),
             (sent_at_ms, _) => {
                 let now_us = self.opened_at.elapsed().as_micros() as u64;
                 Duration::from_micros(self.delays.lock().on_request(sent_at_ms, now_us))
             }
         };
-        Arrival::new(delay, hedge_after, timeout)
+        if self.api.replica.is_overdue(delay) && request.request.as_ref().is_some_and(is_write) {
+            // If the client's clock has paused instead, all further requests of this stream would look as old.
+            // The client retries, and its next stream has a new baseline.
+            self.closing.cancel();
+            return None;
+        }
+        Some(Arrival::new(delay, hedge_after, timeout))
+    }
+}
+
+fn is_write(kind: &RequestKind) -> bool {
+    !matches!(
+        kind,
+        RequestKind::Get(_)
+            | RequestKind::ReplicaGet(_)
+            | RequestKind::GetRing(_)
+            | RequestKind::GetLinearizable(_)
+    )
+}
+
+fn overdue_response(id: u64) -> Response {
+    let message = "the write was rejected: by its sent_at_ms, it was delayed for too long to rule out that \
+                   another attempt was applied; retry with the same op id on a new stream";
+    let failure = Failure::new(Reason::WriteTimedOut, message).with_state(WriteState::Unknown);
+    Response {
+        id,
+        response: Some(ResponseKind::Error(failure.into())),
     }
 }
 
@@ -80,6 +116,9 @@ impl MuxService for ClientStream {
             let connection = self.connection.clone();
             let bytes = request.encoded_len();
             let result = Box::pin(async move {
+                let Some(arrival) = arrival else {
+                    return Some(overdue_response(request.id));
+                };
                 let method = request.request.as_ref().map_or("", method);
                 let result = serve_request(
                     Operation {
