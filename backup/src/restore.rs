@@ -123,23 +123,26 @@ struct Run {
 impl<M: Members> Restorer<'_, M> {
     /// Returns the restore that is in progress on any member that responds.
     pub async fn unfinished(&self) -> Option<Restore> {
+        self.find_unfinished().await.ok().flatten()
+    }
+
+    /// Like [`unfinished`](Self::unfinished), but returns `None` only if all members have responded.
+    pub async fn find_unfinished(&self) -> Result<Option<Restore>, RestoreError> {
         let restorer = self.with(self.layout, Duration::ZERO);
-        let results = restorer.send(&RestoreCommand::default(), false).await;
-        let states: Vec<Restore> = if has_older_release(&results) {
-            restorer
-                .legacy_states()
-                .await
-                .into_iter()
-                .flatten()
-                .flatten()
-                .collect()
+        let reports = restorer.send(&RestoreCommand::default(), false).await;
+        let results = if has_older_release(&reports) {
+            restorer.legacy_states().await
         } else {
-            results
+            reports
                 .into_iter()
-                .filter_map(|result| result.ok()?.record.restore)
+                .map(|report| Ok(report?.record.restore))
                 .collect()
         };
-        Restore::newest(states.iter()).filter(|_| states.iter().any(|state| state.phase().is_in_progress()))
+        let states: Vec<Restore> = results.iter().flatten().flatten().cloned().collect();
+        if states.iter().any(|state| state.phase().is_in_progress()) {
+            return Ok(Restore::newest(states.iter()));
+        }
+        results.into_iter().find_map(Result::err).map_or(Ok(None), Err)
     }
 
     /// Runs a command to its end. `random` must differ between commands. After an error or an interruption, any

@@ -144,8 +144,20 @@ pub(super) async fn cancel(
         retry_timeout: options.give_up_after,
         notify: &|note| output.note(note),
     };
-    if !options.yes && !confirm_cancellation(&restorer, output).await? {
-        return Ok(ExitCode::FAILURE);
+    let print_no_restore = || {
+        output.print(&json!({ "cancelled": false }), |_| {
+            "no backup is being restored here; nothing was changed".to_owned()
+        })
+    };
+    if !options.yes {
+        let current = restorer.find_unfinished().await;
+        let Some(current) = current.map_err(|error| explain(CANCEL_ATTEMPTED, &error, None))? else {
+            print_no_restore()?;
+            return Ok(ExitCode::SUCCESS);
+        };
+        if !confirm_cancellation(&restorer, current, output).await? {
+            return Ok(ExitCode::FAILURE);
+        }
     }
     let result = tokio::select! {
         result = Box::pin(restorer.run(&RestoreGoal::Cancel, &NoBackup, rand::random())) => result,
@@ -154,9 +166,7 @@ pub(super) async fn cancel(
     let result = result.map_err(|error| explain(CANCEL_ATTEMPTED, &error, None))?;
     let records = result.staged_records;
     match result.outcome {
-        RestoreOutcome::NothingToCancel => output.print(&json!({ "cancelled": false }), |_| {
-            "no backup is being restored here; nothing was changed".to_owned()
-        })?,
+        RestoreOutcome::NothingToCancel => print_no_restore()?,
         RestoreOutcome::Cancelled(restore) => {
             let json = json!({ "cancelled": true, "backup": restore.backup.name, "copies_removed": records });
             output.print(&json, |_| {
@@ -172,11 +182,12 @@ pub(super) async fn cancel(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prompts for a confirmation if a restore is in progress. Returns false if the user declines.
-async fn confirm_cancellation(restorer: &Restorer<'_, Cluster<'_>>, output: Output) -> Result<bool, Failure> {
-    let Some(current) = restorer.unfinished().await else {
-        return Ok(true);
-    };
+/// Prompts for a confirmation to cancel `current`. Returns false if the user declines.
+async fn confirm_cancellation(
+    restorer: &Restorer<'_, Cluster<'_>>,
+    current: Restore,
+    output: Output,
+) -> Result<bool, Failure> {
     let backup = describe(&current);
     output.note(&if current.phase().is_committed() {
         format!(
