@@ -10,7 +10,7 @@
 pub const FORMATS_FIRST: u32 = 1;
 /// The newest format generation that this release can read. Incremented by each release that changes a
 /// format.
-pub const FORMATS: u32 = 4;
+pub const FORMATS: u32 = 5;
 /// The data format generation that a cluster must have finished upgrading to before the markers of deleted
 /// bucket policies may be purged.
 pub const POLICY_PURGE: u32 = 3;
@@ -20,6 +20,9 @@ pub const LINEARIZABLE_WRITES: u32 = 4;
 /// The data format generation that adds the gossiped [region state](crate::regions::Roster), and records with
 /// one head per region.
 pub const REGIONS: u32 = 4;
+/// The data format generation that adds checkpoints to CRDT values, and with them
+/// [compaction](crate::crdt::compacted).
+pub const CRDT_COMPACTION: u32 = 5;
 
 /// The format generation of the cluster's last finished upgrade. It never decreases and is the same on all
 /// nodes.

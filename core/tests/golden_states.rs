@@ -415,3 +415,31 @@ fn unknown_format_version_is_rejected() {
     later[0] = 4;
     assert_eq!(KeyState::decode(later.into()), Err(DecodeError::UnknownFormat(4)));
 }
+
+#[test]
+fn compacted_values_match_golden_files() {
+    let (counter, mut state) = (DataType::Leaf(LeafType::Counter), KeyState::new());
+    for id in 1..=40 {
+        let mut epochs = EpochAllocator::new(Incarnation { generation: 1, id }, 1);
+        let update = TypedUpdate {
+            operation: TypedOperation::Leaf(LeafOperation::Increment(1)),
+            context: None,
+            op_id: None,
+            stamp: Stamp(id),
+            expires_at_ms: None,
+            keeps_expiry: false,
+            wall_ms: 0,
+            value_bytes_max: 1 << 20,
+            heads: None,
+        };
+        state = crdt::create_version(counter, Some(&state), None, &mut epochs, update)
+            .unwrap()
+            .state;
+    }
+    for name in ["crdt-v2-announced", "crdt-v2-applied"] {
+        state = crdt::compacted(&state, 0).unwrap();
+        let value = crdt::resolve(counter, &state, 0).decode();
+        assert_eq!(value.view(), crdt::ValueView::Counter(40));
+        assert_eq!(Value::decode(check_golden(name, &value.encode())), Ok(value));
+    }
+}

@@ -29,8 +29,11 @@ type CancelledMarks = (Option<Field>, Option<Bytes>, Seen);
 /// Removes from each of two concurrent values the attempts whose effect the other value has undone.
 pub(super) fn cancel_late_attempts(left: &mut Value, right: &mut Value) {
     let (of_left, of_right) = (find_cancelled(left, right), find_cancelled(right, left));
-    remove_marks(left, of_left);
-    remove_marks(right, of_right);
+    // Two different updates that share an op id by mistake would cancel each other.
+    if of_left.is_empty() || of_right.is_empty() {
+        remove_marks(left, of_left);
+        remove_marks(right, of_right);
+    }
 }
 
 /// Removes from `value`, the merge of the live siblings of `record`, the late attempts of deleted updates. Must
@@ -238,7 +241,7 @@ fn remove_marks(value: &mut Value, cancelled: Vec<CancelledMarks>) {
         match (&mut value.contents, field) {
             (ValueContents::Leaf(leaf), None) => remove(leaf),
             (ValueContents::Map(fields), Some(field)) => {
-                fields.change(&field, Leaf::new(field.leaf_type), remove)
+                fields.change(&field, Leaf::new(field.leaf_type), remove);
             }
             _ => {}
         }

@@ -15,9 +15,9 @@ use crate::wire::{DecodeError, Reader};
 pub(super) struct Counter {
     /// The counter's sums of older increments, its increments without an idempotency key (op id), and the
     /// running totals of older releases.
-    totals: DotMap<i64>,
+    pub(super) totals: DotMap<i64>,
     /// The counter's increments that were written with an idempotency key (op id), by the id of their write.
-    increments: DotMap<i64>,
+    pub(super) increments: DotMap<i64>,
 }
 
 /// How a write to a counter CRDT stores its increments.
@@ -26,7 +26,7 @@ pub(super) enum IncrementStorage {
     /// The increment has an idempotency key and is stored under its write's own dot (id), so that the
     /// duplicate from a retry can be removed.
     WithOpId,
-    /// The increment has no idempotency key and is stored under its write's own dot (id).
+    /// The increment is stored under its write's own dot (id), and no idempotency key delays its folding.
     Individual,
     /// The increment is summed with the same writer's earlier increments that have no idempotency key.
     RunningTotal,
@@ -71,8 +71,8 @@ impl Counter {
     pub(super) fn fold(&mut self, actor: Actor, fold_dot: Dot, is_pinned: impl Fn(&Dot) -> bool) {
         let mut candidates: Vec<(Dot, i64)> = marks_of_actor(&self.totals, fold_dot.actor)
             .chain(marks_of_actor(&self.totals, actor))
-            .chain(marks_of_actor(&self.increments, actor))
-            .filter(|(dot, _)| dot.counter <= fold_dot.counter && !is_pinned(dot))
+            .chain(marks_of_actor(&self.increments, actor).filter(|(dot, _)| !is_pinned(dot)))
+            .filter(|(dot, _)| dot.counter <= fold_dot.counter)
             .collect();
         // Newest first: a total that is about to overflow is then skipped, and a new total grows next to it.
         candidates.reverse();
@@ -86,6 +86,18 @@ impl Counter {
             self.increments.remove(&dot);
         }
         self.totals.insert(fold_dot, total);
+    }
+
+    /// Replaces the increments of `writes` with one total under `dot`, clamped to the range of `i64`.
+    pub(super) fn gather(&mut self, writes: &Seen, dot: Dot) {
+        let marks = self
+            .totals
+            .take_covered(writes)
+            .into_iter()
+            .chain(self.increments.take_covered(writes));
+        if let Some(sum) = marks.map(i128::from).reduce(|sum, amount| sum + amount) {
+            self.totals.insert(dot, clamp_sum(sum));
+        }
     }
 
     /// Removes the increments of the writes in `duplicates`, which are retries that were applied twice.

@@ -17,7 +17,7 @@ use crate::version::{Actor, Dot, Seen};
 
 /// The number of an actor's latest writes to a counter CRDT whose increments are stored individually. A
 /// delete is exact if no actor makes more writes than this after the deleter's read and before receiving the
-/// delete.
+/// delete. Wide updates have a shorter window (`budget.rs`).
 pub const FOLD_WINDOW: u64 = 256;
 
 /// The bit that is set in the epoch of a fold actor: the synthetic writer under which a counter CRDT stores
@@ -38,13 +38,23 @@ fn is_fold_actor(actor: Actor) -> bool {
     actor.epoch & FOLD_BIT != 0
 }
 
-/// Returns the synthetic dot under which the counter write `write` sums up its actor's older increments, or
-/// `None` during the actor's first [`FOLD_WINDOW`] writes.
-pub(super) fn fold_dot(write: Dot) -> Option<Dot> {
-    (write.counter > FOLD_WINDOW).then(|| Dot {
+/// Returns the synthetic dot under which the counter write `write` sums up the increments before its actor's
+/// latest `window` writes, or `None` if there are no earlier writes.
+pub(super) fn fold_dot(write: Dot, window: u64) -> Option<Dot> {
+    (write.counter > window).then(|| Dot {
         actor: fold_actor(write.actor),
-        counter: write.counter - FOLD_WINDOW,
+        counter: write.counter - window,
     })
+}
+
+/// Returns the fold dots up to those in `seen` whose totals can have increments both in and beyond `context`.
+pub(super) fn partly_covered_folds(context: &Seen, seen: &Seen) -> Seen {
+    let (covered, mut folds) = (covered_folds(context), Seen::new());
+    for actor in covered.actors() {
+        let counter = seen.counter_max(actor);
+        folds.insert_up_to(Dot { actor, counter });
+    }
+    folds.without(&covered).without(context)
 }
 
 /// Returns the fold dots (ids of a counter's summed older increments), used or not, whose totals can only
@@ -55,9 +65,10 @@ pub(super) fn covered_folds(context: &Seen) -> Seen {
 
 /// Returns the fold dots (ids of a counter's summed older increments) that `context` covers, that are not in
 /// `seen`, and into which one of `increments` may yet be summed. A removal must also apply to these dots when
-/// they arrive.
-pub(super) fn pending_folds(context: &Seen, increments: &Seen, seen: &Seen) -> Seen {
-    let is_unfolded = |actor| increments.counter_max(actor) > seen.counter_max(fold_actor(actor));
+/// they arrive. The later folds of `remover` are based on the removal.
+pub(super) fn pending_folds(context: &Seen, increments: &Seen, seen: &Seen, remover: Actor) -> Seen {
+    let is_unfolded =
+        |actor| actor != remover && increments.counter_max(actor) > seen.counter_max(fold_actor(actor));
     covered_folds_of(context, is_unfolded).without(seen)
 }
 

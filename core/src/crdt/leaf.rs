@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 
-use super::counter::{Counter, IncrementStorage, Overflow};
+use super::budget::WriteRetention;
+use super::counter::{Counter, Overflow};
 use super::operation::{LeafOperation, LeafType};
 use super::store::{DotIndex, DotMap, DotStore, KeyedStores, RegisterValue};
 use super::value::ValueView;
@@ -26,7 +27,7 @@ pub(super) enum Leaf {
 pub(super) struct LeafWriter<'a> {
     pub(super) dot: Dot,
     pub(super) stamp: Stamp,
-    pub(super) increments: IncrementStorage,
+    pub(super) retention: WriteRetention,
     /// The writes that the client has seen. A removal affects only these writes.
     pub(super) context: &'a Seen,
 }
@@ -55,7 +56,7 @@ impl Leaf {
     pub(super) fn apply(&mut self, operation: &LeafOperation, writer: &LeafWriter) -> Result<(), Overflow> {
         match (self, operation) {
             (Self::Counter(counter), LeafOperation::Increment(amount)) => {
-                counter.add(writer.dot, *amount, writer.increments)?;
+                counter.add(writer.dot, *amount, writer.retention.increments)?;
             }
             (Self::Set(elements), LeafOperation::Add(added)) => {
                 for element in added {
@@ -85,6 +86,26 @@ impl Leaf {
             (Self::Set(elements), Some(element)) => elements.drop_covered_of(element, removed_dots),
             (_, Some(_)) => {}
             (leaf, None) => leaf.drop_covered(removed_dots),
+        }
+    }
+
+    /// Replaces the marks of `writes` with one equivalent mark under `dot`, for each element of a set.
+    pub(super) fn gather(&mut self, writes: &Seen, dot: Dot) {
+        let gather_dots = |dots: &mut DotMap<()>| {
+            if !dots.take_covered(writes).is_empty() {
+                dots.insert(dot, ());
+            }
+        };
+        match self {
+            Self::Counter(counter) => counter.gather(writes, dot),
+            Self::Set(elements) => elements.stores_mut().for_each(gather_dots),
+            Self::Flag(dots) => gather_dots(dots),
+            Self::Register(assignments) => {
+                let covered = assignments.take_covered(writes).into_iter();
+                if let Some(winner) = covered.max_by_key(|assignment| assignment.stamp) {
+                    assignments.insert(dot, winner);
+                }
+            }
         }
     }
 

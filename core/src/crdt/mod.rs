@@ -44,12 +44,11 @@
 //!   coordinator that has the op id responds to a retry with the original write and applies nothing. A
 //!   coordinator that has not received the first attempt applies the retry under a second dot. When the two
 //!   attempts are merged, the smaller dot counts and the duplicate is removed.
-//! * A value retains the op ids of each actor's latest [`OP_IDS_MAX`] writes (fewer, but at least 16, if more
-//!   than 8 actors have written with op ids). A retry counts once if both attempts are merged into one record
+//! * A value retains the op ids of each actor's latest [`OP_IDS_MAX`] writes (fewer, but at least 16, with more
+//!   than 8 actors or with wide updates). A retry counts once if both attempts are merged into one record
 //!   before either attempt's actor has made that many other writes with op ids. After that, it counts twice.
 //!   Increments without op ids count every time they are sent.
-//! * Sets, flags and registers need no deduplication. A retry at a coordinator that has not received the
-//!   first attempt is just another concurrent add or assignment.
+//! * A removal that has seen one attempt of an update also removes its other attempts (`attempts.rs`).
 //!
 //! # Deletes
 //! A delete writes a [`tombstone`] that carries its context. A concurrent update survives, but the effects of
@@ -57,22 +56,30 @@
 //! of a map's field.
 //!
 //! Counters have one limitation. If an actor makes more than [`FOLD_WINDOW`] writes between the deleter's
-//! read and the arrival of the delete, its total mixes deleted and concurrent increments. That total is kept
-//! in full, so that no unseen increment is lost.
+//! read and the arrival of the delete, its total mixes deleted and concurrent increments. A coordinator that
+//! has this total rejects the delete. Otherwise the total is kept in full, so that no unseen increment is lost.
+//!
+//! # Growth
+//! Each incarnation of a node adds an actor to the values that it changes. `budget.rs` limits the bookkeeping
+//! that an actor leaves, and garbage collection removes it from a quiet record ([`compacted`]).
 //!
 //! # Expiry, truncation and type changes
 //! * An expired value counts as deleted: the next write starts from an empty value.
-//! * Truncating the record's vector clock does not truncate the value, and each incarnation of a node adds an
-//!   actor to the counters that it changes. A reader's context includes the value's clock as well as the
-//!   record's clock, so removals still work after a truncation.
+//! * Truncating the record's vector clock does not truncate the value. A reader's context includes the value's
+//!   clock as well as the record's clock, so removals still work after a truncation.
 //! * A record may hold values of other types, written under an earlier bucket policy. They are kept next to
 //!   the CRDT value, and [readers](crate::visibility) receive them too. An operation that removes nothing
 //!   replaces the values that its context covers, so one write can change the type of a key.
 
+mod attempts;
+mod budget;
+mod checkpoint;
+mod compact;
 mod counter;
 mod fold;
 mod leaf;
 mod operation;
+mod outdated;
 mod partial;
 mod read;
 mod scan;
@@ -81,15 +88,21 @@ mod value;
 mod view;
 mod write;
 
+pub(crate) use attempts::deleted_attempts;
+pub use attempts::with_deleted_op_ids;
+pub(crate) use budget::OP_IDS_MIN;
+pub use budget::{OP_IDS_MAX, is_wide, op_id_capacity};
+pub use compact::{
+    compacted, has_announced_checkpoint, may_need_compaction, retries_end_ms, without_checkpoints,
+};
 pub use fold::{FOLD_WINDOW, without_folds};
 pub use operation::{
     DataType, ELEMENT_BYTES_MAX, FIELD_BYTES_MAX, Field, FieldOperation, LeafOperation, LeafType,
     OPERATION_PARTS_MAX, OperationError, TypedOperation,
 };
+pub use outdated::check_delete;
 pub(crate) use read::apply_deletes;
 pub use read::{Resolved, resolve};
-pub use value::{OP_IDS_MAX, Value, ValueView, op_id_capacity};
-pub(crate) use value::{OP_IDS_MIN, plain_op_id};
-pub use write::{
-    HeadFilter, TypedUpdate, TypedUpdateError, create_version, is_wide, reply_context, tombstone,
-};
+pub(crate) use value::plain_op_id;
+pub use value::{Value, ValueView};
+pub use write::{HeadFilter, TypedUpdate, TypedUpdateError, create_version, reply_context, tombstone};

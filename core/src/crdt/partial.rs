@@ -79,17 +79,24 @@ struct Sequence<'a> {
 }
 
 /// Decodes and merges the entries in which a value's siblings differ, and those that `operation` can change.
-/// Each sibling is given as the result of [`Value::decode_header`]. `next_dot` is the write's dot if it
-/// continues an earlier actor.
+/// Each sibling is given as the result of [`Value::decode_header`]. `next_write` has the write's dot and
+/// fold window if it continues an earlier actor.
 ///
 /// Returns `None` if the value must be decoded in full: it has no siblings, is malformed, or has duplicate
-/// increments, which can be in any field.
+/// increments or an announced checkpoint that a sibling lacks. Both can affect any entry.
 pub(super) fn split(
     kind: EntryKind,
     siblings: Vec<(Value, Bytes)>,
     operation: Option<&TypedOperation>,
-    next_dot: Option<Dot>,
+    next_write: Option<(Dot, u64)>,
 ) -> Option<(Value, UntouchedEntries)> {
+    let (first, _) = siblings.first()?;
+    if siblings
+        .iter()
+        .any(|(value, _)| value.checkpoints.announced().ne(first.checkpoints.announced()))
+    {
+        return None;
+    }
     let actors: BTreeSet<Actor> = siblings
         .iter()
         .flat_map(|(value, _)| value.seen().actors())
@@ -102,7 +109,7 @@ pub(super) fn split(
     let splitter = Splitter {
         base: bodies.first()?,
         sibling_count: bodies.len(),
-        folds: next_dot.and_then(|dot| FoldCandidates::new(dot, &actors)),
+        folds: next_write.and_then(|(dot, window)| FoldCandidates::new(dot, window, &actors)),
     };
     let mut selection = operation.map(Selection::of_operation).unwrap_or_default();
     // The deferred removals follow the entries, so a value that has some is scanned a second time.
@@ -279,8 +286,8 @@ impl Selection {
 }
 
 impl FoldCandidates {
-    fn new(write: Dot, actors: &[Actor]) -> Option<Self> {
-        let fold = fold_dot(write)?;
+    fn new(write: Dot, window: u64, actors: &[Actor]) -> Option<Self> {
+        let fold = fold_dot(write, window)?;
         let index_of = |actor| actors.binary_search(&actor).ok().map(|index| index as u64);
         Some(Self {
             actor_indices: [write.actor, fold.actor].map(index_of),

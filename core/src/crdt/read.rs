@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::attempts::cancel_deleted_attempts;
 use super::operation::DataType;
 use super::partial;
 use super::scan::EntryKind;
@@ -133,6 +134,7 @@ fn other_type(dot: Dot, value: Option<Value>) -> OtherType {
 
 /// Removes from `value` the writes that the record's [tombstones](super::tombstone) have deleted.
 pub(crate) fn apply_deletes(value: &mut Value, state: &KeyState) {
+    cancel_deleted_attempts(value, state);
     for deletion in state.siblings().values().filter_map(Value::from_tombstone) {
         if deletion.data_type() == value.data_type() {
             value.merge(&deletion);

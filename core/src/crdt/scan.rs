@@ -7,6 +7,9 @@
 use super::operation::{DataType, LeafType};
 use crate::wire::{put_varint, split_varint};
 
+/// The size that a set element or map field counts in addition to its name: the least that its encoding adds.
+const ENTRY_BYTES: usize = 4;
+
 /// The kind of the entries in a sequence.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum EntryKind {
@@ -144,6 +147,20 @@ impl<'a> EntryScanner<'a> {
             });
         }
         Some(())
+    }
+
+    /// Skips the contents of a value, and returns their size without any [bookkeeping](super::budget).
+    pub(super) fn contents_bytes(&mut self, data_type: DataType) -> Option<usize> {
+        let mut bytes = 0;
+        if let Some(kind) = EntryKind::of(data_type) {
+            for _ in 0..self.varint()? {
+                let key = self.key(kind)?;
+                bytes += ENTRY_BYTES + key.name.len() + self.contents_bytes(DataType::Leaf(key.leaf_type))?;
+            }
+        } else if let DataType::Leaf(leaf_type) = data_type {
+            self.skip_leaf(leaf_type, &mut |mark| bytes = bytes.max(mark.bytes.len()))?;
+        }
+        Some(bytes)
     }
 
     /// Copies the next `count` entries to `out`, and replaces each actor index `i` with `indices[i]`.

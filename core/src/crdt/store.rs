@@ -129,11 +129,17 @@ impl<M: DotValue> DotMap<M> {
         self.position(dot).ok().map(|index| self.0.remove(index).1)
     }
 
-    /// Removes all but the latest `count` marks of each actor.
-    pub(super) fn keep_latest(&mut self, count: usize) {
+    /// Removes and returns the marks of `writes`, in dot order.
+    pub(super) fn take_covered(&mut self, writes: &Seen) -> Vec<M> {
+        let covered = self.0.extract_if(.., |(dot, _)| writes.contains(dot));
+        covered.map(|(_, mark)| mark).collect()
+    }
+
+    /// Removes all but the latest marks of each actor. `count_of` returns their number.
+    pub(super) fn keep_latest(&mut self, count_of: impl Fn(Actor) -> usize) {
         let mut start = 0;
         while let Some((first, _)) = self.0.get(start) {
-            let marks = self.of_actor(first.actor).len();
+            let (marks, count) = (self.of_actor(first.actor).len(), count_of(first.actor));
             self.0.drain(start..start + marks.saturating_sub(count));
             start += marks.min(count);
         }

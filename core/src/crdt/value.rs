@@ -2,10 +2,13 @@
 //! deduplication.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::attempts::{cancel_late_attempts, retire_duplicate};
+use super::budget::op_ids_per_actor;
+use super::checkpoint::Checkpoints;
 use super::counter::{Counter, Overflow};
 use super::fold::{covered_folds, fold_dot, pending_folds, without_folds};
 use super::leaf::{Leaf, LeafWriter};
@@ -14,28 +17,21 @@ use super::scan::EntryKind;
 use super::store::{DotIndex, DotMap, DotMapKey, DotStore, KeyedStores};
 use crate::types::{OpId, digest_u64};
 use crate::version::{
-    Actor, Content, Dot, FRAME_BYTES, KeyState, Seen, Sibling, open_frame, put_seen, read_seen, seal_frame,
+    Actor, Content, Dot, FRAME_BYTES, Seen, Sibling, open_frame, put_seen, read_seen, seal_frame,
 };
 use crate::wire::{DecodeError, Reader, put_varint};
 
-/// The number of idempotency keys (op ids) that a CRDT value retains per actor (writer) to deduplicate
-/// retries, if there are at most 8 actors.
-pub const OP_IDS_MAX: usize = 256;
-/// The number of idempotency keys (op ids) that a CRDT value retains across all actors (writers). More than 8
-/// actors share this budget.
-const OP_IDS_TOTAL: usize = 8 * OP_IDS_MAX;
-/// The minimum number of idempotency keys (op ids) that a CRDT value retains per actor (writer), regardless
-/// of the number of actors.
-pub(crate) const OP_IDS_MIN: usize = 16;
-
 const FORMAT_VERSION: u8 = 1;
+/// The format of a value with checkpoints. See [`CRDT_COMPACTION`](crate::formats::CRDT_COMPACTION).
+const CHECKPOINTS_VERSION: u8 = 2;
 const TARGET_FIELD: u8 = 1;
 const TARGET_ELEMENT: u8 = 2;
 
 /// A CRDT value, as stored in a sibling. A *mark* is an entry keyed by the dot of the write that created it.
 ///
 /// ```text
-///   value    = frame of: type (1 byte) ‖ seen ‖ op ids: marks ‖ contents ‖ removals
+///   value    = frame of: type (1 byte) ‖ seen ‖ op ids: marks ‖ [checkpoints] ‖ contents ‖ removals
+///   checkpoints = count ‖ (actor ‖ counter ‖ seen)*     only in format 2
 ///   marks    = count ‖ (index of the actor in seen ‖ counter ‖ mark)*                ascending
 ///   counter  = totals: marks ‖ increments: marks        set = count ‖ (element ‖ marks)*
 ///   flag     = marks        register = marks            map = count ‖ (field ‖ contents)*
@@ -43,13 +39,14 @@ const TARGET_ELEMENT: u8 = 2;
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Value {
-    seen: Seen,
+    pub(super) seen: Seen,
     /// The op ids of recent writes, for deduplicating retries.
-    op_ids: DotMap<OpId>,
-    contents: ValueContents,
+    pub(super) op_ids: DotMap<OpId>,
+    pub(super) checkpoints: Checkpoints,
+    pub(super) contents: ValueContents,
     /// Deferred removals: the dots that a removal's context covered but that are not in `seen` yet. When
     /// those writes arrive, their effects on the target are removed.
-    deferred_removals: BTreeMap<RemovalTarget, Seen>,
+    pub(super) deferred_removals: BTreeMap<RemovalTarget, Seen>,
 }
 
 /// The client-visible view of a CRDT value.
@@ -68,14 +65,14 @@ pub enum ValueView {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum ValueContents {
+pub(super) enum ValueContents {
     Leaf(Leaf),
     Map(KeyedStores<Field, Leaf>),
 }
 
 /// The target of a removal: the whole value, a map field, or one set element of either.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct RemovalTarget {
+pub(super) struct RemovalTarget {
     field: Option<Field>,
     element: Option<Bytes>,
 }
@@ -86,6 +83,7 @@ impl Value {
         Self {
             seen: Seen::new(),
             op_ids: DotMap::default(),
+            checkpoints: Checkpoints::default(),
             contents: match data_type {
                 DataType::Leaf(leaf_type) => ValueContents::Leaf(Leaf::new(leaf_type)),
                 DataType::Map => ValueContents::Map(KeyedStores::default()),
@@ -106,11 +104,18 @@ impl Value {
 
     /// Returns true if a sibling's first bytes are those of a set or map. Plain bytes can match by chance.
     pub(crate) fn looks_keyed(sibling: &Sibling) -> bool {
-        let header = sibling
-            .value()
-            .and_then(|value| value.first_chunk::<{ FRAME_BYTES + 1 }>());
-        matches!(header, Some(&[FORMAT_VERSION, .., data_type])
-            if DataType::from_byte(data_type).ok().and_then(EntryKind::of).is_some())
+        !sibling.is_tombstone()
+            && peek_header(sibling).is_some_and(|(_, data_type)| EntryKind::of(data_type).is_some())
+    }
+
+    /// Returns true if a sibling's first bytes are those of a CRDT value or its tombstone.
+    pub(super) fn looks_typed(sibling: &Sibling) -> bool {
+        peek_header(sibling).is_some()
+    }
+
+    /// Returns true if a sibling's first bytes are those of a value with checkpoints.
+    pub(super) fn looks_compacted(sibling: &Sibling) -> bool {
+        matches!(peek_header(sibling), Some((CHECKPOINTS_VERSION, _)))
     }
 
     /// Returns the CRDT value that represents a delete: an empty value that has seen `context`. Merging it
@@ -132,7 +137,7 @@ impl Value {
     /// contents. Returns `None` if the sibling is not a CRDT value.
     pub(super) fn seen_of(sibling: &Sibling) -> Option<Seen> {
         let value = sibling.value().filter(|_| sibling.op_id.is_none())?;
-        let mut reader = Reader::new(open_frame(value.clone(), FORMAT_VERSION).ok()?);
+        let (mut reader, _) = open_value(value.clone()).ok()?;
         reader.byte().ok()?;
         read_seen(&mut reader).ok()
     }
@@ -165,17 +170,27 @@ impl Value {
 
     /// Merges another value of the same type into this value. Idempotent, commutative and associative.
     pub fn merge(&mut self, other: &Self) {
-        self.op_ids.join(&self.seen, &other.op_ids, &other.seen);
+        let mut other = Cow::Borrowed(other);
+        for dot in self.checkpoints.applied_only_in(&other.checkpoints) {
+            self.apply_checkpoint(dot);
+        }
+        for dot in other.checkpoints.applied_only_in(&self.checkpoints) {
+            other.to_mut().apply_checkpoint(dot);
+        }
+        let seen = other.checkpoints.expand_clock(&self.seen, &self.checkpoints);
+        let other_seen = self.checkpoints.expand_clock(&other.seen, &other.checkpoints);
+        self.op_ids.join(&seen, &other.op_ids, &other_seen);
         match (&mut self.contents, &other.contents) {
             (ValueContents::Leaf(local), ValueContents::Leaf(remote)) => {
-                local.join(&self.seen, remote, &other.seen);
+                local.join(&seen, remote, &other_seen);
             }
             (ValueContents::Map(local), ValueContents::Map(remote)) => {
-                local.join(&self.seen, remote, &other.seen);
+                local.join(&seen, remote, &other_seen);
             }
             _ => {}
         }
         self.seen.union(&other.seen);
+        self.checkpoints.merge(&other.checkpoints);
         for (target, removed_dots) in &other.deferred_removals {
             self.deferred_removals
                 .entry(target.clone())
@@ -185,11 +200,21 @@ impl Value {
         self.apply_deferred_removals();
     }
 
-    /// Like [`merge`](Self::merge), but avoids copying `other` if this value is still empty.
-    pub(crate) fn absorb(&mut self, other: Self) {
+    /// Moves the marks of the announced checkpoint `dot` to that dot.
+    pub(super) fn apply_checkpoint(&mut self, dot: Dot) {
+        let writes = self.checkpoints.take_writes(dot);
+        match &mut self.contents {
+            ValueContents::Leaf(leaf) => leaf.gather(&writes, dot),
+            ValueContents::Map(fields) => fields.stores_mut().for_each(|leaf| leaf.gather(&writes, dot)),
+        }
+    }
+
+    /// Like [`merge`](Self::merge), but also cancels late attempts. Avoids copying `other` into an empty value.
+    pub(crate) fn absorb(&mut self, mut other: Self) {
         if self.seen.is_empty() && self.deferred_removals.is_empty() {
             *self = other;
         } else {
+            cancel_late_attempts(self, &mut other);
             self.merge(&other);
         }
     }
@@ -237,10 +262,18 @@ impl Value {
             put_seen(&mut removals, removed_dots);
         }
         let mut out = Vec::with_capacity(256);
-        seal_frame(&mut out, FORMAT_VERSION, |out| {
+        let version = if self.checkpoints.is_empty() {
+            FORMAT_VERSION
+        } else {
+            CHECKPOINTS_VERSION
+        };
+        seal_frame(&mut out, version, |out| {
             out.push(self.data_type().to_byte());
             put_seen(out, &self.seen);
             self.op_ids.put(out, &DotIndex::new(&self.seen));
+            if version == CHECKPOINTS_VERSION {
+                self.checkpoints.put(out);
+            }
             // The margin is for counts that become longer.
             out.reserve(contents_bytes + removals.len() + 32);
             put_contents(out);
@@ -272,10 +305,13 @@ impl Value {
     /// Verifies a value's checksum, and decodes its type, clock and op ids. Returns a value without contents,
     /// and the *body*: the encoded contents and deferred removals.
     pub(super) fn decode_header(bytes: Bytes) -> Result<(Self, Bytes), DecodeError> {
-        let mut reader = Reader::new(open_frame(bytes, FORMAT_VERSION)?);
+        let (mut reader, has_checkpoints) = open_value(bytes)?;
         let mut value = Self::new(DataType::from_byte(reader.byte()?)?);
         value.seen = read_seen(&mut reader)?;
         value.op_ids = DotMap::read(&mut reader, &DotIndex::new(&value.seen))?;
+        if has_checkpoints {
+            value.checkpoints = Checkpoints::read(&mut reader, &value.seen)?;
+        }
         Ok((value, reader.take(reader.remaining())?))
     }
 
@@ -315,14 +351,14 @@ impl Value {
         self.can_hold_counters() && !self.duplicates().is_empty()
     }
 
-    /// Removes the op ids and increments of the [duplicates](Self::duplicates).
+    /// Retires the op ids and removes the increments of the [duplicates](Self::duplicates).
     pub(super) fn remove_duplicates(&mut self) {
         let duplicates = self.duplicates();
         if duplicates.is_empty() {
             return;
         }
         for dot in &duplicates {
-            self.op_ids.remove(dot);
+            retire_duplicate(&mut self.op_ids, dot);
         }
         self.contents
             .change_counters(|counter| counter.remove_duplicates(&duplicates));
@@ -369,9 +405,9 @@ impl Value {
         }
         if let Some(op_id) = op_id {
             self.op_ids.insert(writer.dot, op_id);
-            self.evict_oldest_op_ids();
+            self.evict_oldest_op_ids(writer);
         }
-        self.fold_counters(writer.dot);
+        self.fold_counters(writer.dot, writer.retention.writes);
         Ok(())
     }
 
@@ -383,13 +419,14 @@ impl Value {
     }
 
     /// Compacts the value's counters: sums the increments of `write`'s actor that precede its latest
-    /// `FOLD_WINDOW` writes into one total, except those whose idempotency keys are still retained.
-    fn fold_counters(&mut self, write: Dot) {
-        let Some(fold_dot) = fold_dot(write).filter(|_| self.can_hold_counters()) else {
+    /// `window` writes into one total, except those whose idempotency keys are still retained.
+    fn fold_counters(&mut self, write: Dot, window: u64) {
+        let Some(fold_dot) = fold_dot(write, window).filter(|_| self.can_hold_counters()) else {
             return;
         };
-        // A fold dot that is already known was covered by a delete, which left nothing to fold under it.
-        if self.seen.insert(fold_dot) {
+        // A fold dot that is already known was covered by a delete, or passed by a write with a shorter window.
+        if !self.seen.contains(&fold_dot) {
+            self.seen.insert_up_to(fold_dot);
             let op_ids = &self.op_ids;
             self.contents.change_counters(|counter| {
                 counter.fold(write.actor, fold_dot, |dot| op_ids.get(dot).is_some());
@@ -421,7 +458,12 @@ impl Value {
                         if let Some(counter) = fields.get(field) {
                             counter.add_dots(&mut increments);
                         }
-                        removed_dots.union(&pending_folds(writer.context, &increments, &self.seen));
+                        removed_dots.union(&pending_folds(
+                            writer.context,
+                            &increments,
+                            &self.seen,
+                            writer.dot.actor,
+                        ));
                         fields.drop_covered_of(field, &covered_folds(writer.context));
                     }
                     fields.drop_covered_of(field, writer.context);
@@ -476,37 +518,43 @@ impl Value {
     fn apply_deferred_removals(&mut self) {
         let Self {
             seen,
+            checkpoints,
             contents,
             deferred_removals,
             ..
         } = self;
         deferred_removals.retain(|target, removed_dots| {
-            contents.apply_removal(target, removed_dots);
+            contents.apply_removal(target, &checkpoints.expand(removed_dots));
             *removed_dots = removed_dots.without(seen);
             !removed_dots.is_empty()
         });
     }
 
     /// Evicts the oldest op ids of each actor that exceeds its retention limit.
-    fn evict_oldest_op_ids(&mut self) {
-        let window = op_ids_per_actor(self.op_ids.actors().count());
-        self.op_ids.keep_latest(window);
+    fn evict_oldest_op_ids(&mut self, writer: &LeafWriter) {
+        let shared = op_ids_per_actor(self.op_ids.actors().count());
+        let own = shared.min(writer.retention.op_ids());
+        self.op_ids
+            .keep_latest(|actor| if actor == writer.dot.actor { own } else { shared });
     }
 }
 
-fn op_ids_per_actor(actors: usize) -> usize {
-    (OP_IDS_TOTAL / actors.max(1)).clamp(OP_IDS_MIN, OP_IDS_MAX)
+/// Verifies the frame of a value in either format. Returns its body, and true if it has checkpoints.
+fn open_value(bytes: Bytes) -> Result<(Reader, bool), DecodeError> {
+    let has_checkpoints = bytes.first() == Some(&CHECKPOINTS_VERSION);
+    let version = if has_checkpoints {
+        CHECKPOINTS_VERSION
+    } else {
+        FORMAT_VERSION
+    };
+    Ok((Reader::new(open_frame(bytes, version)?), has_checkpoints))
 }
 
-/// Returns the number of op ids per actor that the CRDT value of `record` retains, even if `new_actors` more
-/// actors start to write it.
-pub fn op_id_capacity(record: &KeyState, new_actors: usize) -> usize {
-    let mut actors = BTreeSet::new();
-    let values = record.siblings().values().filter_map(Sibling::value);
-    for (value, _) in values.filter_map(|bytes| Value::decode_header(bytes.clone()).ok()) {
-        actors.extend(value.op_ids.actors());
-    }
-    op_ids_per_actor(actors.len() + new_actors)
+/// Returns the format and the data type that a sibling's first bytes indicate. Plain bytes can match by chance.
+fn peek_header(sibling: &Sibling) -> Option<(u8, DataType)> {
+    let &[version, .., data_type] = sibling.content.bytes()?.first_chunk::<{ FRAME_BYTES + 1 }>()?;
+    let data_type = DataType::from_byte(data_type).ok()?;
+    matches!(version, FORMAT_VERSION | CHECKPOINTS_VERSION).then_some((version, data_type))
 }
 
 /// Returns a unique op id if `content` is plain bytes that happen to decode as a CRDT value, and `None`
@@ -524,6 +572,13 @@ pub(crate) fn plain_op_id(content: &Content, dot: Dot) -> Option<OpId> {
 }
 
 impl ValueContents {
+    pub(super) fn drop_covered(&mut self, removed: &Seen) {
+        match self {
+            Self::Leaf(leaf) => leaf.drop_covered(removed),
+            Self::Map(fields) => fields.drop_covered(removed),
+        }
+    }
+
     fn change_counters(&mut self, change: impl Fn(&mut Counter)) {
         match self {
             Self::Leaf(leaf) => {

@@ -1,9 +1,11 @@
 //! Applies CRDT operations at the coordinator.
 
-use super::counter::IncrementStorage;
-use super::fold::{FOLD_WINDOW, without_folds};
+use super::attempts::cover_other_attempts;
+use super::budget::{WriteRetention, check_size};
+use super::fold::without_folds;
 use super::leaf::LeafWriter;
 use super::operation::{DataType, LeafType, OperationError, TypedOperation};
+use super::outdated::check_removals;
 use super::partial::{self, UntouchedEntries};
 use super::read::{EncodedSiblings, OtherType, resolve};
 use super::value::Value;
@@ -12,24 +14,9 @@ use crate::replica::{EpochAllocator, EpochEntry, NewVersion, merge, next_entry};
 use crate::types::OpId;
 use crate::version::{Content, Dot, Head, KeyState, Seen, Sibling, Stamp};
 
-/// The number of bytes by which a removal, which adds metadata, may grow a CRDT value that already exceeds
-/// the size limit.
-const REMOVAL_BYTES: usize = 1 << 10;
-
 /// A counter or map gets a new actor in place of a [frozen](EpochAllocator::freeze_counters) one only up to
 /// the size limit divided by this number.
 const FROZEN_SIZE_DIVISOR: usize = 4;
-
-/// The most fields that a map update without an op id may change and still have its increments stored
-/// individually. The retained increments of larger updates could exceed the limit on the value's size.
-const INDIVIDUAL_FIELDS_MAX: usize = 16;
-
-/// Returns true for a CRDT map update that changes more than 16 fields. Without an idempotency key, its
-/// counter increments are added to running totals instead of being stored individually, to limit the value's
-/// size.
-pub fn is_wide(operation: &TypedOperation) -> bool {
-    matches!(operation, TypedOperation::Map(parts) if parts.len() > INDIVIDUAL_FIELDS_MAX)
-}
 
 /// A client's CRDT operation, as input to the coordinator.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -48,8 +35,7 @@ pub struct TypedUpdate {
     pub keeps_expiry: bool,
     /// The current time in Unix milliseconds. The update ignores siblings that have expired by then.
     pub wall_ms: u64,
-    /// The maximum encoded size of the resulting value, in bytes. Removals may exceed it. For its retained op
-    /// ids, a counter needs up to 6 KiB per node that coordinates its writes.
+    /// The maximum size of the resulting value's contents, in bytes. Also the budget for its bookkeeping.
     pub value_bytes_max: usize,
     /// The conditional writes that the update may build on. `None` allows all, as for a conditional update.
     pub heads: Option<HeadFilter>,
@@ -89,6 +75,19 @@ pub enum TypedUpdateError {
          pass the context that the get returns"
     )]
     ContextMissing,
+    /// The value has combined writes that the context has seen with later ones.
+    #[error(
+        "the context is too old for this removal, because the value has been compacted since it was read; \
+         nothing was removed. Get the key again, and pass the new context"
+    )]
+    ContextTooOld,
+    /// The bookkeeping of past writers would make the record too large to replicate.
+    #[error(
+        "the CRDT update was not applied: the value and the totals of its past writers would have {bytes} bytes; \
+         garbage collection compacts the key after two periods of background.gcGraceMs without a write, if all \
+         members are up and the upgrade is finished"
+    )]
+    NeedsCompaction { bytes: usize },
     /// The sum would not fit into 64 bits.
     #[error("the counter would overflow a signed 64-bit integer; use several counters")]
     Overflow,
@@ -98,7 +97,7 @@ pub enum TypedUpdateError {
          remove data from it or use more keys"
     )]
     TooLong {
-        /// The encoded size in bytes that the CRDT value would have after the rejected update.
+        /// The size in bytes that the CRDT value's contents would have after the rejected update.
         bytes: usize,
         bytes_max: usize,
     },
@@ -112,8 +111,8 @@ pub enum TypedUpdateError {
 /// For a retry (`replayed`), the delta is the whole record, because any sibling may hold the first attempt.
 ///
 /// # Errors
-/// If the operation is invalid, a removal has no context, a counter would overflow, or the value would become
-/// too long.
+/// If the operation is invalid, a removal has no context or too old a context, a counter would overflow, or
+/// the value would become too long.
 pub fn create_version(
     data_type: DataType,
     stored: Option<&KeyState>,
@@ -130,8 +129,11 @@ pub fn create_version(
     // A frozen actor keeps its latest increments in the value, so a large value gets no further actors.
     let can_freeze = matches!(data_type, DataType::Leaf(LeafType::Counter) | DataType::Map)
         && record.value_bytes() <= update.value_bytes_max / FROZEN_SIZE_DIVISOR;
-    let entry =
-        entry.filter(|entry| !(can_freeze && entry.counter >= FOLD_WINDOW && epochs.is_frozen(entry.actor)));
+    let entry = entry.filter(|entry| {
+        !(can_freeze
+            && epochs.is_frozen(entry.actor)
+            && entry.counter >= WriteRetention::new(record, &update).writes)
+    });
     if let Some(head) = update.heads.as_ref().and_then(|heads| heads.undecided(record)) {
         return apply_beside_head(head, data_type, record, entry, epochs, update);
     }
@@ -213,11 +215,16 @@ impl DecodedRecord {
             values,
             other_types,
         } = resolve(data_type, record, update.wall_ms).encoded()?;
-        let next_dot = entry.map(|entry| Dot {
-            actor: entry.actor,
-            counter: entry.counter + 1,
+        let next_write = entry.map(|&EpochEntry { actor, counter }| {
+            (
+                Dot {
+                    actor,
+                    counter: counter + 1,
+                },
+                WriteRetention::new(record, update).writes,
+            )
         });
-        let (value, untouched) = partial::split(kind, values, Some(&update.operation), next_dot)?;
+        let (value, untouched) = partial::split(kind, values, Some(&update.operation), next_write)?;
         Some(Self {
             value,
             untouched: Some(untouched),
@@ -233,7 +240,7 @@ pub(super) fn apply_update(
     record: &KeyState,
     entry: Option<&EpochEntry>,
     epochs: &mut EpochAllocator,
-    update: TypedUpdate,
+    mut update: TypedUpdate,
 ) -> Result<NewVersion, TypedUpdateError> {
     let DecodedRecord {
         mut value,
@@ -249,7 +256,7 @@ pub(super) fn apply_update(
     } else {
         update.expires_at_ms
     };
-    let mut context = update.context.unwrap_or_default();
+    let mut context = update.context.take().unwrap_or_default();
     let mut retained = Seen::new();
     for (dot, content_dots) in other_types {
         // Removing part of a value must not discard a sibling of another type.
@@ -259,13 +266,17 @@ pub(super) fn apply_update(
         }
     }
     let superseded = record.seen().without(&retained);
-    context = context.without(&retained);
+    context = value.checkpoints.expand(&context).without(&retained);
+    cover_other_attempts(&value, &update.operation, &mut context);
     value.remove_duplicates();
     value.observe(&superseded.without(&in_head));
+    check_removals(&value, &update.operation, &context)?;
     // Reuse the actor only if the record still contains its last write, and not only in the excluded head.
     let entry = entry.filter(|entry| {
         let last = last_dot(entry);
-        record.seen().contains(&last) && (!in_head.contains(&last) || value.seen().contains(&last))
+        record.seen().contains(&last)
+            && (!in_head.contains(&last) || value.seen().contains(&last))
+            && !value.checkpoints.has_retired(entry.actor)
     });
     let entry = next_entry(entry, epochs, |actor| {
         let highest_counter = value.counter_max(actor).max(record.seen().counter_max(actor));
@@ -275,28 +286,14 @@ pub(super) fn apply_update(
     let writer = LeafWriter {
         dot,
         stamp: update.stamp,
-        increments: match update.op_id {
-            Some(_) => IncrementStorage::WithOpId,
-            None if is_wide(&update.operation) => IncrementStorage::RunningTotal,
-            None => IncrementStorage::Individual,
-        },
+        retention: WriteRetention::new(record, &update),
         context: &context,
     };
     value
         .apply(&update.operation, &writer, update.op_id)
         .map_err(|_| TypedUpdateError::Overflow)?;
     let content = untouched.map_or_else(|| value.encode(), |untouched| untouched.encode_with(&value));
-    let allowance = if update.operation.is_removal() {
-        record.value_bytes() + REMOVAL_BYTES
-    } else {
-        0
-    };
-    if content.len() > update.value_bytes_max.max(allowance) {
-        return Err(TypedUpdateError::TooLong {
-            bytes: content.len(),
-            bytes_max: update.value_bytes_max,
-        });
-    }
+    check_size(value.data_type(), record, &update, &content)?;
     let sibling = Sibling {
         stamp: update.stamp,
         expires_at_ms,

@@ -1,6 +1,7 @@
 //! Tombstone garbage collection (`reap` in settings and metrics) and version vector pruning (*truncation*),
 //! as a two-phase protocol. Garbage collection removes records that contain only tombstones. Truncation
-//! removes the entries of actors that no longer exist from a record's version vector.
+//! removes the entries of actors that no longer exist from a record's version vector. The
+//! [compaction](crate::crdt::compacted) of a CRDT value is committed like a truncation.
 //!
 //! Paper: §4.4 truncates vector clocks by count alone and does not cover tombstones. There, both operations
 //! can resurrect overwritten values; here, neither can.
@@ -93,6 +94,8 @@
 
 use bytes::Bytes;
 
+use crate::crdt;
+use crate::formats::{CRDT_COMPACTION, Formats};
 use crate::version::{Actor, KeyState, open_frame, seal_frame, truncated};
 use crate::wire::{DecodeError, Reader, put_varint};
 
@@ -143,19 +146,25 @@ pub enum GcTarget {
     Truncated(u64),
 }
 
-/// Decides whether garbage collection can remove a record or truncate its vector clock to `actors_max`
-/// entries. Returns `None` if neither is possible. For truncation, also returns the truncated state.
+/// Decides whether garbage collection can remove a record, compact its CRDT value, or truncate its vector clock
+/// to `actors_max` entries. Returns `None` if it can do nothing, and otherwise also the replacement, if any.
 /// `wall_ms` is the current time, and `is_retired` identifies writers that will never write again.
 pub fn collection_target(
     state: &KeyState,
     wall_ms: u64,
     actors_max: usize,
     is_retired: &dyn Fn(Actor) -> bool,
+    formats: Formats,
 ) -> Option<(GcTarget, Option<KeyState>)> {
     if state.is_collectable(wall_ms) {
         return Some((GcTarget::Absent, None));
     }
-    let truncated_state = truncated(state, actors_max, is_retired)?;
+    let compacted = formats
+        .can_write(CRDT_COMPACTION)
+        .then(|| crdt::compacted(state, wall_ms));
+    let truncated_state = compacted
+        .flatten()
+        .or_else(|| truncated(state, actors_max, is_retired))?;
     Some((
         GcTarget::Truncated(truncated_state.digest()),
         Some(truncated_state),
@@ -163,12 +172,26 @@ pub fn collection_target(
 }
 
 /// Returns true if the record is, or will by expiry become, a candidate for garbage collection: it has a
-/// tombstone, an expiring value or no version, or its vector clock has more than `actors_max` entries.
+/// tombstone, an expiring value or no version, more than `actors_max` entries in its vector clock, or a CRDT
+/// value that may need compaction.
 pub fn can_become_garbage(state: &KeyState, actors_max: usize) -> bool {
     let mut siblings = state.siblings().values();
     siblings.any(|sibling| sibling.value().is_none() || sibling.expires_at_ms.is_some())
         || state.siblings().is_empty()
         || state.seen().actors().len() > actors_max
+        || crdt::may_need_compaction(state)
+}
+
+/// Returns the next time after `wall_ms` at which [`collection_target`] can change for the same record.
+pub fn next_check_ms(state: &KeyState, wall_ms: u64) -> Option<u64> {
+    let live = state
+        .siblings()
+        .values()
+        .filter(|sibling| sibling.is_live(wall_ms));
+    let retries_end_ms = crdt::retries_end_ms(state, wall_ms).filter(|_| crdt::may_need_compaction(state));
+    live.filter_map(|sibling| sibling.expires_at_ms)
+        .chain(retries_end_ms)
+        .min()
 }
 
 /// Returns true if the record is deleted or expired and was last written two grace periods ago or earlier, so

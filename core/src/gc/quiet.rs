@@ -84,6 +84,8 @@ impl QuietTable {
     }
 
     fn cohort(&self, state: &KeyState) -> usize {
-        (super::last_write_ms(state) / self.cohort_width_ms % COHORTS as u64) as usize
+        // An announcement counts as an arrival, and must not delay the records that still await theirs.
+        let offset = usize::from(crate::crdt::has_announced_checkpoint(state)) * COHORTS / 2;
+        ((super::last_write_ms(state) / self.cohort_width_ms + offset as u64) % COHORTS as u64) as usize
     }
 }

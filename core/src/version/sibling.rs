@@ -14,7 +14,7 @@ pub const TOMBSTONE_EXPIRY_MS: u64 = 0;
 /// The content and metadata of one version of a key.
 ///
 /// The ordering of siblings has no meaning for users. It only breaks the tie between two different values
-/// under one dot, identically on every node. Only corruption can cause such a tie.
+/// under one dot, identically on every node. Only garbage collection or corruption can cause such a tie.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Sibling {
     /// The time at which the coordinator accepted the write, by its own clock. Not used for ordering in

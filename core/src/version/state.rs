@@ -251,6 +251,15 @@ impl KeyState {
         })
     }
 
+    /// Returns a copy in which each stored version is replaced by that of `replacements`, or else superseded.
+    pub(crate) fn with_siblings(&self, replacements: &BTreeMap<Dot, Sibling>) -> Self {
+        self.map_parts(|part| {
+            let mut siblings = replacements.clone();
+            siblings.retain(|dot, _| part.siblings().contains_key(dot));
+            Self::from_parts(part.seen().clone(), siblings)
+        })
+    }
+
     /// Applies `change` to the base and to the heads' writes.
     fn map_parts(&self, change: impl Fn(&Self) -> Self) -> Self {
         let base = change(self.base());
@@ -300,7 +309,7 @@ impl Versions {
                     }
                 }
                 Entry::Occupied(mut entry) => {
-                    // Only corruption can put two values under one dot. All nodes pick the same value.
+                    // Garbage collection rewrites a sibling as a greater one.
                     if other_sibling > entry.get() {
                         entry.insert(other_sibling.clone());
                         changed = true;

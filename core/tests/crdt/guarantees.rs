@@ -397,14 +397,20 @@ fn invalid_or_oversized_operations_are_rejected() {
 
     let mut node = Replica::new(SET, 1);
     let tight = |operation, context| TypedUpdate {
-        value_bytes_max: 60,
+        value_bytes_max: 56,
         context,
         ..update(operation)
     };
     node.update(tight(add("short"), None)).unwrap();
     let result = node.update(tight(add("much longer than that which was added before"), None));
     assert!(
-        matches!(result, Err(TypedUpdateError::TooLong { bytes_max: 60, .. })),
+        matches!(
+            result,
+            Err(TypedUpdateError::TooLong {
+                bytes: 57,
+                bytes_max: 56
+            })
+        ),
         "{result:?}"
     );
     let seen = node.read().context;
@@ -412,4 +418,18 @@ fn invalid_or_oversized_operations_are_rejected() {
     tighter.value_bytes_max = 1;
     node.update(tighter).unwrap();
     assert_eq!(node.view(), set_of(&[]), "removals are always possible");
+}
+
+#[test]
+fn concurrent_adds_that_share_an_op_id_by_mistake_both_survive() {
+    let mut nodes = cluster::<2>(SET);
+    for (node, element) in nodes.iter_mut().zip(["a", "b"]) {
+        node.update(TypedUpdate {
+            op_id: Some(op_id(1)),
+            ..update(add(element))
+        })
+        .unwrap();
+    }
+    heal(&mut nodes);
+    assert_eq!(nodes[0].view(), set_of(&["a", "b"]));
 }

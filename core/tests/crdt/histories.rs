@@ -240,7 +240,8 @@ impl World {
             known.extend(self.logs[node].clone());
         }
         let read = read(DataType::Map, &state, 0);
-        assert_eq!(read.as_ref().map(|read| read.view.clone()), self.expected(&known));
+        let actual = read.as_ref().map(|read| &read.view);
+        assert_eq!(actual, self.expected(&known, actual).as_ref());
         let context = read.map_or_else(Seen::new, |read| read.context);
         self.clients[client] = Client { context, known };
     }
@@ -269,13 +270,18 @@ impl World {
     fn check(&self, node: usize) {
         let read = read(DataType::Map, &self.nodes[node].state(), 0);
         let actual = read.map(|read| read.view);
-        assert_eq!(actual, self.expected(&self.logs[node]), "node {node}");
+        assert_eq!(
+            actual,
+            self.expected(&self.logs[node], actual.as_ref()),
+            "node {node}"
+        );
         assert!(self.nodes[node].state().siblings().len() <= NODES + self.incarnations as usize);
     }
 
     /// Computes the expected value for the writes in `log`. Each operation's increment counts once, and an
-    /// element is present if it has an add that no removal in the log had seen.
-    fn expected(&self, log: &BTreeSet<Dot>) -> Option<ValueView> {
+    /// element is present if it has an add that no removal in the log had seen. If a removal had seen only another
+    /// attempt of the add, both results are correct, and `actual` decides.
+    fn expected(&self, log: &BTreeSet<Dot>, actual: Option<&ValueView>) -> Option<ValueView> {
         if log.is_empty() {
             return None;
         }
@@ -289,8 +295,10 @@ impl World {
                     *sums.entry(COUNTERS[counter]).or_default() += amount;
                 }
                 Action::Add { element } => {
+                    let is_absent = !has_element(actual, ELEMENTS[element]);
+                    let is_attempt = |known: &Dot| self.events[known].operation == event.operation;
                     let removed = events().any(|(_, other)| {
-                        other.known.contains(dot)
+                        (other.known.contains(dot) || (is_absent && other.known.iter().any(is_attempt)))
                             && match other.action {
                                 Action::Remove {
                                     element: removed_element,
@@ -332,6 +340,15 @@ impl World {
         let all_writes: BTreeSet<Dot> = self.events.keys().copied().collect();
         assert_eq!(self.logs[0], all_writes, "every acknowledged write was received");
     }
+}
+
+fn has_element(map: Option<&ValueView>, element: &str) -> bool {
+    let Some(ValueView::Map(fields)) = map else {
+        return false;
+    };
+    fields
+        .iter()
+        .any(|(_, view)| matches!(view, ValueView::Set(elements) if elements.contains(&bytes(element))))
 }
 
 /// Returns true if the operation carries an op id. Operations without one are never retried.

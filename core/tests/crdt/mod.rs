@@ -1,5 +1,6 @@
 //! Tests of the CRDT data types: their guarantees and the underlying merge laws.
 
+mod compaction;
 mod deletes;
 mod expiry;
 mod guarantees;

@@ -75,16 +75,24 @@ impl Replica {
         .unwrap()
     }
 
-    /// Coordinates and stores a delete, and returns its delta.
-    pub(crate) fn delete(&mut self, context: &Seen) -> KeyState {
+    fn deletion(&self, context: &Seen) -> Update {
         let (content, context) = crdt::tombstone(self.data_type, context);
-        let delete = Update {
+        Update {
             content,
             context,
             op_id: None,
             stamp: Stamp(1),
             expires_at_ms: Some(TOMBSTONE_EXPIRY_MS),
-        };
+        }
+    }
+
+    pub(crate) fn check_delete(&self, context: &Seen) -> Result<(), TypedUpdateError> {
+        crdt::check_delete(&self.state(), &self.deletion(context))
+    }
+
+    /// Coordinates and stores a delete, and returns its delta.
+    pub(crate) fn delete(&mut self, context: &Seen) -> KeyState {
+        let delete = self.deletion(context);
         let (record, entry) = (self.record.as_ref(), self.entry.as_ref());
         let outcome =
             replica::create_version(record, entry, &mut self.epochs, delete, SiblingCaps::NONE).unwrap();

@@ -162,16 +162,16 @@ async fn apply_contested(
     if let Ok(Some(local)) = replica.records.load(key).await {
         state.merge(&local);
     }
-    let capacity = crdt::op_id_capacity(&state, NEW_ACTORS);
-    if !coordinator.key_locks.try_add_retry(key, verified_ms, capacity) {
-        Limit::UnverifiedRetries.record();
-        let cause = "one of the key's primaries does not respond, and the key has had too many retries since";
-        return Err(unknown_failure(key, cause));
-    }
     let (cost, update) = (
         state.value_bytes(),
         command.typed_update(operation, replica, replica.stamp()),
     );
+    let capacity = crdt::op_id_capacity(&state, &update, NEW_ACTORS);
+    if !coordinator.key_locks.try_add_retry(key, verified_ms, capacity) {
+        Limit::UnverifiedRetries.record();
+        let cause = "one of the key's primaries does not respond, and the value cannot track more retries";
+        return Err(unknown_failure(key, cause));
+    }
     let apply = {
         let (key_locks, key, data_type) = (Arc::clone(&coordinator.key_locks), key.clone(), *data_type);
         move || key_locks.apply_update(&key, data_type, Some(&state), update)

@@ -12,7 +12,7 @@ pub(crate) enum Reason {
     KeyNotFound,
     /// INVALID_ARGUMENT: a request field is out of range.
     InvalidArgument,
-    /// INVALID_ARGUMENT: the context is corrupt, or belongs to another key or cluster.
+    /// INVALID_ARGUMENT: the context is corrupt, belongs to another key or cluster, or is too old for a removal.
     InvalidContext,
     /// INVALID_ARGUMENT: a delete, or a removal from a CRDT, lacks the causal context of a previous get.
     ContextRequired,
@@ -306,7 +306,8 @@ impl From<&TypedUpdateError> for Reason {
         }
         match rejection {
             TypedUpdateError::Operation(OperationError::WrongType(_)) => Self::WrongKind,
-            TypedUpdateError::TooLong { .. } => Self::PutTooLarge,
+            TypedUpdateError::TooLong { .. } | TypedUpdateError::NeedsCompaction { .. } => Self::PutTooLarge,
+            TypedUpdateError::ContextTooOld => Self::InvalidContext,
             TypedUpdateError::ContextMissing => Self::ContextRequired,
             TypedUpdateError::Operation(_) | TypedUpdateError::Overflow => Self::InvalidArgument,
         }

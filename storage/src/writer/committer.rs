@@ -260,7 +260,7 @@ impl Committer {
         }
         let late = self.late_attempts(key, record.state.as_ref(), delta);
         let mut merged = replica::merge(record.state.take(), delta);
-        retry::supersede_late_attempts(&mut merged.state, late);
+        merged.changed |= retry::supersede_late_attempts(&mut merged.state, late);
         record.state = Some(merged.state);
         record.changed |= merged.changed;
         record.mark = None;
@@ -271,8 +271,8 @@ impl Committer {
         Ok(())
     }
 
-    /// Applies the swap if the record is still the expected one, and returns whether it was. A replacement
-    /// restarts the record's quiet time, so that two successive replacements are a grace period apart.
+    /// Applies the swap if the record is still the expected one, and returns whether it was. The first stage
+    /// of a compaction restarts the record's quiet time, so that the second is a grace period later.
     fn swap(
         &self,
         key: &StorageKey,
@@ -281,9 +281,10 @@ impl Committer {
         group: &mut Group,
     ) -> Result<bool, WriteError> {
         let record = self.record(key, group)?;
-        let is_replacement = matches!(swap, Swap::Replace(_));
+        let is_announcement =
+            matches!(&swap, Swap::Replace(state) if dynamo_core::crdt::has_announced_checkpoint(state));
         let is_swapped = record.swap_if(expected, swap);
-        if is_swapped && is_replacement {
+        if is_swapped && is_announcement {
             self.notify_applied(record.state.as_ref());
         }
         Ok(is_swapped)

@@ -13,7 +13,7 @@ pub trait ChangeObserver: Send + Sync {
         true
     }
 
-    /// Called for every write, merge or replacement, even one that changed nothing, with the resulting state.
+    /// Called for every write, merge or announced compaction, even if nothing changed, with the resulting state.
     fn on_applied(&self, _state: &KeyState) {}
 
     /// Called after a batch is written, with one entry per changed record.

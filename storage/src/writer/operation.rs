@@ -96,6 +96,9 @@ impl WriteIntent {
     ) -> Result<NewVersion, WriteError> {
         match self {
             Self::Siblings(update) => {
+                if let Some(state) = state {
+                    crdt::check_delete(state, &update).map_err(WriteError::TypedRefused)?;
+                }
                 replica::create_version(state, entry, epochs, update, caps).map_err(WriteError::Refused)
             }
             Self::Lww { update, wall_ms } => {

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use dynamo_core::restore::StagedSlice;
+use dynamo_core::{crdt, formats::CRDT_COMPACTION, restore::StagedSlice};
 use dynamo_proto::admin::StageRecordsRequest;
 use dynamo_storage::{Batch, StoreError, read_store, staging};
 use futures::future::try_join_all;
@@ -120,11 +120,17 @@ async fn merge_chunk(
     };
     // Until the upgrade is finished, the previous release must be able to read every record.
     let keeps_heads = replica.cluster.has_linearizable_writes();
+    let keeps_checkpoints = replica.cluster.membership.formats().can_write(CRDT_COMPACTION);
     for batch in records.chunks(MERGE_BATCH_RECORDS) {
         let mut merges = Vec::with_capacity(batch.len());
         for record in batch {
             let (key, state) = parse_record(record)?;
             let state = if keeps_heads { state } else { state.without_head() };
+            let state = if keeps_checkpoints {
+                state
+            } else {
+                crdt::without_checkpoints(state)
+            };
             merges.push(replica.records.writer.merge(key, state, false));
         }
         try_join_all(merges).await?;

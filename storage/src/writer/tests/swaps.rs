@@ -194,8 +194,8 @@ async fn replacement_state_is_stored_without_merging() {
         DURABLE
     );
     assert_eq!(store.state(&key("k")), truncated);
-    // These two notifications restart the record's quiet time, and schedule its next check.
-    assert_eq!(recorder.last_applied.lock().as_ref(), Some(&truncated));
+    // A truncation schedules the record's next check, and does not restart its quiet time.
+    assert_ne!(recorder.last_applied.lock().as_ref(), Some(&truncated));
     assert_eq!(recorder.changes.lock()[1].state.as_ref(), Some(&truncated));
     assert!(
         stored(&store, KeySpace::Epochs, "k").is_some(),
