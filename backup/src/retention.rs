@@ -72,10 +72,17 @@ impl Retention<'_> {
     }
 }
 
+impl Backup {
+    /// Returns true if this backup may have less than a tenth of the live records of `other`.
+    pub fn is_nearly_empty_beside(&self, other: &Self) -> bool {
+        let live_records = |backup: &Self| backup.live_records.unwrap_or_else(|| [backup.records(); 2]);
+        let ([own_min, _], [_, other_max]) = (live_records(self), live_records(other));
+        own_min.saturating_mul(SHRINK_FACTOR_MAX) < other_max
+    }
+}
+
 fn find_downgrade(older: &Backup, newer: &Backup) -> Option<Downgrade> {
-    let live_records = |backup: &Backup| backup.live_records.unwrap_or_else(|| [backup.records(); 2]);
-    let ([newer_min, _], [_, older_max]) = (live_records(newer), live_records(older));
-    if newer_min.saturating_mul(SHRINK_FACTOR_MAX) < older_max {
+    if newer.is_nearly_empty_beside(older) {
         return Some(Downgrade::NearlyEmpty);
     }
     (older.encryption.is_some() && newer.encryption.is_none()).then_some(Downgrade::Unencrypted)

@@ -189,4 +189,11 @@ async fn new_bucket_gets_its_limits_after_its_keys_even_in_a_second_run() {
         "{repeated}"
     );
     assert_eq!(limits().await, [0, 0]);
+
+    // An administrator sets a rate limit while the bucket has its provisional quota.
+    fixture
+        .run("bucket set copy --rate-limit 7000 --storage-quota 9007199254740991B")
+        .await;
+    fixture.run(restore).await;
+    assert_eq!(limits().await, [7000, 2]);
 }

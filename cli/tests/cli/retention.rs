@@ -83,6 +83,8 @@ async fn empty_replacement_is_neither_backed_up_for_the_old_cluster_nor_restored
     assert!(ctl(&new, &create).await.stderr.contains("is meant for"));
     assert_eq!(numbers(&new, &dir).await, [1]);
 
+    run(&new, &dir, "put probe v").await;
+    run(&new, &dir, "delete --all --yes").await;
     run(&new, &dir, "backup create DIR").await;
     let restored = ctl(&new, &["backup", "restore", &format!("{path}/latest")]).await;
     assert!(

@@ -35,7 +35,8 @@ impl LocalReplica {
         }
         if self.restore.is_in_progress() {
             let reason = "restoring: reads are rejected until the restore completes. If it was interrupted, run \
-                 `dynamoctl backup restore` again, or cancel it with `dynamoctl backup cancel-restore`";
+                 `dynamoctl backup restore` again. Before its commit, you can cancel it with \
+                 `dynamoctl backup cancel-restore`";
             return Some(reason.to_owned());
         }
         let suspect = self.trust.partitions_suspect();

@@ -22,6 +22,9 @@ use crate::values;
 /// The sample ends once it has this many live records, or this many bytes.
 const SAMPLE_LIVE_RECORDS: u64 = 50;
 const SAMPLE_BYTES: usize = 8 << 20;
+/// The live records that the upper bound adds to a partial sample. A sample misses that many with a probability
+/// of less than 1 in 20,000.
+const UNSAMPLED_LIVE_RECORDS: u64 = 10;
 
 #[derive(Default)]
 struct Sample {
@@ -60,10 +63,17 @@ pub(super) async fn estimate(cluster: &Cluster<'_>, backup: &Backup) -> Result<[
     if sample.records == 0 {
         return last_error.map_or(Ok([0, backup.records()]), Err);
     }
-    Ok([sample.live, sample.recently_live].map(|count| backup.records() * count / sample.records))
+    Ok(sample.bounds(backup.records()))
 }
 
 impl Sample {
+    /// Extrapolates the sample, which must not be empty, to `records`.
+    fn bounds(&self, records: u64) -> [u64; 2] {
+        let scale = |count| records * count / self.records;
+        let margin = scale(UNSAMPLED_LIVE_RECORDS).min(records.saturating_sub(self.records));
+        [scale(self.live), records.min(scale(self.recently_live) + margin)]
+    }
+
     fn is_full(&self) -> bool {
         self.live >= SAMPLE_LIVE_RECORDS || self.bytes >= SAMPLE_BYTES
     }
@@ -110,5 +120,22 @@ impl Sample {
         self.moments
             .extend(moment.map(|moment| (primary.member_id.clone(), moment)));
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_complete_sample_proves_that_no_record_is_live() {
+        let bounds = [17, 215, 220].map(|records| {
+            Sample {
+                records,
+                ..Sample::default()
+            }
+            .bounds(220)
+        });
+        assert_eq!(bounds, [[0, 129], [0, 5], [0, 0]]);
     }
 }

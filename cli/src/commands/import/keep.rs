@@ -28,8 +28,6 @@ enum Plan {
     Replace,
     /// Adds all records.
     Append,
-    /// Adds the siblings that an interrupted import has not stored.
-    Resume,
 }
 
 /// A conditional write of the first record of a key.
@@ -66,12 +64,6 @@ fn plan(stored: &[Value], records: &[&Plain], is_own: bool) -> Plan {
     let stored_values: BTreeSet<&Bytes> = stored.iter().map(|stored| &stored.value).collect();
     if stored_values == records.iter().map(|record| &record.value).collect() {
         return Plan::AlreadyStored;
-    }
-    // An import that is interrupted between the siblings of a key leaves the first sibling, and maybe others.
-    let is_record = |value: &&Bytes| records.iter().any(|record| record.value == **value);
-    if records[0].sibling && stored_values.contains(&records[0].value) && stored_values.iter().all(is_record)
-    {
-        return Plan::Resume;
     }
     Plan::Keep
 }
@@ -113,7 +105,7 @@ impl Loader<'_> {
             };
             let plains: Vec<&Plain> = records.iter().map(|put| put.plain).collect();
             let plan = match self.mode {
-                Mode::Create if siblings::is_unfinished(&found.versions, &plains) => Plan::Replace,
+                _ if siblings::is_unfinished(&found.versions, &plains) => Plan::Replace,
                 Mode::Create => Plan::Keep,
                 _ => plan(&found.versions, &plains, self.own.has_all(key, &found)),
             };
@@ -127,10 +119,6 @@ impl Loader<'_> {
                 Plan::Renew(ttl) => writes.push(write(found.context, ttl)),
                 Plan::Replace => writes.push(write(found.context, None)),
                 Plan::Append => appended.extend(records),
-                Plan::Resume => {
-                    let is_missing = |put: &&Put| found.values().all(|value| *value != put.plain.value);
-                    appended.extend(records.iter().filter(is_missing));
-                }
             }
         }
         let send = async |writes: Vec<FirstWrite>| {
@@ -167,7 +155,7 @@ impl Loader<'_> {
 
     /// Returns true if the first of a key's `records` gets a [provisional expiry](siblings).
     fn is_provisional(&self, records: &[Put<'_>]) -> bool {
-        self.mode == Mode::Create && records.len() > 1
+        records.len() > 1 && records[0].plain.sibling && !self.is_unconditional.get()
     }
 
     async fn put_first(&self, write: &FirstWrite<'_>) -> Result<Written, Error> {
@@ -265,14 +253,14 @@ mod tests {
     }
 
     #[test]
-    fn siblings_are_completed_only_after_an_interrupted_import() {
+    fn resolved_siblings_are_kept() {
         let [a, b, c] = ["a", "b", "c"].map(|value| Plain {
             sibling: true,
             ..record(value, None)
         });
-        assert_eq!(plan(&stored("a", None), &[&a, &b], false), Plan::Resume);
+        assert_eq!(plan(&stored("a", None), &[&a, &b], false), Plan::Keep);
         let two = [stored("a", None), stored("c", None)].concat();
-        assert_eq!(plan(&two, &[&a, &b, &c], false), Plan::Resume);
+        assert_eq!(plan(&two, &[&a, &b, &c], false), Plan::Keep);
         assert_eq!(plan(&two, &[&a, &b], false), Plan::Keep);
         assert_eq!(plan(&stored("b", None), &[&a, &b], false), Plan::Keep);
         assert_eq!(

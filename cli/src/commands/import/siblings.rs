@@ -1,5 +1,4 @@
-//! Creates a key with several siblings in [`Mode::Create`](super::store::Mode::Create), so that an
-//! interruption can be detected.
+//! Creates a key with several siblings so that an interruption can be detected.
 //!
 //! A key with only some of its siblings is either unfinished, or the application has resolved its conflict. To
 //! distinguish the two, the first sibling is created with a provisional expiry, and gets its own expiry once the

@@ -341,7 +341,7 @@ fn changes(current: Option<&Typed>, desired: &Typed) -> Option<Edits> {
     if current.is_none() && fields.is_empty() {
         changes.all.push((Bytes::from_static(b"none"), Edit::Drop));
     }
-    for field in scatter(fields.iter().collect(), |(name, _)| name) {
+    for field in fields {
         let mut retained = existing.iter().filter(|(name, _)| !dropped.contains(name));
         let same = retained.find(|current| same_field(current, &field));
         changes.leaf(&field.0, same.map(|(_, value)| value), &field.1)?;
@@ -386,7 +386,7 @@ impl Edits {
             removed.push(Bytes::from_static(b"none"));
         }
         let mut push = |members: Vec<Bytes>, change: fn(Vec<Bytes>) -> Edit| {
-            for members in chunks(scatter(members, |member| member)) {
+            for members in chunks(scatter(members)) {
                 self.all.push((name.clone(), change(members)));
             }
         };
@@ -396,18 +396,28 @@ impl Edits {
 }
 
 /// Groups operations into update requests. Only operations on map fields can share a request.
-fn split(changes: Vec<(Bytes, Edit)>) -> Vec<Vec<(Bytes, Edit)>> {
+fn split(mut changes: Vec<(Bytes, Edit)>) -> Vec<Vec<(Bytes, Edit)>> {
     if changes.iter().all(|(name, _)| name.is_empty()) {
         return changes.into_iter().map(|change| vec![change]).collect();
+    }
+    // As in `scatter`, also for the parts of a large set field. A field must be dropped before it is recreated.
+    if changes.len() > PARTS_MAX {
+        changes.sort_by_cached_key(|(name, edit)| match edit {
+            Edit::Drop => None,
+            Edit::Add(members) if members.len() >= PARTS_MAX / 2 => {
+                Some(digest_u64(&[&name[..], &members.concat()].concat()))
+            }
+            _ => Some(digest_u64(name)),
+        });
     }
     chunks(changes)
 }
 
 /// Orders entries that need several updates by hash. Each update is then a pseudo-random subset, so a value from
 /// which a client has removed entries does not look like an unfinished copy.
-fn scatter<T>(mut entries: Vec<T>, name: impl Fn(&T) -> &Bytes) -> Vec<T> {
+fn scatter(mut entries: Vec<Bytes>) -> Vec<Bytes> {
     if entries.len() > PARTS_MAX {
-        entries.sort_by_cached_key(|entry| digest_u64(name(entry)));
+        entries.sort_by_cached_key(|entry| digest_u64(entry));
     }
     entries
 }

@@ -62,24 +62,23 @@ pub(super) async fn open(
     Ok((backup, is_latest))
 }
 
-/// Fails if the latest backup is empty while a backup of another cluster has data. A schedule has then probably
-/// backed up the new cluster before its restore.
+/// Fails if the latest backup is nearly empty beside the newest backup of another cluster. A schedule has then
+/// probably backed up the new cluster before its restore.
 async fn check_not_empty_successor(latest: &OpenBackup) -> Result<(), Failure> {
-    if latest.backup.records() > 0 {
-        return Ok(());
-    }
     let all = latest
         .repository
         .load_all()
         .await
         .map_err(|error| to_failure(ATTEMPTED, &error))?;
     let mut backups = all.iter().filter_map(|(_, backup)| backup.as_ref().ok());
-    let Some(full) = backups.rfind(|backup| backup.records() > 0 && backup.cluster != latest.backup.cluster)
+    let Some(full) = backups
+        .rfind(|backup| backup.records() > 0 && backup.cluster != latest.backup.cluster)
+        .filter(|full| latest.backup.is_nearly_empty_beside(full))
     else {
         return Ok(());
     };
     let cause = format!(
-        "the latest backup is empty, but backup {} of another cluster has {} records; select a backup by its number",
+        "the latest backup is empty or nearly empty, but backup {} of another cluster has {} records; select a backup by its number",
         full.number,
         full.records()
     );

@@ -115,12 +115,17 @@ impl Target {
         let admin = Admin::connect_any(global).await?;
         let listing = buckets::list(&admin).await?;
         let mut current = listing.limits.into_iter().find(|limits| limits.bucket == *name);
-        if current
+        if let Some(provisional) = current
             .as_ref()
-            .is_some_and(|current| current.storage_bytes == PROVISIONAL_QUOTA_BYTES)
+            .filter(|current| current.storage_bytes == PROVISIONAL_QUOTA_BYTES)
             && let Some(policy) = listing.buckets.iter().find(|policy| policy.name == *name)
         {
-            current = set_bucket(&admin, policy, Some(limits)).await?;
+            let mut limits = limits.clone();
+            // An administrator may have set a rate limit since.
+            if provisional.requests_per_second > 0 {
+                limits.requests_per_second = provisional.requests_per_second;
+            }
+            current = set_bucket(&admin, policy, Some(&limits)).await?;
         }
         if current != self.limits {
             let show = |limit: u64, unit: &str| match limit {

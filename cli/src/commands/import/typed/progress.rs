@@ -9,50 +9,97 @@ use dynamo_core::crdt::LeafType;
 
 use super::{Edit, Step, changes, split};
 
-/// Returns the remaining updates if `current` is an unfinished copy of `desired`: it has all entries of the
-/// first updates, and no entry of the other updates. Entries that the application has added do not matter.
+/// The least difference between the stored shares of the first and the last updates of an unfinished copy.
+///
+/// Each update is a pseudo-random subset of at least 100 entries, so a client's changes affect all updates alike.
+/// By Hoeffding's inequality, they cause such a difference with a probability of about 1e-11.
+const SHARE_GAP_MIN: f64 = 0.5;
+
+/// Returns the remaining updates if `current` is an unfinished copy of `desired`: it has far more entries of the
+/// first updates than of the others. Entries that a client has removed from the first updates stay removed.
 pub(super) fn remaining_updates(current: &Typed, desired: &Typed) -> Option<Vec<Step>> {
-    let all = without_stored(split(changes(None, desired)?.all), &Typed::Map(Vec::new()));
-    let remaining = without_stored(all.clone(), current);
-    ((1..all.len()).contains(&remaining.len()) && all.ends_with(&remaining)).then_some(remaining)
+    let mut all = without_stored(split(changes(None, desired)?.all), &Typed::Map(Vec::new()));
+    let stored = StoredEntries::new(current);
+    let shares: Vec<f64> = all.iter().map(|step| stored.share_of(step)).collect();
+    let written = 1 + shares
+        .windows(2)
+        .position(|pair| pair[0] - pair[1] >= SHARE_GAP_MIN)?;
+    Some(without_stored(all.split_off(written), current))
 }
 
 /// Removes the set members and map fields that `current` already has from `steps`, which build a new value.
 pub(super) fn without_stored(mut steps: Vec<Step>, current: &Typed) -> Vec<Step> {
-    let leaves: Vec<(Bytes, &Typed)> = match current {
-        Typed::Map(fields) => fields.iter().map(|(name, value)| (name.clone(), value)).collect(),
-        value => vec![(Bytes::new(), value)],
-    };
-    let (mut fields, mut members) = (HashSet::new(), HashSet::new());
-    for (name, value) in leaves {
-        let leaf_type = match value {
-            Typed::Counter(_) => LeafType::Counter,
-            Typed::Flag(_) => LeafType::Flag,
-            Typed::Register(_) => LeafType::Register,
-            Typed::Set(_) | Typed::Map(_) => LeafType::Set,
-        };
-        let set = value.set().unwrap_or_default();
-        members.extend(set.iter().map(|member| (name.clone(), member.clone())));
-        fields.insert((name, leaf_type as u8));
-    }
+    let stored = StoredEntries::new(current);
     for step in &mut steps {
         step.retain_mut(|(name, edit)| {
-            let leaf_type = match edit {
-                Edit::Add(added) => {
-                    added.retain(|member| !members.contains(&(name.clone(), member.clone())));
-                    return !added.is_empty();
-                }
-                Edit::Increment(_) => LeafType::Counter,
-                Edit::Flag(true) => LeafType::Flag,
-                Edit::Register(_) => LeafType::Register,
-                // A map stores no field for a disabled flag or an empty set.
-                Edit::Flag(false) | Edit::Remove(_) | Edit::Drop => return false,
-            };
-            !fields.contains(&(name.clone(), leaf_type as u8))
+            if let Edit::Add(added) = edit {
+                added.retain(|member| !stored.has_member(name, member));
+            }
+            !stored.has(name, edit)
         });
     }
     steps.retain(|step| !step.is_empty());
     steps
+}
+
+/// The fields and set members of a value. A value that is not a map counts as one field with an empty name.
+struct StoredEntries {
+    fields: HashSet<(Bytes, u8)>,
+    members: HashSet<(Bytes, Bytes)>,
+}
+
+impl StoredEntries {
+    fn new(current: &Typed) -> Self {
+        let leaves: Vec<(Bytes, &Typed)> = match current {
+            Typed::Map(fields) => fields.iter().map(|(name, value)| (name.clone(), value)).collect(),
+            value => vec![(Bytes::new(), value)],
+        };
+        let (mut fields, mut members) = (HashSet::new(), HashSet::new());
+        for (name, value) in leaves {
+            let leaf_type = match value {
+                Typed::Counter(_) => LeafType::Counter,
+                Typed::Flag(_) => LeafType::Flag,
+                Typed::Register(_) => LeafType::Register,
+                Typed::Set(_) | Typed::Map(_) => LeafType::Set,
+            };
+            let set = value.set().unwrap_or_default();
+            members.extend(set.iter().map(|member| (name.clone(), member.clone())));
+            fields.insert((name, leaf_type as u8));
+        }
+        Self { fields, members }
+    }
+
+    fn has_member(&self, name: &Bytes, member: &Bytes) -> bool {
+        self.members.contains(&(name.clone(), member.clone()))
+    }
+
+    /// Returns true if the value has all entries that `edit` creates.
+    fn has(&self, name: &Bytes, edit: &Edit) -> bool {
+        let leaf_type = match edit {
+            Edit::Add(added) => return added.iter().all(|member| self.has_member(name, member)),
+            Edit::Increment(_) => LeafType::Counter,
+            Edit::Flag(true) => LeafType::Flag,
+            Edit::Register(_) => LeafType::Register,
+            // A map stores no field for a disabled flag or an empty set.
+            Edit::Flag(false) | Edit::Remove(_) | Edit::Drop => return true,
+        };
+        self.fields.contains(&(name.clone(), leaf_type as u8))
+    }
+
+    /// Returns the share of an update that is stored, from 0 to 1. All of its operations have the same weight.
+    fn share_of(&self, step: &Step) -> f64 {
+        let share = |(name, edit): &(Bytes, Edit)| match edit {
+            Edit::Add(added) => {
+                added
+                    .iter()
+                    .filter(|member| self.has_member(name, member))
+                    .count() as f64
+                    / added.len() as f64
+            }
+            _ => f64::from(self.has(name, edit)),
+        };
+        step.iter().map(share).sum::<f64>() / step.len() as f64
+    }
 }
 
 #[cfg(test)]
@@ -64,23 +111,32 @@ mod tests {
     }
 
     #[test]
-    fn only_whole_updates_of_a_large_value_count_as_unfinished() {
+    fn unfinished_value_is_recognized_despite_additions_and_removals() {
         let map =
             |names: Vec<Bytes>| Typed::Map(names.into_iter().map(|name| (name, Typed::Counter(1))).collect());
         let kinds: [fn(Vec<Bytes>) -> Typed; 2] = [Typed::Set, map];
         for value in kinds {
             for extra in [None, Some(Bytes::from("added by the application"))] {
-                let remaining = [0, 149, 150, 151, 300, 450].map(|count| {
-                    let written = scatter(names(450).collect(), |name| name).into_iter().take(count);
+                let remaining = [0, 149, 150, 151, 300, 449, 450].map(|count| {
+                    let written = scatter(names(450).collect()).into_iter().take(count);
                     let current = value(written.chain(extra.clone()).collect());
                     remaining_updates(&current, &value(names(450).collect())).map(|steps| steps.len())
                 });
-                assert_eq!(remaining, [None, None, Some(2), None, Some(1), None]);
+                assert_eq!(remaining, [None, Some(2), Some(2), Some(2), Some(1), None, None]);
             }
             for count in 0..201 {
                 let [edited, original] = [count, 201].map(|count| value(names(count).collect()));
                 assert_eq!(remaining_updates(&edited, &original), None, "{count}");
             }
+        }
+    }
+
+    #[test]
+    fn removal_of_a_field_that_spans_updates_does_not_count_as_unfinished() {
+        let fields = ["a", "b"].map(|name| (Bytes::from(name), Typed::Set(names(21_000).collect())));
+        for field in &fields {
+            let (current, desired) = (Typed::Map(vec![field.clone()]), Typed::Map(fields.to_vec()));
+            assert_eq!(remaining_updates(&current, &desired), None);
         }
     }
 
