@@ -121,6 +121,23 @@ fn conditional_update_is_compacted_in_its_head() {
 }
 
 #[test]
+fn busy_writer_and_a_delete_race_with_the_second_round() {
+    let (mut writer, mut other) = (aged(COUNTER, 100, &increment(1)), Replica::new(COUNTER, 200));
+    let announced = crdt::compacted(&writer.state(), LATER_MS).unwrap();
+    other.record = crdt::compacted(&announced, LATER_MS);
+    writer.record = Some(announced);
+    let context = other.read().context;
+    other.write(increment(1000), None);
+    for _ in 0..300 {
+        writer.write(increment(1), None);
+    }
+    other.merge(&writer.state());
+    assert_eq!(other.view(), ValueView::Counter(1400));
+    writer.delete(&context);
+    assert_eq!(writer.view(), ValueView::Counter(300));
+}
+
+#[test]
 fn context_from_before_a_compaction_works_if_it_has_seen_the_last_write() {
     let mut node = aged(SET, 100, &add("a"));
     let outdated = node.read().context;

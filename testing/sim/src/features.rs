@@ -151,6 +151,7 @@ impl Knobs {
         }
         (knobs.long_ttls, knobs.large_sets) = (has(Feature::LongTtls), has(Feature::LargeSets));
         knobs.outlasts_receipts = has(Feature::ExpiredReceipts);
+        knobs.compacts = !knobs.outlasts_receipts && Rng::new(knobs.seed, "compaction").below(5) == 0;
         knobs.aims_faults = has(Feature::AimedFaults);
         knobs.restores_buckets = has(Feature::BucketRestore);
         knobs.leases = has(Feature::Leases);

@@ -81,6 +81,8 @@ pub struct Knobs {
     pub large_sets: bool,
     /// At the end of the run, a client repeats a write after its receipt has expired.
     pub outlasts_receipts: bool,
+    /// The cluster idles until its data types are compacted, before the final reads and before a restore.
+    pub compacts: bool,
     /// The maximum time from the start of an HTTP write to its repetition, if the write has a wildcard
     /// condition.
     pub repeat_ms_max: u64,
@@ -316,6 +318,7 @@ impl Knobs {
             long_ttls: false,
             large_sets: false,
             outlasts_receipts: false,
+            compacts: false,
             repeat_ms_max: REPEAT_MS_MAX,
             aims_faults: false,
             hedges: false,

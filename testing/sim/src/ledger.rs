@@ -86,6 +86,8 @@ pub struct KeyLedger {
     lost_holders: BTreeMap<Dot, NodeSet>,
     /// Dots removed by garbage collection, with everything that they actually superseded.
     pub collected: Seen,
+    /// The versions that a compaction has rewritten. In a context, each stands for its whole past.
+    pub checkpoints: Vec<Dot>,
     /// Dots of expired values that a replica has dropped, with everything that they actually superseded.
     pub expired: Seen,
     /// Number of writes that their client's next write need not supersede: blind writes, and writes with an

@@ -50,6 +50,8 @@ pub struct Stats {
     /// Records removed by tombstone garbage collection. `truncated` counts records whose history was pruned.
     pub garbage_collected: u64,
     pub truncated: u64,
+    /// Rounds of compaction, counted per record and replica.
+    pub compacted: u64,
     /// Corrupt records that were replaced.
     pub refetched: u64,
     pub faults: u64,

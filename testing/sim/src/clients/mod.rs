@@ -61,11 +61,14 @@ pub fn parse_write_number(bytes: &[u8]) -> Option<u32> {
 /// Returns the dots of writes in a context that a node returned for `key`.
 fn decode_context(oracle: &Oracle, key: KeyIx, context: &Bytes) -> Seen {
     let hash = oracle.keys.get(key).storage_key.hash();
-    without_folds(
-        &Context::decode(context, oracle.database_id(), hash)
-            .unwrap_or_default()
-            .seen,
-    )
+    let context = Context::decode(context, oracle.database_id(), hash).unwrap_or_default();
+    let mut seen = without_folds(&context.seen);
+    for dot in &oracle.ledger.keys[key].checkpoints {
+        if context.seen.contains(dot) {
+            oracle.ledger.add_with_past(key, *dot, &mut seen);
+        }
+    }
+    seen
 }
 
 /// Returns the `attempt` field of a write. `unknown_since_ms` is the start of the earliest attempt that may

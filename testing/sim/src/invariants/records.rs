@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use dynamo_core::bucket::Conflict;
+use dynamo_core::crdt;
 use dynamo_core::types::MemberId;
-use dynamo_core::version::{KeyState, Seen};
+use dynamo_core::version::{Dot, KeyState, Seen, Sibling};
 
 use super::format_state;
 use crate::NodeIx;
@@ -33,6 +34,44 @@ pub fn on_record_written(oracle: &mut Oracle, node: NodeIx, key: KeyIx, state: &
         }
     }
     oracle.stats.siblings_max = oracle.stats.siblings_max.max(count_writes(oracle, key, state));
+}
+
+/// I16: a compaction, which rewrites all versions under their own dots, keeps the value.
+pub fn check_compaction(oracle: &mut Oracle, key: KeyIx, before: &KeyState, after: &KeyState) {
+    let is_rewritten = |(dot, new): (&Dot, &Sibling)| {
+        before
+            .siblings()
+            .get(dot)
+            .is_some_and(|old| old.stamp < new.stamp)
+    };
+    let is_compaction = !after.siblings().is_empty() && after.siblings().iter().all(is_rewritten);
+    let Some(data_type) = oracle
+        .keys
+        .get(key)
+        .conflict
+        .data_type()
+        .filter(|_| is_compaction)
+    else {
+        return;
+    };
+    oracle.stats.compacted += 1;
+    oracle.ledger.keys[key]
+        .checkpoints
+        .extend(after.siblings().keys());
+    // The versions that expire earlier are dropped only once they have expired.
+    let expiry_ms = after
+        .siblings()
+        .values()
+        .find_map(|sibling| sibling.expires_at_ms)
+        .unwrap_or(u64::MAX);
+    let [old, new] =
+        [before, after].map(|state| crdt::resolve(data_type, state, expiry_ms.saturating_sub(1)).view());
+    if old != new {
+        oracle.report_violation(
+            "I16",
+            format!("a compaction changed key {key} from {old:?} to {new:?}"),
+        );
+    }
 }
 
 /// Accounts for a record whose values had all expired, and were dropped without a new write.

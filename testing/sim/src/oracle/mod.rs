@@ -293,6 +293,9 @@ impl Oracle {
             .value
             .clone()
             .and_then(|value| KeyState::decode(value).ok());
+        if let (Some(before), Some(after)) = (&before, &after) {
+            records::check_compaction(self, key, before, after);
+        }
         match self.keys.get(key).model {
             KeyModel::Ledger => {}
             KeyModel::Register => return conditional::on_record_change(self, node, key, after.as_ref()),

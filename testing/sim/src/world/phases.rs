@@ -11,7 +11,7 @@
 
 use std::{ops::Range, rc::Rc};
 
-use dynamo_core::coordinator::ReadRepair;
+use dynamo_core::{coordinator::ReadRepair, retry::RETRY_WINDOW_MS};
 use futures::future::join_all;
 use tokio::task::{JoinHandle, spawn_local};
 
@@ -89,6 +89,10 @@ impl World {
         self.heal(RunPhase::Quiet).await;
         join_all(clients).await;
         self.await_convergence().await;
+        if self.knobs.compacts {
+            host::sleep(RETRY_WINDOW_MS + 2 * self.knobs.grace_ms).await;
+            self.await_convergence().await;
+        }
         Box::pin(self.check_histories()).await;
         if let Some(observers) = observers {
             observers.finish().await;
