@@ -21,7 +21,7 @@ use crate::values;
 
 /// The sample ends once it has this many live records, or this many bytes.
 const SAMPLE_LIVE_RECORDS: u64 = 50;
-const SAMPLE_BYTES: usize = 8 << 20;
+const SAMPLE_BYTES: usize = 256 << 20;
 /// The live records that the upper bound adds to a partial sample. A sample misses that many with a probability
 /// of less than 1 in 20,000.
 const UNSAMPLED_LIVE_RECORDS: u64 = 10;

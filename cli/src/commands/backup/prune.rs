@@ -43,7 +43,10 @@ impl Prune {
         let mut plan = retention.plan(&all);
         plan.pruned.retain(|name| Some(name) != created);
         let reasons = [
-            (Downgrade::NearlyEmpty, "have less than a tenth of the records"),
+            (
+                Downgrade::NearlyEmpty,
+                "may have less than a tenth of the records",
+            ),
             (Downgrade::Unencrypted, "are not encrypted"),
         ];
         let reasons = reasons.into_iter().filter_map(|(downgrade, reason)| {

@@ -81,7 +81,10 @@ pub(super) async fn store(
             if loader.own.has_all(key, found) {
                 if is_update { Mode::Overwrite } else { Mode::Merge }
             } else if let Some(steps) = current.and_then(|current| remaining_updates(current, desired)) {
-                return writer.create(steps, found.context.clone()).await;
+                return match steps {
+                    Ok(steps) => writer.create(steps, found.context.clone()).await,
+                    Err(reason) => writer.reject_unfinished(reason),
+                };
             } else if loader.mode == Mode::Keep && current.is_some_and(|current| is_same(current, desired)) {
                 if !extends_expiry {
                     loader.own.insert_typed(key, desired);
@@ -164,10 +167,12 @@ impl ValueWriter<'_> {
                         // The last update of an interrupted command can arrive late.
                         Some(current) => remaining_updates(current, self.desired),
                         // The application has deleted the key.
-                        None => has_written.then(Vec::new),
+                        None => has_written.then(|| Ok(Vec::new())),
                     };
-                    let Some(remaining) = remaining else {
-                        return Outcome::Existing;
+                    let remaining = match remaining {
+                        Some(Ok(remaining)) => remaining,
+                        Some(Err(reason)) => return self.reject_unfinished(reason),
+                        None => return Outcome::Existing,
                     };
                     (steps, context, is_contended) = (remaining, found.context, true);
                 }
@@ -238,6 +243,21 @@ impl ValueWriter<'_> {
         };
         let mut results = loader.throttle.retry(&[()], loader.on_retry, attempt).await;
         Ok(results.remove(0)?.context)
+    }
+
+    fn reject_unfinished(&self, reason: &str) -> Outcome {
+        let attempted = format!(
+            "cannot complete the partly written key {:?}",
+            values::show(self.key)
+        );
+        let flags = if self.loader.mode == Mode::Create {
+            "--prefix KEY --replace"
+        } else {
+            "--overwrite"
+        };
+        Outcome::Rejected(
+            Failure::new(attempted, reason).hint(format!("delete the key, or replace it with {flags}")),
+        )
     }
 
     fn finish(&self) -> Outcome {
@@ -345,6 +365,12 @@ fn changes(current: Option<&Typed>, desired: &Typed) -> Option<Edits> {
         let mut retained = existing.iter().filter(|(name, _)| !dropped.contains(name));
         let same = retained.find(|current| same_field(current, &field));
         changes.leaf(&field.0, same.map(|(_, value)| value), &field.1)?;
+    }
+    if current.is_none() {
+        // A new map stores nothing for a disabled flag or an empty set, but one operation must create the key.
+        changes.all.sort_by_key(|(_, edit)| edit.removes());
+        let stored = changes.all.partition_point(|(_, edit)| !edit.removes());
+        changes.all.truncate(stored.max(1));
     }
     Some(changes)
 }

@@ -62,7 +62,7 @@ pub(super) async fn open(
     Ok((backup, is_latest))
 }
 
-/// Fails if the latest backup is nearly empty beside the newest backup of another cluster. A schedule has then
+/// Fails if the latest backup is nearly empty beside a backup of another cluster. A schedule has then
 /// probably backed up the new cluster before its restore.
 async fn check_not_empty_successor(latest: &OpenBackup) -> Result<(), Failure> {
     let all = latest
@@ -72,13 +72,13 @@ async fn check_not_empty_successor(latest: &OpenBackup) -> Result<(), Failure> {
         .map_err(|error| to_failure(ATTEMPTED, &error))?;
     let mut backups = all.iter().filter_map(|(_, backup)| backup.as_ref().ok());
     let Some(full) = backups
-        .rfind(|backup| backup.records() > 0 && backup.cluster != latest.backup.cluster)
-        .filter(|full| latest.backup.is_nearly_empty_beside(full))
+        .rfind(|other| other.cluster != latest.backup.cluster && latest.backup.is_nearly_empty_beside(other))
     else {
         return Ok(());
     };
     let cause = format!(
-        "the latest backup is empty or nearly empty, but backup {} of another cluster has {} records; select a backup by its number",
+        "the latest backup is empty or nearly empty, but backup {} of another cluster has {} records; \
+         select a backup by its number",
         full.number,
         full.records()
     );

@@ -1,7 +1,7 @@
 //! Determines which updates of a large set or map are still missing, after an interruption or a concurrent
 //! write.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;
 use dynamo_client::Typed;
@@ -15,21 +15,35 @@ use super::{Edit, Step, changes, split};
 /// By Hoeffding's inequality, they cause such a difference with a probability of about 1e-11.
 const SHARE_GAP_MIN: f64 = 0.5;
 
+/// The updates that complete a value, or the reason why completing it could give a wrong result.
+pub(super) type Completion = Result<Vec<Step>, &'static str>;
+
 /// Returns the remaining updates if `current` is an unfinished copy of `desired`: it has far more entries of the
-/// first updates than of the others. Entries that a client has removed from the first updates stay removed.
-pub(super) fn remaining_updates(current: &Typed, desired: &Typed) -> Option<Vec<Step>> {
-    let mut all = without_stored(split(changes(None, desired)?.all), &Typed::Map(Vec::new()));
+/// first updates than of the others.
+pub(super) fn remaining_updates(current: &Typed, desired: &Typed) -> Option<Completion> {
+    let mut all = split(changes(None, desired)?.all);
     let stored = StoredEntries::new(current);
     let shares: Vec<f64> = all.iter().map(|step| stored.share_of(step)).collect();
     let written = 1 + shares
         .windows(2)
         .position(|pair| pair[0] - pair[1] >= SHARE_GAP_MIN)?;
+    if all[..written]
+        .iter()
+        .flatten()
+        .any(|(name, edit)| !stored.has(name, edit))
+    {
+        return Some(Err("it lacks entries that a client may have removed"));
+    }
     Some(without_stored(all.split_off(written), current))
 }
 
 /// Removes the set members and map fields that `current` already has from `steps`, which build a new value.
-pub(super) fn without_stored(mut steps: Vec<Step>, current: &Typed) -> Vec<Step> {
+pub(super) fn without_stored(mut steps: Vec<Step>, current: &Typed) -> Completion {
     let stored = StoredEntries::new(current);
+    let is_other_count = |(name, edit): &(Bytes, Edit)| matches!((edit, stored.counters.get(name)), (Edit::Increment(desired), Some(count)) if desired != count);
+    if steps.iter().flatten().any(is_other_count) {
+        return Err("a client has incremented a counter whose value may not be written yet");
+    }
     for step in &mut steps {
         step.retain_mut(|(name, edit)| {
             if let Edit::Add(added) = edit {
@@ -39,13 +53,14 @@ pub(super) fn without_stored(mut steps: Vec<Step>, current: &Typed) -> Vec<Step>
         });
     }
     steps.retain(|step| !step.is_empty());
-    steps
+    Ok(steps)
 }
 
 /// The fields and set members of a value. A value that is not a map counts as one field with an empty name.
 struct StoredEntries {
     fields: HashSet<(Bytes, u8)>,
     members: HashSet<(Bytes, Bytes)>,
+    counters: HashMap<Bytes, i64>,
 }
 
 impl StoredEntries {
@@ -55,7 +70,9 @@ impl StoredEntries {
             value => vec![(Bytes::new(), value)],
         };
         let (mut fields, mut members) = (HashSet::new(), HashSet::new());
+        let mut counters = HashMap::new();
         for (name, value) in leaves {
+            counters.extend(value.counter().map(|count| (name.clone(), count)));
             let leaf_type = match value {
                 Typed::Counter(_) => LeafType::Counter,
                 Typed::Flag(_) => LeafType::Flag,
@@ -66,7 +83,11 @@ impl StoredEntries {
             members.extend(set.iter().map(|member| (name.clone(), member.clone())));
             fields.insert((name, leaf_type as u8));
         }
-        Self { fields, members }
+        Self {
+            fields,
+            members,
+            counters,
+        }
     }
 
     fn has_member(&self, name: &Bytes, member: &Bytes) -> bool {
@@ -120,9 +141,21 @@ mod tests {
                 let remaining = [0, 149, 150, 151, 300, 449, 450].map(|count| {
                     let written = scatter(names(450).collect()).into_iter().take(count);
                     let current = value(written.chain(extra.clone()).collect());
-                    remaining_updates(&current, &value(names(450).collect())).map(|steps| steps.len())
+                    remaining_updates(&current, &value(names(450).collect()))
+                        .map(|steps| steps.map(|steps| steps.len()).map_err(drop))
                 });
-                assert_eq!(remaining, [None, Some(2), Some(2), Some(2), Some(1), None, None]);
+                assert_eq!(
+                    remaining,
+                    [
+                        None,
+                        Some(Err(())),
+                        Some(Ok(2)),
+                        Some(Ok(2)),
+                        Some(Ok(1)),
+                        None,
+                        None
+                    ]
+                );
             }
             for count in 0..201 {
                 let [edited, original] = [count, 201].map(|count| value(names(count).collect()));
@@ -159,7 +192,18 @@ mod tests {
         ];
         assert_eq!(
             without_stored(split(changes(None, &desired).unwrap().all), &current),
-            [expected]
+            Ok(vec![expected])
         );
+        let incremented = Typed::Map(vec![("n".into(), Typed::Counter(5))]);
+        assert!(without_stored(split(changes(None, &desired).unwrap().all), &incremented).is_err());
+    }
+
+    #[test]
+    fn disabled_flags_do_not_count_towards_the_size_of_an_update() {
+        let flags = names(450)
+            .zip(0..)
+            .map(|(name, number)| (name, Typed::Flag(number < 5)));
+        let steps = split(changes(None, &Typed::Map(flags.collect())).unwrap().all);
+        assert_eq!(steps.iter().map(Vec::len).collect::<Vec<_>>(), [5]);
     }
 }
