@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use crate::crdt::{OP_IDS_MIN, deleted_attempts};
+use crate::crdt::{OP_IDS_MIN, compacted_ancestors, deleted_attempts};
 use crate::mutant;
 use crate::version::{Dot, KeyState, Receipt, Seen, Sibling, WriteId};
 
@@ -395,10 +395,11 @@ fn overwritten_attempts(
     }
 }
 
-/// Supersedes the [late attempts](late_attempts) in a merged record, and those of deleted CRDT updates, unless
-/// they are its only versions. Returns true if the record changed.
+/// Supersedes the [late attempts](late_attempts) in a merged record, those of deleted CRDT updates, and the
+/// ancestors of a compacted value, unless they are its only versions. Returns true if the record changed.
 pub fn supersede_late_attempts(merged: &mut KeyState, mut late: Seen) -> bool {
     late.union(&deleted_attempts(merged.base()));
+    late.union(&compacted_ancestors(merged));
     !late.is_empty()
         && merged.siblings().keys().any(|dot| !late.contains(dot))
         && merged.merge(&KeyState::superseding(late))

@@ -200,14 +200,18 @@ mod tests {
     use crate::{Batch, KeySpace, memory::MemoryStore};
 
     const RING: RangeInclusive<u64> = 0..=u64::MAX;
-    /// The first three hashes share a slot.
-    const HASHES: [u64; 5] = [0, 1 << 40, 1 << 41, 1 << 60, u64::MAX];
+    /// Keys in the order of their hashes. The first three share a slot.
+    const KEYS: [&str; 5] = ["19068", "15011", "12963", "7187", "11914"];
+
+    fn hashes() -> [u64; 5] {
+        KEYS.map(|key| KeyHash::of("bucket", key.as_bytes()).0)
+    }
 
     /// Returns the hashes of the records that a scan at `wall_ms` reads.
     fn scan(schedule: &GcSchedule, wall_ms: u64) -> Vec<u64> {
         let (store, mut batch) = (MemoryStore::new(), Batch::new());
-        for hash in HASHES {
-            let key = DataKey::with_hash(KeyHash(hash), "bucket", b"key").unwrap();
+        for key in KEYS {
+            let key = DataKey::new("bucket", key.as_bytes()).unwrap();
             batch.put(KeySpace::Data, key.as_bytes().clone(), KeyState::new().encode());
         }
         store.write(batch, false).unwrap();
@@ -226,11 +230,11 @@ mod tests {
     #[test]
     fn later_scans_read_only_due_records() {
         let schedule = GcSchedule::default();
-        assert_eq!(scan(&schedule, 0), HASHES);
-        schedule.insert(KeyHash(HASHES[1]), 0);
-        schedule.insert(KeyHash(u64::MAX), 9000);
-        assert_eq!(scan(&schedule, 8999), [HASHES[1]]);
-        assert_eq!(scan(&schedule, 9000), [u64::MAX]);
+        assert_eq!(scan(&schedule, 0), hashes());
+        schedule.insert(KeyHash(hashes()[1]), 0);
+        schedule.insert(KeyHash(hashes()[4]), 9000);
+        assert_eq!(scan(&schedule, 8999), [hashes()[1]]);
+        assert_eq!(scan(&schedule, 9000), [hashes()[4]]);
         assert!(schedule.take_due(&RING, 9000).is_empty());
     }
 
@@ -238,9 +242,9 @@ mod tests {
     fn shared_slot_is_due_with_its_earliest_record() {
         let schedule = GcSchedule::default();
         scan(&schedule, 0);
-        schedule.insert(KeyHash(HASHES[2]), 1000);
-        schedule.insert(KeyHash(HASHES[0]), u64::MAX);
-        assert_eq!(scan(&schedule, 1000), HASHES[..3]);
+        schedule.insert(KeyHash(hashes()[2]), 1000);
+        schedule.insert(KeyHash(hashes()[0]), u64::MAX);
+        assert_eq!(scan(&schedule, 1000), hashes()[..3]);
     }
 
     #[test]
@@ -248,19 +252,19 @@ mod tests {
         let schedule = GcSchedule::default();
         scan(&schedule, 60_000);
         schedule.invalidate(&RING);
-        assert_eq!(scan(&schedule, 60_000), HASHES);
+        assert_eq!(scan(&schedule, 60_000), hashes());
         assert!(scan(&schedule, 59_000).is_empty());
-        assert_eq!(scan(&schedule, 0), HASHES);
+        assert_eq!(scan(&schedule, 0), hashes());
     }
 
     #[test]
     fn record_is_due_when_its_awaited_actor_retires() {
         let (schedule, incarnation, epoch) = (GcSchedule::default(), 7, 1);
         scan(&schedule, 0);
-        schedule.insert_on_retirement(KeyHash(HASHES[3]), [Actor { incarnation, epoch }]);
+        schedule.insert_on_retirement(KeyHash(hashes()[3]), [Actor { incarnation, epoch }]);
         schedule.check_retirements(&|actor| actor.incarnation != incarnation);
         assert!(scan(&schedule, 0).is_empty());
         schedule.check_retirements(&|_| true);
-        assert_eq!(scan(&schedule, 0), [HASHES[3]]);
+        assert_eq!(scan(&schedule, 0), [hashes()[3]]);
     }
 }

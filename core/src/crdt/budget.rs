@@ -31,6 +31,9 @@ const INCREMENT_BYTES: usize = 6;
 const NAME_DIVISOR: usize = 8;
 /// A value's budget for bookkeeping is the value limit, but at least this.
 const BUDGET_BYTES_MIN: usize = 128 << 10;
+/// The number of wide updates that an actor retains beyond the budget. Too few to deduplicate retries, but enough
+/// for a removal that follows its read at once.
+const WRITES_MIN: usize = 4;
 /// The most fields that a map update can change without being [wide](is_wide).
 const NARROW_FIELDS_MAX: usize = 16;
 
@@ -53,7 +56,7 @@ impl WriteRetention {
         let writes = retained_writes(record, &update.operation, budget_bytes(update));
         let increments = match update.op_id {
             None if is_wide(&update.operation) => IncrementStorage::RunningTotal,
-            Some(_) if writes > 0 => IncrementStorage::WithOpId,
+            Some(_) if writes >= OP_IDS_MIN => IncrementStorage::WithOpId,
             _ => IncrementStorage::Individual,
         };
         let writes = writes as u64;
@@ -81,6 +84,9 @@ pub fn op_id_capacity(record: &KeyState, update: &TypedUpdate, new_actors: usize
     }
     // The margin is for writes that only the other attempt's coordinator had.
     let retained = retained_writes(record, &update.operation, budget_bytes(update) / 4 * 3);
+    if retained < OP_IDS_MIN {
+        return 0;
+    }
     op_ids_per_actor(actors.len() + new_actors).min(retained)
 }
 
@@ -98,7 +104,7 @@ fn retained_writes(record: &KeyState, operation: &TypedOperation, budget_bytes: 
         value.len() > budget_bytes && value.len().saturating_sub(contents_bytes(value)) > budget_bytes
     });
     match (is_over_budget, is_wide(operation)) {
-        (true, true) => 0,
+        (true, true) => WRITES_MIN,
         (true, false) => OP_IDS_MIN,
         (false, _) => (ACTOR_BYTES / bytes).clamp(OP_IDS_MIN, FOLD_WINDOW as usize),
     }

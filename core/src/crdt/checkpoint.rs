@@ -26,6 +26,10 @@ impl Checkpoints {
         self.0.is_empty()
     }
 
+    pub(super) fn is_any_in(&self, clock: &Seen) -> bool {
+        self.0.keys().any(|dot| clock.contains(dot))
+    }
+
     /// Returns the checkpoints that are not applied yet, with their writes.
     pub(super) fn announced(&self) -> impl Iterator<Item = (&Dot, &Seen)> {
         self.0.iter().filter(|(_, writes)| !writes.is_empty())

@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 
+use super::ancestry::Ancestry;
 use super::checkpoint::Checkpoints;
 use super::read::resolve;
 use super::store::DotMap;
@@ -86,7 +87,8 @@ pub fn compacted(record: &KeyState, wall_ms: u64) -> Option<KeyState> {
     merged.deferred_removals.clear();
 
     let announced = announce(&merged, &values);
-    let applied_values = apply(announced.clone());
+    let last = record.siblings().values().map(|sibling| sibling.stamp).max()?;
+    let applied_values = apply(announced.clone(), &merged.ancestry.extended(&merged.seen, last));
     let applied = without_past_actors(&with_values(record, &applied_values));
     // The views differ if a total overflows, or if two assignments have the same timestamp.
     if resolve(data_type, &applied, wall_ms).view() != view {
@@ -184,9 +186,10 @@ fn announce(merged: &Value, siblings: &SiblingValues) -> SiblingValues {
     siblings.iter().map(part).collect()
 }
 
-fn apply(mut announced: SiblingValues) -> SiblingValues {
+fn apply(mut announced: SiblingValues, ancestry: &Ancestry) -> SiblingValues {
     for (dot, value) in &mut announced {
         value.apply_checkpoint(*dot);
+        value.ancestry.clone_from(ancestry);
         value.seen = Seen::from_iter([*dot]);
     }
     announced

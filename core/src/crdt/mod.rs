@@ -71,6 +71,7 @@
 //!   the CRDT value, and [readers](crate::visibility) receive them too. An operation that removes nothing
 //!   replaces the values that its context covers, so one write can change the type of a key.
 
+mod ancestry;
 mod attempts;
 mod budget;
 mod checkpoint;
@@ -88,6 +89,7 @@ mod value;
 mod view;
 mod write;
 
+pub(crate) use ancestry::compacted_ancestors;
 pub(crate) use attempts::deleted_attempts;
 pub use attempts::with_deleted_op_ids;
 pub(crate) use budget::OP_IDS_MIN;

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::ancestry::Ancestry;
 use super::attempts::{cancel_late_attempts, retire_duplicate};
 use super::budget::op_ids_per_actor;
 use super::checkpoint::Checkpoints;
@@ -31,7 +32,7 @@ const TARGET_ELEMENT: u8 = 2;
 ///
 /// ```text
 ///   value    = frame of: type (1 byte) ‖ seen ‖ op ids: marks ‖ [checkpoints] ‖ contents ‖ removals
-///   checkpoints = count ‖ (actor ‖ counter ‖ seen)*     only in format 2
+///   checkpoints = count ‖ (actor ‖ counter ‖ seen)* ‖ horizon ‖ count ‖ origin*     only in format 2
 ///   marks    = count ‖ (index of the actor in seen ‖ counter ‖ mark)*                ascending
 ///   counter  = totals: marks ‖ increments: marks        set = count ‖ (element ‖ marks)*
 ///   flag     = marks        register = marks            map = count ‖ (field ‖ contents)*
@@ -43,6 +44,7 @@ pub struct Value {
     /// The op ids of recent writes, for deduplicating retries.
     pub(super) op_ids: DotMap<OpId>,
     pub(super) checkpoints: Checkpoints,
+    pub(super) ancestry: Ancestry,
     pub(super) contents: ValueContents,
     /// Deferred removals: the dots that a removal's context covered but that are not in `seen` yet. When
     /// those writes arrive, their effects on the target are removed.
@@ -84,6 +86,7 @@ impl Value {
             seen: Seen::new(),
             op_ids: DotMap::default(),
             checkpoints: Checkpoints::default(),
+            ancestry: Ancestry::default(),
             contents: match data_type {
                 DataType::Leaf(leaf_type) => ValueContents::Leaf(Leaf::new(leaf_type)),
                 DataType::Map => ValueContents::Map(KeyedStores::default()),
@@ -191,6 +194,9 @@ impl Value {
         }
         self.seen.union(&other.seen);
         self.checkpoints.merge(&other.checkpoints);
+        if other.ancestry > self.ancestry {
+            self.ancestry.clone_from(&other.ancestry);
+        }
         for (target, removed_dots) in &other.deferred_removals {
             self.deferred_removals
                 .entry(target.clone())
@@ -273,6 +279,7 @@ impl Value {
             self.op_ids.put(out, &DotIndex::new(&self.seen));
             if version == CHECKPOINTS_VERSION {
                 self.checkpoints.put(out);
+                self.ancestry.put(out);
             }
             // The margin is for counts that become longer.
             out.reserve(contents_bytes + removals.len() + 32);
@@ -311,6 +318,7 @@ impl Value {
         value.op_ids = DotMap::read(&mut reader, &DotIndex::new(&value.seen))?;
         if has_checkpoints {
             value.checkpoints = Checkpoints::read(&mut reader, &value.seen)?;
+            value.ancestry = Ancestry::read(&mut reader)?;
         }
         Ok((value, reader.take(reader.remaining())?))
     }

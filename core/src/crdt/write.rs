@@ -77,8 +77,8 @@ pub enum TypedUpdateError {
     ContextMissing,
     /// The value has combined writes that the context has seen with later ones.
     #[error(
-        "the context is too old for this removal, because the value has been compacted since it was read; \
-         nothing was removed. Get the key again, and pass the new context"
+        "the context is too old for this removal, because the updates that it has seen are now combined with \
+         later ones; nothing was removed. Get the key again, and pass the new context"
     )]
     ContextTooOld,
     /// The bookkeeping of past writers would make the record too large to replicate.

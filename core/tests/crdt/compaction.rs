@@ -6,7 +6,7 @@ use dynamo_core::crdt::{
 };
 use dynamo_core::formats::{CRDT_COMPACTION, Formats};
 use dynamo_core::gc;
-use dynamo_core::retry::RETRY_WINDOW_MS;
+use dynamo_core::retry::{RETRY_WINDOW_MS, supersede_late_attempts};
 use dynamo_core::version::{Head, KeyState, Revision, Seen, Stamp};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed};
@@ -83,7 +83,7 @@ fn value_of_many_writers_shrinks_to_the_size_of_a_fresh_one() {
         let (mut node, fresh) = (aged(data_type, 300, &once), fresh(data_type, total));
         assert_eq!(compact(&mut node), 2);
         assert_eq!(node.view(), fresh.view());
-        assert!(size(&node) <= size(&fresh) + 16, "{data_type}: {}", size(&node));
+        assert!(size(&node) <= size(&fresh) + 96, "{data_type}: {}", size(&node));
         assert_eq!(node.read().context.actors().len(), 1);
     }
 }
@@ -117,7 +117,7 @@ fn conditional_update_is_compacted_in_its_head() {
     }));
     assert_eq!(compact(&mut node), 2);
     assert_eq!(node.view(), ValueView::Counter(101));
-    assert!(node.state().head(0).is_some() && size(&node) < 200);
+    assert!(node.state().head(0).is_some() && size(&node) < 280);
 }
 
 #[test]
@@ -135,6 +135,30 @@ fn busy_writer_and_a_delete_race_with_the_second_round() {
     assert_eq!(other.view(), ValueView::Counter(1400));
     writer.delete(&context);
     assert_eq!(writer.view(), ValueView::Counter(300));
+}
+
+#[test]
+fn snapshot_of_any_age_counts_once_but_a_new_write_with_an_old_timestamp_is_kept() {
+    let (mut node, mut snapshots) = (Replica::new(COUNTER, 1), Vec::new());
+    for writer in 1..=300 {
+        node.epochs = epochs(writer);
+        node.write(increment(1), None);
+        snapshots.push(node.state());
+        if writer % 100 == 0 {
+            assert_eq!(compact(&mut node), 2);
+        }
+    }
+    let merged_view = |other: &KeyState| {
+        let mut state = node.state();
+        state.merge(other);
+        supersede_late_attempts(&mut state, Seen::new());
+        read(COUNTER, &state, 0).unwrap().view
+    };
+    for snapshot in &snapshots {
+        assert_eq!(merged_view(snapshot), ValueView::Counter(300));
+    }
+    let blind = Replica::new(COUNTER, 999).write(increment(5), None).delta;
+    assert_eq!(merged_view(&blind), ValueView::Counter(305));
 }
 
 #[test]
@@ -199,7 +223,7 @@ fn wide_updates_retain_few_increments_and_reject_a_removal_that_would_be_inexact
 }
 
 #[test]
-fn writers_beyond_the_budget_leave_only_totals_and_unverified_retries_are_rejected() {
+fn writers_beyond_the_budget_leave_few_increments_and_unverified_retries_are_rejected() {
     let request = |number| TypedUpdate {
         value_bytes_max: 16 << 10,
         ..with_op_id(increment_fields(1000, 1), number)
@@ -218,8 +242,11 @@ fn writers_beyond_the_budget_leave_only_totals_and_unverified_retries_are_reject
         node.view(),
         fresh(DataType::Map, increment_fields(1000, 120)).view()
     );
-    assert!(sizes.iter().all(|size| *size < 170_000), "{sizes:?}");
+    assert!(sizes[5] - sizes[4] < 16_000, "{sizes:?}");
     assert_eq!(capacities, [16, 16, 0, 0, 0, 0]);
+    let context = node.read().context;
+    node.update(request(1)).unwrap();
+    assert_eq!(node.check_delete(&context), Ok(()));
 }
 
 #[test]
@@ -397,6 +424,9 @@ proptest! {
             if matches!(action, Action::Compact) && let Some(next) = crdt::compacted(&state, LATER_MS) {
                 may_be_outdated |= next.siblings().keys().any(|dot| !compacting.context.contains(dot));
                 compacting.recipients(mask).for_each(|replica| replica.record = Some(next.clone()));
+            }
+            for replica in &compacting.nodes {
+                prop_assert!(!supersede_late_attempts(&mut replica.state(), Seen::new()), "step {}", number);
             }
             prop_assert_eq!(compacting.views(), reference.views(), "step {}", number);
         }

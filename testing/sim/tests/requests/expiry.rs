@@ -1,6 +1,9 @@
-//! The expiry of data types whose coordinator has missed the value.
+//! The expiry of data types whose coordinator has no live value.
 
-use dynamo_sim::host::{self, net::LinkFault::Cut};
+use dynamo_sim::host::{
+    self,
+    net::LinkFault::{Cut, Slow},
+};
 
 use super::harness::{ClusterOptions, add_link_fault, id, remove_link_fault, run};
 
@@ -38,5 +41,35 @@ fn removal_at_a_replica_that_missed_the_value_expires_with_the_value() {
         host::sleep(21_000).await;
         let after_expiry = send(1, "GET /v1/carts/alice?r=all").await;
         assert!(after_expiry.starts_with("HTTP/1.1 404"), "{after_expiry}");
+    });
+}
+
+/// One of the nodes is not a primary, and forwards the removal after its read. The value expires in between.
+#[test]
+fn removal_that_overlaps_the_expiry_leaves_no_value() {
+    run(ClusterOptions::new(4), 1, |cluster| async move {
+        let send = async |node: usize, request: &str| cluster.http(node, 7700, request).await;
+        let policy = send(0, "PUT /v1/carts?conflict=set").await;
+        assert!(policy.starts_with("HTTP/1.1 204"), "{policy}");
+        cluster.wait_settled().await;
+        for node in 0..4 {
+            (0..node).for_each(|peer| add_link_fault(id(node), id(peer), Slow(40)));
+        }
+        for node in 0..4 {
+            for delay_ms in (800..1000).step_by(25) {
+                let removal_ms = host::now_ms() + delay_ms;
+                let added = send(node, "POST /v1/carts/alice?add=milk&ttl=1s").await;
+                assert!(added.starts_with("HTTP/1.1 200"), "{added}");
+                host::sleep(removal_ms - host::now_ms()).await;
+                let removed = send(node, "POST /v1/carts/alice?remove=milk").await;
+                assert!(removed.starts_with("HTTP/1.1 20"), "{removed}");
+                host::sleep(400).await;
+                let found = send(node, "GET /v1/carts/alice?r=all").await;
+                assert!(
+                    found.starts_with("HTTP/1.1 404"),
+                    "node {node}, {delay_ms} ms: {found}"
+                );
+            }
+        }
     });
 }
