@@ -250,13 +250,10 @@ impl ValueWriter<'_> {
             "cannot complete the partly written key {:?}",
             values::show(self.key)
         );
-        let flags = if self.loader.mode == Mode::Create {
-            "--prefix KEY --replace"
-        } else {
-            "--overwrite"
-        };
         Outcome::Rejected(
-            Failure::new(attempted, reason).hint(format!("delete the key, or replace it with {flags}")),
+            Failure::new(attempted, reason).hint(
+                "save any changes that clients have made to the key, delete it, and run the command again",
+            ),
         )
     }
 

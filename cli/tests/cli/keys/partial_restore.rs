@@ -58,12 +58,14 @@ async fn bucket_restore_preserves_concurrent_client_writes() {
 
     let latest = backup.latest();
     let arguments = ["backup", "restore", &latest, "--only", "sess", "-o", "json"];
-    let writes = async {
-        for key in 0..KEYS {
+    // A single writer too rarely falls between the command's read and write of a key.
+    let write_from = async |first: u32| {
+        for key in (first..KEYS).step_by(8) {
             put(&sessions, &format!("k{key}"), "new", &Context::none()).await;
         }
     };
-    let (restored, ()) = tokio::join!(ctl(&ring, &arguments), writes);
+    let writes = futures::future::join_all((0..8).map(write_from));
+    let (restored, _) = tokio::join!(ctl(&ring, &arguments), writes);
     let restored = restored.success().json();
     let sum = restored["restored"].as_u64().unwrap() + restored["left_alone"].as_u64().unwrap();
     assert_eq!(sum, u64::from(KEYS), "{restored}");

@@ -1,7 +1,7 @@
 //! Determines which updates of a large set or map are still missing, after an interruption or a concurrent
 //! write.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
 use bytes::Bytes;
 use dynamo_client::Typed;
@@ -24,9 +24,9 @@ pub(super) fn remaining_updates(current: &Typed, desired: &Typed) -> Option<Comp
     let mut all = split(changes(None, desired)?.all);
     let stored = StoredEntries::new(current);
     let shares: Vec<f64> = all.iter().map(|step| stored.share_of(step)).collect();
-    let written = 1 + shares
-        .windows(2)
-        .position(|pair| pair[0] - pair[1] >= SHARE_GAP_MIN)?;
+    let written = shares
+        .iter()
+        .position(|share| shares[0] - share >= SHARE_GAP_MIN)?;
     if all[..written]
         .iter()
         .flatten()
@@ -40,8 +40,9 @@ pub(super) fn remaining_updates(current: &Typed, desired: &Typed) -> Option<Comp
 /// Removes the set members and map fields that `current` already has from `steps`, which build a new value.
 pub(super) fn without_stored(mut steps: Vec<Step>, current: &Typed) -> Completion {
     let stored = StoredEntries::new(current);
-    let is_other_count = |(name, edit): &(Bytes, Edit)| matches!((edit, stored.counters.get(name)), (Edit::Increment(desired), Some(count)) if desired != count);
-    if steps.iter().flatten().any(is_other_count) {
+    let is_incremented =
+        |(name, edit): &(Bytes, Edit)| matches!(edit, Edit::Increment(_)) && stored.has(name, edit);
+    if steps.iter().flatten().any(is_incremented) {
         return Err("a client has incremented a counter whose value may not be written yet");
     }
     for step in &mut steps {
@@ -60,7 +61,6 @@ pub(super) fn without_stored(mut steps: Vec<Step>, current: &Typed) -> Completio
 struct StoredEntries {
     fields: HashSet<(Bytes, u8)>,
     members: HashSet<(Bytes, Bytes)>,
-    counters: HashMap<Bytes, i64>,
 }
 
 impl StoredEntries {
@@ -70,9 +70,7 @@ impl StoredEntries {
             value => vec![(Bytes::new(), value)],
         };
         let (mut fields, mut members) = (HashSet::new(), HashSet::new());
-        let mut counters = HashMap::new();
         for (name, value) in leaves {
-            counters.extend(value.counter().map(|count| (name.clone(), count)));
             let leaf_type = match value {
                 Typed::Counter(_) => LeafType::Counter,
                 Typed::Flag(_) => LeafType::Flag,
@@ -83,11 +81,7 @@ impl StoredEntries {
             members.extend(set.iter().map(|member| (name.clone(), member.clone())));
             fields.insert((name, leaf_type as u8));
         }
-        Self {
-            fields,
-            members,
-            counters,
-        }
+        Self { fields, members }
     }
 
     fn has_member(&self, name: &Bytes, member: &Bytes) -> bool {
@@ -134,7 +128,7 @@ mod tests {
     #[test]
     fn unfinished_value_is_recognized_despite_additions_and_removals() {
         let map =
-            |names: Vec<Bytes>| Typed::Map(names.into_iter().map(|name| (name, Typed::Counter(1))).collect());
+            |names: Vec<Bytes>| Typed::Map(names.into_iter().map(|name| (name, Typed::Flag(true))).collect());
         let kinds: [fn(Vec<Bytes>) -> Typed; 2] = [Typed::Set, map];
         for value in kinds {
             for extra in [None, Some(Bytes::from("added by the application"))] {
@@ -162,6 +156,18 @@ mod tests {
                 assert_eq!(remaining_updates(&edited, &original), None, "{count}");
             }
         }
+    }
+
+    #[test]
+    fn copy_that_ends_within_an_update_is_unfinished() {
+        // An earlier version of the file had other updates, and slightly different members.
+        let written = scatter(names(450).collect()).into_iter().take(226).skip(1);
+        let current = Typed::Set(
+            written
+                .chain(scatter(names(450).collect()).split_off(440))
+                .collect(),
+        );
+        assert!(remaining_updates(&current, &Typed::Set(names(450).collect())).is_some());
     }
 
     #[test]
@@ -194,7 +200,7 @@ mod tests {
             without_stored(split(changes(None, &desired).unwrap().all), &current),
             Ok(vec![expected])
         );
-        let incremented = Typed::Map(vec![("n".into(), Typed::Counter(5))]);
+        let incremented = Typed::Map(vec![("n".into(), Typed::Counter(1))]);
         assert!(without_stored(split(changes(None, &desired).unwrap().all), &incremented).is_err());
     }
 
