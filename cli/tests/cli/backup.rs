@@ -175,6 +175,36 @@ async fn backup_taken_during_a_node_crash_restores_into_a_different_topology() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn latest_backup_in_a_shared_destination_may_be_small_but_not_empty() {
+    let (large, small, new) = (
+        ring(1, 1, 1, 16).await,
+        ring(1, 1, 1, 16).await,
+        ring(1, 1, 1, 16).await,
+    );
+    let destination = tempfile::tempdir().unwrap();
+    let location = destination.path().to_str().unwrap();
+    let writer = client(&large).await;
+    for key in 0..20 {
+        put(&writer, &format!("k{key}"), "v", &Context::none()).await;
+    }
+    let latest = format!("{location}/latest");
+    let (create, restore) = (["backup", "create", location], ["backup", "restore", &latest]);
+    ctl(&large, &create).await.success();
+    ctl(&small, &create).await.success();
+    let empty = ctl(&new, &restore).await;
+    assert!(
+        empty.code == 1 && empty.stderr.contains("by its number"),
+        "{empty}"
+    );
+
+    put(&client(&small).await, "only", "v", &Context::none()).await;
+    ctl(&small, &create).await.success();
+    let restored = ctl(&new, &restore).await.success();
+    assert!(restored.stderr.contains("another cluster has 20"), "{restored}");
+    assert_eq!(values(&client(&new).await, "only").await, ["v"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn bucket_restore_into_a_running_cluster_overwrites_nothing() {
     let ring = ring(3, 3, 3, 16).await;
     let client = client(&ring).await;

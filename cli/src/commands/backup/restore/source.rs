@@ -54,7 +54,7 @@ pub(super) async fn open(
     }
     let backup = OpenBackup::from_repository(repository, &options.backup, &selector, output).await?;
     if selector == Selector::Latest
-        && let Err(failure) = check_not_empty_successor(&backup).await
+        && let Err(failure) = check_not_empty_successor(&backup, output).await
     {
         backup.close().await;
         return Err(failure);
@@ -62,9 +62,10 @@ pub(super) async fn open(
     Ok((backup, is_latest))
 }
 
-/// Fails if the latest backup is nearly empty beside a backup of another cluster. A schedule has then
-/// probably backed up the new cluster before its restore.
-async fn check_not_empty_successor(latest: &OpenBackup) -> Result<(), Failure> {
+/// Fails if the latest backup is empty beside a backup of another cluster, and warns if it is nearly empty. A
+/// schedule has then probably backed up the new cluster before its restore. A small backup is no error, because
+/// clusters of different sizes may share a destination.
+async fn check_not_empty_successor(latest: &OpenBackup, output: Output) -> Result<(), Failure> {
     let all = latest
         .repository
         .load_all()
@@ -76,13 +77,20 @@ async fn check_not_empty_successor(latest: &OpenBackup) -> Result<(), Failure> {
     else {
         return Ok(());
     };
-    let cause = format!(
-        "the latest backup is empty or nearly empty, but backup {} of another cluster has {} records; \
-         select a backup by its number",
+    let records = latest.backup.records();
+    let comparison = format!(
+        "the latest backup has {records} records, but backup {} of another cluster has {}",
         full.number,
         full.records()
     );
-    Err(Failure::new(ATTEMPTED, cause))
+    if records == 0 {
+        return Err(Failure::new(
+            ATTEMPTED,
+            format!("{comparison}; select a backup by its number"),
+        ));
+    }
+    output.note(&format!("warning: {comparison}"));
+    Ok(())
 }
 
 fn backup_id(name: &BackupName) -> u64 {
