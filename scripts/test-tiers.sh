@@ -9,7 +9,8 @@ QUICK_TESTS='
     | (binary(=protocol) - test(/^restore::exhaustive_/))
     | (binary(=operator) - test(/^simulated::(crash|events|faults|idle_load)::/))
     | (binary(=operator) & test(/^simulated::crash::scale_out_/))
-    | (binary(=simulation) & test(/^(requests::|cluster::(conditional::|seeds::histories_))/) - test(/_random_/))
+    | (binary(=simulation) & test(/^(requests::|cluster::(conditional::|seeds::histories_))/) - test(/_random_/)
+        - test(/^requests::ageing::.*_regions$/))
     | (binary(=processes) & test(/^(quick_start::|rings::(data_survives_|zone_crash_))/))'
 QUICK_TARGETS=(--lib --bins --test={compatible,generated,operator,power,processes,protocol,repository,simulation})
 DETERMINISTIC_TESTS='
