@@ -2,14 +2,17 @@
 
 use std::process::ExitCode;
 
-use dynamo_proto::admin::{SalvageProgress, SalvageRequest, admin_client::AdminClient};
-use serde_json::json;
+use dynamo_core::crdt;
+use dynamo_proto::admin::{SalvageProgress, SalvageRequest, SkippedRecord, admin_client::AdminClient};
+use serde_json::{Value, json};
 
 use crate::{
     cli::{Global, admin::Salvage},
     connect::Admin,
     failure::Failure,
+    formats::typed,
     output::Output,
+    values,
 };
 
 const PROGRESS: &str = "{wide_bar} {percent} % {msg} {elapsed}";
@@ -25,11 +28,13 @@ pub(crate) async fn salvage(global: &Global, options: &Salvage, output: Output) 
     let mut reports = admin.call(attempted.clone(), request, send).await?;
     let bar = output.progress(Some(100), PROGRESS);
     let mut last_report = SalvageProgress::default();
+    let mut skipped = Vec::new();
     loop {
         match reports.message().await {
             Ok(Some(progress)) => {
                 bar.set_position(progress.percent.into());
                 bar.set_message(format!("{} records", progress.records));
+                skipped.extend(progress.skipped.iter().map(skipped_json));
                 last_report = progress;
             }
             Ok(None) => break,
@@ -51,8 +56,12 @@ pub(crate) async fn salvage(global: &Global, options: &Salvage, output: Output) 
     let json = json!({
         "admin_address": admin.address, "store": options.store, "dry_run": !options.yes, "records": last_report.records,
         "merged": last_report.merged, "not_merged": not_merged, "damaged": last_report.damaged, "gaps": last_report.gaps,
+        "skipped": skipped,
     });
-    output.print(&json, |_| text(options, &last_report, not_merged))?;
+    let undelivered = not_merged.saturating_sub(skipped.len() as u64);
+    output.print(&json, |_| {
+        text(options, &last_report, undelivered) + &skipped_text(&skipped)
+    })?;
     Ok(if not_merged == 0 {
         ExitCode::SUCCESS
     } else {
@@ -60,7 +69,25 @@ pub(crate) async fn salvage(global: &Global, options: &Salvage, output: Output) 
     })
 }
 
-fn text(options: &Salvage, last_report: &SalvageProgress, not_merged: u64) -> String {
+fn skipped_json(record: &SkippedRecord) -> Value {
+    let value = crdt::Value::decode(record.value.clone()).ok();
+    let value = value.map(|value| typed::to_json(&typed::from_view(value.view())));
+    json!({"bucket": record.bucket, "key": values::show(&record.key), "quarantined": value})
+}
+
+fn skipped_text(skipped: &[Value]) -> String {
+    if skipped.is_empty() {
+        return String::new();
+    }
+    let lines: Vec<_> = skipped.iter().map(Value::to_string).collect();
+    format!(
+        "\nthe following records cannot be merged, because the cluster has compacted their keys since: compare \
+         each with `dynamoctl get`, and apply any missing update with `dynamoctl update`\n{}",
+        lines.join("\n")
+    )
+}
+
+fn text(options: &Salvage, last_report: &SalvageProgress, undelivered: u64) -> String {
     let unreadable = match (last_report.damaged, last_report.gaps) {
         (0, 0) => String::new(),
         (damaged, gaps) => format!("; {damaged} records are damaged, and {gaps} ranges could not be read"),
@@ -73,14 +100,14 @@ fn text(options: &Salvage, last_report: &SalvageProgress, not_merged: u64) -> St
              them into the cluster"
         );
     }
-    let not_merged = match not_merged {
+    let undelivered = match undelivered {
         0 => String::new(),
-        not_merged => format!(
-            "\n{not_merged} records did not reach all of their primaries: run the command again when `dynamoctl members` shows all as reachable"
+        undelivered => format!(
+            "\n{undelivered} records did not reach all of their primaries: run the command again when `dynamoctl members` shows all as reachable"
         ),
     };
     format!(
-        "{store}: {} of {records} records were merged{unreadable}{not_merged}",
+        "{store}: {} of {records} records were merged{unreadable}{undelivered}",
         last_report.merged
     )
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use dynamo_client::Typed;
-use dynamo_core::crdt::{DataType, LeafType};
+use dynamo_core::crdt::{DataType, LeafType, ValueView};
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
 
@@ -15,6 +15,22 @@ use super::{
 /// The largest magnitude up to which a double represents every integer. Larger counters are also written to
 /// JSON as text, because parsers that read all numbers as doubles would round them.
 const EXACT_MAX: u64 = 1 << 53;
+
+/// Converts a stored value to the client library's type.
+pub(crate) fn from_view(view: ValueView) -> Typed {
+    match view {
+        ValueView::Counter(sum) => Typed::Counter(sum),
+        ValueView::Set(members) => Typed::Set(members),
+        ValueView::Flag(on) => Typed::Flag(on),
+        ValueView::Register(value) => Typed::Register(value.unwrap_or_default()),
+        ValueView::Map(fields) => {
+            let fields = fields
+                .into_iter()
+                .map(|(field, view)| (field.name, from_view(view)));
+            Typed::Map(fields.collect())
+        }
+    }
+}
 
 /// Converts a CRDT value to a JSON object with its type name and contents.
 pub(crate) fn to_json(typed: &Typed) -> Map<String, Value> {

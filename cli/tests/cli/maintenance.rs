@@ -520,6 +520,12 @@ async fn salvage_requires_confirmation_and_reports_unmerged_records() {
     let json = merged.json();
     assert_eq!((&json["merged"], &json["not_merged"]), (&8.into(), &1.into()));
     assert_eq!((&json["damaged"], &json["gaps"]), (&2.into(), &1.into()));
+    let skipped = run_admin(&admin, &["salvage", "set-aside-3", "--yes"]).await;
+    let text = skipped.text();
+    assert!(
+        skipped.code == 1 && text.contains(r#""key":"page""#) && !text.contains("again"),
+        "{skipped}"
+    );
     let truncated = run_admin(&admin, &["salvage", "set-aside-2", "--yes"]).await;
     assert!(
         truncated.code != 0 && truncated.stderr.contains("after 5 records"),

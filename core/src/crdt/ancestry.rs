@@ -2,6 +2,7 @@
 //! longer list their writes, so a merge would count their increments again.
 
 use super::fold::without_folds;
+use super::read::resolve;
 use super::value::Value;
 use crate::splitmix;
 use crate::version::{Actor, KeyState, Seen, Stamp};
@@ -58,6 +59,28 @@ pub(crate) fn compacted_ancestors(record: &KeyState) -> Seen {
         .iter()
         .filter(|(_, stamp, old)| headers.iter().any(|(.., new)| is_ancestor(old, *stamp, new)));
     ancestors.map(|(dot, ..)| *dot).collect()
+}
+
+/// Returns the value of `salvaged` if it cannot be merged exactly, because `current` has been compacted since.
+/// Its updates that `current` lacks are then indistinguishable from those that `current` contains.
+pub fn unmergeable_value(salvaged: &KeyState, current: &KeyState, wall_ms: u64) -> Option<Value> {
+    let compacted = (current.siblings().values())
+        .filter(|sibling| Value::looks_compacted(sibling))
+        .filter_map(Value::from_sibling);
+    let compacted: Vec<_> = compacted.collect();
+    let predates = |old: &Value, new: &Value| {
+        old.ancestry.horizon < new.ancestry.horizon && !new.checkpoints.unseen_by(&old.seen).is_empty()
+    };
+    let old = (salvaged.siblings().iter())
+        .filter(|(dot, sibling)| !current.seen().contains(dot) && !sibling.is_expired(wall_ms))
+        .filter_map(|(_, sibling)| Value::from_sibling(sibling).or_else(|| Value::from_tombstone(sibling)))
+        .find(|old| compacted.iter().any(|new| predates(old, new)))?;
+    Some(resolve(old.data_type(), salvaged, wall_ms).decode())
+}
+
+/// Returns false if the record has no CRDT value or tombstone. Decodes nothing.
+pub fn may_be_typed(record: &KeyState) -> bool {
+    record.siblings().values().any(Value::looks_typed)
 }
 
 /// The timestamp alone is no proof: a fallback with a slow clock writes a new value that looks old. That value

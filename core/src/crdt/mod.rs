@@ -90,6 +90,7 @@ mod view;
 mod write;
 
 pub(crate) use ancestry::compacted_ancestors;
+pub use ancestry::{may_be_typed, unmergeable_value};
 pub(crate) use attempts::deleted_attempts;
 pub use attempts::with_deleted_op_ids;
 pub(crate) use budget::OP_IDS_MIN;

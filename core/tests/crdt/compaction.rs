@@ -162,6 +162,29 @@ fn snapshot_of_any_age_counts_once_but_a_new_write_with_an_old_timestamp_is_kept
 }
 
 #[test]
+fn salvaged_value_is_merged_exactly_or_reported() {
+    let mut node = aged(COUNTER, 100, &increment(1));
+    let diverge = |node: &Replica, writer| {
+        let mut quarantined = Replica::new(COUNTER, writer);
+        quarantined.merge(&node.state());
+        quarantined.write(increment(7), None);
+        quarantined.state()
+    };
+    let unmergeable = |salvaged: &KeyState, node: &Replica| {
+        crdt::unmergeable_value(salvaged, &node.state(), LATER_MS).map(|value| value.view())
+    };
+    let early = diverge(&node, 200);
+    node.write(increment(1), None);
+    let late = diverge(&node, 201);
+    assert_eq!(unmergeable(&early, &node), None);
+    compact(&mut node);
+    assert_eq!(unmergeable(&early, &node), Some(ValueView::Counter(107)));
+    assert_eq!(unmergeable(&late, &node), None);
+    node.merge(&late);
+    assert_eq!(node.view(), ValueView::Counter(108));
+}
+
+#[test]
 fn context_from_before_a_compaction_works_if_it_has_seen_the_last_write() {
     let mut node = aged(SET, 100, &add("a"));
     let outdated = node.read().context;

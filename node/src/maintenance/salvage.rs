@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use dynamo_core::{types::MemberId, version::KeyState};
-use dynamo_proto::admin::SalvageProgress;
+use dynamo_core::{crdt, types::MemberId, version::KeyState};
+use dynamo_proto::admin::{SalvageProgress, SkippedRecord};
 use dynamo_storage::{
     DataKey, quarantine,
     salvage::{SalvagePage, SalvageReader},
@@ -106,14 +106,15 @@ async fn run(
         };
         salvage = rest;
         add_progress(&mut progress, &page);
-        if !dry_run {
-            let merges = page
-                .records
-                .into_iter()
-                .map(|(key, state)| merge(maintenance, rings, key, state));
-            progress.merged += join_all(merges).await.into_iter().map(u64::from).sum::<u64>();
+        let merges = (page.records.iter()).map(|(key, state)| merge(maintenance, rings, key, state, dry_run));
+        progress.skipped.clear();
+        for result in join_all(merges).await {
+            match result {
+                Ok(is_merged) => progress.merged += u64::from(is_merged),
+                Err(skipped) => progress.skipped.push(skipped),
+            }
         }
-        if reports.send(Ok(progress)).await.is_err() {
+        if reports.send(Ok(progress.clone())).await.is_err() {
             return;
         }
     }
@@ -127,7 +128,36 @@ fn add_progress(progress: &mut SalvageProgress, page: &SalvagePage) {
 }
 
 /// Writes a state to all primaries of the key. Returns true if all stored it durably.
-async fn merge(maintenance: &Maintenance, rings: &ActiveRings, key: DataKey, state: KeyState) -> bool {
-    let primaries: Vec<MemberId> = rings.primaries_of(rings.partition_of(&key)).cloned().collect();
-    write_durably(maintenance, rings, Task::Salvage, &primaries, &key, &state).await
+///
+/// # Errors
+/// If a merge could drop the state's updates, or count them twice.
+async fn merge(
+    maintenance: &Maintenance,
+    rings: &ActiveRings,
+    key: &DataKey,
+    state: &KeyState,
+    dry_run: bool,
+) -> Result<bool, SkippedRecord> {
+    let primaries: Vec<MemberId> = rings.primaries_of(rings.partition_of(key)).cloned().collect();
+    if crdt::may_be_typed(state) {
+        let now_ms = maintenance.cluster.clock.now_ms();
+        for primary in &primaries {
+            let Ok(current) = maintenance
+                .replica
+                .read_from_member(rings, key, primary, false)
+                .await
+            else {
+                return Ok(false);
+            };
+            if let Some(value) = current.and_then(|current| crdt::unmergeable_value(state, &current, now_ms))
+            {
+                return Err(SkippedRecord {
+                    bucket: key.bucket().to_owned(),
+                    key: key.key(),
+                    value: value.encode(),
+                });
+            }
+        }
+    }
+    Ok(!dry_run && write_durably(maintenance, rings, Task::Salvage, &primaries, key, state).await)
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use dynamo_core::{
     coordinator::{FailureKind, ReplicaFailure, ReplicaRead},
     gc::{ForeignData, NodeCondition},
-    types::PartitionId,
+    types::{MemberId, PartitionId},
     version::KeyState,
 };
 use dynamo_storage::{
@@ -15,7 +15,7 @@ use dynamo_storage::{
     records::{EncodedPage, RecordDigest, RecordPage},
 };
 
-use crate::replica::LocalReplica;
+use crate::{cluster::ActiveRings, replica::LocalReplica};
 
 /// The result of a read that is conditional on a digest.
 pub(crate) enum ReadIfChanged {
@@ -55,6 +55,30 @@ impl LocalReplica {
         let suspect = self.is_suspect_for_read(key).await;
         let copies = self.load_copies(key, suspect).await?;
         self.merge_copies(key, copies)
+    }
+
+    /// Reads one member's record of a key. If `fallback` is true, the member need not be a primary, and its
+    /// hints are included.
+    ///
+    /// # Errors
+    /// A short description of why the member could not be read.
+    pub(crate) async fn read_from_member(
+        &self,
+        rings: &ActiveRings,
+        key: &DataKey,
+        member: &MemberId,
+        fallback: bool,
+    ) -> Result<Option<KeyState>, String> {
+        let read = if member == rings.me() {
+            let read = self.read_replica(key).await;
+            read.map_err(|error| error.to_string())?
+        } else {
+            let peer = self.cluster.membership.destination(member);
+            let peer = peer.ok_or_else(|| "its address is not known yet".to_owned())?;
+            let read = self.cluster.peers.read(&peer, key, fallback, None).await;
+            read.map_err(|failure| failure.kind.as_str().to_owned())?
+        };
+        Ok(read.state)
     }
 
     /// Like [`read_replica`](Self::read_replica), but omits the record if its digest equals `known`.

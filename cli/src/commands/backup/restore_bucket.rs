@@ -11,10 +11,9 @@ use std::{collections::HashSet, process::ExitCode, time::Duration};
 
 use bytes::Bytes;
 use dynamo_backup::{Damage, Record, Slice, restore::Restorer};
-use dynamo_client::{Error, Typed};
+use dynamo_client::Error;
 use dynamo_core::{
     bucket::{Conflict, NO_EXPIRY_MS},
-    crdt::ValueView,
     listing::Position,
     version::KeyState,
     visibility,
@@ -32,7 +31,7 @@ use crate::{
     },
     connect,
     failure::Failure,
-    formats::{self, Content, Plain},
+    formats::{self, Content, Plain, typed::from_view},
     output::Output,
     values,
 };
@@ -361,7 +360,7 @@ impl BucketRestorer<'_> {
         let mut contents: Vec<Content> = plain.collect();
         let omits_typed = visible.typed.is_some() && !contents.is_empty();
         contents.extend(visible.typed.filter(|_| !omits_typed).map(|view| Content::Typed {
-            value: value_of(view),
+            value: from_view(view),
             expires_at_ms: visible.typed_expires_at_ms.or(no_expiry),
         }));
         let records = contents.into_iter().map(|content| formats::Record {
@@ -391,21 +390,6 @@ impl BucketRestorer<'_> {
             )?;
         }
         Ok(())
-    }
-}
-
-fn value_of(view: ValueView) -> Typed {
-    match view {
-        ValueView::Counter(sum) => Typed::Counter(sum),
-        ValueView::Set(members) => Typed::Set(members),
-        ValueView::Flag(on) => Typed::Flag(on),
-        ValueView::Register(value) => Typed::Register(value.unwrap_or_default()),
-        ValueView::Map(fields) => {
-            let fields = fields
-                .into_iter()
-                .map(|(field, view)| (field.name, value_of(view)));
-            Typed::Map(fields.collect())
-        }
     }
 }
 

@@ -4,6 +4,7 @@
 use std::sync::Mutex;
 
 use bytes::Bytes;
+use dynamo_core::crdt;
 use dynamo_proto::{
     admin::{
         AcceptLossRequest, AcceptLossResponse, ActorCounter, Availability, BootstrapRequest,
@@ -18,8 +19,8 @@ use dynamo_proto::{
         PeersResponse, PlanRequest, PlanResponse, PreferenceEntry, PreferenceListRequest,
         PreferenceListResponse, RepairRequest, RepairResponse, ReplicaState, RingRequest, RingResponse,
         RingTarget, SalvageProgress, SalvageRequest, SetAsideStore, SetBucketRequest, SetBucketResponse,
-        SiblingInfo, StatusRequest, StatusResponse, TaskInfo, TasksRequest, TasksResponse, TransitionRequest,
-        TransitionResponse, UnlinkRegionRequest, UnlinkRegionResponse,
+        SiblingInfo, SkippedRecord, StatusRequest, StatusResponse, TaskInfo, TasksRequest, TasksResponse,
+        TransitionRequest, TransitionResponse, UnlinkRegionRequest, UnlinkRegionResponse,
         admin_server::{Admin, AdminServer},
         status_response::State,
     },
@@ -365,8 +366,21 @@ impl Admin for FakeAdmin {
             damaged: 2,
             gaps: 1,
             percent,
+            skipped: Vec::new(),
         };
+        let skipped = vec![SkippedRecord {
+            bucket: "counters".into(),
+            key: "page".into(),
+            value: crdt::Value::new(crdt::DataType::Leaf(crdt::LeafType::Counter)).encode(),
+        }];
         let all = match store.as_str() {
+            "set-aside-3" => vec![
+                Ok(SalvageProgress {
+                    skipped,
+                    ..progress(5, 40)
+                }),
+                Ok(progress(9, 100)),
+            ],
             "set-aside-1" => vec![Ok(progress(5, 40)), Ok(progress(9, 100))],
             "set-aside-2" => vec![Ok(progress(5, 40))],
             _ => {

@@ -6,30 +6,6 @@ use dynamo_storage::DataKey;
 
 use crate::{cluster::ActiveRings, replica::LocalReplica};
 
-/// Reads one member's record of a key. If `fallback` is true, the member need not be a primary, and its hints
-/// are included.
-///
-/// # Errors
-/// A short description of why the member could not be read.
-pub(crate) async fn read_from_member(
-    replica: &LocalReplica,
-    rings: &ActiveRings,
-    key: &DataKey,
-    member: &MemberId,
-    fallback: bool,
-) -> Result<Option<KeyState>, String> {
-    let read = if member == rings.me() {
-        let read = replica.read_replica(key).await;
-        read.map_err(|error| error.to_string())?
-    } else {
-        let peer = replica.cluster.membership.destination(member);
-        let peer = peer.ok_or_else(|| "its address is not known yet".to_owned())?;
-        let read = replica.cluster.peers.read(&peer, key, fallback, None).await;
-        read.map_err(|failure| failure.kind.as_str().to_owned())?
-    };
-    Ok(read.state)
-}
-
 /// Returns one primary's replica of the key for the `Inspect` call. A failure is reported in the `error`
 /// field.
 pub(crate) async fn inspect(
@@ -38,7 +14,7 @@ pub(crate) async fn inspect(
     key: &DataKey,
     member: MemberId,
 ) -> ReplicaState {
-    match read_from_member(replica, rings, key, &member, false).await {
+    match replica.read_from_member(rings, key, &member, false).await {
         Ok(state) => replica_state(member.to_string(), state.as_ref()),
         Err(error) => ReplicaState {
             member_id: member.to_string(),

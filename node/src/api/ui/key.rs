@@ -13,11 +13,7 @@ use super::{
     text::{decode_prefix, encode_hex},
 };
 use crate::{
-    api::{Api, admin::replicas},
-    cluster::ActiveRings,
-    coordinator::locate,
-    failure::Failure,
-    messages::convert,
+    api::Api, cluster::ActiveRings, coordinator::locate, failure::Failure, messages::convert,
     replica::LocalReplica,
 };
 
@@ -116,7 +112,9 @@ async fn read_replica(
     role: Role,
     hint_for: String,
 ) -> MemberRead {
-    let state = replicas::read_from_member(replica, rings, key, &member, role != Role::Primary).await;
+    let state = replica
+        .read_from_member(rings, key, &member, role != Role::Primary)
+        .await;
     MemberRead {
         member,
         role,
