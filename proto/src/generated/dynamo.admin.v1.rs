@@ -1462,7 +1462,7 @@ pub struct SalvageRequest {
     pub dry_run: bool,
 }
 /// Cumulative progress of a salvage.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SalvageProgress {
     /// Number of records read.
     #[prost(uint64, tag = "1")]
@@ -1479,6 +1479,23 @@ pub struct SalvageProgress {
     /// Progress through the store's key space, 0..=100. Only the last message has 100.
     #[prost(uint32, tag = "5")]
     pub percent: u32,
+    /// The records that were skipped since the previous message. Sending them again does not help.
+    #[prost(message, repeated, tag = "6")]
+    pub skipped: ::prost::alloc::vec::Vec<SkippedRecord>,
+}
+/// A quarantined counter, set, flag, register or map that cannot be merged exactly, because the cluster has
+/// compacted the key since.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SkippedRecord {
+    /// The key's bucket.
+    #[prost(string, tag = "1")]
+    pub bucket: ::prost::alloc::string::String,
+    /// The key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    /// The quarantined value in its storage format.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub value: ::prost::bytes::Bytes,
 }
 /// Generated client implementations.
 pub mod admin_client {
