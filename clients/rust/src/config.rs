@@ -81,6 +81,7 @@ pub(crate) struct Settings {
     pub(crate) probe_interval: Duration,
     pub(crate) watch_silence: Duration,
     pub(crate) ring_aware: bool,
+    pub(crate) is_background: bool,
     pub(crate) coordination: Coordination,
     pub(crate) quorums: Quorums,
     pub(crate) hedge_percent: u32,
@@ -123,6 +124,7 @@ impl Default for Builder {
             probe_interval: PROBE_INTERVAL,
             watch_silence: WATCH_SILENCE,
             ring_aware: true,
+            is_background: false,
             coordination: Coordination::default(),
             quorums: Quorums::default(),
             hedge_percent: HEDGE_PERCENT,
@@ -254,6 +256,14 @@ impl Builder {
     #[must_use]
     pub fn ring_aware(mut self, ring_aware: bool) -> Self {
         self.settings.ring_aware = ring_aware;
+        self
+    }
+
+    /// Declares all of the client's requests as background work, such as a bulk load (default false). Nodes
+    /// slow such requests down in favour of other clients, and may reject them with `OVERLOADED`.
+    #[must_use]
+    pub fn background(mut self, is_background: bool) -> Self {
+        self.settings.is_background = is_background;
         self
     }
 

@@ -307,6 +307,7 @@ impl Nodes {
             // The value was validated when it was loaded.
             authorization: authorization.and_then(|token| token.try_into().ok()),
             traces: self.settings.traces.clone(),
+            is_background: self.settings.is_background,
         };
         KeyValueClient::with_interceptor(channel, metadata)
             .max_encoding_message_size(self.settings.send_bytes_max)

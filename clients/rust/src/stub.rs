@@ -42,6 +42,7 @@ pub(crate) struct RequestMetadata {
     /// The client's bearer token.
     pub(crate) authorization: Option<AsciiMetadataValue>,
     pub(crate) traces: TraceSource,
+    pub(crate) is_background: bool,
 }
 
 impl Interceptor for RequestMetadata {
@@ -52,6 +53,9 @@ impl Interceptor for RequestMetadata {
         }
         if let Some(authorization) = &self.authorization {
             metadata.insert("authorization", authorization.clone());
+        }
+        if self.is_background {
+            metadata.insert("dynamo-priority", AsciiMetadataValue::from_static("background"));
         }
         if let Some(Ok(parent)) = self.traces.parent().map(AsciiMetadataValue::try_from) {
             metadata.insert("traceparent", parent);

@@ -27,6 +27,7 @@ struct Line {
     attempt_ms: u64,
     silence_ms: u64,
     hedging: Option<bool>,
+    background: bool,
     zone: Option<String>,
     quorum: BTreeMap<String, Value>,
     key: String,
@@ -130,6 +131,7 @@ impl Driver {
             .attempt_timeout(Duration::from_millis(line.attempt_ms))
             .watch_silence(Duration::from_millis(line.silence_ms))
             .quorums(line.quorums()?)
+            .background(line.background)
             // This client routes by other rules than those of routing.md, so `routing` is ignored.
             .ring_aware(false)
             // The values that the vectors specify. They allow 1 s for a probe, which can be 25% late.
