@@ -1,4 +1,4 @@
-//! Background tasks: ring refresh, probes of nodes that are marked down, and credential reload.
+//! Background tasks: ring refresh, cluster checks, health probes, and credential reload.
 
 use std::{
     sync::{Arc, Weak},
@@ -12,7 +12,7 @@ use tonic::Code;
 use dynamo_proto::v1::GetRingRequest;
 use dynamo_tls::Credentials as Identity;
 
-use crate::{call::Shared, status::AttemptFailure};
+use crate::{binding, call::Shared, status::AttemptFailure};
 
 /// The minimum interval between ring refreshes.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(200);
@@ -20,7 +20,7 @@ const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(200);
 const PROBES_IN_FLIGHT_MAX: usize = 16;
 
 /// Starts a client's background tasks: probes of nodes that are marked down and, if configured, credential
-/// reload and ring refresh.
+/// reload, cluster checks and ring refresh.
 pub(crate) fn start(shared: &Arc<Shared>) {
     let (settings, runtime, weak) = (&shared.settings, &shared.runtime, Arc::downgrade(shared));
     let probes = probe(weak.clone(), settings.probe_interval);
@@ -28,6 +28,11 @@ pub(crate) fn start(shared: &Arc<Shared>) {
     if settings.credentials.is_some() {
         let poll_credentials = poll_credentials(weak.clone(), settings.probe_interval);
         tasks.push(runtime.spawn(poll_credentials).abort_handle());
+    }
+    if settings.follows_endpoints {
+        let rejections = Arc::clone(&shared.router.nodes.foreign_rejections);
+        let checks = binding::follow_endpoints(weak.clone(), rejections, settings.ring_aware);
+        tasks.push(runtime.spawn(checks).abort_handle());
     }
     if settings.ring_aware {
         let refresh = refresh(

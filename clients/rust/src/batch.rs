@@ -314,6 +314,7 @@ impl<'a, R: Batched> Batch<'a, R> {
     /// timeout, which `deadline_at` may shorten. Returns the backoff before the next round, if one is needed.
     async fn run_round(&mut self, deadline_at: Instant, full_timeout: Duration) -> Option<Duration> {
         let (shared, is_throttled) = (self.shared, self.is_throttled);
+        shared.check_expiry.wait_if_expired(deadline_at).await;
         let mut calls = Vec::new();
         // Large writes to one node would compete for bandwidth and time out together.
         let is_one_per_node = is_throttled && R::IS_WRITE;

@@ -122,6 +122,13 @@ impl Cache {
         }
     }
 
+    /// Drops all cached metadata, which is valid only in one cluster. Keeps the counters.
+    pub(crate) fn clear(&self) {
+        *self.fastest.lock() = FastestReplicas::default();
+        self.rules.lock().clear();
+        self.policies.lock().clear();
+    }
+
     /// Drops the cached rules that forbid client coordination, so that they are fetched again.
     pub(crate) fn evict_nodes_only_rules(&self) {
         self.rules.lock().retain(|_, rules| !rules.nodes_only);

@@ -19,6 +19,7 @@ use tracing::Instrument as _;
 
 use crate::{
     attempts::{Attempts, RetryDecision},
+    binding::{CheckExpiry, cluster_of},
     cache::Cache,
     config::{Builder, Settings},
     error::Error,
@@ -52,6 +53,7 @@ const SMALL_WRITE_BYTES: u32 = 64 << 10;
 pub(crate) struct Shared {
     pub(crate) settings: Settings,
     pub(crate) router: Router,
+    pub(crate) check_expiry: CheckExpiry,
     pub(crate) cache: Cache,
     /// The runtime of the background tasks and watches.
     pub(crate) runtime: Handle,
@@ -94,6 +96,7 @@ impl Shared {
         let hedge_budget = Budget::for_hedges(settings.hedge_percent);
         let retry_budget = Budget::new(RETRIES_PERCENT, settings.overload_retries).full();
         Ok(Self {
+            check_expiry: CheckExpiry::new(&settings),
             settings,
             router,
             cache: Cache::default(),
@@ -165,6 +168,7 @@ impl Shared {
         F: Future<Output = Result<T, AttemptFailure>> + Send + 'static,
     {
         let deadline_at = Instant::now() + operation.deadline;
+        self.check_expiry.wait_if_expired(deadline_at).await;
         self.earn_retry();
         if operation.hash.is_some() {
             self.hedge_budget.earn();
@@ -307,6 +311,9 @@ impl Shared {
             async move { Ok(stub.grpc().get_ring(request).await?.into_inner()) }
         });
         let reply: v1::GetRingResponse = Box::pin(reply).await?;
+        if let Some(cluster) = cluster_of(&reply) {
+            self.router.bind(cluster);
+        }
         if let Some(ring) = reply.ring
             && self.settings.ring_aware
             && let Err(error) = self.router.adopt(ring)

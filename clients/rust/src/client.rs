@@ -19,6 +19,7 @@ use crate::{
     error::Error,
     operation::{Kind, Operation},
     retry_marker::first_attempt,
+    routing::ClientStatus,
     status::{AttemptFailure, Origin},
     ttl::ttl_ms,
     types::{Context, Found, Quorums, ReadOptions, Replicas, WriteOptions, Written},
@@ -128,6 +129,11 @@ impl Client {
     /// [`Error::Unavailable`] or [`Error::DeadlineExceeded`] if no node responds in time.
     pub async fn refresh_ring(&self) -> Result<(), Error> {
         self.shared.refresh().await
+    }
+
+    /// Returns the client's cluster, zone and connected members, without sending a request.
+    pub fn status(&self) -> ClientStatus {
+        self.shared.router.status()
     }
 
     /// Returns the request counters of this client and its clones.

@@ -82,6 +82,8 @@ pub(crate) struct Settings {
     pub(crate) watch_silence: Duration,
     pub(crate) ring_aware: bool,
     pub(crate) is_background: bool,
+    /// Whether the client moves to another cluster when its endpoints lead there.
+    pub(crate) follows_endpoints: bool,
     pub(crate) coordination: Coordination,
     pub(crate) quorums: Quorums,
     pub(crate) hedge_percent: u32,
@@ -125,6 +127,7 @@ impl Default for Builder {
             watch_silence: WATCH_SILENCE,
             ring_aware: true,
             is_background: false,
+            follows_endpoints: true,
             coordination: Coordination::default(),
             quorums: Quorums::default(),
             hedge_percent: HEDGE_PERCENT,
@@ -178,6 +181,15 @@ impl Builder {
     pub fn tunnel(mut self, tunnel: Arc<dyn Tunnel>, identity: Option<Identity>) -> Self {
         self.settings.tunnel = Some(tunnel);
         self.settings.credentials = identity.map(Credentials::fixed);
+        self
+    }
+
+    /// Keeps the client from following its endpoints to another cluster after [`Builder::connect`]. For
+    /// `dynamoctl`, whose imports and drops must not continue elsewhere.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stay_with_cluster(mut self) -> Self {
+        self.settings.follows_endpoints = false;
         self
     }
 

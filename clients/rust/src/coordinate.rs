@@ -92,6 +92,7 @@ pub(crate) async fn get(
     options: &ReadOptions,
     deadline_at: Instant,
 ) -> Option<Result<Found, Error>> {
+    shared.check_expiry.wait_if_expired(deadline_at).await;
     let result = match CoordinatedRead::new(shared, request, options, deadline_at).await {
         Ok(read) => read.run().await,
         Err(why) => Err(why),

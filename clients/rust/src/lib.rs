@@ -8,9 +8,9 @@
 //! *all* concurrent values and one opaque [`Context`]; the put that resolves them passes the context back
 //! (§4.4).
 //!
-//! A client is bound to the cluster whose ring it fetches first, so a node of another cluster that has taken
-//! over a member's address rejects its requests. When nodes are overloaded, the client lowers its concurrency
-//! and queues requests; see [`Builder::overload_retries`].
+//! Every request names the client's cluster, so a node of another cluster that has taken over an address
+//! rejects it. The client moves to another cluster only when all of its endpoints lead there. When nodes are
+//! overloaded, the client lowers its concurrency and queues requests; see [`Builder::overload_retries`].
 //!
 //! Reads are coordinated by a node, or optionally by the client ([`Coordination`]). CRDTs are changed with
 //! handles such as [`Client::counter`], or with [`Client::update`], and never have siblings.
@@ -22,7 +22,8 @@
 //! concurrency, `routing` selects nodes, and `hedge` has the delays and the budget of hedges. `coordinate`
 //! reads from replicas directly, `cache` stores metadata from responses, `nodes` tracks connections and node
 //! health, `dial` connects, `credentials` loads the identity, `link` is a node's stream, `stub` sends
-//! requests, `conflict_backoff` paces compare-and-swap loops, and `background` runs the periodic tasks.
+//! requests, `conflict_backoff` paces compare-and-swap loops, `binding` decides which cluster the client
+//! uses, and `background` runs the periodic tasks.
 
 mod client;
 
@@ -80,6 +81,8 @@ mod status;
 
 mod routing;
 
+mod binding;
+
 mod hedge;
 
 mod coordinate;
@@ -109,6 +112,7 @@ pub use error::{CurrentState, Detail, Error, Outcome, There};
 pub use handles::{CounterHandle, FlagHandle, MapHandle, RegisterHandle, SetHandle};
 pub use listing::{KeyFound, KeyPage, ListOptions};
 pub use resolve::ResolveOptions;
+pub use routing::ClientStatus;
 pub use typed::{MapValue, Typed};
 pub use types::{Context, Found, Info, OpId, Quorums, ReadOptions, Replicas, Value, WriteOptions, Written};
 pub use update::{MapUpdate, Update, Updated};

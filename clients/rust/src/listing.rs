@@ -196,6 +196,10 @@ impl Listing {
         full_timeout: Duration,
     ) -> Result<OpenStream, (AttemptFailure, Arc<Node>)> {
         let shared = &self.client.shared;
+        shared
+            .check_expiry
+            .wait_if_expired(Instant::now() + attempt_timeout)
+            .await;
         let node = shared
             .router
             .pick(None, None, attempts, shared.router.next_rotation());

@@ -17,7 +17,10 @@ use dynamo_core::types::ClusterId;
 use dynamo_proto::v1::key_value_client::KeyValueClient;
 use dynamo_tls::Credentials as Identity;
 use parking_lot::{Mutex, RwLock};
-use tokio::time::{Instant, timeout_at};
+use tokio::{
+    sync::Notify,
+    time::{Instant, timeout_at},
+};
 use tonic::transport::Endpoint;
 
 use crate::{
@@ -50,6 +53,8 @@ pub(crate) struct Nodes {
     cluster: ClusterHeader,
     /// The epoch of the client's ring, or 0.
     ring_epoch: AtomicU64,
+    /// Notified when a node of another cluster rejects a request.
+    pub(crate) foreign_rejections: Arc<Notify>,
 }
 
 /// The client's state for one node address: its connection, health and read latencies.
@@ -116,11 +121,11 @@ impl Nodes {
             open: AtomicU64::new(0),
             cluster: ClusterHeader::default(),
             ring_epoch: AtomicU64::new(0),
+            foreign_rejections: Arc::new(Notify::new()),
         }
     }
 
-    /// Sets the epoch for handshakes, and the cluster id that all further requests carry. The cluster id of
-    /// the first call is final.
+    /// Sets the epoch for handshakes, and the cluster id that all further requests carry.
     pub(crate) fn set_ring(&self, cluster: ClusterId, epoch: u64) {
         self.cluster.set(cluster);
         self.ring_epoch.store(epoch, Ordering::Relaxed);
@@ -170,7 +175,7 @@ impl Nodes {
             let is_new = state.link.is_none();
             let connect = || {
                 let identity = self.settings.credentials.as_ref().map(Credentials::current);
-                let calls = self.connect(&node.endpoint, identity.as_deref());
+                let calls = self.connect(&node.endpoint, identity.as_deref(), self.cluster.clone());
                 let epoch = self
                     .settings
                     .ring_aware
@@ -225,6 +230,9 @@ impl Nodes {
                 AttemptFailure::timed_out(format!("no response within {} ms", limits.timeout.as_millis()))
             }
         };
+        if failure.is_foreign_cluster() {
+            self.foreign_rejections.notify_one();
+        }
         match failure.origin {
             Origin::Node if failure.is_wrong_node() => self.mark_down(node, started, &failure.message),
             Origin::Node => node.on_response(),
@@ -257,7 +265,7 @@ impl Nodes {
             .initial_stream_window_size(WATCH_WINDOW_BYTES)
             .initial_connection_window_size(WATCHES_MAX * WATCH_WINDOW_BYTES);
         let identity = self.settings.credentials.as_ref().map(Credentials::current);
-        let calls = Arc::new(self.connect(&endpoint, identity.as_deref()));
+        let calls = Arc::new(self.connect(&endpoint, identity.as_deref(), self.cluster.clone()));
         state.watches = Arc::downgrade(&calls);
         calls
     }
@@ -295,15 +303,26 @@ impl Nodes {
         let nodes = self.by_address.read();
         let in_use = nodes.values().filter(|node| node.state.lock().link.is_some());
         in_use
-            .map(|node| self.connect(&node.endpoint, Some(identity)))
+            .map(|node| self.connect(&node.endpoint, Some(identity), self.cluster.clone()))
             .collect()
     }
 
-    fn connect(&self, endpoint: &Endpoint, identity: Option<&Identity>) -> GrpcClient {
+    /// Returns a new connection whose requests name no cluster, so that any cluster responds to them.
+    pub(crate) fn unbound_connection(&self, node: &Node) -> GrpcClient {
+        let identity = self.settings.credentials.as_ref().map(Credentials::current);
+        self.connect(&node.endpoint, identity.as_deref(), ClusterHeader::default())
+    }
+
+    fn connect(
+        &self,
+        endpoint: &Endpoint,
+        identity: Option<&Identity>,
+        cluster: ClusterHeader,
+    ) -> GrpcClient {
         let channel = endpoint.connect_with_connector_lazy(self.settings.dial(identity));
         let authorization = identity.and_then(Identity::authorization);
         let metadata = RequestMetadata {
-            cluster: self.cluster.clone(),
+            cluster,
             // The value was validated when it was loaded.
             authorization: authorization.and_then(|token| token.try_into().ok()),
             traces: self.settings.traces.clone(),
@@ -402,6 +421,12 @@ impl Node {
     /// Returns true if the node has a stream whose handshake has succeeded.
     pub(crate) fn is_ready(&self) -> bool {
         self.state.lock().link.as_deref().is_some_and(Link::is_ready)
+    }
+
+    /// Returns true if the node has responded on its current connection.
+    pub(crate) fn is_connected(&self) -> bool {
+        let has_responded = self.state.lock().link_responded_at.is_some();
+        has_responded || self.is_ready()
     }
 
     /// Returns true if the node's connection has worked before `since`, but has delivered no response after

@@ -1,7 +1,7 @@
 //! Request routing: a request goes to a replica of its key if the ring is known. Paper: §6.4.
 
 use std::sync::{
-    Arc,
+    Arc, Once,
     atomic::{AtomicUsize, Ordering},
 };
 
@@ -11,6 +11,7 @@ use dynamo_core::{
     types::{ClusterId, KeyHash, MemberId, Zone},
 };
 use dynamo_proto::v1;
+use parking_lot::Mutex;
 
 use crate::{
     attempts::Attempts,
@@ -24,12 +25,29 @@ const CLASS_MEMBER: u8 = 3;
 /// The rank class of endpoints that are not members.
 const CLASS_ENDPOINT: u8 = 5;
 
+/// A snapshot of a client's routing state, from [`Client::status`](crate::Client::status).
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct ClientStatus {
+    /// The UUID of the client's cluster. `None` until a node has reported it.
+    pub cluster: Option<String>,
+    /// The client's zone, if it has one.
+    pub zone: Option<String>,
+    /// The ids of the ring's members. Empty without a ring.
+    pub members: Vec<String>,
+    /// The ids of the members to which the client has a working connection.
+    pub connected: Vec<String>,
+}
+
 /// Selects nodes from the endpoints and the ring.
 #[derive(Debug)]
 pub(crate) struct Router {
     pub(crate) nodes: Arc<Nodes>,
-    endpoints: Vec<Arc<Node>>,
+    pub(crate) endpoints: Vec<Arc<Node>>,
     zone: Option<String>,
+    unknown_zone_warning: Once,
+    /// The client's cluster. The lock is held while `routes` changes, so that the two always match.
+    cluster: Mutex<Option<ClusterId>>,
     routes: ArcSwapOption<Routes>,
     rotation_counter: AtomicUsize,
 }
@@ -65,10 +83,61 @@ impl Router {
             nodes,
             endpoints,
             zone,
+            unknown_zone_warning: Once::new(),
+            cluster: Mutex::new(None),
             routes: ArcSwapOption::empty(),
             // Start at random, so that applications that start together do not all use the same node first.
             rotation_counter: AtomicUsize::new(rand::random::<u16>().into()),
         })
+    }
+
+    /// Returns the client's cluster, once a node has reported it.
+    pub(crate) fn cluster(&self) -> Option<ClusterId> {
+        *self.cluster.lock()
+    }
+
+    /// Binds the client to `cluster`, unless the client already has a cluster.
+    pub(crate) fn bind(&self, cluster: ClusterId) {
+        let mut current = self.cluster.lock();
+        if current.is_none() {
+            *current = Some(cluster);
+            self.nodes.set_ring(cluster, 0);
+        }
+    }
+
+    /// Binds the client to another cluster, and discards the ring and all connections.
+    pub(crate) fn move_to(&self, cluster: ClusterId) {
+        let mut current = self.cluster.lock();
+        *current = Some(cluster);
+        self.routes.store(None);
+        self.nodes.set_ring(cluster, 0);
+        self.nodes.reconnect_all();
+        self.nodes.retain(|node| self.is_endpoint(node));
+        // The endpoints were marked down only for belonging to the new cluster.
+        for endpoint in &self.endpoints {
+            endpoint.on_response();
+        }
+    }
+
+    fn is_endpoint(&self, node: &Node) -> bool {
+        self.endpoints.iter().any(|endpoint| endpoint.id == node.id)
+    }
+
+    pub(crate) fn status(&self) -> ClientStatus {
+        let mut status = ClientStatus {
+            cluster: self.cluster().as_ref().map(ToString::to_string),
+            zone: self.zone.clone(),
+            ..ClientStatus::default()
+        };
+        if let Some(routes) = self.routes() {
+            for (member, node) in routes.placement.ring().members().iter().zip(&routes.members) {
+                status.members.push(member.id.to_string());
+                if node.as_deref().is_some_and(Node::is_connected) {
+                    status.connected.push(member.id.to_string());
+                }
+            }
+        }
+        status
     }
 
     /// Returns the next round-robin position for [`Router::pick`].
@@ -114,20 +183,22 @@ impl Router {
             .map(|member| member.client_address.clone())
             .collect();
         let ring = Arc::new(decode(ring)?);
-        if let Some(current) = self.ring() {
-            if current.cluster_id() != ring.cluster_id() {
-                return Err(RingRejected::ForeignCluster(ring.cluster_id()));
-            }
-            if current.version() > ring.version() {
-                return Ok(());
-            }
+        let mut cluster = self.cluster.lock();
+        if *cluster.get_or_insert(ring.cluster_id()) != ring.cluster_id() {
+            return Err(RingRejected::ForeignCluster(ring.cluster_id()));
+        }
+        if self
+            .ring()
+            .is_some_and(|current| current.version() > ring.version())
+        {
+            return Ok(());
         }
         self.nodes.set_ring(ring.cluster_id(), ring.epoch());
         let members = addresses
             .iter()
             .map(|address| self.nodes.get_or_create(address).ok())
             .collect();
-        let in_own_zone = ring
+        let in_own_zone: Vec<bool> = ring
             .members()
             .iter()
             .map(|member| {
@@ -136,6 +207,14 @@ impl Router {
                     .is_some_and(|zone| zone == member.zone.as_str())
             })
             .collect();
+        if let Some(zone) = self.zone.as_deref()
+            && !zone.is_empty()
+            && !in_own_zone.contains(&true)
+        {
+            self.unknown_zone_warning.call_once(|| {
+                tracing::warn!(zone, "no member is in the client's zone; check DYNAMO_ZONE");
+            });
+        }
         let routes = Routes {
             placement: Placement::new(ring),
             members,
@@ -143,9 +222,8 @@ impl Router {
         };
         let routes = Arc::new(routes);
         self.routes.store(Some(Arc::clone(&routes)));
-        self.nodes.retain(|node| {
-            self.endpoints.iter().any(|endpoint| endpoint.id == node.id) || routes.contains(node)
-        });
+        self.nodes
+            .retain(|node| self.is_endpoint(node) || routes.contains(node));
         Ok(())
     }
 

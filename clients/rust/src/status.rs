@@ -133,6 +133,10 @@ impl AttemptFailure {
             && ["NOT_READY", "FOREIGN_CLUSTER", "WRONG_RECIPIENT"].contains(&self.reason.as_str())
     }
 
+    pub(crate) fn is_foreign_cluster(&self) -> bool {
+        self.reason == "FOREIGN_CLUSTER"
+    }
+
     pub(crate) fn is_conflict(&self) -> bool {
         self.code == Code::AlreadyExists && self.key_state.is_some()
     }

@@ -1,11 +1,9 @@
 //! Sends requests to one node. Small single-key requests share one multiplexed stream per node. All other
 //! requests, and those that the node's release does not accept on a stream, are unary calls.
 
-use std::{
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
+use arc_swap::ArcSwapOption;
 use dynamo_core::types::ClusterId;
 use dynamo_mux::{MuxError, REQUEST_BYTES_MAX};
 use dynamo_proto::{
@@ -33,7 +31,7 @@ pub(crate) type GrpcClient = KeyValueClient<InterceptedService<Channel, RequestM
 /// The id of the intended cluster, once it is known. A node of another cluster may have taken over a member's
 /// address.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ClusterHeader(Arc<OnceLock<AsciiMetadataValue>>);
+pub(crate) struct ClusterHeader(Arc<ArcSwapOption<AsciiMetadataValue>>);
 
 /// An interceptor that adds metadata to every request.
 #[derive(Clone)]
@@ -48,8 +46,8 @@ pub(crate) struct RequestMetadata {
 impl Interceptor for RequestMetadata {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         let metadata = request.metadata_mut();
-        if let Some(cluster) = self.cluster.0.get() {
-            metadata.insert(CLUSTER_METADATA, cluster.clone());
+        if let Some(cluster) = self.cluster.0.load_full() {
+            metadata.insert(CLUSTER_METADATA, AsciiMetadataValue::clone(&cluster));
         }
         if let Some(authorization) = &self.authorization {
             metadata.insert("authorization", authorization.clone());
@@ -74,11 +72,10 @@ impl std::fmt::Debug for RequestMetadata {
 }
 
 impl ClusterHeader {
-    /// Sets the cluster id that all further requests carry. Only the first call has an effect.
+    /// Sets the cluster id that all further requests carry.
     pub(crate) fn set(&self, cluster: ClusterId) {
-        if let Ok(cluster) = cluster.to_string().try_into() {
-            let _ = self.0.set(cluster);
-        }
+        let value = AsciiMetadataValue::try_from(cluster.to_string());
+        self.0.store(value.ok().map(Arc::new));
     }
 }
 

@@ -240,6 +240,7 @@ impl<T, F: FnMut(Change) -> Option<T>> WatchTask<T, F> {
             what: Some(self.target.clone()),
             reply_bytes_max: u32::try_from(shared.settings.receive_bytes_max).unwrap_or(u32::MAX),
         };
+        let mut cluster = shared.router.cluster();
         let connection = shared.router.nodes.watch_connection(node);
         let mut calls = (*connection).clone();
         let opened = async { Ok(calls.watch(request).await?.into_inner()) };
@@ -254,6 +255,15 @@ impl<T, F: FnMut(Change) -> Option<T>> WatchTask<T, F> {
                     message,
                 ));
             };
+            let previous = std::mem::replace(&mut cluster, shared.router.cluster());
+            if previous.is_some() && previous != cluster {
+                let message = "the client has moved to another cluster".to_owned();
+                return Err(AttemptFailure::local(
+                    Origin::Transport,
+                    Code::Unavailable,
+                    message,
+                ));
+            }
             match event.event {
                 Some(Event::Alive(v1::Alive { followed, replicas })) => {
                     *self.coverage.lock() = Coverage { followed, replicas };

@@ -204,6 +204,15 @@ impl Driver {
             "get_many" => return Ok(self.get_many(client, line).await),
             "put_many" => return Ok(self.bulk_response(line, client.put_many(line.items.clone(), ttl).await)),
             "delete_many" => return Ok(self.bulk_response(line, client.delete_many(&line.keys).await)),
+            "status" => {
+                let status = client.status();
+                return Ok(json!({
+                    "cluster": status.cluster.unwrap_or_default(),
+                    "zone": status.zone.unwrap_or_default(),
+                    "members": status.members,
+                    "connected": status.connected,
+                }));
+            }
             "ping" => return client.ping().await.map(done),
             "keys" => {
                 let keys: Vec<Bytes> = client.list_keys(&line.prefix).try_collect().await?;

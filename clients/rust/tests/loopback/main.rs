@@ -7,6 +7,8 @@ mod clock;
 
 mod batch;
 
+mod clusters;
+
 mod combined;
 
 mod conditional;

@@ -110,6 +110,7 @@ pub struct FakeNode {
 
 /// The state that all nodes share.
 pub struct State {
+    id: ClusterId,
     pub data: Mutex<BTreeMap<(String, Bytes), Vec<Stored>>>,
     applied: Mutex<BTreeMap<Vec<u8>, u64>>,
     next: AtomicU64,
@@ -176,7 +177,13 @@ struct Inner {
 impl Cluster {
     /// Starts nodes with a ring of factor 3 (or fewer) that lists them all.
     pub async fn start(nodes: usize) -> Self {
+        Self::start_with_id(nodes, CLUSTER).await
+    }
+
+    /// Like [`Cluster::start`], for a second cluster.
+    pub async fn start_with_id(nodes: usize, id: ClusterId) -> Self {
         let state = Arc::new(State {
+            id,
             data: Mutex::default(),
             applied: Mutex::default(),
             next: AtomicU64::new(1),
@@ -198,7 +205,8 @@ impl Cluster {
             nodes: started,
             state,
         };
-        cluster.set_ring(&Self::ring_of(nodes), &cluster.addresses());
+        let ring = Self::ring_of(nodes);
+        cluster.set_ring(&with_cluster_id(&ring, ring.epoch(), id), &cluster.addresses());
         cluster
     }
 
@@ -277,11 +285,10 @@ impl FakeNode {
         let check_cluster = {
             let inner = Arc::clone(&inner);
             move |request: tonic::Request<()>| match request.metadata().get(CLUSTER_METADATA) {
-                Some(_) if inner.foreign.load(Ordering::SeqCst) => {
+                Some(id)
+                    if inner.foreign.load(Ordering::SeqCst) || id != inner.state.id.to_string().as_str() =>
+                {
                     Err(status(Code::FailedPrecondition, "FOREIGN_CLUSTER", Vec::new()))
-                }
-                Some(cluster_id) if cluster_id != CLUSTER.to_string().as_str() => {
-                    Err(Status::internal("the request has an unknown cluster id"))
                 }
                 _ => Ok(request),
             }
