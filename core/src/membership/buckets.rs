@@ -70,8 +70,6 @@ impl View {
         }
         policy.version = buckets.next_version(&policy.name);
         buckets.put(policy.clone())?;
-        // An older release leaves the limits behind when it deletes a policy.
-        self.clear_orphaned_limits();
         let entry = PolicyEntry {
             version: policy.version,
             bytes: policy.encode(),
@@ -84,7 +82,7 @@ impl View {
         }
     }
 
-    /// Replaces a bucket's policy with a tombstone, and removes its limits. Returns false if the bucket has
+    /// Replaces a bucket's policy with a tombstone, but keeps its limits. Returns false if the bucket has
     /// no policy.
     pub fn delete_bucket(&mut self, name: &str) -> bool {
         let (buckets, _) = self.buckets();
@@ -92,9 +90,7 @@ impl View {
             return false;
         };
         let version = current.version.max(buckets.deleted_version()) + TOMBSTONE_VERSION_STEP;
-        let is_deleted = self.put_policy(name, tombstone(name, version)) == Ok(true);
-        self.clear_orphaned_limits();
-        is_deleted
+        self.put_policy(name, tombstone(name, version)) == Ok(true)
     }
 
     /// Purges the markers of deleted bucket policies up to `version`, so that they no longer count towards
@@ -110,8 +106,8 @@ impl View {
             return;
         }
         let (buckets, _) = self.buckets();
-        let orphans = self.orphaned_limits(&buckets);
-        let limits = orphans.iter().map(|(name, entry)| (name.as_str(), entry.version));
+        let removed = self.removed_limits(&buckets);
+        let limits = removed.iter().map(|(name, entry)| (name.as_str(), entry.version));
         let deleted = buckets.tombstones().chain(limits);
         let purged = deleted.filter(|(_, deleted)| *deleted <= version);
         self.policy_set_mut().purge(purged.map(|(name, _)| name), version);

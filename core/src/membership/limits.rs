@@ -4,8 +4,10 @@
 //! format generation [`REGIONS`] on. They store and forward the entry, do not count it as a policy, and do
 //! not send it to other regions.
 //!
-//! An entry applies only while its bucket has a policy. Deleting the policy empties the entry, and the entry
-//! is then [purged](super::buckets) like the policy's tombstone.
+//! **No change of a policy changes its bucket's limits.** A tenant may delete its policy in a region where it
+//! has no limits, or at a node that has not received them yet. The limits then apply without a policy, until
+//! the cluster's administrator removes them. An emptied entry is [purged](super::buckets) like a policy's
+//! tombstone.
 
 use std::collections::BTreeMap;
 
@@ -21,10 +23,9 @@ use crate::formats::REGIONS;
 pub const BUCKET_LIMITS: u32 = REGIONS;
 
 impl View {
-    /// Returns the limits of all buckets that have any. `buckets` must be this view's policies.
-    pub fn bucket_limits(&self, buckets: &Buckets) -> BTreeMap<String, BucketLimits> {
+    /// Returns the limits of all buckets that have any.
+    pub fn bucket_limits(&self) -> BTreeMap<String, BucketLimits> {
         self.limit_entries()
-            .filter(|(bucket, _)| buckets.get(bucket).is_some())
             .map(|(bucket, entry)| (bucket.to_owned(), BucketLimits::decode(entry.bytes.clone())))
             .filter(|(_, limits)| !limits.is_unlimited())
             .collect()
@@ -47,23 +48,21 @@ impl View {
         let _ = self.put_policy(&name, PolicyEntry { version, bytes });
     }
 
-    /// Empties the limits of all buckets without a policy, so that a later policy does not inherit them.
-    pub(super) fn clear_orphaned_limits(&mut self) {
-        if self.limit_entries().next().is_none() {
+    /// Removes the limits of a bucket whose policy has been deleted.
+    pub fn remove_bucket_limits(&mut self, bucket: &str) {
+        let name = format!("{LIMITS_PREFIX}{bucket}");
+        let Some(old) = self.policy(&name).filter(|old| !old.bytes.is_empty()) else {
             return;
-        }
-        let (buckets, _) = self.buckets();
-        let orphans = self.orphaned_limits(&buckets);
-        for (name, old) in orphans.into_iter().filter(|(_, old)| !old.bytes.is_empty()) {
-            let (version, bytes) = (buckets.deleted_version().max(old.version + 1), Bytes::new());
-            let _ = self.put_policy(&name, PolicyEntry { version, bytes });
-        }
+        };
+        let version = self.buckets().0.deleted_version().max(old.version + 1);
+        let bytes = Bytes::new();
+        let _ = self.put_policy(&name, PolicyEntry { version, bytes });
     }
 
-    /// Returns the names and entries of the limits whose bucket has no policy in `buckets`.
-    pub(super) fn orphaned_limits(&self, buckets: &Buckets) -> Vec<(String, PolicyEntry)> {
+    /// Returns the names and entries of the removed limits whose bucket has no policy in `buckets`.
+    pub(super) fn removed_limits(&self, buckets: &Buckets) -> Vec<(String, PolicyEntry)> {
         self.limit_entries()
-            .filter(|(bucket, _)| buckets.get(bucket).is_none())
+            .filter(|(bucket, entry)| entry.bytes.is_empty() && buckets.get(bucket).is_none())
             .map(|(bucket, entry)| (format!("{LIMITS_PREFIX}{bucket}"), entry.clone()))
             .collect()
     }

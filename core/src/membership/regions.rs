@@ -207,6 +207,5 @@ impl View {
             }
         }
         self.policy_set_mut().merge(remote.into_iter().collect());
-        self.clear_orphaned_limits();
     }
 }

@@ -1,4 +1,4 @@
-//! The gossip of bucket limits, and their removal with the bucket's policy.
+//! The gossip of bucket limits, and their independence of the bucket's policy.
 
 use dynamo_core::bucket::{BUCKETS_MAX, BucketPolicy, limits::BucketLimits};
 use dynamo_core::formats::FORMATS;
@@ -13,7 +13,7 @@ const LIMITS: BucketLimits = BucketLimits {
 };
 
 fn limits(view: &View) -> Vec<(String, BucketLimits)> {
-    view.bucket_limits(&view.buckets().0).into_iter().collect()
+    view.bucket_limits().into_iter().collect()
 }
 
 fn create(view: &mut View, bucket: &str) {
@@ -80,33 +80,40 @@ fn limits_are_settings_that_use_no_policy_slot() {
 }
 
 #[test]
-fn recreated_policy_does_not_inherit_limits() {
-    let deletions: [fn(&mut View); 3] = [
-        |view| assert!(view.delete_bucket("a")),
-        // An older release deletes only the policy.
-        |view| {
-            let mut older = view.clone();
-            older.delete_bucket("a");
-            view.put_policy("a", older.policy("a").unwrap().clone()).unwrap();
-        },
-        // Another region deletes the policy, and then creates it again.
-        |view| {
-            let mut remote = view.clone();
-            remote.delete_bucket("a");
-            view.merge_region_policies(&bucket_entries(&remote), &[], 0, false);
-            create(&mut remote, "a");
-            view.merge_region_policies(&bucket_entries(&remote), &[], 0, false);
-        },
-    ];
-    for delete in deletions {
-        let (mut first, mut stale) = (limited_view(), view(1));
-        exchange(&mut first, &mut stale);
-        delete(&mut first);
-        assert_eq!(limits(&first), []);
-        create(&mut first, "a");
-        exchange(&mut first, &mut stale);
-        assert_eq!((limits(&first), limits(&stale)), (vec![], vec![]));
+fn limits_survive_the_deletion_of_their_policy_in_another_region() {
+    let (mut local, mut remote) = (limited_view(), view(1));
+    remote.merge_region_policies(&bucket_entries(&local), &[], 0, false);
+    assert!(remote.delete_bucket("a"));
+    remote.remove_bucket_limits("a");
+    local.merge_region_policies(&bucket_entries(&remote), &[], 0, false);
+    assert!(local.buckets().0.get("a").is_none());
+    assert_eq!(limits(&local), [("a".to_owned(), LIMITS)]);
+    purge(&mut local);
+    create(&mut local, "a");
+    assert_eq!(limits(&local), [("a".to_owned(), LIMITS)]);
+}
+
+#[test]
+fn limits_survive_the_deletion_of_their_policy_at_a_node_that_lacks_them() {
+    let (mut first, mut stale) = (limited_view(), view(1));
+    create(&mut stale, "a");
+    assert!(stale.delete_bucket("a"));
+    exchange(&mut first, &mut stale);
+    for view in [&first, &stale] {
+        assert_eq!(limits(view), [("a".to_owned(), LIMITS)]);
     }
+}
+
+#[test]
+fn recreated_policy_does_not_inherit_removed_limits() {
+    let (mut first, mut stale) = (limited_view(), view(1));
+    exchange(&mut first, &mut stale);
+    first.delete_bucket("a");
+    first.remove_bucket_limits("a");
+    assert_eq!(limits(&first), []);
+    create(&mut first, "a");
+    exchange(&mut first, &mut stale);
+    assert_eq!((limits(&first), limits(&stale)), (vec![], vec![]));
 }
 
 #[test]
@@ -118,6 +125,7 @@ fn limits_of_deleted_policies_are_purged_from_all_views() {
         first.set_bucket_limits(&bucket, LIMITS);
         exchange(&mut first, &mut rolled_back);
         first.delete_bucket(&bucket);
+        first.remove_bucket_limits(&bucket);
         exchange(&mut first, &mut second);
         purge(&mut first);
     }
@@ -135,6 +143,7 @@ fn first_limits_of_an_old_policy_are_not_mistaken_for_purged_ones() {
     let (mut first, mut second) = (limited_view(), view(1));
     create(&mut first, "b");
     first.delete_bucket("a");
+    first.remove_bucket_limits("a");
     purge(&mut first);
     exchange(&mut first, &mut second);
     second.set_bucket_limits("b", LIMITS);

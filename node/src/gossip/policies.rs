@@ -92,18 +92,25 @@ pub(crate) async fn set(
 
 /// Deletes a bucket's policy on all members, and purges its tombstone if possible, so that it no longer
 /// counts towards the policy limit. Returns whether the bucket had a policy, and the unreachable members.
+/// The bucket keeps its limits unless `removes_limits` is set.
 ///
 /// # Errors
 /// ABORTED if a concurrent change won.
 pub(crate) async fn delete(
     replica: &Arc<LocalReplica>,
     bucket: &str,
+    removes_limits: bool,
 ) -> Result<(bool, BTreeSet<MemberId>), Failure> {
     let old_policies = replica.cluster.membership.buckets();
     let existed = replica
         .cluster
         .membership
-        .delete_bucket(&replica.records.writer, bucket, replica.cluster.clock.now_ms())
+        .delete_bucket(
+            &replica.records.writer,
+            bucket,
+            removes_limits,
+            replica.cluster.clock.now_ms(),
+        )
         .await?;
     replica.on_policies_changed(&old_policies).await;
     let unreachable = announce_and_purge(replica).await?;

@@ -5,18 +5,20 @@ use std::{pin::pin, sync::Arc};
 
 use bytes::Bytes;
 use dynamo_core::{
+    access::{Action, Right},
     bucket::{BucketPolicy, limits::BucketLimits},
     listing::PrefixSet,
 };
 use dynamo_proto::{
-    admin::{self, Bucket, DeleteBucketPolicyResponse, SetBucketResponse},
+    admin::{Bucket, DeleteBucketPolicyResponse, ListBucketsResponse, SetBucketResponse},
     v1,
 };
 use futures::TryStreamExt as _;
 use tokio::time::timeout;
 
 use crate::{
-    cluster::{ActiveRings, membership::Membership},
+    api::{Api, request::authorize},
+    cluster::ActiveRings,
     coordinator::{Coordinator, list},
     deadline::Deadline,
     failure::{Failure, Reason},
@@ -26,14 +28,43 @@ use crate::{
         convert,
     },
     replica::LocalReplica,
+    security::Requester,
 };
 
+/// Authorizes a change of a bucket's policy, and enforces that only the cluster's administrator changes or
+/// removes limits. Returns the limits to store.
+///
+/// Any other caller may only repeat the current limits. The result is then `None`, so that the request cannot
+/// undo a concurrent change either.
+///
+/// # Errors
+/// If the caller does not administer the bucket, or may not change its limits to `requested`.
+fn authorize_change(
+    api: &Api,
+    requester: &Requester,
+    bucket: &str,
+    requested: Option<BucketLimits>,
+) -> Result<Option<BucketLimits>, Failure> {
+    authorize(&api.security, requester, Right::Admin, bucket)?;
+    let current = api.cluster.membership.limits.get(bucket).unwrap_or_default();
+    if requested.is_some_and(|requested| requested != current) {
+        api.security.check(requester, Action::Administer)?;
+    }
+    Ok(requested.filter(|_| api.security.allows(requester, Action::Administer)))
+}
+
+/// Sets a bucket's policy, and its limits if they are given.
+///
+/// # Errors
+/// If the policy is invalid, or the caller may not change the limits.
 pub(crate) async fn set(
-    replica: &Arc<LocalReplica>,
-    rings: &ActiveRings,
+    api: &Api,
+    requester: &Requester,
     bucket: Bucket,
     limits: Option<BucketLimits>,
 ) -> Result<SetBucketResponse, Failure> {
+    let limits = authorize_change(api, requester, convert::bucket_name(&bucket.name)?, limits)?;
+    let (replica, rings) = (&api.replica, super::active_rings(&api.cluster)?);
     let policy = policy_from_proto(&bucket)?;
     rings.quorum_of(&policy)?;
     let factor = rings.placement().ring().factor();
@@ -64,19 +95,23 @@ pub(crate) async fn set(
     })
 }
 
-pub(crate) fn list(membership: &Membership) -> Vec<Bucket> {
-    membership.buckets().iter().map(policy_to_proto).collect()
-}
-
-/// Returns the limits of those `buckets` that have any.
-pub(crate) fn list_limits(membership: &Membership, buckets: &[Bucket]) -> Vec<admin::BucketLimits> {
-    let limits = |bucket: &Bucket| {
-        Some(limits_to_proto(
-            &bucket.name,
-            membership.limits.get(&bucket.name)?,
-        ))
+/// Lists the policies and limits of the buckets that the caller administers or may read.
+pub(crate) fn list(api: &Api, requester: &Requester) -> ListBucketsResponse {
+    let is_visible = |bucket: &str| {
+        let allows = |right| api.security.allows(requester, Action::Bucket(right, bucket));
+        allows(Right::Admin) || allows(Right::Read)
     };
-    buckets.iter().filter_map(limits).collect()
+    let membership = &api.cluster.membership;
+    let (policies, limits) = (membership.buckets(), membership.limits.all());
+    let policies = policies.iter().filter(|policy| is_visible(&policy.name));
+    let limits = limits.iter().filter(|(bucket, _)| is_visible(bucket));
+    ListBucketsResponse {
+        buckets: policies.map(policy_to_proto).collect(),
+        limits: limits
+            .map(|(bucket, limits)| limits_to_proto(bucket, *limits))
+            .collect(),
+        supports_limits: true,
+    }
 }
 
 /// Deletes a bucket's policy and limits, so that the bucket has the default policy again. Stored values are
@@ -84,14 +119,17 @@ pub(crate) fn list_limits(membership: &Membership, buckets: &[Bucket]) -> Vec<ad
 ///
 /// # Errors
 /// FAILED_PRECONDITION if the bucket has keys, and UNAVAILABLE if that cannot be checked; `force` skips the
-/// check.
+/// check. PERMISSION_DENIED if the bucket has limits that the caller may not remove.
 pub(crate) async fn delete_policy(
-    coordinator: &Arc<Coordinator>,
+    api: &Api,
+    requester: &Requester,
     name: &str,
     force: bool,
     deadline: Deadline,
 ) -> Result<DeleteBucketPolicyResponse, Failure> {
-    let name = convert::bucket_name(name)?;
+    let (coordinator, name) = (&api.coordinator, convert::bucket_name(name)?);
+    let removes_limits = authorize_change(api, requester, name, Some(BucketLimits::default()))?.is_some();
+    super::active_rings(&api.cluster)?;
     if policies::exists(&coordinator.replica, name, deadline).await
         && !force
         && has_keys(coordinator, name, deadline).await?
@@ -102,7 +140,7 @@ pub(crate) async fn delete_policy(
         );
         return Err(Failure::new(Reason::BucketNotEmpty, message));
     }
-    let (existed, unreached) = policies::delete(&coordinator.replica, name).await?;
+    let (existed, unreached) = policies::delete(&coordinator.replica, name, removes_limits).await?;
     if existed {
         tracing::info!(bucket = name, ?unreached, "bucket policy deleted");
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dynamo_core::{
-    access::{Action, Right},
+    access::Action,
     ring::{FACTOR_MAX, Ring},
     types::ClusterId,
 };
@@ -24,14 +24,15 @@ use dynamo_proto::admin::{
     admin_server::Admin,
 };
 use dynamo_proto::brief;
-use futures::future::join_all;
+use futures::{StreamExt as _, future::join_all, stream::BoxStream};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::{
     api::{
         Api,
-        admin::{buckets, maintenance, quarantine, regions, replicas, ring_change, status, upgrade},
+        admin::{self, buckets, maintenance, quarantine, regions, replicas, ring_change, status, upgrade},
+        request::Operation,
     },
     cluster::{
         ActiveRings,
@@ -69,18 +70,8 @@ impl AdminService {
         Self { api }
     }
 
-    fn authorize_policy_change(&self, requester: &Requester, bucket: &str) -> Result<(), Failure> {
-        let action = Action::Bucket(Right::Admin, convert::bucket_name(bucket)?);
-        self.api.security.check(requester, action)
-    }
-
     fn active_rings(&self) -> Result<Arc<ActiveRings>, Failure> {
-        self.api.cluster.rings.active().ok_or_else(|| {
-            Failure::new(
-                Reason::NoRing,
-                format!("no ring: {}", self.api.cluster.membership.not_ready_reason()),
-            )
-        })
+        admin::active_rings(&self.api.cluster)
     }
 }
 
@@ -382,15 +373,29 @@ impl Admin for AdminService {
         Ok(Response::new(quarantine::delete(&self.api.config, name).await?))
     }
 
-    type CountBucketsStream = ReceiverStream<Result<CountBucketsResponse, Status>>;
+    type CountBucketsStream = BoxStream<'static, Result<CountBucketsResponse, Status>>;
 
     async fn count_buckets(
         &self,
         request: Request<CountBucketsRequest>,
     ) -> Result<Response<Self::CountBucketsStream>, Status> {
-        let rings = self.active_rings()?;
-        let reports = count::start(&self.api.replica, rings, request.into_inner().bucket);
-        Ok(Response::new(ReceiverStream::new(reports)))
+        let (api, requester) = (&self.api, Requester::from_request(&request));
+        let bucket = request.into_inner().bucket;
+        let permit = if bucket.is_empty() || api.security.allows(&requester, Action::Administer) {
+            api.security.check(&requester, Action::Administer)?;
+            None
+        } else {
+            // Like a listing, a tenant's count is one read, and stays in flight until its stream ends.
+            let deadline = Deadline::from_timeout(None, REQUEST_TIMEOUT_MS_MAX);
+            let admit = async { api.coordinator.admit() };
+            let operation = Operation::new(api, &requester, deadline);
+            Some(operation.inspect(&bucket, &Bytes::new(), admit).await?.untimed())
+        };
+        let reports = ReceiverStream::new(count::start(&api.replica, self.active_rings()?, bucket));
+        let reports = reports.inspect(move |_| {
+            let _in_flight = permit.as_ref();
+        });
+        Ok(Response::new(reports.boxed()))
     }
 
     async fn tasks(&self, _: Request<TasksRequest>) -> Result<Response<TasksResponse>, Status> {
@@ -414,18 +419,8 @@ impl Admin for AdminService {
         let SetBucketRequest { bucket, limits } = request.into_inner();
         let limits = limits.as_ref().map(crate::messages::buckets::limits_from_proto);
         let bucket = bucket.ok_or_else(|| Failure::invalid("the request must contain a bucket"))?;
-        self.authorize_policy_change(&requester, &bucket.name)?;
-        // The administrator of one bucket may only repeat its current limits, which are then not written.
-        let current = self.api.cluster.membership.limits.get(&bucket.name);
-        let limits = limits.filter(|limits| {
-            *limits != current.unwrap_or_default() || self.api.security.allows(&requester, Action::Administer)
-        });
-        if limits.is_some() {
-            self.api.security.check(&requester, Action::Administer)?;
-        }
-        let rings = self.active_rings()?;
         Ok(Response::new(
-            buckets::set(&self.api.replica, &rings, bucket, limits).await?,
+            buckets::set(&self.api, &requester, bucket, limits).await?,
         ))
     }
 
@@ -435,33 +430,18 @@ impl Admin for AdminService {
     ) -> Result<Response<DeleteBucketPolicyResponse>, Status> {
         let requester = Requester::from_request(&request);
         let DeleteBucketPolicyRequest { name, force } = request.into_inner();
-        self.authorize_policy_change(&requester, &name)?;
-        if self.api.cluster.membership.limits.get(&name).is_some() {
-            self.api.security.check(&requester, Action::Administer)?;
-        }
-        self.active_rings()?;
         let deadline = Deadline::from_timeout(None, REQUEST_TIMEOUT_MS_MAX);
-        let deleted = buckets::delete_policy(&self.api.coordinator, &name, force, deadline).await?;
+        let deleted = buckets::delete_policy(&self.api, &requester, &name, force, deadline).await?;
         Ok(Response::new(deleted))
     }
 
-    /// Lists the buckets whose policy the caller may set.
     async fn list_buckets(
         &self,
         request: Request<ListBucketsRequest>,
     ) -> Result<Response<ListBucketsResponse>, Status> {
         let requester = Requester::from_request(&request);
         self.api.security.check(&requester, Action::Ring)?;
-        let mut buckets = buckets::list(&self.api.cluster.membership);
-        buckets.retain(|bucket| {
-            let action = Action::Bucket(Right::Admin, &bucket.name);
-            self.api.security.allows(&requester, action)
-        });
-        Ok(Response::new(ListBucketsResponse {
-            limits: buckets::list_limits(&self.api.cluster.membership, &buckets),
-            supports_limits: true,
-            buckets,
-        }))
+        Ok(Response::new(buckets::list(&self.api, &requester)))
     }
 
     async fn finish_upgrade(

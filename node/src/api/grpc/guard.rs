@@ -20,7 +20,8 @@ use tonic::{
 use crate::security::{Requester, Security};
 
 /// Admin methods that do their own authorization, per bucket.
-const PER_BUCKET_METHODS: [&str; 3] = [
+const PER_BUCKET_METHODS: [&str; 4] = [
+    "/dynamo.admin.v1.Admin/CountBuckets",
     "/dynamo.admin.v1.Admin/DeleteBucketPolicy",
     "/dynamo.admin.v1.Admin/SetBucket",
     "/dynamo.admin.v1.Admin/ListBuckets",

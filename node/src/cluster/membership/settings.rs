@@ -108,7 +108,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Durably deletes a bucket's policy and limits, but not its data. Returns false if it has no policy.
+    /// Durably deletes a bucket's policy, and its limits if `removes_limits` is set, but not its data.
+    /// Returns false if it has no policy.
     ///
     /// # Errors
     /// If the node has no ring or cannot persist its view.
@@ -116,9 +117,16 @@ impl Membership {
         &self,
         writer: &Writer,
         name: &str,
+        removes_limits: bool,
         now_ms: u64,
     ) -> Result<bool, Failure> {
-        let delete = |view: &mut View| view.delete_bucket(name);
+        let delete = |view: &mut View| {
+            let existed = view.delete_bucket(name);
+            if removes_limits {
+                view.remove_bucket_limits(name);
+            }
+            existed
+        };
         self.change_policies(writer, |view| view.edit_policy(name, now_ms, delete))
             .await
     }
@@ -142,7 +150,7 @@ impl Membership {
             tracing::warn!(bucket = name, %error, "failed to decode a bucket policy");
         }
         self.roster.reload(view);
-        self.limits.replace(view.bucket_limits(&buckets));
+        self.limits.replace(view.bucket_limits());
         for staged in &state.staged_buckets {
             if buckets.get(&staged.name).is_none() {
                 // The version stays that of the default policy, so that it does not decrease at a cancellation.

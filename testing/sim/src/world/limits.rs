@@ -25,8 +25,7 @@ impl World {
         let has_limits = |node: &NodeIx| {
             let oracle = self.oracle();
             let view = oracle.nodes[*node].view.as_ref();
-            view.is_some_and(|view| !view.bucket_limits(&view.buckets().0).is_empty())
-                && oracle.is_live_member(*node)
+            view.is_some_and(|view| !view.bucket_limits().is_empty()) && oracle.is_live_member(*node)
         };
         let deadline_ms = host::now_ms() + LIFT_TIMEOUT_MS;
         // A request that a fault has held up may still arrive.
