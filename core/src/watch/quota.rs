@@ -1,7 +1,8 @@
 //! Divides a node's memory for watched values among topics. A topic is a watched key or prefix.
 //!
 //! New topics may fill five sixths of the budget. The last sixth is a reserve into which established topics
-//! can grow, so admitting new topics never evicts an established topic.
+//! can grow, so admitting new topics never evicts an established topic. The small topics of each tenant's
+//! first watches have headroom of 1/48 of the budget above that limit.
 
 /// The memory budget for all watched keys and prefixes (topics) of a node, in bytes.
 #[derive(Debug, Clone, Copy)]
@@ -14,6 +15,7 @@ pub struct TopicSize {
     /// The bytes of a watched key or prefix that fit within the regular watch memory budget; any further
     /// growth uses the reserve. `None` while its initial values are loading.
     admitted: Option<usize>,
+    has_headroom: bool,
 }
 
 impl TopicQuota {
@@ -28,8 +30,15 @@ impl TopicQuota {
     /// Returns the total memory usage up to which a new topic (watched key or prefix) of `topic_bytes` is
     /// admitted. The limit is lower for large topics, which leaves memory for small topics.
     pub fn admission_limit(self, topic_bytes: usize) -> usize {
-        let is_large = topic_bytes > self.0 / 96;
-        self.0 - self.reserve() * if is_large { 2 } else { 1 }
+        self.0 - self.reserve() * if self.is_large(topic_bytes) { 2 } else { 1 }
+    }
+
+    fn is_large(self, topic_bytes: usize) -> bool {
+        topic_bytes > self.0 / 96
+    }
+
+    fn headroom(self) -> usize {
+        self.0 / 48
     }
 
     fn reserve(self) -> usize {
@@ -38,6 +47,14 @@ impl TopicQuota {
 }
 
 impl TopicSize {
+    /// Creates the size of an empty topic. `has_headroom` is true for one of a tenant's first watches.
+    pub fn new(has_headroom: bool) -> Self {
+        Self {
+            has_headroom,
+            ..Self::default()
+        }
+    }
+
     pub fn bytes(self) -> usize {
         self.bytes
     }
@@ -69,6 +86,8 @@ impl TopicSize {
     pub fn fits(self, total: usize, quota: TopicQuota) -> bool {
         if self.is_established() {
             self.excess() <= quota.reserve()
+        } else if self.has_headroom && !quota.is_large(self.bytes) {
+            total <= quota.admission_limit(self.bytes) + quota.headroom()
         } else {
             total <= quota.admission_limit(self.bytes)
         }
@@ -142,5 +161,14 @@ mod tests {
         assert_eq!(victim(&[0, 800, 800]), None);
         assert_eq!(victim(&[700, 600, 600, 10, 0]), Some(2));
         assert_eq!(victim(&[1500, 100, 100]), Some(0));
+    }
+
+    #[test]
+    fn only_small_topics_use_the_headroom() {
+        let mut size = TopicSize::new(true);
+        size.resize(100, 8200, QUOTA);
+        assert!(size.fits(8200, QUOTA) && !size.fits(8201, QUOTA));
+        size.resize(101, 6401, QUOTA);
+        assert!(!size.fits(6401, QUOTA));
     }
 }

@@ -216,6 +216,16 @@ impl Security {
         self.authorize(requester, action).is_ok()
     }
 
+    /// Returns the sender's verified identity, or `None` if the sender is not an authenticated client.
+    pub(crate) fn caller(&self, requester: &Requester) -> Option<Caller> {
+        let revision = self.current.load_full()?;
+        let identity = requester.authenticate(&revision).ok()?;
+        match &identity.principal {
+            Principal::Caller(caller) => Some(caller.clone()),
+            _ => None,
+        }
+    }
+
     fn authorize(&self, requester: &Requester, action: Action<'_>) -> Result<(), Failure> {
         let revision = self.current.load();
         let Some(revision) = revision.as_ref() else {

@@ -32,6 +32,8 @@ pub(crate) struct FinishedRequest<'a> {
     pub(crate) key: &'a [u8],
     pub(crate) is_write: bool,
     pub(crate) has_failed: bool,
+    /// `OK`, `CANCELLED`, or the reason of the error.
+    pub(crate) result: &'static str,
     pub(crate) request_bytes: u64,
     pub(crate) response_bytes: u64,
     pub(crate) siblings: u64,

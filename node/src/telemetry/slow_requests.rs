@@ -9,6 +9,8 @@ use dynamo_core::types::KeyHash;
 use dynamo_proto::admin::{SlowRequest, SlowRequestsRequest};
 use parking_lot::Mutex;
 
+use super::activity::FinishedRequest;
+
 /// The `result` of a request that succeeded.
 pub(crate) const RESULT_OK: &str = "OK";
 /// The `result` of a request whose client stopped waiting.
@@ -16,27 +18,30 @@ pub(crate) const RESULT_CANCELLED: &str = "CANCELLED";
 
 /// Maximum number of requests in one group.
 const GROUP_REQUESTS_MAX: usize = 100;
-/// Maximum number of groups. The group that has been quiet for longest is evicted.
+/// Maximum number of groups.
 const GROUPS_MAX: usize = 32;
 
+/// A bucket, and whether the group's requests have failed.
+type RequestGroupId = (String, bool);
+type RequestGroups = BTreeMap<RequestGroupId, VecDeque<SlowRequest>>;
+
 /// Keeps the slow and the failed requests of each bucket as separate groups, so that a flood of one kind does
-/// not evict the rare requests of another.
+/// not evict the rare requests of another. The requests of unauthorized callers share one group, whichever
+/// bucket they name.
 #[derive(Debug, Default)]
-pub(crate) struct SlowRequestLog(Mutex<BTreeMap<(String, bool), VecDeque<SlowRequest>>>);
+pub(crate) struct SlowRequestLog(Mutex<RequestGroups>);
 
 impl SlowRequestLog {
     /// Keeps the request, and logs it. Logging limits the rate of each of the two messages.
-    pub(crate) fn record(&self, request: SlowRequest, has_failed: bool) {
-        log(&request, has_failed);
+    pub(crate) fn record(&self, request: SlowRequest, finished: &FinishedRequest<'_>) {
+        log(&request, finished.has_failed);
         let mut groups = self.0.lock();
-        let id = (request.bucket.clone(), has_failed);
-        if groups.len() >= GROUPS_MAX && !groups.contains_key(&id) {
-            let quietest = groups
-                .iter()
-                .min_by_key(|(_, group)| group.back().map(|last| last.time_ms));
-            if let Some(quietest) = quietest.map(|(id, _)| id.clone()) {
-                groups.remove(&quietest);
-            }
+        let id = (finished.bucket.to_owned(), finished.has_failed);
+        if groups.len() >= GROUPS_MAX
+            && !groups.contains_key(&id)
+            && let Some(victim) = group_to_evict(&groups)
+        {
+            groups.remove(&victim);
         }
         let group = groups.entry(id).or_default();
         if group.len() >= GROUP_REQUESTS_MAX {
@@ -48,13 +53,28 @@ impl SlowRequestLog {
     /// Returns the `query.limit` newest requests that `query` selects.
     pub(crate) fn find(&self, query: &SlowRequestsRequest) -> Vec<SlowRequest> {
         let groups = self.0.lock();
-        let selected = groups.iter().filter(|((bucket, has_failed), _)| {
-            (query.bucket.is_empty() || query.bucket == *bucket) && (*has_failed || !query.only_failed)
-        });
-        let mut requests: Vec<_> = selected.flat_map(|(_, group)| group.iter().rev()).collect();
+        let mut requests: Vec<_> = groups
+            .iter()
+            .filter(|((_, has_failed), _)| *has_failed || !query.only_failed)
+            .flat_map(|(_, group)| group.iter().rev())
+            .filter(|request| query.bucket.is_empty() || query.bucket == request.bucket)
+            .collect();
         requests.sort_by_key(|request| Reverse(request.time_ms));
         requests.into_iter().take(query.limit as usize).cloned().collect()
     }
+}
+
+/// Returns the quietest group of the client that has the most groups, so that a tenant with many buckets
+/// evicts only its own requests. A group belongs to the client of its newest request.
+fn group_to_evict(groups: &RequestGroups) -> Option<RequestGroupId> {
+    let newest = groups.iter().filter_map(|(id, group)| Some((id, group.back()?)));
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for (_, request) in newest.clone() {
+        *counts.entry(&request.client).or_default() += 1;
+    }
+    let victim =
+        newest.max_by_key(|(_, request)| (counts[request.client.as_str()], Reverse(request.time_ms)));
+    victim.map(|(id, _)| id.clone())
 }
 
 fn log(request: &SlowRequest, has_failed: bool) {
@@ -90,6 +110,15 @@ fn log(request: &SlowRequest, has_failed: bool) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::telemetry::activity::OTHER_BUCKETS;
+
+    fn finished(bucket: &str, has_failed: bool) -> FinishedRequest<'_> {
+        FinishedRequest {
+            bucket,
+            has_failed,
+            ..FinishedRequest::default()
+        }
+    }
 
     fn request(bucket: &str, time_ms: u64) -> SlowRequest {
         SlowRequest {
@@ -111,10 +140,10 @@ mod tests {
     #[test]
     fn flood_of_slow_requests_evicts_neither_failures_nor_other_buckets() {
         let log = SlowRequestLog::default();
-        log.record(request("bulk", 1), true);
-        log.record(request("carts", 2), false);
+        log.record(request("bulk", 1), &finished("bulk", true));
+        log.record(request("carts", 2), &finished("carts", false));
         for time_ms in 3..10_000 {
-            log.record(request("bulk", time_ms), false);
+            log.record(request("bulk", time_ms), &finished("bulk", false));
         }
         assert_eq!(times(&log, "", true, 10), [1]);
         assert_eq!(times(&log, "carts", false, 10), [2]);
@@ -126,11 +155,29 @@ mod tests {
     fn number_of_buckets_is_bounded() {
         let log = SlowRequestLog::default();
         for time_ms in 0..1000 {
-            log.record(request(&time_ms.to_string(), time_ms), false);
+            let bucket = time_ms.to_string();
+            log.record(request(&bucket, time_ms), &finished(&bucket, false));
         }
         assert_eq!(
             times(&log, "", false, 1000),
             (968..1000).rev().collect::<Vec<_>>()
         );
+    }
+
+    #[test]
+    fn neither_denied_requests_nor_a_tenant_with_many_buckets_evict_another_tenant() {
+        let log = SlowRequestLog::default();
+        log.record(request("carts", 1), &finished("carts", true));
+        for time_ms in 2..200 {
+            let bucket = format!("team-{time_ms}");
+            log.record(request(&bucket, time_ms), &finished(OTHER_BUCKETS, true));
+            let authorized = SlowRequest {
+                client: "shop/team".to_owned(),
+                ..request(&bucket, time_ms)
+            };
+            log.record(authorized, &finished(&bucket, true));
+        }
+        assert_eq!(times(&log, "carts", true, 10), [1]);
+        assert_eq!(times(&log, "team-199", true, 10), [199, 199]);
     }
 }

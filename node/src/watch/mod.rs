@@ -21,6 +21,8 @@ mod quota;
 
 mod scan;
 
+mod slots;
+
 mod topic;
 
 mod watcher;
@@ -42,6 +44,7 @@ use tokio::sync::{Semaphore, watch};
 
 use self::{
     feed::{Feed, RunningFeed},
+    slots::WatchSlots,
     snapshot::DisplayRules,
     topic::{Topic, TopicUpdater},
 };
@@ -58,10 +61,10 @@ pub(crate) use self::journal::Journal;
 
 pub(crate) use self::watcher::{EncodedEvents, EventEncoding, open};
 
-/// The maximum number of watches per node.
-const WATCHERS_MAX: usize = 10_000;
 /// The maximum number of watched buckets per node. Each keeps a long poll open to every member.
 const BUCKETS_MAX: usize = 256;
+/// The number of further buckets that are available to [each tenant's first watches](slots).
+const BUCKETS_HEADROOM: usize = 64;
 /// The estimated fixed memory of a topic (a watched key or prefix): its task and state, without its cached
 /// keys and values.
 const TOPIC_BYTES: usize = 6 << 10;
@@ -97,7 +100,7 @@ pub(crate) struct Watches {
     cluster: Arc<Cluster>,
     security: Arc<Security>,
     feeds: Mutex<BTreeMap<String, RunningFeed>>,
-    permits: Arc<Semaphore>,
+    slots: WatchSlots,
     reads: Semaphore,
     listings: Semaphore,
     quota: TopicQuota,
@@ -129,7 +132,7 @@ impl Watches {
         Self {
             journal,
             feeds: Mutex::default(),
-            permits: Arc::new(Semaphore::new(WATCHERS_MAX)),
+            slots: WatchSlots::default(),
             reads: Semaphore::new(reads),
             listings: Semaphore::new(LISTINGS_MAX),
             quota: TopicQuota::new(budget.watch_values),
@@ -146,7 +149,7 @@ impl Watches {
     }
 
     pub(crate) fn watchers(&self) -> usize {
-        WATCHERS_MAX - self.permits.available_permits()
+        self.slots.used()
     }
 
     pub(crate) fn buckets(&self) -> usize {
@@ -173,28 +176,31 @@ impl Watches {
         self: &Arc<Self>,
         rules: DisplayRules,
         target: &WatchTarget,
+        has_headroom: bool,
     ) -> Result<Subscription, Failure> {
         let mut feeds = self.feeds.lock();
-        if feeds.len() >= BUCKETS_MAX && !feeds.contains_key(&rules.bucket) {
+        let buckets_max = BUCKETS_MAX + usize::from(has_headroom) * BUCKETS_HEADROOM;
+        if feeds.len() >= buckets_max && !feeds.contains_key(&rules.bucket) {
             self.coordinator
                 .memory
                 .metrics
                 .on_watch_limit(WatchLimit::Buckets);
             let message = format!(
-                "cannot start the watch: this node's limit of {BUCKETS_MAX} watched buckets is reached; retry \
-                 later or at another node"
+                "cannot start the watch: this node's limit of {buckets_max} watched buckets is reached; \
+                 retry later or at another node"
             );
             return Err(Failure::new(Reason::Overloaded, message));
         }
         // The charge is released if the topic already exists.
-        let overhead = self.charge_overhead(TOPIC_BYTES + target.name().len())?;
+        let overhead = self.charge_overhead(TOPIC_BYTES + target.name().len(), has_headroom)?;
         let (feed, _) = feeds
             .entry(rules.bucket.clone())
             .or_insert_with(|| Feed::start(self, &rules.bucket));
         let mut topics = feed.topics.lock();
         let (map, name) = topics.map_for(target);
         let topic = map.entry(name.clone()).or_insert_with(|| {
-            let topic = Topic::new(self, target.clone(), rules, self.next_topic.fetch_add(1, Relaxed));
+            let sequence = self.next_topic.fetch_add(1, Relaxed);
+            let topic = Topic::new(self, target.clone(), rules, sequence, has_headroom);
             let updater = TopicUpdater {
                 watches: Arc::clone(self),
                 feed: Arc::clone(feed),

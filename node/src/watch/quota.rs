@@ -17,10 +17,10 @@ pub(super) struct TopicUsage {
 }
 
 impl TopicUsage {
-    pub(super) fn new(values: &ByteCounter) -> Self {
+    pub(super) fn new(values: &ByteCounter, has_headroom: bool) -> Self {
         Self {
             charge: values.charge(0),
-            size: TopicSize::default(),
+            size: TopicSize::new(has_headroom),
         }
     }
 
@@ -37,9 +37,9 @@ impl Watches {
     ///
     /// # Errors
     /// `OVERLOADED` if the budget for new watches is spent.
-    pub(super) fn charge_overhead(&self, bytes: usize) -> Result<ByteCharge, Failure> {
+    pub(super) fn charge_overhead(&self, bytes: usize, has_headroom: bool) -> Result<ByteCharge, Failure> {
         let charge = self.values.charge(bytes);
-        if self.values.get() <= self.quota.admission_limit(0) {
+        if TopicSize::new(has_headroom).fits(self.values.get(), self.quota) {
             return Ok(charge);
         }
         self.coordinator.memory.metrics.on_watch_limit(WatchLimit::Memory);

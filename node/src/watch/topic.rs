@@ -92,11 +92,12 @@ impl Topic {
         target: WatchTarget,
         rules: DisplayRules,
         sequence: u64,
+        has_headroom: bool,
     ) -> Arc<Self> {
         Arc::new(Self {
             target,
             sequence,
-            usage: Mutex::new(TopicUsage::new(&watches.values)),
+            usage: Mutex::new(TopicUsage::new(&watches.values, has_headroom)),
             snapshot: Mutex::new(TopicSnapshot::new(rules)),
             updates: watch::Sender::new(None),
             pending: Mutex::new(PendingChanges {

@@ -11,13 +11,14 @@ use futures::{
     stream::{self, BoxStream},
 };
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, oneshot},
+    sync::{Semaphore, oneshot},
     time::{Instant, Sleep, sleep, sleep_until},
 };
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    Subscription, WATCHERS_MAX, WatchTarget,
+    Subscription, WatchTarget,
+    slots::{WATCHERS_MAX, WatchSlot, WatchTenant},
     snapshot::{Cursor, DisplayRules, Entry, NextEvent},
     watch_again,
 };
@@ -81,7 +82,7 @@ struct Watcher {
     cursor: Option<Cursor>,
     alive: Pin<Box<Sleep>>,
     ends_at: Option<Instant>,
-    _permit: OwnedSemaphorePermit,
+    _slot: WatchSlot,
     _close_task: AbortOnDropHandle<()>,
 }
 
@@ -113,7 +114,9 @@ pub(crate) async fn open(
         bucket: bucket.to_owned(),
         conflict: watches.cluster.bucket(bucket).conflict,
     };
-    let permit = Arc::clone(&watches.permits).try_acquire_owned().map_err(|_| {
+    let caller = watches.security.caller(&requester);
+    let tenant = caller.map_or_else(|| WatchTenant::Bucket(bucket.to_owned()), WatchTenant::Caller);
+    let slot = watches.slots.acquire(tenant).ok_or_else(|| {
         watches
             .coordinator
             .memory
@@ -125,8 +128,8 @@ pub(crate) async fn open(
         );
         Failure::new(Reason::Overloaded, message)
     })?;
-    let overhead = watches.charge_overhead(WATCHER_BYTES)?;
-    let subscription = watches.subscribe(rules, &target)?;
+    let overhead = watches.charge_overhead(WATCHER_BYTES, slot.has_headroom)?;
+    let subscription = watches.subscribe(rules, &target, slot.has_headroom)?;
     subscription.feed.catch_up().await;
     // A connection past its maximum age stays open until its last stream ends, so watches must end too.
     // Jitter keeps watches that started together from ending together.
@@ -153,7 +156,7 @@ pub(crate) async fn open(
         cursor: None,
         alive: Box::pin(sleep_until(Instant::now())),
         ends_at: age.map(|age| Instant::now() + age),
-        _permit: permit,
+        _slot: slot,
         _close_task: AbortOnDropHandle::new(close_task),
     };
     let buffers = stream::try_unfold(Box::new(watcher), |mut watcher| async move {

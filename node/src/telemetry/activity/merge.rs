@@ -55,6 +55,11 @@ fn add_bucket(sum: &mut BucketActivity, entry: &BucketActivity) {
     sum.requests_per_second += entry.requests_per_second;
     sum.writes_per_second += entry.writes_per_second;
     sum.errors_per_second += entry.errors_per_second;
+    sum.errors = combine(
+        [sum.errors.as_slice(), entry.errors.as_slice()].concat(),
+        |error| error.reason.clone(),
+        |total, error| total.requests_per_second += error.requests_per_second,
+    );
     sum.bytes_per_second += entry.bytes_per_second;
     let share = entry.requests_per_second / sum.requests_per_second;
     let mean = |sum: u64, entry: u64| (sum as f64 * (1.0 - share) + entry as f64 * share).round() as u64;

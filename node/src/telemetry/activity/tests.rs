@@ -133,3 +133,25 @@ fn bucket_labels_are_bounded_and_an_idle_label_is_reused() {
         assert_eq!(labels.collect::<BTreeSet<_>>().len(), 101, "{}", family.name());
     }
 }
+
+#[test]
+fn rejected_writes_are_counted_by_reason_and_are_not_large_keys() {
+    let (activity, from_ms) = start();
+    for result in ["QUOTA_EXCEEDED", "OVERLOADED", "QUOTA_EXCEEDED"] {
+        let request = FinishedRequest {
+            has_failed: true,
+            result,
+            request_bytes: 500_000,
+            ..get("carts", "never-stored")
+        };
+        activity.record(&request, from_ms, String::new);
+    }
+    let node = activity.top(String::new(), from_ms + 1000);
+    let top = merge([node.clone(), node], 10);
+    let errors = top.buckets[0].errors.iter();
+    let errors: Vec<_> = errors
+        .map(|error| (error.reason.as_str(), error.requests_per_second as u64))
+        .collect();
+    assert_eq!(errors, [("OVERLOADED", 2), ("QUOTA_EXCEEDED", 4)]);
+    assert_eq!(top.large_keys.len(), 0);
+}

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, hash::Hash};
 use bytes::Bytes;
 use datasketches::frequencies::{ErrorType, FrequentItemsSketch};
 use dynamo_core::{bucket::BUCKETS_MAX, types::KeyHash};
-use dynamo_proto::admin::{BucketActivity, ClientActivity, KeyActivity, TopResponse};
+use dynamo_proto::admin::{BucketActivity, ClientActivity, ErrorRate, KeyActivity, TopResponse};
 
 use super::{FinishedRequest, OTHER_BUCKETS, largest::LargestKeys};
 
@@ -36,7 +36,8 @@ pub(super) struct ActivityWindow {
 struct BucketTotals {
     requests: u64,
     writes: u64,
-    errors: u64,
+    /// The number of failed requests, by reason.
+    errors: BTreeMap<&'static str, u64>,
     bytes: u64,
     latency_us: u64,
     queue_us: u64,
@@ -84,10 +85,20 @@ impl BucketTotals {
     fn add(&mut self, request: &FinishedRequest<'_>) {
         self.requests += 1;
         self.writes += u64::from(request.is_write);
-        self.errors += u64::from(request.has_failed);
+        if request.has_failed {
+            *self.errors.entry(request.result).or_default() += 1;
+        }
         self.bytes += request.request_bytes + request.response_bytes;
         self.latency_us += request.latency.as_micros() as u64;
         self.queue_us += request.queue_time.as_micros() as u64;
+    }
+
+    fn error_rates(&self, seconds: f64) -> Vec<ErrorRate> {
+        let rates = self.errors.iter().map(|(reason, count)| ErrorRate {
+            reason: (*reason).to_owned(),
+            requests_per_second: *count as f64 / seconds,
+        });
+        rates.collect()
     }
 }
 
@@ -101,7 +112,8 @@ impl ActivityWindow {
             let name = if has_slot { request.bucket } else { OTHER_BUCKETS };
             self.buckets.entry(name.to_owned()).or_default().add(request);
         }
-        if request.key.is_empty() {
+        // The value of a failed write may never have been stored.
+        if request.key.is_empty() || request.has_failed {
             return;
         }
         let bytes = request.request_bytes.max(request.response_bytes);
@@ -131,7 +143,8 @@ impl ActivityWindow {
             bucket: bucket.clone(),
             requests_per_second: totals.requests as f64 / seconds,
             writes_per_second: totals.writes as f64 / seconds,
-            errors_per_second: totals.errors as f64 / seconds,
+            errors_per_second: totals.errors.values().sum::<u64>() as f64 / seconds,
+            errors: totals.error_rates(seconds),
             bytes_per_second: totals.bytes as f64 / seconds,
             latency_mean_us: totals.latency_us / totals.requests,
             queue_mean_us: totals.queue_us / totals.requests,
