@@ -170,7 +170,16 @@ fn with_long_attempts(mut builder: Builder, global: &Global, endpoints: &[String
 /// Returns a client for bulk reads and writes. Its per-attempt timeout is long, so that a busy cluster can
 /// finish a batch instead of receiving it twice.
 pub(crate) async fn bulk_client(global: &Global, route: Route) -> Result<Client, Failure> {
-    let (builder, endpoints) = configure(global, Purpose::Keys(&global.bucket), Client::builder()).await?;
+    connect_for_bulk(global, route, Client::builder()).await
+}
+
+/// Like [`bulk_client`], but declares its requests as background work, which yields to applications.
+pub(crate) async fn background_client(global: &Global, route: Route) -> Result<Client, Failure> {
+    connect_for_bulk(global, route, Client::builder().background(true)).await
+}
+
+async fn connect_for_bulk(global: &Global, route: Route, builder: Builder) -> Result<Client, Failure> {
+    let (builder, endpoints) = configure(global, Purpose::Keys(&global.bucket), builder).await?;
     let builder = with_long_attempts(builder, global, &endpoints);
     connect(global, route, builder, &endpoints).await
 }
@@ -202,12 +211,14 @@ async fn connect(
 }
 
 /// Configures `builder` with the endpoints and the caller's credentials. Also returns the endpoints.
+///
+/// The client never follows its endpoints to another cluster, in which an import or a drop would continue.
 async fn configure(
     global: &Global,
     purpose: Purpose<'_>,
     builder: Builder,
 ) -> Result<(Builder, Vec<String>), Failure> {
-    let (mut builder, mut endpoints) = (builder, global.endpoint.clone());
+    let (mut builder, mut endpoints) = (builder.stay_with_cluster(), global.endpoint.clone());
     if let Some(kubernetes) = on_kubernetes(global).await? {
         let credentials = match &global.credentials {
             Some(credentials_dir) => Some(read_credentials(credentials_dir)?),

@@ -171,6 +171,11 @@ impl Failure {
         Self { code, ..self }
     }
 
+    /// Returns true if the caller lacks a grant for the operation.
+    pub(crate) fn is_denied(&self) -> bool {
+        matches!(self.reason.as_str(), "NOT_GRANTED" | "NO_IDENTITY")
+    }
+
     pub(crate) fn code(&self) -> u8 {
         self.code
     }

@@ -315,11 +315,11 @@ fn escape_controls(text: &str) -> String {
     text.split('\n').map(one_line).collect::<Vec<_>>().join("\n")
 }
 
-/// Escapes all control characters, including newlines.
+/// Escapes all control characters, including newlines and those that reorder text.
 pub(crate) fn one_line(text: &str) -> String {
     let mut rendered = String::with_capacity(text.len());
     for c in text.chars() {
-        if c.is_control() {
+        if dynamo_core::text::is_display_control(c) {
             rendered.extend(c.escape_default());
         } else {
             rendered.push(c);
@@ -416,5 +416,10 @@ mod tests {
         .table(&columns);
         assert!(colored.contains('\u{1b}') && colored.contains('─'), "{colored:?}");
         assert!(!plain.contains('\u{1b}') && plain.contains('─'), "{plain:?}");
+    }
+
+    #[test]
+    fn characters_that_reorder_text_are_escaped() {
+        assert_eq!(one_line("é\u{202e}b\u{2066}"), r"é\u{202e}b\u{2066}");
     }
 }

@@ -176,17 +176,26 @@ pub(crate) fn rate_or_unlimited(text: &str) -> Result<u64, String> {
     rate.ok_or_else(|| "expected a positive whole number of requests per second, or unlimited".to_owned())
 }
 
-/// Parses a positive size with a binary or decimal unit, such as `1.5GiB` or `2TB`, or `unlimited` as 0.
+/// Parses a positive size with a binary or decimal unit, such as `1.5GiB` or `2TB`, or `unlimited` as 0. Also
+/// accepts the spellings of Kubernetes (`10Gi`, `10G`, `10k`) and of the web UI (`10 GiB`).
 pub(crate) fn size_or_unlimited(text: &str) -> Result<u64, String> {
     if text == "unlimited" {
         return Ok(0);
     }
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    let scale =
-        |units: [&str; 5], base: u64| Some(base.pow(units.iter().position(|name| *name == unit)? as u32));
-    let scale =
-        scale(["B", "KiB", "MiB", "GiB", "TiB"], 1024).or_else(|| scale(["B", "KB", "MB", "GB", "TB"], 1000));
-    let bytes = number.parse::<f64>().ok().zip(scale);
+    let scale: Option<u64> = match unit.strip_suffix('B').unwrap_or(unit) {
+        "" if unit == "B" => Some(1),
+        "k" | "K" => Some(1000),
+        "M" => Some(1_000_000),
+        "G" => Some(1_000_000_000),
+        "T" => Some(1_000_000_000_000),
+        "Ki" => Some(1 << 10),
+        "Mi" => Some(1 << 20),
+        "Gi" => Some(1 << 30),
+        "Ti" => Some(1 << 40),
+        _ => None,
+    };
+    let bytes = number.trim_end().parse::<f64>().ok().zip(scale);
     let bytes = bytes.map(|(number, scale)| (number * scale as f64).round());
     bytes
         .filter(|bytes| (1.0..u64::MAX as f64).contains(bytes))
@@ -344,11 +353,15 @@ mod tests {
             ("1B", 1),
             ("1.5KiB", 1536),
             ("2TB", 2_000_000_000_000),
+            ("10Gi", 10 << 30),
+            ("10G", 10_000_000_000),
+            ("10 GiB", 10 << 30),
+            ("10k", 10_000),
             ("unlimited", 0),
         ] {
             assert_eq!(size_or_unlimited(text), Ok(bytes));
         }
-        for text in ["", "10", "0B", "0.1B", "-1GiB", "1G", "GiB", "99999999TiB"] {
+        for text in ["", "10", "0B", "0.1B", "-1GiB", "1m", "1Gb", "GiB", "99999999TiB"] {
             assert!(size_or_unlimited(text).is_err(), "{text}");
         }
         assert_eq!(

@@ -39,6 +39,7 @@
 //! - [`regions`]: replication between the clusters of several regions.
 //! - [`patch`]: binary patches between versions of a large record.
 //! - [`access`]: authorization of clients and peers.
+//! - [`text`]: the characters to escape in untrusted text.
 //! - [`splitmix`]: a seeded random number generator.
 
 pub mod types;
@@ -98,6 +99,8 @@ pub mod regions;
 pub mod patch;
 
 pub mod access;
+
+pub mod text;
 
 pub mod wire;
 

@@ -36,15 +36,12 @@ pub(crate) async fn bucket(global: &Global, options: &Bucket, output: Output) ->
         BucketAction::DeletePolicy(options) => delete_policy(global, options, output).await,
         BucketAction::List { no_count } => {
             let admin = Admin::connect_any(global).await?;
-            let ListBucketsResponse {
-                buckets: policies,
-                limits,
-                ..
-            } = list(&admin).await?;
+            let ListBucketsResponse { buckets, limits, .. } = list(&admin).await?;
+            let policies = with_defaults(buckets, limits.iter().map(|limits| &limits.bucket));
             let counted = if *no_count {
                 None
             } else {
-                contents::count(&admin, "", output).await?
+                contents::count_permitted(&admin, &policies, output).await?
             };
             let Some(contents) = counted else {
                 let buckets = policies.iter().map(|policy| policy_json(policy, &limits));
@@ -62,7 +59,8 @@ pub(crate) async fn bucket(global: &Global, options: &Bucket, output: Output) ->
                 json
             });
             output.print(&json!({ "buckets": buckets.collect::<Vec<_>>() }), |output| {
-                format!("{}{}", full_table(&listed, &limits, output), contents.caveats())
+                let table = full_table(&listed, &limits, output);
+                format!("{table}{}{}", quota_notes(&listed, &limits), contents.caveats())
             })
         }
         BucketAction::Set(set) => {
@@ -187,23 +185,42 @@ async fn ensure(global: &Global, spec: &BucketEnsure, output: Output) -> Result<
     })
 }
 
-/// Pairs policies with counts, for every bucket that has an explicit policy or any keys.
-fn with_contents(policies: Vec<Policy>, contents: &BucketCounts) -> Vec<(Policy, BucketCount)> {
+/// Adds the default policy for each of `names` that has no policy, and sorts the policies by name.
+fn with_defaults<'a>(policies: Vec<Policy>, names: impl Iterator<Item = &'a String>) -> Vec<Policy> {
     let mut all: BTreeMap<String, Policy> = policies
         .into_iter()
         .map(|policy| (policy.name.clone(), policy))
         .collect();
-    for name in contents.buckets.keys() {
+    for name in names {
         let default_policy = || Policy {
             name: name.clone(),
             ..Policy::default()
         };
         all.entry(name.clone()).or_insert_with(default_policy);
     }
-    let count = |name: &str| contents.buckets.get(name).cloned().unwrap_or_default();
-    all.into_iter()
-        .map(|(name, policy)| (policy, count(&name)))
+    all.into_values().collect()
+}
+
+/// Pairs policies with counts, for every bucket that has a policy or any keys.
+fn with_contents(policies: Vec<Policy>, contents: &BucketCounts) -> Vec<(Policy, BucketCount)> {
+    let with_count = |policy: Policy| {
+        let count = contents.buckets.get(&policy.name).cloned().unwrap_or_default();
+        (policy, count)
+    };
+    with_defaults(policies, contents.buckets.keys())
+        .into_iter()
+        .map(with_count)
         .collect()
+}
+
+/// Returns a line for each bucket that has reached its quota. Each line starts with a newline.
+fn quota_notes(listed: &[(Policy, BucketCount)], limits: &[BucketLimits]) -> String {
+    let notes = listed.iter().filter_map(|(policy, count)| {
+        let (_, quota) = find_limits(limits, &policy.name);
+        let is_full = quota > 0 && count.bytes >= quota;
+        is_full.then(|| format!("\nbucket {:?} has reached its quota", policy.name))
+    });
+    notes.collect()
 }
 
 pub(super) async fn list(admin: &Admin) -> Result<ListBucketsResponse, Failure> {

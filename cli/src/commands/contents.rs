@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, process::ExitCode};
 
 use dynamo_client::WriteOptions;
 use dynamo_proto::{
-    admin::{CountBucketsRequest, CountBucketsResponse, admin_client::AdminClient},
+    admin::{Bucket, CountBucketsRequest, CountBucketsResponse, admin_client::AdminClient},
     v1::BucketCount,
 };
 use serde_json::json;
@@ -83,6 +83,35 @@ pub(super) async fn count(
     Ok(Some(counts))
 }
 
+/// Counts all buckets or, if the caller does not administer the cluster, the buckets of `policies`. Returns
+/// `None` if the caller may not count those either, or the node's release does not support counting.
+pub(super) async fn count_permitted(
+    admin: &Admin,
+    policies: &[Bucket],
+    output: Output,
+) -> Result<Option<BucketCounts>, Failure> {
+    match count(admin, "", output).await {
+        Err(failure) if failure.is_denied() => {}
+        result => return result,
+    }
+    let mut all = BucketCounts::default();
+    for policy in policies {
+        let counts = match count(admin, &policy.name, output).await {
+            Ok(Some(counts)) => counts,
+            Err(failure) if failure.is_denied() => {
+                output.note(&failure.line());
+                return Ok(None);
+            }
+            result => return result,
+        };
+        all.buckets.extend(counts.buckets);
+        if counts.last.not_counted >= all.last.not_counted {
+            all.last = counts.last;
+        }
+    }
+    Ok(Some(all))
+}
+
 impl BucketCounts {
     /// Returns caveats about the counts: uncounted partitions, and disk space still used by deleted keys.
     pub(super) fn caveats(&self) -> String {
@@ -120,7 +149,7 @@ impl BucketCounts {
 
 pub(super) async fn drop(global: &Global, options: &BucketDrop, output: Output) -> Result<ExitCode, Failure> {
     let admin = Admin::connect_any(global).await?;
-    let client = connect::bulk_client(global, Route::Ring)
+    let client = connect::background_client(global, Route::Ring)
         .await?
         .with_bucket(&options.name);
     let before = count(&admin, &options.name, output).await?.unwrap_or_default();

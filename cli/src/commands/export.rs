@@ -50,7 +50,7 @@ pub(crate) async fn run(global: &Global, export: &Export, output: Output) -> Res
         (true, None) => RecordFormat::Ndjson,
         (_, explicit) => format_of(&export.file, explicit)?,
     };
-    let client = connect::bulk_client(global, export.route).await?;
+    let client = connect::background_client(global, export.route).await?;
     tokio::select! {
         result = export_all(global, &client, export, format, output) => result,
         failure = interrupted("cannot finish the export") => Err(failure),

@@ -62,7 +62,7 @@ pub(crate) async fn run(global: &Global, import: &Import, output: Output) -> Res
         .await
         .map_err(reader_failed)??;
     let (read_bytes, remarks) = (Arc::clone(&inputs.read_bytes), inputs.remarks.clone());
-    let client = connect::bulk_client(global, import.route).await?;
+    let client = connect::background_client(global, import.route).await?;
     let template = "{bar:30} {bytes}/{total_bytes} {msg} {elapsed} (eta {eta})";
     let bar = output.progress(inputs.size(), template);
     let (send, receive) = mpsc::channel(1);

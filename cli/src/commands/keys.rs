@@ -88,7 +88,7 @@ pub(super) async fn delete(
     options: &Delete,
     output: Output,
 ) -> Result<ExitCode, Failure> {
-    let client = connect::bulk_client(global, Route::Ring).await?;
+    let client = connect::background_client(global, Route::Ring).await?;
     let selection = describe_selection(&client, prefix);
     let quorum = kv::options(&options.quorum);
     let deleted = remove(&client, prefix, &selection, options.yes, &quorum, output).await?;

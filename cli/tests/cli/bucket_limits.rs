@@ -82,6 +82,8 @@ async fn full_bucket_accepts_only_reads_and_deletes_also_after_a_restart() {
     assert!((85..100).contains(&written), "{written}");
     run(&ring, "-b other put k v").await.success();
     run(&ring, "-b a get k0").await.success();
+    let table = run(&ring, "bucket list").await.success().text();
+    assert!(has_line(&table, "bucket \"a\" has reached its quota"), "{table}");
 
     let stored_bytes = |ring: &LocalRing| {
         let metrics = http_get(ring.nodes()[0].addresses().http, "/metrics");

@@ -176,7 +176,9 @@ pub(super) async fn restore_bucket(
             retry_timeout.as_secs()
         ));
     };
-    let client = connect::bulk_client(global, Route::Ring).await?.with_bucket(into);
+    let client = connect::background_client(global, Route::Ring)
+        .await?
+        .with_bucket(into);
     let mode = if options.replace {
         Mode::Overwrite
     } else {
