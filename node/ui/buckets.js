@@ -1,6 +1,14 @@
-// The bucket table: policies, and key counts from the node's cache.
+// The bucket table: policies, limits, and key counts from the node's cache.
 
-import { formatCount, formatName, pluralize, formatBytes, formatDuration, sum } from './cluster.js';
+import {
+  formatCount,
+  formatName,
+  formatRate,
+  pluralize,
+  formatBytes,
+  formatDuration,
+  sum,
+} from './cluster.js';
 import { $, element, setText, syncChildren } from './dom.js';
 
 const REFRESH_MS = 10_000;
@@ -20,6 +28,23 @@ function formatTtl(ms) {
   return `${formatCount(ms / unit)} ${label}`;
 }
 
+/** The length at which `ui/v1/top` cuts off its list of buckets. */
+const RATES_MAX = 100;
+/** The buckets of `ui/v1/top`. @type {?object[]} */
+let rates = null;
+
+/** @param {object} bucket @returns {number | undefined} its requests per second, if they are known */
+const rateOf = ({ name }) =>
+  rates?.find(({ bucket }) => bucket === name)?.requests_per_second ??
+  (rates?.length < RATES_MAX ? 0 : undefined);
+
+/** @returns {string} `61 MiB of 100 MiB (61%)`, or only the limit if the usage is unknown */
+function formatUsage(used, limit, format) {
+  if (!limit) return 'none';
+  if (used === undefined) return format(limit);
+  return `${format(used)} of ${format(limit)} (${Math.floor((100 * used) / limit)}%)`;
+}
+
 const COLUMNS = {
   'Conflict rule': (bucket) => bucket.conflict + (bucket.has_policy ? '' : ' (default)'),
   'N/R/W': (bucket) => bucket.quorum?.join('/') ?? 'invalid',
@@ -28,6 +53,8 @@ const COLUMNS = {
   Keys: (bucket) => formatCount(bucket.keys),
   Deleted: (bucket) => formatCount(bucket.deleted),
   Size: (bucket) => formatBytes(bucket.bytes),
+  Quota: ({ quota }) => formatUsage(quota?.used_bytes, quota?.bytes, formatBytes),
+  'Rate limit': (bucket) => formatUsage(rateOf(bucket), bucket.rate_limit, (rate) => `${formatRate(rate)}/s`),
 };
 
 /** The last response of `ui/v1/buckets`. @type {?object} */
@@ -41,6 +68,12 @@ let isTlsEnabled = false;
 /** @returns {string[]} the listed buckets, except those that were counted as empty */
 export const bucketsInUse = () =>
   (listing?.buckets ?? []).filter(({ keys }) => keys !== 0).map((bucket) => bucket.name);
+
+/** Updates the rates beside the rate limits. @param {?object[]} buckets from `ui/v1/top` */
+export function showRates(buckets) {
+  rates = buckets;
+  if (listing?.buckets.some((bucket) => bucket.rate_limit)) renderTable();
+}
 
 /** Reloads the table if it is due. Call after each poll of the cluster. @param {object} overview */
 export function refreshBuckets(overview) {
@@ -91,6 +124,9 @@ function renderTable() {
   };
   syncChildren($('bucket-rows'), buckets, create, (row, bucket) => {
     Object.values(COLUMNS).forEach((value, column) => setText(row.children[column + 1], value(bucket)));
+    const [quota, rate] = [...row.children].slice(-2);
+    quota.classList.toggle('reached', Number(bucket.quota?.used_bytes) >= bucket.quota?.bytes);
+    rate.classList.toggle('reached', rateOf(bucket) >= bucket.rate_limit);
   });
   syncChildren(
     $('bucket-names'),

@@ -68,6 +68,7 @@ function render(overview) {
   cluster = analyze(overview);
   receivedAt = Date.now();
   $('main').hidden = !overview.ring;
+  $('navigation').hidden = !overview.ring;
   setText($('footer').firstElementChild, overview.cluster ?? '–');
   if (overview.ring) {
     const maxOf = (field) => Math.max(0, ...overview.answers.map((status) => toNumber(status[field])));

@@ -1,11 +1,14 @@
 // The busiest buckets, clients and keys, and the slowest disks. Keys and client names only become text.
 
+import { showRates } from './buckets.js';
 import { formatBytes, formatLatency, formatList, formatName, formatRate } from './cluster.js';
 import { $, element, setText, syncChildren } from './dom.js';
 import { lookUpKey } from './lookup.js';
 
 const TIMEOUT_MS = 10_000;
-const DISKS_MAX = 10;
+const ROWS_MAX = 10;
+/** Below this many requests per second, a key may have been sampled only once. */
+const HOT_RATE_MIN = 1;
 
 const RATE = { 'Requests/s': (entry) => formatRate(entry.requests_per_second) };
 /** The tables, by their field in `ui/v1/top`: the title, the text if there are no rows, and the columns. */
@@ -22,13 +25,14 @@ const TABLES = {
       Queued: (bucket) => formatLatency(bucket.queue_mean_us),
     },
   ],
-  hot_keys: ['Busiest keys', 'No requests were sampled.', RATE],
+  rejected: ['Rejected requests', 'None.', { Reason: ({ reason }) => reason, ...RATE }],
+  hot_keys: ['Busiest keys', 'No key is busy.', RATE],
   large_keys: ['Largest keys', 'No recent values.', { Size: (key) => formatBytes(key.value_bytes) }],
   sibling_keys: ['Most siblings', 'No read returned siblings.', { Siblings: (key) => `${key.siblings}` }],
   clients: ['Busiest clients', 'No requests were sampled.', RATE],
   nodes: [
     'Slowest disks',
-    'No member responded.',
+    'No recent writes.',
     {
       ...RATE,
       'Mean write': (node) => formatLatency(node.disk_write_mean_us || null),
@@ -51,30 +55,36 @@ export async function refreshTop({ tls, mode }) {
   const top = response?.ok ? await response.json().catch(() => null) : null;
   isLoading = false;
   $('top-tables').hidden = !top;
+  showRates(top?.buckets);
   if (top) {
-    render(top);
+    render(top, tls);
   } else {
     const cause = response?.status === 404 ? 'runs an older release' : 'is not responding';
     setText($('top-missing'), `Cannot load the figures: the node ${cause}.`);
   }
 }
 
-/** @param {object} top the response of `ui/v1/top` */
-function render(top) {
+/** @param {object} top the response of `ui/v1/top` @param {boolean} [tls] */
+function render(top, tls) {
   const missing = top.missing.map(({ member, error }) => `${formatName(member)} (${error})`);
   setText($('top-missing'), missing.length > 0 ? `Incomplete: no figures from ${formatList(missing)}.` : '');
-  const nodes = top.nodes.sort((a, b) => b.disk_write_mean_us - a.disk_write_mean_us).slice(0, DISKS_MAX);
+  const writing = top.nodes.filter((node) => node.disk_write_max_us > 0);
+  const lists = {
+    ...top,
+    nodes: writing.sort((a, b) => b.disk_write_mean_us - a.disk_write_mean_us),
+    hot_keys: top.hot_keys.filter((key) => key.requests_per_second >= HOT_RATE_MIN),
+  };
   for (const [field, [, , columns]] of Object.entries(TABLES)) {
-    const entries = field === 'nodes' ? nodes : top[field];
+    const entries = tls && field.endsWith('_keys') ? undefined : lists[field]?.slice(0, ROWS_MAX);
     const table = $(`top-${field}`);
     table.hidden = !entries;
     table.tFoot.hidden = entries?.length > 0;
     const rows = (entries ?? []).map((entry) => {
-      const { member, client, bucket, hash, key, key_hex: hex } = entry;
-      return { ...entry, id: JSON.stringify([member, client, bucket, hash, key, hex]) };
+      const { member, client, bucket, hash, key, key_hex: hex, reason } = entry;
+      return { ...entry, id: JSON.stringify([member, client, bucket, hash, key, hex, reason]) };
     });
     const create = (entry) => {
-      const name = entry.member ?? entry.client ?? entry.bucket;
+      const name = entry.member ?? entry.client ?? entry.bucket ?? 'all buckets';
       const row = element('tr', element('td', ...(entry.hash ? describeKey(entry) : [formatName(name)])));
       for (const label of Object.keys(columns)) row.appendChild(element('td')).dataset.label = label;
       return row;

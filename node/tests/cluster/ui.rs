@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use dynamo_node::{Config, config::UiMode};
 use dynamo_proto::{
-    admin::{Bucket, CommitRequest, RingTarget, TargetMember, bucket::Conflict},
+    admin::{
+        Bucket, BucketLimits, CommitRequest, RingTarget, SetBucketRequest, TargetMember, bucket::Conflict,
+    },
     v1::PutRequest,
 };
 use serde_json::{Value, json};
@@ -315,7 +317,15 @@ async fn page_lists_bucket_policies_and_counts_keys_only_on_request() {
         ttl_ms: 3_600_000,
         ..Bucket::default()
     };
-    cluster.set_bucket(sessions).await;
+    let request = SetBucketRequest {
+        bucket: Some(sessions),
+        limits: Some(BucketLimits {
+            requests_per_second: 500,
+            storage_bytes: 123_000,
+            ..BucketLimits::default()
+        }),
+    };
+    cluster.admin(0).set_bucket(request).await.unwrap();
     for (bucket, key) in [("sessions", "a"), ("sessions", "b"), ("carts", "a")] {
         let request = PutRequest {
             bucket: bucket.into(),
@@ -324,14 +334,17 @@ async fn page_lists_bucket_policies_and_counts_keys_only_on_request() {
         cluster.put_ok(0, request).await;
     }
     let list = || async { send(&cluster, 0, "GET /ui/v1/buckets", LOCAL, "").await.json() };
+    let mut before = list().await;
+    // The usage is compared with the count below.
+    before["buckets"][1]["quota"]["used_bytes"] = Value::Null;
     let expected = json!({"omitted": 0, "pause_ms": 0, "buckets": [
         {"name": "default", "has_policy": false, "conflict": "siblings", "read_repair": "async", "quorum": [1, 1, 1]},
         {
             "name": "sessions", "has_policy": true, "conflict": "lww", "read_repair": "async", "quorum": [1, 1, 1],
-            "ttl_ms": 3_600_000,
+            "ttl_ms": 3_600_000, "rate_limit": 500, "quota": {"bytes": 123_000, "used_bytes": null},
         },
     ]});
-    assert_eq!(list().await, expected);
+    assert_eq!(before, expected);
 
     send(&cluster, 0, "POST /ui/v1/buckets", LOCAL, "").await.json();
     until("the count has finished", || async {
@@ -346,6 +359,10 @@ async fn page_lists_bucket_policies_and_counts_keys_only_on_request() {
         .map(|bucket| json!([bucket["name"], bucket["keys"]]))
         .collect();
     assert_eq!(keys, json!([["carts", 1], ["default", 0], ["sessions", 2]]));
+    until("the usage equals the counted size", || async {
+        list().await["buckets"][2]["quota"]["used_bytes"] == response["buckets"][2]["bytes"]
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -400,6 +417,7 @@ async fn page_reports_the_load_of_peers_and_shows_keys_only_with_values() {
             for _ in 0..50 {
                 cluster.read(1, KEY).await;
             }
+            cluster.kv(1).get(get("")).await.unwrap_err();
             let top = send(&cluster, index, "GET /ui/v1/top", LOCAL, "").await.json();
             let is_complete = top.as_object().unwrap().values().all(|list| list[0].is_object());
             if is_complete {
@@ -418,6 +436,11 @@ async fn page_reports_the_load_of_peers_and_shows_keys_only_with_values() {
     assert_eq!(top["large_keys"][0]["value_bytes"], 9);
     assert_eq!(top["sibling_keys"][0]["siblings"], 2);
     assert_eq!(top["buckets"][0]["bucket"], "default");
+    let mut rejected = top["rejected"].as_array().unwrap().iter();
+    assert!(
+        rejected.any(|entry| entry["reason"] == "INVALID_ARGUMENT"),
+        "{top}"
+    );
     assert_eq!(top["clients"][0]["client"], "127.0.0.1");
     assert_eq!(top["nodes"][1]["member"], Cluster::id(1));
     assert_eq!(top["missing"][0]["member"], Cluster::id(2));

@@ -169,6 +169,25 @@ const tests = {
     assert.equal(countRequests(), before + 1);
   },
 
+  'usage is beside each limit, and rejected requests have their reason': async () => {
+    await open('healthy');
+    await waitForText('bucket-rows', '61 MiB of 100 MiB (61%)4,210/s of 4,000/s (105%)');
+    const reached = "[...document.querySelectorAll('.reached')].map((cell) => cell.dataset.label)";
+    assert.deepEqual(await browser.evaluate(reached), ['Rate limit']);
+    assert.deepEqual(await rowsOf('top-rejected'), ['sessions VALUE_TOO_LARGE 0.25']);
+  },
+
+  'load and buckets are one click away': async () => {
+    await open('healthy');
+    await waitForText('top-buckets', 'carts');
+    const box = (selector) => `document.querySelector('${selector}').getBoundingClientRect()`;
+    for (const id of ['#buckets', '#top']) {
+      await click(`nav [href="${id}"]`);
+      await browser.until(`${box(id)}.top >= ${box('header')}.bottom && ${box(id)}.top < innerHeight / 2`);
+      assert.ok(await browser.evaluate(`${box('nav')}.top >= 0`));
+    }
+  },
+
   'a small cluster is counted when the page opens': async () => {
     const overview = lastOverview('healthy');
     for (const status of overview.answers) status.keys_estimate = 200;
@@ -210,16 +229,17 @@ const tests = {
     assert.deepEqual(await rowsOf('top-sibling_keys'), ['No read returned siblings.']);
   },
 
-  'with TLS the load tables have only hashes and members': async () => {
+  'with TLS the load tables have only reasons and members': async () => {
     const { nodes } = readFixture('healthy').top;
-    const hotKeys = [{ hash: '00000000000000ab', requests_per_second: 7 }];
-    const top = { nodes, missing: [], hot_keys: hotKeys, large_keys: [], sibling_keys: [] };
+    const rejected = [{ reason: 'NOT_GRANTED', requests_per_second: 7 }];
+    const top = { nodes, missing: [], hot_keys: [], large_keys: [], sibling_keys: [], rejected };
     server.overrides.set('healthy', { ...lastOverview('healthy'), tls: true });
     server.overrides.set('healthy/top', top);
     await open('healthy');
     await waitForText('top-nodes', 'demo-c-0');
     await waitForText('top-hidden', 'Keys, buckets and clients are hidden while TLS is on');
-    assert.deepEqual(await rowsOf('top-hot_keys'), ['00000000000000ab hash 7']);
+    assert.deepEqual(await rowsOf('top-hot_keys'), []);
+    assert.deepEqual(await rowsOf('top-rejected'), ['all buckets NOT_GRANTED 7']);
     assert.deepEqual([await rowsOf('top-buckets'), await rowsOf('top-clients')], [[], []]);
     await screenshot('load-tls');
   },

@@ -1,4 +1,4 @@
-//! Lists buckets with their policies and key counts.
+//! Lists buckets with their policies, limits and key counts.
 //!
 //! Counting scans one replica of every key, and any caller that reaches the HTTP port can request it. A node
 //! therefore runs one count at a time, pauses between counts, and serves the cached result with its age.
@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use tokio::{sync::mpsc, time::Instant};
 use tonic::Status;
 
-use super::json::{BucketJson, BucketsJson, CountJson, Number};
-use crate::{cluster::Cluster, coordinator::count, failure::Failure, replica::LocalReplica};
+use super::json::{BucketJson, BucketsJson, CountJson, Number, QuotaJson};
+use crate::{coordinator::count, failure::Failure, replica::LocalReplica};
 
 /// The maximum number of buckets that the web UI lists. For the rest, it reports only how many there are.
 const LISTED_MAX: usize = 1000;
@@ -97,12 +97,13 @@ impl BucketCounter {
         Ok(count)
     }
 
-    /// Lists the default bucket, every bucket with a policy, and every bucket that the last count found.
-    /// Reads no records and contacts no peer.
+    /// Lists the default bucket, every bucket with a policy or limits, and every bucket that the last count
+    /// found. Reads no records and contacts no peer.
     ///
     /// # Errors
     /// UNAVAILABLE while this node is not serving.
-    pub(super) fn list(&self, cluster: &Cluster) -> Result<BucketsJson, Failure> {
+    pub(super) fn list(&self, replica: &LocalReplica) -> Result<BucketsJson, Failure> {
+        let cluster = &replica.cluster;
         let in_use = cluster.serving_rings()?;
         let state = self.0.lock();
         let (counting_percent, paused_until) = (state.running, state.paused_until);
@@ -110,7 +111,9 @@ impl BucketCounter {
         drop(state);
 
         let policies = cluster.membership.buckets();
+        let limited = cluster.membership.limits.all();
         let mut names = BTreeSet::from(["default"]);
+        names.extend(limited.keys().map(String::as_str));
         names.extend(policies.iter().map(|policy| policy.name.as_str()));
         names.extend(
             last.iter()
@@ -122,6 +125,7 @@ impl BucketCounter {
             let count = last
                 .as_ref()
                 .map(|last| last.buckets.get(*name).unwrap_or(&empty));
+            let limits = limited.get(*name).copied().unwrap_or_default();
             BucketJson {
                 name: (*name).to_owned(),
                 has_policy: cluster.membership.has_policy(name),
@@ -135,6 +139,11 @@ impl BucketCounter {
                 keys: count.map(|count| Number(count.keys)),
                 deleted: count.map(|count| Number(count.deleted)),
                 bytes: count.map(|count| Number(count.bytes)),
+                rate_limit: (limits.requests_per_second > 0).then_some(Number(limits.requests_per_second)),
+                quota: (limits.storage_bytes > 0).then(|| QuotaJson {
+                    bytes: Number(limits.storage_bytes),
+                    used_bytes: Number(replica.estimate_bucket_bytes(name)),
+                }),
             }
         };
         let pause = paused_until.map(|until| until.saturating_duration_since(Instant::now()));

@@ -218,6 +218,18 @@ pub(super) struct BucketJson {
     pub(super) deleted: Option<Number>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) bytes: Option<Number>,
+    /// Requests per second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) rate_limit: Option<Number>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) quota: Option<QuotaJson>,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct QuotaJson {
+    pub(super) bytes: Number,
+    /// The estimate by which this node enforces the quota.
+    pub(super) used_bytes: Number,
 }
 
 /// The request body of `ui/v1/key`: the key whose replicas the web UI looks up.
@@ -266,7 +278,7 @@ pub(super) struct VersionJson {
     pub(super) hex: Option<String>,
 }
 
-/// The response of `ui/v1/top`. `buckets` and `clients` are omitted with TLS.
+/// The response of `ui/v1/top`. With TLS, `buckets` and `clients` are omitted, and no key is listed.
 #[derive(Debug, Serialize)]
 pub(super) struct TopJson {
     pub(super) nodes: Vec<TopNodeJson>,
@@ -278,6 +290,16 @@ pub(super) struct TopJson {
     pub(super) hot_keys: Vec<TopKeyJson>,
     pub(super) large_keys: Vec<TopKeyJson>,
     pub(super) sibling_keys: Vec<TopKeyJson>,
+    pub(super) rejected: Vec<RejectedJson>,
+}
+
+/// The requests that failed for one reason: those of one bucket, or with TLS those of all buckets.
+#[derive(Debug, Serialize)]
+pub(super) struct RejectedJson {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) bucket: Option<String>,
+    pub(super) reason: String,
+    pub(super) requests_per_second: f64,
 }
 
 #[derive(Debug, Serialize)]
@@ -314,8 +336,7 @@ pub(super) struct TopClientJson {
 /// A key, with the one figure by which its list is sorted.
 #[derive(Debug, Serialize)]
 pub(super) struct TopKeyJson {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) bucket: Option<String>,
+    pub(super) bucket: String,
     pub(super) hash: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) key: Option<String>,

@@ -1,6 +1,9 @@
 //! Looks up a key's replicas and their versions.
 
+use std::sync::Arc;
+
 use dynamo_core::{
+    text::is_display_control,
     types::MemberId,
     version::{Dot, KeyState, Sibling},
 };
@@ -13,8 +16,15 @@ use super::{
     text::{decode_prefix, encode_hex},
 };
 use crate::{
-    api::Api, cluster::ActiveRings, coordinator::locate, failure::Failure, messages::convert,
+    api::{Api, request::Operation},
+    cluster::ActiveRings,
+    config::REQUEST_TIMEOUT_MS_MAX,
+    coordinator::locate,
+    deadline::Deadline,
+    failure::Failure,
+    messages::convert,
     replica::LocalReplica,
+    security::Requester,
 };
 
 /// The maximum number of bytes of a value that the web UI shows. Longer values are truncated.
@@ -28,25 +38,36 @@ struct MemberRead {
     state: Result<Option<KeyState>, String>,
 }
 
-/// Reads the key from its primaries. Also searches the fallback nodes if a primary does not respond, or all
-/// members if the query sets `everywhere`.
+/// Looks a key up as an anonymous reader, because the page has no login.
 ///
 /// # Errors
-/// INVALID_ARGUMENT for a malformed query; UNAVAILABLE while this node is not serving.
-pub(super) async fn find(api: &Api, body: &[u8]) -> Result<KeyJson, Failure> {
+/// INVALID_ARGUMENT for a malformed query; UNAVAILABLE while this node is not serving. Also fails if the node
+/// would reject an anonymous get of the key.
+pub(super) async fn find(api: &Arc<Api>, body: &[u8]) -> Result<KeyJson, Failure> {
     let query: KeyQuery = serde_json::from_slice(body)
         .map_err(|error| Failure::invalid(format!("cannot parse the request body: {error}")))?;
     let key = parse_key(&query)?;
+    let anonymous = Requester::from_connection(None);
+    let deadline = Deadline::from_timeout(None, REQUEST_TIMEOUT_MS_MAX);
+    let copies = Box::pin(read_copies(api, &key, query.everywhere));
+    Operation::new(api, &anonymous, deadline)
+        .inspect(key.bucket(), &key.key(), copies)
+        .await
+}
+
+/// Reads the key from its primaries. Also searches the fallback nodes if a primary does not respond, or all
+/// members if `everywhere` is set.
+async fn read_copies(api: &Api, key: &DataKey, everywhere: bool) -> Result<KeyJson, Failure> {
     let rings = api.cluster.serving_rings()?;
-    let candidates = api.cluster.get_candidates(&rings, &key)?;
+    let candidates = api.cluster.get_candidates(&rings, key)?;
     let primaries = candidates.primaries.into_iter();
     let primaries: Vec<MemberId> = primaries.map(|candidate| candidate.member).collect();
     let reads = primaries.iter().cloned();
     let reads =
-        reads.map(|member| read_replica(&api.replica, &rings, &key, member, Role::Primary, String::new()));
+        reads.map(|member| read_replica(&api.replica, &rings, key, member, Role::Primary, String::new()));
     let mut results = join_all(reads).await;
 
-    let others: Vec<MemberId> = if query.everywhere {
+    let others: Vec<MemberId> = if everywhere {
         let entries = api.cluster.visible_entries().into_iter();
         entries.map(|entry| entry.member).collect()
     } else if results.iter().any(|read| read.state.is_err()) {
@@ -57,13 +78,13 @@ pub(super) async fn find(api: &Api, body: &[u8]) -> Result<KeyJson, Failure> {
         Vec::new()
     };
     let others = others.into_iter().filter(|member| !primaries.contains(member));
-    let located = locate::query_members(&api.replica, others.collect(), &key).await;
+    let located = locate::query_members(&api.replica, others.collect(), key).await;
     let located = located.into_iter().filter_map(|copy| {
         let member = MemberId::new(copy.member_id.clone()).ok()?;
         Some(read_replica(
             &api.replica,
             &rings,
-            &key,
+            key,
             member,
             copy.role(),
             copy.hint_for,
@@ -77,7 +98,7 @@ pub(super) async fn find(api: &Api, body: &[u8]) -> Result<KeyJson, Failure> {
     };
     let with_values = super::mode(api).shows_values();
     Ok(KeyJson {
-        partition: rings.partition_of(&key).0,
+        partition: rings.partition_of(key).0,
         copies: replicas_to_json(&results, zone, api.cluster.clock.expired_until_ms(), with_values),
     })
 }
@@ -186,7 +207,7 @@ fn version_to_json(dot: &Dot, sibling: &Sibling, wall_ms: u64, with_values: bool
 fn preview(value: &[u8]) -> (Option<String>, Option<String>) {
     let prefix = &value[..value.len().min(SHOWN_BYTES_MAX)];
     let text = decode_prefix(prefix, prefix.len() < value.len());
-    let is_unprintable = |c: char| c.is_control() && !matches!(c, '\t' | '\n' | '\r');
+    let is_unprintable = |c: char| is_display_control(c) && !matches!(c, '\t' | '\n' | '\r');
     if let Some(text) = text.filter(|text| !text.contains(is_unprintable)) {
         return (Some(text.to_owned()), None);
     }

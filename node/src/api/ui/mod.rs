@@ -4,7 +4,7 @@
 //!   browser ─▶ host (origin check) ─▶ cache ─▶ cluster ─▶ admin::status of every member
 //!                                  ├▶ cache ─▶ top ─▶ admin::diagnostics::top
 //!                                  ├▶ buckets ─▶ coordinator::count
-//!                                  ├▶ key ─▶ admin::replicas, coordinator::locate
+//!                                  ├▶ key ─▶ request ─▶ the replicas, coordinator::locate
 //!                                  └▶ trees ─▶ the Merkle trees of one partition
 //! ```
 
@@ -132,7 +132,7 @@ fn list_buckets(api: &Api, counter: &Arc<BucketCounter>, start_count: bool) -> R
         return error_response(failure);
     }
     counter
-        .list(&api.cluster)
+        .list(&api.replica)
         .map_or_else(error_response, |buckets| json(&buckets))
 }
 
@@ -164,10 +164,15 @@ fn text_response(result: Result<String, Failure>) -> Response {
 }
 
 fn error_response(failure: Failure) -> Response {
-    let status = if failure.reason == Reason::InvalidArgument {
-        StatusCode::BAD_REQUEST
-    } else {
-        StatusCode::SERVICE_UNAVAILABLE
+    let status = match failure.reason {
+        Reason::InvalidArgument => StatusCode::BAD_REQUEST,
+        Reason::Overloaded => StatusCode::TOO_MANY_REQUESTS,
+        Reason::NoIdentity | Reason::TlsRequired => {
+            let message = "this page has no login, and anonymous plaintext callers may not read the bucket; \
+                           use `dynamoctl locate`";
+            return (StatusCode::FORBIDDEN, message).into_response();
+        }
+        _ => StatusCode::SERVICE_UNAVAILABLE,
     };
     (status, failure.message).into_response()
 }

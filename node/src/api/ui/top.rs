@@ -1,42 +1,56 @@
 //! Reports the busiest buckets, clients and keys, like `dynamoctl top`, to a viewer who is not authenticated.
 
+use std::collections::BTreeMap;
+
+use dynamo_core::text::is_display_control;
 use dynamo_proto::admin::{
     BucketActivity, ClientActivity, KeyActivity, MissingMember, NodeActivity, TopResponse,
 };
 
 use super::{
     cluster::shorten_error,
-    json::{Number, TopBucketJson, TopClientJson, TopJson, TopKeyJson, TopMissingJson, TopNodeJson},
+    json::{
+        Number, RejectedJson, TopBucketJson, TopClientJson, TopJson, TopKeyJson, TopMissingJson, TopNodeJson,
+    },
     text::{decode_prefix, encode_hex},
 };
-use crate::api::{Api, admin::diagnostics};
+use crate::{
+    api::{Api, admin::diagnostics},
+    telemetry::activity::TOP_MAX,
+};
 
-/// The maximum length of each list of buckets, clients or keys.
+/// The maximum length of each list of clients, keys or rejections. More buckets are listed, because the page
+/// also shows their rates beside their rate limits.
 const LISTED_MAX: usize = 10;
 /// The length at which `KeyActivity.key` is truncated.
 const REPORTED_KEY_BYTES_MAX: usize = 256;
 
 /// Queries all members. Keys can be secrets, so they are included only if the page shows values. With TLS,
-/// the names of buckets and clients are omitted too, because they require a grant.
+/// the names of buckets and clients are omitted too, because they require a grant. So are the hashes of keys,
+/// which would confirm a guessed key.
 pub(super) async fn collect(api: &Api) -> TopJson {
     let shows_keys = super::mode(api).shows_values();
-    let top = diagnostics::top(api, LISTED_MAX, move |_| shows_keys).await;
+    let top = diagnostics::top(api, TOP_MAX, move |_| shows_keys).await;
     top_to_json(top, !api.security.is_enabled())
 }
 
-fn top_to_json(top: TopResponse, with_names: bool) -> TopJson {
-    let key = |activity: &KeyActivity| key_to_json(activity, with_names);
+fn top_to_json(mut top: TopResponse, with_names: bool) -> TopJson {
+    for keys in [&mut top.hot_keys, &mut top.large_keys, &mut top.sibling_keys] {
+        keys.truncate(if with_names { LISTED_MAX } else { 0 });
+    }
+    top.clients.truncate(LISTED_MAX);
+    let rejected = rejected_to_json(&top.buckets, with_names);
     let hot_keys = top.hot_keys.iter().map(|activity| TopKeyJson {
         requests_per_second: Some(activity.requests_per_second),
-        ..key(activity)
+        ..key_to_json(activity)
     });
     let large_keys = top.large_keys.iter().map(|activity| TopKeyJson {
         value_bytes: Some(Number(activity.value_bytes)),
-        ..key(activity)
+        ..key_to_json(activity)
     });
     let sibling_keys = top.sibling_keys.iter().map(|activity| TopKeyJson {
         siblings: Some(activity.siblings),
-        ..key(activity)
+        ..key_to_json(activity)
     });
     let (buckets, clients) = (top.buckets.into_iter(), top.clients.into_iter());
     TopJson {
@@ -47,7 +61,28 @@ fn top_to_json(top: TopResponse, with_names: bool) -> TopJson {
         hot_keys: hot_keys.collect(),
         large_keys: large_keys.collect(),
         sibling_keys: sibling_keys.collect(),
+        rejected,
     }
+}
+
+/// Returns the most frequent errors, by bucket and reason or only by reason.
+fn rejected_to_json(buckets: &[BucketActivity], with_names: bool) -> Vec<RejectedJson> {
+    let mut rates = BTreeMap::<(Option<&String>, &String), f64>::new();
+    for bucket in buckets {
+        let name = with_names.then_some(&bucket.bucket);
+        for error in &bucket.errors {
+            *rates.entry((name, &error.reason)).or_default() += error.requests_per_second;
+        }
+    }
+    let rejected = rates.into_iter().map(|((bucket, reason), rate)| RejectedJson {
+        bucket: bucket.cloned(),
+        reason: reason.clone(),
+        requests_per_second: rate,
+    });
+    let mut rejected: Vec<RejectedJson> = rejected.collect();
+    rejected.sort_by(|a, b| b.requests_per_second.total_cmp(&a.requests_per_second));
+    rejected.truncate(LISTED_MAX);
+    rejected
 }
 
 fn node_to_json(node: NodeActivity) -> TopNodeJson {
@@ -87,14 +122,14 @@ fn client_to_json(client: ClientActivity) -> TopClientJson {
 
 /// Returns the fields that identify a key. A key with control characters is encoded in hexadecimal, because
 /// the page could neither display it nor copy it into the lookup form.
-fn key_to_json(activity: &KeyActivity, with_bucket: bool) -> TopKeyJson {
+fn key_to_json(activity: &KeyActivity) -> TopKeyJson {
     let bytes = activity.key.as_deref();
     let truncated = bytes.is_some_and(|bytes| bytes.len() >= REPORTED_KEY_BYTES_MAX);
     let text = bytes
         .and_then(|bytes| decode_prefix(bytes, truncated))
-        .filter(|text| !text.contains(char::is_control));
+        .filter(|text| !text.contains(is_display_control));
     TopKeyJson {
-        bucket: with_bucket.then(|| activity.bucket.clone()),
+        bucket: activity.bucket.clone(),
         hash: format!("{:016x}", activity.key_hash),
         key: text.map(str::to_owned),
         key_hex: bytes.filter(|_| text.is_none()).map(encode_hex),
@@ -107,6 +142,7 @@ fn key_to_json(activity: &KeyActivity, with_bucket: bool) -> TopKeyJson {
 
 #[cfg(test)]
 mod tests {
+    use dynamo_proto::admin::ErrorRate;
     use serde_json::{Value, json};
 
     use super::*;
@@ -122,12 +158,21 @@ mod tests {
 
     #[test]
     fn keys_are_text_or_hexadecimal_and_truncation_is_marked() {
-        let encode = |key: Option<&[u8]>| json!(key_to_json(&activity(key), false));
+        let encode = |key: Option<&[u8]>| {
+            let mut fields = json!(key_to_json(&activity(key)));
+            assert_eq!(
+                fields.as_object_mut().unwrap().remove("bucket"),
+                Some(json!("carts"))
+            );
+            fields
+        };
         let hash = "00000000000000ab";
         assert_eq!(encode(None), json!({"hash": hash}));
         assert_eq!(encode(Some("é".as_bytes())), json!({"hash": hash, "key": "é"}));
         assert_eq!(encode(Some(b"a\n")), json!({"hash": hash, "key_hex": "610a"}));
         assert_eq!(encode(Some(b"a\xc3")), json!({"hash": hash, "key_hex": "61c3"}));
+        let reversing = Some("\u{202e}".as_bytes());
+        assert_eq!(encode(reversing), json!({"hash": hash, "key_hex": "e280ae"}));
 
         // The limit falls in the middle of a character.
         let long = format!("a{}", "é".repeat(200));
@@ -138,10 +183,14 @@ mod tests {
     }
 
     #[test]
-    fn bucket_and_client_names_are_omitted_from_every_list_with_tls() {
+    fn names_and_key_hashes_are_omitted_from_every_list_with_tls() {
         let top = TopResponse {
             buckets: vec![BucketActivity {
                 bucket: "carts".to_owned(),
+                errors: vec![ErrorRate {
+                    reason: "QUOTA_EXCEEDED".to_owned(),
+                    requests_per_second: 2.0,
+                }],
                 ..BucketActivity::default()
             }],
             clients: vec![ClientActivity {
@@ -154,10 +203,10 @@ mod tests {
             ..TopResponse::default()
         };
         let count_names = |response: Value| {
-            ["carts", "shop/checkout", "00000000000000ab"]
+            ["carts", "shop/checkout", "00000000000000ab", "QUOTA_EXCEEDED"]
                 .map(|name| response.to_string().matches(name).count())
         };
-        assert_eq!(count_names(json!(top_to_json(top.clone(), true))), [4, 1, 3]);
-        assert_eq!(count_names(json!(top_to_json(top, false))), [0, 0, 3]);
+        assert_eq!(count_names(json!(top_to_json(top.clone(), true))), [5, 1, 3, 1]);
+        assert_eq!(count_names(json!(top_to_json(top, false))), [0, 0, 0, 1]);
     }
 }

@@ -135,7 +135,7 @@ async fn page_names_no_busy_key_bucket_or_client_with_tls() {
     };
     let cluster = Cluster::start(spec).await;
     let node = cluster.node(0);
-    let top = until_ok("the key is sampled", async || {
+    let top = until_ok("the puts are reported", async || {
         for _ in 0..20 {
             let stream = TcpStream::connect(node.client).await.unwrap();
             assert_eq!(send_on(stream, "PUT /v1/carts/alice", b"milk").await.status, 204);
@@ -143,14 +143,14 @@ async fn page_names_no_busy_key_bucket_or_client_with_tls() {
         let stream = TcpStream::connect(node.http).await.unwrap();
         let response = send_on(stream, "GET /ui/v1/top", b"").await;
         let top: Value = serde_json::from_str(response.status_and_body().1).unwrap();
-        if top["hot_keys"][0]["hash"].is_string() {
+        if top["nodes"][0]["requests_per_second"].as_f64() > Some(0.0) {
             Ok(top.to_string())
         } else {
             Err(top.to_string())
         }
     })
     .await;
-    for name in ["alice", "carts", "127.0.0.1"] {
+    for name in ["alice", "hash", "carts", "127.0.0.1"] {
         assert!(!top.contains(name), "{top}");
     }
 }
