@@ -87,6 +87,9 @@ func (m *member) connect(credentials streamCredentials, epoch uint64) *stream {
 	if credentials.token != "" {
 		headers.Set("authorization", "Bearer "+credentials.token)
 	}
+	if m.router.isBackground {
+		headers.Set(priorityHeader, backgroundPriority)
+	}
 	timeout := m.router.attemptTimeout
 	s := startStream(m.router.ctx, conn, headers, timeout, m.onStreamEnd, m.router.replaceSilent)
 	events := make(chan event, eventsPerCall)

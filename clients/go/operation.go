@@ -17,6 +17,8 @@ import (
 
 const (
 	service = "/dynamo.v1.KeyValue/"
+	// The metadata of background work.
+	priorityHeader, backgroundPriority = "dynamo-priority", "background"
 	// The largest response that the client accepts, enough for a key with many large siblings.
 	replyBytesMax = 64 << 20
 	// The upper bound of the random backoff, after the first failure and after many.
@@ -174,7 +176,7 @@ func (o *operation) attemptAtEndpoint(node *node, send sendFunc) *failure {
 	node.inFlight.Add(1)
 	defer node.inFlight.Add(-1)
 	start := time.Now()
-	ctx, failed := withToken(o.ctx, node)
+	ctx, failed := o.client.shared.withHeaders(o.ctx, node)
 	if failed != nil {
 		return failed
 	}
@@ -219,6 +221,14 @@ func (o *operation) recordUnanswered(start time.Time, outcome Outcome) {
 	for _, id := range o.unanswered {
 		id.recordAttempt(start, outcome)
 	}
+}
+
+// withHeaders adds the metadata of an application's request to an endpoint.
+func (s *shared) withHeaders(ctx context.Context, node *node) (context.Context, *failure) {
+	if s.settings.isBackground {
+		ctx = metadata.AppendToOutgoingContext(ctx, priorityHeader, backgroundPriority)
+	}
+	return withToken(ctx, node)
 }
 
 // withToken adds the current bearer token to the request metadata, if there is a token.

@@ -28,6 +28,7 @@ type settings struct {
 	attemptTimeout time.Duration
 	trace          TraceFunc
 	quorum         Quorum
+	isBackground   bool
 	// Nil until an option or resolveRouting sets them.
 	routing, hedging *bool
 	zone             *string
@@ -86,6 +87,12 @@ func Zone(name string) Option {
 // updates of CRDTs are never hedged. The default is DYNAMO_HEDGING ("on" or "off"), else on.
 func Hedging(isEnabled bool) Option {
 	return func(s *settings) { s.hedging = &isEnabled }
+}
+
+// Background declares all of the client's requests as background work, such as a bulk load. Nodes slow such requests
+// down in favour of other clients, and may reject them with OVERLOADED. The default is false.
+func Background(isEnabled bool) Option {
+	return func(s *settings) { s.isBackground = isEnabled }
 }
 
 // resolveRouting takes the routing settings that no option has set from the environment.

@@ -27,6 +27,7 @@ const (
 type router struct {
 	nodes          *nodePool
 	isEnabled      bool
+	isBackground   bool
 	zone           string
 	attemptTimeout time.Duration
 	// ctx ends when the client is closed.
@@ -56,7 +57,9 @@ type streamCredentials struct {
 }
 
 func newRouter(nodes *nodePool, s *settings) *router {
-	r := &router{nodes: nodes, isEnabled: *s.routing, zone: *s.zone, attemptTimeout: s.attemptTimeout}
+	r := &router{
+		nodes: nodes, isEnabled: *s.routing, isBackground: s.isBackground, zone: *s.zone, attemptTimeout: s.attemptTimeout,
+	}
 	r.ctx, r.cancel = context.WithCancelCause(context.Background())
 	return r
 }

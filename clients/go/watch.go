@@ -144,7 +144,7 @@ func (w *watch) canTryOtherNode(failed *failure) bool {
 func (w *watch) follow(n *node) error {
 	ctx, cancel := context.WithCancel(w.o.caller)
 	defer cancel()
-	ctx, failed := withToken(ctx, n)
+	ctx, failed := w.o.client.shared.withHeaders(ctx, n)
 	if failed != nil {
 		return failed
 	}

@@ -42,6 +42,7 @@ type call struct {
 	Quorum           map[string]any
 	Routing, Hedging *bool
 	Zone             string
+	Background       bool
 	Tolerance        float64
 }
 
@@ -254,7 +255,7 @@ func (p *program) open(c call) (err error) {
 	}
 	options := []kv.Option{
 		kv.Endpoint(c.Endpoint), kv.Bucket(c.Bucket), kv.Quorums(c.quorum()), kv.Zone(c.Zone),
-		kv.Routing(c.Routing == nil || *c.Routing), kv.Hedging(c.Hedging == nil || *c.Hedging),
+		kv.Routing(c.Routing == nil || *c.Routing), kv.Hedging(c.Hedging == nil || *c.Hedging), kv.Background(c.Background),
 	}
 	if c.OperationMs > 0 || c.AttemptMs > 0 {
 		operation, attempt := 2*time.Second, 500*time.Millisecond
