@@ -89,7 +89,7 @@ class Program:
                 await self.wait(self.kv.close())
             self.last, self.silence = {}, line["silence_ms"] / 1000
             timeouts = {"timeout": line["operation_ms"] / 1000, "attempt_timeout": line["attempt_ms"] / 1000}
-            routing = {name: line[name] for name in ("routing", "zone", "hedging") if name in line}
+            routing = {name: line[name] for name in ("routing", "zone", "hedging", "background") if name in line}
             self.kv = self.kind(line["bucket"], endpoint=line["endpoint"], quorum=quorum, **timeouts, **routing)
             return None
         kv = self.kv.with_options(quorum=quorum)

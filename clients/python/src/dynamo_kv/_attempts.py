@@ -279,7 +279,7 @@ class Operation:
 
     def _headers(self) -> Headers:
         try:
-            return (*self._span.headers(), *self._shared.nodes().authorization())
+            return (*self._span.headers(), *self._shared.routing.headers(self._shared.nodes()))
         except Invalid as problem:
             raise self.error(Invalid, str(problem)) from problem
 

@@ -39,6 +39,9 @@ class Client:
     can reach one. With ``hedging``, a slow request also goes to a second primary. These settings default to
     ``DYNAMO_ROUTING``, ``DYNAMO_ZONE`` and ``DYNAMO_HEDGING``; routing and hedging are on unless turned off.
 
+    ``background`` declares all requests as background work, such as a bulk load. Nodes slow such requests down in
+    favour of other clients.
+
     Every call can raise ``Unavailable`` (retries have failed), ``Denied`` (authentication or authorization failed) and
     ``Invalid`` (the request can never succeed).
     """
@@ -55,10 +58,12 @@ class Client:
         routing: bool | None = None,
         zone: str | None = None,
         hedging: bool | None = None,
+        background: bool = False,
     ) -> None:
         endpoints, directory = load_config(endpoint, credentials)
         self._driver = Driver(endpoints, directory)
-        self._routing = Routing(load_routing(routing, zone, hedging), directory, min(attempt_timeout, timeout / 2))
+        settings = load_routing(routing, zone, hedging, background)
+        self._routing = Routing(settings, directory, min(attempt_timeout, timeout / 2))
         shared = Shared(self._driver.nodes, self._routing)
         self._ops = Operations(shared, bucket, timeout, attempt_timeout, quorum or Quorum())
         self._watches: weakref.WeakSet[WatchState] = weakref.WeakSet()

@@ -84,14 +84,19 @@ class RoutingSettings:
     is_enabled: bool
     zone: str
     has_hedging: bool
+    priority: tuple[tuple[str, str], ...] = ()
+    """The header that declares background work, or nothing."""
 
 
-def load_routing(routing: bool | None, zone: str | None, hedging: bool | None) -> RoutingSettings:
+def load_routing(
+    routing: bool | None, zone: str | None, hedging: bool | None, background: bool = False
+) -> RoutingSettings:
     """Returns the routing settings. An argument that is None is taken from the environment."""
     return RoutingSettings(
         read_switch("DYNAMO_ROUTING") if routing is None else routing,
         os.environ.get("DYNAMO_ZONE", "").strip() if zone is None else zone,
         read_switch("DYNAMO_HEDGING") if hedging is None else hedging,
+        (("dynamo-priority", "background"),) if background else (),
     )
 
 

@@ -25,7 +25,7 @@ from ._hedging import HedgeDelay
 from ._nodes import Address, Nodes, connect
 from ._process import process
 from ._ring import Member, Ring
-from ._steps import GET, GET_RING, Method
+from ._steps import GET, GET_RING, Headers, Method
 from ._streams import Identity, Stream
 
 # The interval of ring requests, normally and while the ring is suspect.
@@ -86,7 +86,7 @@ class Router:
             stream = Stream(member, ring, self._identity, failed_handshakes, self._mark_suspect)
             self._streams[member.id] = stream
             self._all_streams.add(stream)
-        stream.open(self._timeout)
+        stream.open(self._timeout, self.settings.priority)
 
     def _retain_streams(self, members: Sequence[Member]) -> None:
         """Half-closes and forgets the streams to all other members and addresses. The caller holds the lock."""
@@ -231,6 +231,10 @@ class Routing:
         pid = os.getpid()
         router = self._routers.get(pid)
         return router or self._routers.setdefault(pid, Router(self._settings, self._credentials, self._timeout))
+
+    def headers(self, nodes: Nodes) -> Headers:
+        """Returns the metadata of a request to an endpoint, with the current token."""
+        return (*nodes.authorization(), *self._settings.priority)
 
     def close(self) -> None:
         """Ends all streams. If the client is used again, it starts with a new router."""

@@ -90,7 +90,7 @@ class Stream:
         self.reopen_at = math.inf
         """When the member may get another stream. Infinite while this stream is opening or ready."""
         self._ring, self._on_loss = ring, on_loss
-        self._metadata = (("dynamo-cluster", str(uuid.UUID(bytes=ring.cluster_id))), *identity.authorization)
+        self._metadata: Headers = (("dynamo-cluster", str(uuid.UUID(bytes=ring.cluster_id))), *identity.authorization)
         self._created_at = self._received_at = monotonic()
         self._has_handshake = self._has_ended = False
         self._lock = threading.Lock()
@@ -105,8 +105,9 @@ class Stream:
         self._call: Any = None
         self._timer: threading.Timer | None = None
 
-    def open(self, timeout: float) -> None:
+    def open(self, timeout: float, headers: Headers) -> None:
         """Connects and makes the handshake in the background, within ``timeout`` seconds."""
+        self._metadata = (*self._metadata, *headers)
         if not process.start_thread(lambda: self._run(timeout), "dynamo-kv-stream"):
             self._end("no thread is available")
 

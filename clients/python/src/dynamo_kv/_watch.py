@@ -114,7 +114,7 @@ class WatchState:
             return
         self._attempts_by_node[node] += 1
         try:
-            headers = nodes.authorization()
+            headers = self._ops.shared.routing.headers(nodes)
         except Invalid as problem:
             self.close()
             raise self._error(Failure("INVALID_ARGUMENT", str(problem))) from problem
