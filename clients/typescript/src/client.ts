@@ -1,5 +1,5 @@
 import * as batches from "./batches.js";
-import { resolveConfig, resolveRouting } from "./config.js";
+import { resolveConfig, resolvePriority, resolveRouting } from "./config.js";
 import {
   checkOptions,
   expiryIn,
@@ -50,7 +50,7 @@ import * as writes from "./writes.js";
 const LISTING = { timeoutMs: 10_000, attemptTimeoutMs: 2000 };
 export const DEFAULTS = { bucket: "", timeoutMs: 2000, attemptTimeoutMs: 500, silenceMs: 6000 };
 const CLIENT_OPTIONS = [...Object.keys(DEFAULTS), "quorum"];
-const CONNECTION_OPTIONS = ["endpoint", "credentials", "routing", "zone", "hedging"];
+const CONNECTION_OPTIONS = ["endpoint", "credentials", "routing", "zone", "hedging", "background"];
 const TIMES = ["timeoutMs", "attemptTimeoutMs", "silenceMs"] as const;
 /** Node fires longer timers immediately. */
 const TIMER_MAX_MS = 2 ** 31 - 1;
@@ -83,7 +83,7 @@ function createShared(options: ClientOptions): Shared {
   const nodes = new Nodes(...resolveConfig(options.endpoint, options.credentials));
   return {
     nodes,
-    router: new Router(nodes, resolveRouting(options)),
+    router: new Router(nodes, resolveRouting(options), resolvePriority(options)),
     budget: new RetryBudget(),
     limiter: new ConcurrencyLimiter(),
     closing: new AbortController(),

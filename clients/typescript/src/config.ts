@@ -127,6 +127,12 @@ export function resolveRouting({ routing, hedging, zone }: ClientOptions): Routi
   };
 }
 
+/** Returns the metadata that declares background work, or none. */
+export function resolvePriority({ background = false }: ClientOptions): Record<string, string> {
+  if (typeof background !== "boolean") throw new TypeError(`background must be a boolean, not ${typeof background}`);
+  return background ? { "dynamo-priority": "background" } : {};
+}
+
 function resolveSwitch(name: string, option: boolean | undefined, variable: string): boolean {
   if (typeof option === "boolean") return option;
   if (option !== undefined) throw new TypeError(`${name} must be a boolean, not ${typeof option}`);

@@ -41,9 +41,14 @@ export class Member implements Candidate {
   }
 
   /** Opens a stream in the background, unless the member has one or has failed recently. */
-  connect({ cluster, epoch }: Ring, { tls, authorization }: Identity, timeoutMs: number): void {
+  connect(
+    { cluster, epoch }: Ring,
+    { tls, authorization }: Identity,
+    priority: Record<string, string>,
+    timeoutMs: number,
+  ): void {
     if (this.stream || !this.#endpoint || performance.now() < this.#pausedUntil) return;
-    const metadata = { "dynamo-cluster": cluster, ...(authorization ? { authorization } : {}) };
+    const metadata = { "dynamo-cluster": cluster, ...priority, ...(authorization ? { authorization } : {}) };
     const stream = new ServeStream(this.#endpoint, tls, metadata, this.scheduler, () => this.#onFailure(stream));
     this.stream = stream;
     const handshake = stream.send({

@@ -147,8 +147,11 @@ export class Operation {
   /** Returns the request metadata, with the current token. */
   headers(): Record<string, string> {
     try {
-      const token = this.settings.shared.nodes.credentials?.token();
-      return token ? { ...this.trace, authorization: `Bearer ${token}` } : this.trace;
+      const { nodes, router } = this.settings.shared;
+      const token = nodes.credentials?.token();
+      const headers = { ...this.trace, ...router.priority };
+      if (token) headers.authorization = `Bearer ${token}`;
+      return headers;
     } catch (error) {
       throw new Invalid(messageOf(error), this.details());
     }

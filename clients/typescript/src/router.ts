@@ -34,6 +34,7 @@ export class Router {
   constructor(
     private readonly nodes: Nodes,
     readonly config: RoutingConfig,
+    readonly priority: Record<string, string>,
   ) {}
 
   /** Returns the key's primaries, or none without a ring. Starts a refresh of the ring and missing streams. */
@@ -51,7 +52,7 @@ export class Router {
     }
     if (!this.#ring) return [];
     const primaries = this.#primariesOf(bucket, key);
-    for (const member of primaries) member.connect(this.#ring, this.#identity, timeoutMs);
+    for (const member of primaries) member.connect(this.#ring, this.#identity, this.priority, timeoutMs);
     return primaries;
   }
 

@@ -47,6 +47,8 @@ export interface ClientOptions extends Options {
   zone?: string | undefined;
   /** Whether a slow routed request is also sent to a second replica. Default: `DYNAMO_HEDGING`, or on. */
   hedging?: boolean | undefined;
+  /** Declares all requests as background work, which nodes slow down in favour of other clients. Default: off. */
+  background?: boolean | undefined;
 }
 
 export interface CallOptions {

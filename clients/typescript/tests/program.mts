@@ -40,6 +40,7 @@ interface Line {
   quorum?: Quorum;
   routing?: boolean;
   hedging?: boolean;
+  background?: boolean;
   zone?: string;
   tolerance?: number;
 }
@@ -112,8 +113,8 @@ async function execute(line: Line): Promise<unknown> {
       await client?.close();
       last.clear();
       const times = { timeoutMs: line.operation_ms, attemptTimeoutMs: line.attempt_ms, silenceMs: line.silence_ms };
-      const { endpoint, bucket, quorum, routing, hedging, zone } = line;
-      client = new Client({ endpoint, bucket, quorum, routing, hedging, zone, ...times });
+      const { endpoint, bucket, quorum, routing, hedging, zone, background } = line;
+      client = new Client({ endpoint, bucket, quorum, routing, hedging, zone, background, ...times });
       return undefined;
     }
     case "get":
