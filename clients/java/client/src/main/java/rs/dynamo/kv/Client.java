@@ -383,6 +383,7 @@ public final class Client extends Values<Found> implements AutoCloseable {
         private Boolean routing;
         private String zone;
         private Boolean hedging;
+        private boolean isBackground;
         private Duration timeout = Duration.ofSeconds(2);
         private Duration attemptTimeout = Duration.ofMillis(500);
         /** The idle timeout after which a watch fails over to the next node. */
@@ -441,6 +442,15 @@ public final class Client extends Values<Found> implements AutoCloseable {
             return this;
         }
 
+        /**
+         * Declares all requests as background work, such as a bulk load. Nodes slow such requests down in favour of
+         * other clients. The default is off.
+         */
+        public Builder background(boolean isOn) {
+            isBackground = isOn;
+            return this;
+        }
+
         /** Sets the quorums of all calls. The default is the bucket's settings. */
         public Builder quorum(Quorum settings) {
             quorum = Objects.requireNonNull(settings, "settings");
@@ -468,7 +478,8 @@ public final class Client extends Values<Found> implements AutoCloseable {
             var cluster = new Cluster(
                     Endpoints.find(endpoint, credentials, System.getenv(), Endpoints.POD_DIRECTORY),
                     resolver,
-                    RoutingOptions.find(routing, zone, hedging, System.getenv()));
+                    RoutingOptions.find(routing, zone, hedging, System.getenv()),
+                    isBackground);
             try {
                 cluster.nodes.connected().get(CONNECT_SECONDS, TimeUnit.SECONDS);
             } catch (InterruptedException interrupt) {

@@ -24,9 +24,11 @@ final class Cluster {
 
     final Set<Watch<?>> watches = ConcurrentHashMap.newKeySet();
     private final Credentials credentials;
+    private final boolean isBackground;
     private volatile long olderNodeSeenAt = System.nanoTime() - OLDER_NODE_MEMORY;
 
-    Cluster(Endpoints endpoints, Nodes.Resolver resolver, RoutingOptions options) {
+    Cluster(Endpoints endpoints, Nodes.Resolver resolver, RoutingOptions options, boolean isBackground) {
+        this.isBackground = isBackground;
         nodes = new Nodes(endpoints, resolver);
         credentials = endpoints.credentials();
         router = new Router(this, options);
@@ -61,13 +63,16 @@ final class Cluster {
         return headers(trace, token());
     }
 
-    static Metadata headers(Trace trace, String token) {
+    Metadata headers(Trace trace, String token) {
         var headers = new Metadata();
         BiConsumer<String, String> set =
                 (name, value) -> headers.put(Metadata.Key.of(name, Metadata.ASCII_STRING_MARSHALLER), value);
         trace.headers(set);
         if (!token.isEmpty()) {
             set.accept("authorization", "Bearer " + token);
+        }
+        if (isBackground) {
+            set.accept("dynamo-priority", "background");
         }
         return headers;
     }

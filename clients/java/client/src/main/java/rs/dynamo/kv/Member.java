@@ -112,7 +112,7 @@ final class Member implements Route.Candidate, MemberStream.Owner {
     private void connect(long timeoutNanos, int failures) {
         try {
             Identity latest = router.cluster.identity();
-            var headers = withClusterId(Cluster.headers(Trace.NONE, latest.token()));
+            var headers = withClusterId(router.cluster.headers(Trace.NONE, latest.token()));
             var hostPort = Endpoints.parse(address);
             var addresses = router.cluster.nodes.resolve(hostPort);
             var builder = Node.channelBuilder(hostPort, addresses.get(failures % addresses.size()), latest.tls());

@@ -31,6 +31,7 @@ final class VectorProgram {
             long silence_ms,
             Boolean routing,
             Boolean hedging,
+            boolean background,
             String zone,
             double tolerance,
             String key,
@@ -173,6 +174,7 @@ final class VectorProgram {
                 .bucket(line.bucket())
                 .routing(Objects.requireNonNullElse(line.routing(), true))
                 .hedging(Objects.requireNonNullElse(line.hedging(), true))
+                .background(line.background())
                 .zone(Objects.requireNonNullElse(line.zone(), ""))
                 .timeout(Duration.ofMillis(line.operation_ms()))
                 .attemptTimeout(Duration.ofMillis(line.attempt_ms()));
