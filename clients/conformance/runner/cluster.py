@@ -132,6 +132,11 @@ class MockCluster:
                 if "reply" in response:
                     yield to_message(kv.Responses.DESCRIPTOR, {"responses": [response["reply"] | {"id": request.id}]})
 
+    def check_priority(self, method: str, metadata: dict[str, Any]) -> None:
+        priority = metadata.get("dynamo-priority")
+        if method != "GetRing" and priority != ("background" if self.options.get("background") else None):
+            self.mismatches.append(f"the dynamo-priority of {method} is {priority!r}")
+
     def _current_script(self, context: grpc.ServicerContext) -> Script:
         return self.script or abort(context, {"code": "INVALID_ARGUMENT", "message": "no call is in progress"})
 
@@ -145,6 +150,7 @@ class _Handler(grpc.GenericRpcHandler):  # type: ignore[type-arg]
         member = self._cluster.ring.member_at(self._address)
         if service != "dynamo.v1.KeyValue" or method not in (METHODS if member else self._cluster.methods):
             return None
+        self._cluster.check_priority(method, dict(call.invocation_metadata))
         parse, serialize = getattr(kv, METHODS[method].input_type.name).FromString, methodcaller("SerializeToString")
 
         def handle(message: Message, context: grpc.ServicerContext) -> Iterator[Message]:
