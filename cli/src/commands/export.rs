@@ -5,6 +5,7 @@ mod target;
 use std::{
     io::{self, Write},
     process::ExitCode,
+    time::Duration,
 };
 
 use dynamo_client::{Client, Error, Found, ListOptions, ReadOptions};
@@ -15,7 +16,7 @@ use serde_json::json;
 use self::target::{Target, is_stdout};
 use crate::{
     cli::{Export, Global, RecordFormat},
-    commands::{contents, import::format_of, interrupted},
+    commands::{contents, import::format_of, interrupted, throttle::Throttle},
     connect::{self, Admin},
     failure::Failure,
     formats::{
@@ -28,6 +29,8 @@ use crate::{
 
 /// Number of keys that an export lists and reads at a time. Their values are held in memory together.
 const PAGE_KEYS: u32 = 100;
+/// How long an export retries a page while the cluster rejects all of its reads as overloaded.
+const RETRY_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The default bucket, which exists even if it has never been used.
 const DEFAULT_BUCKET: &str = "default";
@@ -165,7 +168,7 @@ async fn write(
     let mut pages = client.list_pages(options);
     while let Some(page) = pages.next().await {
         let page = page.map_err(|error| Failure::client("cannot list the keys", &error))?;
-        let found = client.batch_get_until(&page.keys, &ReadOptions::default()).await;
+        let found = read_page(client, &page.keys).await;
         for (key, found) in page.keys.into_iter().zip(found) {
             match found {
                 Ok(found) => {
@@ -198,6 +201,23 @@ async fn write(
     }
     bar.finish_and_clear();
     Ok(tally)
+}
+
+/// Reads `keys` with their expiry. Retries only `OVERLOADED`, with which nodes slow down background work.
+async fn read_page(client: &Client, keys: &[bytes::Bytes]) -> Vec<Result<(Found, Option<u64>), Error>> {
+    let read = async |keys: Vec<bytes::Bytes>| {
+        let results = client.batch_get_until(&keys, &ReadOptions::default()).await;
+        let results = results.into_iter().map(|result| match result {
+            Err(error) if error.reason() == "OVERLOADED" => Err(error),
+            result => Ok(result),
+        });
+        results.collect::<Vec<_>>()
+    };
+    let results = Throttle::new(1, RETRY_TIMEOUT).retry(keys, |_, _| {}, read).await;
+    results
+        .into_iter()
+        .map(|result| result.unwrap_or_else(Err))
+        .collect()
 }
 
 /// Counts the plain values of a key that also has a CRDT value, and returns a warning if there are any. A
