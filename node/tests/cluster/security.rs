@@ -42,6 +42,7 @@ mod issuer;
 mod bucket_limits;
 mod handshakes;
 mod http;
+mod matrix;
 mod top;
 mod watches;
 

@@ -1,7 +1,5 @@
 //! Looks up a key's replicas and their versions.
 
-use std::sync::Arc;
-
 use dynamo_core::{
     text::is_display_control,
     types::MemberId,
@@ -43,13 +41,13 @@ struct MemberRead {
 /// # Errors
 /// INVALID_ARGUMENT for a malformed query; UNAVAILABLE while this node is not serving. Also fails if the node
 /// would reject an anonymous get of the key.
-pub(super) async fn find(api: &Arc<Api>, body: &[u8]) -> Result<KeyJson, Failure> {
+pub(super) async fn find(api: &Api, body: &[u8]) -> Result<KeyJson, Failure> {
     let query: KeyQuery = serde_json::from_slice(body)
         .map_err(|error| Failure::invalid(format!("cannot parse the request body: {error}")))?;
     let key = parse_key(&query)?;
     let anonymous = Requester::from_connection(None);
     let deadline = Deadline::from_timeout(None, REQUEST_TIMEOUT_MS_MAX);
-    let copies = Box::pin(read_copies(api, &key, query.everywhere));
+    let copies = read_copies(api, &key, query.everywhere);
     Operation::new(api, &anonymous, deadline)
         .inspect(key.bucket(), &key.key(), copies)
         .await
