@@ -83,6 +83,21 @@ impl Access {
         }
     }
 
+    /// Returns the shortest prefix through which `caller` has `right` on `bucket`. Returns `None` if a grant names
+    /// the bucket or all buckets.
+    pub fn grant_prefix(&self, caller: Option<&Caller>, right: Right, bucket: &str) -> Option<&str> {
+        let own = caller.and_then(|caller| self.by_caller.get(caller)?.get(&right));
+        let patterns = own.into_iter().chain(self.everyone.get(&right));
+        if patterns
+            .clone()
+            .any(|pattern| pattern.all || pattern.names.contains(bucket))
+        {
+            return None;
+        }
+        let prefixes = patterns.flat_map(|pattern| &pattern.prefixes).map(String::as_str);
+        prefixes.filter(|prefix| bucket.starts_with(*prefix)).min()
+    }
+
     /// Decides whether `caller` may perform `action`. `None` is an unauthenticated caller.
     pub fn authorize(&self, caller: Option<&Caller>, action: Action<'_>) -> AccessDecision {
         let caller_rights = caller.and_then(|caller| self.by_caller.get(caller));
@@ -170,6 +185,25 @@ mod tests {
             access.grant(caller.clone(), *right, &buckets);
         }
         access
+    }
+
+    #[test]
+    fn grant_prefix_is_the_shortest_one_unless_a_grant_names_the_bucket() {
+        let cart = account("cart");
+        let access = access(&[
+            (
+                Some(cart.clone()),
+                Right::Write,
+                &["team-a-*", "team-*", "team-b"],
+            ),
+            (Some(cart.clone()), Right::Read, &["team-*"]),
+            (None, Right::Read, &["*"]),
+        ]);
+        let prefix = |right, bucket| access.grant_prefix(Some(&cart), right, bucket);
+        assert_eq!(prefix(Right::Write, "team-a-new"), Some("team-"));
+        assert_eq!(prefix(Right::Write, "team-b"), None);
+        assert_eq!(prefix(Right::Write, "other"), None);
+        assert_eq!(prefix(Right::Read, "team-a-new"), None);
     }
 
     #[test]

@@ -74,10 +74,10 @@ impl ConcurrencyLimiter {
         self.in_flight > self.limit / 4 && remaining_ms() < self.remaining_min_ms
     }
 
-    /// Like [`try_acquire`](Self::try_acquire), but up to the configured maximum. For the requests of a light
-    /// workload, while another bucket's bulk load has lowered the limit.
-    pub fn try_acquire_up_to_max(&mut self) -> bool {
-        let is_admitted = self.in_flight < self.limit_max;
+    /// Like [`try_acquire`](Self::try_acquire), but up to an eighth above the configured maximum. For the
+    /// requests of a lightly used bucket, while other buckets fill the limit.
+    pub fn try_acquire_reserve(&mut self) -> bool {
+        let is_admitted = self.in_flight < self.limit_max + self.limit_max / 8;
         self.in_flight += u64::from(is_admitted);
         is_admitted
     }

@@ -276,7 +276,7 @@ pub struct LimitsConfig {
     /// The node lowers the limit, to no less than 64, while the mean latency exceeds a quarter of
     /// `peer_timeout_ms`.
     pub requests_in_flight_max: usize,
-    /// Whether the requests of a bulk load wait while it slows down the light workloads of other buckets.
+    /// Whether background work yields to applications, and buckets share the concurrency limit.
     pub fair_sharing: bool,
     /// Maximum total bytes of in-flight client requests, 1 MiB..=1 TiB. Peer requests have a separate budget
     /// of the same size. Requests beyond the budget are delayed by backpressure. Requests below 64 KiB do not

@@ -43,6 +43,8 @@ limits! {
     BucketPolicies = "bucket_policies",
     BucketRate = "bucket_rate",
     BucketQuota = "bucket_quota",
+    BackgroundWait = "background_wait",
+    WaitingBytes = "waiting_bytes",
     CountedBuckets = "counted_buckets",
     Connections = "connections",
     StalledConnection = "stalled_connection",

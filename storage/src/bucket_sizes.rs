@@ -5,7 +5,10 @@
 //! counts with its storage key and its encoded state, before compression. Tombstones and expired values count
 //! until they are marked for garbage collection, and hints do not count.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+};
 
 use bytes::Bytes;
 use dynamo_core::{
@@ -77,6 +80,16 @@ impl BucketSizes {
     pub fn estimate_bucket_bytes(&self, bucket: &str) -> u64 {
         let size = self.sizes.get(bucket);
         size.map_or(0, |size| size.estimate_bucket_bytes(self.share))
+    }
+
+    /// Estimates the total size of the buckets that start with `prefix` and are not [reserved](Self::reserve).
+    pub fn estimate_unreserved_bytes(&self, prefix: &str) -> u64 {
+        self.sizes
+            .range::<str, _>((Bound::Included(prefix), Bound::Unbounded))
+            .take_while(|(name, _)| name.starts_with(prefix))
+            .filter(|(name, _)| !self.reserved.contains(*name))
+            .map(|(_, size)| size.estimate_bucket_bytes(self.share))
+            .sum()
     }
 
     /// Sets the buckets that are counted even beyond [`SIZED_BUCKETS_MAX`]. A bucket that was left out before

@@ -16,7 +16,7 @@ import (
 )
 
 const (
-	// Each key has one writer. Together they exceed the initial concurrency limit of a bulk load.
+	// Each key has one writer. Together they exceed the initial rate of background work.
 	tenantKeys = 96
 	// The prefix of the tenant's keys and values.
 	tenantSecret = "confidential-"
@@ -24,7 +24,7 @@ const (
 
 func tenantKey(index int) string { return fmt.Sprint(tenantSecret, index) }
 
-// runTenant runs a bulk load in a new bucket beside the checked clients. It then sets a quota below the bucket's
+// runTenant runs background work in a new bucket beside the checked clients. It then sets a quota below the bucket's
 // size, and checks that puts fail, that deletes succeed, and that the diagnostics name the bucket.
 func (l *lifecycle) runTenant() {
 	bucket, n := "tenant-"+uniqueID(), pick(l.random, l.nodes)
@@ -66,14 +66,15 @@ func (l *lifecycle) loadUntilThrottled(n *node, bucket string) []string {
 			// A writer ends with an acknowledged put, because a put without a result can replace the value.
 			for isAcknowledged := false; !(isAcknowledged && isStopped.Load()) && now() < deadline; {
 				values[index] = tenantSecret + uniqueID()
-				reply, err := send(waitTimeout, n.ip, "PUT", bucket+"/"+tenantKey(index), values[index])
+				reply, err := send(waitTimeout, n.ip, "PUT", bucket+"/"+tenantKey(index), values[index],
+					"Dynamo-Priority", "background")
 				if isAcknowledged = err == nil && reply.status == http.StatusNoContent && !isSloppy(reply); !isAcknowledged {
 					time.Sleep(retryPause)
 				}
 			}
 		})
 	}
-	l.await("top shows that the bulk load is queued", func() error {
+	l.await("top shows that the background work is queued", func() error {
 		var top struct {
 			Buckets []struct {
 				Bucket      string

@@ -1,5 +1,5 @@
-//! The node's interfaces. Handlers decode a request, authorize it and call the layers below. They contain no
-//! protocol logic.
+//! The node's interfaces. Handlers decode a request, pass it to [`request`] or [`admin`], and encode the
+//! response. They contain no protocol logic.
 
 pub(crate) mod admin;
 #[cfg(feature = "fault-hooks")]
@@ -8,6 +8,7 @@ pub(crate) mod grpc;
 pub(crate) mod health;
 pub(crate) mod http;
 pub(crate) mod replica;
+pub(crate) mod request;
 mod ui;
 
 use std::sync::Arc;

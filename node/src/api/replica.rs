@@ -125,6 +125,7 @@ async fn serve_request(
     }
     Some(ReplicaResponse {
         id: request.id,
+        application_load: api.coordinator.queues.background.local_load().into(),
         response: Some(result.unwrap_or_else(|failure| {
             ResponseKind::Refusal(Refusal {
                 reason: failure.reason.name().to_owned(),

@@ -42,6 +42,7 @@ use tonic::{
 };
 use tower::service_fn;
 
+pub(crate) use self::load::RecentLoad;
 use crate::{
     config::Config,
     faults::Faults,
@@ -59,6 +60,8 @@ mod connect;
 mod errors;
 
 mod identify;
+
+mod load;
 
 mod patches;
 
@@ -82,6 +85,8 @@ const IDLE_TIMEOUT_FACTOR: u32 = 2;
 
 /// Connections to the other members, and the failure detector that tracks their reachability.
 pub(crate) struct Peers {
+    /// The state of the applications on the peers, from their responses as replicas.
+    pub(crate) load: RecentLoad,
     connect: Connector,
     channels: Mutex<BTreeMap<MemberId, Arc<Peer>>>,
     detector: Mutex<FailureDetector>,
@@ -102,6 +107,7 @@ struct Peer {
 impl Peers {
     pub(crate) fn new(config: &Config, faults: Faults, connect: Connector) -> Self {
         Self {
+            load: RecentLoad::default(),
             connect,
             channels: Mutex::default(),
             bases: Mutex::default(),
@@ -413,6 +419,8 @@ impl Peers {
                 .request(header, *body, open)
                 .await
                 .map_err(classify_mux_error)?;
+            self.load
+                .report(response.application_load(), clock::monotonic_ms());
             match response.response {
                 Some(ResponseKind::Refusal(rejection)) => Err(classify_rejection(&rejection)),
                 Some(response) => Ok(response),

@@ -9,27 +9,25 @@
 //!   touch ───────────────────────▶ read, then conditional
 //! ```
 
+pub(crate) mod admission;
 mod arrival;
-mod bucket_limits;
 pub(crate) mod conditional;
 pub(crate) mod count;
-mod fair_share;
 mod forward;
 pub(crate) mod get;
 mod increment_guard;
 mod increments;
 mod key_locks;
 mod key_semaphores;
-mod limiter;
 pub(crate) mod list;
 pub(crate) mod locate;
 mod lww;
-pub(crate) mod no_op;
+mod no_op;
 mod offload;
 pub(crate) mod peer_request;
 mod put;
 pub(crate) mod read;
-mod read_before_write;
+pub(crate) mod read_before_write;
 mod receipt_reads;
 mod retry;
 mod searches;
@@ -39,9 +37,8 @@ pub(crate) mod touch;
 mod undecided;
 pub(crate) mod write;
 
+pub(crate) use admission::Permit;
 pub(crate) use arrival::Arrival;
-pub(crate) use fair_share::{BatchSize, BulkLoads, ShareSlot};
-pub(crate) use limiter::{KeyPermit, Permit};
 
 use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
 
@@ -55,16 +52,17 @@ use dynamo_core::{
 use dynamo_proto::v1;
 
 use self::{
-    bucket_limits::BucketLimiter, conditional::ConditionalState, fair_share::FairShare, key_locks::KeyLocks,
-    key_semaphores::KeySemaphores, limiter::RequestLimiter, searches::SeenSearches,
+    admission::{AdmissionQueues, RequestLimiter},
+    conditional::ConditionalState,
+    key_locks::KeyLocks,
+    key_semaphores::KeySemaphores,
+    searches::SeenSearches,
     skipped_reads::SkippedReads,
 };
 use crate::{
     cluster::{ActiveRings, Cluster, ServedBy},
     config::Config,
-    deadline::Deadline,
-    failure::{Failure, Reason},
-    limit::Limit,
+    failure::Failure,
     memory::NodeMemory,
     messages::convert,
     replica::LocalReplica,
@@ -79,8 +77,7 @@ pub(crate) struct Coordinator {
     pub(crate) replica: Arc<LocalReplica>,
     pub(crate) memory: NodeMemory,
     pub(crate) limiter: RequestLimiter,
-    pub(crate) bucket_limiter: BucketLimiter,
-    pub(crate) fair_share: FairShare,
+    pub(crate) queues: AdmissionQueues,
     /// The keys for which a hedged get did not query a primary. Background read repair checks them later.
     pub(crate) skipped_reads: SkippedReads,
     metrics: Arc<Metrics>,
@@ -94,13 +91,13 @@ pub(crate) struct Coordinator {
 
 impl Coordinator {
     pub(crate) fn new(replica: Arc<LocalReplica>, memory: NodeMemory, throttle: Arc<Throttle>) -> Self {
+        let metrics = Arc::clone(&replica.metrics);
         Self {
             config: Arc::clone(&replica.config),
             metrics: Arc::clone(&replica.metrics),
             cluster: Arc::clone(&replica.cluster),
-            limiter: RequestLimiter::new(&replica.config),
-            bucket_limiter: BucketLimiter::new(Arc::clone(&replica)),
-            fair_share: FairShare::new(),
+            limiter: RequestLimiter::new(&replica.config, move || metrics.record_shed()),
+            queues: AdmissionQueues::new(&replica, memory.budget.requests),
             skipped_reads: SkippedReads::default(),
             key_locks: Arc::default(),
             increment_slots: KeySemaphores::new(UNACKNOWLEDGED_INCREMENTS_MAX),
@@ -118,48 +115,13 @@ impl Coordinator {
         self.throttle.record_client_latency(operation, latency);
     }
 
-    /// Acquires a concurrency permit for a client request.
+    /// Acquires a concurrency permit for a further step of an admitted request, or for a watch's scan.
     ///
     /// # Errors
     /// RESOURCE_EXHAUSTED at the limit. The request is shed immediately instead of being queued past its
     /// deadline.
     pub(crate) fn admit(&self) -> Result<Permit, Failure> {
-        self.acquire_permit(false, None)
-    }
-
-    /// Like [`Self::admit`], but under overload prefers requests that have enough time left, and those that
-    /// their bucket's share protects.
-    pub(crate) fn admit_with_share(
-        &self,
-        slot: Option<&ShareSlot<'_>>,
-        deadline: Deadline,
-    ) -> Result<Permit, Failure> {
-        self.acquire_permit(slot.is_some_and(|slot| slot.is_protected), Some(deadline))
-    }
-
-    fn acquire_permit(&self, is_protected: bool, deadline: Option<Deadline>) -> Result<Permit, Failure> {
-        self.limiter.try_acquire(is_protected, deadline).map_err(|limit| {
-            self.metrics.record_shed();
-            Limit::RequestsInFlight.record();
-            let message = format!(
-                "request rejected at the concurrency limit: up to {limit} requests are in flight on this \
-                 node; try another node or retry later"
-            );
-            Failure::new(Reason::Overloaded, message).not_applied()
-        })
-    }
-
-    /// Counts an admitted request against its key until the permit is dropped.
-    ///
-    /// # Errors
-    /// RESOURCE_EXHAUSTED if the key is hot and the node is close to its limit of requests in flight.
-    pub(crate) fn admit_key(&self, bucket: &str, key: &[u8]) -> Result<KeyPermit<'_>, Failure> {
-        self.limiter.try_acquire_key(bucket, key).ok_or_else(|| {
-            self.metrics.record_shed();
-            Limit::HotKey.record();
-            let message = "too many requests for this key are in flight on a busy node; retry later";
-            Failure::new(Reason::Overloaded, message)
-        })
+        self.limiter.acquire(None, None)
     }
 }
 

@@ -28,7 +28,7 @@ use crate::{
 ///
 /// # Errors
 /// If the receipt has reached neither a majority nor the number of primaries that the write requires.
-pub(crate) async fn log_receipt(
+pub(super) async fn log_receipt(
     coordinator: &Coordinator,
     write: &ClientWrite,
     deadline: Deadline,

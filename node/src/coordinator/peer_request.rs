@@ -5,10 +5,10 @@ use std::{sync::Arc, time::Duration};
 use dynamo_proto::peer;
 
 use crate::{
-    coordinator::{Coordinator, conditional, write},
+    coordinator::{Coordinator, Permit, conditional, write},
     deadline::Deadline,
     failure::{Failure, Reason},
-    messages::{conditional::ConditionalRequest, write::ClientWrite},
+    messages::{conditional::ConditionalRequest, convert, write::ClientWrite},
 };
 
 /// Coordinates a write that another node has forwarded. Never forwards the write again, so that it takes at
@@ -22,14 +22,14 @@ pub(crate) async fn serve(
 ) -> Result<peer::CoordinateResponse, Failure> {
     use peer::{coordinate_request::Request as RequestKind, coordinate_response::Response as ResponseKind};
     let deadline = Deadline::from_timeout(Some(Duration::from_millis(request.timeout_ms.into())), 0);
-    let permit = coordinator.admit()?;
     let rings = coordinator
         .replica
         .rings_for_write()
         .map_err(Failure::not_applied)?;
     let any_value = request.any_value;
-    let write_if = |write, permit| async move {
+    let write_if = |write| async move {
         let request = ConditionalRequest::from_write(write, any_value)?;
+        let permit = admit(coordinator, request.key())?;
         conditional::serve_forwarded(coordinator, request, deadline, permit).await
     };
     let write = match request.request {
@@ -37,21 +37,22 @@ pub(crate) async fn serve(
         Some(RequestKind::Delete(delete)) => ClientWrite::Delete(delete),
         Some(RequestKind::Update(update)) => ClientWrite::Update(update),
         Some(RequestKind::PutIf(request)) => {
-            return write_if(request.put.map(ClientWrite::Put), permit).await;
+            return write_if(request.put.map(ClientWrite::Put)).await;
         }
         Some(RequestKind::DeleteIf(request)) => {
-            return write_if(request.delete.map(ClientWrite::Delete), permit).await;
+            return write_if(request.delete.map(ClientWrite::Delete)).await;
         }
         Some(RequestKind::UpdateIf(request)) => {
-            return write_if(request.update.map(ClientWrite::Update), permit).await;
+            return write_if(request.update.map(ClientWrite::Update)).await;
         }
         Some(RequestKind::GetLinearizable(get)) => {
+            let permit = admit(coordinator, (get.bucket.as_str(), &get.key[..]))?;
             return conditional::serve_forwarded(coordinator, ConditionalRequest::Get(get), deadline, permit)
                 .await;
         }
         None => return Err(Failure::invalid("a coordinate request must contain a write")),
     };
-    let _key_permit = write::admit_key(coordinator, &write)?;
+    let _permit = admit(coordinator, write.key())?;
     let command = write::validate(&coordinator.replica, &rings, &write, deadline).await;
     let command = command.map_err(Failure::not_applied)?;
     let candidates = coordinator.cluster.put_candidates(&rings, &command.key);
@@ -73,4 +74,11 @@ pub(crate) async fn serve(
             ClientWrite::Update(_) => ResponseKind::Update(reply.into_update()),
         }),
     })
+}
+
+/// Applies the concurrency limit. The forwarding node has applied all other limits.
+fn admit(coordinator: &Coordinator, (bucket, key): (&str, &[u8])) -> Result<Permit, Failure> {
+    let bucket = convert::valid_bucket_name(bucket).unwrap_or(bucket);
+    let permit = coordinator.limiter.acquire(Some(bucket), None)?;
+    coordinator.limiter.add_key(permit, bucket, key)
 }

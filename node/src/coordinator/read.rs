@@ -46,7 +46,6 @@ pub(crate) async fn serve(
     deadline: Deadline,
 ) -> Result<v1::GetResponse, Failure> {
     let started = Instant::now();
-    let _key_permit = coordinator.admit_key(&request.bucket, &request.key)?;
     let absent_ok = request.absent_ok;
     let result = read(coordinator, request, ReadPurpose::Get, deadline).await;
     let label = match &result {
@@ -128,37 +127,17 @@ fn read_rules(rings: &ActiveRings, policy: &BucketPolicy) -> Result<v1::ReadRule
     })
 }
 
-/// Runs a quorum read to obtain the causal context for a delete with `force`, for which the client sent none.
-/// The context covers all versions that the read found.
+/// Reads a key as a step of another request, so records no metrics. The response has no value if the key is
+/// not found.
 ///
 /// # Errors
 /// As [`serve`].
-pub(super) async fn read_context(
-    coordinator: &Arc<Coordinator>,
-    delete: &v1::DeleteRequest,
-    deadline: Deadline,
-) -> Result<Bytes, Failure> {
-    let get = v1::GetRequest {
-        bucket: delete.bucket.clone(),
-        key: delete.key.clone(),
-        bucket_version: delete.bucket_version,
-        ..v1::GetRequest::default()
-    };
-    Ok(read(coordinator, get, ReadPurpose::ForcedDelete, deadline)
-        .await?
-        .context)
-}
-
-/// Runs the quorum read of an overwrite. The response has all values, or none if the key is not found.
-///
-/// # Errors
-/// As [`serve`].
-pub(super) async fn read_overwritten(
+pub(crate) async fn read_current(
     coordinator: &Arc<Coordinator>,
     get: v1::GetRequest,
     deadline: Deadline,
 ) -> Result<v1::GetResponse, Failure> {
-    not_found_to_empty(read(coordinator, get, ReadPurpose::Overwrite, deadline).await)
+    not_found_to_empty(read(coordinator, get, ReadPurpose::Get, deadline).await)
 }
 
 /// Reads the CRDT value after a write whose coordinator does not have the complete value. The write has
@@ -183,7 +162,7 @@ pub(super) async fn read_value(
 
 /// The use of a read's result.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ReadPurpose {
+pub(super) enum ReadPurpose {
     /// The causal context covers only the versions that the reply includes.
     Get,
     /// Like a get, but a write of the key follows at once.
@@ -192,7 +171,7 @@ enum ReadPurpose {
     ForcedDelete,
 }
 
-async fn read(
+pub(super) async fn read(
     coordinator: &Arc<Coordinator>,
     request: v1::GetRequest,
     purpose: ReadPurpose,
@@ -390,7 +369,9 @@ pub(super) fn current_response(
 }
 
 /// Converts NOT_FOUND to a reply without values that carries the context of the tombstones.
-fn not_found_to_empty(result: Result<v1::GetResponse, Failure>) -> Result<v1::GetResponse, Failure> {
+pub(super) fn not_found_to_empty(
+    result: Result<v1::GetResponse, Failure>,
+) -> Result<v1::GetResponse, Failure> {
     match result {
         Err(Failure {
             not_found: Some(absent),

@@ -20,11 +20,13 @@ use tokio::time::Instant;
 use super::{
     absent_context, forward, increments, lww,
     put::{self, PreparedAttempt},
-    read, read_before_write, response_info, retry, undecided,
+    read,
+    read_before_write::{self, PriorRead},
+    response_info, retry, undecided, yield_for_cancellation,
 };
 use crate::{
     cluster::ActiveRings,
-    coordinator::{Arrival, Coordinator, KeyPermit},
+    coordinator::{Arrival, Coordinator},
     deadline::Deadline,
     failure::{Failure, Reason},
     gossip::policies,
@@ -48,6 +50,19 @@ pub(crate) enum ContextSource {
         r: Option<v1::Replicas>,
         pr: Option<v1::Replicas>,
     },
+    /// A read with the bucket's quorum, for any kind of write. A removal from an absent key writes nothing.
+    Current {
+        keeps_expiry: bool,
+    },
+}
+
+/// The result of [`serve_on_current`].
+pub(crate) struct CompletedWrite {
+    /// The context with which the write was applied.
+    pub(crate) context: Bytes,
+    /// The quorum of the read, if the context comes from it.
+    pub(crate) read_info: Option<v1::ResponseInfo>,
+    pub(crate) reply: WriteReply,
 }
 
 /// Serves a write and records its metrics.
@@ -63,14 +78,81 @@ pub(crate) async fn serve(
 ) -> Result<WriteReply, Failure> {
     let (started, operation) = (Instant::now(), operation(&write));
     let lacks_op_id = write.op_id().is_empty();
-    let _key_permit = admit_key(coordinator, &write)?;
     let result = route(coordinator, write, source, deadline, arrival).await;
-    if let Err(failure) = &result
-        && matches!(failure.reason, Reason::QuorumNotMet | Reason::WriteTimedOut)
+    count_quorum_failure(coordinator, operation, &result);
+    conclude(coordinator, operation, lacks_op_id, started, result)
+}
+
+/// Like [`serve`] with [`ContextSource::Current`], but also returns the context. `context` overrides the one that
+/// is read. The read and the write each have the default timeout.
+pub(crate) async fn serve_on_current(
+    coordinator: &Arc<Coordinator>,
+    mut write: ClientWrite,
+    context: Option<Bytes>,
+    keeps_expiry: bool,
+) -> Result<CompletedWrite, Failure> {
+    let (started, operation) = (Instant::now(), operation(&write));
+    let lacks_op_id = write.op_id().is_empty();
+    let steps = async move {
+        let deadline = || Deadline::from_timeout(None, coordinator.config.limits.request_timeout_ms);
+        let rings = coordinator
+            .replica
+            .rings_for_read()
+            .map_err(Failure::not_applied)?;
+        let source = ContextSource::Current { keeps_expiry };
+        let read = Box::pin(read_before_write::complete(
+            coordinator,
+            &rings,
+            &mut write,
+            source,
+            deadline(),
+        ))
+        .await?;
+        let (context, read_info) = match (read, context) {
+            (PriorRead::NothingToWrite(reply), _) => {
+                return Ok(CompletedWrite {
+                    context: Bytes::new(),
+                    read_info: None,
+                    reply: *reply,
+                });
+            }
+            (PriorRead::Completed(_), Some(context)) => (context, None),
+            (PriorRead::Completed(info), None) => (write.context().clone(), info),
+        };
+        yield_for_cancellation().await;
+        let write = write.with_context(context.clone());
+        let reply = route(
+            coordinator,
+            write,
+            ContextSource::Request,
+            deadline(),
+            Arrival::default(),
+        )
+        .await;
+        reply.map(|reply| CompletedWrite {
+            context,
+            read_info,
+            reply,
+        })
+    };
+    let result: Result<_, Failure> = Box::pin(steps).await;
+    count_quorum_failure(coordinator, operation, &result);
+    conclude(coordinator, operation, lacks_op_id, started, result)
+}
+
+fn count_quorum_failure<T>(
+    coordinator: &Coordinator,
+    operation: ClientOperation,
+    result: &Result<T, Failure>,
+) {
+    if let Err(failure) = result
+        && matches!(
+            failure.reason,
+            Reason::QuorumNotMet | Reason::WriteTimedOut | Reason::ReadTimedOut
+        )
     {
         coordinator.metrics.record_quorum_failure(operation);
     }
-    conclude(coordinator, operation, lacks_op_id, started, result)
 }
 
 /// Completes the write's context, validates the write, and applies it here or forwards it to a primary.
@@ -83,26 +165,21 @@ async fn route(
 ) -> Result<WriteReply, Failure> {
     let replica = &coordinator.replica;
     let rings = replica.rings_for_write().map_err(Failure::not_applied)?;
-    let attempt = write.attempt();
+    if matches!(source, ContextSource::Read { .. }) {
+        arrival = arrival.with_retry_after(QUICKEST_RETRY);
+    }
     // The rare paths are boxed, so that they do not enlarge the future of every write.
-    match (&mut write, source) {
-        (ClientWrite::Put(put), ContextSource::Read { r, pr }) => {
-            arrival = arrival.with_retry_after(QUICKEST_RETRY);
-            Box::pin(read_before_write::overwrite(coordinator, put, r, pr, deadline)).await?;
+    if read_before_write::is_needed(&write, source) {
+        let read = Box::pin(read_before_write::complete(
+            coordinator,
+            &rings,
+            &mut write,
+            source,
+            deadline,
+        ));
+        if let PriorRead::NothingToWrite(reply) = read.await? {
+            return Ok(*reply);
         }
-        (ClientWrite::Delete(delete), _) if delete.force && delete.context.is_empty() => {
-            let read = Box::pin(read_before_write::forced_delete(
-                coordinator,
-                &rings,
-                delete,
-                attempt,
-                deadline,
-            ));
-            if let Some(replayed) = read.await? {
-                return Ok(replayed);
-            }
-        }
-        _ => {}
     }
     // Checked after the read: its context may cover writes that followed another attempt of this one.
     let is_delayed = arrival.may_be_overtaken();
@@ -267,16 +344,6 @@ pub(super) fn conclude<T>(
         failure.lacks_op_id = lacks_op_id;
         failure
     })
-}
-
-/// Counts a write as in flight for its key until the permit is dropped. Fails if the key is hot and the node
-/// is close to its concurrency limit.
-pub(super) fn admit_key<'a>(
-    coordinator: &'a Coordinator,
-    write: &ClientWrite,
-) -> Result<KeyPermit<'a>, Failure> {
-    let (bucket, key) = write.key();
-    coordinator.admit_key(bucket, key).map_err(Failure::not_applied)
 }
 
 pub(crate) fn operation(write: &ClientWrite) -> ClientOperation {

@@ -72,8 +72,6 @@ mod gossip;
 
 mod idle;
 
-mod load_reports;
-
 mod promise_transfer;
 
 pub(crate) mod store_health;
@@ -153,7 +151,6 @@ pub(crate) fn start(maintenance: &Arc<Maintenance>, coordinator: &Arc<Coordinato
     tasks.spawn_finite("cloned volumes", cloned_volumes::compare(shared()));
     tasks.spawn_loop("disk space", disk_space::monitor(shared()));
     tasks.spawn_loop("regions", regions::run(shared()));
-    tasks.spawn_loop("load reports", load_reports::run(Arc::clone(coordinator)));
 }
 
 /// Returns the result of a child task, or `None` if it was cancelled. A panic continues in the caller, where

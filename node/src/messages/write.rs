@@ -262,12 +262,15 @@ impl ClientWrite {
     /// Returns true if the client expects the key to have no value: the write's causal context comes from a
     /// read that found none, or from a delete.
     pub(crate) fn expects_absent(&self, scope: ContextScope, key: &DataKey) -> bool {
-        let context = match self {
+        Context::is_absent(self.context(), scope, key.hash())
+    }
+
+    pub(crate) fn context(&self) -> &Bytes {
+        match self {
             Self::Put(put) => &put.context,
             Self::Delete(delete) => &delete.context,
             Self::Update(update) => &update.context,
-        };
-        Context::is_absent(context, scope, key.hash())
+        }
     }
 
     pub(crate) fn command(&self, rules: &WriteRules<'_>) -> Result<Command, Failure> {
@@ -432,7 +435,7 @@ fn update_command(
             "a removal needs the context of a get, so that it removes only the elements that were read",
         ));
     }
-    let (expires_at_ms, keeps_expiry) = update_expiry(rules, update)?;
+    let (expires_at_ms, keeps_expiry) = update_expiry(policy, rules.now_ms, update)?;
     Ok(Command {
         change: WriteEffect::Typed(data_type, operation),
         context: context(&update.context, rules.scope, &key)?,
@@ -451,8 +454,11 @@ fn update_command(
 }
 
 /// Returns [`Command::expires_at_ms`] and [`Command::keeps_expiry`] for an update of a CRDT.
-fn update_expiry(rules: &WriteRules<'_>, update: &v1::UpdateRequest) -> Result<(Option<u64>, bool), Failure> {
-    let (policy, now_ms) = (rules.policy, rules.now_ms);
+pub(crate) fn update_expiry(
+    policy: &BucketPolicy,
+    now_ms: u64,
+    update: &v1::UpdateRequest,
+) -> Result<(Option<u64>, bool), Failure> {
     Ok(
         match (update.expires_at_ms, update.ttl_ms, update.initial_ttl_ms) {
             (0, 0, 0) => {

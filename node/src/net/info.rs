@@ -77,7 +77,7 @@ impl Requester {
         Self::from_parts(request.extensions(), request.headers())
     }
 
-    fn from_parts(extensions: &Extensions, headers: &http::HeaderMap) -> Self {
+    pub(crate) fn from_parts(extensions: &Extensions, headers: &http::HeaderMap) -> Self {
         let connection = extensions.get::<ConnectionInfo>();
         let remote = connection.and_then(|connection| connection.remote.clone());
         Self::new(remote, connection.and_then(|connection| connection.ip), headers)

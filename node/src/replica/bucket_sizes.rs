@@ -15,6 +15,14 @@ impl LocalReplica {
         self.records.trees.bucket_sizes().estimate_bucket_bytes(bucket)
     }
 
+    /// Estimates the total size of the buckets that start with `prefix` and have no limits.
+    pub(crate) fn estimate_unlimited_bytes(&self, prefix: &str) -> u64 {
+        self.records
+            .trees
+            .bucket_sizes()
+            .estimate_unreserved_bytes(prefix)
+    }
+
     /// Ensures that the sizes of the buckets with limits are counted, however many other buckets exist.
     pub(super) fn reserve_bucket_sizes(&self) {
         let buckets = self.cluster.membership.limits.all().keys().cloned().collect();

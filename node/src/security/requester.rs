@@ -4,7 +4,7 @@
 use std::{net::IpAddr, sync::Arc};
 
 use arc_swap::ArcSwapOption;
-use dynamo_core::access::{AccessDecision, Action, Caller, denial_message};
+use dynamo_core::access::{AccessDecision, Action, Caller, Right, denial_message};
 use dynamo_tls::{CaKind, nodes::TlsStep, rustls::pki_types::CertificateDer};
 use prometheus::IntGauge;
 use tonic::codegen::http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
@@ -224,6 +224,22 @@ impl Security {
             Principal::Caller(caller) => Some(caller.clone()),
             _ => None,
         }
+    }
+
+    /// Returns the prefix through which the sender has `right` on `bucket`, unless a grant names the bucket.
+    pub(crate) fn grant_prefix(&self, requester: &Requester, right: Right, bucket: &str) -> Option<String> {
+        let revision = self.current.load();
+        let revision = revision.as_ref()?;
+        let identity = requester.authenticate(revision).ok()?;
+        let caller = match &identity.principal {
+            Principal::Peer | Principal::Region => return None,
+            Principal::Caller(caller) => Some(caller),
+            Principal::Anonymous => None,
+        };
+        revision
+            .access
+            .grant_prefix(caller, right, bucket)
+            .map(str::to_owned)
     }
 
     fn authorize(&self, requester: &Requester, action: Action<'_>) -> Result<(), Failure> {

@@ -318,6 +318,7 @@ async fn crdt_buckets_support_updates_reads_and_deletes() {
             r#"{"eggs":6,"note":"soon"}"#,
         ),
         ("DELETE /v1/map/alice?field=eggs", "", r#"{"note":"soon"}"#),
+        ("PUT /v1/flag/dark", "false", "false"),
         ("PUT /v1/flag/dark", "true", "true"),
         ("PUT /v1/flag/dark", "false", "false"),
         ("PUT /v1/register/motto", "hello", "hello"),

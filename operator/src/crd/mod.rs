@@ -616,7 +616,7 @@ pub struct Limits {
     #[serde(default = "defaults::requests_in_flight_max")]
     #[schemars(range(min = 1, max = 100_000))]
     pub requests_in_flight_max: i32,
-    /// Whether the requests of a bulk load wait while it slows down other buckets. Default: true. Nodes of
+    /// Whether background work, such as an import, yields to applications. Default: true. Nodes of
     /// earlier releases do not start with this field. A change causes a rolling restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fair_sharing: Option<bool>,

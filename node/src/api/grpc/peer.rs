@@ -13,9 +13,8 @@ use dynamo_proto::peer::{
     GossipRequest, GossipResponse, HandshakeRequest, HandshakeResponse, Header, InheritRequest,
     InheritResponse, LocateRequest, LocateResponse, LossAccepted, PageRequest, PageResponse, ReapRequest,
     ReapResponse, RegionQueueRequest, RegionQueueResponse, RegionWatermarkRequest, RegionWatermarkResponse,
-    ReportLoadRequest, ReportLoadResponse, ScanRequest, ScanResponse, SeeRequest, SeeResponse, StoreRequest,
-    StoreResponse, TreeHashesRequest, TreeHashesResponse, TreeKeysRequest, TreeKeysResponse,
-    peer_server::Peer,
+    ScanRequest, ScanResponse, SeeRequest, SeeResponse, StoreRequest, StoreResponse, TreeHashesRequest,
+    TreeHashesResponse, TreeKeysRequest, TreeKeysResponse, peer_server::Peer,
 };
 use tonic::{Request, Response, Status};
 
@@ -28,7 +27,7 @@ use crate::{
         peer_check::{self, RoutedBy},
         peers::PROTOCOL_VERSIONS,
     },
-    coordinator::{BulkLoads, locate, peer_request, yield_for_cancellation},
+    coordinator::{locate, peer_request, yield_for_cancellation},
     failure::{Failure, Reason},
     gossip::{self, copy_check},
     maintenance::{
@@ -349,20 +348,6 @@ impl Peer for PeerService {
         peer_check::check_header(&self.api.cluster.membership, request.header.as_ref())?;
         self.inject_message_loss(request.header.as_ref()).await;
         Ok(Response::new(diagnostics::local(&self.api, &request)))
-    }
-
-    async fn report_load(
-        &self,
-        request: Request<ReportLoadRequest>,
-    ) -> Result<Response<ReportLoadResponse>, Status> {
-        let request = request.into_inner();
-        peer_check::check_header(&self.api.cluster.membership, request.header.as_ref())?;
-        self.inject_message_loss(request.header.as_ref()).await;
-        let limit = self.api.coordinator.fair_share.on_report(&BulkLoads {
-            buckets: request.buckets,
-            running: request.running as usize,
-        });
-        Ok(Response::new(ReportLoadResponse { limit }))
     }
 
     async fn see(&self, request: Request<SeeRequest>) -> Result<Response<SeeResponse>, Status> {

@@ -1,6 +1,6 @@
-//! Translates an HTTP request into calls to the gRPC service.
+//! Translates an HTTP request into a typed request.
 
-use std::{convert::identity, future::ready, sync::Arc, task::Poll};
+use std::{future::ready, sync::Arc, task::Poll};
 
 use axum::body::Body as Content;
 use bytes::Bytes;
@@ -11,15 +11,12 @@ use dynamo_core::{
     types::KeyHash,
     version::{Context, ContextScope, Seen},
 };
-use dynamo_proto::v1::{
-    self, ensure_bucket_request, field_update, key_value_server::KeyValue as _, update_request::Operation,
-};
+use dynamo_proto::v1::{self, ensure_bucket_request, field_update, update_request::Operation};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tonic::{
-    Request, Status,
+    Status,
     body::Body,
-    codegen::http::{HeaderMap, Method, StatusCode, Version, header::AUTHORIZATION, request::Parts},
-    metadata::MetadataMap,
+    codegen::http::{Method, StatusCode, Version, request::Parts},
 };
 
 use super::{
@@ -33,16 +30,18 @@ use crate::{
     api::{
         Api,
         admin::buckets,
-        grpc::{
-            kv::{
-                KvService, authorize,
-                record::{RequestSummary, record_http_request},
-            },
-            request_budget::ByteBudget,
+        grpc::request_budget::ByteBudget,
+        request::{
+            self, authorize, is_background,
+            record::{RequestSummary, record_http_request},
         },
     },
     config::{PAGE_KEYS_MAX, REQUEST_TIMEOUT_MS_MAX},
-    coordinator::get::{self, Query, ReadFanout},
+    coordinator::{
+        get::{self, Query, ReadFanout},
+        write::ContextSource,
+        yield_for_cancellation,
+    },
     deadline::Deadline,
     failure::Failure,
     messages::{
@@ -60,7 +59,7 @@ const REPLY_CONTEXT_BYTES_MAX: usize = 1024;
 
 pub(super) struct Call<'a> {
     pub(super) api: &'a Arc<Api>,
-    pub(super) kv: KvService,
+    requester: Requester,
     pub(super) head: &'a Parts,
     pub(super) parsed: ParsedRequest,
 }
@@ -73,10 +72,9 @@ enum WriteOperation {
 
 impl<'a> Call<'a> {
     pub(super) fn new(api: &'a Arc<Api>, head: &'a Parts, parsed: ParsedRequest) -> Self {
-        let kv = KvService::new(Arc::clone(api));
         Self {
             api,
-            kv,
+            requester: Requester::from_parts(&head.extensions, &head.headers),
             head,
             parsed,
         }
@@ -84,7 +82,7 @@ impl<'a> Call<'a> {
 
     /// Serves the request. A request for keys is recorded if it is slow or fails.
     pub(super) async fn serve(self, body: &mut Body, budget: &ByteBudget) -> Result<HttpResponse, HttpError> {
-        let (api, requester, summary) = (self.api, self.requester(), self.summary());
+        let (api, requester, summary) = (self.api, self.requester.clone(), self.summary());
         let response = Box::pin(self.dispatch(body, budget));
         match summary {
             Some(summary) => {
@@ -170,13 +168,11 @@ impl<'a> Call<'a> {
         let if_match = etag::parse_list(&self.head.headers, "if-match")?;
         // Ignoring a malformed `If-None-Match` is safe: the client receives the whole value.
         let if_none_match = etag::parse_list(&self.head.headers, "if-none-match").unwrap_or(None);
+        let operation = self.begin().await;
         let current = if is_linearizable {
-            self.kv
-                .get_linearizable(self.request(request))
-                .await?
-                .into_inner()
+            Box::pin(operation.get_linearizable(request)).await?
         } else {
-            self.kv.get(self.request(request)).await?.into_inner()
+            Box::pin(operation.get(request)).await?
         };
         // Preconditions apply only if the status would otherwise be 2xx (RFC 9110, section 13.2.1).
         let values = response::value_count(&current);
@@ -240,7 +236,7 @@ impl<'a> Call<'a> {
             ..v1::ListKeysRequest::default()
         };
         self.parsed.finish()?;
-        let mut pages = self.kv.list_keys(self.request(request)).await?.into_inner();
+        let mut pages = self.operation().list(request, self.connection()).await?;
         let lines = |keys: &[Bytes]| {
             keys.iter()
                 .map(|key| parse::escape(key) + "\n")
@@ -276,7 +272,7 @@ impl<'a> Call<'a> {
         if self.head.version != Version::HTTP_10 || self.head.method == Method::HEAD {
             return Content::from_stream(parts);
         }
-        let connection = ConnectionInfo::from_extensions(&self.head.extensions);
+        let connection = self.connection();
         connection.close_delimited().start();
         // hyper does not poll a body again after an error.
         let end = stream::poll_fn(move |_| {
@@ -309,9 +305,9 @@ impl<'a> Call<'a> {
             ttl_ms: self.parsed.duration_ms("ttl")?,
         };
         self.parsed.finish()?;
-        let reply = self.kv.ensure_bucket(self.request(request)).await?;
+        let reply = Box::pin(self.begin().await.ensure_bucket(request)).await?;
         let mut response = response::empty(StatusCode::NO_CONTENT);
-        let ttl_ms = reply.get_ref().ttl_ms();
+        let ttl_ms = reply.ttl_ms();
         response::set_header(&mut response, "dynamo-bucket-ttl", &ttl_ms.to_string());
         Ok(response)
     }
@@ -319,10 +315,8 @@ impl<'a> Call<'a> {
     async fn delete_policy(mut self) -> Result<HttpResponse, HttpError> {
         let force = self.parsed.flag("force")?;
         self.parsed.finish()?;
-        self.authorize(Right::Admin)?;
-        self.api.cluster.serving_rings()?;
         let deadline = Deadline::from_timeout(None, REQUEST_TIMEOUT_MS_MAX);
-        buckets::delete_policy(&self.api.coordinator, &self.parsed.bucket, force, deadline).await?;
+        buckets::delete_policy(self.api, &self.requester, &self.parsed.bucket, force, deadline).await?;
         Ok(response::empty(StatusCode::NO_CONTENT))
     }
 
@@ -394,7 +388,7 @@ impl<'a> Call<'a> {
         ) {
             (None, None, None) if blind || only_adds => self.send(write, Bytes::new()).await,
             (Some(context), None, None) if !keeps_ttl => self.send(write, context).await,
-            (context, None, None) => self.read_and_write(key, write, context, keeps_ttl).await,
+            (context, None, None) => self.write_on_current(write, context, keeps_ttl).await,
             (None, None, Some(EntityTags::Any)) if !matches!(write, ClientWrite::Delete(_)) => {
                 self.create(write).await
             }
@@ -407,12 +401,27 @@ impl<'a> Call<'a> {
         }
     }
 
-    pub(super) async fn send(&self, write: ClientWrite, context: Bytes) -> Result<HttpResponse, HttpError> {
+    async fn send(&self, write: ClientWrite, context: Bytes) -> Result<HttpResponse, HttpError> {
         let is_update = matches!(write, ClientWrite::Update(_));
-        let request = self.request(write.with_context(context.clone()));
-        let reply = Box::pin(self.kv.write(request, identity)).await;
+        let write = write.with_context(context.clone());
+        let reply = Box::pin(self.begin().await.write(write, ContextSource::Request)).await;
         let reply = reply.map_err(HttpError::from_write_failure)?;
         Ok(self.write_response(is_update, &context, reply))
+    }
+
+    /// Serves a write that has no `context`, or keeps the key's TTL.
+    async fn write_on_current(
+        &self,
+        write: ClientWrite,
+        context: Option<Bytes>,
+        keeps_ttl: bool,
+    ) -> Result<HttpResponse, HttpError> {
+        let is_update = matches!(write, ClientWrite::Update(_));
+        let result = Box::pin(self.operation().write_on_current(write, context, keeps_ttl)).await;
+        let completed = result.map_err(HttpError::from_write_failure)?;
+        let mut response = self.write_response(is_update, &completed.context, completed.reply);
+        response::add_info_headers(&mut response, completed.read_info.as_ref());
+        Ok(response)
     }
 
     /// Builds the response to a write that was applied with `context`.
@@ -514,7 +523,7 @@ impl<'a> Call<'a> {
                     && self
                         .api
                         .security
-                        .allows(&self.requester(), Action::Bucket(Right::Read, &bucket)),
+                        .allows(&self.requester, Action::Bucket(Right::Read, &bucket)),
                 bucket,
                 key,
                 op_id,
@@ -583,30 +592,21 @@ impl<'a> Call<'a> {
     }
 
     fn authorize(&self, right: Right) -> Result<(), Failure> {
-        authorize(&self.api.security, &self.requester(), right, &self.parsed.bucket)
+        authorize(&self.api.security, &self.requester, right, &self.parsed.bucket)
     }
 
-    pub(super) fn requester(&self) -> Requester {
-        Requester::from_request(&self.request(()))
+    pub(super) fn connection(&self) -> ConnectionInfo {
+        ConnectionInfo::from_extensions(&self.head.extensions)
     }
 
-    /// Wraps a message in a gRPC request that carries the HTTP client's identity.
-    pub(super) fn request<T>(&self, message: T) -> Request<T> {
-        let token = self.head.headers.get(AUTHORIZATION).cloned();
-        let headers = HeaderMap::from_iter(token.map(|token| (AUTHORIZATION, token)));
-        Request::from_parts(
-            MetadataMap::from_headers(headers),
-            self.head.extensions.clone(),
-            message,
-        )
+    pub(super) fn operation(&self) -> request::Operation<'_> {
+        request::Operation::new(self.api, &self.requester, self.deadline())
+            .with_background(is_background(&self.head.headers))
     }
-}
 
-/// For `ttl=keep`: gives a put the latest expiry of the versions in `current`, or none if any has none.
-pub(super) fn keep_expiry(write: &mut ClientWrite, current: &v1::GetResponse) {
-    if let ClientWrite::Put(put) = write {
-        // 0 means "never", which is later than any time.
-        let expiries = current.versions.iter().map(|version| version.expires_at_ms);
-        put.expires_at_ms = expiries.max_by_key(|at_ms| (*at_ms == 0, *at_ms)).unwrap_or(0);
+    /// Returns the request's operation, unless the client has already cancelled the request.
+    pub(super) async fn begin(&self) -> request::Operation<'_> {
+        yield_for_cancellation().await;
+        self.operation()
     }
 }

@@ -5,17 +5,20 @@ use dynamo_core::{
     mutant,
     version::{Actor, Context, Dot, Seen},
 };
-use dynamo_proto::{
-    peer::AnyValue,
-    v1::{self, key_value_server::KeyValue as _},
-};
+use dynamo_proto::{peer::AnyValue, v1};
 
 use super::{
-    call::{Call, keep_expiry},
+    call::Call,
     etag::EntityTags,
     response::{self, HttpError, HttpResponse},
 };
 use crate::{
+    coordinator::{
+        Arrival, Permit, conditional, read,
+        read_before_write::{disables_flag, keep_expiry},
+        write::{self, ContextSource},
+        yield_for_cancellation,
+    },
     failure::{Failure, Reason},
     messages::{conditional::ConditionalReply, write::ClientWrite},
 };
@@ -36,24 +39,49 @@ const UNKNOWN_VERSION: Dot = Dot {
 impl Call<'_> {
     /// Serves a write with `If-None-Match: *`.
     pub(super) async fn create(&self, write: ClientWrite) -> Result<HttpResponse, HttpError> {
-        let result = self.send_if(write, Bytes::new(), None).await?;
-        Ok(result.unwrap_or_else(|current| response::write_precondition_failed(&current)))
+        let is_update = matches!(write, ClientWrite::Update(_));
+        let context = match self.context_scope() {
+            Some((scope, hash)) if disables_flag(&write) => {
+                Context { seen: Seen::new() }.encode_absent(scope, hash)
+            }
+            _ => Bytes::new(),
+        };
+        let write = Some(write.with_context(context.clone()));
+        let reply = Box::pin(self.begin().await.write_if(write)).await;
+        let reply = reply.map_err(HttpError::from_write_failure)?;
+        Ok(self.conditional_response(is_update, &context, reply))
     }
 
-    /// Serves a write with `If-Match`. Reads first, because a list must be resolved to a single context, as must
-    /// `*` for a coordinator of an older release.
+    /// Serves a write with `If-Match`.
     pub(super) async fn write_if_match(
+        &self,
+        key: Bytes,
+        write: ClientWrite,
+        tags: &EntityTags,
+        keeps_ttl: bool,
+    ) -> Result<HttpResponse, HttpError> {
+        let is_update = matches!(write, ClientWrite::Update(_));
+        let steps = |write, permit| Box::pin(self.try_tags(key, write, tags, keeps_ttl, permit));
+        let result = Box::pin(self.begin().await.write_if_in_steps(write, steps)).await;
+        let (reply, context) = result.map_err(HttpError::from_write_failure)?;
+        Ok(self.conditional_response(is_update, &context, reply))
+    }
+
+    /// Returns the reply to an admitted write, and the context that has matched. Reads first, because a list must
+    /// be resolved to a single context, as must `*` for a coordinator of an older release.
+    async fn try_tags(
         &self,
         key: Bytes,
         mut write: ClientWrite,
         tags: &EntityTags,
         keeps_ttl: bool,
-    ) -> Result<HttpResponse, HttpError> {
-        let mut current = self
-            .kv
-            .get(self.request(self.get_request(key)))
-            .await?
-            .into_inner();
+        permit: Permit,
+    ) -> Result<(ConditionalReply, Bytes), Failure> {
+        let (coordinator, arrival, mut permit) = (&self.api.coordinator, Arrival::default(), Some(permit));
+        // Each attempt consumes a permit, because it continues if the client disconnects.
+        let mut next_permit = || permit.take().map_or_else(|| coordinator.admit(), Ok);
+        let current = read::read_current(coordinator, self.get_request(key), self.deadline()).await;
+        let mut current = current.map_err(Failure::not_applied)?;
         let is_wildcard = *tags == EntityTags::Any;
         let any_value = is_wildcard.then_some(AnyValue {
             keeps_expiry: keeps_ttl,
@@ -64,31 +92,54 @@ impl Call<'_> {
                 keep_expiry(&mut write, &current);
             }
             for context in self.candidates(tags, &current) {
-                match self.send_if(write.clone(), context, any_value).await {
-                    Ok(Ok(response)) => return Ok(response),
-                    Ok(Err(latest)) => current = latest,
+                yield_for_cancellation().await;
+                let (attempt, permit) = (write.clone().with_context(context.clone()), next_permit()?);
+                match conditional::serve_write(
+                    coordinator,
+                    attempt,
+                    any_value,
+                    self.deadline(),
+                    arrival,
+                    permit,
+                )
+                .await
+                {
+                    Ok(ConditionalReply::Current(latest)) => current = latest,
+                    Ok(reply) => return Ok((reply, context)),
                     // The key's coordinator has no conditional delete. Delete the versions that were just read.
                     Err(error)
-                        if error.reason == Reason::OlderRelease.name()
+                        if error.reason == Reason::OlderRelease
                             && matches!(write, ClientWrite::Delete(_)) =>
                     {
                         if self.matches(tags, &current) {
-                            return self.send(write, current.context).await;
+                            let _permit = next_permit()?;
+                            let (delete, source) = (
+                                write.with_context(current.context.clone()),
+                                ContextSource::Request,
+                            );
+                            let reply = Box::pin(write::serve(
+                                coordinator,
+                                delete,
+                                source,
+                                self.deadline(),
+                                arrival,
+                            ));
+                            return Ok((ConditionalReply::Written(reply.await?), current.context));
                         }
                     }
                     Err(error) => return Err(error),
                 }
             }
             if !is_wildcard || response::value_count(&current) == 0 {
-                return Ok(response::write_precondition_failed(&current));
+                return Ok((ConditionalReply::Current(current), Bytes::new()));
             }
         }
         mutant!(
             "WildcardNeedsVersion",
-            return Ok(response::write_precondition_failed(&current))
+            return Ok((ConditionalReply::Current(current), Bytes::new()))
         );
         let message = "the key changed during every attempt to write it; nothing was written: try again";
-        Err(Failure::new(Reason::Overloaded, message).into())
+        Err(Failure::new(Reason::Overloaded, message).not_applied())
     }
 
     /// Returns the contexts to try a conditional write with, those that cover `current` first. The others can
@@ -118,22 +169,15 @@ impl Call<'_> {
         candidates
     }
 
-    /// Sends a conditional write. The inner error is the key's current value if the condition does not hold.
-    async fn send_if(
+    fn conditional_response(
         &self,
-        write: ClientWrite,
-        context: Bytes,
-        any_value: Option<AnyValue>,
-    ) -> Result<Result<HttpResponse, v1::GetResponse>, HttpError> {
-        let is_update = matches!(write, ClientWrite::Update(_));
-        let reply = self
-            .kv
-            .write_if(self.request(Some(write.with_context(context.clone()))), any_value)
-            .await;
-        let reply = reply.map_err(HttpError::from_write_failure)?;
-        Ok(match reply {
-            ConditionalReply::Current(current) => Err(current),
-            ConditionalReply::Written(reply) => Ok(self.write_response(is_update, &context, reply)),
-        })
+        is_update: bool,
+        context: &Bytes,
+        reply: ConditionalReply,
+    ) -> HttpResponse {
+        match reply {
+            ConditionalReply::Current(current) => response::write_precondition_failed(&current),
+            ConditionalReply::Written(reply) => self.write_response(is_update, context, reply),
+        }
     }
 }

@@ -2,14 +2,12 @@
 //!
 //! ```text
 //!   request ─▶ gRPC? ─▶ grpc
-//!                └─▶ origin check ─▶ CORS preflight? ─▶ parse ─▶ call ─▶ grpc::kv
+//!                └─▶ origin check ─▶ CORS preflight? ─▶ parse ─▶ call ─▶ api::request
 //!                                                   response ◀───┘
 //! ```
 //!
-//! Each request is translated into calls to the gRPC service, so authorization, limits, load shedding and
-//! metrics are implemented only once.
+//! Each request becomes one [`Operation`](super::request::Operation), like a gRPC call.
 
-mod read_and_write;
 mod response;
 
 mod parse;

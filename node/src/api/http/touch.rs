@@ -38,7 +38,7 @@ pub(super) async fn serve(mut call: Call<'_>, key: Bytes, ttl_ms: u64) -> Result
         dw,
         zones,
     };
-    let reply = Box::pin(call.kv.touch(call.request(request))).await;
+    let reply = Box::pin(call.begin().await.get_and_touch(request)).await;
     let mut current = reply.map_err(HttpError::from_write_failure)?;
     if current.deleted_concurrently {
         current.versions.clear();

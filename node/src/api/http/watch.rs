@@ -35,7 +35,8 @@ pub(super) async fn serve(mut call: Call<'_>) -> Result<HttpResponse, HttpError>
         what: Some(target),
         reply_bytes_max: u32::MAX,
     };
-    match call.kv.open_watch(call.request(request), ENCODING).await {
+    let events = Box::pin(call.operation().watch(request, call.connection(), ENCODING)).await;
+    match events {
         Ok(events) => {
             let end = |failure| encode(Err(Status::from(failure))).into();
             let events = events.map(move |frame| Ok::<_, Infallible>(frame.unwrap_or_else(end)));

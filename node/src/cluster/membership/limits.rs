@@ -20,9 +20,13 @@ pub(crate) struct SharedLimits {
 }
 
 impl SharedLimits {
+    pub(crate) fn has_any(&self) -> bool {
+        self.has_any.load(Relaxed)
+    }
+
     /// Returns the limits of a bucket, or `None` if it has none.
     pub(crate) fn get(&self, bucket: &str) -> Option<BucketLimits> {
-        if !self.has_any.load(Relaxed) {
+        if !self.has_any() {
             return None;
         }
         self.by_bucket.load().get(bucket).copied()

@@ -1,10 +1,10 @@
-//! Fetches a peer's status, diagnostics and limit for bulk loads. These calls bypass the failure detector.
+//! Fetches a peer's status and diagnostics. These calls bypass the failure detector.
 
 use std::{sync::Arc, time::Duration};
 
 use dynamo_proto::{
     admin::StatusResponse,
-    peer::{DiagnoseRequest, DiagnoseResponse, ReportLoadRequest, SeeRequest},
+    peer::{DiagnoseRequest, DiagnoseResponse, SeeRequest},
 };
 use tonic::{Code, Response, Status};
 
@@ -34,19 +34,6 @@ impl Peers {
         let call = |peer: Arc<Peer>| async move { peer.client.clone().diagnose(request).await };
         let response = self.inspect(to, timeout, call).await?;
         response.ok_or_else(|| "it runs an older release".to_owned())
-    }
-
-    /// Reports bulk loads, and returns the peer's concurrency limit for them. Returns `None` if the peer sets no
-    /// limit or runs an older release, and an error if it does not respond.
-    pub(crate) async fn report_load(
-        &self,
-        to: &Destination,
-        request: ReportLoadRequest,
-        timeout: Duration,
-    ) -> Result<Option<f64>, String> {
-        let call = |peer: Arc<Peer>| async move { peer.client.clone().report_load(request).await };
-        let response = self.inspect(to, timeout, call).await?;
-        Ok(response.and_then(|response| response.limit))
     }
 
     /// Makes a call that bypasses the failure detector, so that viewing a peer does not change the node's

@@ -162,8 +162,6 @@ async fn execute(
     let (coordinator, permit) = (Arc::clone(coordinator), permit.untimed());
     let task = tokio::spawn(traces::with_trace_context(timeline::inherit(async move {
         let (coordinator, _permit) = (&coordinator, permit);
-        let (bucket, key) = request.key();
-        let _key_permit = coordinator.admit_key(bucket, key).map_err(Failure::not_applied)?;
         let checked = CheckedRequest::new(&coordinator.replica, request, deadline).await;
         let checked = &Arc::new(checked.map_err(Failure::not_applied)?);
         match (coordinator.cluster.has_linearizable_writes(), origin) {

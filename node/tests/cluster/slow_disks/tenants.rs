@@ -47,7 +47,15 @@ fn cold_get(bucket: &str, index: usize) -> v1::GetRequest {
     }
 }
 
-/// Sends a bulk load to node 0, and a light workload to the last node until the disk's queue stays short. All
+fn background<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request
+        .metadata_mut()
+        .insert("dynamo-priority", "background".parse().unwrap());
+    request
+}
+
+/// Sends background work to node 0, and a light workload to the last node until the disk's queue stays short. All
 /// nodes use the same disk.
 async fn run_both_workloads(nodes: usize) -> Cluster {
     static EXCLUSIVE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
@@ -61,14 +69,16 @@ async fn run_both_workloads(nodes: usize) -> Cluster {
         ..ClusterSpec::new(nodes, 1).with_factor(1)
     })
     .await;
-    cluster.put_ok(0, put("warm", "value", &Bytes::new())).await;
+    cluster
+        .put_ok(0, background(put("warm", "value", &Bytes::new())))
+        .await;
     let stop = Arc::new(AtomicBool::new(false));
     let callers: Vec<_> = (0..BULK_CALLERS)
         .map(|index| {
             let (mut kv, stop) = (cluster.kv(0), Arc::clone(&stop));
             tokio::spawn(async move {
                 while !stop.load(Relaxed) {
-                    kv.get(cold_get("bulk", index)).await.unwrap();
+                    kv.get(background(cold_get("bulk", index))).await.unwrap();
                 }
             })
         })
@@ -97,13 +107,13 @@ async fn run_both_workloads(nodes: usize) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bulk_load_waits_for_a_light_workload_on_another_node() {
+async fn background_work_waits_for_a_light_workload_on_another_node() {
     let cluster = run_both_workloads(2).await;
     assert_eq!(cluster.metric(1, QUEUE_SECONDS, "").await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bulk_load_waits_for_a_light_workload_without_failing_and_diagnostics_name_it() {
+async fn background_work_waits_for_a_light_workload_without_failing_and_diagnostics_name_it() {
     let cluster = run_both_workloads(1).await;
     let mut diagnostics = DiagnosticsClient::new(cluster.channel(0, cluster.node(0).admin));
     let top = diagnostics.top(TopRequest::default()).await.unwrap().into_inner();

@@ -1,5 +1,4 @@
-//! Admission of writes: a bucket's rate limit and its share of a node also cover the read that precedes an HTTP
-//! write, and a rejection does not hide an earlier attempt.
+//! Admission of requests: rate limits, storage quotas, background work and the concurrency limit.
 
 use dynamo_proto::{
     admin::{Bucket, BucketLimits, FinishUpgradeRequest, SetBucketRequest},
@@ -30,6 +29,10 @@ async fn send_burst(cluster: &Cluster, method: &str, count: usize) -> usize {
 
 /// Lets each of three nodes admit two requests at once, and one more within half of the request timeout.
 async fn limit_rate(cluster: &Cluster) {
+    set_limits(cluster, 6, 0).await;
+}
+
+async fn set_limits(cluster: &Cluster, requests_per_second: u64, storage_bytes: u64) {
     cluster.wait_settled().await;
     cluster
         .admin(0)
@@ -42,7 +45,8 @@ async fn limit_rate(cluster: &Cluster) {
             ..Bucket::default()
         }),
         limits: Some(BucketLimits {
-            requests_per_second: 6,
+            requests_per_second,
+            storage_bytes,
             ..BucketLimits::default()
         }),
     };
@@ -64,32 +68,133 @@ fn http_puts_above_the_rate_limit_read_nothing() {
     run(ClusterOptions::new(3), 2, |cluster| async move {
         limit_rate(&cluster).await;
         assert_eq!(send_burst(&cluster, "PUT", 20).await, 3);
-        // One get and one put for each admitted request.
         assert_eq!(
             cluster.metric(0, "dynamo_request_duration_seconds_count").await,
-            6
+            3
+        );
+    });
+}
+
+/// Returns the status code of an HTTP request to node 0.
+async fn status_of(cluster: &Cluster, request: &str, headers: &[&str]) -> u16 {
+    cluster.http_with_headers(0, 7700, request, headers).await[9..12]
+        .parse()
+        .unwrap()
+}
+
+fn tenant_put(key: &str, value: &str) -> v1::PutRequest {
+    v1::PutRequest {
+        bucket: "tenant".into(),
+        ..put(key, value, 3)
+    }
+}
+
+#[test]
+fn only_background_work_waits_for_an_application_and_it_is_not_shed() {
+    let options = ClusterOptions {
+        configure: |config| config.limits.requests_in_flight_max = 100,
+        ..ClusterOptions::new(3)
+    };
+    run(options, 3, |cluster| async move {
+        let cluster = &cluster;
+        cluster.wait_settled().await;
+        assert_eq!(status_of(cluster, "PUT /v1/light/key", &[]).await, 204);
+        assert_eq!(send_burst(cluster, "PUT", 100).await, 100);
+        assert_eq!(cluster.metric(0, "dynamo_bucket_queue_seconds_total").await, 0);
+        let send = |key| async move {
+            status_of(
+                cluster,
+                &format!("PUT /v1/import/{key}"),
+                &["dynamo-priority: background"],
+            )
+            .await
+        };
+        let started_ms = host::now_ms();
+        assert_eq!(join_all((0..150).map(send)).await, [204; 150]);
+        // The rate starts at 200 keys per second, and grows by at most 5% every 100 ms.
+        assert!(host::now_ms() - started_ms >= 600);
+    });
+}
+
+#[test]
+fn write_with_if_match_counts_once() {
+    run(ClusterOptions::new(3), 6, |cluster| async move {
+        cluster.wait_settled().await;
+        cluster.kv(1).put(tenant_put("lease", "owner")).await.unwrap();
+        set_limits(&cluster, 1, 0).await;
+        assert_eq!(
+            status_of(&cluster, "PUT /v1/tenant/lease", &["if-match: *"]).await,
+            204
+        );
+        assert_eq!(cluster.metric(0, "dynamo_bucket_requests_total").await, 1);
+    });
+}
+
+#[test]
+fn start_of_a_watch_is_limited_and_counted() {
+    run(ClusterOptions::new(3), 7, |cluster| async move {
+        set_limits(&cluster, 1, 0).await;
+        for expected in [200, 429] {
+            assert_eq!(status_of(&cluster, "HEAD /v1/tenant?watch", &[]).await, expected);
+        }
+        assert_eq!(cluster.metric(0, "dynamo_bucket_requests_total").await, 2);
+    });
+}
+
+#[test]
+fn batch_that_waits_for_its_rate_limit_holds_no_permit() {
+    run(ClusterOptions::new(3), 8, |cluster| async move {
+        limit_rate(&cluster).await;
+        let requests = ["a", "b", "c"].map(|key| tenant_put(key, "value")).to_vec();
+        let mut kv = cluster.kv(0);
+        let (response, ()) = tokio::join!(kv.batch_put(v1::BatchPutRequest { requests }), async {
+            // The third key waits for 500 ms.
+            host::sleep(300).await;
+            assert_eq!(cluster.in_flight(0).await, 0);
+        });
+        let last = response.unwrap().into_inner().results.remove(2).result;
+        assert!(
+            matches!(last, Some(v1::put_result::Result::Response(_))),
+            "{last:?}"
         );
     });
 }
 
 #[test]
-fn flood_of_http_puts_waits_for_its_share_and_is_not_shed() {
-    let options = ClusterOptions {
-        configure: |config| config.limits.requests_in_flight_max = 150,
-        ..ClusterOptions::new(3)
-    };
-    run(options, 3, |cluster| async move {
+fn full_bucket_accepts_only_conditional_writes_that_do_not_enlarge_it() {
+    run(ClusterOptions::new(3), 9, |cluster| async move {
         cluster.wait_settled().await;
-        let response = cluster.http(0, 7700, "PUT /v1/light/key").await;
-        assert!(response.starts_with("HTTP/1.1 204"), "{response}");
-        // Makes all requests arrive before the first one ends.
-        hold_peer_traffic();
-        let release = async {
-            host::sleep(50).await;
-            release_peer_traffic();
+        let written = cluster
+            .kv(0)
+            .put(tenant_put("lease", "owner"))
+            .await
+            .unwrap()
+            .into_inner();
+        set_limits(&cluster, 0, 1).await;
+        let replace = async |value: &str| {
+            let put = Some(v1::PutRequest {
+                context: written.context.clone(),
+                ..tenant_put("lease", value)
+            });
+            cluster.kv(0).put_if(v1::PutIfRequest { put }).await
         };
-        let (succeeded, ()) = tokio::join!(send_burst(&cluster, "PUT", 200), release);
-        assert_eq!(succeeded, 200);
+        let rejection = replace("owner!").await.unwrap_err();
+        assert_eq!(reason_of(&rejection).1, "QUOTA_EXCEEDED");
+        assert!(rejection.message().contains("garbage collection"), "{rejection}");
+        let renewal = replace("owner").await.unwrap().into_inner().result;
+        assert!(
+            matches!(renewal, Some(v1::put_if_response::Result::Written(_))),
+            "{renewal:?}"
+        );
+        let headers = ["if-match: *", "idempotency-key: 1"];
+        assert_eq!(
+            status_of(&cluster, "DELETE /v1/tenant/absent", &headers).await,
+            507
+        );
+        assert_eq!(
+            status_of(&cluster, "DELETE /v1/tenant/lease", &headers).await,
+            204
+        );
     });
 }
 

@@ -66,6 +66,7 @@ fn responses_are_matched_to_callers_in_any_order() {
     state.take_batch();
     let response = |id| ReplicaResponse {
         id,
+        application_load: 0,
         response: Some(ResponseBody::Read(ReadResponse::default())),
     };
     state.on_response(response(second));

@@ -44,6 +44,7 @@ impl MuxService for Echo {
                     ..ReadResponse::default()
                 };
                 Some(ReplicaResponse {
+                    application_load: 0,
                     id: request.id,
                     response: Some(ResponseBody::Read(response)),
                 })

@@ -14,9 +14,8 @@ use prost::Message as _;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::operations::Operation;
 use crate::{
-    api::Api,
+    api::{Api, request::Operation},
     coordinator::{Arrival, Coordinator, write::ContextSource},
     deadline::Deadline,
     failure::{Failure, Reason},
@@ -40,6 +39,7 @@ pub(super) struct ClientStream {
     closing: CancellationToken,
     requester: Arc<Requester>,
     connection: ConnectionInfo,
+    is_background: bool,
     opened_at: Instant,
     delays: Mutex<TransitDelays>,
 }
@@ -50,12 +50,14 @@ impl ClientStream {
         closing: CancellationToken,
         requester: Requester,
         connection: ConnectionInfo,
+        is_background: bool,
     ) -> Self {
         Self {
             api,
             closing,
             requester: Arc::new(requester),
             connection,
+            is_background,
             opened_at: Instant::now(),
             delays: Mutex::default(),
         }
@@ -113,7 +115,7 @@ impl MuxService for ClientStream {
             let deadline = Deadline::from_timeout(timeout, self.api.config.limits.request_timeout_ms);
             let arrival = self.arrival(&request, deadline.remaining());
             let (api, requester) = (Arc::clone(&self.api), Arc::clone(&self.requester));
-            let connection = self.connection.clone();
+            let (connection, is_background) = (self.connection.clone(), self.is_background);
             let bytes = request.encoded_len();
             let result = Box::pin(async move {
                 let Some(arrival) = arrival else {
@@ -121,13 +123,9 @@ impl MuxService for ClientStream {
                 };
                 let method = request.request.as_ref().map_or("", method);
                 let result = serve_request(
-                    Operation {
-                        api: &api,
-                        requester: &requester,
-                        deadline,
-                        arrival,
-                        batch: None,
-                    },
+                    Operation::new(&api, &requester, deadline)
+                        .with_arrival(arrival)
+                        .with_background(is_background),
                     request.request,
                 );
                 let result = traces::in_server_span(method, request.traceparent, result, |result| {
@@ -182,15 +180,15 @@ async fn serve_request(operation: Operation<'_>, kind: Option<RequestKind>) -> R
             ));
         }
         Some(RequestKind::PutIf(request)) => {
-            let reply = Box::pin(operation.write_if(request.put.map(ClientWrite::Put), None)).await?;
+            let reply = Box::pin(operation.write_if(request.put.map(ClientWrite::Put))).await?;
             return Ok(ResponseKind::PutIf(reply.into_put_if()));
         }
         Some(RequestKind::UpdateIf(request)) => {
-            let reply = Box::pin(operation.write_if(request.update.map(ClientWrite::Update), None)).await?;
+            let reply = Box::pin(operation.write_if(request.update.map(ClientWrite::Update))).await?;
             return Ok(ResponseKind::UpdateIf(reply.into_update_if()));
         }
         Some(RequestKind::DeleteIf(request)) => {
-            let reply = Box::pin(operation.write_if(request.delete.map(ClientWrite::Delete), None)).await?;
+            let reply = Box::pin(operation.write_if(request.delete.map(ClientWrite::Delete))).await?;
             return Ok(ResponseKind::DeleteIf(reply.into_delete_if()));
         }
         Some(RequestKind::Put(put)) => (ClientWrite::Put(put), |reply: WriteReply| {

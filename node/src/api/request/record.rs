@@ -14,11 +14,13 @@ use dynamo_proto::{admin::SlowRequest, v1};
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::KeyStream;
 use crate::{
     api::Api,
     config::KEY_BYTES_MAX,
-    coordinator::write::operation,
+    coordinator::{
+        admission::DemandKind,
+        write::{CompletedWrite, operation},
+    },
     failure::{Failure, Reason},
     messages::{
         conditional::ConditionalReply,
@@ -51,8 +53,9 @@ pub(crate) struct RequestSummary {
     pub(super) operation: ClientOperation,
     /// As the client sent it, so not validated.
     pub(super) bucket: String,
-    key: Bytes,
-    value_bytes: usize,
+    pub(super) key: Bytes,
+    pub(super) kind: DemandKind,
+    pub(super) value_bytes: usize,
     pub(super) attempt: Attempt,
 }
 
@@ -64,7 +67,7 @@ pub(super) struct RequestRecord<'a> {
     pub(super) timeline: Timeline,
     /// Only authorized callers can add buckets and keys to the statistics.
     pub(super) is_authorized: bool,
-    /// True for an HTTP request, whose gRPC operations have their own records.
+    /// True for an HTTP request, whose operation has its own record.
     is_http: bool,
     started: Instant,
     result: &'static str,
@@ -97,6 +100,7 @@ impl RequestSummary {
             operation,
             bucket: bucket.to_owned(),
             key: key.clone(),
+            kind: DemandKind::Read,
             value_bytes: 0,
             attempt: Attempt::First,
         }
@@ -115,6 +119,10 @@ impl RequestSummary {
             }
         };
         Self {
+            kind: match write {
+                ClientWrite::Delete(_) => DemandKind::Shrink,
+                _ => DemandKind::Grow,
+            },
             value_bytes,
             attempt: write.attempt(),
             ..Self::read(operation(write), bucket, key)
@@ -125,12 +133,21 @@ impl RequestSummary {
         !matches!(self.operation, ClientOperation::Get | ClientOperation::ListKeys)
     }
 
-    pub(super) fn adds_data(&self) -> bool {
-        matches!(self.operation, ClientOperation::Put | ClientOperation::Update)
+    pub(super) fn with_kind(self, kind: DemandKind) -> Self {
+        Self { kind, ..self }
+    }
+
+    /// Returns the permission that every request of this type needs.
+    pub(super) fn right(&self) -> Right {
+        if self.is_write() {
+            Right::Write
+        } else {
+            Right::Read
+        }
     }
 }
 
-/// Runs `serve`, and records the HTTP request if it fails or is slow outside its gRPC operations: in its
+/// Runs `serve`, and records the HTTP request if it fails or is slow outside its operation: in its
 /// parameters or its body. `reason` returns the name of an error.
 pub(crate) async fn record_http_request<T, E>(
     api: &Api,
@@ -146,14 +163,9 @@ pub(crate) async fn record_http_request<T, E>(
         record.result = result.as_ref().map_or_else(reason, |_| RESULT_OK);
         if record.has_failed() {
             let summary = &record.summary;
-            let right = if summary.is_write() {
-                Right::Write
-            } else {
-                Right::Read
-            };
             record.is_authorized = api
                 .security
-                .allows(requester, Action::Bucket(right, &summary.bucket));
+                .allows(requester, Action::Bucket(summary.right(), &summary.bucket));
         }
         result
     };
@@ -184,11 +196,10 @@ impl<'a> RequestRecord<'a> {
         }
     }
 
-    /// Reports a request that is rejected before its admission, and returns the failure unchanged.
+    /// Reports a request that is rejected before its admission, and returns the failure for the client.
     pub(super) fn reject(mut self, failure: Failure) -> Failure {
         self.result = failure.reason.name();
-        drop(self);
-        failure
+        failure.after_client_attempts(self.summary.attempt)
     }
 
     pub(super) fn has_failed(&self) -> bool {
@@ -246,6 +257,7 @@ impl Drop for RequestRecord<'_> {
             key: if has_key { &self.summary.key } else { &[] },
             is_write: self.summary.is_write(),
             has_failed: severity == Severity::Failed,
+            result: self.result,
             request_bytes: self.summary.value_bytes as u64,
             response_bytes: self.values.bytes as u64,
             siblings: self.values.count as u64,
@@ -253,7 +265,7 @@ impl Drop for RequestRecord<'_> {
             queue_time: self.timeline.queue_time(),
         };
         let metrics = &self.api.metrics;
-        // A successful HTTP request is counted by its gRPC operations.
+        // A successful HTTP request is counted by its operation.
         if !self.is_http || request.has_failed {
             metrics
                 .activity
@@ -262,7 +274,7 @@ impl Drop for RequestRecord<'_> {
         if severity > Severity::Normal {
             metrics
                 .slow_requests
-                .record(self.to_slow_request(&request), request.has_failed);
+                .record(self.to_slow_request(&request), &request);
         }
     }
 }
@@ -319,4 +331,24 @@ impl MeasuredResponse for ConditionalReply {
     }
 }
 
-impl MeasuredResponse for KeyStream {}
+impl MeasuredResponse for CompletedWrite {
+    fn values(&self) -> ValueSizes {
+        self.reply.values()
+    }
+}
+
+/// A reply, and the context with which its write was sent.
+impl MeasuredResponse for (ConditionalReply, Bytes) {
+    fn read_bytes(&self) -> usize {
+        self.0.read_bytes()
+    }
+
+    fn values(&self) -> ValueSizes {
+        self.0.values()
+    }
+}
+
+/// A response whose values are not counted, such as a stream.
+pub(super) struct Unmeasured<T>(pub(super) T);
+
+impl<T> MeasuredResponse for Unmeasured<T> {}

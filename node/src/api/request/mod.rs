@@ -1,0 +1,147 @@
+//! The entry point of every request for a bucket's data, whichever interface has decoded it.
+//! [`Operation::run`] authorizes, admits and records the request. [`operations`] has one method for each type of
+//! request.
+
+mod batch;
+mod operations;
+pub(crate) mod record;
+
+use std::pin::{Pin, pin};
+
+use dynamo_core::access::{Action, Right};
+use dynamo_proto::v1;
+use futures::Stream;
+use tonic::{Status, codegen::http::HeaderMap};
+
+use self::record::{MeasuredResponse, RequestRecord, RequestSummary};
+use crate::{
+    api::Api,
+    coordinator::{
+        Arrival, Permit,
+        admission::{self, AdmittedBatch, Demand},
+    },
+    deadline::Deadline,
+    failure::Failure,
+    messages::convert,
+    security::{Requester, Security},
+};
+
+pub(crate) type KeyStream = Pin<Box<dyn Stream<Item = Result<v1::ListKeysResponse, Status>> + Send>>;
+
+/// One request of a client, or one key of a batch.
+#[derive(Clone, Copy)]
+pub(crate) struct Operation<'a> {
+    api: &'a Api,
+    requester: &'a Requester,
+    deadline: Deadline,
+    arrival: Arrival,
+    is_background: bool,
+    batch: Option<&'a AdmittedBatch>,
+}
+
+impl<'a> Operation<'a> {
+    pub(crate) fn new(api: &'a Api, requester: &'a Requester, deadline: Deadline) -> Self {
+        Self {
+            api,
+            requester,
+            deadline,
+            arrival: Arrival::default(),
+            is_background: false,
+            batch: None,
+        }
+    }
+
+    pub(crate) fn with_arrival(self, arrival: Arrival) -> Self {
+        Self { arrival, ..self }
+    }
+
+    pub(crate) fn with_background(self, is_background: bool) -> Self {
+        Self {
+            is_background,
+            ..self
+        }
+    }
+
+    /// Authorizes and admits a request, serves it, and records the result. The request counts once, however many
+    /// steps `serve` takes. `serve` may take the request's permit.
+    async fn run<T: MeasuredResponse, F: Future<Output = Result<T, Failure>>>(
+        self,
+        summary: RequestSummary,
+        rights: &'static [Right],
+        serve: impl FnOnce(&mut Permit) -> F,
+    ) -> Result<T, Failure> {
+        let coordinator = &self.api.coordinator;
+        let mut record = RequestRecord::start(self.api, self.requester, summary);
+        if let Err(failure) = self.authorize(rights, &record.summary.bucket) {
+            return Err(record.reject(failure));
+        }
+        record.is_authorized = true;
+        let demand = self.demand(&record.summary, rights[0]);
+        let admission = admission::admit(coordinator, demand, self.batch, &record.timeline).await;
+        let mut admitted = match admission {
+            Ok(admitted) => admitted,
+            Err(failure) => return Err(record.reject(failure)),
+        };
+        // Pinned here, so that the large future is not copied into the scope.
+        let mut result = record.timeline.scope(pin!(serve(&mut admitted.permit))).await;
+        // Unread responses have a memory budget. The response to a batch is checked as a whole.
+        if let (Ok(response), None) = (&result, self.batch)
+            && let Err(failure) = coordinator.memory.admit_response(response.read_bytes())
+        {
+            result = Err(failure);
+        }
+        record.set_result(&result);
+        result.map_err(|failure| failure.after_client_attempts(record.summary.attempt))
+    }
+
+    fn authorize(self, rights: &[Right], bucket: &str) -> Result<(), Failure> {
+        let check = |right: &Right| authorize(&self.api.security, self.requester, *right, bucket);
+        rights.iter().try_for_each(check).map_err(|failure| match rights {
+            [Right::Read] => failure,
+            _ => failure.not_applied(),
+        })
+    }
+
+    fn demand(self, summary: &RequestSummary, right: Right) -> Demand<'_> {
+        // The coordinator rejects an invalid name.
+        let bucket = convert::valid_bucket_name(&summary.bucket).unwrap_or(&summary.bucket);
+        let (security, limits) = (&self.api.security, &self.api.cluster.membership.limits);
+        let may_inherit_limits = security.is_enabled() && limits.has_any() && limits.get(bucket).is_none();
+        Demand {
+            bucket,
+            key: &summary.key,
+            grant_prefix: may_inherit_limits
+                .then(|| security.grant_prefix(self.requester, right, bucket))
+                .flatten(),
+            kind: summary.kind,
+            value_bytes: summary.value_bytes,
+            is_background: self.is_background,
+            deadline: self.deadline,
+        }
+    }
+}
+
+/// Returns true if HTTP headers or gRPC metadata declare background work.
+pub(crate) fn is_background(headers: &HeaderMap) -> bool {
+    headers
+        .get("dynamo-priority")
+        .is_some_and(|priority| priority.as_bytes().eq_ignore_ascii_case(b"background"))
+}
+
+/// Checks that the requester has `right` on the bucket. Always succeeds if security is disabled.
+pub(crate) fn authorize(
+    security: &Security,
+    requester: &Requester,
+    right: Right,
+    bucket: &str,
+) -> Result<(), Failure> {
+    if !security.is_enabled() {
+        return Ok(());
+    }
+    let name = convert::bucket_name(bucket);
+    let result = name.and_then(|bucket| security.check(requester, Action::Bucket(right, bucket)));
+    result.map_err(|failure| match right {
+        Right::Read => failure,
+        Right::Write | Right::Admin => failure.not_applied(),
+    })
+}

@@ -1,0 +1,175 @@
+//! Enforces the buckets' request rate limits and storage quotas on the node that receives a client request.
+//! [`dynamo_core::bucket::limits`] has the rules, and `docs/bucket-limits.md` states their accuracy.
+
+use std::{borrow::Cow, collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
+
+use dynamo_core::bucket::limits::{BucketLimits, TokenBucket};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::{
+    deadline::Deadline,
+    failure::{Failure, Reason},
+    limit::Limit,
+    replica::LocalReplica,
+};
+
+/// The interval at which a node recomputes its share of the request rates.
+const SHARE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Admits client requests according to their bucket's limits.
+pub(super) struct BucketLimiter {
+    replica: Arc<LocalReplica>,
+    /// The origin of the token buckets' time.
+    started_at: Instant,
+    rates: Mutex<Rates>,
+}
+
+/// The limits that apply to a request for `bucket`.
+pub(super) struct AppliedLimits<'a> {
+    bucket: &'a str,
+    /// The bucket for which the limits were set.
+    owner: Cow<'a, str>,
+    /// The prefix of the caller's grant, if `bucket` inherits the limits through it.
+    prefix: Option<&'a str>,
+    limits: BucketLimits,
+}
+
+/// The state of the request rate limits on this node.
+#[derive(Default)]
+struct Rates {
+    /// The fraction of each rate limit that this node admits.
+    share: f64,
+    /// The time from which `share` is outdated.
+    share_expires_at: Duration,
+    tokens: BTreeMap<String, TokenBucket>,
+}
+
+impl BucketLimiter {
+    pub(super) fn new(replica: Arc<LocalReplica>) -> Self {
+        Self {
+            replica,
+            started_at: Instant::now(),
+            rates: Mutex::default(),
+        }
+    }
+
+    /// Returns the limits of a bucket. A bucket without limits shares those of the first limited bucket under
+    /// `grant_prefix`, so that a tenant cannot escape its limits through a new bucket.
+    pub(super) fn limits_of<'a>(
+        &self,
+        bucket: &'a str,
+        grant_prefix: Option<&'a str>,
+    ) -> Option<AppliedLimits<'a>> {
+        let shared = &self.replica.cluster.membership.limits;
+        if let Some(limits) = shared.get(bucket) {
+            return Some(AppliedLimits {
+                bucket,
+                owner: bucket.into(),
+                prefix: None,
+                limits,
+            });
+        }
+        let (prefix, all) = (grant_prefix?, shared.all());
+        let (owner, limits) = all
+            .range::<str, _>((Bound::Included(prefix), Bound::Unbounded))
+            .next()?;
+        owner.starts_with(prefix).then(|| AppliedLimits {
+            bucket,
+            owner: owner.clone().into(),
+            prefix: grant_prefix,
+            limits: *limits,
+        })
+    }
+
+    /// Returns the bytes that count towards the storage quota, if they have reached it.
+    pub(super) fn full_size(&self, applied: &AppliedLimits<'_>) -> Option<u64> {
+        if applied.limits.storage_bytes == 0 {
+            return None;
+        }
+        let inherited = applied
+            .prefix
+            .map_or(0, |prefix| self.replica.estimate_unlimited_bytes(prefix));
+        let bytes = self.replica.estimate_bucket_bytes(&applied.owner) + inherited;
+        (bytes >= applied.limits.storage_bytes).then_some(bytes)
+    }
+
+    /// Counts a request towards the rate limit, and returns the time for which it must wait.
+    ///
+    /// # Errors
+    /// OVERLOADED if the wait would take more than half of the time until `deadline`.
+    pub(super) fn take_token(
+        &self,
+        applied: &AppliedLimits<'_>,
+        deadline: Deadline,
+    ) -> Result<Duration, Failure> {
+        let (bucket, limits) = (&*applied.owner, applied.limits);
+        if limits.requests_per_second == 0 {
+            return Ok(Duration::ZERO);
+        }
+        let mut rates = self.rates.lock();
+        let now = self.started_at.elapsed();
+        if now >= rates.share_expires_at {
+            (rates.share, rates.share_expires_at) = (self.rate_share(), now + SHARE_INTERVAL);
+            let limited = self.replica.cluster.membership.limits.all();
+            rates.tokens.retain(|bucket, _| limited.contains_key(bucket));
+        }
+        let rate = limits.requests_per_second as f64 * rates.share;
+        let take = |tokens: &mut TokenBucket| tokens.take(rate, now, deadline.remaining() / 2);
+        let delay = match rates.tokens.get_mut(bucket) {
+            Some(tokens) => take(tokens),
+            None => take(rates.tokens.entry(bucket.to_owned()).or_default()),
+        };
+        drop(rates);
+        delay.ok_or_else(|| applied.rate_exceeded(rate))
+    }
+
+    /// Returns this node's weight as a fraction of the reachable members' weights, so that the failure of a
+    /// member does not lower the cluster's rate. A joining node counts with weight 1.
+    fn rate_share(&self) -> f64 {
+        let cluster = &self.replica.cluster;
+        let Some(rings) = cluster.rings.active() else {
+            return 1.0;
+        };
+        let (mut own, mut others) = (1.0, 0.0);
+        for member in rings.placement().ring().members() {
+            if member.id == *rings.me() {
+                own = f64::from(member.weight);
+            } else if cluster.peers.is_reachable(&member.id) {
+                others += f64::from(member.weight);
+            }
+        }
+        own / (own + others)
+    }
+}
+
+impl AppliedLimits<'_> {
+    pub(super) fn quota_exceeded(&self, bytes: u64) -> Failure {
+        let (subject, owner, quota) = (self.subject(), &self.owner, self.limits.storage_bytes);
+        let message = format!(
+            "cannot write to {subject}: it stores about {bytes} bytes, and its storage quota is {quota} bytes. \
+             Expired values and deleted keys count until garbage collection. Delete keys, wait for garbage \
+             collection, or raise the quota with `dynamoctl bucket set {owner} --storage-quota SIZE`"
+        );
+        Failure::new(Reason::QuotaExceeded, message).not_applied()
+    }
+
+    fn rate_exceeded(&self, share: f64) -> Failure {
+        let (subject, owner, limit) = (self.subject(), &self.owner, self.limits.requests_per_second);
+        let message = format!(
+            "{subject} exceeds its rate limit of {limit} requests per second, of which this node admits \
+             {share:.1}. Retry later, or raise the limit with `dynamoctl bucket set {owner} --rate-limit RATE`"
+        );
+        Failure::new(Reason::Overloaded, message)
+            .at_limit(Limit::BucketRate)
+            .not_applied()
+    }
+
+    fn subject(&self) -> String {
+        let (bucket, owner) = (self.bucket, &self.owner);
+        match self.prefix {
+            Some(prefix) => format!("bucket {bucket:?} (counted with {owner:?} under the grant {prefix}*)"),
+            None => format!("bucket {bucket:?}"),
+        }
+    }
+}
