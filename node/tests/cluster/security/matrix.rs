@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use dynamo_local::certificates::CertificateAuthority;
 use futures::{StreamExt as _, stream::FuturesUnordered};
+use prost::Message as _;
 use serde_json::json;
 
 use self::{
@@ -135,4 +136,33 @@ async fn every_rpc_and_route_enforces_grants_and_limits() {
         }
     }
     assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_bucket_under_a_prefix_grant_shares_the_quota() {
+    let grants = [json!({"serviceAccount": WRITER, "write": ["team-*", "team-named", "free-*"]})];
+    let peers = CertificateAuthority::new("peers").unwrap();
+    let operator = Operator::new(&[&peers], &grants);
+    let cluster = single_tls_node(&operator, &peers).await;
+    let credentials = operator.credentials(ANONYMOUS, &[&peers], None, "");
+    let (channels, token) = (
+        ProbeChannels::new(&cluster, &credentials),
+        operator.token(WRITER, 3600),
+    );
+    let verdict = async |bucket: &str| {
+        let probe = MatrixProbe::Grpc("/dynamo.v1.KeyValue/Put".to_owned(), put(bucket).encode_to_vec());
+        channels.send(&probe, Some(&token)).await
+    };
+    cluster
+        .admin(0)
+        .set_bucket(set_bucket("team-a", Some((0, 1))))
+        .await
+        .unwrap();
+    assert_eq!(verdict("team-new").await, ADMITTED);
+    until("the new bucket fills the quota", || async {
+        verdict("team-newer").await == "QUOTA_EXCEEDED"
+    })
+    .await;
+    assert_eq!(verdict("team-named").await, ADMITTED);
+    assert_eq!(verdict("free-new").await, ADMITTED);
 }
