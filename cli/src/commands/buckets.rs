@@ -186,7 +186,10 @@ async fn ensure(global: &Global, spec: &BucketEnsure, output: Output) -> Result<
 }
 
 /// Adds the default policy for each of `names` that has no policy, and sorts the policies by name.
-fn with_defaults<'a>(policies: Vec<Policy>, names: impl Iterator<Item = &'a String>) -> Vec<Policy> {
+pub(super) fn with_defaults<'a>(
+    policies: Vec<Policy>,
+    names: impl Iterator<Item = &'a String>,
+) -> Vec<Policy> {
     let mut all: BTreeMap<String, Policy> = policies
         .into_iter()
         .map(|policy| (policy.name.clone(), policy))
@@ -194,6 +197,8 @@ fn with_defaults<'a>(policies: Vec<Policy>, names: impl Iterator<Item = &'a Stri
     for name in names {
         let default_policy = || Policy {
             name: name.clone(),
+            conflict: WireConflict::Siblings.into(),
+            read_repair: WireReadRepair::Async.into(),
             ..Policy::default()
         };
         all.entry(name.clone()).or_insert_with(default_policy);

@@ -3,14 +3,18 @@
 use std::time::{Duration, Instant};
 
 use dynamo_client::{Client, Context, Error, Outcome};
-use dynamo_local::LocalRing;
+use dynamo_local::{
+    LocalRing,
+    certificates::{CertificateAuthority, host_params, replace_files},
+};
 use dynamo_test_cluster::http_get;
 use dynamo_test_support::until;
+use serde_json::json;
 
 use crate::{
     admin,
-    rings::{client, ctl, ring, sum_merkle_roots},
-    runner::{RunOutput, has_line, run_admin},
+    rings::{client, ctl, ring, ring_command, ring_with, sum_merkle_roots},
+    runner::{RunOutput, has_line, run_admin, run_with},
 };
 
 async fn run(ring: &LocalRing, line: &str) -> RunOutput {
@@ -132,4 +136,79 @@ async fn limits_apply_to_the_cluster_although_each_node_has_only_a_share() {
         "{:?}",
         started.elapsed()
     );
+}
+
+#[tokio::test]
+async fn tenant_lists_and_drops_only_its_own_bucket_also_over_quota() {
+    let security = tempfile::tempdir().unwrap();
+    let security_dir = security.path().join("nodes");
+    let peers = CertificateAuthority::new("peers").unwrap();
+    let node = peers
+        .sign(&host_params(&["localhost", "127.0.0.1"]).unwrap())
+        .unwrap();
+    let grant = |step: &str, bucket: &str| {
+        let grants = json!([{"everyone": true, "read": [bucket], "write": [bucket], "admin": [bucket]}]);
+        let policy =
+            json!({"step": step, "audience": "test", "namespace": "test", "grants": grants}).to_string();
+        let files = [
+            ("security.json", policy.as_str()),
+            ("tls.crt", node.certificate.as_str()),
+            ("tls.key", node.key.as_str()),
+            ("ca.crt", peers.pem()),
+        ];
+        replace_files(&security_dir, &files).unwrap();
+    };
+    grant("accept", "*");
+    let options = vec!["--security-dir".to_owned(), security_dir.display().to_string()];
+    let ring = ring_with(1, 1, 1, 8, |settings| settings.options = options).await;
+    for bucket in ["a", "other"] {
+        run(&ring, &format!("-b {bucket} put k v")).await.success();
+        run(&ring, &format!("bucket set {bucket} --storage-quota 1B"))
+            .await
+            .success();
+    }
+    grant("guard", "a");
+    until("the caller is only a tenant", async || {
+        run(&ring, "-b other get k").await.code != 0
+    })
+    .await;
+
+    let listed = run(&ring, "bucket list -o json").await.success().json();
+    assert_eq!(listed["buckets"].as_array().unwrap().len(), 1, "{listed}");
+    assert_eq!(listed["buckets"][0]["keys"], 1, "{listed}");
+    let dropped = run(&ring, "bucket drop a --yes -o json").await.success().json();
+    assert_eq!(dropped["deleted"], 1);
+    assert_eq!(run(&ring, "bucket drop other --yes").await.code, 1);
+}
+
+#[tokio::test]
+async fn import_export_and_drop_wait_for_an_application() {
+    let ring = ring(1, 1, 1, 8).await;
+    let queue_seconds = || -> f64 {
+        let metrics = http_get(ring.nodes()[0].addresses().http, "/metrics");
+        let mut lines = metrics.lines();
+        let line = lines.find(|line| line.starts_with("dynamo_bucket_queue_seconds_total{bucket=\"a\""));
+        line.map_or(0.0, |line| line.rsplit(' ').next().unwrap().parse().unwrap())
+    };
+    let client = client(&ring).await;
+    let application = async { while matches!(client.get("absent").await, Err(Error::NotFound { .. })) {} };
+    let records = (0..100).map(|key| format!("{{\"key\": \"k{key}\", \"value\": \"v\"}}\n"));
+    let records = records.collect::<Vec<_>>().concat();
+    let commands = async {
+        for (line, input) in [
+            ("-b a import --format ndjson --merge -", records.as_str()),
+            ("-b a export -", ""),
+            ("bucket drop a --yes", ""),
+        ] {
+            let (before, arguments) = (queue_seconds(), line.split(' ').collect::<Vec<_>>());
+            run_with(ring_command(&ring), &arguments, input.as_bytes())
+                .await
+                .success();
+            until(line, async || queue_seconds() > before + 0.1).await;
+        }
+    };
+    tokio::select! {
+        () = application => panic!("a get of the application has failed"),
+        () = commands => {}
+    }
 }

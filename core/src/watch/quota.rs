@@ -2,7 +2,8 @@
 //!
 //! New topics may fill five sixths of the budget. The last sixth is a reserve into which established topics
 //! can grow, so admitting new topics never evicts an established topic. The small topics of each tenant's
-//! first watches have headroom of 1/48 of the budget above that limit.
+//! first watches have headroom of 1/48 of the budget above that limit, which growth into the reserve
+//! does not use up.
 
 /// The memory budget for all watched keys and prefixes (topics) of a node, in bytes.
 #[derive(Debug, Clone, Copy)]
@@ -86,16 +87,25 @@ impl TopicSize {
     pub fn fits(self, total: usize, quota: TopicQuota) -> bool {
         if self.is_established() {
             self.excess() <= quota.reserve()
-        } else if self.has_headroom && !quota.is_large(self.bytes) {
+        } else if self.can_use_headroom(quota) {
             total <= quota.admission_limit(self.bytes) + quota.headroom()
         } else {
             total <= quota.admission_limit(self.bytes)
         }
     }
 
+    /// Returns the part of `total` to pass to [`Self::fits`]. `growth` is the [excess](Self::excess) of all topics.
+    pub fn competing_bytes(self, total: usize, growth: usize, quota: TopicQuota) -> usize {
+        total.saturating_sub(if self.can_use_headroom(quota) { growth } else { 0 })
+    }
+
+    fn can_use_headroom(self, quota: TopicQuota) -> bool {
+        self.has_headroom && !quota.is_large(self.bytes)
+    }
+
     /// Returns the bytes by which a watched key or prefix has grown into the reserve of the watch memory
     /// budget.
-    fn excess(self) -> usize {
+    pub fn excess(self) -> usize {
         self.admitted.map_or(0, |admitted| self.bytes - admitted)
     }
 }
@@ -161,6 +171,13 @@ mod tests {
         assert_eq!(victim(&[0, 800, 800]), None);
         assert_eq!(victim(&[700, 600, 600, 10, 0]), Some(2));
         assert_eq!(victim(&[1500, 100, 100]), Some(0));
+    }
+
+    #[test]
+    fn growth_of_other_topics_does_not_use_the_headroom() {
+        let totals =
+            [true, false].map(|has_headroom| TopicSize::new(has_headroom).competing_bytes(9600, 1600, QUOTA));
+        assert_eq!(totals, [8000, 9600]);
     }
 
     #[test]

@@ -58,6 +58,8 @@ pub(crate) struct Listing {
     pub(crate) limit: u64,
     /// Whether the listing returns each key's causal context along with the key.
     pub(crate) with_contexts: bool,
+    /// Whether the pages yield to applications.
+    pub(crate) is_background: bool,
     /// The client's connection. `None` for a listing that the node itself consumes.
     pub(crate) connection: Option<ConnectionInfo>,
 }
@@ -196,8 +198,12 @@ impl Pager {
             next_page_token: self.token(),
             ..std::mem::take(&mut self.page)
         };
+        let keys = page.keys.len();
         let is_sent = self.send(Ok(page)).await;
         self.last_sent_at = Instant::now();
+        if is_sent && self.listing.is_background {
+            self.coordinator.queues.background.pace_listing(keys).await;
+        }
         is_sent
     }
 

@@ -127,19 +127,6 @@ fn read_rules(rings: &ActiveRings, policy: &BucketPolicy) -> Result<v1::ReadRule
     })
 }
 
-/// Reads a key as a step of another request, so records no metrics. The response has no value if the key is
-/// not found.
-///
-/// # Errors
-/// As [`serve`].
-pub(crate) async fn read_current(
-    coordinator: &Arc<Coordinator>,
-    get: v1::GetRequest,
-    deadline: Deadline,
-) -> Result<v1::GetResponse, Failure> {
-    not_found_to_empty(read(coordinator, get, ReadPurpose::Get, deadline).await)
-}
-
 /// Reads the CRDT value after a write whose coordinator does not have the complete value. The write has
 /// already succeeded, so a failed or timed-out read returns `None` instead of an error.
 pub(super) async fn read_value(

@@ -140,6 +140,27 @@ pub(crate) async fn serve_on_current(
     conclude(coordinator, operation, lacks_op_id, started, result)
 }
 
+/// Reads the key of a conditional write whose condition depends on the current value. The response has no value
+/// if the key is not found.
+///
+/// # Errors
+/// As a get. The metrics count the failure as that of the write.
+pub(crate) async fn read_condition(
+    coordinator: &Arc<Coordinator>,
+    write: &ClientWrite,
+    get: v1::GetRequest,
+    deadline: Deadline,
+) -> Result<v1::GetResponse, Failure> {
+    let (started, operation) = (Instant::now(), operation(write));
+    let result = read::read(coordinator, get, read::ReadPurpose::Get, deadline).await;
+    let result = read::not_found_to_empty(result).map_err(Failure::not_applied);
+    count_quorum_failure(coordinator, operation, &result);
+    if let Err(failure) = &result {
+        coordinator.record_request(operation, failure.reason.name(), started.elapsed());
+    }
+    result
+}
+
 fn count_quorum_failure<T>(
     coordinator: &Coordinator,
     operation: ClientOperation,

@@ -8,7 +8,6 @@
 //!   disk space      reports a full disk, evicts quarantined stores  every 5 seconds
 //!   read repair     compares primaries that gets skipped (§5)       soon after the gets
 //!   regions         replicates writes to other regions              see `regions`
-//!   load reports    fetches peers' limits for bulk loads            during a bulk load
 //!   restore         merges or deletes staged records                after a commit or cancellation
 //!   ------------------------------------------ throttled ------------------------------------------
 //!   rebuild         builds Merkle trees from the records            at startup

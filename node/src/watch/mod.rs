@@ -106,6 +106,8 @@ pub(crate) struct Watches {
     quota: TopicQuota,
     /// The bytes in use for cached watched keys and values, plus the fixed overhead of each watch.
     values: ByteCounter,
+    /// The part of `values` by which topics have grown into the reserve.
+    growth: ByteCounter,
     /// The memory budget for encoded watch events that clients have not read yet.
     events: Arc<SendPool>,
     /// The bytes in use for watched keys that have changed and whose new values are not fetched yet.
@@ -137,6 +139,7 @@ impl Watches {
             listings: Semaphore::new(LISTINGS_MAX),
             quota: TopicQuota::new(budget.watch_values),
             values: ByteCounter::default(),
+            growth: ByteCounter::default(),
             events: SendPool::new(budget.watch_events, coordinator.memory.metrics.evictions.clone()),
             backlog: ByteCounter::default(),
             backlog_max: budget.watch_backlog,

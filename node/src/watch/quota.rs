@@ -7,19 +7,21 @@ use dynamo_core::watch::{TopicQuota, TopicSize, eviction_victim};
 use super::{Watches, feed::Feed, topic::Topic, watch_again};
 use crate::{
     failure::{Failure, Reason},
-    memory::{ByteCharge, ByteCounter, metrics::WatchLimit},
+    memory::{ByteCharge, metrics::WatchLimit},
 };
 
 /// The memory used by the cached keys and values of one watched key or prefix.
 pub(super) struct TopicUsage {
     charge: ByteCharge,
+    growth: ByteCharge,
     size: TopicSize,
 }
 
 impl TopicUsage {
-    pub(super) fn new(values: &ByteCounter, has_headroom: bool) -> Self {
+    pub(super) fn new(watches: &Watches, has_headroom: bool) -> Self {
         Self {
-            charge: values.charge(0),
+            charge: watches.values.charge(0),
+            growth: watches.growth.charge(0),
             size: TopicSize::new(has_headroom),
         }
     }
@@ -39,7 +41,7 @@ impl Watches {
     /// `OVERLOADED` if the budget for new watches is spent.
     pub(super) fn charge_overhead(&self, bytes: usize, has_headroom: bool) -> Result<ByteCharge, Failure> {
         let charge = self.values.charge(bytes);
-        if TopicSize::new(has_headroom).fits(self.values.get(), self.quota) {
+        if self.fits(TopicSize::new(has_headroom)) {
             return Ok(charge);
         }
         self.coordinator.memory.metrics.on_watch_limit(WatchLimit::Memory);
@@ -58,14 +60,21 @@ impl Watches {
         usage.charge.resize(bytes);
         let total = self.values.get();
         usage.size.resize(bytes, total, self.quota);
-        total > self.quota.bytes() || !usage.size.fits(total, self.quota)
+        let size = usage.size;
+        usage.growth.resize(size.excess());
+        total > self.quota.bytes() || !self.fits(size)
+    }
+
+    fn fits(&self, size: TopicSize) -> bool {
+        let total = size.competing_bytes(self.values.get(), self.growth.get(), self.quota);
+        size.fits(total, self.quota)
     }
 
     /// Ends topics (watched keys or prefixes) until the watches fit their memory budget again, after `topic`
     /// has grown. The caller must not hold the lock on any topic's `snapshot`.
     pub(super) fn enforce_quota(&self, feed: &Feed, topic: &Topic) {
         let size = topic.usage.lock().size;
-        if !size.fits(self.values.get(), self.quota) {
+        if !self.fits(size) {
             let limit = if size.is_established() {
                 WatchLimit::Growth
             } else {

@@ -143,6 +143,7 @@ async fn compare(
         page_size: PAGE_KEYS_MAX,
         limit: u64::MAX,
         with_contexts: true,
+        is_background: false,
         connection: None,
     };
     let permit = watches.coordinator.admit()?.untimed();

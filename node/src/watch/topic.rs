@@ -97,7 +97,7 @@ impl Topic {
         Arc::new(Self {
             target,
             sequence,
-            usage: Mutex::new(TopicUsage::new(&watches.values, has_headroom)),
+            usage: Mutex::new(TopicUsage::new(watches, has_headroom)),
             snapshot: Mutex::new(TopicSnapshot::new(rules)),
             updates: watch::Sender::new(None),
             pending: Mutex::new(PendingChanges {

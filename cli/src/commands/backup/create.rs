@@ -530,6 +530,7 @@ impl BackupJob<'_> {
         };
         backup.members = layout.holders.iter().map(member).collect();
         let ListBucketsResponse { buckets, limits, .. } = self.list_buckets().await?;
+        let buckets = buckets::with_defaults(buckets, limits.iter().map(|limits| &limits.bucket));
         let buckets = buckets.iter().map(|policy| Bucket::from_listing(policy, &limits));
         self.set_policies(backup, buckets.collect())
     }

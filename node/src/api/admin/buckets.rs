@@ -248,6 +248,7 @@ async fn has_keys(coordinator: &Arc<Coordinator>, bucket: &str, deadline: Deadli
         limit: 1,
         // Also finds the losers of last-write-wins, which another conflict rule would make visible.
         with_contexts: true,
+        is_background: false,
         connection: None,
     };
     let pages = list::stream(

@@ -13,8 +13,9 @@ use dynamo_proto::peer::{
     GossipRequest, GossipResponse, HandshakeRequest, HandshakeResponse, Header, InheritRequest,
     InheritResponse, LocateRequest, LocateResponse, LossAccepted, PageRequest, PageResponse, ReapRequest,
     ReapResponse, RegionQueueRequest, RegionQueueResponse, RegionWatermarkRequest, RegionWatermarkResponse,
-    ScanRequest, ScanResponse, SeeRequest, SeeResponse, StoreRequest, StoreResponse, TreeHashesRequest,
-    TreeHashesResponse, TreeKeysRequest, TreeKeysResponse, peer_server::Peer,
+    ReportLoadRequest, ReportLoadResponse, ScanRequest, ScanResponse, SeeRequest, SeeResponse, StoreRequest,
+    StoreResponse, TreeHashesRequest, TreeHashesResponse, TreeKeysRequest, TreeKeysResponse,
+    peer_server::Peer,
 };
 use tonic::{Request, Response, Status};
 
@@ -348,6 +349,14 @@ impl Peer for PeerService {
         peer_check::check_header(&self.api.cluster.membership, request.header.as_ref())?;
         self.inject_message_loss(request.header.as_ref()).await;
         Ok(Response::new(diagnostics::local(&self.api, &request)))
+    }
+
+    async fn report_load(
+        &self,
+        request: Request<ReportLoadRequest>,
+    ) -> Result<Response<ReportLoadResponse>, Status> {
+        peer_check::check_header(&self.api.cluster.membership, request.get_ref().header.as_ref())?;
+        Ok(Response::new(ReportLoadResponse { limit: None }))
     }
 
     async fn see(&self, request: Request<SeeRequest>) -> Result<Response<SeeResponse>, Status> {

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     coordinator::{
-        Arrival, Permit, conditional, read,
+        Arrival, Permit, conditional,
         read_before_write::{disables_flag, keep_expiry},
         write::{self, ContextSource},
         yield_for_cancellation,
@@ -61,6 +61,11 @@ impl Call<'_> {
         keeps_ttl: bool,
     ) -> Result<HttpResponse, HttpError> {
         let is_update = matches!(write, ClientWrite::Update(_));
+        // In a full bucket, admission evaluates the condition.
+        let write = match tags {
+            EntityTags::Contexts(contexts) if contexts.len() == 1 => write.with_context(contexts[0].clone()),
+            _ => write,
+        };
         let steps = |write, permit| Box::pin(self.try_tags(key, write, tags, keeps_ttl, permit));
         let result = Box::pin(self.begin().await.write_if_in_steps(write, steps)).await;
         let (reply, context) = result.map_err(HttpError::from_write_failure)?;
@@ -80,8 +85,8 @@ impl Call<'_> {
         let (coordinator, arrival, mut permit) = (&self.api.coordinator, Arrival::default(), Some(permit));
         // Each attempt consumes a permit, because it continues if the client disconnects.
         let mut next_permit = || permit.take().map_or_else(|| coordinator.admit(), Ok);
-        let current = read::read_current(coordinator, self.get_request(key), self.deadline()).await;
-        let mut current = current.map_err(Failure::not_applied)?;
+        let mut current =
+            write::read_condition(coordinator, &write, self.get_request(key), self.deadline()).await?;
         let is_wildcard = *tags == EntityTags::Any;
         let any_value = is_wildcard.then_some(AnyValue {
             keeps_expiry: keeps_ttl,

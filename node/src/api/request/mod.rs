@@ -114,6 +114,7 @@ impl<'a> Operation<'a> {
                 .then(|| security.grant_prefix(self.requester, right, bucket))
                 .flatten(),
             kind: summary.kind,
+            condition: &summary.condition,
             value_bytes: summary.value_bytes,
             is_background: self.is_background,
             deadline: self.deadline,

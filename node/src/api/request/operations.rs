@@ -138,7 +138,11 @@ impl Operation<'_> {
             ClientWrite::Put(_) | ClientWrite::Delete(_) => DemandKind::Replace,
             ClientWrite::Update(_) => DemandKind::Grow,
         };
-        let summary = RequestSummary::write(&write).with_kind(kind);
+        let summary = RequestSummary {
+            kind,
+            condition: write.context().clone(),
+            ..RequestSummary::write(&write)
+        };
         // A failed condition returns the current value, so the caller also needs read access.
         self.run(summary, &[Right::Write, Right::Read], move |permit| {
             serve(write, permit.take())
@@ -228,6 +232,7 @@ impl Operation<'_> {
                 request.limit
             },
             with_contexts: request.with_contexts,
+            is_background: self.is_background,
             connection: Some(connection),
         };
         self.api

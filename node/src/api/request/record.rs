@@ -55,6 +55,8 @@ pub(crate) struct RequestSummary {
     pub(super) bucket: String,
     pub(super) key: Bytes,
     pub(super) kind: DemandKind,
+    /// The context of a conditional write.
+    pub(super) condition: Bytes,
     pub(super) value_bytes: usize,
     pub(super) attempt: Attempt,
 }
@@ -101,6 +103,7 @@ impl RequestSummary {
             bucket: bucket.to_owned(),
             key: key.clone(),
             kind: DemandKind::Read,
+            condition: Bytes::new(),
             value_bytes: 0,
             attempt: Attempt::First,
         }

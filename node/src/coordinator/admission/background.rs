@@ -36,6 +36,12 @@ const WARM_UP_MS: u64 = 50;
 const IDLE_MS: u64 = 1000;
 /// The lateness of a timer that the following keys make up for.
 const TIMER_SLACK: Duration = Duration::from_millis(2);
+/// A value counts as one more key for each multiple of this size.
+const BYTES_PER_KEY: usize = 32 << 10;
+/// The number of listed keys that count as one key.
+const LISTED_PER_KEY: usize = 16;
+/// The longest pause between the pages of a listing, which is well below the clients' timeouts.
+const PAGE_PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// The background work that waits on one node, and the application latencies that it yields to.
 pub(crate) struct BackgroundQueue {
@@ -44,9 +50,9 @@ pub(crate) struct BackgroundQueue {
     local_load: RecentLoad,
     /// For reads and for writes.
     detectors: [Mutex<DelayDetector>; 2],
-    /// Only the first request of each bucket waits for the schedule, so that buckets take turns.
+    /// Only the first request of each bucket reserves start times, so that buckets take turns.
     buckets: [Arc<FifoMutex<()>>; BUCKET_QUEUES],
-    schedule: Arc<FifoMutex<KeySchedule>>,
+    schedule: Mutex<KeySchedule>,
     idle_from_ms: AtomicU64,
     warm_from_ms: AtomicU64,
 }
@@ -56,11 +62,10 @@ struct KeySchedule {
     next_start: Instant,
 }
 
-/// The exclusive right of a request or a batch to start its keys. It ends when the last key has started.
+/// The exclusive right of a request or a batch to start keys of its bucket, until its last key has started.
 pub(super) struct BackgroundTurn(FifoMutex<Option<ActiveTurn>>);
 
 struct ActiveTurn {
-    schedule: OwnedMutexGuard<KeySchedule>,
     _bucket: OwnedMutexGuard<()>,
     keys_left: usize,
     /// The pause at which all keys start within half of the request's remaining time.
@@ -82,10 +87,10 @@ impl BackgroundQueue {
             local_load: RecentLoad::default(),
             detectors: Default::default(),
             buckets: std::array::from_fn(|_| Arc::default()),
-            schedule: Arc::new(FifoMutex::new(KeySchedule {
+            schedule: Mutex::new(KeySchedule {
                 rate: BackgroundRate::default(),
                 next_start: Instant::now(),
-            })),
+            }),
             idle_from_ms: AtomicU64::new(0),
             warm_from_ms: AtomicU64::new(0),
         }
@@ -128,7 +133,7 @@ impl BackgroundQueue {
         Ok(())
     }
 
-    /// Waits until earlier background work has started.
+    /// Waits until the bucket's earlier background work has started.
     ///
     /// # Errors
     /// OVERLOADED after half of the remaining time, so that the client backs off instead of timing out.
@@ -138,11 +143,8 @@ impl BackgroundQueue {
         keys: usize,
     ) -> Result<BackgroundTurn, Failure> {
         let queue = &self.buckets[record_hash(demand.bucket.as_bytes(), &[]) as usize % BUCKET_QUEUES];
-        let locks = async {
-            let bucket = Arc::clone(queue).lock_owned().await;
-            (bucket, Arc::clone(&self.schedule).lock_owned().await)
-        };
-        let Ok((bucket, schedule)) = timeout(demand.deadline.remaining() / 2, locks).await else {
+        let Ok(bucket) = timeout(demand.deadline.remaining() / 2, Arc::clone(queue).lock_owned()).await
+        else {
             let message = "background request rejected: background work is slowed down while applications use \
                            the cluster; retry later with less concurrency";
             return Err(Failure::new(Reason::Overloaded, message)
@@ -150,7 +152,6 @@ impl BackgroundQueue {
                 .not_applied());
         };
         Ok(BackgroundTurn(FifoMutex::new((keys > 0).then(|| ActiveTurn {
-            schedule,
             _bucket: bucket,
             keys_left: keys,
             pause_max: demand.deadline.remaining() / 2 / keys as u32,
@@ -163,22 +164,37 @@ impl BackgroundQueue {
         let mut state = turn.0.lock().await;
         let Some(active) = state.as_mut() else { return };
         if self.is_paced() {
-            let now = Instant::now();
-            let earliest = now.checked_sub(TIMER_SLACK).unwrap_or(now);
-            let start = active.schedule.next_start.clamp(earliest, now + active.pause_max);
-            if start > now {
-                sleep_until(start).await;
-            }
-            let (now_ms, cluster_ms) = (clock::monotonic_ms(), self.cluster.clock.now_ms());
-            let pause = active
-                .schedule
-                .rate
-                .on_start(value_bytes, self.load(), now_ms, cluster_ms);
-            active.schedule.next_start = start + pause.min(active.pause_max);
+            self.wait_for_start(1 + value_bytes / BYTES_PER_KEY, active.pause_max)
+                .await;
         }
         active.keys_left -= 1;
         if active.keys_left == 0 {
             *state = None;
+        }
+    }
+
+    /// Pauses a listing after a page of `keys`. A listing takes no turn, so that it is never rejected.
+    pub(crate) async fn pace_listing(&self, keys: usize) {
+        if self.is_enabled && self.load() != ApplicationLoad::Unspecified {
+            self.wait_for_start(1 + keys / LISTED_PER_KEY, PAGE_PAUSE_MAX)
+                .await;
+        }
+    }
+
+    /// Reserves the next start time for `keys`, and waits for it, for at most `pause_max`.
+    async fn wait_for_start(&self, keys: usize, pause_max: Duration) {
+        let now = Instant::now();
+        let start = {
+            let (now_ms, cluster_ms) = (clock::monotonic_ms(), self.cluster.clock.now_ms());
+            let earliest = now.checked_sub(TIMER_SLACK).unwrap_or(now);
+            let mut schedule = self.schedule.lock();
+            let start = schedule.next_start.clamp(earliest, now + pause_max);
+            let pause = schedule.rate.on_start(keys, self.load(), now_ms, cluster_ms);
+            schedule.next_start = start + pause.min(pause_max);
+            start
+        };
+        if start > now {
+            sleep_until(start).await;
         }
     }
 

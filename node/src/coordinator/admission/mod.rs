@@ -4,12 +4,12 @@
 mod background;
 mod bucket_limits;
 mod concurrency;
+mod full_bucket;
 mod pacing;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use dynamo_proto::v1;
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::sleep,
@@ -21,7 +21,7 @@ use self::{
     bucket_limits::BucketLimiter,
     concurrency::{SharedPermit, SharedPermitGuard},
 };
-use super::{Coordinator, read};
+use super::Coordinator;
 use crate::{
     deadline::Deadline,
     failure::{Failure, Reason},
@@ -47,6 +47,8 @@ pub(crate) struct Demand<'a> {
     /// The prefix of the caller's grant, if no grant names the bucket.
     pub(crate) grant_prefix: Option<String>,
     pub(crate) kind: DemandKind,
+    /// The context that a conditional write must match. Empty if it has none, or several.
+    pub(crate) condition: &'a Bytes,
     pub(crate) value_bytes: usize,
     pub(crate) is_background: bool,
     pub(crate) deadline: Deadline,
@@ -105,7 +107,8 @@ pub(crate) async fn admit<'a>(
     };
 
     // 2. Background work yields to applications. Waits are boxed, to keep the future of a request small.
-    if demand.is_background {
+    // A listing yields between its pages instead.
+    if demand.is_background && demand.kind != DemandKind::Scan {
         if let Some(turn) = batch.and_then(|batch| batch.turn.as_ref()) {
             Box::pin(queues.background.pace(turn, demand.value_bytes, timeline)).await;
         } else if queues.background.is_paced() {
@@ -150,7 +153,9 @@ pub(crate) async fn admit<'a>(
     // 5. A full bucket accepts a conditional write that does not enlarge it, such as the renewal of a lease.
     // This takes a read, which the limits above must cover.
     if let (Some(limits), Some(bytes)) = (&limits, full_size)
-        && !Box::pin(timeline.scope(fits_current_record(coordinator, &demand))).await?
+        && Box::pin(timeline.scope(full_bucket::can_grow(coordinator, &demand)))
+            .await
+            .map_err(Failure::not_applied)?
     {
         return Err(limits.quota_exceeded(bytes));
     }
@@ -186,19 +191,6 @@ pub(crate) async fn admit_batch(
         turn,
         permit: SharedPermit::default(),
     })
-}
-
-/// Returns true if the key has a record, whose value is at least as large as the new value.
-async fn fits_current_record(coordinator: &Arc<Coordinator>, demand: &Demand<'_>) -> Result<bool, Failure> {
-    let get = v1::GetRequest {
-        bucket: demand.bucket.to_owned(),
-        key: demand.key.clone(),
-        ..v1::GetRequest::default()
-    };
-    let current = read::read_current(coordinator, get, demand.deadline).await;
-    let current = current.map_err(Failure::not_applied)?;
-    let largest = current.versions.iter().map(|version| version.value.len()).max();
-    Ok(!current.context.is_empty() && demand.value_bytes <= largest.unwrap_or(0))
 }
 
 impl AdmissionQueues {

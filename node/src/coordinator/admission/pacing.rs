@@ -7,55 +7,99 @@ use dynamo_proto::peer::ApplicationLoad;
 
 /// The interval at which latencies are evaluated and the rate is adjusted.
 const PERIOD_MS: u64 = 100;
-/// A request is slow above this multiple of the usual latency, but never below [`SLOW_MIN_US`].
-const SLOW_FACTOR: f64 = 3.0;
-const SLOW_MIN_US: f64 = 1000.0;
-/// Applications are delayed if more than one in this many requests is slow.
-const SLOW_ONE_IN: u64 = 50;
-/// The most that the usual latency rises in one period: by a third in a minute.
-const USUAL_RISE_MAX: f64 = 0.0005;
+/// Requests come from an application once this many have followed each other within [`STREAK_GAP_MS`].
+const STREAK_REQUESTS: u64 = 3;
+const STREAK_GAP_MS: u64 = 1000;
+/// A request is slow above this multiple of the usual tail latency, but never below [`SLOW_MIN_US`].
+const SLOW_FACTOR: f64 = 2.0;
+const SLOW_MIN_US: f64 = 2000.0;
+/// Applications are delayed if more than one in this many requests is slow. A period is judged as if it had at
+/// least [`PERIOD_REQUESTS`], so that single outliers do not count.
+const SLOW_ONE_IN: u64 = 20;
+const PERIOD_REQUESTS: u64 = 40;
+/// The minimum duration and size of a sample. Fewer than one in [`SAMPLE_REQUESTS`] exceed its tail latency.
+const SAMPLE_MS: u64 = 1000;
+const SAMPLE_REQUESTS: u64 = 32;
+/// The most that the usual latency rises with one sample: by a third in a minute.
+const USUAL_RISE_MAX: f64 = 1.005;
 /// The keys per second that a node always grants to background work.
 const RATE_MIN: f64 = 200.0;
 const RATE_GROWTH: f64 = 1.05;
-/// A value counts as one more key for each multiple of this size.
-const BYTES_PER_KEY: usize = 32 << 10;
 /// After this time without a paced key, the rate starts again at its minimum.
 const RATE_EXPIRY_MS: u64 = 5000;
+
+/// The usual tail latency, which follows the samples quickly downwards and slowly upwards.
+#[derive(Default)]
+struct UsualLatency {
+    tail_us: Option<f64>,
+    sample_start_ms: u64,
+    requests: u64,
+    /// The sample's requests, by the binary logarithm of their latency in microseconds.
+    histogram: [u64; 32],
+}
+
+impl UsualLatency {
+    fn record(&mut self, latency: Duration, now_ms: u64) {
+        self.histogram[latency.as_micros().max(1).ilog2().min(31) as usize] += 1;
+        self.requests += 1;
+        if self.requests < SAMPLE_REQUESTS || now_ms < self.sample_start_ms + SAMPLE_MS {
+            return;
+        }
+        let mut slower = 0_u64;
+        let tail = self.histogram.iter().rposition(|count| {
+            slower += *count;
+            slower * SAMPLE_REQUESTS >= self.requests
+        });
+        let sample_us = (2_u64 << tail.unwrap_or(0)) as f64;
+        let usual_us = self.tail_us.unwrap_or(sample_us);
+        let tail_us = (usual_us * sample_us).sqrt().min(usual_us * USUAL_RISE_MAX);
+        *self = Self {
+            tail_us: Some(tail_us.max(SLOW_MIN_US / SLOW_FACTOR)),
+            sample_start_ms: now_ms,
+            ..Self::default()
+        };
+    }
+
+    fn is_slow(&self, latency: Duration) -> bool {
+        self.tail_us
+            .is_some_and(|tail_us| latency.as_micros() as f64 > tail_us * SLOW_FACTOR)
+    }
+}
 
 /// Detects that the applications' reads, or their writes, are slower than usual.
 #[derive(Default)]
 pub(super) struct DelayDetector {
-    /// Follows the mean latency quickly downwards and slowly upwards.
-    usual_us: Option<f64>,
+    usual: UsualLatency,
+    streak: u64,
+    last_end_ms: u64,
     period_end_ms: u64,
     requests: u64,
     slow_requests: u64,
-    total_us: f64,
 }
 
 impl DelayDetector {
-    /// Records a request. Returns `Delayed` if it ends a period with too many slow requests.
+    /// Records a request. Returns `Delayed` if it ends a period with too many slow requests, and `Unspecified`
+    /// for an occasional request, such as a health check or a manual command.
     pub(super) fn on_request(&mut self, latency: Duration, now_ms: u64) -> ApplicationLoad {
-        let latency_us = latency.as_micros() as f64;
-        let usual_us = self.usual_us.unwrap_or(latency_us).max(SLOW_MIN_US / SLOW_FACTOR);
+        if now_ms >= self.last_end_ms + STREAK_GAP_MS + latency.as_millis() as u64 {
+            self.streak = 0;
+        }
+        self.streak += 1;
+        self.last_end_ms = now_ms;
+        if self.streak < STREAK_REQUESTS {
+            return ApplicationLoad::Unspecified;
+        }
         self.requests += 1;
-        self.slow_requests += u64::from(latency_us > usual_us * SLOW_FACTOR);
-        self.total_us += latency_us;
-        if now_ms < self.period_end_ms {
-            return ApplicationLoad::Normal;
+        self.slow_requests += u64::from(self.usual.is_slow(latency));
+        self.usual.record(latency, now_ms);
+        let is_delayed = self.slow_requests * SLOW_ONE_IN > self.requests.max(PERIOD_REQUESTS);
+        if now_ms >= self.period_end_ms && (is_delayed || self.requests >= PERIOD_REQUESTS) {
+            (self.period_end_ms, self.requests, self.slow_requests) = (now_ms + PERIOD_MS, 0, 0);
+            if is_delayed {
+                return ApplicationLoad::Delayed;
+            }
         }
-        let is_delayed = self.slow_requests * SLOW_ONE_IN > self.requests;
-        let error_us = self.total_us / self.requests as f64 - usual_us;
-        *self = Self {
-            usual_us: Some(usual_us + (error_us / 4.0).min(usual_us * USUAL_RISE_MAX)),
-            period_end_ms: now_ms + PERIOD_MS,
-            ..Self::default()
-        };
-        if is_delayed {
-            ApplicationLoad::Delayed
-        } else {
-            ApplicationLoad::Normal
-        }
+        ApplicationLoad::Normal
     }
 }
 
@@ -70,11 +114,11 @@ pub(super) struct BackgroundRate {
 }
 
 impl BackgroundRate {
-    /// Records the start of a key, and returns the pause before the next key. `now_ms` is monotonic, and
+    /// Records the start of `keys`, and returns the pause before the next key. `now_ms` is monotonic, and
     /// `cluster_ms` is the time on which all nodes agree.
     pub(super) fn on_start(
         &mut self,
-        value_bytes: usize,
+        keys: usize,
         load: ApplicationLoad,
         now_ms: u64,
         cluster_ms: u64,
@@ -93,11 +137,11 @@ impl BackgroundRate {
             (self.period_start_ms, self.keys, self.was_delayed) = (now_ms, 0.0, false);
         }
         self.keys_per_s = self.keys_per_s.max(RATE_MIN);
-        let keys = (1 + value_bytes / BYTES_PER_KEY) as f64;
+        let keys = keys as f64;
         self.keys += keys;
-        // All nodes slow down in the first second of each minute. Otherwise the latency beside a long import
+        // All nodes slow down for the first two seconds of each minute. Otherwise the latency beside a long import
         // would become the usual latency.
-        let is_calibrating = cluster_ms % 60_000 < 1000;
+        let is_calibrating = cluster_ms % 60_000 < 2 * SAMPLE_MS;
         Duration::from_secs_f64(keys / if is_calibrating { RATE_MIN } else { self.keys_per_s })
     }
 }
@@ -108,43 +152,54 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    #[test]
-    fn applications_are_delayed_if_more_than_two_percent_of_requests_are_slow() {
-        for (slow, expected) in [(2, ApplicationLoad::Normal), (3, ApplicationLoad::Delayed)] {
-            let mut detector = DelayDetector::default();
-            detector.on_request(2 * MS, 0);
-            for now_ms in 1..100 {
-                detector.on_request(if now_ms <= slow { 7 * MS } else { 6 * MS }, now_ms);
-            }
-            assert_eq!(detector.on_request(2 * MS, 100), expected);
-        }
+    /// Sends 40 requests per second for a minute, and returns the numbers of those that report a delay.
+    fn delays(latency_ms: impl Fn(u64) -> u64) -> Vec<u64> {
+        let mut detector = DelayDetector::default();
+        let is_delayed = |number: &u64| {
+            let latency = Duration::from_millis(latency_ms(*number));
+            detector.on_request(latency, *number * 25) == ApplicationLoad::Delayed
+        };
+        (0..2400).filter(is_delayed).collect()
     }
 
     #[test]
-    fn latency_of_a_slow_minute_does_not_become_usual() {
+    fn occasional_requests_are_no_application() {
         let mut detector = DelayDetector::default();
-        detector.on_request(2 * MS, 0);
-        for period in 1..=600 {
-            assert_eq!(
-                detector.on_request(9 * MS, period * PERIOD_MS),
-                ApplicationLoad::Delayed
-            );
+        for now_ms in [0, 5, 2000, 4000, 4005] {
+            assert_eq!(detector.on_request(MS, now_ms), ApplicationLoad::Unspecified);
         }
+        assert_eq!(detector.on_request(MS, 4010), ApplicationLoad::Normal);
+    }
+
+    #[test]
+    fn usual_variation_and_single_outliers_are_no_delay() {
+        let noisy = delays(|number| match (number % 50, number % 5) {
+            (49, _) => 200,
+            (_, 0) => 12,
+            _ => 1,
+        });
+        assert_eq!(noisy.len(), 0);
+    }
+
+    #[test]
+    fn third_slow_request_is_a_delay_and_a_slow_minute_does_not_become_usual() {
+        let expected: Vec<u64> = (102..2400).step_by(4).collect();
+        assert_eq!(delays(|number| if number < 100 { 2 } else { 6 }), expected);
     }
 
     #[test]
     fn rate_grows_while_it_is_used_and_halves_down_to_its_minimum() {
         let mut rate = BackgroundRate::default();
         let mut start = |load, now_ms, cluster_ms| {
-            (1.0 / rate.on_start(0, load, now_ms, cluster_ms).as_secs_f64()).round() as u64
+            (1.0 / rate.on_start(1, load, now_ms, cluster_ms).as_secs_f64()).round() as u64
         };
         let rates: Vec<_> = (0..=3000)
-            .map(|now_ms| start(ApplicationLoad::Normal, now_ms, 1000))
+            .map(|now_ms| start(ApplicationLoad::Normal, now_ms, 2000))
             .collect();
         assert_eq!([rates[0], rates[100], rates[3000]], [200, 210, 864]);
-        assert_eq!(start(ApplicationLoad::Normal, 3100, 1000), 864, "unused");
+        assert_eq!(start(ApplicationLoad::Normal, 3100, 2000), 864, "unused");
         assert_eq!(start(ApplicationLoad::Normal, 3101, 60_000), 200, "calibration");
-        let rates = [3200, 3300, 3400].map(|now_ms| start(ApplicationLoad::Delayed, now_ms, 1000));
+        let rates = [3200, 3300, 3400].map(|now_ms| start(ApplicationLoad::Delayed, now_ms, 2000));
         assert_eq!(rates, [432, 216, 200]);
     }
 }

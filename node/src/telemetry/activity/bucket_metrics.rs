@@ -53,7 +53,7 @@ impl BucketMetrics {
         );
         let queue_time = Opts::new(
             "dynamo_bucket_queue_seconds_total",
-            "Time that requests waited for their bucket's fair share or rate limit, or for a key's lock",
+            "Time that requests waited as background work, for their bucket's rate limit, or for a key's lock",
         );
         let stored_bytes = Opts::new(
             "dynamo_bucket_stored_bytes",

@@ -186,6 +186,12 @@ fn full_bucket_accepts_only_conditional_writes_that_do_not_enlarge_it() {
             matches!(renewal, Some(v1::put_if_response::Result::Written(_))),
             "{renewal:?}"
         );
+        // The renewal has outdated the context.
+        let lost = replace("owner!").await.unwrap().into_inner().result;
+        assert!(
+            matches!(lost, Some(v1::put_if_response::Result::There(_))),
+            "{lost:?}"
+        );
         let headers = ["if-match: *", "idempotency-key: 1"];
         assert_eq!(
             status_of(&cluster, "DELETE /v1/tenant/absent", &headers).await,

@@ -95,7 +95,7 @@ const GUARDED: [(&str, AdmissionRule, &str); 5] = [
         "peer.v1.Peer",
         closed("TLS_REQUIRED"),
         "Handshake Gossip Coordinate Compare Scan Count TreeHashes TreeKeys Fetch Page Inherit Store Reap \
-         Locate See Diagnose Changes RegionQueue RegionWatermark",
+         Locate See Diagnose ReportLoad Changes RegionQueue RegionWatermark",
     ),
     // Served only on the region port, which `regions/security.rs` tests.
     ("peer.v1.Region", closed("UNIMPLEMENTED"), "Call"),
