@@ -3,7 +3,10 @@
 
 use std::process::ExitCode;
 
-use dynamo_backup::restore::{NoBackup, RestoreError, Restorer};
+use dynamo_backup::{
+    repository::Selector,
+    restore::{NoBackup, RestoreError, Restorer},
+};
 use dynamo_core::restore::{MissingFile, Restore, RestoreGoal, RestoreOutcome, RestoreRefusal};
 use dynamo_proto::backup_error::{CONFLICTING_RESTORE, PARTIAL_RESTORE};
 use serde_json::{Value, json};
@@ -11,7 +14,7 @@ use serde_json::{Value, json};
 use self::source::BackupSource;
 use super::{
     OpenBackup, can_prompt, cluster::Cluster, confirm, decrypt::load_identities, format_damage, interrupted,
-    restore_bucket, to_failure,
+    parse_address, restore_bucket, to_failure,
 };
 use crate::{
     cli::{
@@ -38,9 +41,18 @@ pub(super) async fn restore(
     if let Some(bucket) = &options.only {
         let source = OpenBackup::open(&options.backup, options.credentials, output).await?;
         let source = source.unseal(identities, ATTEMPTED, output).await?;
+        let mut hint = RESUME_HINT.to_owned();
+        if parse_address(&options.backup).is_ok_and(|(_, selector)| selector == Selector::Latest) {
+            // The next backup may contain the half-restored bucket.
+            let number = source.name.number;
+            hint = format!("to resume, run the command again with {number} in place of `latest`");
+            output.note(&format!(
+                "the latest backup is {number}; use that number if you have to repeat this restore"
+            ));
+        }
         let restored = tokio::select! {
             restored = restore_bucket::restore_bucket(global, options, bucket, &source, output) => restored,
-            failure = interrupted(ATTEMPTED) => Err(failure.hint(RESUME_HINT)),
+            failure = interrupted(ATTEMPTED) => Err(failure.hint(hint)),
         };
         source.close().await;
         return restored;

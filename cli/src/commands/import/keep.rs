@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use dynamo_client::{Context, Error, OpId, PutEntry, Value, WriteOptions, Written};
+use dynamo_client::{Context, Error, Found, OpId, PutEntry, Value, WriteOptions, Written};
 use dynamo_core::mutant;
 
 use super::{
@@ -68,7 +68,50 @@ fn plan(stored: &[Value], records: &[&Plain], is_own: bool) -> Plan {
     Plan::Keep
 }
 
+/// Returns the number of a key's `records` that an interrupted import has stored, if the key has no other values
+/// than these and those for which `is_own` is true.
+fn resume_position(stored: &[Value], records: &[&Plain], is_own: impl Fn(&[u8]) -> bool) -> Option<usize> {
+    // A subset of exported siblings can also be the application's resolution of them.
+    if records.iter().any(|record| record.sibling) {
+        return None;
+    }
+    let mut unknown = stored.iter().filter(|stored| !is_own(&stored.value));
+    unknown.try_fold(0, |count, stored| {
+        let position = records.iter().position(|record| record.value == stored.value)?;
+        Some(count.max(position + 1))
+    })
+}
+
 impl Loader<'_> {
+    /// Decides on the `records` of a key that exists. Also returns the number of leading records to skip.
+    fn plan_existing(&self, key: &[u8], found: &Found, records: &[Put<'_>]) -> (Plan, usize) {
+        let plains: Vec<&Plain> = records.iter().map(|put| put.plain).collect();
+        let stored = &found.versions;
+        if siblings::is_unfinished(stored, &plains) {
+            return (Plan::Replace, 0);
+        }
+        if self.mode == Mode::Create || found.typed.is_some() {
+            return (Plan::Keep, 0);
+        }
+        let decision = plan(stored, &plains, self.own.has_all(key, found));
+        if decision != Plan::Keep {
+            return (decision, 0);
+        }
+        match resume_position(stored, &plains, |value| self.own.has(key, value)) {
+            Some(count) if count == plains.len() => (Plan::AlreadyStored, 0),
+            Some(count) => (plan(stored, &plains[count..], true), count),
+            None => {
+                // Later records may account for the key's other values.
+                for plain in plains {
+                    if !plain.sibling && found.values().any(|value| *value == plain.value) {
+                        self.own.insert(key, &plain.value);
+                    }
+                }
+                (Plan::Keep, 0)
+            }
+        }
+    }
+
     /// Stores the `puts` whose keys do not exist, and records the others in `outcomes`. Returns the indexes
     /// of the records that may be meant for a bucket of CRDT values.
     pub(super) async fn put_absent(&self, puts: &[Put<'_>], outcomes: &mut [Outcome]) -> Vec<usize> {
@@ -103,12 +146,7 @@ impl Loader<'_> {
                     continue;
                 }
             };
-            let plains: Vec<&Plain> = records.iter().map(|put| put.plain).collect();
-            let plan = match self.mode {
-                _ if siblings::is_unfinished(&found.versions, &plains) => Plan::Replace,
-                Mode::Create => Plan::Keep,
-                _ => plan(&found.versions, &plains, self.own.has_all(key, &found)),
-            };
+            let (plan, skipped) = self.plan_existing(key, &found, records);
             match plan {
                 _ if found.typed.is_some() => {
                     set_all(outcomes, records, || Outcome::Existing);
@@ -117,8 +155,11 @@ impl Loader<'_> {
                 Plan::Keep => set_all(outcomes, records, || Outcome::Existing),
                 Plan::AlreadyStored => {}
                 Plan::Renew(ttl) => writes.push(write(found.context, ttl)),
-                Plan::Replace => writes.push(write(found.context, None)),
-                Plan::Append => appended.extend(records),
+                Plan::Replace => writes.push(FirstWrite {
+                    records: &records[skipped..],
+                    ..write(found.context, None)
+                }),
+                Plan::Append => appended.extend(&records[skipped..]),
             }
         }
         let send = async |writes: Vec<FirstWrite>| {
@@ -250,6 +291,20 @@ mod tests {
                 Plan::Keep
             );
         }
+    }
+
+    #[test]
+    fn repeated_key_resumes_after_the_records_that_are_stored() {
+        let [a, b, c] = ["a", "b", "c"].map(|value| record(value, None));
+        let position = |values: &[&'static str], records: &[&Plain]| {
+            let values: Vec<_> = values.iter().flat_map(|value| stored(value, None)).collect();
+            resume_position(&values, records, |value| value == b"own")
+        };
+        assert_eq!(position(&["a"], &[&a, &b, &a]), Some(1));
+        assert_eq!(position(&["b"], &[&a, &b, &c]), Some(2));
+        assert_eq!(position(&["own", "b", "a"], &[&a, &b, &c]), Some(2));
+        assert_eq!(position(&["a", "other"], &[&a, &b]), None);
+        assert_eq!(position(&["a"], &[&Plain { sibling: true, ..a }, &b]), None);
     }
 
     #[test]

@@ -39,9 +39,13 @@ impl OwnValues {
         self.hashes.borrow().len() >= OWN_VALUES_MAX
     }
 
+    pub(super) fn has(&self, key: &[u8], value: &[u8]) -> bool {
+        self.hashes.borrow().contains(&self.hasher.hash_one((key, value)))
+    }
+
     /// Returns true if this import has stored all values that a read of `key` has found.
     pub(super) fn has_all(&self, key: &[u8], found: &Found) -> bool {
-        let has = |value: &[u8]| self.hashes.borrow().contains(&self.hasher.hash_one((key, value)));
+        let has = |value: &[u8]| self.has(key, value);
         found.values().all(|value| has(value)) && found.typed.iter().all(|value| has(&encode(value)))
     }
 }
