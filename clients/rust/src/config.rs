@@ -81,6 +81,9 @@ pub(crate) struct Settings {
     pub(crate) probe_interval: Duration,
     pub(crate) watch_silence: Duration,
     pub(crate) ring_aware: bool,
+    pub(crate) is_background: bool,
+    /// Whether the client moves to another cluster when its endpoints lead there.
+    pub(crate) follows_endpoints: bool,
     pub(crate) coordination: Coordination,
     pub(crate) quorums: Quorums,
     pub(crate) hedge_percent: u32,
@@ -123,6 +126,8 @@ impl Default for Builder {
             probe_interval: PROBE_INTERVAL,
             watch_silence: WATCH_SILENCE,
             ring_aware: true,
+            is_background: false,
+            follows_endpoints: true,
             coordination: Coordination::default(),
             quorums: Quorums::default(),
             hedge_percent: HEDGE_PERCENT,
@@ -176,6 +181,15 @@ impl Builder {
     pub fn tunnel(mut self, tunnel: Arc<dyn Tunnel>, identity: Option<Identity>) -> Self {
         self.settings.tunnel = Some(tunnel);
         self.settings.credentials = identity.map(Credentials::fixed);
+        self
+    }
+
+    /// Keeps the client from following its endpoints to another cluster after [`Builder::connect`]. For
+    /// `dynamoctl`, whose imports and drops must not continue elsewhere.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stay_with_cluster(mut self) -> Self {
+        self.settings.follows_endpoints = false;
         self
     }
 
@@ -254,6 +268,14 @@ impl Builder {
     #[must_use]
     pub fn ring_aware(mut self, ring_aware: bool) -> Self {
         self.settings.ring_aware = ring_aware;
+        self
+    }
+
+    /// Declares all of the client's requests as background work, such as a bulk load (default false). Nodes
+    /// slow such requests down in favour of other clients, and may reject them with `OVERLOADED`.
+    #[must_use]
+    pub fn background(mut self, is_background: bool) -> Self {
+        self.settings.is_background = is_background;
         self
     }
 

@@ -27,6 +27,7 @@ struct Line {
     attempt_ms: u64,
     silence_ms: u64,
     hedging: Option<bool>,
+    background: bool,
     zone: Option<String>,
     quorum: BTreeMap<String, Value>,
     key: String,
@@ -130,6 +131,7 @@ impl Driver {
             .attempt_timeout(Duration::from_millis(line.attempt_ms))
             .watch_silence(Duration::from_millis(line.silence_ms))
             .quorums(line.quorums()?)
+            .background(line.background)
             // This client routes by other rules than those of routing.md, so `routing` is ignored.
             .ring_aware(false)
             // The values that the vectors specify. They allow 1 s for a probe, which can be 25% late.
@@ -202,6 +204,15 @@ impl Driver {
             "get_many" => return Ok(self.get_many(client, line).await),
             "put_many" => return Ok(self.bulk_response(line, client.put_many(line.items.clone(), ttl).await)),
             "delete_many" => return Ok(self.bulk_response(line, client.delete_many(&line.keys).await)),
+            "status" => {
+                let status = client.status();
+                return Ok(json!({
+                    "cluster": status.cluster.unwrap_or_default(),
+                    "zone": status.zone.unwrap_or_default(),
+                    "members": status.members,
+                    "connected": status.connected,
+                }));
+            }
             "ping" => return client.ping().await.map(done),
             "keys" => {
                 let keys: Vec<Bytes> = client.list_keys(&line.prefix).try_collect().await?;

@@ -28,7 +28,7 @@ use crate::{
         peer_check::{self, RoutedBy},
         peers::PROTOCOL_VERSIONS,
     },
-    coordinator::{BulkLoads, locate, peer_request, yield_for_cancellation},
+    coordinator::{locate, peer_request, yield_for_cancellation},
     failure::{Failure, Reason},
     gossip::{self, copy_check},
     maintenance::{
@@ -355,14 +355,8 @@ impl Peer for PeerService {
         &self,
         request: Request<ReportLoadRequest>,
     ) -> Result<Response<ReportLoadResponse>, Status> {
-        let request = request.into_inner();
-        peer_check::check_header(&self.api.cluster.membership, request.header.as_ref())?;
-        self.inject_message_loss(request.header.as_ref()).await;
-        let limit = self.api.coordinator.fair_share.on_report(&BulkLoads {
-            buckets: request.buckets,
-            running: request.running as usize,
-        });
-        Ok(Response::new(ReportLoadResponse { limit }))
+        peer_check::check_header(&self.api.cluster.membership, request.get_ref().header.as_ref())?;
+        Ok(Response::new(ReportLoadResponse { limit: None }))
     }
 
     async fn see(&self, request: Request<SeeRequest>) -> Result<Response<SeeResponse>, Status> {
