@@ -1,6 +1,7 @@
 //! Recognizes the ancestors of a compacted value, which an old snapshot or `salvage` can bring back. The clocks no
 //! longer list their writes, so a merge would count their increments again.
 
+use super::attempts::header;
 use super::fold::without_folds;
 use super::read::resolve;
 use super::value::Value;
@@ -64,18 +65,25 @@ pub(crate) fn compacted_ancestors(record: &KeyState) -> Seen {
 /// Returns the value of `salvaged` if it cannot be merged exactly, because `current` has been compacted since.
 /// Its updates that `current` lacks are then indistinguishable from those that `current` contains.
 pub fn unmergeable_value(salvaged: &KeyState, current: &KeyState, wall_ms: u64) -> Option<Value> {
-    let compacted = (current.siblings().values())
-        .filter(|sibling| Value::looks_compacted(sibling))
-        .filter_map(Value::from_sibling);
-    let compacted: Vec<_> = compacted.collect();
-    let predates = |old: &Value, new: &Value| {
-        old.ancestry.horizon < new.ancestry.horizon && !new.checkpoints.unseen_by(&old.seen).is_empty()
-    };
+    let headers = current.siblings().values().filter_map(header);
+    let horizon = headers.map(|value| value.ancestry.horizon).max()?;
     let old = (salvaged.siblings().iter())
-        .filter(|(dot, sibling)| !current.seen().contains(dot) && !sibling.is_expired(wall_ms))
-        .filter_map(|(_, sibling)| Value::from_sibling(sibling).or_else(|| Value::from_tombstone(sibling)))
-        .find(|old| compacted.iter().any(|new| predates(old, new)))?;
+        .filter(|(dot, sibling)| {
+            !current.seen().contains(dot) && (sibling.is_tombstone() || sibling.is_live(wall_ms))
+        })
+        .filter_map(|(_, sibling)| header(sibling))
+        .find(|old| old.ancestry.horizon < horizon)?;
     Some(resolve(old.data_type(), salvaged, wall_ms).decode())
+}
+
+/// Copies the trace of the compactions of `value` to its `deletion`, from which a recreated value inherits it.
+pub(super) fn inherit_ancestry(deletion: &mut Value, value: &Value) {
+    if value.ancestry.horizon > 0 && value.ancestry >= deletion.ancestry {
+        deletion
+            .checkpoints
+            .merge(&value.checkpoints.covered_by(&deletion.seen));
+        deletion.ancestry.clone_from(&value.ancestry);
+    }
 }
 
 /// Returns false if the record has no CRDT value or tombstone. Decodes nothing.

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use super::ancestry::inherit_ancestry;
 use super::fold::without_folds;
 use super::leaf::Leaf;
 use super::operation::{Field, FieldOperation, LeafType, TypedOperation};
@@ -65,10 +66,11 @@ pub(crate) fn deleted_attempts(record: &KeyState) -> Seen {
 }
 
 /// Returns the content of a CRDT [tombstone](super::tombstone) with the retired op ids of the updates that it
-/// deletes from `record`. Returns `None` for a plain tombstone.
+/// deletes from `record`, and with their ancestry. Returns `None` for a plain tombstone.
 pub fn with_deleted_op_ids(tombstone: &Content, record: &KeyState) -> Option<Content> {
     let mut deletion = Value::decode(tombstone.bytes()?.clone()).ok()?;
     for value in record.siblings().values().filter_map(header) {
+        inherit_ancestry(&mut deletion, &value);
         for (dot, op_id) in value.op_ids.iter() {
             if deletion.seen.contains(dot) {
                 deletion.op_ids.insert(*dot, retire(op_id, DELETED_TAG));
@@ -270,7 +272,7 @@ fn recent_deletions(record: &KeyState) -> impl Iterator<Item = Value> {
 }
 
 /// Decodes the clock and op ids of a CRDT value or tombstone.
-fn header(sibling: &Sibling) -> Option<Value> {
+pub(super) fn header(sibling: &Sibling) -> Option<Value> {
     let bytes = sibling
         .content
         .bytes()

@@ -30,6 +30,13 @@ impl Checkpoints {
         self.0.keys().any(|dot| clock.contains(dot))
     }
 
+    /// Returns the checkpoints whose dots and writes are all in `clock`.
+    pub(super) fn covered_by(&self, clock: &Seen) -> Self {
+        let mut covered = self.0.clone();
+        covered.retain(|dot, writes| clock.contains(dot) && clock.descends(writes));
+        Self(covered)
+    }
+
     /// Returns the checkpoints that are not applied yet, with their writes.
     pub(super) fn announced(&self) -> impl Iterator<Item = (&Dot, &Seen)> {
         self.0.iter().filter(|(_, writes)| !writes.is_empty())

@@ -124,7 +124,12 @@ pub fn without_checkpoints(record: KeyState) -> KeyState {
         .iter()
         .filter(|(_, sibling)| Value::looks_compacted(sibling));
     let values: SiblingValues = compacted
-        .filter_map(|(dot, sibling)| Some((*dot, Value::from_sibling(sibling)?)))
+        .filter_map(|(dot, sibling)| {
+            Some((
+                *dot,
+                Value::from_sibling(sibling).or_else(|| Value::from_tombstone(sibling))?,
+            ))
+        })
         .collect();
     if values.is_empty() {
         return record;

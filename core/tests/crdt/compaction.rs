@@ -179,9 +179,15 @@ fn salvaged_value_is_merged_exactly_or_reported() {
     assert_eq!(unmergeable(&early, &node), None);
     compact(&mut node);
     assert_eq!(unmergeable(&early, &node), Some(ValueView::Counter(107)));
-    assert_eq!(unmergeable(&late, &node), None);
-    node.merge(&late);
-    assert_eq!(node.view(), ValueView::Counter(108));
+    assert_eq!(unmergeable(&late, &node), Some(ValueView::Counter(108)));
+    let recent = diverge(&node, 202);
+    node.delete(&node.read().context);
+    assert_eq!(unmergeable(&early, &node), Some(ValueView::Counter(107)));
+    node.write(increment(1), None);
+    assert_eq!(unmergeable(&early, &node), Some(ValueView::Counter(107)));
+    assert_eq!(unmergeable(&recent, &node), None);
+    node.merge(&recent);
+    assert_eq!(node.view(), ValueView::Counter(8));
 }
 
 #[test]

@@ -78,7 +78,7 @@ impl Replica {
     fn deletion(&self, context: &Seen) -> Update {
         let (content, context) = crdt::tombstone(self.data_type, context);
         Update {
-            content,
+            content: crdt::with_deleted_op_ids(&content, &self.state()).unwrap(),
             context,
             op_id: None,
             stamp: Stamp(1),

@@ -265,6 +265,10 @@ pub(super) async fn apply_once(
     deadline: Deadline,
 ) -> Result<WriteReply, Failure> {
     let replica = &coordinator.replica;
+    if command.change.content().is_none() && replica.trust.blocks_reads() {
+        let check = Box::pin(replica.check_update_base(&command.key));
+        check.await.map_err(Failure::not_applied)?;
+    }
     if retry::is_affected_by_late_updates(coordinator, &command) {
         Box::pin(retry::prepare_typed(coordinator, rings, &mut command, deadline)).await;
     }

@@ -1302,7 +1302,8 @@ pub mod bucket {
     }
 }
 /// A bucket's request rate limit and storage quota. They apply to one cluster, and are not replicated to other
-/// regions. Deleting the bucket's policy removes them.
+/// regions. Only the cluster's administrator can change them, or remove them by deleting the bucket's policy
+/// in this cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BucketLimits {
     /// The bucket's name. Ignored in SetBucketRequest.
@@ -1363,7 +1364,8 @@ pub struct ListBucketsRequest {}
 pub struct ListBucketsResponse {
     #[prost(message, repeated, tag = "1")]
     pub buckets: ::prost::alloc::vec::Vec<Bucket>,
-    /// The limits of the buckets that have any, sorted by name.
+    /// The limits of the buckets that have any, sorted by name. A bucket whose policy was deleted in another
+    /// region is listed only here.
     #[prost(message, repeated, tag = "2")]
     pub limits: ::prost::alloc::vec::Vec<BucketLimits>,
     /// False in older releases, which neither list nor enforce limits.
@@ -2131,7 +2133,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("dynamo.admin.v1.Admin", "DeleteBucketPolicy"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the buckets that have an explicit policy.
+        /// Lists the buckets that have an explicit policy, and on which the caller has `admin` or `read`.
         pub async fn list_buckets(
             &mut self,
             request: impl tonic::IntoRequest<super::ListBucketsRequest>,
@@ -2156,7 +2158,8 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("dynamo.admin.v1.Admin", "ListBuckets"));
             self.inner.unary(req, path, codec).await
         }
-        /// Counts the contents of buckets. Streams progress first, then the per-bucket results.
+        /// Counts the contents of buckets. Streams progress first, then the per-bucket results. A caller who
+        /// does not administer the cluster must name a bucket, and needs `read` on it.
         pub async fn count_buckets(
             &mut self,
             request: impl tonic::IntoRequest<super::CountBucketsRequest>,
@@ -2512,7 +2515,7 @@ pub mod admin_server {
             tonic::Response<super::DeleteBucketPolicyResponse>,
             tonic::Status,
         >;
-        /// Lists the buckets that have an explicit policy.
+        /// Lists the buckets that have an explicit policy, and on which the caller has `admin` or `read`.
         async fn list_buckets(
             &self,
             request: tonic::Request<super::ListBucketsRequest>,
@@ -2526,7 +2529,8 @@ pub mod admin_server {
             >
             + std::marker::Send
             + 'static;
-        /// Counts the contents of buckets. Streams progress first, then the per-bucket results.
+        /// Counts the contents of buckets. Streams progress first, then the per-bucket results. A caller who
+        /// does not administer the cluster must name a bucket, and needs `read` on it.
         async fn count_buckets(
             &self,
             request: tonic::Request<super::CountBucketsRequest>,
@@ -4077,6 +4081,17 @@ pub struct BucketActivity {
     /// The part of `latency_mean_us` that was spent in queues; see `SlowRequest.queue_us`.
     #[prost(uint64, tag = "7")]
     pub queue_mean_us: u64,
+    /// `errors_per_second` by reason, sorted by reason. Members that run an older release contribute nothing.
+    #[prost(message, repeated, tag = "8")]
+    pub errors: ::prost::alloc::vec::Vec<ErrorRate>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ErrorRate {
+    /// The reason of the error, such as `QUOTA_EXCEEDED`.
+    #[prost(string, tag = "1")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(double, tag = "2")]
+    pub requests_per_second: f64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClientActivity {

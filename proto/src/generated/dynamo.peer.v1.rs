@@ -305,6 +305,9 @@ pub struct ReplicaResponses {
 pub struct ReplicaResponse {
     #[prost(uint64, tag = "1")]
     pub id: u64,
+    /// The recipient paces its background work by this field.
+    #[prost(enumeration = "ApplicationLoad", tag = "5")]
+    pub application_load: i32,
     #[prost(oneof = "replica_response::Response", tags = "2, 3, 4")]
     pub response: ::core::option::Option<replica_response::Response>,
 }
@@ -989,7 +992,7 @@ pub struct ReportLoadRequest {
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
 pub struct ReportLoadResponse {
     /// The requests that each load may run concurrently. Below 1, the share of the time in which one may run.
-    /// Absent if no other bucket is in light use on this node.
+    /// Set only by older releases.
     #[prost(double, optional, tag = "1")]
     pub limit: ::core::option::Option<f64>,
 }
@@ -1151,6 +1154,38 @@ impl Standing {
             "STANDING_SPEAKS" => Some(Self::Speaks),
             "STANDING_MOVING" => Some(Self::Moving),
             "STANDING_COPY" => Some(Self::Copy),
+            _ => None,
+        }
+    }
+}
+/// The state of the client requests that a node has recently received, other than background work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ApplicationLoad {
+    /// There are no such requests, or the node runs an older release.
+    Unspecified = 0,
+    Normal = 1,
+    /// The requests are slower than usual.
+    Delayed = 2,
+}
+impl ApplicationLoad {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "APPLICATION_LOAD_UNSPECIFIED",
+            Self::Normal => "APPLICATION_LOAD_NORMAL",
+            Self::Delayed => "APPLICATION_LOAD_DELAYED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "APPLICATION_LOAD_UNSPECIFIED" => Some(Self::Unspecified),
+            "APPLICATION_LOAD_NORMAL" => Some(Self::Normal),
+            "APPLICATION_LOAD_DELAYED" => Some(Self::Delayed),
             _ => None,
         }
     }
@@ -1704,8 +1739,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("dynamo.peer.v1.Peer", "Diagnose"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reports the bulk loads that the sender coordinates, and returns the concurrency limit that protects this
-        /// node's other buckets. Not implemented by older releases.
+        /// Only older releases call this, to report their bulk loads. The response never has a limit.
         pub async fn report_load(
             &mut self,
             request: impl tonic::IntoRequest<super::ReportLoadRequest>,
@@ -1922,8 +1956,7 @@ pub mod peer_server {
             tonic::Response<super::DiagnoseResponse>,
             tonic::Status,
         >;
-        /// Reports the bulk loads that the sender coordinates, and returns the concurrency limit that protects this
-        /// node's other buckets. Not implemented by older releases.
+        /// Only older releases call this, to report their bulk loads. The response never has a limit.
         async fn report_load(
             &self,
             request: tonic::Request<super::ReportLoadRequest>,
