@@ -31,6 +31,7 @@ use dynamo_core::{
     anti_entropy::ExchangeSchedule, formats::REGIONS, mutant, regions::RegionStage, restore::RestoreMember,
     types::PartitionId, version::Stamp,
 };
+use dynamo_storage::DataKey;
 use parking_lot::Mutex;
 
 use self::former_policies::FormerPolicyState;
@@ -101,6 +102,22 @@ impl LocalReplica {
             return Err(not_ready(self.trust.blocked_reason()));
         }
         self.cluster.serving_rings()
+    }
+
+    /// Checks that a CRDT update may copy the local value of `key`, although the store may be rolled back.
+    ///
+    /// # Errors
+    /// UNAVAILABLE if the value is so old that the other replicas may have compacted or garbage-collected it.
+    /// The copy would then count its increments again.
+    pub(crate) async fn check_update_base(&self, key: &DataKey) -> Result<(), Failure> {
+        // If the local record is unreadable, the write reports the error.
+        let record = self.records.load(key).await.ok().flatten().unwrap_or_default();
+        let written_ms = record.siblings().values().map(|sibling| sibling.stamp.ms()).max();
+        let age_ms = written_ms.map(|written_ms| self.cluster.clock.now_ms().saturating_sub(written_ms));
+        if age_ms >= Some(self.config.background.gc_grace_ms) {
+            return Err(not_ready(self.trust.blocked_reason()));
+        }
+        Ok(())
     }
 
     /// Like [`confirmed_rings`](Self::confirmed_rings), for coordinating a read.

@@ -1,10 +1,11 @@
 //! One key of each kind keeps its exact value and a bounded size through restarts, crashes and replacements.
 
 use dynamo_core::retry::RETRY_WINDOW_MS;
+use dynamo_proto::v1;
 use dynamo_sim::host::{self, net};
 
 use self::{
-    keys::KINDS,
+    keys::{KINDS, Kind},
     region::{GRACE_MS, Region},
 };
 
@@ -123,4 +124,38 @@ fn sizes_stay_bounded_in_one_cluster() {
 #[test]
 fn sizes_stay_bounded_in_two_regions() {
     host::run(1, SWEEP_MS, Box::pin(age(2))).unwrap();
+}
+
+#[test]
+fn rolled_back_node_does_not_update_its_old_copy_of_a_counter() {
+    let scenario = async {
+        let region = Region::start(0, 1);
+        region.bootstrap().await;
+        region.wait_healthy().await;
+        let node = &region.nodes[0];
+        Kind::Counter.create_bucket(node).await;
+        Kind::Counter.advance(node, 1).await;
+        host::sleep(GRACE_MS).await;
+        let roll_back = node.snapshot();
+        Kind::Counter.advance(node, 2).await;
+        host::sleep(QUIET_MS).await;
+        roll_back();
+        let update = v1::UpdateRequest {
+            bucket: Kind::Counter.bucket(),
+            key: keys::KEY.into(),
+            operation: Some(v1::update_request::Operation::Increment(1)),
+            ..v1::UpdateRequest::default()
+        };
+        wait_for("a rejection", async || {
+            let status = node.kv().update(update.clone()).await.unwrap_err();
+            let message = status.message();
+            anyhow::ensure!(
+                message.contains("rolled back") || message.contains("not stale"),
+                "{message}"
+            );
+            Ok(())
+        })
+        .await;
+    };
+    host::run(1, SWEEP_MS, Box::pin(scenario)).unwrap();
 }

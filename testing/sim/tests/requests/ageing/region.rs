@@ -56,6 +56,16 @@ impl Node {
         self.start();
     }
 
+    /// Takes a snapshot of the running node's disk. The returned function restarts the node from it.
+    pub(super) fn snapshot(&self) -> impl FnOnce() {
+        let snapshot = self.volume.snapshot();
+        move || {
+            host::kill(self.computer);
+            self.volume.restore(&snapshot);
+            self.start();
+        }
+    }
+
     fn channel(&self, port: u16) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://node:{port}")).unwrap();
         net::channel(self.computer, &endpoint.timeout(Duration::from_secs(5)))
