@@ -92,6 +92,12 @@ func (p *policyVersions) observe(bucket string, info *pb.ResponseInfo) {
 	}
 }
 
+func (p *policyVersions) clear() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.byBucket = nil
+}
+
 func (o *operation) policyVersion() uint64 { return o.client.shared.policies.get(o.client.bucket) }
 
 // observe notes the policy version and the ring epoch of a response.

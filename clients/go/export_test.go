@@ -20,6 +20,7 @@ func SetResolver(c *Client, interval time.Duration, resolve func(host string) []
 // opening the other streams.
 func ReadyPrimaries(c *Client, key string) (primaries []*pb.RingMember) {
 	router := c.shared.router
+	router.binding.onAttempt()
 	for _, candidate := range router.appendCandidates(nil, keyHash(c.bucket, key)) {
 		for _, entry := range router.routes.Load().ring.members {
 			if entry.GetMemberId() == candidate.member.id {
@@ -28,6 +29,13 @@ func ReadyPrimaries(c *Client, key string) (primaries []*pb.RingMember) {
 		}
 	}
 	return primaries
+}
+
+// ExpireCredentials has the effect of a second without requests on the streams' credentials.
+func ExpireCredentials(c *Client) {
+	c.shared.router.mu.Lock()
+	defer c.shared.router.mu.Unlock()
+	c.shared.router.credentialsCheckedAt = time.Time{}
 }
 
 // GetInfo reads a key, and returns how the request was served.

@@ -14,6 +14,7 @@ import (
 // Error reasons that the client acts on.
 const (
 	diskFull        = "DISK_FULL"
+	foreignCluster  = "FOREIGN_CLUSTER"
 	overloaded      = "OVERLOADED"
 	replyFull       = "REPLY_FULL"
 	tooManySiblings = "TOO_MANY_SIBLINGS"
@@ -91,7 +92,7 @@ func (f *failure) isRetryable() bool {
 	case codes.Unknown, codes.Internal:
 		return f.reason == ""
 	}
-	return f.reason == overloaded || f.reason == diskFull || f.needsEndpoint
+	return f.reason == overloaded || f.reason == diskFull || f.reason == foreignCluster || f.needsEndpoint
 }
 
 // isUnresponsive reports whether the failure is a timeout or a transport error, as opposed to a node's rejection.
@@ -102,7 +103,9 @@ func (f *failure) kind() error {
 	case codes.PermissionDenied, codes.Unauthenticated:
 		return ErrDenied
 	case codes.InvalidArgument, codes.FailedPrecondition, codes.OutOfRange, codes.Unimplemented:
-		return ErrInvalid
+		if f.reason != foreignCluster {
+			return ErrInvalid
+		}
 	case codes.ResourceExhausted:
 		if f.reason == tooManySiblings || f.reason == valueTooLarge {
 			return ErrInvalid

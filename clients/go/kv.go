@@ -54,7 +54,7 @@ func Open(options ...Option) (*Client, error) {
 		return nil, &Error{Kind: ErrInvalid, Operation: "open", Bucket: settings.bucket, Message: err.Error()}
 	}
 	state := &shared{settings: settings, nodes: newNodePool(endpoints, identity)}
-	state.router = newRouter(state.nodes, &settings)
+	state.router = newRouter(state.nodes, &settings, state.policies.clear)
 	return (&Client{quorum: settings.quorum, shared: state}).Bucket(settings.bucket), nil
 }
 

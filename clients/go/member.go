@@ -14,6 +14,8 @@ const (
 	// How long a member gets no new stream after a failure, initially and at most.
 	reopenPauseMin = 250 * time.Millisecond
 	reopenPauseMax = 8 * time.Second
+	// The pause after the third failed handshake in a row, which causes a warning.
+	reopenPauseWarning = 4 * reopenPauseMin
 	// The HTTP/2 flow control window. With a dynamic window, gRPC would ping the node after most responses.
 	windowBytes = 8 << 20
 )
@@ -29,9 +31,7 @@ type member struct {
 	mu        sync.Mutex
 	stream    *stream // nil unless the member is ready
 	isOpening bool
-	// The credentials that stream was opened with.
-	credentials streamCredentials
-	reopenAt    time.Time
+	reopenAt  time.Time
 	// The pause after the last failed handshake, or 0 if the last handshake succeeded.
 	pause   time.Duration
 	hasLeft bool
@@ -47,6 +47,12 @@ func (m *member) readyStream(epoch uint64, now time.Time) *stream {
 		go m.open(epoch)
 	}
 	return m.stream
+}
+
+func (m *member) isReady() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.stream != nil
 }
 
 func (m *member) open(epoch uint64) {
@@ -65,10 +71,13 @@ func (m *member) open(epoch uint64) {
 		}
 		m.pause = min(max(2*m.pause, reopenPauseMin), reopenPauseMax)
 		m.reopenAt = time.Now().Add(m.pause)
+		if m.pause == reopenPauseWarning {
+			go m.router.warnUnreachable(m)
+		}
 	case m.hasLeft:
 		s.drain()
 	default:
-		m.stream, m.credentials, m.pause = s, credentials, 0
+		m.stream, m.pause = s, 0
 	}
 }
 
@@ -83,7 +92,7 @@ func (m *member) connect(credentials streamCredentials, epoch uint64) *stream {
 	if err != nil {
 		return nil
 	}
-	headers := metadata.Pairs("dynamo-cluster", m.cluster)
+	headers := metadata.Pairs(clusterHeader, m.cluster)
 	if credentials.token != "" {
 		headers.Set("authorization", "Bearer "+credentials.token)
 	}
@@ -92,6 +101,7 @@ func (m *member) connect(credentials streamCredentials, epoch uint64) *stream {
 	}
 	timeout := m.router.attemptTimeout
 	s := startStream(m.router.ctx, conn, headers, timeout, m.onStreamEnd, m.router.replaceSilent)
+	s.credentials = credentials
 	events := make(chan event, eventsPerCall)
 	s.send(&pb.Request{
 		TimeoutMs: milliseconds32(timeout), Request: &pb.Request_GetRing{GetRing: &pb.GetRingRequest{KnownEpoch: epoch}},
@@ -135,7 +145,7 @@ func (m *member) retireIfSilent(since time.Time) {
 func (m *member) onCredentials(current streamCredentials) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.credentials != current {
+	if m.stream != nil && m.stream.credentials != current {
 		m.drainStream()
 	}
 }

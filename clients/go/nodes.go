@@ -25,7 +25,7 @@ const (
 	refreshInterval    = 10 * time.Second
 	refreshIntervalMin = time.Second
 	// Addresses older than staleAfter are suspect, so a request waits up to staleWait for the refresh.
-	staleAfter = time.Minute
+	staleAfter = 15 * time.Second
 	staleWait  = 200 * time.Millisecond
 	// How long a retired connection stays open for its requests in flight.
 	drainTime = 10 * time.Second
@@ -35,6 +35,8 @@ const (
 	// After this many consecutive timeouts the connection is replaced. It may lead to a machine that no longer
 	// exists, and behind a Kubernetes Service a new connection may reach another node.
 	timeoutsMax = 2
+	// The minimum interval between new connections to an endpoint that leads to another cluster.
+	foreignInterval = 250 * time.Millisecond
 )
 
 const closedMessage = "the client is closed"
@@ -405,6 +407,18 @@ func (p *nodePool) onUnresponsive(n *node, start time.Time, timedOut, isRetry bo
 	n.eject(start, timedOut)
 	// The node may have a new address.
 	p.needsRefresh.Store(true)
+}
+
+// onForeign ejects an endpoint that leads to another cluster, and replaces its connection. Behind a load balancer, a
+// new connection may reach the client's cluster.
+func (p *nodePool) onForeign(n *node) {
+	p.needsRefresh.Store(true)
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if now := time.Now(); now.Sub(n.failedAt) >= foreignInterval {
+		n.failedAt, n.ejection, n.ejectedUntil = now, ejectionMin, now.Add(ejectionMin)
+		n.reconnect()
+	}
 }
 
 // reconnectSilent replaces the connections that used to work, but have delivered no response after the given time.

@@ -156,6 +156,7 @@ func (o *operation) admitAndAttempt(
 // attempt makes one attempt on the best node. A failure comes with the node's address, or "" if there was no node.
 func (o *operation) attempt(request *keyRequest, send sendFunc) (string, *failure) {
 	shared := o.client.shared
+	shared.router.binding.onAttempt()
 	// A request on a stream cannot be canceled, so none is sent after the context has ended.
 	if request != nil && o.ctx.Err() == nil {
 		if target, ok := request.selectMember(shared.router); ok {
@@ -181,7 +182,9 @@ func (o *operation) attemptAtEndpoint(node *node, send sendFunc) *failure {
 		return failed
 	}
 	failed, hasResponse := o.invoke(ctx, node.connection(), send)
-	if hasResponse {
+	if failed != nil && failed.reason == foreignCluster {
+		o.client.shared.router.onForeignEndpoint(node)
+	} else if hasResponse {
 		node.onResponse()
 	} else if o.isNodeAtFault(start) {
 		o.client.shared.nodes.onUnresponsive(node, start, failed.code == codes.DeadlineExceeded, o.attempts > 1)
@@ -228,12 +231,12 @@ func (s *shared) withHeaders(ctx context.Context, node *node) (context.Context, 
 	if s.settings.isBackground {
 		ctx = metadata.AppendToOutgoingContext(ctx, priorityHeader, backgroundPriority)
 	}
-	return withToken(ctx, node)
+	return withToken(s.router.binding.withCluster(ctx), node.identity)
 }
 
 // withToken adds the current bearer token to the request metadata, if there is a token.
-func withToken(ctx context.Context, node *node) (context.Context, *failure) {
-	token, err := node.identity.token()
+func withToken(ctx context.Context, id *identity) (context.Context, *failure) {
+	token, err := id.token()
 	if err != nil {
 		return ctx, &failure{code: codes.InvalidArgument, message: err.Error(), outcome: NotApplied}
 	}

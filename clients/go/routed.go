@@ -75,9 +75,14 @@ func (o *operation) countAttempt(r *keyRequest, target candidate) {
 	r.tried = append(r.tried, target.member)
 }
 
-// onResult sends the request's further attempts to endpoints if the member has rejected the stream's credentials.
+// onResult sends the request's further attempts to endpoints if the member has rejected the stream's credentials
+// or cluster.
 func (r *keyRequest) onResult(target candidate, failed *failure) {
-	if failed != nil && (failed.needsEndpoint || failed.code == codes.Unauthenticated) {
+	if failed == nil {
+		return
+	}
+	if failed.needsEndpoint || failed.code == codes.Unauthenticated || failed.reason == foreignCluster ||
+		failed.code == codes.PermissionDenied && target.member.router.isOutdated(target.stream) {
 		failed.needsEndpoint, r.needsEndpoint = true, true
 		target.member.retire(target.stream)
 	}

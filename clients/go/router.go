@@ -3,7 +3,9 @@ package kv
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"maps"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -26,6 +28,7 @@ const (
 // and never wait for that work.
 type router struct {
 	nodes          *nodePool
+	binding        *binding
 	isEnabled      bool
 	isBackground   bool
 	zone           string
@@ -37,11 +40,12 @@ type router struct {
 	routes    atomic.Pointer[routes] // nil without a ring
 	isSuspect atomic.Bool
 
-	mu                    sync.Mutex
-	isFetching            bool
-	fetchedAt             time.Time
-	isCheckingCredentials bool
-	credentialsCheckedAt  time.Time
+	unreachableWarning, zoneWarning sync.Once
+
+	mu                   sync.Mutex
+	isFetching           bool
+	fetchedAt            time.Time
+	credentialsCheckedAt time.Time
 }
 
 // routes is a ring with a member for each of its entries. It is immutable.
@@ -56,10 +60,11 @@ type streamCredentials struct {
 	token    string
 }
 
-func newRouter(nodes *nodePool, s *settings) *router {
+func newRouter(nodes *nodePool, s *settings, onMove func()) *router {
 	r := &router{
 		nodes: nodes, isEnabled: *s.routing, isBackground: s.isBackground, zone: *s.zone, attemptTimeout: s.attemptTimeout,
 	}
+	r.binding = &binding{router: r, onMove: onMove}
 	r.ctx, r.cancel = context.WithCancelCause(context.Background())
 	return r
 }
@@ -68,14 +73,15 @@ func newRouter(nodes *nodePool, s *settings) *router {
 func (r *router) close() { r.cancel(errors.New(closedMessage)) }
 
 // appendCandidates appends the ready primaries for a keyHash, in the order of the ring. In the background, it opens
-// streams to the other primaries, and refreshes the ring and the credentials if they are due.
+// streams to the other primaries, and refreshes the ring if it is due.
 func (r *router) appendCandidates(candidates []candidate, hash uint64) []candidate {
 	if !r.isEnabled || r.ctx.Err() != nil {
 		return candidates
 	}
-	now, routes := time.Now(), r.routes.Load()
-	r.startDueRefreshes(now, routes)
-	if routes == nil {
+	// A move drops the ring before the check ends, so the ring is loaded last.
+	now, hasExpired, routes := time.Now(), r.binding.hasExpired.Load(), r.routes.Load()
+	r.runDueRefreshes(now)
+	if routes == nil || hasExpired {
 		return candidates
 	}
 	for _, index := range routes.ring.primariesOf(hash) {
@@ -88,7 +94,7 @@ func (r *router) appendCandidates(candidates []candidate, hash uint64) []candida
 	return candidates
 }
 
-func (r *router) startDueRefreshes(now time.Time, routes *routes) {
+func (r *router) runDueRefreshes(now time.Time) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	age := now.Sub(r.fetchedAt)
@@ -97,9 +103,8 @@ func (r *router) startDueRefreshes(now time.Time, routes *routes) {
 		r.isSuspect.Store(false)
 		go r.refreshRing()
 	}
-	if routes != nil && !r.isCheckingCredentials && now.Sub(r.credentialsCheckedAt) >= credentialsInterval {
-		r.isCheckingCredentials, r.credentialsCheckedAt = true, now
-		go r.checkCredentials(routes.members)
+	if now.Sub(r.credentialsCheckedAt) >= credentialsInterval {
+		r.checkCredentials()
 	}
 }
 
@@ -122,37 +127,62 @@ func (r *router) replaceSilent(since time.Time) {
 }
 
 func (r *router) refreshRing() {
-	if reply, failed := r.fetchRing(); failed != nil && failed.isRetryable() {
-		r.isSuspect.Store(true)
-	} else {
-		r.adopt(ringOf(reply))
-	}
+	reply, failed := r.getRingFromEndpoint(&pb.GetRingRequest{WithPrimaries: true})
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.isFetching = false
+	if next := ringOf(reply); failed != nil && failed.isRetryable() || next != nil && !r.binding.bind(next.cluster) {
+		r.isSuspect.Store(true)
+	} else {
+		r.adopt(next)
+	}
 }
 
-// fetchRing makes one attempt at an endpoint. The result does not affect the endpoint's health.
-func (r *router) fetchRing() (*pb.GetRingResponse, *failure) {
-	ctx, cancel := context.WithTimeout(r.ctx, r.attemptTimeout)
-	defer cancel()
-	node, failed := r.nodes.pickForBackground(ctx)
+// dropRing discards the ring and calls changeCluster. No ring is adopted in between.
+func (r *router) dropRing(changeCluster func()) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.adopt(nil)
+	changeCluster()
+	r.isSuspect.Store(true)
+}
+
+// getRingFromEndpoint makes one attempt that names the client's cluster. A timeout does not eject the endpoint.
+func (r *router) getRingFromEndpoint(request *pb.GetRingRequest) (*pb.GetRingResponse, *failure) {
+	node, failed := r.nodes.pickForBackground(r.ctx)
 	if failed != nil {
 		return nil, failed
 	}
-	if ctx, failed = withToken(ctx, node); failed != nil {
+	reply, failed := r.getRing(r.binding.withCluster(r.ctx), node.connection(), request)
+	if failed != nil && failed.reason == foreignCluster {
+		r.onForeignEndpoint(node)
+	}
+	return reply, failed
+}
+
+// onForeignEndpoint handles a rejection by an endpoint that leads to another cluster.
+func (r *router) onForeignEndpoint(n *node) {
+	r.nodes.onForeign(n)
+	r.binding.isInDoubt.Store(true)
+}
+
+func (r *router) getRing(ctx context.Context, conn *grpc.ClientConn, request *pb.GetRingRequest) (*pb.GetRingResponse, *failure) {
+	ctx, cancel := context.WithTimeout(ctx, r.attemptTimeout)
+	defer cancel()
+	ctx, failed := withToken(ctx, r.nodes.currentIdentity())
+	if failed != nil {
 		return nil, failed
 	}
 	var trailer metadata.MD
-	request, reply := &pb.GetRingRequest{WithPrimaries: true}, new(pb.GetRingResponse)
-	if err := node.connection().Invoke(ctx, service+"GetRing", request, reply, grpc.Trailer(&trailer)); err != nil {
+	reply := new(pb.GetRingResponse)
+	if err := conn.Invoke(ctx, service+"GetRing", request, reply, grpc.Trailer(&trailer)); err != nil {
 		return nil, failureOf(err, trailer, true)
 	}
 	return reply, nil
 }
 
 // adopt replaces the ring, unless next is older. If next is nil, the client is left without a ring. Members that remain
-// at their address keep their streams. Calls must not be concurrent.
+// at their address keep their streams. The caller must hold mu.
 func (r *router) adopt(next *ring) {
 	departed := map[memberID]*member{}
 	if current := r.routes.Load(); current != nil {
@@ -165,6 +195,10 @@ func (r *router) adopt(next *ring) {
 	}
 	var adopted *routes
 	if next != nil {
+		if r.zone != "" && !slices.ContainsFunc(next.members, func(m *pb.RingMember) bool { return m.GetZone() == r.zone }) {
+			// The application's log handler must not run under the lock.
+			go r.zoneWarning.Do(func() { slog.Warn("dynamo: no member is in the client's zone; check DYNAMO_ZONE", "zone", r.zone) })
+		}
 		adopted = &routes{ring: next}
 		known := maps.Clone(departed)
 		for _, entry := range next.members {
@@ -188,16 +222,33 @@ func (r *router) readCredentials() (streamCredentials, error) {
 	return streamCredentials{id, token}, err
 }
 
-// checkCredentials retires the streams whose token or certificate has changed.
-func (r *router) checkCredentials(members []*member) {
-	// The pool reloads the certificate only when it is used.
-	_, _ = r.nodes.snapshot(r.ctx)
+// checkCredentials retires the streams whose token or certificate has changed. The caller must hold mu.
+func (r *router) checkCredentials() {
 	// An unreadable token differs from that of the streams, and the calls at the endpoints then report the error.
-	current, _ := r.readCredentials()
-	for _, m := range members {
-		m.onCredentials(current)
+	current, err := r.readCredentials()
+	if err != nil {
+		current = streamCredentials{}
 	}
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.isCheckingCredentials = false
+	r.credentialsCheckedAt = time.Now()
+	if routes := r.routes.Load(); routes != nil {
+		for _, m := range routes.members {
+			m.onCredentials(current)
+		}
+	}
+}
+
+// isOutdated reports whether the credentials have changed since a stream was opened.
+func (r *router) isOutdated(s *stream) bool {
+	current, _ := r.readCredentials()
+	return s.credentials != current
+}
+
+func (r *router) warnUnreachable(m *member) {
+	if r.ctx.Err() != nil {
+		return
+	}
+	r.unreachableWarning.Do(func() {
+		slog.Warn("dynamo: cannot connect to a member, so its requests go to other members or the endpoints; "+
+			"set DYNAMO_ROUTING=off if the members are not reachable from this network", "member", m.id, "address", m.address)
+	})
 }

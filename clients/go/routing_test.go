@@ -85,10 +85,10 @@ func TestRoutingWithTLS(t *testing.T) {
 		c := ring.Client(t, kv.Credentials(dir), generousTimeout)
 		awaitPrimaries(t, c, "a")
 		check(t, os.WriteFile(filepath.Join(dir, "token"), []byte("invalid"), 0o600))
-		eventually(t, "the token is rejected", func() bool {
-			_, err := c.Get(ctx, "a")
-			return errors.Is(err, kv.ErrDenied)
-		})
+		kv.ExpireCredentials(c)
+		if _, err := c.Get(ctx, "a"); !errors.Is(err, kv.ErrDenied) {
+			t.Fatalf("the first request after the change returned %v", err)
+		}
 		check(t, os.Remove(filepath.Join(dir, "token")))
 		awaitPrimaries(t, c, "a")
 		must[kv.Found](t)(c.Get(ctx, "a"))

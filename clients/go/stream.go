@@ -32,9 +32,10 @@ const (
 type stream struct {
 	conn *grpc.ClientConn
 	// The credentials and the cluster's id.
-	headers  metadata.MD
-	timeout  time.Duration // of each call
-	openedAt time.Time
+	headers     metadata.MD
+	credentials streamCredentials
+	timeout     time.Duration // of each call
+	openedAt    time.Time
 	// cancel ends the Serve call and closes the connection.
 	cancel context.CancelFunc
 	// wake signals the sender that queue or isDraining has changed.

@@ -102,6 +102,7 @@ func (w *watch) run() error {
 		return o.newError(ErrInvalid, "the Silence timeout must be positive")
 	}
 	for {
+		o.client.shared.router.binding.onAttempt()
 		node, failed := o.client.shared.nodes.pick(o.caller, o.attemptsByNode)
 		o.lastNode = ""
 		if failed == nil {
@@ -144,6 +145,8 @@ func (w *watch) canTryOtherNode(failed *failure) bool {
 func (w *watch) follow(n *node) error {
 	ctx, cancel := context.WithCancel(w.o.caller)
 	defer cancel()
+	binding := w.o.client.shared.router.binding
+	moves := binding.moves.Load()
 	ctx, failed := w.o.client.shared.withHeaders(ctx, n)
 	if failed != nil {
 		return failed
@@ -171,6 +174,9 @@ func (w *watch) follow(n *node) error {
 			return w.onStreamFailure(ctx, n, start, failureOf(err, stream.Trailer(), true))
 		}
 		silence.Stop()
+		if binding.moves.Load() != moves {
+			return &failure{code: codes.Unavailable, message: "the client has moved to another cluster"}
+		}
 		switch event := event.GetEvent().(type) {
 		case *pb.WatchEvent_Alive:
 			n.onResponse()
@@ -191,6 +197,9 @@ func (w *watch) follow(n *node) error {
 
 // onStreamFailure updates the node's health after its stream has failed.
 func (w *watch) onStreamFailure(stream context.Context, n *node, start time.Time, failed *failure) *failure {
+	if failed.reason == foreignCluster {
+		w.o.client.shared.router.onForeignEndpoint(n)
+	}
 	if !failed.isUnresponsive() || w.o.caller.Err() != nil {
 		return failed
 	}

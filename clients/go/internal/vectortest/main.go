@@ -162,6 +162,10 @@ func (p *program) execute(c call) (answer, error) {
 		return done, err
 	case "delete":
 		return done, client.Delete(ctx, c.Key, options...)
+	case "status":
+		status := client.Status()
+		members, connected := append([]string{}, status.Members...), append([]string{}, status.Connected...)
+		return answer{"cluster": status.Cluster, "zone": status.Zone, "members": members, "connected": connected}, nil
 	case "ping":
 		return done, client.Ping(ctx)
 	case "put_many":

@@ -1,0 +1,189 @@
+package kv
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
+	"dynamo.rs/kv/internal/pb"
+)
+
+const (
+	clusterHeader = "dynamo-cluster"
+	// A client with a ring checks an endpoint after checkInterval. After checkValidity, it avoids the members until the
+	// check has ended.
+	checkInterval, checkValidity = 2 * time.Second, 5 * time.Second
+	// The pause after a survey, and after a failure to learn the cluster.
+	surveyPause = time.Second
+	// The minimum number of connections that a move is based on. Behind a load balancer, each may reach another node.
+	surveyConnections = 8
+)
+
+// binding decides which cluster the client uses, by the rules in clients/conformance/clusters.md.
+type binding struct {
+	router *router
+	// onMove discards the state that belongs to the former cluster.
+	onMove func()
+
+	id    atomic.Pointer[string] // nil until a node has reported the cluster
+	moves atomic.Int64
+	// Whether a node of another cluster has rejected a request since the last survey.
+	isInDoubt atomic.Bool
+	// Whether the check in progress follows an idle period.
+	hasExpired atomic.Bool
+
+	mu                     sync.Mutex
+	isRunning              bool
+	checkedAt, pausedUntil time.Time
+}
+
+// cluster returns the cluster's UUID, or "" if it is not known yet.
+func (b *binding) cluster() string {
+	if id := b.id.Load(); id != nil {
+		return *id
+	}
+	return ""
+}
+
+// bind sets the client's first cluster, and reports whether the client uses the given cluster.
+func (b *binding) bind(cluster string) bool {
+	return cluster != "" && (b.id.CompareAndSwap(nil, &cluster) || b.cluster() == cluster)
+}
+
+// withCluster adds the metadata with which a node of another cluster rejects the request.
+func (b *binding) withCluster(ctx context.Context) context.Context {
+	if cluster := b.cluster(); cluster != "" {
+		return metadata.AppendToOutgoingContext(ctx, clusterHeader, cluster)
+	}
+	return ctx
+}
+
+// onAttempt starts the background work that is due.
+func (b *binding) onAttempt() {
+	now, routes := time.Now(), b.router.routes.Load()
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	age := now.Sub(b.checkedAt)
+	isUrgent := (b.cluster() == "" || b.isInDoubt.Load()) && !now.Before(b.pausedUntil)
+	if b.isRunning || !isUrgent && (routes == nil || age < checkInterval) {
+		return
+	}
+	b.isRunning = true
+	b.hasExpired.Store(routes != nil && age > checkValidity)
+	go func() {
+		pause := b.run(routes)
+		b.mu.Lock()
+		defer b.mu.Unlock()
+		b.isRunning, b.checkedAt, b.pausedUntil = false, time.Now(), time.Now().Add(pause)
+		b.hasExpired.Store(false)
+	}()
+}
+
+// run learns, checks or changes the cluster, and returns the pause that follows. routes may be nil.
+func (b *binding) run(routes *routes) time.Duration {
+	nodes, _ := b.router.nodes.snapshot(b.router.ctx)
+	own := b.cluster()
+	if own == "" {
+		return b.learn(nodes)
+	}
+	if !b.isInDoubt.Load() && (routes == nil || !b.needsSurvey(routes.ring.epoch)) {
+		return 0
+	}
+	if next := b.survey(own, nodes, routes); next != "" && b.router.ctx.Err() == nil {
+		slog.Warn("dynamo: the client follows its endpoints to another cluster", "from", own, "to", next)
+		b.router.dropRing(func() { b.id.Store(&next) })
+		b.onMove()
+		b.moves.Add(1)
+	}
+	b.isInDoubt.Store(false)
+	return surveyPause
+}
+
+// learn binds the client to the cluster of the first endpoint that reports one, and returns the pause that follows.
+func (b *binding) learn(nodes []*node) time.Duration {
+	for _, n := range nodes {
+		if b.bind(b.identify(n.connection())); b.cluster() != "" {
+			return 0
+		}
+	}
+	return surveyPause
+}
+
+// needsSurvey checks one endpoint.
+func (b *binding) needsSurvey(epoch uint64) bool {
+	_, failed := b.router.getRingFromEndpoint(&pb.GetRingRequest{KnownEpoch: epoch})
+	return failed != nil && (failed.reason == foreignCluster || b.hasExpired.Load())
+}
+
+// surveyTarget is one address of an endpoint or a member.
+type surveyTarget struct {
+	endpoint endpoint
+	address  string
+}
+
+// survey returns the cluster to which the client must move, or "".
+func (b *binding) survey(own string, nodes []*node, routes *routes) string {
+	var targets []surveyTarget
+	for _, n := range nodes {
+		targets = append(targets, surveyTarget{n.endpoint, n.address})
+	}
+	reports := b.identifyAll(targets)
+	if agreedCluster(own, reports) == "" {
+		return ""
+	}
+	targets = slices.Repeat(targets, (surveyConnections-1)/len(targets))
+	repeats := len(targets)
+	if routes != nil {
+		for _, m := range routes.members {
+			if e, _, err := parseEndpoint(m.address); err == nil {
+				targets = append(targets, surveyTarget{e, e.String()})
+			}
+		}
+	}
+	more := b.identifyAll(targets)
+	next, members := agreedCluster(own, append(reports, more[:repeats]...)), more[repeats:]
+	if isAddressReused := slices.Contains(members, own) && slices.Contains(members, next); isAddressReused {
+		return ""
+	}
+	return next
+}
+
+// agreedCluster returns the cluster other than own that all responding endpoints report, if at least half respond.
+// Otherwise it returns "", which is also the report of an endpoint without a response.
+func agreedCluster(own string, reports []string) string {
+	clusters := slices.DeleteFunc(slices.Clone(reports), func(cluster string) bool { return cluster == "" })
+	if 2*len(clusters) < len(reports) || len(slices.Compact(clusters)) != 1 || clusters[0] == own {
+		return ""
+	}
+	return clusters[0]
+}
+
+// identifyAll returns the cluster that a new connection to each target leads to.
+func (b *binding) identifyAll(targets []surveyTarget) []string {
+	reports := make([]string, len(targets))
+	var requests sync.WaitGroup
+	for i, target := range targets {
+		requests.Add(1)
+		go func() {
+			defer requests.Done()
+			if conn, err := dial(target.endpoint, target.address, b.router.nodes.currentIdentity()); err == nil {
+				reports[i] = b.identify(conn)
+				_ = conn.Close()
+			}
+		}()
+	}
+	requests.Wait()
+	return reports
+}
+
+// identify returns the cluster of a connection's node, or "" after a failure.
+func (b *binding) identify(conn *grpc.ClientConn) string {
+	reply, _ := b.router.getRing(b.router.ctx, conn, new(pb.GetRingRequest))
+	return formatUUID(reply.GetRing().GetClusterId())
+}
