@@ -25,7 +25,7 @@ REPLACEMENTS = [
     (r": it is thread-safe and survives a fork\.", "."),
 ]
 # Methods without I/O stay synchronous.
-SYNCHRONOUS = {"__init__", "__aiter__", "with_options", "watch", "watch_prefix", "followed", "replicas"}
+SYNCHRONOUS = {"__init__", "__aiter__", "with_options", "status", "watch", "watch_prefix", "followed", "replicas"}
 HANDLE_FACTORY = re.compile(r"\(self, key: Key\) -> Async")
 
 

@@ -54,6 +54,8 @@ class Program:
         call = line.pop("call")
         answer: dict[str, Any] = {}
         try:
+            if call == "status":
+                return dict(vars(self.kv.status()))
             if call.startswith("watch"):
                 await self.watch(call, line, answer)
                 return answer

@@ -123,7 +123,9 @@ def test_a_new_address_gets_requests(dynamo: Ring, monkeypatch: pytest.MonkeyPat
         ):
             for _ in range(6):
                 kv.get("a")
-            assert [one.connections for one in (first, second, third, fourth)] == [1, 1, 1, 0]
+            # The client learns its cluster on a connection of its own.
+            wait_until(lambda: bool(kv.status().cluster))
+            assert [one.connections for one in (first, second, third, fourth)] == [2, 1, 1, 0]
             addresses[0] = "127.0.0.4"
             wait_until(lambda: bool(kv.get("a") or fourth.connections))
             hosts = {node.address.host for node in kv._driver.nodes()._nodes.values()}

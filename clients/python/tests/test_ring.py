@@ -341,7 +341,9 @@ def test_ipv6_and_endpoint_lists(dynamo: Ring) -> None:
         kv = Client("b", endpoint=f"http://[::1]:{proxy.port}/, 127.0.0.1:{port}", routing=False)
         for _ in range(5):
             kv.put("a", "x")
-        assert proxy.connections == 1
+        # The client learns its cluster on a connection of its own.
+        wait_until(lambda: bool(kv.status().cluster))
+        assert proxy.connections == 2
 
 
 def test_errors_survive_pickling(dynamo: Ring) -> None:

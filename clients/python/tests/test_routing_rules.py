@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+import sys
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,6 +14,7 @@ from dynamo_kv import Client, Invalid
 from dynamo_kv import _kv_pb2 as kv
 from dynamo_kv._config import RoutingSettings, load_routing
 from dynamo_kv._hedging import HedgeDelay
+from dynamo_kv._process import process
 from dynamo_kv._ring import Ring, partition_of
 from dynamo_kv._router import Router, select
 from dynamo_kv._steps import GET, PUT, Method
@@ -118,6 +121,22 @@ def test_an_abandoned_request_ends_a_silent_stream_at_its_timeout() -> None:
     stream.expire_abandoned(now + 11)
     assert not stream.is_ready()
     assert (waiting.result.is_retryable(), waiting.result.outcome) == (True, "unknown")
+
+
+def test_an_idle_stream_applies_the_timeout_of_an_abandoned_request() -> None:
+    stream = ready_streams()[0]
+    hedged = submit(stream, PUT, kv.PutRequest(), stream._created_at, 1)
+    hedged.is_abandoned, hedged.deadline = True, hedged.started
+    stream._await_wakeup()
+    assert (hedged.result.code, stream.is_ready()) == ("DEADLINE_EXCEEDED", False)
+
+
+@pytest.mark.parametrize(("worker", "mule", "has_threads"), [(0, 0, False), (1, 0, True), (0, 1, True)])
+def test_the_uwsgi_master_makes_no_background_calls(
+    monkeypatch: pytest.MonkeyPatch, worker: int, mule: int, has_threads: bool
+) -> None:
+    monkeypatch.setitem(sys.modules, "uwsgi", SimpleNamespace(worker_id=lambda: worker, mule_id=lambda: mule))
+    assert process.start_thread(lambda: None, "test") == has_threads
 
 
 def test_waiting_requests_share_messages_of_at_most_64_kib() -> None:

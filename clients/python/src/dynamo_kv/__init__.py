@@ -12,6 +12,7 @@ from ._errors import Conflict, Denied, Error, Invalid, Outcome, Unavailable
 from ._found import Absent, Data, Found, Key, MapValue, Value
 from ._operations import Policy
 from ._quorum import Quorum, Replicas
+from ._router import Status
 
 __all__ = [
     "Absent",
@@ -41,6 +42,7 @@ __all__ = [
     "Register",
     "Replicas",
     "Set",
+    "Status",
     "Unavailable",
     "Value",
     "Watch",

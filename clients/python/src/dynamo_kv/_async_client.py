@@ -20,7 +20,7 @@ from ._errors import Error
 from ._found import Found, Key, MapValue, Ttl, Value, encode_name
 from ._operations import Operations, Policy
 from ._quorum import Quorum, settings_of
-from ._router import Routing
+from ._router import Routing, Status
 from ._watch import WatchState
 
 K = TypeVar("K", bound=Key)
@@ -89,6 +89,10 @@ class AsyncClient:
             quorum=dataclasses.replace(self._ops.quorum, **settings_of(quorum or Quorum())),
         )
         return other
+
+    def status(self) -> Status:
+        """Returns the client's cluster, zone and connected members, without sending a request."""
+        return self._routing.router().status()
 
     async def close(self) -> None:
         """Closes all watches and connections. Not needed before the process exits."""

@@ -127,7 +127,7 @@ class Operation:
         if now < self._shared.older_nodes_until:
             self.start_request()
             router = self._shared.routing.router()
-            if router is None or self._routed(router, method, request).choose(now) is None:
+            if self._routed(router, method, request).choose(now) is None:
                 return None
         try:
             return (yield from self.send(method, request))
@@ -175,13 +175,18 @@ class Operation:
             self._is_throttled = limiter.release(ticket, overloaded)
 
     def _send_to_next_node(self, method: Method[Q, R], request: Q) -> Steps[tuple[Target, float, Any]]:
-        router = self._shared.routing.router() if method.request_field else None
+        router = self._shared.routing.router()
+        is_routed = router.settings.is_enabled and bool(method.request_field)
+        nodes = self._shared.nodes()
+        if nodes.stale_until:
+            yield AwaitResolution(max(0, min(nodes.stale_until - monotonic(), self._attempt_timeout)))
         while True:
             now = monotonic()
             remaining = self._deadline - now
             if remaining < ATTEMPT_MIN_S:
                 raise self._final_error()
-            if router and not self._needs_endpoint:
+            router.on_attempt(nodes, now)
+            if is_routed and not self._needs_endpoint:
                 routed = self._routed(router, method, request)
                 if stream := self._choose_primary(routed, now):
                     if attempt := (yield from self._send_to_primary(routed, stream, now)):
@@ -208,7 +213,7 @@ class Operation:
             result = yield Attempt(node, method, request, timeout, headers)
             if not isinstance(result[1] if method.is_stream else result, Failure):
                 self._shared.nodes().mark_healthy(node)
-                self._on_success(router, result)
+                self._on_success(router if is_routed else None, result)
             self._record_attempt(method, request, now, result)
             return node, now, result
 
@@ -254,8 +259,8 @@ class Operation:
         return target, now, failure
 
     def _check_denial(self, router: Router, stream: Stream, failure: Failure) -> Failure:
-        """Makes a denial retryable at an endpoint, if the stream's credentials may be outdated."""
-        if failure.code not in DENIED or not router.on_denied(stream, failure):
+        """Makes a denial retryable at an endpoint, if the stream's credentials or cluster may be outdated."""
+        if not (failure.code in DENIED or failure.is_foreign_cluster()) or not router.on_denied(stream, failure):
             return failure
         self._needs_endpoint = True
         return replace(failure, code="UNAVAILABLE", reason="")
@@ -308,6 +313,9 @@ class Operation:
     def _update_health(self, node: Target, failure: Failure, started: float) -> None:
         if isinstance(node, Stream):
             # A stream tracks its own health.
+            return
+        if failure.is_foreign_cluster():
+            self._shared.routing.router().on_foreign_endpoint(self._shared.nodes(), node)
             return
         if failure.reason or not failure.is_retryable():
             self._shared.nodes().mark_healthy(node)

@@ -13,7 +13,7 @@ from ._errors import Denied, Error, Invalid, Outcome, Unavailable
 RETRYABLE = {"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "ABORTED"}
 # Without a reason, these codes come from the connection and not from the node.
 RETRYABLE_WITHOUT_REASON = RETRYABLE | {"UNKNOWN", "INTERNAL"}
-RETRYABLE_REASONS = {"OVERLOADED", "DISK_FULL"}
+RETRYABLE_REASONS = {"OVERLOADED", "DISK_FULL", "FOREIGN_CLUSTER"}
 # A node returns these codes before it forwards or stores anything.
 NOT_APPLIED = {
     "INVALID_ARGUMENT",
@@ -73,10 +73,16 @@ class Failure:
         """Returns true if another node, or the same node later, may succeed."""
         return self.code in (RETRYABLE if self.reason else RETRYABLE_WITHOUT_REASON) or self.reason in RETRYABLE_REASONS
 
+    def is_foreign_cluster(self) -> bool:
+        """Returns true if the node belongs to another cluster than the client."""
+        return self.reason == "FOREIGN_CLUSTER"
+
     def error_type(self) -> type[Error]:
         """Returns the public exception class for this failure."""
         if self.code in DENIED:
             return Denied
+        if self.is_foreign_cluster():
+            return Unavailable
         return Invalid if self.code in INVALID or self.reason in INVALID_REASONS else Unavailable
 
 

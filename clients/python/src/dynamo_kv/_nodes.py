@@ -15,13 +15,18 @@ from typing import Any
 import grpc
 
 from ._clock import monotonic
-from ._config import Credentials, Endpoint, Secrets
+from ._config import Credentials, Endpoint, Secrets, parse_endpoint
+from ._errors import Invalid
 from ._limiter import ConcurrencyLimiter
 from ._process import process
 
 # The interval of DNS resolution, normally and after a failure.
 RESOLVE_S = 10.0
 RESOLVE_RETRY_S = 1.0
+# A request waits up to the second time for a resolution that is overdue by the first, as after an idle period.
+STALE_S, STALE_WAIT_S = 5.0, 0.2
+# The minimum interval between new connections to an endpoint that leads to another cluster.
+FOREIGN_S = 0.25
 # How long a failed node is skipped. The time doubles from the minimum to the maximum.
 SKIP_MIN_S, SKIP_MAX_S = 1.0, 8.0
 # After this many consecutive timeouts a node gets a new connection. The old one may lead to a host that is gone, which
@@ -29,8 +34,8 @@ SKIP_MIN_S, SKIP_MAX_S = 1.0, 8.0
 TIMEOUTS_MAX = 2
 # The grace period for calls on a retired channel.
 RETIRED_S = 60.0
-# The maximum reply size. It fits several siblings of the default maximum value size.
-REPLY_BYTES_MAX = 16 << 20
+# The maximum reply size. It fits a key with many large siblings.
+REPLY_BYTES_MAX = 64 << 20
 
 # https://github.com/grpc/grpc/blob/master/include/grpc/impl/channel_arg_names.h
 OPTIONS: list[tuple[str, int | str]] = [
@@ -100,7 +105,7 @@ class Nodes:
 
     def __init__(self, endpoints: tuple[Endpoint, ...], credentials: Credentials | None, open: OpenChannel) -> None:
         self.endpoints, self.credentials, self._open = endpoints, credentials, open
-        self._secrets: Secrets | None = credentials.secrets() if credentials else None
+        self.secrets: Secrets | None = credentials.secrets() if credentials else None
         self._reset()
 
     def fresh_copy(self) -> Nodes:
@@ -116,6 +121,8 @@ class Nodes:
         self._leases: weakref.WeakSet[ChannelLease] = weakref.WeakSet()
         self._round_robin = itertools.count(random.randrange(1 << 16))
         self._resolve_at = 0.0
+        self.stale_until = 0.0
+        """The time until which requests wait for the resolution in progress."""
         self.limiter = ConcurrencyLimiter()
         self.resolver: Any = None
         """The thread or task that resolves the endpoints."""
@@ -130,12 +137,14 @@ class Nodes:
         with self._lock:
             due = now >= self._resolve_at
             if due:
+                if self._nodes and now > self._resolve_at + STALE_S:
+                    self.stale_until = now + STALE_WAIT_S
                 self._resolve_at = now + RESOLVE_S
             return due
 
     def update_addresses(self, results: Iterable[tuple[Endpoint, Any]]) -> list[Any]:
         """Applies the results or errors of getaddrinfo. Returns the retired channels, which the caller closes."""
-        secrets, now = self._secrets, monotonic()
+        secrets, now = self.secrets, monotonic()
         if self.credentials:
             try:
                 secrets = self.credentials.secrets()
@@ -154,9 +163,9 @@ class Nodes:
                 for address in addresses:
                     known[address] = self._nodes.get(address) or Node(address)
             for address, node in self._nodes.items():
-                if address not in known or secrets != self._secrets:
+                if address not in known or secrets != self.secrets:
                     self._retire(node, now)
-            self._nodes, self._secrets = known, secrets
+            self._nodes, self.secrets, self.stale_until = known, secrets, 0.0
             leased = {lease.channel for lease in self._leases}
             expired = [channel for since, channel in self._retired if now - since > RETIRED_S and channel not in leased]
             self._retired = [(since, channel) for since, channel in self._retired if channel not in expired]
@@ -199,6 +208,10 @@ class Nodes:
         healthy = [node for node in nodes if not node.skip_seconds]
         return random.choice(healthy or nodes).address if nodes else None
 
+    def addresses(self) -> list[Address]:
+        """Returns the addresses of all nodes."""
+        return list(self._nodes)
+
     def has_tried_all(self, tried: Container[object]) -> bool:
         """Returns true if every known node has been tried."""
         return all(node in tried for node in self._nodes.values())
@@ -229,6 +242,16 @@ class Nodes:
                 node.timeouts = 0
                 self._retire(node, now)
 
+    def mark_foreign(self, node: Node) -> None:
+        """Skips a node of another cluster, and replaces its channel, which a load balancer may send elsewhere."""
+        now = monotonic()
+        with self._lock:
+            self._resolve_at = min(self._resolve_at, now + RESOLVE_RETRY_S)
+            if now >= node.failed_at + FOREIGN_S:
+                node.failed_at, node.skip_seconds, node.skip_until = now, SKIP_MIN_S, now + SKIP_MIN_S
+                # The node rejects calls at once, so the channel needs only a short grace period.
+                self._retire(node, now - RETIRED_S + RESOLVE_S)
+
     def replace_silent(self, since: float) -> None:
         """Replaces the channels that used to work, but have delivered no response after ``since``."""
         with self._lock:
@@ -252,7 +275,7 @@ class Nodes:
             return known
         with self._lock:
             if node.channel is None:
-                node.channel = connect(node.address, self._secrets, self._open)
+                node.channel = connect(node.address, self.secrets, self._open)
             known = node.stubs[path] = make(node.channel)
             return known
 
@@ -305,3 +328,15 @@ def resolve(endpoint: Endpoint) -> Any:
         return socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         return error if isinstance(error, OSError) else OSError(str(error))
+
+
+def resolve_member(address: str) -> list[Address]:
+    """Resolves a member's ``host:port``. Returns no address after a failure."""
+    try:
+        endpoint = parse_endpoint(address)
+    except Invalid:
+        return []
+    results = resolve(endpoint)
+    if isinstance(results, OSError):
+        return []
+    return [Address(host_of(info[4]), endpoint.port, endpoint.host) for info in results]

@@ -18,6 +18,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sized
 from contextlib import contextmanager
+from typing import Any
 
 from ._clock import monotonic
 from ._errors import Invalid
@@ -38,7 +39,7 @@ class Process:
         self.streams: set[Callable[[], None]] = set()
         """For each open stream of a watch, the function that interrupts it."""
         self._background: set[Callable[[], None]] = set()
-        """The same for each background call: a multiplexed stream or a ring request."""
+        """The same for each background call: a multiplexed stream, a ring request or a cluster check."""
         self._is_exiting = False
         self._calls: set[object] = set()
         self._forking_threads: set[int] = set()
@@ -67,7 +68,7 @@ class Process:
 
     def start_thread(self, target: Callable[[], None], name: str) -> bool:
         """Starts a daemon thread for a background call. Returns false if this process cannot run one."""
-        if self._is_exiting or not can_block_in_threads():
+        if self._is_exiting or not can_block_in_threads() or is_uwsgi_master():
             return False
         try:
             threading.Thread(target=target, daemon=True, name=name).start()
@@ -143,6 +144,12 @@ def is_patched_by_gevent(module: str) -> bool:
     """Returns true if gevent has monkey-patched a module of the standard library."""
     monkey = sys.modules.get("gevent.monkey")
     return bool(monkey and monkey.is_module_patched(module))
+
+
+def is_uwsgi_master() -> bool:
+    """Returns true in the process from which uWSGI forks its workers, at any time and without Python's fork hooks."""
+    uwsgi: Any = sys.modules.get("uwsgi")
+    return hasattr(uwsgi, "worker_id") and uwsgi.worker_id() == 0 and uwsgi.mule_id() == 0
 
 
 def can_block_in_threads() -> bool:

@@ -6,24 +6,27 @@ clients/conformance/routing.md specifies the rules.
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import os
 import threading
 import weakref
 from collections.abc import Container, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import grpc
 
 from . import _kv_pb2 as kv
+from ._binding import Binding, format_cluster
 from ._budget import Budget
 from ._clock import GrpcTimeout, monotonic
 from ._config import Credentials, RoutingSettings
 from ._errors import Invalid
 from ._failures import Failure
 from ._hedging import HedgeDelay
-from ._nodes import Address, Nodes, connect
-from ._process import process
+from ._nodes import Address, Node, Nodes, connect
+from ._process import can_block_in_threads, process
 from ._ring import Member, Ring
 from ._steps import GET, GET_RING, Headers, Method
 from ._streams import Identity, Stream
@@ -34,14 +37,36 @@ REFRESH_S, REFRESH_SUSPECT_S = 30.0, 1.0
 RELOAD_S = 1.0
 # The capacity of the hedge budget, and the amount that each request adds to it.
 HEDGES_MAX, HEDGES_PER_REQUEST = 100.0, 0.05
+# This many failed handshakes in a row cause a warning.
+HANDSHAKES_BEFORE_WARNING = 3
+
+log = logging.getLogger("dynamo_kv")
+
+
+@dataclass(frozen=True)
+class Status:
+    """A snapshot of a client's routing state."""
+
+    cluster: str
+    """The UUID of the client's cluster. Empty until a node has reported it."""
+    zone: str
+    """The client's zone, or an empty string."""
+    members: tuple[str, ...]
+    """The ids of the ring's members. Empty without a ring."""
+    connected: tuple[str, ...]
+    """The ids of the members to which the client has a ready stream."""
 
 
 class Router:
     """The ring and the streams of one client in one process. Thread-safe. No method waits for the network."""
 
-    def __init__(self, settings: RoutingSettings, credentials: Credentials | None, timeout: float) -> None:
+    def __init__(
+        self, settings: RoutingSettings, credentials: Credentials | None, timeout: float, cluster: str = ""
+    ) -> None:
         """``timeout`` limits ring requests and handshakes, in seconds."""
         self.settings, self._credentials, self._timeout = settings, credentials, timeout
+        self.binding = Binding(cluster, timeout)
+        self._warnings: set[str] = set()
         self.hedge_budget = Budget(HEDGES_MAX, HEDGES_PER_REQUEST)
         self._get_delay, self._other_delay = HedgeDelay(), HedgeDelay()
         self._lock = threading.Lock()
@@ -59,12 +84,41 @@ class Router:
         """Returns the hedge delay that applies to a method."""
         return self._get_delay if method is GET else self._other_delay
 
+    def status(self) -> Status:
+        """Returns the cluster, the zone and the members."""
+        with self._lock:
+            members = tuple(member.id for member in self._ring.members) if self._ring else ()
+            connected = tuple(name for name in members if name in self._streams and self._streams[name].is_ready())
+            return Status(self.binding.cluster, self.settings.zone, members, connected)
+
+    def _warn_once(self, message: str, *arguments: object) -> None:
+        with self._lock:
+            is_new = message not in self._warnings
+            self._warnings.add(message)
+        if is_new:
+            log.warning(message, *arguments)
+
+    # --- The cluster
+
+    def on_attempt(self, nodes: Nodes, now: float) -> None:
+        """Starts a check of the cluster if one is due."""
+        self.binding.on_attempt(nodes, self._ring, now, self._move)
+
+    def on_foreign_endpoint(self, nodes: Nodes, node: Node) -> None:
+        """Handles a rejection by an endpoint that leads to another cluster."""
+        nodes.mark_foreign(node)
+        self.binding.is_in_doubt = True
+
+    def _move(self, cluster: str) -> None:
+        with self._lock:
+            self._retain_streams(())
+            self._ring, self._is_suspect, self.binding.cluster = None, True, cluster
+
     # --- Streams
 
     def ready_primaries(self, bucket: str, key: bytes, now: float, *, prefers_zone: bool) -> list[Stream]:
         """Returns the ready streams to a key's primaries in order of preference, and opens the missing ones."""
-        ring = self._ring
-        if ring is None:
+        if self.binding.has_expired or (ring := self._ring) is None:
             return []
         streams = []
         for member in ring.primaries(bucket, key, self.settings.zone if prefers_zone else ""):
@@ -87,6 +141,13 @@ class Router:
             self._streams[member.id] = stream
             self._all_streams.add(stream)
         stream.open(self._timeout, self.settings.priority)
+        if failed_handshakes == HANDSHAKES_BEFORE_WARNING:
+            self._warn_once(
+                "cannot connect to member %s at %s, so its requests go to other members or the endpoints; "
+                "set DYNAMO_ROUTING=off if the members are not reachable from this network",
+                member.id,
+                member.address,
+            )
 
     def _retain_streams(self, members: Sequence[Member]) -> None:
         """Half-closes and forgets the streams to all other members and addresses. The caller holds the lock."""
@@ -115,15 +176,16 @@ class Router:
             self._is_closed = True
             streams = list(self._all_streams)
         self._cancel_ring_call()
+        self.binding.close()
         for stream in streams:
             stream.close()
 
     # --- Credentials
 
     def on_denied(self, stream: Stream, failure: Failure) -> bool:
-        """Replaces a stream whose credentials may be outdated. Returns true if the request should be retried."""
+        """Replaces a stream whose credentials or cluster may be outdated. Returns true if a retry may succeed."""
         self._reload_credentials(monotonic())
-        is_outdated = failure.code == "UNAUTHENTICATED" or stream.identity != self._identity
+        is_outdated = failure.code != "PERMISSION_DENIED" or stream.identity != self._identity
         if is_outdated:
             stream.half_close()
         return is_outdated
@@ -131,7 +193,6 @@ class Router:
     def _reload_credentials(self, now: float) -> None:
         if self._credentials is None:
             return
-        self._reload_at = now + RELOAD_S
         secrets = self._identity.secrets if self._identity else None
         # While the files are being rotated, the old certificates remain valid.
         with contextlib.suppress(Invalid):
@@ -145,6 +206,8 @@ class Router:
             if identity != self._identity:
                 self._identity = identity
                 self._retain_streams(())
+            # Set last, so that no concurrent request skips the reload and uses an outdated stream.
+            self._reload_at = now + RELOAD_S
 
     # --- The ring
 
@@ -184,7 +247,7 @@ class Router:
                         self._ring_call = GET_RING.bind(channel).future(
                             kv.GetRingRequest(with_primaries=True),
                             timeout=GrpcTimeout(self._timeout),
-                            metadata=identity.authorization,
+                            metadata=(*identity.authorization, *self.binding.headers()),
                         )
                         if not self._is_closed:
                             self._on_ring_call(self._ring_call)
@@ -194,7 +257,9 @@ class Router:
     def _on_ring_call(self, call: Any) -> None:
         if call.code() == grpc.StatusCode.OK:
             self.adopt(Ring.decode(call.result()))
-        elif Failure.from_rpc(call).is_retryable():
+        elif (failure := Failure.from_rpc(call)).is_retryable():
+            if failure.is_foreign_cluster():
+                self.binding.is_in_doubt = True
             self._mark_suspect()
         else:
             self.adopt(None)
@@ -204,15 +269,17 @@ class Router:
             call.cancel()
 
     def adopt(self, ring: Ring | None) -> None:
-        """Replaces the ring, unless the new one is older. None stops routing."""
+        """Replaces the ring, unless the new one is older or belongs to another cluster. None stops routing."""
         with self._lock:
-            previous, is_same_cluster = self._ring, False
-            if ring and previous:
-                if ring.is_older_than(previous):
-                    return
-                is_same_cluster = ring.cluster_id == previous.cluster_id
-            self._retain_streams(ring.members if ring and is_same_cluster else ())
+            if ring and not self.binding.bind(format_cluster(ring.cluster_id)):
+                self._mark_suspect()
+                return
+            if ring and self._ring and ring.is_older_than(self._ring):
+                return
+            self._retain_streams(ring.members if ring else ())
             self._ring = ring
+        if ring and (zone := self.settings.zone) and all(member.zone != zone for member in ring.members):
+            self._warn_once("no member is in the client's zone %r; check DYNAMO_ZONE", zone)
 
 
 class Routing:
@@ -224,17 +291,19 @@ class Routing:
         """By process id. A forked child has its own router."""
         weakref.finalize(self, release_router, self._routers).atexit = False
 
-    def router(self) -> Router | None:
-        """Returns the router of the current process, or None if routing is off."""
-        if not self._settings.is_enabled:
-            return None
+    def router(self) -> Router:
+        """Returns the router of the current process. With routing off, it only tracks the cluster."""
         pid = os.getpid()
-        router = self._routers.get(pid)
-        return router or self._routers.setdefault(pid, Router(self._settings, self._credentials, self._timeout))
+        if router := self._routers.get(pid):
+            return router
+        # A forked child keeps its parent's cluster, unless the child could never check it.
+        ancestors = list(self._routers.values())
+        cluster = ancestors[-1].binding.cluster if ancestors and can_block_in_threads() else ""
+        return self._routers.setdefault(pid, Router(self._settings, self._credentials, self._timeout, cluster))
 
     def headers(self, nodes: Nodes) -> Headers:
         """Returns the metadata of a request to an endpoint, with the current token."""
-        return (*nodes.authorization(), *self._settings.priority)
+        return (*nodes.authorization(), *self._settings.priority, *self.router().binding.headers())
 
     def close(self) -> None:
         """Ends all streams. If the client is used again, it starts with a new router."""

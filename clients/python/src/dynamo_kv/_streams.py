@@ -21,10 +21,9 @@ import grpc
 
 from . import _kv_pb2 as kv
 from ._clock import GrpcTimeout, monotonic
-from ._config import Secrets, parse_endpoint
-from ._errors import Invalid
+from ._config import Secrets
 from ._failures import Failure
-from ._nodes import REPLY_BYTES_MAX, Address, connect, host_of, resolve
+from ._nodes import REPLY_BYTES_MAX, connect, resolve_member
 from ._process import process
 from ._ring import Member, Ring
 from ._steps import SERVE, Headers, Method
@@ -35,6 +34,8 @@ MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX = 64 << 10, 32 << 10
 RESPONSES_BYTES_MAX = 2 * REPLY_BYTES_MAX
 # The pause before a member gets a new stream. It doubles with each consecutive failed handshake.
 REOPEN_MIN_S, REOPEN_MAX_S = 0.25, 8.0
+# How often an idle stream with unanswered requests checks their timeouts.
+EXPIRY_POLL_S = 0.1
 # The range of `Request.timeout_ms` and `Request.hedge_after_ms`.
 DURATION_MS_MAX = 2**32 - 1
 
@@ -266,26 +267,16 @@ class Stream:
     def _run(self, timeout: float) -> None:
         pid = os.getpid()
         try:
-            address = self._resolve()
-            if address is None:
+            if not (addresses := resolve_member(self.address)):
                 return
+            # Consecutive handshakes try the addresses of a name in turn.
+            address = addresses[self.failed_handshakes % len(addresses)]
             with process.in_background(pid, self._close_when_idle) as may_run:
                 if may_run and not self._has_ended:
                     with connect(address, self.identity.secrets, reply_bytes_max=RESPONSES_BYTES_MAX) as self._channel:
                         self._serve(timeout)
         finally:
             self._end("no connection was made")
-
-    def _resolve(self) -> Address | None:
-        try:
-            endpoint = parse_endpoint(self.address)
-        except Invalid:
-            return None
-        results = resolve(endpoint)
-        if isinstance(results, OSError):
-            return None
-        # Consecutive handshakes try the addresses of a name in turn.
-        return Address(host_of(results[self.failed_handshakes % len(results)][4]), endpoint.port, endpoint.host)
 
     def _serve(self, timeout: float) -> None:
         self._abort_after(timeout, "the handshake timed out")
@@ -332,6 +323,14 @@ class Stream:
             if exchange:
                 exchange.complete(decode_response(response, exchange.method))
 
+    def _await_wakeup(self) -> None:
+        """Waits for requests to send, and applies the timeouts of abandoned requests while the client is idle."""
+        while True:
+            try:
+                return self._sender_wakeups.get(timeout=EXPIRY_POLL_S if self._gets or self._others else None)
+            except queue.Empty:
+                self.expire_abandoned(monotonic())
+
     def _messages(self, timeout: float) -> Iterator[bytes]:
         """Yields the serialized messages. gRPC sends them from its own thread, and then half-closes the stream."""
         handshake, now = kv.Requests(), monotonic()
@@ -341,7 +340,7 @@ class Stream:
         yield handshake.SerializeToString()
         is_open = True
         while is_open:
-            self._sender_wakeups.get()
+            self._await_wakeup()
             with self._lock:
                 requests, self._outbox, is_open = self._outbox, [], self.reopen_at == math.inf
             yield from pack(requests)

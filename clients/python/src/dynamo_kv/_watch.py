@@ -33,6 +33,8 @@ class Connection:
     nodes: Nodes
     node: Node
     lease: ChannelLease
+    moves: int
+    """How often the client had moved to another cluster when the stream was opened."""
     unconfirmed: set[bytes]
     """Previously delivered keys that this stream has not sent yet."""
 
@@ -92,8 +94,13 @@ class WatchState:
         event = yield Receive(connection.stream)
         if self._closed:
             return
-        if isinstance(event, Failure):
-            if event.is_retryable() and not event.reason:
+        router = self._ops.shared.routing.router()
+        if router.binding.moves != connection.moves:
+            self._disconnect()
+        elif isinstance(event, Failure):
+            if event.is_foreign_cluster():
+                router.on_foreign_endpoint(nodes, connection.node)
+            elif event.is_retryable() and not event.reason:
                 nodes.mark_failed(connection.node, started, event.code == "DEADLINE_EXCEEDED")
             yield from self._back_off(event, connection.node)
         elif event.HasField("alive"):
@@ -113,6 +120,9 @@ class WatchState:
                 yield from self._back_off(Failure("UNAVAILABLE", nodes.last_error))
             return
         self._attempts_by_node[node] += 1
+        router = self._ops.shared.routing.router()
+        router.on_attempt(nodes, monotonic())
+        moves = router.binding.moves
         try:
             headers = self._ops.shared.routing.headers(nodes)
         except Invalid as problem:
@@ -121,7 +131,7 @@ class WatchState:
         request = kv.WatchRequest(bucket=self._ops.bucket, reply_bytes_max=REPLY_BYTES_MAX)
         setattr(request, "prefix" if self._prefix else "key", self._target)
         stream = yield Attempt(node, WATCH, request, self._silence, headers)
-        self._connection = Connection(stream, nodes, node, nodes.lease(node), set(self._digests))
+        self._connection = Connection(stream, nodes, node, nodes.lease(node), moves, set(self._digests))
         if self._closed:
             self._disconnect()
 
