@@ -1,5 +1,7 @@
 // Abortable waiting.
 
+import { clearTimeout, setTimeout } from "./clock.js";
+
 const listeners = new WeakMap<AbortSignal, Set<() => void>>();
 
 /**

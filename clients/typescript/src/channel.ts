@@ -12,11 +12,12 @@ import {
 } from "@bufbuild/protobuf";
 import * as grpc from "@grpc/grpc-js";
 import { onAbort } from "./abort.js";
+import { setTimeout } from "./clock.js";
 import { type Endpoint, hostAndPort } from "./config.js";
 import { Failure } from "./failure.js";
 
-/** The largest response: enough for several siblings of the usual maximum value size. */
-export const REPLY_BYTES_MAX = 16 << 20;
+/** The largest response: enough for a key with many large siblings. */
+export const REPLY_BYTES_MAX = 64 << 20;
 export const RECEIVE_BYTES_MAX = REPLY_BYTES_MAX + (1 << 20);
 /** The HTTP/2 flow control window. */
 export const WINDOW_BYTES = 1 << 20;
@@ -75,7 +76,7 @@ export class Channel {
   #backlogBytes = 0;
   #graceTimer: NodeJS.Timeout | undefined;
   isClosed = false;
-  /** The time of the last response, from `performance.now()`. */
+  /** The time of the last response, from `clock.now()`. */
   respondedAt: number | undefined;
 
   /** `address` is one of the IP addresses of `endpoint`. */

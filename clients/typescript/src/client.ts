@@ -1,4 +1,5 @@
 import * as batches from "./batches.js";
+import { TIMER_MAX_MS } from "./clock.js";
 import { resolveConfig, resolvePriority, resolveRouting } from "./config.js";
 import {
   checkOptions,
@@ -37,6 +38,7 @@ import type {
   Register,
   SharedMap,
   SharedSet,
+  Status,
   UpdateOptions,
   Value,
   Watch,
@@ -52,8 +54,6 @@ export const DEFAULTS = { bucket: "", timeoutMs: 2000, attemptTimeoutMs: 500, si
 const CLIENT_OPTIONS = [...Object.keys(DEFAULTS), "quorum"];
 const CONNECTION_OPTIONS = ["endpoint", "credentials", "routing", "zone", "hedging", "background"];
 const TIMES = ["timeoutMs", "attemptTimeoutMs", "silenceMs"] as const;
-/** Node fires longer timers immediately. */
-const TIMER_MAX_MS = 2 ** 31 - 1;
 const TTL = ["ttlMs"];
 const EITHER_TTL = [...TTL, "initialTtlMs"];
 /** The options of each operation, besides `signal`. */
@@ -129,6 +129,11 @@ export class Client implements AsyncDisposable {
     const own = { ...options };
     inherited.set(own, this.#settings);
     return new Client(own);
+  }
+
+  /** Returns the client's cluster, zone and connected members, without sending a request. */
+  status(): Status {
+    return this.#settings.shared.router.status();
   }
 
   /** Closes all watches and connections. Requests in flight complete, and no new ones are sent. */

@@ -67,7 +67,7 @@ export class Credentials {
     }
     // Calls that start together share one read of the file.
     this.#token = token;
-    queueMicrotask(() => {
+    void Promise.resolve().then(() => {
       this.#token = undefined;
     });
     return token;

@@ -1,6 +1,7 @@
 // The pauses and the deadline of compare-and-swap loops.
 
 import { wait } from "./abort.js";
+import { clock } from "./clock.js";
 
 /** How long a loop continues after its first conflict, unless the client's timeout is longer. */
 const TIMEOUT_MIN_MS = 30_000;
@@ -27,7 +28,7 @@ export class ConflictBackoff {
 
   /** Waits until the next round is due or the signal aborts. Returns false if the loop's deadline has passed. */
   async waitForRetry(signal?: AbortSignal): Promise<boolean> {
-    const pauseMs = this.onConflict(performance.now());
+    const pauseMs = this.onConflict(clock.now());
     if (pauseMs) await wait(pauseMs, signal);
     return pauseMs !== undefined;
   }

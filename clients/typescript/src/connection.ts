@@ -9,6 +9,7 @@ import { unescape as unescapePercents } from "node:querystring";
 import tls, { type SecureContext } from "node:tls";
 import { status as Code } from "@grpc/grpc-js";
 import { CONNECT_MS, pathOf, RECEIVE_BYTES_MAX, WINDOW_BYTES } from "./channel.js";
+import { clearTimeout, setImmediate, setTimeout } from "./clock.js";
 import { type Endpoint, hostAndPort, messageOf } from "./config.js";
 import { Failure } from "./failure.js";
 import { Deframer } from "./framing.js";

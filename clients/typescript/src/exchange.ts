@@ -4,6 +4,7 @@ import type { DescMessage } from "@bufbuild/protobuf";
 import { status as Code } from "@grpc/grpc-js";
 import { onAbort } from "./abort.js";
 import type { Call, Method } from "./channel.js";
+import { clock, setTimeout } from "./clock.js";
 import type { Outcome } from "./errors.js";
 import { type FailedAttempt, Failure } from "./failure.js";
 import type { ResponseInfo } from "./kv_pb.js";
@@ -11,9 +12,6 @@ import type { Member } from "./member.js";
 import { selectPrimary } from "./ring.js";
 import type { Router } from "./router.js";
 import type { SentRequest } from "./stream.js";
-
-/** The polling interval while a hedge is due, but no primary or no budget is available. */
-const HEDGE_RECHECK_MS = 10;
 
 interface Rules {
   /** Whether a hedge is not allowed, competes with the first attempt, or replaces it. */
@@ -65,7 +63,7 @@ export class Exchange<T> {
   /** The members and the number of endpoints that were tried since the request last started over. */
   #tried: Member[] = [];
   #endpointsTried = 0;
-  /** Set after UNAUTHENTICATED, which an endpoint must confirm with the current credentials. */
+  /** Set after a member has rejected the stream's credentials or cluster. */
   #needsEndpoint = false;
 
   private constructor(
@@ -101,8 +99,7 @@ export class Exchange<T> {
     const delay = request.method.localName === "get" ? router.getDelay : router.otherDelay;
     const delayMs = delay.ms;
     const canHedge = router.config.hedging && rules.hedge !== "never";
-    const startedAt = performance.now();
-    router.hedgeBudget.deposit();
+    const startedAt = clock.now();
     return new Promise((resolve) => {
       /** The attempt at index 0 and its hedge at index 1, while their results count. */
       const awaited: (SentRequest | undefined)[] = [];
@@ -130,7 +127,7 @@ export class Exchange<T> {
           failures.push({ failure: result, node: member });
           if (!awaited.some(Boolean)) end({ failures });
         } else {
-          if (!sent.isLarge) delay.record(performance.now() - startedAt);
+          if (!sent.isLarge) delay.record(clock.now() - startedAt);
           end({ reply: result });
         }
       };
@@ -149,7 +146,7 @@ export class Exchange<T> {
           onOverdue: () => index === 0 && canHedge && hedge(),
           onSilence: (since) => router.disconnectSilent(since),
           onResult: (result) => {
-            if (!(result instanceof Failure) || result.code !== Code.UNAUTHENTICATED) {
+            if (!(result instanceof Failure) || (result.code !== Code.UNAUTHENTICATED && !result.isForeignCluster)) {
               return onResult(index, member, result as T | Failure);
             }
             if (member.stream === stream) member.disconnect();
@@ -164,7 +161,7 @@ export class Exchange<T> {
         if (!awaited[0] || timeoutMs === 0) return;
         // After a brief stall of all primaries, the request must not be left with the one that is frozen.
         if (!member || member.isOverdue || !router.hedgeBudget.withdraw()) {
-          return void setTimeout(hedge, HEDGE_RECHECK_MS).unref();
+          return void setTimeout(hedge, delayMs).unref();
         }
         attempts.onHedge();
         if (rules.hedge === "replaces") abandon(0);
@@ -172,6 +169,7 @@ export class Exchange<T> {
       };
 
       send(0, first, call.timeoutMs);
+      if (!awaited[0]?.isLarge) router.hedgeBudget.deposit();
       const unsubscribe = onAbort(call.signal, () => end({ failures: [{ failure: UNANSWERED, node: first }] }));
     });
   }

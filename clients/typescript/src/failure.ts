@@ -7,7 +7,7 @@ import { type Error as EntryError, WriteOutcome_State as State } from "./kv_pb.j
 const RETRYABLE = [Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.ABORTED];
 /** Without a reason, these codes come from the transport rather than from the node. */
 const RETRYABLE_WITHOUT_REASON = [...RETRYABLE, Code.UNKNOWN, Code.INTERNAL];
-const RETRYABLE_REASONS = ["OVERLOADED", "DISK_FULL"];
+const RETRYABLE_REASONS = ["OVERLOADED", "DISK_FULL", "FOREIGN_CLUSTER"];
 const DENIED = [Code.PERMISSION_DENIED, Code.UNAUTHENTICATED];
 const INVALID = [Code.INVALID_ARGUMENT, Code.FAILED_PRECONDITION, Code.OUT_OF_RANGE, Code.UNIMPLEMENTED];
 const INVALID_REASONS = ["TOO_MANY_SIBLINGS", "VALUE_TOO_LARGE"];
@@ -74,8 +74,13 @@ export class Failure {
     return !this.isFromNode && this.code === Code.DEADLINE_EXCEEDED;
   }
 
+  get isForeignCluster(): boolean {
+    return this.reason === "FOREIGN_CLUSTER";
+  }
+
   get errorClass(): typeof DynamoError {
     if (DENIED.includes(this.code)) return Denied;
+    if (this.isForeignCluster) return Unavailable;
     return INVALID.includes(this.code) || INVALID_REASONS.includes(this.reason) ? Invalid : Unavailable;
   }
 }

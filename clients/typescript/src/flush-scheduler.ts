@@ -1,5 +1,6 @@
 // Decides when a client's streams send their queued requests. Larger messages cost the nodes less per request.
 
+import { clock, setImmediate } from "./clock.js";
 import { DELAY_MIN_MS } from "./hedging.js";
 
 const TURNS_MAX = 4;
@@ -13,23 +14,17 @@ interface Flushable {
 export class FlushScheduler {
   readonly #streams = new Set<Flushable>();
   #hasMoreRequests = false;
-  #deadline = 0;
 
   /** Schedules a flush after this turn of the event loop. Further requests defer it by one turn at a time. */
   onRequest(stream: Flushable): void {
-    const now = performance.now();
-    // An overdue flush is scheduled again, because fake timers in an application's tests can discard it.
-    this.#hasMoreRequests = this.#streams.size > 0 && now < this.#deadline;
-    if (!this.#hasMoreRequests) {
-      this.#deadline = now + DEFERRAL_MAX_MS;
-      this.#schedule(1, this.#deadline);
-    }
+    this.#hasMoreRequests = this.#streams.size > 0;
+    if (!this.#hasMoreRequests) this.#schedule(1, clock.now() + DEFERRAL_MAX_MS);
     this.#streams.add(stream);
   }
 
   #schedule(turn: number, deadline: number): void {
     setImmediate(() => {
-      if (this.#hasMoreRequests && turn < TURNS_MAX && performance.now() < deadline) {
+      if (this.#hasMoreRequests && turn < TURNS_MAX && clock.now() < deadline) {
         this.#hasMoreRequests = false;
         this.#schedule(turn + 1, deadline);
         return;

@@ -1,6 +1,7 @@
 // The life cycle of the stream to one member: handshake, readiness, and the pause after a failure.
 
 import type { SecureContext } from "node:tls";
+import { clock } from "./clock.js";
 import { type Endpoint, endpointOf } from "./config.js";
 import { Failure } from "./failure.js";
 import type { FlushScheduler } from "./flush-scheduler.js";
@@ -26,12 +27,12 @@ export class Member implements Candidate {
   #failedHandshakes = 0;
   #pausedUntil = 0;
 
-  /** `onSuspicion` is called after a failure that a change of the ring could explain. */
+  /** `onFailure` is called when a stream has failed, with the number of failed handshakes in a row. */
   constructor(
     readonly id: string,
     readonly address: string,
     private readonly scheduler: FlushScheduler,
-    private readonly onSuspicion: () => void,
+    private readonly onFailure: (member: Member, failedHandshakes: number) => void,
   ) {
     this.#endpoint = endpointOf(address);
   }
@@ -47,7 +48,7 @@ export class Member implements Candidate {
     priority: Record<string, string>,
     timeoutMs: number,
   ): void {
-    if (this.stream || !this.#endpoint || performance.now() < this.#pausedUntil) return;
+    if (this.stream || !this.#endpoint || clock.now() < this.#pausedUntil) return;
     const metadata = { "dynamo-cluster": cluster, ...priority, ...(authorization ? { authorization } : {}) };
     const stream = new ServeStream(this.#endpoint, tls, metadata, this.scheduler, () => this.#onFailure(stream));
     this.stream = stream;
@@ -86,9 +87,9 @@ export class Member implements Candidate {
   #onFailure(stream: ServeStream): void {
     if (this.stream !== stream) return;
     if (!this.isReady) this.#failedHandshakes++;
-    if (this.#failedHandshakes <= 1) this.onSuspicion();
+    this.onFailure(this, this.#failedHandshakes);
     const pauseMs = PAUSE_MIN_MS * 2 ** Math.max(0, this.#failedHandshakes - 1);
-    this.#pausedUntil = performance.now() + Math.min(pauseMs, PAUSE_MAX_MS);
+    this.#pausedUntil = clock.now() + Math.min(pauseMs, PAUSE_MAX_MS);
     this.disconnect();
   }
 }

@@ -2,12 +2,19 @@
 
 import dns from "node:dns/promises";
 import type { SecureContext } from "node:tls";
+import { wait } from "./abort.js";
 import { Channel } from "./channel.js";
+import { clock } from "./clock.js";
 import { type Credentials, type Endpoint, hostAndPort, messageOf } from "./config.js";
 
 /** The interval between refreshes of DNS names and certificates. Only calls trigger one, so an idle client is quiet. */
 const REFRESH_MS = 10_000;
 const REFRESH_AFTER_FAILURE_MS = 1000;
+/** Once the addresses are this old, as after an idle period, calls wait briefly for the refresh. */
+const STALE_MS = 15_000;
+const STALE_WAIT_MS = 200;
+/** The minimum interval between new connections to an endpoint that leads to another cluster. */
+const FOREIGN_MS = 250;
 /** The ejection time of an unresponsive node doubles from the minimum to the maximum. */
 const EJECTION_MIN_MS = 1000;
 const EJECTION_MAX_MS = 8000;
@@ -16,7 +23,7 @@ const TIMEOUTS_MAX = 2;
 
 export class Node {
   channel: Channel | undefined;
-  ejectedAt = 0;
+  ejectedAt = -Infinity;
   ejectedUntil = 0;
   /** The duration of the last ejection; 0 if the node has responded since. */
   ejectionMs = 0;
@@ -41,6 +48,8 @@ export class Nodes {
   #refreshedAt = -Infinity;
   #hasFailure = false;
   readonly #lookups = new Map<Endpoint, Promise<void>>();
+  /** Set while calls must wait for the refresh of stale addresses. */
+  staleRefresh: Promise<void> | undefined;
   /** The message of the last failed DNS lookup. */
   lookupError = "the DNS lookup timed out";
 
@@ -53,7 +62,7 @@ export class Nodes {
 
   /** Returns the next node, preferring those that are not ejected and have the fewest attempts, if any is known. */
   choose(attempts: Map<Node, number>): Node | undefined {
-    const now = performance.now();
+    const now = clock.now();
     this.refreshIfDue();
     const start = this.#cursor++ % this.#nodes.length;
     const ejectedMs = (node: Node) => Math.max(0, node.ejectedUntil - now);
@@ -96,7 +105,7 @@ export class Nodes {
 
   onResponse(node: Node): void {
     node.ejectedUntil = node.ejectionMs = node.timeouts = 0;
-    if (node.channel) node.channel.respondedAt = performance.now();
+    if (node.channel) node.channel.respondedAt = clock.now();
   }
 
   /**
@@ -111,10 +120,19 @@ export class Nodes {
     if (startedAt < node.ejectedAt) return;
     this.#hasFailure = true;
     node.ejectionMs = Math.min(Math.max(EJECTION_MIN_MS, node.ejectionMs * 2), EJECTION_MAX_MS);
-    node.ejectedAt = performance.now();
+    node.ejectedAt = clock.now();
     node.ejectedUntil = node.ejectedAt + node.ejectionMs;
     node.timeouts = isTimeout ? (node.timeouts + 1) % TIMEOUTS_MAX : 0;
     if (isTimeout && node.timeouts === 0) node.channel?.close();
+  }
+
+  /** Ejects a node of another cluster, and replaces its connection, which a load balancer may send elsewhere. */
+  ejectForeign(node: Node): void {
+    const now = clock.now();
+    this.#hasFailure = true;
+    if (now - node.ejectedAt < FOREIGN_MS) return;
+    [node.ejectedAt, node.ejectionMs, node.ejectedUntil] = [now, EJECTION_MIN_MS, now + EJECTION_MIN_MS];
+    node.channel?.close();
   }
 
   /** Closes the channels that used to work, but have delivered no response after `since`. */
@@ -128,8 +146,9 @@ export class Nodes {
 
   /** Reloads the certificates and starts DNS lookups, unless that was done recently. */
   refreshIfDue(): void {
-    const now = performance.now();
+    const now = clock.now();
     if (now - this.#refreshedAt < (this.#hasFailure ? REFRESH_AFTER_FAILURE_MS : REFRESH_MS)) return;
+    const isStale = this.#nodes.length > 0 && now - this.#refreshedAt > STALE_MS;
     this.#refreshedAt = now;
     this.#hasFailure = false;
     try {
@@ -143,6 +162,10 @@ export class Nodes {
     for (const endpoint of this.endpoints) {
       if (!this.#lookups.has(endpoint)) this.#lookups.set(endpoint, this.#resolve(endpoint));
     }
+    if (!isStale) return;
+    this.staleRefresh = wait(STALE_WAIT_MS, undefined, Promise.all(this.#lookups.values())).then(() => {
+      this.staleRefresh = undefined;
+    });
   }
 
   /** Updates the addresses of an endpoint. A failed lookup keeps the previous addresses. */

@@ -4,6 +4,7 @@ import type { DescMessage, MessageInitShape, MessageShape } from "@bufbuild/prot
 import { status as Code } from "@grpc/grpc-js";
 import { wait } from "./abort.js";
 import type { Call, Channel, Method } from "./channel.js";
+import { clock } from "./clock.js";
 import { messageOf } from "./config.js";
 import { nameOut } from "./convert.js";
 import { type Details, type DynamoError, Invalid, type Outcome } from "./errors.js";
@@ -87,7 +88,7 @@ export class Operation {
 
   /** Gives the next step of a multi-step operation a full timeout, and resets the backoff. */
   restartTimeout(): void {
-    this.#deadline = performance.now() + this.settings.timeoutMs;
+    this.#deadline = clock.now() + this.settings.timeoutMs;
     this.#pauseMs = PAUSE_MIN_MS;
     this.#attemptsByNode.clear();
   }
@@ -169,7 +170,7 @@ export class Operation {
   }
 
   get #remainingMs(): number {
-    return this.#deadline - performance.now();
+    return this.#deadline - clock.now();
   }
 
   /** The timeout of an attempt, which leaves time for a second one. */
@@ -193,6 +194,8 @@ export class Operation {
     this.#attempts = 0;
     for (;;) {
       this.#throwIfEnded();
+      nodes.refreshIfDue();
+      if (nodes.staleRefresh) await wait(this.#fullMs, this.signal, nodes.staleRefresh);
       // Started operations have priority. Otherwise all updates of a burst would read, and time out before writing.
       if (!(await limiter.acquire(this.#hasStarted, this.#remainingMs, this.signal))) continue;
       this.#hasStarted = true;
@@ -227,8 +230,8 @@ export class Operation {
     const timeoutMs = Math.min(this.#fullMs, this.#remainingMs);
     const call = { headers: this.headers(), timeoutMs, signal: this.signal };
     this.hasProgress = false;
+    router.onAttempt(call.headers.authorization, this.#fullMs);
     if (exchange) {
-      nodes.refreshIfDue();
       const primaries = router.route(this.settings.bucket, this.key, call.headers.authorization, this.#fullMs);
       const member = exchange.select(primaries, nodes.all.length);
       if (member) return this.#attemptAtMember(exchange, member, call);
@@ -247,17 +250,18 @@ export class Operation {
   }
 
   async #attemptAtEndpoint<T>(attempt: Attempt<T>, node: Node, call: Call): Promise<Result<T>> {
-    const { nodes } = this.settings.shared;
-    const startedAt = performance.now();
+    const { nodes, router } = this.settings.shared;
+    const startedAt = clock.now();
     this.#attemptsByNode.set(node, (this.#attemptsByNode.get(node) ?? 0) + 1);
     this.#attempts++;
-    const result = await attempt(nodes.channel(node), call);
+    const result = await attempt(nodes.channel(node), router.binding.withCluster(call));
     if (!(result instanceof Failure)) {
       nodes.onResponse(node);
       return { reply: result };
     }
     this.signal?.throwIfAborted();
-    if (result.isFromNode) nodes.onResponse(node);
+    if (result.isForeignCluster) router.binding.onForeignEndpoint(node);
+    else if (result.isFromNode) nodes.onResponse(node);
     // An attempt that the operation's deadline cut short is no evidence against the node.
     else if (!result.isTimeout || call.timeoutMs === this.#fullMs) {
       nodes.eject(node, startedAt, result.isTimeout, this.#attempts > 1);

@@ -1,5 +1,6 @@
 // The `attempt` field of writes, from which a node decides whether to search for an earlier attempt.
 
+import { clock } from "./clock.js";
 import type { DynamoError, Outcome } from "./errors.js";
 
 /** The range of `Attempt.retry_age_ms`. */
@@ -10,7 +11,7 @@ export interface AttemptField {
   readonly mayBeRetry?: boolean;
 }
 
-/** The attempts of one write, which share an op_id. Times are those of `performance.now()`. */
+/** The attempts of one write, which share an op_id. Times are those of `clock.now()`. */
 export class AttemptHistory {
   /** The start of the earliest attempt that may have been applied. */
   #uncertainSince: number | undefined;
@@ -30,7 +31,7 @@ export class AttemptHistory {
 
   /** Starts an attempt, or the hedge of the current attempt, and returns its `attempt` field. */
   start(isHedge = false): AttemptField {
-    const now = performance.now();
+    const now = clock.now();
     if (isHedge) this.#hedgedAt = now;
     else this.#startedAt = now;
     const since = this.#uncertainSince ?? (isHedge ? this.#startedAt : undefined);

@@ -1,5 +1,7 @@
 // Keeps the ring current, and opens streams to the primaries of the keys in use. See clients/conformance/routing.md.
 
+import { Binding, IDLE_MS, warn } from "./binding.js";
+import { clearTimeout, clock, setTimeout } from "./clock.js";
 import type { RoutingConfig } from "./config.js";
 import { Failure } from "./failure.js";
 import { FlushScheduler } from "./flush-scheduler.js";
@@ -8,15 +10,17 @@ import { KeyValue } from "./kv_pb.js";
 import { type Identity, Member } from "./member.js";
 import type { Node, Nodes } from "./nodes.js";
 import { partitionOf, type Ring, ringOf } from "./ring.js";
+import type { Status } from "./types.js";
 
 const REFRESH_MS = 30_000;
 const REFRESH_IF_SUSPECT_MS = 1000;
-/** A pending GetRing keeps the process running, so it is cancelled when the client has been idle for this long. */
-const IDLE_MS = 2000;
+/** This many failed handshakes in a row cause a warning. */
+const HANDSHAKES_BEFORE_WARNING = 3;
 /** How long calls avoid Overwrite and GetAndTouch after a node did not implement one. */
 const OLDER_NODES_MS = 60_000;
 
 export class Router {
+  readonly binding: Binding;
   readonly hedgeBudget = new HedgeBudget();
   readonly getDelay = new HedgeDelay();
   readonly otherDelay = new HedgeDelay();
@@ -30,12 +34,32 @@ export class Router {
   #isSuspect = false;
   #refresh: { readonly abort: AbortController; readonly idleTimer: NodeJS.Timeout } | undefined;
   #olderNodesUntil = 0;
+  readonly #warnings = new Set<string>();
 
   constructor(
     private readonly nodes: Nodes,
     readonly config: RoutingConfig,
     readonly priority: Record<string, string>,
-  ) {}
+  ) {
+    this.binding = new Binding(nodes, () => {
+      this.#adopt(undefined);
+      this.#isSuspect = true;
+    });
+  }
+
+  status(): Status {
+    return {
+      cluster: this.binding.cluster,
+      zone: this.config.zone,
+      members: this.#members.map(({ id }) => id),
+      connected: this.#members.filter(({ isReady }) => isReady).map(({ id }) => id),
+    };
+  }
+
+  /** Starts a check of the cluster if one is due. */
+  onAttempt(authorization: string | undefined, timeoutMs: number): void {
+    this.binding.onAttempt(this.#ring, authorization, timeoutMs);
+  }
 
   /** Returns the key's primaries, or none without a ring. Starts a refresh of the ring and missing streams. */
   route(bucket: string, key: Uint8Array, authorization: string | undefined, timeoutMs: number): readonly Member[] {
@@ -46,11 +70,11 @@ export class Router {
       for (const member of this.#members) member.disconnect();
     }
     if (this.#refresh) this.#refresh.idleTimer.refresh();
-    else if (performance.now() - this.#requestedAt >= (this.#isSuspect ? REFRESH_IF_SUSPECT_MS : REFRESH_MS)) {
+    else if (clock.now() - this.#requestedAt >= (this.#isSuspect ? REFRESH_IF_SUSPECT_MS : REFRESH_MS)) {
       const node = this.nodes.chooseForRing();
       if (node) void this.#requestRing(node, timeoutMs);
     }
-    if (!this.#ring) return [];
+    if (!this.#ring || this.binding.hasExpired) return [];
     const primaries = this.#primariesOf(bucket, key);
     for (const member of primaries) member.connect(this.#ring, this.#identity, this.priority, timeoutMs);
     return primaries;
@@ -68,17 +92,18 @@ export class Router {
   }
 
   onUnimplemented(): void {
-    this.#olderNodesUntil = performance.now() + OLDER_NODES_MS;
+    this.#olderNodesUntil = clock.now() + OLDER_NODES_MS;
   }
 
   /** Whether a request for this key would probably go to a node without Overwrite and GetAndTouch. */
   expectsOlderNode(bucket: string, key: Uint8Array): boolean {
-    return performance.now() < this.#olderNodesUntil && !this.#primariesOf(bucket, key).some((one) => one.isReady);
+    return clock.now() < this.#olderNodesUntil && !this.#primariesOf(bucket, key).some((one) => one.isReady);
   }
 
   /** Half-closes all streams. Requests in flight complete. */
   close(): void {
     this.#refresh?.abort.abort();
+    this.binding.close();
     this.#adopt(undefined);
   }
 
@@ -90,27 +115,47 @@ export class Router {
     const abort = new AbortController();
     const idleTimer = setTimeout(() => abort.abort(), IDLE_MS).unref();
     this.#refresh = { abort, idleTimer };
-    this.#requestedAt = performance.now();
+    this.#requestedAt = clock.now();
     this.#isSuspect = false;
     const { authorization } = this.#identity;
-    const call = { headers: authorization ? { authorization } : {}, timeoutMs, signal: abort.signal };
+    const headers = authorization ? { authorization } : {};
+    const call = this.binding.withCluster({ headers, timeoutMs, signal: abort.signal });
     const reply = await this.nodes.channel(node).unary(KeyValue.method.getRing, { withPrimaries: true }, call);
     clearTimeout(idleTimer);
     this.#refresh = undefined;
-    if (abort.signal.aborted || (reply instanceof Failure && reply.isRetryable)) this.#isSuspect = true;
-    else this.#adopt(reply instanceof Failure ? undefined : ringOf(reply));
+    if (reply instanceof Failure && reply.isForeignCluster) this.binding.onForeignEndpoint(node);
+    const ring = reply instanceof Failure ? undefined : ringOf(reply);
+    const hasFailed = abort.signal.aborted || (reply instanceof Failure && reply.isRetryable);
+    if (hasFailed || (ring && !this.binding.bind(ring.cluster))) this.#isSuspect = true;
+    else this.#adopt(ring);
+  }
+
+  #onMemberFailure(member: Member, failedHandshakes: number): void {
+    // A change of the ring could explain the first failure.
+    if (failedHandshakes <= 1) this.#isSuspect = true;
+    if (failedHandshakes !== HANDSHAKES_BEFORE_WARNING) return;
+    this.#warnOnce(
+      "members",
+      `cannot connect to member ${member.id} at ${member}, so its requests go to other members or the endpoints; ` +
+        "set DYNAMO_ROUTING=off if the members are not reachable from this network",
+    );
+  }
+
+  #warnOnce(topic: string, message: string): void {
+    if (!this.#warnings.has(topic)) warn(message);
+    this.#warnings.add(topic);
   }
 
   #adopt(ring: Ring | undefined): void {
-    const isSameCluster = ring?.cluster === this.#ring?.cluster;
-    if (isSameCluster && ring && this.#ring && ring.epoch < this.#ring.epoch) return;
+    if (ring && this.#ring && ring.epoch < this.#ring.epoch) return;
+    if (this.config.zone && ring?.members.every(({ zone }) => zone !== this.config.zone)) {
+      this.#warnOnce("zone", `no member is in the client's zone "${this.config.zone}"; check DYNAMO_ZONE`);
+    }
     const previous = this.#members;
-    const onSuspicion = () => {
-      this.#isSuspect = true;
-    };
+    const onFailure = this.#onMemberFailure.bind(this);
     const members = (ring?.members ?? []).map(({ memberId, clientAddress, zone }) => {
-      const known = isSameCluster && previous.find(({ id, address }) => id === memberId && address === clientAddress);
-      return Object.assign(known || new Member(memberId, clientAddress, this.#scheduler, onSuspicion), { zone });
+      const known = previous.find(({ id, address }) => id === memberId && address === clientAddress);
+      return Object.assign(known || new Member(memberId, clientAddress, this.#scheduler, onFailure), { zone });
     });
     for (const member of previous) if (!members.includes(member)) member.disconnect();
     this.#ring = ring;

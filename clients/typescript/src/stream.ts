@@ -7,6 +7,7 @@ import type { SecureContext } from "node:tls";
 import { create, type DescMessage, fromBinary, type MessageInitShape, toBinary } from "@bufbuild/protobuf";
 import { status as Code } from "@grpc/grpc-js";
 import { BACKLOG_BYTES_MAX, type Method } from "./channel.js";
+import { clearTimeout, clock, setImmediate, setTimeout } from "./clock.js";
 import type { Endpoint } from "./config.js";
 import { Connection } from "./connection.js";
 import { Failure } from "./failure.js";
@@ -49,7 +50,7 @@ export interface SentRequest {
 }
 
 class Pending implements SentRequest {
-  readonly startedAt = performance.now();
+  readonly startedAt = clock.now();
   timer: NodeJS.Timeout | undefined;
   unary: ClientHttp2Stream | undefined;
   isOverdue = false;
@@ -78,7 +79,7 @@ export class ServeStream {
   readonly #connection: Connection;
   readonly #call: ClientHttp2Stream | undefined;
   readonly #pending = new Map<number, Pending>();
-  readonly #openedAt = performance.now();
+  readonly #openedAt = clock.now();
   #lastId = 0;
   #overdueCount = 0;
   #deliveredAt = -Infinity;
@@ -124,7 +125,7 @@ export class ServeStream {
     const entry = {
       id: BigInt(id),
       timeoutMs: Math.ceil(request.timeoutMs),
-      sentAtMs: BigInt(Math.floor(performance.now() - this.#openedAt) + 1),
+      sentAtMs: BigInt(Math.floor(clock.now() - this.#openedAt) + 1),
       hedgeAfterMs: request.hedgeAfterMs,
       traceparent: request.traceparent,
       request: { case: request.method.localName, value: request.message } as RequestBody,
@@ -184,7 +185,7 @@ export class ServeStream {
     let reply: object | undefined;
     pending.unary = this.#connection.call(method.name, metadata, {
       onMessage: (bytes) => {
-        this.#deliveredAt = performance.now();
+        this.#deliveredAt = clock.now();
         this.#backlogBytes -= pending.bytes;
         reply = fromBinary(method.output, bytes);
       },
@@ -194,7 +195,7 @@ export class ServeStream {
   }
 
   #onMessage(message: Buffer): void {
-    this.#deliveredAt = performance.now();
+    this.#deliveredAt = clock.now();
     for (const { id, response } of fromBinary(ResponsesSchema, message).responses) {
       const pending = this.#pending.get(Number(id));
       if (!pending) continue;
@@ -215,7 +216,7 @@ export class ServeStream {
 
   #startTimeout(pending: Pending): void {
     const { timeoutMs, hasFullTimeout } = pending.request;
-    this.#startTimer(pending, Math.ceil(pending.startedAt + timeoutMs - performance.now()), () => {
+    this.#startTimer(pending, Math.ceil(pending.startedAt + timeoutMs - clock.now()), () => {
       this.#finish(pending, new Failure(Code.DEADLINE_EXCEEDED, "the node did not respond in time", "", "unknown"));
       if (!hasFullTimeout || !this.isSilentSince(pending.startedAt)) return this.#destroyIfBlocked();
       this.#end();
@@ -227,7 +228,7 @@ export class ServeStream {
   /** A write that a frozen node does not accept keeps the process running, even if its socket is unreferenced. */
   #destroyIfBlocked(): void {
     if (this.#backlogBytes <= BACKLOG_BYTES_MAX) return;
-    const since = performance.now();
+    const since = clock.now();
     clearTimeout(this.#blockedTimer);
     this.#blockedTimer = setTimeout(() => {
       if ([...this.#pending.values()].some((pending) => !pending.isAbandoned)) return;

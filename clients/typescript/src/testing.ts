@@ -5,6 +5,7 @@ import { randomBytes } from "node:crypto";
 import { EventEmitter, once } from "node:events";
 import type { Socket } from "node:net";
 import { Client } from "./client.js";
+import { clearTimeout, setTimeout } from "./clock.js";
 import type { ClientOptions } from "./types.js";
 
 /** Commands usually take about a second, but much longer on a busy machine. */

@@ -51,6 +51,18 @@ export interface ClientOptions extends Options {
   background?: boolean | undefined;
 }
 
+/** A snapshot of a client's routing state. */
+export interface Status {
+  /** The UUID of the client's cluster. Empty until a node has reported it. */
+  readonly cluster: string;
+  /** The client's zone, or an empty string. */
+  readonly zone: string;
+  /** The ids of the ring's members. Empty without a ring. */
+  readonly members: readonly string[];
+  /** The ids of the members to which the client has a ready stream. */
+  readonly connected: readonly string[];
+}
+
 export interface CallOptions {
   /** Cancels the call, which rejects with the signal's reason. A write may already have been applied. */
   signal?: AbortSignal | undefined;

@@ -4,6 +4,7 @@
 import { status as Code } from "@grpc/grpc-js";
 import { onAbort, wait } from "./abort.js";
 import { REPLY_BYTES_MAX } from "./channel.js";
+import { clearTimeout, clock, setImmediate, setTimeout } from "./clock.js";
 import { foundOut, nameOut } from "./convert.js";
 import { Invalid, Unavailable } from "./errors.js";
 import { Failure } from "./failure.js";
@@ -39,7 +40,7 @@ class Follower {
   ) {}
 
   async *changes(): AsyncGenerator<Change, undefined> {
-    const { nodes, closing } = this.settings.shared;
+    const { nodes, router, closing } = this.settings.shared;
     const operation = this.#operation(this.target.value);
     if (closing.signal.aborted) throw new Invalid("the client is closed", operation.details());
     for (let attempts = 0; !this.signal.aborted; ) {
@@ -52,7 +53,8 @@ class Follower {
       const failure = yield* this.#follow(node, operation.headers());
       if (this.signal.aborted) return;
       this.#attemptsByNode.set(node, (this.#attemptsByNode.get(node) ?? 0) + 1);
-      if (!failure.isFromNode) nodes.eject(node, performance.now() - FAILURE_WINDOW_MS, failure.isTimeout);
+      if (failure.isForeignCluster) router.binding.onForeignEndpoint(node);
+      if (!failure.isFromNode) nodes.eject(node, clock.now() - FAILURE_WINDOW_MS, failure.isTimeout);
       const details = { ...operation.details(), reason: failure.reason, node: String(node), attempts };
       if (failure.reason === "WATCH_TOO_LARGE" && this.#isReady) {
         // The watch has fitted before, so other clients' watches may be the cause.
@@ -77,13 +79,18 @@ class Follower {
     const request = { bucket, what: this.target, replyBytesMax: REPLY_BYTES_MAX };
     const stream = new AbortController();
     const unsubscribe = onAbort(this.signal, () => stream.abort());
-    const call = { headers, timeoutMs: Infinity, signal: stream.signal };
+    const { binding } = shared.router;
+    const { moves } = binding;
+    shared.router.onAttempt(headers.authorization, this.settings.attemptTimeoutMs);
+    const call = binding.withCluster({ headers, timeoutMs: Infinity, signal: stream.signal });
     const events = shared.nodes.channel(node).stream(KeyValue.method.watch, request, call);
     const missingKeys = new Set(this.#digests.keys());
     try {
       for (;;) {
         const next = await this.#next(events);
         if (next instanceof Failure) return next;
+        // The reason keeps the node from being ejected.
+        if (binding.moves !== moves) return new Failure(Code.UNAVAILABLE, "", "MOVED");
         shared.nodes.onResponse(node);
         const { event } = next;
         if (event.case === "alive") {

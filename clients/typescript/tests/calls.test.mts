@@ -10,6 +10,7 @@ import { trace } from "@opentelemetry/api";
 import { BasicTracerProvider, InMemorySpanExporter, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-base";
 import { Client, Conflict, type DynamoError } from "dynamo-kv";
 import { Ring } from "dynamo-kv/testing";
+import { clock } from "../dist/clock.js";
 import { all, failureOf, forward, forwardThree, HOUR_MS, LONG_TIMEOUTS, numbers, until } from "./helpers.mjs";
 
 const ring = await Ring.start();
@@ -176,7 +177,7 @@ test("a retry after the window is rejected", async (t) => {
     .add()
     .catch((error) => error);
   const now = performance.now.bind(performance);
-  t.mock.method(performance, "now", () => now() + 120_000);
+  t.mock.method(clock, "now", () => now() + 120_000);
   const retry = (impatient: Client) => impatient.counter("a").add(1, { again });
   // The second round shows that the new error keeps the time of the first attempt.
   for (let round = 0; round < 2; round++) {
@@ -195,7 +196,7 @@ test("DNS names are resolved again, and each address has one connection", async 
   });
   const now = performance.now.bind(performance);
   let later = 0;
-  t.mock.method(performance, "now", () => now() + later);
+  t.mock.method(clock, "now", () => now() + later);
   const kv = new Client({ ...LONG_TIMEOUTS, endpoint: `http://nodes.test:${first.port}/`, routing: false });
   await failureOf(
     kv,

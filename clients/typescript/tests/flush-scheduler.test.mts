@@ -1,6 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setImmediate } from "node:timers/promises";
+import { clock } from "../dist/clock.js";
 import { FlushScheduler } from "../dist/flush-scheduler.js";
 
 // `requests` and `flushed` are the numbers of requests that each turn of the event loop adds and sends.
@@ -12,7 +13,7 @@ for (const { name, turnMs, requests, flushed } of [
 ]) {
   test(name, async (t) => {
     let now = 0;
-    t.mock.method(performance, "now", () => now);
+    t.mock.method(clock, "now", () => now);
     const scheduler = new FlushScheduler();
     const actual: number[] = [];
     const flush = t.mock.fn();
@@ -27,16 +28,11 @@ for (const { name, turnMs, requests, flushed } of [
   });
 }
 
-test("a flush that fake timers have discarded is scheduled again", async (t) => {
-  let now = 0;
-  t.mock.method(performance, "now", () => now);
-  const scheduler = new FlushScheduler();
+test("fake timers do not delay a flush", async (t) => {
   const flush = t.mock.fn();
-  t.mock.timers.enable({ apis: ["setImmediate"] });
-  scheduler.onRequest({ flush });
+  t.mock.timers.enable();
+  new FlushScheduler().onRequest({ flush });
   t.mock.timers.reset();
-  now = 10;
-  scheduler.onRequest({ flush });
   await setImmediate();
-  assert.equal(flush.mock.callCount(), 2);
+  assert.equal(flush.mock.callCount(), 1);
 });

@@ -180,6 +180,8 @@ async function execute(line: Line): Promise<unknown> {
       return kv.putMany(line.items, options);
     case "delete_many":
       return kv.deleteMany(line.keys);
+    case "status":
+      return kv.status();
     case "ping":
       return kv.ping();
     case "ensure_bucket":

@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { create } from "@bufbuild/protobuf";
+import { clock } from "../dist/clock.js";
 import { resolveRouting } from "../dist/config.js";
 import { Deframer, frame } from "../dist/framing.js";
 import { HedgeBudget, HedgeDelay } from "../dist/hedging.js";
@@ -83,7 +84,7 @@ test("the hedge budget holds 100 hedges, and gains one per 20 requests", () => {
 
 test("a hedge's age counts from the unanswered attempt, unless that turns out to be unapplied", (t) => {
   let now = 0;
-  t.mock.method(performance, "now", () => now);
+  t.mock.method(clock, "now", () => now);
   for (const [first, hedge, retryAgeMs] of [
     ["unknown", "unknown", 50],
     ["not_applied", "unknown", 20],

@@ -32,6 +32,16 @@ function recordStreams(t: TestContext) {
   return records;
 }
 
+test("routed calls complete under fake timers and a fake clock", async (t) => {
+  await using kv = new Client({ ...LONG_TIMEOUTS, endpoint: ring.endpoint, credentials, bucket: "fake-timers" });
+  await untilRouted(kv, ["door"]);
+  t.mock.timers.enable();
+  t.mock.method(performance, "now", () => 0);
+  await kv.put("door", "open");
+  assert.equal((await kv.get("door")).text(), "open");
+  t.mock.timers.reset();
+});
+
 test("single-key calls go to a primary, and need no endpoint", async (t) => {
   const proxy = await forward(t, ring.endpoint.split(",")[0] ?? "");
   const endpoint = `127.0.0.1:${proxy.port}`;
