@@ -88,6 +88,11 @@ public final class Client extends Values<Found> implements AutoCloseable {
         return new AsyncClient(bucket);
     }
 
+    /** Returns the client's cluster, zone and connected members, without sending a request. */
+    public ClientStatus status() {
+        return bucket.cluster().router.status();
+    }
+
     /** Closes the connections and watches, also for all clients that share them. Requests in flight complete. */
     @Override
     public void close() {

@@ -18,6 +18,7 @@ final class Cluster {
 
     final Nodes nodes;
     final Router router;
+    final Binding binding = new Binding(this);
     final ConcurrencyLimiter limiter = new ConcurrencyLimiter();
     /** The highest policy version seen for each bucket. Requests carry it, so no node applies an older policy. */
     final Map<String, Long> policyVersions = new ConcurrentHashMap<>();
@@ -58,8 +59,17 @@ final class Cluster {
                 && router.primaries(bucket, Keys.toWire(key), "").stream().noneMatch(Member::isReady);
     }
 
-    /** Returns the headers for one attempt, with the current token. */
+    /** Returns the headers for one attempt, with the current token and the client's cluster. */
     Metadata headers(Trace trace) {
+        var headers = unboundHeaders(trace);
+        if (!binding.id().isEmpty()) {
+            headers.put(Binding.HEADER, binding.id());
+        }
+        return headers;
+    }
+
+    /** Returns headers that a node of any cluster accepts. */
+    Metadata unboundHeaders(Trace trace) {
         return headers(trace, token());
     }
 

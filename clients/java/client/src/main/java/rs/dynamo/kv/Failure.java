@@ -67,12 +67,21 @@ record Failure(Code code, String message, String reason, Outcome outcome, String
             case UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED, ABORTED -> true;
             // Without a reason, these codes come from the transport rather than the node.
             case UNKNOWN, INTERNAL -> reason.isEmpty() || isOutOfCapacity();
-            default -> isOutOfCapacity();
+            default -> isOutOfCapacity() || isForeignCluster();
         };
     }
 
     private boolean isOutOfCapacity() {
         return isOverload() || reason.equals("DISK_FULL");
+    }
+
+    boolean isForeignCluster() {
+        return reason.equals("FOREIGN_CLUSTER");
+    }
+
+    /** Returns true if the node has rejected the connection's credentials or cluster. */
+    boolean isConnectionRejected() {
+        return code == Code.UNAUTHENTICATED || isForeignCluster();
     }
 
     boolean isOverload() {
@@ -90,6 +99,9 @@ record Failure(Code code, String message, String reason, Outcome outcome, String
     }
 
     DynamoException exception(Details details) {
+        if (isForeignCluster()) {
+            return new UnavailableException(message, details);
+        }
         return switch (code) {
             case PERMISSION_DENIED, UNAUTHENTICATED -> new DeniedException(message, details);
             case INVALID_ARGUMENT, FAILED_PRECONDITION, OUT_OF_RANGE, UNIMPLEMENTED ->

@@ -68,7 +68,7 @@ final class HedgedAttempt<R> {
         Member member = router.budget.canHedge() ? plan.route().nextForHedge(plan.primaries()) : null;
         if (member == null) {
             // A primary or the budget may be unavailable only briefly.
-            router.loop.schedule(this::sendHedge, HedgeDelay.MIN, NANOSECONDS);
+            router.loop.schedule(this::sendHedge, delay.nanos(), NANOSECONDS);
             return;
         }
         router.budget.onHedge();

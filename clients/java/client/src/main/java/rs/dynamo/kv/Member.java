@@ -16,13 +16,12 @@ import rs.dynamo.kv.internal.Kv;
  * event loop, except where noted.
  */
 final class Member implements Route.Candidate, MemberStream.Owner {
-    private static final Metadata.Key<String> CLUSTER =
-            Metadata.Key.of("dynamo-cluster", Metadata.ASCII_STRING_MARSHALLER);
+    private static final int HANDSHAKES_BEFORE_WARNING = 3;
     private static final long PAUSE_MIN = MILLISECONDS.toNanos(250);
     private static final long PAUSE_MAX = SECONDS.toNanos(8);
 
     private final Router router;
-    private final String id;
+    final String id;
     private final String address;
     /** True while the member has a stream or is opening one. */
     private final AtomicBoolean isInUse = new AtomicBoolean();
@@ -33,7 +32,7 @@ final class Member implements Route.Candidate, MemberStream.Owner {
     private volatile MemberStream ready;
 
     private MemberStream current;
-    private Identity identity;
+    private volatile Identity identity;
     private long handshakeTimeoutNanos;
     private int failedHandshakes;
     private boolean isClosed;
@@ -63,7 +62,8 @@ final class Member implements Route.Candidate, MemberStream.Owner {
 
     @Override
     public boolean isReady() {
-        return ready != null;
+        // The event loop may not have replaced a stream with outdated credentials yet.
+        return ready != null && identity == router.identity();
     }
 
     @Override
@@ -74,7 +74,8 @@ final class Member implements Route.Candidate, MemberStream.Owner {
 
     /** Adds the header with which a node of another cluster rejects the call. Thread-safe. */
     Metadata withClusterId(Metadata headers) {
-        headers.put(CLUSTER, ring.clusterUuid().toString());
+        headers.discardAll(Binding.HEADER);
+        headers.put(Binding.HEADER, ring.clusterUuid());
         return headers;
     }
 
@@ -87,8 +88,8 @@ final class Member implements Route.Candidate, MemberStream.Owner {
     }
 
     /** Replaces the stream if it was opened with other credentials. */
-    void onCredentials(Identity latest) {
-        if (ready != null && !identity.equals(latest)) {
+    void onCredentials() {
+        if (ready != null && !isReady()) {
             reopen();
         }
     }
@@ -111,7 +112,7 @@ final class Member implements Route.Candidate, MemberStream.Owner {
     /** Runs outside the event loop, because it resolves a name and reads files. */
     private void connect(long timeoutNanos, int failures) {
         try {
-            Identity latest = router.cluster.identity();
+            Identity latest = router.reloadIdentity();
             var headers = withClusterId(router.cluster.headers(Trace.NONE, latest.token()));
             var hostPort = Endpoints.parse(address);
             var addresses = router.cluster.nodes.resolve(hostPort);
@@ -164,7 +165,7 @@ final class Member implements Route.Candidate, MemberStream.Owner {
     }
 
     @Override
-    public void onUnauthenticated(MemberStream stream) {
+    public void onRejected(MemberStream stream) {
         if (stream == ready) {
             reopen();
         }
@@ -201,6 +202,9 @@ final class Member implements Route.Candidate, MemberStream.Owner {
     private void onHandshakeFailed() {
         if (++failedHandshakes == 1) {
             router.markSuspect();
+        }
+        if (failedHandshakes == HANDSHAKES_BEFORE_WARNING) {
+            router.warnUnreachable(id, address);
         }
         pause(pauseNanos(failedHandshakes));
     }

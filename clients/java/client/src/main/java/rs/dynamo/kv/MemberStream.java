@@ -34,8 +34,8 @@ final class MemberStream extends ClientCall.Listener<Kv.Responses> {
         /** The connection is established. */
         void onConnected(MemberStream stream);
 
-        /** The node has rejected the stream's credentials, but has not ended the stream. */
-        void onUnauthenticated(MemberStream stream);
+        /** The node has rejected the stream's credentials or cluster, but has not ended the stream. */
+        void onRejected(MemberStream stream);
 
         /** An attempt that began at {@code since} has timed out, and the stream is about to end because of it. */
         void onSilent(MemberStream stream, long since);
@@ -178,11 +178,12 @@ final class MemberStream extends ClientCall.Listener<Kv.Responses> {
             if (entry == null) {
                 continue;
             }
-            if (response.getError().getCode() == Code.UNAUTHENTICATED.value()) {
-                owner.onUnauthenticated(this);
-            }
             if (response.hasError()) {
-                entry.receiver.onFailure(Failure.ofEntry(response.getError(), address));
+                Failure failure = Failure.ofEntry(response.getError(), address);
+                if (failure.isConnectionRejected()) {
+                    owner.onRejected(this);
+                }
+                entry.receiver.onFailure(failure);
             } else {
                 entry.receiver.onResponse(response);
             }

@@ -24,6 +24,9 @@ final class Node {
     /** The interval between connection attempts. gRPC's own backoff grows to two minutes. */
     private static final long RECONNECT_INTERVAL = MILLISECONDS.toNanos(200);
 
+    /** The minimum interval between new connections to an endpoint that leads to another cluster. */
+    private static final long FOREIGN_INTERVAL = MILLISECONDS.toNanos(250);
+
     private static final int CONNECT_TIMEOUT_MS = 2000;
 
     final HostPort hostPort;
@@ -160,6 +163,17 @@ final class Node {
         consecutiveTimeouts = isTimeout ? consecutiveTimeouts + 1 : 0;
         if (consecutiveTimeouts >= TIMEOUTS_MAX) {
             consecutiveTimeouts = 0;
+            reconnect();
+        }
+    }
+
+    /** Ejects a node of another cluster, and replaces its channel, which a load balancer may send elsewhere. */
+    synchronized void markForeign() {
+        long now = System.nanoTime();
+        if (ejectionNanos == 0 || now - ejectedAt >= FOREIGN_INTERVAL) {
+            ejectionNanos = EJECTION_MIN;
+            ejectedAt = now;
+            ejectedUntil = now + EJECTION_MIN;
             reconnect();
         }
     }

@@ -27,7 +27,7 @@ final class Nodes {
 
     private static final long REFRESH_INTERVAL_AFTER_FAILURE = SECONDS.toNanos(1);
     /** Once the addresses are this old, a call waits up to {@link #STALE_WAIT} for the refresh. */
-    private static final long STALE_AGE = SECONDS.toNanos(60);
+    private static final long STALE_AGE = SECONDS.toNanos(15);
 
     private static final long STALE_WAIT = MILLISECONDS.toNanos(200);
 
@@ -209,9 +209,15 @@ final class Nodes {
             node.markUnhealthy(startedAt, isTimeout);
             // The node's address or certificate may have changed.
             hasRecentFailure = true;
-        } else {
+        } else if (!failure.isForeignCluster()) {
             node.markHealthy();
         }
+    }
+
+    /** Records that a node belongs to another cluster. */
+    void recordForeign(Node node) {
+        node.markForeign();
+        hasRecentFailure = true;
     }
 
     /** Replaces the channels that used to work, but have delivered no response after {@code since}. */

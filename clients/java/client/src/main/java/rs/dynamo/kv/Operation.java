@@ -273,10 +273,12 @@ final class Operation {
             throw error();
         }
         otherAttempt = null;
+        cluster.binding.onAttempt(attemptTimeoutNanos);
         Q message = request.apply(Duration.ofNanos(timing.timeoutNanos()));
         SingleKey<R> single = SingleKey.of(method, message);
         List<Member> primaries =
                 single == null ? List.of() : cluster.router.route(bucket.name(), single, attemptTimeoutNanos);
+        var identity = cluster.router.identity();
         Member member = route.next(primaries, cluster.nodes.all().size());
         MemberStream stream = member == null ? null : member.stream();
         if (stream == null) {
@@ -291,7 +293,16 @@ final class Operation {
         } else {
             sent = sendOnStream(stream, single, primaries, timing);
         }
-        return sent.thenApplyAsync(this::onMemberResult, executor);
+        return sent.thenApplyAsync(pair -> retryIfOutdated(onMemberResult(pair), identity), executor);
+    }
+
+    /** Makes a denial retryable if the credentials have changed since the attempt began. */
+    private <R> AttemptResult<R> retryIfOutdated(AttemptResult<R> result, Cluster.Identity identity) {
+        Failure failure = result.failure();
+        boolean isOutdated = failure != null
+                && failure.code() == Code.PERMISSION_DENIED
+                && cluster.router.checkCredentials() != identity;
+        return isOutdated ? AttemptResult.failed(route.retryAtEndpoints(failure)) : result;
     }
 
     private Timing nextTiming() {
@@ -359,6 +370,7 @@ final class Operation {
                 .thenApplyAsync(
                         result -> {
                             Failure failure = result.failure();
+                            cluster.binding.onResult(target, failure);
                             boolean isTimeout = failure != null && failure.code() == Code.DEADLINE_EXCEEDED;
                             if (failure == null
                                     || isTimeout && !result.replies().isEmpty()) {

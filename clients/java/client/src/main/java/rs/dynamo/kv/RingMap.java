@@ -44,9 +44,14 @@ final class RingMap {
         return ring.getClusterId();
     }
 
-    UUID clusterUuid() {
-        var bytes = clusterId().asReadOnlyByteBuffer();
-        return new UUID(bytes.getLong(), bytes.getLong());
+    String clusterUuid() {
+        return clusterOf(ring);
+    }
+
+    /** Returns the id of a ring's cluster as a UUID, or an empty string if the id is invalid. */
+    static String clusterOf(Kv.Ring ring) {
+        var bytes = ring.getClusterId().asReadOnlyByteBuffer();
+        return bytes.remaining() == CLUSTER_ID_BYTES ? new UUID(bytes.getLong(), bytes.getLong()).toString() : "";
     }
 
     List<Kv.RingMember> members() {

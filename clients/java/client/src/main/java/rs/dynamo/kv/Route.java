@@ -16,16 +16,15 @@ final class Route {
 
     private final Set<Candidate> tried = new HashSet<>(4);
     private int endpointAttempts;
-    private boolean isEndpointNext;
+    private boolean needsEndpoint;
 
     /** Selects the primary for an attempt. Returns null if the attempt must go to one of the endpoints. */
     <C extends Candidate> C next(List<C> primaries, int endpoints) {
-        if (endpointAttempts >= endpoints && !isEndpointNext && untried(primaries, true) == null) {
+        if (endpointAttempts >= endpoints && !needsEndpoint && untried(primaries, true) == null) {
             tried.clear();
             endpointAttempts = 0;
         }
-        C primary = isEndpointNext ? null : untried(primaries, true);
-        isEndpointNext = false;
+        C primary = needsEndpoint ? null : untried(primaries, true);
         if (primary == null) {
             endpointAttempts++;
         } else {
@@ -45,13 +44,15 @@ final class Route {
 
     /**
      * Returns the failure to apply the retry rules to. If the member has rejected the connection's credentials or
-     * cluster, the failure becomes retryable, and the next attempt goes to an endpoint.
+     * cluster, the failure becomes retryable, and all further attempts go to endpoints.
      */
     Failure onMemberFailure(Failure failure) {
-        if (failure.code() != Code.UNAUTHENTICATED && !failure.reason().equals("FOREIGN_CLUSTER")) {
-            return failure;
-        }
-        isEndpointNext = true;
+        return failure.isConnectionRejected() ? retryAtEndpoints(failure) : failure;
+    }
+
+    /** Sends all further attempts to endpoints, and returns a retryable form of the failure. */
+    Failure retryAtEndpoints(Failure failure) {
+        needsEndpoint = true;
         return new Failure(Code.UNAVAILABLE, failure.message(), "", failure.outcome(), failure.node());
     }
 

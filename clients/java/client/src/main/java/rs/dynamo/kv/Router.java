@@ -7,7 +7,9 @@ import io.grpc.Context;
 import io.grpc.netty.shaded.io.netty.channel.EventLoop;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicBoolean;
+import rs.dynamo.kv.Cluster.Identity;
 import rs.dynamo.kv.internal.Kv;
 
 /**
@@ -34,6 +36,10 @@ final class Router {
     final HedgeBudget budget = new HedgeBudget();
 
     private final AtomicBoolean isFetching = new AtomicBoolean();
+    private final AtomicBoolean hasWarnedOfMembers = new AtomicBoolean();
+    private final AtomicBoolean hasWarnedOfZone = new AtomicBoolean();
+    /** The last credentials read, which are the same object until they change. Null while they are unreadable. */
+    private volatile Identity identity;
     /** Null while the client has no ring. Written only on the event loop. */
     private volatile Table table;
 
@@ -60,13 +66,15 @@ final class Router {
         if (now - fetchedAt >= (isSuspect ? REFRESH_INTERVAL_WHILE_SUSPECT : REFRESH_INTERVAL)) {
             startFetch(timeoutNanos);
         }
+        if (cluster.binding.hasExpired()) {
+            return List.of();
+        }
         var primaries = primaries(bucket, request.key(), request.needsFirstPrimary() ? "" : options.zone());
         for (Member primary : primaries) {
             primary.openIfDue(timeoutNanos);
         }
         if (cluster.hasCredentials() && !primaries.isEmpty() && now - credentialsCheckedAt >= CREDENTIALS_INTERVAL) {
-            credentialsCheckedAt = now;
-            Threads.POOL.execute(this::checkCredentials);
+            checkCredentials();
         }
         return primaries;
     }
@@ -83,6 +91,35 @@ final class Router {
             primaries.add(known.members().get(index));
         }
         return primaries;
+    }
+
+    /** Returns the ring, or null. */
+    RingMap ring() {
+        Table known = table;
+        return known == null ? null : known.ring();
+    }
+
+    ClientStatus status() {
+        var members = members();
+        return new ClientStatus(
+                cluster.binding.id(),
+                options.zone(),
+                members.stream().map(member -> member.id).toList(),
+                members.stream()
+                        .filter(Member::isReady)
+                        .map(member -> member.id)
+                        .toList());
+    }
+
+    /** Discards the ring and runs {@code changeCluster}. No ring is adopted in between. Blocks. */
+    void dropRing(Runnable changeCluster) {
+        Runnable drop = () -> {
+            replaceRing(null);
+            changeCluster.run();
+            markSuspect();
+        };
+        CompletableFuture.runAsync(drop, options.isRouting() ? loop : Threads.POOL)
+                .join();
     }
 
     /** Records the ring epoch of a response. */
@@ -129,7 +166,10 @@ final class Router {
             if (endpoint != null) {
                 var headers = cluster.headers(Trace.NONE);
                 var request = new Calls.Request<>(Methods.GET_RING, RING_REQUEST, headers, timeoutNanos, Context.ROOT);
-                endpoint.exchange(request).thenAcceptAsync(this::onFetched, loop);
+                endpoint.exchange(request)
+                        .whenCompleteAsync(
+                                (result, error) -> cluster.binding.onResult(endpoint, result.failure()), Threads.POOL)
+                        .thenAcceptAsync(this::onFetched, loop);
                 return;
             }
         } catch (InvalidException unusableToken) {
@@ -146,7 +186,9 @@ final class Router {
             replaceRing(null);
         } else {
             RingMap ring = RingMap.of(result.replies().get(0)).orElse(null);
-            if (ring == null || table == null || !ring.isOlderThan(table.ring())) {
+            if (ring != null && !cluster.binding.bind(ring.clusterUuid())) {
+                markSuspect();
+            } else if (ring == null || table == null || !ring.isOlderThan(table.ring())) {
                 replaceRing(ring);
             }
         }
@@ -167,18 +209,57 @@ final class Router {
         }
         table = ring == null ? null : new Table(ring, members);
         leaving.forEach(Member::close);
-    }
-
-    private void checkCredentials() {
-        try {
-            var identity = cluster.identity();
-            loop.execute(() -> members().forEach(member -> member.onCredentials(identity)));
-        } catch (InvalidException partiallyRotated) {
-            // The streams keep their credentials for as long as the nodes accept them.
+        String zone = options.zone();
+        if (ring != null
+                && !zone.isEmpty()
+                && ring.members().stream().noneMatch(member -> member.getZone().equals(zone))) {
+            warnOnce(hasWarnedOfZone, "no member is in the client's zone \"" + zone + "\"; check DYNAMO_ZONE");
         }
     }
 
+    void warnUnreachable(String member, String address) {
+        warnOnce(
+                hasWarnedOfMembers,
+                "cannot connect to member " + member + " at " + address
+                        + ", so its requests go to other members or the endpoints; "
+                        + "set DYNAMO_ROUTING=off if the members are not reachable from this network");
+    }
+
+    private static void warnOnce(AtomicBoolean hasWarned, String message) {
+        if (hasWarned.compareAndSet(false, true)) {
+            // The application's log handler must not block the event loop.
+            Threads.POOL.execute(() -> Log.warn(message));
+        }
+    }
+
+    Identity identity() {
+        return identity;
+    }
+
+    /** Reads the credentials. Throws an {@link InvalidException} if the token is unusable. */
+    synchronized Identity reloadIdentity() {
+        Identity latest = cluster.identity();
+        if (!latest.equals(identity)) {
+            identity = latest;
+        }
+        return identity;
+    }
+
+    /** Reads the credentials, replaces the streams that have others, and returns the new {@link #identity}. */
+    synchronized Identity checkCredentials() {
+        try {
+            reloadIdentity();
+        } catch (InvalidException unusableToken) {
+            // Requests go to the endpoints, and report the error there.
+            identity = null;
+        }
+        credentialsCheckedAt = System.nanoTime();
+        loop.execute(() -> members().forEach(Member::onCredentials));
+        return identity;
+    }
+
     private List<Member> members() {
-        return table == null ? List.of() : table.members();
+        Table known = table;
+        return known == null ? List.of() : known.members();
     }
 }

@@ -30,6 +30,7 @@ final class Watcher {
 
     private final Bucket bucket;
     private final Nodes nodes;
+    private final Binding binding;
     private final String name;
     private final Kv.WatchRequest request;
     private final Watch<?> watch;
@@ -45,6 +46,9 @@ final class Watcher {
     /** The nodes tried since the last Ready. */
     private final Set<Node> triedNodes = new HashSet<>();
 
+    /** How often the client had moved to another cluster when the stream was opened. */
+    private int moves;
+
     private int attempts;
     private Backoff backoff = Backoff.betweenAttempts();
     private long tooLargePause = TOO_LARGE_PAUSE_MIN;
@@ -53,6 +57,7 @@ final class Watcher {
     private Watcher(Bucket bucket, String name, Kv.WatchRequest.Builder request, Watch<?> watch) {
         this.bucket = bucket;
         this.nodes = bucket.cluster().nodes;
+        this.binding = bucket.cluster().binding;
         this.name = name;
         this.request = request.setBucket(bucket.name()).build();
         this.watch = watch;
@@ -105,6 +110,8 @@ final class Watcher {
 
     private void connect() {
         after(nodes.refreshIfDue(bucket.timeout().toNanos()), refreshed -> {
+            binding.onAttempt(bucket.attemptTimeout().toNanos());
+            moves = binding.moves();
             Metadata headers = bucket.cluster().headers(Trace.NONE);
             Node node = nodes.choose(attemptsByNode);
             if (node == null) {
@@ -135,8 +142,13 @@ final class Watcher {
                 capacity -> after(stream.next(), event -> {
                     if (event == null) {
                         Failure failure = stream.failure();
+                        binding.onResult(stream.node, failure);
                         nodes.recordFailure(stream.node, failure, stream.requestedAt, false);
                         reconnectOrThrow(failure);
+                        return;
+                    }
+                    if (binding.moves() != moves) {
+                        reconnectOrThrow(Failure.local(Code.UNAVAILABLE, "the client has moved to another cluster"));
                         return;
                     }
                     switch (event.getEventCase()) {

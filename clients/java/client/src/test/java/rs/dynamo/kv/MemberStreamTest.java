@@ -70,7 +70,7 @@ class MemberStreamTest implements MemberStream.Owner, MemberStream.Receiver {
     public void onConnected(MemberStream stream) {}
 
     @Override
-    public void onUnauthenticated(MemberStream stream) {}
+    public void onRejected(MemberStream stream) {}
 
     @Override
     public void onSilent(MemberStream stream, long since) {}

@@ -79,6 +79,6 @@ class RingMapTest {
                 ring(response -> response.getRingBuilder().setEpoch(6).setClusterId(ByteString.copyFrom(new byte[16])));
         assertTrue(ring.isOlderThan(next));
         assertFalse(next.isOlderThan(ring) || ring.isOlderThan(ring) || ring.isOlderThan(foreign));
-        assertEquals("00112233-4455-6677-8899-aabbccddeeff", ring.clusterUuid().toString());
+        assertEquals("00112233-4455-6677-8899-aabbccddeeff", ring.clusterUuid());
     }
 }

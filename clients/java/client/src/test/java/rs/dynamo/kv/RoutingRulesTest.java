@@ -53,7 +53,7 @@ class RoutingRulesTest {
         assertEquals("a", nextAttempts(1));
         assertTrue(route.onMemberFailure(Failure.local(Code.UNAUTHENTICATED, "expired"))
                 .isRetryable());
-        assertEquals("endpoint b", nextAttempts(2));
+        assertEquals("endpoint endpoint endpoint", nextAttempts(3));
     }
 
     @Test

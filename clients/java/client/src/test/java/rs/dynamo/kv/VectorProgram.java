@@ -113,6 +113,18 @@ final class VectorProgram {
             case "set_members" -> Map.of("members", List.copyOf(kv.set(key).members()));
             case "put_many" -> done(() -> kv.putMany(line.items(), ttl));
             case "delete_many" -> done(() -> kv.deleteMany(line.keys()));
+            case "status" -> {
+                var status = kv.status();
+                yield Map.of(
+                        "cluster",
+                        status.cluster(),
+                        "zone",
+                        status.zone(),
+                        "members",
+                        status.members(),
+                        "connected",
+                        status.connected());
+            }
             case "ping" -> done(kv::ping);
             case "flag_enable" -> done(withTtls(kv.flag(key), line)::enable);
             case "flag_disable" -> done(kv.flag(key)::disable);

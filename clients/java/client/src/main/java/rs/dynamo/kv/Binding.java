@@ -1,0 +1,202 @@
+package rs.dynamo.kv;
+
+import static java.util.concurrent.TimeUnit.SECONDS;
+
+import io.grpc.Channel;
+import io.grpc.Context;
+import io.grpc.Metadata;
+import java.net.InetSocketAddress;
+import java.net.UnknownHostException;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicReference;
+import rs.dynamo.kv.Endpoints.HostPort;
+import rs.dynamo.kv.internal.Kv;
+
+/** Decides which cluster the client uses, as specified in clients/conformance/clusters.md. Thread-safe. */
+final class Binding {
+    /** The header with which a node of another cluster rejects a call. */
+    static final Metadata.Key<String> HEADER = Metadata.Key.of("dynamo-cluster", Metadata.ASCII_STRING_MARSHALLER);
+
+    /** The interval at which a client with a ring checks an endpoint. */
+    private static final long CHECK_INTERVAL = SECONDS.toNanos(2);
+    /** If the last check is older, requests avoid the members until the next one has ended. */
+    private static final long CHECK_VALIDITY = SECONDS.toNanos(5);
+    /** The pause after a survey, and after a failure to learn the cluster. */
+    private static final long SURVEY_PAUSE = SECONDS.toNanos(1);
+    /** The minimum number of connections that a move is based on. A load balancer may send each to another node. */
+    private static final int SURVEY_CONNECTIONS = 8;
+
+    private final Cluster cluster;
+    private final AtomicReference<String> id = new AtomicReference<>("");
+    private volatile int moves;
+    /** True if a node of another cluster has rejected a request since the last survey. */
+    private volatile boolean isInDoubt;
+
+    private volatile boolean hasExpired;
+    private boolean isRunning;
+    private long checkedAt = System.nanoTime();
+    private long pausedUntil = checkedAt;
+    /** The timeout of each request of the check in progress. */
+    private long timeoutNanos;
+
+    Binding(Cluster cluster) {
+        this.cluster = cluster;
+    }
+
+    /** Returns the cluster's UUID, or an empty string until a node has reported it. */
+    String id() {
+        return id.get();
+    }
+
+    int moves() {
+        return moves;
+    }
+
+    /** Returns true during a check that follows an idle period. */
+    boolean hasExpired() {
+        return hasExpired;
+    }
+
+    /** Sets the client's first cluster. Returns true if the client uses the cluster {@code reported}. */
+    boolean bind(String reported) {
+        return id.updateAndGet(known -> known.isEmpty() ? reported : known).equals(reported);
+    }
+
+    /** Prepares a survey if an endpoint's failure, which may be null, comes from another cluster. */
+    void onResult(Node endpoint, Failure failure) {
+        if (failure != null && failure.isForeignCluster()) {
+            cluster.nodes.recordForeign(endpoint);
+            isInDoubt = true;
+        }
+    }
+
+    /** Starts the background work that is due. */
+    synchronized void onAttempt(long attemptTimeoutNanos) {
+        long now = System.nanoTime();
+        RingMap ring = cluster.router.ring();
+        boolean isUrgent = (id().isEmpty() || isInDoubt) && now - pausedUntil >= 0;
+        if (isRunning || !isUrgent && (ring == null || now - checkedAt < CHECK_INTERVAL)) {
+            return;
+        }
+        isRunning = true;
+        hasExpired = ring != null && now - checkedAt > CHECK_VALIDITY;
+        timeoutNanos = attemptTimeoutNanos;
+        // An exception, such as that of an unusable token, also affects the request, which reports it.
+        CompletableFuture.supplyAsync(() -> run(ring), Threads.POOL)
+                .exceptionally(error -> SURVEY_PAUSE)
+                .thenAccept(this::onFinished);
+    }
+
+    private synchronized void onFinished(long pause) {
+        isRunning = false;
+        hasExpired = false;
+        checkedAt = System.nanoTime();
+        pausedUntil = checkedAt + pause;
+    }
+
+    /** Learns, checks or changes the cluster, and returns the pause that follows. Blocks. The ring may be null. */
+    private long run(RingMap ring) {
+        if (id().isEmpty()) {
+            for (Node node : cluster.nodes.all()) {
+                bind(identify(node.channel(), cluster.unboundHeaders(Trace.NONE))
+                        .join());
+                if (!id().isEmpty()) {
+                    return 0;
+                }
+            }
+            return SURVEY_PAUSE;
+        }
+        if (!isInDoubt && (ring == null || !needsSurvey(ring))) {
+            return 0;
+        }
+        String next = survey(ring);
+        if (!next.isEmpty()) {
+            Log.warn("the client follows its endpoints to another cluster, from " + id() + " to " + next);
+            cluster.router.dropRing(() -> id.set(next));
+            cluster.policyVersions.clear();
+            moves++;
+        }
+        isInDoubt = false;
+        return SURVEY_PAUSE;
+    }
+
+    /** Checks one endpoint. */
+    private boolean needsSurvey(RingMap ring) {
+        Node endpoint = cluster.nodes.chooseForBackground();
+        if (endpoint == null) {
+            return false;
+        }
+        var result = getRing(endpoint.channel(), ring.epoch(), cluster.headers(Trace.NONE));
+        Failure failure = result.join().failure();
+        onResult(endpoint, failure);
+        return isInDoubt || failure != null && hasExpired;
+    }
+
+    /** Returns the cluster to which the client must move, or an empty string. */
+    private String survey(RingMap ring) {
+        List<Node> endpoints = cluster.nodes.all();
+        var reports = new ArrayList<CompletableFuture<String>>();
+        Runnable identifyEndpoints =
+                () -> endpoints.forEach(node -> reports.add(identify(node.hostPort, node.address)));
+        identifyEndpoints.run();
+        if (agreedCluster(id(), joinAll(reports)).isEmpty()) {
+            return "";
+        }
+        while (reports.size() < SURVEY_CONNECTIONS) {
+            identifyEndpoints.run();
+        }
+        List<String> members = ring == null ? List.of() : identifyMembers(ring);
+        String next = agreedCluster(id(), joinAll(reports));
+        boolean isAddressReused = members.contains(id()) && members.contains(next);
+        return isAddressReused ? "" : next;
+    }
+
+    /** Returns the cluster other than {@code own} that all responding endpoints report, if at least half respond. */
+    private static String agreedCluster(String own, List<String> reports) {
+        var clusters = reports.stream().filter(report -> !report.isEmpty()).toList();
+        boolean isAgreed = clusters.stream().distinct().count() == 1 && 2 * clusters.size() >= reports.size();
+        return isAgreed && !clusters.contains(own) ? clusters.get(0) : "";
+    }
+
+    private static List<String> joinAll(List<CompletableFuture<String>> reports) {
+        return reports.stream().map(CompletableFuture::join).toList();
+    }
+
+    private List<String> identifyMembers(RingMap ring) {
+        var reports = new ArrayList<CompletableFuture<String>>();
+        for (var member : ring.members()) {
+            try {
+                var hostPort = Endpoints.parse(member.getClientAddress());
+                cluster.nodes.resolve(hostPort).forEach(address -> reports.add(identify(hostPort, address)));
+            } catch (UnknownHostException | InvalidException | IllegalArgumentException unusable) {
+                // The member counts as unresponsive.
+            }
+        }
+        return joinAll(reports);
+    }
+
+    /** Returns the cluster that a new connection to the address leads to. */
+    private CompletableFuture<String> identify(HostPort hostPort, InetSocketAddress address) {
+        var headers = cluster.unboundHeaders(Trace.NONE);
+        var channel =
+                Node.channelBuilder(hostPort, address, cluster.nodes.tls()).build();
+        return identify(channel, headers).whenComplete((report, error) -> channel.shutdownNow());
+    }
+
+    /** Returns the cluster of the channel's node, or an empty string after a failure. */
+    private CompletableFuture<String> identify(Channel channel, Metadata headers) {
+        return getRing(channel, 0, headers)
+                .thenApply(result -> result.failure() == null
+                        ? RingMap.clusterOf(result.replies().get(0).getRing())
+                        : "");
+    }
+
+    private CompletableFuture<AttemptResult<Kv.GetRingResponse>> getRing(
+            Channel channel, long epoch, Metadata headers) {
+        var request = Kv.GetRingRequest.newBuilder().setKnownEpoch(epoch).build();
+        return Calls.exchange(
+                channel, "", new Calls.Request<>(Methods.GET_RING, request, headers, timeoutNanos, Context.ROOT));
+    }
+}
