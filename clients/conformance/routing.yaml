@@ -250,16 +250,16 @@
     - {call: {call: get, key: a}, times: 30, requests: *at_a}
     - counts: {opened: {A: 1, B: 0}}
 
-- name: routing, a ring of another cluster replaces the ring, even with a lower epoch
+- name: routing, a ring of another cluster is ignored while the endpoint accepts the client's cluster
   options: *unhedged
   members: {A: {}, OtherA: {id: A, cluster: *other_cluster}}
   ring: *epoch_5
   steps:
     - *reach_a
-    - ring: {epoch: 2, cluster: *other_cluster, members: [OtherA], primaries: [[OtherA]]}
+    - ring: {epoch: 7, cluster: *other_cluster, members: [OtherA], primaries: [[OtherA]]}
     - *newer_epoch
-    - warm_up: {route: [OtherA, E]}
-    - counts: {closed: {A: 1}}
+    - warm_up: {route: [A, E], rings: !at_least 3}
+    - counts: {opened: {A: 1, OtherA: 0}}
 
 - name: routing, an inconsistent ring leaves the client without a ring
   options: *unhedged

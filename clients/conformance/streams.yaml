@@ -164,10 +164,24 @@
     - call: {call: get, key: a}
       requests:
         - {is: Get, at: A, fail: {code: UNAUTHENTICATED, reason: INVALID_TOKEN}}
+        - &transient {is: Get, at: E, fail: {code: UNAVAILABLE, reason: QUORUM_NOT_MET}}
         - {is: Get, at: E, reply: {versions: [{value: x}]}}
       answer: {found: {values: [x]}}
     - *warm_up
     - counts: {opened: {A: 2}, closed: {A: 1}}
+
+- name: streams, FOREIGN_CLUSTER replaces the stream, and the request is retried at the endpoint
+  options: *unhedged
+  members: *two
+  ring: *ring
+  steps:
+    - *warm_up
+    - call: {call: get, key: a}
+      requests:
+        - {is: Get, at: A, fail: {code: FAILED_PRECONDITION, reason: FOREIGN_CLUSTER}}
+        - *transient
+        - {is: Get, at: E, reply: {}}
+    - counts: {closed: {A: 1}}
 
 - name: streams, closing the client ends its streams
   options: *unhedged

@@ -15,8 +15,9 @@ from typing import Any
 import grpc
 from google.protobuf.message import Message
 
+from .identities import Identities, named_cluster
 from .nat import Nat
-from .protocol import METHODS, kv, to_message
+from .protocol import METHODS, kv, to_dict, to_message
 from .responses import abort, timed_replies, watch_end
 from .ring import MockRing
 from .script import Bindings, Script
@@ -61,7 +62,8 @@ class MockCluster:
             sock.bind((host.strip("[]"), 0))
         self._addresses = [f"{host}:{sock.getsockname()[1]}" for sock in self._sockets]
         self.ring = MockRing(vector, self._addresses[endpoints:], self)
-        if members:
+        self.identities = Identities(members)
+        if "GetRing" in self.methods:
             names = ["E", *(f"E{number}" for number in range(2, endpoints + 1)), *members]
             for name, address in zip(names, self._addresses, strict=True):
                 self.node_names.bind(name, address)
@@ -97,7 +99,15 @@ class MockCluster:
 
     def handle(self, node: str, method: str, request: Message, context: grpc.ServicerContext) -> Iterator[Message]:
         """Handles a unary or server-streaming call."""
+        cluster, named = self.identities.admit(self.node_names.name_of(node), context), named_cluster(context)
+        if method == "GetRing" and not to_dict(request).get("with_primaries"):
+            self.ring.identifications += not named
+            # Like a node of an older release, which reports its cluster only in the ring.
+            yield to_message(METHODS[method].output_type, {"ring": {"cluster_id": cluster}})
+            return
         script = self._current_script(context)
+        if method != "GetRing" and script.named_cluster not in (None, named):
+            script.mismatches.append(f"the dynamo-cluster of {method} is {named!r}")
         remaining = context.time_remaining()
         default_range = (0, self.deadline_max_s)
         minimum, maximum = {"Watch": (3600, math.inf), "ListKeys": (0, math.inf)}.get(method, default_range)
@@ -109,6 +119,8 @@ class MockCluster:
         if member := self.ring.member_at(node):
             member.check_unary_call(method, context)
         response = self.ring.respond(request) if method == "GetRing" else script.respond(node, method, request)
+        if "leads_to" in response:
+            self.identities.change(response)
         for reply in timed_replies(response, ended):
             yield to_message(METHODS[method].output_type, reply)
         if "fail" in response:

@@ -7,13 +7,13 @@ import math
 import queue
 import threading
 import time
-import uuid
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 import grpc
 from google.protobuf.message import Message
 
+from .identities import DEFAULT_CLUSTER, named_cluster
 from .protocol import kv, to_message
 from .responses import abort, timed_replies, to_error, watch_end
 from .script import HARMLESS_FAILURE, Script
@@ -21,8 +21,6 @@ from .script import HARMLESS_FAILURE, Script
 if TYPE_CHECKING:
     from .cluster import MockCluster
 
-# 16 bytes.
-DEFAULT_CLUSTER = "the-mock-cluster"
 MESSAGE_BYTES_MAX = 64 * 1024
 # The pause before a new stream to a failed member.
 PAUSE_MIN_S, PAUSE_MAX_S = 0.25, 8
@@ -68,9 +66,9 @@ class Member:
         remaining = context.time_remaining()
         if remaining is not None and remaining < 3600:
             self.report(f"a stream has a deadline of {remaining} s")
-        cluster = dict(context.invocation_metadata()).get("dynamo-cluster")
-        if cluster != str(uuid.UUID(bytes=self.cluster_id.encode())):
+        if (cluster := named_cluster(context)) != self.cluster_id:
             self.report(f"a stream's dynamo-cluster is {cluster!r}")
+        self.cluster.identities.admit(self.name, context)
         stream = Stream(self, context)
         self.streams.append(stream)
         return stream.run(messages)

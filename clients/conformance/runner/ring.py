@@ -6,7 +6,8 @@ import time
 from itertools import cycle, islice
 from typing import TYPE_CHECKING, Any
 
-from .member import DEFAULT_CLUSTER, Member
+from .identities import DEFAULT_CLUSTER
+from .member import Member
 
 if TYPE_CHECKING:
     from .cluster import MockCluster
@@ -25,6 +26,8 @@ class MockRing:
         self.spec: dict[str, Any] = vector.get("ring", {})
         """The `ring` of the vector, or of its last step that has one."""
         self.requests = 0
+        self.identifications = 0
+        """The number of `GetRing` requests that named no cluster and needed no primaries."""
         self.epochs: set[int] = set()
         """The epochs that the client has received."""
 
@@ -39,6 +42,7 @@ class MockRing:
         """Returns the numbers of background events so far, in the notation of a step's `counts`."""
         return {
             "rings": self.requests,
+            "identifications": self.identifications,
             "opened": {name: len(member.streams) for name, member in self.members.items()},
             "closed": {
                 name: sum(stream.is_closed for stream in member.streams) for name, member in self.members.items()
@@ -46,10 +50,10 @@ class MockRing:
         }
 
     def respond(self, request: Any) -> dict[str, Any]:
-        """Checks a unary `GetRing`, and returns its response in the notation of the vectors."""
+        """Checks a `GetRing` with `with_primaries`, and returns its response in the notation of the vectors."""
         spec = self.spec
-        if not request.with_primaries or request.known_epoch:
-            self._cluster.mismatches.append("GetRing must have with_primaries and no known_epoch")
+        if request.known_epoch:
+            self._cluster.mismatches.append("a request for the ring must have no known_epoch")
         # A stall can shorten the time between two arrivals, but not the time since the start.
         seconds = time.monotonic() - self._cluster.started_at
         if seconds < self.requests * REFRESH_MIN_S:

@@ -97,6 +97,7 @@ class Script:
         self.cluster = cluster
         self.started_at = time.monotonic()
         self._pending: list[dict[str, Any]] = flatten(step.get("requests", []))
+        self.named_cluster: str | None = step.get("cluster")
         self._fallback = step.get("always")
         self._any_order = step.get("any_order", False)
         self._lock = threading.Condition()

@@ -7,6 +7,7 @@ import time
 from typing import Any
 
 from .cluster import MockCluster
+from .identities import cluster_name
 from .program import HUNG_S, Program
 from .script import BACKGROUND_S, Mismatch, Script, WarmUpScript, find_difference
 
@@ -26,6 +27,11 @@ def run_vector(vector: dict[str, Any], program: Program, has_background_probes: 
                     cluster.nat.forget(reaction)
                 case {"ring": ring}:
                     cluster.ring.spec = ring
+                case {"leads_to": _}:
+                    cluster.identities.change(step)
+                case {"status": status}:
+                    if difference := find_difference(status, read_status(program), Script({}, cluster)):
+                        raise Mismatch(f"{label}: the status's {difference}")
                 case {"release": name}:
                     cluster.ring.members[name].streams[-1].release()
                 case {"reopen": True}:
@@ -50,6 +56,11 @@ def open_client(cluster: MockCluster, program: Program) -> None:
         raise Mismatch(f"open: {answer}")
 
 
+def read_status(program: Program) -> dict[str, Any]:
+    status = program.call({"call": "status"})
+    return status | {"cluster": cluster_name(status["cluster"])}
+
+
 def warm_up(label: str, goal: dict[str, Any], cluster: MockCluster, program: Program) -> None:
     """Reads one key after another until the client's background work has reached the goal."""
     deadline = time.monotonic() + BACKGROUND_S
@@ -63,7 +74,8 @@ def warm_up(label: str, goal: dict[str, Any], cluster: MockCluster, program: Pro
         route = [cluster.node_names.name_of(node) for node in script.recipients]
         unreached -= set(route)
         expected = {name: value for name, value in goal.items() if name != "reaches"}
-        problem = find_difference(expected, cluster.ring.counts() | {"route": route}, script)
+        status = read_status(program) if "status" in goal else {}
+        problem = find_difference(expected, cluster.ring.counts() | {"route": route, "status": status}, script)
         if not problem and not unreached:
             return
         if time.monotonic() > deadline:
