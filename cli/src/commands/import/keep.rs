@@ -14,7 +14,7 @@ use super::{
     siblings,
     store::{Loader, Mode, Outcome, Put, concurrently, failed, is_invalid},
 };
-use crate::formats::Plain;
+use crate::{failure::Failure, formats::Plain, values};
 
 /// The treatment of the records of a key that exists.
 #[derive(Debug, PartialEq, Eq)]
@@ -28,6 +28,8 @@ enum Plan {
     Replace,
     /// Adds all records.
     Append,
+    /// Keeps the key and fails, because it [may be unfinished](may_be_unfinished).
+    Ambiguous,
 }
 
 /// A conditional write of the first record of a key.
@@ -68,48 +70,52 @@ fn plan(stored: &[Value], records: &[&Plain], is_own: bool) -> Plan {
     Plan::Keep
 }
 
-/// Returns the number of a key's `records` that an interrupted import has stored, if the key has no other values
-/// than these and those for which `is_own` is true.
-fn resume_position(stored: &[Value], records: &[&Plain], is_own: impl Fn(&[u8]) -> bool) -> Option<usize> {
-    // A subset of exported siblings can also be the application's resolution of them.
-    if records.iter().any(|record| record.sibling) {
-        return None;
-    }
-    let mut unknown = stored.iter().filter(|stored| !is_own(&stored.value));
-    unknown.try_fold(0, |count, stored| {
-        let position = records.iter().position(|record| record.value == stored.value)?;
-        Some(count.max(position + 1))
-    })
+/// Returns true if the key has only earlier `records` and values for which `is_own` is true, but not the last
+/// record. An interrupted import leaves such a key, but so does an application that has written the same values.
+fn may_be_unfinished(stored: &[Value], records: &[&Plain], is_own: impl Fn(&[u8]) -> bool) -> bool {
+    // Unfinished exported siblings have a mark.
+    let Some((last, earlier)) = records.split_last().filter(|_| !records[0].sibling) else {
+        return false;
+    };
+    let is_earlier = |stored: &Value| {
+        earlier.iter().any(|record| {
+            let has_earlier_expiry =
+                record.expires_at_ms == stored.expires_at_ms && record.expires_at_ms != last.expires_at_ms;
+            record.value == stored.value && (record.value != last.value || has_earlier_expiry)
+        })
+    };
+    stored
+        .iter()
+        .all(|stored| is_earlier(stored) || (stored.value != last.value && is_own(&stored.value)))
 }
 
 impl Loader<'_> {
-    /// Decides on the `records` of a key that exists. Also returns the number of leading records to skip.
-    fn plan_existing(&self, key: &[u8], found: &Found, records: &[Put<'_>]) -> (Plan, usize) {
+    /// Decides on the `records` of a key that exists.
+    fn plan_existing(&self, key: &[u8], found: &Found, records: &[Put<'_>]) -> Plan {
         let plains: Vec<&Plain> = records.iter().map(|put| put.plain).collect();
         let stored = &found.versions;
         if siblings::is_unfinished(stored, &plains) {
-            return (Plan::Replace, 0);
+            return Plan::Replace;
         }
         if self.mode == Mode::Create || found.typed.is_some() {
-            return (Plan::Keep, 0);
+            return Plan::Keep;
         }
-        let decision = plan(stored, &plains, self.own.has_all(key, found));
-        if decision != Plan::Keep {
-            return (decision, 0);
+        let is_own = self.own.has_all(key, found);
+        if !is_own && may_be_unfinished(stored, &plains, |value| self.own.has(key, value)) {
+            return Plan::Ambiguous;
         }
-        match resume_position(stored, &plains, |value| self.own.has(key, value)) {
-            Some(count) if count == plains.len() => (Plan::AlreadyStored, 0),
-            Some(count) => (plan(stored, &plains[count..], true), count),
-            None => {
-                // Later records may account for the key's other values.
-                for plain in plains {
-                    if !plain.sibling && found.values().any(|value| *value == plain.value) {
-                        self.own.insert(key, &plain.value);
-                    }
-                }
-                (Plan::Keep, 0)
+        let decision = plan(stored, &plains, is_own);
+        if decision != Plan::Keep || stored.len() < 2 {
+            return decision;
+        }
+        // Later records may account for the key's other siblings.
+        let is_stored = |plain: &&Plain| !plain.sibling && found.values().any(|value| *value == plain.value);
+        if plains.iter().all(is_stored) {
+            for plain in plains {
+                self.own.insert(key, &plain.value);
             }
         }
+        Plan::Keep
     }
 
     /// Stores the `puts` whose keys do not exist, and records the others in `outcomes`. Returns the indexes
@@ -146,8 +152,7 @@ impl Loader<'_> {
                     continue;
                 }
             };
-            let (plan, skipped) = self.plan_existing(key, &found, records);
-            match plan {
+            match self.plan_existing(key, &found, records) {
                 _ if found.typed.is_some() => {
                     set_all(outcomes, records, || Outcome::Existing);
                     typed.extend(records.iter().map(|put| put.index));
@@ -155,11 +160,9 @@ impl Loader<'_> {
                 Plan::Keep => set_all(outcomes, records, || Outcome::Existing),
                 Plan::AlreadyStored => {}
                 Plan::Renew(ttl) => writes.push(write(found.context, ttl)),
-                Plan::Replace => writes.push(FirstWrite {
-                    records: &records[skipped..],
-                    ..write(found.context, None)
-                }),
-                Plan::Append => appended.extend(&records[skipped..]),
+                Plan::Replace => writes.push(write(found.context, None)),
+                Plan::Append => appended.extend(records),
+                Plan::Ambiguous => set_all(outcomes, records, || ambiguous(key)),
             }
         }
         let send = async |writes: Vec<FirstWrite>| {
@@ -241,6 +244,15 @@ fn set_all(outcomes: &mut [Outcome], puts: &[Put<'_>], outcome: impl Fn() -> Out
     }
 }
 
+fn ambiguous(key: &[u8]) -> Outcome {
+    let attempted = format!("cannot import {:?}", values::show(key));
+    let cause = "the key has an earlier record of the input but not the last, from an interrupted import or from \
+                 the application, and was kept";
+    let hint =
+        "to get the input's result, delete the key and import again; --merge adds the records of all keys";
+    Outcome::Rejected(Failure::new(attempted, cause).hint(hint))
+}
+
 /// Classifies a failed read of a key that is to be created.
 fn unreadable(key: &[u8], error: &Error) -> Outcome {
     let is_denied = error
@@ -294,17 +306,19 @@ mod tests {
     }
 
     #[test]
-    fn repeated_key_resumes_after_the_records_that_are_stored() {
+    fn repeated_key_without_its_last_record_may_be_unfinished() {
         let [a, b, c] = ["a", "b", "c"].map(|value| record(value, None));
-        let position = |values: &[&'static str], records: &[&Plain]| {
+        let check = |values: &[&'static str], records: &[&Plain]| {
             let values: Vec<_> = values.iter().flat_map(|value| stored(value, None)).collect();
-            resume_position(&values, records, |value| value == b"own")
+            may_be_unfinished(&values, records, |value| value == b"own")
         };
-        assert_eq!(position(&["a"], &[&a, &b, &a]), Some(1));
-        assert_eq!(position(&["b"], &[&a, &b, &c]), Some(2));
-        assert_eq!(position(&["own", "b", "a"], &[&a, &b, &c]), Some(2));
-        assert_eq!(position(&["a", "other"], &[&a, &b]), None);
-        assert_eq!(position(&["a"], &[&Plain { sibling: true, ..a }, &b]), None);
+        assert!(check(&["b"], &[&a, &b, &c]));
+        assert!(check(&["own", "b", "a"], &[&a, &b, &c]));
+        assert!(check(&["a"], &[&a, &record("a", Some(5000))]));
+        assert!(!check(&["a"], &[&a, &a]));
+        assert!(!check(&["c"], &[&a, &b, &c]));
+        assert!(!check(&["a", "other"], &[&a, &b]));
+        assert!(!check(&["a"], &[&Plain { sibling: true, ..a }, &b]));
     }
 
     #[test]
