@@ -112,7 +112,11 @@ impl LocalReplica {
     pub(crate) async fn check_update_base(&self, key: &DataKey) -> Result<(), Failure> {
         // If the local record is unreadable, the write reports the error.
         let record = self.records.load(key).await.ok().flatten().unwrap_or_default();
-        let written_ms = record.siblings().values().map(|sibling| sibling.stamp.ms()).max();
+        let values = record
+            .siblings()
+            .values()
+            .filter(|sibling| !sibling.is_tombstone());
+        let written_ms = values.map(|sibling| sibling.stamp.ms()).min();
         let age_ms = written_ms.map(|written_ms| self.cluster.clock.now_ms().saturating_sub(written_ms));
         if age_ms >= Some(self.config.background.gc_grace_ms) {
             return Err(not_ready(self.trust.blocked_reason()));

@@ -139,23 +139,19 @@ fn rolled_back_node_does_not_update_its_old_copy_of_a_counter() {
         let roll_back = node.snapshot();
         Kind::Counter.advance(node, 2).await;
         host::sleep(QUIET_MS).await;
+        region.nodes[1].kill();
+        region.nodes[2].kill();
         roll_back();
+        // Outlasts the time for which the node rejects reads.
+        host::sleep(10_000).await;
         let update = v1::UpdateRequest {
             bucket: Kind::Counter.bucket(),
             key: keys::KEY.into(),
             operation: Some(v1::update_request::Operation::Increment(1)),
             ..v1::UpdateRequest::default()
         };
-        wait_for("a rejection", async || {
-            let status = node.kv().update(update.clone()).await.unwrap_err();
-            let message = status.message();
-            anyhow::ensure!(
-                message.contains("rolled back") || message.contains("not stale"),
-                "{message}"
-            );
-            Ok(())
-        })
-        .await;
+        let status = node.kv().update(update).await.unwrap_err();
+        assert!(status.message().contains("not stale"), "{status}");
     };
     host::run(1, SWEEP_MS, Box::pin(scenario)).unwrap();
 }

@@ -56,6 +56,10 @@ impl Node {
         self.start();
     }
 
+    pub(super) fn kill(&self) {
+        host::kill(self.computer);
+    }
+
     /// Takes a snapshot of the running node's disk. The returned function restarts the node from it.
     pub(super) fn snapshot(&self) -> impl FnOnce() {
         let snapshot = self.volume.snapshot();
