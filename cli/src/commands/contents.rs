@@ -1,6 +1,6 @@
 //! Key counts and sizes for `bucket list`, and the `bucket drop` command.
 
-use std::{collections::BTreeMap, process::ExitCode};
+use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 
 use dynamo_client::WriteOptions;
 use dynamo_proto::{
@@ -8,7 +8,8 @@ use dynamo_proto::{
     v1::BucketCount,
 };
 use serde_json::json;
-use tonic::{Code, Response};
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Request, Response};
 
 use super::keys;
 use crate::{
@@ -20,6 +21,8 @@ use crate::{
 };
 
 const COUNT: &str = "cannot count the keys in the buckets";
+const RETRY_TIME: Duration = Duration::from_secs(3);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 const PROGRESS: &str = "counting {wide_bar} {pos} of {len} partitions {elapsed}";
 
 /// Key counts and sizes per bucket, for the partitions that could be counted.
@@ -36,10 +39,19 @@ pub(super) async fn count(
     bucket: &str,
     output: Output,
 ) -> Result<Option<BucketCounts>, Failure> {
-    let send = |mut stub: AdminClient<_>, request| async move {
-        match stub.count_buckets(request).await {
-            Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
-            counted => counted.map(|reports| reports.map(Some)),
+    let retry_until = Instant::now() + RETRY_TIME;
+    let send = |mut stub: AdminClient<_>, request: Request<CountBucketsRequest>| async move {
+        let (metadata, extensions, message) = request.into_parts();
+        loop {
+            let request = Request::from_parts(metadata.clone(), extensions.clone(), message.clone());
+            match stub.count_buckets(request).await {
+                Err(status) if status.code() == Code::Unimplemented => return Ok(Response::new(None)),
+                // The count competes with the bucket's clients for its rate limit.
+                Err(status) if status.code() == Code::ResourceExhausted && Instant::now() < retry_until => {
+                    sleep(RETRY_PAUSE).await;
+                }
+                counted => return counted.map(|reports| reports.map(Some)),
+            }
         }
     };
     let request = CountBucketsRequest {

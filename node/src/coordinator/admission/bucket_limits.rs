@@ -28,8 +28,9 @@ pub(super) struct BucketLimiter {
 /// The limits that apply to a request for `bucket`.
 pub(super) struct AppliedLimits<'a> {
     bucket: &'a str,
-    /// The bucket for which the limits were set.
-    owner: Cow<'a, str>,
+    /// The buckets for which the limits were set.
+    quota_owner: Cow<'a, str>,
+    rate_owner: Cow<'a, str>,
     /// The prefix of the caller's grant, if `bucket` inherits the limits through it.
     prefix: Option<&'a str>,
     limits: BucketLimits,
@@ -54,7 +55,7 @@ impl BucketLimiter {
         }
     }
 
-    /// Returns the limits of a bucket. A bucket without limits shares those of the first limited bucket under
+    /// Returns the limits of a bucket. A bucket without limits shares the first quota and rate limit under
     /// `grant_prefix`, so that a tenant cannot escape its limits through a new bucket.
     pub(super) fn limits_of<'a>(
         &self,
@@ -65,20 +66,32 @@ impl BucketLimiter {
         if let Some(limits) = shared.get(bucket) {
             return Some(AppliedLimits {
                 bucket,
-                owner: bucket.into(),
+                quota_owner: bucket.into(),
+                rate_owner: bucket.into(),
                 prefix: None,
                 limits,
             });
         }
         let (prefix, all) = (grant_prefix?, shared.all());
-        let (owner, limits) = all
-            .range::<str, _>((Bound::Included(prefix), Bound::Unbounded))
-            .next()?;
-        owner.starts_with(prefix).then(|| AppliedLimits {
+        let first = |limit: fn(&BucketLimits) -> u64| {
+            all.range::<str, _>((Bound::Included(prefix), Bound::Unbounded))
+                .take_while(|(name, _)| name.starts_with(prefix))
+                .find(|(_, limits)| limit(limits) > 0)
+        };
+        let (quota, rate) = (
+            first(|limits| limits.storage_bytes),
+            first(|limits| limits.requests_per_second),
+        );
+        let ((quota_owner, quota), (rate_owner, rate)) = (quota.or(rate)?, rate.or(quota)?);
+        Some(AppliedLimits {
             bucket,
-            owner: owner.clone().into(),
+            quota_owner: quota_owner.clone().into(),
+            rate_owner: rate_owner.clone().into(),
             prefix: grant_prefix,
-            limits: *limits,
+            limits: BucketLimits {
+                storage_bytes: quota.storage_bytes,
+                ..*rate
+            },
         })
     }
 
@@ -90,7 +103,7 @@ impl BucketLimiter {
         let inherited = applied
             .prefix
             .map_or(0, |prefix| self.replica.estimate_unlimited_bytes(prefix));
-        let bytes = self.replica.estimate_bucket_bytes(&applied.owner) + inherited;
+        let bytes = self.replica.estimate_bucket_bytes(&applied.quota_owner) + inherited;
         (bytes >= applied.limits.storage_bytes).then_some(bytes)
     }
 
@@ -103,7 +116,7 @@ impl BucketLimiter {
         applied: &AppliedLimits<'_>,
         deadline: Deadline,
     ) -> Result<Duration, Failure> {
-        let (bucket, limits) = (&*applied.owner, applied.limits);
+        let (bucket, limits) = (&*applied.rate_owner, applied.limits);
         if limits.requests_per_second == 0 {
             return Ok(Duration::ZERO);
         }
@@ -145,7 +158,11 @@ impl BucketLimiter {
 
 impl AppliedLimits<'_> {
     pub(super) fn quota_exceeded(&self, bytes: u64) -> Failure {
-        let (subject, owner, quota) = (self.subject(), &self.owner, self.limits.storage_bytes);
+        let (subject, owner, quota) = (
+            self.subject(&self.quota_owner),
+            &self.quota_owner,
+            self.limits.storage_bytes,
+        );
         let message = format!(
             "cannot write to {subject}: it stores about {bytes} bytes, and its storage quota is {quota} bytes. \
              Expired values and deleted keys count until garbage collection. Delete keys, wait for garbage \
@@ -155,7 +172,11 @@ impl AppliedLimits<'_> {
     }
 
     fn rate_exceeded(&self, share: f64) -> Failure {
-        let (subject, owner, limit) = (self.subject(), &self.owner, self.limits.requests_per_second);
+        let (subject, owner, limit) = (
+            self.subject(&self.rate_owner),
+            &self.rate_owner,
+            self.limits.requests_per_second,
+        );
         let message = format!(
             "{subject} exceeds its rate limit of {limit} requests per second, of which this node admits \
              {share:.1}. Retry later, or raise the limit with `dynamoctl bucket set {owner} --rate-limit RATE`"
@@ -165,8 +186,8 @@ impl AppliedLimits<'_> {
             .not_applied()
     }
 
-    fn subject(&self) -> String {
-        let (bucket, owner) = (self.bucket, &self.owner);
+    fn subject(&self, owner: &str) -> String {
+        let bucket = self.bucket;
         match self.prefix {
             Some(prefix) => format!("bucket {bucket:?} (counted with {owner:?} under the grant {prefix}*)"),
             None => format!("bucket {bucket:?}"),

@@ -158,6 +158,8 @@ async fn new_bucket_under_a_prefix_grant_shares_the_quota() {
         .set_bucket(set_bucket("team-a", Some((0, 1))))
         .await
         .unwrap();
+    let rate_only = set_bucket("team-0", Some((100_000, 0)));
+    cluster.admin(0).set_bucket(rate_only).await.unwrap();
     assert_eq!(verdict("team-new").await, ADMITTED);
     until("the new bucket fills the quota", || async {
         verdict("team-newer").await == "QUOTA_EXCEEDED"
