@@ -20,7 +20,7 @@ fn node_modules_import_only_from_lower_layers() {
     assert_layers(
         "node/src",
         &["api"],
-        "Api request admin grpc ui http health replica faults",
+        "Api admin request grpc ui http health replica faults",
     );
 }
 

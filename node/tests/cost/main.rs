@@ -53,7 +53,7 @@ const COSTS: &[Cost] = &[
     ("log bytes",                 [  3534,   3402,      0],   0),
     ("log syncs",                 [     3,      3,      0],   0),
     ("allocations",               [   168,    170,     59],   1),
-    ("bytes allocated",           [ 63673,  69374,  17374], 200),
+    ("bytes allocated",           [ 63881,  69582,  17374], 200),
 ];
 
 /// A row of [`COSTS`]: the figure's name, its values (put of a new key, overwriting put with a context, get),

@@ -17,7 +17,7 @@ use futures::TryStreamExt as _;
 use tokio::time::timeout;
 
 use crate::{
-    api::{Api, request::authorize},
+    api::Api,
     cluster::ActiveRings,
     coordinator::{Coordinator, list},
     deadline::Deadline,
@@ -45,7 +45,10 @@ fn authorize_change(
     bucket: &str,
     requested: Option<BucketLimits>,
 ) -> Result<Option<BucketLimits>, Failure> {
-    authorize(&api.security, requester, Right::Admin, bucket)?;
+    let permission = api
+        .security
+        .check(requester, Action::Bucket(Right::Admin, bucket));
+    permission.map_err(Failure::not_applied)?;
     let current = api.cluster.membership.limits.get(bucket).unwrap_or_default();
     if requested.is_some_and(|requested| requested != current) {
         api.security.check(requester, Action::Administer)?;

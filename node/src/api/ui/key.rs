@@ -1,7 +1,6 @@
 //! Looks up a key's replicas and their versions.
 
 use dynamo_core::{
-    text::is_display_control,
     types::MemberId,
     version::{Dot, KeyState, Sibling},
 };
@@ -205,7 +204,7 @@ fn version_to_json(dot: &Dot, sibling: &Sibling, wall_ms: u64, with_values: bool
 fn preview(value: &[u8]) -> (Option<String>, Option<String>) {
     let prefix = &value[..value.len().min(SHOWN_BYTES_MAX)];
     let text = decode_prefix(prefix, prefix.len() < value.len());
-    let is_unprintable = |c: char| is_display_control(c) && !matches!(c, '\t' | '\n' | '\r');
+    let is_unprintable = |c: char| c.is_control() && !matches!(c, '\t' | '\n' | '\r');
     if let Some(text) = text.filter(|text| !text.contains(is_unprintable)) {
         return (Some(text.to_owned()), None);
     }
