@@ -1,6 +1,6 @@
 //! The `bucket` command, which manages bucket policies, and `locate`, which finds the copies of a key.
 
-use std::{collections::BTreeMap, process::ExitCode};
+use std::{collections::BTreeSet, process::ExitCode};
 
 use dynamo_proto::{
     admin::{
@@ -185,25 +185,23 @@ async fn ensure(global: &Global, spec: &BucketEnsure, output: Output) -> Result<
     })
 }
 
-/// Adds the default policy for each of `names` that has no policy, and sorts the policies by name.
+/// Appends the default policy for each of `names` that has no policy.
 pub(super) fn with_defaults<'a>(
-    policies: Vec<Policy>,
+    mut policies: Vec<Policy>,
     names: impl Iterator<Item = &'a String>,
 ) -> Vec<Policy> {
-    let mut all: BTreeMap<String, Policy> = policies
-        .into_iter()
-        .map(|policy| (policy.name.clone(), policy))
-        .collect();
+    let mut known: BTreeSet<String> = policies.iter().map(|policy| policy.name.clone()).collect();
     for name in names {
-        let default_policy = || Policy {
-            name: name.clone(),
-            conflict: WireConflict::Siblings.into(),
-            read_repair: WireReadRepair::Async.into(),
-            ..Policy::default()
-        };
-        all.entry(name.clone()).or_insert_with(default_policy);
+        if known.insert(name.clone()) {
+            policies.push(Policy {
+                name: name.clone(),
+                conflict: WireConflict::Siblings.into(),
+                read_repair: WireReadRepair::Async.into(),
+                ..Policy::default()
+            });
+        }
     }
-    all.into_values().collect()
+    policies
 }
 
 /// Pairs policies with counts, for every bucket that has a policy or any keys.
@@ -212,10 +210,9 @@ fn with_contents(policies: Vec<Policy>, contents: &BucketCounts) -> Vec<(Policy,
         let count = contents.buckets.get(&policy.name).cloned().unwrap_or_default();
         (policy, count)
     };
-    with_defaults(policies, contents.buckets.keys())
-        .into_iter()
-        .map(with_count)
-        .collect()
+    let mut all = with_defaults(policies, contents.buckets.keys());
+    all.sort_by(|left, right| left.name.cmp(&right.name));
+    all.into_iter().map(with_count).collect()
 }
 
 /// Returns a line for each bucket that has reached its quota. Each line starts with a newline.
