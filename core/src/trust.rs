@@ -407,6 +407,12 @@ impl Trust {
         self.is_rolled_back() || (may_be_copy && !self.is_confirmed() && !self.is_sole_member)
     }
 
+    /// Returns true if the store's old values may have been compacted or collected elsewhere since. Excludes a
+    /// store that serves without ever having been confirmed, as after a restart in a cluster's first seconds.
+    pub fn may_have_obsolete_values(&self, now_ms: u64) -> bool {
+        self.may_be_quarantined() && (self.was_confirmed || self.blocks_reads(now_ms))
+    }
+
     /// Returns true if a peer's gossip response would confirm the still unconfirmed store. A response from a
     /// peer that cannot confirm (see [`cannot_confirm_peer`](Self::cannot_confirm_peer)) counts only after
     /// the timeout, when no better-informed peer seems to exist, as in a new cluster.

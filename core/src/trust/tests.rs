@@ -34,6 +34,18 @@ fn known_store_awaits_peer_confirmation_until_timeout() {
 }
 
 #[test]
+fn values_may_be_obsolete_only_in_a_store_that_had_to_wait_for_confirmation() {
+    let new = Trust::new(store(IncarnationOrigin::Kept, false), 0);
+    assert!(new.may_be_quarantined() && !new.may_have_obsolete_values(0));
+    assert!(Trust::new(store(IncarnationOrigin::Moved, false), 0).may_have_obsolete_values(0));
+    let mut known = Trust::new(store(IncarnationOrigin::Kept, true), 0);
+    finish_minimum_rounds(&mut known);
+    assert!(!known.blocks_reads(60_000) && known.may_have_obsolete_values(60_000));
+    known.on_confirmed();
+    assert!(!known.may_have_obsolete_values(60_000));
+}
+
+#[test]
 fn moved_store_starts_its_timeout_when_activated() {
     let mut trust = Trust::new(store(IncarnationOrigin::Moved, true), 0);
     finish_minimum_rounds(&mut trust);

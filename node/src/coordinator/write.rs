@@ -265,7 +265,7 @@ pub(super) async fn apply_once(
     deadline: Deadline,
 ) -> Result<WriteReply, Failure> {
     let replica = &coordinator.replica;
-    if command.change.content().is_none() && replica.trust.may_be_quarantined() {
+    if command.change.content().is_none() && replica.trust.may_have_obsolete_values() {
         let check = Box::pin(replica.check_update_base(&command.key));
         check.await.map_err(Failure::not_applied)?;
     }

@@ -94,6 +94,11 @@ impl StoreTrust {
         self.is_restricted(Trust::may_be_quarantined)
     }
 
+    /// See [`Trust::may_have_obsolete_values`].
+    pub(crate) fn may_have_obsolete_values(&self) -> bool {
+        self.is_restricted(|trust| trust.may_have_obsolete_values(clock::monotonic_ms()))
+    }
+
     /// Returns true if the local replica of `partition` must not count towards a read quorum; see
     /// [`Trust::is_suspect`].
     pub(super) fn is_suspect(&self, partition: PartitionId, knows_all_rings: impl FnOnce() -> bool) -> bool {
