@@ -1,7 +1,6 @@
 //! Recognizes the ancestors of a compacted value, which an old snapshot or `salvage` can bring back. The clocks no
 //! longer list their writes, so a merge would count their increments again.
 
-use super::attempts::header;
 use super::fold::without_folds;
 use super::read::resolve;
 use super::value::Value;
@@ -65,13 +64,13 @@ pub(crate) fn compacted_ancestors(record: &KeyState) -> Seen {
 /// Returns the value of `salvaged` if it cannot be merged exactly, because `current` has been compacted since.
 /// Its updates that `current` lacks are then indistinguishable from those that `current` contains.
 pub fn unmergeable_value(salvaged: &KeyState, current: &KeyState, wall_ms: u64) -> Option<Value> {
-    let headers = current.siblings().values().filter_map(header);
+    let headers = current.siblings().values().filter_map(Value::header_of);
     let horizon = headers.map(|value| value.ancestry.horizon).max()?;
     let old = (salvaged.siblings().iter())
         .filter(|(dot, sibling)| {
             !current.seen().contains(dot) && (sibling.is_tombstone() || sibling.is_live(wall_ms))
         })
-        .filter_map(|(_, sibling)| header(sibling))
+        .filter_map(|(_, sibling)| Value::header_of(sibling))
         .find(|old| old.ancestry.horizon < horizon)?;
     Some(resolve(old.data_type(), salvaged, wall_ms).decode())
 }

@@ -18,7 +18,7 @@ use super::store::{DotMap, DotStore};
 use super::value::{Value, ValueContents};
 use crate::retry::RETRY_WINDOW_MS;
 use crate::types::OpId;
-use crate::version::{Content, Dot, KeyState, Seen, Sibling};
+use crate::version::{Content, Dot, KeyState, Seen};
 use crate::{mutant, splitmix};
 
 const DELETED_TAG: u64 = u64::from_be_bytes(*b"\xff\xff\xff\xffgone");
@@ -55,7 +55,9 @@ pub(crate) fn deleted_attempts(record: &KeyState) -> Seen {
     for deletion in recent_deletions(record) {
         let siblings = record.siblings().iter();
         for (dot, sibling) in siblings.filter(|(_, sibling)| !sibling.is_tombstone()) {
-            let Some(value) = header(sibling) else { continue };
+            let Some(value) = Value::header_of(sibling) else {
+                continue;
+            };
             let late: Seen = find_late(&value, &deletion).into_keys().collect();
             if late.contains(dot) && late.descends(&without_folds(&value.seen).without(&deletion.seen)) {
                 dots.insert(*dot);
@@ -69,7 +71,7 @@ pub(crate) fn deleted_attempts(record: &KeyState) -> Seen {
 /// deletes from `record`, and with their ancestry. Returns `None` for a plain tombstone.
 pub fn with_deleted_op_ids(tombstone: &Content, record: &KeyState) -> Option<Content> {
     let mut deletion = Value::decode(tombstone.bytes()?.clone()).ok()?;
-    for value in record.siblings().values().filter_map(header) {
+    for value in record.siblings().values().filter_map(Value::header_of) {
         inherit_ancestry(&mut deletion, &value);
         for (dot, op_id) in value.op_ids.iter() {
             if deletion.seen.contains(dot) {
@@ -269,15 +271,6 @@ fn recent_deletions(record: &KeyState) -> impl Iterator<Item = Value> {
     (record.siblings().values())
         .filter(move |sibling| newest_ms.is_some_and(|ms| ms <= sibling.stamp.ms() + RETRY_WINDOW_MS))
         .filter_map(Value::from_tombstone)
-}
-
-/// Decodes the clock and op ids of a CRDT value or tombstone.
-pub(super) fn header(sibling: &Sibling) -> Option<Value> {
-    let bytes = sibling
-        .content
-        .bytes()
-        .filter(|_| sibling.is_tombstone() || sibling.op_id.is_none())?;
-    Some(Value::decode_header(bytes.clone()).ok()?.0)
 }
 
 fn tag(op_id: &OpId) -> u64 {

@@ -124,12 +124,7 @@ pub fn without_checkpoints(record: KeyState) -> KeyState {
         .iter()
         .filter(|(_, sibling)| Value::looks_compacted(sibling));
     let values: SiblingValues = compacted
-        .filter_map(|(dot, sibling)| {
-            Some((
-                *dot,
-                Value::from_sibling(sibling).or_else(|| Value::from_tombstone(sibling))?,
-            ))
-        })
+        .filter_map(|(dot, sibling)| Some((*dot, Value::from_value_or_tombstone(sibling)?)))
         .collect();
     if values.is_empty() {
         return record;
@@ -158,7 +153,7 @@ fn live_values(record: &KeyState, wall_ms: u64) -> Option<SiblingValues> {
     }
     let (mut values, mut data_type, mut expiry) = (SiblingValues::new(), None, None);
     for (dot, sibling) in record.siblings() {
-        let value = Value::from_sibling(sibling).or_else(|| Value::from_tombstone(sibling))?;
+        let value = Value::from_value_or_tombstone(sibling)?;
         if *data_type.get_or_insert(value.data_type()) != value.data_type() {
             return None;
         }

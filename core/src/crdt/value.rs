@@ -136,6 +136,18 @@ impl Value {
         Self::decode(payload.clone()).ok()
     }
 
+    /// Returns a sibling's CRDT value, or the deletion that its tombstone carries.
+    pub(super) fn from_value_or_tombstone(sibling: &Sibling) -> Option<Self> {
+        Self::from_sibling(sibling).or_else(|| Self::from_tombstone(sibling))
+    }
+
+    /// Decodes only the clock, op ids and ancestry of a CRDT value or tombstone.
+    pub(super) fn header_of(sibling: &Sibling) -> Option<Self> {
+        let may_be_typed = sibling.is_tombstone() || sibling.op_id.is_none();
+        let bytes = sibling.content.bytes().filter(|_| may_be_typed)?;
+        Some(Self::decode_header(bytes.clone()).ok()?.0)
+    }
+
     /// Returns the writes that a sibling's CRDT value has [`seen`](Self::seen), without decoding the
     /// contents. Returns `None` if the sibling is not a CRDT value.
     pub(super) fn seen_of(sibling: &Sibling) -> Option<Seen> {

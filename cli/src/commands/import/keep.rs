@@ -97,7 +97,7 @@ impl Loader<'_> {
         if siblings::is_unfinished(stored, &plains) {
             return Plan::Replace;
         }
-        if self.mode == Mode::Create || found.typed.is_some() {
+        if self.mode == Mode::Create {
             return Plan::Keep;
         }
         let is_own = self.own.has_all(key, found);
@@ -152,11 +152,12 @@ impl Loader<'_> {
                     continue;
                 }
             };
+            if found.typed.is_some() {
+                set_all(outcomes, records, || Outcome::Existing);
+                typed.extend(records.iter().map(|put| put.index));
+                continue;
+            }
             match self.plan_existing(key, &found, records) {
-                _ if found.typed.is_some() => {
-                    set_all(outcomes, records, || Outcome::Existing);
-                    typed.extend(records.iter().map(|put| put.index));
-                }
                 Plan::Keep => set_all(outcomes, records, || Outcome::Existing),
                 Plan::AlreadyStored => {}
                 Plan::Renew(ttl) => writes.push(write(found.context, ttl)),
