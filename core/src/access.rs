@@ -86,16 +86,47 @@ impl Access {
     /// Returns the shortest prefix through which `caller` has `right` on `bucket`. Returns `None` if a grant names
     /// the bucket or all buckets.
     pub fn grant_prefix(&self, caller: Option<&Caller>, right: Right, bucket: &str) -> Option<&str> {
-        let own = caller.and_then(|caller| self.by_caller.get(caller)?.get(&right));
-        let patterns = own.into_iter().chain(self.everyone.get(&right));
-        if patterns
-            .clone()
-            .any(|pattern| pattern.all || pattern.names.contains(bucket))
-        {
+        let is_named = self
+            .patterns(caller, right)
+            .any(|pattern| pattern.names.contains(bucket));
+        self.covering_prefix(caller, right, bucket).filter(|_| !is_named)
+    }
+
+    /// Like [`Self::grant_prefix`], but ignores the grants that name the bucket.
+    pub fn covering_prefix(&self, caller: Option<&Caller>, right: Right, bucket: &str) -> Option<&str> {
+        if self.patterns(caller, right).any(|pattern| pattern.all) {
             return None;
         }
-        let prefixes = patterns.flat_map(|pattern| &pattern.prefixes).map(String::as_str);
-        prefixes.filter(|prefix| bucket.starts_with(*prefix)).min()
+        self.prefixes(caller, right)
+            .filter(|prefix| bucket.starts_with(*prefix))
+            .min()
+    }
+
+    /// Returns all prefixes through which `caller` has `right`.
+    pub fn prefixes<'a>(
+        &'a self,
+        caller: Option<&Caller>,
+        right: Right,
+    ) -> impl Iterator<Item = &'a str> + use<'a> {
+        self.patterns(caller, right)
+            .flat_map(|pattern| &pattern.prefixes)
+            .map(String::as_str)
+    }
+
+    /// Returns the prefixes through which any caller has `right`.
+    pub fn all_prefixes(&self, right: Right) -> BTreeSet<String> {
+        let grantees = self.by_caller.values().chain([&self.everyone]);
+        let patterns = grantees.filter_map(|rights| rights.get(&right));
+        patterns.flat_map(|pattern| &pattern.prefixes).cloned().collect()
+    }
+
+    fn patterns<'a>(
+        &'a self,
+        caller: Option<&Caller>,
+        right: Right,
+    ) -> impl Iterator<Item = &'a BucketPattern> + use<'a> {
+        let own = caller.and_then(|caller| self.by_caller.get(caller)?.get(&right));
+        own.into_iter().chain(self.everyone.get(&right))
     }
 
     /// Decides whether `caller` may perform `action`. `None` is an unauthenticated caller.
@@ -204,6 +235,10 @@ mod tests {
         assert_eq!(prefix(Right::Write, "team-b"), None);
         assert_eq!(prefix(Right::Write, "other"), None);
         assert_eq!(prefix(Right::Read, "team-a-new"), None);
+        assert_eq!(
+            access.covering_prefix(Some(&cart), Right::Write, "team-b"),
+            Some("team-")
+        );
     }
 
     #[test]

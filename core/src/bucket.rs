@@ -160,6 +160,12 @@ pub enum PolicyError {
     /// yet.
     #[error("the cluster has reached its limit of {max} bucket policies", max = BUCKETS_MAX)]
     TooMany,
+    /// A tenant has used up its [share](Buckets::check_share) of the policies.
+    #[error(
+        "the caller's prefix grants already cover {held} policies, and the cluster's remaining {free} are \
+         reserved for other tenants"
+    )]
+    ShareUsedUp { held: usize, free: usize },
 }
 
 impl Conflict {
@@ -348,6 +354,24 @@ impl Buckets {
 
     pub(crate) fn insert_tombstone(&mut self, policy: BucketPolicy) {
         self.tombstones.insert(policy.name, policy.version);
+    }
+
+    /// Checks that a tenant that administers `prefixes` may set a policy for `name`. A tenant thereby gets at
+    /// most half of the slots that the others leave. Empty `prefixes` always pass.
+    ///
+    /// # Errors
+    /// If the policy needs a new slot, and `prefixes` already cover as many slots as are free.
+    pub fn check_share(&self, name: &str, prefixes: &[String]) -> Result<(), PolicyError> {
+        let slots = || self.policies.keys().chain(self.tombstones.keys());
+        let held = slots()
+            .filter(|slot| prefixes.iter().any(|prefix| slot.starts_with(prefix)))
+            .count();
+        let free = BUCKETS_MAX.saturating_sub(slots().count());
+        // `put` reports a cluster without free slots.
+        if (1..=held).contains(&free) && slots().all(|slot| slot != name) {
+            return Err(PolicyError::ShareUsedUp { held, free });
+        }
+        Ok(())
     }
 
     /// Stores a policy that has the bucket's [next version](Self::next_version). Storing the current policy

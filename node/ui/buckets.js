@@ -141,7 +141,7 @@ export function renderCountStatus() {
   const [text, button] = $('count-status').children;
   button.hidden = isTlsEnabled;
   if (isTlsEnabled) {
-    const remedy = 'Use dynamoctl bucket list.';
+    const remedy = 'Open /ui/usage/ on the client port, or use dynamoctl bucket list.';
     setText(text, `Buckets are hidden while TLS is on, because this page has no login. ${remedy}`);
     return;
   }

@@ -84,12 +84,29 @@ impl BucketSizes {
 
     /// Estimates the total size of the buckets that start with `prefix` and are not [reserved](Self::reserve).
     pub fn estimate_unreserved_bytes(&self, prefix: &str) -> u64 {
+        // One sample for all buckets, because the error margins of many small ones would hide most of their
+        // size.
+        let total = self
+            .unreserved(prefix)
+            .fold(StoredSize::default(), StoredSize::merge);
+        total.estimate_bucket_bytes(self.share)
+    }
+
+    /// Returns true if `bucket` cannot be counted, and the buckets under `prefix` are a major cause: they
+    /// take at least a tenth of [`SIZED_BUCKETS_MAX`].
+    pub fn is_crowded_out(&self, bucket: &str, prefix: &str) -> bool {
+        self.sizes.len() >= SIZED_BUCKETS_MAX
+            && !self.sizes.contains_key(bucket)
+            && !self.reserved.contains(bucket)
+            && self.unreserved(prefix).count() >= SIZED_BUCKETS_MAX / 10
+    }
+
+    fn unreserved(&self, prefix: &str) -> impl Iterator<Item = StoredSize> {
         self.sizes
             .range::<str, _>((Bound::Included(prefix), Bound::Unbounded))
-            .take_while(|(name, _)| name.starts_with(prefix))
-            .filter(|(name, _)| !self.reserved.contains(*name))
-            .map(|(_, size)| size.estimate_bucket_bytes(self.share))
-            .sum()
+            .take_while(move |(name, _)| name.starts_with(prefix))
+            .filter(move |(name, _)| !self.reserved.contains(*name))
+            .map(|(_, size)| *size)
     }
 
     /// Sets the buckets that are counted even beyond [`SIZED_BUCKETS_MAX`]. A bucket that was left out before
@@ -247,5 +264,20 @@ mod tests {
         assert_eq!(sizes.all().len(), SIZED_BUCKETS_MAX + 1);
         assert_eq!(sizes.estimate_bucket_bytes("late"), 0);
         assert_eq!(sizes.estimate_bucket_bytes("quota"), 20);
+        assert!(sizes.is_crowded_out("1-new", "1"));
+        assert!(!sizes.is_crowded_out("10", "1"));
+        assert!(!sizes.is_crowded_out("late", "l"));
+    }
+
+    #[test]
+    fn many_small_buckets_are_estimated_like_one_large_bucket() {
+        let mut sizes = BucketSizes::default();
+        sizes.set_partitions(4, 1);
+        for number in 0..100 {
+            sizes.replace(&format!("team-{number}"), 0, 100);
+            sizes.replace("large", 0, 100);
+        }
+        assert_eq!(sizes.estimate_unreserved_bytes("team-"), 33_071);
+        assert_eq!(sizes.estimate_bucket_bytes("large"), 33_071);
     }
 }

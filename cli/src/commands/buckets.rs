@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, process::ExitCode};
 use dynamo_proto::{
     admin::{
         Bucket as Policy, BucketLimits, DeleteBucketPolicyRequest, ListBucketsRequest, ListBucketsResponse,
-        LocateRequest, LocateResponse, SetBucketRequest,
+        LocateRequest, LocateResponse, QuotaUsage, SetBucketRequest,
         admin_client::AdminClient,
         bucket::{Conflict as WireConflict, ReadRepair as WireReadRepair},
     },
@@ -36,12 +36,19 @@ pub(crate) async fn bucket(global: &Global, options: &Bucket, output: Output) ->
         BucketAction::DeletePolicy(options) => delete_policy(global, options, output).await,
         BucketAction::List { no_count } => {
             let admin = Admin::connect_any(global).await?;
-            let ListBucketsResponse { buckets, limits, .. } = list(&admin).await?;
+            let ListBucketsResponse {
+                buckets,
+                limits,
+                stored_buckets,
+                usage,
+                ..
+            } = list(&admin).await?;
             let policies = with_defaults(buckets, limits.iter().map(|limits| &limits.bucket));
             let counted = if *no_count {
                 None
             } else {
-                contents::count_permitted(&admin, &policies, output).await?
+                let visible = with_defaults(policies.clone(), stored_buckets.iter());
+                contents::count_permitted(&admin, &visible, output).await?
             };
             let Some(contents) = counted else {
                 let buckets = policies.iter().map(|policy| policy_json(policy, &limits));
@@ -60,7 +67,11 @@ pub(crate) async fn bucket(global: &Global, options: &Bucket, output: Output) ->
             });
             output.print(&json!({ "buckets": buckets.collect::<Vec<_>>() }), |output| {
                 let table = full_table(&listed, &limits, output);
-                format!("{table}{}{}", quota_notes(&listed, &limits), contents.caveats())
+                format!(
+                    "{table}{}{}",
+                    quota_notes(&listed, &limits, &usage),
+                    contents.caveats()
+                )
             })
         }
         BucketAction::Set(set) => {
@@ -215,11 +226,13 @@ fn with_contents(policies: Vec<Policy>, contents: &BucketCounts) -> Vec<(Policy,
     all.into_iter().map(with_count).collect()
 }
 
-/// Returns a line for each bucket that has reached its quota. Each line starts with a newline.
-fn quota_notes(listed: &[(Policy, BucketCount)], limits: &[BucketLimits]) -> String {
+/// Returns a line for each bucket that has reached its quota, by its count or by the node's `usage`, which
+/// includes the buckets that share the quota. Each line starts with a newline.
+fn quota_notes(listed: &[(Policy, BucketCount)], limits: &[BucketLimits], usage: &[QuotaUsage]) -> String {
     let notes = listed.iter().filter_map(|(policy, count)| {
         let (_, quota) = find_limits(limits, &policy.name);
-        let is_full = quota > 0 && count.bytes >= quota;
+        let usage = usage.iter().find(|usage| usage.bucket == policy.name);
+        let is_full = quota > 0 && count.bytes.max(usage.map_or(0, |usage| usage.used_bytes)) >= quota;
         is_full.then(|| format!("\nbucket {:?} has reached its quota", policy.name))
     });
     notes.collect()

@@ -76,6 +76,27 @@ async fn older_node_is_not_sent_limits_that_it_would_ignore() {
 }
 
 #[tokio::test]
+async fn rate_limited_count_is_retried_for_a_limited_time() {
+    let list = async |bucket: &str| {
+        let admin = admin::start().await;
+        run_admin(&admin, &["bucket", "set", bucket, "--ttl", "1h"])
+            .await
+            .success();
+        run_admin(&admin, &["bucket", "list"]).await
+    };
+    let table = list("busy-3").await.success().text();
+    assert!(
+        has_line(&table, "default siblings async - - - - 0 3 1 2.0KiB"),
+        "{table}"
+    );
+    let output = list("busy-1000000").await;
+    assert!(
+        output.code != 0 && output.stderr.contains("exceeds its rate limit"),
+        "{output}"
+    );
+}
+
+#[tokio::test]
 async fn full_bucket_accepts_only_reads_and_deletes_also_after_a_restart() {
     let mut ring = ring(1, 1, 1, 8).await;
     // Sizes are exact once the Merkle trees are built, for which this waits.
@@ -167,14 +188,19 @@ async fn tenant_lists_and_drops_only_its_own_bucket_also_over_quota() {
             .await
             .success();
     }
-    grant("guard", "a");
+    run(&ring, "-b a-new put k v").await.success();
+    // A node lists its buckets once the Merkle trees are built, for which this waits.
+    sum_merkle_roots(&ring).await;
+    grant("guard", "a*");
     until("the caller is only a tenant", async || {
         run(&ring, "-b other get k").await.code != 0
     })
     .await;
 
     let listed = run(&ring, "bucket list -o json").await.success().json();
-    assert_eq!(listed["buckets"].as_array().unwrap().len(), 1, "{listed}");
+    assert_eq!(listed["buckets"].as_array().unwrap().len(), 2, "{listed}");
+    assert_eq!(listed["buckets"][1]["name"], "a-new", "{listed}");
+    assert_eq!(listed["buckets"][1]["keys"], 1, "{listed}");
     assert_eq!(listed["buckets"][0]["keys"], 1, "{listed}");
     let dropped = run(&ring, "bucket drop a --yes -o json").await.success().json();
     assert_eq!(dropped["deleted"], 1);

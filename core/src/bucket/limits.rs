@@ -97,6 +97,15 @@ impl StoredSize {
         self.bytes
     }
 
+    /// Returns the size of the records of both buckets.
+    #[must_use]
+    pub fn merge(self, other: Self) -> Self {
+        Self {
+            bytes: self.bytes + other.bytes,
+            squares: self.squares + other.squares,
+        }
+    }
+
     /// Accounts for a record whose size changes from `old` to `new` bytes. An absent record has size 0.
     pub fn replace(&mut self, old: u64, new: u64) {
         self.bytes = self.bytes.saturating_sub(old) + new;

@@ -141,3 +141,26 @@ fn new_policy_is_rejected_at_the_bucket_limit() {
     assert_eq!(buckets.put(policy("more", 1)), Err(PolicyError::TooMany));
     buckets.put(policy("b7", 2)).unwrap();
 }
+
+#[test]
+fn tenant_gets_half_of_the_slots_that_others_leave() {
+    let mut buckets = Buckets::new();
+    for index in 0..250 {
+        buckets.insert(policy(&format!("a-{index}"), 1));
+        buckets.insert_tombstone(policy(&format!("b-{index}"), 1));
+    }
+    let both = ["a-".to_owned(), "b-".to_owned()];
+    let used_up = PolicyError::ShareUsedUp { held: 500, free: 500 };
+    assert_eq!(buckets.check_share("a-new", &both), Err(used_up));
+    assert_eq!(buckets.check_share("a-0", &both), Ok(()));
+    assert_eq!(buckets.check_share("b-0", &both), Ok(()));
+    assert_eq!(buckets.check_share("a-new", &[]), Ok(()));
+    for index in 0..=250 {
+        let name = format!("c-{index}");
+        assert_eq!(
+            buckets.check_share(&name, &["c-".to_owned()]).is_ok(),
+            index < 250
+        );
+        buckets.insert(policy(&name, 1));
+    }
+}

@@ -37,7 +37,8 @@ const PUSH_RETRY_DELAY: Duration = Duration::from_millis(50);
 const FETCH_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Sets a bucket's policy and sends it to all members. Returns the policy and the unreachable members. With
-/// `only_if_absent`, an existing policy is kept. Without `limits`, the bucket's limits are unchanged.
+/// `only_if_absent`, an existing policy is kept. Without `limits`, the bucket's limits are unchanged. A new
+/// policy must fit into the share of `tenant_prefixes`, if there are any.
 ///
 /// # Errors
 /// INVALID_ARGUMENT if the policy is invalid or no slot is free; FAILED_PRECONDITION if the cluster cannot
@@ -47,6 +48,7 @@ pub(crate) async fn set(
     policy: BucketPolicy,
     limits: Option<BucketLimits>,
     only_if_absent: bool,
+    tenant_prefixes: &[String],
 ) -> Result<(BucketPolicy, BTreeSet<MemberId>), Failure> {
     let membership = &replica.cluster.membership;
     if limits.is_some_and(|limits| !limits.is_unlimited()) && !membership.formats().can_write(BUCKET_LIMITS) {
@@ -67,6 +69,7 @@ pub(crate) async fn set(
                 &policy,
                 limits,
                 only_if_absent,
+                tenant_prefixes,
                 replica.cluster.clock.now_ms(),
             )
             .await;
@@ -74,12 +77,17 @@ pub(crate) async fn set(
         stored
     };
     let (mut stored, mut unreachable) = (store().await?, BTreeSet::new());
-    if stored == Err(PolicyError::TooMany) {
+    if matches!(
+        stored,
+        Err(PolicyError::TooMany | PolicyError::ShareUsedUp { .. })
+    ) {
         unreachable = announce_and_purge(replica).await?;
         stored = store().await?;
     }
     let set = stored.map_err(|error| match error {
-        PolicyError::TooMany => no_free_slot(&replica.cluster.membership, &policy.name, &unreachable),
+        PolicyError::TooMany | PolicyError::ShareUsedUp { .. } => {
+            no_free_slot(membership, &policy.name, &error, &unreachable)
+        }
         error => Failure::invalid(error.to_string()),
     })?;
     let unreachable = announce(replica).await;
@@ -152,15 +160,19 @@ pub(crate) fn purge_blocker(membership: &Membership, unreachable: &BTreeSet<Memb
     (!members.is_empty()).then(|| format!("these members are reachable or removed: {}", members.join(", ")))
 }
 
-fn no_free_slot(membership: &Membership, bucket: &str, unreachable: &BTreeSet<MemberId>) -> Failure {
+fn no_free_slot(
+    membership: &Membership,
+    bucket: &str,
+    cause: &PolicyError,
+    unreachable: &BTreeSet<MemberId>,
+) -> Failure {
     let (tombstones, _) = membership.deleted_buckets();
     let blocker = purge_blocker(membership, unreachable).map_or_else(String::new, |blocker| {
         format!(". Deleted policies (now {tombstones}) count towards the limit until {blocker}")
     });
     let message = format!(
-        "cannot create a policy for bucket {bucket:?}: {}; delete unused policies with `dynamoctl bucket \
-         delete-policy NAME`{blocker}",
-        PolicyError::TooMany
+        "cannot create a policy for bucket {bucket:?}: {cause}; delete unused policies with `dynamoctl \
+         bucket delete-policy NAME`{blocker}"
     );
     Failure::invalid(message).at_limit(Limit::BucketPolicies)
 }

@@ -1,10 +1,10 @@
 //! Authenticates and authorizes the sender of a request, by verifying its certificate or bearer token against
 //! the current CAs and token signing keys.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use arc_swap::ArcSwapOption;
-use dynamo_core::access::{AccessDecision, Action, Caller, Right, denial_message};
+use dynamo_core::access::{Access, AccessDecision, Action, Caller, Right, denial_message};
 use dynamo_tls::{CaKind, nodes::TlsStep, rustls::pki_types::CertificateDer};
 use prometheus::IntGauge;
 use tonic::codegen::http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
@@ -226,8 +226,13 @@ impl Security {
         }
     }
 
-    /// Returns the prefix through which the sender has `right` on `bucket`, unless a grant names the bucket.
-    pub(crate) fn grant_prefix(&self, requester: &Requester, right: Right, bucket: &str) -> Option<String> {
+    /// Calls `query` with the grants and the sender's identity. Returns `None` if security is disabled, the
+    /// sender is not a client, or its credentials are invalid.
+    pub(crate) fn query_grants<T>(
+        &self,
+        requester: &Requester,
+        query: impl FnOnce(&Access, Option<&Caller>) -> Option<T>,
+    ) -> Option<T> {
         let revision = self.current.load();
         let revision = revision.as_ref()?;
         let identity = requester.authenticate(revision).ok()?;
@@ -236,10 +241,15 @@ impl Security {
             Principal::Caller(caller) => Some(caller),
             Principal::Anonymous => None,
         };
-        revision
-            .access
-            .grant_prefix(caller, right, bucket)
-            .map(str::to_owned)
+        query(&revision.access, caller)
+    }
+
+    /// Returns the prefixes of all `write` grants.
+    pub(crate) fn write_prefixes(&self) -> BTreeSet<String> {
+        let revision = self.current.load_full();
+        revision.map_or_else(BTreeSet::new, |revision| {
+            revision.access.all_prefixes(Right::Write)
+        })
     }
 
     fn authorize(&self, requester: &Requester, action: Action<'_>) -> Result<(), Failure> {

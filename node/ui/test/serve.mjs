@@ -27,7 +27,7 @@ export const fixtures = () =>
  * @returns {Promise<{port: number, requests: string[], overrides: Map<string, object>, close: Function}>}
  *   `requests` logs every request. `overrides` replaces responses: the key `healthy` replaces that fixture's
  *   overview, and `healthy/key`, `healthy/buckets` and `healthy/top` replace its other responses with a body
- *   or an HTTP status.
+ *   or an HTTP status. `healthy/usage Bearer TOKEN` is the usage page's response for that token.
  */
 export async function serve(port = 0) {
   const requests = [];
@@ -40,6 +40,10 @@ export async function serve(port = 0) {
       response.writeHead(status, { ...HEADERS, 'content-type': `${type}; charset=utf-8` }).end(body);
     };
     if (!fixtures().includes(name)) return send(404, 'text/plain', 'No such fixture.\n');
+    if (path === 'v1/usage') {
+      const usage = overrides.get(`${name}/usage ${request.headers.authorization}`);
+      return usage ? send(200, 'application/json', JSON.stringify(usage)) : send(401, 'text/plain', 'denied');
+    }
     if (path.startsWith('ui/')) {
       const fixture = JSON.parse(readFileSync(new URL(`fixtures/${name}.json`, PAGE_DIR), 'utf8'));
       const [, endpoint] = /^ui\/v1\/(key|buckets|top)$/.exec(path) ?? [];
@@ -57,9 +61,9 @@ export async function serve(port = 0) {
       const overview = overrides.get(name) ?? fixture.cluster[Math.min(round, fixture.cluster.length - 1)];
       return send(200, 'application/json', JSON.stringify(overview));
     }
-    const file = path || 'index.html';
+    const file = path.replace(/(^|\/)$/, '$1index.html');
     const type = CONTENT_TYPES[file.split('.').at(-1)];
-    if (!/^[a-z]+\.(html|css|js)$/.test(file)) return send(404, 'text/plain', 'No such file.\n');
+    if (!/^(usage\/)?[a-z]+\.(html|css|js)$/.test(file)) return send(404, 'text/plain', 'No such file.\n');
     return send(200, type, readFileSync(new URL(file, PAGE_DIR)));
   });
   await new Promise((resolve) => {

@@ -51,6 +51,7 @@ pub(crate) async fn start_with(availability: Availability) -> String {
         buckets: Mutex::default(),
         change: Mutex::default(),
         finished: Mutex::default(),
+        count_rejections: Mutex::default(),
     });
     tokio::spawn(
         tonic::transport::Server::builder()
@@ -67,6 +68,7 @@ struct FakeAdmin {
     buckets: Mutex<Vec<Bucket>>,
     change: Mutex<Option<CommittedChange>>,
     finished: Mutex<bool>,
+    count_rejections: Mutex<u32>,
 }
 
 /// A committed ring, and the number of status requests for it. The transition completes after two requests.
@@ -398,6 +400,16 @@ impl Admin for FakeAdmin {
         &self,
         request: Request<CountBucketsRequest>,
     ) -> Result<Response<Self::CountBucketsStream>, Status> {
+        // A bucket named `busy-N` makes the first N counts exceed a rate limit.
+        let buckets = self.buckets.lock().unwrap();
+        let busy = buckets
+            .iter()
+            .find_map(|bucket| bucket.name.strip_prefix("busy-"));
+        let mut rejections = self.count_rejections.lock().unwrap();
+        if busy.is_some_and(|counts| *rejections < counts.parse::<u32>().unwrap()) {
+            *rejections += 1;
+            return Err(Status::resource_exhausted("the bucket exceeds its rate limit"));
+        }
         let bucket_filter = request.into_inner().bucket;
         let bucket = |name: &str, keys, deleted| v1::BucketCount {
             name: name.into(),

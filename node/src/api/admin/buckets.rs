@@ -1,16 +1,15 @@
 //! Sets, lists and deletes bucket policies for administrators, and implements `EnsureBucket` for
-//! applications.
+//! applications. `api::request` authorizes the callers.
 
 use std::{pin::pin, sync::Arc};
 
 use bytes::Bytes;
 use dynamo_core::{
-    access::{Action, Right},
     bucket::{BucketPolicy, limits::BucketLimits},
     listing::PrefixSet,
 };
 use dynamo_proto::{
-    admin::{Bucket, DeleteBucketPolicyResponse, ListBucketsResponse, SetBucketResponse},
+    admin::{Bucket, DeleteBucketPolicyResponse, ListBucketsResponse, QuotaUsage, SetBucketResponse},
     v1,
 };
 use futures::TryStreamExt as _;
@@ -28,47 +27,20 @@ use crate::{
         convert,
     },
     replica::LocalReplica,
-    security::Requester,
 };
-
-/// Authorizes a change of a bucket's policy, and enforces that only the cluster's administrator changes or
-/// removes limits. Returns the limits to store.
-///
-/// Any other caller may only repeat the current limits. The result is then `None`, so that the request cannot
-/// undo a concurrent change either.
-///
-/// # Errors
-/// If the caller does not administer the bucket, or may not change its limits to `requested`.
-fn authorize_change(
-    api: &Api,
-    requester: &Requester,
-    bucket: &str,
-    requested: Option<BucketLimits>,
-) -> Result<Option<BucketLimits>, Failure> {
-    let permission = api
-        .security
-        .check(requester, Action::Bucket(Right::Admin, bucket));
-    permission.map_err(Failure::not_applied)?;
-    let current = api.cluster.membership.limits.get(bucket).unwrap_or_default();
-    if requested.is_some_and(|requested| requested != current) {
-        api.security.check(requester, Action::Administer)?;
-    }
-    Ok(requested.filter(|_| api.security.allows(requester, Action::Administer)))
-}
 
 /// Sets a bucket's policy, and its limits if they are given.
 ///
 /// # Errors
-/// If the policy is invalid, or the caller may not change the limits.
+/// If the policy is invalid, or does not fit into the cluster or the share of `tenant_prefixes`.
 pub(crate) async fn set(
     api: &Api,
-    requester: &Requester,
-    bucket: Bucket,
+    bucket: &Bucket,
     limits: Option<BucketLimits>,
+    tenant_prefixes: &[String],
 ) -> Result<SetBucketResponse, Failure> {
-    let limits = authorize_change(api, requester, convert::bucket_name(&bucket.name)?, limits)?;
     let (replica, rings) = (&api.replica, super::active_rings(&api.cluster)?);
-    let policy = policy_from_proto(&bucket)?;
+    let policy = policy_from_proto(bucket)?;
     rings.quorum_of(&policy)?;
     let factor = rings.placement().ring().factor();
     if policy.n.is_some_and(|n| n > factor) {
@@ -76,7 +48,7 @@ pub(crate) async fn set(
             "cannot set the bucket policy: replicas may be {factor} at most, the ring's replication factor"
         )));
     }
-    let (stored, unreached) = policies::set(replica, policy, limits, false).await?;
+    let (stored, unreached) = policies::set(replica, policy, limits, false, tenant_prefixes).await?;
     let limits = replica
         .cluster
         .membership
@@ -98,41 +70,45 @@ pub(crate) async fn set(
     })
 }
 
-/// Lists the policies and limits of the buckets that the caller administers or may read.
-pub(crate) fn list(api: &Api, requester: &Requester) -> ListBucketsResponse {
-    let is_visible = |bucket: &str| {
-        let allows = |right| api.security.allows(requester, Action::Bucket(right, bucket));
-        allows(Right::Admin) || allows(Right::Read)
-    };
+/// Lists the policies and limits of the visible buckets.
+pub(crate) fn list(api: &Api, is_visible: impl Fn(&str) -> bool) -> ListBucketsResponse {
     let membership = &api.cluster.membership;
     let (policies, limits) = (membership.buckets(), membership.limits.all());
     let policies = policies.iter().filter(|policy| is_visible(&policy.name));
     let limits = limits.iter().filter(|(bucket, _)| is_visible(bucket));
+    let mut usage = quota_usage(api);
+    usage.retain(|usage| is_visible(&usage.bucket));
     ListBucketsResponse {
         buckets: policies.map(policy_to_proto).collect(),
         limits: limits
             .map(|(bucket, limits)| limits_to_proto(bucket, *limits))
             .collect(),
         supports_limits: true,
+        usage,
+        ..ListBucketsResponse::default()
     }
 }
 
-/// Deletes a bucket's policy and limits, so that the bucket has the default policy again. Stored values are
-/// not changed.
+/// Returns this node's estimate of each quota's usage, including the buckets that share the quota under a
+/// prefix grant.
+pub(crate) fn quota_usage(api: &Api) -> Vec<QuotaUsage> {
+    let prefixes = api.security.write_prefixes();
+    api.coordinator.queues.buckets.quota_usage(&prefixes)
+}
+
+/// Deletes a bucket's policy, so that the bucket has the default policy again. Stored values are not changed.
 ///
 /// # Errors
 /// FAILED_PRECONDITION if the bucket has keys, and UNAVAILABLE if that cannot be checked; `force` skips the
-/// check. PERMISSION_DENIED if the bucket has limits that the caller may not remove.
+/// check.
 pub(crate) async fn delete_policy(
-    api: &Api,
-    requester: &Requester,
+    coordinator: &Arc<Coordinator>,
     name: &str,
     force: bool,
+    removes_limits: bool,
     deadline: Deadline,
 ) -> Result<DeleteBucketPolicyResponse, Failure> {
-    let (coordinator, name) = (&api.coordinator, convert::bucket_name(name)?);
-    let removes_limits = authorize_change(api, requester, name, Some(BucketLimits::default()))?.is_some();
-    super::active_rings(&api.cluster)?;
+    super::active_rings(&coordinator.cluster)?;
     if policies::exists(&coordinator.replica, name, deadline).await
         && !force
         && has_keys(coordinator, name, deadline).await?
@@ -167,6 +143,7 @@ pub(crate) async fn ensure(
     coordinator: &Arc<Coordinator>,
     rings: &ActiveRings,
     request: v1::EnsureBucketRequest,
+    tenant_prefixes: &[String],
     deadline: Deadline,
 ) -> Result<v1::EnsureBucketResponse, Failure> {
     let requested = requested_policy(request)?;
@@ -181,7 +158,15 @@ pub(crate) async fn ensure(
             // Another instance of the application may have created the policy, and then written these keys.
             policies::exists(&coordinator.replica, name, deadline).await;
         } else {
-            match policies::set(&coordinator.replica, requested.clone(), None, true).await {
+            match policies::set(
+                &coordinator.replica,
+                requested.clone(),
+                None,
+                true,
+                tenant_prefixes,
+            )
+            .await
+            {
                 Ok((stored, unreached)) => {
                     tracing::info!(
                         bucket = name,
@@ -234,7 +219,7 @@ async fn keep_staged_policy(replica: &Arc<LocalReplica>, requested: &BucketPolic
         );
         return Err(Failure::new(Reason::NotReady, message).not_applied());
     }
-    match policies::set(replica, staged, None, true).await {
+    match policies::set(replica, staged, None, true, &[]).await {
         Err(failure) if failure.reason != Reason::BucketChanged => Err(failure),
         _ => Ok(()),
     }
@@ -258,7 +243,7 @@ async fn has_keys(coordinator: &Arc<Coordinator>, bucket: &str, deadline: Deadli
         Arc::clone(coordinator),
         coordinator.replica.rings_for_read()?,
         listing,
-        coordinator.admit()?.untimed(),
+        coordinator.limiter.acquire(Some(bucket), None)?.untimed(),
     )?;
     let any_keys = pin!(pages.try_any(|page| async move { !page.keys.is_empty() }));
     let (reason, cause) = match timeout(deadline.remaining(), any_keys).await {

@@ -1,6 +1,6 @@
-//! Collects the activity and the slow requests of all members.
+//! Collects the activity, the slow requests and the bucket names of all members.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, collections::BTreeSet};
 
 use dynamo_clock as clock;
 use dynamo_core::types::MemberId;
@@ -46,6 +46,19 @@ pub(crate) async fn slow_requests(api: &Api, query: SlowRequestsRequest) -> Slow
     SlowRequestsResponse { requests, missing }
 }
 
+/// Returns the buckets in which a responding member stores records. Reads no records.
+pub(crate) async fn bucket_names(api: &Api) -> BTreeSet<String> {
+    let request = DiagnoseRequest {
+        bucket_names: true,
+        ..DiagnoseRequest::default()
+    };
+    let (responses, _) = request_all(api, &request).await;
+    responses
+        .into_iter()
+        .flat_map(|response| response.bucket_names)
+        .collect()
+}
+
 /// Returns this node's part of the diagnostics.
 pub(crate) fn local(api: &Api, request: &DiagnoseRequest) -> DiagnoseResponse {
     let me = api.cluster.membership.me();
@@ -55,12 +68,14 @@ pub(crate) fn local(api: &Api, request: &DiagnoseRequest) -> DiagnoseResponse {
     for request in &mut slow_requests {
         request.member_id.clone_from(&member_id);
     }
+    let sizes = request.bucket_names.then(|| api.replica.bucket_sizes());
     let activity = &api.metrics.activity;
     DiagnoseResponse {
         top: request
             .top
             .then(|| activity.top(member_id, clock::monotonic_ms())),
         slow_requests,
+        bucket_names: sizes.into_iter().flatten().map(|(name, _)| name).collect(),
     }
 }
 

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dynamo_core::{
-    access::Action,
     ring::{FACTOR_MAX, Ring},
     types::ClusterId,
 };
@@ -24,14 +23,14 @@ use dynamo_proto::admin::{
     admin_server::Admin,
 };
 use dynamo_proto::brief;
-use futures::{StreamExt as _, future::join_all, stream::BoxStream};
+use futures::{future::join_all, stream::BoxStream};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::{
     api::{
         Api,
-        admin::{self, buckets, maintenance, quarantine, regions, replicas, ring_change, status, upgrade},
+        admin::{self, maintenance, quarantine, regions, replicas, ring_change, status, upgrade},
         request::Operation,
     },
     cluster::{
@@ -39,7 +38,6 @@ use crate::{
         membership::{InitialSettings, parse_member},
     },
     config::REQUEST_TIMEOUT_MS_MAX,
-    coordinator::count,
     deadline::Deadline,
     failure::{Failure, Reason},
     gossip::copy_check,
@@ -68,6 +66,14 @@ pub(crate) struct AdminService {
 impl AdminService {
     pub(crate) fn new(api: Arc<Api>) -> Self {
         Self { api }
+    }
+
+    fn operation<'a>(&'a self, requester: &'a Requester) -> Operation<'a> {
+        Operation::new(
+            &self.api,
+            requester,
+            Deadline::from_timeout(None, REQUEST_TIMEOUT_MS_MAX),
+        )
     }
 
     fn active_rings(&self) -> Result<Arc<ActiveRings>, Failure> {
@@ -379,23 +385,9 @@ impl Admin for AdminService {
         &self,
         request: Request<CountBucketsRequest>,
     ) -> Result<Response<Self::CountBucketsStream>, Status> {
-        let (api, requester) = (&self.api, Requester::from_request(&request));
+        let requester = Requester::from_request(&request);
         let bucket = request.into_inner().bucket;
-        let permit = if bucket.is_empty() || api.security.allows(&requester, Action::Administer) {
-            api.security.check(&requester, Action::Administer)?;
-            None
-        } else {
-            // Like a listing, a tenant's count is one read, and stays in flight until its stream ends.
-            let deadline = Deadline::from_timeout(None, REQUEST_TIMEOUT_MS_MAX);
-            let admit = async { api.coordinator.admit() };
-            let operation = Operation::new(api, &requester, deadline);
-            Some(operation.inspect(&bucket, &Bytes::new(), admit).await?.untimed())
-        };
-        let reports = ReceiverStream::new(count::start(&api.replica, self.active_rings()?, bucket));
-        let reports = reports.inspect(move |_| {
-            let _in_flight = permit.as_ref();
-        });
-        Ok(Response::new(reports.boxed()))
+        Ok(Response::new(self.operation(&requester).count(bucket).await?))
     }
 
     async fn tasks(&self, _: Request<TasksRequest>) -> Result<Response<TasksResponse>, Status> {
@@ -420,7 +412,7 @@ impl Admin for AdminService {
         let limits = limits.as_ref().map(crate::messages::buckets::limits_from_proto);
         let bucket = bucket.ok_or_else(|| Failure::invalid("the request must contain a bucket"))?;
         Ok(Response::new(
-            buckets::set(&self.api, &requester, bucket, limits).await?,
+            self.operation(&requester).set_bucket(bucket, limits).await?,
         ))
     }
 
@@ -430,8 +422,7 @@ impl Admin for AdminService {
     ) -> Result<Response<DeleteBucketPolicyResponse>, Status> {
         let requester = Requester::from_request(&request);
         let DeleteBucketPolicyRequest { name, force } = request.into_inner();
-        let deadline = Deadline::from_timeout(None, REQUEST_TIMEOUT_MS_MAX);
-        let deleted = buckets::delete_policy(&self.api, &requester, &name, force, deadline).await?;
+        let deleted = self.operation(&requester).delete_policy(&name, force).await?;
         Ok(Response::new(deleted))
     }
 
@@ -440,8 +431,7 @@ impl Admin for AdminService {
         request: Request<ListBucketsRequest>,
     ) -> Result<Response<ListBucketsResponse>, Status> {
         let requester = Requester::from_request(&request);
-        self.api.security.check(&requester, Action::Ring)?;
-        Ok(Response::new(buckets::list(&self.api, &requester)))
+        Ok(Response::new(self.operation(&requester).list_buckets().await?))
     }
 
     async fn finish_upgrade(

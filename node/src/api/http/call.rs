@@ -29,7 +29,6 @@ use super::{
 use crate::{
     api::{
         Api,
-        admin::buckets,
         grpc::request_budget::ByteBudget,
         request::{
             self, authorize, is_background,
@@ -316,7 +315,8 @@ impl<'a> Call<'a> {
         let force = self.parsed.flag("force")?;
         self.parsed.finish()?;
         let deadline = Deadline::from_timeout(None, REQUEST_TIMEOUT_MS_MAX);
-        buckets::delete_policy(self.api, &self.requester, &self.parsed.bucket, force, deadline).await?;
+        let operation = request::Operation::new(self.api, &self.requester, deadline);
+        Box::pin(operation.delete_policy(&self.parsed.bucket, force)).await?;
         Ok(response::empty(StatusCode::NO_CONTENT))
     }
 

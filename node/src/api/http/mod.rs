@@ -46,7 +46,11 @@ use tonic::{
 
 use self::{call::Call, parse::ParsedRequest, response::HttpError};
 use crate::{
-    api::{Api, grpc::request_budget::ByteBudget},
+    api::{
+        Api,
+        grpc::request_budget::ByteBudget,
+        ui::{self, usage::UsagePage},
+    },
     telemetry::traces::{self, SpanOutcome, TraceParent},
 };
 
@@ -69,6 +73,7 @@ pub(crate) struct HttpGateway<S> {
     pub(crate) api: Arc<Api>,
     /// The in-flight byte budget, shared by large HTTP bodies and large gRPC messages.
     pub(crate) budget: Arc<ByteBudget>,
+    pub(crate) usage_page: Arc<UsagePage>,
 }
 
 impl<S> Service<Request<Body>> for HttpGateway<S>
@@ -94,7 +99,12 @@ where
             return Either::Left(self.grpc.call(request));
         }
         let (parent, method) = (TraceParent::from(request.headers()), request.method().clone());
-        let result = serve(Arc::clone(&self.api), Arc::clone(&self.budget), request);
+        let result = serve(
+            Arc::clone(&self.api),
+            Arc::clone(&self.budget),
+            Arc::clone(&self.usage_page),
+            request,
+        );
         let result = traces::in_server_span(method.to_string(), parent, result, move |response| {
             span_outcome(&method, response)
         });
@@ -119,12 +129,24 @@ fn span_outcome(method: &Method, response: &Response<Body>) -> SpanOutcome {
     SpanOutcome { attributes, error }
 }
 
-async fn serve(api: Arc<Api>, budget: Arc<ByteBudget>, request: Request<Body>) -> Response<Body> {
+async fn serve(
+    api: Arc<Api>,
+    budget: Arc<ByteBudget>,
+    usage_page: Arc<UsagePage>,
+    request: Request<Body>,
+) -> Response<Body> {
     let (head, mut body) = request.into_parts();
+    let mut headers = HEADERS;
     let result = async {
         origin::check(&api.config, &head)?;
         if let Some(response) = cors::preflight(&api.config.cors, &head) {
             return Ok(response);
+        }
+        if UsagePage::is_requested(&api, &head)
+            && let Some(response) = Box::pin(usage_page.serve(&api, &head)).await?
+        {
+            headers = ui::HEADERS;
+            return Ok(response.map(Body::new));
         }
         let parsed = ParsedRequest::parse(&head)?;
         Call::new(&api, &head, parsed).serve(&mut body, &budget).await
@@ -137,7 +159,7 @@ async fn serve(api: Arc<Api>, budget: Arc<ByteBudget>, request: Request<Body>) -
         error.into_response(!head.method.is_safe())
     });
     body::discard(&head, &mut body).await;
-    for (name, value) in HEADERS {
+    for (name, value) in headers {
         response
             .headers_mut()
             .insert(name, HeaderValue::from_static(value));

@@ -1,7 +1,6 @@
 //! Serves batches. Each key is a request of its own, but the keys share one concurrency permit.
 
 use bytes::Bytes;
-use dynamo_core::access::{Action, Right};
 use dynamo_proto::v1;
 use futures::{StreamExt as _, future::join_all};
 use prost::Message as _;
@@ -18,7 +17,7 @@ use crate::{
     },
     failure::Failure,
     limit::Limit,
-    messages::{convert, reply_size, write::ClientWrite},
+    messages::{reply_size, write::ClientWrite},
     telemetry::metrics::ClientOperation,
 };
 
@@ -117,13 +116,5 @@ impl Operation<'_> {
         let mut record = RequestRecord::start(self.api, self.requester, summary);
         record.is_authorized = self.is_allowed(record.summary.right(), &record.summary.bucket);
         record.reject(failure)
-    }
-
-    fn is_allowed(self, right: Right, bucket: &str) -> bool {
-        convert::valid_bucket_name(bucket).is_some_and(|bucket| {
-            self.api
-                .security
-                .allows(self.requester, Action::Bucket(right, bucket))
-        })
     }
 }

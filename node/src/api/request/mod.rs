@@ -1,8 +1,9 @@
-//! The entry point of every request for a bucket's data, whichever interface has decoded it.
-//! [`Operation::run`] authorizes, admits and records the request. [`operations`] has one method for each type of
-//! request.
+//! The entry point of every request for a bucket's data or policy, whichever interface has decoded it.
+//! [`Operation::run`] authorizes, admits and records the request. [`operations`] and [`buckets`] have one
+//! method for each type of request.
 
 mod batch;
+mod buckets;
 mod operations;
 pub(crate) mod record;
 
@@ -18,7 +19,7 @@ use crate::{
     api::Api,
     coordinator::{
         Arrival, Permit,
-        admission::{self, AdmittedBatch, Demand},
+        admission::{self, AdmittedBatch, Demand, DemandKind},
     },
     deadline::Deadline,
     failure::Failure,
@@ -102,16 +103,39 @@ impl<'a> Operation<'a> {
         })
     }
 
+    /// Returns true if the caller has `right` on the bucket. Does not count a denial.
+    fn is_allowed(self, right: Right, bucket: &str) -> bool {
+        let security = &self.api.security;
+        convert::valid_bucket_name(bucket)
+            .is_some_and(|bucket| security.allows(self.requester, Action::Bucket(right, bucket)))
+    }
+
+    /// Returns the prefix grant under which `bucket` shares limits with the caller's other buckets. A grant
+    /// that names a bucket exempts it from the limits of others, but does not double its own quota.
+    pub(crate) fn sharing_prefix(self, right: Right, bucket: &str) -> Option<String> {
+        let has_limits = self.api.cluster.membership.limits.get(bucket).is_some();
+        self.api.security.query_grants(self.requester, |access, caller| {
+            let prefix = if has_limits {
+                access.covering_prefix(caller, right, bucket)
+            } else {
+                access.grant_prefix(caller, right, bucket)
+            };
+            prefix.map(str::to_owned)
+        })
+    }
+
     fn demand(self, summary: &RequestSummary, right: Right) -> Demand<'_> {
         // The coordinator rejects an invalid name.
         let bucket = convert::valid_bucket_name(&summary.bucket).unwrap_or(&summary.bucket);
         let (security, limits) = (&self.api.security, &self.api.cluster.membership.limits);
-        let may_inherit_limits = security.is_enabled() && limits.has_any() && limits.get(bucket).is_none();
+        let can_grow = matches!(summary.kind, DemandKind::Grow | DemandKind::Replace);
+        let may_share_limits =
+            security.is_enabled() && limits.has_any() && (can_grow || limits.get(bucket).is_none());
         Demand {
             bucket,
             key: &summary.key,
-            grant_prefix: may_inherit_limits
-                .then(|| security.grant_prefix(self.requester, right, bucket))
+            grant_prefix: may_share_limits
+                .then(|| self.sharing_prefix(right, bucket))
                 .flatten(),
             kind: summary.kind,
             condition: &summary.condition,

@@ -15,7 +15,6 @@ use super::{
     record::{MeasuredResponse, RequestRecord, RequestSummary, Unmeasured},
 };
 use crate::{
-    api::admin::buckets,
     config::PAGE_KEYS_MAX,
     coordinator::{
         Permit,
@@ -269,7 +268,7 @@ impl Operation<'_> {
         Ok(events.await?.0)
     }
 
-    /// Runs a read of the UI or the admin API as one get of `bucket`. `key` may be empty.
+    /// Runs a read of the UI as one get of `bucket`. `key` may be empty.
     pub(crate) async fn inspect<T>(
         self,
         bucket: &str,
@@ -282,31 +281,6 @@ impl Operation<'_> {
             read.await.map(Unmeasured)
         });
         Ok(result.await?.0)
-    }
-
-    /// Creates a bucket's policy. Without the `admin` permission, only confirms an existing policy. Bucket
-    /// limits do not apply to policies.
-    pub(crate) async fn ensure_bucket(
-        self,
-        mut request: v1::EnsureBucketRequest,
-    ) -> Result<v1::EnsureBucketResponse, Failure> {
-        request.bucket = convert::bucket_name(&request.bucket)?.to_owned();
-        let security = &self.api.security;
-        if let Err(failure) = security.check(self.requester, Action::Bucket(Right::Admin, &request.bucket)) {
-            let mut rights = [Right::Read, Right::Write].into_iter();
-            let has_access =
-                rights.any(|right| security.allows(self.requester, Action::Bucket(right, &request.bucket)));
-            return if has_access
-                && let Some(response) =
-                    buckets::match_existing(&self.api.coordinator, request, self.deadline).await?
-            {
-                Ok(response)
-            } else {
-                Err(failure)
-            };
-        }
-        let rings = self.api.cluster.serving_rings()?;
-        buckets::ensure(&self.api.coordinator, &rings, request, self.deadline).await
     }
 
     pub(crate) fn get_ring(self, request: v1::GetRingRequest) -> Result<v1::GetRingResponse, Failure> {

@@ -213,7 +213,9 @@ impl<'a> RequestRecord<'a> {
     fn severity(&self, latency: Duration) -> Severity {
         if self.has_failed() {
             Severity::Failed
-        } else if latency >= Duration::from_millis(self.api.config.log.slow_request_ms) {
+        } else if self.summary.kind != DemandKind::Policy
+            && latency >= Duration::from_millis(self.api.config.log.slow_request_ms)
+        {
             Severity::Slow
         } else {
             Severity::Normal
@@ -225,10 +227,14 @@ impl<'a> RequestRecord<'a> {
             convert::valid_bucket_name(&self.summary.bucket),
             &self.summary.key,
         );
+        let operation = match self.summary.kind {
+            DemandKind::Policy => "policy",
+            _ => self.summary.operation.name(),
+        };
         SlowRequest {
             time_ms: self.api.cluster.clock.now_ms(),
             member_id: String::new(),
-            operation: self.summary.operation.name().to_owned(),
+            operation: operation.to_owned(),
             bucket: bucket.unwrap_or(OTHER_BUCKETS).to_owned(),
             key_hash: bucket
                 .filter(|_| (1..=KEY_BYTES_MAX).contains(&key.len()))
@@ -268,8 +274,9 @@ impl Drop for RequestRecord<'_> {
             queue_time: self.timeline.queue_time(),
         };
         let metrics = &self.api.metrics;
-        // A successful HTTP request is counted by its operation.
-        if !self.is_http || request.has_failed {
+        // A successful HTTP request is counted by its operation. A policy change is not traffic of its
+        // bucket.
+        if self.summary.kind != DemandKind::Policy && (!self.is_http || request.has_failed) {
             metrics
                 .activity
                 .record(&request, clock::monotonic_ms(), || self.requester.name());

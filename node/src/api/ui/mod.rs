@@ -26,6 +26,8 @@ mod top;
 
 mod trees;
 
+pub(crate) mod usage;
+
 use std::sync::Arc;
 
 use axum::{
@@ -50,7 +52,7 @@ use crate::{
 const BODY_BYTES_MAX: usize = 32 << 10;
 
 /// Security headers of every response.
-const HEADERS: [(&str, &str); 4] = [
+pub(super) const HEADERS: [(&str, &str); 4] = [
     (
         "content-security-policy",
         "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
@@ -125,7 +127,8 @@ fn file(content_type: &'static str, text: &'static str) -> MethodRouter<Arc<Api>
 /// does not authenticate callers.
 fn list_buckets(api: &Api, counter: &Arc<BucketCounter>, start_count: bool) -> Response {
     if api.security.is_enabled() {
-        let message = "the page does not list buckets while TLS is on; use `dynamoctl bucket list`";
+        let message = "the page does not list buckets while TLS is on; use `dynamoctl bucket list`, or \
+                       /ui/usage/ on the client port";
         return (StatusCode::FORBIDDEN, message).into_response();
     }
     if start_count && let Err(failure) = counter.request_count(&api.replica) {

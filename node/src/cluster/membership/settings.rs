@@ -36,7 +36,7 @@ impl Membership {
     /// Durably sets a bucket's policy on this node, and returns it with its new version. With
     /// `only_if_absent`, an existing policy is kept. `limits`, if given, replace the bucket's limits in the
     /// same step. `now_ms` orders the change against those of other regions. The inner error is the rejection
-    /// of the policy.
+    /// of the policy. A new policy must fit into the share of `tenant_prefixes`, if there are any.
     ///
     /// # Errors
     /// If the node has no ring or cannot persist its view.
@@ -46,9 +46,13 @@ impl Membership {
         policy: &BucketPolicy,
         limits: Option<BucketLimits>,
         only_if_absent: bool,
+        tenant_prefixes: &[String],
         now_ms: u64,
     ) -> Result<Result<BucketPolicy, PolicyError>, Failure> {
-        let set = |view: &mut View| {
+        let set = |view: &mut View| -> Result<BucketPolicy, PolicyError> {
+            if !tenant_prefixes.is_empty() {
+                view.buckets().0.check_share(&policy.name, tenant_prefixes)?;
+            }
             let stored = view.set_bucket(policy.clone(), only_if_absent);
             if let (Ok(_), Some(limits)) = (&stored, limits) {
                 view.set_bucket_limits(&policy.name, limits);

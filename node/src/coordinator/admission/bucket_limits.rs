@@ -1,9 +1,16 @@
 //! Enforces the buckets' request rate limits and storage quotas on the node that receives a client request.
 //! [`dynamo_core::bucket::limits`] has the rules, and `docs/bucket-limits.md` states their accuracy.
 
-use std::{borrow::Cow, collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+    sync::Arc,
+    time::Duration,
+};
 
 use dynamo_core::bucket::limits::{BucketLimits, TokenBucket};
+use dynamo_proto::admin::QuotaUsage;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -18,7 +25,7 @@ use crate::{
 const SHARE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Admits client requests according to their bucket's limits.
-pub(super) struct BucketLimiter {
+pub(crate) struct BucketLimiter {
     replica: Arc<LocalReplica>,
     /// The origin of the token buckets' time.
     started_at: Instant,
@@ -26,12 +33,12 @@ pub(super) struct BucketLimiter {
 }
 
 /// The limits that apply to a request for `bucket`.
-pub(super) struct AppliedLimits<'a> {
+pub(crate) struct AppliedLimits<'a> {
     bucket: &'a str,
     /// The buckets for which the limits were set.
     quota_owner: Cow<'a, str>,
-    rate_owner: Cow<'a, str>,
-    /// The prefix of the caller's grant, if `bucket` inherits the limits through it.
+    pub(crate) rate_owner: Cow<'a, str>,
+    /// The prefix of the caller's grant, if the buckets without limits under it count towards the quota.
     prefix: Option<&'a str>,
     limits: BucketLimits,
 }
@@ -57,31 +64,29 @@ impl BucketLimiter {
 
     /// Returns the limits of a bucket. A bucket without limits shares the first quota and rate limit under
     /// `grant_prefix`, so that a tenant cannot escape its limits through a new bucket.
-    pub(super) fn limits_of<'a>(
+    pub(crate) fn limits_of<'a>(
         &self,
         bucket: &'a str,
         grant_prefix: Option<&'a str>,
     ) -> Option<AppliedLimits<'a>> {
         let shared = &self.replica.cluster.membership.limits;
+        let quota_of: fn(&BucketLimits) -> u64 = |limits| limits.storage_bytes;
         if let Some(limits) = shared.get(bucket) {
+            let shares_quota = |prefix: &&str| {
+                let all = shared.all();
+                first_limited(&all, prefix, quota_of).is_some_and(|(owner, _)| owner == bucket)
+            };
             return Some(AppliedLimits {
                 bucket,
                 quota_owner: bucket.into(),
                 rate_owner: bucket.into(),
-                prefix: None,
+                prefix: grant_prefix.filter(shares_quota),
                 limits,
             });
         }
         let (prefix, all) = (grant_prefix?, shared.all());
-        let first = |limit: fn(&BucketLimits) -> u64| {
-            all.range::<str, _>((Bound::Included(prefix), Bound::Unbounded))
-                .take_while(|(name, _)| name.starts_with(prefix))
-                .find(|(_, limits)| limit(limits) > 0)
-        };
-        let (quota, rate) = (
-            first(|limits| limits.storage_bytes),
-            first(|limits| limits.requests_per_second),
-        );
+        let quota = first_limited(&all, prefix, quota_of);
+        let rate = first_limited(&all, prefix, |limits| limits.requests_per_second);
         let ((quota_owner, quota), (rate_owner, rate)) = (quota.or(rate)?, rate.or(quota)?);
         Some(AppliedLimits {
             bucket,
@@ -96,15 +101,50 @@ impl BucketLimiter {
     }
 
     /// Returns the bytes that count towards the storage quota, if they have reached it.
-    pub(super) fn full_size(&self, applied: &AppliedLimits<'_>) -> Option<u64> {
+    ///
+    /// # Errors
+    /// QUOTA_EXCEEDED if the tenant has so many buckets that this node cannot count another one.
+    pub(super) fn full_size(&self, applied: &AppliedLimits<'_>) -> Result<Option<u64>, Failure> {
         if applied.limits.storage_bytes == 0 {
-            return None;
+            return Ok(None);
         }
-        let inherited = applied
+        let trees = &self.replica.records.trees;
+        if applied
             .prefix
-            .map_or(0, |prefix| self.replica.estimate_unlimited_bytes(prefix));
-        let bytes = self.replica.estimate_bucket_bytes(&applied.quota_owner) + inherited;
-        (bytes >= applied.limits.storage_bytes).then_some(bytes)
+            .is_some_and(|prefix| trees.bucket_sizes().is_crowded_out(applied.bucket, prefix))
+        {
+            let message = format!(
+                "cannot write to {}: too many buckets share the storage quota; use an existing bucket",
+                applied.subject(&applied.quota_owner)
+            );
+            return Err(Failure::new(Reason::QuotaExceeded, message).not_applied());
+        }
+        let bytes = self.used_bytes(&applied.quota_owner, applied.prefix);
+        Ok((bytes >= applied.limits.storage_bytes).then_some(bytes))
+    }
+
+    /// Returns the usage of each quota, including the buckets that share it under the shortest of `prefixes`.
+    pub(crate) fn quota_usage(&self, prefixes: &BTreeSet<String>) -> Vec<QuotaUsage> {
+        let all = self.replica.cluster.membership.limits.all();
+        let mut shared = BTreeMap::<&str, &str>::new();
+        for prefix in prefixes {
+            if let Some((owner, _)) = first_limited(&all, prefix, |limits| limits.storage_bytes) {
+                shared.entry(owner.as_str()).or_insert(prefix.as_str());
+            }
+        }
+        let quotas = all.iter().filter(|(_, limits)| limits.storage_bytes > 0);
+        let usage = quotas.map(|(bucket, limits)| QuotaUsage {
+            bucket: bucket.clone(),
+            quota_bytes: limits.storage_bytes,
+            used_bytes: self.used_bytes(bucket, shared.get(bucket.as_str()).copied()),
+        });
+        usage.collect()
+    }
+
+    /// Estimates the size of `owner` and of the buckets without limits under `prefix`.
+    fn used_bytes(&self, owner: &str, prefix: Option<&str>) -> u64 {
+        let shared = prefix.map_or(0, |prefix| self.replica.estimate_unlimited_bytes(prefix));
+        self.replica.estimate_bucket_bytes(owner) + shared
     }
 
     /// Counts a request towards the rate limit, and returns the time for which it must wait.
@@ -156,6 +196,17 @@ impl BucketLimiter {
     }
 }
 
+/// Returns the first bucket under `prefix`, by name, for which `limit` is set.
+fn first_limited<'a>(
+    all: &'a BTreeMap<String, BucketLimits>,
+    prefix: &str,
+    limit: fn(&BucketLimits) -> u64,
+) -> Option<(&'a String, &'a BucketLimits)> {
+    all.range::<str, _>((Bound::Included(prefix), Bound::Unbounded))
+        .take_while(|(name, _)| name.starts_with(prefix))
+        .find(|(_, limits)| limit(limits) > 0)
+}
+
 impl AppliedLimits<'_> {
     pub(super) fn quota_exceeded(&self, bytes: u64) -> Failure {
         let (subject, owner, quota) = (
@@ -189,6 +240,9 @@ impl AppliedLimits<'_> {
     fn subject(&self, owner: &str) -> String {
         let bucket = self.bucket;
         match self.prefix {
+            Some(prefix) if owner == bucket => {
+                format!("bucket {bucket:?} (whose quota is shared under the grant {prefix}*)")
+            }
             Some(prefix) => format!("bucket {bucket:?} (counted with {owner:?} under the grant {prefix}*)"),
             None => format!("bucket {bucket:?}"),
         }

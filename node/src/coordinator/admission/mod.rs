@@ -33,7 +33,7 @@ use crate::{
 /// The state of the limits for which requests can wait.
 pub(crate) struct AdmissionQueues {
     pub(crate) background: BackgroundQueue,
-    buckets: BucketLimiter,
+    pub(crate) buckets: BucketLimiter,
     /// One permit for each KiB that waiting requests may hold.
     waiting_kib: Semaphore,
     waiting_kib_max: usize,
@@ -44,7 +44,7 @@ pub(crate) struct Demand<'a> {
     pub(crate) bucket: &'a str,
     /// Empty if the request has no single key.
     pub(crate) key: &'a Bytes,
-    /// The prefix of the caller's grant, if no grant names the bucket.
+    /// The prefix of the caller's grant, under which buckets share limits.
     pub(crate) grant_prefix: Option<String>,
     pub(crate) kind: DemandKind,
     /// The context that a conditional write must match. Empty if it has none, or several.
@@ -66,6 +66,8 @@ pub(crate) enum DemandKind {
     /// A conditional write, which enlarges its bucket unless it replaces a value of at least its own size.
     Replace,
     Grow,
+    /// A change of the bucket's policy. No limit applies, so that an overloaded bucket can be reconfigured.
+    Policy,
 }
 
 /// The resources of a running request, which are released on drop.
@@ -92,6 +94,13 @@ pub(crate) async fn admit<'a>(
     batch: Option<&'a AdmittedBatch>,
     timeline: &Timeline,
 ) -> Result<Admitted<'a>, Failure> {
+    if demand.kind == DemandKind::Policy {
+        return Ok(Admitted {
+            permit: Permit::NONE,
+            _batch_permit: None,
+            _sample: None,
+        });
+    }
     let (queues, limiter) = (&coordinator.queues, &coordinator.limiter);
     let limits = queues
         .buckets
@@ -99,7 +108,7 @@ pub(crate) async fn admit<'a>(
 
     // 1. The storage quota.
     let full_size = match (&limits, demand.kind) {
-        (Some(limits), DemandKind::Grow | DemandKind::Replace) => match queues.buckets.full_size(limits) {
+        (Some(limits), DemandKind::Grow | DemandKind::Replace) => match queues.buckets.full_size(limits)? {
             Some(bytes) if demand.kind == DemandKind::Grow => return Err(limits.quota_exceeded(bytes)),
             size => size,
         },

@@ -4,6 +4,7 @@
 mod probe;
 mod routes;
 mod rows;
+mod tenants;
 
 use std::collections::BTreeSet;
 
@@ -140,7 +141,7 @@ async fn every_rpc_and_route_enforces_grants_and_limits() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_bucket_under_a_prefix_grant_shares_the_quota() {
-    let grants = [json!({"serviceAccount": WRITER, "write": ["team-*", "team-named", "free-*"]})];
+    let grants = [json!({"serviceAccount": WRITER, "write": ["team-*", "team-a", "team-named", "free-*"]})];
     let peers = CertificateAuthority::new("peers").unwrap();
     let operator = Operator::new(&[&peers], &grants);
     let cluster = single_tls_node(&operator, &peers).await;
@@ -165,6 +166,11 @@ async fn new_bucket_under_a_prefix_grant_shares_the_quota() {
         verdict("team-newer").await == "QUOTA_EXCEEDED"
     })
     .await;
+    // The bucket with the quota is empty, but has no second quota for itself. Another quota is separate.
+    assert_eq!(verdict("team-a").await, "QUOTA_EXCEEDED");
+    let separate = set_bucket("team-b", Some((0, 1)));
+    cluster.admin(0).set_bucket(separate).await.unwrap();
+    assert_eq!(verdict("team-b").await, ADMITTED);
     assert_eq!(verdict("team-named").await, ADMITTED);
     assert_eq!(verdict("free-new").await, ADMITTED);
 }

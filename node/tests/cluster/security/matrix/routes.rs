@@ -7,13 +7,14 @@ use prost::Message as _;
 use prost_types::FileDescriptorSet;
 
 const HTTP_API: &str = include_str!("../../../../src/api/http/call.rs");
+const USAGE_PAGE: &str = include_str!("../../../../src/api/ui/usage.rs");
 const HTTP_PORT: [&str; 2] = [
     include_str!("../../../../src/api/health.rs"),
     include_str!("../../../../src/api/ui/mod.rs"),
 ];
 
 pub(super) fn all() -> BTreeSet<String> {
-    [rpcs(), http_api_routes(), http_port_routes()]
+    [rpcs(), http_api_routes(), http_port_routes(), usage_page_routes()]
         .into_iter()
         .flatten()
         .collect()
@@ -50,6 +51,14 @@ fn http_api_routes() -> Vec<String> {
     let lines = dispatch.lines().take_while(|line| *line != "    }");
     let patterns = lines.filter_map(|line| Some(line.split_once(" =>")?.0.trim().to_owned()));
     patterns.collect()
+}
+
+/// Returns `GET PATH` for each arm of the `match` in `UsagePage::serve`.
+fn usage_page_routes() -> Vec<String> {
+    let arms = USAGE_PAGE
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix('"')?.split_once("\" =>"));
+    arms.map(|(path, _)| format!("GET {path}")).collect()
 }
 
 /// Returns `METHOD PATH` for each handler in a call of `Router::route`.

@@ -108,6 +108,7 @@ pub(super) fn rows(bucket: &str) -> Vec<MatrixRow> {
         admin_rows(bucket),
         http_rows(bucket),
         page_rows(bucket),
+        usage_page_rows(),
     ];
     groups.into_iter().flatten().collect()
 }
@@ -336,6 +337,21 @@ fn http_rows(bucket: &str) -> Vec<MatrixRow> {
         name: format!("{method} /v1/BUCKET{rest}"),
         probe: MatrixProbe::Http(format!("{method} /v1/{bucket}{rest}")),
         rule,
+    });
+    rows.collect()
+}
+
+fn usage_page_rows() -> Vec<MatrixRow> {
+    let files = "usage/ usage/usage.js page.css cluster.js dom.js".split(' ');
+    let routes = files.map(|path| (path, PUBLIC)).chain([("v1/usage", ANY_GRANT)]);
+    let rows = routes.map(|(path, rule)| {
+        let route = format!("GET /ui/{path}");
+        MatrixRow {
+            name: route.clone(),
+            probe: MatrixProbe::Http(route.clone()),
+            route,
+            rule,
+        }
     });
     rows.collect()
 }
