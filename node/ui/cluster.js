@@ -247,6 +247,11 @@ function buildHeadline({ overview, members, zones, hints, joins, leaves, pulls, 
       command,
     };
   }
+  if (overview.full_buckets) {
+    const title = `${pluralize(overview.full_buckets, 'bucket is', 'buckets are')} over quota.`;
+    const detail = `Puts and updates are rejected there. All members are up.${hintsNote}`;
+    return { state: 'disputed', title, detail, command: command || 'dynamoctl status --all' };
+  }
   const transitionNote =
     joins.length > 0 ? `${subjectAndVerb(joins)} joining` : `${subjectAndVerb(leaves)} leaving`;
   const progressNote = pulls > 0 ? `: ${formatCount(pulled)} of ${formatCount(pulls)} partitions copied` : '';

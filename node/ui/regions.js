@@ -9,7 +9,10 @@ const ICONS = { Linked: 'up', ClockSkew: 'disputed', Lagging: 'disputed', Catchi
 const COLUMNS = {
   State: (link) => link.state,
   Address: (link) => link.address ?? '–',
-  Lag: ({ lag_ms: ms }) => (ms < 2000 ? `${ms} ms` : formatDuration(ms)),
+  Lag: ({ lag_ms: ms }) => {
+    if (ms === undefined) return 'unknown';
+    return ms < 2000 ? `${ms} ms` : formatDuration(ms);
+  },
   'Queued keys': (link) => formatCount(link.queued_keys),
   'Partitions left': (link) => formatCount(link.partitions_left),
   'Last anti-entropy': ({ exchange_age_ms: ms }) => (ms === undefined ? '–' : `${formatDuration(ms)} ago`),

@@ -44,6 +44,7 @@ pub use dynamo::peer::v1 as peer;
 pub use dynamo::v1;
 
 pub mod brief;
+pub mod quota;
 pub mod regions;
 
 /// The encoded descriptors of all packages but `dynamo.fault.v1`, for gRPC reflection.

@@ -20,13 +20,15 @@ use crate::{
 
 mod availability;
 
+mod quotas;
+
 mod restore;
 
 pub(super) mod regions;
 
 /// Prints the status. The exit code is 1 if a node is unreachable or not ready, or if some keys cannot be
 /// read or written. A link to another region affects it only while this region rejects reads, as it does
-/// during its initial copy.
+/// during its initial copy. A bucket over its quota does not affect it.
 pub(crate) async fn status(global: &Global, options: &Status, output: Output) -> Result<ExitCode, Failure> {
     let query = |admin: Admin| request_status(admin, options.all);
     let mut results = fan_out::query(global, options.all, query).await?;
@@ -70,13 +72,18 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
         Some(kubernetes) => kubernetes.operator_warning().await,
         None => None,
     };
+    let usage = quotas::collect(&results);
+    let summary = quotas::qualify_summary(available_text(worst), &usage);
     let mut json = json!({
         "ready": ready,
         "available": worst.map(is_available),
-        "summary": available_text(worst), "sentence": available_text(worst),
+        "summary": summary, "sentence": summary,
         "command": Some(&command).filter(|command| !command.is_empty()),
         "nodes": nodes.collect::<Vec<_>>(),
     });
+    if !usage.is_empty() {
+        json["quota_warnings"] = usage.iter().map(quotas::json).collect();
+    }
     if let Some(warning) = &operator_warning {
         json["warning"] = warning.as_str().into();
     }
@@ -84,13 +91,14 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
         json["regions"] = replication.json();
     }
     output.print(&json, |output| {
-        let mut lines = vec![available_text(worst)];
+        let mut lines = vec![summary.clone()];
         lines.extend((!command.is_empty()).then(|| format!("next: {command}")));
         let restore_note = |result: &NodeResult<StatusResponse>| {
             restore::note(result.response.as_ref().ok()?.data.as_ref()?.restore.as_ref()?)
         };
         lines.extend(results.iter().find_map(restore_note));
         lines.extend(clock_warnings(&results));
+        lines.extend(usage.iter().map(quotas::warning));
         lines.push(status_text(&results, output));
         lines.extend(upgrade_note(&results));
         lines.extend(quarantine_notes(&results));

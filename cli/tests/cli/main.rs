@@ -46,6 +46,8 @@ mod migration;
 
 mod maintenance;
 
+mod quota_status;
+
 mod regions;
 
 mod retention;

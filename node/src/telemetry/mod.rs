@@ -2,6 +2,7 @@
 
 pub(crate) mod activity;
 pub(crate) mod metrics;
+pub(crate) mod quotas;
 pub(crate) mod regions;
 pub(crate) mod security;
 pub(crate) mod slow_requests;

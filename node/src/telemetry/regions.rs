@@ -32,7 +32,7 @@ pub(crate) fn encode(
     let state = IntGaugeVec::new(state, &["region", "state"])?;
     let lag = gauge(
         "dynamo_region_lag_seconds",
-        "Time since this region last provably had all acknowledged writes of another region",
+        "Time since this region last provably had all acknowledged writes of another region; +Inf if unknown",
     )?;
     let outgoing = gauge(
         "dynamo_region_outgoing_lag_seconds",
@@ -63,7 +63,8 @@ pub(crate) fn encode(
         state
             .with_label_values(&[region[0], state_name(link.state())])
             .set(1);
-        lag.with_label_values(&region).set(link.lag_ms as f64 / 1000.0);
+        let lag_s = link.replicated_until_ms.map(|_| link.lag_ms as f64 / 1000.0);
+        lag.with_label_values(&region).set(lag_s.unwrap_or(f64::INFINITY));
         outgoing
             .with_label_values(&region)
             .set(link.outgoing_lag_ms as f64 / 1000.0);
@@ -101,4 +102,28 @@ pub(crate) fn encode(
         registry.register(collector)?;
     }
     Ok(TextEncoder::new().encode_to_string(&registry.gather())?)
+}
+
+#[cfg(test)]
+mod tests {
+    use dynamo_proto::admin::RegionLink;
+
+    use super::*;
+
+    #[test]
+    fn lag_is_infinite_without_a_watermark() {
+        for (replicated_until_ms, expected) in [(Some(1), 1.5), (None, f64::INFINITY)] {
+            let mut status = RegionsStatus::default();
+            status.links.push(RegionLink {
+                region: "us".to_owned(),
+                lag_ms: 1500,
+                replicated_until_ms,
+                ..RegionLink::default()
+            });
+            let text = encode(&status, &[], None).unwrap();
+            let prefix = "dynamo_region_lag_seconds{region=\"us\"} ";
+            let lag = text.lines().find_map(|line| line.strip_prefix(prefix));
+            assert_eq!(lag.unwrap().parse::<f64>(), Ok(expected));
+        }
+    }
 }

@@ -208,6 +208,33 @@ const tests = {
     assert.ok(!server.requests.slice(before).some((line) => line.endsWith('v1/buckets')));
   },
 
+  'the usage page shows usage beside each limit, only for a valid token': async () => {
+    const quota = { bytes: 4096, used_bytes: 4096 };
+    server.overrides.set('healthy/usage Bearer valid', {
+      carts: { quota, rate_limit: null, requests_per_second: 2, rejected: { QUOTA_EXCEEDED: 2 } },
+      likes: { quota: null, rate_limit: 50, requests_per_second: 12, rejected: {} },
+    });
+    const logIn = async (token) => {
+      await browser.evaluate(`document.getElementById('token').value = '${token}'`);
+      await click('form button');
+    };
+    await browser.open(`http://127.0.0.1:${port}/healthy/usage/`);
+    await browser.until("document.getElementById('login') && document.querySelector('th') !== null");
+    await logIn('valid');
+    await waitForText('bucket-rows', 'likes');
+    assert.deepEqual(await rowsOf('buckets'), [
+      'carts 4 KiB of 4 KiB none QUOTA_EXCEEDED 2/s',
+      'likes none 12/s of 50/s none',
+    ]);
+    await screenshot('usage');
+    assert.deepEqual(browserErrors(), []);
+    await logIn('expired');
+    await waitForText('status', 'Cannot load the usage: denied');
+    assert.deepEqual(await rowsOf('buckets'), []);
+    // Discard the 401 that the browser logged.
+    browser.events = [];
+  },
+
   'the load tables name the hot key, the queued bucket and the slow disk': async () => {
     await open('healthy');
     await waitForText('top-buckets', 'carts');
@@ -372,6 +399,15 @@ const tests = {
       (await textOf('detail')).includes('25 hinted writes are waiting for demo-b-0'),
       await textOf('detail'),
     );
+    server.overrides.delete('healthy');
+    await waitForHeadline('All 6 members are up.');
+  },
+
+  'a bucket over its quota is in the headline': async () => {
+    await open('healthy');
+    server.overrides.set('healthy', { ...lastOverview('healthy'), full_buckets: 1 });
+    await waitForHeadline('1 bucket is over quota.');
+    assert.equal(await textOf('detail'), 'Puts and updates are rejected there. All members are up.');
     server.overrides.delete('healthy');
     await waitForHeadline('All 6 members are up.');
   },

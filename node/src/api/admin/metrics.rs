@@ -4,11 +4,13 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use dynamo_clock as clock;
 
+use super::buckets;
 use crate::{
     api::Api,
     maintenance::regions,
     telemetry::{
         metrics::Snapshot,
+        quotas,
         regions::{self as region_metrics, LinkTotals},
     },
 };
@@ -17,6 +19,7 @@ use crate::{
 pub(crate) fn encode(api: &Api) -> anyhow::Result<String> {
     let mut text = api.metrics.encode(&snapshot(api))?;
     text += &encode_usage_metrics(api)?;
+    text += &quotas::encode(&buckets::quota_usage(api))?;
     text += &encode_region_metrics(api)?;
     text += &api.security.encode_metrics()?;
     Ok(text)

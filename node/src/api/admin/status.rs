@@ -6,12 +6,12 @@ use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{availability::PartitionSet, formats::FORMATS, types::MemberId};
 use dynamo_proto::admin::{
-    Availability, Comparisons, DataStatus, LastCompared, Pulls, SetAsideStore, StatusResponse,
+    Availability, Comparisons, DataStatus, LastCompared, Pulls, QuotaUsage, SetAsideStore, StatusResponse,
     UnreachedMember, status_response::State,
 };
 use futures::future::join_all;
 
-use super::{maintenance, quarantine};
+use super::{buckets, maintenance, quarantine};
 use crate::{
     api::Api,
     cluster::{ActiveRings, peers::Destination},
@@ -113,6 +113,10 @@ pub(crate) fn local(api: &Api) -> StatusResponse {
         regions: regions::status::local(&api.replica),
         clock_ahead_ms: api.cluster.clock.error_ms().unwrap_or(0),
         upgrade_unfinished: rings.is_some() && !membership.formats().can_write(FORMATS),
+        quota_warnings: buckets::quota_usage(api)
+            .into_iter()
+            .filter(QuotaUsage::is_nearly_full)
+            .collect(),
         ..StatusResponse::default()
     };
     if let Some(me) = me {

@@ -8,7 +8,7 @@ use dynamo_core::{
 };
 use dynamo_proto::{
     admin::{RegionsStatus, StatusResponse, status_response::State},
-    regions,
+    quota, regions,
 };
 
 use super::json::{
@@ -70,6 +70,9 @@ pub(super) async fn collect(api: &Api) -> ClusterJson {
     let me = api.cluster.membership.me();
     let responses = statuses.values().flatten().flatten();
     let regions = regions::combine(responses.filter_map(|status| status.regions.as_ref()));
+    let responses = statuses.values().flatten().flatten();
+    let quotas = quota::combine(responses.flat_map(|status| &status.quota_warnings));
+    let full_buckets = quotas.iter().filter(|usage| usage.is_full()).count();
     let indexed_statuses = statuses.into_values().enumerate();
     ClusterJson {
         mode: super::mode(api),
@@ -90,6 +93,7 @@ pub(super) async fn collect(api: &Api) -> ClusterJson {
             .as_ref()
             .and_then(|rings| ring_change(&api.cluster, rings, &indexes)),
         regions: regions.map(regions_to_json),
+        full_buckets: (full_buckets > 0).then_some(full_buckets),
         answers: indexed_statuses
             .filter_map(|(index, status)| Some(status_to_json(index, status.ok()??, &indexes)))
             .collect(),
@@ -176,7 +180,7 @@ fn regions_to_json(status: RegionsStatus) -> RegionsJson {
         region: link.region,
         address: link.address,
         message: link.message,
-        lag_ms: link.lag_ms,
+        lag_ms: link.replicated_until_ms.and(Some(link.lag_ms)),
         queued_keys: link.queued_keys,
         partitions_left: link.partitions_left,
         exchange_age_ms: link.exchange_age_ms,

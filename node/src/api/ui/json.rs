@@ -41,6 +41,9 @@ pub(super) struct ClusterJson {
     pub(super) change: Option<RingChange>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) regions: Option<RegionsJson>,
+    /// The number of buckets that have reached their quota on any member. `None` instead of 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) full_buckets: Option<usize>,
     pub(super) members: Vec<MemberJson>,
     pub(super) answers: Vec<MemberStatusJson>,
 }
@@ -82,7 +85,8 @@ pub(super) struct RegionLinkJson {
     pub(super) state: &'static str,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) message: String,
-    pub(super) lag_ms: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) lag_ms: Option<u64>,
     pub(super) queued_keys: u64,
     pub(super) partitions_left: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
