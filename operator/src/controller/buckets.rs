@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use dynamo_proto::admin::QuotaUsage;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use kube::{
@@ -37,6 +38,7 @@ use crate::{
 };
 
 mod decision;
+mod quota;
 
 /// Delay before a DynamoBucket is reconciled again after its policy has been applied.
 const WHILE_STEADY: Duration = Duration::from_mins(1);
@@ -44,6 +46,8 @@ const WHILE_STEADY: Duration = Duration::from_mins(1);
 const WHILE_WAITING: Duration = Duration::from_secs(5);
 /// Maximum number of nodes that one reconciliation pass tries in order to read and set a bucket's policy.
 const TRIES: usize = 3;
+/// Maximum number of members whose estimates of a bucket's size one reconciliation pass reads.
+const USAGE_SAMPLES: usize = 9;
 /// Condition reason: some members do not enforce the spec's limits.
 const NODES_TOO_OLD: &str = "NodesTooOld";
 
@@ -52,6 +56,8 @@ struct Synced {
     decision: Decision,
     /// A member whose release does not support the limits that the spec sets.
     outdated_member: Option<String>,
+    /// `None` if the bucket has no storage quota, or the members' release does not report its usage.
+    usage: Option<QuotaUsage>,
 }
 
 /// Runs one reconciliation pass for a `DynamoBucket`.
@@ -73,9 +79,9 @@ pub async fn reconcile<A: Admin>(
     let written = old.observed_generation == object.metadata.generation && old.cluster_id == cluster_id;
     let not_applied = |reason, message: String| {
         let update = ConditionUpdate::new(conditions::READY, ConditionStatus::False, reason, message);
-        (false, update)
+        (false, update, quota::unknown_condition(&old.conditions))
     };
-    let (applied, update) = match cluster.as_ref().filter(|_| cluster_id.is_some()) {
+    let (applied, update, within_quota) = match cluster.as_ref().filter(|_| cluster_id.is_some()) {
         None => {
             let message = format!(
                 "DynamoCluster {:?} does not exist in this namespace or is not initialized yet",
@@ -85,7 +91,10 @@ pub async fn reconcile<A: Admin>(
         }
         Some(cluster) => {
             match sync_policy(&object, &context, cluster, written && !object.spec.enforce).await? {
-                Ok(synced) => (true, ready_condition(synced)),
+                Ok(synced) => {
+                    let within_quota = synced.usage.as_ref().map(quota::condition);
+                    (true, ready_condition(synced), within_quota)
+                }
                 Err(AdminError::Rejected { reason: cause, .. }) => not_applied("Refused", cause),
                 Err(error) => not_applied("NoMember", error.to_string()),
             }
@@ -106,12 +115,10 @@ pub async fn reconcile<A: Admin>(
         } else {
             old.cluster_id.clone()
         },
-        conditions: vec![conditions::condition(
-            &old.conditions,
-            update,
-            object.metadata.generation,
-            now,
-        )],
+        conditions: std::iter::once(update)
+            .chain(within_quota)
+            .map(|update| conditions::condition(&old.conditions, update, object.metadata.generation, now))
+            .collect(),
     };
     if object.status.as_ref() != Some(&status) {
         let patch = json!({
@@ -222,10 +229,35 @@ async fn sync_policy_via<A: Admin>(
         (true, false) => Some(member.to_owned()),
         (true, true) => find_member_without_limits(admin, ready, image).await?,
     };
+    let name = name_of(object);
+    let has_quota = match &decision {
+        Decision::Set(request) => request.limits.as_ref(),
+        Decision::UpToDate | Decision::Drifted(_) => None,
+    }
+    .or_else(|| list.limits.iter().find(|limits| limits.bucket == name))
+    .is_some_and(|limits| limits.storage_bytes > 0);
+    let usage = if has_quota {
+        read_usage(admin, ready, &name).await
+    } else {
+        None
+    };
     Ok(Synced {
         decision,
         outdated_member,
+        usage,
     })
+}
+
+/// Returns the highest quota usage that the sampled members report for `bucket`. Each member enforces the
+/// quota by its own estimate.
+async fn read_usage<A: Admin>(admin: &A, ready: &[ReadyMember<'_>], bucket: &str) -> Option<QuotaUsage> {
+    let mut reports = Vec::new();
+    for &(_, node, _) in ready.iter().take(USAGE_SAMPLES) {
+        if let Ok(list) = admin.buckets(node).await {
+            reports.extend(list.usage.into_iter().find(|usage| usage.bucket == bucket));
+        }
+    }
+    reports.into_iter().max_by_key(QuotaUsage::percent)
 }
 
 /// Returns a member that does not support limits. Queries one member for each image other than `known_image`,

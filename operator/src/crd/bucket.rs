@@ -42,6 +42,12 @@ use super::Quantity;
         description = "Reason of the Ready condition.",
         json_path = r#".status.conditions[?(@.type=="Ready")].reason"#
     ),
+    printcolumn(
+        name = "Quota",
+        type_ = "string",
+        description = "Reason of the WithinQuota condition. Empty without a storage quota.",
+        json_path = r#".status.conditions[?(@.type=="WithinQuota")].reason"#
+    ),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     validation = Rule::new("has(self.spec.bucket) || self.metadata.name.matches('^[a-z0-9-]{1,63}$')").message(
         "metadata.name is the name of the bucket unless spec.bucket is set: use 1 to 63 characters of a-z, 0-9 and '-'"
@@ -156,7 +162,8 @@ pub struct DynamoBucketStatus {
     /// ID of the cluster to which the spec was applied. Absent while the nodes do not support its limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
-    /// Ready: the bucket policy in the cluster matches the spec.
+    /// Ready: the bucket policy in the cluster matches the spec. WithinQuota: the bucket is below its storage
+    /// quota, and accepts writes; set only with a quota, and does not affect Ready.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8), extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,

@@ -107,3 +107,43 @@ async fn limits_are_reported_as_unenforced_until_all_members_are_upgraded() {
     assert_ready(&world, "Applied", "").await;
     assert_eq!(world.nodes.bucket_limits("likes"), (100, 0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn quota_condition_follows_the_highest_estimate_and_leaves_the_bucket_ready() {
+    let world = with_bucket(json!({"storage": "1k"})).await;
+    let ip = world.ip(MEMBERS[2]).await;
+    for (spec, bytes, ready, expected) in [
+        (json!({}), 799, "Applied", Some("True BelowQuota")),
+        (json!({}), 800, "Applied", Some("True NearlyFull")),
+        (json!({}), 1000, "Applied", Some("False QuotaExceeded")),
+        (
+            json!({"limits": {"storage": "2k"}}),
+            1000,
+            "Applied",
+            Some("True BelowQuota"),
+        ),
+        (
+            json!({"cluster": "absent"}),
+            1000,
+            "ClusterNotFound",
+            Some("Unknown NotObserved"),
+        ),
+        (
+            json!({"cluster": "demo", "limits": {"storage": "0"}}),
+            1000,
+            "Applied",
+            None,
+        ),
+    ] {
+        world.nodes.set_bucket_bytes(ip, bytes);
+        change(&world, spec).await;
+        assert_ready(&world, ready, "").await;
+        let object = world.api::<DynamoBucket>().get("likes").await.unwrap();
+        let conditions = object.status.unwrap().conditions;
+        let quota = conditions
+            .iter()
+            .find(|condition| condition.type_ == "WithinQuota");
+        let actual = quota.map(|quota| format!("{} {}", quota.status, quota.reason));
+        assert_eq!(actual.as_deref(), expected);
+    }
+}

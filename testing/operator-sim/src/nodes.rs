@@ -67,6 +67,8 @@ pub(super) struct State {
     buckets: BTreeMap<String, pb::Bucket>,
     /// Bucket limits, by bucket name.
     bucket_limits: BTreeMap<String, pb::BucketLimits>,
+    /// Each node's estimate of the size of every bucket.
+    bucket_bytes: BTreeMap<IpAddr, u64>,
     /// The nodes whose release does not support bucket limits.
     without_limits: BTreeSet<IpAddr>,
     /// Members that have had data. If such a member joins again while it is in the ring, it has lost its
@@ -96,6 +98,7 @@ impl Default for State {
             disk_bytes: BTreeMap::new(),
             buckets: BTreeMap::new(),
             bucket_limits: BTreeMap::new(),
+            bucket_bytes: BTreeMap::new(),
             without_limits: BTreeSet::new(),
             known_members: BTreeSet::new(),
             rebuild_turns: REBUILD_TURNS,
@@ -247,6 +250,11 @@ impl Nodes {
             .unwrap()
             .bucket_limits
             .insert(limits.bucket.clone(), limits);
+    }
+
+    /// Sets the size that the node at `ip` estimates for every bucket.
+    pub fn set_bucket_bytes(&self, ip: IpAddr, bytes: u64) {
+        self.0.lock().unwrap().bucket_bytes.insert(ip, bytes);
     }
 
     /// Makes exactly the nodes at `ips` ignore bucket limits, as older releases do.
@@ -576,10 +584,18 @@ impl Admin for FakeAdmin {
         let list = |state: &mut State| {
             let supports_limits = !state.without_limits.contains(&node);
             let limits = state.bucket_limits.values().filter(|_| supports_limits);
+            let quotas = limits.clone().filter(|limits| limits.storage_bytes > 0);
+            let usage = quotas.map(|limits| pb::QuotaUsage {
+                bucket: limits.bucket.clone(),
+                quota_bytes: limits.storage_bytes,
+                used_bytes: state.bucket_bytes.get(&node).copied().unwrap_or(0),
+            });
             Ok(pb::ListBucketsResponse {
+                usage: usage.collect(),
                 buckets: state.buckets.values().cloned().collect(),
                 limits: limits.cloned().collect(),
                 supports_limits,
+                ..pb::ListBucketsResponse::default()
             })
         };
         self.call(node, "buckets", false, list).await
