@@ -8,6 +8,7 @@ use std::{
 
 use axum::{Router, extract::State, http::StatusCode, routing::get};
 use dynamo_daemon::log::{self, FlushGuard, LineFormat};
+use kube::ResourceExt as _;
 use opentelemetry::{
     KeyValue,
     metrics::{Counter, Gauge, Histogram, MeterProvider as _},
@@ -16,6 +17,8 @@ use opentelemetry_sdk::metrics::SdkMeterProvider;
 use prometheus::{IntGaugeVec, Opts, Registry, TextEncoder};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
+
+use crate::crd::{DynamoCluster, DynamoClusterStatus, conditions};
 
 /// Histogram buckets in seconds, from 5 ms to 10 s.
 const DURATION_BUCKETS_S: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
@@ -57,6 +60,9 @@ pub struct Metrics {
     claims_terminating: PerObjectGauge<2>,
     partitions_stuck: PerObjectGauge<2>,
     expansions_blocked: PerObjectGauge<3>,
+    members_desired: PerObjectGauge<2>,
+    members_serving: PerObjectGauge<2>,
+    condition: PerObjectGauge<5>,
 }
 
 /// Time of the last update of each label set.
@@ -87,15 +93,20 @@ impl<const LABELS: usize> PerObjectGauge<LABELS> {
     }
 
     fn expire(&self, after: Duration) {
+        self.retain(|_, age| age < after);
+    }
+
+    /// Removes the series for whose labels and age `should_keep` returns false.
+    fn retain(&self, should_keep: impl Fn([&str; LABELS], Duration) -> bool) {
         let mut updated_at = self.updated_at.lock().unwrap_or_else(PoisonError::into_inner);
         updated_at.retain(|labels, updated_at| {
-            let is_fresh = updated_at.elapsed() < after;
-            if !is_fresh {
-                let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
+            let labels = labels.each_ref().map(String::as_str);
+            let is_current = should_keep(labels, updated_at.elapsed());
+            if !is_current {
                 // Removal fails only if the series no longer exists.
                 let _ = self.gauge.remove_label_values(&labels);
             }
-            is_fresh
+            is_current
         });
     }
 }
@@ -149,8 +160,29 @@ impl Metrics {
              DiskSpaceSufficient.",
             ["namespace", "dynamo_cluster", "reason"],
         )?;
+        let members_desired = PerObjectGauge::new(
+            &registry,
+            "dynamo_cluster_members_desired",
+            "Members that a DynamoCluster's spec requests; 0 if the cluster is stopped.",
+            ["namespace", "dynamo_cluster"],
+        )?;
+        let members_serving = PerObjectGauge::new(
+            &registry,
+            "dynamo_cluster_members_serving",
+            "Members that serve requests; absent while the operator cannot check them.",
+            ["namespace", "dynamo_cluster"],
+        )?;
+        let condition = PerObjectGauge::new(
+            &registry,
+            "dynamo_cluster_condition",
+            "1 for the current status and reason of each condition of a DynamoCluster.",
+            ["namespace", "dynamo_cluster", "condition", "status", "reason"],
+        )?;
         Ok(Self {
             expansions_blocked,
+            members_desired,
+            members_serving,
+            condition,
             backup_missed_runs,
             claims_terminating,
             partitions_stuck,
@@ -213,8 +245,45 @@ impl Metrics {
         }
     }
 
+    /// Exports a cluster's conditions and member counts from its new `status`, and removes the series that
+    /// the status supersedes.
+    pub fn record_cluster(&self, source: &DynamoCluster, status: &DynamoClusterStatus) {
+        let (namespace, name) = (source.namespace().unwrap_or_default(), source.name_any());
+        let cluster = [namespace.as_str(), name.as_str()];
+        let desired = if source.spec.stopped {
+            0
+        } else {
+            source.spec.members
+        };
+        self.members_desired.set(cluster, desired.into());
+        // The status of an invalid cluster retains an outdated count, which could hide an outage.
+        let quorum = conditions::find(&status.conditions, conditions::QUORUM_AVAILABLE);
+        if quorum.is_some_and(|quorum| quorum.reason == "NotObserved") {
+            self.members_serving.retain(|labels, _| labels != cluster);
+        } else {
+            self.members_serving.set(cluster, status.ready_members.into());
+        }
+        let mut current = Vec::new();
+        for condition in &status.conditions {
+            let labels: [&str; 5] = [
+                &namespace,
+                &name,
+                &condition.type_,
+                &condition.status,
+                &condition.reason,
+            ];
+            self.condition.set(labels, 1);
+            current.push(labels);
+        }
+        self.condition
+            .retain(|labels, _| !labels.starts_with(&cluster) || current.contains(&labels));
+    }
+
     fn expire(&self, after: Duration) {
         self.expansions_blocked.expire(after);
+        self.members_desired.expire(after);
+        self.members_serving.expire(after);
+        self.condition.expire(after);
         self.backup_missed_runs.expire(after);
         self.claims_terminating.expire(after);
         self.partitions_stuck.expire(after);
@@ -293,6 +362,8 @@ async fn scrape(State(metrics): State<Metrics>) -> (StatusCode, String) {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{from_value, json};
+
     use super::*;
 
     #[test]
@@ -317,6 +388,55 @@ mod tests {
         ] {
             assert!(text.contains(line), "{line} is missing in:\n{text}");
         }
+    }
+
+    #[test]
+    fn cluster_series_follow_the_latest_status() {
+        let metrics = Metrics::new().unwrap();
+        let record = |name: &str, stopped: bool, serving: i32, status: &str, reason: &str| {
+            let source = json!({
+                "metadata": {"namespace": "shop", "name": name}, "spec": {"members": 3, "stopped": stopped},
+            });
+            let status = json!({"readyMembers": serving, "conditions": [{
+                "type": "QuorumAvailable", "status": status, "reason": reason,
+                "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z",
+            }]});
+            metrics.record_cluster(&from_value(source).unwrap(), &from_value(status).unwrap());
+        };
+        let series = |name: &str| -> Vec<String> {
+            let labels = format!("dynamo_cluster=\"{name}\",namespace=\"shop\"");
+            let text = metrics.encode().unwrap();
+            let lines = text.lines().filter(|line| line.contains(&labels));
+            lines.map(|line| line.replace(&labels, "_")).collect()
+        };
+        record("other", true, 0, "Unknown", "Stopped");
+        record("demo", false, 1, "False", "QuorumLost");
+        assert_eq!(
+            series("demo"),
+            [
+                r#"dynamo_cluster_condition{condition="QuorumAvailable",_,reason="QuorumLost",status="False"} 1"#,
+                "dynamo_cluster_members_desired{_} 3",
+                "dynamo_cluster_members_serving{_} 1",
+            ]
+        );
+        record("demo", false, 1, "Unknown", "NotObserved");
+        assert_eq!(
+            series("demo"),
+            [
+                r#"dynamo_cluster_condition{condition="QuorumAvailable",_,reason="NotObserved",status="Unknown"} 1"#,
+                "dynamo_cluster_members_desired{_} 3",
+            ]
+        );
+        assert_eq!(
+            series("other"),
+            [
+                r#"dynamo_cluster_condition{condition="QuorumAvailable",_,reason="Stopped",status="Unknown"} 1"#,
+                "dynamo_cluster_members_desired{_} 0",
+                "dynamo_cluster_members_serving{_} 0",
+            ]
+        );
+        metrics.expire(Duration::ZERO);
+        assert_eq!(series("other"), [""; 0]);
     }
 
     #[test]

@@ -374,8 +374,11 @@ fn file(path: &str) -> String {
 }
 
 fn alerts() -> Vec<Value> {
-    let rules: Value = serde_yaml::from_str(&file("files/alerts.yaml")).unwrap();
-    rules["groups"][0]["rules"].as_array().unwrap().clone()
+    let read = |path: &str| {
+        let rules: Value = serde_yaml::from_str(&file(path)).unwrap();
+        rules["groups"][0]["rules"].as_array().unwrap().clone()
+    };
+    [read("files/alerts.yaml"), read("files/operator-alerts.yaml")].concat()
 }
 
 /// Returns the names of the alerts that the chart renders with `values`.
@@ -471,6 +474,15 @@ fn exported_metrics() -> BTreeMap<String, BTreeSet<String>> {
     let operator = Metrics::new().unwrap();
     operator.record_reconcile(std::time::Duration::from_millis(3), Some("apply"));
     operator.set_leader(true);
+    let cluster = json!({"metadata": {"namespace": "shop", "name": "demo"}, "spec": {}});
+    let status = json!({"conditions": [{
+        "type": "Ready", "status": "True", "reason": "AllMembersValid",
+        "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z",
+    }]});
+    operator.record_cluster(
+        &serde_json::from_value(cluster).unwrap(),
+        &serde_json::from_value(status).unwrap(),
+    );
     operator.record_missed_backups(["shop", "demo", "nightly"], 2);
     operator.record_data_risks(["shop", "demo"], 3, 256);
     operator.record_blocked_expansions(["shop", "demo"], &[("MaxSizeReached", 1)]);
@@ -480,8 +492,10 @@ fn exported_metrics() -> BTreeMap<String, BTreeSet<String>> {
     // A test in the node crate keeps this list up to date.
     let nodes = file("../../node/src/telemetry/metrics.txt");
     let series = nodes.lines().map(ToOwned::to_owned).chain(operator);
-    // The list comes from a node without TLS and regions, which lacks these metrics.
+    // The list comes from a node without TLS, regions and quotas, which lacks these metrics.
     let optional = [
+        "dynamo_bucket_quota_bytes{bucket=}",
+        "dynamo_bucket_quota_used_bytes{bucket=}",
         "dynamo_token_keys_age_seconds",
         "dynamo_region_certificate_not_after_seconds",
         "dynamo_region_lag_seconds{region=}",
@@ -561,6 +575,40 @@ fn every_metric_and_label_of_alerts_and_dashboard_is_exported() {
         }
     }
     assert!(count > 40, "only {count} metrics were found");
+}
+
+/// A stat panel with a range query shows its last value after the series has ended. Without data, it has the
+/// colour of its lowest threshold unless a mapping overrides that.
+#[test]
+fn no_panel_shows_missing_data_as_healthy() {
+    let text = file("files/dashboard.json");
+    assert!(!text.contains("vector("));
+    let dashboard: Value = serde_json::from_str(&text).unwrap();
+    let panels = dashboard["panels"].as_array().unwrap().iter();
+    for panel in panels.filter(|panel| panel["type"] == "stat") {
+        assert_eq!(panel["targets"][0]["instant"], true, "{panel}");
+        assert_eq!(
+            panel["fieldConfig"]["defaults"]["mappings"][0]["options"],
+            json!({"match": "null+nan", "result": {"text": "No data", "color": "gray"}}),
+            "{panel}"
+        );
+    }
+}
+
+#[test]
+fn every_critical_alert_is_tested_without_its_metrics() {
+    let tests = file("ci/silence-test.yaml");
+    let titles = tests
+        .lines()
+        .filter(|line| line.contains("- name: no metrics for"));
+    let tested: BTreeSet<&str> = titles.flat_map(words).collect();
+    for alert in alerts() {
+        let name = alert["alert"].as_str().unwrap();
+        assert!(
+            alert["labels"]["severity"] != "critical" || tested.contains(name),
+            "{name}"
+        );
+    }
 }
 
 /// A reference to a label that the alert lacks would render as an empty string.

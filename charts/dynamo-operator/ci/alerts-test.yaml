@@ -284,3 +284,21 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 11m
         exp_samples: [{labels: '{alertname="RegionCertificateExpiring"}', value: 1}]
+
+  - name: a bucket fills up by one node's estimate, and its quota is raised
+    input_series:
+      - {series: 'dynamo_bucket_quota_bytes{pod="a", bucket="logs"}', values: "100x29 200x10"}
+      - {series: 'dynamo_bucket_quota_bytes{pod="b", bucket="logs"}', values: "100x29 200x10"}
+      - {series: 'dynamo_bucket_quota_used_bytes{pod="a", bucket="logs"}', values: "79x9 80x9 100x20"}
+      - {series: 'dynamo_bucket_quota_used_bytes{pod="b", bucket="logs"}', values: "50x40"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 4m, exp_samples: []}
+      - expr: count by (alertname, bucket) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples: [{labels: '{alertname="BucketNearlyFull", bucket="logs"}', value: 1}]
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="BucketNearlyFull"}', value: 1}
+          - {labels: '{alertname="BucketFull"}', value: 1}
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 15m, exp_samples: []}

@@ -8,6 +8,25 @@
 groups:
   - name: dynamo
     rules:
+      # Fires if neither the operator nor any node reports a serving member. A failed scrape counts as 0, so
+      # this also works without the operator. Stopped, new and restoring clusters are exempt.
+      - alert: ClusterDown
+        expr: |-
+          max by (namespace, dynamo_cluster) (
+            dynamo_cluster_members_serving or dynamo_ready or 0 * up{dynamo_cluster!=""}
+          ) == 0
+            unless on (namespace, dynamo_cluster)
+          dynamo_cluster_members_desired == 0
+            unless on (namespace, dynamo_cluster)
+          dynamo_cluster_condition{condition="QuorumAvailable", reason=~"NoRing|Restoring"}
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: No member of {{ $labels.dynamo_cluster }} is serving requests.
+          description: >-
+            `kubectl -n {{ $labels.namespace }} describe dync {{ $labels.dynamo_cluster }}` shows the state of
+            each member.
       - alert: ReadsFailing
         expr: |-
           sum by (namespace, dynamo_cluster) (rate(dynamo_quorum_failures_total{op="get"}[2m]))
@@ -164,7 +183,8 @@ groups:
             The disk of {{ $labels.pod }} has {{ $value | humanize1024 }}B free. The node will soon reject
             writes.
           description: >-
-            Increase storage.size with
+            Raise storage.size above the volume's current capacity, which
+            `kubectl -n {{ $labels.namespace }} get pvc` shows, with
             `kubectl -n {{ $labels.namespace }} edit dync {{ $labels.dynamo_cluster }}`.
       # The operator exports this metric. The five-minute window bridges a restart of the member.
       - alert: VolumeExpansionBlocked
@@ -180,6 +200,39 @@ groups:
           description: >-
             `kubectl -n {{ $labels.namespace }} describe dync {{ $labels.dynamo_cluster }}` shows the remedy
             in the condition DiskSpaceSufficient.
+      # Each node enforces a quota by its own estimate, so the highest estimate counts.
+      - alert: BucketNearlyFull
+        expr: |-
+          max by (namespace, dynamo_cluster, bucket) (
+            dynamo_bucket_quota_used_bytes / dynamo_bucket_quota_bytes
+          ) >= 0.8
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Bucket {{ $labels.bucket }} of {{ $labels.dynamo_cluster }} uses {{ $value | humanizePercentage }}
+            of its storage quota. It rejects writes from 100%.
+          description: >-
+            Delete keys, or raise the quota.
+            `dynamoctl --cluster {{ $labels.namespace }}/{{ $labels.dynamo_cluster }} bucket list`
+            shows the size and quota of each bucket.
+      - alert: BucketFull
+        expr: |-
+          max by (namespace, dynamo_cluster, bucket) (
+            dynamo_bucket_quota_used_bytes / dynamo_bucket_quota_bytes
+          ) >= 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Bucket {{ $labels.bucket }} of {{ $labels.dynamo_cluster }} has reached its storage quota, and
+            rejects puts and updates.
+          description: >-
+            Delete keys, or raise the quota.
+            `dynamoctl --cluster {{ $labels.namespace }}/{{ $labels.dynamo_cluster }} bucket list`
+            shows the size and quota of each bucket.
       - alert: ClockWrong
         expr: (dynamo_clock_ahead_seconds > 1) or (dynamo_clock_ahead_seconds < -1)
         for: 5m

@@ -43,14 +43,14 @@ spec:
       {{- include "dynamo-operator.selectorLabels" . | nindent 6 }}
   podMetricsEndpoints:
     - port: http
-      # Keeps the namespace label of a backup metric instead of overwriting it with the operator's.
+      # Keeps the namespace label of a cluster's metrics instead of overwriting it with the operator's.
       honorLabels: true
 ---
 {{- /* Alerts and dashboard are plain files, so that Helm does not evaluate their template braces. */}}
 {{- $rules := list }}
 {{- $disabled := default list $monitoring.disabledAlerts }}
 {{- $standardNames := dict "ViewsDiffer" "PeerUnreachable" "NotWhole" "RecoveryIncomplete" "ComparedLate" "AntiEntropyOverdue" }}
-{{- range (.Files.Get "files/alerts.yaml" | fromYaml).groups }}
+{{- range concat (.Files.Get "files/alerts.yaml" | fromYaml).groups (.Files.Get "files/operator-alerts.yaml" | fromYaml).groups }}
 {{- range .rules }}
 {{- $standard := default .alert (get $standardNames .alert) }}
 {{- if not (or (has .alert $disabled) (has $standard $disabled)) }}

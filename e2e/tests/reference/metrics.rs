@@ -94,6 +94,7 @@ async fn node_metrics() -> Metrics {
     let node = ring.nodes()[0].addresses();
 
     dynamoctl(&ring, &["put", "key", "value"]).await;
+    dynamoctl(&ring, &["bucket", "set", "limited", "--storage-quota", "1GiB"]).await;
     http_get(node.client, "/v1/default/denied-without-tls");
     // The clock offset needs a gossip response from the peer.
     scrape_until_exported(node.http, &["dynamo_clock_ahead_seconds".to_owned()].into()).await;
@@ -115,6 +116,15 @@ fn operator_metrics() -> Metrics {
     let recorder = dynamo_operator::telemetry::Metrics::new().unwrap();
     recorder.record_reconcile(Duration::ZERO, Some("apply"));
     recorder.set_leader(true);
+    let cluster = serde_json::json!({"metadata": {"namespace": "shop", "name": "demo"}, "spec": {}});
+    let status = serde_json::json!({"conditions": [{
+        "type": "Ready", "status": "True", "reason": "AllMembersValid",
+        "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z",
+    }]});
+    recorder.record_cluster(
+        &serde_json::from_value(cluster).unwrap(),
+        &serde_json::from_value(status).unwrap(),
+    );
     recorder.record_missed_backups(["shop", "demo", "nightly"], 0);
     recorder.record_data_risks(["shop", "demo"], 0, 0);
     recorder.record_blocked_expansions(["shop", "demo"], &[("MaxSizeReached", 0)]);
