@@ -22,7 +22,8 @@ jobs:
       matrix:
         tier: [quick, lint, lint-clients, seeds, logic, unit, clients, processes, api, e2e, bench]
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    # Must cover a cold build, because only a successful job saves its cache.
+    timeout-minutes: 180
     # Debian 12 is the tested platform, and the oldest that release binaries support. Network namespaces and
     # kind need the privileges. Docker's data directory needs a volume.
     container:

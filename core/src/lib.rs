@@ -32,6 +32,7 @@
 //! - [`restore`]: the atomic commit protocol that restores a backup.
 //! - [`gc`]: tombstone garbage collection.
 //! - [`admission`] and [`overload`]: admission control and load shedding (§6.5).
+//! - [`disk`]: the free disk space that writes require.
 //! - [`listing`] and [`watch`]: key listings and watches.
 //! - [`membership`]: gossip and failure detection (§4.8).
 //! - [`transition`]: ring transitions, for adding and removing members (§4.9).
@@ -83,6 +84,8 @@ pub mod gc;
 pub mod admission;
 
 pub mod overload;
+
+pub mod disk;
 
 pub mod listing;
 

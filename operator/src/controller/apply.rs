@@ -39,6 +39,7 @@ mod secrets;
 mod steps;
 
 pub use error::ApplyError;
+pub use objects::write_budget;
 
 /// An action that the apply stage has completed. Each action becomes a Kubernetes event.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,8 +100,8 @@ pub struct ApplyInputs<'a> {
 }
 
 /// Writes a cluster's desired Kubernetes objects unless the cluster is paused or stalled, and executes the
-/// action that the planner chose. Renews certificates in either case. Returns the completed actions and the
-/// errors.
+/// action that the planner chose. Renews certificates and updates the disruption budget in either case.
+/// Returns the completed actions and the errors.
 pub async fn apply<A: Admin>(
     client: &Client,
     admin: &A,
@@ -132,6 +133,8 @@ pub async fn apply<A: Admin>(
     {
         return outcome;
     }
+    let needs_budget = plan.ring.is_some() || (cluster.initialized && !observed.pods.is_empty());
+    mutant!("PauseFreezesBudget", let needs_budget = false);
     if plan.state.writes_objects() && cluster.initialized {
         pvcs::update_metadata(client, cluster, observed, &mut outcome).await;
         Box::pin(objects::write_all(
@@ -151,6 +154,14 @@ pub async fn apply<A: Admin>(
             secrets::remove_all(client, cluster, tls_secrets, &mut outcome).await;
         }
         pvcs::expand(client, inputs, &mut outcome).await;
+    } else if needs_budget {
+        let budget = Box::pin(write_budget(
+            client,
+            &cluster.namespace,
+            &cluster.owner,
+            desired.pdb,
+        ));
+        outcome.record(budget.await);
     }
     Box::pin(execute_step(client, admin, inputs, &mut outcome)).await;
     outcome

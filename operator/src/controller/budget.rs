@@ -8,6 +8,8 @@ use dynamo_core::ring::Placement;
 use super::model::{
     cluster::ValidatedCluster,
     members::{MemberState, MemberView},
+    observed::Observed,
+    rings::Rings,
 };
 use crate::ring;
 
@@ -20,25 +22,78 @@ pub struct Budget {
     /// Pods of members that are not in the ring that currently serves requests. These pods can always be
     /// evicted, and do not count against the disruption budget.
     pub idle: Vec<String>,
-    /// The number of members in the ring that currently serves requests. While other members have pods too,
-    /// the disruption budget's `minAvailable` is this number minus one.
-    pub serving: u32,
+    /// The number of pods outside `zone` and `idle` that must stay ready. `None` if the cluster has no pods.
+    pub available_min: Option<usize>,
     /// True if an eviction could destroy a volume, because a PVC was deleted. Even unready pods then cannot
     /// be evicted while another pod is down.
     pub protects_volumes: bool,
 }
 
-/// Computes the disruption budget. Any single member may be evicted. Once a member is down, the rest of its
-/// zone may be evicted too, if every partition keeps its quorum without that zone.
-pub fn budget(cluster: &ValidatedCluster, members: &[MemberView<'_>], ring: Option<&Placement>) -> Budget {
-    let serving = || members.iter().filter(|member| member.in_ring);
-    let count = u32::try_from(serving().count()).unwrap_or(u32::MAX);
-    let Some(ring) = ring.filter(|_| count > 0) else {
+/// Computes a budget that allows one eviction while all members serve. The budget does not depend on the
+/// spec, which may be invalid or not yet applied.
+pub fn one_member(observed: &Observed, rings: &Rings) -> Budget {
+    if observed.pods.is_empty() {
         return Budget::default();
+    }
+    let ring_members: Option<BTreeSet<&str>> = match (&rings.base, &observed.ring) {
+        (Some(base), _) => Some(base.members.iter().map(String::as_str).collect()),
+        (None, Some(ring)) => Some(
+            ring.ring()
+                .members()
+                .iter()
+                .map(|member| member.id.as_str())
+                .collect(),
+        ),
+        (None, None) => None,
     };
-    let idle = members
-        .iter()
-        .filter(|member| !member.in_ring && member.pod.is_some());
+    let is_idle = |pod: &&String| {
+        ring_members
+            .as_ref()
+            .is_some_and(|members| !members.contains(pod.as_str()))
+    };
+    // While the ring is unknown, any pod or volume may belong to a member.
+    let volumes = observed.pvcs.values().filter(|pvc| !pvc.left).count();
+    let count = ring_members
+        .as_ref()
+        .map_or(volumes.max(observed.pods.len()), BTreeSet::len);
+    Budget {
+        zone: None,
+        idle: observed.pods.keys().filter(is_idle).cloned().collect(),
+        available_min: Some(count.saturating_sub(1)),
+        protects_volumes: observed
+            .members_with_deleted_pvc()
+            .any(|member| rings.may_hold_data(member)),
+    }
+}
+
+/// Computes the disruption budget. Any single member may be evicted. Once a member is down, the rest of its
+/// zone may be evicted too, if every partition keeps its quorum without that zone. A paused cluster exempts
+/// no zone, because its nodes may use other quorums than its spec.
+pub fn budget(
+    cluster: &ValidatedCluster,
+    observed: &Observed,
+    members: &[MemberView<'_>],
+    ring: Option<&Placement>,
+) -> Budget {
+    let mut budget = one_member(observed, &cluster.rings);
+    let ring = ring.filter(|_| !cluster.spec.paused);
+    if let Some(zone) = ring.and_then(|ring| exempt_zone(cluster, members, ring)) {
+        let exempt = members
+            .iter()
+            .filter(|member| member.in_ring && member.zone == zone)
+            .count();
+        // All other members must stay ready.
+        budget.available_min = budget
+            .available_min
+            .map(|all_but_one| (all_but_one + 1).saturating_sub(exempt));
+        budget.zone = Some(zone);
+    }
+    budget
+}
+
+/// Returns the only zone in which members are down, if the cluster can do without that whole zone.
+fn exempt_zone(cluster: &ValidatedCluster, members: &[MemberView<'_>], ring: &Placement) -> Option<String> {
+    let serving = || members.iter().filter(|member| member.in_ring);
     let is_valid = |member: &&MemberView| member.state == MemberState::Valid;
     let down_zones: BTreeSet<&str> = serving()
         .filter(|member| !is_valid(member))
@@ -57,13 +112,8 @@ pub fn budget(cluster: &ValidatedCluster, members: &[MemberView<'_>], ring: Opti
         let mut is_valid = members.iter().filter(|member| member.zone == *zone);
         is_valid.any(|member| cluster.deleted_pvc_members.contains(&member.id))
     };
-    Budget {
-        zone: only_down_zone
-            .filter(is_expendable)
-            .filter(|zone| !loses_volumes(zone))
-            .map(|zone| (*zone).to_owned()),
-        protects_volumes: !cluster.deleted_pvc_members.is_empty(),
-        idle: idle.map(|member| member.id.clone()).collect(),
-        serving: count,
-    }
+    only_down_zone
+        .filter(is_expendable)
+        .filter(|zone| !loses_volumes(zone))
+        .map(|zone| (*zone).to_owned())
 }

@@ -5,6 +5,7 @@
 //! be killed at any point.
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, PoisonError},
     time::{Duration, Instant},
 };
@@ -19,8 +20,13 @@ use super::{
     apply, budget, build, certificates,
     context::Context,
     k8s::ObserveError,
-    model::{cluster::ValidatedCluster, members, observed::Preview},
-    observe, plan, restore,
+    model::{
+        cluster::ValidatedCluster,
+        members,
+        observed::{Observed, Preview},
+        rings::Rings,
+    },
+    names, observe, plan, restore,
     ring_change::NextRing,
     status,
     topology::Topology,
@@ -154,16 +160,31 @@ async fn run_pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Res
     let cluster = match validate::validate(&source, &observed, &context.defaults) {
         Ok(cluster) => cluster,
         Err(error) => {
-            let status = status::invalid(&source, &error, (context.now)());
+            let budget_result = Box::pin(write_budget_of_invalid(context, &source, &observed)).await;
+            let mut status = status::invalid(&source, &error, (context.now)());
+            let volumes = plan::auto_expand::plan_for_invalid(&source.spec.storage, &observed);
+            let blocked = status::add_disk_space_status(
+                &source,
+                &volumes,
+                true,
+                &BTreeMap::new(),
+                observed.at,
+                &mut status,
+            );
+            context.metrics.record_blocked_expansions(
+                [&source.namespace().unwrap_or_default(), &source.name_any()],
+                &blocked,
+            );
+            context.metrics.record_cluster(&source, &status);
             apply::patch_status(client, &source, &status).await?;
             publish(context, &source, status::events(&source, &status, &[])).await;
-            return Ok(Action::requeue(WHILE_STALLED));
+            return budget_result.map(|()| Action::requeue(WHILE_STALLED));
         }
     };
     let source = status::without_copied_status(source, &cluster);
     let topology = Topology::new(&cluster, &observed);
     let preview = preview(admin, &cluster, &topology).await;
-    let budget = budget::budget(&cluster, &topology.members, topology.ring.as_deref());
+    let budget = budget::budget(&cluster, &observed, &topology.members, topology.ring.as_deref());
     let objects = build::build(&cluster, &budget)?;
     let (renewal, issue_error) = match certificates::renewal::plan_renewal(&cluster, &observed).transpose() {
         Ok(renewal) => (renewal, None),
@@ -192,8 +213,14 @@ async fn run_pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Res
         cluster.deleted_pvc_members.len(),
         members::worst_availability(&plan.members).map_or(0, |availability| availability.stuck),
     );
-    let blocked =
-        status::add_disk_space_status(&source, &plan, &rejected_expansions, observed.at, &mut status);
+    let blocked = status::add_disk_space_status(
+        &source,
+        &plan.volumes,
+        !plan.state.writes_objects(),
+        &rejected_expansions,
+        observed.at,
+        &mut status,
+    );
     context
         .metrics
         .record_blocked_expansions([&cluster.namespace, &cluster.name], &blocked);
@@ -201,6 +228,7 @@ async fn run_pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Res
     status::add_regions_status(&source, &cluster, &observed, &plan.members, &mut status);
     restore::advance(context, inputs, &mut status).await;
     let cluster_events = status::events(&source, &status, &done);
+    context.metrics.record_cluster(&source, &status);
     apply::patch_status(client, &source, &status).await?;
     publish(context, &source, cluster_events).await;
     if let Some(error) = issue_error {
@@ -227,6 +255,22 @@ async fn run_pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Res
             | plan::ReconcileState::Stopped => WHILE_STALLED,
         })),
     }
+}
+
+/// Updates the disruption budget of a cluster that failed validation, if the cluster has pods.
+async fn write_budget_of_invalid<A: Admin>(
+    context: &Context<A>,
+    source: &DynamoCluster,
+    observed: &Observed,
+) -> Result<(), ReconcileError> {
+    if observed.pods.is_empty() {
+        return Ok(());
+    }
+    let rings = names::cluster_id_of(source).map_or_else(Rings::default, |id| Rings::of(observed, id));
+    let namespace = source.namespace().unwrap_or_default();
+    let owner = source.controller_owner_ref(&()).unwrap_or_default();
+    let pdb = build::pdb(&namespace, &owner, &budget::one_member(observed, &rings))?;
+    Ok(apply::write_budget(&context.client, &namespace, &owner, pdb).await?)
 }
 
 /// Requests a preview of the desired ring change from a node. Returns `None` if no change is ready to be

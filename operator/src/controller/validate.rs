@@ -105,6 +105,7 @@ pub fn validate(
     let mut valid = ValidatedCluster {
         name: cluster.name_any(),
         namespace: cluster.namespace().unwrap_or_default(),
+        cluster_domain: defaults.cluster_domain.clone(),
         owner: cluster.controller_owner_ref(&()).unwrap_or_default(),
         cluster_id,
         zones: layout
@@ -395,7 +396,7 @@ fn validated_zone(
         // The pods restart anyway, so they can switch to the latest template.
         Some(_) if restarted_at.is_some() => None,
         Some(set) => set.template_hash.clone(),
-        None => pods.find_map(|(_, pod)| pod.template_hash.clone()),
+        None => pods.find_map(|(_, pod)| pod.template_hash.clone().filter(|_| !pod.restart_requested)),
     };
     let mut under_repair = observed.pvcs.iter().filter(|(_, pvc)| pvc.repair);
     let prefix = names::pvc("");

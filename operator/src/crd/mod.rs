@@ -306,8 +306,9 @@ pub struct DynamoClusterSpec {
     /// none; the cluster starts empty. A restore can be requested only when the DynamoCluster is created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Restore>,
-    /// Pauses reconciliation. Default: false. If true, the operator still reports the status and renews
-    /// certificates, but makes no other changes. The nodes keep serving. A change takes effect immediately.
+    /// Pauses reconciliation. Default: false. If true, the operator still reports the status, renews
+    /// certificates and updates the disruption budget, but makes no other changes. The nodes keep serving. A
+    /// change takes effect immediately.
     #[serde(default)]
     pub paused: bool,
     /// Scales the cluster to zero pods. Default: false. If true, all pods stop and the volumes are retained.

@@ -1,7 +1,7 @@
 //! Cluster creation: a spec becomes a serving cluster, which is bootstrapped exactly once.
 
 use dynamo_operator::{
-    controller::{apply, budget::Budget, build, names, observe, plan, topology::Topology, validate},
+    controller::{apply, budget::one_member, build, names, observe, plan, topology::Topology, validate},
     crd::DynamoCluster,
 };
 use dynamo_operator_sim::world::{condition_status, message, ready_reason};
@@ -74,8 +74,8 @@ async fn cluster_becomes_ready_under_chart_rbac_in_restricted_namespace() {
     assert_eq!(services, ["demo-client", "demo-nodes"]);
     let budget = world.api::<PodDisruptionBudget>().get("demo").await.unwrap();
     assert_eq!(
-        serde_json::to_value(budget.spec.unwrap().max_unavailable).unwrap(),
-        json!(1)
+        serde_json::to_value(budget.spec.unwrap().min_available).unwrap(),
+        json!(5)
     );
     let account = world.api::<ServiceAccount>().get("demo-node").await.unwrap();
     assert_eq!(account.automount_service_account_token, Some(false));
@@ -138,6 +138,24 @@ async fn drift_is_corrected_and_user_additions_are_preserved() {
         .unwrap();
     operator.reconcile(&world.get("demo").await).await.unwrap();
     world.api::<Service>().get("demo-client").await.unwrap();
+}
+
+/// After the restore of a namespace, the budget's fields have another manager.
+#[tokio::test]
+async fn budget_limit_of_another_field_manager_is_replaced() {
+    let (world, operator) = world::serving("budget-limit", json!({})).await;
+    let budgets = world.api::<PodDisruptionBudget>();
+    let change = kube::api::Patch::Merge(json!({"spec": {"minAvailable": null, "maxUnavailable": 1}}));
+    budgets
+        .patch("demo", &PatchParams::default(), &change)
+        .await
+        .unwrap();
+    operator.reconcile(&world.get("demo").await).await.unwrap();
+    let spec = budgets.get("demo").await.unwrap().spec.unwrap();
+    assert_eq!(
+        json!([spec.min_available, spec.max_unavailable]),
+        json!([2, null])
+    );
 }
 
 /// Two operators that both act as the leader and reconcile concurrently create one cluster ID, one layout and
@@ -294,7 +312,7 @@ async fn restart_based_on_stale_pod_is_rejected() {
     let source = world.get("demo").await;
     let observed = observe::observe(&slow.context, &source).await.unwrap();
     let cluster = validate::validate(&source, &observed, &slow.context.defaults).unwrap();
-    let desired = build::build(&cluster, &Budget::default()).unwrap();
+    let desired = build::build(&cluster, &one_member(&observed, &cluster.rings)).unwrap();
     let topology = Topology::new(&cluster, &observed);
     let plan = plan::plan(&cluster, &desired, &observed, &source, topology, None);
     let plan::Step::Restart { pod, .. } = &plan.step else {

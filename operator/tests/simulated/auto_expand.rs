@@ -178,6 +178,49 @@ async fn paused_cluster_is_not_expanded() {
     assert_eq!(sizes(&world).await, [10, 10, 10]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn invalid_cluster_reports_that_it_is_not_expanded() {
+    let world = serving(100).await.world;
+    let invalid = json!({"resources": {"limits": {"cpu": 0.05}}});
+    world.patch_spec("demo", invalid).await.unwrap();
+    fill(&world, 9);
+    world.run_rounds(&world.operator(), 2).await;
+    assert_eq!(reason(&world).await, "ExpansionPaused");
+    assert_eq!(sizes(&world).await, [10, 10, 10]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lower_maximum_rescues_an_infeasible_expansion() {
+    let world = serving(100).await.world;
+    let operator = world.operator();
+    world.kubelet.storage.set_size_limit(12 * GIB);
+    fill(&world, 9);
+    assert_blocked(
+        &world,
+        &operator,
+        "ExpansionStuck",
+        "lower storage.autoExpand.maxSize",
+    )
+    .await;
+    let lower = json!({"storage": {"autoExpand": {"maxSize": "12Gi"}}});
+    world.patch_spec("demo", lower).await.unwrap();
+    world.run_rounds(&operator, 2).await;
+    assert_eq!(sizes(&world).await, [12, 10, 10]);
+    assert_eq!(reason(&world).await, "BelowThreshold");
+}
+
+#[tokio::test(start_paused = true)]
+async fn stateful_sets_are_recreated_under_a_full_quota_but_not_an_exceeded_one() {
+    for (quota, expected) in [(3, "AllMembersValid"), (2, "ObjectRefused")] {
+        let Simulated { server, world } = serving(100).await;
+        server.set_stateful_set_quota(Some(quota));
+        fill(&world, 9);
+        world.run_rounds(&world.operator(), 6).await;
+        assert_eq!(ready_reason(&world.status("demo").await), expected);
+        assert_eq!(world.is_settled().await, quota == 3);
+    }
+}
+
 /// The stale PVC has the old size and no cooldown, so the operator decides on a step that is now too small.
 #[tokio::test(start_paused = true)]
 async fn stale_read_does_not_repeat_an_expansion() {

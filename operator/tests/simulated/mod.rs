@@ -32,6 +32,7 @@
 //! | a spec is invalid | `api_server/specs` |
 //! | the API server rejects objects; a quota rejects pods; a size or class is mistyped | `rejections` |
 //! | data grows at random; a volume's expansion is rejected or stuck | `auto_expand` |
+//! | random edits, reverts, pauses, expansions, quotas, outages and operator crashes | `sequences` |
 //! | several quotas apply, or a quota has a scope | `api_server/quotas` |
 //! | the kubelet defers a resize or cannot complete it | `resources` |
 //! | Kubernetes nodes are drained, the operator is upgraded, the cluster is stopped | `day_two` |
@@ -68,6 +69,7 @@ mod replica_loss;
 mod resources;
 mod restores;
 mod security;
+mod sequences;
 mod spec_changes;
 mod tokens;
 mod user_errors;

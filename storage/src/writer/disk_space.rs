@@ -11,7 +11,7 @@
 //! the space of deleted values.
 
 use dynamo_clock as clock;
-use dynamo_core::mutant;
+use dynamo_core::{disk::free_bytes_min, mutant};
 
 use super::WriteError;
 use crate::{DiskUsage, Store};
@@ -20,13 +20,6 @@ use crate::{DiskUsage, Store};
 const CHECK_INTERVAL_MS: u64 = 100;
 /// A cached free space reading also expires after this many bytes are written.
 const CHECK_BYTES: u64 = 16 << 20;
-
-/// Returns the default disk reserve, the free space below which writes of new data are rejected: 5% of the
-/// disk, clamped to between 64 MiB and 1 GiB, but never more than a quarter of the disk. The minimum leaves
-/// space to flush and compact acknowledged writes.
-pub fn free_bytes_min(total_bytes: u64) -> u64 {
-    (total_bytes / 20).clamp(64 << 20, 1 << 30).min(total_bytes / 4)
-}
 
 /// Returns true if `bytes` more can be written without using the disk reserve (`reserve`, or the default
 /// if `None`), or if the free space is unknown.
@@ -137,24 +130,4 @@ impl DiskSpaceMonitor {
 pub(super) struct Shortfall {
     pub(super) bytes: u64,
     pub(super) free_bytes_min: u64,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn free_space_reserve_scales_with_disk_size_within_bounds() {
-        const MIB: u64 = 1 << 20;
-        let cases = [
-            (0, 0),
-            (100 * MIB, 25 * MIB),
-            (400 * MIB, 64 * MIB),
-            (2000 * MIB, 100 * MIB),
-            (10 << 40, 1024 * MIB),
-        ];
-        for (total, expected) in cases {
-            assert_eq!(free_bytes_min(total), expected, "{total}");
-        }
-    }
 }

@@ -68,8 +68,8 @@ mod executor;
 mod shards;
 
 pub use counters::WriterCounters;
-pub use disk_space::free_bytes_min;
 pub use disk_space::has_free_space;
+pub use dynamo_core::disk::free_bytes_min;
 pub use epochs::SharedEpochAllocator;
 pub use error::{Rejection, WriteError};
 pub use observer::{ChangeObserver, PreviousRecord, RecordChange, RecordSummary};

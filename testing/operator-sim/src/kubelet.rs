@@ -88,7 +88,7 @@ impl Kubelet {
         Api::namespaced(self.client.clone(), &self.namespace)
     }
 
-    async fn list<K>(&self) -> Vec<K>
+    pub(super) async fn list<K>(&self) -> Vec<K>
     where
         K: kube::Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>
             + Clone
@@ -290,7 +290,7 @@ impl Kubelet {
         pod["spec"]["volumes"].as_array_mut().unwrap().push(json!({
             "name": "data", "persistentVolumeClaim": {"claimName": pvc_name},
         }));
-        let is_bound = self.provision(&pvcs[&pvc_name]).await;
+        let is_bound = self.provision(&pvcs[&pvc_name], true).await;
         let gated = pod["spec"]["schedulingGates"]
             .as_array()
             .is_some_and(|gates| !gates.is_empty());
@@ -328,7 +328,7 @@ impl Kubelet {
     }
 
     /// Binds or expands a PVC to its requested size. Returns false if its storage class has no provisioner.
-    async fn provision(&self, pvc: &PersistentVolumeClaim) -> bool {
+    async fn provision(&self, pvc: &PersistentVolumeClaim, is_mounting: bool) -> bool {
         let spec = pvc.spec.as_ref().unwrap();
         let unknown = self.unknown_classes.lock().unwrap().clone();
         if spec
@@ -339,14 +339,21 @@ impl Kubelet {
             self.patch_status(pvc, json!({"phase": "Pending"})).await;
             return false;
         }
+        if let Some(condition) = self.storage.blocking_condition(pvc, is_mounting) {
+            self.patch_status(pvc, json!({"conditions": [condition]})).await;
+            return true;
+        }
         if !self.storage.resize(pvc) {
             return true;
         }
         let requests = &spec.resources.as_ref().unwrap().requests;
         self.nodes
             .set_disk_bytes(&pvc.uid().unwrap(), requested_bytes(pvc));
-        self.patch_status(pvc, json!({"phase": "Bound", "capacity": requests}))
-            .await;
+        self.patch_status(
+            pvc,
+            json!({"phase": "Bound", "capacity": requests, "conditions": null}),
+        )
+        .await;
         true
     }
 
@@ -367,7 +374,7 @@ impl Kubelet {
     async fn update_pod_status(&self, pod: &Pod, pvcs: &Pvcs) {
         let spec = pod.spec.as_ref().unwrap();
         if let Some(pvc) = pvcs.get(&format!("data-{}", pod.name_any())) {
-            self.provision(pvc).await;
+            self.provision(pvc, ip_of(pod).is_none()).await;
         }
         if spec.scheduling_gates.iter().flatten().next().is_some() {
             let status = json!({"phase": "Pending", "conditions": [{

@@ -37,4 +37,5 @@ pub mod faults;
 
 pub mod world;
 
+mod invariants;
 mod velero;

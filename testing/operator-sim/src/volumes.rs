@@ -2,7 +2,10 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -10,6 +13,7 @@ use dynamo_operator::crd::Quantity;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::ResourceExt as _;
+use serde_json::{Value, json};
 
 use crate::world::now;
 
@@ -30,9 +34,38 @@ pub struct StorageBackend {
     /// PVCs whose expansions do not finish.
     pub stuck_pvcs: Arc<Mutex<BTreeSet<String>>>,
     expansions: Arc<Mutex<Vec<Expansion>>>,
+    size_limit: Arc<Mutex<Option<u64>>>,
+    needs_remount: Arc<AtomicBool>,
 }
 
 impl StorageBackend {
+    /// Makes expansions to more than `bytes` fail as infeasible.
+    pub fn set_size_limit(&self, bytes: u64) {
+        *self.size_limit.lock().unwrap() = Some(bytes);
+    }
+
+    /// Sets whether file systems grow only when a new pod mounts them.
+    pub fn set_needs_remount(&self, needs_remount: bool) {
+        self.needs_remount.store(needs_remount, Ordering::Relaxed);
+    }
+
+    /// Returns the PVC's condition if its expansion is infeasible, or has to wait for the next mount.
+    pub(super) fn blocking_condition(&self, pvc: &PersistentVolumeClaim, is_mounting: bool) -> Option<Value> {
+        let bytes = requested_bytes(pvc);
+        if capacity_bytes(pvc)? >= bytes {
+            return None;
+        }
+        if self.is_too_large(bytes) {
+            return Some(json!({"type": "ControllerResizeError", "status": "True", "message": "too large"}));
+        }
+        let is_pending = !is_mounting && self.needs_remount.load(Ordering::Relaxed);
+        is_pending.then(|| json!({"type": "FileSystemResizePending", "status": "True"}))
+    }
+
+    fn is_too_large(&self, bytes: u64) -> bool {
+        self.size_limit.lock().unwrap().is_some_and(|limit| bytes > limit)
+    }
+
     /// Returns the expansions so far, oldest first.
     pub fn expansions(&self) -> Vec<Expansion> {
         self.expansions.lock().unwrap().clone()
@@ -60,7 +93,7 @@ impl StorageBackend {
         if capacity_bytes(pvc).is_none_or(|capacity| capacity >= bytes) {
             return true;
         }
-        if self.stuck_pvcs.lock().unwrap().contains(&pvc.name_any()) {
+        if self.is_too_large(bytes) || self.stuck_pvcs.lock().unwrap().contains(&pvc.name_any()) {
             return false;
         }
         let (pvc_uid, mut expansions) = (pvc.uid().unwrap(), self.expansions.lock().unwrap());

@@ -3,7 +3,11 @@
 
 use std::fmt::Debug;
 
-use k8s_openapi::{NamespaceResourceScope, api::apps::v1::StatefulSet};
+use k8s_openapi::{
+    NamespaceResourceScope,
+    api::{apps::v1::StatefulSet, policy::v1::PodDisruptionBudget},
+    apimachinery::pkg::apis::meta::v1::OwnerReference,
+};
 use kube::{
     Api, Client, Resource, ResourceExt as _,
     api::{DeleteParams, Patch, PatchParams, PostParams},
@@ -11,7 +15,10 @@ use kube::{
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::json;
 
-use super::{ApplyError, CompletedAction, Outcome, patch_params, steps::delete};
+use super::{
+    ApplyError, CompletedAction, Outcome, patch_params, pods::record_restart_requests, quota::Rejection,
+    steps::delete,
+};
 use crate::controller::{
     build::Desired,
     k8s::{can_manage, contains_desired, owner_of},
@@ -19,6 +26,7 @@ use crate::controller::{
         cluster::ValidatedCluster,
         objects::{ObjectVersion, StatefulSetInfo},
         observed::Observed,
+        volumes::has_outdated_pvc_template,
     },
     names,
 };
@@ -56,14 +64,13 @@ pub(super) async fn write_all(
     if let Some(service) = region_service.filter(|_| secrets_written) {
         outcome.record(write(client, cluster, service).await);
     }
-    outcome.record(write(client, cluster, pdb).await);
+    outcome.record(write_budget(client, &cluster.namespace, &cluster.owner, pdb).await);
     let can_update = configured && secrets_written && template_error.is_none();
     if let Some(template_error) = template_error {
         outcome.errors.push(ApplyError::Template(template_error));
     }
     for stateful_set in stateful_sets {
-        let existing = observed.stateful_sets.get(&stateful_set.name_any());
-        write_set(client, cluster, existing, stateful_set, can_update, outcome).await;
+        write_set(client, cluster, observed, stateful_set, can_update, outcome).await;
     }
 }
 
@@ -72,12 +79,16 @@ pub(super) async fn write_all(
 async fn write_set(
     client: &Client,
     cluster: &ValidatedCluster,
-    existing: Option<&StatefulSetInfo>,
+    observed: &Observed,
     mut wanted: StatefulSet,
     mut can_update: bool,
     outcome: &mut Outcome,
 ) {
     let name = wanted.name_any();
+    let existing = observed.stateful_sets.get(&name);
+    if existing.is_some_and(|existing| existing.deleting) {
+        outcome.record(record_restart_requests(client, cluster, observed, &name).await);
+    }
     if let Some(existing) =
         existing.filter(|existing| !existing.deleting && has_outdated_pvc_template(cluster, existing))
     {
@@ -87,6 +98,9 @@ async fn write_set(
         can_update = can_update
             && outcome
                 .record(dry_run_create(client, cluster, &wanted).await)
+                .is_some()
+            && outcome
+                .record(record_restart_requests(client, cluster, observed, &name).await)
                 .is_some();
         if can_update {
             let version = ObjectVersion::new(&existing.uid, &existing.resource_version);
@@ -116,7 +130,7 @@ async fn write_set(
     }
 }
 
-/// Checks with a dry run that the API server would create this StatefulSet.
+/// Checks with a dry run that the API server would create this StatefulSet after the deletion of the old one.
 async fn dry_run_create(
     client: &Client,
     cluster: &ValidatedCluster,
@@ -131,22 +145,17 @@ async fn dry_run_create(
     };
     let api = Api::<StatefulSet>::namespaced(client.clone(), &cluster.namespace);
     let created = api.create(&params, &wanted).await;
+    // Quotas are the last admission step, and count the dry run in addition to the old StatefulSet.
+    if let Err(kube::Error::Api(status)) = &created
+        && Rejection::parse(&status.message).is_some_and(|rejection| rejection.is_usage_within_limits())
+    {
+        return Ok(());
+    }
     created.map(drop).map_err(|source| ApplyError::Write {
         kind: "StatefulSet".into(),
         name,
         source: Box::new(source),
     })
-}
-
-/// Returns true if the size or storage class in the StatefulSet's volume claim template is not the one
-/// that new volumes need.
-fn has_outdated_pvc_template(cluster: &ValidatedCluster, existing: &StatefulSetInfo) -> bool {
-    let storage = &cluster.spec.storage;
-    let size = existing
-        .pvc_size
-        .as_ref()
-        .and_then(|size| size.compare(cluster.new_volume_size()));
-    size.is_some_and(std::cmp::Ordering::is_ne) || existing.pvc_class != storage.storage_class_name
 }
 
 async fn scale(
@@ -170,6 +179,34 @@ async fn scale(
     })
 }
 
+/// Writes the PodDisruptionBudget of the DynamoCluster `owner`.
+pub async fn write_budget(
+    client: &Client,
+    namespace: &str,
+    owner: &OwnerReference,
+    pdb: PodDisruptionBudget,
+) -> Result<(), ApplyError> {
+    let result = Box::pin(write_owned(client, namespace, owner, pdb.clone())).await;
+    let is_invalid = |error: &kube::Error| matches!(error, kube::Error::Api(status) if status.code == 422);
+    if !matches!(&result, Err(ApplyError::Write { source, .. }) if is_invalid(source)) {
+        return result;
+    }
+    // The two limits are mutually exclusive, and server-side apply does not remove a field that has another
+    // manager, as after the restore of a namespace.
+    let spec = pdb.spec.clone().unwrap_or_default();
+    let change =
+        json!({"spec": {"minAvailable": spec.min_available, "maxUnavailable": spec.max_unavailable}});
+    let api = Api::<PodDisruptionBudget>::namespaced(client.clone(), namespace);
+    if api
+        .patch(&owner.name, &patch_params(), &Patch::Merge(&change))
+        .await
+        .is_err()
+    {
+        return result;
+    }
+    Box::pin(write_owned(client, namespace, owner, pdb)).await
+}
+
 pub(super) async fn write<K>(
     client: &Client,
     cluster: &ValidatedCluster,
@@ -182,7 +219,23 @@ where
         + DeserializeOwned
         + Debug,
 {
-    let api = Api::<K>::namespaced(client.clone(), &cluster.namespace);
+    Box::pin(write_owned(client, &cluster.namespace, &cluster.owner, desired)).await
+}
+
+async fn write_owned<K>(
+    client: &Client,
+    namespace: &str,
+    owner: &OwnerReference,
+    desired: K,
+) -> Result<(), ApplyError>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
+        + Clone
+        + Serialize
+        + DeserializeOwned
+        + Debug,
+{
+    let api = Api::<K>::namespaced(client.clone(), namespace);
     let (kind, name) = (K::kind(&()).into_owned(), desired.name_any());
     let failed = |source| ApplyError::Write {
         kind: kind.clone(),
@@ -195,7 +248,7 @@ where
             // A later pass recreates the object once its deletion has finished.
             return Ok(());
         }
-        if !can_adopt(&live, cluster) {
+        if !can_adopt(&live, owner) {
             return Err(ApplyError::NameTaken {
                 kind: kind.clone(),
                 name: name.clone(),
@@ -206,7 +259,7 @@ where
             return Ok(());
         }
     }
-    tracing::info!(kind, name, namespace = cluster.namespace, "writing an object");
+    tracing::info!(kind, name, namespace, "writing an object");
     let params = PatchParams::apply(names::FIELD_MANAGER).force();
     api.patch(&name, &params, &Patch::Apply(&desired))
         .await
@@ -216,6 +269,6 @@ where
 
 /// Returns true if the operator may manage the object: this DynamoCluster is its controller, or it has no
 /// controller and has the operator's labels for a cluster of this name.
-pub(super) fn can_adopt<K: Resource>(live: &K, cluster: &ValidatedCluster) -> bool {
-    can_manage(live, &cluster.owner.uid, &names::labels(&cluster.name))
+pub(super) fn can_adopt<K: Resource>(live: &K, owner: &OwnerReference) -> bool {
+    can_manage(live, &owner.uid, &names::labels(&owner.name))
 }

@@ -1,5 +1,6 @@
 //! Restarts and resizes pods.
 
+use dynamo_core::mutant;
 use k8s_openapi::{
     api::{core::v1::Pod, policy::v1::Eviction},
     apimachinery::pkg::apis::meta::v1::{DeleteOptions, ObjectMeta, Preconditions},
@@ -16,7 +17,10 @@ use super::{
     patch_params,
 };
 use crate::controller::{
-    k8s::is_permanent_rejection, model::cluster::ValidatedCluster, names, plan::PodVersion,
+    k8s::is_permanent_rejection,
+    model::{cluster::ValidatedCluster, observed::Observed},
+    names,
+    plan::PodVersion,
 };
 
 /// Evicts a pod so that it is recreated from the newest template. Eviction respects the disruption budget,
@@ -135,4 +139,41 @@ pub(super) async fn remove_gates(
     patched
         .map(drop)
         .map_err(|source| patch_error("remove the scheduling gates of", pod, source))
+}
+
+/// Copies a StatefulSet's restart request to the pods that have yet to restart, so that the request outlives
+/// the StatefulSet.
+pub(super) async fn record_restart_requests(
+    client: &Client,
+    cluster: &ValidatedCluster,
+    observed: &Observed,
+    stateful_set: &str,
+) -> Result<(), ApplyError> {
+    mutant!("RecreationDropsRestart", return Ok(()));
+    let Some(zone) = cluster
+        .zones
+        .iter()
+        .find(|zone| zone.layout.stateful_set == stateful_set)
+    else {
+        return Ok(());
+    };
+    let params = patch_params();
+    let api = Api::<Pod>::namespaced(client.clone(), &cluster.namespace);
+    for (name, pod) in &observed.pods {
+        let is_pending = names::ordinal(stateful_set, name).is_some() && zone.is_restart_pending(pod);
+        if !is_pending || pod.restart_requested || pod.deleting {
+            continue;
+        }
+        let change = json!({"metadata": {
+            "resourceVersion": pod.resource_version,
+            "annotations": {names::RESTART_REQUESTED: zone.restarted_at},
+        }});
+        let patched = api.patch(name, &params, &Patch::Merge(&change)).await;
+        patched.map_err(|source| ApplyError::PatchPod {
+            operation: "record the restart request of",
+            pod: name.clone(),
+            source: Box::new(source),
+        })?;
+    }
+    Ok(())
 }

@@ -72,6 +72,7 @@ pub(super) async fn check_none_deleted(
 }
 
 /// Expands the PVCs that are smaller than `storage.size`, and those that `storage.autoExpand` has selected.
+/// Lowers unfinished expansions that exceed the spec.
 ///
 /// If Kubernetes rejects an automatic expansion, the cluster still matches its spec. The rejection is then
 /// not an error of the pass, and is only recorded in [`Outcome::rejected_expansions`].
@@ -90,7 +91,14 @@ pub(super) async fn expand(client: &Client, inputs: ApplyInputs<'_>, outcome: &m
                 (Quantity::from_bytes(*bytes), true)
             }
             _ if volumes::needs_expansion(pvc, spec_size) => (spec_size.clone(), false),
-            _ => continue,
+            _ => {
+                let Some(size) = volumes::lowered_request(pvc, &cluster.spec.storage) else {
+                    continue;
+                };
+                // A stale read could miss that the expansion has finished.
+                metadata["resourceVersion"] = json!(pvc.resource_version);
+                (size, volumes::has_automatic_request(pvc, &cluster.spec.storage))
+            }
         };
         if is_automatic {
             // A stale read could miss the previous expansion, and with it the cooldown.

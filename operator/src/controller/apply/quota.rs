@@ -65,6 +65,15 @@ impl Rejection {
         let requested = amounts(requested)?;
         Some(Self { quota, requested })
     }
+
+    /// Returns true if the current usage does not exceed the quota, so that an object can be replaced by an
+    /// equal object.
+    pub(super) fn is_usage_within_limits(&self) -> bool {
+        self.quota.status.as_ref().is_some_and(|status| {
+            let mut resources = self.requested.keys();
+            resources.all(|name| amount(status.used.as_ref(), name) <= amount(status.hard.as_ref(), name))
+        })
+    }
 }
 
 /// Describes a ResourceQuota that the replacement pod `new` would exceed after the pod `old` is deleted, or

@@ -138,7 +138,7 @@ async fn write_secret(
     let Err(error) = written else { return Ok(()) };
     if existing.is_none() && matches!(&error, kube::Error::Api(status) if status.is_already_exists()) {
         let live = api.get_opt(name).await.map_err(failed)?;
-        if let Some(live) = live.filter(|live| !can_adopt(live, cluster)) {
+        if let Some(live) = live.filter(|live| !can_adopt(live, &cluster.owner)) {
             return Err(ApplyError::NameTaken {
                 kind: "Secret".into(),
                 name: name.clone(),
@@ -186,7 +186,7 @@ where
         name: name.into(),
         source: Box::new(source),
     })?;
-    let Some(live) = live.filter(|live| can_adopt(live, cluster)) else {
+    let Some(live) = live.filter(|live| can_adopt(live, &cluster.owner)) else {
         return Ok(());
     };
     let version = ObjectVersion::new(

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::{Resource, ResourceExt as _};
 use serde::Serialize;
 
@@ -10,11 +10,16 @@ use crate::controller::{k8s::hash_of, model::cluster::ValidatedCluster, names};
 
 /// Returns metadata for an object that is owned by the DynamoCluster and garbage collected with it.
 pub(super) fn owned(cluster: &ValidatedCluster, name: String) -> ObjectMeta {
+    owned_by(&cluster.namespace, &cluster.owner, name)
+}
+
+/// Like [`owned`], for a DynamoCluster that may be invalid.
+pub(super) fn owned_by(namespace: &str, owner: &OwnerReference, name: String) -> ObjectMeta {
     ObjectMeta {
         name: Some(name),
-        namespace: Some(cluster.namespace.clone()),
-        labels: Some(names::labels(&cluster.name)),
-        owner_references: Some(vec![cluster.owner.clone()]),
+        namespace: Some(namespace.to_owned()),
+        labels: Some(names::labels(&owner.name)),
+        owner_references: Some(vec![owner.clone()]),
         ..ObjectMeta::default()
     }
 }

@@ -21,6 +21,7 @@ use super::{
     names,
 };
 
+pub use pdb::pdb;
 pub use secrets::{client_config_map, secret};
 
 /// Seconds that a node allows in-flight requests to finish after SIGTERM.
@@ -106,7 +107,7 @@ pub fn build(cluster: &ValidatedCluster, budget: &Budget) -> Result<Desired, Bui
         nodes_service: services::nodes(cluster, dual_stack),
         client_service: services::client(cluster, dual_stack),
         region_service: services::region(cluster, dual_stack),
-        pdb: pdb::pdb(cluster, budget),
+        pdb: pdb(&cluster.namespace, &cluster.owner, budget)?,
         stateful_sets,
         template_error: template_errors.into_iter().flatten().next(),
         renewal: None,
@@ -122,7 +123,7 @@ impl Desired {
             nodes_service,
             client_service,
             region_service,
-            pdb,
+            pdb: _,
             stateful_sets,
             template_error: _,
             renewal: _,
@@ -132,7 +133,6 @@ impl Desired {
         meta::annotate_hash(nodes_service)?;
         meta::annotate_hash(client_service)?;
         region_service.iter_mut().try_for_each(meta::annotate_hash)?;
-        meta::annotate_hash(pdb)?;
         stateful_sets.iter_mut().try_for_each(meta::annotate_hash)?;
         Ok(self)
     }

@@ -6,7 +6,7 @@ use dynamo_core::types::ClusterId;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde::{Deserialize, Serialize};
 
-use super::{rings::Rings, tls::TlsMigration};
+use super::{objects::PodInfo, rings::Rings, tls::TlsMigration};
 use crate::{
     controller::names,
     crd::{DynamoClusterSpec, Quantity},
@@ -17,6 +17,8 @@ use crate::{
 pub struct ValidatedCluster {
     pub name: String,
     pub namespace: String,
+    /// A copy of [`Defaults::cluster_domain`].
+    pub cluster_domain: Option<String>,
     /// Owner reference for the cluster's objects, so that Kubernetes deletes them with the DynamoCluster.
     pub owner: OwnerReference,
     /// The DynamoCluster's spec, with `security` replaced by the effective security settings.
@@ -87,6 +89,8 @@ pub struct PlannedMember<'a> {
 pub struct Defaults {
     /// Node image for clusters that do not set `spec.image` and do not run an image yet.
     pub image: String,
+    /// The DNS domain of the Kubernetes cluster, such as `cluster.local`, if the operator could detect it.
+    pub cluster_domain: Option<String>,
 }
 
 impl ValidatedCluster {
@@ -150,6 +154,13 @@ impl ValidatedCluster {
     /// Returns the `host:port` of a member's peer service.
     pub fn peer_address(&self, member_id: &str) -> String {
         format!("{}:7701", names::host(&self.name, &self.namespace, member_id))
+    }
+}
+
+impl ValidatedZone {
+    /// Returns true if this pod of the zone predates a `kubectl rollout restart`.
+    pub fn is_restart_pending(&self, pod: &PodInfo) -> bool {
+        pod.restart_requested || (self.restarted_at.is_some() && self.restarted_at != pod.restarted_at)
     }
 }
 

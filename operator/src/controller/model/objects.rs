@@ -93,6 +93,8 @@ pub struct PodInfo {
     pub memory_limit: Option<Quantity>,
     /// Timestamp of the last `kubectl rollout restart` before the pod was created.
     pub restarted_at: Option<String>,
+    /// True if an earlier StatefulSet has passed its restart request on to the pod.
+    pub restart_requested: bool,
     /// True if a scheduling gate keeps the pod from starting. The operator removes the gate unless the pod's
     /// volume is under repair.
     pub gated: bool,
@@ -139,6 +141,10 @@ pub struct PvcInfo {
     pub bound: bool,
     /// The error message of a failed volume expansion.
     pub resize_error: Option<String>,
+    /// True if Kubernetes considers the expansion feasible, and retries it after a `resize_error`.
+    pub is_resize_retried: bool,
+    /// True if the volume has grown, but its file system has not.
+    pub is_file_system_resize_pending: bool,
     /// The time at which the operator last requested an expansion.
     pub expanded_at: Option<Timestamp>,
     /// The size that the last automatic expansion requested.
@@ -315,6 +321,16 @@ impl From<&PersistentVolumeClaim> for PvcInfo {
                 .find(|c| ["ControllerResizeError", "NodeResizeError"].contains(&c.type_.as_str()))
                 .filter(|condition| condition.status == "True")
                 .map(|condition| condition.message.clone().unwrap_or_default()),
+            is_resize_retried: status
+                .allocated_resource_statuses
+                .iter()
+                .flatten()
+                .any(|(_, stage)| stage.ends_with("InProgress") || stage.ends_with("Pending")),
+            is_file_system_resize_pending: status
+                .conditions
+                .iter()
+                .flatten()
+                .any(|c| c.type_ == "FileSystemResizePending" && c.status == "True"),
             expanded_at: annotation(names::EXPANDED_AT).and_then(|time| time.parse().ok()),
             auto_expanded_to: annotation(names::AUTO_EXPANDED_TO).map(Quantity::from),
             owners: pvc.owner_references().to_vec(),
@@ -357,6 +373,7 @@ impl From<&Pod> for PodInfo {
             resize: resize::incomplete_resize(pod),
             memory_limit: resize::memory_limit(pod),
             restarted_at: annotation(names::RESTARTED_AT),
+            restart_requested: annotation(names::RESTART_REQUESTED).is_some(),
             gated: pod
                 .spec
                 .as_ref()

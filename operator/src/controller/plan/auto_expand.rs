@@ -3,6 +3,7 @@
 //! Each volume is decided on its own. The only state is in its PVC: the request, the capacity, and the time
 //! of the last expansion.
 
+use dynamo_core::disk::free_bytes_min;
 use jiff::{SignedDuration, Timestamp};
 
 use crate::{
@@ -13,23 +14,25 @@ use crate::{
             members::{MemberState, MemberView},
             objects::PvcInfo,
             observed::Observed,
+            volumes::{is_overdue, overdue_remedy},
         },
         names,
     },
-    crd::{AutoExpand, Quantity},
+    crd::{Quantity, Storage},
 };
 
 /// Clouds allocate volumes in whole GiB.
 const GIB: u64 = 1 << 30;
-/// The time after which an unfinished expansion is reported as stuck.
-const STUCK_AFTER: SignedDuration = SignedDuration::from_mins(15);
 
 /// The decision about one member's volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumePlan {
     /// The name of the PVC.
     pub pvc: String,
+    pub capacity_bytes: u64,
     pub decision: Decision,
+    /// The remedy if the expansion is stuck without an error.
+    pub overdue_remedy: &'static str,
 }
 
 /// Whether a volume is to be expanded, and if not, why.
@@ -58,57 +61,82 @@ pub(super) fn plan(
     observed: &Observed,
     members: &[MemberView<'_>],
 ) -> Vec<VolumePlan> {
-    let Some(settings) = &cluster.spec.storage.auto_expand else {
-        return Vec::new();
-    };
+    let storage = &cluster.spec.storage;
     let members = members.iter().filter(|member| member.counts_for_health());
     let plans = members.filter_map(|member| {
-        let name = names::pvc(&member.id);
-        let pvc = observed
-            .pvcs
-            .get(&name)
-            .filter(|pvc| pvc.bound && !pvc.deleting)?;
-        let decision = decide(cluster, settings, member, pvc, observed.at)?;
-        Some(VolumePlan { pvc: name, decision })
+        // A scale-out can reuse a retained volume from before the other volumes were expanded. The member is
+        // about to receive as much data as they have.
+        let awaits_data =
+            member.wanted && matches!(member.state, MemberState::Unassigned | MemberState::Joining);
+        let minimum = if awaits_data {
+            cluster.new_volume_size()
+        } else {
+            &storage.size
+        };
+        let disk = member.report.and_then(|report| report.disk);
+        plan_volume(storage, observed, &member.id, minimum, disk)
     });
     plans.collect()
 }
 
-/// Decides about one bound volume. Returns `None` if its size is unknown.
+/// Returns the decisions for the pods of a cluster that failed validation. They are reported, but not
+/// executed.
+pub fn plan_for_invalid(storage: &Storage, observed: &Observed) -> Vec<VolumePlan> {
+    let plans = observed.pods.keys().filter_map(|member| {
+        let disk = observed
+            .reports
+            .get(member)
+            .and_then(|report| report.as_ref().ok()?.disk);
+        plan_volume(storage, observed, member, &storage.size, disk)
+    });
+    plans.collect()
+}
+
+fn plan_volume(
+    storage: &Storage,
+    observed: &Observed,
+    member: &str,
+    minimum: &Quantity,
+    disk: Option<DiskUsage>,
+) -> Option<VolumePlan> {
+    let name = names::pvc(member);
+    let pvc = observed
+        .pvcs
+        .get(&name)
+        .filter(|pvc| pvc.bound && !pvc.deleting)?;
+    Some(VolumePlan {
+        pvc: name,
+        capacity_bytes: pvc.capacity.as_ref()?.bytes()?,
+        decision: decide(storage, pvc, minimum.bytes()?, disk, observed.at)?,
+        overdue_remedy: overdue_remedy(pvc),
+    })
+}
+
+/// Decides about one bound volume, which needs at least `minimum` bytes. Returns `None` if its size is
+/// unknown, or without `storage.autoExpand`.
 fn decide(
-    cluster: &ValidatedCluster,
-    settings: &AutoExpand,
-    member: &MemberView<'_>,
+    storage: &Storage,
     pvc: &PvcInfo,
+    minimum: u64,
+    disk: Option<DiskUsage>,
     now: Timestamp,
 ) -> Option<Decision> {
+    let settings = storage.auto_expand.as_ref()?;
     let bytes = |size: Option<&Quantity>| size?.bytes();
     let (requested, capacity) = (bytes(pvc.size.as_ref())?, bytes(pvc.capacity.as_ref())?);
     if requested > capacity {
-        let is_overdue = pvc
-            .expanded_at
-            .is_some_and(|at| now.duration_since(at) >= STUCK_AFTER);
-        return Some(if pvc.resize_error.is_some() || is_overdue {
+        return Some(if pvc.resize_error.is_some() || is_overdue(pvc, now) {
             Decision::Stuck(pvc.resize_error.clone())
         } else {
             Decision::InProgress(requested)
         });
     }
-    // A scale-out can reuse a retained volume from before the other volumes were expanded. The member is
-    // about to receive as much data as they have.
-    let awaits_data = member.wanted && matches!(member.state, MemberState::Unassigned | MemberState::Joining);
-    let spec_size = cluster.spec.storage.size.bytes()?;
-    let minimum = if awaits_data {
-        cluster.new_volume_size().bytes()?
-    } else {
-        spec_size
-    };
-    if capacity < spec_size {
+    if capacity < storage.size.bytes()? {
         // The user has raised `storage.size`, which does not wait for the cooldown.
         return Some(Decision::Expand(minimum));
     }
     let maximum = settings.max_size.bytes()?;
-    let target = match member.report.and_then(|report| report.disk) {
+    let target = match disk {
         _ if capacity < minimum => minimum,
         None => return Some(Decision::UsageUnknown),
         Some(disk) if !has_reached(disk, settings.threshold_percent) => {
@@ -125,10 +153,13 @@ fn decide(
     })
 }
 
-/// Returns true if at least `percent` of the file system is in use.
+/// Returns true if at least `percent` of the file system is in use, or if the free space is close to the
+/// reserve at which the node rejects writes. On a small volume, the reserve is reached first.
 fn has_reached(disk: DiskUsage, percent: i32) -> bool {
     let used = disk.total_bytes.saturating_sub(disk.free_bytes);
-    used > 0 && i128::from(used) * 100 >= i128::from(disk.total_bytes) * i128::from(percent)
+    let is_near_reserve = disk.free_bytes <= free_bytes_min(disk.total_bytes) / 2 * 3;
+    used > 0
+        && (is_near_reserve || i128::from(used) * 100 >= i128::from(disk.total_bytes) * i128::from(percent))
 }
 
 /// Returns `capacity` increased by `step_percent` and rounded up to a whole GiB.

@@ -237,7 +237,7 @@ impl Planner<'_> {
         }
         let mut zones = self.cluster.zones.iter();
         let zone = zones.find(|zone| zone.layout.stateful_set == member.stateful_set)?;
-        let restart_requested = zone.restarted_at.is_some() && zone.restarted_at != pod.restarted_at;
+        let restart_requested = zone.is_restart_pending(pod);
         // Another Kubernetes node may be large enough for the replacement.
         let resize = pod.resize.as_ref();
         let is_infeasible = resize.is_some_and(|resize| resize.stage == ResizeStage::Infeasible);
@@ -268,13 +268,21 @@ impl Planner<'_> {
         })
     }
 
-    /// Returns true if a StatefulSet's pod template is being updated, which will make its pods outdated.
+    /// Returns true if a StatefulSet's pod template is being updated, which will make its pods outdated, or
+    /// if outdated pods are waiting for their StatefulSet to be recreated.
     pub(super) fn are_templates_changing(&self) -> bool {
         self.desired.template_error.is_none()
             && self.desired.stateful_sets.iter().any(|wanted| {
                 let name = wanted.metadata.name.as_deref().unwrap_or_default();
-                let found = self.observed.stateful_sets.get(name);
-                found.is_some_and(|found| !has_template(found, wanted))
+                if let Some(found) = self.observed.stateful_sets.get(name) {
+                    return !has_template(found, wanted);
+                }
+                let members = self.members.iter().filter(|member| member.stateful_set == name);
+                members.filter_map(|member| member.pod).any(|pod| {
+                    pod.restart_requested
+                        || pod.template_hash != template_hash(wanted)
+                        || pod.resources_hash != template_annotation(wanted, names::RESOURCES_HASH)
+                })
             })
     }
 

@@ -343,7 +343,10 @@ impl Planner<'_> {
         let pods = self.observed.pods.keys();
         let terminating: Vec<&str> = pods.filter(|pod| !known(pod)).map(String::as_str).collect();
         if terminating.is_empty() {
-            return self.expanding().unwrap_or(ReconcileState::Steady);
+            return self
+                .expanding()
+                .or_else(|| self.recreating_stateful_set())
+                .unwrap_or(ReconcileState::Steady);
         }
         let message = format!(
             "members have left the ring, and their pods are stopping: {}. Their volumes are retained",

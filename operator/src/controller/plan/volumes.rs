@@ -6,7 +6,10 @@ use crate::controller::{
     model::{
         members::MemberView,
         objects::{ObjectVersion, PvcInfo},
-        volumes::{is_outdated, is_smaller, requests_size},
+        volumes::{
+            has_automatic_request, has_outdated_pvc_template, is_expanding, is_infeasible, is_outdated,
+            is_overdue, is_smaller, needs_expansion, overdue_remedy,
+        },
     },
     names,
 };
@@ -40,32 +43,65 @@ impl Planner<'_> {
         Some((step, ReconcileState::Progressing("ReplacingVolume", reason)))
     }
 
-    /// Reports volumes that are being expanded to the desired size.
+    /// Reports volumes that are smaller than `storage.size` or than their PVCs request. Automatic expansions
+    /// have their own condition.
     pub(super) fn expanding(&self) -> Option<ReconcileState> {
-        let size = &self.cluster.spec.storage.size;
-        let expanding = self
-            .claims()
-            .filter(|(_, pvc)| is_smaller(pvc, size) && requests_size(pvc, size));
-        let texts: Vec<String> = expanding
-            .map(|(member, pvc)| describe_capacity(member, pvc))
-            .collect();
-        let texts = texts.iter().map(String::as_str);
-        (texts.len() > 0).then(|| {
-            let message = format!("volumes are being expanded to {}: {}", size.0, format_list(texts));
+        let storage = &self.cluster.spec.storage;
+        let texts = self.claims().filter_map(|(member, pvc)| {
+            let capacity = describe_capacity(member, pvc);
+            let text = if is_smaller(pvc, &storage.size) {
+                capacity
+            } else if is_expanding(pvc) && !has_automatic_request(pvc, storage) {
+                format!(
+                    "{capacity}, but PVC {} still requests {} (evacuate the pod to discard the request)",
+                    names::pvc(&member.id),
+                    pvc.size.as_ref()?.0
+                )
+            } else {
+                return None;
+            };
+            Some(match &pvc.resize_error {
+                Some(error) => format!("{text}: {error}"),
+                None => text,
+            })
+        });
+        let texts: Vec<String> = texts.collect();
+        (!texts.is_empty()).then(|| {
+            let volumes = format_list(texts.iter().map(String::as_str));
+            let message = format!(
+                "volumes are being expanded; storage.size is {}: {volumes}",
+                storage.size.0
+            );
             ReconcileState::Progressing("VolumesGrowing", message)
         })
     }
 
-    /// Reports a volume whose expansion to the desired size has failed.
-    pub(super) fn failed_expansion(&self) -> Option<(&'static str, String)> {
-        let size = &self.cluster.spec.storage.size;
-        let (member, pvc, reason) = self.claims().find_map(|(member, pvc)| {
-            let reason = pvc.resize_error.as_ref()?;
-            is_smaller(pvc, size).then_some((member, pvc, reason))
+    /// Reports a StatefulSet that is missing, or is being replaced for a new volume claim template.
+    pub(super) fn recreating_stateful_set(&self) -> Option<ReconcileState> {
+        let member = self.members.iter().find(|member| {
+            let set = self.observed.stateful_sets.get(member.stateful_set);
+            set.is_none_or(|set| set.deleting || has_outdated_pvc_template(self.cluster, set))
         })?;
         let message = format!(
-            "cannot expand the volumes to {}: {}: {reason}. Lower storage.size, or add capacity to the \
-             storage backend",
+            "StatefulSet {} is being recreated. Its pods keep running",
+            member.stateful_set
+        );
+        Some(ReconcileState::Progressing("RecreatingStatefulSets", message))
+    }
+
+    /// Reports a volume whose expansion to the desired size is infeasible or overdue.
+    pub(super) fn failed_expansion(&self) -> Option<(&'static str, String)> {
+        let size = &self.cluster.spec.storage.size;
+        let (member, pvc) = self.claims().find(|(_, pvc)| {
+            let is_stuck = is_infeasible(pvc) || is_overdue(pvc, self.observed.at);
+            is_stuck && is_smaller(pvc, size) && !needs_expansion(pvc, size)
+        })?;
+        let remedy = match &pvc.resize_error {
+            Some(error) => format!(": {error}. Lower storage.size, or add capacity to the storage backend"),
+            None => format!(". {}", overdue_remedy(pvc)),
+        };
+        let message = format!(
+            "cannot expand the volumes to {}: {}{remedy}",
             size.0,
             describe_capacity(member, pvc)
         );

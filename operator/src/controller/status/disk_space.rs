@@ -11,7 +11,6 @@ use crate::{
     controller::{
         message::{format_bytes, format_list},
         plan::{
-            Plan,
             auto_expand::{Decision, VolumePlan},
             combine_problems,
         },
@@ -31,12 +30,14 @@ const COOLDOWN: &str = "ExpansionCooldown";
 const BLOCKED_REASONS: [&str; 5] = [REJECTED, STUCK, AT_MAXIMUM, PAUSED, COOLDOWN];
 
 /// Adds the condition to `status` if the cluster has `storage.autoExpand`. `rejections` has the API server's
-/// message for each expansion that it rejected in this pass, by PVC name.
+/// message for each expansion that it rejected in this pass, by PVC name. `is_paused` is true if the operator
+/// does not execute the decisions in `volumes`.
 ///
 /// Returns the number of volumes that are blocked for each reason, including zeros.
 pub fn add_disk_space_status(
     source: &DynamoCluster,
-    plan: &Plan<'_>,
+    volumes: &[VolumePlan],
+    is_paused: bool,
     rejections: &BTreeMap<String, String>,
     now: Timestamp,
     status: &mut DynamoClusterStatus,
@@ -44,9 +45,8 @@ pub fn add_disk_space_status(
     let Some(settings) = &source.spec.storage.auto_expand else {
         return BLOCKED_REASONS.map(|reason| (reason, 0));
     };
-    let is_paused = !plan.state.writes_objects();
-    let volumes = plan.volumes.iter();
     let mut problems: Vec<_> = volumes
+        .iter()
         .filter_map(|volume| problem(settings, volume, rejections.get(&volume.pvc), is_paused))
         .collect();
     problems.sort_by_key(|(reason, _)| BLOCKED_REASONS.iter().position(|known| known == reason));
@@ -56,7 +56,7 @@ pub fn add_disk_space_status(
     });
     let (truth, reason, message) = match combine_problems(problems.into_iter()) {
         Some((reason, message)) => (ConditionStatus::False, reason, message),
-        None => progress(settings, &plan.volumes),
+        None => progress(settings, volumes),
     };
     let update = ConditionUpdate::new(DISK_SPACE_SUFFICIENT, truth, reason, message);
     set_condition(source, status, update, now);
@@ -78,17 +78,23 @@ fn problem(
                  namespace's ResourceQuota and LimitRange"
             ),
         ),
-        (Decision::Stuck(Some(cause)), _) => (STUCK, format!("failed to expand: {cause}")),
+        (Decision::Stuck(Some(cause)), _) => (
+            STUCK,
+            format!(
+                "failed to expand: {cause}. Add capacity to the storage backend, or lower \
+                 storage.autoExpand.maxSize to a size that it can provide"
+            ),
+        ),
         (Decision::Stuck(None), _) => (
             STUCK,
-            "has not finished expanding. Check its events; some storage drivers need a pod restart".into(),
+            format!("has not finished expanding. {}", volume.overdue_remedy),
         ),
         (Decision::AtMaximum, _) => (
             AT_MAXIMUM,
             format!(
-                "is at least {}% full and has reached storage.autoExpand.maxSize, {}. Raise maxSize, add \
+                "is nearly full and has reached storage.autoExpand.maxSize, {}. Raise maxSize, add \
                  members or delete data",
-                settings.threshold_percent, settings.max_size.0
+                settings.max_size.0
             ),
         ),
         (Decision::Expand(_), _) if is_paused => (
@@ -99,8 +105,9 @@ fn problem(
             COOLDOWN,
             format!(
                 "needs more space, but the cooldown after its last expansion ends at {}. Raise storage.size \
-                 to expand it sooner, and storage.autoExpand.stepPercent for larger steps",
-                truncate_to_second(*until)
+                 above {} to expand it sooner, and storage.autoExpand.stepPercent for larger steps",
+                truncate_to_second(*until),
+                format_bytes(volume.capacity_bytes)
             ),
         ),
         _ => return None,

@@ -7,7 +7,10 @@ use super::{World, status::status_of, unassigned};
 use crate::{
     admin::DiskUsage,
     controller::{
-        model::{objects::PvcInfo, volumes::needs_expansion},
+        model::{
+            objects::PvcInfo,
+            volumes::{lowered_request, needs_expansion},
+        },
         names,
         plan::auto_expand::Decision,
     },
@@ -30,8 +33,8 @@ fn world(auto_expand: &Value, size: &str, used_percent: u64) -> World {
     };
     world.observed.pvcs.insert(names::pvc(MEMBER), pvc);
     let disk = DiskUsage {
-        total_bytes: 100,
-        free_bytes: 100 - used_percent,
+        total_bytes: 100 * GIB,
+        free_bytes: (100 - used_percent) * GIB,
     };
     world.report(MEMBER, |report| report.disk = Some(disk));
     world
@@ -175,4 +178,44 @@ fn maximum_below_the_size_is_invalid() {
     let world = World::new(json!({"storage": {"size": "10Gi", "autoExpand": {"maxSize": "5Gi"}}}));
     let error = world.validated().unwrap_err().to_string();
     assert!(error.contains("must be at least storage.size (10Gi)"), "{error}");
+}
+
+/// A node with 256 MiB rejects writes below 64 MiB of free space, when it is only 75% full.
+#[test]
+fn small_volume_grows_before_its_node_rejects_writes() {
+    let mut world = up_to_100_gib("256Mi", 0);
+    world.source.spec.storage.size = "256Mi".into();
+    for (free_mib, expected) in [(97_u64, Decision::BelowThreshold), (96, Decision::Expand(GIB))] {
+        let disk = DiskUsage {
+            total_bytes: 256 << 20,
+            free_bytes: free_mib << 20,
+        };
+        world.report(MEMBER, |report| report.disk = Some(disk));
+        assert_eq!(decision(&world), Some(expected));
+    }
+}
+
+#[test]
+fn unfinished_request_is_lowered_if_it_exceeds_the_spec() {
+    for (maximum, is_automatic, has_failed, expected) in [
+        ("15Gi", true, true, None),
+        ("12Gi", true, true, Some("12Gi")),
+        ("12Gi", true, false, Some("12Gi")),
+        ("10Gi", true, true, Some("10241Mi")),
+        ("20Gi", false, true, Some("10241Mi")),
+        ("12Gi", false, false, None),
+    ] {
+        let mut world = world(&json!({"maxSize": maximum}), "10Gi", 90);
+        let storage = world.source.spec.storage.clone();
+        let pvc = pvc(&mut world);
+        pvc.size = Some("15Gi".into());
+        pvc.auto_expanded_to = is_automatic.then(|| "15Gi".into());
+        pvc.resize_error = has_failed.then(|| "too large".into());
+        let lowered = lowered_request(pvc, &storage).map(|size| size.0);
+        assert_eq!(
+            lowered.as_deref(),
+            expected,
+            "{maximum} {is_automatic} {has_failed}"
+        );
+    }
 }

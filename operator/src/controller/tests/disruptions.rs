@@ -30,26 +30,26 @@ fn budget(world: &World) -> Value {
 #[test]
 fn disruption_budget_allows_one_member_and_then_only_its_zone() {
     let mut world = World::serving(json!({"members": 6}));
-    assert_eq!(budget(&world), json!([1, null, []]));
+    assert_eq!(budget(&world), json!([null, 5, []]));
     world.pod("demo-b-0", |pod| pod.deleting = true);
     assert_eq!(
         budget(&world),
-        json!([0, null, [["b"]]]),
+        json!([null, 4, [["b"]]]),
         "only pods of zone b have no budget"
     );
     world.observed.pods.remove("demo-b-1");
-    assert_eq!(budget(&world), json!([0, null, [["b"]]]));
+    assert_eq!(budget(&world), json!([null, 4, [["b"]]]));
     world.make_unreachable("demo-c-0");
     assert_eq!(
         budget(&world),
-        json!([1, null, []]),
+        json!([null, 5, []]),
         "the budget allows one disruption, which members in two zones already exceed"
     );
     // A zone cannot be drained at once if some keys would lose their quorum without it.
     let two_zones = json!({"members": 6, "zones": [{"name": "a"}, {"name": "b"}]});
     let mut world = World::serving(two_zones);
     world.make_unreachable("demo-a-0");
-    assert_eq!(budget(&world), json!([1, null, []]));
+    assert_eq!(budget(&world), json!([null, 5, []]));
 }
 
 #[test]
@@ -61,7 +61,23 @@ fn disruption_budget_excludes_members_not_yet_in_ring() {
     world.join_all();
     world.preview_change();
     world.finish();
-    assert_eq!(budget(&world), json!([1, null, []]));
+    assert_eq!(budget(&world), json!([null, 4, []]));
+}
+
+#[test]
+fn disruption_budget_counts_pods_while_the_ring_is_unknown() {
+    assert_eq!(budget(&World::started(json!({}))), json!([null, 2, []]));
+}
+
+#[test]
+fn cluster_without_stateful_set_is_not_steady_and_keeps_its_pending_restart() {
+    let mut world = World::serving(json!({}));
+    let set = world.observed.stateful_sets.remove("demo-b").unwrap();
+    check(&world, "rest: RecreatingStatefulSets");
+    world.pod("demo-b-0", |pod| pod.restart_requested = true);
+    check(&world, "rest: RollingRestart");
+    world.observed.stateful_sets.insert("demo-b".into(), set);
+    check(&world, "restart demo-b-0: RollingRestart");
 }
 
 /// Returns a cluster whose pods were all created from an outdated template.

@@ -46,6 +46,7 @@ const UID: &str = "7d9a1f0c-6e1b-4a55-9a53-0a2f6b0c1d2e";
 fn defaults() -> Defaults {
     Defaults {
         image: "dynamo-node:test".into(),
+        cluster_domain: None,
     }
 }
 
@@ -234,7 +235,12 @@ impl World {
     fn budget(&self) -> Budget {
         let valid = self.validated().unwrap();
         let topology = Topology::new(&valid, &self.observed);
-        budget(&valid, &topology.members, topology.ring.as_deref())
+        budget(
+            &valid,
+            &self.observed,
+            &topology.members,
+            topology.ring.as_deref(),
+        )
     }
 
     fn full_plan<'a>(&'a self, valid: &'a ValidatedCluster) -> Plan<'a> {

@@ -170,6 +170,43 @@ fn volume_expansion_progress_and_failure_are_reported() {
     assert_eq!(status_of(&world, None, NOW).volume_size, Some("2Gi".into()));
 }
 
+#[test]
+fn feasible_expansion_stalls_only_when_overdue_and_names_the_remedy_for_its_driver() {
+    for (error, is_file_system_resize_pending, remedy) in [
+        (Some("throttled"), false, "throttled. Lower storage.size"),
+        (None, true, "restart the pods"),
+        (None, false, "evacuate the pod"),
+    ] {
+        let pvc = PvcInfo {
+            resize_error: error.map(ToOwned::to_owned),
+            is_resize_retried: true,
+            is_file_system_resize_pending,
+            expanded_at: Some(NOW),
+            ..pvc_info("2Gi", "1Gi")
+        };
+        let mut world = with_pvcs(json!({"storage": {"size": "2Gi"}}), &pvc);
+        for (seconds, reason) in [(899, "NotStalled"), (900, "VolumeNotChanged")] {
+            world.observed.at = Timestamp::from_second(NOW.as_second() + seconds).unwrap();
+            let status = status_of(&world, None, NOW);
+            let stalled = find(&status.conditions, "Stalled").unwrap();
+            assert_eq!(stalled.reason, reason);
+            assert_eq!(stalled.message.contains(remedy), seconds == 900, "{stalled:?}");
+        }
+    }
+}
+
+#[test]
+fn request_above_the_spec_is_reported() {
+    let world = with_pvcs(json!({}), &pvc_info("10Ti", "1Gi"));
+    check(&world, "rest: VolumesGrowing");
+    let status = status_of(&world, None, NOW);
+    let message = &find(&status.conditions, "Reconciling").unwrap().message;
+    assert!(
+        message.contains("PVC data-demo-a-0 still requests 10Ti"),
+        "{message}"
+    );
+}
+
 /// With a mistyped storage class, the PVC stays pending until the spec is corrected.
 #[test]
 fn outdated_unbound_pvcs_are_recreated_from_current_spec() {

@@ -100,6 +100,11 @@ impl ApiServer {
         self.store.lock().unwrap().token_keys = keys.collect();
     }
 
+    /// Sets the quota for the number of StatefulSets. Only dry runs are checked against it.
+    pub fn set_stateful_set_quota(&self, quota: Option<usize>) {
+        self.store.lock().unwrap().stateful_set_quota = quota;
+    }
+
     /// Discards the write history, so that stale reads cannot return any earlier state.
     pub fn clear_history(&self) {
         self.store.lock().unwrap().clear_history();
@@ -125,7 +130,9 @@ impl ApiServer {
             }
             Verb::Create(object) => store.create(request.kind, &request.namespace, object.clone()),
             Verb::Replace(object) => store.replace(&request.key(), object),
-            Verb::DryRun(object) => pods::dry_run(object),
+            Verb::DryRun(object) => store
+                .check_quota(request.kind)
+                .and_then(|()| pods::dry_run(object)),
             Verb::Apply { manager, object } => store.apply(&request.key(), request.status, manager, object),
             Verb::Merge(patch) => store.merge(&request.key(), request.status, patch),
             Verb::Delete(options) => store.delete(&request.key(), options),

@@ -57,6 +57,8 @@ pub(super) struct Store {
     uids: u64,
     /// The keys that sign service account tokens.
     pub(super) token_keys: Vec<Value>,
+    /// The quota `count/statefulsets.apps`.
+    pub(super) stateful_set_quota: Option<usize>,
 }
 
 /// An API error response.
@@ -238,6 +240,23 @@ impl Store {
             remove_field(&mut object, "status");
         }
         Ok(self.put_new(key, object, Owners::new()))
+    }
+
+    /// Checks that the quota admits one more object of this kind.
+    pub(super) fn check_quota(&self, kind: Kind) -> Result<(), ApiError> {
+        let used = self.objects.keys().filter(|key| key.kind == kind).count();
+        match self.stateful_set_quota {
+            Some(hard) if kind.name == "StatefulSet" && used >= hard => {
+                let name = "count/statefulsets.apps";
+                let figures = format!("requested: {name}=1, used: {name}={used}, limited: {name}={hard}");
+                Err(ApiError::new(
+                    403,
+                    "Forbidden",
+                    format!("exceeded quota: objects, {figures}"),
+                ))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn put_new(&mut self, key: Key, mut object: Value, owners: Owners) -> String {

@@ -1,0 +1,248 @@
+//! Sequences of edits and faults. After every pass, a steady status must mean that the objects match the
+//! spec, and the disruption budget must be right.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use dynamo_history::case_count;
+use dynamo_operator::controller::names;
+use dynamo_operator_sim::{
+    faults::{CallOutcome, Faults},
+    kubelet::ip_of,
+    world::{Simulated, advance_clock, now},
+};
+use k8s_openapi::api::apps::v1::StatefulSet;
+use kube::{
+    ResourceExt as _,
+    api::{ListParams, Patch, PatchParams},
+};
+use serde_json::{Value, json};
+
+use self::Stimulus::{
+    Crash, Fill, Grow, Headroom, Heal, Invalid, Isolate, LogLevel, MistypeSize, NeedsRemount, Paused, Quotas,
+    Restart, RevertSize, Wait,
+};
+use super::random::Random;
+
+const GIB: u64 = 1 << 30;
+
+#[derive(Clone, Copy, Debug)]
+enum Stimulus {
+    Wait,
+    LogLevel(&'static str),
+    /// `kubectl rollout restart`.
+    Restart,
+    /// Raises `storage.size` by 1Gi.
+    Grow,
+    /// Sets a size that the storage backend refuses.
+    MistypeSize,
+    RevertSize,
+    /// Sets `maxSize` to this many GiB above `storage.size`.
+    Headroom(u64),
+    /// Fills one volume to `storage.size`, and ends the cooldown.
+    Fill,
+    NeedsRemount(bool),
+    /// Sets whether the quotas for storage and StatefulSets are used up.
+    Quotas(bool),
+    Paused(bool),
+    Invalid(bool),
+    /// Makes the pod with this index unreachable.
+    Isolate(usize),
+    Heal,
+    /// Runs an additional pass that crashes after the write with this index.
+    Crash(usize),
+}
+
+struct SequenceRun {
+    simulated: Simulated,
+    size_gib: u64,
+    headroom_gib: u64,
+    are_quotas_full: bool,
+    pods_to_restart: BTreeSet<String>,
+}
+
+fn storage(size_gib: u64, headroom_gib: u64) -> Value {
+    let maximum = format!("{}Gi", size_gib + headroom_gib);
+    json!({"size": format!("{size_gib}Gi"), "autoExpand": {"maxSize": maximum}})
+}
+
+impl SequenceRun {
+    async fn edit(&self, spec: Value) {
+        self.simulated.world.patch_spec("demo", spec).await.unwrap();
+    }
+
+    async fn set_storage(&mut self, size_gib: u64, headroom_gib: u64) {
+        (self.size_gib, self.headroom_gib) = (size_gib, headroom_gib);
+        self.edit(json!({"storage": storage(size_gib, headroom_gib)}))
+            .await;
+    }
+
+    async fn apply(&mut self, stimulus: Stimulus) {
+        let world = &self.simulated.world;
+        let api = world.api::<StatefulSet>();
+        let mut sets = api.list(&ListParams::default()).await.unwrap().items;
+        sets.retain(|set| set.metadata.deletion_timestamp.is_none());
+        match stimulus {
+            Restart if sets.len() == 3 => {
+                advance_clock(Duration::from_secs(1));
+                let metadata = json!({"annotations": {names::RESTARTED_AT: now().to_string()}});
+                let patch = Patch::Merge(json!({"spec": {"template": {"metadata": metadata}}}));
+                for set in sets {
+                    api.patch(&set.name_any(), &PatchParams::default(), &patch)
+                        .await
+                        .unwrap();
+                }
+                self.pods_to_restart = world.pods().await.iter().map(|pod| pod.uid().unwrap()).collect();
+            }
+            // The simulated kubelet updates the readiness only of pods that have a StatefulSet.
+            Isolate(index) if sets.len() == 3 => {
+                if let Some(ip) = world.pods().await.get(index).and_then(ip_of) {
+                    world.nodes.isolate(ip);
+                }
+            }
+            Heal if sets.len() == 3 => world.nodes.heal(),
+            Wait | Restart | Isolate(_) | Heal => {}
+            LogLevel(level) => self.edit(json!({"logLevel": level})).await,
+            Grow => self.set_storage(self.size_gib + 1, self.headroom_gib).await,
+            MistypeSize => self.edit(json!({"storage": storage(10_240, 0)})).await,
+            RevertSize => self.set_storage(self.size_gib, self.headroom_gib).await,
+            Headroom(gib) => self.set_storage(self.size_gib, gib).await,
+            Fill => {
+                advance_clock(Duration::from_hours(6));
+                world.nodes.update_volumes(|member, volume| {
+                    if member == "demo-a-0" {
+                        volume.data_bytes = self.size_gib * GIB;
+                    }
+                });
+            }
+            NeedsRemount(needs_remount) => world.kubelet.storage.set_needs_remount(needs_remount),
+            Quotas(are_full) => {
+                self.are_quotas_full = are_full;
+                self.simulated
+                    .server
+                    .set_stateful_set_quota(are_full.then_some(3));
+            }
+            Paused(is_paused) => self.edit(json!({"paused": is_paused})).await,
+            Invalid(is_invalid) => {
+                // The limit is below the default request.
+                let limit = is_invalid.then_some("50m");
+                self.edit(json!({"resources": {"limits": {"cpu": limit}}})).await;
+            }
+            Crash(write) => {
+                world.kubelet.run_turn().await;
+                let operator = world.operator_with(Faults::at_write(write, CallOutcome::CrashAfter));
+                let _ = operator.reconcile(&world.get("demo").await).await;
+            }
+        }
+    }
+
+    /// Applies the stimulus, runs Kubernetes and one pass of a new operator, and checks the invariants.
+    async fn step(&mut self, stimulus: Stimulus) {
+        println!("{stimulus:?}");
+        self.apply(stimulus).await;
+        let (world, are_quotas_full) = (&self.simulated.world, self.are_quotas_full);
+        world.kubelet.run_turn().await;
+        let operator = world.operator_with(Faults::new(move |call| {
+            if are_quotas_full
+                && call.write.is_some()
+                && call.description.contains("/persistentvolumeclaims/")
+            {
+                CallOutcome::Rejected(403)
+            } else {
+                CallOutcome::Delivered
+            }
+        }));
+        let _ = operator.reconcile(&world.get("demo").await).await;
+        world.assert_steady_matches_spec(&self.pods_to_restart).await;
+        world.assert_budget_is_right().await;
+    }
+}
+
+/// Runs the sequence, then ends all faults and asserts that the cluster settles.
+async fn run(members: u32, sequence: &[Stimulus]) {
+    let (size_gib, headroom_gib) = (10, 20);
+    let storage = storage(size_gib, headroom_gib);
+    let spec = json!({"members": members, "ring": {"partitions": 16}, "storage": storage});
+    let simulated = Simulated::serving(spec).await;
+    simulated.world.kubelet.storage.set_size_limit(100 * GIB);
+    let mut run = SequenceRun {
+        simulated,
+        size_gib,
+        headroom_gib,
+        are_quotas_full: false,
+        pods_to_restart: BTreeSet::new(),
+    };
+    let recovery = [
+        RevertSize,
+        Quotas(false),
+        NeedsRemount(false),
+        Invalid(false),
+        Paused(false),
+    ];
+    for stimulus in sequence.iter().chain(&recovery) {
+        run.step(*stimulus).await;
+    }
+    for _ in 0..60 {
+        run.step(Heal).await;
+        if run.simulated.world.is_settled().await {
+            return;
+        }
+    }
+    panic!(
+        "the cluster did not settle: {:#?}",
+        run.simulated.world.status("demo").await
+    );
+}
+
+fn random_stimulus(random: &mut Random) -> Stimulus {
+    let (is_on, index) = (random.below(3) == 0, random.below(6) as usize);
+    match random.below(22) {
+        0 => LogLevel(if is_on { "debug" } else { "info" }),
+        1 => Restart,
+        2 => Grow,
+        3 => MistypeSize,
+        4 | 5 => RevertSize,
+        6 => Headroom(u64::from(random.below(8))),
+        7 => Fill,
+        8 => NeedsRemount(is_on),
+        9 => Quotas(is_on),
+        10 | 11 => Paused(is_on),
+        12 => Invalid(is_on),
+        13 => Isolate(index),
+        14 | 15 => Heal,
+        16 | 17 => Crash(index),
+        _ => Wait,
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn status_and_budget_are_right_under_random_sequences() {
+    for seed in 0..case_count(100, 6) {
+        println!("seed {seed}");
+        let mut random = Random::new(seed);
+        let sequence: Vec<Stimulus> = (0..30).map(|_| random_stimulus(&mut random)).collect();
+        run(3 + 3 * random.below(2), &sequence).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restart_survives_the_recreation_of_stateful_sets() {
+    run(6, &[Restart, Grow]).await;
+    run(3, &[NeedsRemount(true), Fill, Restart, Crash(1), Wait, Wait]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn reverted_size_does_not_stay_requested() {
+    run(3, &[MistypeSize, Wait, Wait, RevertSize]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn budget_is_right_while_stateful_sets_are_recreated() {
+    run(3, &[Grow]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn budget_is_right_while_paused_or_invalid() {
+    for freeze in [Paused(true), Invalid(true)] {
+        run(3, &[Isolate(0), freeze, Heal, Isolate(1)]).await;
+    }
+}
