@@ -105,6 +105,13 @@ impl LocalReplica {
         self.former().is_some()
     }
 
+    /// Returns the lowest W of the replaced policies whose writes may not be on all primaries yet.
+    pub(crate) fn lowest_former_w(&self, rings: &ActiveRings) -> Option<u32> {
+        let policies = self.former()?.lock();
+        let quorums = policies.all().filter_map(|policy| rings.quorum_of(policy).ok());
+        quorums.map(|quorum| quorum.w).min()
+    }
+
     /// Returns the monotonic time by which all requests under a policy that is replaced now will have ended.
     fn drain_deadline_ms(&self) -> u64 {
         clock::monotonic_ms() + self.config.background.recovery_delay_ms
@@ -295,7 +302,7 @@ impl LocalReplica {
 
     /// Forgets a replaced bucket policy once anti-entropy has compared every local partition with all its
     /// other primaries since that policy ended.
-    async fn prune_former_policies(&self) {
+    pub(crate) async fn prune_former_policies(&self) {
         let (former, now_ms) = (&self.former_policies, clock::monotonic_ms());
         let Some(policies) = self.former() else { return };
         if now_ms < former.last_prune_ms.load(Relaxed) + PRUNE_INTERVAL_MS {
