@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::{
-    Demand,
+    Demand, DemandKind,
     pacing::{BackgroundRate, DelayDetector},
 };
 use crate::{
@@ -36,6 +36,9 @@ const WARM_UP_MS: u64 = 50;
 const IDLE_MS: u64 = 1000;
 /// The lateness of a timer that the following keys make up for.
 const TIMER_SLACK: Duration = Duration::from_millis(2);
+/// A write counts as this many keys, because it costs several times as much as a read. Otherwise the rate that an
+/// import's reads have reached would be too high for its writes.
+const KEYS_PER_WRITE: usize = 5;
 /// A value counts as one more key for each multiple of this size.
 const BYTES_PER_KEY: usize = 32 << 10;
 /// The number of listed keys that count as one key.
@@ -129,7 +132,7 @@ impl BackgroundQueue {
     pub(super) async fn wait(&self, demand: &Demand<'_>, timeline: &Timeline) -> Result<(), Failure> {
         let _wait = self.begin_wait(timeline);
         let turn = self.take_turn(demand, 1).await?;
-        self.pace(&turn, demand.value_bytes, timeline).await;
+        self.pace(&turn, demand, timeline).await;
         Ok(())
     }
 
@@ -159,12 +162,14 @@ impl BackgroundQueue {
     }
 
     /// Waits until the next key of `turn` may start.
-    pub(super) async fn pace(&self, turn: &BackgroundTurn, value_bytes: usize, timeline: &Timeline) {
+    pub(super) async fn pace(&self, turn: &BackgroundTurn, demand: &Demand<'_>, timeline: &Timeline) {
         let _wait = self.begin_wait(timeline);
         let mut state = turn.0.lock().await;
         let Some(active) = state.as_mut() else { return };
         if self.is_paced() {
-            self.wait_for_start(1 + value_bytes / BYTES_PER_KEY, active.pause_max)
+            let is_read = matches!(demand.kind, DemandKind::Read | DemandKind::Watch);
+            let keys = if is_read { 1 } else { KEYS_PER_WRITE };
+            self.wait_for_start(keys + demand.value_bytes / BYTES_PER_KEY, active.pause_max)
                 .await;
         }
         active.keys_left -= 1;

@@ -119,7 +119,7 @@ pub(crate) async fn admit<'a>(
     // A listing yields between its pages instead.
     if demand.is_background && demand.kind != DemandKind::Scan {
         if let Some(turn) = batch.and_then(|batch| batch.turn.as_ref()) {
-            Box::pin(queues.background.pace(turn, demand.value_bytes, timeline)).await;
+            Box::pin(queues.background.pace(turn, &demand, timeline)).await;
         } else if queues.background.is_paced() {
             let _memory = queues.hold_while_waiting(demand.value_bytes)?;
             Box::pin(queues.background.wait(&demand, timeline)).await?;

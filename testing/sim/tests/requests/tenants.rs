@@ -101,18 +101,17 @@ fn only_background_work_waits_for_an_application_and_it_is_not_shed() {
         assert_eq!(status_of(cluster, "PUT /v1/light/key", &[]).await, 204);
         assert_eq!(send_burst(cluster, "PUT", 100).await, 100);
         assert_eq!(cluster.metric(0, "dynamo_bucket_queue_seconds_total").await, 0);
-        let send = |key| async move {
-            status_of(
-                cluster,
-                &format!("PUT /v1/import/{key}"),
-                &["dynamo-priority: background"],
-            )
-            .await
-        };
-        let started_ms = host::now_ms();
-        assert_eq!(join_all((0..150).map(send)).await, [204; 150]);
-        // The rate starts at 200 keys per second, and grows by at most 5% every 100 ms.
-        assert!(host::now_ms() - started_ms >= 600);
+        // The rate starts at 200 reads or 40 writes per second, and grows by at most 5% every 100 ms.
+        for (method, count, status, duration_ms) in [("GET", 150, 404, 600), ("PUT", 30, 204, 400)] {
+            let send = |key| async move {
+                let request = format!("{method} /v1/import/{key}");
+                status_of(cluster, &request, &["dynamo-priority: background"]).await
+            };
+            let started_ms = host::now_ms();
+            assert_eq!(join_all((0..count).map(send)).await, vec![status; count]);
+            assert!(host::now_ms() - started_ms >= duration_ms, "{method}");
+            assert_eq!(send_burst(cluster, "PUT", 3).await, 3);
+        }
     });
 }
 
