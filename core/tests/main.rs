@@ -13,3 +13,4 @@ mod restore;
 mod ring;
 mod scope;
 mod transition;
+mod watermark;

@@ -72,6 +72,11 @@ fn combine_links(links: &[&RegionLink]) -> Option<RegionLink> {
     Some(combined)
 }
 
+/// Returns the replication lag, or `None` if it is unknown because the link has no watermark.
+pub fn known_lag_ms(link: &RegionLink) -> Option<u64> {
+    link.replicated_until_ms.map(|_| link.lag_ms)
+}
+
 /// Returns the name of a link state, as used in conditions, metrics and JSON output. The names are stable.
 pub fn state_name(state: State) -> &'static str {
     match state {

@@ -63,6 +63,11 @@ impl FormerPolicies {
         true
     }
 
+    /// Returns the previous policies of all buckets.
+    pub fn all(&self) -> impl Iterator<Item = &BucketPolicy> {
+        self.0.iter().map(|former| &former.policy)
+    }
+
     /// Returns the previous policies of `bucket`.
     pub fn for_bucket<'a>(&'a self, bucket: &'a str) -> impl Iterator<Item = &'a FormerPolicy> {
         self.0.iter().filter(move |former| former.policy.name == bucket)

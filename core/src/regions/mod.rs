@@ -12,6 +12,7 @@
 //!   HeartbeatLog        paces the counter that exposes a region restored from old snapshots
 //! ```
 
+mod evidence;
 mod heartbeat;
 mod link;
 mod names;
@@ -20,6 +21,7 @@ mod roster;
 mod watermark;
 mod window;
 
+pub use evidence::{ReceiverState, SourceReport, SourceSurvey, WatermarkCheckpoint};
 pub use heartbeat::HeartbeatLog;
 pub use link::{
     JoinStep, LinkProblem, LinkState, REGION_PROTOCOL, RegionProfile, check_link, check_partitions,
@@ -30,7 +32,7 @@ pub use queue::{
     Delivery, NOTIFIED_KEYS_MAX, NotificationBatch, NotificationQueue, QueueProgress, QueuedKey,
 };
 pub use roster::{REGISTRATIONS_MAX, RegionStage, Registration, Roster};
-pub use watermark::{RepairPass, SourceReport, WatermarkTracker};
+pub use watermark::{RegionWitness, RepairPass, WatermarkTracker};
 pub use window::{FETCHES_MAX, FetchWindow};
 
 #[cfg(test)]

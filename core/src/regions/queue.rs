@@ -55,7 +55,7 @@ pub enum Delivery {
 }
 
 /// The progress of one node's queue. `NotificationQueueState` in `peer.proto` describes the fields.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct QueueProgress {
     pub id: u64,
     pub gaps: u64,

@@ -128,7 +128,7 @@ impl Layouts {
 
     /// Returns true if the member is presumed to have all data that the ring assigns to it, that is, it is
     /// not and was not declared dead.
-    pub(super) fn has_complete_data(&self, member: &MemberId) -> bool {
+    pub fn has_complete_data(&self, member: &MemberId) -> bool {
         !self.dead.contains(member) && !self.lost.contains(member)
     }
 

@@ -146,6 +146,16 @@ impl Regions {
         self.links.load_full()
     }
 
+    /// Returns the links to the listed regions other than `source`.
+    pub(crate) fn links_except(&self, source: &RemoteRegion) -> Vec<Arc<RemoteRegion>> {
+        let links = self.links.load();
+        links
+            .iter()
+            .filter(|link| link.name != source.name)
+            .cloned()
+            .collect()
+    }
+
     pub(crate) fn link(&self, name: &RegionName) -> Option<Arc<RemoteRegion>> {
         self.links.load().iter().find(|link| link.name == *name).cloned()
     }

@@ -115,6 +115,8 @@ pub enum Fault {
     Copies(u32, bool, u64),
     /// An administrator sets N for all buckets to this value, with majority quorums.
     Replicas(u32),
+    /// An administrator raises W for all buckets to this value, at the node.
+    RaiseW(NodeIx, u32),
     /// An administrator limits all buckets of region 0 to these requests per second and bytes, where 0 means
     /// unlimited.
     Limits(NodeIx, u64, u64, u64),

@@ -44,6 +44,9 @@ pub struct RegionKnobs {
     pub loses_regions: bool,
     /// Adds changes of one bucket's policy in different regions to the plan, and of a region's partition count.
     pub changes_settings: bool,
+    /// Extends I40 to the writes that a source has pulled from third regions. The plan must not delay a
+    /// replica's write beyond its timeout, which the watermark does not cover.
+    pub checks_pulled_writes: bool,
 }
 
 impl Default for RegionKnobs {
@@ -58,6 +61,7 @@ impl Default for RegionKnobs {
             link_after_ms: None,
             loses_regions: false,
             changes_settings: false,
+            checks_pulled_writes: false,
         }
     }
 }

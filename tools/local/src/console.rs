@@ -12,6 +12,7 @@ use std::{
 use dynamo_local::{Error, LocalRing, ProcessState, regions};
 use dynamo_proto::{
     admin::{RegionsStatus, status_response::State},
+    regions::known_lag_ms,
     regions::state_name as link_state_name,
 };
 use tokio::sync::mpsc;
@@ -234,7 +235,8 @@ fn link_table(statuses: &[RegionsStatus]) -> String {
     let mut rows = vec![["FROM", "TO", "LINK", "LAG", "NOTE"].map(str::to_owned)];
     for status in statuses {
         rows.extend(status.links.iter().map(|link| {
-            let (state, lag) = (link_state_name(link.state()), format!("{} ms", link.lag_ms));
+            let state = link_state_name(link.state());
+            let lag = known_lag_ms(link).map_or_else(|| "unknown".to_owned(), |ms| format!("{ms} ms"));
             [status.region.as_str(), &link.region, state, &lag, &link.message].map(str::to_owned)
         }));
     }

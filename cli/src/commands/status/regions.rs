@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use dynamo_proto::{
     admin::{RegionLink, RegionsStatus, StatusResponse, region_link::State},
-    regions::{combine, state_name},
+    regions::{combine, known_lag_ms, state_name},
 };
 use serde_json::{Value, json};
 
@@ -70,7 +70,7 @@ impl ReplicationReport {
         let links = self.status.links.iter().map(|link| {
             json!({
                 "region": link.region, "address": link.address, "state": state_name(link.state()),
-                "message": link.message, "lag_ms": link.lag_ms, "queued_keys": link.queued_keys,
+                "message": link.message, "lag_ms": known_lag_ms(link), "queued_keys": link.queued_keys,
                 "partitions_left": link.partitions_left, "exchange_age_ms": link.exchange_age_ms,
                 "replicated_until_ms": link.replicated_until_ms, "outgoing_lag_ms": link.outgoing_lag_ms,
             })
@@ -164,7 +164,7 @@ fn link_table(links: &[RegionLink], output: Output) -> String {
             one_line(&link.region),
             state_name(link.state()).to_owned(),
             one_line(&link.address),
-            age(link.lag_ms),
+            known_lag_ms(link).map_or_else(|| "unknown".to_owned(), age),
             link.queued_keys.to_string(),
             link.partitions_left.to_string(),
             exchange.unwrap_or_default(),
@@ -244,7 +244,7 @@ mod tests {
             "replication from region eu, as reported by 2 members:",
             "REGION STATE ADDRESS LAG QUEUED KEYS PARTITIONS LEFT LAST ANTI-ENTROPY",
             "ap Linked ap.example:7704 40ms 0 0 3m ago",
-            "us RegionUnreachable us.example:7704 61s 12 3 -",
+            "us RegionUnreachable us.example:7704 unknown 12 3 -",
             "us: connection refused; check the address",
         ];
         assert_eq!(lines(&report), expected);
@@ -260,7 +260,7 @@ mod tests {
                 {
                     "region": "us", "address": "us.example:7704", "state": "RegionUnreachable",
                     "message": "connection refused; check the address",
-                    "lag_ms": 61_000, "queued_keys": 12, "partitions_left": 3, "exchange_age_ms": null,
+                    "lag_ms": null, "queued_keys": 12, "partitions_left": 3, "exchange_age_ms": null,
                     "replicated_until_ms": null, "outgoing_lag_ms": 0,
                 },
             ],

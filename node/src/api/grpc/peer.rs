@@ -309,11 +309,13 @@ impl Peer for PeerService {
     async fn store(&self, request: Request<StoreRequest>) -> Result<Response<StoreResponse>, Status> {
         let mut request = request.into_inner();
         let header = request.header.take();
-        self.serve_data(
-            header.as_ref(),
-            anti_entropy::responder::store(&self.api.replica.records, request),
-        )
-        .await
+        let sender = header.as_ref().map_or("", |header| header.member_id.as_str());
+        let response = async {
+            let response = anti_entropy::responder::store(&self.api.replica.records, request).await;
+            self.api.cluster.regions.on_replica_write(sender);
+            response
+        };
+        self.serve_data(header.as_ref(), response).await
     }
 
     async fn reap(&self, request: Request<ReapRequest>) -> Result<Response<ReapResponse>, Status> {

@@ -11,7 +11,7 @@ use std::{
 
 use dynamo_clock as clock;
 use dynamo_core::{
-    regions::{LinkProblem, LinkState, NotificationQueue, RegionName, RegionProfile},
+    regions::{LinkProblem, LinkState, NotificationQueue, RegionName, RegionProfile, RegionWitness},
     types::PartitionId,
 };
 use dynamo_storage::DataKey;
@@ -74,6 +74,14 @@ pub(crate) struct LinkProgress {
     /// The reason why the watermark cannot advance. Empty if none is known.
     pub(crate) obstacle: String,
     pub(crate) repair: Option<LocalRepair>,
+    /// The state that this link's watermark tracker shares with those of the other links.
+    pub(crate) witness: RegionWitness,
+    /// The digest of the region's bucket policies that this node has merged last.
+    pub(crate) merged_policies: Option<u64>,
+    /// The number of pulls from the other listed regions that this node has begun to store.
+    pub(super) third_pulls_begun: u64,
+    /// The number of pulls from the other listed regions that this node is storing.
+    pub(super) third_pulls_running: u64,
 }
 
 /// This node's share of a [`RepairPass`](dynamo_core::regions::RepairPass).
@@ -108,6 +116,10 @@ impl RemoteRegion {
                 watermark_ms: None,
                 obstacle: String::new(),
                 repair: None,
+                witness: RegionWitness::default(),
+                merged_policies: None,
+                third_pulls_begun: 0,
+                third_pulls_running: 0,
             }),
             queue: Mutex::default(),
             notification_due: Notify::new(),
@@ -142,6 +154,11 @@ impl RemoteRegion {
 }
 
 impl LinkProgress {
+    /// Returns the number of pulls from the other listed regions, or `None` while this node is storing one.
+    pub(crate) fn third_region_pulls(&self) -> Option<u64> {
+        (self.third_pulls_running == 0).then_some(self.third_pulls_begun)
+    }
+
     /// Returns true if a complete exchange of `partition` has started at `since_ms` or later.
     pub(crate) fn has_exchanged_since(&self, partition: PartitionId, since_ms: u64) -> bool {
         self.exchanged_ms

@@ -1,5 +1,5 @@
-//! Accounts for every client write in the notification queues, as a queued key or as a gap. The replication
-//! watermark of the other regions relies on this.
+//! Accounts for every client write in the notification queues, as a queued key or as a gap, and counts the
+//! pulls from third regions. The replication watermark of the other regions relies on this.
 
 use std::sync::{Arc, atomic::Ordering::SeqCst};
 
@@ -20,7 +20,29 @@ impl Drop for PendingNotification {
     }
 }
 
+/// A pull whose records are being stored. Holds the links to all regions except the pull's source.
+pub(crate) struct PullGuard(Vec<Arc<RemoteRegion>>);
+
+impl Drop for PullGuard {
+    fn drop(&mut self) {
+        for link in &self.0 {
+            link.progress.lock().third_pulls_running -= 1;
+        }
+    }
+}
+
 impl Regions {
+    /// Registers a pull from `source`. The guard must outlive the requests that store its records.
+    pub(crate) fn begin_pull(&self, source: &RemoteRegion) -> PullGuard {
+        let links = self.links_except(source);
+        for link in &links {
+            let mut progress = link.progress.lock();
+            progress.third_pulls_begun += 1;
+            progress.third_pulls_running += 1;
+        }
+        PullGuard(links)
+    }
+
     /// Registers a client's write. Must be called before the write is sent to any replica.
     pub(crate) fn begin_write(&self) -> PendingNotification {
         let reserve = |link: &Arc<RemoteRegion>| (Arc::clone(link), link.queue.lock().reserve());

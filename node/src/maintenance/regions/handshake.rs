@@ -98,6 +98,7 @@ async fn perform(replica: &Arc<LocalReplica>, link: &RemoteRegion, join: Bytes) 
             if std::mem::replace(&mut progress.starts, response.starts) != response.starts {
                 progress.missed_ms = now_ms;
             }
+            progress.merged_policies = response.policies_digest;
             progress.incarnations = response.incarnations;
             let (ahead_ms, behind_ms) = (
                 response.time_ms.saturating_sub(received_ms),
@@ -113,7 +114,8 @@ async fn perform(replica: &Arc<LocalReplica>, link: &RemoteRegion, join: Bytes) 
             let was_up = std::mem::replace(&mut progress.up_since_ms, Err(problem)).is_ok();
             drop(progress);
             if was_up {
-                // Other regions may lack writes of the lost region that this one has pulled.
+                // Regions of an older release ignore the count of pulls, and fetch the lost region's writes
+                // from this region only after a gap.
                 replica.cluster.regions.add_gap();
                 notify::on_stall(replica, link);
             }
@@ -225,6 +227,7 @@ pub(crate) async fn respond(
         time_ms: replica.cluster.clock.now_ms(),
         incarnations: current.map(|member| member.incarnation.id).collect(),
         starts: members.iter().map(|member| member.starts).sum(),
+        policies_digest: Some(local.policies_digest),
         ..policies.unwrap_or_default()
     }))
 }

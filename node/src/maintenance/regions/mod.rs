@@ -114,6 +114,11 @@ fn poll_interval(replica: &LocalReplica) -> Duration {
     POLL_INTERVAL.min(replica.config.background.region_handshake_interval())
 }
 
+/// Returns true if the local store may lack writes.
+fn is_recovering(replica: &LocalReplica) -> bool {
+    replica.is_incomplete() || replica.trust.blocks_reads()
+}
+
 /// Returns this region's profile.
 ///
 /// # Errors

@@ -91,6 +91,7 @@ pub(super) async fn pull(
     let bytes = records.iter().map(|record| record.state.len() as u64).sum();
     link.pulled_records.fetch_add(records.len() as u64, Relaxed);
     link.pulled_bytes.fetch_add(bytes, Relaxed);
+    let _guard = (!records.is_empty()).then(|| replica.cluster.regions.begin_pull(link));
     let merged = results
         .iter_mut()
         .filter(|result| matches!(result, PullResult::Merged { .. }));

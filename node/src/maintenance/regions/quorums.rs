@@ -19,7 +19,7 @@ fn replica_counts(rings: &ActiveRings, policy: &BucketPolicy) -> (u32, u32) {
 }
 
 /// Returns the distinct pairs of N and W of all buckets.
-fn all_replica_counts(cluster: &Cluster, rings: &ActiveRings) -> BTreeSet<(u32, u32)> {
+pub(super) fn all_replica_counts(cluster: &Cluster, rings: &ActiveRings) -> BTreeSet<(u32, u32)> {
     let mut policies = cluster.membership.buckets();
     policies.push(BucketPolicy::default_for(""));
     policies
@@ -39,9 +39,9 @@ fn has_enough<'a>(
 }
 
 /// Returns the lowest W of any bucket.
-pub(super) fn lowest_w(cluster: &Cluster, rings: &ActiveRings) -> usize {
+pub(super) fn lowest_w(cluster: &Cluster, rings: &ActiveRings) -> u32 {
     let counts = all_replica_counts(cluster, rings).into_iter();
-    counts.map(|(_, w)| w as usize).min().unwrap_or(1)
+    counts.map(|(_, w)| w).min().unwrap_or(1)
 }
 
 /// Returns true if `holders` include W primaries of `key` in each ring that receives writes.

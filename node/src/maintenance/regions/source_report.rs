@@ -3,11 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use dynamo_core::{mutant, regions::RegionName, types::MemberId};
+use dynamo_core::{
+    mutant,
+    regions::{RegionName, SourceSurvey},
+    types::MemberId,
+};
 use dynamo_proto::peer::{RegionQueueRequest, RegionQueueResponse, SourceReportResponse};
 use futures::future::join_all;
 
-use super::quorums;
+use super::{is_recovering, quorums};
 use crate::{
     cluster::ActiveRings,
     failure::{Failure, not_ready},
@@ -56,29 +60,39 @@ pub(crate) async fn collect(
             }
         }
         if absent.len() == request.absent.len() {
-            return Ok(combine(replica, &rings, &responses, &absent));
+            return Ok(combine(&rings, &responses, &absent));
         }
     }
     Err(not_ready("its peers do not respond reliably"))
 }
 
 fn combine(
-    replica: &LocalReplica,
     rings: &ActiveRings,
     responses: &[(MemberId, RegionQueueResponse)],
     absent: &[MemberId],
 ) -> SourceReportResponse {
     let recovering = responses.iter().filter(|(_, response)| response.is_recovering);
-    let unavailable = recovering.map(|(member, _)| member).chain(absent);
-    let unavailable: BTreeSet<String> = unavailable.map(ToString::to_string).collect();
-    let mut hint_owners = responses.iter().flat_map(|(_, response)| &response.hint_owners);
+    let failed = recovering.map(|(member, _)| member).chain(absent);
+    let layouts = rings.layouts();
+    let dead = layouts
+        .members()
+        .filter(|member| !layouts.has_complete_data(member));
+    let states = || responses.iter().map(|(_, response)| response);
+    let survey = SourceSurvey {
+        failed: failed.map(ToString::to_string).collect(),
+        dead: dead.map(ToString::to_string).collect(),
+        w: states().filter_map(|state| state.lowest_w).min().unwrap_or(1),
+        former_w: states().filter_map(|state| state.former_w).min(),
+    };
+    let unavailable = survey.unavailable();
+    let mut hint_owners = states().flat_map(|state| &state.hint_owners);
     let has_pending_hints = hint_owners.any(|owner| !unavailable.contains(owner));
     mutant!("RepairReadsOnePrimary", let has_pending_hints = false);
     let unavailable: Vec<String> = unavailable.into_iter().collect();
     let newest = Some(ring_version_to_proto(rings.newest()));
-    let obstacle = if unavailable.len() >= quorums::lowest_w(&replica.cluster, rings) {
+    let obstacle = if !survey.has_all_writes() {
         format!(
-            "acknowledged writes may be only on its members that are down, recovering or run an older \
+            "acknowledged writes may be only on its members that are down, dead, recovering or run an older \
              release: {}",
             unavailable.join(", ")
         )
@@ -91,11 +105,15 @@ fn combine(
     let queues = responses
         .iter()
         .map(|(member, response)| (member.to_string(), response.queue.unwrap_or_default()));
+    let digests: BTreeSet<u64> = states().filter_map(|state| state.policies_digest).collect();
     SourceReportResponse {
         queues: queues.collect(),
         unavailable,
         has_pending_hints,
         obstacle,
+        newest_ring_hash: rings.newest().hash,
+        policies_digests: digests.into_iter().collect(),
+        third_region_pulls: states().map(|state| state.third_region_pulls).sum(),
     }
 }
 
@@ -115,10 +133,15 @@ pub(crate) fn local_queue(
     let queue = link.queue.lock().progress(link.id, is_stalled);
     // Read after the queue, so that the hints of all writes that are counted as gaps are included.
     let hint_owners = replica.records.hints.owners();
+    let third_region_pulls = link.progress.lock().third_region_pulls();
     Ok(RegionQueueResponse {
         queue: Some(queue_to_proto(queue)),
         newest: Some(ring_version_to_proto(rings.newest())),
-        is_recovering: replica.is_incomplete() || replica.trust.blocks_reads(),
+        is_recovering: is_recovering(replica),
         hint_owners: hint_owners.keys().map(ToString::to_string).collect(),
+        lowest_w: Some(quorums::lowest_w(&replica.cluster, &rings)),
+        former_w: replica.lowest_former_w(&rings),
+        policies_digest: Some(replica.cluster.membership.buckets_digest()),
+        third_region_pulls,
     })
 }

@@ -150,14 +150,9 @@ fn degradation(status: &RegionLink, progress: &LinkProgress, is_copying: bool) -
             format!("this region is pulling the writes that it has missed from region {name}{obstacle}"),
         )
     } else if is_lagging {
-        let advice = if obstacle.is_empty() {
-            "; check the link in both directions, its bandwidth, and this region's load and disks"
-        } else {
-            &obstacle
-        };
         (
             LinkState::Lagging,
-            format!("this region may lack recent writes of region {name}{advice}"),
+            format!("this region may lack recent writes of region {name}{obstacle}"),
         )
     } else if status.outgoing_lag_ms >= LAGGING_MS {
         (

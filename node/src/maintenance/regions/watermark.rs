@@ -11,15 +11,20 @@ use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{
     availability::PartitionSet,
-    regions::{SourceReport, WatermarkTracker},
+    regions::{ReceiverState, SourceReport, WatermarkCheckpoint, WatermarkTracker},
     types::MemberId,
 };
 use dynamo_proto::peer::{MemberTime, RegionWatermarkRequest, RegionWatermarkResponse, SourceReportRequest};
 use futures::future::join_all;
 
-use super::{Request, Response, call, notify, poll_interval, roster::is_first_reachable};
+use super::{
+    Request, Response, call, is_recovering, notify, poll_interval, quorums, roster::is_first_reachable,
+};
 use crate::{
-    cluster::regions::{LocalRepair, RemoteRegion},
+    cluster::{
+        ActiveRings,
+        regions::{LocalRepair, RemoteRegion},
+    },
     failure::Failure,
     messages::regions::{repair_to_proto, source_report_from_proto},
     replica::LocalReplica,
@@ -27,9 +32,12 @@ use crate::{
 
 /// The shortest pause between two checkpoints.
 const INTERVAL_MIN: Duration = Duration::from_millis(250);
+/// The most members or partitions that a message lists.
+const LISTED_MAX: usize = 5;
 
 /// A reading of each member's clock.
 type MemberTimes = Arc<BTreeMap<MemberId, MemberTime>>;
+type MemberResponses = BTreeMap<MemberId, RegionWatermarkResponse>;
 
 pub(super) async fn run(replica: Arc<LocalReplica>, link: Arc<RemoteRegion>) {
     let mut task = WatermarkTask {
@@ -38,10 +46,20 @@ pub(super) async fn run(replica: Arc<LocalReplica>, link: Arc<RemoteRegion>) {
         tracker: WatermarkTracker::default(),
         obstacle: String::new(),
     };
+    let mut dead = BTreeSet::new();
     loop {
         notify::check_stall(&replica, &link);
+        if let Ok(rings) = replica.confirmed_rings() {
+            // A member that has lost its disk reports an unknown lag itself, but a dead member cannot.
+            if !rings.layouts().dead().is_subset(&dead) {
+                link.progress.lock().watermark_ms = None;
+            }
+            dead.clone_from(rings.layouts().dead());
+            // A former W restricts this region's reports even if its bucket is never read.
+            replica.prune_former_policies().await;
+        }
         if is_first_reachable(&replica) && link.profile_if_up().is_some() {
-            task.take_checkpoint().await;
+            Box::pin(task.run_round()).await;
         }
         tokio::time::sleep(poll_interval(&replica).max(INTERVAL_MIN)).await;
     }
@@ -51,39 +69,102 @@ struct WatermarkTask<'a> {
     replica: &'a LocalReplica,
     link: &'a RemoteRegion,
     tracker: WatermarkTracker<MemberTimes>,
-    /// The reason why the watermark cannot advance. Empty if there is none.
+    /// The description of what the watermark is waiting for.
     obstacle: String,
 }
 
 impl WatermarkTask<'_> {
-    async fn take_checkpoint(&mut self) {
-        let times = self.exchange_with_members().await;
-        let report = self.request_report().await;
-        let Some(rings) = self.replica.cluster.rings.active() else {
-            return;
-        };
-        self.obstacle = match report {
-            Ok(report) => {
-                let (partitions, has_hints) =
-                    (rings.placement().ring().partitions(), report.has_pending_hints);
+    async fn run_round(&mut self) {
+        let responses = self.exchange_with_members(None, &[]).await;
+        let (repair_id, mut times) = (self.tracker.repair().map(|pass| pass.id), BTreeMap::new());
+        for (member, response) in responses {
+            if let Some(id) = repair_id {
                 self.tracker
-                    .on_report(times, report, partitions, clock::random_u64());
-                match self.tracker.repair() {
-                    None if has_hints => "anti-entropy waits until the other region has delivered its hints",
-                    Some(_) if rings.layouts().in_transition() => {
-                        "anti-entropy waits for this region's rebalance"
-                    }
-                    _ => "",
-                }
-                .to_owned()
+                    .on_repaired(id, &PartitionSet::from_bytes(&response.repaired));
             }
-            Err(obstacle) => format!("region {} cannot report its progress: {obstacle}", self.link.name),
-        };
-        self.exchange_with_members().await;
+            times.extend(response.now.map(|now| (member, now)));
+        }
+        let watermark = self.take_checkpoint(Arc::new(times)).await;
+        self.exchange_with_members(watermark.as_ref(), &[]).await;
     }
 
-    /// The error describes why the other region has no valid report.
-    async fn request_report(&self) -> Result<SourceReport, String> {
+    /// Observes the source and then this region. Returns the new watermark, if the tracker proves one.
+    async fn take_checkpoint(&mut self, time: MemberTimes) -> Option<MemberTimes> {
+        let (cluster, requested_ms) = (&self.replica.cluster, clock::monotonic_ms());
+        let (source, policies_digests) = match self.request_report().await {
+            Ok(report) => report,
+            Err(cause) => {
+                self.obstacle = format!("region {} cannot report its progress: {cause}", self.link.name);
+                return None;
+            }
+        };
+        let received_ms = clock::monotonic_ms();
+        let responses = self.exchange_with_members(None, &policies_digests).await;
+        let rings = cluster.rings.active()?;
+        let checkpoint = WatermarkCheckpoint {
+            time,
+            requested_ms,
+            received_ms,
+            source: source.clone(),
+            receiver: receiver_state(self.replica, &rings, &responses),
+            has_policies: !responses.values().any(|response| response.lacks_policies),
+        };
+        let others = cluster.regions.links_except(self.link);
+        let witnesses: Vec<_> = others.iter().map(|link| link.progress.lock().witness).collect();
+        let watermark = self
+            .tracker
+            .on_checkpoint(checkpoint, &witnesses, clock::random_u64());
+        self.link.progress.lock().witness = self.tracker.witness();
+        cluster
+            .regions
+            .has_copied
+            .fetch_or(self.tracker.has_copied(), Relaxed);
+        self.obstacle = self.describe_obstacle(&rings, &source, &responses);
+        watermark
+    }
+
+    fn describe_obstacle(
+        &self,
+        rings: &ActiveRings,
+        source: &SourceReport,
+        responses: &MemberResponses,
+    ) -> String {
+        const ADVICE: &str =
+            "check the link in both directions, its bandwidth, and this region's load and disks";
+        let outdated = responses.iter().filter(|(_, response)| response.lacks_policies);
+        if let Some(members) = list(outdated.map(|(member, _)| member)) {
+            return format!(
+                "its latest bucket policies have not reached these members of this region: {members}"
+            );
+        }
+        if let Some(partitions) = list(self.tracker.unrepaired().map(|partition| partition.0)) {
+            let is_failed =
+                |member: &&MemberId| responses.get(*member).is_none_or(|state| state.is_recovering);
+            let cause = if rings.layouts().in_transition() {
+                ", and waits for this region's rebalance".to_owned()
+            } else if let Some(members) = list(rings.layouts().members().filter(is_failed)) {
+                format!("; members of this region are down or recovering: {members}")
+            } else {
+                String::new()
+            };
+            return format!("anti-entropy has not finished partitions {partitions}{cause}");
+        }
+        if source.has_pending_hints {
+            return "anti-entropy waits until the other region has delivered its hints".to_owned();
+        }
+        let busy = source
+            .queues
+            .iter()
+            .filter(|(_, queue)| queue.confirmed < queue.issued);
+        match list(busy.map(|(member, _)| member)) {
+            Some(members) => format!("writes are still queued on its members {members}; {ADVICE}"),
+            None => ADVICE.to_owned(),
+        }
+    }
+
+    /// Returns the other region's report, and the digests of its members' bucket policies. The error
+    /// describes why the region has no valid report.
+    async fn request_report(&self) -> Result<(SourceReport, Vec<u64>), String> {
         if self
             .link
             .profile_if_up()
@@ -103,19 +184,27 @@ impl WatermarkTask<'_> {
         let reply = reply.map_err(|problem| problem.message)?;
         match reply.step {
             Some(Response::SourceReport(report)) if report.obstacle.is_empty() => {
-                Ok(source_report_from_proto(&reply.remote, report))
+                let mut digests = report.policies_digests.clone();
+                if digests.is_empty() {
+                    // An older release reports only the policies of the node that responds.
+                    digests.push(reply.remote.policies_digest);
+                }
+                Ok((source_report_from_proto(&reply.remote, report), digests))
             }
             Some(Response::SourceReport(report)) => Err(report.obstacle),
             _ => Err("it sent an invalid response".to_owned()),
         }
     }
 
-    /// Publishes the tracker's state to the reachable members, and records their progress. Returns their
-    /// times.
-    async fn exchange_with_members(&mut self) -> MemberTimes {
+    /// Publishes the running repair and any new watermark to the reachable members, and returns their states.
+    async fn exchange_with_members(
+        &self,
+        watermark: Option<&MemberTimes>,
+        policies_digests: &[u64],
+    ) -> MemberResponses {
         let (replica, cluster) = (self.replica, &self.replica.cluster);
         let Some(rings) = cluster.rings.active() else {
-            return MemberTimes::default();
+            return MemberResponses::new();
         };
         let others = cluster.other_members().into_iter();
         let members = others.filter(|member| cluster.peers.is_reachable(member));
@@ -123,12 +212,10 @@ impl WatermarkTask<'_> {
             let request = RegionWatermarkRequest {
                 header: None,
                 region: self.link.name.to_string(),
-                watermark: self
-                    .tracker
-                    .watermark()
-                    .and_then(|times| times.get(&member).copied()),
+                watermark: watermark.and_then(|times| times.get(&member).copied()),
                 repair: self.tracker.repair().map(repair_to_proto),
                 obstacle: self.obstacle.clone(),
+                policies_digests: policies_digests.to_vec(),
             };
             let is_local = member == *rings.me();
             async move {
@@ -141,24 +228,52 @@ impl WatermarkTask<'_> {
                 Some((member, response))
             }
         });
-        let (responses, mut times) = (join_all(calls).await, BTreeMap::new());
-        let repair_id = self.tracker.repair().map(|pass| pass.id);
-        for (member, response) in responses.into_iter().flatten() {
-            if let Some(id) = repair_id {
-                self.tracker
-                    .on_repaired(id, &PartitionSet::from_bytes(&response.repaired));
-            }
-            times.extend(response.now.map(|now| (member, now)));
-        }
-        cluster
-            .regions
-            .has_copied
-            .fetch_or(self.tracker.has_copied(), Relaxed);
-        Arc::new(times)
+        join_all(calls).await.into_iter().flatten().collect()
     }
 }
 
-/// Adopts the first reachable member's watermark and repair.
+/// Returns this region's state. A proposed ring counts only once it serves reads, so that the queues keep
+/// advancing the watermark during a rebalance.
+fn receiver_state(replica: &LocalReplica, rings: &ActiveRings, responses: &MemberResponses) -> ReceiverState {
+    let base = rings.placement().ring();
+    let reading = rings
+        .layouts()
+        .reading()
+        .unwrap_or_else(|| rings.placement())
+        .ring();
+    let mut state = ReceiverState {
+        rings: (base.epoch(), reading.epoch()),
+        partitions: base.partitions(),
+        quorums: quorums::all_replica_counts(&replica.cluster, rings),
+        ..ReceiverState::default()
+    };
+    for (member, response) in responses {
+        if base.index_of(member).is_some() || reading.index_of(member).is_some() {
+            state
+                .processes
+                .extend(response.now.map(|now| (member.to_string(), now.clock_id)));
+            state
+                .recovering
+                .extend(response.is_recovering.then(|| member.to_string()));
+        }
+    }
+    state
+}
+
+/// Formats the first [`LISTED_MAX`] items and the number of the others. Returns `None` without items.
+fn list(mut items: impl Iterator<Item = impl ToString>) -> Option<String> {
+    let first: Vec<String> = items
+        .by_ref()
+        .take(LISTED_MAX)
+        .map(|item| item.to_string())
+        .collect();
+    (!first.is_empty()).then(|| match items.count() {
+        0 => first.join(", "),
+        more => format!("{} and {more} more", first.join(", ")),
+    })
+}
+
+/// Adopts the first reachable member's watermark and repair, and returns this node's state.
 ///
 /// # Errors
 /// UNAVAILABLE if this node does not list the region.
@@ -168,7 +283,16 @@ pub(crate) fn respond(
 ) -> Result<RegionWatermarkResponse, Failure> {
     let regions = &replica.cluster.regions;
     let link = regions.find_link(&request.region)?;
+    let (own_digest, is_recovering) = (
+        replica.cluster.membership.buckets_digest(),
+        is_recovering(replica),
+    );
     let mut progress = link.progress.lock();
+    let is_merged = |digest: &u64| *digest == own_digest || Some(*digest) == progress.merged_policies;
+    let lacks_policies = !request.policies_digests.iter().all(is_merged);
+    if lacks_policies {
+        link.handshake_due.notify_one();
+    }
     let watermark = request.watermark.filter(|time| time.clock_id == link.id);
     progress.watermark_ms = progress.watermark_ms.max(watermark.map(|time| time.ms));
     progress.obstacle = request.obstacle;
@@ -190,5 +314,7 @@ pub(crate) fn respond(
             ms: clock::monotonic_ms(),
         }),
         repaired: Bytes::copy_from_slice(repaired.as_bytes()),
+        is_recovering,
+        lacks_policies,
     })
 }

@@ -26,14 +26,20 @@ pub fn check_link(oracle: &mut Oracle, node: NodeIx, link: &RegionLink, requeste
     }
 }
 
-/// I40: a write quorum of the node's region has stored every write that `source` acknowledged before the
-/// watermark.
+/// I40: a write quorum of the node's region has stored every write that `source` acknowledged, or pulled from
+/// a third region, before the watermark.
 fn check_watermark(oracle: &mut Oracle, node: NodeIx, source: RegionIx, watermark_ms: u64) {
+    oracle.observe_pulled_writes(source);
     let (region, ledger, knobs) = (oracle.knobs.region_of(node), &oracle.ledger, &oracle.knobs);
     let is_covered = |(number, acked_ms): &mut (u32, u64)| {
         *acked_ms < watermark_ms && ledger.write(*number).region == source
     };
-    let covered: Vec<_> = oracle.lag.unchecked[region].extract_if(.., is_covered).collect();
+    let mut covered: Vec<_> = oracle.lag.unchecked[region].extract_if(.., is_covered).collect();
+    let pulled = oracle.lag.pulled[source]
+        .iter()
+        .map(|(number, ms)| (*number, *ms));
+    covered
+        .extend(pulled.filter(|(number, ms)| *ms < watermark_ms && ledger.write(*number).region != region));
     // A bucket with one replica less has majority quorums.
     let w = if knobs.changes_replicas {
         knobs.w.min(knobs.n.div_ceil(2))
@@ -50,7 +56,7 @@ fn check_watermark(oracle: &mut Oracle, node: NodeIx, source: RegionIx, watermar
     let message = missing.map(|(number, acked_ms)| {
         format!(
             "n{node} reports all writes of {} before {watermark_ms} ms, but only {} nodes have write {number} of key \
-             {}, which was acknowledged at {acked_ms} ms",
+             {}, which was acknowledged or pulled at {acked_ms} ms",
             REGION_NAMES[source],
             ledger.stored_copies_in(region, *number),
             ledger.write(*number).key

@@ -6,7 +6,7 @@ use super::Oracle;
 use crate::keys::KeyIx;
 use crate::regions::REGIONS_MAX;
 use crate::report::{LagSummary, percentile};
-use crate::{RegionIx, host};
+use crate::{NodeIx, RegionIx, host};
 
 #[derive(Default)]
 pub struct LagMeter {
@@ -18,11 +18,15 @@ pub struct LagMeter {
     pub unchecked: [Vec<(u32, u64)>; REGIONS_MAX],
     /// The writes that watermarks cover, whether checked or not.
     acknowledged: Vec<u32>,
+    /// For each region, the other regions' writes that N of its nodes have stored, each with the time at
+    /// which that was first observed.
+    pub pulled: [BTreeMap<u32, u64>; REGIONS_MAX],
 }
 
 impl LagMeter {
     /// Marks all acknowledged writes as unchecked for the region, so that its later watermarks must cover them.
     pub(super) fn recheck_all(&mut self, region: RegionIx) {
+        self.pulled.fill(BTreeMap::new());
         self.unchecked[region] = self
             .acknowledged
             .iter()
@@ -43,6 +47,34 @@ impl LagMeter {
 }
 
 impl Oracle {
+    /// Stops counting the copies on a lost disk, so that later watermarks of its region need other copies.
+    pub fn recheck_watermarks_without(&mut self, node: NodeIx) {
+        for key in &mut self.ledger.keys {
+            key.stored.remove(&node);
+        }
+        self.lag.recheck_all(self.knobs.region_of(node));
+    }
+
+    /// Updates [`LagMeter::pulled`] for `region`, if the run checks pulled writes.
+    pub fn observe_pulled_writes(&mut self, region: RegionIx) {
+        if !self
+            .knobs
+            .regions
+            .is_some_and(|regions| regions.checks_pulled_writes)
+        {
+            return;
+        }
+        for number in &self.lag.acknowledged {
+            if self.ledger.write(*number).region != region
+                && self.ledger.stored_copies_in(region, *number) >= self.knobs.n
+            {
+                self.lag.pulled[region]
+                    .entry(*number)
+                    .or_insert_with(host::now_ms);
+            }
+        }
+    }
+
     /// Starts the measurement for a write that was just acknowledged with the quorum `w`. Does nothing
     /// without regions.
     pub fn start_lag_measurement(&mut self, number: u32, w: u32) {

@@ -141,6 +141,11 @@ impl World {
                 pause_task(node, Task::ALL[task], false).await;
             }
             Fault::Replicas(n) => self.change_policies(None, Some(n)).await,
+            Fault::RaiseW(node, w) => {
+                if !self.set_buckets(node, self.knobs.n, self.knobs.r, w).await {
+                    self.skip_fault();
+                }
+            }
             Fault::Rule(index) => self.change_policies(Some(RULES[index]), None).await,
             Fault::Backup(pause_ms) => drop(self.back_up(pause_ms).await),
             Fault::Restore(backup, pause_ms) => self.restore(backup, pause_ms).await,

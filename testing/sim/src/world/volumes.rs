@@ -55,6 +55,7 @@ impl World {
             let mut oracle = self.oracle();
             oracle.forfeit_writes_only_on(node);
             oracle.ledger.set_lost(node, false);
+            oracle.recheck_watermarks_without(node);
         }
         self.replace_disk(node, None);
         self.restart_after(node, ms).await;

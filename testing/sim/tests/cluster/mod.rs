@@ -7,6 +7,7 @@ mod region_plans;
 
 #[allow(dead_code, reason = "shared with the mutation tests")]
 mod support;
+mod watermarks;
 
 mod clones;
 

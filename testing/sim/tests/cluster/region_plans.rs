@@ -15,7 +15,7 @@ const REMOVAL_MS: u64 = 10_000;
 const PUT_ALL: (u64, Fault) = (0, Fault::PutKeys(EU, 1000, KEYS));
 
 /// Returns settings with three nodes in each region, and only scripted clients.
-fn two_regions(seed: u64, safety_ms: u64) -> Knobs {
+pub(crate) fn two_regions(seed: u64, safety_ms: u64) -> Knobs {
     Knobs {
         regions: Some(RegionKnobs {
             removal_ms: REMOVAL_MS,
