@@ -12,8 +12,7 @@ use std::{
 use dynamo_local::{Error, LocalRing, ProcessState, regions};
 use dynamo_proto::{
     admin::{RegionsStatus, status_response::State},
-    regions::known_lag_ms,
-    regions::state_name as link_state_name,
+    regions::{known_lag_ms, state_name as link_state_name},
 };
 use tokio::sync::mpsc;
 
