@@ -222,3 +222,29 @@ def test_a_tolerance_skips_the_renewal_and_a_logout_holds(dynamo: Ring) -> None:
         assert kv.get_linearizable("session").expires_at != expiry
         kv.delete("session")
         assert not kv.get_and_touch("session", 200_000, tolerance=0.01)
+
+
+def test_unreachable_members_and_an_unknown_zone_are_logged_once(
+    dynamo: Ring, connect: Callable[..., Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    kv = connect(zone="nowhere")
+    wait_for_streams(kv, 3)
+    zone_warning = "no member is in the client's zone 'nowhere'; check DYNAMO_ZONE"
+    wait_until(lambda: caplog.messages == [zone_warning])
+    router = kv._routing.router()
+    with socket.socket() as closed, pytest.MonkeyPatch.context() as patch:
+        closed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        decode = _ring.Ring.decode
+
+        def decode_unreachable(reply: Any) -> _ring.Ring | None:
+            for member in reply.ring.members:
+                member.client_address = address
+            return decode(reply)
+
+        patch.setattr(_ring.Ring, "decode", decode_unreachable)
+        router._mark_suspect()
+        wait_until(lambda: kv.ping() or sum(stream.failed_handshakes > 3 for stream in streams_of(kv)) == 3)
+    assert len(caplog.messages) == 2
+    assert caplog.messages[1].startswith("cannot connect to member node-")
+    assert f" at {address}, " in caplog.messages[1]

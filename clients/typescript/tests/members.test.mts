@@ -84,6 +84,25 @@ test("behind a proxy, an unresponsive member delays neither calls nor the exit",
   assert.equal(sockets.length, 1);
 });
 
+test("an unreachable member and an unknown zone cause one warning each", async (t) => {
+  let connections = 0;
+  const resetting = createServer((socket) => {
+    connections++;
+    socket.destroy();
+  });
+  await once(resetting.listen(0, "127.0.0.1"), "listening");
+  t.after(() => resetting.close());
+  const address = `127.0.0.1:${(resetting.address() as AddressInfo).port}`;
+  const node = await mockNode(t, address);
+  const warn = t.mock.method(process, "emitWarning", () => {});
+  await using kv = new Client({ ...LONG_TIMEOUTS, endpoint: `http://${node.endpoint}`, zone: "nowhere" });
+  await until(async () => (await kv.get("a")) && connections >= 5);
+  assert.deepEqual(
+    warn.mock.calls.map((call) => String(call.arguments[0]).split(/[,;]/)[0]),
+    [`no member is in the client's zone "nowhere"`, `cannot connect to member a at ${address}`],
+  );
+});
+
 test("a stream is replaced when the token changes", async (t) => {
   const directory = tempDirectory(t);
   await using ring = await Ring.start({ tls: true });

@@ -186,7 +186,8 @@ class Operation:
             if remaining < ATTEMPT_MIN_S:
                 raise self._final_error()
             router.on_attempt(nodes, now)
-            if is_routed and not self._needs_endpoint:
+            # Cluster checks and ring requests need the endpoints' addresses, which each new event loop resolves again.
+            if is_routed and nodes.has_resolved and not self._needs_endpoint:
                 routed = self._routed(router, method, request)
                 if stream := self._choose_primary(routed, now):
                     if attempt := (yield from self._send_to_primary(routed, stream, now)):

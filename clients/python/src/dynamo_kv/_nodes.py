@@ -121,6 +121,8 @@ class Nodes:
         self._leases: weakref.WeakSet[ChannelLease] = weakref.WeakSet()
         self._round_robin = itertools.count(random.randrange(1 << 16))
         self._resolve_at = 0.0
+        self.has_resolved = False
+        """The first resolution has ended, with or without addresses."""
         self.stale_until = 0.0
         """The time until which requests wait for the resolution in progress."""
         self.limiter = ConcurrencyLimiter()
@@ -166,6 +168,7 @@ class Nodes:
                 if address not in known or secrets != self.secrets:
                     self._retire(node, now)
             self._nodes, self.secrets, self.stale_until = known, secrets, 0.0
+            self.has_resolved = True
             leased = {lease.channel for lease in self._leases}
             expired = [channel for since, channel in self._retired if now - since > RETIRED_S and channel not in leased]
             self._retired = [(since, channel) for since, channel in self._retired if channel not in expired]

@@ -18,7 +18,9 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.logging.Logger;
 import java.util.stream.IntStream;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
@@ -122,9 +124,10 @@ class RoutingTest {
     }
 
     @Test
-    void clientBehindProxyUsesItsEndpoint(LocalRing ring) {
+    void clientBehindProxyUsesItsEndpointAndWarnsOnce(LocalRing ring) {
         var memberLookups = new AtomicInteger();
         var builder = ring.builder()
+                .zone("nowhere")
                 .endpoint("http://" + ring.endpoint().split(",")[0].replace("127.0.0.1", "proxy.test"));
         builder.resolver = host -> {
             if (host.equals("proxy.test")) {
@@ -133,11 +136,20 @@ class RoutingTest {
             memberLookups.incrementAndGet();
             throw new UnknownHostException(host);
         };
+        var warnings = new CopyOnWriteArrayList<String>();
+        var logger = Logger.getLogger("rs.dynamo.kv");
+        logger.setFilter(record -> !warnings.add(record.getMessage()));
         try (var client = builder.open()) {
             var kv = Eventually.withLongTimeouts(client);
-            until(() -> kv.get("a").isAbsent() && memberLookups.get() >= 3);
+            // Each of the three members fails four times.
+            until(() -> kv.get("a").isAbsent() && memberLookups.get() >= 12 && warnings.size() >= 2);
             checkSingleKeyCalls(kv);
+        } finally {
+            logger.setFilter(null);
         }
+        assertEquals(2, warnings.size(), warnings::toString);
+        assertEquals("no member is in the client's zone \"nowhere\"; check DYNAMO_ZONE", warnings.get(0));
+        assertTrue(warnings.get(1).startsWith("cannot connect to member node-"), warnings::toString);
     }
 
     @Test
