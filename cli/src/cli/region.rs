@@ -29,8 +29,9 @@ pub(crate) enum RegionAction {
 ///
 /// Every DynamoCluster must set spec.region and spec.regions. Its operator then publishes the Secret
 /// CLUSTER-region-REGION, which this command copies to the namespaces of the other clusters. The nodes load
-/// the copies within three minutes, without a restart. Run the command again after you add or recreate a
-/// region, and after a region's address or credentials change. Copies that are up to date are left unchanged.
+/// the copies within three minutes, without a restart. Run the command again after you add, remove or
+/// recreate a region, and after a region's address or credentials change. Copies that are up to date are left
+/// unchanged.
 ///
 /// Repeat --kube-context, --cluster or both, once for each region. An option that is given once applies to
 /// all regions.
@@ -75,7 +76,8 @@ pub(crate) struct RegionWait {
 ///
 /// Tombstone garbage collection then stops waiting for that region, and a new cluster can take its name at
 /// once. The lost cluster can never be linked again, so its unreplicated writes can only be exported. Run the
-/// command in one surviving region; the others adopt the decision.
+/// command in one surviving region; the others adopt the decision. To revoke the lost region's credentials,
+/// also remove it from the region lists.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -91,8 +93,9 @@ pub(crate) struct RegionUnlink {
 /// Create the region lists and certificates for regions outside Kubernetes
 ///
 /// Writes one directory per region. Copy its files into the security directory of all nodes of that region.
-/// To add or remove a region or to change an address, run the command again with the same DIRECTORY: it keeps
-/// existing keys. The files give access to all data, so keep them private.
+/// To add or remove a region or to change an address, run the command again with the same DIRECTORY. It keeps
+/// existing keys, unless a removed region has copies of them. The files give access to all data, so keep them
+/// private.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use dynamo_tls::regions::HOLDERS_ANNOTATION;
 use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::{
     Api, ResourceExt as _,
@@ -86,10 +87,15 @@ impl RegionCluster {
         format!("{}-region-{region}", self.name)
     }
 
-    /// Reads the Secret that the operator publishes for this region. Returns `None` if it does not exist yet.
+    /// Reads the Secret that the operator publishes for this region. Returns `None` if it does not exist yet,
+    /// or if the operator is about to replace its credentials because a region was removed.
     pub(crate) async fn read_published(&self) -> Result<Option<RegionSecret>, Failure> {
         let secret = self.read_secret(&self.secret_name(&self.region)).await?;
-        Ok(secret.and_then(|secret| secret.data))
+        let is_current = |secret: &Secret| {
+            let holders = secret.annotations().get(HOLDERS_ANNOTATION);
+            holders.is_none_or(|names| names.split_terminator(',').all(|name| self.entry(name).is_some()))
+        };
+        Ok(secret.filter(is_current).and_then(|secret| secret.data))
     }
 
     /// Creates or updates the copy of another region's Secret. Returns false if the copy was up to date.

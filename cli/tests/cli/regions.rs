@@ -1,5 +1,7 @@
 //! Tests of the `region` commands outside Kubernetes.
 
+mod failover;
+
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path};
 
 use crate::runner::{RunOutput, command, run_with};
@@ -54,4 +56,23 @@ async fn invalid_regions_are_rejected_before_any_file_is_written() {
         );
     }
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
+}
+
+#[tokio::test]
+async fn removal_of_a_region_replaces_the_keys_that_it_holds_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let read = |name: &str| fs::read_to_string(directory.path().join(name)).unwrap();
+    let regions = ["eu=eu.test:7704", "us=us.test:7704", "ap=ap.test:7704"];
+    create_credentials(directory.path(), &regions).await.success();
+    for expected in ["(new keys)", "(existing keys)"] {
+        let output = create_credentials(directory.path(), &regions[..2])
+            .await
+            .success();
+        assert_eq!(output.text().matches(expected).count(), 2, "{output}");
+        for (region, other) in [("eu", "us"), ("us", "eu")] {
+            let ca = read(&format!("{region}/region-ca.crt"));
+            assert_eq!(read(&format!("{other}/link-{region}-ca.crt")), ca);
+            assert_ne!(read(&format!("ap/link-{region}-ca.crt")), ca);
+        }
+    }
 }

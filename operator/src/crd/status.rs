@@ -183,9 +183,10 @@ pub struct RegionStatus {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub address: String,
     /// Replication lag: this cluster has all writes that the region acknowledged more than this many seconds
-    /// ago. 0 if that is less than 5 seconds. It is updated only when it doubles or halves.
-    #[serde(default)]
-    pub lag_seconds: i64,
+    /// ago. 0 if that is less than 5 seconds. It is updated only when it doubles or halves. Absent while the
+    /// lag is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lag_seconds: Option<i64>,
     /// Number of partitions that anti-entropy has yet to compare to catch up with the region.
     #[serde(default)]
     pub partitions_left: i32,

@@ -29,6 +29,10 @@ pub const SERVER_NAME: &str = "dynamo-region";
 /// The conventional number of the region port.
 pub const PORT: u16 = 7704;
 
+/// The annotation of a region's published Secret that lists, separated by commas, the regions that may hold a
+/// copy. The operator replaces the credentials when one of these regions is removed.
+pub const HOLDERS_ANNOTATION: &str = "dynamo.rs/shared-with";
+
 /// The regions that share a database.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]

@@ -20,6 +20,7 @@ use serde_json::json;
 use crate::{cli::region::RegionCredentials, failure::Failure, output::Output};
 
 const ATTEMPTED: &str = "cannot create the credentials of the regions";
+const DAMAGE_HINT: &str = "restore the file, or move the region's directory away to get new keys";
 
 /// The PEM files of one region: its CA, the certificate and key of its region port, and the certificate and
 /// key with which the other regions connect. The CA's key is not kept.
@@ -43,7 +44,13 @@ pub(super) fn create(options: &RegionCredentials, output: Output) -> Result<(), 
     RegionNames::new(first, names()).map_err(|error| Failure::new(ATTEMPTED, error.to_string()))?;
     let (mut pems, mut created) = (BTreeMap::new(), Vec::new());
     for name in names() {
-        let existing = read_existing(&options.directory.join(name), name)?;
+        let directory = options.directory.join(name);
+        // A removed region has copies of the existing keys.
+        let holders = read_listed(&directory)?;
+        let can_reuse = holders
+            .iter()
+            .all(|holder| names().any(|listed| listed == holder.name));
+        let existing = read_existing(&directory, name)?.filter(|_| can_reuse);
         created.extend(existing.is_none().then_some(name));
         let generate = || generate(name).map_err(|error| Failure::new(ATTEMPTED, error.to_string()));
         pems.insert(name, existing.map_or_else(generate, Ok)?);
@@ -95,6 +102,19 @@ pub(super) fn create(options: &RegionCredentials, output: Output) -> Result<(), 
     })
 }
 
+/// Returns the regions of an earlier run, if there was one. The list's file name sorts last, so an
+/// interrupted run never leaves a new list with old keys.
+fn read_listed(directory: &Path) -> Result<Vec<ListedRegion>, Failure> {
+    let path = directory.join(LIST);
+    let list = fs::read(&path)
+        .and_then(|content| serde_json::from_slice::<RegionList>(&content).map_err(io::Error::other));
+    match list {
+        Ok(list) => Ok(list.regions),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(Failure::io(format!("cannot read {}", path.display()), &error).hint(DAMAGE_HINT)),
+    }
+}
+
 /// Returns the files of an earlier run, or `None` if there are none.
 fn read_existing(directory: &Path, region: &str) -> Result<Option<RegionPems>, Failure> {
     let paths = file_names(region).map(|name| directory.join(name));
@@ -108,7 +128,7 @@ fn read_existing(directory: &Path, region: &str) -> Result<Option<RegionPems>, F
                 format!("cannot reuse the keys of region {region} in {}", path.display()),
                 &error,
             )
-            .hint("restore the file, or move the region's directory away to get new keys")
+            .hint(DAMAGE_HINT)
         })?;
     }
     Ok(Some(pems))

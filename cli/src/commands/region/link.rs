@@ -120,7 +120,7 @@ fn check_lists(clusters: &[RegionCluster]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Polls a region's published Secret until it exists and, if `needs_address`, has an address. Fails once
+/// Polls a region's published Secret until it is current and, if `needs_address`, has an address. Fails once
 /// `wait` has elapsed since `started`.
 async fn wait_for_secret(
     cluster: &RegionCluster,
@@ -144,9 +144,9 @@ async fn wait_for_secret(
                     .to_owned(),
             ),
             None => (
-                format!("{secret} does not exist yet"),
+                format!("{secret} does not exist yet, or still has the credentials of a removed region"),
                 format!(
-                    "the operator creates it; `{}` shows why it has not",
+                    "the operator writes it; `{}` shows why it has not",
                     cluster.kubectl("describe")
                 ),
             ),

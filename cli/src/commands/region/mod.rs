@@ -41,10 +41,13 @@ async fn unlink(global: &Global, options: &RegionUnlink, output: Output) -> Resu
         .await?
         .call(attempted, request, send)
         .await?;
-    output.print(&json!({"region": region, "was_unlinked": response.was_unlinked}), |_| {
-        format!(
-            "region {region} is permanently unlinked; remove it from the region lists, or link a new, empty \
-             cluster under its name"
-        )
-    })
+    output.print(
+        &json!({"region": region, "was_unlinked": response.was_unlinked}),
+        |_| {
+            format!(
+                "region {region} is permanently unlinked; remove it from the region lists to revoke its \
+                 credentials. A new, empty cluster can then be added under its name"
+            )
+        },
+    )
 }

@@ -281,3 +281,20 @@ async fn link_reports_mistakes_and_writes_nothing() {
         .assert_fails(LINK, "prod/demo (context us): it is not a region")
         .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn link_does_not_copy_credentials_that_a_removed_region_holds() {
+    let contexts = Contexts::with_two_regions().await;
+    let share_with = |holders: &str| {
+        let metadata = json!({"annotations": {"dynamo.rs/shared-with": holders}});
+        contexts.set("us/prod/secrets/demo-region-us", "/metadata", metadata);
+    };
+    let briefly = format!("{LINK} --wait 100ms");
+    share_with("ap,eu");
+    contexts
+        .assert_fails(&briefly, "credentials of a removed region")
+        .await;
+    share_with("eu");
+    contexts.run(&briefly).await.success();
+    assert_eq!(contexts.writes(), 2);
+}

@@ -197,7 +197,9 @@ fn link_status(link: &pb::RegionLink, old: Option<&RegionStatus>, now: Timestamp
         state: state_name(link.state()).into(),
         message: truncate(link.message.clone(), 512),
         address: link.address.clone(),
-        lag_seconds: dampen(lag_s.unwrap_or(0), old.map(|old| old.lag_seconds)),
+        lag_seconds: link
+            .replicated_until_ms
+            .map(|_| dampen(lag_s.unwrap_or(0), old.and_then(|old| old.lag_seconds))),
         partitions_left: count(link.partitions_left as usize),
         last_exchange: exchange_s.filter(has_moved).map(time).or(old_exchange),
     };

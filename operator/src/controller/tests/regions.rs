@@ -6,7 +6,7 @@ use dynamo_proto::admin::{self as pb, region_link::State};
 use dynamo_tls::{
     LoadedSecurity, connect,
     files::Files,
-    regions::{LIST, REGION_KEY, SERVER_NAME},
+    regions::{HOLDERS_ANNOTATION, LIST, REGION_KEY, SERVER_NAME},
     rustls::time_provider::{DefaultTimeProvider, TimeProvider},
     tokio_rustls::TlsAcceptor,
 };
@@ -58,6 +58,7 @@ impl World {
             let link = pb::RegionLink {
                 region: "us".into(),
                 state: State::Linked.into(),
+                replicated_until_ms: Some(1),
                 ..pb::RegionLink::default()
             };
             let regions = pb::RegionsStatus {
@@ -263,6 +264,52 @@ async fn copied_secret_authenticates_until_the_original_is_deleted() {
         assert!(!can_connect(&mut eu, &mut us).await, "{deleted}");
         eu.copy_secret_of(&mut us);
         assert!(can_connect(&mut eu, &mut us).await, "{deleted}");
+    }
+}
+
+#[tokio::test]
+async fn removing_a_region_revokes_its_credentials_and_adding_one_does_not() {
+    for is_from_earlier_release in [false, true] {
+        let (mut eu, mut us) = (World::region("eu"), World::region("us"));
+        us.copy_secret_of(&mut eu);
+        let mut set_list = |listed: &[&str]| {
+            if is_from_earlier_release {
+                let published = eu.secrets().owned.get_mut("demo-region-eu").unwrap();
+                published.annotations.remove(HOLDERS_ANNOTATION).unwrap();
+            }
+            eu.change_spec(spec("eu", listed));
+            eu.write_secrets()
+        };
+        assert_eq!(set_list(&["ap", "eu", "us"]), ["demo-region-eu", "demo-nodes"]);
+        assert_eq!(
+            set_list(&["ap", "eu"]),
+            ["demo-region-eu", "demo-region", "demo-nodes"]
+        );
+        assert!(!can_connect(&mut us, &mut eu).await);
+        assert_eq!(eu.write_secrets(), [""; 0]);
+
+        eu.change_spec(spec("eu", &["ap", "eu", "us"]));
+        eu.write_secrets();
+        assert!(!can_connect(&mut us, &mut eu).await);
+        us.copy_secret_of(&mut eu);
+        assert!(can_connect(&mut us, &mut eu).await);
+    }
+}
+
+#[test]
+fn only_a_custom_cluster_domain_changes_the_node_certificate() {
+    let world = World::region("eu");
+    let writes_for = |domain: &str| {
+        let mut valid = world.validated().unwrap();
+        valid.cluster_domain = Some(domain.to_owned());
+        plan_renewal(&valid, &world.observed).unwrap().unwrap().writes
+    };
+    assert_eq!(writes_for("cluster.local").len(), 0);
+    let writes = writes_for("k8s.test");
+    assert_eq!((writes.len(), writes[0].name.as_str()), (1, "demo-nodes"));
+    let info = CertificateInfo::parse(&file_text(&writes[0].files, "tls.crt")).unwrap();
+    for name in ["*.demo-nodes.shop.svc", "*.demo-nodes.shop.svc.k8s.test"] {
+        assert!(info.names.contains(name), "{name}");
     }
 }
 
@@ -498,11 +545,13 @@ fn status_changes_only_when_lag_or_last_exchange_changes_significantly() {
     let exchanged = poll(State::Linked, 0, 1000);
     assert!(exchanged.regions[0].last_exchange > steady.regions[0].last_exchange);
     let lagging = poll(State::Lagging, 40_000, 11_000);
-    assert_eq!(lagging.regions[0].lag_seconds, 40);
+    assert_eq!(lagging.regions[0].lag_seconds, Some(40));
     assert_eq!(poll(State::Lagging, 50_000, 21_000), lagging);
     let worse = poll(State::Lagging, 90_000, 31_000).regions.remove(0);
     assert_eq!(
         (worse.lag_seconds, worse.message.as_str()),
-        (90, "90000 ms behind")
+        (Some(90), "90000 ms behind")
     );
+    world.regions_report("demo-a-0", |regions| regions.links[0].replicated_until_ms = None);
+    assert_eq!(world.write_status().0.regions[0].lag_seconds, None);
 }

@@ -1,13 +1,14 @@
 //! Computes the credentials of the region port, and the files that multi-region replication adds to the
 //! nodes' Secret.
 //!
-//! The other regions hold copies of the credentials, so the credentials are never renewed while they are
-//! valid. Both certificates are valid for as long as their CA, whose key is discarded.
+//! The other regions hold copies of the credentials, so valid credentials are replaced only to revoke the
+//! copy of a removed region. Both certificates are valid for as long as their CA, whose key is discarded.
 
 use dynamo_tls::{
     files::Files,
     regions::{
-        LIST, LinkFiles, ListedRegion, REGION_CA, REGION_CERTIFICATE, REGION_KEY, RegionList, SERVER_NAME,
+        self, HOLDERS_ANNOTATION, LIST, LinkFiles, ListedRegion, REGION_CA, REGION_CERTIFICATE, REGION_KEY,
+        RegionList, SERVER_NAME,
     },
 };
 
@@ -132,6 +133,11 @@ impl RenewalBuilder<'_> {
         let published = names::region_secret(&self.cluster.name, region);
         let server = names::region_server_secret(&self.cluster.name);
         let stored = RegionCredentials::read(&self.files(&server), &self.files(&published), self.now_s);
+        let others = self.cluster.spec.other_regions();
+        let holders: Vec<String> = others.map(|other| other.name.clone()).collect();
+        let previous_holders = self.previous_holders(&published);
+        let is_listed = |name: &String| name == region || holders.contains(name);
+        let stored = stored.filter(|_| previous_holders.iter().all(is_listed));
         let mut events = Vec::new();
         if stored.is_none() {
             let message = format!(
@@ -148,6 +154,7 @@ impl RenewalBuilder<'_> {
         self.declare_secret(SecretWrite {
             name: published,
             files,
+            annotations: [(HOLDERS_ANNOTATION.to_owned(), holders.join(","))].into(),
             ..SecretWrite::default()
         });
         self.declare_secret(SecretWrite {
@@ -157,6 +164,19 @@ impl RenewalBuilder<'_> {
             ..SecretWrite::default()
         });
         Ok(credentials)
+    }
+
+    /// Returns the regions that may hold a copy of the Secret `published`. Earlier operator releases recorded
+    /// them only in the nodes' region list.
+    fn previous_holders(&self, published: &str) -> Vec<String> {
+        let stored = self.secrets.owned.get(published);
+        if let Some(holders) = stored.and_then(|stored| stored.annotations.get(HOLDERS_ANNOTATION)) {
+            return holders.split_terminator(',').map(str::to_owned).collect();
+        }
+        match regions::list(&self.files(&names::nodes_secret(&self.cluster.name))) {
+            Ok(Some(list)) => list.regions.into_iter().map(|entry| entry.name).collect(),
+            Ok(None) | Err(_) => Vec::new(),
+        }
     }
 
     /// Returns the list for the nodes, sorted by name. Nodes never connect to their own region, so its
