@@ -207,6 +207,12 @@ impl Security {
         }))
     }
 
+    /// Returns true if every client that accepts this node as `name` also accepts it as `alias`.
+    pub(crate) fn can_serve_alias(&self, name: &str, alias: &str) -> bool {
+        let revision = self.current.load_full();
+        revision.is_none_or(|revision| revision.loaded.can_serve_alias(name, alias))
+    }
+
     /// Returns the region list, or `None` if the security directory has none.
     pub(crate) fn regions(&self) -> Option<Arc<RegionSettings>> {
         self.current.load().as_ref()?.regions.clone()

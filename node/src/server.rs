@@ -6,6 +6,7 @@
 //! accepting connections and lets in-flight requests finish within the grace period. The writer drains its
 //! queue and syncs. Only then is the clean-shutdown marker written.
 
+mod address;
 mod storage;
 
 use std::{future::Future, net::SocketAddr, path::Path, sync::Arc, time::Duration};
@@ -155,8 +156,12 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
         Some(address) => Some(listen(&host, "other regions", address).await?),
         None => None,
     };
+    let client_address = advertised_address(&config, &client)?;
+    let qualified = address::qualify(&client_address, dynamo_tls::dns::cluster_domain, |name, alias| {
+        security.can_serve_alias(name, alias)
+    });
     let addresses = Addresses {
-        client: advertised_address(&config, &client)?,
+        client: qualified.unwrap_or(client_address),
         peer: advertised_address(&config, &peer)?,
         admin: advertised_address(&config, &admin)?,
         http: advertised_address(&config, &http)?,
@@ -322,12 +327,13 @@ impl RunningNode {
             ready,
             shutdown: clients_closing.clone(),
         };
-        let (api, budget) = (Arc::clone(api), kv.budget());
+        let (api, budget, usage_page) = (Arc::clone(api), kv.budget(), Arc::default());
         let http_layer = layer_fn(move |grpc| ResponseMeter {
             service: HttpGateway {
                 grpc,
                 api: Arc::clone(&api),
                 budget: Arc::clone(&budget),
+                usage_page: Arc::clone(&usage_page),
             },
             pool: Arc::clone(&api.coordinator.memory.responses),
         });

@@ -280,6 +280,7 @@ async fn run_controllers(
         admin: GrpcAdmin::default(),
         defaults: Defaults {
             image: settings.node_image.clone(),
+            cluster_domain: dynamo_tls::dns::cluster_domain(),
         },
         dynamoctl_image: settings.dynamoctl_image.clone(),
         recorder: Recorder::new(client.clone(), reporter),

@@ -103,6 +103,7 @@ impl ModelCluster {
     fn validated(&self) -> ValidatedCluster {
         let defaults = Defaults {
             image: "dynamo-node:test".into(),
+            cluster_domain: None,
         };
         validate(&self.source, &self.observed, &defaults).unwrap()
     }

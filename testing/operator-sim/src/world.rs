@@ -269,7 +269,10 @@ impl World {
                 faults: faults.clone(),
                 credentials: None,
             },
-            defaults: Defaults { image: image.into() },
+            defaults: Defaults {
+                image: image.into(),
+                cluster_domain: None,
+            },
             dynamoctl_image: "dynamoctl:test".into(),
             metrics: Metrics::new().unwrap(),
             k8s_nodes: K8sNodes::default(),

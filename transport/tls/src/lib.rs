@@ -9,9 +9,12 @@
 //! - [`LoadedSecurity`] is the parsed and validated form of that directory.
 //! - [`Credentials`] is a client's credentials directory.
 //! - [`tcp`] opens the connections over which TLS runs.
+//! - [`dns`] detects the domain of the names in a Kubernetes cluster.
 //!
 //! Only TLS 1.3 is supported.
 #![warn(missing_docs)]
+
+pub mod dns;
 
 pub mod files;
 

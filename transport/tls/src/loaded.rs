@@ -52,6 +52,7 @@ pub struct LoadedSecurity {
     pub region_port: Option<RegionPort>,
     /// The client configuration for each other listed region, or the reason why its credentials are unusable.
     pub region_clients: BTreeMap<String, Result<Arc<ClientConfig>, SecurityFileError>>,
+    public_resolver: Arc<SniResolver>,
     peer_verifier: Arc<dyn ClientCertVerifier>,
     client_verifier: Option<Arc<dyn ClientCertVerifier>>,
 }
@@ -122,6 +123,7 @@ impl LoadedSecurity {
             revision: revision(files),
             policy,
             certificate: chain[0].clone(),
+            public_resolver: resolver(public.clone()),
             public_server: build_server_config(optional_verifier, resolver(public), &HTTP_1, clock)?,
             peer_server: build_server_config(Arc::clone(&peer_verifier), resolver(None), &[], clock)?,
             peer_client: without_resumption(peer_client),
@@ -131,6 +133,13 @@ impl LoadedSecurity {
             peer_verifier,
             client_verifier,
         })
+    }
+
+    /// Returns true if a client that connects to `alias` gets the same certificate as for `name`, and that
+    /// certificate is valid for `alias`. The client might not trust another certificate's CA.
+    pub fn can_serve_alias(&self, name: &str, alias: &str) -> bool {
+        let selected = self.public_resolver.select(Some(alias));
+        Arc::ptr_eq(selected, self.public_resolver.select(Some(name))) && is_valid_for_name(selected, alias)
     }
 
     /// Verifies a presented certificate chain and returns the kind of its CA. Returns `None` if the CA is not
@@ -244,13 +253,17 @@ struct SniResolver {
     public: Option<Arc<CertifiedKey>>,
 }
 
-impl ResolvesServerCert for SniResolver {
-    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let server_name = hello.server_name();
+impl SniResolver {
+    fn select(&self, server_name: Option<&str>) -> &Arc<CertifiedKey> {
         let matches_name =
             |public: &&Arc<CertifiedKey>| server_name.is_some_and(|name| is_valid_for_name(public, name));
-        let selected = self.public.as_ref().filter(matches_name);
-        Some(Arc::clone(selected.unwrap_or(&self.own)))
+        self.public.as_ref().filter(matches_name).unwrap_or(&self.own)
+    }
+}
+
+impl ResolvesServerCert for SniResolver {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(Arc::clone(self.select(hello.server_name())))
     }
 }
 

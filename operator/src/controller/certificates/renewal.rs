@@ -163,6 +163,10 @@ fn node_names(cluster: &ValidatedCluster) -> BTreeSet<String> {
         names.insert(format!("{service}{domain}"));
         names.insert(format!("*.{service}{domain}"));
     }
+    // A node advertises its fully qualified name to clients only if its certificate covers that name.
+    if let Some(domain) = &cluster.cluster_domain {
+        names.insert(format!("*.{service}.{domain}"));
+    }
     names.extend([PEER_NAME, "127.0.0.1", "::1"].map(ToOwned::to_owned));
     names
 }

@@ -108,6 +108,7 @@ fn objects_created_by_older_operator_are_unchanged() {
         assert!(!world.observed.stateful_sets.is_empty());
         let newer = Defaults {
             image: "dynamo-node:newer".into(),
+            cluster_domain: None,
         };
         let valid = validate(&world.source, &world.observed, &newer).unwrap();
         let built = text(build::build(&valid, &Budget::default()).unwrap());

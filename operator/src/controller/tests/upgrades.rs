@@ -27,6 +27,7 @@ fn node_image_is_kept_until_spec_sets_another() {
     let image = |world: &World, default_image: &str| {
         let defaults = Defaults {
             image: default_image.into(),
+            cluster_domain: None,
         };
         let valid = validate(&world.source, &world.observed, &defaults).unwrap();
         (valid.image, valid.new_image)

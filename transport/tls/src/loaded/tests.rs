@@ -120,6 +120,37 @@ fn public_certificate_matches_only_its_own_server_names() {
     }
 }
 
+#[test]
+fn alias_needs_the_same_certificate_as_its_name() {
+    let (peers, clients) = (TestCa::new(), TestCa::new());
+    let can_serve = |own: &[&str], public: &[&str]| {
+        let mut files = security_files(&peers, &clients);
+        for (file_names, hosts) in [
+            ([CERTIFICATE, KEY], own),
+            ([PUBLIC_CERTIFICATE, PUBLIC_KEY], public),
+        ] {
+            let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
+            let more = CertificateParams::new(hosts).unwrap().subject_alt_names;
+            let pems = peers.sign_with(PEER_NAME, |params| params.subject_alt_names.extend(more));
+            files.extend(
+                file_names
+                    .map(str::to_owned)
+                    .into_iter()
+                    .zip(pems.map(String::into_bytes)),
+            );
+        }
+        load(&files)
+            .unwrap()
+            .can_serve_alias("n0.nodes.shop.svc", "n0.nodes.shop.svc.k8s.test")
+    };
+    let (short, full) = ("*.nodes.shop.svc", "*.nodes.shop.svc.k8s.test");
+    assert!(can_serve(&[short, full], &[]));
+    assert!(can_serve(&[short], &[short, full]));
+    assert!(!can_serve(&[short], &[]));
+    assert!(!can_serve(&[short, full], &[short]));
+    assert!(!can_serve(&[short, full], &[full]));
+}
+
 /// Connects to `host` with `client_certificate`, trusting `trusted_ca`. Returns the rejection, if any.
 async fn handshake_rejection(
     server: &LoadedSecurity,
