@@ -22,10 +22,7 @@ use crate::{
     deadline::Deadline,
     failure::{Failure, Reason},
     gossip::policies,
-    messages::{
-        buckets::{limits_to_proto, policy_from_proto, policy_to_proto},
-        convert,
-    },
+    messages::buckets::{limits_to_proto, policy_from_proto, policy_to_proto},
     replica::LocalReplica,
 };
 
