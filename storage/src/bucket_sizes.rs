@@ -25,18 +25,30 @@ use crate::{
 /// Number of non-empty buckets at which a node stops counting further ones, except the
 /// [reserved](BucketSizes::reserve) buckets.
 pub const SIZED_BUCKETS_MAX: usize = 10_000;
+/// Number of buckets from which a prefix gets a running total. Quota checks share a lock with the writer, so
+/// they must not add up thousands of buckets for each write.
+const RUNNING_TOTAL_BUCKETS_MIN: usize = 64;
 
 /// The size of each bucket's records in a node's data store.
 #[derive(Debug, Default)]
 pub struct BucketSizes {
     sizes: BTreeMap<String, StoredSize>,
     reserved: BTreeSet<String>,
+    /// By prefix; see [`RUNNING_TOTAL_BUCKETS_MIN`].
+    running_totals: BTreeMap<String, PrefixTotal>,
     /// `None` until the ring's partition count is known.
     shape: Option<TreeShape>,
     /// The counted part of each partition, by partition number.
     coverage: Vec<Coverage>,
     /// The fraction of all partitions that the node stores.
     share: f64,
+}
+
+/// The number and size of the non-empty, unreserved buckets under a prefix.
+#[derive(Debug, Clone, Copy, Default)]
+struct PrefixTotal {
+    buckets: usize,
+    size: StoredSize,
 }
 
 /// The records of one partition that are counted.
@@ -83,36 +95,45 @@ impl BucketSizes {
     }
 
     /// Estimates the total size of the buckets that start with `prefix` and are not [reserved](Self::reserve).
-    pub fn estimate_unreserved_bytes(&self, prefix: &str) -> u64 {
+    pub fn estimate_unreserved_bytes(&mut self, prefix: &str) -> u64 {
         // One sample for all buckets, because the error margins of many small ones would hide most of their
         // size.
-        let total = self
-            .unreserved(prefix)
-            .fold(StoredSize::default(), StoredSize::merge);
-        total.estimate_bucket_bytes(self.share)
+        self.unreserved(prefix).size.estimate_bucket_bytes(self.share)
     }
 
     /// Returns true if `bucket` cannot be counted, and the buckets under `prefix` are a major cause: they
     /// take at least a tenth of [`SIZED_BUCKETS_MAX`].
-    pub fn is_crowded_out(&self, bucket: &str, prefix: &str) -> bool {
+    pub fn is_crowded_out(&mut self, bucket: &str, prefix: &str) -> bool {
         self.sizes.len() >= SIZED_BUCKETS_MAX
             && !self.sizes.contains_key(bucket)
             && !self.reserved.contains(bucket)
-            && self.unreserved(prefix).count() >= SIZED_BUCKETS_MAX / 10
+            && self.unreserved(prefix).buckets >= SIZED_BUCKETS_MAX / 10
     }
 
-    fn unreserved(&self, prefix: &str) -> impl Iterator<Item = StoredSize> {
-        self.sizes
+    fn unreserved(&mut self, prefix: &str) -> PrefixTotal {
+        if let Some(total) = self.running_totals.get(prefix) {
+            return *total;
+        }
+        let total = self
+            .sizes
             .range::<str, _>((Bound::Included(prefix), Bound::Unbounded))
-            .take_while(move |(name, _)| name.starts_with(prefix))
-            .filter(move |(name, _)| !self.reserved.contains(*name))
-            .map(|(_, size)| *size)
+            .take_while(|(name, _)| name.starts_with(prefix))
+            .filter(|(name, _)| !self.reserved.contains(*name))
+            .fold(PrefixTotal::default(), |total, (_, size)| PrefixTotal {
+                buckets: total.buckets + 1,
+                size: total.size.merge(*size),
+            });
+        if total.buckets >= RUNNING_TOTAL_BUCKETS_MIN {
+            self.running_totals.insert(prefix.to_owned(), total);
+        }
+        total
     }
 
     /// Sets the buckets that are counted even beyond [`SIZED_BUCKETS_MAX`]. A bucket that was left out before
     /// counts only with its later growth, until the node restarts.
     pub fn reserve(&mut self, buckets: BTreeSet<String>) {
         self.reserved = buckets;
+        self.running_totals.clear();
     }
 
     /// Records that the node stores `stored` of `q` partitions. If `q` has changed, counting starts again,
@@ -122,6 +143,7 @@ impl BucketSizes {
         if self.shape != shape {
             (self.shape, self.coverage) = (shape, vec![Coverage::Nothing; q as usize]);
             self.sizes.clear();
+            self.running_totals.clear();
         }
         self.share = stored as f64 / f64::from(q);
     }
@@ -191,13 +213,25 @@ impl BucketSizes {
     }
 
     fn replace(&mut self, bucket: &str, old: u64, new: u64) {
+        let (mut before, mut after) = (StoredSize::default(), StoredSize::default());
         if let Some(size) = self.sizes.get_mut(bucket) {
+            before = *size;
             size.replace(old, new);
             if size.bytes() == 0 {
                 self.sizes.remove(bucket);
+            } else {
+                after = *size;
             }
         } else if new > 0 && (self.sizes.len() < SIZED_BUCKETS_MAX || self.reserved.contains(bucket)) {
-            self.sizes.entry(bucket.to_owned()).or_default().replace(0, new);
+            after.replace(0, new);
+            self.sizes.insert(bucket.to_owned(), after);
+        }
+        for (prefix, total) in &mut self.running_totals {
+            if bucket.starts_with(prefix.as_str()) && !self.reserved.contains(bucket) {
+                total.size = total.size.without(before).merge(after);
+                total.buckets += usize::from(after.bytes() > 0);
+                total.buckets -= usize::from(before.bytes() > 0);
+            }
         }
     }
 }
@@ -267,6 +301,30 @@ mod tests {
         assert!(sizes.is_crowded_out("1-new", "1"));
         assert!(!sizes.is_crowded_out("10", "1"));
         assert!(!sizes.is_crowded_out("late", "l"));
+    }
+
+    #[test]
+    fn running_total_of_a_prefix_follows_every_change() {
+        let mut sizes = scanned(None);
+        for number in 0..100 {
+            sizes.replace(&format!("team-{number}"), 0, 10);
+        }
+        assert_eq!(sizes.estimate_unreserved_bytes("team-"), 1000);
+        sizes.reserve(["team-0".to_owned()].into());
+        assert_eq!(sizes.estimate_unreserved_bytes("team-"), 990);
+        for (bucket, old, new, expected) in [
+            ("team-0", 10, 50, (99, 990)),
+            ("other", 0, 50, (99, 990)),
+            ("team-1", 10, 15, (99, 995)),
+            ("team-new", 0, 7, (100, 1002)),
+            ("team-2", 10, 0, (99, 992)),
+        ] {
+            sizes.replace(bucket, old, new);
+            let total = sizes.running_totals["team-"];
+            assert_eq!((total.buckets, total.size.bytes()), expected, "{bucket}");
+        }
+        sizes.set_partitions(2, 2);
+        assert_eq!(sizes.estimate_unreserved_bytes("team-"), 0);
     }
 
     #[test]

@@ -106,6 +106,15 @@ impl StoredSize {
         }
     }
 
+    /// Reverses a [merge](Self::merge) with `part`.
+    #[must_use]
+    pub fn without(self, part: Self) -> Self {
+        Self {
+            bytes: self.bytes.saturating_sub(part.bytes),
+            squares: self.squares.saturating_sub(part.squares),
+        }
+    }
+
     /// Accounts for a record whose size changes from `old` to `new` bytes. An absent record has size 0.
     pub fn replace(&mut self, old: u64, new: u64) {
         self.bytes = self.bytes.saturating_sub(old) + new;
