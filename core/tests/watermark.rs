@@ -1,8 +1,8 @@
 //! Checks the replication watermark in every order of a few events and protocol steps.
 //!
 //! The receiver runs the production trackers for a source with three members and for a third region. There
-//! is one partition. A checkpoint's time is the set of items that the source had, so a proven time states
-//! what the receiver must have.
+//! is one partition, which the receiver stores on exactly W members. A checkpoint's time is the set of items
+//! that the source had, so a proven time states what the receiver must have.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -36,7 +36,7 @@ enum WatermarkAction {
     Stop(usize),
     Restart(usize),
     DeclareDead(usize),
-    WipeReceiver,
+    WipeReceiver(usize),
     WipeThird,
     Checkpoint(usize),
     Repair(usize),
@@ -49,7 +49,7 @@ use WatermarkAction::{
     SetPolicy, Stop, WipeReceiver, WipeThird, Write,
 };
 
-const EVENTS: [WatermarkAction; 12] = [
+const EVENTS: [WatermarkAction; 13] = [
     Write,
     PullFromThird,
     SetPolicy,
@@ -60,7 +60,8 @@ const EVENTS: [WatermarkAction; 12] = [
     Restart(0),
     DeclareDead(0),
     DeclareDead(1),
-    WipeReceiver,
+    WipeReceiver(0),
+    WipeReceiver(1),
     WipeThird,
 ];
 const STEPS: [WatermarkAction; 7] = [
@@ -109,9 +110,8 @@ struct WatermarkModel {
     former_w: Option<u32>,
     /// The items that the source has acknowledged or pulled.
     required: u8,
-    /// The items in the receiver.
-    received: u8,
-    receiver_process: u64,
+    /// The process ID and the items of each member of the receiver.
+    stores: Vec<(u64, u8)>,
     trackers: [WatermarkTracker<u8>; 2],
     now_ms: u64,
     /// The source's watermark, if the last action has proven one.
@@ -123,6 +123,7 @@ impl WatermarkModel {
         let mut model = Self {
             members: [3, 1].map(|count| vec![SourceMemberModel::default(); count]),
             w,
+            stores: vec![(0, 0); w as usize],
             ..Self::default()
         };
         for step in STEPS.repeat(3) {
@@ -130,6 +131,29 @@ impl WatermarkModel {
         }
         assert!(model.trackers.iter().all(|tracker| tracker.repair().is_none()));
         model
+    }
+
+    fn received_items(&self) -> u8 {
+        self.stores.iter().fold(0, |all, (_, items)| all | items)
+    }
+
+    fn receive(&mut self, items: u8) {
+        for (_, stored_items) in &mut self.stores {
+            *stored_items |= items;
+        }
+    }
+
+    fn receiver_state(&self) -> ReceiverState {
+        let names = (0..self.stores.len()).map(|index| index.to_string());
+        ReceiverState {
+            partitions: 1,
+            quorums: [(2, self.stores.len() as u32)].into(),
+            members: names.clone().collect(),
+            processes: names
+                .zip(self.stores.iter().map(|(process, _)| *process))
+                .collect(),
+            ..ReceiverState::default()
+        }
     }
 
     fn is_enabled(&self, action: WatermarkAction) -> bool {
@@ -145,14 +169,15 @@ impl WatermarkModel {
             DropNotification => source[0].has_notification(),
             Stop(index) => !source[index].is_down,
             Restart(index) | DeclareDead(index) => !source[index].is_dead,
-            WipeReceiver | WipeThird => true,
+            WipeReceiver(index) => index < self.stores.len(),
+            WipeThird => true,
             Checkpoint(region) => self.survey(region).has_all_writes(),
             Repair(region) => {
                 self.trackers[region].unrepaired().next().is_some()
                     && self.repair_sources(region).all(|member| !member.is_down)
             }
             Notify(region) => self.members[region][0].has_notification(),
-            Handshake => self.required & !self.received & POLICY != 0,
+            Handshake => self.required & !self.received_items() & POLICY != 0,
         }
     }
 
@@ -184,22 +209,22 @@ impl WatermarkModel {
                 source[index].restart(items);
             }
             DeclareDead(index) => (source[index].is_down, source[index].is_dead) = (true, true),
-            WipeReceiver => (self.received, self.receiver_process) = (0, self.receiver_process + 1),
+            WipeReceiver(index) => self.stores[index] = (self.stores[index].0 + 1, 0),
             WipeThird => third[0].restart(0),
             Checkpoint(region) => self.take_checkpoint(region),
             Repair(region) => {
                 let items = self
                     .repair_sources(region)
                     .fold(0_u8, |items, member| items | member.items);
-                self.received |= items;
+                self.receive(items);
                 let id = self.trackers[region].repair().unwrap().id;
                 self.trackers[region].on_repaired(id, &PartitionSet::all(1));
             }
             Notify(region) => {
-                self.received |= WRITES[region];
+                self.receive(WRITES[region]);
                 self.members[region][0].queue.confirmed = 1;
             }
-            Handshake => self.received |= POLICY,
+            Handshake => self.receive(POLICY),
         }
     }
 
@@ -241,6 +266,7 @@ impl WatermarkModel {
                 cluster: ClusterId([region as u8; 16]),
                 is_complete: true,
                 rings: (1, survey.dead.len() as u64),
+                partitions: 1,
                 queues: running()
                     .map(|(name, member)| (name.to_owned(), member.queue))
                     .collect(),
@@ -248,11 +274,7 @@ impl WatermarkModel {
                 has_pending_hints: false,
                 third_region_pulls: Some(running().map(|(_, member)| member.pulls).sum()),
             },
-            receiver: ReceiverState {
-                partitions: 1,
-                processes: [("a".to_owned(), self.receiver_process)].into(),
-                ..ReceiverState::default()
-            },
+            receiver: self.receiver_state(),
             has_policies: region == THIRD || !self.is_enabled(Handshake),
         };
         let witness = self.trackers[1 - region].witness();
@@ -261,7 +283,7 @@ impl WatermarkModel {
     }
 
     fn check_safety(&self, trace: &[WatermarkAction]) {
-        let missing = self.proven.unwrap_or(0) & !self.received;
+        let missing = self.proven.unwrap_or(0) & !self.received_items();
         assert_eq!(
             missing, 0,
             "the watermark has passed missing items after {trace:?}"

@@ -45,6 +45,7 @@ pub struct SourceReport {
     pub is_complete: bool,
     /// The epoch of the base ring, and the hash of the newest ring.
     pub rings: (u64, u64),
+    pub partitions: u32,
     /// The queue of each member that responded.
     pub queues: BTreeMap<String, QueueProgress>,
     /// The members that anti-entropy cannot read.
@@ -64,10 +65,61 @@ pub struct ReceiverState {
     pub partitions: u32,
     /// The distinct pairs of N and W of all buckets.
     pub quorums: BTreeSet<(u32, u32)>,
+    /// The members of both rings.
+    pub members: BTreeSet<String>,
     /// A random ID of the process of each member that responded. A store is replaced only by a restart.
     pub processes: BTreeMap<String, u64>,
     /// The members whose stores may lack writes.
     pub recovering: BTreeSet<String>,
+}
+
+/// The receiver's state before a repair, extended by the members, quorums and recoveries observed since.
+#[derive(Debug, Clone, Hash)]
+pub(super) struct ReceiverBaseline {
+    state: ReceiverState,
+    /// True if a later state has differed in any way.
+    pub(super) has_changed: bool,
+}
+
+impl ReceiverBaseline {
+    pub(super) fn new(state: ReceiverState) -> Self {
+        Self {
+            state,
+            has_changed: false,
+        }
+    }
+
+    /// Records the current state. Returns true if every write quorum since the repair includes a member whose
+    /// store is provably intact, so that the region's own recovery restores the other copies.
+    pub(super) fn observe(&mut self, now: &ReceiverState) -> bool {
+        mutant!("WatermarkIgnoresReceiver", return true);
+        let state = &mut self.state;
+        self.has_changed |= *state != *now;
+        if !self.has_changed {
+            return true;
+        }
+        state.quorums.extend(&now.quorums);
+        state.members.extend(now.members.iter().cloned());
+        state.recovering.extend(now.recovering.iter().cloned());
+        let is_suspect = |member: &&String| {
+            let process = state.processes.get(*member);
+            process.is_none() || process != now.processes.get(*member) || state.recovering.contains(*member)
+        };
+        let w = state
+            .quorums
+            .iter()
+            .map(|(_, w)| *w as usize)
+            .fold(state.members.len(), usize::min);
+        state.members.iter().filter(is_suspect).count() < w
+            && placement_version(state.rings.0, state.partitions)
+                == placement_version(now.rings.0, now.partitions)
+    }
+}
+
+/// Returns a number that changes with every new ring, except one that doubles the partitions. No repair can
+/// run until the other region has doubled its partitions too, so the proof must outlast a doubling.
+fn placement_version(epoch: u64, partitions: u32) -> u64 {
+    epoch.wrapping_sub(u64::from(partitions.trailing_zeros()))
 }
 
 /// The state of both regions, observed after the local time `time`.
@@ -85,24 +137,25 @@ pub struct WatermarkCheckpoint<T> {
 }
 
 impl<T> WatermarkCheckpoint<T> {
-    /// Returns a digest of everything except the progress of replication. Digests are comparable only within
-    /// one process.
+    /// Returns a digest of the source's state without the progress of replication. Digests are comparable
+    /// only within one process.
     pub(super) fn topology(&self) -> u64 {
         // Without `..`, so that a new field must be either included or explicitly left out.
         let SourceReport {
             cluster,
             is_complete,
-            rings,
+            // The members of a proposed ring are in `queues` or `unavailable`.
+            rings: (epoch, _),
+            partitions,
             queues,
             unavailable,
             has_pending_hints: _,
             third_region_pulls: _,
         } = &self.source;
         let processes: Vec<_> = queues.iter().map(|(member, queue)| (member, queue.id)).collect();
-        let receiver = Some(&self.receiver);
-        mutant!("WatermarkIgnoresReceiver", let receiver = None);
-        let source = (cluster, is_complete, rings, processes, unavailable);
-        BuildHasherDefault::<DefaultHasher>::default().hash_one((source, receiver))
+        let placement = placement_version(*epoch, *partitions);
+        let source = (cluster, is_complete, placement, processes, unavailable);
+        BuildHasherDefault::<DefaultHasher>::default().hash_one(source)
     }
 
     /// Returns true if the stores that a repair has read and written since `start` are unchanged. Further

@@ -12,6 +12,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use super::evidence::ReceiverBaseline;
 use super::{QueueProgress, SourceReport, WatermarkCheckpoint};
 use crate::availability::PartitionSet;
 use crate::mutant;
@@ -46,7 +47,7 @@ pub struct RegionWitness {
 /// The conditions under which the queues extend the proof of a repair. Any difference needs a new repair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct ProofBasis {
-    /// A digest of the rings, processes and stores of all regions.
+    /// A digest of the rings, processes and stores of all other regions.
     topologies: u64,
     /// The total number of gaps in the source's queues.
     gaps: u64,
@@ -66,6 +67,7 @@ struct QueueProof<T> {
     basis: ProofBasis,
     /// The report from before the repair.
     baseline: SourceReport,
+    receiver: ReceiverBaseline,
     /// The [`SourceReport::third_region_pulls`] of the checkpoint that was proven last.
     third_region_pulls: Option<u64>,
     /// The checkpoints that wait for the source's queues.
@@ -158,6 +160,13 @@ impl<T: Clone> WatermarkTracker<T> {
         self.repair.iter().flat_map(|repair| &repair.remaining)
     }
 
+    /// Returns true if a checkpoint waits only for writes that the source has pulled from third regions.
+    pub fn is_awaiting_witnesses(&self) -> bool {
+        self.proof
+            .as_ref()
+            .is_some_and(|proof| !proof.unwitnessed.is_empty())
+    }
+
     pub fn witness(&self) -> RegionWitness {
         self.witness
     }
@@ -186,7 +195,8 @@ impl<T: Clone> WatermarkTracker<T> {
         self.repair
             .take_if(|repair| !checkpoint.can_continue_repair(&repair.checkpoint));
         let mut watermark = self.finish_repair();
-        self.proof.take_if(|proof| proof.basis != basis);
+        self.proof
+            .take_if(|proof| proof.basis != basis || !proof.receiver.observe(&checkpoint.receiver));
         if let Some(proof) = &mut self.proof {
             proof.follow_queues(&checkpoint, &mut self.witness);
             watermark = proof.follow_witnesses(witnesses).or(watermark);
@@ -195,7 +205,10 @@ impl<T: Clone> WatermarkTracker<T> {
         mutant!("WatermarkIgnoresPolicies", let has_policies = true);
 
         let (source, partitions) = (&checkpoint.source, checkpoint.receiver.partitions);
-        let needs_repair = self.proof.as_ref().is_none_or(|proof| proof.is_stalled(source));
+        let needs_repair = self
+            .proof
+            .as_ref()
+            .is_none_or(|proof| proof.receiver.has_changed || proof.is_stalled(source));
         if needs_repair && self.repair.is_none() && !source.has_pending_hints {
             self.repair = Some(RunningRepair {
                 pass: RepairPass {
@@ -214,12 +227,18 @@ impl<T: Clone> WatermarkTracker<T> {
     /// Turns a repair that has finished all partitions into a proof, and returns the time of its checkpoint.
     fn finish_repair(&mut self) -> Option<T> {
         let repair = self.repair.take_if(|repair| repair.remaining.is_empty())?;
-        let WatermarkCheckpoint { time, source, .. } = repair.checkpoint;
+        let WatermarkCheckpoint {
+            time,
+            source,
+            receiver,
+            ..
+        } = repair.checkpoint;
         self.has_copied |= source.is_complete;
         self.proof = Some(QueueProof {
             basis: repair.basis,
             third_region_pulls: source.third_region_pulls,
             baseline: source,
+            receiver: ReceiverBaseline::new(receiver),
             unconfirmed: VecDeque::new(),
             unwitnessed: VecDeque::new(),
         });
@@ -256,6 +275,7 @@ mod tests {
             cluster: ClusterId([1; 16]),
             is_complete: true,
             rings: (1, 1),
+            partitions: 2,
             queues: [("a".to_owned(), queue)].into(),
             unavailable: BTreeSet::new(),
             has_pending_hints: false,
@@ -275,8 +295,12 @@ mod tests {
             received_ms: time,
             source,
             receiver: ReceiverState {
+                rings: (1, 1),
                 partitions: 2,
-                ..ReceiverState::default()
+                quorums: [(3, 2), (3, 3)].into(),
+                members: ["a", "b", "c"].map(str::to_owned).into(),
+                processes: ["a", "b", "c"].map(|member| (member.to_owned(), 0)).into(),
+                recovering: BTreeSet::new(),
             },
             has_policies: true,
         }
@@ -332,7 +356,7 @@ mod tests {
             with_queue(report(0, 0), |queue| queue.id = 1),
             with_queue(report(1, 0), |queue| queue.is_stalled = true),
             SourceReport {
-                rings: (1, 2),
+                rings: (2, 2),
                 ..report(0, 0)
             },
             SourceReport {
@@ -365,12 +389,60 @@ mod tests {
     }
 
     #[test]
-    fn any_change_of_the_receiver_voids_a_proof_and_a_finished_repair() {
-        let changes: [fn(&mut ReceiverState); 4] = [
-            |receiver| receiver.rings = (1, 2),
-            |receiver| receiver.quorums = [(3, 3)].into(),
-            |receiver| receiver.processes = [("a".to_owned(), 1)].into(),
+    fn proof_outlasts_one_suspect_store_in_the_receiver_while_a_repair_renews_it() {
+        let changes: [fn(&mut ReceiverState); 5] = [
+            |receiver| receiver.processes.retain(|member, _| member != "a"),
+            |receiver| receiver.processes.extend([("a".to_owned(), 1)]),
             |receiver| receiver.recovering = ["a".to_owned()].into(),
+            |receiver| receiver.quorums = [(3, 3)].into(),
+            |receiver| (receiver.rings, receiver.partitions) = ((2, 2), 4),
+        ];
+        for change in changes {
+            let (mut tracker, mut changed) = (repaired(), checkpoint(2, report(0, 0)));
+            change(&mut changed.receiver);
+            assert_eq!(tracker.on_checkpoint(changed, &[], 2), Some(2));
+            assert_eq!(tracker.repair().map(|pass| pass.id), Some(2));
+        }
+    }
+
+    #[test]
+    fn successive_recoveries_in_the_receiver_add_up() {
+        let mut tracker = repaired();
+        for (time, member, watermark) in [(2, "a", Some(2)), (3, "b", None)] {
+            let mut changed = checkpoint(time, report(0, 0));
+            changed.receiver.recovering.insert(member.to_owned());
+            assert_eq!(tracker.on_checkpoint(changed, &[], time), watermark);
+        }
+    }
+
+    #[test]
+    fn source_doubles_its_partitions_without_a_repair() {
+        let mut tracker = repaired();
+        for (time, rings, partitions) in [(2, (1, 2), 2), (3, (2, 2), 4)] {
+            let doubling = SourceReport {
+                rings,
+                partitions,
+                ..report(0, 0)
+            };
+            assert_eq!(step(&mut tracker, time, doubling), (Some(time), None));
+        }
+    }
+
+    #[test]
+    fn new_ring_or_suspect_write_quorum_in_the_receiver_voids_a_proof_and_a_finished_repair() {
+        let changes: [fn(&mut ReceiverState); 5] = [
+            |receiver| receiver.rings = (2, 2),
+            |receiver| receiver.processes.retain(|member, _| member == "a"),
+            |receiver| {
+                receiver
+                    .processes
+                    .extend([("a".to_owned(), 1), ("b".to_owned(), 1)])
+            },
+            |receiver| receiver.recovering = ["a", "b"].map(str::to_owned).into(),
+            |receiver| {
+                receiver.quorums.insert((3, 1));
+                receiver.processes.remove("a");
+            },
         ];
         for change in changes {
             let (mut tracker, mut changed) = (repaired(), checkpoint(2, report(0, 0)));

@@ -131,6 +131,7 @@ pub(crate) fn source_report_from_proto(source: &RegionProfile, report: SourceRep
         cluster: source.cluster,
         is_complete: matches!(source.stage, RegionStage::Complete(_)),
         rings: (source.ring_epoch, report.newest_ring_hash),
+        partitions: source.partitions,
         queues: queues.collect(),
         unavailable: report.unavailable.into_iter().collect(),
         has_pending_hints: report.has_pending_hints,

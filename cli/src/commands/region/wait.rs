@@ -109,7 +109,7 @@ fn has_passed(link: &RegionLink, elapsed: Duration) -> bool {
 
 fn describe(name: &str, status: &RegionsStatus) -> String {
     let link = status.links.iter().find(|link| link.region == name);
-    one_line(&match link {
+    let summary = match link {
         None => format!("region {name} is no longer listed"),
         Some(link) if !link.message.is_empty() => {
             format!("{name} is {}: {}", state_name(link.state()), link.message)
@@ -118,12 +118,57 @@ fn describe(name: &str, status: &RegionsStatus) -> String {
             "the node runs an older release, which reports no replication watermark".to_owned()
         }
         Some(_) => format!("writes of region {name} are still being replicated"),
-    })
+    };
+    // The message of a lagging link already includes the obstacle.
+    match link.filter(|link| !summary.contains(link.obstacle.as_str())) {
+        Some(link) => one_line(&format!("{summary}; {}", link.obstacle)),
+        None => one_line(&summary),
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use dynamo_proto::admin::region_link::State;
+
     use super::*;
+
+    #[test]
+    fn cause_names_the_obstacle_once_in_every_state() {
+        for (state, message, obstacle, expected) in [
+            (
+                State::Linked,
+                "",
+                "n1 is down",
+                "writes of region eu are still being replicated; n1 is down",
+            ),
+            (
+                State::ClockSkew,
+                "skewed",
+                "n1 is down",
+                "eu is ClockSkew: skewed; n1 is down",
+            ),
+            (
+                State::Lagging,
+                "behind; n1 is down",
+                "n1 is down",
+                "eu is Lagging: behind; n1 is down",
+            ),
+            (State::Lagging, "behind", "", "eu is Lagging: behind"),
+        ] {
+            let status = RegionsStatus {
+                links: vec![RegionLink {
+                    region: "eu".to_owned(),
+                    state: state.into(),
+                    message: message.to_owned(),
+                    obstacle: obstacle.to_owned(),
+                    replicated_until_ms: Some(1),
+                    ..RegionLink::default()
+                }],
+                ..RegionsStatus::default()
+            };
+            assert_eq!(describe("eu", &status), expected);
+        }
+    }
 
     #[test]
     fn only_a_proven_watermark_after_the_start_ends_the_wait() {

@@ -98,7 +98,9 @@ async fn perform(replica: &Arc<LocalReplica>, link: &RemoteRegion, join: Bytes) 
             if std::mem::replace(&mut progress.starts, response.starts) != response.starts {
                 progress.missed_ms = now_ms;
             }
-            progress.merged_policies = response.policies_digest;
+            // An older release sends the digest only in its profile.
+            let profile_digest = progress.remote.as_ref().map(|remote| remote.policies_digest);
+            progress.merged_policies = response.policies_digest.or(profile_digest);
             progress.incarnations = response.incarnations;
             let (ahead_ms, behind_ms) = (
                 response.time_ms.saturating_sub(received_ms),

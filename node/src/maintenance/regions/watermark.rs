@@ -60,9 +60,22 @@ pub(super) async fn run(replica: Arc<LocalReplica>, link: Arc<RemoteRegion>) {
         }
         if is_first_reachable(&replica) && link.profile_if_up().is_some() {
             Box::pin(task.run_round()).await;
+        } else if let Some(members) = list_unreachable_majority(&replica) {
+            link.progress.lock().obstacle = format!("most members of this region are unreachable: {members}");
         }
         tokio::time::sleep(poll_interval(&replica).max(INTERVAL_MIN)).await;
     }
+}
+
+/// Lists the unreachable members if there are too many of them for this node to run the tracker.
+fn list_unreachable_majority(replica: &LocalReplica) -> Option<String> {
+    let cluster = &replica.cluster;
+    let others = cluster.is_isolated().then(|| cluster.other_members())?;
+    list(
+        others
+            .into_iter()
+            .filter(|member| !cluster.peers.is_reachable(member)),
+    )
 }
 
 struct WatermarkTask<'a> {
@@ -129,8 +142,6 @@ impl WatermarkTask<'_> {
         source: &SourceReport,
         responses: &MemberResponses,
     ) -> String {
-        const ADVICE: &str =
-            "check the link in both directions, its bandwidth, and this region's load and disks";
         let outdated = responses.iter().filter(|(_, response)| response.lacks_policies);
         if let Some(members) = list(outdated.map(|(member, _)| member)) {
             return format!(
@@ -140,7 +151,9 @@ impl WatermarkTask<'_> {
         if let Some(partitions) = list(self.tracker.unrepaired().map(|partition| partition.0)) {
             let is_failed =
                 |member: &&MemberId| responses.get(*member).is_none_or(|state| state.is_recovering);
-            let cause = if rings.layouts().in_transition() {
+            let cause = if source.partitions != rings.placement().ring().partitions() {
+                ", and waits for equal partition counts".to_owned()
+            } else if rings.layouts().in_transition() {
                 ", and waits for this region's rebalance".to_owned()
             } else if let Some(members) = list(rings.layouts().members().filter(is_failed)) {
                 format!("; members of this region are down or recovering: {members}")
@@ -156,10 +169,14 @@ impl WatermarkTask<'_> {
             .queues
             .iter()
             .filter(|(_, queue)| queue.confirmed < queue.issued);
-        match list(busy.map(|(member, _)| member)) {
-            Some(members) => format!("writes are still queued on its members {members}; {ADVICE}"),
-            None => ADVICE.to_owned(),
-        }
+        let cause = match list(busy.map(|(member, _)| member)) {
+            Some(members) => format!("writes are still queued on its members {members}"),
+            None if self.tracker.is_awaiting_witnesses() => {
+                "writes that it has pulled from a third region may not have arrived".to_owned()
+            }
+            None => "its next progress report has not arrived".to_owned(),
+        };
+        format!("{cause}; check the link in both directions, its bandwidth, and this region's load and disks")
     }
 
     /// Returns the other region's report, and the digests of its members' bucket policies. The error
@@ -241,14 +258,16 @@ fn receiver_state(replica: &LocalReplica, rings: &ActiveRings, responses: &Membe
         .reading()
         .unwrap_or_else(|| rings.placement())
         .ring();
+    let members = base.members().iter().chain(reading.members());
     let mut state = ReceiverState {
         rings: (base.epoch(), reading.epoch()),
         partitions: base.partitions(),
         quorums: quorums::all_replica_counts(&replica.cluster, rings),
+        members: members.map(|member| member.id.to_string()).collect(),
         ..ReceiverState::default()
     };
     for (member, response) in responses {
-        if base.index_of(member).is_some() || reading.index_of(member).is_some() {
+        if state.members.contains(member.as_str()) {
             state
                 .processes
                 .extend(response.now.map(|now| (member.to_string(), now.clock_id)));

@@ -46,6 +46,8 @@ fn check_watermark(oracle: &mut Oracle, node: NodeIx, source: RegionIx, watermar
     } else {
         knobs.w
     };
+    // A lost disk may have been part of the write quorum, but one copy must remain for its recovery.
+    let w = w.saturating_sub(oracle.lag.lost_disks[region]).max(1);
     let missing = covered.iter().find(|(number, _)| {
         let key = &ledger.keys[ledger.write(*number).key];
         ledger.stored_copies_in(region, *number) < w

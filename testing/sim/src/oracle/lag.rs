@@ -21,6 +21,8 @@ pub struct LagMeter {
     /// For each region, the other regions' writes that N of its nodes have stored, each with the time at
     /// which that was first observed.
     pub pulled: [BTreeMap<u32, u64>; REGIONS_MAX],
+    /// For each region, the number of lost disks whose copies no longer count.
+    pub lost_disks: [u32; REGIONS_MAX],
 }
 
 impl LagMeter {
@@ -52,7 +54,9 @@ impl Oracle {
         for key in &mut self.ledger.keys {
             key.stored.remove(&node);
         }
-        self.lag.recheck_all(self.knobs.region_of(node));
+        let region = self.knobs.region_of(node);
+        self.lag.lost_disks[region] += 1;
+        self.lag.recheck_all(region);
     }
 
     /// Updates [`LagMeter::pulled`] for `region`, if the run checks pulled writes.
