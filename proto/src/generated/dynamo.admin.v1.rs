@@ -363,8 +363,8 @@ pub struct RegionLink {
     /// The cause and the remedy. Empty in STATE_LINKED.
     #[prost(string, tag = "4")]
     pub message: ::prost::alloc::string::String,
-    /// The replication lag: the age of `replicated_until_ms`. Without that field, the time since this node
-    /// started or listed the region.
+    /// The replication lag: the age of `replicated_until_ms`. Without that field the lag is unknown, and this is
+    /// only a lower bound: the time since this node started or listed the region.
     #[prost(uint64, tag = "5")]
     pub lag_ms: u64,
     /// The number of keys whose notifications the other region has not acknowledged.
@@ -384,6 +384,10 @@ pub struct RegionLink {
     /// The age of this node's oldest write that the other region has not acknowledged. 0 if there is none.
     #[prost(uint64, tag = "10")]
     pub outgoing_lag_ms: u64,
+    /// The members, partitions or report that the watermark is waiting for, even if the link is healthy. Empty
+    /// while the link is down, and in older releases.
+    #[prost(string, tag = "11")]
+    pub obstacle: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `RegionLink`.
 pub mod region_link {
@@ -694,6 +698,9 @@ pub struct StatusResponse {
     /// difference is at most a second, or not known.
     #[prost(sint64, tag = "36")]
     pub clock_ahead_ms: i64,
+    /// The storage quotas that are at least 80% used.
+    #[prost(message, repeated, tag = "37")]
+    pub quota_warnings: ::prost::alloc::vec::Vec<QuotaUsage>,
 }
 /// Nested message and enum types in `StatusResponse`.
 pub mod status_response {
@@ -1371,6 +1378,25 @@ pub struct ListBucketsResponse {
     /// False in older releases, which neither list nor enforce limits.
     #[prost(bool, tag = "3")]
     pub supports_limits: bool,
+    /// The usage of each storage quota. Omitted by older releases.
+    #[prost(message, repeated, tag = "4")]
+    pub usage: ::prost::alloc::vec::Vec<QuotaUsage>,
+    /// The non-empty buckets that the caller may read, with or without a policy. Empty for the cluster's
+    /// administrator, who finds them with CountBuckets, and in older releases.
+    #[prost(string, repeated, tag = "5")]
+    pub stored_buckets: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The usage of a storage quota, as one node estimates it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QuotaUsage {
+    #[prost(string, tag = "1")]
+    pub bucket: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub quota_bytes: u64,
+    /// The node rejects puts and updates while this is at least `quota_bytes`. Includes the buckets that share
+    /// the quota through a prefix grant.
+    #[prost(uint64, tag = "3")]
+    pub used_bytes: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CountBucketsRequest {
@@ -4152,7 +4178,7 @@ pub struct SlowRequest {
     /// The member that received the request from the client.
     #[prost(string, tag = "2")]
     pub member_id: ::prost::alloc::string::String,
-    /// The `op` label of `dynamo_request_duration_seconds`.
+    /// The `op` label of `dynamo_request_duration_seconds`, or `policy` for a failed policy change.
     #[prost(string, tag = "3")]
     pub operation: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]

@@ -970,6 +970,9 @@ pub struct DiagnoseRequest {
     pub slow_requests: ::core::option::Option<
         super::super::admin::v1::SlowRequestsRequest,
     >,
+    /// Requests the names of the buckets in which the node stores records.
+    #[prost(bool, tag = "4")]
+    pub bucket_names: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DiagnoseResponse {
@@ -977,6 +980,9 @@ pub struct DiagnoseResponse {
     pub top: ::core::option::Option<super::super::admin::v1::TopResponse>,
     #[prost(message, repeated, tag = "2")]
     pub slow_requests: ::prost::alloc::vec::Vec<super::super::admin::v1::SlowRequest>,
+    /// Empty unless requested, and in older releases.
+    #[prost(string, repeated, tag = "3")]
+    pub bucket_names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportLoadRequest {
@@ -1057,6 +1063,18 @@ pub struct RegionQueueResponse {
     /// The members for which this node holds hints.
     #[prost(string, repeated, tag = "4")]
     pub hint_owners: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The lowest W of any bucket. Older releases set neither this field nor the following ones.
+    #[prost(uint32, optional, tag = "5")]
+    pub lowest_w: ::core::option::Option<u32>,
+    /// The lowest W of the replaced bucket policies whose writes may not be on all primaries yet.
+    #[prost(uint32, optional, tag = "6")]
+    pub former_w: ::core::option::Option<u32>,
+    /// A digest of this node's bucket policies.
+    #[prost(fixed64, optional, tag = "7")]
+    pub policies_digest: ::core::option::Option<u64>,
+    /// The number of pulls from third regions that this process has stored. Absent while it is storing one.
+    #[prost(uint64, optional, tag = "8")]
+    pub third_region_pulls: ::core::option::Option<u64>,
 }
 /// The writes that one node has coordinated, numbered from 1, and how many of them another region has.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1095,6 +1113,9 @@ pub struct RegionWatermarkRequest {
     /// If not empty, the reason why the watermark cannot advance.
     #[prost(string, tag = "5")]
     pub obstacle: ::prost::alloc::string::String,
+    /// The digests of the bucket policies on the other region's members.
+    #[prost(fixed64, repeated, tag = "6")]
+    pub policies_digests: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RegionWatermarkResponse {
@@ -1103,6 +1124,12 @@ pub struct RegionWatermarkResponse {
     /// A bitmap of the partitions that this node has finished for the request's `repair`.
     #[prost(bytes = "bytes", tag = "2")]
     pub repaired: ::prost::bytes::Bytes,
+    /// True if this node's store may lack writes.
+    #[prost(bool, tag = "3")]
+    pub is_recovering: bool,
+    /// True unless this node has merged the policies of all of the request's `policies_digests`.
+    #[prost(bool, tag = "4")]
+    pub lacks_policies: bool,
 }
 /// A reading of one node's monotonic clock.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3188,6 +3215,9 @@ pub struct RegionHandshakeResponse {
     /// For each of these policies that has one, the record of its latest changes. Revision 1.
     #[prost(message, repeated, tag = "7")]
     pub policy_edits: ::prost::alloc::vec::Vec<Policy>,
+    /// The digest of the callee's policies before it exported them. Older releases do not set it.
+    #[prost(fixed64, optional, tag = "8")]
+    pub policies_digest: ::core::option::Option<u64>,
 }
 /// Reports keys that clients have written. The callee responds once it has fetched and stored their records.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3225,7 +3255,7 @@ pub struct SourceReportResponse {
         ::prost::alloc::string::String,
         NotificationQueueState,
     >,
-    /// The members that anti-entropy cannot read, because they are down or recovering.
+    /// The members that anti-entropy cannot read, because they are down, dead or recovering.
     #[prost(string, repeated, tag = "2")]
     pub unavailable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// True if a member holds hints for an available member.
@@ -3234,6 +3264,15 @@ pub struct SourceReportResponse {
     /// If not empty, the reason why the members cannot account for all acknowledged writes.
     #[prost(string, tag = "4")]
     pub obstacle: ::prost::alloc::string::String,
+    /// The hash of the newest ring. Older releases set neither this field nor the following ones.
+    #[prost(fixed64, tag = "5")]
+    pub newest_ring_hash: u64,
+    /// The distinct digests of the members' bucket policies.
+    #[prost(fixed64, repeated, tag = "6")]
+    pub policies_digests: ::prost::alloc::vec::Vec<u64>,
+    /// The sum of the members' `third_region_pulls`. Absent if any member reports none.
+    #[prost(uint64, optional, tag = "7")]
+    pub third_region_pulls: ::core::option::Option<u64>,
 }
 /// Served even if the regions may not exchange data.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
