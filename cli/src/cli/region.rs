@@ -31,7 +31,7 @@ pub(crate) enum RegionAction {
 /// CLUSTER-region-REGION, which this command copies to the namespaces of the other clusters. The nodes load
 /// the copies within three minutes, without a restart. Run the command again after you add, remove or
 /// recreate a region, and after a region's address or credentials change. Copies that are up to date are left
-/// unchanged.
+/// unchanged. If all listed regions are given, the command also revokes the credentials of removed regions.
 ///
 /// Repeat --kube-context, --cluster or both, once for each region. An option that is given once applies to
 /// all regions.
@@ -77,7 +77,7 @@ pub(crate) struct RegionWait {
 /// Tombstone garbage collection then stops waiting for that region, and a new cluster can take its name at
 /// once. The lost cluster can never be linked again, so its unreplicated writes can only be exported. Run the
 /// command in one surviving region; the others adopt the decision. To revoke the lost region's credentials,
-/// also remove it from the region lists.
+/// also remove it from the region lists, and link the remaining regions again.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

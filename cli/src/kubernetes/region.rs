@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use dynamo_tls::regions::HOLDERS_ANNOTATION;
+use dynamo_tls::regions::{HOLDERS_ANNOTATION, ROTATION_ANNOTATION, ROTATION_COPIED, ROTATION_PENDING};
 use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::{
     Api, ResourceExt as _,
@@ -135,6 +135,33 @@ impl RegionCluster {
         }
         copy.data = Some(data.clone());
         let replace = secrets.replace(&name, &params, &copy);
+        self.server.request(attempted, replace).await?;
+        Ok(true)
+    }
+
+    /// Records that all listed regions have a copy of `data`, so that the operator revokes this region's
+    /// former credentials. Returns false if no revocation was waiting for the copies.
+    pub(crate) async fn confirm_copies(&self, data: &RegionSecret) -> Result<bool, Failure> {
+        let name = self.secret_name(&self.region);
+        let is_pending = |secret: &Secret| {
+            secret
+                .annotations()
+                .get(ROTATION_ANNOTATION)
+                .is_some_and(|stage| stage == ROTATION_PENDING)
+        };
+        let Some(mut secret) = self.read_secret(&name).await?.filter(is_pending) else {
+            return Ok(false);
+        };
+        let attempted = format!("cannot revoke the former credentials of {}", self.label());
+        if secret.data.as_ref() != Some(data) {
+            let cause = format!("the Secret {name} changed while it was being copied");
+            return Err(Failure::new(attempted, cause).hint("run the command again"));
+        }
+        secret
+            .annotations_mut()
+            .insert(ROTATION_ANNOTATION.into(), ROTATION_COPIED.into());
+        let (secrets, params) = (self.secrets(), PostParams::default());
+        let replace = secrets.replace(&name, &params, &secret);
         self.server.request(attempted, replace).await?;
         Ok(true)
     }

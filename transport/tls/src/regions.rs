@@ -30,8 +30,15 @@ pub const SERVER_NAME: &str = "dynamo-region";
 pub const PORT: u16 = 7704;
 
 /// The annotation of a region's published Secret that lists, separated by commas, the regions that may hold a
-/// copy. The operator replaces the credentials when one of these regions is removed.
+/// copy. The operator publishes new credentials when one of these regions is removed.
 pub const HOLDERS_ANNOTATION: &str = "dynamo.rs/shared-with";
+/// The annotation of a region's published Secret that tracks the revocation of its former credentials:
+/// [`ROTATION_PENDING`], then [`ROTATION_COPIED`], then the time of the revocation. Empty otherwise.
+pub const ROTATION_ANNOTATION: &str = "dynamo.rs/rotation";
+/// Set by the operator: the remaining regions may still depend on the former credentials.
+pub const ROTATION_PENDING: &str = "pending";
+/// Set by `dynamoctl region link`: all listed regions have a copy of the new credentials.
+pub const ROTATION_COPIED: &str = "copied";
 
 /// The regions that share a database.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -54,6 +54,14 @@ pub(super) async fn link(global: &Global, options: &RegionLink, output: Output) 
             "warning: region {name} is listed in spec.regions but was not given, so it was not linked"
         ));
     }
+    for (source, secret) in clusters.iter().zip(&secrets) {
+        if skipped.is_empty() && Box::pin(source.confirm_copies(secret)).await? {
+            output.note(&format!(
+                "note: region {} rejects the credentials of removed regions within ten minutes",
+                source.region
+            ));
+        }
+    }
     output.print(&json!({"copies": copies, "skipped": skipped}), |output| {
         let waits = clusters.iter().map(|cluster| {
             format!(

@@ -45,8 +45,8 @@ async fn unlink(global: &Global, options: &RegionUnlink, output: Output) -> Resu
         &json!({"region": region, "was_unlinked": response.was_unlinked}),
         |_| {
             format!(
-                "region {region} is permanently unlinked; remove it from the region lists to revoke its \
-                 credentials. A new, empty cluster can then be added under its name"
+                "region {region} is permanently unlinked; remove it from the region lists, and link the \
+                 remaining regions again to revoke its credentials. A new, empty cluster can take its name"
             )
         },
     )

@@ -298,3 +298,21 @@ async fn link_does_not_copy_credentials_that_a_removed_region_holds() {
     contexts.run(&briefly).await.success();
     assert_eq!(contexts.writes(), 2);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn link_confirms_a_rotation_only_if_all_listed_regions_have_the_copy() {
+    let contexts = Contexts::with_two_regions().await;
+    let published = "us/prod/secrets/demo-region-us";
+    let metadata = |stage: &str| json!({"annotations": {"dynamo.rs/rotation": stage}});
+    for (listed, expected) in [
+        (&["ap", "eu", "us"][..], "pending"),
+        (&["eu", "us"][..], "copied"),
+    ] {
+        contexts.add_region("us/prod", "demo", "us", listed);
+        contexts.set(published, "/metadata", metadata("pending"));
+        contexts.run(LINK).await.success();
+        assert_eq!(contexts.get(published)["metadata"], metadata(expected));
+    }
+    contexts.run(LINK).await.success();
+    assert_eq!(contexts.writes(), 3);
+}

@@ -56,6 +56,11 @@ pub struct TlsSecrets {
 }
 
 impl TlsSecrets {
+    /// Returns an annotation of one of the operator's Secrets.
+    pub fn annotation(&self, secret: &str, key: &str) -> Option<&str> {
+        self.owned.get(secret)?.annotations.get(key).map(String::as_str)
+    }
+
     /// Returns the revision and TLS step of the nodes' Secret.
     pub fn written_state(&self, cluster: &str) -> Option<WrittenTlsState> {
         let stored = self.owned.get(&names::nodes_secret(cluster))?;

@@ -8,6 +8,7 @@ use dynamo_proto::{
     admin::{self as pb, region_link::State},
     regions::{combine, state_name},
 };
+use dynamo_tls::regions::{ROTATION_ANNOTATION, ROTATION_PENDING};
 use jiff::Timestamp;
 
 use super::{ClusterEvent, count, dampen, normal, set_condition, time, warning};
@@ -110,7 +111,21 @@ pub fn add_regions_status(
             names::region_service(&cluster.name)
         );
     }
+    if listed > 0 && rotation_stage(cluster, observed) == Some(ROTATION_PENDING) {
+        update.message.push_str(
+            ". The credentials of a removed region are still valid: run dynamoctl region link for all \
+             listed regions",
+        );
+    }
     set_condition(source, status, update, observed.at);
+}
+
+fn rotation_stage<'a>(cluster: &ValidatedCluster, observed: &'a Observed) -> Option<&'a str> {
+    let published = names::region_secret(&cluster.name, cluster.spec.region.as_ref()?);
+    observed
+        .secrets
+        .as_ref()?
+        .annotation(&published, ROTATION_ANNOTATION)
 }
 
 fn is_replicating(state: State) -> bool {

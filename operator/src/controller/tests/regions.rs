@@ -6,7 +6,7 @@ use dynamo_proto::admin::{self as pb, region_link::State};
 use dynamo_tls::{
     LoadedSecurity, connect,
     files::Files,
-    regions::{HOLDERS_ANNOTATION, LIST, REGION_KEY, SERVER_NAME},
+    regions::{HOLDERS_ANNOTATION, LIST, REGION_KEY, ROTATION_ANNOTATION, ROTATION_COPIED, SERVER_NAME},
     rustls::time_provider::{DefaultTimeProvider, TimeProvider},
     tokio_rustls::TlsAcceptor,
 };
@@ -267,33 +267,89 @@ async fn copied_secret_authenticates_until_the_original_is_deleted() {
     }
 }
 
+/// Returns the regions `eu`, `us` and `ap`. The last two have a copy of the Secret of `eu`.
+fn three_regions() -> (World, World, World) {
+    let (mut eu, mut us) = (World::region("eu"), World::region("us"));
+    us.copy_secret_of(&mut eu);
+    eu.change_spec(spec("eu", &["ap", "eu", "us"]));
+    assert_eq!(eu.write_secrets(), ["demo-region-eu", "demo-nodes"]);
+    let mut ap = World::serving(spec("ap", &["ap", "eu", "us"]));
+    ap.observed.at = Timestamp::now();
+    ap.copy_secret_of(&mut eu);
+    (eu, us, ap)
+}
+
+fn published_secret(eu: &mut World) -> &mut StoredSecret {
+    eu.secrets().owned.get_mut("demo-region-eu").unwrap()
+}
+
+/// Does the work of `region link`, and asserts that `ap` loses access five minutes later, but `us` never.
+async fn assert_link_revokes(eu: &mut World, us: &mut World, ap: &mut World) {
+    assert!(can_connect(us, eu).await);
+    us.copy_secret_of(eu);
+    let annotations = &mut published_secret(eu).annotations;
+    let stage = annotations.insert(ROTATION_ANNOTATION.into(), ROTATION_COPIED.into());
+    assert_eq!(stage.as_deref(), Some("pending"));
+    // Trust the new server certificate, so that only `eu` can fail the handshake.
+    let cas = us.copied_files("eu")["ca.crt"].clone();
+    ap.copied_files("eu").insert("ca.crt".into(), cas);
+    ap.write_secrets();
+    for (seconds, has_access) in [(0, true), (299, true), (1, false)] {
+        eu.observed.at += SignedDuration::from_secs(seconds);
+        eu.write_secrets();
+        assert!(can_connect(us, eu).await, "{seconds}");
+        assert_eq!(can_connect(ap, eu).await, has_access, "{seconds}");
+    }
+    assert_eq!(eu.write_secrets(), [""; 0]);
+    assert_eq!(eu.files("demo-region-eu"), *us.copied_files("eu"));
+}
+
 #[tokio::test]
 async fn removing_a_region_revokes_its_credentials_and_adding_one_does_not() {
     for is_from_earlier_release in [false, true] {
-        let (mut eu, mut us) = (World::region("eu"), World::region("us"));
-        us.copy_secret_of(&mut eu);
-        let mut set_list = |listed: &[&str]| {
-            if is_from_earlier_release {
-                let published = eu.secrets().owned.get_mut("demo-region-eu").unwrap();
-                published.annotations.remove(HOLDERS_ANNOTATION).unwrap();
-            }
-            eu.change_spec(spec("eu", listed));
-            eu.write_secrets()
-        };
-        assert_eq!(set_list(&["ap", "eu", "us"]), ["demo-region-eu", "demo-nodes"]);
+        let (mut eu, mut us, mut ap) = three_regions();
+        if is_from_earlier_release {
+            published_secret(&mut eu).annotations.remove(HOLDERS_ANNOTATION);
+        }
+        eu.change_spec(spec("eu", &["eu", "us"]));
         assert_eq!(
-            set_list(&["ap", "eu"]),
-            ["demo-region-eu", "demo-region", "demo-nodes"]
+            eu.write_secrets(),
+            ["demo-region", "demo-region-eu", "demo-nodes"]
         );
-        assert!(!can_connect(&mut us, &mut eu).await);
+        eu.observed.at += SignedDuration::from_hours(48);
         assert_eq!(eu.write_secrets(), [""; 0]);
-
-        eu.change_spec(spec("eu", &["ap", "eu", "us"]));
-        eu.write_secrets();
-        assert!(!can_connect(&mut us, &mut eu).await);
-        us.copy_secret_of(&mut eu);
-        assert!(can_connect(&mut us, &mut eu).await);
+        let (status, _) = eu.write_status();
+        let message = &find(&status.conditions, "Linked").unwrap().message;
+        assert!(message.contains("removed region are still valid"), "{message}");
+        assert_link_revokes(&mut eu, &mut us, &mut ap).await;
     }
+}
+
+#[tokio::test]
+async fn rotation_survives_a_crash_and_a_rollback_of_the_operator() {
+    let (mut eu, mut us, mut ap) = three_regions();
+    let before = published_secret(&mut eu).clone();
+    eu.change_spec(spec("eu", &["eu", "us"]));
+    eu.write_secrets();
+    *published_secret(&mut eu) = before;
+    assert_eq!(eu.write_secrets(), ["demo-region-eu"]);
+
+    let server = eu.secrets().owned.get_mut("demo-region").unwrap();
+    server.files.retain(|name, _| !name.starts_with("next"));
+    eu.write_secrets();
+    assert_link_revokes(&mut eu, &mut us, &mut ap).await;
+}
+
+#[tokio::test]
+async fn removal_during_a_rotation_also_revokes_the_new_credentials() {
+    let (mut eu, mut us, mut ap) = three_regions();
+    for listed in [&["eu", "us"][..], &["ap", "eu", "us"], &["eu", "us"]] {
+        ap.copy_secret_of(&mut eu);
+        eu.change_spec(spec("eu", listed));
+        eu.write_secrets();
+        assert!(can_connect(&mut ap, &mut eu).await);
+    }
+    assert_link_revokes(&mut eu, &mut us, &mut ap).await;
 }
 
 #[test]
