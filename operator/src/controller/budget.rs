@@ -22,7 +22,8 @@ pub struct Budget {
     /// Pods of members that are not in the ring that currently serves requests. These pods can always be
     /// evicted, and do not count against the disruption budget.
     pub idle: Vec<String>,
-    /// The number of pods outside `zone` and `idle` that must stay ready. `None` if the cluster has no pods.
+    /// The number of pods outside `zone` and `idle` that must stay ready. `None` for a new or stopped
+    /// cluster.
     pub available_min: Option<usize>,
     /// True if an eviction could destroy a volume, because a PVC was deleted. Even unready pods then cannot
     /// be evicted while another pod is down.
@@ -32,9 +33,6 @@ pub struct Budget {
 /// Computes a budget that allows one eviction while all members serve. The budget does not depend on the
 /// spec, which may be invalid or not yet applied.
 pub fn one_member(observed: &Observed, rings: &Rings) -> Budget {
-    if observed.pods.is_empty() {
-        return Budget::default();
-    }
     let ring_members: Option<BTreeSet<&str>> = match (&rings.base, &observed.ring) {
         (Some(base), _) => Some(base.members.iter().map(String::as_str).collect()),
         (None, Some(ring)) => Some(
@@ -59,7 +57,7 @@ pub fn one_member(observed: &Observed, rings: &Rings) -> Budget {
     Budget {
         zone: None,
         idle: observed.pods.keys().filter(is_idle).cloned().collect(),
-        available_min: Some(count.saturating_sub(1)),
+        available_min: count.checked_sub(1),
         protects_volumes: observed
             .members_with_deleted_pvc()
             .any(|member| rings.may_hold_data(member)),
@@ -75,6 +73,10 @@ pub fn budget(
     members: &[MemberView<'_>],
     ring: Option<&Placement>,
 ) -> Budget {
+    // Any other cluster keeps its minimum: a read can miss all pods while their StatefulSets are recreated.
+    if cluster.should_stop && observed.pods.is_empty() {
+        return Budget::default();
+    }
     let mut budget = one_member(observed, &cluster.rings);
     let ring = ring.filter(|_| !cluster.spec.paused);
     if let Some(zone) = ring.and_then(|ring| exempt_zone(cluster, members, ring)) {

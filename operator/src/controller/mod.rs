@@ -50,6 +50,8 @@ pub mod status;
 
 pub mod restore;
 
+pub mod pause;
+
 // The controllers.
 pub mod reconcile;
 

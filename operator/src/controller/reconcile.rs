@@ -1,8 +1,8 @@
 //! The controller for DynamoCluster objects.
 //!
 //! Each pass runs these stages: observe (I/O) -> validate -> topology -> preview (I/O) -> build -> plan ->
-//! apply (I/O) -> status -> restore (I/O). No progress is kept in memory between passes, so the operator can
-//! be killed at any point.
+//! apply (I/O) -> status -> restore (I/O) -> pause (I/O). No progress is kept in memory between passes, so
+//! the operator can be killed at any point.
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +26,7 @@ use super::{
         observed::{Observed, Preview},
         rings::Rings,
     },
-    names, observe, plan, restore,
+    names, observe, pause, plan, restore,
     ring_change::NextRing,
     status,
     topology::Topology,
@@ -227,6 +227,15 @@ async fn run_pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Res
     status::add_security_status(&source, &cluster, &observed, renewal.as_ref(), &mut status);
     status::add_regions_status(&source, &cluster, &observed, &plan.members, &mut status);
     restore::advance(context, inputs, &mut status).await;
+    Box::pin(pause::report_deferred_changes(
+        client,
+        &context.defaults,
+        &source,
+        &observed,
+        renewal.as_ref(),
+        &mut status,
+    ))
+    .await?;
     let cluster_events = status::events(&source, &status, &done);
     context.metrics.record_cluster(&source, &status);
     apply::patch_status(client, &source, &status).await?;

@@ -156,6 +156,15 @@ async fn budget_limit_of_another_field_manager_is_replaced() {
         json!([spec.min_available, spec.max_unavailable]),
         json!([2, null])
     );
+
+    // After a rollback, an earlier operator release applies the other limit.
+    let earlier = kube::api::Patch::Apply(json!({
+        "apiVersion": "policy/v1", "kind": "PodDisruptionBudget",
+        "metadata": {"name": "demo"}, "spec": {"maxUnavailable": 1},
+    }));
+    let params = PatchParams::apply(names::FIELD_MANAGER).force();
+    let budget = budgets.patch("demo", &params, &earlier).await.unwrap();
+    assert_eq!(budget.spec.unwrap().min_available, None);
 }
 
 /// Two operators that both act as the leader and reconcile concurrently create one cluster ID, one layout and

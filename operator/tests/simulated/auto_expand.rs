@@ -181,7 +181,7 @@ async fn paused_cluster_is_not_expanded() {
 #[tokio::test(start_paused = true)]
 async fn invalid_cluster_reports_that_it_is_not_expanded() {
     let world = serving(100).await.world;
-    let invalid = json!({"resources": {"limits": {"cpu": 0.05}}});
+    let invalid = json!({"resources": {"limits": {"cpu": "50m"}}});
     world.patch_spec("demo", invalid).await.unwrap();
     fill(&world, 9);
     world.run_rounds(&world.operator(), 2).await;

@@ -112,6 +112,29 @@ async fn operator_upgrade_restarts_no_pod_until_spec_image_changes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn paused_cluster_is_ready_only_without_deferred_changes() {
+    let spec = json!({"ring": {"partitions": 16}, "security": {"tls": "Required", "grants": []}});
+    let world = Simulated::serving(spec).await.world;
+    let operator = world.operator();
+    world.run_rounds(&operator, 5).await;
+    world.patch_spec("demo", json!({"paused": true})).await.unwrap();
+    let original = json!(world.get("demo").await.spec);
+    for (field, edit) in [
+        ("logLevel", json!("debug")),
+        ("service", json!({"type": "NodePort"})),
+        ("storage", json!({"size": "2Gi"})),
+        ("storage", json!({"whenDeleted": "Delete"})),
+        ("security", json!({"grants": [{"everyone": true, "read": ["*"]}]})),
+    ] {
+        for (value, expected) in [(&edit, "Paused"), (&original[field], "AllMembersValid")] {
+            world.patch_spec("demo", json!({field: value})).await.unwrap();
+            world.run_rounds(&operator, 1).await;
+            assert_eq!(ready_reason(&world.status("demo").await), expected, "{edit}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn stopped_cluster_restarts_with_same_volumes_and_ring() {
     let world = serving(4).await;
     let operator = world.operator();

@@ -18,8 +18,8 @@ use kube::{
 use serde_json::{Value, json};
 
 use self::Stimulus::{
-    Crash, Fill, Grow, Headroom, Heal, Invalid, Isolate, LogLevel, MistypeSize, NeedsRemount, Paused, Quotas,
-    Restart, RevertSize, Wait,
+    Crash, DeletePvc, Fill, Grow, Headroom, Heal, Invalid, Isolate, LogLevel, Members, MistypeSize,
+    NeedsRemount, Paused, Quotas, Restart, RevertSize, Stopped, Wait,
 };
 use super::random::Random;
 
@@ -45,6 +45,10 @@ enum Stimulus {
     Quotas(bool),
     Paused(bool),
     Invalid(bool),
+    Members(u32),
+    Stopped(bool),
+    /// Deletes one member's PVC, so that the operator replaces the volume.
+    DeletePvc,
     /// Makes the pod with this index unreachable.
     Isolate(usize),
     Heal,
@@ -122,6 +126,13 @@ impl SequenceRun {
                     .set_stateful_set_quota(are_full.then_some(3));
             }
             Paused(is_paused) => self.edit(json!({"paused": is_paused})).await,
+            Members(count) => world.set_members(count).await,
+            Stopped(is_stopped) => {
+                // The simulated kubelet removes the pods of ring members only while `stopped` is set.
+                world.kubelet.run_turn().await;
+                self.edit(json!({"stopped": is_stopped})).await;
+            }
+            DeletePvc => world.delete_pvc("demo-a-0").await,
             Invalid(is_invalid) => {
                 // The limit is below the default request.
                 let limit = is_invalid.then_some("50m");
@@ -177,6 +188,7 @@ async fn run(members: u32, sequence: &[Stimulus]) {
         NeedsRemount(false),
         Invalid(false),
         Paused(false),
+        Stopped(false),
     ];
     for stimulus in sequence.iter().chain(&recovery) {
         run.step(*stimulus).await;
@@ -214,14 +226,47 @@ fn random_stimulus(random: &mut Random) -> Stimulus {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn status_and_budget_are_right_under_random_sequences() {
+/// Leaves the volumes alone, because a full volume blocks a scale-in.
+fn random_scaling_stimulus(random: &mut Random) -> Stimulus {
+    let (is_on, index) = (random.below(3) == 0, random.below(6) as usize);
+    match random.below(16) {
+        0..=2 => Members(3 + 3 * random.below(2)),
+        3 => Stopped(is_on),
+        4 => Paused(is_on),
+        5 => Invalid(is_on),
+        6 => Restart,
+        7 => Isolate(index),
+        8 | 9 => Heal,
+        10 => Crash(index),
+        _ => Wait,
+    }
+}
+
+async fn run_random(stimulus: fn(&mut Random) -> Stimulus) {
     for seed in 0..case_count(100, 6) {
         println!("seed {seed}");
         let mut random = Random::new(seed);
-        let sequence: Vec<Stimulus> = (0..30).map(|_| random_stimulus(&mut random)).collect();
+        let sequence: Vec<Stimulus> = (0..30).map(|_| stimulus(&mut random)).collect();
         run(3 + 3 * random.below(2), &sequence).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn status_and_budget_are_right_under_random_sequences() {
+    run_random(random_stimulus).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn status_and_budget_are_right_under_random_scaling() {
+    run_random(random_scaling_stimulus).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn budget_is_right_during_scaling_replacement_and_stop() {
+    run(3, &[Members(6), Wait, Wait, Wait, Paused(true), Wait, Wait]).await;
+    run(6, &[Members(3), Wait, Invalid(true), Wait, Wait]).await;
+    run(6, &[DeletePvc]).await;
+    run(3, &[Stopped(true), Wait]).await;
 }
 
 #[tokio::test(start_paused = true)]

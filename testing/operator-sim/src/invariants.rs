@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use dynamo_operator::{
     controller::names,
-    crd::conditions::{DISK_SPACE_SUFFICIENT, RECONCILING, find},
+    crd::conditions::{DISK_SPACE_SUFFICIENT, READY, RECONCILING, find, is_true},
 };
 use k8s_openapi::api::{
     apps::v1::StatefulSet,
@@ -29,7 +29,9 @@ impl World {
         let has_reason = |type_: &str, reason: &str| {
             find(&status.conditions, type_).is_some_and(|found| found.reason == reason)
         };
-        if !has_reason(RECONCILING, "Steady") {
+        let is_ready_and_idle =
+            is_true(&status.conditions, READY) && !is_true(&status.conditions, RECONCILING);
+        if !is_ready_and_idle && !has_reason(RECONCILING, "Steady") {
             return;
         }
         let config = self.api::<ConfigMap>().get("demo-config").await.unwrap();
@@ -88,7 +90,7 @@ impl World {
     }
 
     /// Asserts that the disruption budget permits no evictions that lose a quorum, and permits one eviction
-    /// if all members serve. Assumes a fixed ring with one replica in each of three zones.
+    /// if all members serve. Assumes one replica in each of three zones.
     pub async fn assert_budget_is_right(&self) {
         let budget = self.api::<PodDisruptionBudget>().get("demo").await.unwrap();
         let budget = json!(budget);
@@ -103,19 +105,20 @@ impl World {
         let allowed = budgets::status(&budget, &pods, &sets)["disruptionsAllowed"]
             .as_i64()
             .unwrap();
+        let ring = self.nodes.base_ring();
         let (mut down_zones, mut exempt_zones) = (BTreeSet::new(), BTreeSet::new());
-        for member in self.status("demo").await.nodes {
+        for member in ring.members() {
             let pod = pods
                 .iter()
-                .find(|pod| pod["metadata"]["name"] == member.name.as_str());
+                .find(|pod| pod["metadata"]["name"] == member.id.as_str());
             let pod =
                 pod.filter(|pod| budgets::is_ready(pod) && pod["metadata"]["deletionTimestamp"].is_null());
             let Some(pod) = pod else {
-                down_zones.insert(member.zone);
+                down_zones.insert(member.zone.as_str());
                 continue;
             };
             if !budgets::selects(&budget["spec"]["selector"], &pod["metadata"]["labels"]) {
-                exempt_zones.insert(member.zone);
+                exempt_zones.insert(member.zone.as_str());
             }
         }
         let context = format!("members are down in {down_zones:?}: {}", budget["spec"]);

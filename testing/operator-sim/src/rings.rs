@@ -104,6 +104,13 @@ impl Nodes {
             || newest.is_some_and(|ring| member_ids(ring).contains(member))
     }
 
+    /// Returns the ring that serves requests.
+    pub(super) fn base_ring(&self) -> Arc<Ring> {
+        let state = self.0.lock().unwrap();
+        let rings = state.volumes.values().filter_map(|volume| volume.ring.clone());
+        rings.max_by_key(|ring| ring.version()).unwrap()
+    }
+
     /// Applies `change` to every member's volume.
     pub fn update_volumes(&self, change: impl Fn(&str, &mut Volume)) {
         let mut state = self.0.lock().unwrap();

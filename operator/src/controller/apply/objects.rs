@@ -187,15 +187,17 @@ pub async fn write_budget(
     pdb: PodDisruptionBudget,
 ) -> Result<(), ApplyError> {
     let result = Box::pin(write_owned(client, namespace, owner, pdb.clone())).await;
-    let is_invalid = |error: &kube::Error| matches!(error, kube::Error::Api(status) if status.code == 422);
-    if !matches!(&result, Err(ApplyError::Write { source, .. }) if is_invalid(source)) {
+    let has_both_limits = |error: &kube::Error| match error {
+        kube::Error::Api(status) => status.message.contains("cannot be both set"),
+        _ => false,
+    };
+    if !matches!(&result, Err(ApplyError::Write { source, .. }) if has_both_limits(source)) {
         return result;
     }
-    // The two limits are mutually exclusive, and server-side apply does not remove a field that has another
-    // manager, as after the restore of a namespace.
-    let spec = pdb.spec.clone().unwrap_or_default();
-    let change =
-        json!({"spec": {"minAvailable": spec.min_available, "maxUnavailable": spec.max_unavailable}});
+    // Server-side apply does not remove a field that has another manager, as after the restore of a
+    // namespace. This patch sets no limit, because it would become such a manager itself. A budget without
+    // limits allows no eviction.
+    let change = json!({"spec": {"minAvailable": null, "maxUnavailable": null}});
     let api = Api::<PodDisruptionBudget>::namespaced(client.clone(), namespace);
     if api
         .patch(&owner.name, &patch_params(), &Patch::Merge(&change))

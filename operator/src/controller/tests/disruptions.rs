@@ -70,6 +70,17 @@ fn disruption_budget_counts_pods_while_the_ring_is_unknown() {
 }
 
 #[test]
+fn disruption_budget_keeps_its_minimum_without_pods_unless_the_cluster_is_stopped() {
+    let mut world = World::started(json!({}));
+    for member in std::mem::take(&mut world.observed.pods).keys() {
+        world.observed.pvcs.insert(names::pvc(member), PvcInfo::default());
+    }
+    assert_eq!(budget(&world), json!([null, 2, []]));
+    world.source.spec.stopped = true;
+    assert_eq!(budget(&world), json!([1, null, []]));
+}
+
+#[test]
 fn cluster_without_stateful_set_is_not_steady_and_keeps_its_pending_restart() {
     let mut world = World::serving(json!({}));
     let set = world.observed.stateful_sets.remove("demo-b").unwrap();
