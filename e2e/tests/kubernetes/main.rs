@@ -131,6 +131,9 @@ const STAGES: &[&[Sequence]] = &[
         &[scenario!(
             regions::linked_regions_replicate_writes_and_share_contexts
         )],
+    ],
+    // More clusters that start at once would overload two slow cores.
+    &[
         &[scenario!(
             cancelled_restore::cancelled_restore_keeps_only_client_writes
         )],
