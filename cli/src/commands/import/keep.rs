@@ -11,6 +11,7 @@ use dynamo_client::{Context, Error, Found, OpId, PutEntry, Value, WriteOptions, 
 use dynamo_core::mutant;
 
 use super::{
+    own::OwnValues,
     siblings,
     store::{Loader, Mode, Outcome, Put, concurrently, failed, is_invalid},
 };
@@ -89,6 +90,26 @@ fn may_be_unfinished(stored: &[Value], records: &[&Plain], is_own: impl Fn(&[u8]
         .all(|stored| is_earlier(stored) || (stored.value != last.value && is_own(&stored.value)))
 }
 
+/// Like [`plan`], but with the history of this import. Adopts the stored values that the records account for.
+fn plan_and_adopt(own: &OwnValues, key: &[u8], stored: &[Value], records: &[&Plain]) -> Plan {
+    // Only an export's changes and further siblings continue an adopted value.
+    let can_continue = records[0].is_update || records[0].sibling;
+    let is_own = stored
+        .iter()
+        .all(|stored| own.has(key, &stored.value) && (can_continue || !own.is_adopted(key, &stored.value)));
+    if !is_own && may_be_unfinished(stored, records, |value| own.has(key, value)) {
+        return Plan::Ambiguous;
+    }
+    let decision = plan(stored, records, is_own);
+    for record in records {
+        let is_resolved_sibling = record.sibling && decision == Plan::Keep;
+        if !is_resolved_sibling && stored.iter().any(|stored| stored.value == record.value) {
+            own.adopt(key, &record.value);
+        }
+    }
+    decision
+}
+
 impl Loader<'_> {
     /// Decides on the `records` of a key that exists.
     fn plan_existing(&self, key: &[u8], found: &Found, records: &[Put<'_>]) -> Plan {
@@ -100,22 +121,7 @@ impl Loader<'_> {
         if self.mode == Mode::Create {
             return Plan::Keep;
         }
-        let is_own = self.own.has_all(key, found);
-        if !is_own && may_be_unfinished(stored, &plains, |value| self.own.has(key, value)) {
-            return Plan::Ambiguous;
-        }
-        let decision = plan(stored, &plains, is_own);
-        if decision != Plan::Keep || stored.len() < 2 {
-            return decision;
-        }
-        // Later records may account for the key's other siblings.
-        let is_stored = |plain: &&Plain| !plain.sibling && found.values().any(|value| *value == plain.value);
-        if plains.iter().all(is_stored) {
-            for plain in plains {
-                self.own.insert(key, &plain.value);
-            }
-        }
-        Plan::Keep
+        plan_and_adopt(&self.own, key, stored, &plains)
     }
 
     /// Stores the `puts` whose keys do not exist, and records the others in `outcomes`. Returns the indexes
@@ -320,6 +326,21 @@ mod tests {
         assert!(!check(&["c"], &[&a, &b, &c]));
         assert!(!check(&["a", "other"], &[&a, &b]));
         assert!(!check(&["a"], &[&Plain { sibling: true, ..a }, &b]));
+    }
+
+    #[test]
+    fn later_batch_changes_only_a_value_that_this_import_has_written() {
+        let [a, b, c] = ["a", "b", "c"].map(|value| record(value, None));
+        let own = OwnValues::default();
+        let plan = |key: &[u8], records: &[&Plain]| plan_and_adopt(&own, key, &stored("b", None), records);
+        own.insert(b"written", b"b");
+        assert_eq!(plan(b"written", &[&c]), Plan::Append);
+        assert_eq!(plan(b"equal", &[&b]), Plan::AlreadyStored);
+        own.insert(b"equal", b"b");
+        assert_eq!(plan(b"equal", &[&c]), Plan::Ambiguous);
+        assert_eq!(plan(b"interrupted", &[&a, &b]), Plan::Keep);
+        assert_eq!(plan(b"interrupted", &[&c]), Plan::Ambiguous);
+        assert_eq!(plan(b"equal", &[&Plain { is_update: true, ..c }]), Plan::Replace);
     }
 
     #[test]
