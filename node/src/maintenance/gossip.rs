@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 use dynamo_clock as clock;
 use dynamo_core::{
     membership::{Announcer, history::ANNOUNCE_INTERVAL_MS},
+    mutant,
     trust::Trust,
 };
 use dynamo_storage::{metadata, read_store};
@@ -69,10 +70,14 @@ async fn gossip_periodically(maintenance: &Maintenance) {
         // been checked.
         if !maintenance.replica.trust.blocks_reads() {
             let writer = &maintenance.replica.records.writer;
+            // A rolled-back store must still look old after another restart, or it would be merged.
+            let is_current = !maintenance.replica.trust.may_have_obsolete_values();
+            mutant!("UnconfirmedStoreLooksCurrent", let is_current = true);
+            let now_ms = is_current.then(|| maintenance.cluster.clock.now_ms());
             maintenance
                 .cluster
                 .membership
-                .announce_synced(writer, &mut announcer, maintenance.cluster.clock.now_ms())
+                .announce_synced(writer, &mut announcer, now_ms)
                 .await;
         }
         if maintenance.cluster.membership.ring().is_some() && !maintenance.replica.trust.blocks_reads() {

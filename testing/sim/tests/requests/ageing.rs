@@ -127,7 +127,7 @@ fn sizes_stay_bounded_in_two_regions() {
 }
 
 #[test]
-fn rolled_back_node_does_not_update_its_old_copy_of_a_counter() {
+fn isolated_rolled_back_node_keeps_its_snapshot_time_and_updates_no_old_counter() {
     let scenario = async {
         let region = Region::start(0, 1);
         region.bootstrap().await;
@@ -136,7 +136,7 @@ fn rolled_back_node_does_not_update_its_old_copy_of_a_counter() {
         Kind::Counter.create_bucket(node).await;
         Kind::Counter.advance(node, 1).await;
         host::sleep(GRACE_MS).await;
-        let roll_back = node.snapshot();
+        let (roll_back, snapshot_ms) = (node.snapshot(), node.snapshot_time_ms());
         Kind::Counter.advance(node, 2).await;
         host::sleep(QUIET_MS).await;
         region.nodes[1].kill();
@@ -152,6 +152,8 @@ fn rolled_back_node_does_not_update_its_old_copy_of_a_counter() {
         };
         let status = node.kv().update(update).await.unwrap_err();
         assert!(status.message().contains("not stale"), "{status}");
+        // The snapshot may lack the last timestamp, which is not synced.
+        assert!(node.snapshot_time_ms() <= snapshot_ms);
     };
     host::run(1, SWEEP_MS, Box::pin(scenario)).unwrap();
 }

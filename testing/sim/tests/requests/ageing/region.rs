@@ -91,6 +91,10 @@ impl Node {
         decode_view(&read_meta(&self.volume.data.memory(), meta::VIEW).unwrap()).unwrap()
     }
 
+    pub(super) fn snapshot_time_ms(&self) -> u64 {
+        dynamo_storage::metadata::read_snapshot_time_ms(&self.volume.data.memory()).unwrap()
+    }
+
     fn ring_epoch(&self) -> u64 {
         self.view().ring().map_or(0, |ring| ring.epoch())
     }
