@@ -41,6 +41,20 @@ async fn credentials_are_private_match_between_regions_and_survive_the_addition_
 }
 
 #[tokio::test]
+async fn region_that_is_added_again_gets_new_keys() {
+    let directory = tempfile::tempdir().unwrap();
+    let regions = ["eu=host:1", "us=host:2", "ap=host:3"];
+    let keys_after = async |regions: &[&str]| {
+        assert_eq!(create_credentials(directory.path(), regions).await.code, 0);
+        ["eu/region.key", "us/region.key"].map(|name| fs::read(directory.path().join(name)).unwrap())
+    };
+    keys_after(&regions).await;
+    let [removed, survivor] = keys_after(&regions[1..]).await;
+    let [eu, us] = keys_after(&regions).await;
+    assert!(eu != removed && us == survivor);
+}
+
+#[tokio::test]
 async fn invalid_regions_are_rejected_before_any_file_is_written() {
     let directory = tempfile::tempdir().unwrap();
     for (second, cause) in [

@@ -43,14 +43,18 @@ pub(super) fn create(options: &RegionCredentials, output: Output) -> Result<(), 
     let first = names().next().unwrap_or_default();
     RegionNames::new(first, names()).map_err(|error| Failure::new(ATTEMPTED, error.to_string()))?;
     let (mut pems, mut created) = (BTreeMap::new(), Vec::new());
-    for name in names() {
-        let directory = options.directory.join(name);
-        // A removed region has copies of the existing keys.
-        let holders = read_listed(&directory)?;
-        let can_reuse = holders
+    let lists = names().map(|name| read_listed(&options.directory.join(name)));
+    let lists = lists.collect::<Result<Vec<_>, _>>()?;
+    for (name, holders) in names().zip(&lists) {
+        // A removed region has copies of the other regions' keys, and of its own.
+        let has_removed_holder = holders
             .iter()
-            .all(|holder| names().any(|listed| listed == holder.name));
-        let existing = read_existing(&directory, name)?.filter(|_| can_reuse);
+            .any(|holder| names().all(|listed| listed != holder.name));
+        let was_removed = lists
+            .iter()
+            .any(|list| !list.is_empty() && list.iter().all(|listed| listed.name != name));
+        let existing = read_existing(&options.directory.join(name), name)?;
+        let existing = existing.filter(|_| !has_removed_holder && !was_removed);
         created.extend(existing.is_none().then_some(name));
         let generate = || generate(name).map_err(|error| Failure::new(ATTEMPTED, error.to_string()));
         pems.insert(name, existing.map_or_else(generate, Ok)?);
