@@ -55,6 +55,8 @@ pub(crate) async fn start(
             () = run(&maintenance, &rings, salvage, dry_run, &sender) => {}
             () = sender.closed() => tracing::warn!(store = name, "salvage cancelled: the caller disconnected"),
         }
+        // A cancelled page may have been stored in part.
+        report_unnotified_writes(&maintenance, dry_run);
         drop(in_progress);
     });
     Ok(reports)
@@ -114,9 +116,17 @@ async fn run(
                 Err(skipped) => progress.skipped.push(skipped),
             }
         }
+        report_unnotified_writes(maintenance, dry_run);
         if reports.send(Ok(progress.clone())).await.is_err() {
             return;
         }
+    }
+}
+
+/// Makes the other regions pull the salvaged records before their watermarks advance.
+fn report_unnotified_writes(maintenance: &Maintenance, dry_run: bool) {
+    if !dry_run {
+        maintenance.cluster.regions.add_gap();
     }
 }
 

@@ -42,7 +42,7 @@ pub(super) async fn wait(global: &Global, options: &RegionWait, output: Output) 
         if started.elapsed() >= options.wait {
             return Err(
                 Failure::new(ATTEMPTED, format!("timed out after {:?}: {cause}", options.wait))
-                    .hint("if that region is lost, leave it out by naming the other regions with --from"),
+                    .hint("if that region is lost, follow the unplanned failover: wait only for the surviving regions, if any, with --from"),
             );
         }
         if started.elapsed() >= QUIET_PERIOD && cause != last_cause {
@@ -62,7 +62,8 @@ pub(super) async fn wait(global: &Global, options: &RegionWait, output: Output) 
         |_| {
             let names: Vec<&str> = regions.iter().map(String::as_str).collect();
             one_line(&format!(
-                "region {} has every write that {} acknowledged before this command started",
+                "region {} has every write that {} acknowledged before this command started; if members there \
+                 are down, that excludes writes and policy changes that reached fewer members than the bucket's W",
                 status.region,
                 names.join(", ")
             ))

@@ -31,13 +31,15 @@ pub(crate) async fn collect(
     region: &RegionName,
 ) -> Result<SourceReportResponse, Failure> {
     let (cluster, rings) = (&replica.cluster, replica.confirmed_rings()?);
-    if cluster.is_isolated() {
-        return Err(not_ready("most of its peers are unreachable"));
-    }
     let (mut present, mut absent): (Vec<MemberId>, Vec<MemberId>) = cluster
         .other_members()
         .into_iter()
         .partition(|member| cluster.peers.is_reachable(member));
+    if cluster.is_isolated() {
+        let names: Vec<String> = absent.iter().map(ToString::to_string).collect();
+        let reason = format!("most of its peers are unreachable ({})", names.join(", "));
+        return Err(not_ready(&reason));
+    }
     for _ in 0..ATTEMPTS {
         let request = &RegionQueueRequest {
             header: None,

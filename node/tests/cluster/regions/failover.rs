@@ -100,6 +100,29 @@ async fn watermark_passes_writes_whose_notifications_cannot_be_sent_and_stops_wi
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn watermark_covers_salvaged_records() {
+    let (mut eu, mut us) = single_node_pair(long_grace).await;
+    cut(&eu, &us);
+    us.stop_all().await;
+    let without_key = us.snapshot(0);
+    us.start_all().await;
+    us.load("key", 1).await;
+    us.stop_all().await;
+    let with_key = us.snapshot(0);
+    us.replace_volume(0, without_key);
+    std::fs::rename(with_key.path().join("data"), us.dir(0).join("set-aside-1")).unwrap();
+    us.start_all().await;
+    eu.route_to(&us).await;
+    heal(&eu, &us);
+    eu.wait_until_current().await;
+    assert!(!eu.has_record(0, "key-0").await);
+
+    assert_eq!(us.salvage(0, "set-aside-1", false).await.unwrap().merged, 1);
+    eu.wait_until_current().await;
+    assert!(eu.has_record(0, "key-0").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn region_restored_from_a_recent_snapshot_reuses_no_dot_and_no_ballot() {
     // With the default grace period, the heartbeat does not expose the rollback.
     let (mut eu, mut us) = single_node_pair(long_grace).await;
