@@ -178,6 +178,13 @@ pub(crate) async fn background_client(global: &Global, route: Route) -> Result<C
     connect_for_bulk(global, route, Client::builder().background(true)).await
 }
 
+/// Like [`bulk_client`], but the client follows its endpoints to another cluster, as an application does.
+pub(crate) async fn watch_client(global: &Global, route: Route) -> Result<Client, Failure> {
+    let (builder, endpoints) = configure(global, Purpose::Keys(&global.bucket), Client::builder()).await?;
+    let builder = with_long_attempts(builder.stay_with_cluster(false), global, &endpoints);
+    connect(global, route, builder, &endpoints).await
+}
+
 async fn connect_for_bulk(global: &Global, route: Route, builder: Builder) -> Result<Client, Failure> {
     let (builder, endpoints) = configure(global, Purpose::Keys(&global.bucket), builder).await?;
     let builder = with_long_attempts(builder, global, &endpoints);
@@ -212,13 +219,13 @@ async fn connect(
 
 /// Configures `builder` with the endpoints and the caller's credentials. Also returns the endpoints.
 ///
-/// The client never follows its endpoints to another cluster, in which an import or a drop would continue.
+/// The client does not follow its endpoints to another cluster, in which an import or a drop would continue.
 async fn configure(
     global: &Global,
     purpose: Purpose<'_>,
     builder: Builder,
 ) -> Result<(Builder, Vec<String>), Failure> {
-    let (mut builder, mut endpoints) = (builder.stay_with_cluster(), global.endpoint.clone());
+    let (mut builder, mut endpoints) = (builder.stay_with_cluster(true), global.endpoint.clone());
     if let Some(kubernetes) = on_kubernetes(global).await? {
         let credentials = match &global.credentials {
             Some(credentials_dir) => Some(read_credentials(credentials_dir)?),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dynamo_client::{Change, Coverage, Found, Watch};
+use dynamo_client::{Change, Client, Coverage, Found, Watch};
 use serde_json::{Value, json};
 
 use super::kv::found_json;
@@ -43,20 +43,21 @@ pub(super) async fn watch(
     };
     let name = name.bytes()?;
     let attempted = format!("cannot watch {:?}", values::show(&name));
-    let client = connect::bulk_client(global, options.route).await?;
+    let client = connect::watch_client(global, options.route).await?;
     if options.key.is_some() {
         let print = |found| print(&name, &found, output);
-        return follow(client.watch(&name), print, &attempted, output).await;
+        return follow(&client, client.watch(&name), print, &attempted, output).await;
     }
     let print = |change| match change {
         Change::Key { key, found } => print(&key, &found, output),
         Change::Ready => output.print_event(&json!({ "event": "ready" }), |_| "ready".to_owned()),
         _ => Ok(()),
     };
-    follow(client.watch_prefix(&name), print, &attempted, output).await
+    follow(&client, client.watch_prefix(&name), print, &attempted, output).await
 }
 
 async fn follow<T: Send + 'static>(
+    client: &Client,
     mut watch: Watch<T>,
     print: impl Fn(T) -> Result<(), Failure>,
     attempted: &str,
@@ -66,6 +67,7 @@ async fn follow<T: Send + 'static>(
     let mut checks = tokio::time::interval(CHECK_INTERVAL);
     checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut last, mut reported) = (None, None);
+    let mut cluster = client.status().cluster;
     loop {
         tokio::select! {
             change = watch.next() => match change {
@@ -74,6 +76,7 @@ async fn follow<T: Send + 'static>(
             },
             () = &mut reader_closed => return Ok(()),
             _ = checks.tick() => {
+                report_move(client, &mut cluster, output);
                 let now = connection_warning(watch.coverage());
                 // Report only a state that persists for two consecutive checks.
                 if last.as_ref() == Some(&now) && now != reported {
@@ -83,6 +86,18 @@ async fn follow<T: Send + 'static>(
                 last = Some(now);
             }
         }
+    }
+}
+
+/// Prints a note if the client has left `cluster`, and updates `cluster`.
+fn report_move(client: &Client, cluster: &mut Option<String>, output: Output) {
+    if let Some(to) = client.status().cluster
+        && let Some(from) = cluster.replace(to.clone())
+        && from != to
+    {
+        output.note(&format!(
+            "the watch follows its endpoints to another cluster, from {from} to {to}"
+        ));
     }
 }
 

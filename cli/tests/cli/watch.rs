@@ -2,6 +2,7 @@
 
 use std::process::Stdio;
 
+use dynamo_core::types::ClusterId;
 use dynamo_test_support::within_deadline;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -14,7 +15,7 @@ use tonic::Code;
 use crate::{
     rings::{ctl, ring, ring_command},
     runner::{command, has_line},
-    support::{Cluster, status},
+    support::{Cluster, relay::start_relay, status},
 };
 
 fn start(mut command: Command, arguments: &[&str]) -> (Child, Lines<BufReader<ChildStdout>>) {
@@ -83,6 +84,25 @@ async fn watch_reports_missing_replicas_and_exits_quietly_on_sigint() {
     kill_process(pid, Signal::INT).unwrap();
     assert_eq!(wait_for_exit(child).await.0, Some(130));
     assert_eq!(stderr_lines.next_line().await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn watch_follows_its_endpoint_to_another_cluster_and_reports_the_move() {
+    let id = ClusterId([9; 16]);
+    let (former, next) = (Cluster::start(1).await, Cluster::start_with_id(1, id).await);
+    let (endpoint, target) = start_relay(&former.nodes[0].address).await;
+    let (mut child, mut lines) = start(command(&[endpoint]), &["watch", "flag"]);
+    let mut stderr_lines = BufReader::new(child.stderr.take().unwrap()).lines();
+    let watcher = former.watcher().await;
+    watcher.changed(b"flag", 1, &[b"old"]).await;
+    assert_eq!(line(&mut lines).await, "value\tflag\told");
+    target.send_replace(next.nodes[0].address.clone());
+    let note_end = format!(" to {id}");
+    while !line(&mut stderr_lines).await.ends_with(&note_end) {}
+    drop(watcher);
+    let watcher = next.watcher().await;
+    watcher.changed(b"flag", 2, &[b"new"]).await;
+    assert_eq!(line(&mut lines).await, "value\tflag\tnew");
 }
 
 #[tokio::test]

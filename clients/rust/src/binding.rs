@@ -2,22 +2,26 @@
 //! switched to another cluster. `clients/conformance/clusters.md` has the rules.
 
 use std::{
-    sync::{Arc, Weak},
+    collections::BTreeMap,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU8, Ordering},
+    },
     time::Duration,
 };
 
 use dynamo_core::types::ClusterId;
 use dynamo_proto::v1::{GetRingRequest, GetRingResponse};
 use futures::future::join_all;
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 
 use crate::{
     call::Shared,
     config::Settings,
-    nodes::Node,
     status::AttemptFailure,
     stub::{GrpcClient, with_timeout},
 };
@@ -33,12 +37,37 @@ const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum number of connections that a move is based on. Behind a load balancer, each connection may
 /// reach another node.
 const SURVEY_CONNECTIONS: usize = 8;
+/// The minimum time for connecting that a check or an identification gets in addition to the attempt timeout.
+const CONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+
+/// The members' addresses that each cluster last reported, by cluster id. Also kept with routing off.
+#[derive(Debug, Default)]
+pub(crate) struct MemberAddresses(Mutex<BTreeMap<[u8; 16], Vec<String>>>);
+
+impl MemberAddresses {
+    /// Stores the addresses in the response's ring, and returns the ring's cluster. Nodes of older releases
+    /// report their cluster only there.
+    pub(crate) fn record(&self, response: &GetRingResponse) -> Option<ClusterId> {
+        let ring = response.ring.as_ref()?;
+        let id: &[u8] = &ring.cluster_id;
+        let id = <[u8; 16]>::try_from(id).ok()?;
+        let addresses = ring.members.iter().map(|member| member.client_address.clone());
+        self.0.lock().insert(id, addresses.collect());
+        Some(ClusterId(id))
+    }
+
+    fn get(&self, cluster: ClusterId) -> Vec<String> {
+        self.0.lock().get(&cluster.0).cloned().unwrap_or_default()
+    }
+}
 
 /// The expiry of the last check. A check expires only if the process or its runtime was suspended.
 #[derive(Debug)]
 pub(crate) struct CheckExpiry {
     is_enabled: bool,
     expires_at: watch::Sender<Instant>,
+    /// The number of inconclusive rounds that must end before an expired check can be renewed.
+    blocked_rounds: AtomicU8,
 }
 
 impl CheckExpiry {
@@ -46,10 +75,12 @@ impl CheckExpiry {
         Self {
             is_enabled: settings.ring_aware && settings.follows_endpoints,
             expires_at: watch::Sender::new(Instant::now() + CHECK_VALIDITY),
+            blocked_rounds: AtomicU8::new(0),
         }
     }
 
     /// Waits for the next check if the last one has expired, for at most half of the time to `deadline_at`.
+    /// Waits until `deadline_at` if an endpoint has reported another cluster.
     pub(crate) async fn wait_if_expired(&self, deadline_at: Instant) {
         if self.has_expired() {
             // Boxed, so that the rare wait does not enlarge the future of every request.
@@ -62,7 +93,24 @@ impl CheckExpiry {
         let limit = deadline_at.saturating_duration_since(Instant::now()) / 2;
         if self.has_expired() && timeout(limit, renewals.changed()).await.is_err() {
             self.renew();
+            let _ = timeout_at(deadline_at, renewals.changed()).await;
         }
+    }
+
+    /// Keeps an expired check expired until a round is conclusive, or a whole round finds no other cluster.
+    fn on_other_cluster(&self) {
+        if self.has_expired() {
+            self.blocked_rounds.store(2, Ordering::Relaxed);
+        }
+    }
+
+    fn on_round_finished(&self, is_conclusive: bool) {
+        let remaining = if is_conclusive {
+            0
+        } else {
+            self.blocked_rounds.load(Ordering::Relaxed).saturating_sub(1)
+        };
+        self.blocked_rounds.store(remaining, Ordering::Relaxed);
     }
 
     fn has_expired(&self) -> bool {
@@ -70,7 +118,9 @@ impl CheckExpiry {
     }
 
     fn renew(&self) {
-        self.expires_at.send_replace(Instant::now() + CHECK_VALIDITY);
+        if self.blocked_rounds.load(Ordering::Relaxed) == 0 {
+            self.expires_at.send_replace(Instant::now() + CHECK_VALIDITY);
+        }
     }
 
     /// Keeps a valid check from expiring while `work` runs, so that a slow endpoint delays no request.
@@ -96,10 +146,11 @@ pub(crate) async fn follow_endpoints(client: Weak<Shared>, rejections: Arc<Notif
     } else {
         Duration::ZERO
     };
+    let mut last_warning = String::new();
     for round in 1..usize::MAX {
         let was_rejected = timeout(pause, rejections.notified()).await.is_ok();
         let Some(client) = client.upgrade() else { return };
-        let work = run_round(&client, round, was_rejected);
+        let work = run_round(&client, round, was_rejected, &mut last_warning);
         let has_surveyed = client.check_expiry.renew_during(work).await;
         drop(client);
         pause = if has_surveyed {
@@ -112,7 +163,7 @@ pub(crate) async fn follow_endpoints(client: Weak<Shared>, rejections: Arc<Notif
 }
 
 /// Returns true if the round included a survey.
-async fn run_round(client: &Shared, round: usize, was_rejected: bool) -> bool {
+async fn run_round(client: &Shared, round: usize, was_rejected: bool, last_warning: &mut String) -> bool {
     let Some(own) = client.router.cluster() else {
         if !client.settings.ring_aware {
             bind(client).await;
@@ -120,12 +171,21 @@ async fn run_round(client: &Shared, round: usize, was_rejected: bool) -> bool {
         return false;
     };
     let needs_survey = was_rejected || (client.settings.ring_aware && is_in_doubt(client, own, round).await);
-    if needs_survey && let Some(next) = survey(client, own).await {
+    let verdict = if needs_survey {
+        survey(client, own, last_warning).await
+    } else {
+        Some(own)
+    };
+    if let Some(next) = verdict
+        && next != own
+    {
         tracing::warn!(from = %own, to = %next, "the client follows its endpoints to another cluster");
         client.cache.clear();
         client.router.move_to(next);
         client.refresh_soon();
+        last_warning.clear();
     }
+    client.check_expiry.on_round_finished(verdict.is_some());
     needs_survey
 }
 
@@ -135,7 +195,9 @@ async fn bind(client: &Shared) {
     for endpoint in &router.endpoints {
         let calls = router.nodes.stub(endpoint).grpc();
         let response = get_ring(client, calls, 0).await;
-        if let Some(cluster) = response.ok().as_ref().and_then(cluster_of) {
+        if let Ok(response) = response
+            && let Some(cluster) = client.member_addresses.record(&response)
+        {
             router.bind(cluster);
             return;
         }
@@ -148,33 +210,64 @@ async fn is_in_doubt(client: &Shared, own: ClusterId, round: usize) -> bool {
     let endpoint = &router.endpoints[round % router.endpoints.len()];
     let has_expired = client.check_expiry.has_expired();
     if has_expired || round.is_multiple_of(CHECKS_PER_CONNECTION) {
-        return identify(client, endpoint)
-            .await
-            .map_or(has_expired, |cluster| cluster != own);
+        let Some(cluster) = identify(client, &endpoint.address).await else {
+            return has_expired;
+        };
+        if cluster != own {
+            client.check_expiry.on_other_cluster();
+        }
+        return cluster != own;
     }
     let calls = router.nodes.stub(endpoint).grpc();
     let response = get_ring(client, calls, router.epoch()).await;
     response.as_ref().is_err_and(AttemptFailure::is_foreign_cluster)
 }
 
-/// Returns the cluster to which the client must move, if any.
-async fn survey(client: &Shared, own: ClusterId) -> Option<ClusterId> {
-    let endpoints = &client.router.endpoints;
-    let mut reports = identify_all(client, endpoints, 1).await;
-    agreed_cluster(own, &reports)?;
-    let mut members: Vec<Arc<Node>> = Vec::new();
-    if let Some(routes) = client.router.routes() {
-        members.extend(routes.members.iter().flatten().cloned());
+/// Returns the cluster that the client must use, or `None` if the survey is inconclusive.
+async fn survey(client: &Shared, own: ClusterId, last_warning: &mut String) -> Option<ClusterId> {
+    let endpoints: Vec<String> = client
+        .router
+        .endpoints
+        .iter()
+        .map(|node| node.address.clone())
+        .collect();
+    let mut reports = identify_all(client, &endpoints, 1).await;
+    if reports.contains(&Some(own)) {
+        return Some(own);
     }
+    let next = *reports.iter().flatten().next()?;
+    client.check_expiry.on_other_cluster();
+    let members = client.member_addresses.get(own);
     let repeats = SURVEY_CONNECTIONS.div_ceil(endpoints.len()) - 1;
     let (repeated, member_reports) = tokio::join!(
-        identify_all(client, endpoints, repeats),
+        identify_all(client, &endpoints, repeats),
         identify_all(client, &members, 1)
     );
     reports.extend(repeated);
-    let next = agreed_cluster(own, &reports)?;
-    let is_address_reused = member_reports.contains(&Some(own)) && member_reports.contains(&Some(next));
-    (!is_address_reused).then_some(next)
+    if reports.contains(&Some(own)) {
+        return Some(own);
+    }
+    let mut warn = |reason: String| {
+        if *last_warning != reason {
+            tracing::warn!(from = %own, to = %next, %reason, "the client does not follow its endpoints");
+            *last_warning = reason;
+        }
+    };
+    if member_reports.contains(&Some(own))
+        && let Some(index) = member_reports.iter().position(|report| *report == Some(next))
+    {
+        warn(format!(
+            "the other cluster reuses the member address {}; if the switch is deliberate, stop the former \
+             cluster or restart the client",
+            members[index]
+        ));
+        return Some(own);
+    }
+    let verdict = agreed_cluster(own, &reports);
+    if verdict.is_none() {
+        warn("most endpoints do not respond, or they lead to different clusters".to_owned());
+    }
+    verdict
 }
 
 /// Returns the cluster other than `own` that all responding endpoints report, if at least half respond.
@@ -185,20 +278,26 @@ fn agreed_cluster(own: ClusterId, reports: &[Option<ClusterId>]) -> Option<Clust
     (is_agreed && first != own).then_some(first)
 }
 
-async fn identify_all(client: &Shared, nodes: &[Arc<Node>], times: usize) -> Vec<Option<ClusterId>> {
+async fn identify_all(client: &Shared, addresses: &[String], times: usize) -> Vec<Option<ClusterId>> {
     let mut requests = Vec::new();
     for _ in 0..times {
-        for node in nodes {
-            requests.push(identify(client, node));
+        for address in addresses {
+            requests.push(identify(client, address));
         }
     }
     join_all(requests).await
 }
 
-/// Returns the cluster that a new connection to the node's address leads to.
-async fn identify(client: &Shared, node: &Node) -> Option<ClusterId> {
-    let calls = client.router.nodes.unbound_connection(node);
-    cluster_of(&get_ring(client, calls, 0).await.ok()?)
+/// Returns the cluster that a new connection to the address leads to.
+async fn identify(client: &Shared, address: &str) -> Option<ClusterId> {
+    let nodes = &client.router.nodes;
+    let calls = nodes.unbound_connection(address, connect_timeout(client))?;
+    let response = get_ring(client, calls, 0).await.ok()?;
+    client.member_addresses.record(&response)
+}
+
+fn connect_timeout(client: &Shared) -> Duration {
+    client.settings.connect_timeout.max(CONNECT_TIMEOUT_MIN)
 }
 
 /// Makes one attempt, which does not affect the node's health.
@@ -207,7 +306,7 @@ async fn get_ring(
     mut calls: GrpcClient,
     known_epoch: u64,
 ) -> Result<GetRingResponse, AttemptFailure> {
-    let limit = client.settings.attempt_timeout;
+    let limit = connect_timeout(client).saturating_add(client.settings.attempt_timeout);
     let request = GetRingRequest {
         known_epoch,
         with_primaries: false,
@@ -216,12 +315,6 @@ async fn get_ring(
         Ok(response) => Ok(response?.into_inner()),
         Err(elapsed) => Err(AttemptFailure::timed_out(elapsed.to_string())),
     }
-}
-
-/// Returns the cluster of the response's ring. Nodes of older releases report their cluster only there.
-pub(crate) fn cluster_of(response: &GetRingResponse) -> Option<ClusterId> {
-    let id: &[u8] = &response.ring.as_ref()?.cluster_id;
-    <[u8; 16]>::try_from(id).ok().map(ClusterId)
 }
 
 #[cfg(test)]
@@ -256,5 +349,19 @@ mod tests {
         let check = expiry.renew_during(sleep(Duration::from_secs(3)));
         assert_eq!(tokio::join!(check, wait_after(0)), ((), 3));
         assert_eq!(wait_after(6).await, 10);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn inconclusive_survey_renews_no_check_after_another_cluster_was_reported() {
+        let expiry = CheckExpiry::new(&Builder::default().settings);
+        sleep(Duration::from_secs(6)).await;
+        expiry.on_other_cluster();
+        for expected_seconds in [20, 0] {
+            expiry.on_round_finished(false);
+            expiry.renew();
+            let start = Instant::now();
+            expiry.wait_if_expired(start + Duration::from_secs(20)).await;
+            assert_eq!(start.elapsed().as_secs(), expected_seconds);
+        }
     }
 }

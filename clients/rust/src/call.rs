@@ -19,7 +19,7 @@ use tracing::Instrument as _;
 
 use crate::{
     attempts::{Attempts, RetryDecision},
-    binding::{CheckExpiry, cluster_of},
+    binding::{CheckExpiry, MemberAddresses},
     cache::Cache,
     config::{Builder, Settings},
     error::Error,
@@ -54,6 +54,7 @@ pub(crate) struct Shared {
     pub(crate) settings: Settings,
     pub(crate) router: Router,
     pub(crate) check_expiry: CheckExpiry,
+    pub(crate) member_addresses: MemberAddresses,
     pub(crate) cache: Cache,
     /// The runtime of the background tasks and watches.
     pub(crate) runtime: Handle,
@@ -97,6 +98,7 @@ impl Shared {
         let retry_budget = Budget::new(RETRIES_PERCENT, settings.overload_retries).full();
         Ok(Self {
             check_expiry: CheckExpiry::new(&settings),
+            member_addresses: MemberAddresses::default(),
             settings,
             router,
             cache: Cache::default(),
@@ -311,7 +313,7 @@ impl Shared {
             async move { Ok(stub.grpc().get_ring(request).await?.into_inner()) }
         });
         let reply: v1::GetRingResponse = Box::pin(reply).await?;
-        if let Some(cluster) = cluster_of(&reply) {
+        if let Some(cluster) = self.member_addresses.record(&reply) {
             self.router.bind(cluster);
         }
         if let Some(ring) = reply.ring

@@ -188,8 +188,8 @@ impl Builder {
     /// `dynamoctl`, whose imports and drops must not continue elsewhere.
     #[doc(hidden)]
     #[must_use]
-    pub fn stay_with_cluster(mut self) -> Self {
-        self.settings.follows_endpoints = false;
+    pub fn stay_with_cluster(mut self, stays: bool) -> Self {
+        self.settings.follows_endpoints = !stays;
         self
     }
 

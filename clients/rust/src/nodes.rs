@@ -21,7 +21,7 @@ use tokio::{
     sync::Notify,
     time::{Instant, timeout_at},
 };
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
 use crate::{
     config::{Settings, check_address},
@@ -308,9 +308,14 @@ impl Nodes {
     }
 
     /// Returns a new connection whose requests name no cluster, so that any cluster responds to them.
-    pub(crate) fn unbound_connection(&self, node: &Node) -> GrpcClient {
+    /// Returns `None` if the address is invalid.
+    pub(crate) fn unbound_connection(&self, address: &str, connect_timeout: Duration) -> Option<GrpcClient> {
+        let endpoint = self.settings.endpoint(check_address(address).ok()?).ok()?;
         let identity = self.settings.credentials.as_ref().map(Credentials::current);
-        self.connect(&node.endpoint, identity.as_deref(), ClusterHeader::default())
+        let mut dial = self.settings.dial(identity.as_deref());
+        dial.timeout = connect_timeout;
+        let channel = endpoint.connect_with_connector_lazy(dial);
+        Some(self.wrap_channel(channel, identity.as_deref(), ClusterHeader::default()))
     }
 
     fn connect(
@@ -320,6 +325,15 @@ impl Nodes {
         cluster: ClusterHeader,
     ) -> GrpcClient {
         let channel = endpoint.connect_with_connector_lazy(self.settings.dial(identity));
+        self.wrap_channel(channel, identity, cluster)
+    }
+
+    fn wrap_channel(
+        &self,
+        channel: Channel,
+        identity: Option<&Identity>,
+        cluster: ClusterHeader,
+    ) -> GrpcClient {
         let authorization = identity.and_then(Identity::authorization);
         let metadata = RequestMetadata {
             cluster,

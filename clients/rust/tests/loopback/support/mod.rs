@@ -11,6 +11,8 @@
 
 mod crdt;
 
+pub mod relay;
+
 mod service;
 
 mod watcher;
