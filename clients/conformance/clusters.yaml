@@ -134,6 +134,48 @@
     - *at_a
     - *stayed
 
+- name: clusters, a client follows an endpoint whose identification outlasts the attempt timeout
+  options: {<<: *unrouted, attempt_ms: 1000}
+  implements: *get_ring
+  steps:
+    - *bind
+    - {<<: *switch, slow_ms: {E: {GetRing: 1200}}}
+    - warm_up: {status: {cluster: *other}}
+
+- name: clusters, without routing, a slow member keeps a client from a reused address until the member is gone
+  options: {<<: *unrouted, operation_ms: 6000, attempt_ms: 1000}
+  implements: *get_ring
+  members: {A: {}, B: {}}
+  steps:
+    - *bind
+    - {leads_to: {E: *other, B: *other}, slow_ms: {A: {GetRing: 1200}}}
+    - &rejected {call: {call: add, key: a, value: x}, answer: {error: {reason: FOREIGN_CLUSTER}}}
+    - *stayed
+    - {leads_to: {E: *other, B: *other}, unidentified: [A]}
+    - warm_up: {status: {cluster: *other}}
+
+- name: clusters, an idle client avoids the former members while its surveys are inconclusive
+  options: &short {<<: *unhedged, operation_ms: 4000, attempt_ms: 1000}
+  members: {A: {}}
+  ring: *own_ring
+  steps:
+    - *reach_a
+    - {<<: *switch, unidentified: [E]}
+    - wait_ms: 6000
+    - *rejected
+    - leads_to: {}
+    - *reach_a
+
+- name: clusters, an idle client sends its last attempt to a member if the endpoints are silent
+  options: *short
+  members: {A: {}}
+  ring: *own_ring
+  steps:
+    - *reach_a
+    - wait_ms: 6000
+    - {leads_to: {}, slow_ms: {E: {GetRing: 9000, Get: 9000}}}
+    - {<<: *at_a, took_ms: [2500, 60000]}
+
 - name: clusters, the status has the zone and the connected members
   options: {<<: *unhedged, zone: west}
   members: {A: {zone: west}, B: {down: true}, C: {}}

@@ -1,6 +1,7 @@
 package kv
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"slices"
@@ -23,6 +24,8 @@ const (
 	surveyPause = time.Second
 	// The minimum number of connections that a move is based on. Behind a load balancer, each may reach another node.
 	surveyConnections = 8
+	// The time for connecting that a check or an identification gets in addition to the attempt timeout.
+	checkConnectTimeout = 2 * time.Second
 )
 
 // binding decides which cluster the client uses, by the rules in clients/conformance/clusters.md.
@@ -33,14 +36,20 @@ type binding struct {
 
 	id    atomic.Pointer[string] // nil until a node has reported the cluster
 	moves atomic.Int64
-	// Whether a node of another cluster has rejected a request since the last survey.
+	// Whether an endpoint has led to another cluster since the last survey ended.
 	isInDoubt atomic.Bool
-	// Whether the check in progress follows an idle period.
+	// Whether the last survey was inconclusive, although an endpoint led to another cluster.
+	isUndecided atomic.Bool
+	// Whether no check has been conclusive since an idle period.
 	hasExpired atomic.Bool
+	// The members ([]*pb.RingMember) in the last identification of each cluster.
+	members sync.Map
+	// Only the check in progress uses lastWarning.
+	lastWarning string
 
-	mu                     sync.Mutex
-	isRunning              bool
-	checkedAt, pausedUntil time.Time
+	mu                                sync.Mutex
+	isRunning                         bool
+	startedAt, checkedAt, pausedUntil time.Time
 }
 
 // cluster returns the cluster's UUID, or "" if it is not known yet.
@@ -64,6 +73,22 @@ func (b *binding) withCluster(ctx context.Context) context.Context {
 	return ctx
 }
 
+// canUseMembers returns false after an idle period, except for a call's last attempt while the endpoints are silent.
+func (b *binding) canUseMembers(o *operation) bool {
+	if !b.hasExpired.Load() {
+		return true
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	isSilent := !b.isInDoubt.Load() && !b.isUndecided.Load() && time.Since(b.startedAt) >= o.attemptTimeout/2
+	return isSilent && o.timeLeft()-o.attemptTimeout <= o.attemptTimeout/2
+}
+
+// timeout returns the timeout of a check or an identification. The maximum guards against an overflow.
+func (b *binding) timeout() time.Duration {
+	return max(b.router.attemptTimeout, b.router.attemptTimeout+checkConnectTimeout)
+}
+
 // onAttempt starts the background work that is due.
 func (b *binding) onAttempt() {
 	now, routes := time.Now(), b.router.routes.Load()
@@ -74,14 +99,14 @@ func (b *binding) onAttempt() {
 	if b.isRunning || !isUrgent && (routes == nil || age < checkInterval) {
 		return
 	}
-	b.isRunning = true
-	b.hasExpired.Store(routes != nil && age > checkValidity)
+	b.isRunning, b.startedAt = true, now
+	b.hasExpired.Store(routes != nil && (b.hasExpired.Load() || age > checkValidity))
 	go func() {
 		pause := b.run(routes)
 		b.mu.Lock()
 		defer b.mu.Unlock()
 		b.isRunning, b.checkedAt, b.pausedUntil = false, time.Now(), time.Now().Add(pause)
-		b.hasExpired.Store(false)
+		b.hasExpired.Store(b.hasExpired.Load() && b.isUndecided.Load())
 	}()
 }
 
@@ -93,14 +118,18 @@ func (b *binding) run(routes *routes) time.Duration {
 		return b.learn(nodes)
 	}
 	if !b.isInDoubt.Load() && (routes == nil || !b.needsSurvey(routes.ring.epoch)) {
+		b.isUndecided.Store(false)
 		return 0
 	}
-	if next := b.survey(own, nodes, routes); next != "" && b.router.ctx.Err() == nil {
+	next := b.survey(own, nodes, routes)
+	if next != "" && next != own && b.router.ctx.Err() == nil {
 		slog.Warn("dynamo: the client follows its endpoints to another cluster", "from", own, "to", next)
 		b.router.dropRing(func() { b.id.Store(&next) })
 		b.onMove()
 		b.moves.Add(1)
+		b.lastWarning = ""
 	}
+	b.isUndecided.Store(next == "" && b.isInDoubt.Load())
 	b.isInDoubt.Store(false)
 	return surveyPause
 }
@@ -117,7 +146,7 @@ func (b *binding) learn(nodes []*node) time.Duration {
 
 // needsSurvey checks one endpoint.
 func (b *binding) needsSurvey(epoch uint64) bool {
-	_, failed := b.router.getRingFromEndpoint(&pb.GetRingRequest{KnownEpoch: epoch})
+	_, failed := b.router.getRingFromEndpoint(&pb.GetRingRequest{KnownEpoch: epoch}, b.timeout())
 	return failed != nil && (failed.reason == foreignCluster || b.hasExpired.Load())
 }
 
@@ -127,31 +156,60 @@ type surveyTarget struct {
 	address  string
 }
 
-// survey returns the cluster to which the client must move, or "".
+// survey returns the cluster that the client must use, or "" if the survey is inconclusive.
 func (b *binding) survey(own string, nodes []*node, routes *routes) string {
 	var targets []surveyTarget
 	for _, n := range nodes {
 		targets = append(targets, surveyTarget{n.endpoint, n.address})
 	}
 	reports := b.identifyAll(targets)
-	if agreedCluster(own, reports) == "" {
+	if slices.Contains(reports, own) {
+		return own
+	}
+	other := cmp.Or(reports...)
+	if other == "" {
 		return ""
 	}
+	b.isInDoubt.Store(true)
 	targets = slices.Repeat(targets, (surveyConnections-1)/len(targets))
 	repeats := len(targets)
-	if routes != nil {
-		for _, m := range routes.members {
-			if e, _, err := parseEndpoint(m.address); err == nil {
-				targets = append(targets, surveyTarget{e, e.String()})
-			}
+	for _, m := range b.knownMembers(own, routes) {
+		if e, _, err := parseEndpoint(m.GetClientAddress()); err == nil {
+			targets = append(targets, surveyTarget{e, e.String()})
 		}
 	}
 	more := b.identifyAll(targets)
-	next, members := agreedCluster(own, append(reports, more[:repeats]...)), more[repeats:]
-	if isAddressReused := slices.Contains(members, own) && slices.Contains(members, next); isAddressReused {
-		return ""
+	reports, members := append(reports, more[:repeats]...), more[repeats:]
+	if slices.Contains(reports, own) {
+		return own
+	}
+	if reused := slices.Index(members, other); reused >= 0 && slices.Contains(members, own) {
+		b.warnOfStay(other, "the other cluster reuses the member address "+targets[repeats+reused].address+
+			"; if the switch is deliberate, stop the former cluster or restart the client")
+		return own
+	}
+	next := agreedCluster(own, reports)
+	if next == "" {
+		b.warnOfStay(other, "most endpoints do not respond, or they lead to different clusters")
 	}
 	return next
+}
+
+// knownMembers returns the members of the ring or, if routes is nil, of the cluster's last identification.
+func (b *binding) knownMembers(cluster string, routes *routes) []*pb.RingMember {
+	if routes != nil {
+		return routes.ring.members
+	}
+	stored, _ := b.members.Load(cluster)
+	members, _ := stored.([]*pb.RingMember)
+	return members
+}
+
+func (b *binding) warnOfStay(other, reason string) {
+	if reason != b.lastWarning && b.router.ctx.Err() == nil {
+		b.lastWarning = reason
+		slog.Warn("dynamo: the client does not follow its endpoints", "from", b.cluster(), "to", other, "reason", reason)
+	}
 }
 
 // agreedCluster returns the cluster other than own that all responding endpoints report, if at least half respond.
@@ -184,6 +242,8 @@ func (b *binding) identifyAll(targets []surveyTarget) []string {
 
 // identify returns the cluster of a connection's node, or "" after a failure.
 func (b *binding) identify(conn *grpc.ClientConn) string {
-	reply, _ := b.router.getRing(b.router.ctx, conn, new(pb.GetRingRequest))
-	return formatUUID(reply.GetRing().GetClusterId())
+	reply, _ := b.router.getRing(b.router.ctx, conn, new(pb.GetRingRequest), b.timeout())
+	cluster := formatUUID(reply.GetRing().GetClusterId())
+	b.members.Store(cluster, reply.GetRing().GetMembers())
+	return cluster
 }

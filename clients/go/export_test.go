@@ -21,6 +21,9 @@ func SetResolver(c *Client, interval time.Duration, resolve func(host string) []
 func ReadyPrimaries(c *Client, key string) (primaries []*pb.RingMember) {
 	router := c.shared.router
 	router.binding.onAttempt()
+	if router.binding.hasExpired.Load() {
+		return nil
+	}
 	for _, candidate := range router.appendCandidates(nil, keyHash(c.bucket, key)) {
 		for _, entry := range router.routes.Load().ring.members {
 			if entry.GetMemberId() == candidate.member.id {

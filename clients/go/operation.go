@@ -158,7 +158,7 @@ func (o *operation) attempt(request *keyRequest, send sendFunc) (string, *failur
 	shared := o.client.shared
 	shared.router.binding.onAttempt()
 	// A request on a stream cannot be canceled, so none is sent after the context has ended.
-	if request != nil && o.ctx.Err() == nil {
+	if request != nil && o.ctx.Err() == nil && shared.router.binding.canUseMembers(o) {
 		if target, ok := request.selectMember(shared.router); ok {
 			return o.attemptAtMember(request, target, send)
 		}

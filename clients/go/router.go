@@ -78,10 +78,9 @@ func (r *router) appendCandidates(candidates []candidate, hash uint64) []candida
 	if !r.isEnabled || r.ctx.Err() != nil {
 		return candidates
 	}
-	// A move drops the ring before the check ends, so the ring is loaded last.
-	now, hasExpired, routes := time.Now(), r.binding.hasExpired.Load(), r.routes.Load()
+	now, routes := time.Now(), r.routes.Load()
 	r.runDueRefreshes(now)
-	if routes == nil || hasExpired {
+	if routes == nil {
 		return candidates
 	}
 	for _, index := range routes.ring.primariesOf(hash) {
@@ -127,7 +126,7 @@ func (r *router) replaceSilent(since time.Time) {
 }
 
 func (r *router) refreshRing() {
-	reply, failed := r.getRingFromEndpoint(&pb.GetRingRequest{WithPrimaries: true})
+	reply, failed := r.getRingFromEndpoint(&pb.GetRingRequest{WithPrimaries: true}, r.attemptTimeout)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.isFetching = false
@@ -148,12 +147,12 @@ func (r *router) dropRing(changeCluster func()) {
 }
 
 // getRingFromEndpoint makes one attempt that names the client's cluster. A timeout does not eject the endpoint.
-func (r *router) getRingFromEndpoint(request *pb.GetRingRequest) (*pb.GetRingResponse, *failure) {
+func (r *router) getRingFromEndpoint(request *pb.GetRingRequest, timeout time.Duration) (*pb.GetRingResponse, *failure) {
 	node, failed := r.nodes.pickForBackground(r.ctx)
 	if failed != nil {
 		return nil, failed
 	}
-	reply, failed := r.getRing(r.binding.withCluster(r.ctx), node.connection(), request)
+	reply, failed := r.getRing(r.binding.withCluster(r.ctx), node.connection(), request, timeout)
 	if failed != nil && failed.reason == foreignCluster {
 		r.onForeignEndpoint(node)
 	}
@@ -166,8 +165,10 @@ func (r *router) onForeignEndpoint(n *node) {
 	r.binding.isInDoubt.Store(true)
 }
 
-func (r *router) getRing(ctx context.Context, conn *grpc.ClientConn, request *pb.GetRingRequest) (*pb.GetRingResponse, *failure) {
-	ctx, cancel := context.WithTimeout(ctx, r.attemptTimeout)
+func (r *router) getRing(
+	ctx context.Context, conn *grpc.ClientConn, request *pb.GetRingRequest, timeout time.Duration,
+) (*pb.GetRingResponse, *failure) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	ctx, failed := withToken(ctx, r.nodes.currentIdentity())
 	if failed != nil {

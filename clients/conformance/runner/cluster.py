@@ -99,11 +99,13 @@ class MockCluster:
 
     def handle(self, node: str, method: str, request: Message, context: grpc.ServicerContext) -> Iterator[Message]:
         """Handles a unary or server-streaming call."""
+        self.identities.disturb(self.node_names.name_of(node), method, context)
         cluster, named = self.identities.admit(self.node_names.name_of(node), context), named_cluster(context)
         if method == "GetRing" and not to_dict(request).get("with_primaries"):
             self.ring.identifications += not named
+            members = [member.describe() for member in self.ring.members.values() if member.cluster_id == cluster]
             # Like a node of an older release, which reports its cluster only in the ring.
-            yield to_message(METHODS[method].output_type, {"ring": {"cluster_id": cluster}})
+            yield to_message(METHODS[method].output_type, {"ring": {"cluster_id": cluster, "members": members}})
             return
         script = self._current_script(context)
         if method != "GetRing" and script.named_cluster not in (None, named):

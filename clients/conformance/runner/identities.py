@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 import uuid
 from typing import Any
 
@@ -36,6 +37,16 @@ class Identities:
     def change(self, step: dict[str, Any]) -> None:
         with self._lock:
             self._step, self._peers = step, []
+
+    def disturb(self, name: str, method: str, context: grpc.ServicerContext) -> None:
+        """Applies the step's `slow_ms` and `unidentified` to a unary call."""
+        step = self._step
+        if delay_ms := step.get("slow_ms", {}).get(name, {}).get(method):
+            time.sleep(delay_ms / 1000)
+        if name in step.get("unidentified", []) and not named_cluster(context):
+            abort(context, {"code": "UNAVAILABLE"})
+        if delay_ms and not context.is_active():
+            abort(context, {"code": "CANCELLED"})
 
     def admit(self, name: str, context: grpc.ServicerContext) -> str:
         """Returns the cluster that a call has reached. Rejects the call if it names another cluster."""

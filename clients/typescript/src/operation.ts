@@ -231,7 +231,7 @@ export class Operation {
     const call = { headers: this.headers(), timeoutMs, signal: this.signal };
     this.hasProgress = false;
     router.onAttempt(call.headers.authorization, this.#fullMs);
-    if (exchange) {
+    if (exchange && router.binding.canUseMembers(this.#remainingMs, this.#fullMs)) {
       const primaries = router.route(this.settings.bucket, this.key, call.headers.authorization, this.#fullMs);
       const member = exchange.select(primaries, nodes.all.length);
       if (member) return this.#attemptAtMember(exchange, member, call);

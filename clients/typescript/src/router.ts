@@ -74,7 +74,7 @@ export class Router {
       const node = this.nodes.chooseForRing();
       if (node) void this.#requestRing(node, timeoutMs);
     }
-    if (!this.#ring || this.binding.hasExpired) return [];
+    if (!this.#ring) return [];
     const primaries = this.#primariesOf(bucket, key);
     for (const member of primaries) member.connect(this.#ring, this.#identity, this.priority, timeoutMs);
     return primaries;

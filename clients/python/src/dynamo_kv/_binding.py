@@ -30,6 +30,10 @@ CHECK_S, CHECK_VALIDITY_S = 2.0, 5.0
 SURVEY_PAUSE_S = 1.0
 # The minimum number of connections that a move is based on. Behind a load balancer, each may reach another node.
 SURVEY_CONNECTIONS = 8
+# The time for connecting that a check or an identification gets in addition to the attempt timeout.
+CONNECT_S = 2.0
+# A call's last attempt starts with at most this many attempt timeouts left.
+LAST_ATTEMPT_TIMEOUTS = 1.5
 
 log = logging.getLogger("dynamo_kv")
 
@@ -41,18 +45,23 @@ class Interrupted(Exception):
 class Binding:
     """The cluster of one client in one process. Thread-safe. No public method waits for the network."""
 
-    def __init__(self, cluster: str, timeout: float) -> None:
-        self.cluster = cluster
+    def __init__(self, parent: Binding | None, timeout: float) -> None:
+        self.cluster: str = parent.cluster if parent else ""
         """The cluster's UUID. Empty until a node has reported it."""
         self.moves = 0
         self.is_in_doubt = False
-        """A node of another cluster has rejected a request since the last survey."""
-        self.has_expired = False
-        """The check in progress follows an idle period."""
+        """An endpoint has led to another cluster since the last survey ended."""
+        self.member_addresses: dict[str, list[str]] = dict(parent.member_addresses) if parent else {}
+        """The members' addresses in the last identification of each cluster."""
+        self._has_expired = False
+        """No check has been conclusive since an idle period."""
+        self._is_undecided = False
+        """The last survey was inconclusive, although an endpoint led to another cluster."""
+        self._last_warning = ""
         self._timeout, self._pid = timeout, os.getpid()
         self._lock = threading.Lock()
         self._is_running = self._is_interrupted = self._is_closed = False
-        self._checked_at = self._paused_until = -math.inf
+        self._started_at = self._checked_at = self._paused_until = -math.inf
         self._calls: list[Any] = []
         # Checks cannot use the channels of the pool, which may belong to an event loop.
         self._check_channel: Any = None
@@ -68,6 +77,13 @@ class Binding:
             self.cluster = self.cluster or cluster
             return self.cluster == cluster
 
+    def can_use_members(self, now: float, deadline: float, attempt_timeout: float) -> bool:
+        """Returns false after an idle period, except for a call's last attempt while the endpoints are silent."""
+        if not self._has_expired:
+            return True
+        is_silent = not self.is_in_doubt and not self._is_undecided and now - self._started_at >= attempt_timeout / 2
+        return is_silent and deadline - now <= LAST_ATTEMPT_TIMEOUTS * attempt_timeout
+
     def on_attempt(self, nodes: Nodes, ring: Ring | None, now: float, move: Callable[[str], None]) -> None:
         """Starts the background work that is due. ``move`` must drop the ring and set ``cluster``."""
         if not self._is_due(ring, now) or not nodes.addresses():
@@ -75,7 +91,8 @@ class Binding:
         with self._lock:
             if not self._is_due(ring, now):
                 return
-            self.has_expired = ring is not None and now > self._checked_at + CHECK_VALIDITY_S
+            self._started_at = now
+            self._has_expired = ring is not None and (self._has_expired or now > self._checked_at + CHECK_VALIDITY_S)
             self._is_running, self._is_interrupted = True, False
         if not process.start_thread(lambda: self._run(nodes, ring, move), "dynamo-kv-cluster"):
             self._paused_until, self._is_running = now + SURVEY_PAUSE_S, False
@@ -100,14 +117,19 @@ class Binding:
                 if not self.cluster:
                     self._learn(nodes)
                 elif self.is_in_doubt or (ring and self._needs_survey(nodes, ring)):
-                    if cluster := self._survey(nodes, ring):
+                    cluster = self._survey(nodes, ring)
+                    if cluster not in ("", self.cluster):
                         log.warning(
                             "the client follows its endpoints to another cluster, from %s to %s", self.cluster, cluster
                         )
                         move(cluster)
                         self.moves += 1
+                        self._last_warning = ""
+                    self._is_undecided = self.is_in_doubt and not cluster
                     self.is_in_doubt, self._paused_until = False, monotonic() + SURVEY_PAUSE_S
-                self._checked_at, self.has_expired = monotonic(), False
+                else:
+                    self._is_undecided = False
+                self._checked_at, self._has_expired = monotonic(), self._has_expired and self._is_undecided
         finally:
             with self._lock:
                 self._is_running, is_closed = False, self._is_closed
@@ -135,7 +157,9 @@ class Binding:
         if not isinstance(result, Failure):
             return False
         self._close_check_channel()
-        return result.is_foreign_cluster() or self.has_expired
+        if result.is_foreign_cluster():
+            self.is_in_doubt = True
+        return self.is_in_doubt or self._has_expired
 
     def _close_check_channel(self) -> None:
         channel, self._check_channel = self._check_channel, None
@@ -144,27 +168,50 @@ class Binding:
                 channel.close()
 
     def _survey(self, nodes: Nodes, ring: Ring | None) -> str:
-        """Returns the cluster to which the client must move, or an empty string."""
-        endpoints = nodes.addresses()
+        """Returns the cluster that the client must use, or an empty string if the survey is inconclusive."""
+        own, endpoints = self.cluster, nodes.addresses()
         reports = self._identify_all(nodes, endpoints)
-        if not agreed_cluster(self.cluster, reports):
+        if own in reports:
+            return own
+        if not (other := next(filter(None, reports), "")):
             return ""
+        self.is_in_doubt = True
         repeats = endpoints * ((SURVEY_CONNECTIONS - 1) // len(endpoints))
-        members = [address for member in (ring.members if ring else ()) for address in resolve_member(member.address)]
-        more = self._identify_all(nodes, repeats + members)
-        cluster = agreed_cluster(self.cluster, reports + more[: len(repeats)])
-        is_address_reused = {self.cluster, cluster} <= set(more[len(repeats) :])
-        return "" if is_address_reused else cluster
+        names = [member.address for member in ring.members] if ring else self.member_addresses.get(own, [])
+        members = [(name, address) for name in names for address in resolve_member(name)]
+        more = self._identify_all(nodes, repeats + [address for _, address in members])
+        reports, member_reports = reports + more[: len(repeats)], more[len(repeats) :]
+        if own in reports:
+            return own
+        if own in member_reports and other in member_reports:
+            name, _ = members[member_reports.index(other)]
+            remedy = "if the switch is deliberate, stop the former cluster or restart the client"
+            self._warn_of_stay(other, f"the other cluster reuses the member address {name}; {remedy}")
+            return own
+        if not (cluster := agreed_cluster(own, reports)):
+            self._warn_of_stay(other, "most endpoints do not respond, or they lead to different clusters")
+        return cluster
+
+    def _warn_of_stay(self, other: str, reason: str) -> None:
+        if reason != self._last_warning:
+            self._last_warning = reason
+            log.warning("the client does not follow its endpoints from %s to %s: %s", self.cluster, other, reason)
 
     def _identify_all(self, nodes: Nodes, addresses: Sequence[Address]) -> list[str]:
         """Returns the cluster that a new connection to each address leads to, or an empty string."""
         with self._using_grpc(), contextlib.ExitStack() as stack:
             channels = [stack.enter_context(connect(address, nodes.secrets)) for address in addresses]
             results = self._get_rings(channels, 0, nodes.authorization())
-        return ["" if isinstance(result, Failure) else format_cluster(result.ring.cluster_id) for result in results]
+        return ["" if isinstance(result, Failure) else self._record(result.ring) for result in results]
+
+    def _record(self, ring: kv.Ring) -> str:
+        """Stores the addresses of a ring's members, and returns the ring's cluster."""
+        cluster = format_cluster(ring.cluster_id)
+        self.member_addresses[cluster] = [member.client_address for member in ring.members]
+        return cluster
 
     def _get_rings(self, channels: list[Any], epoch: int, headers: Headers) -> list[kv.GetRingResponse | Failure]:
-        request, timeout = kv.GetRingRequest(known_epoch=epoch), GrpcTimeout(self._timeout)
+        request, timeout = kv.GetRingRequest(known_epoch=epoch), GrpcTimeout(CONNECT_S + self._timeout)
         self._calls = [GET_RING.bind(one).future(request, timeout=timeout, metadata=headers) for one in channels]
         if self._is_closed:
             self._interrupt()

@@ -35,6 +35,8 @@ class RoutedRequest:
 
     def choose(self, now: float, *, is_hedge: bool = False) -> Stream | None:
         """Returns the stream for the next attempt, or None if no ready primary is left."""
+        if not self.router.binding.can_use_members(now, self.deadline, self.attempt_timeout):
+            return None
         target, prefers_zone = route_of(self.method, self.request)
         streams = self.router.ready_primaries(target.bucket, target.key, now, prefers_zone=prefers_zone)
         return select(streams, self.tried, now, is_hedge=is_hedge)

@@ -61,11 +61,11 @@ class Router:
     """The ring and the streams of one client in one process. Thread-safe. No method waits for the network."""
 
     def __init__(
-        self, settings: RoutingSettings, credentials: Credentials | None, timeout: float, cluster: str = ""
+        self, settings: RoutingSettings, credentials: Credentials | None, timeout: float, parent: Binding | None = None
     ) -> None:
         """``timeout`` limits ring requests and handshakes, in seconds."""
         self.settings, self._credentials, self._timeout = settings, credentials, timeout
-        self.binding = Binding(cluster, timeout)
+        self.binding = Binding(parent, timeout)
         self._warnings: set[str] = set()
         self.hedge_budget = Budget(HEDGES_MAX, HEDGES_PER_REQUEST)
         self._get_delay, self._other_delay = HedgeDelay(), HedgeDelay()
@@ -118,7 +118,7 @@ class Router:
 
     def ready_primaries(self, bucket: str, key: bytes, now: float, *, prefers_zone: bool) -> list[Stream]:
         """Returns the ready streams to a key's primaries in order of preference, and opens the missing ones."""
-        if self.binding.has_expired or (ring := self._ring) is None:
+        if (ring := self._ring) is None:
             return []
         streams = []
         for member in ring.primaries(bucket, key, self.settings.zone if prefers_zone else ""):
@@ -298,8 +298,8 @@ class Routing:
             return router
         # A forked child keeps its parent's cluster, unless the child could never check it.
         ancestors = list(self._routers.values())
-        cluster = ancestors[-1].binding.cluster if ancestors and can_block_in_threads() else ""
-        return self._routers.setdefault(pid, Router(self._settings, self._credentials, self._timeout, cluster))
+        parent = ancestors[-1].binding if ancestors and can_block_in_threads() else None
+        return self._routers.setdefault(pid, Router(self._settings, self._credentials, self._timeout, parent))
 
     def headers(self, nodes: Nodes) -> Headers:
         """Returns the metadata of a request to an endpoint, with the current token."""

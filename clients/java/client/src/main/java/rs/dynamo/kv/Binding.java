@@ -8,8 +8,12 @@ import io.grpc.Metadata;
 import java.net.InetSocketAddress;
 import java.net.UnknownHostException;
 import java.util.ArrayList;
+import java.util.HashMap;
+import java.util.LinkedHashMap;
 import java.util.List;
+import java.util.Map;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.atomic.AtomicReference;
 import rs.dynamo.kv.Endpoints.HostPort;
 import rs.dynamo.kv.internal.Kv;
@@ -27,14 +31,23 @@ final class Binding {
     private static final long SURVEY_PAUSE = SECONDS.toNanos(1);
     /** The minimum number of connections that a move is based on. A load balancer may send each to another node. */
     private static final int SURVEY_CONNECTIONS = 8;
+    /** The time for connecting that a check or an identification gets in addition to the attempt timeout. */
+    private static final long CONNECT_TIMEOUT = SECONDS.toNanos(2);
 
     private final Cluster cluster;
     private final AtomicReference<String> id = new AtomicReference<>("");
     private volatile int moves;
-    /** True if a node of another cluster has rejected a request since the last survey. */
+    /** The members in the last identification of each cluster. */
+    private final Map<String, List<Kv.RingMember>> members = new ConcurrentHashMap<>();
+    /** True if an endpoint has led to another cluster since the last survey ended. */
     private volatile boolean isInDoubt;
-
+    /** True if the last survey was inconclusive, although an endpoint led to another cluster. */
+    private volatile boolean isUndecided;
+    /** True if no check has been conclusive since an idle period. */
     private volatile boolean hasExpired;
+
+    private volatile long startedAt;
+    private String lastWarning = "";
     private boolean isRunning;
     private long checkedAt = System.nanoTime();
     private long pausedUntil = checkedAt;
@@ -54,9 +67,13 @@ final class Binding {
         return moves;
     }
 
-    /** Returns true during a check that follows an idle period. */
-    boolean hasExpired() {
-        return hasExpired;
+    /** Returns false after an idle period, except for a call's last attempt while the endpoints are silent. */
+    boolean canUseMembers(long remainingNanos, long attemptNanos) {
+        if (!hasExpired) {
+            return true;
+        }
+        boolean isSilent = !isInDoubt && !isUndecided && System.nanoTime() - startedAt >= attemptNanos / 2;
+        return isSilent && remainingNanos - attemptNanos <= attemptNanos / 2;
     }
 
     /** Sets the client's first cluster. Returns true if the client uses the cluster {@code reported}. */
@@ -81,8 +98,9 @@ final class Binding {
             return;
         }
         isRunning = true;
-        hasExpired = ring != null && now - checkedAt > CHECK_VALIDITY;
-        timeoutNanos = attemptTimeoutNanos;
+        startedAt = now;
+        hasExpired = ring != null && (hasExpired || now - checkedAt > CHECK_VALIDITY);
+        timeoutNanos = CONNECT_TIMEOUT + attemptTimeoutNanos;
         // An exception, such as that of an unusable token, also affects the request, which reports it.
         CompletableFuture.supplyAsync(() -> run(ring), Threads.POOL)
                 .exceptionally(error -> SURVEY_PAUSE)
@@ -91,7 +109,7 @@ final class Binding {
 
     private synchronized void onFinished(long pause) {
         isRunning = false;
-        hasExpired = false;
+        hasExpired = hasExpired && isUndecided;
         checkedAt = System.nanoTime();
         pausedUntil = checkedAt + pause;
     }
@@ -109,15 +127,18 @@ final class Binding {
             return SURVEY_PAUSE;
         }
         if (!isInDoubt && (ring == null || !needsSurvey(ring))) {
+            isUndecided = false;
             return 0;
         }
         String next = survey(ring);
-        if (!next.isEmpty()) {
+        if (!next.isEmpty() && !next.equals(id())) {
             Log.warn("the client follows its endpoints to another cluster, from " + id() + " to " + next);
             cluster.router.dropRing(() -> id.set(next));
             cluster.policyVersions.clear();
             moves++;
+            lastWarning = "";
         }
+        isUndecided = next.isEmpty() && isInDoubt;
         isInDoubt = false;
         return SURVEY_PAUSE;
     }
@@ -134,23 +155,47 @@ final class Binding {
         return isInDoubt || failure != null && hasExpired;
     }
 
-    /** Returns the cluster to which the client must move, or an empty string. */
+    /** Returns the cluster that the client must use, or an empty string if the survey is inconclusive. */
     private String survey(RingMap ring) {
         List<Node> endpoints = cluster.nodes.all();
         var reports = new ArrayList<CompletableFuture<String>>();
         Runnable identifyEndpoints =
                 () -> endpoints.forEach(node -> reports.add(identify(node.hostPort, node.address)));
         identifyEndpoints.run();
-        if (agreedCluster(id(), joinAll(reports)).isEmpty()) {
+        var clusters = new ArrayList<>(joinAll(reports));
+        clusters.removeIf(String::isEmpty);
+        if (clusters.isEmpty()) {
             return "";
         }
+        if (clusters.contains(id())) {
+            return id();
+        }
+        String other = clusters.get(0);
+        isInDoubt = true;
         while (reports.size() < SURVEY_CONNECTIONS) {
             identifyEndpoints.run();
         }
-        List<String> members = ring == null ? List.of() : identifyMembers(ring);
+        var addresses = identifyMembers(ring == null ? members.getOrDefault(id(), List.of()) : ring.members());
+        if (joinAll(reports).contains(id())) {
+            return id();
+        }
+        if (addresses.containsKey(id()) && addresses.containsKey(other)) {
+            String remedy = "if the switch is deliberate, stop the former cluster or restart the client";
+            warnOfStay(other, "the other cluster reuses the member address " + addresses.get(other) + "; " + remedy);
+            return id();
+        }
         String next = agreedCluster(id(), joinAll(reports));
-        boolean isAddressReused = members.contains(id()) && members.contains(next);
-        return isAddressReused ? "" : next;
+        if (next.isEmpty()) {
+            warnOfStay(other, "most endpoints do not respond, or they lead to different clusters");
+        }
+        return next;
+    }
+
+    private void warnOfStay(String other, String reason) {
+        if (!reason.equals(lastWarning)) {
+            lastWarning = reason;
+            Log.warn("the client does not follow its endpoints from " + id() + " to " + other + ": " + reason);
+        }
     }
 
     /** Returns the cluster other than {@code own} that all responding endpoints report, if at least half respond. */
@@ -164,17 +209,22 @@ final class Binding {
         return reports.stream().map(CompletableFuture::join).toList();
     }
 
-    private List<String> identifyMembers(RingMap ring) {
-        var reports = new ArrayList<CompletableFuture<String>>();
-        for (var member : ring.members()) {
+    /** Returns the first member address that leads to each cluster. */
+    private Map<String, String> identifyMembers(List<Kv.RingMember> targets) {
+        var reports = new LinkedHashMap<CompletableFuture<String>, String>();
+        for (var member : targets) {
             try {
                 var hostPort = Endpoints.parse(member.getClientAddress());
-                cluster.nodes.resolve(hostPort).forEach(address -> reports.add(identify(hostPort, address)));
+                for (var address : cluster.nodes.resolve(hostPort)) {
+                    reports.put(identify(hostPort, address), member.getClientAddress());
+                }
             } catch (UnknownHostException | InvalidException | IllegalArgumentException unusable) {
                 // The member counts as unresponsive.
             }
         }
-        return joinAll(reports);
+        var addresses = new HashMap<String, String>();
+        reports.forEach((report, address) -> addresses.putIfAbsent(report.join(), address));
+        return addresses;
     }
 
     /** Returns the cluster that a new connection to the address leads to. */
@@ -187,10 +237,15 @@ final class Binding {
 
     /** Returns the cluster of the channel's node, or an empty string after a failure. */
     private CompletableFuture<String> identify(Channel channel, Metadata headers) {
-        return getRing(channel, 0, headers)
-                .thenApply(result -> result.failure() == null
-                        ? RingMap.clusterOf(result.replies().get(0).getRing())
-                        : "");
+        return getRing(channel, 0, headers).thenApply(result -> {
+            if (result.failure() != null) {
+                return "";
+            }
+            var ring = result.replies().get(0).getRing();
+            String reported = RingMap.clusterOf(ring);
+            members.put(reported, ring.getMembersList());
+            return reported;
+        });
     }
 
     private CompletableFuture<AttemptResult<Kv.GetRingResponse>> getRing(

@@ -276,8 +276,9 @@ final class Operation {
         cluster.binding.onAttempt(attemptTimeoutNanos);
         Q message = request.apply(Duration.ofNanos(timing.timeoutNanos()));
         SingleKey<R> single = SingleKey.of(method, message);
+        boolean canRoute = single != null && cluster.binding.canUseMembers(remainingNanos(), attemptTimeoutNanos);
         List<Member> primaries =
-                single == null ? List.of() : cluster.router.route(bucket.name(), single, attemptTimeoutNanos);
+                canRoute ? cluster.router.route(bucket.name(), single, attemptTimeoutNanos) : List.of();
         var identity = cluster.router.identity();
         Member member = route.next(primaries, cluster.nodes.all().size());
         MemberStream stream = member == null ? null : member.stream();

@@ -66,9 +66,6 @@ final class Router {
         if (now - fetchedAt >= (isSuspect ? REFRESH_INTERVAL_WHILE_SUSPECT : REFRESH_INTERVAL)) {
             startFetch(timeoutNanos);
         }
-        if (cluster.binding.hasExpired()) {
-            return List.of();
-        }
         var primaries = primaries(bucket, request.key(), request.needsFirstPrimary() ? "" : options.zone());
         for (Member primary : primaries) {
             primary.openIfDue(timeoutNanos);
