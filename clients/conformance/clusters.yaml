@@ -135,20 +135,20 @@
     - *stayed
 
 - name: clusters, a client follows an endpoint whose identification outlasts the attempt timeout
-  options: {<<: *unrouted, attempt_ms: 1000}
+  options: {<<: *unrouted, attempt_ms: 500}
   implements: *get_ring
   steps:
     - *bind
-    - {<<: *switch, slow_ms: {E: {GetRing: 1200}}}
+    - {<<: *switch, slow_ms: {E: {GetRing: 600}}}
     - warm_up: {status: {cluster: *other}}
 
 - name: clusters, without routing, a slow member keeps a client from a reused address until the member is gone
-  options: {<<: *unrouted, operation_ms: 6000, attempt_ms: 1000}
+  options: {<<: *unrouted, operation_ms: 6000, attempt_ms: 500}
   implements: *get_ring
   members: {A: {}, B: {}}
   steps:
     - *bind
-    - {leads_to: {E: *other, B: *other}, slow_ms: {A: {GetRing: 1200}}}
+    - {leads_to: {E: *other, B: *other}, slow_ms: {A: {GetRing: 600}}}
     - &rejected {call: {call: add, key: a, value: x}, answer: {error: {reason: FOREIGN_CLUSTER}}}
     - *stayed
     - {leads_to: {E: *other, B: *other}, unidentified: [A]}
