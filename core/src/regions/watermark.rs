@@ -436,7 +436,7 @@ mod tests {
             |receiver| {
                 receiver
                     .processes
-                    .extend([("a".to_owned(), 1), ("b".to_owned(), 1)])
+                    .extend([("a".to_owned(), 1), ("b".to_owned(), 1)]);
             },
             |receiver| receiver.recovering = ["a", "b"].map(str::to_owned).into(),
             |receiver| {
