@@ -206,6 +206,27 @@ async fn column_that_no_record_has_fails_before_anything_is_written() {
     assert_eq!(output.stderr, "reading standard input as JSON objects\n");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn later_record_does_not_extend_an_existing_set_that_equals_an_earlier_record() {
+    let ring = ring(1, 1, 1, 8).await;
+    ctl(&ring, &["bucket", "set", "roles", "--conflict", "set"])
+        .await
+        .success();
+    let import = async |records: Value| {
+        let arguments = ["import", "-", "-b", "roles"];
+        run_with(ring_command(&ring), &arguments, records.to_string().as_bytes()).await
+    };
+    let earlier = json!({ "key": "k", "value": ["user"] });
+    import(json!([earlier])).await.success();
+    let output = import(json!([earlier, { "key": "k", "value": ["user", "admin"] }])).await;
+    assert!(
+        output.code == 1 && output.stderr.contains("an earlier record"),
+        "{output}"
+    );
+    let found = client(&ring).await.with_bucket("roles").get("k").await.unwrap();
+    assert_eq!(found.typed, Some(Typed::Set(vec!["user".into()])));
+}
+
 #[tokio::test]
 async fn rate_limits_the_import() {
     let cluster = Cluster::start(1).await;

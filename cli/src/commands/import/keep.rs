@@ -11,7 +11,7 @@ use dynamo_client::{Context, Error, Found, OpId, PutEntry, Value, WriteOptions, 
 use dynamo_core::mutant;
 
 use super::{
-    own::OwnValues,
+    own::{OwnValues, Provenance},
     siblings,
     store::{Loader, Mode, Outcome, Put, concurrently, failed, is_invalid},
 };
@@ -94,17 +94,23 @@ fn may_be_unfinished(stored: &[Value], records: &[&Plain], is_own: impl Fn(&[u8]
 fn plan_and_adopt(own: &OwnValues, key: &[u8], stored: &[Value], records: &[&Plain]) -> Plan {
     // Only an export's changes and further siblings continue an adopted value.
     let can_continue = records[0].is_update || records[0].sibling;
+    let provenance = |stored: &Value| own.provenance(key, &stored.value);
     let is_own = stored
         .iter()
-        .all(|stored| own.has(key, &stored.value) && (can_continue || !own.is_adopted(key, &stored.value)));
-    if !is_own && may_be_unfinished(stored, records, |value| own.has(key, value)) {
+        .all(|stored| provenance(stored).is_some_and(|origin| can_continue || origin == Provenance::Written));
+    let has_expiry_conflict = match (stored, records) {
+        ([stored], [.., last]) => provenance(stored)
+            .is_some_and(|origin| origin.has_expiry_conflict(stored.expires_at_ms, last.expires_at_ms)),
+        _ => false,
+    };
+    if !is_own && (has_expiry_conflict || may_be_unfinished(stored, records, |value| own.has(key, value))) {
         return Plan::Ambiguous;
     }
     let decision = plan(stored, records, is_own);
     for record in records {
         let is_resolved_sibling = record.sibling && decision == Plan::Keep;
         if !is_resolved_sibling && stored.iter().any(|stored| stored.value == record.value) {
-            own.adopt(key, &record.value);
+            own.insert(key, &record.value, Provenance::adopted(record.expires_at_ms));
         }
     }
     decision
@@ -198,7 +204,7 @@ impl Loader<'_> {
             .iter()
             .filter(|put| self.mode == Mode::Keep && matches!(outcomes[put.index], Outcome::Stored))
         {
-            self.own.insert(put.key, &put.plain.value);
+            self.own.insert(put.key, &put.plain.value, Provenance::Written);
         }
         typed.sort_unstable();
         typed
@@ -251,9 +257,9 @@ fn set_all(outcomes: &mut [Outcome], puts: &[Put<'_>], outcome: impl Fn() -> Out
     }
 }
 
-fn ambiguous(key: &[u8]) -> Outcome {
+pub(super) fn ambiguous(key: &[u8]) -> Outcome {
     let attempted = format!("cannot import {:?}", values::show(key));
-    let cause = "the key has an earlier record of the input but not the last, from an interrupted import or from \
+    let cause = "the key has an earlier record of the input but not this one, from a previous import or from \
                  the application, and was kept";
     let hint =
         "to get the input's result, delete the key and import again; --merge adds the records of all keys";
@@ -333,14 +339,32 @@ mod tests {
         let [a, b, c] = ["a", "b", "c"].map(|value| record(value, None));
         let own = OwnValues::default();
         let plan = |key: &[u8], records: &[&Plain]| plan_and_adopt(&own, key, &stored("b", None), records);
-        own.insert(b"written", b"b");
+        own.insert(b"written", b"b", Provenance::Written);
         assert_eq!(plan(b"written", &[&c]), Plan::Append);
         assert_eq!(plan(b"equal", &[&b]), Plan::AlreadyStored);
-        own.insert(b"equal", b"b");
+        own.insert(b"equal", b"b", Provenance::Written);
         assert_eq!(plan(b"equal", &[&c]), Plan::Ambiguous);
         assert_eq!(plan(b"interrupted", &[&a, &b]), Plan::Keep);
         assert_eq!(plan(b"interrupted", &[&c]), Plan::Ambiguous);
         assert_eq!(plan(b"equal", &[&Plain { is_update: true, ..c }]), Plan::Replace);
+    }
+
+    #[test]
+    fn later_batch_cannot_silently_miss_a_change_of_the_expiry() {
+        for (first_ms, later_ms, expected) in [
+            (Some(5000), None, Plan::Ambiguous),
+            (Some(5000), Some(4000), Plan::Ambiguous),
+            (Some(5000), Some(5000), Plan::AlreadyStored),
+            (Some(5000), Some(6000), Plan::Renew(None)),
+            (None, None, Plan::Renew(Some(Duration::from_secs(4)))),
+        ] {
+            let (own, stored) = (OwnValues::default(), stored("a", Some(5000)));
+            plan_and_adopt(&own, b"key", &stored, &[&record("a", first_ms)]);
+            assert_eq!(
+                plan_and_adopt(&own, b"key", &stored, &[&record("a", later_ms)]),
+                expected
+            );
+        }
     }
 
     #[test]

@@ -10,7 +10,11 @@ use dynamo_client::{Client, Context, Error, MapUpdate, OpId, Typed, Update, Writ
 use dynamo_core::types::{KeyHash, digest_u64};
 
 use self::progress::{remaining_updates, without_stored};
-use super::store::{Loader, Mode, Outcome, derive_op_id, failed, is_same_expiry};
+use super::{
+    keep::ambiguous,
+    own::Provenance,
+    store::{Loader, Mode, Outcome, derive_op_id, failed, is_same_expiry},
+};
 use crate::{
     failure::Failure,
     formats::typed::{to_json, type_name},
@@ -78,16 +82,26 @@ pub(super) async fn store(
             let current = found.typed.as_ref();
             let extends_expiry =
                 expiry_ms.is_some_and(|stored_ms| expires_at_ms.is_none_or(|at_ms| at_ms > stored_ms));
-            if loader.own.has_all(key, found) {
+            let provenance = current.and_then(|current| loader.own.typed_provenance(key, current));
+            let is_stored = current.is_some_and(|current| is_same(current, desired));
+            if loader.own.has_all(key, found)
+                && (is_update || provenance.is_none_or(|origin| origin == Provenance::Written))
+            {
                 if is_update { Mode::Overwrite } else { Mode::Merge }
+            } else if provenance
+                .is_some_and(|origin| !is_stored || origin.has_expiry_conflict(*expiry_ms, expires_at_ms))
+            {
+                return ambiguous(key);
             } else if let Some(steps) = current.and_then(|current| remaining_updates(current, desired)) {
                 return match steps {
                     Ok(steps) => writer.create(steps, found.context.clone()).await,
                     Err(reason) => writer.reject_unfinished(reason),
                 };
-            } else if loader.mode == Mode::Keep && current.is_some_and(|current| is_same(current, desired)) {
+            } else if loader.mode == Mode::Keep && is_stored {
+                loader
+                    .own
+                    .insert_typed(key, desired, Provenance::adopted(expires_at_ms));
                 if !extends_expiry {
-                    loader.own.insert_typed(key, desired);
                     return Outcome::Stored;
                 }
                 Mode::Keep
@@ -259,7 +273,9 @@ impl ValueWriter<'_> {
 
     fn finish(&self) -> Outcome {
         if self.loader.mode == Mode::Keep {
-            self.loader.own.insert_typed(self.key, self.desired);
+            self.loader
+                .own
+                .insert_typed(self.key, self.desired, Provenance::Written);
         }
         Outcome::Stored
     }
