@@ -52,7 +52,7 @@ check_shell_scripts() {
 
 tier_lint_clients() {
     local directory
-    for directory in python bench go typescript java; do script_test "clients/$directory/test" lint; done
+    for directory in clients/{python,go,typescript,java} bench; do script_test "$directory/test" lint; done
     script_test testing/linearizability/test lint
     step check_go_format e2e/kind/tools
 }
@@ -79,7 +79,7 @@ tier_unit() {
 tier_clients() {
     build dynamo-node dynamo-local dynamoctl dynamo-vectors || return
     script_test scripts/clients
-    script_test clients/bench/test go
+    script_test bench/test go
 }
 
 tier_processes() {
@@ -151,7 +151,7 @@ tier_soak() {
     tier_mutants
     script_test clients/python/test -m long
     script_test clients/go/test long
-    script_test clients/bench/test
+    script_test bench/test
     PUTS=200000 tier_processes
     script_test testing/linearizability/test soak
     tier_api

@@ -104,7 +104,7 @@ fn crates_depend_on_each_other_in_one_direction() {
             "history",
         ),
         ("testing/support", "", ""),
-        ("tools/kvbench", "client core local proto", ""),
+        ("bench/kvbench", "client core local proto", ""),
         (
             "tools/local",
             "core proto tls",

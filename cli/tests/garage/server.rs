@@ -25,7 +25,7 @@ pub(crate) struct Garage {
 
 impl Garage {
     pub(crate) async fn start() -> Self {
-        let install = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tools/kvbench/peers/install");
+        let install = Path::new(env!("CARGO_MANIFEST_DIR")).join("../bench/peers/install");
         let installed = Command::new(install)
             .arg("garage")
             .stderr(Stdio::inherit())

@@ -90,7 +90,7 @@ pub(crate) async fn cluster_is_restored_from_object_store_after_total_loss(
 
 /// Starts Garage with an empty bucket. Returns the manifest of the Secret with its credentials.
 async fn start_garage(cluster: &Cluster) -> anyhow::Result<String> {
-    let install = tokio::process::Command::new(repo_root().join("tools/kvbench/peers/install"))
+    let install = tokio::process::Command::new(repo_root().join("bench/peers/install"))
         .arg("garage")
         .output()
         .await?;

@@ -1,4 +1,4 @@
-//! The Rust client's load program for the benchmarks in `clients/bench`. It reads one job per line of input,
+//! The Rust client's load program for the benchmarks in `bench`. It reads one job per line of input,
 //! and prints one result per line, both as JSON.
 
 use std::{

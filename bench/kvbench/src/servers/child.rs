@@ -288,7 +288,7 @@ fn bind_same_port(nodes: u16) -> std::io::Result<(u16, Vec<TcpListener>)> {
 
 /// Installs the store `peer` if necessary, and returns its directory.
 pub(crate) async fn install(peer: &str) -> Result<PathBuf> {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("peers/install");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../peers/install");
     let output = tokio::process::Command::new(&script)
         .arg(peer)
         .stderr(Stdio::inherit())

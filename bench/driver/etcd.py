@@ -29,7 +29,7 @@ class Etcd:
 
 def version() -> str:
     """Returns the release of the server, such as 3.7.5."""
-    return output_of(script_of("etcd"), "server", "--version").splitlines()[0].split()[-1]
+    return output_of(script_of("peers"), "server", "--version").splitlines()[0].split()[-1]
 
 
 @contextmanager
@@ -55,7 +55,7 @@ def start_etcd(threads: int) -> Iterator[Etcd]:
                 # etcd keeps every version until a compaction, and would exceed its default quota of 2 GB.
                 "quota-backend-bytes": str(8 << 30),
             }
-            command = [script_of("etcd"), "server", *(f"--{flag}={value}" for flag, value in flags.items())]
+            command = [script_of("peers"), "server", *(f"--{flag}={value}" for flag, value in flags.items())]
             pids.append(stack.enter_context(spawn(f"etcd member {index}", command, env)).pid)
         deadline = time.monotonic() + START_TIMEOUT_S
         while not all(_is_healthy(port) for port in client_ports):

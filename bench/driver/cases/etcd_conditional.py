@@ -25,7 +25,7 @@ def run(flags: Namespace, report: Report) -> None:
         start_cluster(etcd.MEMBERS) as cluster,
         etcd.start_etcd(flags.etcd_threads) as members,
         start_program("go", cluster.client_env) as dynamo_program,
-        start_program("etcd", members.client_env) as etcd_program,
+        start_program("peers", members.client_env) as etcd_program,
     ):
         systems = {"Dynamo": (dynamo_program, cluster.pids), "etcd": (etcd_program, members.pids)}
         for program, _ in systems.values():

@@ -12,8 +12,8 @@ use crate::{
     target,
 };
 
-const TEMPLATE: &str = include_str!("../../peers/cassandra.yaml");
-const LOGBACK: &str = include_str!("../../peers/logback.xml");
+const TEMPLATE: &str = include_str!("../../../peers/cassandra.yaml");
+const LOGBACK: &str = include_str!("../../../peers/logback.xml");
 /// Timeout for a node's JVM to start and join, on a busy machine.
 const JOIN_TIMEOUT: Duration = Duration::from_mins(3);
 

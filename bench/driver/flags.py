@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 def parse_flags(arguments: Sequence[str]) -> Namespace:
     """Parses the arguments. The result's `run` is the function of the selected case."""
-    parser = ArgumentParser(prog="clients/bench/run", description="Benchmarks of the client libraries.")
+    parser = ArgumentParser(prog="bench/run", description="Benchmarks of the client libraries.")
     cases = parser.add_subparsers(dest="case", required=True)
 
     def add_case(
@@ -68,7 +68,7 @@ def parse_flags(arguments: Sequence[str]) -> Namespace:
     shared.add_argument("--languages", type=_subset(LANGUAGES), default="rust", help="the client; only one is used")
 
     versus = add_case("etcd-conditional", etcd_conditional, "atomic,cas", allowed=("atomic", "cas"))
-    versus.set_defaults(languages=["go", "etcd"])
+    versus.set_defaults(languages=["go", "peers"])
     versus.add_argument(
         "--etcd-threads",
         type=_count,
