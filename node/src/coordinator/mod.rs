@@ -1,44 +1,32 @@
 //! Coordinates client requests: drives the core's state machines, executes their effects, and feeds the
 //! results back as events. The protocol decisions are made in the core.
 //!
-//! ```text
-//!   read ────────────────────────▶ get   quorum read and read repair
-//!   write ─┬─ forwarded to a peer
-//!          └─────────────────────▶ put   quorum write and hinted handoff
-//!   conditional ─ per-key lock ──▶ promises and votes of a majority
-//!   touch ───────────────────────▶ read, then conditional
-//! ```
+//! | module | job |
+//! |---|---|
+//! | [`admission`] | decides whether and when a request starts |
+//! | [`read`] | quorum reads, read repair and TTL renewal |
+//! | [`mod@write`] | forwarding, quorum writes and hinted handoff |
+//! | [`retry`] | deduplicates the attempts of a write |
+//! | [`conditional`] | compare-and-set and linearizable gets, by the promises and votes of a majority |
+//! | [`list`] | lists and counts keys |
+//! | [`locate`] | finds all copies of a key, for diagnosis |
+//!
+//! The other modules are shared utilities.
 
 pub(crate) mod admission;
-mod arrival;
 pub(crate) mod conditional;
-pub(crate) mod count;
-mod forward;
-pub(crate) mod get;
-mod increment_guard;
-mod increments;
 mod key_locks;
 mod key_semaphores;
 pub(crate) mod list;
 pub(crate) mod locate;
-mod lww;
-mod no_op;
 mod offload;
-pub(crate) mod peer_request;
-mod put;
 pub(crate) mod read;
-pub(crate) mod read_before_write;
-mod receipt_reads;
 mod retry;
-mod searches;
-mod skipped_reads;
 mod task_set;
-pub(crate) mod touch;
-mod undecided;
 pub(crate) mod write;
 
 pub(crate) use admission::Permit;
-pub(crate) use arrival::Arrival;
+pub(crate) use retry::arrival::Arrival;
 
 use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
 
@@ -56,8 +44,8 @@ use self::{
     conditional::ConditionalState,
     key_locks::KeyLocks,
     key_semaphores::KeySemaphores,
-    searches::SeenSearches,
-    skipped_reads::SkippedReads,
+    locate::searches::SeenSearches,
+    read::skipped_reads::SkippedReads,
 };
 use crate::{
     cluster::{ActiveRings, Cluster, ServedBy},

@@ -16,7 +16,7 @@ use crate::{
     cluster::peers::CallError,
     coordinator::{
         Coordinator,
-        get::{self, Query, ReadFanout},
+        read::get::{self, Query, ReadFanout},
     },
     deadline::Deadline,
     replica::LocalReplica,

@@ -2,7 +2,7 @@
 //! changes when a module moves.
 
 /// Former log targets, each with the target that has replaced it.
-const MOVED_TARGETS: [(&str, &str); 16] = [
+const MOVED_TARGETS: [(&str, &str); 19] = [
     ("dynamo_node::admin", "dynamo_node::api::admin"),
     (
         "dynamo_node::background::exchange",
@@ -10,11 +10,23 @@ const MOVED_TARGETS: [(&str, &str); 16] = [
     ),
     ("dynamo_node::background::reap", "dynamo_node::maintenance::gc"),
     ("dynamo_node::background", "dynamo_node::maintenance"),
+    (
+        "dynamo_node::coordinator::put",
+        "dynamo_node::coordinator::write::put",
+    ),
+    (
+        "dynamo_node::coordinator::receipt_reads",
+        "dynamo_node::coordinator::retry::receipt_reads",
+    ),
     ("dynamo_node::copy_check", "dynamo_node::gossip::copy_check"),
     ("dynamo_node::grpc", "dynamo_node::api::grpc"),
     ("dynamo_node::membership", "dynamo_node::cluster::membership"),
     ("dynamo_node::node", "dynamo_node::replica"),
     ("dynamo_node::peers", "dynamo_node::cluster::peers"),
+    (
+        "dynamo_node::request::put",
+        "dynamo_node::coordinator::write::put",
+    ),
     ("dynamo_node::request", "dynamo_node::coordinator"),
     ("dynamo_node::rollback", "dynamo_node::maintenance::rollback"),
     ("dynamo_node::rollback", "dynamo_node::replica::rollback"),

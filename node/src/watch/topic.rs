@@ -26,9 +26,9 @@ use super::{
     snapshot::{DisplayRules, TopicSnapshot},
 };
 use crate::{
-    coordinator::{
+    coordinator::read::{
+        self,
         get::{self, Query, ReadFanout},
-        read,
     },
     deadline::Deadline,
     failure::{Failure, not_ready},

@@ -28,7 +28,7 @@ use crate::{
         peer_check::{self, RoutedBy},
         peers::PROTOCOL_VERSIONS,
     },
-    coordinator::{locate, peer_request, yield_for_cancellation},
+    coordinator::{locate, write::peer_request, yield_for_cancellation},
     failure::{Failure, Reason},
     gossip::{self, copy_check},
     maintenance::{

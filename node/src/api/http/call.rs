@@ -37,7 +37,7 @@ use crate::{
     },
     config::{PAGE_KEYS_MAX, REQUEST_TIMEOUT_MS_MAX},
     coordinator::{
-        get::{self, Query, ReadFanout},
+        read::get::{self, Query, ReadFanout},
         write::ContextSource,
         yield_for_cancellation,
     },

@@ -15,8 +15,10 @@ use super::{
 use crate::{
     coordinator::{
         Arrival, Permit, conditional,
-        read_before_write::{disables_flag, keep_expiry},
-        write::{self, ContextSource},
+        write::{
+            self, ContextSource,
+            read_before_write::{disables_flag, keep_expiry},
+        },
         yield_for_cancellation,
     },
     failure::{Failure, Reason},

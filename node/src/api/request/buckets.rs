@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     api::admin::{active_rings, buckets, diagnostics},
-    coordinator::{admission::DemandKind, count},
+    coordinator::{admission::DemandKind, list::count},
     failure::Failure,
     messages::convert,
     telemetry::metrics::ClientOperation,

@@ -19,7 +19,8 @@ use crate::{
     coordinator::{
         Permit,
         admission::DemandKind,
-        conditional, list, read, touch,
+        conditional, list,
+        read::{self, touch},
         write::{self, CompletedWrite, ContextSource},
     },
     failure::Failure,

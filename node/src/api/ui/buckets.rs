@@ -15,7 +15,7 @@ use tokio::{sync::mpsc, time::Instant};
 use tonic::Status;
 
 use super::json::{BucketJson, BucketsJson, CountJson, Number, QuotaJson};
-use crate::{coordinator::count, failure::Failure, replica::LocalReplica};
+use crate::{coordinator::list::count, failure::Failure, replica::LocalReplica};
 
 /// The maximum number of buckets that the web UI lists. For the rest, it reports only how many there are.
 const LISTED_MAX: usize = 1000;

@@ -3,7 +3,7 @@
 //! ```text
 //!   browser ─▶ host (origin check) ─▶ cache ─▶ cluster ─▶ admin::status of every member
 //!                                  ├▶ cache ─▶ top ─▶ admin::diagnostics::top
-//!                                  ├▶ buckets ─▶ coordinator::count
+//!                                  ├▶ buckets ─▶ coordinator::list::count
 //!                                  ├▶ key ─▶ request ─▶ the replicas, coordinator::locate
 //!                                  └▶ trees ─▶ the Merkle trees of one partition
 //! ```

@@ -13,8 +13,10 @@ use super::Demand;
 use crate::{
     coordinator::{
         Coordinator,
-        get::{self, Query, ReadFanout},
-        read,
+        read::{
+            self,
+            get::{self, Query, ReadFanout},
+        },
     },
     failure::Failure,
     messages::convert,

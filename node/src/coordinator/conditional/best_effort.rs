@@ -18,12 +18,17 @@ use crate::{
     cluster::{ActiveRings, ServedBy},
     coordinator::{
         Coordinator,
-        forward::{self, Forwarded},
-        get::{self, Query, ReadFanout},
         key_locks::timeout_failure,
         offload,
-        put::PreparedAttempt,
-        read, write,
+        read::{
+            self,
+            get::{self, Query, ReadFanout},
+        },
+        write::{
+            self,
+            forward::{self, Forwarded},
+            put::PreparedAttempt,
+        },
     },
     deadline::Deadline,
     failure::{Failure, Reason},

@@ -14,7 +14,9 @@ use dynamo_storage::DataKey;
 
 use crate::{
     cluster::{ActiveRings, OperationGuard, regions::PendingNotification},
-    coordinator::{Coordinator, UNKNOWN_ADDRESS, receipt_reads::ReceiptReader, task_set::SmallTaskSet},
+    coordinator::{
+        Coordinator, UNKNOWN_ADDRESS, retry::receipt_reads::ReceiptReader, task_set::SmallTaskSet,
+    },
     deadline::Deadline,
     failure::Reason,
     replica::LocalReplica,

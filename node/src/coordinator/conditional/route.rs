@@ -17,7 +17,7 @@ use crate::{
     cluster::ActiveRings,
     coordinator::{
         Coordinator,
-        forward::{self, Forwarded},
+        write::forward::{self, Forwarded},
     },
     deadline::Deadline,
     failure::{Failure, Reason},

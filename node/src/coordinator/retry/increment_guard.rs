@@ -5,11 +5,13 @@ use std::{sync::Arc, time::Duration};
 
 use dynamo_clock as clock;
 
-use super::key_semaphores::KeySlot;
-use crate::replica::{LocalReplica, PendingIncrement};
+use crate::{
+    coordinator::key_semaphores::KeySlot,
+    replica::{LocalReplica, PendingIncrement},
+};
 
 /// The locks of one running increment.
-pub(super) struct IncrementGuard {
+pub(in crate::coordinator) struct IncrementGuard {
     replica: Arc<LocalReplica>,
     /// Held until the local write has finished.
     pending: Option<PendingIncrement>,
@@ -19,7 +21,11 @@ pub(super) struct IncrementGuard {
 }
 
 impl IncrementGuard {
-    pub(super) fn new(replica: &Arc<LocalReplica>, pending: PendingIncrement, slot: KeySlot) -> Self {
+    pub(in crate::coordinator) fn new(
+        replica: &Arc<LocalReplica>,
+        pending: PendingIncrement,
+        slot: KeySlot,
+    ) -> Self {
         Self {
             replica: Arc::clone(replica),
             pending: Some(pending),
@@ -30,13 +36,13 @@ impl IncrementGuard {
 
     /// Records that the local replica has committed or failed the write. Returns true if the guard may be
     /// dropped.
-    pub(super) fn on_local_done(&mut self) -> bool {
+    pub(in crate::coordinator) fn on_local_done(&mut self) -> bool {
         self.pending = None;
         self.is_decided
     }
 
     /// Records that the write has met or missed its quorum. Returns true if the guard may be dropped.
-    pub(super) fn on_decided(&mut self) -> bool {
+    pub(in crate::coordinator) fn on_decided(&mut self) -> bool {
         self.is_decided = true;
         self.pending.is_none()
     }

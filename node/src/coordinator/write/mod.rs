@@ -5,6 +5,13 @@
 //!                   └─▶ forward, at most one hop ─▶ peer_request::serve ─▶ apply_once
 //! ```
 
+pub(super) mod forward;
+pub(super) mod lww;
+pub(crate) mod peer_request;
+pub(super) mod put;
+pub(crate) mod read_before_write;
+mod undecided;
+
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
@@ -17,16 +24,14 @@ use dynamo_core::{
 use dynamo_proto::v1;
 use tokio::time::Instant;
 
+use self::{put::PreparedAttempt, read_before_write::PriorRead};
 use super::{
-    absent_context, forward, increments, lww,
-    put::{self, PreparedAttempt},
-    read,
-    read_before_write::{self, PriorRead},
-    response_info, retry, undecided, yield_for_cancellation,
+    Arrival, Coordinator, absent_context, read, response_info,
+    retry::{self, increments},
+    yield_for_cancellation,
 };
 use crate::{
     cluster::ActiveRings,
-    coordinator::{Arrival, Coordinator},
     deadline::Deadline,
     failure::{Failure, Reason},
     gossip::policies,

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use dynamo_core::{mutant, retry::Attempt, version::Seen};
 use dynamo_proto::v1::{self, field_update, update_request::Operation};
 
-use super::{
-    Coordinator, absent_context, no_op,
-    read::{self, ReadPurpose},
-    retry,
-    write::ContextSource,
-};
+use super::ContextSource;
 use crate::{
     cluster::ActiveRings,
+    coordinator::{
+        Coordinator, absent_context,
+        read::{self, ReadPurpose},
+        retry::{self, no_op},
+    },
     deadline::Deadline,
     failure::{Failure, Reason},
     messages::{

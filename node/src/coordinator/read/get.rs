@@ -12,14 +12,13 @@ use dynamo_core::{
 };
 use dynamo_storage::DataKey;
 
-use super::{UNKNOWN_ADDRESS, task_set::SmallTaskSet};
 use crate::{
     cluster::{
         ActiveRings, ServedBy,
         peers::{KnownRecord, ReplicaWriteOptions},
         recheck::recheck,
     },
-    coordinator::Coordinator,
+    coordinator::{Coordinator, UNKNOWN_ADDRESS, task_set::SmallTaskSet},
     deadline::Deadline,
     failure::Failure,
     telemetry::timeline::{self, WaitCause},

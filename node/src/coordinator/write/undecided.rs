@@ -9,9 +9,9 @@ use std::sync::Arc;
 use dynamo_core::version::Seen;
 use dynamo_proto::v1;
 
-use super::{Coordinator, conditional};
 use crate::{
     cluster::ActiveRings,
+    coordinator::{Arrival, Coordinator, conditional},
     deadline::Deadline,
     failure::Failure,
     messages::{convert, write::Command},
@@ -71,7 +71,7 @@ async fn read_chosen(
         coordinator,
         get,
         deadline,
-        super::Arrival::default(),
+        Arrival::default(),
         coordinator.admit().ok()?,
     )
     .await

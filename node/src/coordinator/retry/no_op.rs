@@ -13,9 +13,9 @@ use dynamo_storage::DataKey;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::timeout;
 
-use super::Coordinator;
 use crate::{
     cluster::{ActiveRings, peers::ReplicaWriteOptions},
+    coordinator::Coordinator,
     deadline::Deadline,
     failure::{Failure, Reason},
     gossip::policies,
@@ -28,7 +28,7 @@ use crate::{
 ///
 /// # Errors
 /// If the receipt has reached neither a majority nor the number of primaries that the write requires.
-pub(super) async fn log_receipt(
+pub(in crate::coordinator) async fn log_receipt(
     coordinator: &Coordinator,
     write: &ClientWrite,
     deadline: Deadline,

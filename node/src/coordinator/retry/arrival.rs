@@ -24,22 +24,22 @@ impl Arrival {
     }
 
     /// Returns true if the client may have started another attempt by now.
-    pub(super) fn may_be_overtaken(self) -> bool {
+    pub(in crate::coordinator) fn may_be_overtaken(self) -> bool {
         self.overtaken_at.is_some_and(|at| at <= Instant::now())
     }
 
     /// Returns true if the client may start another attempt without abandoning this one.
-    pub(super) fn is_hedged(self) -> bool {
+    pub(in crate::coordinator) fn is_hedged(self) -> bool {
         self.is_hedged
     }
 
     /// Returns true if the client routes by the ring, and so avoids primaries that it finds slow.
-    pub(super) fn is_routed(self) -> bool {
+    pub(in crate::coordinator) fn is_routed(self) -> bool {
         self.overtaken_at.is_some()
     }
 
     /// Returns this arrival, but unless it is hedged, allows for a retry from `duration` after now.
-    pub(super) fn with_retry_after(self, duration: Duration) -> Self {
+    pub(in crate::coordinator) fn with_retry_after(self, duration: Duration) -> Self {
         if self.is_hedged {
             return self;
         }

@@ -56,7 +56,7 @@ pub(super) async fn to_coordinator(
 }
 
 /// The result of forwarding a write. Unless it is `Done`, the write may be forwarded to another node.
-pub(super) enum Forwarded {
+pub(in crate::coordinator) enum Forwarded {
     Done(Box<peer::CoordinateResponse>),
     /// The node to which the write was forwarded rejected it because its disk is full. Another node may
     /// accept it.
@@ -66,7 +66,7 @@ pub(super) enum Forwarded {
 
 /// Forwards a write to `target`. Fails if the write may have been applied without a response, so that the
 /// caller never sends it twice.
-pub(super) async fn send(
+pub(in crate::coordinator) async fn send(
     replica: &LocalReplica,
     request: peer::coordinate_request::Request,
     any_value: Option<peer::AnyValue>,

@@ -3,6 +3,7 @@
 //! A task fills a channel that holds one page, so a slow client slows down the listing and memory stays
 //! bounded. A listing whose client stops reading ends after [`STALL_TIMEOUT`].
 
+pub(crate) mod count;
 mod scanner;
 
 use std::{future::ready, sync::Arc, time::Duration};

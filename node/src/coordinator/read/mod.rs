@@ -1,5 +1,9 @@
 //! Serves gets: validates requests, runs the quorum read in `get`, and builds the replies.
 
+pub(crate) mod get;
+pub(super) mod skipped_reads;
+pub(crate) mod touch;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,14 +20,10 @@ use dynamo_storage::DataKey;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::{
-    absent_context, format_failed_replicas,
-    get::{self, Query, ReadFanout},
-    offload, response_info,
-};
+use self::get::{Query, ReadFanout};
+use super::{Coordinator, absent_context, format_failed_replicas, offload, response_info};
 use crate::{
     cluster::{ActiveRings, ServedBy},
-    coordinator::Coordinator,
     deadline::Deadline,
     failure::{Failure, Reason},
     gossip::policies,

@@ -23,9 +23,6 @@ use dynamo_storage::{
 };
 use futures::future::BoxFuture;
 
-use super::{
-    UNKNOWN_ADDRESS, format_failed_replicas, increment_guard::IncrementGuard, offload, task_set::SmallTaskSet,
-};
 use crate::{
     cluster::{
         ActiveRings, Cluster, OperationGuard, ServedBy,
@@ -34,6 +31,10 @@ use crate::{
         regions::PendingNotification,
     },
     config::DurabilityMode,
+    coordinator::{
+        UNKNOWN_ADDRESS, format_failed_replicas, offload, retry::increment_guard::IncrementGuard,
+        task_set::SmallTaskSet,
+    },
     deadline::Deadline,
     failure::{Failure, Reason},
     limit::Limit,
@@ -56,14 +57,14 @@ pub(crate) struct QuorumWrite {
 #[derive(Default)]
 pub(crate) struct PreparedAttempt {
     /// A write that already has its dot, and is replicated unchanged.
-    pub(super) preassigned: Option<Box<VersionedWrite>>,
-    pub(super) guard: Option<Box<IncrementGuard>>,
+    pub(in crate::coordinator) preassigned: Option<Box<VersionedWrite>>,
+    pub(in crate::coordinator) guard: Option<Box<IncrementGuard>>,
     /// The dots that were added to the client's context, and that the reply's context must not cover.
-    pub(super) overwritten: Option<Box<Seen>>,
+    pub(in crate::coordinator) overwritten: Option<Box<Seen>>,
 }
 
 impl PreparedAttempt {
-    pub(super) fn preassigned(write: Option<VersionedWrite>) -> Self {
+    pub(in crate::coordinator) fn preassigned(write: Option<VersionedWrite>) -> Self {
         Self {
             preassigned: write.map(Box::new),
             ..Self::default()
@@ -510,7 +511,7 @@ impl Command {
     }
 
     /// Returns the data type of the value to include in the reply, or `None` if the reply has no value.
-    pub(super) fn reply_type(&self) -> Option<DataType> {
+    pub(in crate::coordinator) fn reply_type(&self) -> Option<DataType> {
         match &self.change {
             WriteEffect::Typed(data_type, _) if self.returns_value => Some(*data_type),
             _ => None,
@@ -518,7 +519,7 @@ impl Command {
     }
 
     /// Builds the operation for the storage writer, timestamped with this node's clock.
-    pub(super) fn intent(&self, replica: &LocalReplica) -> WriteIntent {
+    pub(in crate::coordinator) fn intent(&self, replica: &LocalReplica) -> WriteIntent {
         let stamp = replica.stamp();
         let update = |content: &Content| {
             let op_id = self.op_id;
@@ -557,7 +558,7 @@ impl Command {
     }
 
     /// Builds the input for applying `operation`, the CRDT operation of this command.
-    pub(super) fn typed_update(
+    pub(in crate::coordinator) fn typed_update(
         &self,
         operation: &TypedOperation,
         replica: &LocalReplica,

@@ -14,9 +14,10 @@ use dynamo_core::{
 };
 use dynamo_storage::DataKey;
 
-use super::{Coordinator, increment_guard::IncrementGuard, offload, put::PreparedAttempt, retry};
+use super::increment_guard::IncrementGuard;
 use crate::{
     cluster::ActiveRings,
+    coordinator::{Coordinator, offload, retry, write::put::PreparedAttempt},
     deadline::Deadline,
     failure::{Failure, Reason},
     limit::Limit,
@@ -46,7 +47,7 @@ enum IncrementPlan {
 ///
 /// # Errors
 /// If another attempt may be applied, or earlier updates of the key take too long.
-pub(super) async fn deduplicate(
+pub(in crate::coordinator) async fn deduplicate(
     coordinator: &Arc<Coordinator>,
     rings: &Arc<ActiveRings>,
     command: &Command,

@@ -1,6 +1,12 @@
 //! Makes a retry of an unconditional write count once, if this node may have missed the first attempt. The
 //! storage writer recognizes all other retries. The rules are in [`dynamo_core::retry`]. Increments
-//! have [further rules](super::increments).
+//! have [further rules](increments).
+
+pub(super) mod arrival;
+pub(super) mod increment_guard;
+pub(super) mod increments;
+pub(super) mod no_op;
+pub(super) mod receipt_reads;
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,9 +22,11 @@ use dynamo_proto::v1::{self, write_outcome::State};
 use dynamo_storage::DataKey;
 use tokio::time::Instant;
 
+use self::receipt_reads::ReceiptReader;
 use super::{
-    Coordinator, lww::SearchStart, no_op, put::PreparedAttempt, receipt_reads::ReceiptReader,
+    Coordinator,
     task_set::SmallTaskSet,
+    write::{lww::SearchStart, put::PreparedAttempt},
 };
 use crate::{
     cluster::ActiveRings,

@@ -5,6 +5,8 @@
 //! Each query has an ID and a time to live (TTL) in hops. A node processes each ID once. While the TTL is
 //! positive, the node forwards the query and adds the results to its own.
 
+pub(super) mod searches;
+
 use std::time::Duration;
 
 use bytes::Bytes;

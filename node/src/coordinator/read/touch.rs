@@ -5,8 +5,8 @@ use std::sync::Arc;
 use dynamo_core::mutant;
 use dynamo_proto::v1;
 
-use super::{Arrival, Coordinator, Permit, conditional, read};
 use crate::{
+    coordinator::{Arrival, Coordinator, Permit, conditional, read},
     deadline::Deadline,
     failure::{Failure, Reason},
     messages::{conditional::ConditionalReply, write::ClientWrite},

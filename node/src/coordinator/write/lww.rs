@@ -27,14 +27,14 @@ pub(super) async fn prepare_delete(replica: &LocalReplica, command: &mut Command
 
 /// The local record and the time before a put searches for its other attempts. An attempt that the search
 /// misses may be acknowledged during the search, and a version that arrives then may be its successor.
-pub(super) struct SearchStart {
+pub(in crate::coordinator) struct SearchStart {
     stored: KeyState,
     stamp: Stamp,
 }
 
 impl SearchStart {
     /// Returns `None` unless the command puts a value into a last-write-wins bucket.
-    pub(super) async fn record(replica: &LocalReplica, command: &Command) -> Option<Self> {
+    pub(in crate::coordinator) async fn record(replica: &LocalReplica, command: &Command) -> Option<Self> {
         mutant!("SearchHidesLaterPut", return None);
         if !matches!(command.change, WriteEffect::Lww(Content::Value(_))) {
             return None;
@@ -46,7 +46,11 @@ impl SearchStart {
 
     /// If versions have arrived since the start, orders the put as of the start, and returns the dots that it
     /// added to the client's context.
-    pub(super) async fn backdate(self, replica: &LocalReplica, command: &mut Command) -> Option<Seen> {
+    pub(in crate::coordinator) async fn backdate(
+        self,
+        replica: &LocalReplica,
+        command: &mut Command,
+    ) -> Option<Seen> {
         let (before, current) = (self.stored.seen(), load(replica, command).await?);
         if before.descends(current.seen()) {
             return None;

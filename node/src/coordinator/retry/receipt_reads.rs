@@ -10,14 +10,14 @@ use dynamo_core::{
 };
 use dynamo_storage::DataKey;
 
-use super::{Coordinator, UNKNOWN_ADDRESS};
 use crate::{
     cluster::{ActiveRings, peers::KnownRecord},
+    coordinator::{Coordinator, UNKNOWN_ADDRESS},
     replica::{LocalReplica, ReadIfChanged, Searcher},
 };
 
 /// The parameters that the reads of one request share.
-pub(super) struct ReceiptReader {
+pub(in crate::coordinator) struct ReceiptReader {
     replica: Arc<LocalReplica>,
     rings: Arc<ActiveRings>,
     key: DataKey,
@@ -29,7 +29,7 @@ pub(super) struct ReceiptReader {
 
 impl ReceiptReader {
     /// Prepares reads of `key`. With a `ballot`, each replica first promises it.
-    pub(super) fn new(
+    pub(in crate::coordinator) fn new(
         coordinator: &Coordinator,
         rings: &Arc<ActiveRings>,
         key: &DataKey,
@@ -49,7 +49,7 @@ impl ReceiptReader {
     }
 
     /// Reads from `member`. The `timeout` applies only to a peer.
-    pub(super) async fn read(
+    pub(in crate::coordinator) async fn read(
         &self,
         member: &MemberId,
         timeout: Duration,
