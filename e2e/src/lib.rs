@@ -1,7 +1,6 @@
 //! Support library for the end-to-end tests on a real Kubernetes cluster.
 //!
-//! The tests themselves are in `tests/kubernetes`, and the repository checks are in `tests/tidy.rs`. Modules
-//! in reading order:
+//! The tests themselves are in `tests/kubernetes` and `tests/soak`. Modules in reading order:
 //!
 //! - [`command`] runs external commands, and [`wait`] waits for conditions.
 //! - [`cluster`] is the Kubernetes cluster under test. [`install`] installs the operator, [`forward`]

@@ -2,8 +2,9 @@
 
 use std::{fs, path::Path};
 
-use dynamo_e2e::cluster::repo_root;
 use regex::Regex;
+
+use crate::files::repo_root;
 
 /// Returns the text of a file in the repository, without its test module.
 pub(crate) fn read(path: impl AsRef<Path>) -> String {

@@ -2,7 +2,7 @@
 
 use std::{env, fs};
 
-use dynamo_e2e::cluster::repo_root;
+use crate::files::repo_root;
 
 /// A page of `docs/reference/`.
 pub(crate) struct Page {

@@ -8,6 +8,8 @@ use std::{
 
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
+use crate::files::repo_root;
+
 /// A module path from the crate root.
 type ModulePath = Vec<String>;
 
@@ -45,7 +47,7 @@ fn assert_layers(source_dir: &str, parent: &[&str], layers: &str) {
         let (prefix, rest) = path.split_at_checked(parent.len())?;
         rest.first().filter(|_| prefix == parent).cloned()
     };
-    let source_dir = dynamo_e2e::cluster::repo_root().join(source_dir);
+    let source_dir = repo_root().join(source_dir);
     let (mut violations, mut allowed) = (BTreeSet::new(), 0);
     for file in source_files(&source_dir) {
         let module = module_of(file.strip_prefix(&source_dir).unwrap());
