@@ -71,11 +71,12 @@ fn no_manifest_hides_a_test() {
                 .collect()
         };
         let (libraries, binaries, tests) = (targets("lib"), targets("bin"), targets("test"));
-        let main = fs::read_to_string(dir.join("tests/main.rs")).unwrap_or_default();
-        let test_roots: Vec<String> = tests
-            .iter()
-            .map(|test| fs::read_to_string(&test.src_path).unwrap())
-            .collect();
+        let test_root = fs::read_to_string(dir.join("tests/main.rs")).unwrap_or_default();
+        let package_contains = |needle: &str| {
+            sources
+                .iter()
+                .any(|(path, text)| path.starts_with(package.dir()) && text.contains(needle))
+        };
         for (path, text) in &sources {
             let Ok(file) = path.strip_prefix(package.dir()) else {
                 continue;
@@ -83,10 +84,9 @@ fn no_manifest_hides_a_test() {
             let is_hidden = if let Ok(file) = file.strip_prefix("tests") {
                 let entry = dir.join("tests").join(file.iter().next().unwrap());
                 let module = entry.file_stem().unwrap().to_str().unwrap();
-                let path_attribute = format!("#[path = \"../{module}/");
-                !main.contains(&format!("mod {module};"))
-                    && !test_roots.iter().any(|root| root.contains(&path_attribute))
+                !test_root.contains(&format!("mod {module};"))
                     && !tests.iter().any(|test| test.src_path.starts_with(&entry))
+                    && !package_contains(&format!("#[path = \"../{module}/"))
             } else {
                 let lines = || text.lines().map(str::trim_start);
                 let has_test = lines().any(|line| line.starts_with("#[") && line.contains("test]"))
