@@ -1,5 +1,5 @@
-//! Runs the commands and example code of docs/grpc.md verbatim against a real ring. Requires Python, Go,
-//! Maven, Node and access to their package registries.
+//! Runs the commands and example code of docs/grpc.md and docs/examples verbatim against a real ring.
+//! Requires Python, Go, Maven, Node and access to their package registries.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test")]
 
@@ -59,8 +59,8 @@ async fn client_examples_in_docs_read_merge_and_write() {
     let work_dir = work_dir.path();
     let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../proto");
     symlink(checkout.canonicalize().unwrap(), work_dir.join("proto")).unwrap();
-    let program = |heading: &str, kind: &str, file: &str| {
-        let program = block(&page, heading, kind);
+    let example = |name: &str| fs::read_to_string(docs.join("examples").join(name)).unwrap();
+    let program = |program: &str, file: &str| {
         assert!(program.contains(SERVICE), "{program}");
         fs::write(
             work_dir.join(file),
@@ -71,7 +71,7 @@ async fn client_examples_in_docs_read_merge_and_write() {
 
     shell(work_dir, "python3 -m venv python && mkdir tools");
     shell(work_dir, block(&page, "Python", "sh"));
-    program("Python", "python", "main.py");
+    program(block(&page, "Python", "python"), "main.py");
     assert_eq!(shell(work_dir, "python main.py"), "milk,onion,potato\n");
     // The recipes continue the Python example.
     let recipes = ["Python", "A cart", "A session", "A counter", "Conditional writes"];
@@ -92,7 +92,7 @@ async fn client_examples_in_docs_read_merge_and_write() {
     fs::set_permissions(&protoc, fs::Permissions::from_mode(0o755)).unwrap();
     shell(work_dir, "go mod init shop");
     shell(work_dir, block(&page, "Go", "sh"));
-    program("Go", "go", "main.go");
+    program(&example("main.go"), "main.go");
     // Each program merges a new sibling.
     client.put("cart", "rice", &Context::none()).await.unwrap();
     assert_eq!(
@@ -102,14 +102,14 @@ async fn client_examples_in_docs_read_merge_and_write() {
 
     fs::create_dir_all(work_dir.join("src/main/java")).unwrap();
     fs::copy(docs.join("examples/pom.xml"), work_dir.join("pom.xml")).unwrap();
-    program("Java", "java", "src/main/java/Shop.java");
+    program(&example("Shop.java"), "src/main/java/Shop.java");
     client.put("cart", "salt", &Context::none()).await.unwrap();
     // Maven ends its output with an ANSI colour reset, even without a terminal.
     let stdout = shell(work_dir, "mvn --quiet compile exec:java").replace("\u{1b}[0m", "");
     assert_eq!(stdout, "milk,onion,potato,rice,salt\n");
 
     shell(work_dir, block(&page, "JavaScript", "sh"));
-    program("JavaScript", "js", "main.js");
+    program(&example("main.js"), "main.js");
     client.put("cart", "tea", &Context::none()).await.unwrap();
     assert_eq!(
         shell(work_dir, "node main.js"),

@@ -1,5 +1,5 @@
 //! Enforces the buckets' request rate limits and storage quotas on the node that receives a client request.
-//! [`dynamo_core::bucket::limits`] has the rules, and `docs/bucket-limits.md` states their accuracy.
+//! [`dynamo_core::bucket::limits`] has the rules, and `docs/data.md` states their accuracy.
 
 use std::{
     borrow::Cow,
