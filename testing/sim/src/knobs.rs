@@ -156,7 +156,7 @@ pub struct Knobs {
     pub leave_s: u64,
     /// Additional clients list and watch the buckets.
     pub observers: bool,
-    /// The plan causes one of the stale reads that `docs/guarantees.md` lists as limits of rollback
+    /// The plan causes one of the stale reads that `docs/operations.md` lists as limits of rollback
     /// detection.
     pub expects_stale_reads: bool,
     /// `None` runs a single cluster that is not a region.
