@@ -110,18 +110,24 @@ pub fn owner_of<K: Resource>(object: &K) -> Option<String> {
 
 /// Returns true if `live` contains all fields of `desired`. `live` may have more, such as defaults and fields
 /// of other managers. Fields removed from `desired` since the last write are detected through the hash
-/// annotation.
+/// annotation. Selectors must be equal, because an added term removes pods from a Service or a disruption
+/// budget.
 pub fn contains_desired(live: &Value, desired: &Value) -> bool {
+    let selector = &desired["spec"]["selector"];
+    (selector.is_null() || live["spec"]["selector"] == *selector) && contains_fields(live, desired)
+}
+
+fn contains_fields(live: &Value, desired: &Value) -> bool {
     match (live, desired) {
         (Value::Object(live), Value::Object(desired)) => desired
             .iter()
-            .all(|(key, value)| live.get(key).is_some_and(|live| contains_desired(live, value))),
+            .all(|(key, value)| live.get(key).is_some_and(|live| contains_fields(live, value))),
         (Value::Array(live), Value::Array(desired)) => {
             live.len() == desired.len()
                 && live
                     .iter()
                     .zip(desired)
-                    .all(|(live, desired)| contains_desired(live, desired))
+                    .all(|(live, desired)| contains_fields(live, desired))
         }
         // The API server canonicalizes quantities.
         (Value::String(live), Value::String(desired)) => {
@@ -147,6 +153,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn live_object_with_narrower_selector_is_outdated() {
+        let desired = json!({"spec": {"selector": {"app": "demo"}}});
+        let live = json!({"spec": {"selector": {"app": "demo", "zone": "a"}}});
+        assert!(contains_desired(&desired, &desired));
+        assert!(!contains_desired(&live, &desired));
+    }
 
     #[test]
     fn live_object_is_up_to_date_only_if_all_desired_fields_match() {
