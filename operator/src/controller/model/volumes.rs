@@ -67,7 +67,8 @@ pub fn overdue_remedy(pvc: &PvcInfo) -> &'static str {
         "The file system grows when it is next mounted: restart the pods with `kubectl rollout restart`"
     } else {
         "Check the PVC's events. If the storage driver expands only detached volumes, evacuate the pod to a \
-         new volume of storage.size, or set spec.stopped until the volume has grown"
+         new volume of storage.size (first raise spec.members above replication.factor), or set \
+         spec.stopped until the volume has grown"
     }
 }
 

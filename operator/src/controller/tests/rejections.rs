@@ -175,7 +175,11 @@ fn feasible_expansion_stalls_only_when_overdue_and_names_the_remedy_for_its_driv
     for (error, is_file_system_resize_pending, remedy) in [
         (Some("throttled"), false, "throttled. Lower storage.size"),
         (None, true, "restart the pods"),
-        (None, false, "evacuate the pod"),
+        (
+            None,
+            false,
+            "evacuate the pod to a new volume of storage.size (first raise spec.members",
+        ),
     ] {
         let pvc = PvcInfo {
             resize_error: error.map(ToOwned::to_owned),
@@ -202,7 +206,7 @@ fn request_above_the_spec_is_reported() {
     let status = status_of(&world, None, NOW);
     let message = &find(&status.conditions, "Reconciling").unwrap().message;
     assert!(
-        message.contains("PVC data-demo-a-0 still requests 10Ti"),
+        message.contains("PVC data-demo-a-0 still requests 10Ti (raise spec.members by 1 and evacuate"),
         "{message}"
     );
 }
