@@ -250,14 +250,17 @@ impl Metrics {
     pub fn record_cluster(&self, source: &DynamoCluster, status: &DynamoClusterStatus) {
         let (namespace, name) = (source.namespace().unwrap_or_default(), source.name_any());
         let cluster = [namespace.as_str(), name.as_str()];
-        let desired = if source.spec.stopped {
+        let quorum = conditions::find(&status.conditions, conditions::QUORUM_AVAILABLE);
+        // A stop that is deferred, as by a pause, must not silence the alerts of a running cluster.
+        let is_running =
+            quorum.is_some_and(|quorum| !matches!(quorum.reason.as_str(), "Stopped" | "NotObserved"));
+        let desired = if source.spec.stopped && !is_running {
             0
         } else {
             source.spec.members
         };
         self.members_desired.set(cluster, desired.into());
         // The status of an invalid cluster retains an outdated count, which could hide an outage.
-        let quorum = conditions::find(&status.conditions, conditions::QUORUM_AVAILABLE);
         if quorum.is_some_and(|quorum| quorum.reason == "NotObserved") {
             self.members_serving.retain(|labels, _| labels != cluster);
         } else {
@@ -409,6 +412,8 @@ mod tests {
             let lines = text.lines().filter(|line| line.contains(&labels));
             lines.map(|line| line.replace(&labels, "_")).collect()
         };
+        record("other", true, 3, "True", "EveryPartitionHasQuorum");
+        assert_eq!(series("other")[1], "dynamo_cluster_members_desired{_} 3");
         record("other", true, 0, "Unknown", "Stopped");
         record("demo", false, 1, "False", "QuorumLost");
         assert_eq!(

@@ -40,6 +40,7 @@ mod steps;
 
 pub use error::ApplyError;
 pub use objects::write_budget;
+pub use pods::record_restart_requests;
 
 /// An action that the apply stage has completed. Each action becomes a Kubernetes event.
 #[derive(Clone, Debug, PartialEq, Eq)]

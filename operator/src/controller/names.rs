@@ -75,7 +75,7 @@ pub const RESUMES: &str = "dynamo.rs/resumes";
 pub const RESTORE: &str = "dynamo.rs/restore";
 /// Set on a StatefulSet's pod template by `kubectl rollout restart`: the time of the request.
 pub const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
-/// On a pod: the time of a `kubectl rollout restart` that was pending when its StatefulSet was recreated.
+/// On a pod: the time of a `kubectl rollout restart` that has yet to replace the pod.
 pub const RESTART_REQUESTED: &str = "dynamo.rs/restart-requested";
 /// Annotations that keep Argo CD from pruning PVCs, deleting them with an application, or reporting them as out
 /// of sync. Argo CD may treat the PVCs as its own because of their label `app.kubernetes.io/instance`.

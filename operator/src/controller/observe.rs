@@ -32,6 +32,7 @@ use crate::{
 };
 
 mod regions;
+mod revisions;
 pub mod secrets;
 mod volumes;
 
@@ -66,6 +67,8 @@ pub async fn observe<A: Admin>(
         .filter(|pod| controller_uid(*pod).is_none_or(known))
         .map(|pod| (pod.name_any(), pod.into()))
         .collect();
+    let orphaned_restarts =
+        revisions::orphaned_restarts(client, &namespace, &labels, &stateful_sets, &pods).await?;
     let pod_creation_errors = pod_creation_errors(client, &namespace, &stateful_sets, &pods).await;
     let mut tls_secrets = read_tls_secrets(client, cluster, &stateful_sets, &pods).await?;
     let backup_account = match &tls_secrets {
@@ -98,6 +101,7 @@ pub async fn observe<A: Admin>(
         k8s_nodes,
         stateful_sets,
         pods,
+        orphaned_restarts,
         pod_creation_errors,
         provisioning_error,
         is_scaling_up,

@@ -1,8 +1,8 @@
 //! The controller for DynamoCluster objects.
 //!
-//! Each pass runs these stages: observe (I/O) -> validate -> topology -> preview (I/O) -> build -> plan ->
-//! apply (I/O) -> status -> restore (I/O) -> pause (I/O). No progress is kept in memory between passes, so
-//! the operator can be killed at any point.
+//! Each pass runs these stages: observe (I/O) -> record (I/O) -> validate -> topology -> preview (I/O) ->
+//! build -> plan -> apply (I/O) -> status -> restore (I/O) -> pause (I/O). No progress is kept in memory
+//! between passes, so the operator can be killed at any point.
 
 use std::{
     collections::BTreeMap,
@@ -155,7 +155,9 @@ async fn run_pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Res
         return Ok(Action::await_change());
     };
     let client = &context.client;
-    let observed = observe::observe(context, &source).await?;
+    let mut observed = observe::observe(context, &source).await?;
+    // A user can delete a StatefulSet at any time, also while the cluster is paused or invalid.
+    let mut restart_errors = Box::pin(apply::record_restart_requests(client, &source, &mut observed)).await;
     let admin = &context.admin.with_credentials(observed.credentials.clone());
     let cluster = match validate::validate(&source, &observed, &context.defaults) {
         Ok(cluster) => cluster,
@@ -178,7 +180,11 @@ async fn run_pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Res
             context.metrics.record_cluster(&source, &status);
             apply::patch_status(client, &source, &status).await?;
             publish(context, &source, status::events(&source, &status, &[])).await;
-            return budget_result.map(|()| Action::requeue(WHILE_STALLED));
+            budget_result?;
+            return match restart_errors.pop() {
+                Some(error) => Err(error.into()),
+                None => Ok(Action::requeue(WHILE_STALLED)),
+            };
         }
     };
     let source = status::without_copied_status(source, &cluster);
@@ -203,9 +209,10 @@ async fn run_pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Res
     };
     let apply::Outcome {
         done,
-        errors,
+        mut errors,
         rejected_expansions,
     } = apply::apply(client, admin, inputs, desired).await;
+    errors.append(&mut restart_errors);
     let preview = preview.as_ref().and_then(|result| result.as_ref().ok());
     let mut status = status::status(&source, &cluster, &plan, preview, &errors, (context.now)());
     context.metrics.record_data_risks(

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 
 use dynamo_core::{mutant, regions::RegionNames, ring::MEMBERS_MAX, types::ClusterId};
-use jiff::Timestamp;
 use kube::{Resource as _, ResourceExt as _};
 
 use super::{
@@ -19,9 +18,9 @@ use super::{
     message::format_list,
     model::{
         cluster::{Defaults, RestoreState, ValidatedCluster, ValidatedZone, ZoneLayout},
-        objects::StatefulSetInfo,
         observed::Observed,
         regions::parse_address,
+        restarts::restarted_at,
         rings::Rings,
         volumes,
     },
@@ -116,7 +115,7 @@ pub fn validate(
         initialized: layout.recorded
             && !layout::is_copied(cluster)
             && cluster.annotations().contains_key(names::CLUSTER_ID),
-        should_stop: spec.stopped && terminating.is_empty(),
+        should_stop: spec.stopped && terminating.is_empty() && (!spec.paused || observed.is_scaled_to_zero()),
         deleted_pvc_members: terminating,
         read_quorum: quorum(spec.replication.read_quorum),
         write_quorum: quorum(spec.replication.write_quorum),
@@ -358,16 +357,6 @@ fn cluster_id(cluster: &DynamoCluster, observed: &Observed) -> Result<ClusterId,
     names::parse_cluster_id(&uid).ok_or(ValidateError::ClusterId(uid))
 }
 
-/// Returns the timestamp of the StatefulSet's last `kubectl rollout restart`, if it is later than
-/// `status.restartsSince`. Earlier operator releases ignored these requests, and an old request must not
-/// restart pods now.
-fn restarted_at(cluster: &DynamoCluster, set: &StatefulSetInfo) -> Option<String> {
-    let since: Timestamp = cluster.status.as_ref()?.restarts_since.as_ref()?.parse().ok()?;
-    let requested = set.restarted_at.as_ref()?;
-    let at: Timestamp = requested.parse().ok()?;
-    (at > since).then(|| requested.clone())
-}
-
 fn validated_zone(
     cluster: &DynamoCluster,
     observed: &Observed,
@@ -391,7 +380,7 @@ fn validated_zone(
     // While a StatefulSet is being recreated, take the template hash from its pods.
     let pods = observed.pods.iter();
     let mut pods = pods.filter(|(pod, _)| names::ordinal(&layout.stateful_set, pod).is_some());
-    let restarted_at = set.and_then(|set| restarted_at(cluster, set));
+    let restarted_at = restarted_at(cluster, observed, &layout.stateful_set);
     let template_hash = match set {
         // The pods restart anyway, so they can switch to the latest template.
         Some(_) if restarted_at.is_some() => None,

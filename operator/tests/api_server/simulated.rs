@@ -428,7 +428,7 @@ async fn disruptions(transcript: &mut Transcript) {
     transcript
         .apply::<PodDisruptionBudget>("apply a budget", "budget", budget)
         .await;
-    for allowed in [0, 1] {
+    for allowed in [0, 2] {
         let status = json!({"status": {
             "disruptionsAllowed": allowed, "observedGeneration": 1,
             "currentHealthy": 1, "desiredHealthy": 0, "expectedPods": 1,
@@ -438,6 +438,19 @@ async fn disruptions(transcript: &mut Transcript) {
             .patch_status("budget", &PatchParams::default(), &Patch::Merge(status))
             .await;
         transcript.record("set the budget status", response);
+        for dry_run in [json!(["All"]), Value::Null] {
+            let eviction = json!({
+                "apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "busy"},
+                "deleteOptions": {"dryRun": dry_run, "preconditions": {"resourceVersion": "1"}},
+            });
+            let response: kube::Result<Value> = pods
+                .create_subresource("eviction", "busy", &PostParams::default(), &eviction)
+                .await;
+            transcript.record("evict an outdated version", response);
+            let status = budgets.get("budget").await.unwrap().status.unwrap();
+            let disrupted: Vec<String> = status.disrupted_pods.unwrap_or_default().into_keys().collect();
+            transcript.lines.push(format!("disrupted pods: {disrupted:?}"));
+        }
         let response = pods.evict("busy", &EvictParams::default()).await;
         transcript.record("evict", response);
         transcript.record_state::<Pod>("busy", &[]).await;

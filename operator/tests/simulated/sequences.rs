@@ -10,16 +10,17 @@ use dynamo_operator_sim::{
     kubelet::ip_of,
     world::{Simulated, advance_clock, now},
 };
-use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::{apps::v1::StatefulSet, core::v1::Pod};
 use kube::{
     ResourceExt as _,
-    api::{ListParams, Patch, PatchParams},
+    api::{DeleteParams, ListParams, Patch, PatchParams},
 };
 use serde_json::{Value, json};
 
 use self::Stimulus::{
-    Crash, DeletePvc, Fill, Grow, Headroom, Heal, Invalid, Isolate, LogLevel, Members, MistypeSize,
-    NeedsRemount, Paused, Quotas, Restart, RevertSize, Stopped, Wait,
+    Crash, DeletePvc, Fill, ForbidRevisions, Grow, Headroom, Heal, Invalid, Isolate, LogLevel, Members,
+    MistypeSize, NeedsRemount, Orphan, Paused, Quotas, Restart, RestartAndOrphan, RevertSize, Stopped,
+    TouchPods, Wait,
 };
 use super::random::Random;
 
@@ -31,6 +32,14 @@ enum Stimulus {
     LogLevel(&'static str),
     /// `kubectl rollout restart`.
     Restart,
+    /// `kubectl delete statefulset --cascade=orphan`.
+    Orphan,
+    /// `Restart` and `Orphan` without a pass in between, as while the operator is down.
+    RestartAndOrphan,
+    /// Denies access to ControllerRevisions, like the roles of earlier releases.
+    ForbidRevisions,
+    /// Runs an additional pass, during which all pods are modified after the operator has listed them.
+    TouchPods,
     /// Raises `storage.size` by 1Gi.
     Grow,
     /// Sets a size that the storage backend refuses.
@@ -61,6 +70,7 @@ struct SequenceRun {
     size_gib: u64,
     headroom_gib: u64,
     are_quotas_full: bool,
+    are_revisions_forbidden: bool,
     pods_to_restart: BTreeSet<String>,
 }
 
@@ -80,6 +90,25 @@ impl SequenceRun {
             .await;
     }
 
+    async fn reconcile_with_outdated_pods(&self) {
+        let world = &self.simulated.world;
+        world.kubelet.run_turn().await;
+        let version = self.simulated.server.version().to_string();
+        let patch = Patch::Merge(json!({"metadata": {"annotations": {"touched": version}}}));
+        let (api, pods) = (world.api::<Pod>(), world.pod_names().await);
+        for pod in &pods {
+            api.patch(pod, &PatchParams::default(), &patch).await.unwrap();
+        }
+        let operator = world.operator_with(Faults::new(move |call| {
+            if call.write.is_none() && call.description.ends_with("/pods") {
+                CallOutcome::Stale(pods.len() as u8)
+            } else {
+                CallOutcome::Delivered
+            }
+        }));
+        let _ = operator.reconcile(&world.get("demo").await).await;
+    }
+
     async fn apply(&mut self, stimulus: Stimulus) {
         let world = &self.simulated.world;
         let api = world.api::<StatefulSet>();
@@ -97,6 +126,19 @@ impl SequenceRun {
                 }
                 self.pods_to_restart = world.pods().await.iter().map(|pod| pod.uid().unwrap()).collect();
             }
+            Orphan => {
+                for set in sets {
+                    api.delete(&set.name_any(), &DeleteParams::orphan())
+                        .await
+                        .unwrap();
+                }
+            }
+            RestartAndOrphan => {
+                Box::pin(self.apply(Restart)).await;
+                Box::pin(self.apply(Orphan)).await;
+            }
+            ForbidRevisions => self.are_revisions_forbidden = true,
+            TouchPods => self.reconcile_with_outdated_pods().await,
             // The simulated kubelet updates the readiness only of pods that have a StatefulSet.
             Isolate(index) if sets.len() == 3 => {
                 if let Some(ip) = world.pods().await.get(index).and_then(ip_of) {
@@ -151,12 +193,12 @@ impl SequenceRun {
         println!("{stimulus:?}");
         self.apply(stimulus).await;
         let (world, are_quotas_full) = (&self.simulated.world, self.are_quotas_full);
+        let are_revisions_forbidden = self.are_revisions_forbidden;
         world.kubelet.run_turn().await;
         let operator = world.operator_with(Faults::new(move |call| {
-            if are_quotas_full
-                && call.write.is_some()
-                && call.description.contains("/persistentvolumeclaims/")
-            {
+            let writes_pvc = call.write.is_some() && call.description.contains("/persistentvolumeclaims/");
+            let lists_revisions = call.description.ends_with("/controllerrevisions");
+            if (are_quotas_full && writes_pvc) || (are_revisions_forbidden && lists_revisions) {
                 CallOutcome::Rejected(403)
             } else {
                 CallOutcome::Delivered
@@ -168,20 +210,25 @@ impl SequenceRun {
     }
 }
 
-/// Runs the sequence, then ends all faults and asserts that the cluster settles.
-async fn run(members: u32, sequence: &[Stimulus]) {
+async fn start(members: u32) -> SequenceRun {
     let (size_gib, headroom_gib) = (10, 20);
     let storage = storage(size_gib, headroom_gib);
     let spec = json!({"members": members, "ring": {"partitions": 16}, "storage": storage});
     let simulated = Simulated::serving(spec).await;
     simulated.world.kubelet.storage.set_size_limit(100 * GIB);
-    let mut run = SequenceRun {
+    SequenceRun {
         simulated,
         size_gib,
         headroom_gib,
         are_quotas_full: false,
+        are_revisions_forbidden: false,
         pods_to_restart: BTreeSet::new(),
-    };
+    }
+}
+
+/// Runs the sequence, then ends all faults and asserts that the cluster settles.
+async fn run(members: u32, sequence: &[Stimulus]) {
+    let mut run = start(members).await;
     let recovery = [
         RevertSize,
         Quotas(false),
@@ -222,6 +269,9 @@ fn random_stimulus(random: &mut Random) -> Stimulus {
         13 => Isolate(index),
         14 | 15 => Heal,
         16 | 17 => Crash(index),
+        18 if is_on => RestartAndOrphan,
+        18 => Orphan,
+        19 | 20 => TouchPods,
         _ => Wait,
     }
 }
@@ -273,6 +323,46 @@ async fn budget_is_right_during_scaling_replacement_and_stop() {
 async fn restart_survives_the_recreation_of_stateful_sets() {
     run(6, &[Restart, Grow]).await;
     run(3, &[NeedsRemount(true), Fill, Restart, Crash(1), Wait, Wait]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn observed_restart_survives_orphaning() {
+    for state in [Wait, Paused(true), Invalid(true)] {
+        run(3, &[ForbidRevisions, state, Restart, Orphan]).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unobserved_restart_survives_orphaning() {
+    run(3, &[RestartAndOrphan]).await;
+    run(3, &[Orphan, Wait, Paused(true), RestartAndOrphan]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn stateful_set_is_recreated_only_after_its_restart_is_recorded() {
+    let mut run = start(3).await;
+    run.apply(RestartAndOrphan).await;
+    run.apply(TouchPods).await;
+    let api = run.simulated.world.api::<StatefulSet>();
+    assert!(api.get_opt("demo-a").await.unwrap().is_none());
+    run.step(Wait).await;
+    assert!(api.get_opt("demo-a").await.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_cluster_with_pending_restart_causes_no_idle_writes() {
+    let mut run = start(3).await;
+    for stimulus in [Paused(true), Restart, Wait] {
+        run.step(stimulus).await;
+    }
+    let operator = run.simulated.world.operator();
+    run.simulated.world.run_rounds(&operator, 2).await;
+    assert_eq!(operator.faults.writes(), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn conflicting_eviction_does_not_use_up_the_budget() {
+    run(3, &[LogLevel("debug"), TouchPods]).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -20,7 +20,8 @@ pub(crate) fn is_ready(pod: &Value) -> bool {
     conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
-/// Computes a budget's status, as the disruption controller does.
+/// Computes a budget's status, as the disruption controller does. A pod in `disruptedPods` counts as
+/// unhealthy. Kubernetes expires such an entry after two minutes, but the simulation never does.
 pub(crate) fn status(budget: &Value, pods: &[Value], sets: &[Value]) -> Value {
     let spec = &budget["spec"];
     let selected = |pod: &&Value| selects(&spec["selector"], &pod["metadata"]["labels"]);
@@ -28,6 +29,7 @@ pub(crate) fn status(budget: &Value, pods: &[Value], sets: &[Value]) -> Value {
     let healthy = selected
         .iter()
         .filter(|pod| is_ready(pod) && pod["metadata"]["deletionTimestamp"].is_null())
+        .filter(|pod| budget["status"]["disruptedPods"][pod["metadata"]["name"].as_str().unwrap()].is_null())
         .count();
     let to_i64 = |count: usize| i64::try_from(count).unwrap();
     let healthy = to_i64(healthy);

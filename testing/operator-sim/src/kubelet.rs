@@ -12,7 +12,7 @@ use std::{
 
 use dynamo_operator::crd::DynamoCluster;
 use k8s_openapi::api::{
-    apps::v1::StatefulSet,
+    apps::v1::{ControllerRevision, StatefulSet},
     core::v1::{Event, Node, PersistentVolumeClaim, Pod, Secret},
     policy::v1::PodDisruptionBudget,
 };
@@ -166,12 +166,28 @@ impl Kubelet {
                         .unwrap();
                 }
             }
+            self.create_revision(&set).await;
             let patch = Patch::Merge(json!({"metadata": {"finalizers": null}}));
             self.api::<StatefulSet>()
                 .patch(&set.name_any(), &params, &patch)
                 .await
                 .unwrap();
         }
+    }
+
+    /// Stores the StatefulSet's pod template as its latest ControllerRevision. Kubernetes does so for every
+    /// template, but the operator reads only the revisions of deleted StatefulSets.
+    async fn create_revision(&self, set: &StatefulSet) {
+        let (template, number) = (json!(set.spec.as_ref().unwrap().template), next_id());
+        let name = format!("{}-{number}", set.name_any());
+        let revision = json!({
+            "metadata": {"name": name, "labels": template["metadata"]["labels"]},
+            "revision": number,
+            "data": {"spec": {"template": template}},
+        });
+        let revision: ControllerRevision = serde_json::from_value(revision).unwrap();
+        let revisions = self.api::<ControllerRevision>();
+        revisions.create(&PostParams::default(), &revision).await.unwrap();
     }
 
     /// Makes the StatefulSet adopt a matching pod that has no owner.
@@ -259,6 +275,17 @@ impl Kubelet {
             .delete(&pod.name_any(), &DeleteParams::default().grace_period(0))
             .await
             .unwrap();
+        let name = pod.name_any();
+        for budget in self.list::<PodDisruptionBudget>().await {
+            let disrupted = budget
+                .status
+                .as_ref()
+                .and_then(|status| status.disrupted_pods.as_ref());
+            if disrupted.is_some_and(|pods| pods.contains_key(&name)) {
+                self.patch_status(&budget, json!({"disruptedPods": {name.as_str(): null}}))
+                    .await;
+            }
+        }
     }
 
     async fn create_pod(&self, set: &StatefulSet, name: &str, pvcs: &mut Pvcs) -> Option<Pod> {

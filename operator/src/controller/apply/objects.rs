@@ -15,10 +15,7 @@ use kube::{
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::json;
 
-use super::{
-    ApplyError, CompletedAction, Outcome, patch_params, pods::record_restart_requests, quota::Rejection,
-    steps::delete,
-};
+use super::{ApplyError, CompletedAction, Outcome, patch_params, quota::Rejection, steps::delete};
 use crate::controller::{
     build::Desired,
     k8s::{can_manage, contains_desired, owner_of},
@@ -26,6 +23,7 @@ use crate::controller::{
         cluster::ValidatedCluster,
         objects::{ObjectVersion, StatefulSetInfo},
         observed::Observed,
+        restarts::unrecorded_pods,
         volumes::has_outdated_pvc_template,
     },
     names,
@@ -86,8 +84,13 @@ async fn write_set(
 ) {
     let name = wanted.name_any();
     let existing = observed.stateful_sets.get(&name);
-    if existing.is_some_and(|existing| existing.deleting) {
-        outcome.record(record_restart_requests(client, cluster, observed, &name).await);
+    // A new StatefulSet lacks its predecessor's restart request, so the pods must have the request first.
+    let is_restart_recorded = cluster
+        .zone_of(&name)
+        .and_then(|zone| zone.restarted_at.as_deref())
+        .is_none_or(|at| unrecorded_pods(observed, &name, at).is_empty());
+    if !is_restart_recorded && existing.is_none_or(|existing| existing.deleting) {
+        return;
     }
     if let Some(existing) =
         existing.filter(|existing| !existing.deleting && has_outdated_pvc_template(cluster, existing))
@@ -96,11 +99,9 @@ async fn write_set(
         // and orphan its pods. They keep running, and the new StatefulSet adopts them.
         // https://kubernetes.io/docs/concepts/workloads/controllers/statefulset/#volume-claim-templates
         can_update = can_update
+            && is_restart_recorded
             && outcome
                 .record(dry_run_create(client, cluster, &wanted).await)
-                .is_some()
-            && outcome
-                .record(record_restart_requests(client, cluster, observed, &name).await)
                 .is_some();
         if can_update {
             let version = ObjectVersion::new(&existing.uid, &existing.resource_version);

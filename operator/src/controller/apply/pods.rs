@@ -6,7 +6,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{DeleteOptions, ObjectMeta, Preconditions},
 };
 use kube::{
-    Api, Client,
+    Api, Client, ResourceExt as _,
     api::{DeleteParams, Patch, PostParams},
 };
 use serde_json::{Value, json};
@@ -16,11 +16,14 @@ use super::{
     error::{patch_error, restart_error},
     patch_params,
 };
-use crate::controller::{
-    k8s::is_permanent_rejection,
-    model::{cluster::ValidatedCluster, observed::Observed},
-    names,
-    plan::PodVersion,
+use crate::{
+    controller::{
+        k8s::is_permanent_rejection,
+        model::{cluster::ValidatedCluster, objects::PodInfo, observed::Observed, restarts},
+        names,
+        plan::PodVersion,
+    },
+    crd::DynamoCluster,
 };
 
 /// Evicts a pod so that it is recreated from the newest template. Eviction respects the disruption budget,
@@ -31,26 +34,8 @@ pub(super) async fn restart(
     pod: &PodVersion,
 ) -> Result<bool, ApplyError> {
     let api = Api::<Pod>::namespaced(client.clone(), &cluster.namespace);
-    let observed_version = Preconditions {
-        uid: Some(pod.uid.clone()),
-        resource_version: Some(pod.resource_version.clone()),
-    };
-    // Not `Api::evict`, which effectively drops the preconditions by sending them as `delete_options`.
-    let eviction = Eviction {
-        metadata: ObjectMeta {
-            name: Some(pod.name.clone()),
-            ..ObjectMeta::default()
-        },
-        delete_options: Some(DeleteOptions {
-            preconditions: Some(observed_version),
-            ..DeleteOptions::default()
-        }),
-    };
-    let evicted: kube::Result<Value> = api
-        .create_subresource("eviction", &pod.name, &PostParams::default(), &eviction)
-        .await;
-    let result = match evicted {
-        Ok(_) => return Ok(true),
+    let result = match evict_if_unchanged(&api, pod).await {
+        Ok(()) => return Ok(true),
         Err(kube::Error::Api(status)) if status.code == 429 => {
             tracing::info!(
                 pod = pod.name,
@@ -72,6 +57,47 @@ pub(super) async fn restart(
         Err(error) => Err(error),
     };
     result.map(|()| true).map_err(|source| restart_error(pod, source))
+}
+
+/// Evicts a pod if it still has the observed version.
+///
+/// Only a dry run checks the resource version. The API server charges the disruption budget before it checks
+/// preconditions, so a conflict in a real eviction would block all evictions for two minutes. See
+/// `checkAndDecrement` in
+/// <https://github.com/kubernetes/kubernetes/blob/master/pkg/registry/core/pod/storage/eviction.go>
+async fn evict_if_unchanged(api: &Api<Pod>, pod: &PodVersion) -> kube::Result<()> {
+    for dry_run in [true, false] {
+        let preconditions = Preconditions {
+            uid: Some(pod.uid.clone()),
+            resource_version: dry_run.then(|| pod.resource_version.clone()),
+        };
+        mutant!("FailedEvictionUsesBudget", let dry_run = false);
+        // Not `Api::evict`, which effectively drops the preconditions by sending them as `delete_options`.
+        let eviction = Eviction {
+            metadata: ObjectMeta {
+                name: Some(pod.name.clone()),
+                ..ObjectMeta::default()
+            },
+            delete_options: Some(DeleteOptions {
+                dry_run: dry_run.then(|| vec!["All".to_owned()]),
+                preconditions: Some(preconditions),
+                ..DeleteOptions::default()
+            }),
+        };
+        let params = PostParams {
+            dry_run,
+            ..PostParams::default()
+        };
+        let response: kube::Result<Value> = api
+            .create_subresource("eviction", &pod.name, &params, &eviction)
+            .await;
+        match response {
+            Ok(_) => {}
+            Err(kube::Error::Api(status)) if admission::is_dry_run_unsupported(&status) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 /// Like [`restart`], but fails and leaves the pod running if Kubernetes would reject its replacement.
@@ -141,39 +167,40 @@ pub(super) async fn remove_gates(
         .map_err(|source| patch_error("remove the scheduling gates of", pod, source))
 }
 
-/// Copies a StatefulSet's restart request to the pods that have yet to restart, so that the request outlives
-/// the StatefulSet.
-pub(super) async fn record_restart_requests(
+/// Copies each StatefulSet's restart request to the pods that have yet to restart, so that the request
+/// outlives the StatefulSet. Updates these pods in `observed`, and returns the errors of the failed writes.
+pub async fn record_restart_requests(
     client: &Client,
-    cluster: &ValidatedCluster,
-    observed: &Observed,
-    stateful_set: &str,
-) -> Result<(), ApplyError> {
-    mutant!("RecreationDropsRestart", return Ok(()));
-    let Some(zone) = cluster
-        .zones
-        .iter()
-        .find(|zone| zone.layout.stateful_set == stateful_set)
-    else {
-        return Ok(());
-    };
+    source: &DynamoCluster,
+    observed: &mut Observed,
+) -> Vec<ApplyError> {
     let params = patch_params();
-    let api = Api::<Pod>::namespaced(client.clone(), &cluster.namespace);
-    for (name, pod) in &observed.pods {
-        let is_pending = names::ordinal(stateful_set, name).is_some() && zone.is_restart_pending(pod);
-        if !is_pending || pod.restart_requested || pod.deleting {
+    let api = Api::<Pod>::namespaced(client.clone(), &source.namespace().unwrap_or_default());
+    let mut sets: Vec<String> = observed.stateful_sets.keys().cloned().collect();
+    mutant!("OrphaningDropsRestart", sets.clear());
+    sets.extend(observed.orphaned_restarts.keys().cloned());
+    let mut errors = Vec::new();
+    for set in sets {
+        let Some(restarted_at) = restarts::restarted_at(source, observed, &set) else {
             continue;
+        };
+        for name in restarts::unrecorded_pods(observed, &set, &restarted_at) {
+            let change = json!({"metadata": {
+                "resourceVersion": observed.pods[&name].resource_version,
+                "annotations": {names::RESTART_REQUESTED: restarted_at},
+            }});
+            let patched = api.patch(&name, &params, &Patch::Merge(&change)).await;
+            match patched {
+                Ok(pod) => {
+                    observed.pods.insert(name, PodInfo::from(&pod));
+                }
+                Err(error) => errors.push(ApplyError::PatchPod {
+                    operation: "record the restart request of",
+                    pod: name,
+                    source: Box::new(error),
+                }),
+            }
         }
-        let change = json!({"metadata": {
-            "resourceVersion": pod.resource_version,
-            "annotations": {names::RESTART_REQUESTED: zone.restarted_at},
-        }});
-        let patched = api.patch(name, &params, &Patch::Merge(&change)).await;
-        patched.map_err(|source| ApplyError::PatchPod {
-            operation: "record the restart request of",
-            pod: name.clone(),
-            source: Box::new(source),
-        })?;
     }
-    Ok(())
+    errors
 }

@@ -36,7 +36,7 @@ pub struct ValidatedCluster {
     /// terminate.
     pub deleted_pvc_members: Vec<String>,
     /// True if the cluster must be scaled to zero pods now: `spec.stopped` is set and `deleted_pvc_members`
-    /// is empty.
+    /// is empty. A paused cluster must also have been scaled to zero already.
     pub should_stop: bool,
     /// The read quorum, R.
     pub read_quorum: u32,
@@ -105,6 +105,13 @@ impl ValidatedCluster {
         })
     }
 
+    /// Returns the zone of the StatefulSet with this name.
+    pub fn zone_of(&self, stateful_set: &str) -> Option<&ValidatedZone> {
+        self.zones
+            .iter()
+            .find(|zone| zone.layout.stateful_set == stateful_set)
+    }
+
     /// Returns the size of a new or replacement volume: `storage.size`, or the size to which other volumes
     /// were expanded automatically, up to `storage.autoExpand.maxSize`.
     pub fn new_volume_size(&self) -> &Quantity {
@@ -160,7 +167,11 @@ impl ValidatedCluster {
 impl ValidatedZone {
     /// Returns true if this pod of the zone predates a `kubectl rollout restart`.
     pub fn is_restart_pending(&self, pod: &PodInfo) -> bool {
-        pod.restart_requested || (self.restarted_at.is_some() && self.restarted_at != pod.restarted_at)
+        pod.restart_requested
+            || self
+                .restarted_at
+                .as_deref()
+                .is_some_and(|at| pod.predates_restart(at))
     }
 }
 

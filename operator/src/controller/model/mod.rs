@@ -10,6 +10,7 @@ pub mod objects;
 pub mod observed;
 pub mod regions;
 pub mod resize;
+pub mod restarts;
 pub mod rings;
 pub mod tls;
 pub mod volumes;

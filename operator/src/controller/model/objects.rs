@@ -93,7 +93,7 @@ pub struct PodInfo {
     pub memory_limit: Option<Quantity>,
     /// Timestamp of the last `kubectl rollout restart` before the pod was created.
     pub restarted_at: Option<String>,
-    /// True if an earlier StatefulSet has passed its restart request on to the pod.
+    /// True if the operator has recorded a restart request on the pod.
     pub restart_requested: bool,
     /// True if a scheduling gate keeps the pod from starting. The operator removes the gate unless the pod's
     /// volume is under repair.
@@ -204,6 +204,11 @@ impl VolumeLoss {
 }
 
 impl PodInfo {
+    /// Returns true if the pod was created before its StatefulSet's last restart request, `restarted_at`.
+    pub fn predates_restart(&self, restarted_at: &str) -> bool {
+        self.restarted_at.as_deref() != Some(restarted_at)
+    }
+
     /// Returns true if the pod keeps Kubernetes from removing a deleted PVC and its volume. The protection
     /// lasts until the pod terminates.
     /// <https://kubernetes.io/docs/concepts/storage/persistent-volumes/#storage-object-in-use-protection>

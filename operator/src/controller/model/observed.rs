@@ -29,6 +29,8 @@ pub struct Observed {
     /// The pods that are controlled by `stateful_sets`, or orphaned while a StatefulSet is recreated, by
     /// name.
     pub pods: BTreeMap<String, PodInfo>,
+    /// The timestamp of the last `kubectl rollout restart` of each deleted StatefulSet that still has pods.
+    pub orphaned_restarts: BTreeMap<String, String>,
     /// The errors that keep Kubernetes from creating missing pods, by pod name.
     pub pod_creation_errors: BTreeMap<String, String>,
     /// The permanent error, if any, that prevents provisioning a volume for a pending pod's PVC.
@@ -66,6 +68,11 @@ impl Observed {
             keeps_volume && pvc.is_some_and(|pvc| pvc.deleting)
         });
         pods.map(|(member, _)| member.as_str())
+    }
+
+    /// Returns true if all pods are gone or terminating, and no StatefulSet replaces them.
+    pub fn is_scaled_to_zero(&self) -> bool {
+        self.stateful_sets.values().all(|set| set.members == 0) && self.pods.values().all(|pod| pod.deleting)
     }
 
     /// Returns true if the member's StatefulSet recreates the pod when it terminates.

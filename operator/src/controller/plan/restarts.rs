@@ -235,8 +235,7 @@ impl Planner<'_> {
         if !has_template(set, wanted) {
             return None;
         }
-        let mut zones = self.cluster.zones.iter();
-        let zone = zones.find(|zone| zone.layout.stateful_set == member.stateful_set)?;
+        let zone = self.cluster.zone_of(member.stateful_set)?;
         let restart_requested = zone.is_restart_pending(pod);
         // Another Kubernetes node may be large enough for the replacement.
         let resize = pod.resize.as_ref();
@@ -279,7 +278,9 @@ impl Planner<'_> {
                 }
                 let members = self.members.iter().filter(|member| member.stateful_set == name);
                 members.filter_map(|member| member.pod).any(|pod| {
-                    pod.restart_requested
+                    self.cluster
+                        .zone_of(name)
+                        .is_some_and(|zone| zone.is_restart_pending(pod))
                         || pod.template_hash != template_hash(wanted)
                         || pod.resources_hash != template_annotation(wanted, names::RESOURCES_HASH)
                 })

@@ -132,10 +132,17 @@ pub(super) fn quorum(
     let before = conditions::find(&old.conditions, conditions::QUORUM_AVAILABLE);
     let was_stopped = before.is_some_and(|before| matches!(before.reason.as_str(), "Stopped" | "Starting"));
     let was_known = before.is_some_and(|before| before.status != Unknown.as_str());
+    let is_new = cluster.restore == Some(RestoreState::Pending)
+        || before.is_some_and(|before| before.reason == "Joining");
     let (truth, reason, message) = match plan.ring.as_deref() {
         _ if cluster.should_stop => (Unknown, "Stopped", STOPPED.into()),
         None if was_stopped => starting(&plan.members),
         None if old.ring.is_none() => (Unknown, "NoRing", "there is no ring yet".into()),
+        None if !is_new && !plan.members.iter().any(has_ready_pod) => {
+            let message = format!("no member is serving: {}", list_down(&plan.members));
+            (False, "QuorumLost", message)
+        }
+        // A ready pod that the operator cannot reach may still be serving clients.
         None => {
             let message = format!("no member has reported the ring: {}", list_down(&plan.members));
             (Unknown, "RingUnknown", message)
@@ -198,6 +205,10 @@ fn partition_quorum(
 fn starting(members: &[MemberView]) -> Finding {
     let message = format!("members are starting: {}", list_down(members));
     (Unknown, "Starting", message)
+}
+
+fn has_ready_pod(member: &MemberView) -> bool {
+    member.pod.is_some_and(|pod| pod.ready && !pod.deleting)
 }
 
 fn is_valid(member: &MemberView) -> bool {

@@ -186,6 +186,39 @@ fn status_keeps_last_known_ring_while_no_member_responds() {
 }
 
 #[test]
+fn total_outage_loses_quorum() {
+    let mut world = World::serving(json!({}));
+    world.source.status = Some(status_of(&world, None, NOW));
+    world.observed.ring = None;
+    for member in ["demo-a-0", "demo-b-0", "demo-c-0"] {
+        world.make_unreachable(member);
+        world.pod(member, |pod| pod.ready = false);
+    }
+    check(&world, "False True False False Unknown QuorumLost");
+}
+
+#[test]
+fn paused_cluster_counts_as_stopped_only_once_scaled_to_zero() {
+    let reason = |world: &World| {
+        let status = status_of(world, None, NOW);
+        find(&status.conditions, "QuorumAvailable")
+            .unwrap()
+            .reason
+            .clone()
+    };
+    let mut world = World::serving(json!({}));
+    world.source.spec.paused = true;
+    world.source.spec.stopped = true;
+    assert_eq!(reason(&world), "EveryPartitionHasQuorum");
+    world.observed.pods.clear();
+    assert_eq!(reason(&world), "QuorumLost");
+    for set in world.observed.stateful_sets.values_mut() {
+        set.members = 0;
+    }
+    assert_eq!(reason(&world), "Stopped");
+}
+
+#[test]
 fn status_and_transition_times_change_only_with_cluster_state() {
     let mut world = World::serving(json!({}));
     let first = status_of(&world, None, NOW);

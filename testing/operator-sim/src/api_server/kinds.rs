@@ -31,7 +31,7 @@ const fn with_status(mut kind: Kind, has_generation: bool) -> Kind {
     kind
 }
 
-const KINDS: [Kind; 19] = [
+const KINDS: [Kind; 20] = [
     kind("v1", "Namespace", "namespaces"),
     kind("v1", "Node", "nodes"),
     kind("v1", "PersistentVolume", "persistentvolumes"),
@@ -50,6 +50,7 @@ const KINDS: [Kind; 19] = [
         kind("policy/v1", "PodDisruptionBudget", "poddisruptionbudgets"),
         true,
     ),
+    kind("apps/v1", "ControllerRevision", "controllerrevisions"),
     kind("v1", "Event", "events"),
     kind("events.k8s.io/v1", "Event", "events"),
     with_status(

@@ -28,7 +28,7 @@ pub(super) fn dry_run(object: &Value) -> ApiResult {
 
 impl Store {
     /// Evicts a pod if its PodDisruptionBudget allows it. Pods that are not running or not ready bypass the
-    /// budget.
+    /// budget. As in Kubernetes, the budget stays charged if a precondition of the deletion then fails.
     pub(super) fn evict(&mut self, key: &Key, eviction: &Value) -> ApiResult {
         let existing = self.objects.get(key).ok_or_else(|| ApiError::not_found(key))?;
         let pod = &existing.value.json;
@@ -58,7 +58,10 @@ impl Store {
                     return Err(ApiError::new(429, "TooManyRequests", message.into()));
                 }
                 budget["status"]["disruptionsAllowed"] = json!(allowed - 1);
-                self.put(name, budget, owners);
+                budget["status"]["disruptedPods"][&key.name] = json!("2020-01-01T00:00:00Z");
+                if eviction["deleteOptions"]["dryRun"].is_null() {
+                    self.put(name, budget, owners);
+                }
             }
         }
         self.delete(key, &eviction["deleteOptions"])?;
