@@ -1,6 +1,6 @@
 //! The node's memory budget: how the memory limit is split, and the accounting that enforces the split.
 //!
-//! `docs/memory.md` documents the split.
+//! `docs/sizing.md` documents the split.
 
 mod budget;
 

@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn every_memory_share_is_documented_with_its_values() {
-        let page = include_str!("../../../docs/memory.md");
+        let page = include_str!("../../../docs/sizing.md");
         let limits = [256, 1024].map(|mib| MemoryLimit::Limited(mib * MIB));
         let budgets =
             [limits[0], limits[1], MemoryLimit::Unknown].map(|limit| budget(limit, |_| ()).shares());

@@ -1,4 +1,4 @@
-//! Measures how the costs of a cluster of real processes grow with its size; see `docs/large-clusters.md`.
+//! Measures how the costs of a cluster of real processes grow with its size; see `docs/sizing.md`.
 //!
 //! `CLUSTER_SIZES=6,48` selects the sizes, and `DYNAMO_BINARIES` a directory with `dynamo-node` and
 //! `dynamoctl`. Needs Linux and `ss`. Times depend on the machine, so only counts and ratios are asserted.

@@ -1,4 +1,4 @@
-//! Measures how the costs of a cluster grow with its size, in simulated time; see `docs/large-clusters.md`.
+//! Measures how the costs of a cluster grow with its size, in simulated time; see `docs/sizing.md`.
 //!
 //! Compares 6 nodes with 48, and in exhaustive runs also with 300, which takes minutes and several GB of
 //! memory. `SIMULATED_NODES=n` selects another size.
