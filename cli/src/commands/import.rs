@@ -2,6 +2,8 @@
 
 mod batches;
 
+mod deferred;
+
 mod delete;
 
 mod input;
@@ -10,9 +12,9 @@ mod keep;
 
 mod order;
 
-mod own;
-
 mod pace;
+
+mod provenance;
 
 mod siblings;
 
@@ -23,7 +25,8 @@ mod tally;
 mod typed;
 
 use std::{
-    cell::Cell,
+    cell::{Cell, RefCell},
+    io, iter,
     process::ExitCode,
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -31,6 +34,7 @@ use std::{
 
 use dynamo_client::Error;
 use futures::{StreamExt as _, stream};
+use indicatif::ProgressBar;
 use tokio::{
     sync::{OnceCell, mpsc},
     task::{JoinError, spawn_blocking},
@@ -39,11 +43,13 @@ use tokio::{
 
 pub(crate) use self::input::format_of;
 use self::{
+    batches::batch_size,
+    deferred::{DeferredRecords, ResolvedRecord, spool_failed},
     input::{FileBatch, Inputs},
     order::KeyOrder,
-    own::OWN_VALUES_MAX,
     pace::Pacer,
-    store::{Loader, Mode},
+    provenance::OWN_VALUES_MAX,
+    store::{BucketType, Loader, Mode},
     tally::Tally,
 };
 use crate::{
@@ -114,7 +120,11 @@ pub(crate) async fn run(global: &Global, import: &Import, output: Output) -> Res
     });
     let mut stored = Box::pin(stored.buffered(import.concurrency as usize));
     let mut tally = Tally::default();
+    let mut deferred = DeferredRecords::new();
     while let Some((batch, outcomes)) = stored.next().await {
+        if let Err(error) = deferred.add(batch.file, &batch.batch.records, &outcomes) {
+            tally.fatal = Some(spool_failed(&error));
+        }
         tally.add(import, &batch, outcomes, &bar, output);
         bar.set_position(read_bytes.load(Ordering::Relaxed));
         bar.set_message(format!("{} records", tally.stored));
@@ -127,12 +137,17 @@ pub(crate) async fn run(global: &Global, import: &Import, output: Output) -> Res
             break;
         }
     }
-    bar.finish_and_clear();
     drop(stored);
     // After an error the reader may be blocked on a terminal, so let it exit with the process.
     if !is_stopped.get() {
         tally.fatal = reader.await.map_err(reader_failed).flatten().err();
+        tally.has_input_ended = tally.fatal.is_none();
     }
+    let resolution = resolve_deferred(import, deferred, &loader, &bucket_type, &mut tally, &bar, output);
+    if let Err(error) = Box::pin(resolution).await {
+        tally.fatal.get_or_insert(spool_failed(&error));
+    }
+    bar.finish_and_clear();
     for (message, count) in remarks.all() {
         output.note(&format!("{count} {message}"));
     }
@@ -142,11 +157,67 @@ pub(crate) async fn run(global: &Global, import: &Import, output: Output) -> Res
              the import's read and write of its key may have been replaced or got a sibling",
         );
     }
-    if loader.own.is_full() && tally.has_kept_keys() {
+    if loader.provenance.is_full() && tally.has_kept_keys() {
         output.note(&format!(
             "warning: keys that were stored after the first {OWN_VALUES_MAX} records count as existing keys, \
              so their later records were not applied"
         ));
     }
     tally.report(import, started_at.elapsed(), output)
+}
+
+/// Counts the deferred records, and stores those that extend an expiry. Fails if their buffer is unreadable.
+async fn resolve_deferred(
+    import: &Import,
+    deferred: DeferredRecords,
+    loader: &Loader<'_>,
+    bucket_type: &BucketType,
+    tally: &mut Tally,
+    bar: &ProgressBar,
+    output: Output,
+) -> io::Result<()> {
+    loader.provenance.on_input_ended();
+    let mut reader = deferred.into_reader()?;
+    let is_stopped = Cell::new(!tally.has_input_ended);
+    let pacer = &RefCell::new(import.rate.map(|rate| Pacer::new(rate, Instant::now())));
+    let batches = iter::from_fn(|| {
+        reader
+            .next_batch(batch_size(import.rate), is_stopped.get())
+            .transpose()
+    });
+    let results = stream::iter(batches).map(|batch| async move {
+        let mut batch: Vec<ResolvedRecord> = batch?;
+        let (records, slots): (Vec<_>, Vec<_>) = batch
+            .iter_mut()
+            .filter(|entry| entry.outcome.is_none())
+            .map(|entry| (&entry.record, &mut entry.outcome))
+            .unzip();
+        if !records.is_empty() {
+            let start = pacer
+                .borrow_mut()
+                .as_mut()
+                .map(|pacer| pacer.schedule(records.len(), Instant::now()));
+            if let Some(start) = start {
+                sleep_until(start).await;
+            }
+            let outcomes = loader.store(records.into_iter(), bucket_type).await;
+            for (slot, outcome) in slots.into_iter().zip(outcomes) {
+                *slot = Some(outcome);
+            }
+        }
+        io::Result::Ok(batch)
+    });
+    let mut results = Box::pin(results.buffered(import.concurrency as usize));
+    while let Some(batch) = results.next().await {
+        for entry in batch? {
+            if let Some(outcome) = entry.outcome {
+                tally.count(import, entry.position, &entry.record, outcome, bar, output);
+            }
+        }
+        bar.set_message(format!("{} records", tally.stored));
+        if tally.fatal.is_some() || loader.throttle.is_stuck() {
+            is_stopped.set(true);
+        }
+    }
+    Ok(())
 }

@@ -70,7 +70,7 @@ pub(super) fn parse(text: &str) -> Result<Value, String> {
 }
 
 /// Parses the output of [`to_json`].
-pub(super) fn from_json(value: &Value) -> Result<Typed, String> {
+pub(crate) fn from_json(value: &Value) -> Result<Typed, String> {
     let object = value.as_object().ok_or("typed is not an object")?;
     let name = object.get("type").and_then(Value::as_str).unwrap_or_default();
     let list = |name: &str| {

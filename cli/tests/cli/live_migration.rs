@@ -227,6 +227,34 @@ async fn later_record_does_not_extend_an_existing_set_that_equals_an_earlier_rec
     assert_eq!(found.typed, Some(Typed::Set(vec!["user".into()])));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn last_record_of_a_repeated_key_decides_a_rerun() {
+    const EARLY_MS: u64 = 4_000_000_000_000;
+    const LATE_MS: u64 = 4_100_000_000_000;
+    let ring = ring(1, 1, 1, 8).await;
+    ctl(&ring, &["bucket", "set", "default", "--conflict", "lww"])
+        .await
+        .success();
+    let client = client(&ring).await;
+    for (key, gap) in [("adjacent", 0), ("distant", 100)] {
+        let import = async |records: &[(&str, u64)]| {
+            let lines = records.iter().map(|(value, at_ms)| {
+                json!({ "key": key, "value": value, "expires_at_ms": at_ms }).to_string() + "\n"
+            });
+            let text = lines.collect::<Vec<_>>().join(numbered(gap).as_str());
+            let output = run_with(ring_command(&ring), &["import", "-"], text.as_bytes()).await;
+            (output.code, client.get(key).await.unwrap().versions)
+        };
+        let records = [("a", LATE_MS), ("b", LATE_MS), ("a", EARLY_MS)];
+        let (code, versions) = import(&records).await;
+        assert_eq!((code, versions[0].expires_at_ms), (0, Some(EARLY_MS)), "{key}");
+        assert_eq!(import(&records).await, (0, versions.clone()), "{key}");
+        assert_eq!(import(&records[..2]).await, (1, versions), "{key}");
+        let (code, versions) = import(&[("b", EARLY_MS), ("a", LATE_MS)]).await;
+        assert_eq!((code, versions[0].expires_at_ms), (0, Some(LATE_MS)), "{key}");
+    }
+}
+
 #[tokio::test]
 async fn rate_limits_the_import() {
     let cluster = Cluster::start(1).await;

@@ -7,12 +7,25 @@ use bytes::Bytes;
 use crate::formats::{Content, ParsedLine, Plain, Record};
 
 /// Number of records at which an import batch is closed, unless records of the same key follow.
-pub(super) const BATCH_RECORDS: usize = 100;
+const BATCH_RECORDS: usize = 100;
 /// Size of keys and values, in bytes, at which an import batch is closed. The last record may exceed it.
-const BATCH_BYTES: usize = 1 << 20;
+pub(super) const BATCH_BYTES: usize = 1 << 20;
 
 /// Factor by which a batch may exceed its limits to keep consecutive records of a key together.
 const SIBLINGS_FACTOR: usize = 10;
+
+/// Number of batches per second with `--rate`, unless they would exceed the usual size.
+const PACED_BATCHES_PER_S: usize = 20;
+
+/// The kind of a record. A batch does not preserve the order between a key's records of different kinds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ContentKind {
+    Plain,
+    Sibling,
+    Typed,
+    /// An update or a deletion from an incremental export.
+    Change,
+}
 
 /// A batch of records to import, each with its line number in the input file.
 #[derive(Debug, Default)]
@@ -21,13 +34,19 @@ pub(super) struct Batch {
     /// Line numbers and errors of malformed lines.
     pub(super) malformed: Vec<(u64, String)>,
     bytes: usize,
-    /// The keys of the records, each with true if its record is an update or a deletion.
-    keys: HashMap<Bytes, bool>,
+    keys: HashMap<Bytes, ContentKind>,
+}
+
+/// Returns the number of records per batch, given the value of `--rate`.
+pub(super) fn batch_size(rate: Option<u32>) -> usize {
+    rate.map_or(BATCH_RECORDS, |rate| {
+        (rate as usize / PACED_BATCHES_PER_S).clamp(1, BATCH_RECORDS)
+    })
 }
 
 /// Groups `records` into batches of about `size` records, and passes each to `emit`. Keeps consecutive
-/// records of a key together, but an update or deletion is the only record of its key in a batch. Returns
-/// false as soon as `emit` does.
+/// records of a key together if they are of one kind, but an update or deletion is the only record of its key
+/// in a batch. Returns false as soon as `emit` does.
 pub(super) fn batches(
     records: impl Iterator<Item = ParsedLine>,
     size: usize,
@@ -47,16 +66,16 @@ pub(super) fn batches(
                 } else {
                     batch.records.len() >= size || batch.bytes >= BATCH_BYTES
                 };
-                let is_change = is_change(&record);
+                let kind = kind_of(&record);
                 let must_wait = batch
                     .keys
                     .get(&record.key)
-                    .is_some_and(|was_change| *was_change || is_change);
+                    .is_some_and(|earlier| *earlier != kind || kind == ContentKind::Change);
                 if (is_full || must_wait) && !emit(std::mem::take(&mut batch)) {
                     return false;
                 }
                 batch.bytes += bytes(&record);
-                batch.keys.insert(record.key.clone(), is_change);
+                batch.keys.insert(record.key.clone(), kind);
                 batch.records.push((line, record));
             }
             Err(reason) => {
@@ -70,12 +89,13 @@ pub(super) fn batches(
     emit(batch)
 }
 
-/// Returns true if the record is an update or a deletion from an incremental export.
-fn is_change(record: &Record) -> bool {
-    matches!(
-        &record.content,
-        Content::Deleted | Content::Plain(Plain { is_update: true, .. })
-    )
+fn kind_of(record: &Record) -> ContentKind {
+    match &record.content {
+        Content::Deleted | Content::Plain(Plain { is_update: true, .. }) => ContentKind::Change,
+        Content::Plain(Plain { sibling: true, .. }) => ContentKind::Sibling,
+        Content::Plain(_) => ContentKind::Plain,
+        Content::Typed { .. } => ContentKind::Typed,
+    }
 }
 
 fn bytes(record: &Record) -> usize {
@@ -136,6 +156,9 @@ mod tests {
         let mut with_deletion = numbered(5, |index| format!("k{}", index % 2), false);
         with_deletion[2].record.as_mut().unwrap().content = Content::Deleted;
         assert_eq!(sizes(with_deletion), [2, 2, 1]);
+        let mut mixed = numbered(2, |_| "k".to_owned(), true);
+        mixed.extend(numbered(1, |_| "k".to_owned(), false));
+        assert_eq!(sizes(mixed), [2, 1]);
     }
 
     #[test]

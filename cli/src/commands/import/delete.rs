@@ -7,15 +7,20 @@ use super::store::{Loader, Mode, Outcome, concurrently, failed_to};
 
 impl Loader<'_> {
     /// Deletes keys, each given with the index of its outcome. Without `--overwrite`, deletes only keys whose
-    /// values this import has stored. A value that is written concurrently survives.
+    /// values this import has written or adopted. A value that is written concurrently survives.
     pub(super) async fn delete(&self, keys: &[(usize, &Bytes)], outcomes: &mut [Outcome]) {
         let found = self
-            .read(&keys.iter().map(|(_, key)| *key).collect::<Vec<_>>())
+            .read_until(&keys.iter().map(|(_, key)| *key).collect::<Vec<_>>())
             .await;
         let mut deletes: Vec<(usize, &Bytes, Context)> = Vec::new();
         for (&(index, key), found) in keys.iter().zip(found) {
             outcomes[index] = match found {
-                Ok(found) if self.mode == Mode::Overwrite || self.own.has_all(key, &found) => {
+                Ok((found, expiry_ms))
+                    if self.mode == Mode::Overwrite
+                        || self
+                            .provenance
+                            .has_all(&self.existing_values(key, &found, expiry_ms)) =>
+                {
                     deletes.push((index, key, found.context));
                     Outcome::Deleted
                 }

@@ -10,7 +10,7 @@ use std::{
     },
 };
 
-use super::batches::{BATCH_RECORDS, Batch, batches};
+use super::batches::{Batch, batch_size, batches};
 use crate::{
     cli::{Import, Origin, RecordFormat},
     failure::Failure,
@@ -19,9 +19,6 @@ use crate::{
         compression::{self, Codec},
     },
 };
-
-/// Number of batches per second with `--rate`, unless they would exceed the usual size.
-const PACED_BATCHES_PER_S: usize = 20;
 
 type Reader = Box<dyn Read + Send>;
 
@@ -157,8 +154,7 @@ impl Inputs {
     /// Passes the batches of all files to `emit`, until it returns false, or a line is malformed and
     /// `--continue-on-error` is not set.
     pub(super) fn read_batches(&self, mut emit: impl FnMut(FileBatch) -> bool) -> Result<(), Failure> {
-        let paced_size = |rate: u32| (rate as usize / PACED_BATCHES_PER_S).clamp(1, BATCH_RECORDS);
-        let size = self.import.rate.map_or(BATCH_RECORDS, paced_size);
+        let size = batch_size(self.import.rate);
         let survey = Survey::default();
         for (file, input) in self.files.iter().enumerate() {
             let count = Arc::clone(&self.read_bytes);

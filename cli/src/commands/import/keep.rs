@@ -1,37 +1,18 @@
 //! Stores plain values without changing existing keys. Each key is created with a conditional write, so that
 //! a concurrent write of the application is never replaced, whatever the bucket's conflict rule.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use dynamo_client::{Context, Error, Found, OpId, PutEntry, Value, WriteOptions, Written};
 use dynamo_core::mutant;
 
 use super::{
-    own::{OwnValues, Provenance},
+    provenance::{InputValue, Plan, RecordVerdict},
     siblings,
     store::{Loader, Mode, Outcome, Put, concurrently, failed, is_invalid},
 };
-use crate::{failure::Failure, formats::Plain, values};
-
-/// The treatment of the records of a key that exists.
-#[derive(Debug, PartialEq, Eq)]
-enum Plan {
-    Keep,
-    /// Writes nothing, because the key already has exactly the records' values.
-    AlreadyStored,
-    /// Stores the key's value again, to extend its expiry. The TTL is set if the record has no expiry.
-    Renew(Option<Duration>),
-    /// Replaces the values that this import has stored.
-    Replace,
-    /// Adds all records.
-    Append,
-    /// Keeps the key and fails, because it [may be unfinished](may_be_unfinished).
-    Ambiguous,
-}
+use crate::formats::Plain;
 
 /// A conditional write of the first record of a key.
 #[derive(Clone)]
@@ -41,79 +22,10 @@ struct FirstWrite<'a> {
     options: WriteOptions,
 }
 
-/// Decides on the `records` of a key that has the values `stored`. `is_own` is true if this import has stored
-/// all those values.
-fn plan(stored: &[Value], records: &[&Plain], is_own: bool) -> Plan {
-    if is_own {
-        return if records[0].is_update {
-            Plan::Replace
-        } else {
-            Plan::Append
-        };
-    }
-    if let ([stored], [record]) = (stored, records)
-        && stored.value == record.value
-        && let Some(stored_ms) = stored.expires_at_ms
-    {
-        return match record.expires_at_ms {
-            Some(at_ms) if at_ms > stored_ms => Plan::Renew(None),
-            // Repeat the value's own TTL, because the bucket may have none.
-            None if stored_ms > stored.written_at_ms => {
-                Plan::Renew(Some(Duration::from_millis(stored_ms - stored.written_at_ms)))
-            }
-            _ => Plan::AlreadyStored,
-        };
-    }
-    let stored_values: BTreeSet<&Bytes> = stored.iter().map(|stored| &stored.value).collect();
-    if stored_values == records.iter().map(|record| &record.value).collect() {
-        return Plan::AlreadyStored;
-    }
-    Plan::Keep
-}
-
-/// Returns true if the key has only earlier `records` and values for which `is_own` is true, but not the last
-/// record. An interrupted import leaves such a key, but so does an application that has written the same values.
-fn may_be_unfinished(stored: &[Value], records: &[&Plain], is_own: impl Fn(&[u8]) -> bool) -> bool {
-    // Unfinished exported siblings have a mark.
-    let Some((last, earlier)) = records.split_last().filter(|_| !records[0].sibling) else {
-        return false;
-    };
-    let is_earlier = |stored: &Value| {
-        earlier.iter().any(|record| {
-            let has_earlier_expiry =
-                record.expires_at_ms == stored.expires_at_ms && record.expires_at_ms != last.expires_at_ms;
-            record.value == stored.value && (record.value != last.value || has_earlier_expiry)
-        })
-    };
-    stored
-        .iter()
-        .all(|stored| is_earlier(stored) || (stored.value != last.value && is_own(&stored.value)))
-}
-
-/// Like [`plan`], but with the history of this import. Adopts the stored values that the records account for.
-fn plan_and_adopt(own: &OwnValues, key: &[u8], stored: &[Value], records: &[&Plain]) -> Plan {
-    // Only an export's changes and further siblings continue an adopted value.
-    let can_continue = records[0].is_update || records[0].sibling;
-    let provenance = |stored: &Value| own.provenance(key, &stored.value);
-    let is_own = stored
-        .iter()
-        .all(|stored| provenance(stored).is_some_and(|origin| can_continue || origin == Provenance::Written));
-    let has_expiry_conflict = match (stored, records) {
-        ([stored], [.., last]) => provenance(stored)
-            .is_some_and(|origin| origin.has_expiry_conflict(stored.expires_at_ms, last.expires_at_ms)),
-        _ => false,
-    };
-    if !is_own && (has_expiry_conflict || may_be_unfinished(stored, records, |value| own.has(key, value))) {
-        return Plan::Ambiguous;
-    }
-    let decision = plan(stored, records, is_own);
-    for record in records {
-        let is_resolved_sibling = record.sibling && decision == Plan::Keep;
-        if !is_resolved_sibling && stored.iter().any(|stored| stored.value == record.value) {
-            own.insert(key, &record.value, Provenance::adopted(record.expires_at_ms));
-        }
-    }
-    decision
+/// Returns the TTL that `stored` was written with, if it is known.
+fn original_ttl(stored: &Value) -> Option<Duration> {
+    let ttl_ms = stored.expires_at_ms?.saturating_sub(stored.written_at_ms);
+    (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms))
 }
 
 impl Loader<'_> {
@@ -125,9 +37,17 @@ impl Loader<'_> {
             return Plan::Replace;
         }
         if self.mode == Mode::Create {
-            return Plan::Keep;
+            return Plan::Keep(vec![RecordVerdict::Existing; records.len()]);
         }
-        plan_and_adopt(&self.own, key, stored, &plains)
+        let values = self.existing_values(key, found, None);
+        let records = plains.into_iter().map(|plain| {
+            let position = stored.iter().position(|stored| stored.value == plain.value);
+            InputValue {
+                equal_digest: position.map(|position| values[position].digest),
+                ..InputValue::from(plain)
+            }
+        });
+        self.provenance.plan(&values, &records.collect::<Vec<_>>())
     }
 
     /// Stores the `puts` whose keys do not exist, and records the others in `outcomes`. Returns the indexes
@@ -170,22 +90,40 @@ impl Loader<'_> {
                 continue;
             }
             match self.plan_existing(key, &found, records) {
-                Plan::Keep => set_all(outcomes, records, || Outcome::Existing),
-                Plan::AlreadyStored => {}
-                Plan::Renew(ttl) => writes.push(write(found.context, ttl)),
                 Plan::Replace => writes.push(write(found.context, None)),
                 Plan::Append => appended.extend(records),
-                Plan::Ambiguous => set_all(outcomes, records, || ambiguous(key)),
+                Plan::Keep(verdicts) => {
+                    for (put, verdict) in records.iter().zip(&verdicts) {
+                        outcomes[put.index] = match verdict {
+                            RecordVerdict::Stored | RecordVerdict::Renew => Outcome::Stored,
+                            RecordVerdict::Existing => Outcome::Existing,
+                            RecordVerdict::Deferred(deferral) => Outcome::Deferred(*deferral),
+                        };
+                    }
+                    let last = records.len() - 1;
+                    if verdicts[last] == RecordVerdict::Renew {
+                        // A record without an expiry repeats the value's own TTL, because the bucket may have none.
+                        let has_expiry = records[last].plain.expires_at_ms.is_some();
+                        let ttl = original_ttl(&found.versions[0]).filter(|_| !has_expiry);
+                        if has_expiry || ttl.is_some() {
+                            writes.push(FirstWrite {
+                                records: &records[last..],
+                                ..write(found.context, ttl)
+                            });
+                        }
+                    }
+                }
             }
         }
         let send = async |writes: Vec<FirstWrite>| {
             concurrently(writes.iter().map(|write| self.put_first(write)).collect()).await
         };
         let results = self.throttle.retry(&writes, self.on_retry, send).await;
-        let mut provisional = Vec::new();
+        let (mut provisional, mut first_puts) = (Vec::new(), Vec::<Put>::new());
         for (FirstWrite { records, .. }, result) in writes.into_iter().zip(results) {
             match result {
                 Ok(written) => {
+                    first_puts.push(records[0]);
                     appended.extend(&records[1..]);
                     provisional.extend(self.is_provisional(records).then_some((records, written.context)));
                 }
@@ -200,11 +138,12 @@ impl Loader<'_> {
         }
         self.put(&appended, false, outcomes).await;
         self.finish_siblings(provisional, outcomes).await;
-        for put in puts
+        for put in first_puts
             .iter()
+            .chain(&appended)
             .filter(|put| self.mode == Mode::Keep && matches!(outcomes[put.index], Outcome::Stored))
         {
-            self.own.insert(put.key, &put.plain.value, Provenance::Written);
+            self.provenance.on_written(put.key, &put.plain.value);
         }
         typed.sort_unstable();
         typed
@@ -257,15 +196,6 @@ fn set_all(outcomes: &mut [Outcome], puts: &[Put<'_>], outcome: impl Fn() -> Out
     }
 }
 
-pub(super) fn ambiguous(key: &[u8]) -> Outcome {
-    let attempted = format!("cannot import {:?}", values::show(key));
-    let cause = "the key has an earlier record of the input but not this one, from a previous import or from \
-                 the application, and was kept";
-    let hint =
-        "to get the input's result, delete the key and import again; --merge adds the records of all keys";
-    Outcome::Rejected(Failure::new(attempted, cause).hint(hint))
-}
-
 /// Classifies a failed read of a key that is to be created.
 fn unreadable(key: &[u8], error: &Error) -> Outcome {
     let is_denied = error
@@ -283,104 +213,15 @@ fn unreadable(key: &[u8], error: &Error) -> Outcome {
 mod tests {
     use super::*;
 
-    fn stored(value: &'static str, expires_at_ms: Option<u64>) -> [Value; 1] {
-        [Value {
-            value: value.into(),
-            written_at_ms: 1000,
-            expires_at_ms,
-        }]
-    }
-
-    fn record(value: &'static str, expires_at_ms: Option<u64>) -> Plain {
-        Plain {
-            value: value.into(),
-            expires_at_ms,
-            ..Plain::default()
-        }
-    }
-
     #[test]
-    fn expiry_of_an_identical_value_is_extended_but_never_shortened_or_removed() {
-        for (stored_ms, record_ms, expected) in [
-            (Some(5000), Some(6000), Plan::Renew(None)),
-            (Some(5000), None, Plan::Renew(Some(Duration::from_secs(4)))),
-            (Some(5000), Some(4000), Plan::AlreadyStored),
-            (None, Some(6000), Plan::AlreadyStored),
-        ] {
-            assert_eq!(
-                plan(&stored("a", stored_ms), &[&record("a", record_ms)], false),
-                expected
-            );
-            assert_eq!(
-                plan(&stored("b", stored_ms), &[&record("a", record_ms)], false),
-                Plan::Keep
-            );
-        }
-    }
-
-    #[test]
-    fn repeated_key_without_its_last_record_may_be_unfinished() {
-        let [a, b, c] = ["a", "b", "c"].map(|value| record(value, None));
-        let check = |values: &[&'static str], records: &[&Plain]| {
-            let values: Vec<_> = values.iter().flat_map(|value| stored(value, None)).collect();
-            may_be_unfinished(&values, records, |value| value == b"own")
-        };
-        assert!(check(&["b"], &[&a, &b, &c]));
-        assert!(check(&["own", "b", "a"], &[&a, &b, &c]));
-        assert!(check(&["a"], &[&a, &record("a", Some(5000))]));
-        assert!(!check(&["a"], &[&a, &a]));
-        assert!(!check(&["c"], &[&a, &b, &c]));
-        assert!(!check(&["a", "other"], &[&a, &b]));
-        assert!(!check(&["a"], &[&Plain { sibling: true, ..a }, &b]));
-    }
-
-    #[test]
-    fn later_batch_changes_only_a_value_that_this_import_has_written() {
-        let [a, b, c] = ["a", "b", "c"].map(|value| record(value, None));
-        let own = OwnValues::default();
-        let plan = |key: &[u8], records: &[&Plain]| plan_and_adopt(&own, key, &stored("b", None), records);
-        own.insert(b"written", b"b", Provenance::Written);
-        assert_eq!(plan(b"written", &[&c]), Plan::Append);
-        assert_eq!(plan(b"equal", &[&b]), Plan::AlreadyStored);
-        own.insert(b"equal", b"b", Provenance::Written);
-        assert_eq!(plan(b"equal", &[&c]), Plan::Ambiguous);
-        assert_eq!(plan(b"interrupted", &[&a, &b]), Plan::Keep);
-        assert_eq!(plan(b"interrupted", &[&c]), Plan::Ambiguous);
-        assert_eq!(plan(b"equal", &[&Plain { is_update: true, ..c }]), Plan::Replace);
-    }
-
-    #[test]
-    fn later_batch_cannot_silently_miss_a_change_of_the_expiry() {
-        for (first_ms, later_ms, expected) in [
-            (Some(5000), None, Plan::Ambiguous),
-            (Some(5000), Some(4000), Plan::Ambiguous),
-            (Some(5000), Some(5000), Plan::AlreadyStored),
-            (Some(5000), Some(6000), Plan::Renew(None)),
-            (None, None, Plan::Renew(Some(Duration::from_secs(4)))),
-        ] {
-            let (own, stored) = (OwnValues::default(), stored("a", Some(5000)));
-            plan_and_adopt(&own, b"key", &stored, &[&record("a", first_ms)]);
-            assert_eq!(
-                plan_and_adopt(&own, b"key", &stored, &[&record("a", later_ms)]),
-                expected
-            );
-        }
-    }
-
-    #[test]
-    fn resolved_siblings_are_kept() {
-        let [a, b, c] = ["a", "b", "c"].map(|value| Plain {
-            sibling: true,
-            ..record(value, None)
+    fn original_ttl_is_the_time_between_write_and_expiry() {
+        let ttls = [Some(5000), Some(900), None].map(|expires_at_ms| {
+            original_ttl(&Value {
+                value: Bytes::new(),
+                written_at_ms: 1000,
+                expires_at_ms,
+            })
         });
-        assert_eq!(plan(&stored("a", None), &[&a, &b], false), Plan::Keep);
-        let two = [stored("a", None), stored("c", None)].concat();
-        assert_eq!(plan(&two, &[&a, &b, &c], false), Plan::Keep);
-        assert_eq!(plan(&two, &[&a, &b], false), Plan::Keep);
-        assert_eq!(plan(&stored("b", None), &[&a, &b], false), Plan::Keep);
-        assert_eq!(
-            plan(&stored("a", None), &[&record("a", None), &b], false),
-            Plan::Keep
-        );
+        assert_eq!(ttls, [Some(Duration::from_secs(4)), None, None]);
     }
 }

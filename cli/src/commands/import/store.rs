@@ -4,20 +4,25 @@
 use std::{cell::Cell, collections::HashMap, time::Duration};
 
 use bytes::Bytes;
-use dynamo_client::{Client, Context, Error, Found, MapUpdate, OpId, PutEntry, ReadOptions, WriteOptions};
-use dynamo_core::{
-    bucket::NO_EXPIRY_MS,
-    crdt::{DataType, LeafType},
+use dynamo_client::{
+    Client, Context, Error, Found, MapUpdate, OpId, PutEntry, ReadOptions, Typed, WriteOptions,
 };
+use dynamo_core::crdt::{DataType, LeafType};
 use futures::{StreamExt as _, stream};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::OnceCell;
 
-use super::{own::OwnValues, typed};
+use super::{
+    provenance::{Deferral, ExistingValue, InputValue, Provenance, is_same_expiry},
+    typed,
+};
 use crate::{
     commands::throttle::{Throttle, is_transient},
     failure::{Failure, is_awaiting_region_link, lacks_conditional_writes},
-    formats::{Content, Plain, Record, typed::from_plain},
+    formats::{
+        Content, Plain, Record,
+        typed::{from_plain, to_json},
+    },
     values,
 };
 
@@ -51,6 +56,8 @@ pub(in crate::commands) enum Outcome {
     Stored,
     /// The key already exists with other values, and keeps them.
     Existing,
+    /// Nothing was written, and the result depends on the rest of the input. Occurs only in [`Mode::Keep`].
+    Deferred(Deferral),
     Deleted,
     /// The record is a deletion of a key that does not exist.
     AlreadyAbsent,
@@ -87,8 +94,8 @@ pub(in crate::commands) struct Loader<'a> {
     /// Whether the bucket has a default TTL, in which case importing a value again must restart its TTL.
     /// Determined by reading back the first stored record.
     has_default_ttl: OnceCell<bool>,
-    /// The values stored so far. Used only in [`Mode::Keep`].
-    pub(super) own: OwnValues,
+    /// Used only in [`Mode::Keep`].
+    pub(super) provenance: Provenance,
     /// Set once a node has rejected a conditional write because of its release. Absent keys are then created
     /// with ordinary writes.
     pub(super) is_unconditional: Cell<bool>,
@@ -106,6 +113,18 @@ pub(super) struct Put<'a> {
     pub(super) plain: &'a Plain,
 }
 
+impl From<&Plain> for InputValue {
+    fn from(plain: &Plain) -> Self {
+        Self {
+            equal_digest: None,
+            expires_at_ms: plain.expires_at_ms,
+            relative_ttl: plain.relative_ttl,
+            sibling: plain.sibling,
+            is_update: plain.is_update,
+        }
+    }
+}
+
 impl<'a> Loader<'a> {
     pub(in crate::commands) fn new(
         client: Client,
@@ -119,7 +138,7 @@ impl<'a> Loader<'a> {
             throttle,
             on_retry,
             has_default_ttl: OnceCell::new(),
-            own: OwnValues::default(),
+            provenance: Provenance::default(),
             is_unconditional: Cell::new(false),
         }
     }
@@ -154,7 +173,11 @@ impl<'a> Loader<'a> {
         let updates = updates.into_iter().map(|(key, records)| async move {
             let mut outcomes = Vec::new();
             for (index, value, expires_at_ms) in records {
-                outcomes.push((index, typed::store(self, key, value, expires_at_ms, false).await));
+                let record = InputValue {
+                    expires_at_ms,
+                    ..InputValue::default()
+                };
+                outcomes.push((index, typed::store(self, key, value, record).await));
             }
             outcomes
         });
@@ -174,7 +197,7 @@ impl<'a> Loader<'a> {
         };
         for Put { index, key, plain } in puts {
             outcomes[index] = match from_plain(&plain.value, data_type) {
-                Ok(value) => typed::store(self, key, &value, plain.expires_at_ms, plain.is_update).await,
+                Ok(value) => typed::store(self, key, &value, InputValue::from(plain)).await,
                 Err(reason) => Outcome::Rejected(Failure::new(
                     format!("cannot put {:?}", values::show(key)),
                     reason,
@@ -259,6 +282,28 @@ impl<'a> Loader<'a> {
             self.is_unconditional.set(true);
         }
         can_fall_back
+    }
+
+    /// Returns the plain values of a read in their order, followed by its CRDT value.
+    pub(super) fn existing_values(
+        &self,
+        key: &[u8],
+        found: &Found,
+        typed_expiry_ms: Option<u64>,
+    ) -> Vec<ExistingValue> {
+        let existing = |value: &[u8], expires_at_ms| ExistingValue {
+            digest: self.provenance.digest(key, value),
+            expires_at_ms,
+        };
+        let plain = found
+            .versions
+            .iter()
+            .map(|version| existing(&version.value, version.expires_at_ms));
+        let typed = found
+            .typed
+            .iter()
+            .map(|value| existing(&encode_typed(value), typed_expiry_ms));
+        plain.chain(typed).collect()
     }
 
     pub(super) async fn read(&self, keys: &[&Bytes]) -> Vec<Result<Found, Error>> {
@@ -369,9 +414,9 @@ pub(super) fn is_invalid(error: &Error) -> bool {
         .is_some_and(|detail| detail.code == tonic::Code::InvalidArgument)
 }
 
-/// Compares a stored expiry with a record's. Nodes report [`NO_EXPIRY_MS`] as no expiry.
-pub(super) fn is_same_expiry(stored_ms: Option<u64>, record_ms: Option<u64>) -> bool {
-    stored_ms.unwrap_or(NO_EXPIRY_MS) == record_ms.unwrap_or(NO_EXPIRY_MS)
+/// Encodes a CRDT value as JSON. Op ids are derived from the result, so it must be stable across releases.
+pub(super) fn encode_typed(value: &Typed) -> Vec<u8> {
+    serde_json::Value::from(to_json(value)).to_string().into_bytes()
 }
 
 /// Classifies a failed put.

@@ -7,7 +7,7 @@ use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
 use super::{input::FileBatch, store::Outcome};
-use crate::{cli::Import, failure::Failure, output::Output, values};
+use crate::{cli::Import, failure::Failure, formats::Record, output::Output, values};
 
 /// Maximum number of errors printed individually; the rest are only counted.
 const ERRORS_PRINTED_MAX: u64 = 20;
@@ -58,6 +58,8 @@ pub(super) struct Tally {
     exhausted: Option<Failure>,
     /// The error that ends the import, even with `--continue-on-error`.
     pub(super) fatal: Option<Failure>,
+    /// True if no error stopped the import before the end of its input.
+    pub(super) has_input_ended: bool,
 }
 
 impl Tally {
@@ -87,43 +89,64 @@ impl Tally {
                 bar.suspend(|| output.note(&format!("reading {name} as {format}")));
             }
         }
-        let print_error = |tally: &Self, line: u64, failure: &Failure| {
-            if tally.failed + tally.malformed <= ERRORS_PRINTED_MAX {
-                let file = (import.files.len() > 1).then_some(path.as_str());
-                bar.suspend(|| output.failure_in_line(file, line, failure));
-            }
-        };
         for ((line, record), outcome) in batch.records.iter().zip(outcomes) {
-            match outcome {
-                Outcome::Stored => {
-                    self.stored += 1;
-                    self.stored_keys.add(&record.key);
-                }
-                Outcome::Existing => self.existing_keys.add(&record.key),
-                Outcome::Deleted => self.deleted += 1,
-                Outcome::NotDeleted => self.not_deleted += 1,
-                Outcome::AlreadyAbsent => {}
-                Outcome::Expired => {
-                    self.expired += 1;
-                    self.expired_at_ms = self.expired_at_ms.max(record.expires_at_ms().unwrap_or(0));
-                }
-                Outcome::Rejected(failure) => {
-                    self.failed += 1;
-                    print_error(self, *line, &failure);
-                }
-                Outcome::RetriesExhausted(failure) => {
-                    self.failed += 1;
-                    self.exhausted.get_or_insert(failure);
-                }
-                Outcome::Aborted(failure) => {
-                    self.failed += 1;
-                    self.fatal.get_or_insert(failure);
-                }
-            }
+            self.count(import, (*file, *line), record, outcome, bar, output);
         }
         for (line, reason) in &batch.malformed {
             self.malformed += 1;
-            print_error(self, *line, &Failure::plain(reason));
+            self.print_error(import, (*file, *line), &Failure::plain(reason), bar, output);
+        }
+    }
+
+    /// Counts the outcome of a record, unless it is deferred. `position` is its file's index and its line.
+    pub(super) fn count(
+        &mut self,
+        import: &Import,
+        position: (usize, u64),
+        record: &Record,
+        outcome: Outcome,
+        bar: &ProgressBar,
+        output: Output,
+    ) {
+        match outcome {
+            Outcome::Stored => {
+                self.stored += 1;
+                self.stored_keys.add(&record.key);
+            }
+            Outcome::Existing => self.existing_keys.add(&record.key),
+            Outcome::Deleted => self.deleted += 1,
+            Outcome::NotDeleted => self.not_deleted += 1,
+            Outcome::AlreadyAbsent | Outcome::Deferred(_) => {}
+            Outcome::Expired => {
+                self.expired += 1;
+                self.expired_at_ms = self.expired_at_ms.max(record.expires_at_ms().unwrap_or(0));
+            }
+            Outcome::Rejected(failure) => {
+                self.failed += 1;
+                self.print_error(import, position, &failure, bar, output);
+            }
+            Outcome::RetriesExhausted(failure) => {
+                self.failed += 1;
+                self.exhausted.get_or_insert(failure);
+            }
+            Outcome::Aborted(failure) => {
+                self.failed += 1;
+                self.fatal.get_or_insert(failure);
+            }
+        }
+    }
+
+    fn print_error(
+        &self,
+        import: &Import,
+        (file, line): (usize, u64),
+        failure: &Failure,
+        bar: &ProgressBar,
+        output: Output,
+    ) {
+        if self.failed + self.malformed <= ERRORS_PRINTED_MAX {
+            let path = (import.files.len() > 1).then(|| import.files[file].display().to_string());
+            bar.suspend(|| output.failure_in_line(path.as_deref(), line, failure));
         }
     }
 
@@ -201,7 +224,7 @@ impl Tally {
             self.malformed, self.failed
         );
         let failure = Failure::new(attempted, cause);
-        Err(if import.continue_on_error {
+        Err(if import.continue_on_error || self.has_input_ended {
             failure
         } else {
             failure.hint(

@@ -11,15 +11,10 @@ use dynamo_core::types::{KeyHash, digest_u64};
 
 use self::progress::{remaining_updates, without_stored};
 use super::{
-    keep::ambiguous,
-    own::Provenance,
-    store::{Loader, Mode, Outcome, derive_op_id, failed, is_same_expiry},
+    provenance::{InputValue, Plan, RecordVerdict, is_same_expiry},
+    store::{Loader, Mode, Outcome, derive_op_id, encode_typed, failed},
 };
-use crate::{
-    failure::Failure,
-    formats::typed::{to_json, type_name},
-    values,
-};
+use crate::{failure::Failure, formats::typed::type_name, values};
 
 /// Maximum number of set members or map fields in one update. Removing a field counts as four operations. Their
 /// size needs no limit, because a request may be four times as large as a value.
@@ -57,15 +52,14 @@ struct ValueWriter<'a> {
     expires_at_ms: Option<u64>,
 }
 
-/// Stores a CRDT value according to the loader's mode. With `is_update`, the value replaces one that the same
-/// import has stored.
+/// Stores a CRDT value according to the loader's mode.
 pub(super) async fn store(
     loader: &Loader<'_>,
     key: &Bytes,
     desired: &Typed,
-    expires_at_ms: Option<u64>,
-    is_update: bool,
+    mut record: InputValue,
 ) -> Outcome {
+    let expires_at_ms = record.expires_at_ms;
     let rejected = |reason: String, hint: &str| {
         let attempted = format!("cannot put {:?}", values::show(key));
         Outcome::Rejected(Failure::new(attempted, reason).hint(hint))
@@ -80,33 +74,30 @@ pub(super) async fn store(
     let mode = match &found {
         Some(Ok((found, expiry_ms))) if loader.mode.keeps_existing_keys() => {
             let current = found.typed.as_ref();
-            let extends_expiry =
-                expiry_ms.is_some_and(|stored_ms| expires_at_ms.is_none_or(|at_ms| at_ms > stored_ms));
-            let provenance = current.and_then(|current| loader.own.typed_provenance(key, current));
-            let is_stored = current.is_some_and(|current| is_same(current, desired));
-            if loader.own.has_all(key, found)
-                && (is_update || provenance.is_none_or(|origin| origin == Provenance::Written))
-            {
-                if is_update { Mode::Overwrite } else { Mode::Merge }
-            } else if provenance
-                .is_some_and(|origin| !is_stored || origin.has_expiry_conflict(*expiry_ms, expires_at_ms))
-            {
-                return ambiguous(key);
-            } else if let Some(steps) = current.and_then(|current| remaining_updates(current, desired)) {
-                return match steps {
-                    Ok(steps) => writer.create(steps, found.context.clone()).await,
-                    Err(reason) => writer.reject_unfinished(reason),
-                };
-            } else if loader.mode == Mode::Keep && is_stored {
-                loader
-                    .own
-                    .insert_typed(key, desired, Provenance::adopted(expires_at_ms));
-                if !extends_expiry {
-                    return Outcome::Stored;
+            let plan = if loader.mode == Mode::Keep {
+                let values = loader.existing_values(key, found, *expiry_ms);
+                if current.is_some_and(|current| is_same(current, desired)) {
+                    record.equal_digest = values.last().map(|value| value.digest);
                 }
-                Mode::Keep
+                loader.provenance.plan(&values, &[record])
             } else {
-                return Outcome::Existing;
+                Plan::Keep(vec![RecordVerdict::Existing])
+            };
+            match plan {
+                Plan::Append => Mode::Merge,
+                Plan::Replace => Mode::Overwrite,
+                Plan::Keep(verdicts) => match verdicts[0] {
+                    RecordVerdict::Renew => Mode::Keep,
+                    RecordVerdict::Stored => return Outcome::Stored,
+                    RecordVerdict::Deferred(deferral) => return Outcome::Deferred(deferral),
+                    RecordVerdict::Existing => {
+                        return match current.and_then(|current| remaining_updates(current, desired)) {
+                            Some(Ok(steps)) => writer.create(steps, found.context.clone()).await,
+                            Some(Err(reason)) => writer.reject_unfinished(reason),
+                            None => Outcome::Existing,
+                        };
+                    }
+                },
             }
         }
         _ => loader.mode,
@@ -193,19 +184,19 @@ impl ValueWriter<'_> {
                 Err(error) => return failed(self.key, &error),
             }
         }
-        self.finish()
+        self.finish(|| encode_typed(self.desired))
     }
 
     /// Changes the value that was read with `context`.
     async fn change(&self, steps: Vec<Step>, context: &Context) -> Outcome {
-        let desired_json = serde_json::Value::from(to_json(self.desired)).to_string();
+        let desired_json = encode_typed(self.desired);
         for (index, step) in steps.iter().enumerate() {
             let (number, expiry) = (index.to_be_bytes(), self.expires_at_ms.map(u64::to_be_bytes));
             let bucket = self.loader.client.bucket();
             let mut parts = vec![
                 bucket.as_bytes(),
                 self.key,
-                desired_json.as_bytes(),
+                desired_json.as_slice(),
                 context.as_bytes(),
                 &number,
             ];
@@ -224,7 +215,7 @@ impl ValueWriter<'_> {
                 Err(error) => return failed(self.key, &error),
             }
         }
-        self.finish()
+        self.finish(|| desired_json)
     }
 
     /// Sends one update with retries, and returns the context of the reply.
@@ -271,11 +262,9 @@ impl ValueWriter<'_> {
         )
     }
 
-    fn finish(&self) -> Outcome {
+    fn finish(&self, desired_json: impl FnOnce() -> Vec<u8>) -> Outcome {
         if self.loader.mode == Mode::Keep {
-            self.loader
-                .own
-                .insert_typed(self.key, self.desired, Provenance::Written);
+            self.loader.provenance.on_written(self.key, &desired_json());
         }
         Outcome::Stored
     }
