@@ -136,6 +136,7 @@ fn chart_version_matches_operator_version() {
 /// careful review.
 fn golden_rules() -> Value {
     json!([
+        "apps/controllerrevisions: list",
         "apps/statefulsets: create delete get list patch watch",
         "batch/cronjobs: create delete get patch",
         "batch/jobs: create delete get list",

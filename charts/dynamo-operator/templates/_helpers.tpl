@@ -41,7 +41,8 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{/* RBAC rules for the objects of DynamoClusters. The operator evicts pods to restart them, and resizes pods.
 It deletes the pods and PVCs of members that were evacuated or lost their volume. It deletes the StatefulSets
 of empty zones, and those that it recreates without deleting their pods. It reads events to learn why a pod
-was not created, and pod logs to get the result of a backup. */}}
+was not created, and pod logs to get the result of a backup. It reads ControllerRevisions to find the restart
+requests of deleted StatefulSets. */}}
 {{- define "dynamo-operator.rules" -}}
 - apiGroups: [dynamo.rs]
   resources: [dynamoclusters]
@@ -55,6 +56,9 @@ was not created, and pod logs to get the result of a backup. */}}
 - apiGroups: [apps]
   resources: [statefulsets]
   verbs: [get, list, watch, create, patch, delete]
+- apiGroups: [apps]
+  resources: [controllerrevisions]
+  verbs: [list]
 - apiGroups: [batch]
   resources: [cronjobs]
   verbs: [get, create, patch, delete]
