@@ -201,7 +201,7 @@ mod tests {
         assert_eq!(size, StoredSize::default());
     }
 
-    /// Checks the accuracy that `docs/bucket-limits.md` states.
+    /// Checks the accuracy that `docs/data.md` states.
     #[test]
     fn estimate_is_rarely_too_high_and_improves_with_the_number_of_keys() {
         for (keys, share, excess_percent) in [(100_u64, 0.3, 36), (10_000, 0.3, 3), (10_000, 0.03, 12)] {
