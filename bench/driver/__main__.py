@@ -27,16 +27,13 @@ def _on_stop_signal(number: int, _frame: FrameType | None) -> None:
 
 
 def _run(flags: Namespace) -> None:
-    launcher = shutil.which("dynamo-local")
-    if not launcher:
-        raise BenchError("dynamo-local is not in PATH; `make bench` builds it")
     if not flags.no_build:
         for language in flags.languages:
             build(language)
     metadata = {
         "started": datetime.now(timezone.utc).isoformat(timespec="seconds"),
         "machine": {"platform": platform.platform(), "cores": len(os.sched_getaffinity(0))},
-        "dynamo_local": launcher,
+        "dynamo_local": shutil.which("dynamo-local"),
         "flags": {name: value for name, value in vars(flags).items() if name != "run"},
         "environment": {name: os.environ.get(name) for name in ("DYNAMO_ROUTING", "DYNAMO_HEDGING")},
     }

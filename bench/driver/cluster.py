@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -67,6 +68,8 @@ class Cluster:
 @contextmanager
 def start_cluster(size: int, env: Mapping[str, str] | None = None, *flags: str) -> Iterator[Cluster]:
     """Starts a cluster with the dynamo-local in PATH. The nodes inherit `env`."""
+    if not shutil.which("dynamo-local"):
+        raise BenchError("dynamo-local is not in PATH; `make bench` builds it")
     command = ["dynamo-local", "--temporary", "--nodes", str(size), "--log-level", "warn", *flags]
     with spawn("dynamo-local", command, {**os.environ, **(env or {})}, merge_stderr=True) as console:
         yield Cluster(console, size)

@@ -4,38 +4,37 @@ from __future__ import annotations
 
 import http.client
 import os
-import socket
 import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass
 
 from .load import script_of
 from .process import BenchError, output_of, spawn
+from .servers import HOST, MEMBERS, Servers, free_ports, peer_servers
 
-MEMBERS = 3
-HOST = "127.0.0.1"
 START_TIMEOUT_S = 60
 
 
-@dataclass(frozen=True)
-class Etcd:
-    """The members' process ids, and the environment of their load program."""
+def build() -> None:
+    """Compiles the server."""
+    output_of(script_of("peers"), "build-etcd")
 
-    pids: list[int]
-    client_env: dict[str, str]
+
+def default_threads() -> int:
+    """Returns the number of request threads that dynamo-local gives each of three nodes."""
+    return max(1, len(os.sched_getaffinity(0)) // MEMBERS)
 
 
 def version() -> str:
     """Returns the release of the server, such as 3.7.5."""
-    return output_of(script_of("peers"), "server", "--version").splitlines()[0].split()[-1]
+    return output_of(script_of("peers"), "etcd", "--version").splitlines()[0].split()[-1]
 
 
 @contextmanager
-def start_etcd(threads: int) -> Iterator[Etcd]:
+def start_etcd(threads: int) -> Iterator[Servers]:
     """Starts the members, each with `threads` as GOMAXPROCS, and waits until they are healthy."""
-    ports = _free_ports(2 * MEMBERS)
+    ports = free_ports(2 * MEMBERS)
     client_ports, peer_urls = ports[:MEMBERS], [f"http://{HOST}:{port}" for port in ports[MEMBERS:]]
     env = {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}
     env["GOMAXPROCS"] = str(threads)
@@ -55,19 +54,14 @@ def start_etcd(threads: int) -> Iterator[Etcd]:
                 # etcd keeps every version until a compaction, and would exceed its default quota of 2 GB.
                 "quota-backend-bytes": str(8 << 30),
             }
-            command = [script_of("peers"), "server", *(f"--{flag}={value}" for flag, value in flags.items())]
+            command = [script_of("peers"), "etcd", *(f"--{flag}={value}" for flag, value in flags.items())]
             pids.append(stack.enter_context(spawn(f"etcd member {index}", command, env)).pid)
         deadline = time.monotonic() + START_TIMEOUT_S
         while not all(_is_healthy(port) for port in client_ports):
             if time.monotonic() > deadline:
                 raise BenchError(f"etcd is not healthy after {START_TIMEOUT_S} s")
             time.sleep(0.1)
-        yield Etcd(pids, {"ETCD_ENDPOINTS": ",".join(f"{HOST}:{port}" for port in client_ports)})
-
-
-def _free_ports(count: int) -> list[int]:
-    with ExitStack() as stack:
-        return [stack.enter_context(socket.create_server((HOST, 0))).getsockname()[1] for _ in range(count)]
+        yield peer_servers("etcd", pids, [f"{HOST}:{port}" for port in client_ports])
 
 
 def _is_healthy(port: int) -> bool:

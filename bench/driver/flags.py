@@ -11,7 +11,7 @@ from types import ModuleType
 from typing import TypeVar
 
 from . import etcd
-from .cases import clients, etcd_conditional, faults, tenants, zones
+from .cases import clients, etcd_conditional, faults, load_curve, tenants, zones
 from .load import LANGUAGES, OPERATIONS
 
 T = TypeVar("T")
@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 def parse_flags(arguments: Sequence[str]) -> Namespace:
     """Parses the arguments. The result's `run` is the function of the selected case."""
-    parser = ArgumentParser(prog="bench/run", description="Benchmarks of the client libraries.")
+    parser = ArgumentParser(prog="bench/run", description="Benchmarks that use the client libraries.")
     cases = parser.add_subparsers(dest="case", required=True)
 
     def add_case(
@@ -72,24 +72,53 @@ def parse_flags(arguments: Sequence[str]) -> Namespace:
     versus.add_argument(
         "--etcd-threads",
         type=_count,
-        default=max(1, len(os.sched_getaffinity(0)) // etcd.MEMBERS),
+        default=etcd.default_threads(),
         help="GOMAXPROCS of a member; by default as many as a node has request threads",
     )
+
+    curve = add_case("load", load_curve, "get,put", allowed=("get", "put"))
+    _add_load_flags(curve)
 
     for case in (cost, latency, traffic):
         case.add_argument("--languages", type=_subset(LANGUAGES), default=",".join(LANGUAGES), help="clients")
     for case in (latency, traffic):
         case.add_argument("--nodes", type=_count, default=6, help="cluster size")
-    for case, seconds, rounds in ((cost, 2, 1), (versus, 3, 5)):
-        case.add_argument("--secs", type=_seconds, default=seconds, help="duration of a measurement")
+    for case, seconds, rounds in ((cost, 2, 1), (versus, 3, 5), (curve, 2, 3)):
+        case.add_argument(
+            "--seconds", "--secs", dest="secs", type=_seconds, default=seconds, help="duration of a measurement"
+        )
         case.add_argument("--rounds", type=_count, default=rounds, help="repetitions of all measurements")
         # A new cluster does more background work for about 10 s.
-        case.add_argument("--settle-secs", type=_seconds, default=12, help="cluster's age at the idle measurement")
-    for case in (cost, traffic, versus):
+        case.add_argument("--settle-secs", type=_seconds, default=12, help="cluster's age at the first measurement")
+    for case in (cost, traffic, versus, curve):
         case.add_argument("--idle-secs", type=_seconds, default=3, help="duration of the measurement without load")
     for case in (cost, latency, versus):
         case.add_argument("--warm-up", type=float, help="seconds per client, instead of each language's default")
     return parser.parse_args(arguments)
+
+
+def _add_load_flags(case: ArgumentParser) -> None:
+    case.set_defaults(languages=["go", "peers"])
+    case.add_argument(
+        "--systems", type=_subset(load_curve.SYSTEMS), help=f"of {','.join(load_curve.SYSTEMS)}, instead of all"
+    )
+    case.add_argument(
+        "--loads", type=_list_of(_load), default="1,100/s,500/s,2000/s,64", help="N in flight, or N/s in an open loop"
+    )
+    case.add_argument("--node", type=_binary, help="node binary of `dynamo`, instead of the one beside dynamo-local")
+    case.add_argument("--baseline-node", type=_binary, help="node binary of `baseline`, a second Dynamo cluster")
+    case.add_argument("--warm-up", type=float, default=2, help="seconds of unmeasured load per system")
+    case.add_argument("--jvm-warm-up", type=float, default=90, help="the same for Cassandra")
+
+
+def _load(text: str) -> load_curve.Load:
+    return load_curve.Load(_count(text.removesuffix("/s")), is_rate=text.endswith("/s"))
+
+
+def _binary(text: str) -> Path:
+    if not (Path(text).is_file() and os.access(text, os.X_OK)):
+        raise ArgumentTypeError(f"{text!r} is not an executable file")
+    return Path(text).resolve()
 
 
 def _cache() -> Path:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from statistics import median
 
 Cell = str | float | None
 
@@ -19,6 +20,11 @@ def format_cell(cell: Cell) -> str:
     if isinstance(cell, int) or abs(cell) >= 100:
         return f"{cell:,.0f}"
     return f"{cell:.1f}" if abs(cell) >= 10 else f"{cell:.2f}"
+
+
+def median_and_range(values: Sequence[float]) -> str:
+    """Formats values as `median (minimum to maximum)`."""
+    return f"{format_cell(median(values))} ({format_cell(min(values))} to {format_cell(max(values))})"
 
 
 class Report:

@@ -23,6 +23,17 @@ def cpu_seconds(pids: Sequence[int]) -> float:
         raise BenchError(f"cannot read the CPU clocks of processes {pids}; one may have exited: {error}") from None
 
 
+def jit_cpu_seconds(pids: Sequence[int]) -> dict[str, float]:
+    """Returns the CPU time of each of the processes' JVM compiler threads."""
+    seconds = {}
+    for pid in pids:
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with suppress(FileNotFoundError, ProcessLookupError):
+                if (thread / "comm").read_text().startswith(("C1 Compiler", "C2 Compiler")):
+                    seconds[thread.name] = int((thread / "schedstat").read_text().split()[0]) / 1e9
+    return seconds
+
+
 def machine_cpu_seconds() -> float:
     """Returns the time that all cores have spent in processes and interrupt handlers."""
     user, nice, system, _, _, irq, softirq = map(int, Path("/proc/stat").read_text().split()[1:8])

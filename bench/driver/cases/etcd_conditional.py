@@ -4,25 +4,26 @@ from __future__ import annotations
 
 from argparse import Namespace
 from collections import defaultdict
-from collections.abc import Sequence
 from dataclasses import asdict
 from itertools import product
-from statistics import median
 
 from .. import etcd
 from ..cluster import start_cluster
 from ..cost import Cost, measure_cost, measure_idle
 from ..load import Job, start_program
-from ..report import Report, format_cell
+from ..report import Report, median_and_range
+from ..servers import MEMBERS
 
 
 def run(flags: Namespace, report: Report) -> None:
     """Measures both systems alternately."""
+    if not flags.no_build:
+        etcd.build()
     version = etcd.version()
     report.record("etcd", version=version)
     costs: dict[tuple[str, str], list[Cost]] = defaultdict(list)
     with (
-        start_cluster(etcd.MEMBERS) as cluster,
+        start_cluster(MEMBERS) as cluster,
         etcd.start_etcd(flags.etcd_threads) as members,
         start_program("go", cluster.client_env) as dynamo_program,
         start_program("peers", members.client_env) as etcd_program,
@@ -60,8 +61,4 @@ def run(flags: Namespace, report: Report) -> None:
         }
         for metric, (dynamo_values, etcd_values) in metrics.items():
             ratios = [a / b for a, b in zip(dynamo_values, etcd_values, strict=True)]
-            report.row(operation, metric, *map(_median_and_range, (dynamo_values, etcd_values, ratios)))
-
-
-def _median_and_range(values: Sequence[float]) -> str:
-    return f"{format_cell(median(values))} ({format_cell(min(values))} to {format_cell(max(values))})"
+            report.row(operation, metric, *map(median_and_range, (dynamo_values, etcd_values, ratios)))

@@ -54,6 +54,7 @@ fn crates_depend_on_each_other_in_one_direction() {
     // dependencies, and its additional dev-dependencies.
     let allowed = [
         ("backup", "core proto", ""),
+        ("bench/floor", "", ""),
         ("bench/kvbench", "client core local proto rocksdb", ""),
         (
             "cli",

@@ -13,20 +13,10 @@ use crate::{
 };
 
 const TEMPLATE: &str = include_str!("../../../peers/cassandra.yaml");
+const JVM_OPTIONS: &str = include_str!("../../../peers/cassandra.options");
 const LOGBACK: &str = include_str!("../../../peers/logback.xml");
 /// Timeout for a node's JVM to start and join, on a busy machine.
 const JOIN_TIMEOUT: Duration = Duration::from_mins(3);
-
-/// Module flags without which Cassandra fails to start on JVM 17.
-const MODULES: [&str; 4] = [
-    "--add-exports=java.base/jdk.internal.ref=ALL-UNNAMED",
-    "--add-exports=java.base/sun.nio.ch=ALL-UNNAMED",
-    "--add-opens=java.base/java.io=ALL-UNNAMED",
-    "--add-opens=java.base/sun.nio.ch=ALL-UNNAMED",
-];
-
-/// The smallest heap that avoids excessive garbage collection at the benchmark's data sizes.
-const HEAP: [&str; 4] = ["-Xms1g", "-Xmx1g", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=300"];
 
 /// Starts Cassandra one node at a time, as it requires.
 pub(crate) fn start(dir: &Path, shape: SystemConfig) -> BoxFuture<'_, Result<Box<dyn Servers>>> {
@@ -111,16 +101,16 @@ fn yaml(host: Ipv4Addr, folder: &Path, [storage_port, cql_port]: [u16; 2], durab
 fn arguments(install_dir: &Path, node_dir: &Path) -> Vec<String> {
     let (lib, node_dir) = (install_dir.join("lib"), node_dir.display());
     let mut arguments = vec![format!("-javaagent:{}", lib.join("jamm-0.4.0.jar").display())];
-    arguments.extend(MODULES.iter().chain(&HEAP).map(ToString::to_string));
+    arguments.extend(
+        JVM_OPTIONS
+            .lines()
+            .filter(|line| line.starts_with('-'))
+            .map(str::to_owned),
+    );
     arguments.extend([
-        "-XX:+ExitOnOutOfMemoryError".to_owned(),
         format!("-Dlogback.configurationFile=file://{node_dir}/logback.xml"),
         format!("-Dcassandra.config=file://{node_dir}/cassandra.yaml"),
         format!("-Dcassandra.storagedir={node_dir}"),
-        "-Dcassandra-foreground=yes".to_owned(),
-        // All nodes are known in advance, so skip most of the wait for gossip.
-        "-Dcassandra.ring_delay_ms=2000".to_owned(),
-        "-Dcassandra.skip_wait_for_gossip_to_settle=0".to_owned(),
         "-cp".to_owned(),
         format!("{}/*", lib.display()),
         "org.apache.cassandra.service.CassandraDaemon".to_owned(),
