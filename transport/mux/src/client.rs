@@ -286,8 +286,12 @@ pub struct OutgoingRequests<P: Protocol> {
     shared: Arc<MuxShared<P>>,
     /// The generation of this stream: the number of streams that ended before it.
     generation: u64,
+    /// True if the previous message had several requests.
+    was_batched: bool,
     /// True if the stream has already yielded to the scheduler before sending the next batch. Yielding once
-    /// lets other runnable tasks add their requests to the batch.
+    /// lets other runnable tasks add their requests to the batch. It also wakes an idle worker thread
+    /// (`schedule_local` in tokio's `multi_thread/worker.rs`), so a stream without concurrent requests does
+    /// not yield.
     yielded: bool,
 }
 
@@ -297,6 +301,7 @@ impl<P: Protocol> OutgoingRequests<P> {
         Self {
             generation,
             shared,
+            was_batched: false,
             yielded: false,
         }
     }
@@ -336,7 +341,8 @@ impl<P: Protocol> Stream for OutgoingRequests<P> {
             state.waker = Some(context.waker().clone());
             return Poll::Pending;
         }
-        if !yielded && state.queued.len() < MESSAGE_ITEMS_MAX {
+        let is_busy = self.was_batched || state.queued.len() + state.in_flight.len() > 1;
+        if is_busy && !yielded && state.queued.len() < MESSAGE_ITEMS_MAX {
             drop(state);
             self.yielded = true;
             context.waker().wake_by_ref();
@@ -345,6 +351,7 @@ impl<P: Protocol> Stream for OutgoingRequests<P> {
         let message = state.take_batch();
         drop(state);
         if let Some(message) = &message {
+            self.was_batched = P::count(message) > 1;
             let sent = &self.shared.traffic.requests_sent;
             sent.record_with_bytes(P::count(message), message.encoded_len());
         }

@@ -19,6 +19,8 @@ pub mod link;
 
 mod protocol;
 
+mod running;
+
 mod serve;
 
 mod traffic;

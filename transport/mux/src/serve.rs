@@ -10,13 +10,13 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use futures::{Stream, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use futures::{Stream, StreamExt as _, future::BoxFuture};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::task::AbortHandle;
 use tonic::Status;
 
-use crate::{MESSAGE_BYTES_MAX, MESSAGE_ITEMS_MAX, Protocol, Traffic};
+use crate::{MESSAGE_BYTES_MAX, MESSAGE_ITEMS_MAX, Protocol, Traffic, running::RequestFutures};
 
 /// The number of requests that a stream starts before it yields to other tasks, so that a client that sends
 /// continuously cannot starve the node.
@@ -86,7 +86,8 @@ pub fn serve<S: MuxService>(
     ServerStream { responses, work }
 }
 
-/// Returns the future that runs the requests, and the stream of their responses.
+/// Returns the future that runs the requests, and the stream of their responses. A task that drives both must
+/// poll the stream after the future, because the future does not wake its own task for a response.
 pub(crate) fn work<S: MuxService>(
     service: S,
     incoming: impl Stream<Item = Result<<S::Protocol as Protocol>::Requests, Status>> + Unpin,
@@ -107,7 +108,7 @@ pub(crate) fn work<S: MuxService>(
         ended: false,
         shutdown: Box::pin(shutdown),
         limits,
-        running: FuturesUnordered::new(),
+        running: RequestFutures::new(),
         bytes: 0,
         ready: Arc::clone(&ready),
         traffic: Arc::clone(&traffic),
@@ -150,7 +151,7 @@ struct StreamWorker<S: MuxService, A> {
     ended: bool,
     shutdown: Pin<Box<dyn Future<Output = ()> + Send>>,
     limits: BackpressureLimits,
-    running: FuturesUnordered<StartedRequest<<S::Protocol as Protocol>::Response>>,
+    running: RequestFutures<StartedRequest<<S::Protocol as Protocol>::Response>>,
     /// The total size of the running requests.
     bytes: usize,
     ready: Arc<Mutex<ReadyResponses<S::Protocol>>>,
@@ -178,9 +179,9 @@ where
             }
         }
         let mut ready = self.ready.lock();
-        ready.ended = self.ended && self.running.is_empty();
+        ready.ended = self.ended && self.running.count() == 0;
         if ready.ended || !ready.responses.is_empty() {
-            ready.wake();
+            ready.wake_consumer(context);
         }
         if ready.ended {
             Poll::Ready(())
@@ -191,7 +192,7 @@ where
 
     fn has_capacity(&self, context: &Context<'_>) -> bool {
         let mut ready = self.ready.lock();
-        let has_capacity = self.running.len() + ready.responses.len() < self.limits.requests
+        let has_capacity = self.running.count() + ready.responses.len() < self.limits.requests
             && self.bytes + ready.bytes < self.limits.bytes;
         if !has_capacity {
             ready.worker_waker = Some(context.waker().clone());
@@ -225,7 +226,7 @@ where
     /// Polls the running requests and queues their responses. Returns true if no request completed.
     fn poll_running(&mut self, context: &mut Context<'_>) -> bool {
         let mut idle = true;
-        while let Poll::Ready(Some((bytes, response))) = self.running.poll_next_unpin(context) {
+        while let Some((bytes, response)) = self.running.poll_completed(context) {
             idle = false;
             self.bytes -= bytes;
             if let Some(response) = response {
@@ -240,8 +241,8 @@ where
 }
 
 impl<P: Protocol> ReadyResponses<P> {
-    fn wake(&mut self) {
-        if let Some(waker) = self.waker.take() {
+    fn wake_consumer(&mut self, context: &Context<'_>) {
+        if let Some(waker) = self.waker.take_if(|waker| !waker.will_wake(context.waker())) {
             waker.wake();
         }
     }

@@ -114,8 +114,6 @@ fn failed_stream_does_not_consume_requests_of_its_replacement() {
     let waker = noop_waker();
     let mut context = Context::from_waker(&waker);
     assert!(matches!(old.poll_next_unpin(&mut context), Poll::Ready(None)));
-    // The first poll yields, so that other tasks can add to the batch.
-    assert!(new.poll_next_unpin(&mut context).is_pending());
     let sent = new.poll_next_unpin(&mut context).map(ids);
     assert_eq!(sent, Poll::Ready(vec![id]));
     let sent = &mux.shared.traffic.requests_sent;
@@ -144,4 +142,20 @@ fn dropping_the_mux_ends_its_stream() {
         outgoing.poll_next_unpin(&mut context),
         Poll::Ready(None)
     ));
+}
+
+#[test]
+fn stream_waits_for_more_requests_only_while_requests_are_concurrent() {
+    let mux = Mux::<PeerProtocol>::new(Arc::default());
+    let mut outgoing = OutgoingRequests::new(Arc::clone(&mux.shared));
+    let mut context = Context::from_waker(Waker::noop());
+    let mut push_and_poll = || {
+        push(&mut mux.shared.state.lock(), 1, 10);
+        outgoing.poll_next_unpin(&mut context).map(ids)
+    };
+    assert_eq!(push_and_poll(), Poll::Ready(vec![0]));
+    assert_eq!(push_and_poll(), Poll::Pending);
+    assert_eq!(push_and_poll(), Poll::Ready(vec![1, 2]));
+    mux.shared.state.lock().in_flight.clear();
+    assert_eq!(push_and_poll(), Poll::Pending, "the previous message was a batch");
 }

@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use std::future::pending;
+use std::future::{pending, poll_fn};
 
 use dynamo_proto::peer::{
     Header, ReadRequest, ReadResponse, ReplicaRequests, ReplicaResponse,
@@ -157,4 +157,29 @@ async fn oversized_message_closes_the_link_without_being_read() {
     client_end.write_u32(u32::MAX).await.unwrap();
     assert_eq!(client_end.read(&mut [0]).await.unwrap(), 0);
     server.await.unwrap();
+}
+
+/// On a multi-threaded runtime, a task that wakes itself also wakes another thread.
+#[tokio::test(start_paused = true)]
+async fn server_task_is_polled_once_for_a_single_request() {
+    let (client_end, mut connection) = duplex(PIPE_BYTES);
+    let polls = Arc::new(parking_lot::Mutex::new(0));
+    let server_polls = Arc::clone(&polls);
+    tokio::spawn(async move {
+        connection.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
+        let mut server = pin!(serve(Echo, connection, pending(), CONFIG, Arc::default()));
+        poll_fn(|context| {
+            *server_polls.lock() += 1;
+            server.as_mut().poll(context)
+        })
+        .await;
+    });
+    let mux = Mux::new(Arc::default());
+    read_key(&mux, "first", client_end).await.unwrap();
+    for key in [b"second", SILENT] {
+        *polls.lock() = 0;
+        let read = read_key(&mux, key, closed_connection());
+        let result = tokio::time::timeout(Duration::from_millis(1), read).await;
+        assert_eq!((result.is_ok(), *polls.lock()), (key != SILENT, 1));
+    }
 }
