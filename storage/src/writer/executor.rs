@@ -216,6 +216,7 @@ impl WriterTask {
                 // With a backlog, the thread writes while this task prepares the next group.
                 // With several shards, a write may wait in RocksDB for another shard's sync.
                 let may_write = operations.len() < TASK_GROUP_OPERATIONS_MAX && slot.shared.shard.count == 1;
+                let is_batch = operations.len() > 1;
                 let result = slot.with(|committer| {
                     let was_synced = committer.next_sync_delay().is_none();
                     let blocking = committer.prepare_in_task(operations, may_write)?;
@@ -227,7 +228,10 @@ impl WriterTask {
                     Some((blocking, _)) => queue.hand_over(blocking),
                     None => return,
                 }
-                tokio::task::yield_now().await;
+                // Yielding polls the sockets for more operations, which costs a system call.
+                if is_batch || queue.length() > 0 {
+                    tokio::task::yield_now().await;
+                }
             }
         }
     }

@@ -161,6 +161,8 @@ impl WriterQueue {
         state.runner = ActiveRunner::Task;
         state.wake_thread |= wake;
         if wake || state.closed {
+            // Unlock first, or the thread would wake up only to wait for the lock.
+            drop(state);
             self.wake_thread();
         }
     }
