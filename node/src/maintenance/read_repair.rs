@@ -22,8 +22,11 @@ use crate::{
     replica::LocalReplica,
 };
 
-/// Maximum time that a key waits for background read repair, to be batched with other keys.
+/// The time for which background read repair collects keys into one batch.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
+/// The pause after a batch in which all replicas were identical. A message costs more CPU time than a get, and
+/// under light load it would cover only a few keys.
+const IN_SYNC_PAUSE: Duration = Duration::from_millis(200);
 
 /// Runs the background read repair loop, which checks the primaries that hedged gets did not query.
 pub(crate) async fn run(coordinator: Arc<Coordinator>) {
@@ -31,15 +34,21 @@ pub(crate) async fn run(coordinator: Arc<Coordinator>) {
         coordinator.skipped_reads.due().await;
         tokio::time::sleep(clock::until_next_tick(BATCH_INTERVAL)).await;
         let skipped = coordinator.skipped_reads.take().into_iter();
-        join_all(skipped.map(|(member, keys)| compare(&coordinator, member, keys))).await;
+        let differing = join_all(skipped.map(|(member, keys)| compare(&coordinator, member, keys))).await;
+        if differing.iter().all(|count| *count == 0) {
+            let _ = tokio::time::timeout(IN_SYNC_PAUSE, coordinator.skipped_reads.backlog()).await;
+        }
     }
 }
 
-async fn compare(coordinator: &Arc<Coordinator>, member: MemberId, keys: HashSet<DataKey>) {
+/// Repairs the keys that differ on `member`, and returns their number.
+async fn compare(coordinator: &Arc<Coordinator>, member: MemberId, keys: HashSet<DataKey>) -> usize {
+    let mut count = 0;
     let keys: Vec<DataKey> = keys.into_iter().collect();
     for keys in keys.chunks(RECORDS_PER_TRANSFER) {
         match find_differing(&coordinator.replica, &member, keys).await {
             Ok(differing) => {
+                count += differing.len();
                 for key in differing {
                     repair(coordinator, key).await;
                 }
@@ -50,10 +59,11 @@ async fn compare(coordinator: &Arc<Coordinator>, member: MemberId, keys: HashSet
                     peer = %member, error = error.status.message(),
                     "background read repair failed to compare records with a peer"
                 );
-                return;
+                break;
             }
         }
     }
+    count
 }
 
 /// Returns the keys whose state on `member` may differ from the local state.

@@ -14,6 +14,8 @@ use tokio::sync::Notify;
 /// Maximum number of keys that await background read repair because a get skipped a primary, at about 100
 /// bytes each. While the queue is full, gets query all primaries.
 const KEYS_MAX: usize = 16_384;
+/// The number of queued keys that ends a pause of background read repair.
+const BACKLOG_KEYS: usize = KEYS_MAX / 4;
 
 /// The queue of keys for which a hedged get did not query a primary. Background read repair compares the
 /// skipped replicas with the local one.
@@ -21,6 +23,7 @@ const KEYS_MAX: usize = 16_384;
 pub(crate) struct SkippedReads {
     skipped: Mutex<SkippedKeys>,
     due: Notify,
+    backlog: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -42,6 +45,8 @@ impl SkippedReads {
             skipped.count += 1;
             if skipped.count == 1 {
                 self.due.notify_one();
+            } else if skipped.count == BACKLOG_KEYS {
+                self.backlog.notify_one();
             }
         }
     }
@@ -49,6 +54,11 @@ impl SkippedReads {
     /// Waits until a key is queued for background read repair.
     pub(crate) async fn due(&self) {
         self.due.notified().await;
+    }
+
+    /// Waits until so many keys are queued that a further delay could fill the queue.
+    pub(crate) async fn backlog(&self) {
+        self.backlog.notified().await;
     }
 
     pub(crate) fn take(&self) -> BTreeMap<MemberId, HashSet<DataKey>> {
