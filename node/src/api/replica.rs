@@ -1,6 +1,6 @@
 //! Serves replica reads and writes from peers, which arrive on dedicated connections ([`dynamo_mux::link`]).
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
 use dynamo_core::{
     conditional::Preempted,
@@ -102,7 +102,7 @@ async fn serve_request(
     if api.faults.should_drop_request(sender) {
         return None;
     }
-    let handler = async {
+    let handler = pin!(async {
         admission?;
         match request.request {
             Some(RequestKind::Read(body)) => read(&api.replica, &body).await.map(ResponseKind::Read),
@@ -115,7 +115,7 @@ async fn serve_request(
             }
             None => Err(Failure::invalid("a replica request must contain an operation")),
         }
-    };
+    });
     let result = traces::in_server_span("replica", request.traceparent, handler, |result| {
         traces::SpanOutcome::of_reason(result.as_ref().err().map(|failure| failure.reason.name()))
     });

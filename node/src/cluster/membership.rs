@@ -109,12 +109,13 @@ struct MembershipState {
     formats_read: u32,
 }
 
-/// This node's gossip view of the cluster, and the peer call destinations that are cached from it.
+/// This node's gossip view of the cluster, and the destinations and headers that are cached from it.
 #[derive(Default)]
 struct ViewSnapshot {
     view: Option<View>,
     /// Each member's address and request header, cached because every peer request needs them.
     destinations: HashMap<MemberId, Destination>,
+    own_header: Option<Arc<Header>>,
 }
 
 impl ViewSnapshot {
@@ -124,11 +125,13 @@ impl ViewSnapshot {
 
     fn as_mut(&mut self) -> Option<&mut View> {
         self.destinations.clear();
+        self.own_header = None;
         self.view.as_mut()
     }
 
     fn set(&mut self, view: View) {
         self.destinations.clear();
+        self.own_header = None;
         self.view = Some(view);
     }
 }
@@ -490,6 +493,15 @@ impl Membership {
     /// identity.
     pub(crate) fn header(&self, recipient: &str) -> Option<Header> {
         self.state.lock().header(recipient)
+    }
+
+    /// Like [`Self::header`] without a recipient, but cached until the view changes.
+    pub(super) fn own_header(&self) -> Option<Arc<Header>> {
+        let mut state = self.state.lock();
+        if state.view.own_header.is_none() {
+            state.view.own_header = state.header("").map(Arc::new);
+        }
+        state.view.own_header.clone()
     }
 
     /// Returns the destination for calls to `member`, or `None` while its address is unknown.

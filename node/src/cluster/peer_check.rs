@@ -1,6 +1,8 @@
 //! Validates peer requests. A request is served only if it is addressed to this node and the rings of sender
 //! and receiver are compatible.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use dynamo_core::{
     membership, mutant,
@@ -32,7 +34,7 @@ pub(crate) fn check_data_request(
     header: Option<&Header>,
     routed_by: RoutedBy,
 ) -> Result<(), Failure> {
-    check_header(&cluster.membership, header)?;
+    check_addressing(&cluster.membership, header)?;
     if cluster.is_awaiting_ring() {
         // This node is healthy and will soon receive the sender's ring by gossip.
         cluster.wakeups.trigger_gossip();
@@ -46,8 +48,13 @@ pub(crate) fn check_data_request(
 /// Checks the cluster ID, recipient and format compatibility of a request. Returns the header for the
 /// response.
 pub(crate) fn check_header(membership: &Membership, header: Option<&Header>) -> Result<Header, Failure> {
+    check_addressing(membership, header).map(Arc::unwrap_or_clone)
+}
+
+/// Like [`check_header`], without copying the header.
+fn check_addressing(membership: &Membership, header: Option<&Header>) -> Result<Arc<Header>, Failure> {
     let local = membership
-        .header("")
+        .own_header()
         .ok_or_else(|| not_ready(&membership.not_ready_reason()))?;
     let remote = header.ok_or_else(|| Failure::invalid("a message between nodes must have a header"))?;
     let is_foreign = remote.cluster_id != local.cluster_id;
@@ -73,7 +80,7 @@ pub(crate) fn check_header(membership: &Membership, header: Option<&Header>) -> 
         ));
     }
     if !are_formats_compatible(remote, &local) {
-        let mut releases = [remote, &local];
+        let mut releases = [remote, &*local];
         releases.sort_by_key(|header| header.formats_read);
         let [older, newer] = releases.map(|header| &header.member_id);
         let message = format!(

@@ -95,7 +95,8 @@ impl LocalReplica {
         if is_cached_match && !self.trust.blocks_reads() && self.records.hints.is_empty() {
             return Ok(ReadIfChanged::Unchanged { suspect });
         }
-        let copies = self.load_copies(key, suspect).await?;
+        // Boxed, so that it does not enlarge the future of a cached read.
+        let copies = Box::pin(self.load_copies(key, suspect)).await?;
         let digest = || copies.stored.as_ref().map(RecordDigest::of);
         if copies.hinted.is_none() && known.is_some() && digest() == known {
             return Ok(ReadIfChanged::Unchanged { suspect });

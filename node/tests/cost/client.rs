@@ -11,10 +11,12 @@ use dynamo_proto::v1::{
 use dynamo_test_support::{eventually, within_deadline};
 use futures::channel::mpsc;
 use prost::Message as _;
-use tokio::runtime::Handle;
 use tonic::Streaming;
 
-use crate::harness::Cluster;
+use crate::{
+    harness::Cluster,
+    kernel::{KERNEL_FIGURES, ServerThread},
+};
 
 /// The number of measured operations of each kind.
 pub(crate) const OPERATIONS: u64 = 50;
@@ -80,8 +82,7 @@ const METRICS: [(&str, &str, &str); 14] = [
 
 pub(crate) struct Client {
     cluster: Arc<Cluster>,
-    /// The servers' runtime.
-    servers: Handle,
+    servers: ServerThread,
     requests: mpsc::UnboundedSender<Requests>,
     responses: Streaming<Responses>,
     last_id: u64,
@@ -95,7 +96,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(crate) async fn new(cluster: Arc<Cluster>, servers: Handle) -> Self {
+    pub(crate) async fn new(cluster: Arc<Cluster>, servers: ServerThread) -> Self {
         let (requests, outgoing) = mpsc::unbounded();
         let responses = cluster.kv(0).serve(outgoing).await.unwrap().into_inner();
         Self {
@@ -145,17 +146,28 @@ impl Client {
             process.measure_process().iterations(1),
             client_thread.measure_thread().iterations(1),
         );
+        let mut samples = vec![self.servers.counters()];
         for key in WARM_UP..WARM_UP + OPERATIONS {
             match kind {
                 OperationKind::PutNew | OperationKind::PutOver => self.put(key).await,
                 OperationKind::Get => self.get(key).await,
             }
             self.wait_until_idle().await;
+            samples.push(self.servers.counters());
         }
         drop(spans);
         let mut measured = self.read_counters().await;
         for ((_, count), (_, before)) in measured.iter_mut().zip(before) {
             *count -= before;
+        }
+        // The median, because HTTP/2 flow control adds a message to some operations.
+        for (index, name) in KERNEL_FIGURES.into_iter().enumerate() {
+            let mut counts: Vec<_> = samples
+                .windows(2)
+                .map(|pair| pair[1][index] - pair[0][index])
+                .collect();
+            counts.sort_unstable();
+            measured.push((name, counts[counts.len() / 2] * OPERATIONS));
         }
         measured.extend(server_allocations(&session));
         measured
@@ -176,7 +188,7 @@ impl Client {
     /// Waits until the servers are idle, including any work that follows the last reply.
     async fn wait_until_idle(&mut self) {
         eventually("the servers are idle", || {
-            let metrics = self.servers.metrics();
+            let metrics = self.servers.runtime.metrics();
             let tasks = metrics.num_alive_tasks();
             // An odd count means that the worker is parked.
             let is_idle = metrics.worker_park_unpark_count(0) % 2 == 1 && tasks <= self.idle_tasks;

@@ -1,6 +1,6 @@
 //! Measures the cost of one put and one get on a three-node cluster in machine-independent counts: messages,
-//! bytes, lookups, log writes and allocations. No timings are measured. A code change that alters a figure
-//! must update [`COSTS`].
+//! bytes, lookups, log writes, system calls and allocations. No timings are measured. A code change that
+//! alters a figure must update [`COSTS`].
 //!
 //! Only one operation runs at a time, so operations never share a message or a commit. The servers' clock is
 //! paused during the measurement, so gossip, probes, pings and background work do not interfere.
@@ -16,6 +16,8 @@ mod host;
 
 mod clock;
 
+mod kernel;
+
 use std::{fmt::Write as _, sync::Arc};
 
 use client::{Client, Figures, OPERATIONS, OperationKind};
@@ -24,6 +26,7 @@ use dynamo_node::Config;
 use futures::FutureExt as _;
 use harness::{Cluster, ClusterSpec};
 use host::NON_BLOCKING;
+use kernel::ServerThread;
 use tokio::{runtime, sync::oneshot};
 
 /// Counts the allocations of every thread in this process.
@@ -88,13 +91,13 @@ fn put_and_get_costs_match_the_expected_table() {
         );
         let paused_clock = PausedClock::new();
         let (done, measured) = oneshot::channel();
-        let (handle, for_client) = (runtime::Handle::current(), Arc::clone(&cluster));
+        let (thread, for_client) = (ServerThread::current(), Arc::clone(&cluster));
         let client = std::thread::spawn(move || {
             let runtime = runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
                 .unwrap();
-            let figures = runtime.block_on(async { Client::new(for_client, handle).await.measure().await });
+            let figures = runtime.block_on(async { Client::new(for_client, thread).await.measure().await });
             done.send(figures).unwrap();
         });
         let measured = measured.await;

@@ -213,8 +213,8 @@ impl RunningGet {
     /// is the reply.
     fn execute_effects(&mut self, effects: &mut Vec<GetEffect>) -> Option<GetOutcome> {
         let mut outcome = None;
-        for effect in std::mem::take(effects) {
-            match effect {
+        for _ in 0..effects.len() {
+            match effects.remove(0) {
                 GetEffect::Read { member, .. } if member == self.me => self.read_local(effects),
                 GetEffect::Read { member, fallback } => self.read_remote(member, fallback),
                 GetEffect::Recheck { member } => self.recheck(member),

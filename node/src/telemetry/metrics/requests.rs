@@ -3,6 +3,7 @@
 
 use std::{
     collections::BTreeMap,
+    sync::OnceLock,
     time::{Duration, Instant},
 };
 
@@ -10,13 +11,8 @@ use dynamo_proto::admin::{
     RequestTotals,
     request_totals::{ErrorCount, LatencyBucket},
 };
-use opentelemetry::{
-    KeyValue,
-    metrics::{Counter, Histogram, MeterProvider as _},
-};
-use opentelemetry_sdk::metrics::SdkMeterProvider;
 use prometheus::{
-    Registry,
+    Histogram, HistogramOpts, HistogramVec, IntCounter, Registry,
     proto::{Metric, MetricFamily, MetricType},
 };
 
@@ -31,46 +27,44 @@ const SECONDS: [f64; 16] = [
 #[derive(Debug)]
 pub(crate) struct RequestMetrics {
     registry: Registry,
-    _provider: SdkMeterProvider,
     started: Instant,
-    duration: Histogram<f64>,
-    shed: Counter<u64>,
+    duration: HistogramVec,
+    /// The series of successful gets, which are cheap enough for a lookup by labels to be measurable.
+    successful_gets: OnceLock<Histogram>,
+    shed: IntCounter,
 }
 
 impl RequestMetrics {
     pub(super) fn new() -> anyhow::Result<Self> {
-        let (registry, provider) = super::new_registry()?;
-        let meter = provider.meter("dynamo");
-        let duration = meter
-            .f64_histogram("dynamo_request_duration_seconds")
-            .with_description("Latency of client requests")
-            .with_boundaries(SECONDS.to_vec())
-            .build();
-        let shed = meter
-            .u64_counter("dynamo_requests_shed")
-            .with_description("Requests rejected because too many are in flight")
-            .build();
-        // Prometheus misses the first event of a series that does not start at 0.
-        shed.add(0, &[]);
+        let duration = HistogramOpts::new("dynamo_request_duration_seconds", "Latency of client requests");
+        let duration = HistogramVec::new(duration.buckets(SECONDS.to_vec()), &["op", "result"])?;
+        let shed = IntCounter::new(
+            "dynamo_requests_shed_total",
+            "Requests rejected because too many are in flight",
+        )?;
+        let registry = Registry::new();
+        registry.register(Box::new(duration.clone()))?;
+        registry.register(Box::new(shed.clone()))?;
         Ok(Self {
             registry,
-            _provider: provider,
             started: Instant::now(),
             duration,
+            successful_gets: OnceLock::new(),
             shed,
         })
     }
 
     pub(super) fn record(&self, operation: ClientOperation, result: &'static str, elapsed: Duration) {
-        let labels = [
-            KeyValue::new("op", operation.name()),
-            KeyValue::new("result", result),
-        ];
-        self.duration.record(elapsed.as_secs_f64(), &labels);
+        let series = || self.duration.with_label_values(&[operation.name(), result]);
+        let seconds = elapsed.as_secs_f64();
+        match (operation, result) {
+            (ClientOperation::Get, "ok") => self.successful_gets.get_or_init(series).observe(seconds),
+            _ => series().observe(seconds),
+        }
     }
 
     pub(super) fn record_shed(&self) {
-        self.shed.add(1, &[]);
+        self.shed.inc();
     }
 
     pub(super) fn gather(&self) -> Vec<MetricFamily> {

@@ -1,7 +1,7 @@
 //! Serves the requests that a client multiplexes on one stream. Each request behaves like the unary call of
 //! the same name.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use dynamo_core::{coordinator::WriteState, transit::TransitDelays};
 use dynamo_mux::{BackpressureLimits, ClientProtocol, MuxService, StartedRequest};
@@ -122,12 +122,13 @@ impl MuxService for ClientStream {
                     return Some(overdue_response(request.id));
                 };
                 let method = request.request.as_ref().map_or("", method);
-                let result = serve_request(
+                // Pinned here, so that the large future is not copied into the span.
+                let result = pin!(serve_request(
                     Operation::new(&api, &requester, deadline)
                         .with_arrival(arrival)
                         .with_background(is_background),
                     request.request,
-                );
+                ));
                 let result = traces::in_server_span(method, request.traceparent, result, |result| {
                     traces::SpanOutcome::of_reason(result.as_ref().err().map(|failure| failure.reason.name()))
                 });
