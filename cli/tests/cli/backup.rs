@@ -314,6 +314,46 @@ async fn bucket_restore_into_a_running_cluster_overwrites_nothing() {
     assert_eq!(listing["backups"][0]["number"], 2, "{listing}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_has_the_policies_that_are_created_changed_or_deleted_while_it_runs() {
+    let ring = ring(1, 1, 1, 8).await;
+    let run = async |line: &str| ctl(&ring, &line.split(' ').collect::<Vec<_>>()).await.success();
+    let destination = tempfile::tempdir().unwrap();
+    let read_all = |name: &str| -> String {
+        let dir = destination.path().join(name);
+        files(&dir)
+            .iter()
+            .filter_map(|file| std::fs::read_to_string(dir.join(file)).ok())
+            .collect()
+    };
+    run("put k v").await;
+    run("bucket set changed --ttl 1s").await;
+    run("bucket set dropped --ttl 2s").await;
+    run("tasks pause backup").await;
+    let create = ["backup", "create", destination.path().to_str().unwrap()];
+    let (created, ()) = tokio::join!(ctl(&ring, &create), async {
+        eventually("the lease has the policies", || {
+            read_all("open").contains("dropped")
+        })
+        .await;
+        run("bucket set changed --ttl 3s").await;
+        run("bucket set created --ttl 4s --rate-limit 900").await;
+        run("bucket delete-policy dropped").await;
+        run("tasks resume backup").await;
+    });
+    created.success();
+    let manifest: Value = serde_json::from_str(&read_all("backups")).unwrap();
+    let buckets = manifest["buckets"].as_array().unwrap();
+    for (name, field, expected) in [
+        ("changed", "ttl_ms", 3000),
+        ("created", "requests_per_second", 900),
+        ("dropped", "ttl_ms", 2000),
+    ] {
+        let bucket = buckets.iter().find(|bucket| bucket["name"] == name);
+        assert_eq!(bucket.unwrap()[field], expected, "{name}");
+    }
+}
+
 /// Starts a backup, and kills the command once it has written a file. The first node is paused, so that the
 /// backup does not finish before.
 async fn interrupt_backup(ring: &LocalRing, destination: &Path) {

@@ -11,6 +11,7 @@ use dynamo_backup::{
     Backup, BackupName, Bucket, Encrypter, Error, Kind, Member, Recipients, Repository, SLICES, Slice,
     repository::{ANY_BACKUP, Lease},
 };
+use dynamo_core::bucket::BUCKETS_MAX;
 use dynamo_proto::admin::{self, ListBucketsResponse};
 use dynamo_proto::backup_error::RESUME_ID;
 use futures::{StreamExt as _, stream};
@@ -349,7 +350,10 @@ impl BackupJob<'_> {
                 .as_ref()
                 .map_or_else(String::new, |(name, _)| name.to_string()),
         );
-        self.record_metadata(backup).await?;
+        self.record_topology(backup);
+        // A resumed backup has the policies of its first attempt, unless they are encrypted.
+        let policies = self.list_policies(&backup.buckets).await?;
+        self.set_policies(backup, policies.clone())?;
         Self::checkpoint(backup, lease)?;
         lease.save().await.map_err(|error| backup_failed(&error))?;
         let previous = previous.map(|(_, previous)| previous);
@@ -389,6 +393,9 @@ impl BackupJob<'_> {
             )),
         }
         self.ensure_files_exist(backup, lease).await?;
+        // The slices can have records of buckets that were created or changed after the first listing.
+        let policies = self.list_policies(&policies).await?;
+        self.set_policies(backup, policies)?;
         backup.ended_ms = values::now_ms();
         backup.shares = None;
         // Other backups may have been published concurrently.
@@ -519,8 +526,8 @@ impl BackupJob<'_> {
         Ok((number, None))
     }
 
-    /// Records the cluster's topology (for information) and its bucket policies and limits in the manifest.
-    async fn record_metadata(&self, backup: &mut Backup) -> Result<(), Failure> {
+    /// Records the cluster's topology in the manifest, for information.
+    fn record_topology(&self, backup: &mut Backup) {
         let layout = self.cluster.layout();
         backup.partitions = layout.partitions.len() as u32;
         backup.factor = layout.factor;
@@ -529,26 +536,38 @@ impl BackupJob<'_> {
             zone: holder.zone.clone(),
         };
         backup.members = layout.holders.iter().map(member).collect();
-        let ListBucketsResponse { buckets, limits, .. } = self.list_buckets().await?;
-        let buckets = buckets::with_defaults(buckets, limits.iter().map(|limits| &limits.bucket));
-        let buckets = buckets.iter().map(|policy| Bucket::from_listing(policy, &limits));
-        self.set_policies(backup, buckets.collect())
     }
 
-    /// Lists the buckets, preferably on a member whose release reports their limits.
+    /// Returns the current policies and limits. Adds the `earlier` policies that have since been deleted, as far
+    /// as a cluster can hold them, because the backup may have records of their buckets.
+    async fn list_policies(&self, earlier: &[Bucket]) -> Result<Vec<Bucket>, Failure> {
+        let ListBucketsResponse { buckets, limits, .. } = self.list_buckets().await?;
+        let buckets = buckets::with_defaults(buckets, limits.iter().map(|limits| &limits.bucket));
+        let current = buckets.iter().map(|policy| Bucket::from_listing(policy, &limits));
+        let deleted = earlier
+            .iter()
+            .filter(|old| buckets.iter().all(|policy| policy.name != old.name));
+        let free_slots = BUCKETS_MAX.saturating_sub(buckets.len());
+        Ok(current.chain(deleted.take(free_slots).cloned()).collect())
+    }
+
+    /// Lists the buckets on any reachable member, preferably on one whose release reports their limits.
     async fn list_buckets(&self) -> Result<ListBucketsResponse, Failure> {
-        let listing = buckets::list(&Admin::connect_any(self.global).await?).await?;
-        if !listing.supports_limits {
-            for holder in &self.cluster.layout().holders {
-                if let Ok(admin) = Admin::connect_to(&holder.admin_address, self.global).await
-                    && let Ok(listing) = buckets::list(&admin).await
-                    && listing.supports_limits
-                {
-                    return Ok(listing);
-                }
+        let mut result = match Admin::connect_any(self.global).await {
+            Ok(admin) => buckets::list(&admin).await,
+            Err(failure) => Err(failure),
+        };
+        for holder in &self.cluster.layout().holders {
+            if result.as_ref().is_ok_and(|listing| listing.supports_limits) {
+                break;
+            }
+            if let Ok(admin) = Admin::connect_to(&holder.admin_address, self.global).await
+                && let Ok(listing) = buckets::list(&admin).await
+            {
+                result = Ok(listing);
             }
         }
-        Ok(listing)
+        result
     }
 
     /// Stores the bucket policies in the manifest. With an encrypter, also marks the backup as encrypted.

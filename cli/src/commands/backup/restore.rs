@@ -279,7 +279,8 @@ fn explain(attempted: &str, error: &RestoreError, unfinished: Option<&Restore>) 
         (RestoreError::Source(error), _) => to_failure(attempted, error).append_hint(resume),
         (RestoreError::Member(member, error), _) if error.is_transient => failure.hint(format!(
             "{resume}. If {member} has lost its disk, assign it again with `dynamoctl join`. Only if it is \
-             permanently lost: dynamoctl change commit --dead {member}"
+             permanently lost: dynamoctl change commit --dead {member}. If fewer members than the replication \
+             factor would remain, first join a new node, and add --add NEW_MEMBER"
         )),
         _ => failure.hint(resume),
     }
