@@ -37,6 +37,17 @@ pub(super) fn changed_keys<'a>(record: &Members<'a>) -> Option<Members<'a>> {
     item(record, "Keys").or_else(|| item(record, "Key"))
 }
 
+/// Returns the time of a change in Unix microseconds. Accepts the number with and without a type tag.
+pub(super) fn change_time(record: &Members<'_>) -> Option<u64> {
+    const NAME: &str = "WriteTimestampMicros";
+    let metadata = record.object("Metadata")?;
+    let time = match metadata.object(NAME) {
+        Some(tagged) => tagged.get("N"),
+        None => metadata.get(NAME),
+    };
+    time?.trim_matches('"').parse().ok()
+}
+
 /// Returns the item's attributes without their type tags.
 pub(super) fn cells(item: &Members<'_>) -> Result<Vec<(String, Cell)>, String> {
     let cell = |(name, value): &(String, &str)| {

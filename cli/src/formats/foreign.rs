@@ -65,7 +65,7 @@ impl Decoder {
         }
     }
 
-    /// Converts one object. Returns `None` for an object that is not a record.
+    /// Converts one object. Returns `None` for an object that is not a record, and for an outdated change.
     pub(super) fn record(&self, members: &Members<'_>) -> Result<Option<Record>, String> {
         if self.settings.origin.is_none() && !detect::conforms(self.origin, members) {
             return Err(format!(
@@ -92,7 +92,29 @@ impl Decoder {
         }
         let record = self.mapping.record(row)?;
         self.check_unique(&record, members)?;
-        Ok(Some(record))
+        Ok((!self.is_outdated(&record, members)).then_some(record))
+    }
+
+    /// Returns true for a DynamoDB change that follows a newer change of its key. File names do not sort by time.
+    fn is_outdated(&self, record: &Record, members: &Members<'_>) -> bool {
+        if self.origin != Origin::Dynamodb {
+            return false;
+        }
+        let Some(time) = dynamodb::change_time(members) else {
+            return false;
+        };
+        let remarks = &self.settings.remarks;
+        let Some(newest) = self.settings.survey.on_change(&record.key, time) else {
+            remarks.add(
+                "changes were applied in file order, because there are too many keys to compare their times: \
+                 check that the exports were named from oldest to newest",
+            );
+            return false;
+        };
+        if time < newest {
+            remarks.add("changes were skipped, because they follow a newer change of their key");
+        }
+        time < newest
     }
 
     fn generic(&self, members: &Members<'_>) -> Result<DecodedRow, String> {
@@ -118,6 +140,10 @@ impl Decoder {
             Origin::Redis if survey.is_collision(key, members.get("db")) => {
                 "occurs in several Redis databases; keep them apart with --key-column db --key-column key, or \
                  dump each database separately"
+            }
+            Origin::Dynamodb if is_snapshot && survey.has_change(key) => {
+                "occurs in a full export after an incremental export has changed it; name the files of the \
+                 full export first"
             }
             Origin::Dynamodb if is_snapshot && survey.is_collision(key, &members.0) => {
                 "belongs to several DynamoDB items; if the table has a sort key, name it with a second \

@@ -26,6 +26,8 @@ struct Observations {
     examples: Option<BTreeSet<String>>,
     /// Maps the hash of each key to the hash of the source record's identity.
     identities: HashMap<u64, u64>,
+    /// Maps the hash of each changed key to the time of its newest change, for at most `KEYS_MAX` keys.
+    change_times: HashMap<u64, u64>,
 }
 
 impl Survey {
@@ -84,6 +86,22 @@ impl Survey {
             ),
         };
         Err(format!("no record has the column {missing:?}; {advice}"))
+    }
+
+    /// Records a change of `key`, and returns the time of the key's newest change so far. Returns `None` if
+    /// there are too many keys to remember this one.
+    pub(super) fn on_change(&self, key: &[u8], time: u64) -> Option<u64> {
+        let (times, key) = (&mut self.lock().change_times, hash(key));
+        if times.len() >= KEYS_MAX && !times.contains_key(&key) {
+            return None;
+        }
+        let newest = times.entry(key).or_default();
+        *newest = time.max(*newest);
+        Some(*newest)
+    }
+
+    pub(super) fn has_change(&self, key: &[u8]) -> bool {
+        self.lock().change_times.contains_key(&hash(key))
     }
 
     /// Returns true if an earlier record had the same key, but another `identity` in the source store.

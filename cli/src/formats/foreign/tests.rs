@@ -192,6 +192,28 @@ fn dynamodb_export_is_parsed() {
 }
 
 #[test]
+fn older_dynamodb_record_never_follows_a_newer_change() {
+    let deletion = r#"{"Metadata":{"WriteTimestampMicros":{"N":"10"}},"Keys":{"id":{"S":"k"}}}"#;
+    let update =
+        r#"{"Metadata":{"WriteTimestampMicros":"9"},"Keys":{"id":{"S":"k"}},"NewImage":{"v":{"S":"a"}}}"#;
+    let item = r#"{"Item":{"id":{"S":"k"},"v":{"S":"a"}}}"#;
+    let mapping = Some(mapping_of(&["id"], &["v"]));
+    assert_eq!(
+        parse_ok(&format!("{update}\n{deletion}"), mapping.clone()),
+        (pairs([("k", "a"), ("k", DELETED)]), 0)
+    );
+    assert_eq!(
+        parse_ok(&format!("{deletion}\n{update}"), mapping.clone()),
+        (pairs([("k", DELETED)]), 1)
+    );
+    let (all, _) = read_as(RecordFormat::Ndjson, &format!("{deletion}\n{item}"), mapping);
+    assert!(
+        all[1].as_ref().unwrap_err().contains("full export first"),
+        "{all:?}"
+    );
+}
+
+#[test]
 fn arbitrary_table_is_parsed_with_selected_columns() {
     let csv = "id;name;price\nsku-1;Potato;5\nsku-2;\"=On;ion\";\n";
     let read = |mapping| {
