@@ -14,6 +14,8 @@ mod order;
 
 mod pace;
 
+mod policy;
+
 mod provenance;
 
 mod siblings;
@@ -32,6 +34,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use dynamo_client::Error;
 use futures::{StreamExt as _, stream};
 use indicatif::ProgressBar;
@@ -105,7 +108,8 @@ pub(crate) async fn run(global: &Global, import: &Import, output: Output) -> Res
         (false, false) => Mode::Keep,
     };
     let throttle = Throttle::new(import.concurrency, import.give_up_after);
-    let loader = Loader::new(client, mode, throttle, &on_retry);
+    let mut loader = Loader::new(client, mode, throttle, &on_retry);
+    loader.can_repeat_keys = true;
     let bucket_type = OnceCell::new();
     let mut order = KeyOrder::default();
     let stored = incoming.map(|next| {
@@ -147,6 +151,11 @@ pub(crate) async fn run(global: &Global, import: &Import, output: Output) -> Res
     if let Err(error) = Box::pin(resolution).await {
         tally.fatal.get_or_insert(spool_failed(&error));
     }
+    if let Some(key) = tally.last_partial_key.take()
+        && Box::pin(can_have_siblings(&loader, &key)).await
+    {
+        tally.count_partial_keys();
+    }
     bar.finish_and_clear();
     for (message, count) in remarks.all() {
         output.note(&format!("{count} {message}"));
@@ -157,13 +166,27 @@ pub(crate) async fn run(global: &Global, import: &Import, output: Output) -> Res
              the import's read and write of its key may have been replaced or got a sibling",
         );
     }
-    if loader.provenance.is_full() && tally.has_kept_keys() {
+    if loader.provenance.is_full() && tally.expired > 0 {
+        output.note(&format!(
+            "warning: after the first {OWN_VALUES_MAX} records, a key whose last record had expired may have \
+             kept an earlier record"
+        ));
+    }
+    if mode == Mode::Keep && loader.provenance.is_full() && tally.has_kept_keys() {
         output.note(&format!(
             "warning: keys that were stored after the first {OWN_VALUES_MAX} records count as existing keys, \
              so their later records were not applied"
         ));
     }
     tally.report(import, started_at.elapsed(), output)
+}
+
+/// Returns true unless `key` is known to have a CRDT value, or to be in an `lww` bucket.
+async fn can_have_siblings(loader: &Loader<'_>, key: &Bytes) -> bool {
+    let Some(Ok(found)) = loader.read(&[key]).await.pop() else {
+        return true;
+    };
+    found.typed.is_none() && !loader.is_lww().await.unwrap_or(false)
 }
 
 /// Counts the deferred records, and stores those that extend an expiry. Fails if their buffer is unreadable.

@@ -278,7 +278,7 @@ async fn reimport_renews_the_bucket_ttl() {
 }
 
 #[tokio::test]
-async fn imported_crdts_use_the_file_expiry_or_a_renewed_bucket_ttl() {
+async fn imported_crdts_keep_their_expiry_unless_the_file_has_a_later_one() {
     let cluster = Cluster::start(3).await;
     cluster.state.expiring.store(true, Ordering::SeqCst);
     let typed = [
@@ -314,10 +314,7 @@ async fn imported_crdts_use_the_file_expiry_or_a_renewed_bucket_ttl() {
         "{values:?}"
     );
     let (second, same): (Vec<_>, Vec<_>) = import_stdin("").await;
-    assert!(
-        second.iter().zip(&first).all(|(second, first)| second > first),
-        "{first:?} {second:?}"
-    );
+    assert_eq!(second, first);
     assert_eq!(same, values);
     for _ in 0..2 {
         let (expiries, same): (Vec<_>, Vec<_>) = import_stdin("\"expires_at_ms\":4100000000000,").await;

@@ -50,6 +50,8 @@ mod quota_status;
 
 mod regions;
 
+mod repeated_records;
+
 mod retention;
 
 mod watch;

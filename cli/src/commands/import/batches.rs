@@ -60,13 +60,14 @@ pub(super) fn batches(
                     .records
                     .last()
                     .is_some_and(|(_, last)| last.key == record.key);
+                let kind = kind_of(&record);
                 let is_full = if continues_key {
+                    // With `--overwrite`, the siblings in a later batch would replace the earlier siblings.
                     batch.records.len() >= SIBLINGS_FACTOR * BATCH_RECORDS
-                        || batch.bytes >= SIBLINGS_FACTOR * BATCH_BYTES
+                        || kind != ContentKind::Sibling && batch.bytes >= SIBLINGS_FACTOR * BATCH_BYTES
                 } else {
                     batch.records.len() >= size || batch.bytes >= BATCH_BYTES
                 };
-                let kind = kind_of(&record);
                 let must_wait = batch
                     .keys
                     .get(&record.key)
@@ -159,6 +160,7 @@ mod tests {
         let mut mixed = numbered(2, |_| "k".to_owned(), true);
         mixed.extend(numbered(1, |_| "k".to_owned(), false));
         assert_eq!(sizes(mixed), [2, 1]);
+        assert_eq!(sizes(numbered(12, |_| "k".repeat(BATCH_BYTES), true)), [12]);
     }
 
     #[test]

@@ -146,7 +146,9 @@ impl DeferredReader {
             let outcome = match (deferral, is_last) {
                 (Deferral::Renewal, true) => None,
                 (Deferral::Ambiguous, true) => Some(ambiguous(&spooled.key)),
-                (Deferral::ForeignSiblings, true) | (Deferral::Ambiguous, false) => Some(Outcome::Existing),
+                (Deferral::ForeignSiblings, true) => Some(Outcome::Existing),
+                // The tally has counted the key already, in input order.
+                (Deferral::Ambiguous, false) => Some(Outcome::Deferred(deferral)),
                 (Deferral::Renewal | Deferral::ForeignSiblings, false) => Some(Outcome::Stored),
             };
             batch.push(ResolvedRecord {
@@ -188,8 +190,8 @@ fn ambiguous(key: &[u8]) -> Outcome {
     let attempted = format!("cannot import {:?}", values::show(key));
     let cause = "the key has an earlier record of the input but not the last one, from a previous import or \
                  from the application, and was kept";
-    let hint = "to get the input's result, delete the key and import again; --overwrite gives all keys their \
-                last record";
+    let hint = "to get the input's result, delete the key and import again; if it has a data type, first remove \
+                its earlier records from the input. --overwrite gives all keys their last record";
     Outcome::Rejected(Failure::new(attempted, cause).hint(hint))
 }
 
@@ -230,7 +232,7 @@ mod tests {
         for (deferral, if_last, otherwise) in [
             (Deferral::Renewal, "None", "Some(Stored)"),
             (Deferral::ForeignSiblings, "Some(Existing)", "Some(Stored)"),
-            (Deferral::Ambiguous, "Some(Rejected(", "Some(Existing)"),
+            (Deferral::Ambiguous, "Some(Rejected(", "Some(Deferred(Ambiguous))"),
         ] {
             assert!(resolve(deferral, Outcome::Expired, false).starts_with(if_last));
             assert_eq!(resolve(deferral, Outcome::Expired, true), otherwise);

@@ -10,7 +10,7 @@ use dynamo_core::mutant;
 use super::{
     provenance::{InputValue, Plan, RecordVerdict},
     siblings,
-    store::{Loader, Mode, Outcome, Put, concurrently, failed, is_invalid},
+    store::{Loader, Mode, Outcome, Put, concurrently, failed, is_denied, is_invalid},
 };
 use crate::formats::Plain;
 
@@ -119,11 +119,11 @@ impl Loader<'_> {
             concurrently(writes.iter().map(|write| self.put_first(write)).collect()).await
         };
         let results = self.throttle.retry(&writes, self.on_retry, send).await;
-        let (mut provisional, mut first_puts) = (Vec::new(), Vec::<Put>::new());
+        let mut provisional = Vec::new();
         for (FirstWrite { records, .. }, result) in writes.into_iter().zip(results) {
             match result {
                 Ok(written) => {
-                    first_puts.push(records[0]);
+                    self.on_put(&records[0]);
                     appended.extend(&records[1..]);
                     provisional.extend(self.is_provisional(records).then_some((records, written.context)));
                 }
@@ -136,15 +136,10 @@ impl Loader<'_> {
                 }
             }
         }
-        self.put(&appended, false, outcomes).await;
+        // A relative TTL gives each copy of a record another expiry, so the copy must supersede the original.
+        let renew = appended.iter().any(|put| put.plain.relative_ttl);
+        self.put(&appended, renew, outcomes).await;
         self.finish_siblings(provisional, outcomes).await;
-        for put in first_puts
-            .iter()
-            .chain(&appended)
-            .filter(|put| self.mode == Mode::Keep && matches!(outcomes[put.index], Outcome::Stored))
-        {
-            self.provenance.on_written(put.key, &put.plain.value);
-        }
         typed.sort_unstable();
         typed
     }
@@ -198,11 +193,8 @@ fn set_all(outcomes: &mut [Outcome], puts: &[Put<'_>], outcome: impl Fn() -> Out
 
 /// Classifies a failed read of a key that is to be created.
 fn unreadable(key: &[u8], error: &Error) -> Outcome {
-    let is_denied = error
-        .detail()
-        .is_some_and(|detail| detail.code == tonic::Code::PermissionDenied);
     match failed(key, error) {
-        Outcome::Rejected(failure) if is_denied => Outcome::Rejected(failure.append_hint(
+        Outcome::Rejected(failure) if is_denied(error) => Outcome::Rejected(failure.append_hint(
             "keeping existing keys needs the permissions read and write; `import --merge` needs only write",
         )),
         outcome => outcome,

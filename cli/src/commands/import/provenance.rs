@@ -7,8 +7,12 @@
 //! 3. A record of a kept key counts as stored if the key has its value. Otherwise the key counts as existing.
 //! 4. Only a key's last record can extend its expiry or fail, so both are [deferred](Deferral) to the end of
 //!    the input. The record fails if the key is in a state that the earlier records alone could have left.
+//! 5. A kept key's expiry is never shortened, and a record without an expiry never removes it.
+//! 6. Where the last record wins, an expired record deletes the values that this run has written, in every
+//!    mode. On adopted values it fails as in rule 4.
 //!
-//! Batch boundaries do not affect the result, unless they split a key's exported siblings.
+//! Batch boundaries do not affect the result, unless they split a key's exported siblings, or follow an expired
+//! record between two different CRDT values.
 
 #[cfg(test)]
 mod tests;
@@ -74,6 +78,15 @@ pub(in crate::commands) enum Deferral {
     Ambiguous,
 }
 
+/// The effect of an expired record on a key whose last record wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ExpiredEffect {
+    Delete,
+    /// See [`Deferral::Ambiguous`].
+    Ambiguous,
+    Skip,
+}
+
 /// The relation between the expiry of an adopted value and that of its record, from weakest to strongest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum ExpirySource {
@@ -98,8 +111,18 @@ impl Provenance {
         self.hasher.hash_one((key, value))
     }
 
-    pub(super) fn on_written(&self, key: &[u8], value: &[u8]) {
-        self.remember(self.digest(key, value));
+    /// Records a write. `has_expiry` is false if the bucket's TTL applied.
+    pub(super) fn on_written(&self, key: &[u8], value: &[u8], has_expiry: bool) {
+        let digest = self.digest(key, value);
+        self.hashes.borrow_mut().remove(&write_hash(digest, !has_expiry));
+        self.remember(write_hash(digest, has_expiry));
+    }
+
+    /// Returns whether this run's latest write of a value had its own expiry, or `None` without such a write.
+    pub(super) fn written_with_expiry(&self, digest: u64) -> Option<bool> {
+        [false, true]
+            .into_iter()
+            .find(|has_expiry| self.hashes.borrow().contains(&write_hash(digest, *has_expiry)))
     }
 
     /// Stops deferring. From now on, only the last record of each key may be planned.
@@ -136,6 +159,17 @@ impl Provenance {
             verdict
         });
         Plan::Keep(verdicts.collect())
+    }
+
+    /// Decides on an expired record of a key that has `values`.
+    pub(super) fn plan_expired(&self, values: &[ExistingValue]) -> ExpiredEffect {
+        if self.has_input_ended.get() || !self.has_all(values) {
+            ExpiredEffect::Skip
+        } else if values.iter().all(|value| self.is_written(value)) {
+            ExpiredEffect::Delete
+        } else {
+            ExpiredEffect::Ambiguous
+        }
     }
 
     fn compare(&self, values: &[ExistingValue], record: &InputValue) -> RecordVerdict {
@@ -199,7 +233,7 @@ impl Provenance {
     }
 
     fn is_written(&self, value: &ExistingValue) -> bool {
-        self.hashes.borrow().contains(&value.digest)
+        self.written_with_expiry(value.digest).is_some()
     }
 
     /// Returns the strongest source among the records that have adopted `value`.
@@ -231,6 +265,18 @@ impl InputValue {
             .expires_at_ms
             .is_some_and(|stored_ms| self.expires_at_ms.is_none_or(|at_ms| at_ms > stored_ms))
     }
+}
+
+fn write_hash(digest: u64, has_expiry: bool) -> u64 {
+    digest ^ u64::from(has_expiry)
+}
+
+/// Returns the expiry with which to write a kept value again. `offered_ms` comes from the record or from a
+/// restarted TTL.
+pub(super) fn extended_expiry_ms(stored_ms: Option<u64>, offered_ms: Option<u64>) -> Option<u64> {
+    offered_ms
+        .map(|at_ms| at_ms.max(stored_ms.unwrap_or(NO_EXPIRY_MS)))
+        .or(stored_ms)
 }
 
 /// Compares a stored expiry with a record's. Nodes report [`NO_EXPIRY_MS`] as no expiry.

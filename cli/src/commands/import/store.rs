@@ -13,6 +13,8 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::OnceCell;
 
 use super::{
+    delete::expired_keys,
+    policy::PolicyFacts,
     provenance::{Deferral, ExistingValue, InputValue, Provenance, is_same_expiry},
     typed,
 };
@@ -94,7 +96,9 @@ pub(in crate::commands) struct Loader<'a> {
     /// Whether the bucket has a default TTL, in which case importing a value again must restart its TTL.
     /// Determined by reading back the first stored record.
     has_default_ttl: OnceCell<bool>,
-    /// Used only in [`Mode::Keep`].
+    pub(super) policy: PolicyFacts,
+    /// Whether later records can supersede earlier ones, so that writes are remembered. False for a restore.
+    pub(super) can_repeat_keys: bool,
     pub(super) provenance: Provenance,
     /// Set once a node has rejected a conditional write because of its release. Absent keys are then created
     /// with ordinary writes.
@@ -111,6 +115,15 @@ pub(super) struct Put<'a> {
     pub(super) index: usize,
     pub(super) key: &'a Bytes,
     pub(super) plain: &'a Plain,
+}
+
+impl Put<'_> {
+    fn is_copy_of(&self, other: &Put<'_>) -> bool {
+        let (plain, original) = (self.plain, other.plain);
+        self.key == other.key
+            && plain.value == original.value
+            && (plain.expires_at_ms == original.expires_at_ms || plain.relative_ttl && original.relative_ttl)
+    }
 }
 
 impl From<&Plain> for InputValue {
@@ -138,6 +151,8 @@ impl<'a> Loader<'a> {
             throttle,
             on_retry,
             has_default_ttl: OnceCell::new(),
+            policy: PolicyFacts::default(),
+            can_repeat_keys: false,
             provenance: Provenance::default(),
             is_unconditional: Cell::new(false),
         }
@@ -149,11 +164,22 @@ impl<'a> Loader<'a> {
         records: impl ExactSizeIterator<Item = &Record>,
         bucket_type: &BucketType,
     ) -> Vec<Outcome> {
+        let records: Vec<&Record> = records.collect();
+        let mut outcomes = Box::pin(self.apply(&records, bucket_type)).await;
+        if self.can_repeat_keys {
+            let keys = expired_keys(&records, &outcomes);
+            Box::pin(self.delete_superseded(&keys, &mut outcomes)).await;
+        }
+        outcomes
+    }
+
+    /// Applies the deletions and the unexpired records of a batch.
+    async fn apply(&self, records: &[&Record], bucket_type: &BucketType) -> Vec<Outcome> {
         let mut outcomes: Vec<Outcome> = (0..records.len()).map(|_| Outcome::Stored).collect();
         let (mut puts, mut deletes) = (Vec::new(), Vec::new());
         let mut updates: HashMap<&Bytes, Vec<_>> = HashMap::new();
         let now_ms = values::now_ms();
-        for (index, record) in records.enumerate() {
+        for (index, &record) in records.iter().enumerate() {
             let key = &record.key;
             let has_expired = record.expires_at_ms().is_some_and(|at_ms| at_ms <= now_ms);
             match &record.content {
@@ -302,7 +328,7 @@ impl<'a> Loader<'a> {
         let typed = found
             .typed
             .iter()
-            .map(|value| existing(&encode_typed(value), typed_expiry_ms));
+            .map(|value| existing(&encode_typed(&typed::canonical(value)), typed_expiry_ms));
         plain.chain(typed).collect()
     }
 
@@ -317,6 +343,14 @@ impl<'a> Loader<'a> {
         let options = ReadOptions::default();
         let read = async |keys: Vec<&Bytes>| self.client.batch_get_until(keys, &options).await;
         self.throttle.retry(keys, self.on_retry, read).await
+    }
+
+    /// Remembers that this run has given the key the value of `put`.
+    pub(super) fn on_put(&self, put: &Put<'_>) {
+        if self.can_repeat_keys {
+            self.provenance
+                .on_written(put.key, &put.plain.value, put.plain.expires_at_ms.is_some());
+        }
     }
 
     /// Writes `puts` unconditionally, and records failures in `outcomes`. With `renew`, identical stored
@@ -364,7 +398,7 @@ impl<'a> Loader<'a> {
                     .unwrap_or_else(|| Ok(Context::none()))
                     .and_then(|context| {
                         let basis = match current.get(put.key) {
-                            Some(found) => blind_basis(put.plain, found.clone())?,
+                            Some(found) => blind_basis(put, &self.provenance, found.clone())?,
                             None => Some(context.clone()),
                         };
                         Ok(basis.map(|basis| PutEntry {
@@ -379,7 +413,7 @@ impl<'a> Loader<'a> {
                         entries.push((entry, put.plain.expires_at_ms));
                         sent.push(put);
                     }
-                    Ok(None) => {}
+                    Ok(None) => self.on_put(put),
                     Err(error) => outcomes[put.index] = failed(put.key, &error),
                 }
             }
@@ -395,6 +429,8 @@ impl<'a> Loader<'a> {
                     if is_invalid(&error) {
                         invalid.push(put.index);
                     }
+                } else {
+                    self.on_put(put);
                 }
             }
         }
@@ -412,6 +448,12 @@ pub(super) fn is_invalid(error: &Error) -> bool {
     error
         .detail()
         .is_some_and(|detail| detail.code == tonic::Code::InvalidArgument)
+}
+
+pub(super) fn is_denied(error: &Error) -> bool {
+    error
+        .detail()
+        .is_some_and(|detail| detail.code == tonic::Code::PermissionDenied)
 }
 
 /// Encodes a CRDT value as JSON. Op ids are derived from the result, so it must be stable across releases.
@@ -452,11 +494,14 @@ fn context_of(found: Result<Found, Error>) -> Result<Context, Error> {
 
 /// Splits `puts` into rounds that are sent in sequence. Siblings share a round, but other repeats of a key go
 /// into later rounds, so that its last line is written last. With `overwrite`, only each key's last round is
-/// sent.
+/// sent. Of identical records, only the last is sent.
 fn rounds<'a>(puts: &'a [Put<'a>], overwrite: bool) -> Vec<Vec<&'a Put<'a>>> {
     let mut rounds: Vec<Vec<&Put>> = Vec::new();
     let mut last: HashMap<&Bytes, (usize, bool)> = HashMap::new();
-    for put in puts {
+    for (position, put) in puts.iter().enumerate() {
+        if puts[position + 1..].iter().any(|later| later.is_copy_of(put)) {
+            continue;
+        }
         let round = match last.get(put.key) {
             Some((round, true)) if put.plain.sibling => *round,
             Some((round, _)) => round + 1,
@@ -482,7 +527,12 @@ fn rounds<'a>(puts: &'a [Put<'a>], overwrite: bool) -> Vec<Vec<&'a Put<'a>>> {
 ///
 /// Nodes skip a write whose op id they have seen in the last minute, even if its value has since been deleted
 /// or replaced. So a record that is imported again after such a change needs a new op id.
-fn blind_basis(plain: &Plain, found: Result<Found, Error>) -> Result<Option<Context>, Error> {
+fn blind_basis(
+    put: &Put<'_>,
+    provenance: &Provenance,
+    found: Result<Found, Error>,
+) -> Result<Option<Context>, Error> {
+    let plain = put.plain;
     let found = match found {
         Ok(found) => found,
         Err(Error::NotFound { context }) => return Ok(Some(context)),
@@ -499,9 +549,17 @@ fn blind_basis(plain: &Plain, found: Result<Found, Error>) -> Result<Option<Cont
     if stored().any(|version| is_same_expiry(version.expires_at_ms, plain.expires_at_ms)) {
         return Ok(None);
     }
-    // An earlier import may have stored the value with the bucket's TTL. Its op id prevents a duplicate.
-    let is_repeat = plain.expires_at_ms.is_none() && stored().next().is_some();
-    Ok(Some(if is_repeat { Context::none() } else { found.context }))
+    if plain.expires_at_ms.is_some() || stored().next().is_none() {
+        return Ok(Some(found.context));
+    }
+    let digest = provenance.digest(put.key, &plain.value);
+    Ok(match provenance.written_with_expiry(digest) {
+        Some(true) => Some(found.context),
+        // This run has already given the value the bucket's TTL.
+        Some(false) => None,
+        // An earlier import may have stored the value with the bucket's TTL. Its op id prevents a duplicate.
+        None => Some(Context::none()),
+    })
 }
 
 /// Derives the op id from the record, so that a repeated import does not create siblings of values that it

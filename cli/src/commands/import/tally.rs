@@ -2,12 +2,19 @@
 
 use std::{collections::HashSet, fmt::Write as _, process::ExitCode, time::Duration};
 
+use bytes::Bytes;
 use dynamo_core::types::KeyHash;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
-use super::{input::FileBatch, store::Outcome};
-use crate::{cli::Import, failure::Failure, formats::Record, output::Output, values};
+use super::{input::FileBatch, provenance::Deferral, store::Outcome};
+use crate::{
+    cli::Import,
+    failure::Failure,
+    formats::{Content, Record},
+    output::Output,
+    values,
+};
 
 /// Maximum number of errors printed individually; the rest are only counted.
 const ERRORS_PRINTED_MAX: u64 = 20;
@@ -32,6 +39,13 @@ impl KeyCount {
         self.count += u64::from(is_new);
     }
 
+    /// Returns true if the key was counted.
+    fn remove(&mut self, key: &[u8]) -> bool {
+        let is_counted = self.count > 0 && self.hashes.remove(&KeyHash::of("", key).0);
+        self.count -= u64::from(is_counted);
+        is_counted
+    }
+
     fn is_exact(&self) -> bool {
         self.hashes.len() <= KEYS_COUNTED_MAX
     }
@@ -45,10 +59,13 @@ pub(super) struct Tally {
     pub(super) stored: u64,
     stored_keys: KeyCount,
     existing_keys: KeyCount,
+    /// Kept keys that have their latest record, but lack an earlier one.
+    partial_keys: KeyCount,
+    pub(super) last_partial_key: Option<Bytes>,
     deleted: u64,
     /// Number of deletions that were not applied to an existing key.
     not_deleted: u64,
-    expired: u64,
+    pub(super) expired: u64,
     /// The latest expiry time among the expired records. It is shown so that the user can spot a wrong time
     /// unit.
     expired_at_ms: u64,
@@ -71,6 +88,32 @@ impl Tally {
         self.existing_keys.count + self.not_deleted > 0
     }
 
+    /// Counts the keys that lack only earlier records as existing, for a bucket that keeps those as siblings.
+    pub(super) fn count_partial_keys(&mut self) {
+        self.existing_keys.count += self.partial_keys.count;
+    }
+
+    fn count_existing(&mut self, key: &[u8]) {
+        self.partial_keys.remove(key);
+        self.existing_keys.add(key);
+    }
+
+    /// Revises the count of the record's key. Must be called in input order.
+    fn reclassify_key(&mut self, record: &Record, outcome: &Outcome) {
+        let key = &record.key;
+        match outcome {
+            Outcome::Deferred(Deferral::Ambiguous) => self.count_existing(key),
+            Outcome::Stored | Outcome::Deleted | Outcome::Deferred(Deferral::Renewal) => {
+                let was_counted = self.existing_keys.remove(key) || self.partial_keys.remove(key);
+                if was_counted && matches!(&record.content, Content::Plain(plain) if !plain.is_update) {
+                    self.partial_keys.add(key);
+                    self.last_partial_key = Some(key.clone());
+                }
+            }
+            _ => {}
+        }
+    }
+
     /// Counts the outcomes of a batch, and prints its errors and the format of a new file.
     pub(super) fn add(
         &mut self,
@@ -90,6 +133,7 @@ impl Tally {
             }
         }
         for ((line, record), outcome) in batch.records.iter().zip(outcomes) {
+            self.reclassify_key(record, &outcome);
             self.count(import, (*file, *line), record, outcome, bar, output);
         }
         for (line, reason) in &batch.malformed {
@@ -113,7 +157,7 @@ impl Tally {
                 self.stored += 1;
                 self.stored_keys.add(&record.key);
             }
-            Outcome::Existing => self.existing_keys.add(&record.key),
+            Outcome::Existing => self.count_existing(&record.key),
             Outcome::Deleted => self.deleted += 1,
             Outcome::NotDeleted => self.not_deleted += 1,
             Outcome::AlreadyAbsent | Outcome::Deferred(_) => {}

@@ -11,7 +11,7 @@ use dynamo_core::types::{KeyHash, digest_u64};
 
 use self::progress::{remaining_updates, without_stored};
 use super::{
-    provenance::{InputValue, Plan, RecordVerdict, is_same_expiry},
+    provenance::{InputValue, Plan, RecordVerdict, extended_expiry_ms, is_same_expiry},
     store::{Loader, Mode, Outcome, derive_op_id, encode_typed, failed},
 };
 use crate::{failure::Failure, formats::typed::type_name, values};
@@ -59,7 +59,7 @@ pub(super) async fn store(
     desired: &Typed,
     mut record: InputValue,
 ) -> Outcome {
-    let expires_at_ms = record.expires_at_ms;
+    let mut expires_at_ms = record.expires_at_ms;
     let rejected = |reason: String, hint: &str| {
         let attempted = format!("cannot put {:?}", values::show(key));
         Outcome::Rejected(Failure::new(attempted, reason).hint(hint))
@@ -76,7 +76,7 @@ pub(super) async fn store(
             let current = found.typed.as_ref();
             let plan = if loader.mode == Mode::Keep {
                 let values = loader.existing_values(key, found, *expiry_ms);
-                if current.is_some_and(|current| is_same(current, desired)) {
+                if current.is_some_and(|current| canonical(current) == canonical(desired)) {
                     record.equal_digest = values.last().map(|value| value.digest);
                 }
                 loader.provenance.plan(&values, &[record])
@@ -115,6 +115,27 @@ pub(super) async fn store(
         Some(Err(error)) => return failed(key, &error),
         None => (None, Context::none(), None),
     };
+    // The application's value loses neither entries nor lifetime.
+    let mut merged = None;
+    if let Some(current) = &current
+        && (mode == Mode::Keep || loader.mode == Mode::Merge)
+    {
+        if expires_at_ms.is_none() {
+            expires_at_ms = match loader.bucket_expiry_ms(current).await {
+                Ok(at_ms) => at_ms,
+                Err(error) => return failed(key, &error),
+            };
+        }
+        expires_at_ms = extended_expiry_ms(current_expiry_ms, expires_at_ms);
+        merged = Some(with_entries_of(current, desired));
+    }
+    let desired = merged.as_ref().unwrap_or(desired);
+    let writer = ValueWriter {
+        loader,
+        key,
+        desired,
+        expires_at_ms,
+    };
     let Some(mut changes) = changes(current.as_ref(), desired) else {
         let message = "the difference between the stored and the new counter value does not fit into 64 bits";
         return rejected(
@@ -129,10 +150,10 @@ pub(super) async fn store(
         );
         return rejected(
             message,
-            "pass --overwrite to replace it with the value in the file",
+            "correct or remove the record; --overwrite instead replaces the values of all keys in the input",
         );
     }
-    // Update the expiry even if the value is unchanged. If the file has no expiry, the bucket's TTL restarts.
+    // Update the expiry even if the value is unchanged.
     if changes.all.is_empty() && !is_same_expiry(current_expiry_ms, expires_at_ms) {
         changes.all.push(renewal(desired));
     }
@@ -184,7 +205,7 @@ impl ValueWriter<'_> {
                 Err(error) => return failed(self.key, &error),
             }
         }
-        self.finish(|| encode_typed(self.desired))
+        self.finish()
     }
 
     /// Changes the value that was read with `context`.
@@ -215,7 +236,7 @@ impl ValueWriter<'_> {
                 Err(error) => return failed(self.key, &error),
             }
         }
-        self.finish(|| desired_json)
+        self.finish()
     }
 
     /// Sends one update with retries, and returns the context of the reply.
@@ -262,18 +283,60 @@ impl ValueWriter<'_> {
         )
     }
 
-    fn finish(&self, desired_json: impl FnOnce() -> Vec<u8>) -> Outcome {
-        if self.loader.mode == Mode::Keep {
-            self.loader.provenance.on_written(self.key, &desired_json());
+    fn finish(&self) -> Outcome {
+        // A merged value can have entries of the application.
+        if self.loader.can_repeat_keys && self.loader.mode != Mode::Merge {
+            let value = encode_typed(&canonical(self.desired));
+            self.loader
+                .provenance
+                .on_written(self.key, &value, self.expires_at_ms.is_some());
         }
         Outcome::Stored
     }
 }
 
-/// Returns true if the values are equal, apart from the order of a map's fields.
-fn is_same(current: &Typed, desired: &Typed) -> bool {
-    type_name(current) == type_name(desired)
-        && changes(Some(current), desired).is_some_and(|edits| edits.all.is_empty())
+/// Returns the form in which a file's value equals its stored copy: sorted, without duplicates, and without the
+/// fields that a map does not store.
+pub(super) fn canonical(value: &Typed) -> Typed {
+    match value {
+        Typed::Set(members) => {
+            let members: BTreeSet<&Bytes> = members.iter().collect();
+            Typed::Set(members.into_iter().cloned().collect())
+        }
+        Typed::Map(fields) => {
+            let unstored = [Typed::Flag(false), Typed::Set(Vec::new())];
+            let stored = fields.iter().filter(|(_, value)| !unstored.contains(value));
+            let mut fields: Vec<_> = stored
+                .map(|(name, value)| (name.clone(), canonical(value)))
+                .collect();
+            fields.sort_by_key(|(name, value)| (name.clone(), type_name(value)));
+            Typed::Map(fields)
+        }
+        _ => value.clone(),
+    }
+}
+
+/// Returns `desired`, followed by the set members and the other map fields of `current`. Members can repeat.
+fn with_entries_of(current: &Typed, desired: &Typed) -> Typed {
+    match (current, desired) {
+        (Typed::Set(stored), Typed::Set(members)) => {
+            Typed::Set(members.iter().chain(stored).cloned().collect())
+        }
+        (Typed::Map(stored), Typed::Map(fields)) => {
+            let mut fields = fields.clone();
+            for (name, value) in stored {
+                let position = fields
+                    .iter()
+                    .position(|field| field.0 == *name && type_name(&field.1) == type_name(value));
+                match position {
+                    Some(index) => fields[index].1 = with_entries_of(value, &fields[index].1),
+                    None => fields.push((name.clone(), value.clone())),
+                }
+            }
+            Typed::Map(fields)
+        }
+        _ => desired.clone(),
+    }
 }
 
 /// Returns an operation that leaves the value unchanged, used to set a new expiry.
@@ -545,6 +608,22 @@ mod tests {
             );
         }
         assert_eq!(changes(Some(&Typed::Counter(i64::MIN)), &Typed::Counter(1)), None);
+    }
+
+    #[test]
+    fn merge_adds_entries_but_changes_no_other_field() {
+        let current = map(&[("n", Typed::Counter(1)), ("s", set(&["app"]))]);
+        for (desired, expected, is_lossy) in [
+            (map(&[("s", set(&["x"]))]), "s Add([b\"x\"])", false),
+            (map(&[("n", Typed::Flag(true))]), "n Flag(true)", false),
+            (map(&[("n", Typed::Counter(3))]), "n Increment(2)", true),
+        ] {
+            let merged = with_entries_of(&current, &desired);
+            assert_eq!(
+                render_changes(Some(&current), &merged),
+                (expected.to_owned(), is_lossy)
+            );
+        }
     }
 
     #[test]

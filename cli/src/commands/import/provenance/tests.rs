@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Deferral, ExistingValue, InputValue, Plan, Provenance, RecordVerdict};
+use super::{
+    Deferral, ExistingValue, ExpiredEffect, InputValue, Plan, Provenance, RecordVerdict, extended_expiry_ms,
+};
 
 /// A key's values, each with its expiry.
 type ModelKey = BTreeSet<(u8, Option<u64>)>;
@@ -32,17 +34,21 @@ fn record(value: u8, expires_at_ms: Option<u64>) -> ModelRecord {
     )
 }
 
-fn plan(provenance: &Provenance, key: &ModelKey, batch: &[ModelRecord]) -> Plan {
-    let digest = |value: u8| provenance.digest(b"key", &[value]);
+fn existing_values(provenance: &Provenance, key: &ModelKey) -> Vec<ExistingValue> {
     let values = key.iter().map(|&(value, expires_at_ms)| ExistingValue {
-        digest: digest(value),
+        digest: provenance.digest(b"key", &[value]),
         expires_at_ms,
     });
+    values.collect()
+}
+
+fn plan(provenance: &Provenance, key: &ModelKey, batch: &[ModelRecord]) -> Plan {
+    let digest = |value: u8| provenance.digest(b"key", &[value]);
     let records = batch.iter().map(|&(value, record)| InputValue {
         equal_digest: key.iter().any(|stored| stored.0 == value).then(|| digest(value)),
         ..record
     });
-    provenance.plan(&values.collect::<Vec<_>>(), &records.collect::<Vec<_>>())
+    provenance.plan(&existing_values(provenance, key), &records.collect::<Vec<_>>())
 }
 
 impl ModelBucket {
@@ -61,8 +67,13 @@ impl ModelBucket {
         key
     }
 
-    /// Imports `input`. A batch ends after each record whose bit in `boundaries` is set, and around updates.
-    fn run(self, prior: &ModelKey, input: &[ModelRecord], boundaries: u32) -> (ModelKey, Vec<RecordVerdict>) {
+    /// Stores `input`. A batch ends after each record whose bit in `boundaries` is set, and around updates.
+    fn store(
+        self,
+        prior: &ModelKey,
+        input: &[ModelRecord],
+        boundaries: u32,
+    ) -> (Provenance, ModelKey, Vec<RecordVerdict>) {
         let (provenance, mut key, mut verdicts) = (Provenance::default(), prior.clone(), Vec::new());
         let mut bits = (0..input.len()).map(|index| (boundaries >> index) & 1);
         for batch in input.chunk_by(|a, b| bits.next() == Some(0) && !a.1.is_update && !b.1.is_update) {
@@ -74,11 +85,17 @@ impl ModelBucket {
             assert_eq!(plan == Plan::Replace, batch[0].1.is_update);
             for record in batch {
                 self.write(&mut key, *record);
-                provenance.on_written(b"key", &[record.0]);
+                provenance.on_written(b"key", &[record.0], record.1.expires_at_ms.is_some());
                 verdicts.push(RecordVerdict::Stored);
             }
         }
         assert!(!verdicts.contains(&RecordVerdict::Renew));
+        (provenance, key, verdicts)
+    }
+
+    /// Stores `input`, and then its deferred renewal.
+    fn run(self, prior: &ModelKey, input: &[ModelRecord], boundaries: u32) -> (ModelKey, Vec<RecordVerdict>) {
+        let (provenance, mut key, verdicts) = self.store(prior, input, boundaries);
         if verdicts.ends_with(&[RENEWAL]) {
             provenance.on_input_ended();
             let (value, last) = input[input.len() - 1];
@@ -87,9 +104,8 @@ impl ModelBucket {
                 plan(&provenance, &key, &replay),
                 Plan::Keep(vec![RecordVerdict::Renew])
             );
-            if last.expires_at_ms.is_some() {
-                key = self.write_all(&replay);
-            }
+            let offered_ms = last.expires_at_ms.or(self.default_expiry_ms);
+            key = ModelKey::from([(value, extended_expiry_ms(key.first().unwrap().1, offered_ms))]);
         }
         (key, verdicts)
     }
@@ -194,6 +210,7 @@ fn values_of_the_application_are_kept_and_reported() {
         ModelKey::from([(b'x', None)]),
         ModelKey::from([(b'a', None)]),
         ModelKey::from([(b'a', Some(6))]),
+        ModelKey::from([(b'a', Some(8))]),
         ModelKey::from([(b'a', Some(5)), (b'x', None)]),
     ];
     for_each_input(|bucket, input| {
@@ -213,7 +230,8 @@ fn values_of_the_application_are_kept_and_reported() {
             let is_truthful = match verdicts[input.len() - 1] {
                 AMBIGUOUS => is_in_input(input.len() - 1),
                 RecordVerdict::Stored | RENEWAL => {
-                    let until_ms = expected[&last_value].max(last.expires_at_ms.unwrap_or(0));
+                    let offered_ms = last.expires_at_ms.or(bucket.default_expiry_ms);
+                    let until_ms = expected[&last_value].max(offered_ms.unwrap_or(0));
                     expected.insert(last_value, until_ms);
                     is_in_input(input.len())
                 }
@@ -223,6 +241,30 @@ fn values_of_the_application_are_kept_and_reported() {
                 is_truthful && lifetimes(&key) == expected,
                 "{bucket:?} {prior:?} {input:?}: {key:?} {verdicts:?}"
             );
+        }
+    });
+}
+
+#[test]
+fn expired_last_record_deletes_only_values_that_the_same_run_has_written() {
+    for_each_input(|bucket, input| {
+        let effect = |prior: &ModelKey| {
+            let (provenance, key, _) = bucket.store(prior, input, 0);
+            provenance.plan_expired(&existing_values(&provenance, &key))
+        };
+        assert_eq!(effect(&ModelKey::new()), ExpiredEffect::Delete, "{input:?}");
+        assert_eq!(
+            effect(&ModelKey::from([(b'x', None)])),
+            ExpiredEffect::Skip,
+            "{input:?}"
+        );
+        for count in 1..=input.len() {
+            let is_correct = match effect(&bucket.write_all(&input[..count])) {
+                ExpiredEffect::Delete => input.iter().any(|record| record.1.is_update),
+                ExpiredEffect::Ambiguous => true,
+                ExpiredEffect::Skip => false,
+            };
+            assert!(is_correct, "{bucket:?} {input:?} {count}");
         }
     });
 }

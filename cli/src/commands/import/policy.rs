@@ -1,0 +1,62 @@
+//! Looks up the bucket's policy through the client port, because an import may lack access to the admin port.
+//!
+//! The lookup is an `ensure_bucket` call, which would create a policy for an empty bucket that has none. So a
+//! read must just have found a live key.
+
+use std::time::Duration;
+
+use dynamo_client::{Conflict, Error, Typed};
+use tokio::sync::OnceCell;
+
+use super::store::Loader;
+use crate::{commands::throttle::is_transient, values};
+
+/// The parts of the bucket's policy that have been looked up.
+#[derive(Debug, Default)]
+pub(super) struct PolicyFacts {
+    is_lww: OnceCell<bool>,
+    ttl: OnceCell<Option<Duration>>,
+}
+
+impl Loader<'_> {
+    /// Returns true if the last write wins in the bucket.
+    pub(super) async fn is_lww(&self) -> Result<bool, Error> {
+        let look_up = || async {
+            self.confirm_policy(Conflict::LastWriteWins)
+                .await
+                .map(|ttl| ttl.is_some())
+        };
+        self.policy.is_lww.get_or_try_init(look_up).await.copied()
+    }
+
+    /// Returns the expiry in Unix milliseconds that the bucket's TTL would now give to the `stored` value.
+    pub(super) async fn bucket_expiry_ms(&self, stored: &Typed) -> Result<Option<u64>, Error> {
+        let conflict = match stored {
+            Typed::Counter(_) => Conflict::Counter,
+            Typed::Flag(_) => Conflict::Flag,
+            Typed::Register(_) => Conflict::Register,
+            Typed::Set(_) => Conflict::Set,
+            Typed::Map(_) => Conflict::Map,
+        };
+        let ttl = *self
+            .policy
+            .ttl
+            .get_or_try_init(|| self.confirm_policy(conflict))
+            .await?;
+        Ok(ttl
+            .filter(|ttl| !ttl.is_zero())
+            .map(|ttl| values::now_ms().saturating_add(ttl.as_millis() as u64)))
+    }
+
+    /// Returns the bucket's TTL, zero for none, if a node confirms that its policy has the rule `conflict`.
+    async fn confirm_policy(&self, conflict: Conflict) -> Result<Option<Duration>, Error> {
+        let send = async |_| vec![self.client.ensure_bucket_and_get_ttl(conflict, None).await];
+        let mut results = Box::pin(self.throttle.retry(&[()], self.on_retry, send)).await;
+        match results.remove(0) {
+            Ok(ttl) => Ok(Some(ttl.unwrap_or_default())),
+            Err(error) if is_transient(&error) => Err(error),
+            // Another rule gives OTHER_POLICY, or PERMISSION_DENIED without the `admin` permission.
+            Err(_) => Ok(None),
+        }
+    }
+}
