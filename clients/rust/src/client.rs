@@ -369,7 +369,8 @@ impl Client {
     }
 
     /// Returns the latest version of the bucket's policy that this client has seen.
-    pub(crate) fn bucket_version(&self) -> u64 {
+    #[doc(hidden)]
+    pub fn bucket_version(&self) -> u64 {
         self.shared.cache.bucket_version(&self.bucket)
     }
 

@@ -1,7 +1,7 @@
 //! Looks up the bucket's policy through the client port, because an import may lack access to the admin port.
 //!
 //! The lookup is an `ensure_bucket` call, which would create a policy for an empty bucket that has none. So a
-//! read must just have found a live key.
+//! read must just have found a live key, and reported that the bucket has a policy.
 
 use std::time::Duration;
 
@@ -50,6 +50,9 @@ impl Loader<'_> {
 
     /// Returns the bucket's TTL, zero for none, if a node confirms that its policy has the rule `conflict`.
     async fn confirm_policy(&self, conflict: Conflict) -> Result<Option<Duration>, Error> {
+        if self.client.bucket_version() == 0 {
+            return Ok(None);
+        }
         let send = async |_| vec![self.client.ensure_bucket_and_get_ttl(conflict, None).await];
         let mut results = Box::pin(self.throttle.retry(&[()], self.on_retry, send)).await;
         match results.remove(0) {
