@@ -252,15 +252,13 @@ impl Metrics {
         let cluster = [namespace.as_str(), name.as_str()];
         let quorum = conditions::find(&status.conditions, conditions::QUORUM_AVAILABLE);
         // A stop that is deferred, as by a pause, must not silence the alerts of a running cluster.
-        let is_running =
-            quorum.is_some_and(|quorum| !matches!(quorum.reason.as_str(), "Stopped" | "NotObserved"));
-        let desired = if source.spec.stopped && !is_running {
+        let desired = if quorum.is_some_and(|quorum| quorum.reason == "Stopped") {
             0
         } else {
             source.spec.members
         };
         self.members_desired.set(cluster, desired.into());
-        // The status of an invalid cluster retains an outdated count, which could hide an outage.
+        // The count is unconfirmed, and could hide an outage. Its absence fires `ClusterNotObserved`.
         if quorum.is_some_and(|quorum| quorum.reason == "NotObserved") {
             self.members_serving.retain(|labels, _| labels != cluster);
         } else {

@@ -63,7 +63,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="OperatorDown"}', value: 1}
 
-  - name: no metrics for ClusterDown, because the spec is invalid and all pods are gone
+  - name: no metrics for ClusterDown, because all pods are deleted while the operator cannot list them
     input_series:
       - {series: 'dynamo_operator_leader', values: "1x30"}
       - {series: 'dynamo_cluster_members_desired{dynamo_cluster="demo"}', values: "1x30"}

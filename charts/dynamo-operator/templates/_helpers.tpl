@@ -42,7 +42,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 It deletes the pods and PVCs of members that were evacuated or lost their volume. It deletes the StatefulSets
 of empty zones, and those that it recreates without deleting their pods. It reads events to learn why a pod
 was not created, and pod logs to get the result of a backup. It reads ControllerRevisions to find the restart
-requests of deleted StatefulSets. */}}
+requests in earlier pod templates. */}}
 {{- define "dynamo-operator.rules" -}}
 - apiGroups: [dynamo.rs]
   resources: [dynamoclusters]

@@ -77,6 +77,9 @@ pub const RESTORE: &str = "dynamo.rs/restore";
 pub const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
 /// On a pod: the time of a `kubectl rollout restart` that has yet to replace the pod.
 pub const RESTART_REQUESTED: &str = "dynamo.rs/restart-requested";
+/// On a StatefulSet, from which Kubernetes copies it to new ControllerRevisions: their restart requests stay
+/// in effect. Earlier releases dropped requests, and an operator upgrade must not revive those.
+pub const DURABLE_RESTARTS: &str = "dynamo.rs/durable-restarts";
 /// Annotations that keep Argo CD from pruning PVCs, deleting them with an application, or reporting them as out
 /// of sync. Argo CD may treat the PVCs as its own because of their label `app.kubernetes.io/instance`.
 /// <https://argo-cd.readthedocs.io/en/stable/user-guide/sync-options/#no-prune-resources>

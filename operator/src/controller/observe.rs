@@ -67,8 +67,7 @@ pub async fn observe<A: Admin>(
         .filter(|pod| controller_uid(*pod).is_none_or(known))
         .map(|pod| (pod.name_any(), pod.into()))
         .collect();
-    let orphaned_restarts =
-        revisions::orphaned_restarts(client, &namespace, &labels, &stateful_sets, &pods).await?;
+    let stored_restarts = revisions::stored_restarts(client, &namespace, &labels).await?;
     let pod_creation_errors = pod_creation_errors(client, &namespace, &stateful_sets, &pods).await;
     let mut tls_secrets = read_tls_secrets(client, cluster, &stateful_sets, &pods).await?;
     let backup_account = match &tls_secrets {
@@ -101,7 +100,7 @@ pub async fn observe<A: Admin>(
         k8s_nodes,
         stateful_sets,
         pods,
-        orphaned_restarts,
+        stored_restarts,
         pod_creation_errors,
         provisioning_error,
         is_scaling_up,
@@ -115,6 +114,14 @@ pub async fn observe<A: Admin>(
         without_tls_support,
         at,
     })
+}
+
+/// Reads only the cluster's pods. Returns `None` if listing them fails.
+pub async fn list_pods(client: &Client, cluster: &DynamoCluster) -> Option<BTreeMap<String, PodInfo>> {
+    let namespace = cluster.namespace().unwrap_or_default();
+    let labels = names::selector_text(&names::labels(&cluster.name_any()));
+    let pods = list::<Pod>(client, &namespace, &labels, "pods").await.ok()?;
+    Some(pods.iter().map(|pod| (pod.name_any(), pod.into())).collect())
 }
 
 /// Returns the creation error of each missing pod, from the StatefulSet controller's latest event about the

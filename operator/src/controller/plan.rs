@@ -54,6 +54,8 @@ pub struct Plan<'a> {
     /// Reason and message of a problem that needs manual intervention and is reported even while the cluster
     /// is paused.
     pub urgent: Option<(&'static str, String)>,
+    /// The fields that users have added directly to pod templates, each as a StatefulSet's name and a path.
+    pub added_fields: Vec<String>,
 }
 
 /// An action that changes the cluster. A pass takes at most one.
@@ -207,7 +209,20 @@ pub fn plan<'a>(
         volumes_expanded,
         volumes,
         urgent,
+        added_fields: added_fields(desired, observed),
     }
+}
+
+fn added_fields(desired: &Desired, observed: &Observed) -> Vec<String> {
+    let mut fields = Vec::new();
+    for wanted in &desired.stateful_sets {
+        let name = wanted.metadata.name.as_deref().unwrap_or_default();
+        if let Some(set) = observed.stateful_sets.get(name) {
+            let paths = set.template_edits.added_fields(wanted);
+            fields.extend(paths.iter().map(|path| format!("{name}: {path}")));
+        }
+    }
+    fields
 }
 
 /// Combines several problems into one reason and message. The reason is that of the first problem. Each

@@ -111,6 +111,15 @@ pub async fn reconcile<A: Admin>(
     context
         .metrics
         .record_reconcile(started.elapsed(), result.as_ref().err().map(ReconcileError::step));
+    // These errors end a pass before it exports the cluster's health, which the alerts depend on.
+    if matches!(
+        result,
+        Err(ReconcileError::Read(_) | ReconcileError::Observe(_) | ReconcileError::Build(_))
+    ) {
+        let pods = Box::pin(observe::list_pods(&context.client, &cached)).await;
+        let status = status::unchecked_status(&cached, pods.as_ref(), (context.now)());
+        context.metrics.record_cluster(&cached, &status);
+    }
     if result.is_ok() {
         let mut failures = context.failures.lock().unwrap_or_else(PoisonError::into_inner);
         failures.remove(&ObjectRef::from_obj(&*cached));
@@ -163,7 +172,7 @@ async fn run_pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Res
         Ok(cluster) => cluster,
         Err(error) => {
             let budget_result = Box::pin(write_budget_of_invalid(context, &source, &observed)).await;
-            let mut status = status::invalid(&source, &error, (context.now)());
+            let mut status = status::invalid(&source, &observed, &error, (context.now)());
             let volumes = plan::auto_expand::plan_for_invalid(&source.spec.storage, &observed);
             let blocked = status::add_disk_space_status(
                 &source,

@@ -8,14 +8,16 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::runtime::events::EventType;
 
-use self::health::{balanced, for_new_region, quorum, ready, reconciling, stalled};
+use self::health::{
+    TEMPLATE_EDITED, balanced, for_new_region, quorum, ready, reconciling, stalled, with_template_edits,
+};
 use super::{
     apply::{ApplyError, CompletedAction},
     layout::LayoutError,
     model::{
         cluster::{ValidatedCluster, ZoneLayout},
         members::{MemberState, MemberView},
-        observed::Preview,
+        observed::{Observed, Preview},
     },
     names,
     plan::{Plan, ReconcileState, combine_problems},
@@ -35,11 +37,13 @@ mod health;
 mod regions;
 mod security;
 mod transition;
+mod unchecked;
 mod zones;
 
 pub use disk_space::add_disk_space_status;
 pub use regions::add_regions_status;
 pub use security::add_security_status;
+pub use unchecked::unchecked_status;
 
 /// A Kubernetes event about a DynamoCluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,11 +56,13 @@ pub struct ClusterEvent {
     pub message: String,
 }
 
-/// Returns the status of a cluster that failed validation. The members were not evaluated, so their previous
-/// status is kept.
-pub fn invalid(source: &DynamoCluster, error: &ValidateError, now: Timestamp) -> DynamoClusterStatus {
-    let old = source.status.clone().unwrap_or_default();
-    let generation = source.metadata.generation;
+/// Returns the status of a cluster that failed validation.
+pub fn invalid(
+    source: &DynamoCluster,
+    observed: &Observed,
+    error: &ValidateError,
+    now: Timestamp,
+) -> DynamoClusterStatus {
     let message = error.to_string();
     let (reason, stalled) = match error {
         ValidateError::Spec(_) => ("InvalidSpec", true),
@@ -77,33 +83,16 @@ pub fn invalid(source: &DynamoCluster, error: &ValidateError, now: Timestamp) ->
             ConditionStatus::False
         }
     };
-    let not_observed = "the operator has not checked the members' health";
     let updates = [
         ConditionUpdate::new(conditions::READY, ConditionStatus::False, reason, message.clone()),
         ConditionUpdate::new(conditions::RECONCILING, truth(!stalled), reason, message.clone()),
         ConditionUpdate::new(conditions::STALLED, truth(stalled), reason, message),
-        ConditionUpdate::new(
-            conditions::QUORUM_AVAILABLE,
-            ConditionStatus::Unknown,
-            "NotObserved",
-            not_observed,
-        ),
-        ConditionUpdate::new(
-            conditions::RING_BALANCED,
-            ConditionStatus::Unknown,
-            "NotObserved",
-            not_observed,
-        ),
     ];
-    let updates = updates.map(|f| conditions::condition(&old.conditions, f, generation, now));
-    // Keep the `Restored` condition: it records that a restore is in progress even if the annotations were
-    // removed.
-    let restored = conditions::find(&old.conditions, conditions::RESTORED).cloned();
-    DynamoClusterStatus {
-        observed_generation: generation,
-        conditions: updates.into_iter().chain(restored).collect(),
-        ..old
+    let mut status = unchecked_status(source, Some(&observed.pods), now);
+    for update in updates {
+        set_condition(source, &mut status, update, now);
     }
+    status
 }
 
 /// Drops a status that was copied from another cluster, for example by a tool that backs up Kubernetes
@@ -141,7 +130,7 @@ pub fn status(
     };
     let updates = [
         ready,
-        reconciling(&plan.state, stall_problem.as_ref(), errors),
+        with_template_edits(reconciling(&plan.state, stall_problem.as_ref(), errors), plan),
         stalled(stall_problem.as_ref()),
         quorum,
         balanced(cluster, plan),
@@ -234,6 +223,11 @@ pub fn events(
     events.extend(upgrade(&old, new));
     events.extend(security::warning_event(&old, new));
     events.extend(regions::link_event(&old, new));
+    let is_edited = |condition: &Condition| condition.reason == TEMPLATE_EDITED;
+    if !old.conditions.iter().any(is_edited) {
+        let edited = new.conditions.iter().find(|condition| is_edited(condition));
+        events.extend(edited.map(|condition| warning(TEMPLATE_EDITED, &condition.message)));
+    }
     let find = conditions::find;
     if let Some(condition) = find(&new.conditions, conditions::QUORUM_AVAILABLE) {
         let before = find(&old.conditions, conditions::QUORUM_AVAILABLE).map(quorum_status);

@@ -20,7 +20,7 @@ use super::{
         cluster::{Defaults, RestoreState, ValidatedCluster, ValidatedZone, ZoneLayout},
         observed::Observed,
         regions::parse_address,
-        restarts::restarted_at,
+        restarts,
         rings::Rings,
         volumes,
     },
@@ -380,10 +380,10 @@ fn validated_zone(
     // While a StatefulSet is being recreated, take the template hash from its pods.
     let pods = observed.pods.iter();
     let mut pods = pods.filter(|(pod, _)| names::ordinal(&layout.stateful_set, pod).is_some());
-    let restarted_at = restarted_at(cluster, observed, &layout.stateful_set);
+    let restarts = restarts::requests(cluster, observed, &layout.stateful_set);
     let template_hash = match set {
         // The pods restart anyway, so they can switch to the latest template.
-        Some(_) if restarted_at.is_some() => None,
+        Some(_) if !restarts.is_empty() => None,
         Some(set) => set.template_hash.clone(),
         None => pods.find_map(|(_, pod)| pod.template_hash.clone().filter(|_| !pod.restart_requested)),
     };
@@ -396,7 +396,7 @@ fn validated_zone(
         layout,
         node_selector,
         template_hash,
-        restarted_at,
+        restarts,
     }
 }
 

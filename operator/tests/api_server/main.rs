@@ -27,3 +27,4 @@ mod security;
 mod services;
 mod simulated;
 mod specs;
+mod template_edits;

@@ -33,6 +33,8 @@
 //! | the API server rejects objects; a quota rejects pods; a size or class is mistyped | `rejections` |
 //! | data grows at random; a volume's expansion is rejected or stuck | `auto_expand` |
 //! | random edits, reverts, pauses, expansions, quotas, outages and operator crashes | `sequences` |
+//! | all pods are down while the spec is invalid or reads fail | `outages` |
+//! | a StatefulSet's pod template is edited directly | `api_server/template_edits` |
 //! | several quotas apply, or a quota has a scope | `api_server/quotas` |
 //! | the kubelet defers a resize or cannot complete it | `resources` |
 //! | Kubernetes nodes are drained, the operator is upgraded, the cluster is stopped | `day_two` |
@@ -61,6 +63,7 @@ mod events;
 mod faults;
 mod idle_load;
 mod loss;
+mod outages;
 mod pass_cost;
 mod recreation;
 mod regions;

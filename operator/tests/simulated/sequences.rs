@@ -13,14 +13,14 @@ use dynamo_operator_sim::{
 use k8s_openapi::api::{apps::v1::StatefulSet, core::v1::Pod};
 use kube::{
     ResourceExt as _,
-    api::{DeleteParams, ListParams, Patch, PatchParams},
+    api::{DeleteParams, ListParams, Patch, PatchParams, PostParams},
 };
 use serde_json::{Value, json};
 
 use self::Stimulus::{
     Crash, DeletePvc, Fill, ForbidRevisions, Grow, Headroom, Heal, Invalid, Isolate, LogLevel, Members,
-    MistypeSize, NeedsRemount, Orphan, Paused, Quotas, Restart, RestartAndOrphan, RevertSize, Stopped,
-    TouchPods, Wait,
+    MistypeSize, NeedsRemount, Orphan, Paused, Quotas, Restart, RestartAndOrphan, RestartAndRecreate,
+    RestartAndUndo, RevertSize, Stopped, TouchPods, Wait,
 };
 use super::random::Random;
 
@@ -36,6 +36,10 @@ enum Stimulus {
     Orphan,
     /// `Restart` and `Orphan` without a pass in between, as while the operator is down.
     RestartAndOrphan,
+    /// Likewise `Restart`, and `kubectl rollout undo` or `kubectl replace` with the previous manifests.
+    RestartAndUndo,
+    /// Likewise `RestartAndOrphan`, and `kubectl create` with the previous manifests.
+    RestartAndRecreate,
     /// Denies access to ControllerRevisions, like the roles of earlier releases.
     ForbidRevisions,
     /// Runs an additional pass, during which all pods are modified after the operator has listed them.
@@ -120,9 +124,11 @@ impl SequenceRun {
                 let metadata = json!({"annotations": {names::RESTARTED_AT: now().to_string()}});
                 let patch = Patch::Merge(json!({"spec": {"template": {"metadata": metadata}}}));
                 for set in sets {
-                    api.patch(&set.name_any(), &PatchParams::default(), &patch)
+                    let set = api
+                        .patch(&set.name_any(), &PatchParams::default(), &patch)
                         .await
                         .unwrap();
+                    world.kubelet.create_revision(&set).await;
                 }
                 self.pods_to_restart = world.pods().await.iter().map(|pod| pod.uid().unwrap()).collect();
             }
@@ -136,6 +142,22 @@ impl SequenceRun {
             RestartAndOrphan => {
                 Box::pin(self.apply(Restart)).await;
                 Box::pin(self.apply(Orphan)).await;
+            }
+            RestartAndUndo => {
+                Box::pin(self.apply(Restart)).await;
+                for mut set in sets {
+                    set.metadata.resource_version = None;
+                    api.replace(&set.name_any(), &PostParams::default(), &set)
+                        .await
+                        .unwrap();
+                }
+            }
+            RestartAndRecreate => {
+                Box::pin(self.apply(RestartAndOrphan)).await;
+                self.simulated.world.kubelet.run_turn().await;
+                for set in sets {
+                    api.create(&PostParams::default(), &set).await.unwrap();
+                }
             }
             ForbidRevisions => self.are_revisions_forbidden = true,
             TouchPods => self.reconcile_with_outdated_pods().await,
@@ -207,6 +229,25 @@ impl SequenceRun {
         let _ = operator.reconcile(&world.get("demo").await).await;
         world.assert_steady_matches_spec(&self.pods_to_restart).await;
         world.assert_budget_is_right().await;
+        world.assert_outage_is_visible(&operator).await;
+    }
+
+    /// Heals the network and runs passes until the cluster settles. Returns the number of pods created.
+    async fn settle(&mut self) -> usize {
+        let uid = |pod: &Pod| pod.uid().unwrap();
+        let mut uids: BTreeSet<String> = self.simulated.world.pods().await.iter().map(uid).collect();
+        let before = uids.len();
+        for _ in 0..60 {
+            self.step(Heal).await;
+            uids.extend(self.simulated.world.pods().await.iter().map(uid));
+            if self.simulated.world.is_settled().await {
+                return uids.len() - before;
+            }
+        }
+        panic!(
+            "the cluster did not settle: {:#?}",
+            self.simulated.world.status("demo").await
+        );
     }
 }
 
@@ -240,22 +281,14 @@ async fn run(members: u32, sequence: &[Stimulus]) {
     for stimulus in sequence.iter().chain(&recovery) {
         run.step(*stimulus).await;
     }
-    for _ in 0..60 {
-        run.step(Heal).await;
-        if run.simulated.world.is_settled().await {
-            return;
-        }
-    }
-    panic!(
-        "the cluster did not settle: {:#?}",
-        run.simulated.world.status("demo").await
-    );
+    run.settle().await;
 }
 
 fn random_stimulus(random: &mut Random) -> Stimulus {
     let (is_on, index) = (random.below(3) == 0, random.below(6) as usize);
     match random.below(22) {
         0 => LogLevel(if is_on { "debug" } else { "info" }),
+        1 if is_on => RestartAndUndo,
         1 => Restart,
         2 => Grow,
         3 => MistypeSize,
@@ -321,7 +354,7 @@ async fn budget_is_right_during_scaling_replacement_and_stop() {
 
 #[tokio::test(start_paused = true)]
 async fn restart_survives_the_recreation_of_stateful_sets() {
-    run(6, &[Restart, Grow]).await;
+    run(6, &[ForbidRevisions, Restart, Grow]).await;
     run(3, &[NeedsRemount(true), Fill, Restart, Crash(1), Wait, Wait]).await;
 }
 
@@ -336,6 +369,37 @@ async fn observed_restart_survives_orphaning() {
 async fn unobserved_restart_survives_orphaning() {
     run(3, &[RestartAndOrphan]).await;
     run(3, &[Orphan, Wait, Paused(true), RestartAndOrphan]).await;
+}
+
+/// The simulated API server's clock is years behind the clock that dates the requests.
+#[tokio::test(start_paused = true)]
+async fn reverted_request_restarts_each_pod_once() {
+    let mut run = start(3).await;
+    // The last two revert to a template with an earlier request.
+    for stimulus in [
+        RestartAndUndo,
+        RestartAndRecreate,
+        Restart,
+        RestartAndUndo,
+        RestartAndRecreate,
+    ] {
+        run.apply(stimulus).await;
+        assert_eq!(run.settle().await, 3, "{stimulus:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn upgrade_does_not_revive_a_request_that_an_earlier_release_dropped() {
+    let mut run = start(3).await;
+    let api = run.simulated.world.api::<StatefulSet>();
+    let patch = Patch::Merge(json!({"metadata": {"annotations": {names::DURABLE_RESTARTS: null}}}));
+    for set in ["demo-a", "demo-b", "demo-c"] {
+        api.patch(set, &PatchParams::default(), &patch).await.unwrap();
+    }
+    run.apply(RestartAndUndo).await;
+    run.pods_to_restart.clear();
+    run.step(Wait).await;
+    assert_eq!(run.settle().await, 0);
 }
 
 #[tokio::test(start_paused = true)]

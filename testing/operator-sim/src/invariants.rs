@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::{
     budgets,
     volumes::{capacity_bytes, requested_bytes},
-    world::World,
+    world::{Operator, World},
 };
 
 impl World {
@@ -85,6 +85,19 @@ impl World {
             assert!(
                 is_allowed || has_reason(DISK_SPACE_SUFFICIENT, "ExpansionRejected"),
                 "{name} requests {request} bytes"
+            );
+        }
+    }
+
+    /// Asserts that the metrics of the operator's last pass could not hide a total outage.
+    pub async fn assert_outage_is_visible(&self, operator: &Operator) {
+        let desired = operator.gauge("dynamo_cluster_members_desired").unwrap();
+        assert!(desired > 0 || self.get("demo").await.spec.stopped);
+        if operator.gauge("dynamo_cluster_members_serving").is_none() {
+            let pods = self.pods().await;
+            assert!(
+                pods.iter().any(|pod| budgets::is_ready(&json!(pod))),
+                "no pod is ready"
             );
         }
     }

@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    hash::{DefaultHasher, Hasher as _},
     net::IpAddr,
     sync::{
         Arc, Mutex,
@@ -10,7 +11,7 @@ use std::{
     },
 };
 
-use dynamo_operator::crd::DynamoCluster;
+use dynamo_operator::{controller::names::RESTARTED_AT, crd::DynamoCluster};
 use k8s_openapi::api::{
     apps::v1::{ControllerRevision, StatefulSet},
     core::v1::{Event, Node, PersistentVolumeClaim, Pod, Secret},
@@ -127,6 +128,7 @@ impl Kubelet {
             self.storage.resize(pvc);
         }
         for set in &sets {
+            self.create_revision(set).await;
             let replicas = set.spec.as_ref().unwrap().replicas.unwrap();
             for ordinal in 0..replicas {
                 let name = format!("{}-{ordinal}", set.name_any());
@@ -175,19 +177,27 @@ impl Kubelet {
         }
     }
 
-    /// Stores the StatefulSet's pod template as its latest ControllerRevision. Kubernetes does so for every
-    /// template, but the operator reads only the revisions of deleted StatefulSets.
-    async fn create_revision(&self, set: &StatefulSet) {
-        let (template, number) = (json!(set.spec.as_ref().unwrap().template), next_id());
-        let name = format!("{}-{number}", set.name_any());
+    /// Stores the StatefulSet's pod template as a ControllerRevision, unless an equal one exists. Kubernetes
+    /// does so for every template, but the operator uses only those with a restart request.
+    pub async fn create_revision(&self, set: &StatefulSet) {
+        let template = &set.spec.as_ref().unwrap().template;
+        let metadata = json!(template.metadata);
+        if metadata["annotations"][RESTARTED_AT].is_null() {
+            return;
+        }
+        let mut hasher = DefaultHasher::new();
+        hasher.write(&serde_json::to_vec(template).unwrap());
+        let name = format!("{}-{:x}", set.name_any(), hasher.finish());
         let revision = json!({
-            "metadata": {"name": name, "labels": template["metadata"]["labels"]},
-            "revision": number,
+            "metadata": {"name": name, "labels": metadata["labels"], "annotations": set.annotations()},
+            "revision": set.metadata.generation,
             "data": {"spec": {"template": template}},
         });
         let revision: ControllerRevision = serde_json::from_value(revision).unwrap();
         let revisions = self.api::<ControllerRevision>();
-        revisions.create(&PostParams::default(), &revision).await.unwrap();
+        if revisions.get_opt(&name).await.unwrap().is_none() {
+            revisions.create(&PostParams::default(), &revision).await.unwrap();
+        }
     }
 
     /// Makes the StatefulSet adopt a matching pod that has no owner.

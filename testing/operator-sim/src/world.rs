@@ -470,6 +470,13 @@ impl World {
 }
 
 impl Operator {
+    /// Returns the value of a metric's first series, or `None` if the metric is absent.
+    pub fn gauge(&self, name: &str) -> Option<u32> {
+        let text = self.context.metrics.encode().unwrap();
+        let line = text.lines().find(|line| line.starts_with(name))?;
+        line.rsplit_once(' ')?.1.parse().ok()
+    }
+
     /// Runs one reconcile pass.
     pub async fn reconcile(&self, cluster: &DynamoCluster) -> Result<Action, ReconcileError> {
         let future = reconcile(Arc::new(cluster.clone()), self.context.clone());

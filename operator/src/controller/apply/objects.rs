@@ -83,12 +83,15 @@ async fn write_set(
     outcome: &mut Outcome,
 ) {
     let name = wanted.name_any();
+    // Added after the build stage, so that a paused cluster stays `Ready` after an operator upgrade.
+    wanted
+        .annotations_mut()
+        .insert(names::DURABLE_RESTARTS.into(), "true".into());
     let existing = observed.stateful_sets.get(&name);
     // A new StatefulSet lacks its predecessor's restart request, so the pods must have the request first.
     let is_restart_recorded = cluster
         .zone_of(&name)
-        .and_then(|zone| zone.restarted_at.as_deref())
-        .is_none_or(|at| unrecorded_pods(observed, &name, at).is_empty());
+        .is_none_or(|zone| unrecorded_pods(observed, &name, &zone.restarts).is_empty());
     if !is_restart_recorded && existing.is_none_or(|existing| existing.deleting) {
         return;
     }

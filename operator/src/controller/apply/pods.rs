@@ -1,5 +1,7 @@
 //! Restarts and resizes pods.
 
+use std::collections::BTreeSet;
+
 use dynamo_core::mutant;
 use k8s_openapi::{
     api::{core::v1::Pod, policy::v1::Eviction},
@@ -176,15 +178,13 @@ pub async fn record_restart_requests(
 ) -> Vec<ApplyError> {
     let params = patch_params();
     let api = Api::<Pod>::namespaced(client.clone(), &source.namespace().unwrap_or_default());
-    let mut sets: Vec<String> = observed.stateful_sets.keys().cloned().collect();
+    let mut sets: BTreeSet<String> = observed.stateful_sets.keys().cloned().collect();
     mutant!("OrphaningDropsRestart", sets.clear());
-    sets.extend(observed.orphaned_restarts.keys().cloned());
+    sets.extend(observed.stored_restarts.keys().cloned());
     let mut errors = Vec::new();
     for set in sets {
-        let Some(restarted_at) = restarts::restarted_at(source, observed, &set) else {
-            continue;
-        };
-        for name in restarts::unrecorded_pods(observed, &set, &restarted_at) {
+        let requests = restarts::requests(source, observed, &set);
+        for (name, restarted_at) in restarts::unrecorded_pods(observed, &set, &requests) {
             let change = json!({"metadata": {
                 "resourceVersion": observed.pods[&name].resource_version,
                 "annotations": {names::RESTART_REQUESTED: restarted_at},

@@ -6,7 +6,11 @@ use dynamo_core::types::ClusterId;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde::{Deserialize, Serialize};
 
-use super::{objects::PodInfo, rings::Rings, tls::TlsMigration};
+use super::{
+    objects::{PodInfo, RestartRequests},
+    rings::Rings,
+    tls::TlsMigration,
+};
 use crate::{
     controller::names,
     crd::{DynamoClusterSpec, Quantity},
@@ -67,8 +71,8 @@ pub struct ValidatedZone {
     pub node_selector: BTreeMap<String, String>,
     /// Hash of the template that the zone's pods were created from.
     pub template_hash: Option<String>,
-    /// Timestamp of the last `kubectl rollout restart` of the zone's StatefulSet.
-    pub restarted_at: Option<String>,
+    /// The `kubectl rollout restart` requests of the zone's StatefulSet, including completed ones.
+    pub restarts: RestartRequests,
     /// True if a volume in the zone is under repair. New pods then get a scheduling gate, which the operator
     /// removes.
     pub gated: bool,
@@ -167,11 +171,7 @@ impl ValidatedCluster {
 impl ValidatedZone {
     /// Returns true if this pod of the zone predates a `kubectl rollout restart`.
     pub fn is_restart_pending(&self, pod: &PodInfo) -> bool {
-        pod.restart_requested
-            || self
-                .restarted_at
-                .as_deref()
-                .is_some_and(|at| pod.predates_restart(at))
+        pod.restart_requested || pod.pending_restart(&self.restarts).is_some()
     }
 }
 

@@ -12,5 +12,6 @@ pub mod regions;
 pub mod resize;
 pub mod restarts;
 pub mod rings;
+pub mod template_edits;
 pub mod tls;
 pub mod volumes;

@@ -13,7 +13,10 @@ use k8s_openapi::{
 };
 use kube::{Resource, ResourceExt as _};
 
-use super::resize::{self, Resize};
+use super::{
+    resize::{self, Resize},
+    template_edits::TemplateEdits,
+};
 use crate::{controller::names, crd::Quantity};
 
 /// The scheduling-related state of a Kubernetes node.
@@ -61,9 +64,14 @@ pub struct StatefulSetInfo {
     pub current: bool,
     /// Labels of the Kubernetes nodes that the pods may run on.
     pub node_selector: BTreeMap<String, String>,
+    pub template_edits: TemplateEdits,
     /// True if new pods mount the certificate directory.
     pub mounts_certificates: bool,
 }
+
+/// The `restartedAt` values of one StatefulSet, each with the creation time of its first revision. The values
+/// come from clients' clocks, so they are never compared with a pod's creation time.
+pub type RestartRequests = BTreeMap<String, Timestamp>;
 
 /// The observed state of one of the cluster's pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -71,6 +79,7 @@ pub struct PodInfo {
     /// Distinguishes the pod from others with the same name.
     pub uid: String,
     pub resource_version: String,
+    pub created: Option<Timestamp>,
     /// The pod's IP address, once assigned.
     pub ip: Option<IpAddr>,
     /// The name of the pod's Kubernetes node, once scheduled.
@@ -204,9 +213,12 @@ impl VolumeLoss {
 }
 
 impl PodInfo {
-    /// Returns true if the pod was created before its StatefulSet's last restart request, `restarted_at`.
-    pub fn predates_restart(&self, restarted_at: &str) -> bool {
-        self.restarted_at.as_deref() != Some(restarted_at)
+    /// Returns a restart request that the pod predates. Creation times are whole seconds, so a tie counts.
+    pub fn pending_restart<'a>(&self, requests: &'a RestartRequests) -> Option<&'a String> {
+        requests.iter().find_map(|(value, stored_at)| {
+            let is_older = self.created.is_none_or(|created| created <= *stored_at);
+            (is_older && self.restarted_at.as_ref() != Some(value)).then_some(value)
+        })
     }
 
     /// Returns true if the pod keeps Kubernetes from removing a deleted PVC and its volume. The protection
@@ -270,6 +282,7 @@ impl From<&StatefulSet> for StatefulSetInfo {
             template_hash: template_annotation(set, names::TEMPLATE_HASH),
             resources_hash: template_annotation(set, names::RESOURCES_HASH),
             restarted_at: template_annotation(set, names::RESTARTED_AT),
+            template_edits: set.into(),
             mounts_certificates: mounts_certificates(&pod),
             gated: pod.scheduling_gates.is_some_and(|gates| !gates.is_empty()),
             current: set.status.as_ref().and_then(|status| status.observed_generation)
@@ -364,6 +377,7 @@ impl From<&Pod> for PodInfo {
         Self {
             uid: pod.uid().unwrap_or_default(),
             resource_version: pod.resource_version().unwrap_or_default(),
+            created: created(pod),
             ip: status.pod_ip.as_deref().and_then(|ip| ip.parse().ok()),
             k8s_node: pod.spec.as_ref().and_then(|spec| spec.node_name.clone()),
             container: container_status(pod, names::CONTAINER),

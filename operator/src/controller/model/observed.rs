@@ -10,7 +10,7 @@ use dynamo_proto::admin as pb;
 use jiff::Timestamp;
 
 use super::{
-    objects::{K8sNode, PodInfo, PvcInfo, StatefulSetInfo},
+    objects::{K8sNode, PodInfo, PvcInfo, RestartRequests, StatefulSetInfo},
     tls::TlsSecrets,
 };
 use crate::{
@@ -29,8 +29,8 @@ pub struct Observed {
     /// The pods that are controlled by `stateful_sets`, or orphaned while a StatefulSet is recreated, by
     /// name.
     pub pods: BTreeMap<String, PodInfo>,
-    /// The timestamp of the last `kubectl rollout restart` of each deleted StatefulSet that still has pods.
-    pub orphaned_restarts: BTreeMap<String, String>,
+    /// The restart requests in ControllerRevisions, by the name of the StatefulSet, which may be deleted.
+    pub stored_restarts: BTreeMap<String, RestartRequests>,
     /// The errors that keep Kubernetes from creating missing pods, by pod name.
     pub pod_creation_errors: BTreeMap<String, String>,
     /// The permanent error, if any, that prevents provisioning a volume for a pending pod's PVC.

@@ -9,6 +9,7 @@ use super::regions::{NEW_REGION, REJECTS_READS};
 use crate::{
     controller::{
         apply::ApplyError,
+        message::format_list,
         model::{
             cluster::{RestoreState, ValidatedCluster},
             members::{MemberState, MemberView, worst_availability},
@@ -113,6 +114,29 @@ pub(super) fn reconciling(
         (ReconcileState::Steady, None) => (False, "Steady", "the cluster matches its spec".into()),
     };
     ConditionUpdate::new(conditions::RECONCILING, truth, reason, message)
+}
+
+pub(super) const TEMPLATE_EDITED: &str = "TemplateEdited";
+
+/// Adds direct edits of the pod templates to the `Reconciling` condition. They do not affect `Ready`, because
+/// they may be intentional.
+pub(super) fn with_template_edits(mut update: ConditionUpdate, plan: &Plan<'_>) -> ConditionUpdate {
+    if plan.added_fields.is_empty() {
+        return update;
+    }
+    let message = format!(
+        "pod templates have fields that are not in the spec ({}). To keep them, add them to the spec. To \
+         remove them, run `kubectl delete statefulset NAME --cascade=orphan`, and then `kubectl rollout \
+         restart` on the recreated StatefulSet",
+        format_list(plan.added_fields.iter().map(String::as_str))
+    );
+    if update.reason == "Steady" {
+        update.reason = TEMPLATE_EDITED;
+        update.message = message;
+    } else {
+        update.message = format!("{}. Also: {message}", update.message);
+    }
+    update
 }
 
 pub(super) fn stalled(stall: StallProblem) -> ConditionUpdate {

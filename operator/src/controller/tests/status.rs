@@ -273,7 +273,7 @@ fn errors_needing_manual_action_set_stalled_with_reason() {
     let mut world = World::new(json!({"members": 2}));
     world.source.status = None;
     let error = world.validated().unwrap_err();
-    let status = invalid(&world.source, &error, NOW);
+    let status = invalid(&world.source, &world.observed, &error, NOW);
     assert_eq!(
         condition_summary(&status),
         "False False True Unknown Unknown InvalidSpec"
