@@ -180,3 +180,14 @@ async fn deletion_applies_to_a_map_that_is_stored_in_another_form_than_its_recor
     let output = import(&ring, "b", "--key-column id", &records).await.success();
     assert_eq!(output.json()["deleted"], 1, "{output}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn merged_permanent_member_does_not_expire_with_the_stored_set() {
+    let ring = ring(1, 1, 1, 8).await;
+    set_bucket(&ring, "b", "--conflict set").await;
+    for (member, at_ms) in [("app", Some(FUTURE_MS)), ("x", None)] {
+        let records = [json!({ "key": "k", "value": [member], "expires_at_ms": at_ms })];
+        import(&ring, "b", "--merge", &records).await.success();
+    }
+    assert_eq!(expiries(&ring, "b", "k").await, [0]);
+}

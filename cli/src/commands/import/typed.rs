@@ -7,6 +7,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use bytes::Bytes;
 use dynamo_client::{Client, Context, Error, MapUpdate, OpId, Typed, Update, WriteOptions};
+use dynamo_core::bucket::NO_EXPIRY_MS;
 use dynamo_core::types::{KeyHash, digest_u64};
 
 use self::progress::{remaining_updates, without_stored};
@@ -126,8 +127,13 @@ pub(super) async fn store(
                 Err(error) => return failed(key, &error),
             };
         }
+        let union = with_entries_of(current, desired);
+        // Permanent new entries must not expire with the stored value.
+        if canonical(&union) != canonical(current) {
+            expires_at_ms.get_or_insert(NO_EXPIRY_MS);
+        }
         expires_at_ms = extended_expiry_ms(current_expiry_ms, expires_at_ms);
-        merged = Some(with_entries_of(current, desired));
+        merged = Some(union);
     }
     let desired = merged.as_ref().unwrap_or(desired);
     let writer = ValueWriter {
