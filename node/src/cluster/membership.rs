@@ -5,7 +5,7 @@
 //! immediately and are persisted afterwards; after a crash, the node receives them again.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -39,6 +39,7 @@ use crate::{
     limit::Limit,
 };
 use inactive::InactiveView;
+use snapshot::ViewSnapshot;
 
 mod assign;
 mod header;
@@ -57,6 +58,7 @@ mod roster;
 pub(crate) use roster::SharedRoster;
 
 mod settings;
+mod snapshot;
 
 /// The error of a node that cannot start because its cluster has finished upgrading to a newer release.
 #[derive(Debug, thiserror::Error)]
@@ -107,33 +109,6 @@ struct MembershipState {
     buckets_digest: u64,
     seeds: Vec<String>,
     formats_read: u32,
-}
-
-/// This node's gossip view of the cluster, and the destinations and headers that are cached from it.
-#[derive(Default)]
-struct ViewSnapshot {
-    view: Option<View>,
-    /// Each member's address and request header, cached because every peer request needs them.
-    destinations: HashMap<MemberId, Destination>,
-    own_header: Option<Arc<Header>>,
-}
-
-impl ViewSnapshot {
-    fn as_ref(&self) -> Option<&View> {
-        self.view.as_ref()
-    }
-
-    fn as_mut(&mut self) -> Option<&mut View> {
-        self.destinations.clear();
-        self.own_header = None;
-        self.view.as_mut()
-    }
-
-    fn set(&mut self, view: View) {
-        self.destinations.clear();
-        self.own_header = None;
-        self.view = Some(view);
-    }
 }
 
 impl MembershipState {

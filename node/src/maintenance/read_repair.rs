@@ -24,7 +24,7 @@ use crate::{
 
 /// The time for which background read repair collects keys into one batch.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
-/// The pause after a batch in which all replicas were identical. A message costs more CPU time than a get, and
+/// The pause after a batch that found nothing to repair. A message costs more CPU time than a get, and
 /// under light load it would cover only a few keys.
 const IN_SYNC_PAUSE: Duration = Duration::from_millis(200);
 

@@ -55,6 +55,9 @@ impl PausedClock {
         // Tokio auto-advances a paused clock when idle, but not while a blocking task is running.
         let (release, released) = mpsc::channel::<()>();
         tokio::task::spawn_blocking(move || released.recv());
+        // A new earliest timer costs a system call (`reregister` in tokio's time driver). Whether a get's timer is
+        // the earliest would otherwise depend on the moment of the pause.
+        tokio::spawn(tokio::time::sleep(Duration::from_millis(1)));
         Self { _release: release }
     }
 }

@@ -55,8 +55,10 @@ const COSTS: &[Cost] = &[
     ("changes written",           [     7,      4,      0],   0),
     ("log bytes",                 [  3534,   3402,      0],   0),
     ("log syncs",                 [     3,      3,      0],   0),
-    ("allocations",               [   168,    170,     59],   1),
-    ("bytes allocated",           [ 63881,  69582,  17374], 200),
+    ("write system calls",        [     8,      8,      3],   0),
+    ("waits for events",          [     3,      3,      3],   0),
+    ("allocations",               [   162,    163,     55],   1),
+    ("bytes allocated",           [ 62605,  68306,  17216], 200),
 ];
 
 /// A row of [`COSTS`]: the figure's name, its values (put of a new key, overwriting put with a context, get),
