@@ -31,6 +31,10 @@ SYSTEMS = ("dynamo", "baseline", "floor", "etcd", "cassandra")
 SUSTAINED_SHARE = 0.95
 # An open loop that is too fast for a system is shortened to about this multiple of --secs.
 OVERLOAD_FACTOR = 1.5
+# Background work above this many cores delays the next measurement, for at most QUIET_CHECKS checks.
+QUIET_CORES = 0.3
+QUIET_CHECKS = 50
+QUIET_CHECK_S = 0.2
 METRICS = {
     "server_us": "server CPU, µs",
     "per_second": "per second",
@@ -106,6 +110,7 @@ def run(flags: Namespace, report: Report) -> None:
         for number, operation, load in product(range(1, flags.rounds + 1), flags.operations, flags.loads):
             loop = replace(job, rate=load.amount) if load.is_rate else replace(job, concurrency=load.amount)
             for system in systems if number % 2 else systems[::-1]:
+                _wait_until_quiet(systems)
                 sample = system.measure(replace(loop, operations=[operation]), flags.secs, report)
                 cells[operation, load][system.name].append(sample)
                 report.record("samples", round=number, operation=operation, load=load, system=system.name, **sample)
@@ -147,6 +152,16 @@ def report_summary(cells: Mapping[tuple[str, Load], Mapping[str, Sequence[Sample
                     name: {"median": median(each), "min": min(each), "max": max(each)} for name, each in columns.items()
                 },
             )
+
+
+def _wait_until_quiet(systems: Sequence[System]) -> None:
+    """Waits for compactions and JIT compilation, which would disturb the next system."""
+    for _ in range(QUIET_CHECKS):
+        meter = Meter([pid for system in systems for pid in system.pids])
+        time.sleep(QUIET_CHECK_S)
+        usage = meter.read()
+        if usage.server_cpu_s < QUIET_CORES * usage.seconds:
+            return
 
 
 @contextmanager
