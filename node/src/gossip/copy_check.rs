@@ -321,6 +321,20 @@ pub(crate) async fn reject_if_copy(replica: &LocalReplica, header: &Header) -> R
     }
 }
 
+/// Returns true if a seed's response comes from another node with this member's ID. A copy inherits its
+/// original's seeds, and would mistake the original's later writes for a rollback of its own disk. A node can
+/// also be its own seed, so `sent_as` is its incarnation at the time of the request.
+pub(super) fn is_from_duplicate(cluster: &Cluster, header: &Header, sent_as: Incarnation) -> bool {
+    let own_ids = [sent_as.id, cluster.membership.incarnation().id];
+    cluster
+        .membership
+        .me()
+        .is_some_and(|me| me.member.as_str() == header.member_id)
+        && header
+            .incarnation
+            .is_some_and(|incarnation| !own_ids.contains(&incarnation.id))
+}
+
 /// Returns true if a gossip delta must be ignored because its sender treats another node, at a different
 /// address, as this member.
 pub(crate) async fn is_for_another_node(

@@ -125,7 +125,7 @@ pub(crate) async fn exchange(
     target: &GossipTarget,
     mut request: GossipRequest,
 ) -> Option<GossipResponse> {
-    let sent_ms = clock::monotonic_ms();
+    let (sent_ms, sent_as) = (clock::monotonic_ms(), replica.cluster.membership.incarnation());
     let result = match target {
         GossipTarget::Member(member) => {
             let to = replica.cluster.membership.destination(member)?;
@@ -144,6 +144,13 @@ pub(crate) async fn exchange(
     };
     match result {
         Ok(mut response) => {
+            if let (GossipTarget::Seed(address), Some(header)) = (target, &response.header)
+                && copy_check::is_from_duplicate(&replica.cluster, header, sent_as)
+            {
+                let description = format!("another node runs as {} at {address}", header.member_id);
+                replica.trust.on_id_conflict(&description);
+                return None;
+            }
             if let GossipTarget::Member(member) = target {
                 let clock = &replica.cluster.clock;
                 clock.on_response(member, (response.time_ms, response.cluster_time_ms), sent_ms);
