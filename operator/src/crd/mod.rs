@@ -480,8 +480,8 @@ pub struct Storage {
     pub storage_class_name: Option<String>,
     /// Retention policy for the volumes when the DynamoCluster is deleted. Retain (default): the volumes are
     /// kept, and a new DynamoCluster with the same name, members and zones adopts them. Delete: the volumes
-    /// and all data are deleted. A change takes effect immediately, except for volumes of members that have
-    /// already left.
+    /// and all data are deleted. A change also applies to the volumes of members that have left, and waits
+    /// while the cluster is paused or stalled.
     #[serde(default)]
     pub when_deleted: WhenDeleted,
     /// Policy for a member whose volume is lost. Replace (default): the member gets an empty volume and
