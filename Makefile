@@ -70,7 +70,7 @@ test-api: ## test the operator against a real kube-apiserver
 test-e2e: ## test installation, scaling, outages, drains, access and backups on a kind cluster
 	@scripts/test e2e
 
-test-release: ## test an optimized release against a local registry, and install it on a kind cluster
+test-release: ## publish an optimized release to a local registry, install it on kind, and upgrade to it
 	@scripts/test release
 
 test-monitoring: ## test the chart's alerts with recorded outages; builds Prometheus' promtool once

@@ -103,15 +103,35 @@ delete_cluster() {
     rm -f "$RUN/cluster-created"
 }
 
-# on_kind TEST [FILTER]: builds or runs a test binary from e2e/tests on the kind cluster.
+# Starts an empty registry for the kind cluster. Sets DYNAMO_REGISTRY, and adds its certificate to SSL_CERT_FILE.
+start_registry() {
+    ! is_compiling || return 0
+    step "$KIND/registry" "$CLUSTER" "$RUN/registry.pem" >"$RUN/registry" || return
+    # Builds also download from public servers.
+    cat "$SSL_CERT_FILE" >>"$RUN/registry.pem"
+    # shellcheck disable=SC2034 # The tier exports it.
+    DYNAMO_REGISTRY=$(<"$RUN/registry")/dynamo
+    SSL_CERT_FILE=$RUN/registry.pem
+}
+
+# on_kind TEST [FILTER]: like kind_test, but first builds the development images and loads them onto the cluster.
 on_kind() {
     if is_compiling; then
-        prepare scripts/images --quick --faults && cargo_test 40m --test "$@"
+        prepare scripts/images --quick --faults || return
+    else
+        # An earlier step may have built other images with the same tags.
+        step scripts/images --quick --faults || return
+        timed "load the images" "$KIND/load" "$CLUSTER" "$CACHE"/images/{dynamo-node,dynamo-node-faults,dynamo-operator,dynamoctl}.tar || return
+    fi
+    kind_test "$@"
+}
+
+# kind_test TEST [FILTER]: builds or runs a test binary from e2e/tests on the kind cluster.
+kind_test() {
+    if is_compiling; then
+        cargo_test 40m --test "$@"
         return
     fi
-    # An earlier step may have built other images with the same tags.
-    step scripts/images --quick --faults || return
-    timed "load the images" "$KIND/load" "$CLUSTER" "$CACHE"/images/{dynamo-node,dynamo-node-faults,dynamo-operator,dynamoctl}.tar || return
     step "$KIND/engine" env >"$RUN/engine.env" || return
     local -x KUBECONFIG DYNAMO_CLUSTER=$CLUSTER PATH=$PATH
     KUBECONFIG=$(tail -n 1 "$RUN/kubeconfig")

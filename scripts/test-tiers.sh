@@ -19,6 +19,8 @@ ROOT_TESTS='binary(=faults) & test(/^namespaces::/)'
 
 # The nextest profile of timing-dependent tests.
 TIMED=default
+# The commit that the upgrade tests start from.
+LAST_RELEASE=e4860202
 
 tier_quick() {
     prepare "$KIND/build-tools" helm >/dev/null || return
@@ -128,12 +130,20 @@ tier_outside() {
     nextest "Rust tests" untimed --test outside --test languages
 }
 
-tier_release() { create_cluster && script_test e2e/quickstart release "$CLUSTER"; }
+tier_release() {
+    local -x DYNAMO_RELEASED_COMMIT=$LAST_RELEASE DYNAMO_RELEASED=$CACHE/releases/$LAST_RELEASE
+    local -x DYNAMO_REGISTRY DYNAMO_BASE_IMAGE SSL_CERT_FILE=${SSL_CERT_FILE:-/etc/ssl/certs/ca-certificates.crt}
+    # Only a quick release builds the base image with this machine's libraries.
+    [[ -n ${QUICK:-} ]] || DYNAMO_BASE_IMAGE=dynamo-base:debian13
+    prepare testing/linearizability/build-release "$LAST_RELEASE" "$DYNAMO_RELEASED" || return
+    create_cluster && start_registry && script_test e2e/quickstart release "$CLUSTER" || return
+    kind_test kubernetes older_release_is_upgraded
+    is_compiling || delete_cluster
+}
 
 tier_upgrade() {
-    local -x DYNAMO_RELEASED_COMMIT=e4860202
-    local -x DYNAMO_RELEASED=$CACHE/releases/$DYNAMO_RELEASED_COMMIT
-    prepare testing/linearizability/build-release "$DYNAMO_RELEASED_COMMIT" "$DYNAMO_RELEASED" || return
+    local -x DYNAMO_RELEASED_COMMIT=$LAST_RELEASE DYNAMO_RELEASED=$CACHE/releases/$LAST_RELEASE
+    prepare testing/linearizability/build-release "$LAST_RELEASE" "$DYNAMO_RELEASED" || return
     create_cluster && on_kind kubernetes older_release_is_upgraded
     is_compiling || delete_cluster
 }

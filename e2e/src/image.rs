@@ -6,7 +6,8 @@ use anyhow::Context as _;
 
 use crate::cluster::Cluster;
 
-/// The base image with this machine's libraries, which `scripts/images --quick` builds.
+/// The base image with this machine's libraries, which `scripts/images --quick` builds. The variable
+/// `DYNAMO_BASE_IMAGE` overrides it.
 const BASE_IMAGE: &str = "dynamo-base:dev";
 
 /// Builds an image from (local path, path in the image) pairs, and loads it onto every Kubernetes node. The
@@ -23,9 +24,10 @@ pub async fn build_and_load(cluster: &Cluster, tag: &str, files: &[(&Path, &str)
         .iter()
         .map(|(from, to)| format!("install -D -m 755 '{}' \"$context/root{to}\"", from.display()))
         .collect();
+    let base = std::env::var("DYNAMO_BASE_IMAGE").unwrap_or_else(|_| BASE_IMAGE.to_owned());
     let script = format!(
         "context=$(mktemp -d)\ntrap 'rm -rf \"$context\"' EXIT\n{}\nstrip \"$context/root{entrypoint}\"\n\
-         printf '%s\\n' 'FROM {BASE_IMAGE}' 'COPY root/ /' 'USER 65532:65532' 'ENTRYPOINT [\"{entrypoint}\"]' >\"$context/Dockerfile\"\n\
+         printf '%s\\n' 'FROM {base}' 'COPY root/ /' 'USER 65532:65532' 'ENTRYPOINT [\"{entrypoint}\"]' >\"$context/Dockerfile\"\n\
          docker build --quiet --tag {tag} \"$context\"\ne2e/kind/load '{kind}' {tag}",
         copies.join("\n")
     );

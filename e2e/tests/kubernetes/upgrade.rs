@@ -3,7 +3,8 @@
 //!
 //! Needs that release's `dynamo-node` and `dynamo-operator` binaries and their `librocksdb.so` in the
 //! directory `DYNAMO_RELEASED`, and its commit in `DYNAMO_RELEASED_COMMIT`, from which the chart is taken.
-//! `scripts/test upgrade` provides both.
+//! `scripts/test upgrade` provides both. The newer release is the checkout's chart with the development images,
+//! or the one that `make release` has published to `DYNAMO_REGISTRY`, as in `scripts/test release`.
 
 use std::path::{Path, PathBuf};
 
@@ -30,6 +31,8 @@ use crate::{
 
 /// The older release's node image.
 const OLDER_IMAGE: &str = "dynamo-node:released";
+/// The newer release's version.
+const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Time to watch for unwanted restarts by the newer operator, which checks the cluster every 10 s.
 const QUIET_S: u64 = 25;
 
@@ -41,14 +44,15 @@ pub(crate) async fn older_release_is_upgraded_under_load(suite: &Suite) -> anyho
     apply_and_wait(suite).await?;
     let clients = Clients::start(suite, cluster, "upgrade", "").await?;
 
-    // The older release's images have a tag of their own, which must not be kept.
-    let flags = ["--reset-then-reuse-values", "--set=image.tag=,nodeImage.tag="];
-    let upgrade_operator = || {
-        let install = Box::pin(install::install_packaged_chart(cluster, &flags));
-        without_restarts(cluster, install)
-    };
+    let registry = std::env::var("DYNAMO_REGISTRY").ok();
+    let upgrade_operator =
+        || without_restarts(cluster, Box::pin(upgrade_chart(cluster, registry.as_deref())));
     step(&clients, "upgrade of the operator", upgrade_operator()).await?;
     let newer = wait_for_newer_image(cluster).await?;
+    if let Some(registry) = &registry {
+        let published = format!("{registry}/dynamo-node:{VERSION}");
+        ensure!(newer == published, "the operator offers {newer}, not {published}");
+    }
     let upgrade_members = async {
         cluster.patch_spec(&json!({"image": newer})).await?;
         wait_for_mixed_versions(cluster, &newer).await?;
@@ -90,6 +94,18 @@ pub(crate) async fn older_release_is_upgraded_under_load(suite: &Suite) -> anyho
     ];
     cluster.helm(&uninstall, seconds(90)).await?;
     remove_leftovers(cluster).await
+}
+
+/// Upgrades the operator with the chart in `registry`, or else with the checkout's. Returns Helm's output.
+async fn upgrade_chart(cluster: &Cluster, registry: Option<&str>) -> anyhow::Result<String> {
+    // The older release's images have a tag of their own, which must not be kept.
+    let mut flags = vec!["--reset-then-reuse-values", "--set=image.tag=,nodeImage.tag="];
+    let Some(registry) = registry else {
+        return install::install_packaged_chart(cluster, &flags).await;
+    };
+    flags.extend(["--version", VERSION]);
+    let chart = format!("oci://{registry}/charts/dynamo-operator");
+    install::install_chart(cluster, &chart, &flags).await
 }
 
 /// Runs one step of the upgrade, and checks that no request fails during it.
