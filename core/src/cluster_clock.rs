@@ -30,6 +30,7 @@ pub struct LocalTime {
 /// The clocks of a peer, in Unix milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerTime {
+    /// 0 if the peer's release does not report it.
     pub wall_ms: u64,
     /// The cluster's time according to the peer. `None` while the peer is checking it.
     pub cluster_ms: Option<u64>,
@@ -57,6 +58,8 @@ pub struct ClusterClock {
     check_ends_ms: u64,
     /// True if a majority has disagreed with the cluster's time, and all clocks are being measured again.
     is_rechecking: bool,
+    /// True if a member has responded without its clock, as the first previews do.
+    has_legacy_peer: bool,
 }
 
 impl LocalTime {
@@ -70,7 +73,7 @@ impl LocalTime {
 }
 
 impl ClusterClock {
-    /// Returns the time for new timestamps and expiries, in Unix milliseconds.
+    /// Returns the time for new timestamps, in Unix milliseconds.
     pub fn now_ms(&self, local: LocalTime) -> u64 {
         let reference = self
             .cluster_offset
@@ -80,6 +83,22 @@ impl ClusterClock {
             Some(offset) if differs(offset, local.wall_offset()) => local.at(offset),
             _ => local.wall_ms,
         }
+    }
+
+    /// Returns the time from which a new TTL counts. Returns `None` if that time could be wrong although most
+    /// clocks are right, because the write could then expire as soon as it is acknowledged.
+    pub fn ttl_start_ms(&self, local: LocalTime) -> Option<u64> {
+        let now_ms = self.now_ms(local);
+        mutant!("UnconfirmedClockStartsTtl", return Some(now_ms));
+        // Until the legacy peers are upgraded, the time may never become known.
+        if self.is_known() || self.has_legacy_peer {
+            return Some(now_ms);
+        }
+        self.peers.as_ref()?;
+        // Any half of the members includes a right clock.
+        let mut agreeing = self.sorted_offsets();
+        agreeing.retain(|other| !differs(*other, offset(now_ms, local.monotonic_ms)));
+        (2 * agreeing.len() >= self.member_count()).then_some(now_ms)
     }
 
     /// Returns the time up to which values have certainly expired. Equals [`now_ms`](Self::now_ms) once the
@@ -136,7 +155,8 @@ impl ClusterClock {
         peers.filter(|peer| !self.measurements.contains_key(*peer))
     }
 
-    /// Records that the time `past_ms`, which the node persisted before it started, has passed.
+    /// Records that the time `past_ms` has passed. It is a result of [`expired_until_ms`](Self::expired_until_ms)
+    /// that the node persisted before it started.
     pub fn set_floor(&mut self, past_ms: u64, monotonic_ms: u64) {
         self.floor_offset = Some(offset(past_ms, monotonic_ms));
     }
@@ -154,7 +174,8 @@ impl ClusterClock {
     pub fn on_response(&mut self, peer: &MemberId, time: PeerTime, sent_ms: u64, local: LocalTime) {
         self.update(local);
         let is_member = self.peers.as_ref().is_some_and(|peers| peers.contains(peer));
-        if !is_member || local.monotonic_ms.saturating_sub(sent_ms) > ROUND_TRIP_MS_MAX {
+        self.has_legacy_peer |= is_member && time.wall_ms == 0;
+        if !is_member || time.wall_ms == 0 || local.monotonic_ms.saturating_sub(sent_ms) > ROUND_TRIP_MS_MAX {
             return;
         }
         // Assume that the peer read its clocks halfway through the round trip.

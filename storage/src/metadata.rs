@@ -50,7 +50,8 @@ mod rollback;
 
 pub use dynamo_core::trust::IncarnationOrigin;
 pub use rollback::{
-    clear_previous_incarnation_batch, partly_confirmed_batch, read_snapshot_time_ms, snapshot_time_batch,
+    SnapshotTime, clear_previous_incarnation_batch, partly_confirmed_batch, read_snapshot_time,
+    snapshot_time_batch,
 };
 
 /// Format version of all records that this module writes.

@@ -174,6 +174,43 @@ fn isolated_node_expires_nothing_beyond_its_persisted_time() {
 }
 
 #[test]
+fn ttl_starts_only_if_half_of_the_clocks_agree() {
+    for (members, own_skew_ms, right_peers, starts) in [
+        (2, 0, 0, true),
+        (3, 0, 0, false),
+        (3, -HOUR_MS, 1, false),
+        (4, 0, 1, true),
+        (4, -HOUR_MS, 2, false),
+        (4, HOUR_MS, 2, false),
+        (5, 0, 1, false),
+    ] {
+        let mut node = TestNode::start(members, own_skew_ms);
+        (1..=right_peers).for_each(|number| node.measure(number, 0, None));
+        assert!(!node.clock.is_known());
+        let expected = starts.then(|| node.time(0));
+        assert_eq!(
+            node.clock.ttl_start_ms(node.local()),
+            expected,
+            "{members} members"
+        );
+    }
+}
+
+#[test]
+fn ttl_counts_from_the_own_clock_among_peers_that_report_none() {
+    let mut node = TestNode::start(3, 0);
+    let time = PeerTime {
+        wall_ms: 0,
+        cluster_ms: None,
+    };
+    for (number, expected) in [(3, None), (1, Some(node.time(0))), (2, Some(node.time(0)))] {
+        node.clock.on_response(&peer(number), time, 0, node.local());
+        assert_eq!(node.clock.ttl_start_ms(node.local()), expected);
+    }
+    assert!(!node.clock.is_known());
+}
+
+#[test]
 fn slow_responses_and_other_nodes_are_not_measured() {
     let mut node = TestNode::start(3, 0);
     node.measure(3, 0, Some(0));

@@ -11,6 +11,7 @@ use dynamo_core::{
     types::MemberId,
     version::KeyState,
 };
+use dynamo_storage::metadata::SnapshotTime;
 use parking_lot::RwLock;
 use tokio::{sync::Notify, time::timeout};
 
@@ -33,9 +34,28 @@ pub(crate) struct Clock {
 }
 
 impl Clock {
-    /// Returns the time for new timestamps and expiries, in Unix milliseconds.
+    /// Returns the time for new timestamps, in Unix milliseconds.
     pub(crate) fn now_ms(&self) -> u64 {
         self.read(ClusterClock::now_ms)
+    }
+
+    /// Returns the time from which a new TTL counts, in Unix milliseconds.
+    ///
+    /// # Errors
+    /// UNAVAILABLE if too few peers have confirmed the local clock.
+    pub(crate) fn ttl_start_ms(&self) -> Result<u64, Failure> {
+        self.read(ClusterClock::ttl_start_ms).ok_or_else(|| {
+            not_ready("it cannot set a TTL, because too few peers have confirmed its clock since it started")
+                .not_applied()
+        })
+    }
+
+    /// Returns the times that the store persists.
+    pub(crate) fn snapshot_time(&self) -> SnapshotTime {
+        self.read(|state, local| SnapshotTime {
+            as_of_ms: state.now_ms(local),
+            confirmed_ms: state.expired_until_ms(local),
+        })
     }
 
     /// Returns the time against which expiries are judged, in Unix milliseconds. It lags behind
@@ -124,12 +144,8 @@ impl Clock {
 
     /// Records a peer's [`report`](Self::report), for a request that was sent at the monotonic time `sent_ms`.
     pub(crate) fn on_response(&self, peer: &MemberId, (wall_ms, cluster_ms): (u64, u64), sent_ms: u64) {
-        if wall_ms > 0 {
-            let cluster_ms = (cluster_ms > 0).then_some(cluster_ms);
-            self.update(|state, local| {
-                state.on_response(peer, PeerTime { wall_ms, cluster_ms }, sent_ms, local);
-            });
-        }
+        let cluster_ms = (cluster_ms > 0).then_some(cluster_ms);
+        self.update(|state, local| state.on_response(peer, PeerTime { wall_ms, cluster_ms }, sent_ms, local));
     }
 
     pub(crate) fn unmeasured_peers(&self) -> Vec<MemberId> {
@@ -140,7 +156,7 @@ impl Clock {
         self.update(|state, local| state.set_peers(peers, local));
     }
 
-    /// Records a time that this node persisted before it started.
+    /// Records the confirmed time that this node persisted before it started.
     pub(crate) fn set_floor(&self, past_ms: u64) {
         self.state.write().set_floor(past_ms, monotonic_ms());
     }

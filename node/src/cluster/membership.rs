@@ -576,12 +576,12 @@ impl Membership {
     }
 
     /// When `announcer` is due, gossips the sequence number of the store's last synced write, so that peers
-    /// can detect a later disk rollback. Also persists `now_ms`, if given, as the store's snapshot timestamp.
+    /// can detect a later disk rollback. Also persists `time`, if given, as the store's snapshot timestamp.
     pub(crate) async fn announce_synced(
         &self,
         writer: &Writer,
         announcer: &mut Announcer,
-        now_ms: Option<u64>,
+        time: Option<metadata::SnapshotTime>,
     ) {
         let announced = match self.state.lock().view.as_mut() {
             Some(view) => announcer.announce(view, writer.synced_sequence(), clock::monotonic_ms()),
@@ -593,9 +593,9 @@ impl Membership {
         let _guard = self.change_lock.lock().await;
         self.persist_view(writer, false).await;
         if !self.sealed.load(Ordering::Relaxed)
-            && let Some(now_ms) = now_ms
+            && let Some(time) = time
             && let Err(error) = writer
-                .write_meta(metadata::snapshot_time_batch(now_ms), false)
+                .write_meta(metadata::snapshot_time_batch(time), false)
                 .await
         {
             tracing::warn!(%error, "failed to persist the store's snapshot timestamp");

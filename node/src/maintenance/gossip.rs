@@ -35,16 +35,18 @@ pub(super) async fn gossip_loop(maintenance: Arc<Maintenance>) {
     match read_store(
         &maintenance.replica.records.store,
         "reading the store's snapshot timestamp",
-        metadata::read_snapshot_time_ms,
+        metadata::read_snapshot_time,
     )
     .await
     {
-        Ok(as_of_ms) => {
+        Ok(time) => {
             maintenance
                 .replica
                 .trust
-                .update(|trust| trust.set_snapshot_ms(as_of_ms));
-            maintenance.cluster.clock.set_floor(as_of_ms);
+                .update(|trust| trust.set_snapshot_ms(time.as_of_ms));
+            let floor_ms = time.confirmed_ms;
+            mutant!("UnconfirmedTimeIsFloor", let floor_ms = time.as_of_ms);
+            maintenance.cluster.clock.set_floor(floor_ms);
         }
         Err(error) => tracing::warn!(%error, "failed to read the store's snapshot timestamp"),
     }
@@ -83,11 +85,11 @@ async fn gossip_periodically(maintenance: &Maintenance) {
             // A rolled-back store must still look old after another restart, or it would be merged.
             let is_current = !maintenance.replica.trust.may_have_obsolete_values();
             mutant!("UnconfirmedStoreLooksCurrent", let is_current = true);
-            let now_ms = is_current.then(|| maintenance.cluster.clock.now_ms());
+            let time = is_current.then(|| maintenance.cluster.clock.snapshot_time());
             maintenance
                 .cluster
                 .membership
-                .announce_synced(writer, &mut announcer, now_ms)
+                .announce_synced(writer, &mut announcer, time)
                 .await;
         }
         if maintenance.cluster.membership.ring().is_some() && !maintenance.replica.trust.blocks_reads() {

@@ -183,8 +183,17 @@ impl ClientWrite {
 
     /// Returns true if the effect of the write under `policy` depends on the current time.
     pub(crate) fn depends_on_time(&self, policy: &BucketPolicy) -> bool {
-        let has_ttl = matches!(self, Self::Put(put) if put.ttl_ms > 0 || policy.expires_at_ms(0).is_some());
-        has_ttl || policy.conflict != Conflict::Siblings
+        self.starts_ttl(policy) || policy.conflict != Conflict::Siblings
+    }
+
+    /// Returns true if the write's expiry under `policy` counts from the current time.
+    pub(crate) fn starts_ttl(&self, policy: &BucketPolicy) -> bool {
+        let (expires_at_ms, ttl_ms) = match self {
+            Self::Put(put) => (put.expires_at_ms, put.ttl_ms),
+            Self::Update(update) => (update.expires_at_ms, update.ttl_ms.max(update.initial_ttl_ms)),
+            Self::Delete(_) => return false,
+        };
+        expires_at_ms == 0 && (ttl_ms > 0 || policy.expires_at_ms(0).is_some())
     }
 
     /// Returns the ID under which a delete or an update is logged, or `None` without a valid op ID.

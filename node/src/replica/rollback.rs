@@ -75,7 +75,7 @@ pub(crate) async fn record_gc_agreement(replica: &LocalReplica) -> bool {
         .records
         .writer
         .write_meta(
-            metadata::snapshot_time_batch(replica.cluster.clock.now_ms()),
+            metadata::snapshot_time_batch(replica.cluster.clock.snapshot_time()),
             true,
         )
         .await;

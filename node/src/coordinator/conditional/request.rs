@@ -15,14 +15,14 @@ use dynamo_proto::peer::AnyValue;
 use dynamo_storage::DataKey;
 
 use crate::{
-    coordinator::Coordinator,
+    coordinator::{Coordinator, write::to_command},
     deadline::Deadline,
     failure::{Failure, Reason},
     gossip::policies,
     messages::{
         conditional::ConditionalRequest,
         convert,
-        write::{ClientWrite, Command, VersionedWrite, WriteEffect, WriteKind, WriteRules},
+        write::{ClientWrite, Command, VersionedWrite, WriteEffect, WriteKind},
     },
     replica::LocalReplica,
 };
@@ -82,13 +82,7 @@ impl CheckedRequest {
                     // The expiry in the request is for coordinators of older releases.
                     put.expires_at_ms = 0;
                 }
-                let command = write.command(&WriteRules {
-                    now_ms: replica.cluster.clock.now_ms(),
-                    quorum: rings.quorum_of(&policy)?,
-                    scope: rings.context_scope(),
-                    value_bytes_max: replica.config.limits.value_bytes_max,
-                    policy: &policy,
-                })?;
+                let command = to_command(replica, &rings, &write, &policy)?;
                 let expects_absent = write.expects_absent(rings.context_scope(), &command.key);
                 let attempt = replica.records.retries.assess(write.attempt());
                 (

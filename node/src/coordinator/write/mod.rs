@@ -16,6 +16,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use dynamo_core::{
+    bucket::BucketPolicy,
     coordinator::WriteState,
     mutant,
     types::KeyHash,
@@ -279,12 +280,27 @@ pub(super) async fn validate(
     if write.depends_on_time(&policy) {
         replica.cluster.clock.wait_until_checked(deadline).await?;
     }
+    to_command(replica, rings, write, &policy)
+}
+
+/// Converts a write to a command under its bucket's `policy`, as of now.
+pub(super) fn to_command(
+    replica: &LocalReplica,
+    rings: &ActiveRings,
+    write: &ClientWrite,
+    policy: &BucketPolicy,
+) -> Result<Command, Failure> {
+    let clock = &replica.cluster.clock;
     write.command(&WriteRules {
-        now_ms: replica.cluster.clock.now_ms(),
-        quorum: rings.quorum_of(&policy)?,
+        now_ms: if write.starts_ttl(policy) {
+            clock.ttl_start_ms()?
+        } else {
+            clock.now_ms()
+        },
+        quorum: rings.quorum_of(policy)?,
         scope: rings.context_scope(),
         value_bytes_max: replica.config.limits.value_bytes_max,
-        policy: &policy,
+        policy,
     })
 }
 

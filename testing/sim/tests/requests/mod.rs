@@ -8,6 +8,8 @@ mod buckets;
 
 mod cancellation;
 
+mod clocks;
+
 mod conditional_writes;
 
 mod counters;

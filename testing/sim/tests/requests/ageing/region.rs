@@ -92,7 +92,9 @@ impl Node {
     }
 
     pub(super) fn snapshot_time_ms(&self) -> u64 {
-        dynamo_storage::metadata::read_snapshot_time_ms(&self.volume.data.memory()).unwrap()
+        dynamo_storage::metadata::read_snapshot_time(&self.volume.data.memory())
+            .unwrap()
+            .as_of_ms
     }
 
     fn ring_epoch(&self) -> u64 {
