@@ -85,11 +85,11 @@ impl ClusterClock {
         }
     }
 
-    /// Returns the time from which a new TTL counts. Returns `None` if that time could be wrong although most
-    /// clocks are right, because the write could then expire as soon as it is acknowledged.
-    pub fn ttl_start_ms(&self, local: LocalTime) -> Option<u64> {
+    /// Returns [`now_ms`](Self::now_ms), or `None` if that time could be wrong although most clocks are right.
+    /// Without it, a node must not set or judge an expiry, or order a write by its timestamp.
+    pub fn trusted_now_ms(&self, local: LocalTime) -> Option<u64> {
         let now_ms = self.now_ms(local);
-        mutant!("UnconfirmedClockStartsTtl", return Some(now_ms));
+        mutant!("UnconfirmedClockTrusted", return Some(now_ms));
         // Until the legacy peers are upgraded, the time may never become known.
         if self.is_known() || self.has_legacy_peer {
             return Some(now_ms);

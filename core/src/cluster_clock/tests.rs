@@ -174,8 +174,8 @@ fn isolated_node_expires_nothing_beyond_its_persisted_time() {
 }
 
 #[test]
-fn ttl_starts_only_if_half_of_the_clocks_agree() {
-    for (members, own_skew_ms, right_peers, starts) in [
+fn unknown_time_is_trusted_only_if_half_of_the_clocks_agree() {
+    for (members, own_skew_ms, right_peers, is_trusted) in [
         (2, 0, 0, true),
         (3, 0, 0, false),
         (3, -HOUR_MS, 1, false),
@@ -187,9 +187,9 @@ fn ttl_starts_only_if_half_of_the_clocks_agree() {
         let mut node = TestNode::start(members, own_skew_ms);
         (1..=right_peers).for_each(|number| node.measure(number, 0, None));
         assert!(!node.clock.is_known());
-        let expected = starts.then(|| node.time(0));
+        let expected = is_trusted.then(|| node.time(0));
         assert_eq!(
-            node.clock.ttl_start_ms(node.local()),
+            node.clock.trusted_now_ms(node.local()),
             expected,
             "{members} members"
         );
@@ -197,7 +197,7 @@ fn ttl_starts_only_if_half_of_the_clocks_agree() {
 }
 
 #[test]
-fn ttl_counts_from_the_own_clock_among_peers_that_report_none() {
+fn own_clock_is_trusted_among_peers_that_report_none() {
     let mut node = TestNode::start(3, 0);
     let time = PeerTime {
         wall_ms: 0,
@@ -205,7 +205,7 @@ fn ttl_counts_from_the_own_clock_among_peers_that_report_none() {
     };
     for (number, expected) in [(3, None), (1, Some(node.time(0))), (2, Some(node.time(0)))] {
         node.clock.on_response(&peer(number), time, 0, node.local());
-        assert_eq!(node.clock.ttl_start_ms(node.local()), expected);
+        assert_eq!(node.clock.trusted_now_ms(node.local()), expected);
     }
     assert!(!node.clock.is_known());
 }

@@ -160,6 +160,18 @@ impl TypedOperation {
             }),
         }
     }
+
+    /// Returns true if the operation assigns a register, which orders concurrent assignments by time.
+    pub fn assigns_register(&self) -> bool {
+        let assigns = |operation: &LeafOperation| matches!(operation, LeafOperation::Assign(_));
+        match self {
+            Self::Leaf(operation) => assigns(operation),
+            Self::Map(parts) => parts.iter().any(|part| match part {
+                FieldOperation::Update { operation, .. } => assigns(operation),
+                FieldOperation::Remove(_) => false,
+            }),
+        }
+    }
 }
 
 impl LeafOperation {

@@ -23,6 +23,10 @@ use crate::{
 /// The not-ready reason of a node that has not learned the cluster's time yet.
 pub(crate) const CHECKING_CLOCK: &str = "confirming: comparing this node's clock with those of its peers";
 
+/// The state of a node that has given up on that check, and its remedy.
+const UNCONFIRMED: &str = "too few members have confirmed its clock since it started, so it rejects values with a \
+                           TTL and last-write-wins writes (start the missing members, or check NTP)";
+
 /// The cluster's time, as this node knows it.
 #[derive(Default)]
 pub(crate) struct Clock {
@@ -39,15 +43,18 @@ impl Clock {
         self.read(ClusterClock::now_ms)
     }
 
-    /// Returns the time from which a new TTL counts, in Unix milliseconds.
+    /// Like [`now_ms`](Self::now_ms), for a decision that a wrong time would turn into a lost write.
     ///
     /// # Errors
     /// UNAVAILABLE if too few peers have confirmed the local clock.
-    pub(crate) fn ttl_start_ms(&self) -> Result<u64, Failure> {
-        self.read(ClusterClock::ttl_start_ms).ok_or_else(|| {
-            not_ready("it cannot set a TTL, because too few peers have confirmed its clock since it started")
-                .not_applied()
-        })
+    pub(crate) fn trusted_now_ms(&self) -> Result<u64, Failure> {
+        self.read(ClusterClock::trusted_now_ms)
+            .ok_or_else(|| not_ready(UNCONFIRMED).not_applied())
+    }
+
+    /// Returns a warning for the node's status while [`trusted_now_ms`](Self::trusted_now_ms) fails.
+    pub(crate) fn warning(&self) -> Option<String> {
+        self.trusted_now_ms().err().map(|_| UNCONFIRMED.to_owned())
     }
 
     /// Returns the times that the store persists.
@@ -67,7 +74,7 @@ impl Clock {
     /// Checks that this node can tell which values of `state` have expired.
     ///
     /// # Errors
-    /// UNAVAILABLE if a value has expired only by a local clock that no majority has confirmed.
+    /// UNAVAILABLE if the node has not learned the cluster's time, and the answer depends on its own clock.
     pub(crate) fn check_expiry(&self, state: Option<&KeyState>) -> Result<(), Failure> {
         let siblings = state.into_iter().flat_map(|state| state.siblings().values());
         let mut expiring = siblings
@@ -76,11 +83,12 @@ impl Clock {
         if expiring.peek().is_none() || self.is_known() {
             return Ok(());
         }
-        let (now_ms, certain_ms) = (self.now_ms(), self.expired_until_ms());
-        if expiring.any(|sibling| sibling.is_expired(now_ms) && !sibling.is_expired(certain_ms)) {
+        let latest_ms = self.read(ClusterClock::trusted_now_ms).unwrap_or(u64::MAX);
+        let certain_ms = self.expired_until_ms();
+        if expiring.any(|sibling| sibling.is_expired(latest_ms) && !sibling.is_expired(certain_ms)) {
             return Err(not_ready(
-                "it cannot tell whether the value has expired, because too few peers have confirmed its clock \
-                 since it started",
+                "it cannot tell whether the value has expired, because too few members have confirmed its clock \
+                 since it started (start the missing members, or check NTP)",
             ));
         }
         Ok(())

@@ -128,6 +128,15 @@ impl WriteEffect {
         }
     }
 
+    /// Returns true if the coordinator's clock decides whether the change wins against a concurrent one.
+    pub(crate) fn is_ordered_by_time(&self) -> bool {
+        match self {
+            Self::Lww(_) => true,
+            Self::Typed(_, operation) => operation.assigns_register(),
+            Self::Siblings(_) | Self::Stamped(..) => false,
+        }
+    }
+
     /// Returns the value or tombstone to write, or `None` for a CRDT operation.
     pub(crate) fn content(&self) -> Option<&Content> {
         match self {

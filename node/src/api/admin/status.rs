@@ -110,6 +110,9 @@ pub(crate) fn local(api: &Api) -> StatusResponse {
     let hints = maintenance::hints(&api.replica).owners;
     let incarnation = membership.incarnation();
     let [get_p99_us, put_p99_us] = api.maintenance.throttle.latencies();
+    let not_ready_reason = api.replica.not_ready_reason();
+    // A node that is not ready may not have asked its peers yet.
+    let clock_warning = api.cluster.clock.warning().filter(|_| not_ready_reason.is_none());
     let mut response = StatusResponse {
         state: state.into(),
         cluster_id: membership
@@ -122,7 +125,7 @@ pub(crate) fn local(api: &Api) -> StatusResponse {
         uptime_s: api.cluster.process.uptime_s(),
         keys_estimate: estimate.keys,
         data_bytes: estimate.bytes,
-        not_ready_reason: api.replica.not_ready_reason().unwrap_or_default(),
+        not_ready_reason: not_ready_reason.unwrap_or_default(),
         hints: hints.iter().map(|owner| owner.hints).sum(),
         partitions_suspect: api.replica.trust.partitions_suspect(),
         confirming: api.replica.trust.blocks_reads() || !api.replica.trust.can_coordinate(),
@@ -133,6 +136,7 @@ pub(crate) fn local(api: &Api) -> StatusResponse {
             .warning()
             .or_else(|| cloned_volumes::warning(&api.replica))
             .or_else(|| api.replica.damage_warning())
+            .or(clock_warning)
             .unwrap_or_default(),
         get_p99_us,
         put_p99_us,

@@ -536,7 +536,7 @@ impl<'a> Call<'a> {
                 // An absolute expiry also works if the coordinator runs an older release.
                 expires_at_ms: match self.parsed.duration_ms("ttl")? {
                     0 => 0,
-                    ttl_ms => self.api.cluster.clock.ttl_start_ms()?.saturating_add(ttl_ms),
+                    ttl_ms => self.api.cluster.clock.trusted_now_ms()?.saturating_add(ttl_ms),
                 },
                 initial_ttl_ms: self.parsed.duration_ms("initial_ttl")?,
                 keep_expiry: true,

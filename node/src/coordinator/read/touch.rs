@@ -44,7 +44,7 @@ pub(crate) async fn serve(
         let message = "only plain values can be touched; to renew a data type, set a TTL in an update";
         return Err(Failure::new(Reason::WrongKind, message).not_applied());
     }
-    let now_ms = coordinator.cluster.clock.ttl_start_ms()?;
+    let now_ms = coordinator.cluster.clock.trusted_now_ms()?;
     let expires_at_ms = now_ms.saturating_add(ttl_ms);
     if !needs_renewal(&current, expires_at_ms, tolerance_ms) {
         return Ok(current);

@@ -291,17 +291,20 @@ pub(super) fn to_command(
     policy: &BucketPolicy,
 ) -> Result<Command, Failure> {
     let clock = &replica.cluster.clock;
-    write.command(&WriteRules {
-        now_ms: if write.starts_ttl(policy) {
-            clock.ttl_start_ms()?
-        } else {
-            clock.now_ms()
-        },
+    let trusted_ms = clock.trusted_now_ms();
+    let command = write.command(&WriteRules {
+        now_ms: trusted_ms
+            .as_ref()
+            .map_or_else(|_| clock.now_ms(), |now_ms| *now_ms),
         quorum: rings.quorum_of(policy)?,
         scope: rings.context_scope(),
         value_bytes_max: replica.config.limits.value_bytes_max,
         policy,
-    })
+    })?;
+    match trusted_ms {
+        Err(failure) if write.starts_ttl(policy) || command.change.is_ordered_by_time() => Err(failure),
+        _ => Ok(command),
+    }
 }
 
 /// Applies an unconditional write as its coordinator, unless an earlier attempt of it has been applied.

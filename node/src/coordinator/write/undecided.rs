@@ -27,7 +27,8 @@ const GETS_MAX: usize = 3;
 /// the update excludes the latest conditional write, and becomes concurrent with it.
 ///
 /// # Errors
-/// If the value has expired only by this node's unverified clock, because the update would discard the value.
+/// If this node cannot tell whether the value has expired. The update could discard a live value, or inherit an
+/// expiry that has passed.
 pub(super) async fn resolve(
     coordinator: &Arc<Coordinator>,
     rings: &Arc<ActiveRings>,

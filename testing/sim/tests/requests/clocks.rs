@@ -1,4 +1,4 @@
-//! TTLs at a node that has restarted with a wrong clock, and reaches no peer that could correct it.
+//! Requests to a node that has restarted with a wrong clock, and reaches no peer that could correct it.
 
 use dynamo_sim::host;
 
@@ -29,10 +29,16 @@ async fn start(cluster: &Cluster, nodes: &[usize]) {
     }
 }
 
-/// Writes a counter that expires in an hour.
+/// Creates the buckets, and writes a counter that expires in an hour.
 async fn write_counter(cluster: &Cluster) {
     send(cluster, 0, "PUT /v1/visits?conflict=counter", 204).await;
-    send(cluster, 0, "PUT /v1/sessions?conflict=lww&ttl=1h", 204).await;
+    for bucket in [
+        "sessions?conflict=siblings&ttl=1h",
+        "latest?conflict=lww",
+        "names?conflict=register",
+    ] {
+        send(cluster, 0, &format!("PUT /v1/{bucket}"), 204).await;
+    }
     cluster.wait_settled().await;
     send(cluster, 0, "POST /v1/visits/home?add=1000&ttl=1h&w=all", 200).await;
 }
@@ -44,35 +50,53 @@ async fn assert_count(cluster: &Cluster, count: &str) {
 }
 
 #[test]
-fn unconfirmed_clock_starts_no_ttl() {
-    run(ClusterOptions::new(3), 1, |cluster| async move {
-        write_counter(&cluster).await;
-        send(&cluster, 0, "PUT /v1/plain/touched?w=all", 204).await;
-        (0..3).for_each(|node| cluster.kill(node));
-        host::step_clock(computer(id(0)), -DAY_MS);
-        start(&cluster, &[0, 1]).await;
+fn unconfirmed_clock_decides_no_expiry_and_no_order() {
+    for skew_ms in [-DAY_MS, DAY_MS] {
+        run(ClusterOptions::new(3), 1, move |cluster| async move {
+            write_counter(&cluster).await;
+            send(&cluster, 0, "PUT /v1/plain/touched?w=all", 204).await;
+            send(&cluster, 0, "PUT /v1/plain/lease?ttl=20s&w=all", 204).await;
+            send(&cluster, 0, "POST /v1/visits/brief?add=5&ttl=20s&w=all", 200).await;
+            (0..3).for_each(|node| cluster.kill(node));
+            host::step_clock(computer(id(0)), skew_ms);
+            host::sleep(30_000).await;
+            start(&cluster, &[0, 1]).await;
 
-        for request in [
-            "POST /v1/visits/home?add=1&ttl=1h",
-            "POST /v1/visits/shop?add=1&initial_ttl=1h",
-            "POST /v1/plain/touched?touch=1h",
-            "PUT /v1/plain/new?ttl=1h",
-            "PUT /v1/sessions/new",
-        ] {
-            let response = send(&cluster, 0, request, 503).await;
-            assert!(response.contains("cannot set a TTL"), "{request}: {response}");
-        }
-        let create = cluster.http_with_headers(0, 7700, "PUT /v1/sessions/new", &["if-none-match: *"]);
-        let response = create.await;
-        assert!(response.contains("cannot set a TTL"), "{response}");
-        send(&cluster, 0, "PUT /v1/plain/new", 204).await;
-        send(&cluster, 0, "POST /v1/visits/home?add=10", 200).await;
+            for (request, headers) in [
+                ("POST /v1/visits/shop?add=1&ttl=1h", &[][..]),
+                ("POST /v1/visits/shop?add=1&initial_ttl=1h", &[]),
+                ("POST /v1/plain/touched?touch=1h", &[]),
+                ("PUT /v1/plain/new?ttl=1h", &[]),
+                ("PUT /v1/sessions/new", &[]),
+                ("PUT /v1/sessions/new", &["if-none-match: *"]),
+                // These values have expired while the cluster was down.
+                ("POST /v1/visits/brief?add=1", &[]),
+                ("GET /v1/plain/lease", &[]),
+                ("PUT /v1/plain/lease?ttl=keep", &[]),
+                ("PUT /v1/plain/lease", &["if-match: *"]),
+                ("PUT /v1/latest/new", &[]),
+                ("PUT /v1/names/new", &[]),
+            ] {
+                let response = cluster.http_with_headers(0, 7700, request, headers).await;
+                assert!(
+                    response.starts_with("HTTP/1.1 503"),
+                    "{request} {headers:?}: {response}"
+                );
+            }
+            let warning = cluster.status(0).await.unwrap().warning;
+            assert!(warning.contains("confirmed its clock"), "{warning}");
+            send(&cluster, 0, "PUT /v1/plain/new", 204).await;
+            send(&cluster, 0, "POST /v1/visits/shop?add=1", 200).await;
 
-        cluster.start(2);
-        cluster.wait_settled().await;
-        send(&cluster, 0, "POST /v1/visits/home?add=100&ttl=1h", 200).await;
-        assert_count(&cluster, "1110").await;
-    });
+            cluster.start(2);
+            cluster.wait_settled().await;
+            assert_eq!(cluster.status(0).await.unwrap().warning, "");
+            send(&cluster, 0, "GET /v1/plain/lease", 404).await;
+            send(&cluster, 0, "PUT /v1/latest/new", 204).await;
+            send(&cluster, 0, "POST /v1/visits/home?add=100&ttl=1h", 200).await;
+            assert_count(&cluster, "1100").await;
+        });
+    }
 }
 
 /// The node persists a time in its first run with the wrong clock, and reads it in the second.
