@@ -17,7 +17,10 @@ use dynamo_proto::admin::{self as pb, StatusResponse, status_response::State};
 use dynamo_storage::writer::free_bytes_min;
 use prost_types::Timestamp;
 
-use crate::{cluster::ActiveRings, replica::LocalReplica};
+use crate::{
+    cluster::{ActiveRings, clock::UNCONFIRMED_CLOCK},
+    replica::LocalReplica,
+};
 
 /// A member's status, or the error that prevented getting it. `Ok(None)` if its release predates the request.
 pub(crate) type MemberStatusResult = Result<Option<StatusResponse>, String>;
@@ -61,8 +64,11 @@ impl LocalReplica {
                 availability.summary
             );
         }
-        let mut responses = statuses.values().flatten().flatten();
-        if let Some(status) = responses.find(|status| status.warning.contains(dynamo_proto::SALVAGE_COMMAND))
+        let with_warning = |text: &str| {
+            let mut responses = statuses.values().flatten().flatten();
+            responses.find(|status| status.warning.contains(text))
+        };
+        if let Some(status) = with_warning(dynamo_proto::SALVAGE_COMMAND).or(with_warning(UNCONFIRMED_CLOCK))
         {
             availability.summary = format!(
                 "{}; however, {} reports: {}",

@@ -83,8 +83,11 @@ fn unconfirmed_clock_decides_no_expiry_and_no_order() {
                     "{request} {headers:?}: {response}"
                 );
             }
-            let warning = cluster.status(0).await.unwrap().warning;
-            assert!(warning.contains("confirmed its clock"), "{warning}");
+            let summary = cluster.status(1).await.unwrap().availability.unwrap().sentence;
+            assert!(
+                summary.contains("node-0 reports: too few members have confirmed its clock"),
+                "{summary}"
+            );
             send(&cluster, 0, "PUT /v1/plain/new", 204).await;
             send(&cluster, 0, "POST /v1/visits/shop?add=1", 200).await;
 
