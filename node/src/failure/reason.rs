@@ -43,7 +43,8 @@ pub(crate) enum Reason {
     DiskFull,
     /// RESOURCE_EXHAUSTED, between nodes: the storage budget for hints is exhausted.
     HintDeclined,
-    /// UNAVAILABLE: this node is unassigned, joining or draining; the client should try another node.
+    /// UNAVAILABLE: this node is unassigned, joining or draining, or its clock is unconfirmed; the client
+    /// should try another node.
     NotReady,
     /// FAILED_PRECONDITION: the message belongs to another cluster.
     ForeignCluster,

@@ -272,4 +272,15 @@ async fn status_reports_a_partition_with_two_damaged_replicas() {
             })
     })
     .await;
+
+    // A node that starts alone cannot confirm its clock.
+    for index in 0..3 {
+        cluster.stop_node(index).await;
+    }
+    cluster.start_node(0).await;
+    until("the status has both warnings", || async {
+        let warning = cluster.status(0).await.warning;
+        warning.contains("unreadable blocks") && warning.contains("confirmed its clock")
+    })
+    .await;
 }

@@ -660,7 +660,8 @@ pub struct StatusResponse {
     /// node coordinates no reads until then.
     #[prost(bool, tag = "19")]
     pub confirming: bool,
-    /// Set if the node is serving but another node also responds as the same member. Otherwise empty.
+    /// Problems that need attention, separated by "; ": for example a duplicate member ID, unreadable disk blocks
+    /// or an unconfirmed clock. Empty if there are none.
     #[prost(string, tag = "20")]
     pub warning: ::prost::alloc::string::String,
     /// Absent while the node has no ring.

@@ -50,6 +50,19 @@ pub(crate) async fn for_peers(api: &Api) -> StatusResponse {
     }
 }
 
+/// Returns all of the node's warnings. None may hide another, because peers derive the cluster's availability
+/// from them.
+fn warnings(api: &Api, is_ready: bool) -> Vec<String> {
+    let warnings = [
+        api.replica.trust.id_conflicts.warning(),
+        cloned_volumes::warning(&api.replica),
+        api.replica.damage_warning(),
+        // Every clock is unconfirmed during startup.
+        is_ready.then(|| api.cluster.clock.warning()).flatten(),
+    ];
+    warnings.into_iter().flatten().collect()
+}
+
 fn local_with_stores(api: &Api, quarantined: Vec<SetAsideStore>) -> StatusResponse {
     let mut status = local(api);
     if let Some(warning) = salvage_warning(api, &quarantined) {
@@ -111,8 +124,7 @@ pub(crate) fn local(api: &Api) -> StatusResponse {
     let incarnation = membership.incarnation();
     let [get_p99_us, put_p99_us] = api.maintenance.throttle.latencies();
     let not_ready_reason = api.replica.not_ready_reason();
-    // A node that is not ready may not have asked its peers yet.
-    let clock_warning = api.cluster.clock.warning().filter(|_| not_ready_reason.is_none());
+    let warning = warnings(api, not_ready_reason.is_none()).join("; ");
     let mut response = StatusResponse {
         state: state.into(),
         cluster_id: membership
@@ -129,15 +141,7 @@ pub(crate) fn local(api: &Api) -> StatusResponse {
         hints: hints.iter().map(|owner| owner.hints).sum(),
         partitions_suspect: api.replica.trust.partitions_suspect(),
         confirming: api.replica.trust.blocks_reads() || !api.replica.trust.can_coordinate(),
-        warning: api
-            .replica
-            .trust
-            .id_conflicts
-            .warning()
-            .or_else(|| cloned_volumes::warning(&api.replica))
-            .or_else(|| api.replica.damage_warning())
-            .or(clock_warning)
-            .unwrap_or_default(),
+        warning,
         get_p99_us,
         put_p99_us,
         disk_free_bytes: disk.map(|disk| disk.free_bytes),

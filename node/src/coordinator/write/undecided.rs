@@ -27,8 +27,8 @@ const GETS_MAX: usize = 3;
 /// the update excludes the latest conditional write, and becomes concurrent with it.
 ///
 /// # Errors
-/// If this node cannot tell whether the value has expired. The update could discard a live value, or inherit an
-/// expiry that has passed.
+/// UNAVAILABLE if this node's clock is unconfirmed and the stored value may have expired. Applying the update
+/// would then risk discarding a live value, or keeping an expiry that has passed.
 pub(super) async fn resolve(
     coordinator: &Arc<Coordinator>,
     rings: &Arc<ActiveRings>,
