@@ -1,13 +1,16 @@
 //! Classifies failed peer calls for the coordinator and the failure detector.
 
-use dynamo_core::coordinator::{FailureKind, ReplicaFailure};
+use dynamo_core::{
+    coordinator::{FailureKind, ReplicaFailure, WriteState},
+    mutant,
+};
 use dynamo_mux::MuxError;
 use dynamo_proto::peer::Refusal;
 use tonic::{Code, Status};
 
 use super::Destination;
 use crate::{
-    failure::{self, Reason},
+    failure::{self, Failure, Reason},
     limit::Limit,
 };
 
@@ -44,6 +47,8 @@ pub(super) fn classify(status: Status, past_handshake: bool) -> CallError {
 /// the peer counts as alive. `past_handshake` is false if the handshake itself failed.
 fn classify_response(reason: Option<Reason>, past_handshake: bool, status: Status) -> CallError {
     let (sent, kind, responded) = match reason {
+        // A coordinator can stop being ready between two rounds of a conditional write.
+        Some(Reason::NotReady) if reports_possible_write(&status) => (true, FailureKind::Unreachable, false),
         // Rejections that precede any processing of the request.
         Some(
             Reason::NotReady
@@ -67,6 +72,12 @@ fn classify_response(reason: Option<Reason>, past_handshake: bool, status: Statu
         responded,
         status,
     }
+}
+
+/// Returns true if `status` reports that the forwarded request itself may have stored its write.
+fn reports_possible_write(status: &Status) -> bool {
+    mutant!("NotReadyMeansNotApplied", return false);
+    Failure::from_status(status).state >= Some(WriteState::Partial)
 }
 
 /// Classifies a request that got no response on the multiplexed stream.

@@ -113,7 +113,7 @@ pub(in crate::coordinator) async fn send(
         },
         Err(error) if error.sent => {
             let message = format!(
-                "coordinator {target} did not respond to the write of the key with hash {hash} ({}); some \
+                "coordinator {target} did not complete the write of the key with hash {hash} ({}); some \
                  replicas may have stored the write: retry with the same op id",
                 error.status.message()
             );

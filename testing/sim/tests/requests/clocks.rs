@@ -1,10 +1,17 @@
 //! Requests to a node that has restarted with a wrong clock, and reaches no peer that could correct it.
 
+use std::time::Duration;
+
+use dynamo_proto::{
+    admin::{FinishUpgradeRequest, PreferenceListRequest},
+    v1::{PutIfRequest, PutRequest},
+};
 use dynamo_sim::host;
 
-use super::harness::{Cluster, ClusterOptions, computer, id, run, wait_until};
+use super::harness::{Cluster, ClusterOptions, computer, id, put, run, wait_until, with_timeout};
 
 const DAY_MS: i64 = 86_400_000;
+const UNCONFIRMED: &str = "too few members have confirmed its clock";
 
 async fn send(cluster: &Cluster, node: usize, request: &str, status: u16) -> String {
     let response = cluster.http(node, 7700, request).await;
@@ -36,6 +43,7 @@ async fn write_counter(cluster: &Cluster) {
         "sessions?conflict=siblings&ttl=1h",
         "latest?conflict=lww",
         "names?conflict=register",
+        "carts?conflict=map",
     ] {
         send(cluster, 0, &format!("PUT /v1/{bucket}"), 204).await;
     }
@@ -55,6 +63,7 @@ fn unconfirmed_clock_decides_no_expiry_and_no_order() {
         run(ClusterOptions::new(3), 1, move |cluster| async move {
             write_counter(&cluster).await;
             send(&cluster, 0, "PUT /v1/plain/touched?w=all", 204).await;
+            send(&cluster, 0, "PUT /v1/latest/old?w=all", 204).await;
             send(&cluster, 0, "PUT /v1/plain/lease?ttl=20s&w=all", 204).await;
             send(&cluster, 0, "POST /v1/visits/brief?add=5&ttl=20s&w=all", 200).await;
             (0..3).for_each(|node| cluster.kill(node));
@@ -75,21 +84,30 @@ fn unconfirmed_clock_decides_no_expiry_and_no_order() {
                 ("PUT /v1/plain/lease?ttl=keep", &[]),
                 ("PUT /v1/plain/lease", &["if-match: *"]),
                 ("PUT /v1/latest/new", &[]),
+                ("DELETE /v1/latest/old", &[]),
                 ("PUT /v1/names/new", &[]),
+                ("PUT /v1/carts/new?field=note", &[]),
             ] {
                 let response = cluster.http_with_headers(0, 7700, request, headers).await;
                 assert!(
-                    response.starts_with("HTTP/1.1 503"),
+                    response.starts_with("HTTP/1.1 503") && response.contains(UNCONFIRMED),
                     "{request} {headers:?}: {response}"
                 );
             }
+            let request = PutRequest {
+                ttl_ms: 1000,
+                ..put("new", "value", 2)
+            };
+            let status = cluster.kv(0).put(request).await.unwrap_err();
+            assert!(status.message().contains(UNCONFIRMED), "{status:?}");
             let summary = cluster.status(1).await.unwrap().availability.unwrap().sentence;
             assert!(
-                summary.contains("node-0 reports: too few members have confirmed its clock"),
+                summary.contains(&format!("node-0 reports: {UNCONFIRMED}")),
                 "{summary}"
             );
             send(&cluster, 0, "PUT /v1/plain/new", 204).await;
             send(&cluster, 0, "POST /v1/visits/shop?add=1", 200).await;
+            send(&cluster, 0, "POST /v1/carts/new?field=eggs&add=6", 200).await;
 
             cluster.start(2);
             cluster.wait_settled().await;
@@ -129,5 +147,55 @@ fn unconfirmed_clock_expires_nothing_after_another_restart() {
         }
         cluster.start(2);
         assert_count(&cluster, "1000").await;
+    });
+}
+
+/// The coordinator's first round stores the write and times out. Its second round finds that value, cannot judge
+/// its expiry, and fails with `NOT_READY`.
+#[test]
+fn forwarded_write_that_was_stored_is_not_reported_as_not_applied() {
+    run(ClusterOptions::new(5), 1, |cluster| async move {
+        let request = FinishUpgradeRequest::default();
+        cluster.admin(0).finish_upgrade(request).await.unwrap();
+        let request = PreferenceListRequest {
+            bucket: String::new(),
+            key: "lease".into(),
+        };
+        let list = cluster
+            .admin(0)
+            .preference_list(request)
+            .await
+            .unwrap()
+            .into_inner();
+        // The first three nodes are the key's primaries.
+        let nodes = list
+            .entries
+            .iter()
+            .filter_map(|entry| (0..5).find(|node| id(*node) == entry.member_id));
+        let [coordinator, voter, third, forwarder, fifth] = nodes.collect::<Vec<_>>().try_into().unwrap();
+        cluster.wait_settled().await;
+        (0..5).for_each(|node| cluster.kill(node));
+        host::step_clock(computer(id(forwarder)), DAY_MS);
+        start(&cluster, &[coordinator, voter, forwarder]).await;
+        // The coordinator keeps its ballot, so only the next proposal needs the disks.
+        let get = "GET /v1/default/lease?linearizable";
+        send(&cluster, forwarder, get, 404).await;
+
+        cluster.stall_disk(voter, 1500);
+        let put = Some(PutRequest {
+            expires_at_ms: host::wall_ms() + 3_600_000,
+            ..put("lease", "stored", 2)
+        });
+        let request = with_timeout(Duration::from_secs(10), PutIfRequest { put });
+        let status = cluster.kv(forwarder).put_if(request).await.unwrap_err();
+        cluster.start(third);
+        cluster.start(fifth);
+        cluster.wait_settled().await;
+        assert!(send(&cluster, forwarder, get, 200).await.ends_with("stored"));
+        assert_eq!(
+            status.metadata().get("dynamo-outcome").unwrap(),
+            "partial",
+            "{status:?}"
+        );
     });
 }
