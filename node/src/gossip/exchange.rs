@@ -268,11 +268,15 @@ async fn merge_and_apply(replica: &Arc<LocalReplica>, delta: dynamo_proto::peer:
 }
 
 /// Gossips a leaving member's last step before it applies the ring that removes it, which ends the process.
-/// Peers that missed the step would otherwise keep writing to the member until its next start. Boxed because
-/// it is mutually recursive with gossip.
+/// Peers that missed the step would otherwise keep writing to the member until its next start. A member that
+/// was removed without that step leaves at once, because it still serves reads from its own, outdated records.
+/// Boxed because it is mutually recursive with gossip.
 fn announce_before_leaving(replica: &Arc<LocalReplica>) -> BoxFuture<'_, ()> {
     Box::pin(async move {
-        let leaving_rings = replica.cluster.rings.active().filter(|rings| rings.is_leaving());
+        let leaving_rings = replica.cluster.rings.active().filter(|rings| {
+            mutant!("RemovedMemberServesOldRing", return rings.is_leaving());
+            replica.has_handed_over(rings)
+        });
         let state = leaving_rings.and_then(|rings| Some((rings, replica.cluster.membership.transition()?)));
         mutant!("LeaverSkipsAnnouncement", return);
         if state.is_some_and(|(rings, state)| !state.lists(rings.me())) {

@@ -215,7 +215,7 @@ impl LocalReplica {
     /// Returns true if the new owners had pulled all of this node's data before it left the ring. Returns
     /// false if this node was declared dead first, or if a later ring replaced the one for which they had
     /// pulled.
-    fn has_handed_over(&self, previous: &ActiveRings) -> bool {
+    pub(crate) fn has_handed_over(&self, previous: &ActiveRings) -> bool {
         let newest = previous.newest();
         let layouts = previous.layouts();
         // A member that reads from the new ring has confirmed its last step, possibly before this start.

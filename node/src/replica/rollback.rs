@@ -14,9 +14,16 @@ use crate::replica::LocalReplica;
 
 /// Handles a gossip response in which `peer` reported all its recorded state about this member. Durably marks
 /// the store as confirmed (not emptied or rolled back) if the response suffices. `peer_cannot_confirm` means
-/// that the peer's own view is too incomplete for that. Does nothing until the node has a ring.
+/// that the peer's own view is too incomplete for that. Does nothing until the node has installed the newest
+/// ring that it has received, because a confirmation allows reads and that ring may have removed this member.
 pub(crate) async fn on_peer_response(replica: &LocalReplica, peer: &MemberId, peer_cannot_confirm: bool) {
-    if replica.cluster.rings.active().is_none() {
+    let Some(installed) = replica.cluster.rings.active().map(|rings| rings.newest()) else {
+        return;
+    };
+    let transition = replica.cluster.membership.transition();
+    let is_outdated = transition.is_some_and(|transition| transition.newest() != installed);
+    mutant!("RemovedMemberServesOldRing", let is_outdated = false);
+    if is_outdated {
         return;
     }
     let is_accepted = replica

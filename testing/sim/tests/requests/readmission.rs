@@ -1,8 +1,12 @@
-//! A member that is removed and added again while it is down.
+//! A member that is removed, or removed and added again, while it is down.
 
-use dynamo_proto::admin::{CommitRequest, RingTarget, TargetMember, TransitionRequest};
+use dynamo_proto::{
+    admin::{CommitRequest, RingTarget, TargetMember, TransitionRequest, TransitionResponse},
+    v1::GetRequest,
+};
+use dynamo_sim::host::net::LinkFault;
 
-use super::harness::{Cluster, ClusterOptions, id, put, run, wait_until};
+use super::harness::{Cluster, ClusterOptions, add_link_fault, count, get, id, put, run, wait_until};
 
 /// Proposes a ring of the first `members` nodes.
 async fn propose(cluster: &Cluster, expected_epoch: u64, members: usize, dead: Vec<String>) {
@@ -25,6 +29,50 @@ async fn propose(cluster: &Cluster, expected_epoch: u64, members: usize, dead: V
     .await;
 }
 
+async fn wait_for_transition(cluster: &Cluster, node: usize, condition: fn(&TransitionResponse) -> bool) {
+    wait_until("the transition has progressed", || async {
+        let progress = cluster.admin(node).transition(TransitionRequest::default()).await;
+        progress.is_ok_and(|progress| condition(progress.get_ref()))
+    })
+    .await;
+}
+
+/// The member stops while it is leaving, and is then declared dead. When it returns, one peer does not respond.
+#[test]
+fn member_that_missed_its_removal_serves_no_stale_read() {
+    for silent_peer in [1, 2] {
+        run(ClusterOptions::new(4), 1, move |cluster| async move {
+            let key = cluster.find_key(|nodes| nodes[0] == 3).await;
+            cluster.kv(0).put(put(&key, "old", 3)).await.unwrap();
+            cluster.wait_settled().await;
+            cluster.kill(2);
+            propose(&cluster, 1, 3, Vec::new()).await;
+            wait_for_transition(&cluster, 3, |progress| progress.next_epoch == 2).await;
+            cluster.stop(3);
+            cluster.wait_stopped(3).await;
+            cluster.start(2);
+            propose(&cluster, 2, 3, vec![id(3)]).await;
+            for node in 0..3 {
+                wait_for_transition(&cluster, node, |progress| progress.base_epoch == 3).await;
+            }
+            cluster.kv(0).put(put(&key, "new", 3)).await.unwrap();
+
+            add_link_fault(id(3), id(silent_peer), LinkFault::Hold);
+            cluster.start(3);
+            wait_until("the member exits", || async {
+                let request = GetRequest {
+                    r: count(1),
+                    ..get(&key)
+                };
+                let response = cluster.kv(3).get(request).await;
+                assert!(response.is_err(), "{response:?}");
+                cluster.has_stopped(3)
+            })
+            .await;
+        });
+    }
+}
+
 /// The hints would resurrect keys that were garbage-collected in the member's absence.
 #[test]
 fn member_that_missed_its_removal_restarts_without_its_hints() {
@@ -40,11 +88,7 @@ fn member_that_missed_its_removal_restarts_without_its_hints() {
         cluster.kill(3);
         cluster.start(2);
         propose(&cluster, 1, 3, vec![id(3)]).await;
-        wait_until("the member is removed", || async {
-            let progress = cluster.admin(0).transition(TransitionRequest::default()).await;
-            progress.is_ok_and(|progress| progress.get_ref().base_epoch == 2)
-        })
-        .await;
+        wait_for_transition(&cluster, 0, |progress| progress.base_epoch == 2).await;
         propose(&cluster, 2, 4, Vec::new()).await;
         // Only node 0 certainly has the proposal, and the hint's owner must not receive the hint.
         cluster.kill(1);
