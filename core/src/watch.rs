@@ -18,19 +18,25 @@ use crate::{mutant, visibility::VisibleRecord};
 ///
 /// Replicas garbage-collect tombstones and truncate vector clocks. A plain merge would keep that metadata
 /// forever, and would show an old delete next to the value of a recreated key.
-pub fn advance(cached: &KeyState, read: KeyState, wall_ms: u64) -> KeyState {
+///
+/// `quorum_read` is `read` itself if that came from a quorum, or else a quorum read that preceded it. Only a
+/// quorum shows that a delete was collected: a hint or a lagging replica may never have received the delete.
+pub fn advance(cached: &KeyState, read: &KeyState, quorum_read: Option<&KeyState>, wall_ms: u64) -> KeyState {
     // A key that is recreated after garbage collection shares no history with the delete, and is newer. Any
     // other write is concurrent with the delete, which may still hide all or part of its value.
     let last_stamp = |state: &KeyState| state.siblings().values().map(|sibling| sibling.stamp).max();
+    let lacks_history = |state: &KeyState| state.seen().without(cached.seen()).descends(state.seen());
+    mutant!("WatchTrustsOneReplica", let quorum_read = Some(read));
     let was_recreated = cached.is_deleted(wall_ms)
         && !read.is_deleted(wall_ms)
-        && read.seen().without(cached.seen()).descends(read.seen())
-        && last_stamp(&read) > last_stamp(cached);
-    mutant!("WatchShowsLastRead", return read);
+        && lacks_history(read)
+        && quorum_read.is_some_and(lacks_history)
+        && last_stamp(read) > last_stamp(cached);
+    mutant!("WatchShowsLastRead", return read.clone());
     let mut merged = cached.clone();
-    merged.merge(&read);
+    merged.merge(read);
     if was_recreated || merged.siblings() == read.siblings() {
-        read
+        read.clone()
     } else {
         merged
     }
@@ -96,6 +102,10 @@ mod tests {
         KeyState::from_write(before.seen(), Dot { actor, counter: 1 }, sibling)
     }
 
+    fn after_quorum_read(cached: &KeyState, read: &KeyState) -> KeyState {
+        advance(cached, read, Some(read), 0)
+    }
+
     #[test]
     fn lagging_replica_does_not_regress_watched_state() {
         let none = KeyState::new();
@@ -105,11 +115,11 @@ mod tests {
         let history = [none, first, second, deleted];
         for (cached_at, cached) in history.iter().enumerate() {
             for (read_at, read) in history.iter().enumerate() {
-                assert_eq!(advance(cached, read.clone(), 0), history[cached_at.max(read_at)]);
+                assert_eq!(after_quorum_read(cached, read), history[cached_at.max(read_at)]);
             }
         }
         let concurrent = write(&history[1], 4, "concurrent", None);
-        assert_eq!(advance(&history[2], concurrent, 0).live(0).len(), 2);
+        assert_eq!(after_quorum_read(&history[2], &concurrent).live(0).len(), 2);
     }
 
     #[test]
@@ -118,7 +128,7 @@ mod tests {
         let first = write(&none, 1, "first", None);
         let deleted = write(&first, 3, "", None);
         for (before, writer, is_visible) in [(&first, 2, false), (&none, 2, false), (&first, 4, true)] {
-            let state = advance(&deleted, write(before, writer, "concurrent", None), 0);
+            let state = after_quorum_read(&deleted, &write(before, writer, "concurrent", None));
             assert!(state.has_tombstone());
             assert_eq!(visible_record(Conflict::Lww, &state, 0).is_some(), is_visible);
         }
@@ -128,10 +138,27 @@ mod tests {
     fn key_recreated_after_tombstone_gc_shows_no_tombstone() {
         let deleted = write(&write(&KeyState::new(), 1, "old", None), 2, "", None);
         let recreated = write(&KeyState::new(), 3, "new", None);
-        assert_eq!(advance(&deleted, recreated.clone(), 0), recreated);
+        assert_eq!(after_quorum_read(&deleted, &recreated), recreated);
+        assert_eq!(
+            advance(&deleted, &recreated, Some(&KeyState::new()), 0),
+            recreated
+        );
         let mut with_tombstone = deleted.clone();
         with_tombstone.merge(&recreated);
-        assert!(advance(&recreated, with_tombstone, 0).has_tombstone());
+        assert!(after_quorum_read(&recreated, &with_tombstone).has_tombstone());
+    }
+
+    #[test]
+    fn blind_write_at_one_replica_does_not_revive_a_deleted_value() {
+        let old = write(&KeyState::new(), 1, "old", None);
+        let deleted = write(&old, 2, "", None);
+        let blind = write(&KeyState::new(), 3, "blind", None);
+        let mut expected = deleted.clone();
+        expected.merge(&blind);
+        for quorum_read in [Some(&deleted), Some(&old), None] {
+            let cached = advance(&deleted, &blind, quorum_read, 0);
+            assert_eq!(advance(&cached, &old, None, 0), expected);
+        }
     }
 
     #[test]

@@ -224,9 +224,16 @@ impl TopicSnapshot {
 
     /// Merges `read`, the key's record as read from replicas, into the watch's snapshot. Returns false if the
     /// snapshot is ahead of `read`. `wall_ms` is the current time, and determines which values have expired.
-    pub(super) fn advance(&mut self, key: &[u8], read: &KeyState, wall_ms: u64) -> bool {
+    /// See [`watch::advance`] for `quorum_read`.
+    pub(super) fn advance(
+        &mut self,
+        key: &[u8],
+        read: &KeyState,
+        quorum_read: Option<&KeyState>,
+        wall_ms: u64,
+    ) -> bool {
         let current = self.get(key).map(|entry| entry.state()).unwrap_or_default();
-        let state = watch::advance(&current, read.clone(), wall_ms);
+        let state = watch::advance(&current, read, quorum_read, wall_ms);
         if state != current {
             self.replace(key, &state, wall_ms);
         }
@@ -396,6 +403,7 @@ mod tests {
         snapshot.advance(
             key.as_bytes(),
             &KeyState::from_write(current.seen(), dot, sibling),
+            None,
             0,
         );
     }

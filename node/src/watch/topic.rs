@@ -322,20 +322,25 @@ impl TopicUpdater {
         };
         // Do a quorum read first, because a lagging replica may have just received a value that was deleted
         // long ago.
+        let mut quorum_read = None;
         if !members.values().all(has_digest) && !current().is_some_and(|entry| entry.has_value()) {
             let quorum = if self.has_coverage() {
                 WatchQuorum::Strict
             } else {
                 WatchQuorum::Bucket
             };
-            let _ = self.get(&key, quorum).await;
+            quorum_read = self.read_quorum(&key, quorum).await.ok();
+        }
+        if let Some(state) = &quorum_read {
+            self.merge_quorum_read(&key, state);
         }
         let mut outcome = Some(());
         for (member, _) in members.iter().filter(|(_, digest)| !has_digest(digest)) {
             match self.read_from(member, &key).await {
                 Some(state) => {
                     let is_confirmed = self.update_snapshot(|snapshot| {
-                        snapshot.advance(&key, &state, self.watches.cluster.clock.expired_until_ms())
+                        let now_ms = self.watches.cluster.clock.expired_until_ms();
+                        snapshot.advance(&key, &state, quorum_read.as_ref(), now_ms)
                     });
                     // If the replicas have collected the cached tombstone, only a comparison removes it.
                     if !is_confirmed && is_concurrent_with_delete(&state) {
@@ -447,15 +452,21 @@ impl TopicUpdater {
         Ok(unconfirmed.into_iter().flatten().collect())
     }
 
-    /// Reads the key with a quorum and merges the result into the watch's snapshot. If the snapshot's record then
-    /// differs from the read, returns the dots that the read lacked.
+    /// Reads the key with a quorum, and [merges](Self::merge_quorum_read) the result.
     async fn get(&self, key: &[u8], quorum: WatchQuorum) -> Result<Option<Seen>, Failure> {
         let state = self.read_quorum(key, quorum).await?;
-        Ok(self.update_snapshot(|snapshot| {
-            let is_confirmed = snapshot.advance(key, &state, self.watches.cluster.clock.expired_until_ms());
+        Ok(self.merge_quorum_read(key, &state))
+    }
+
+    /// Merges the result of a quorum read into the watch's snapshot. If the snapshot's record then differs from
+    /// the read, returns the dots that the read lacked.
+    fn merge_quorum_read(&self, key: &[u8], state: &KeyState) -> Option<Seen> {
+        self.update_snapshot(|snapshot| {
+            let now_ms = self.watches.cluster.clock.expired_until_ms();
+            let is_confirmed = snapshot.advance(key, state, Some(state), now_ms);
             let entry = snapshot.get(key).filter(|_| !is_confirmed)?;
             Some(entry.state().seen().without(state.seen()))
-        }))
+        })
     }
 
     /// Reads each `unconfirmed` key from all primaries, and resets the snapshot to the result if the missing
