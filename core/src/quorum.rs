@@ -129,6 +129,11 @@ impl Quorum {
         self.r.max(self.n - self.w + 1).max(self.pr)
     }
 
+    /// Returns the number of acknowledgements that satisfy W, PW and DW if all are synced and from primaries.
+    pub fn acks_needed(&self) -> u32 {
+        self.w.max(self.pw).max(self.dw)
+    }
+
     /// Returns true if reads with this quorum overlap every write acknowledged under `earlier`. A read is
     /// assumed to reach `n - w + 1` primaries, the fewest on which a not-found result may be based.
     pub fn overlaps(&self, earlier: &Self) -> bool {

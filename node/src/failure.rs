@@ -26,6 +26,8 @@ pub(crate) struct Failure {
     acks: Option<Box<v1::WriteOutcome>>,
     /// True for a write without an op ID, whose retries cannot be deduplicated.
     pub(crate) lacks_op_id: bool,
+    /// True if a conditional operation would miss its quorum at every other coordinator too.
+    pub(crate) is_final: bool,
     /// The details of a get that found no value, such as its causal context. Boxed, so that results stay
     /// small.
     pub(crate) not_found: Option<Box<v1::NotFound>>,
@@ -51,6 +53,7 @@ impl Failure {
             state: None,
             acks: None,
             lacks_op_id: false,
+            is_final: false,
             not_found: None,
             unknown_reason: None,
         }

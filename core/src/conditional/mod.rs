@@ -26,7 +26,7 @@ pub use decide::{Decision, Observation, Verdict, fencing_token};
 pub use promises::Promises;
 pub use restore::{round_after_backup, round_at};
 pub use round::{Preempted, Promise, Round, RoundEffect, RoundEvent, RoundFailure};
-pub use round_retries::{AfterRound, RING_PAUSE_MS, RoundRetries};
+pub use round_retries::{AfterRound, RING_PAUSE_MS, RoundRetries, lacks_supermajority};
 
 #[cfg(test)]
 mod tests;

@@ -61,6 +61,8 @@ pub enum RoundFailure {
     Preempted(u32),
     /// Too few primaries are left for the quorum.
     Unavailable(Vec<FailedReplica>),
+    /// The quorum needs a primary whose store is suspect, so it fails at every coordinator.
+    Recovering(Vec<FailedReplica>),
     TimedOut(Vec<FailedReplica>),
 }
 
@@ -199,10 +201,10 @@ impl Round {
 
     fn propose(&mut self, quorum: Option<Quorum>) -> RoundEffect {
         self.phase = RoundPhase::Voting;
-        self.needed = quorum.map_or(0, |quorum| quorum.w.max(quorum.pw).max(quorum.dw));
+        self.needed = quorum.map_or(0, |quorum| quorum.acks_needed());
         self.zones_needed = quorum.map_or(0, |quorum| quorum.zones);
-        if !self.is_quorum(|member| !self.suspects.contains(member)) {
-            return self.fail(RoundFailure::Unavailable(self.failed.clone()));
+        if self.needs_suspect() {
+            return self.fail_without_quorum();
         }
         for candidate in self.rings.iter_mut().flatten() {
             candidate.reachable |= self.accepted.contains(&candidate.member);
@@ -244,7 +246,7 @@ impl Round {
 
     fn check_progress(&mut self) -> Option<RoundEffect> {
         if !self.is_quorum(|member| !self.has_failed(member)) {
-            return Some(self.fail(RoundFailure::Unavailable(self.failed.clone())));
+            return Some(self.fail_without_quorum());
         }
         if !self.is_quorum(|member| self.accepted.contains(member)) {
             return None;
@@ -267,6 +269,10 @@ impl Round {
         Some(RoundEffect::Decide(Box::new(observation)))
     }
 
+    fn needs_suspect(&self) -> bool {
+        !self.is_quorum(|member| !self.suspects.contains(member))
+    }
+
     fn has_failed(&self, member: &MemberId) -> bool {
         self.failed.iter().any(|failed| failed.member == *member)
     }
@@ -277,6 +283,15 @@ impl Round {
             let needed = (self.needed as usize).clamp(ring.len() / 2 + 1, ring.len().max(1));
             let count = ring.iter().filter(|candidate| counts(&candidate.member)).count();
             count >= needed && (self.zones_needed == 0 || tally(ring, &counts).1 >= self.zones_needed)
+        })
+    }
+
+    fn fail_without_quorum(&mut self) -> RoundEffect {
+        let failed = self.failed.clone();
+        self.fail(if self.needs_suspect() {
+            RoundFailure::Recovering(failed)
+        } else {
+            RoundFailure::Unavailable(failed)
         })
     }
 

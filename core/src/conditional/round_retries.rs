@@ -1,8 +1,9 @@
-//! Decides whether a conditional operation runs another [round](super::Round) after a failed one.
+//! Decides whether a conditional operation runs another [round](super::Round), or tries another coordinator,
+//! after a failed round.
 
 use super::RoundFailure;
 use crate::{
-    coordinator::{Attempts, FailedReplica, FailureKind, WriteState},
+    coordinator::{Attempts, Candidate, FailedReplica, FailureKind, WriteState},
     retry::Attempt,
 };
 
@@ -28,6 +29,8 @@ pub enum AfterRound {
     UpdateRing,
     /// Fail, because too few primaries are available.
     Unavailable(Vec<FailedReplica>),
+    /// Fail without trying another coordinator, because the quorum needs a recovering primary.
+    Recovering(Vec<FailedReplica>),
     /// Fail, because the deadline has passed.
     TimedOut(Vec<FailedReplica>),
 }
@@ -66,18 +69,30 @@ impl RoundRetries {
         match failure {
             RoundFailure::Preempted(round) => AfterRound::RaiseBallot(round),
             RoundFailure::TimedOut(failed) => AfterRound::TimedOut(failed),
-            RoundFailure::Unavailable(failed) => {
-                if failed.iter().any(has_other_ring) && remaining_ms > RING_PAUSE_MS {
-                    AfterRound::UpdateRing
-                } else if self.has_missed_quorum {
-                    AfterRound::Unavailable(failed)
-                } else {
-                    self.has_missed_quorum = true;
-                    AfterRound::Retry
-                }
+            RoundFailure::Unavailable(failed) | RoundFailure::Recovering(failed)
+                if failed.iter().any(has_other_ring) && remaining_ms > RING_PAUSE_MS =>
+            {
+                AfterRound::UpdateRing
+            }
+            RoundFailure::Recovering(failed) => AfterRound::Recovering(failed),
+            RoundFailure::Unavailable(failed) if self.has_missed_quorum => AfterRound::Unavailable(failed),
+            RoundFailure::Unavailable(_) => {
+                self.has_missed_quorum = true;
+                AfterRound::Retry
             }
         }
     }
+}
+
+/// Returns true if an operation needs `needed` primaries of each ring, that is more than a majority, and fewer are
+/// reachable. If the coordinator has missed that quorum too, a primary is probably down, and trying the other
+/// coordinators would only preempt the operations that a majority can still serve.
+pub fn lacks_supermajority(rings: &[Vec<Candidate>], needed: u32) -> bool {
+    rings.iter().any(|ring| {
+        let needed = ring.len().min(needed as usize);
+        let reachable = ring.iter().filter(|primary| primary.reachable).count();
+        needed > ring.len() / 2 + 1 && reachable < needed
+    })
 }
 
 #[cfg(test)]
@@ -113,6 +128,15 @@ mod tests {
         assert!(!isolated.on_round_started(false));
         let next = isolated.on_round_failed(RoundFailure::Unavailable(slow.clone()), 100);
         assert_eq!(next, AfterRound::Unavailable(slow));
+    }
+
+    #[test]
+    fn recovering_primary_ends_the_operation_unless_the_ring_has_changed() {
+        let (suspect, stale) = (failed(FailureKind::Suspect), failed(FailureKind::StaleEpoch));
+        let after =
+            |failed| RoundRetries::new(Attempt::First).on_round_failed(RoundFailure::Recovering(failed), 100);
+        assert_eq!(after(suspect.clone()), AfterRound::Recovering(suspect));
+        assert_eq!(after(stale), AfterRound::UpdateRing);
     }
 
     #[test]

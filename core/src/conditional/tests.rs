@@ -420,9 +420,30 @@ fn round_that_needs_the_vote_of_a_recovering_replica_fails_and_names_it() {
         }];
         assert_eq!(
             effect,
-            Some(RoundEffect::Failed(RoundFailure::Unavailable(failed)))
+            Some(RoundEffect::Failed(RoundFailure::Recovering(failed)))
         );
         assert_eq!(round.may_be_stored(), may_be_stored);
+    }
+}
+
+#[test]
+fn supermajority_is_lacking_only_if_more_than_a_majority_is_needed_and_unreachable() {
+    for (reachable, needed, expected) in [
+        (2, 3, true),
+        (2, 9, true),
+        (3, 9, false),
+        (2, 2, false),
+        (1, 2, false),
+    ] {
+        let mut next = ring([0, 1, 3]);
+        next[reachable..]
+            .iter_mut()
+            .for_each(|primary| primary.reachable = false);
+        assert_eq!(
+            lacks_supermajority(&[ring([0, 1, 2]), next], needed),
+            expected,
+            "{reachable} of {needed}"
+        );
     }
 }
 

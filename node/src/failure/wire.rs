@@ -18,6 +18,8 @@ use super::{Failure, Reason};
 
 const ERROR_INFO: &str = "google.rpc.ErrorInfo";
 const WRITE_OUTCOME: &str = "dynamo.v1.WriteOutcome";
+/// The key in `ErrorInfo.metadata` that stands for [`Failure::is_final`]. Only peers receive it.
+const FINAL_KEY: &str = "final";
 
 /// Returns the name of a write's state in the trailer `dynamo-outcome`, and in the HTTP header of that name.
 pub(crate) fn state_name(state: WriteState) -> &'static str {
@@ -33,7 +35,8 @@ impl Failure {
     /// Decodes a status, such as a coordinator's response to a forwarded write. Counts no limit, because the
     /// sender has done so.
     pub(crate) fn from_status(status: &Status) -> Self {
-        let name = reason_name(status).unwrap_or_default();
+        let info: pb::ErrorInfo = find_detail(status, ERROR_INFO).unwrap_or_default();
+        let name = info.reason;
         let reason = match Reason::parse(&name) {
             Some(Reason::PutTooLarge) if status.code() == Reason::ValueTooLarge.code() => {
                 Reason::ValueTooLarge
@@ -50,6 +53,7 @@ impl Failure {
                 State::Applied => Some(WriteState::Applied),
             }),
             acks: acks.map(Box::new),
+            is_final: info.metadata.contains_key(FINAL_KEY),
             unknown_reason: (reason == Reason::Unknown).then(|| Box::new((status.code(), name))),
             ..Self::uncounted(reason, status.message().to_owned())
         }
@@ -108,10 +112,13 @@ impl From<Failure> for Status {
         if name.is_empty() {
             return Status::new(code, failure.message);
         }
+        let is_final = failure
+            .is_final
+            .then(|| (FINAL_KEY.to_owned(), "true".to_owned()));
         let info = pb::ErrorInfo {
             reason: name.to_owned(),
             domain: "dynamo.rs".to_owned(),
-            ..pb::ErrorInfo::default()
+            metadata: is_final.into_iter().collect(),
         };
         let mut details = vec![pack_any(ERROR_INFO, &info)];
         details.extend(failure.outcome().map(|outcome| pack_any(WRITE_OUTCOME, &outcome)));
@@ -179,6 +186,7 @@ mod tests {
                 acks: 1,
                 ..v1::WriteOutcome::default()
             })),
+            is_final: true,
             ..Failure::new(Reason::QuorumNotMet, "too few").with_state(WriteState::Partial)
         };
         let newer = Failure {

@@ -86,12 +86,7 @@ impl<'a> RunningOperation<'a> {
             .rings
             .begin_operation(&replica.rings_for_read()?);
         rings.read_placement()?;
-        let bucket_quorum = rings.quorum_of(policy)?;
-        let requested = checked
-            .write
-            .as_ref()
-            .map_or(bucket_quorum, |write| write.command.quorum);
-        let (read_quorum, write_quorum) = conditional::quorums(&bucket_quorum, &requested);
+        let (read_quorum, write_quorum) = checked.quorums(&rings)?;
         let mut round = self.start_round(&rings, operation, ballot, &read_quorum)?;
         let stamp = conditional::stamp(policy.conflict, replica.stamp());
         let observation = match self.observe(&mut round, partition).await {
@@ -272,6 +267,11 @@ impl<'a> RunningOperation<'a> {
                 sleep(Duration::from_millis(RING_PAUSE_MS)).await;
             }
             AfterRound::Unavailable(failed) => return Err(self.failure(Reason::QuorumNotMet, &failed)),
+            AfterRound::Recovering(failed) => {
+                let mut failure = self.failure(Reason::QuorumNotMet, &failed);
+                failure.is_final = true;
+                return Err(failure);
+            }
             AfterRound::TimedOut(failed) => return Err(self.failure(Reason::WriteTimedOut, &failed)),
         }
         Ok(())

@@ -5,8 +5,9 @@ use std::{borrow::Cow, sync::Arc};
 use dynamo_clock as clock;
 use dynamo_core::{
     bucket::BucketPolicy,
-    conditional::ConditionalWrite,
+    conditional::{self, ConditionalWrite},
     crdt::{self, TypedUpdate},
+    quorum::Quorum,
     retry::Attempt,
     types::OpId,
     version::{Content, KeyState, Seen, Stamp, WriteId},
@@ -15,6 +16,7 @@ use dynamo_proto::peer::AnyValue;
 use dynamo_storage::DataKey;
 
 use crate::{
+    cluster::ActiveRings,
     coordinator::{Coordinator, write::to_command},
     deadline::Deadline,
     failure::{Failure, Reason},
@@ -99,6 +101,13 @@ impl CheckedRequest {
             write,
             attempt,
         })
+    }
+
+    /// Returns the operation's read quorum and write quorum.
+    pub(super) fn quorums(&self, rings: &ActiveRings) -> Result<(Quorum, Quorum), Failure> {
+        let bucket = rings.quorum_of(&self.policy)?;
+        let requested = self.write.as_ref().map_or(bucket, |write| write.command.quorum);
+        Ok(conditional::quorums(&bucket, &requested))
     }
 
     /// Returns the write. Fails for a linearizable get, which has no best-effort equivalent.

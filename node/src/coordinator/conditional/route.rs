@@ -6,7 +6,9 @@
 use std::sync::Arc;
 
 use dynamo_core::{
+    conditional::lacks_supermajority,
     coordinator::{Attempts, WriteState},
+    mutant,
     retry::Attempt,
     types::MemberId,
 };
@@ -49,13 +51,15 @@ pub(super) async fn route(
             ))
             .await
         } else {
-            forward(coordinator, checked, attempt, &target, origin, deadline).await
+            forward(coordinator, &rings, checked, attempt, &target, origin, deadline).await
         };
-        let Err(failure) = result else { return result };
+        let Err(mut failure) = result else { return result };
+        let is_final = std::mem::take(&mut failure.is_final);
+        mutant!("HopelessWriteFailsOver", let is_final = false);
         attempts.on_failure(failure.state);
         tried.push(target);
         let is_exhausted = tried.contains(&next_coordinator(coordinator, &rings, checked, &tried));
-        if is_exhausted || deadline.remaining().is_zero() || !can_fail_over(failure.reason) {
+        if is_final || is_exhausted || deadline.remaining().is_zero() || !can_fail_over(failure.reason) {
             break failure.after(attempts.state());
         }
     };
@@ -102,9 +106,25 @@ fn can_fail_over(reason: Reason) -> bool {
     )
 }
 
+/// Returns true if the operation needs more than a majority of the primaries, and this node reaches too few.
+fn needs_unreachable_primary(
+    coordinator: &Coordinator,
+    rings: &ActiveRings,
+    checked: &CheckedRequest,
+) -> bool {
+    checked.quorums(rings).is_ok_and(|(read, write)| {
+        let votes = checked.write.as_ref().map_or(0, |_| write.acks_needed());
+        lacks_supermajority(
+            &coordinator.cluster.voters(rings, &checked.key),
+            read.r.max(votes),
+        )
+    })
+}
+
 /// Forwards the operation to `target`, and waits for as long as `target` shows signs of life.
 async fn forward(
     coordinator: &Arc<Coordinator>,
+    rings: &ActiveRings,
     checked: &CheckedRequest,
     attempt: Attempt,
     target: &MemberId,
@@ -118,13 +138,18 @@ async fn forward(
     let (request, hash) = (request.into_forwarded(checked.policy.version), checked.key.hash());
     let forwarded = tokio::select! {
         biased;
-        forwarded = forward::send(&coordinator.replica, request, checked.request.any_value(), hash, target, deadline) => forwarded?,
+        forwarded = forward::send(&coordinator.replica, request, checked.request.any_value(), hash, target, deadline) => forwarded,
         () = wait_until_stalled(coordinator, target, origin) => {
             let message = format!("{target}, the coordinator of the key with hash {hash}, stopped responding");
             return Err(Failure::new(Reason::WriteTimedOut, message).with_state(WriteState::Partial));
         }
     };
-    match forwarded {
+    let forwarded = forwarded.map_err(|mut failure| {
+        failure.is_final |=
+            failure.reason == Reason::QuorumNotMet && needs_unreachable_primary(coordinator, rings, checked);
+        failure
+    });
+    match forwarded? {
         Forwarded::Done(response) => {
             coordinator.conditional.health.on_response(target);
             ConditionalReply::from_forwarded(*response)

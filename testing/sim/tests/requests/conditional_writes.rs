@@ -12,11 +12,15 @@ use dynamo_proto::{
 use futures::future::join_all;
 use tokio::time::sleep;
 
-use super::harness::{Cluster, ClusterOptions, channel, put, run};
+use super::harness::{Cluster, ClusterOptions, channel, put, reason_of, run, wait_until};
 
 /// Runs `scenario` on three nodes whose conditional writes are linearizable.
 fn check(scenario: impl AsyncFnOnce(&Cluster) + 'static) {
-    run(ClusterOptions::new(3), 1, async move |cluster| {
+    check_with(ClusterOptions::new(3), scenario);
+}
+
+fn check_with(options: ClusterOptions, scenario: impl AsyncFnOnce(&Cluster) + 'static) {
+    run(options, 1, async move |cluster| {
         let request = FinishUpgradeRequest::default();
         cluster.admin(0).finish_upgrade(request).await.unwrap();
         sleep(Duration::from_secs(3)).await;
@@ -38,6 +42,48 @@ fn wildcard_holds_for_every_writer_in_a_queue() {
             assert!(response.starts_with("HTTP/1.1 204"), "{response}");
         }
     });
+}
+
+/// Each further coordinator would preempt the first one, and delay the operations that need only a majority.
+#[test]
+fn write_that_needs_a_failed_primary_tries_only_one_coordinator() {
+    let options = ClusterOptions {
+        nodes: 4,
+        configure: |config| config.background.recovery_delay_ms = 60_000,
+    };
+    for is_recovering in [true, false] {
+        check_with(options, async move |cluster| {
+            let key = cluster
+                .find_key(|nodes| !nodes.contains(&0) && nodes[2] == 3)
+                .await;
+            cluster.kill(3);
+            let wait_for_detectors = async |is_reachable| {
+                for node in 0..3 {
+                    wait_until("the failure detector is up to date", || async {
+                        cluster.is_healthy(node).await.unwrap() == is_reachable
+                    })
+                    .await;
+                }
+            };
+            wait_for_detectors(false).await;
+            if is_recovering {
+                cluster.wipe(3).await;
+                wait_for_detectors(true).await;
+                wait_until("the node has detected its loss", || async {
+                    cluster.status(3).await.unwrap().partitions_suspect > 0
+                })
+                .await;
+            }
+            let put_if = async |w| {
+                let put = Some(put(&key, "value", w));
+                cluster.kv(0).put_if(PutIfRequest { put }).await
+            };
+            let status = put_if(3).await.unwrap_err();
+            assert_eq!(reason_of(&status).1, "QUORUM_NOT_MET");
+            assert_eq!(cluster.metric(0, "dynamo_forwards_total").await, 1, "{status}");
+            put_if(2).await.unwrap();
+        });
+    }
 }
 
 /// The key is not in the backup, so no restored record raises the round of its partition.

@@ -291,7 +291,7 @@ impl Cluster {
         }
     }
 
-    async fn is_healthy(&self, index: usize) -> Result<bool, Status> {
+    pub(crate) async fn is_healthy(&self, index: usize) -> Result<bool, Status> {
         let ready = self.status(index).await?.not_ready_reason.is_empty();
         let request = with_timeout(Duration::from_secs(1), PeersRequest {});
         let peers = self.admin(index).peers(request).await?.into_inner().peers;
