@@ -7,7 +7,7 @@
 //! [`Confirmation`]: whether a peer has confirmed, since this process started, that the store is not stale.
 //!
 //! ```text
-//!   start at a new address    start at the same address    the same, but the store was never confirmed
+//!   start at a new address    start at the same address    first start of an empty store
 //!          │                          │                               │
 //!          ▼       on_activated       ▼      timeout, or no peers     ▼
 //!      Inactive ────────────────▶ Awaiting ─────────────────────▶ Unconfirmed
@@ -15,6 +15,10 @@
 //!                                     └────────▶ Confirmed ◀──────────┘
 //!                                               on_confirmed
 //! ```
+//!
+//! In a new cluster, no peer can confirm a store yet. A store that restarts at the same address without ever
+//! having been confirmed therefore becomes `Unconfirmed` at the first response, which shows that the member was
+//! not removed.
 //!
 //! [`Integrity`]: whether the store is known to lack writes. It can change in every confirmation state, and
 //! is persisted, so that a process can start in any of its states.
@@ -136,6 +140,7 @@ pub struct Trust {
     recovery_id: RecoveryId,
     origin: IncarnationOrigin,
     was_confirmed: bool,
+    has_new_address: bool,
     /// True if the base ring lists no other member.
     is_sole_member: bool,
     /// Monotonic time since which the node has acted as its member. The timeout for a peer to confirm that
@@ -159,7 +164,9 @@ pub struct Trust {
 impl Trust {
     /// Creates the local store's trust state at startup. `now_ms` is the current monotonic time.
     pub fn new(store: StoreAtStart, now_ms: u64) -> Self {
-        let confirmation = match (store.was_confirmed, store.has_new_address) {
+        let has_run = store.was_confirmed || store.origin != IncarnationOrigin::First;
+        mutant!("YoungStoreServesAtOnce", let has_run = store.was_confirmed);
+        let confirmation = match (has_run, store.has_new_address) {
             (_, true) => Confirmation::Inactive,
             (true, false) => Confirmation::Awaiting,
             (false, false) => Confirmation::Unconfirmed,
@@ -170,6 +177,7 @@ impl Trust {
             recovery_id: RecoveryId(0),
             origin: store.origin,
             was_confirmed: store.was_confirmed,
+            has_new_address: store.has_new_address,
             is_sole_member: false,
             active_since_ms: now_ms,
             gossip_rounds: 0,
@@ -212,6 +220,9 @@ impl Trust {
     /// Records that `peer` remembers no later state of this member than the store has. Returns true the first
     /// time for each peer. Ignored while the store is known to be rolled back.
     pub fn on_peer_response(&mut self, peer: &MemberId) -> bool {
+        if self.confirmation == Confirmation::Awaiting && !self.was_confirmed && !self.has_new_address {
+            self.confirmation = Confirmation::Unconfirmed;
+        }
         !self.is_rolled_back()
             && !self.confirming_peers.contains(peer)
             && self.confirming_peers.insert(peer.clone())
@@ -359,11 +370,14 @@ impl Trust {
 
     /// Returns true if the node must reject all reads, because its store may be stale or may be a copy.
     pub fn blocks_reads(&self, now_ms: u64) -> bool {
-        let is_waiting = matches!(
+        self.is_waiting(now_ms) || self.is_rolled_back() || self.id_conflict().is_some()
+    }
+
+    fn is_waiting(&self, now_ms: u64) -> bool {
+        matches!(
             self.confirmation(now_ms),
             Confirmation::Inactive | Confirmation::Awaiting
-        );
-        is_waiting || self.is_rolled_back() || self.id_conflict().is_some()
+        )
     }
 
     /// Returns true if the local replica of `partition` must not count towards a read quorum.
@@ -381,17 +395,21 @@ impl Trust {
     }
 
     /// Returns true if the node may coordinate writes, that is, assign dots. Until its store is confirmed, it
-    /// must wait in two cases:
+    /// must wait in three cases:
     ///
+    /// - It is still waiting for a peer. The member may have been declared dead while it was down, and would
+    ///   then quarantine the writes that it has acknowledged with W = 1.
     /// - It kept its incarnation after a clean shutdown and still blocks reads. The store may be a
     ///   rolled-back copy whose next dots have already been used.
     /// - Its store has just replaced a quarantined store, so the rings that it knows may have been retired.
     ///   With W = 1 it would acknowledge writes that no read would find.
     pub fn can_coordinate(&self, now_ms: u64) -> bool {
+        let may_be_removed = self.is_waiting(now_ms);
+        mutant!("RemovedMemberCoordinates", let may_be_removed = false);
         let may_reuse_dots = self.origin == IncarnationOrigin::Kept && self.blocks_reads(now_ms);
         let may_use_retired_ring =
             self.recovery().is_some() && self.is_fresh() && !self.has_timed_out(now_ms);
-        self.is_confirmed() || !(may_reuse_dots || may_use_retired_ring)
+        self.is_confirmed() || !(may_be_removed || may_reuse_dots || may_use_retired_ring)
     }
 
     /// Returns true if the store is new: no peer has confirmed its state in this run or an earlier one.

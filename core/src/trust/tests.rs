@@ -35,7 +35,8 @@ fn known_store_awaits_peer_confirmation_until_timeout() {
 
 #[test]
 fn values_may_be_obsolete_only_in_a_store_that_had_to_wait_for_confirmation() {
-    let new = Trust::new(store(IncarnationOrigin::Kept, false), 0);
+    let mut new = Trust::new(store(IncarnationOrigin::Kept, false), 0);
+    new.on_peer_response(&MemberId::new("n2").unwrap());
     assert!(new.may_be_quarantined() && !new.may_have_obsolete_values(0));
     assert!(Trust::new(store(IncarnationOrigin::Moved, false), 0).may_have_obsolete_values(0));
     let mut known = Trust::new(store(IncarnationOrigin::Kept, true), 0);
@@ -64,9 +65,26 @@ fn moved_store_starts_its_timeout_when_activated() {
 fn moved_store_awaits_a_peer_even_if_it_was_never_confirmed() {
     let mut trust = Trust::new(store(IncarnationOrigin::Moved, false), 0);
     trust.on_activated(1000);
+    trust.on_peer_response(&MemberId::new("n2").unwrap());
     assert!(trust.blocks_reads(1000));
     trust.on_confirmed();
     assert!(!trust.blocks_reads(1000));
+}
+
+#[test]
+fn crashed_node_awaits_a_confirmation_or_in_a_new_cluster_any_response() {
+    for was_confirmed in [true, false] {
+        let origin = IncarnationOrigin::Renewed { because: "crash" };
+        let mut trust = Trust::new(store(origin, was_confirmed), 0);
+        assert!(trust.blocks_reads(0) && !trust.can_coordinate(0));
+        trust.on_peer_response(&MemberId::new("n2").unwrap());
+        assert_eq!(
+            (trust.blocks_reads(0), trust.can_coordinate(0)),
+            (was_confirmed, !was_confirmed)
+        );
+        finish_minimum_rounds(&mut trust);
+        assert!(!trust.blocks_reads(WAIT_MS_MAX + 1) && trust.can_coordinate(WAIT_MS_MAX + 1));
+    }
 }
 
 #[test]

@@ -365,7 +365,10 @@ impl Admin for AdminService {
         &self,
         request: Request<SalvageRequest>,
     ) -> Result<Response<Self::SalvageStream>, Status> {
-        let rings = self.active_rings()?;
+        let rings = self.active_rings().map_err(|mut failure| {
+            failure.message += "; a removed member can salvage once it has been added to the ring again";
+            failure
+        })?;
         let SalvageRequest { store, dry_run } = request.into_inner();
         let reports = salvage::start(&self.api.maintenance, rings, store, dry_run).await?;
         Ok(Response::new(ReceiverStream::new(reports)))

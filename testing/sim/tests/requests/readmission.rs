@@ -6,7 +6,10 @@ use dynamo_proto::{
 };
 use dynamo_sim::host::net::LinkFault;
 
-use super::harness::{Cluster, ClusterOptions, add_link_fault, count, get, id, put, run, wait_until};
+use super::harness::{
+    Cluster, ClusterOptions, add_link_fault, count, get, id, put, reason_of, remove_link_fault, run,
+    wait_until,
+};
 
 /// Proposes a ring of the first `members` nodes.
 async fn propose(cluster: &Cluster, expected_epoch: u64, members: usize, dead: Vec<String>) {
@@ -69,6 +72,39 @@ fn member_that_missed_its_removal_serves_no_stale_read() {
                 cluster.has_stopped(3)
             })
             .await;
+        });
+    }
+}
+
+/// A member that crashes in the cluster's first seconds has a store that no peer has confirmed.
+#[test]
+fn dead_member_serves_nothing_while_its_peers_are_slow_to_respond() {
+    for is_settled in [true, false] {
+        run(ClusterOptions::new(4), 1, move |cluster| async move {
+            let key = cluster.find_key(|nodes| nodes[0] == 3).await;
+            cluster.kv(0).put(put(&key, "old", 3)).await.unwrap();
+            if is_settled {
+                cluster.wait_settled().await;
+            }
+            cluster.kill(3);
+            propose(&cluster, 1, 3, vec![id(3)]).await;
+            for node in 0..3 {
+                wait_for_transition(&cluster, node, |progress| progress.base_epoch == 2).await;
+                add_link_fault(id(3), id(node), LinkFault::Hold);
+            }
+
+            cluster.start(3);
+            wait_until("the member runs", || async { cluster.status(3).await.is_ok() }).await;
+            let request = GetRequest {
+                r: count(1),
+                ..get(&key)
+            };
+            cluster.kv(3).get(request).await.unwrap_err();
+            let status = cluster.kv(3).put(put(&key, "lost", 1)).await.unwrap_err();
+            assert_eq!(reason_of(&status).1, "NOT_READY");
+
+            (0..3).for_each(|node| remove_link_fault(id(3), id(node), LinkFault::Hold));
+            wait_until("the member exits", || async { cluster.has_stopped(3) }).await;
         });
     }
 }
