@@ -159,7 +159,8 @@ pub(crate) fn reused_addresses(seed: u64) -> Job {
     )
 }
 
-/// A dead member returns and completes the handshake with its peers, but does not receive their current ring.
+/// A dead member returns and completes the handshake with its peers, but does not receive their current ring
+/// before it stops waiting for them.
 pub(crate) fn dead_member_returns(seed: u64) -> Job {
     let mix = OperationMix {
         blind: 1,
@@ -173,7 +174,7 @@ pub(crate) fn dead_member_returns(seed: u64) -> Job {
         hot_key_per_mille: 0,
         clients: 12,
         think_ms: 200,
-        safety_ms: 6500,
+        safety_ms: 11_000,
         call_timeout_ms: 1500,
         ..cluster(seed)
     };
@@ -182,7 +183,7 @@ pub(crate) fn dead_member_returns(seed: u64) -> Job {
         &[
             (500, Fault::DeclareDead(1, seed, 3500)),
             (3900, Fault::SlowLink(1, 200, 1200)),
-            (4800 + 100 * (seed % 5), Fault::HoldGossip(1, 1400)),
+            (4800 + 100 * (seed % 5), Fault::HoldGossip(1, 6000)),
         ],
     )
 }
@@ -298,29 +299,6 @@ pub(crate) fn proposal_during_last_step(seed: u64) -> Job {
         (4200, Fault::Members(0, 0b111)),
     ];
     plan.extend(all_gossip(2100, 4).chain(all_gossip(3200, 4)));
-    job(&knobs, &plan)
-}
-
-/// After n3 has pulled all data for a proposed ring, n0 is rolled back to before the proposal. n0 completes
-/// the handshake with its peers, but does not receive their current ring.
-pub(crate) fn rollback_loses_proposal(seed: u64) -> Job {
-    let at_ms = ANNOUNCED_MS;
-    let knobs = Knobs {
-        nodes: 4,
-        spare_nodes: 1,
-        clients: 20,
-        think_ms: 150,
-        safety_ms: at_ms + 4500,
-        ..three_with_spares(seed)
-    };
-    let plan = [
-        (at_ms - 100, Fault::SlowDisk(3, 80, 1500)),
-        (at_ms, Fault::Members(0, 0b1101)),
-        (at_ms + 1000, Fault::HoldGossip(0, 1450)),
-        (at_ms + 2450, Fault::RollBackDisk(0, 2000, 10)),
-        (at_ms + 2450, Fault::SlowLink(0, 100, 600)),
-        (at_ms + 2850 + 50 * (seed % 6), Fault::HoldGossip(0, 1450)),
-    ];
     job(&knobs, &plan)
 }
 

@@ -118,7 +118,6 @@ mutants! {
     StrayErasedEarly: classic::owner_missed_writes, ["I9", "I1"];
     RecoveryEndsEarly: classic::disk_loss_during_write, ["I15"];
     ProposesWhileReading: classic::proposal_during_last_step, ["I15", "I18"];
-    ForgottenRingNotFenced: classic::rollback_loses_proposal, ["I15", "I1"];
     SuspectPeerConfirms: classic::rollback_with_wiped_peer, ["I15"];
 
     EmptiedStoreAgesAtStop: regressions::wiped_and_stopped, ["I15", "I1", "store quarantined"];
@@ -140,7 +139,6 @@ mutants! {
     RefetchWaitsForDead: regressions::corruption_with_dead_member, ["I13", "I10"];
     SupersededRingNotPulled: regressions::death_during_transition, ["I1"];
     RetainedRingsDropped: regressions::successor_dies, ["I1"];
-    ReplayWithoutRecord: plans::retries_after_power_loss, ["I6"];
 
     OlderStoresQuarantined: plans::all_disks_rolled_back, ["manual intervention needed", "I1"];
     StalledRecoveryNotReported: plans::second_disk_lost, ["I13"];

@@ -35,6 +35,8 @@ mod reconnect;
 mod legacy_restores;
 mod restores;
 
+mod retries;
+
 mod sequential;
 
 mod sloppy;

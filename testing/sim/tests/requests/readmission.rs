@@ -1,4 +1,4 @@
-//! A member that is removed, or removed and added again, while it is down.
+//! Members that miss a ring change, including their own removal.
 
 use dynamo_proto::{
     admin::{CommitRequest, RingTarget, TargetMember, TransitionRequest, TransitionResponse},
@@ -38,6 +38,26 @@ async fn wait_for_transition(cluster: &Cluster, node: usize, condition: fn(&Tran
         progress.is_ok_and(|progress| condition(progress.get_ref()))
     })
     .await;
+}
+
+/// The write would miss the key's new primary. A coordinator can also lose the proposal in a disk rollback.
+#[test]
+fn write_is_rejected_if_its_coordinator_lacks_the_proposed_ring() {
+    run(ClusterOptions::new(4), 1, |cluster| async move {
+        let key = cluster.find_key(|nodes| !nodes.contains(&2)).await;
+        cluster.wait_settled().await;
+        (0..3).for_each(|node| add_link_fault(id(3), id(node), LinkFault::HoldGossip));
+        propose(&cluster, 1, 3, Vec::new()).await;
+        for node in 0..2 {
+            wait_for_transition(&cluster, node, |progress| progress.waits_for == [id(3)]).await;
+        }
+
+        let status = cluster.kv(3).put(put(&key, "value", 2)).await.unwrap_err();
+        assert_eq!(reason_of(&status).1, "QUORUM_NOT_MET", "{status}");
+
+        (0..3).for_each(|node| remove_link_fault(id(3), id(node), LinkFault::HoldGossip));
+        cluster.kv(0).put(put(&key, "value", 2)).await.unwrap();
+    });
 }
 
 /// The member stops while it is leaving, and is then declared dead. When it returns, one peer does not respond.
