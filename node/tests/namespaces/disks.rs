@@ -102,11 +102,16 @@ fn write_to_a_corrupt_record_becomes_a_sibling_of_the_original_value() {
         }
         assert!(flips > 0, "no table has the value");
         let second = "second".to_owned();
+        // The node exits to quarantine its store, so a put can fail after other replicas have stored it.
+        let mut has_failed_put = false;
         until("the key is written through the node", async || {
             world.ring.launch(&name(damaged)).unwrap();
             if let Ok(response) = direct.get("key").await {
-                assert_eq!(response.single().map(|value| &value[..]), Some(first.as_bytes()));
+                let mut values: Vec<_> = response.values().collect();
+                values.retain(|value| !(has_failed_put && **value == second));
+                assert_eq!(values, [first.as_bytes()]);
             }
+            has_failed_put = true;
             direct.put("key", second.clone(), &Context::none()).await.is_ok()
         })
         .await;
