@@ -127,7 +127,8 @@ pub trait Store: Send + Sync + 'static {
     /// Makes all earlier writes durable. Concurrent writes are allowed.
     fn sync(&self) -> Result<(), StoreError>;
 
-    /// Returns one page of a range in ascending key order, from a consistent snapshot.
+    /// Returns one page of a range in ascending key order, from a consistent snapshot. The page may end before
+    /// `limit`: only [`Page::done`] shows that the range is exhausted.
     fn scan(&self, space: KeySpace, range: KeyRange<'_>, limit: ScanLimit) -> Result<Page, StoreError>;
 
     /// Returns the values of ascending `keys` from a consistent snapshot, with `None` for a missing key.
@@ -381,6 +382,27 @@ fn collect_up_to_bytes(
 
 fn range_contains(range: &KeyRange<'_>, key: &[u8]) -> bool {
     RangeBounds::<[u8]>::contains(range, key)
+}
+
+/// Returns all entries of a range that is known to be small, even if the store ends its pages early.
+fn scan_all(
+    store: &dyn Store,
+    space: KeySpace,
+    range: KeyRange<'_>,
+) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    let no_limit = ScanLimit {
+        entries: usize::MAX,
+        bytes: usize::MAX,
+    };
+    let mut entries: Vec<(Bytes, Bytes)> = Vec::new();
+    loop {
+        let start = entries.last().map_or(range.0, |(key, _)| Bound::Excluded(key));
+        let page = store.scan(space, (start, range.1), no_limit)?;
+        entries.extend(page.entries);
+        if page.done {
+            return Ok(entries);
+        }
+    }
 }
 
 /// The size limits of a page. A page ends at the first limit reached, but always includes its first entry.

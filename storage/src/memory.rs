@@ -29,6 +29,9 @@ pub trait Simulation {
 #[derive(Debug, Clone, Default)]
 pub struct MemoryStore {
     state: std::sync::Arc<Mutex<MemoryState>>,
+    /// Ends every page after its first entry.
+    #[cfg(test)]
+    pub(crate) has_short_pages: bool,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -72,6 +75,8 @@ impl MemoryStore {
     pub fn snapshot(&self) -> Self {
         let snapshot = Self {
             state: std::sync::Arc::new(Mutex::new(self.state.lock().clone())),
+            #[cfg(test)]
+            has_short_pages: self.has_short_pages,
         };
         snapshot.crash();
         snapshot
@@ -154,6 +159,11 @@ impl Store for MemoryStore {
         let mut page = Page {
             entries: Vec::new(),
             done: true,
+        };
+        #[cfg(test)]
+        let limit = ScanLimit {
+            entries: if self.has_short_pages { 1 } else { limit.entries },
+            ..limit
         };
         let mut bytes = 0;
         let from_start = state

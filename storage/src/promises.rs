@@ -7,7 +7,7 @@ use dynamo_core::{
     wire::{DecodeError, Reader},
 };
 
-use crate::{Batch, KeySpace, ScanLimit, Store, StoreError, format, keys::meta};
+use crate::{Batch, KeySpace, Store, StoreError, format, keys::meta, scan_all};
 
 const PROMISE_FORMAT: u8 = 1;
 
@@ -26,13 +26,9 @@ pub fn put(batch: &mut Batch, partition: &RangeInclusive<u64>, ballot: Ballot) {
 pub fn load(store: &dyn Store) -> Result<Promises, StoreError> {
     let (first, last) = (meta::promise(&(0..=0)), meta::promise(&(u64::MAX..=u64::MAX)));
     let range = (Bound::Included(first.as_ref()), Bound::Included(last.as_ref()));
-    let all = ScanLimit {
-        entries: usize::MAX,
-        bytes: usize::MAX,
-    };
     let operation = || "reading a promise".to_owned();
     let mut promises = Promises::default();
-    for (key, value) in store.scan(KeySpace::Meta, range, all)?.entries {
+    for (key, value) in scan_all(store, KeySpace::Meta, range)? {
         let payload = format::open(PROMISE_FORMAT, &key, &value, operation)?.payload;
         let (mut hashes, mut fields) = (
             Reader::new(key.slice(meta::PROMISE.len()..)),
@@ -57,6 +53,21 @@ mod tests {
 
     use super::*;
     use crate::memory::MemoryStore;
+
+    /// A forgotten promise would let the node issue the same fencing tokens again.
+    #[test]
+    fn promises_are_loaded_from_all_pages() {
+        let (mut store, mut batch) = (MemoryStore::new(), Batch::new());
+        store.has_short_pages = true;
+        put(&mut batch, &(0..=u64::MAX), Ballot { round: 7, owner: 0 });
+        put(&mut batch, &(1 << 63..=u64::MAX), Ballot { round: 8, owner: 9 });
+        store.write(batch, true).unwrap();
+        let promises = load(&store).unwrap();
+        assert_eq!(
+            (promises.round(KeyHash(0)), promises.round(KeyHash(u64::MAX))),
+            (7, 8)
+        );
+    }
 
     /// This layout is on users' disks. Add assertions if needed, but never change existing ones.
     #[test]

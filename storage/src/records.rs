@@ -11,6 +11,7 @@ use dynamo_core::{anti_entropy::record_hash, replica::EpochEntry, version::KeySt
 use super::{
     KeySpace, ScanLimit, Store, StoreError,
     keys::{DataKey, HashRange, KeyError, StorageKey},
+    scan_all,
 };
 
 /// Page size for counting garbage collection marks.
@@ -158,12 +159,8 @@ pub fn scan_encoded(
     if let (Some((first, _)), Some((last, _))) = (records.first(), records.last()) {
         let page_range = (Bound::Included(first.as_ref()), Bound::Included(last.as_ref()));
         // No limit is needed: each record of the page has at most one mark.
-        let no_limit = ScanLimit {
-            entries: usize::MAX,
-            bytes: usize::MAX,
-        };
-        let marks = store.scan(KeySpace::Marks, page_range, no_limit)?;
-        let marked: BTreeSet<Bytes> = marks.entries.into_iter().map(|(key, _)| key).collect();
+        let marks = scan_all(store, KeySpace::Marks, page_range)?;
+        let marked: BTreeSet<Bytes> = marks.into_iter().map(|(key, _)| key).collect();
         records.retain(|(key, _)| !marked.contains(key));
     }
     Ok(EncodedPage { records, next })

@@ -13,7 +13,7 @@ use dynamo_core::{
 };
 use prost::Message;
 
-use crate::{Batch, KeySpace, ScanLimit, Store, StoreError, format, keys::meta, metadata};
+use crate::{Batch, KeySpace, Store, StoreError, format, keys::meta, metadata, scan_all};
 
 const FORMAT: u8 = 1;
 
@@ -30,12 +30,8 @@ pub fn load(store: &dyn Store, suspect: &mut Option<Bytes>) -> Result<RestoreMem
         member.record = RestoreRecord::decode(payload).map_err(damaged)?;
     }
     let (first, end) = (meta::staged_slice(0), meta::staged_slice(SLICES_MAX));
-    let all = ScanLimit {
-        entries: usize::MAX,
-        bytes: usize::MAX,
-    };
     let range = (Bound::Included(first.as_ref()), Bound::Excluded(end.as_ref()));
-    for (key, value) in store.scan(KeySpace::Meta, range, all)?.entries {
+    for (key, value) in scan_all(store, KeySpace::Meta, range)? {
         let payload = format::open(FORMAT, &key, &value, operation)?.payload;
         let slice = StagedSlice::decode(payload).map_err(damaged)?;
         member.slices.insert(slice.last.slice, slice);

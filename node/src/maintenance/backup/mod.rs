@@ -360,8 +360,8 @@ fn compute_leaf_hashes(
             }
         }
         match marks.last() {
-            Some((last, _)) if marks.len() == MARKS_PER_PAGE => range = range.after(last),
-            _ => return Ok(Some(sums)),
+            Some((last, _)) => range = range.after(last),
+            None => return Ok(Some(sums)),
         }
     }
 }
