@@ -10,6 +10,7 @@ use bytes::Bytes;
 use dynamo_core::{
     bucket::{BucketPolicy, Conflict, ReadRepair},
     coordinator::{GetOutcome, GetResult},
+    mutant,
     quorum::QuorumOverrides,
     types::KeyHash,
     version::{Context, ContextScope, KeyState},
@@ -178,17 +179,28 @@ pub(super) async fn read(
         pr: convert::replica_count(request.pr.as_ref()),
         ..QuorumOverrides::default()
     };
-    let query = Query {
-        quorum: convert::quorum(&rings.quorum_of(&policy)?, &overrides)?,
-        read_repair: policy.read_repair,
-        key: key.clone(),
-        fanout: if purpose == ReadPurpose::Overwrite {
-            ReadFanout::BeforeWrite
-        } else {
-            ReadFanout::Hedged
-        },
+    let quorum = convert::quorum(&rings.quorum_of(&policy)?, &overrides)?;
+    let (outcome, served_by, now_ms) = loop {
+        let query = Query {
+            quorum,
+            read_repair: policy.read_repair,
+            key: key.clone(),
+            fanout: if purpose == ReadPurpose::Overwrite {
+                ReadFanout::BeforeWrite
+            } else {
+                ReadFanout::Hedged
+            },
+        };
+        let (outcome, served_by) = get::read_quorum(coordinator, &rings, query, deadline).await?;
+        let now_ms = coordinator.cluster.clock.expired_until_ms();
+        // If the value has expired during the read, NOT_FOUND may need more primaries than have responded.
+        let is_absence_unproven = outcome.acks - outcome.fallbacks_counted < quorum.not_found_quorum()
+            && matches!(&outcome.result, GetResult::Found(state) if state.is_deleted(now_ms));
+        mutant!("ExpiryProvesAbsence", let is_absence_unproven = false);
+        if !is_absence_unproven {
+            break (outcome, served_by, now_ms);
+        }
     };
-    let (outcome, served_by) = get::read_quorum(coordinator, &rings, query, deadline).await?;
     let bytes_max = reply_size::value_capacity(request.reply_bytes_max);
     let state = match &outcome.result {
         GetResult::Found(state) => Some(state),
@@ -198,7 +210,7 @@ pub(super) async fn read(
     let options = ResponseOptions {
         purpose,
         bytes_max,
-        now_ms: coordinator.cluster.clock.expired_until_ms(),
+        now_ms,
     };
     if cost == 0 {
         return build_response(&rings, &key, &policy, options, outcome, &served_by);

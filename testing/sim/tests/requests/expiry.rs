@@ -1,11 +1,12 @@
-//! The expiry of data types whose coordinator has no live value.
+//! Expiry at replicas that have missed a write.
 
+use dynamo_proto::v1::{GetRequest, PutRequest};
 use dynamo_sim::host::{
     self,
     net::LinkFault::{Cut, Slow},
 };
 
-use super::harness::{ClusterOptions, add_link_fault, id, remove_link_fault, run};
+use super::harness::{ClusterOptions, add_link_fault, count, get, id, put, remove_link_fault, run, values};
 
 const WITHOUT_REPAIR: ClusterOptions = ClusterOptions {
     nodes: 3,
@@ -14,6 +15,40 @@ const WITHOUT_REPAIR: ClusterOptions = ClusterOptions {
         config.background.exchange_interval_ms = 3_600_000;
     },
 };
+
+/// One primary is enough to return a value with R = 1, but not to report that the key is absent.
+#[test]
+fn value_that_expires_during_a_get_does_not_hide_its_renewal() {
+    let options = ClusterOptions {
+        nodes: 4,
+        ..WITHOUT_REPAIR
+    };
+    run(options, 1, |cluster| async move {
+        let key = cluster.find_key(|nodes| !nodes.contains(&3)).await;
+        cluster.wait_settled().await;
+        let expiring = PutRequest {
+            ttl_ms: 20_000,
+            ..put(&key, "old", 3)
+        };
+        let expires_ms = host::now_ms() + expiring.ttl_ms;
+        cluster.kv(0).put(expiring).await.unwrap();
+        cluster.kill(0);
+        cluster.kv(1).put(put(&key, "new", 2)).await.unwrap();
+        cluster.start(0);
+        cluster.wait_healthy().await;
+
+        host::sleep(expires_ms - 50 - host::now_ms()).await;
+        for (node, latency_ms) in [(0, 60), (1, 120), (2, 120)] {
+            add_link_fault(id(3), id(node), Slow(latency_ms));
+        }
+        let request = GetRequest {
+            r: count(1),
+            ..get(&key)
+        };
+        let response = cluster.kv(3).get(request).await.unwrap();
+        assert_eq!(values(response.get_ref()), ["new"]);
+    });
+}
 
 #[test]
 fn update_at_a_replica_that_missed_a_renewal_keeps_the_value() {
