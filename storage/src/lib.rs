@@ -405,7 +405,7 @@ fn scan_all(
     }
 }
 
-/// The size limits of a page. A page ends at the first limit reached, but always includes its first entry.
+/// The size limits of a page. A page may end earlier, and always includes its first entry.
 #[derive(Debug, Clone, Copy)]
 pub struct ScanLimit {
     /// Maximum number of entries. Must be at least 1.

@@ -86,7 +86,8 @@ pub fn read_mark(store: &dyn Store, storage_key: &StorageKey) -> Result<Option<B
     store.get(KeySpace::Marks, storage_key.as_bytes())
 }
 
-/// Returns the first `entries` garbage collection marks in a range, in ascending key order.
+/// Returns up to `entries` of the first garbage collection marks in a range, in ascending key order. Only an
+/// empty result shows that the range is exhausted.
 ///
 /// # Errors
 /// Fails if the store cannot be read.

@@ -48,10 +48,14 @@ impl Oracle {
             && self.can_lose_votes(victim)
     }
 
-    /// Returns true if it is safe to corrupt the node's record of `key`.
+    /// Returns true if it is safe to corrupt the node's record of `key`. Two corrupt replicas need an
+    /// administrator, and a former primary with a corrupt record can become a primary again.
     pub fn can_corrupt(&self, victim: NodeIx, key: KeyIx) -> bool {
         let primaries = self.primaries(self.knobs.region_of(victim), key);
+        let storage_key = &self.keys.get(key).storage_key;
+        let is_corrupt = |node: NodeIx| self.nodes[node].corrupt_keys().contains(storage_key);
         self.nodes.iter().all(super::ObservedNode::is_intact)
+            && !self.cluster_nodes(victim).any(is_corrupt)
             && primaries.contains(&victim)
             && primaries.iter().all(|node| self.record(*node, key).is_some())
             && self.has_copies_elsewhere(victim, key..key + 1)

@@ -18,7 +18,7 @@ const WITHOUT_REPAIR: ClusterOptions = ClusterOptions {
 
 /// One primary is enough to return a value with R = 1, but not to report that the key is absent.
 #[test]
-fn value_that_expires_during_a_get_does_not_hide_its_renewal() {
+fn value_that_expires_during_a_get_does_not_hide_a_sibling() {
     let options = ClusterOptions {
         nodes: 4,
         ..WITHOUT_REPAIR
