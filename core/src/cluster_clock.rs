@@ -58,8 +58,6 @@ pub struct ClusterClock {
     check_ends_ms: u64,
     /// True if a majority has disagreed with the cluster's time, and all clocks are being measured again.
     is_rechecking: bool,
-    /// True if a member has responded without its clock, as the first previews do.
-    has_legacy_peer: bool,
 }
 
 impl LocalTime {
@@ -90,8 +88,7 @@ impl ClusterClock {
     pub fn trusted_now_ms(&self, local: LocalTime) -> Option<u64> {
         let now_ms = self.now_ms(local);
         mutant!("UnconfirmedClockTrusted", return Some(now_ms));
-        // Until the legacy peers are upgraded, the time may never become known.
-        if self.is_known() || self.has_legacy_peer {
+        if self.is_known() {
             return Some(now_ms);
         }
         self.peers.as_ref()?;
@@ -174,7 +171,6 @@ impl ClusterClock {
     pub fn on_response(&mut self, peer: &MemberId, time: PeerTime, sent_ms: u64, local: LocalTime) {
         self.update(local);
         let is_member = self.peers.as_ref().is_some_and(|peers| peers.contains(peer));
-        self.has_legacy_peer |= is_member && time.wall_ms == 0;
         if !is_member || time.wall_ms == 0 || local.monotonic_ms.saturating_sub(sent_ms) > ROUND_TRIP_MS_MAX {
             return;
         }

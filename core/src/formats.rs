@@ -1,28 +1,36 @@
 //! Gates new data formats during a rolling upgrade. A node writes a format only if every release that may
 //! still run in the cluster can read it.
 //!
-//! Until an administrator finishes the upgrade, users may downgrade any or all nodes to the previous release,
-//! so no node stores or sends data that the previous release cannot read. The format changes of one release
-//! form a *generation*. Encoders call [`Formats::can_write`] and use the old format if it returns false. See
+//! The format changes of one release form a *generation*. A release reads the stores and backups of all earlier
+//! generations, but writes only those of its [`FormatRange`]. Until an administrator finishes the upgrade, users
+//! may downgrade any or all nodes to the previous release, so an encoder of a generation above [`FORMATS_MIN`]
+//! calls [`Formats::can_write`] and uses the old format if it returns false. See
 //! `docs/adr/0021-enable-new-formats-after-upgrade.md`.
 
 /// The format generation of the first release. Assumed for a node that does not report its supported formats.
-pub const FORMATS_FIRST: u32 = 1;
+const FORMATS_FIRST: u32 = 1;
+/// The oldest format generation at which this release runs: that of the previous release.
+pub const FORMATS_MIN: u32 = 5;
 /// The newest format generation that this release can read. Incremented by each release that changes a
 /// format.
 pub const FORMATS: u32 = 5;
-/// The data format generation that a cluster must have finished upgrading to before the markers of deleted
-/// bucket policies may be purged.
-pub const POLICY_PURGE: u32 = 3;
-/// The data format generation that adds [heads](crate::version::Head) to records, and with them linearizable
-/// conditional writes.
-pub const LINEARIZABLE_WRITES: u32 = 4;
-/// The data format generation that adds the gossiped [region state](crate::regions::Roster), and records with
-/// one head per region.
-pub const REGIONS: u32 = 4;
-/// The data format generation that adds checkpoints to CRDT values, and with them
-/// [compaction](crate::crdt::compacted).
-pub const CRDT_COMPACTION: u32 = 5;
+
+/// The format generations at which a release can run a cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FormatRange {
+    /// A node raises an older store to this generation, and cannot run beside a node that is below it.
+    pub oldest: u32,
+    /// Finishing the upgrade raises the cluster to this generation.
+    pub newest: u32,
+}
+
+impl FormatRange {
+    /// The range of this release.
+    pub const CURRENT: Self = Self {
+        oldest: FORMATS_MIN,
+        newest: FORMATS,
+    };
+}
 
 /// The format generation of the cluster's last finished upgrade. It never decreases and is the same on all
 /// nodes.
@@ -67,13 +75,16 @@ mod tests {
 
     #[test]
     fn new_formats_are_written_only_after_the_upgrade_is_finished() {
-        let before = Formats::default();
-        assert!(before.can_write(FORMATS_FIRST) && !before.can_write(FORMATS));
-        assert!(before.admits(0) && before.admits(FORMATS));
-        let after = Formats::finished(FORMATS);
-        assert!(after.can_write(FORMATS) && !after.can_write(FORMATS + 1));
-        assert!(after.admits(FORMATS) && after.admits(FORMATS + 1));
-        assert!(!after.admits(0) && !after.admits(FORMATS_FIRST));
-        assert_eq!(Formats::finished(0), before);
+        let before = Formats::finished(5);
+        assert!(before.can_write(5) && !before.can_write(6));
+        assert!(before.admits(5) && before.admits(6) && !before.admits(4));
+        let after = Formats::finished(6);
+        assert!(after.can_write(6) && after.admits(6) && !after.admits(5));
+    }
+
+    #[test]
+    fn node_that_reports_no_generation_has_the_first() {
+        assert_eq!(Formats::finished(0).generation(), 1);
+        assert!(Formats::default().admits(0) && !Formats::finished(2).admits(0));
     }
 }

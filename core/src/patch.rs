@@ -19,8 +19,6 @@ use crate::crdt::Value;
 use crate::version::{FRAME_BYTES, KeyState, Sibling};
 use crate::wire::{common_prefix, put_varint, split_varint};
 
-/// The format generation from which nodes send and store patches.
-pub const RECORD_PATCHES: u32 = 4;
 /// The size of an encoded record from which patches are used, in bytes.
 pub const PATCHED_BYTES_MIN: usize = 16 << 10;
 

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::Context as _;
 use axum::serve::{Listener, ListenerExt as _, TapIo};
-use dynamo_core::formats::FORMATS;
+use dynamo_core::formats::FormatRange;
 use dynamo_storage::{
     RocksStore, Store,
     buffered::BufferedStore,
@@ -62,10 +62,10 @@ pub trait Host: Send + Sync + 'static {
         None
     }
 
-    /// Returns the newest format generation that the node advertises as readable. A simulated host can
-    /// override it to emulate an older release.
-    fn formats(&self) -> u32 {
-        FORMATS
+    /// Returns the format generations at which the node runs. A simulated host can override them to emulate
+    /// another release.
+    fn formats(&self) -> FormatRange {
+        FormatRange::CURRENT
     }
 
     /// Returns the region list of a node without a security directory, which is polled while the node has a

@@ -57,7 +57,7 @@ mod api;
 
 mod server;
 
-pub use cluster::membership::ReleaseTooOld;
+pub use cluster::releases::{OutdatedMembers, ReleaseTooOld};
 pub use config::{Config, Flags};
 pub use dynamo_clock::{SimulatedClock, simulate};
 pub use dynamo_tls::regions::{ListedRegion, RegionList};

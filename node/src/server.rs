@@ -7,6 +7,7 @@
 //! queue and syncs. Only then is the clean-shutdown marker written.
 
 mod address;
+mod formats;
 mod storage;
 
 use std::{future::Future, net::SocketAddr, path::Path, sync::Arc, time::Duration};
@@ -60,6 +61,7 @@ use crate::{
     },
     config::Config,
     coordinator::Coordinator,
+    faults::Faults,
     host::{Host, Machine, limits, local_connect_address},
     maintenance::{self, Maintenance, store_health},
     memory::{MemoryBudget, MemoryLimit, NodeMemory},
@@ -170,16 +172,20 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
     let (stores, storage_config) = (host.open(&config).await?, config.clone());
     let budget = MemoryBudget::new(MemoryLimit::new(host.memory_limit()), &config);
     tracing::info!(?budget, "memory budget in bytes");
+    let (host, faults) = (Arc::new(host), Faults::new(config.enable_faults));
+    let connect = connect_on(Arc::clone(&host), Arc::clone(&security));
+    let peers = Peers::new(&config, faults.clone(), connect);
+    let older_formats = formats::check(&stores.data, &peers, &config.seeds, host.formats()).await?;
     let is_blocking = stores.data.is_blocking();
     let peer_address = addresses.peer.clone();
     let opened = run_blocking(is_blocking, move || {
-        open_storage(stores, &storage_config, &budget, &peer_address)
+        open_storage(stores, &storage_config, &budget, &peer_address, faults)
     })
     .await??;
     let membership = Membership::new(&opened.started, addresses, &config.seeds, host.formats())?;
-    let host = Arc::new(host);
-    let connect = connect_on(Arc::clone(&host), Arc::clone(&security));
-    let peers = Peers::new(&config, opened.faults.clone(), connect);
+    if let Some(older_formats) = older_formats {
+        formats::raise(&membership, &opened.records.writer, older_formats).await?;
+    }
     let cluster = Cluster::new(membership, peers, Regions::new(host, Arc::clone(&security)));
     let (api, failure, hints_failure) = wire(config, security, cluster, opened, budget)?;
 

@@ -59,8 +59,7 @@ export async function refreshTop({ tls, mode }) {
   if (top) {
     render(top, tls);
   } else {
-    const cause = response?.status === 404 ? 'runs an older release' : 'is not responding';
-    setText($('top-missing'), `Cannot load the figures: the node ${cause}.`);
+    setText($('top-missing'), 'Cannot load the figures: the node is not responding.');
   }
 }
 

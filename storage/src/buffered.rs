@@ -138,10 +138,6 @@ impl<S: Store> Store for BufferedStore<S> {
         Ok(fits)
     }
 
-    fn enable_patches(&self) {
-        self.inner.enable_patches();
-    }
-
     fn sync(&self) -> Result<(), StoreError> {
         let _guard = self.write_lock.lock();
         if self.buffer.read().batch.is_empty() {

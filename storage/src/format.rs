@@ -16,7 +16,7 @@ use super::{Batch, KeySpace, ScanLimit, Store, StoreError, keys::meta};
 /// releases can no longer read the store. Format 2 differs from format 1 only by adding the `marks` key
 /// space. Format 3 adds patches of large records.
 pub const STORE_FORMAT: u8 = 3;
-/// The format of a store until it writes its first patch. Older releases can open such a store.
+/// The format of a store until it writes its first patch.
 const INITIAL_FORMAT: u8 = 2;
 
 const HEADER_BYTES: usize = 5;

@@ -120,11 +120,6 @@ impl GcSchedule {
         self.0.lock().tracked.remove(partition.start());
     }
 
-    /// Makes the next scan read all partitions in full.
-    pub fn invalidate_all(&self) {
-        self.0.lock().tracked.clear();
-    }
-
     /// Removes and returns the partition's due ranges. The caller must schedule each record that needs
     /// another check, or [invalidate](Self::invalidate) the partition if it does not read them all.
     pub fn take_due(&self, partition: &RangeInclusive<u64>, wall_ms: u64) -> DueRanges {

@@ -120,10 +120,6 @@ pub trait Store: Send + Sync + 'static {
         Ok(false)
     }
 
-    /// Allows the store to write [replaced records](Batch::replace_record) as patches, which older releases
-    /// cannot read. Lasts until the store is closed.
-    fn enable_patches(&self) {}
-
     /// Makes all earlier writes durable. Concurrent writes are allowed.
     fn sync(&self) -> Result<(), StoreError>;
 

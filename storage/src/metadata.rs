@@ -149,6 +149,13 @@ pub fn decode_identity(record: &Bytes) -> Result<Identity, MetadataError> {
     decode_record(record, "identity", meta::IDENTITY, read_identity)
 }
 
+/// Returns the stored gossip view without changing the store. Returns `None` if there is no readable view;
+/// [`start`] reports the cause.
+pub fn peek_view(store: &dyn Store) -> Option<View> {
+    let bytes = read_opaque(store, meta::VIEW, "reading the gossip view").ok()??;
+    View::decode(bytes).ok()
+}
+
 /// Loads the metadata of an open store, chooses the incarnation and persists the start, as the module
 /// documentation describes. `random_id` is the id for a new incarnation, if one is needed. `peer_address`
 /// is the node's current address.
@@ -326,13 +333,9 @@ pub fn encoded_view_batch(bytes: &[u8]) -> Batch {
     meta_batch(meta::VIEW, bytes)
 }
 
-/// Returns a batch that stores the gossip view and the bucket policies that its encoding omits.
+/// Returns a batch that stores the gossip view.
 pub fn view_batch(view: &View) -> Batch {
-    let mut batch = encoded_view_batch(&view.encode());
-    if let Some(excess) = view.encode_excess_policies() {
-        batch.append(meta_batch(meta::EXCESS_POLICIES, &excess));
-    }
-    batch
+    encoded_view_batch(&view.encode())
 }
 
 /// Returns a batch that stores the comma-separated seed addresses.

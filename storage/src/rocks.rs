@@ -235,10 +235,6 @@ impl Store for RocksStore {
         }
     }
 
-    fn enable_patches(&self) {
-        self.patches.enable();
-    }
-
     fn sync(&self) -> Result<(), StoreError> {
         self.db
             .flush_wal(true)

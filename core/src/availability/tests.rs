@@ -153,7 +153,7 @@ fn availability_summary_matches_each_failure_scenario() {
              gets it back from other members; about 12 minutes remaining",
         ),
         (
-            "one of an older release lost its disk, which does not say how long it takes",
+            "one lost its disk, and has no estimate yet",
             (3, 3),
             default_needs(),
             vec![(2, Some(recovering(16)))],

@@ -197,20 +197,6 @@ fn unknown_time_is_trusted_only_if_half_of_the_clocks_agree() {
 }
 
 #[test]
-fn own_clock_is_trusted_among_peers_that_report_none() {
-    let mut node = TestNode::start(3, 0);
-    let time = PeerTime {
-        wall_ms: 0,
-        cluster_ms: None,
-    };
-    for (number, expected) in [(3, None), (1, Some(node.time(0))), (2, Some(node.time(0)))] {
-        node.clock.on_response(&peer(number), time, 0, node.local());
-        assert_eq!(node.clock.trusted_now_ms(node.local()), expected);
-    }
-    assert!(!node.clock.is_known());
-}
-
-#[test]
 fn slow_responses_and_other_nodes_are_not_measured() {
     let mut node = TestNode::start(3, 0);
     node.measure(3, 0, Some(0));

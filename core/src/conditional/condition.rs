@@ -7,10 +7,9 @@
 use bytes::Bytes;
 
 use crate::bucket::Conflict;
-use crate::coordinator::Candidates;
 use crate::crdt;
 use crate::quorum::Quorum;
-use crate::types::{MemberId, OpId};
+use crate::types::OpId;
 use crate::version::{CONDITIONAL_INCARNATION, Dot, KeyState, STAMP_AHEAD_MS_MAX, Seen, Stamp};
 use crate::visibility;
 
@@ -42,13 +41,6 @@ pub enum ConditionVerdict {
     Duplicate(Dot),
     /// The write's condition does not hold: the key's state differs from the one that the client read.
     Reject,
-}
-
-/// Returns the coordinator for a key's best-effort conditional writes: the first reachable primary. A fallback
-/// never coordinates, because it does not have the key's current value.
-pub fn coordinator(candidates: &Candidates) -> Option<&MemberId> {
-    let first = candidates.primaries.iter().find(|primary| primary.reachable);
-    first.map(|first| &first.member)
 }
 
 /// Returns the read quorum and the write quorum of a conditional write. The read overlaps, on a primary,
@@ -106,7 +98,7 @@ pub fn evaluate(write: &ConditionalWrite<'_>, record: Option<&KeyState>, wall_ms
         _ if write.expects_present => visible.is_some(),
         None if write.context.is_empty() => true,
         Some(_) if write.context.is_empty() => false,
-        // The value has expired. Older nodes and clients do not mark contexts as absent, so a record that has
+        // The value has expired. Contexts from earlier releases are not marked as absent, so a record that has
         // only tombstones falls through: a client whose context covers them saw no value.
         None if !write.expects_absent && visibility::visible_record(write.conflict, record, 0).is_some() => {
             false

@@ -8,9 +8,6 @@
 //! ```
 //!
 //! Any node may coordinate. Nodes prefer the key's first reachable primary only to avoid contention.
-//!
-//! Until a cluster's upgrade is finished, conditional writes are best effort: that primary [evaluates](evaluate)
-//! the condition and sends an ordinary write, without ballots.
 
 mod ballots;
 mod condition;
@@ -21,7 +18,7 @@ mod round;
 mod round_retries;
 
 pub use ballots::{Ballot, Ballots};
-pub use condition::{ConditionVerdict, ConditionalWrite, coordinator, evaluate, quorums, stamp};
+pub use condition::{ConditionVerdict, ConditionalWrite, evaluate, quorums, stamp};
 pub use decide::{Decision, Observation, Verdict, fencing_token};
 pub use promises::Promises;
 pub use restore::{round_after_backup, round_at};

@@ -23,7 +23,7 @@ use crate::version::{
 use crate::wire::{DecodeError, Reader, put_varint};
 
 const FORMAT_VERSION: u8 = 1;
-/// The format of a value with checkpoints. See [`CRDT_COMPACTION`](crate::formats::CRDT_COMPACTION).
+/// The format of a value with checkpoints. Added by format generation 5.
 const CHECKPOINTS_VERSION: u8 = 2;
 const TARGET_FIELD: u8 = 1;
 const TARGET_ELEMENT: u8 = 2;

@@ -86,7 +86,7 @@ pub enum TypedUpdateError {
     #[error(
         "the CRDT update was not applied: the value and the totals of its past writers would have {bytes} bytes; \
          garbage collection compacts the key after two periods of background.gcGraceMs without a write, if all \
-         members are up and the upgrade is finished"
+         members are up"
     )]
     NeedsCompaction { bytes: usize },
     /// The sum would not fit into 64 bits.

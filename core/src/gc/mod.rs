@@ -95,7 +95,6 @@
 use bytes::Bytes;
 
 use crate::crdt;
-use crate::formats::{CRDT_COMPACTION, Formats};
 use crate::version::{Actor, KeyState, open_frame, seal_frame, truncated};
 use crate::wire::{DecodeError, Reader, put_varint};
 
@@ -154,17 +153,12 @@ pub fn collection_target(
     wall_ms: u64,
     actors_max: usize,
     is_retired: &dyn Fn(Actor) -> bool,
-    formats: Formats,
 ) -> Option<(GcTarget, Option<KeyState>)> {
     if state.is_collectable(wall_ms) {
         return Some((GcTarget::Absent, None));
     }
-    let compacted = formats
-        .can_write(CRDT_COMPACTION)
-        .then(|| crdt::compacted(state, wall_ms));
-    let truncated_state = compacted
-        .flatten()
-        .or_else(|| truncated(state, actors_max, is_retired))?;
+    let truncated_state =
+        crdt::compacted(state, wall_ms).or_else(|| truncated(state, actors_max, is_retired))?;
     Some((
         GcTarget::Truncated(truncated_state.digest()),
         Some(truncated_state),

@@ -3,11 +3,9 @@
 //! Deleting a policy takes two steps:
 //!
 //! 1. A *tombstone* replaces the policy and spreads by gossip. It still occupies one of the
-//!    [`BUCKETS_MAX`] slots. Older releases read it as the default policy, so this step is safe during a
-//!    rolling upgrade and before a rollback.
+//!    [`BUCKETS_MAX`] slots.
 //! 2. Once every member has the tombstone, it is *purged*: the [floor](super::policies) rises to its version,
-//!    which removes it from every view. Older releases do not know the floor, so this step waits until the
-//!    upgrade is finished.
+//!    which removes it from every view.
 //!
 //! A bucket's version never decreases, not even across a deletion, because clients reject nodes that report
 //! an older version than the highest that they have seen.
@@ -15,7 +13,6 @@
 use super::policies::{PolicyEntry, PolicyEntryError, is_setting};
 use super::view::View;
 use crate::bucket::{BUCKETS_MAX, BucketPolicy, Buckets, PolicyError, TOMBSTONE_VERSION_STEP};
-use crate::formats::POLICY_PURGE;
 use crate::wire::DecodeError;
 
 /// Returns the gossip entry that marks a bucket's policy as deleted (a tombstone): the default policy, under
@@ -94,17 +91,13 @@ impl View {
     }
 
     /// Purges the markers of deleted bucket policies up to `version`, so that they no longer count towards
-    /// [`BUCKETS_MAX`]. Does nothing until the cluster has finished upgrading to a release that supports
-    /// purging.
+    /// [`BUCKETS_MAX`].
     ///
     /// `version` must be an earlier [`Buckets::deleted_version`] of this view, and since then this view must
     /// have exchanged its policies, in both directions, with every member. Then no member can create a policy
     /// at or below `version` any more, and this view has all that exist. Otherwise the purge could delete
     /// such a policy.
     pub fn purge_deleted_buckets(&mut self, version: u64) {
-        if !self.formats().can_write(POLICY_PURGE) {
-            return;
-        }
         let (buckets, _) = self.buckets();
         let removed = self.removed_limits(&buckets);
         let limits = removed.iter().map(|(name, entry)| (name.as_str(), entry.version));

@@ -70,7 +70,7 @@ pub(super) fn encode(view: &View) -> Bytes {
             put_text(&mut out, member.as_str());
         }
     }
-    view.policy_set().split_for_storage().0.encode(&mut out);
+    view.policy_set().encode(&mut out);
     let checksum = crc32c::crc32c(&out);
     out.extend_from_slice(&checksum.to_be_bytes());
     out.into()

@@ -1,8 +1,7 @@
 //! Stores each bucket's [limits](BucketLimits) in the gossiped setting `!region-limits/BUCKET`.
 //!
-//! Releases without limits treat every name with the prefix `!region` as a setting of the local cluster, from
-//! format generation [`REGIONS`] on. They store and forward the entry, do not count it as a policy, and do
-//! not send it to other regions.
+//! Like every name with the prefix `!region`, the entry belongs to the local cluster. It does not count as a
+//! policy, and is not sent to other regions.
 //!
 //! **No change of a policy changes its bucket's limits.** A tenant may delete its policy in a region where it
 //! has no limits, or at a node that has not received them yet. The limits then apply without a policy, until
@@ -16,11 +15,6 @@ use bytes::Bytes;
 use super::policies::{LIMITS_PREFIX, PolicyEntry};
 use super::view::View;
 use crate::bucket::{Buckets, limits::BucketLimits};
-use crate::formats::REGIONS;
-
-/// The format generation from which a cluster can store limits. Older releases would mistake the entries for
-/// bucket policies.
-pub const BUCKET_LIMITS: u32 = REGIONS;
 
 impl View {
     /// Returns the limits of all buckets that have any.
@@ -31,14 +25,13 @@ impl View {
             .collect()
     }
 
-    /// Replaces the limits of a bucket. Does nothing if the bucket has no policy, or until the cluster has
-    /// finished upgrading to [`BUCKET_LIMITS`].
+    /// Replaces the limits of a bucket. Does nothing if the bucket has no policy.
     pub fn set_bucket_limits(&mut self, bucket: &str, limits: BucketLimits) {
         let (name, (buckets, _)) = (format!("{LIMITS_PREFIX}{bucket}"), self.buckets());
         let (old_version, old_limits) = self.policy(&name).map_or_else(Default::default, |old| {
             (old.version, BucketLimits::decode(old.bytes.clone()))
         });
-        if old_limits == limits || buckets.get(bucket).is_none() || !self.formats().can_write(BUCKET_LIMITS) {
+        if old_limits == limits || buckets.get(bucket).is_none() {
             return;
         }
         // Like a new policy, the entry starts above every deletion, so that no purge can remove it.

@@ -58,7 +58,6 @@ pub use detector::{FailureDetector, NoResponse, PeerLatency};
 pub use entry::{EntryError, MemberEntry};
 pub use gossip::{Gossip, GossipPartner};
 pub use history::{Announcer, HistoryClaim, IncarnationProgress, SelfHistory};
-pub use limits::BUCKET_LIMITS;
 pub use log::LogEntry;
 pub use message::{Delta, DeltaRequest, DigestReply, MemberDigest, RingVersion, ViewDigest};
 pub use policies::{FORMATS_NAME, PoliciesDigest, PolicyEntry, PolicyEntryError};

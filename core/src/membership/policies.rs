@@ -6,21 +6,19 @@
 //! a node with an outdated view cannot bring it back. All views converge, whatever the order of messages.
 //! In a region, bucket policies first [merge by setting](super::policy_edits).
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use super::view::View;
-use crate::formats::{Formats, POLICY_PURGE};
+use crate::formats::Formats;
 use crate::types::digest_u64;
 use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
 
-/// Name of the setting whose version is the format generation that the cluster has finished upgrading to. The
-/// first release replicates it like any other entry and does not treat it as a bucket policy.
+/// Name of the setting whose version is the format generation that the cluster has finished upgrading to.
 pub const FORMATS_NAME: &str = "!formats";
 /// Name of the gossiped setting whose version is the floor: a bucket policy up to that version counts as
-/// deleted if a peer lacks it. Written only from format generation [`POLICY_PURGE`].
+/// deleted if a peer lacks it.
 pub const FLOOR_NAME: &str = "!floor";
 /// The prefix of the settings that hold the [region state](crate::regions::Roster).
 pub(super) const REGION_PREFIX: &str = "!region";
@@ -182,19 +180,6 @@ impl Policies {
         policies
     }
 
-    /// Splits the bucket policies for storage. Older releases refuse to load a view with more than
-    /// [`POLICIES_MAX`] policies, so until the upgrade is finished the excess, returned second, is stored
-    /// separately.
-    pub(super) fn split_for_storage(&self) -> (Cow<'_, Self>, Option<Self>) {
-        let first_excess = self.0.keys().filter(|name| !is_setting(name)).nth(POLICIES_MAX);
-        let Some(name) = first_excess.filter(|_| !self.formats().can_write(POLICY_PURGE)) else {
-            return (Cow::Borrowed(self), None);
-        };
-        let mut loadable = self.0.clone();
-        let excess = loadable.split_off(name);
-        (Cow::Owned(Self(loadable)), Some(Self(excess)))
-    }
-
     fn slots_used(&self) -> usize {
         // The names of settings sort before those of buckets.
         self.0.len() - self.0.keys().take_while(|name| is_setting(name)).count()
@@ -244,16 +229,8 @@ impl Policies {
 }
 
 impl View {
-    /// Encodes the policies that [`View::encode`] leaves out so that older releases can load the view; `None`
-    /// if it leaves out nothing, which is the usual case.
-    pub fn encode_excess_policies(&self) -> Option<Bytes> {
-        let mut out = Vec::new();
-        self.policy_set().split_for_storage().1?.encode(&mut out);
-        Some(out.into())
-    }
-
-    /// Merges the bucket policies that were stored separately from the view by
-    /// [`View::encode_excess_policies`]. Merging an outdated encoding is harmless.
+    /// Merges the bucket policies beyond [`POLICIES_MAX`], which a store below format generation 3 keeps
+    /// separately from the view. Merging an outdated encoding is harmless.
     ///
     /// # Errors
     /// If the bytes are corrupt.

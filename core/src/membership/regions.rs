@@ -16,7 +16,6 @@ use super::buckets::tombstone;
 use super::policies::{PolicyEntry, REGION_PREFIX, is_setting};
 use super::view::View;
 use crate::bucket::BucketPolicy;
-use crate::formats::REGIONS;
 use crate::mutant;
 use crate::regions::{RegionName, RegionStage, Registration, Roster};
 use crate::types::{ClusterId, digest_u64};
@@ -95,15 +94,11 @@ impl View {
             .collect()
     }
 
-    /// Applies `change` to the cluster's region state. Stores nothing until the upgrade is finished, because
-    /// older releases would mistake the entries for bucket policies.
+    /// Applies `change` to the cluster's region state.
     pub fn update_roster<T>(&mut self, change: impl FnOnce(&mut Roster) -> T) -> T {
         let old = self.roster();
         let mut new = old.clone();
         let result = change(&mut new);
-        if !self.formats().can_write(REGIONS) {
-            return result;
-        }
         let next_version = |name: &str| self.policy(name).map_or(1, |entry| entry.version + 1);
         let mut entries = Vec::new();
         if new.stage != old.stage {

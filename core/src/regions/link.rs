@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{
     REGISTRATIONS_MAX, RegionName, RegionNames, RegionStage, Registration, heartbeat::BEATS_TOLERATED,
 };
-use crate::formats::{Formats, REGIONS};
+use crate::formats::{FORMATS_MIN, Formats};
 use crate::mutant;
 use crate::types::ClusterId;
 
@@ -30,7 +30,7 @@ pub struct RegionProfile {
     pub policies_digest: u64,
     /// The node's [`REGION_PROTOCOL`].
     pub protocol: u32,
-    /// The size limit of a value. 0 if the node's release does not report it.
+    /// The size limit of a value.
     pub value_bytes_max: u64,
     /// True if a majority of the region's members is [behind](Self::is_behind), and not just this node.
     pub is_rollback_confirmed: bool,
@@ -102,9 +102,14 @@ impl RegionProfile {
         } else {
             other
         };
-        if self.formats != other.formats || !behind.formats.can_write(REGIONS) {
+        if self.formats != other.formats {
+            let remedy = if behind.formats.can_write(FORMATS_MIN) {
+                "run `dynamoctl finish-upgrade --yes` there"
+            } else {
+                "stop all of its members, then start them with this release"
+            };
             let message = format!(
-                "the upgrade of region {} is not finished; run `dynamoctl finish-upgrade --yes` there",
+                "the upgrade of region {} is not finished; {remedy}",
                 behind.name()
             );
             return Err(LinkProblem::new(LinkState::UpgradeUnfinished, message));
@@ -290,7 +295,7 @@ pub fn check_partitions(local: &RegionProfile, remote: &RegionProfile) -> Result
 
 /// Checks that each region can store the other's values. Other records replicate even if that is not so.
 pub fn check_value_limits(local: &RegionProfile, remote: &RegionProfile) -> Result<(), LinkProblem> {
-    if remote.value_bytes_max == 0 || local.value_bytes_max == remote.value_bytes_max {
+    if local.value_bytes_max == remote.value_bytes_max {
         return Ok(());
     }
     let message = format!(

@@ -4,7 +4,6 @@ use dynamo_core::crdt::{
     self, DataType, FieldOperation, LeafOperation, LeafType, TypedOperation, TypedUpdate, TypedUpdateError,
     ValueView,
 };
-use dynamo_core::formats::{CRDT_COMPACTION, Formats};
 use dynamo_core::gc;
 use dynamo_core::retry::{RETRY_WINDOW_MS, supersede_late_attempts};
 use dynamo_core::version::{Head, KeyState, Revision, Seen, Stamp};
@@ -89,16 +88,13 @@ fn value_of_many_writers_shrinks_to_the_size_of_a_fresh_one() {
 }
 
 #[test]
-fn compaction_waits_for_the_upgrade_and_for_the_retry_window() {
+fn compaction_waits_for_the_retry_window() {
     let state = aged(COUNTER, 100, &increment(1)).state();
-    let is_compacted = |wall_ms, generation| {
-        gc::collection_target(&state, wall_ms, 1000, &|_| false, Formats::finished(generation)).is_some()
-    };
+    let is_compacted = |wall_ms| gc::collection_target(&state, wall_ms, 1000, &|_| false).is_some();
     assert!(gc::can_become_garbage(&state, 1000));
-    assert!(!is_compacted(LATER_MS, CRDT_COMPACTION - 1));
-    assert!(!is_compacted(RETRY_WINDOW_MS - 1, CRDT_COMPACTION));
+    assert!(!is_compacted(RETRY_WINDOW_MS - 1));
     assert_eq!(gc::next_check_ms(&state, 0), Some(RETRY_WINDOW_MS));
-    assert!(is_compacted(RETRY_WINDOW_MS, CRDT_COMPACTION));
+    assert!(is_compacted(RETRY_WINDOW_MS));
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use dynamo_core::bucket::{BUCKETS_MAX, BucketPolicy, Conflict, PolicyError};
-use dynamo_core::formats::FORMATS;
 use dynamo_core::membership::{Delta, DeltaRequest, View};
 
 use super::support::{Random, exchange, view};
@@ -43,54 +42,28 @@ fn purge(view: &mut View) {
 }
 
 #[test]
-fn deleted_policies_free_their_slots_once_the_upgrade_is_finished() {
+fn deleted_policies_free_their_slots_once_they_are_purged() {
     let mut view = full_view();
     assert!(view.delete_bucket("b0") && !view.delete_bucket("b0"));
-    purge(&mut view);
     assert_eq!(view.set_bucket(counter("t0"), false), Err(PolicyError::TooMany));
     assert!(
         view.clone().set_bucket(counter("b0"), false).is_ok(),
         "reuses its own slot"
     );
-    view.finish_upgrade(FORMATS);
     for number in 0..50 {
         purge(&mut view);
         let name = format!("t{number}");
         view.set_bucket(counter(&name), false).unwrap();
         assert_eq!(view.set_bucket(counter("more"), false), Err(PolicyError::TooMany));
-        assert_eq!(view.policies().len(), BUCKETS_MAX + 2, "and two settings");
+        assert_eq!(view.policies().len(), BUCKETS_MAX + 1, "and the floor");
         assert!(view.delete_bucket(&name));
     }
     assert_eq!(View::decode(view.encode()).unwrap(), view);
 }
 
-/// An older release decodes every entry as a policy, and changes it by adding 1 to the decoded version.
-#[test]
-fn older_releases_read_a_tombstone_as_the_default_policy_and_can_replace_it() {
-    let mut view = view(0);
-    view.set_bucket(counter("a"), false).unwrap();
-    view.delete_bucket("a");
-    purge(&mut view);
-    let entries: Vec<_> = view.policies().collect();
-    let [("a", entry)] = entries[..] else {
-        panic!("{entries:?}")
-    };
-    let decoded = BucketPolicy::decode(entry.bytes.clone()).unwrap();
-    assert_eq!(decoded, view.buckets().0.policy("a"));
-    assert!(decoded.version > 1 && decoded.version + 1 > entry.version);
-    assert_eq!(
-        BucketPolicy {
-            version: 0,
-            ..decoded
-        },
-        BucketPolicy::default_for("a")
-    );
-}
-
 #[test]
 fn outdated_view_does_not_bring_back_a_purged_policy() {
     let mut current = view(0);
-    current.finish_upgrade(FORMATS);
     for name in ["gone", "stays"] {
         current.set_bucket(counter(name), false).unwrap();
     }
@@ -110,7 +83,6 @@ fn outdated_view_does_not_bring_back_a_purged_policy() {
 #[test]
 fn purge_keeps_a_policy_created_after_the_last_tombstone_was_replaced() {
     let (mut purger, mut other) = (view(0), view(1));
-    purger.finish_upgrade(FORMATS);
     purger.set_bucket(counter("again"), false).unwrap();
     purger.delete_bucket("again");
     exchange(&mut purger, &mut other);
@@ -124,23 +96,33 @@ fn purge_keeps_a_policy_created_after_the_last_tombstone_was_replaced() {
 }
 
 #[test]
-fn concurrent_policies_over_the_limit_are_stored_backward_compatibly() {
+fn concurrent_policies_over_the_limit_are_stored() {
     let (mut first, mut second) = (full_view(), view(1));
     second.set_bucket(counter("a"), false).unwrap();
     exchange(&mut first, &mut second);
     assert_eq!(names(&second).len(), BUCKETS_MAX + 1);
-    let mut loaded = View::decode(second.encode()).unwrap();
-    assert_eq!(loaded.policies().len(), BUCKETS_MAX);
-    let excess = second.encode_excess_policies().unwrap();
-    loaded.merge_excess_policies(excess.clone()).unwrap();
-    assert_eq!(loaded, second);
+    assert_eq!(View::decode(second.encode()).unwrap(), second);
+}
 
-    loaded.finish_upgrade(FORMATS);
-    assert_eq!(loaded.encode_excess_policies(), None);
-    assert!(loaded.delete_bucket("b999"));
+#[test]
+fn excess_policies_of_an_older_store_are_loaded_unless_they_were_purged() {
+    let mut other = view(1);
+    other.set_bucket(counter("z"), false).unwrap();
+    let entry = other.policy("z").unwrap();
+    // The number of entries, then the name, version and contents.
+    let prefix = [1, 1, b'z', entry.version as u8, entry.bytes.len() as u8];
+    let excess = [&prefix[..], &entry.bytes].concat();
+
+    let mut loaded = full_view();
+    loaded.merge_excess_policies(excess.clone().into()).unwrap();
+    assert_eq!(
+        (names(&loaded).len(), loaded.policy("z")),
+        (BUCKETS_MAX + 1, Some(entry))
+    );
+    assert!(loaded.delete_bucket("z"));
     purge(&mut loaded);
-    loaded.merge_excess_policies(excess).unwrap();
-    assert!(loaded.policy("b999").is_none(), "the outdated record is ignored");
+    loaded.merge_excess_policies(excess.into()).unwrap();
+    assert!(loaded.policy("z").is_none(), "the outdated record is ignored");
 }
 
 /// Each bucket is changed on one node only, so its last change is the expected outcome. Changes, gossip,
@@ -152,9 +134,6 @@ fn random_changes_and_purges_converge_with_monotonic_versions() {
     for seed in 0..100 {
         let mut random = Random::new(seed);
         let mut views: Vec<View> = (0..NODES).map(view).collect();
-        for view in &mut views {
-            view.finish_upgrade(FORMATS);
-        }
         let (mut expected, mut versions) = (BTreeMap::new(), BTreeMap::new());
         let mut delayed = vec![all_policies(&views[0])];
         // For each node, the version that it is about to purge and the next member to exchange with.

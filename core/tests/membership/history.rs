@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dynamo_core::bucket::BucketPolicy;
-use dynamo_core::formats::{FORMATS, FORMATS_FIRST, Formats};
+use dynamo_core::formats::{FORMATS, Formats};
 use dynamo_core::membership::history::ANNOUNCE_INTERVAL_MS;
 use dynamo_core::membership::log::{DELTA_LOG_MEMBERS_MAX, LOG_ENTRIES_MAX};
 use dynamo_core::membership::policies::{FORMATS_NAME, POLICIES_MAX, POLICY_BYTES_MAX};
@@ -208,7 +208,7 @@ fn finished_upgrade_propagates_and_is_irreversible() {
     exchange(&mut first, &mut second);
     assert_eq!(second.formats(), Formats::finished(FORMATS));
     assert_eq!(second.policies().len(), POLICIES_MAX + 1);
-    second.finish_upgrade(FORMATS_FIRST);
+    second.finish_upgrade(FORMATS - 1);
     assert_eq!(second.formats(), Formats::finished(FORMATS));
     assert_eq!(View::decode(second.encode()).unwrap(), second);
     assert_eq!(second.policy(FORMATS_NAME), Some(&policy(FORMATS.into(), b"")));

@@ -1,7 +1,6 @@
 //! The gossip of bucket limits, and their independence of the bucket's policy.
 
 use dynamo_core::bucket::{BUCKETS_MAX, BucketPolicy, limits::BucketLimits};
-use dynamo_core::formats::FORMATS;
 use dynamo_core::membership::{PolicyEntry, View};
 use dynamo_core::types::ClusterId;
 
@@ -22,7 +21,6 @@ fn create(view: &mut View, bucket: &str) {
 
 fn limited_view() -> View {
     let mut view = view(0);
-    view.finish_upgrade(FORMATS);
     create(&mut view, "a");
     view.set_bucket_limits("a", LIMITS);
     view
@@ -59,17 +57,14 @@ fn limits_spread_and_survive_policy_changes_restarts_and_copies() {
 }
 
 #[test]
-fn limits_need_a_policy_and_a_finished_upgrade() {
+fn limits_need_a_policy() {
     let mut view = view(0);
     create(&mut view, "a");
-    view.set_bucket_limits("a", LIMITS);
-    view.finish_upgrade(FORMATS);
     view.set_bucket_limits("b", LIMITS);
     let names: Vec<&str> = view.policies().map(|(name, _)| name).collect();
-    assert_eq!(names, ["!formats", "a"]);
+    assert_eq!(names, ["a"]);
 }
 
-/// Releases without limits recognize a setting by the prefix `!region`.
 #[test]
 fn limits_are_settings_that_use_no_policy_slot() {
     let mut view = limited_view();

@@ -1,18 +1,11 @@
 //! The region state in a view, and the merging of bucket policies between regions.
 
 use dynamo_core::bucket::{BucketPolicy, Conflict};
-use dynamo_core::formats::FORMATS;
 use dynamo_core::membership::View;
 use dynamo_core::regions::{RegionName, RegionStage, Registration, Roster};
 use dynamo_core::types::ClusterId;
 
 use super::support::{exchange, view};
-
-fn upgraded(number: usize) -> View {
-    let mut view = view(number);
-    view.finish_upgrade(FORMATS);
-    view
-}
 
 fn register(view: &mut View, generation: u32, is_unlinked: bool, heartbeat: u64) -> Registration {
     let registration = Registration {
@@ -56,7 +49,7 @@ fn gossip_keeps_the_newest_registration_and_stage() {
         ((1, false, 9), (1, true, 0)),
         ((1, true, 9), (2, false, 0)),
     ] {
-        let (mut first, mut second) = (upgraded(0), upgraded(1));
+        let (mut first, mut second) = (view(0), view(1));
         register(&mut first, older.0, older.1, older.2);
         first.update_roster(|roster| roster.decide(false));
         let newest = register(&mut second, newer.0, newer.1, newer.2);
@@ -71,12 +64,8 @@ fn gossip_keeps_the_newest_registration_and_stage() {
 }
 
 #[test]
-fn region_state_is_neither_written_before_the_upgrade_nor_inherited_by_cloned_volumes() {
-    let mut unfinished = view(0);
-    unfinished.update_roster(Roster::found_database);
-    assert_eq!(unfinished.policies().count(), 0);
-
-    let mut original = upgraded(0);
+fn region_state_is_not_inherited_by_cloned_volumes() {
+    let mut original = view(0);
     original.update_roster(Roster::found_database);
     register(&mut original, 1, false, 0);
     let clone = ClusterId([3; 16]);
@@ -85,7 +74,7 @@ fn region_state_is_neither_written_before_the_upgrade_nor_inherited_by_cloned_vo
 
 #[test]
 fn joining_region_adopts_existing_policies_and_keeps_its_own_despite_an_earlier_purge() {
-    let (mut eu, mut us) = (upgraded(0), upgraded(1));
+    let (mut eu, mut us) = (view(0), view(1));
     set(&mut eu, "likes", Conflict::Counter);
     set(&mut eu, "purged", Conflict::Set);
     eu.delete_bucket("purged");
@@ -111,7 +100,7 @@ const BUCKET: &str = "orders";
 
 /// Returns linked regions that share a policy with a TTL.
 fn regions<const N: usize>() -> [View; N] {
-    let mut first = upgraded(0);
+    let mut first = view(0);
     set(&mut first, BUCKET, Conflict::Lww);
     edit(&mut first, 0, |policy| policy.ttl_ms = Some(1000));
     std::array::from_fn(|index| {
@@ -175,7 +164,7 @@ fn later_change_of_a_setting_wins_and_only_a_concurrent_one_is_a_conflict() {
 #[test]
 fn change_that_one_member_has_pulled_does_not_undo_a_later_change_at_another_member() {
     let [mut eu, mut us] = regions();
-    let mut peer = upgraded(1).for_new_cluster(eu.cluster_id());
+    let mut peer = view(1).for_new_cluster(eu.cluster_id());
     exchange(&mut peer, &mut eu);
     for (now_ms, w) in [(10, 3), (20, 1)] {
         edit(&mut us, now_ms, |policy| policy.w = Some(w));

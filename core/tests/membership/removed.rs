@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use dynamo_core::formats::FORMATS;
 use dynamo_core::membership::{FailureDetector, NoResponse, View};
 
 use super::support::{delta, entry, exchange, id, ring, view};
@@ -18,11 +17,9 @@ fn aged_view() -> View {
 }
 
 #[test]
-fn digest_omits_history_once_the_upgrade_is_finished() {
-    let mut aged = aged_view();
+fn compact_digest_omits_history() {
+    let aged = aged_view();
     assert_eq!(aged.unlisted_nodes().count(), 50);
-    assert_eq!(aged.compact_digest(), aged.digest());
-    aged.finish_upgrade(FORMATS);
     let digest = aged.compact_digest();
     assert_eq!((digest.members.len(), digest.log.len()), (3, 1));
 }
@@ -38,7 +35,6 @@ fn compact_digest_gets_the_full_reply_or_a_request_for_the_full_digest() {
     // Node 1 is a member, and node 40 was removed.
     for number in [1, 40] {
         let (mut aged, mut peer) = (aged_view(), view(number));
-        aged.finish_upgrade(FORMATS);
         assert!(needs_full_digest(&aged, &peer));
         exchange(&mut aged, &mut peer);
         aged.update_self(|me| me.synced = 7);

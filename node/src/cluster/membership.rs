@@ -15,6 +15,7 @@ use std::{
 use dynamo_clock as clock;
 use dynamo_core::{
     bucket::{BucketPolicy, Buckets},
+    formats::FormatRange,
     membership::{
         Announcer, Delta, DeltaRejection, DeltaRequest, DigestReply, LogEntry, MemberEntry, PolicyEntryError,
         RingVersion, SelfHistory, View, ViewChanges, ViewDigest, history,
@@ -34,7 +35,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::{
-    cluster::peers::Destination,
+    cluster::{peers::Destination, releases::ReleaseTooOld},
     failure::{Failure, Reason, not_ready},
     limit::Limit,
 };
@@ -63,15 +64,6 @@ pub(crate) use settings::PolicyCondition;
 
 mod snapshot;
 
-/// The error of a node that cannot start because its cluster has finished upgrading to a newer release.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "this release ({release}) is older than the release to which cluster {0} has finished upgrading; run that \
-     release or a newer one",
-    release = env!("CARGO_PKG_VERSION")
-)]
-pub struct ReleaseTooOld(ClusterId);
-
 /// This node's advertised addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Addresses {
@@ -86,6 +78,8 @@ pub(crate) struct Addresses {
 pub(crate) struct Membership {
     addresses: Addresses,
     starts: u64,
+    /// The format generations of this node's release.
+    pub(crate) release: FormatRange,
     pub(crate) roster: Arc<SharedRoster>,
     pub(crate) limits: limits::SharedLimits,
     state: Mutex<MembershipState>,
@@ -144,7 +138,7 @@ pub(crate) struct Bootstrapped {
 }
 
 impl Membership {
-    /// Restores the membership from the persisted state.
+    /// Restores the membership from the persisted state, and raises its view to the release's oldest generation.
     ///
     /// # Errors
     /// If the stored view cannot be decoded, or the cluster has finished an upgrade to a newer release.
@@ -152,7 +146,7 @@ impl Membership {
         startup: &StartupState,
         addresses: Addresses,
         configured_seeds: &[String],
-        formats_read: u32,
+        release: FormatRange,
     ) -> anyhow::Result<Self> {
         let mut seeds = configured_seeds.to_vec();
         if let Some(bytes) = &startup.seeds {
@@ -163,6 +157,7 @@ impl Membership {
         }
         let membership = Self {
             starts: startup.starts,
+            release,
             roster: Arc::default(),
             limits: limits::SharedLimits::default(),
             state: Mutex::new(MembershipState {
@@ -177,7 +172,7 @@ impl Membership {
                 staged_buckets: Vec::new(),
                 buckets_digest: 0,
                 seeds: deduplicate(seeds),
-                formats_read,
+                formats_read: release.newest,
             }),
             change_lock: tokio::sync::Mutex::default(),
             activated: Notify::new(),
@@ -189,7 +184,7 @@ impl Membership {
                 Some(bytes) => View::decode(bytes.clone())?,
                 None => View::new(identity.cluster, membership.new_entry(identity), None),
             };
-            let is_readable = view.formats().admits(formats_read);
+            let is_readable = view.formats().admits(release.newest);
             mutant!("OlderReleaseStarts", let is_readable = true);
             if !is_readable {
                 return Err(ReleaseTooOld(identity.cluster).into());
@@ -197,6 +192,7 @@ impl Membership {
             if let Some(excess) = startup.excess_policies.clone() {
                 view.merge_excess_policies(excess)?;
             }
+            view.finish_upgrade(release.oldest);
             let entry = membership.new_entry(identity);
             view.update_self(|me| {
                 *me = MemberEntry {

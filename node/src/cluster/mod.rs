@@ -12,6 +12,7 @@ pub(crate) mod peer_check;
 pub(crate) mod peers;
 pub(crate) mod recheck;
 pub(crate) mod regions;
+pub(crate) mod releases;
 mod rings;
 mod unlisted;
 mod wakeups;
@@ -21,7 +22,6 @@ use std::{collections::BTreeSet, sync::Arc};
 use dynamo_core::{
     bucket::BucketPolicy,
     coordinator::{FailureKind, ReplicaFailure},
-    formats::LINEARIZABLE_WRITES,
     membership::RingVersion,
     transition::Transition,
     types::{MemberId, PartitionId},
@@ -130,11 +130,6 @@ impl Cluster {
     pub(crate) fn is_in_transition(&self) -> bool {
         let rings = self.rings.active();
         rings.is_some_and(|rings| rings.layouts().in_transition())
-    }
-
-    /// Returns true if the cluster's last finished upgrade has enabled linearizable conditional writes.
-    pub(crate) fn has_linearizable_writes(&self) -> bool {
-        self.membership.formats().can_write(LINEARIZABLE_WRITES)
     }
 
     /// Returns the number under which this region's conditional writes are stored in a record.

@@ -544,9 +544,13 @@ impl Peers {
     }
 
     fn connect(&self, address: &str) -> Result<PeerClient<Channel>, Status> {
+        self.connect_within(address, self.call_timeout)
+    }
+
+    fn connect_within(&self, address: &str, timeout: Duration) -> Result<PeerClient<Channel>, Status> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| Status::unavailable(format!("invalid address {address:?}: {error}")))?
-            .connect_timeout(self.call_timeout);
+            .connect_timeout(timeout);
         let (connect, address) = (Arc::clone(&self.connect), address.to_owned());
         let connector = service_fn(move |_| connect(&address).map_ok(TokioIo::new));
         Ok(PeerClient::new(endpoint.connect_with_connector_lazy(connector))

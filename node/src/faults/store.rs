@@ -77,10 +77,6 @@ impl Store for FaultyStore {
             .filter(|_| !self.faults.settings().fail_reads)
     }
 
-    fn enable_patches(&self) {
-        self.store.enable_patches();
-    }
-
     fn write(&self, batch: Batch, sync: bool) -> Result<(), StoreError> {
         Self::fail_if(self.faults.settings().fail_writes, "writing")?;
         if sync {

@@ -8,8 +8,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use dynamo_core::{
     bucket::{BucketPolicy, PolicyError, former::FormerPolicies, limits::BucketLimits},
-    formats::POLICY_PURGE,
-    membership::{BUCKET_LIMITS, DeltaRequest},
+    membership::DeltaRequest,
     regions::Roster,
     types::MemberId,
 };
@@ -41,8 +40,7 @@ const FETCH_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// policy must fit into the share of `tenant_prefixes`, if there are any.
 ///
 /// # Errors
-/// INVALID_ARGUMENT if the policy is invalid or no slot is free; FAILED_PRECONDITION if the cluster cannot
-/// store limits yet; ABORTED if a concurrent change won.
+/// INVALID_ARGUMENT if the policy is invalid or no slot is free; ABORTED if a concurrent change won.
 pub(crate) async fn set(
     replica: &Arc<LocalReplica>,
     policy: BucketPolicy,
@@ -51,14 +49,6 @@ pub(crate) async fn set(
     tenant_prefixes: &[String],
 ) -> Result<(BucketPolicy, BTreeSet<MemberId>), Failure> {
     let membership = &replica.cluster.membership;
-    if limits.is_some_and(|limits| !limits.is_unlimited()) && !membership.formats().can_write(BUCKET_LIMITS) {
-        let message = format!(
-            "cannot set limits for bucket {:?} until `dynamoctl finish-upgrade --yes` has been run; its \
-             policy was not changed",
-            policy.name
-        );
-        return Err(Failure::new(Reason::OlderRelease, message));
-    }
     if condition != PolicyCondition::IfAbsent {
         replica.prepare_policy_change(&policy).await;
     }
@@ -135,8 +125,8 @@ pub(crate) async fn delete(
     Ok((existed, unreachable))
 }
 
-/// Exchanges bucket policies with all members. If all respond and the upgrade is finished, also purges the
-/// tombstones of deleted policies. Returns the unreachable members.
+/// Exchanges bucket policies with all members. If all respond, also purges the tombstones of deleted
+/// policies. Returns the unreachable members.
 async fn announce_and_purge(replica: &Arc<LocalReplica>) -> Result<BTreeSet<MemberId>, Failure> {
     let (tombstones, version) = replica.cluster.membership.deleted_buckets();
     let members = replica.cluster.other_members();
@@ -157,9 +147,6 @@ async fn announce_and_purge(replica: &Arc<LocalReplica>) -> Result<BTreeSet<Memb
 /// Returns the condition that must be met before deleted policies can be purged, as a clause that follows
 /// "until". Returns `None` if nothing blocks a purge.
 pub(crate) fn purge_blocker(membership: &Membership, unreachable: &BTreeSet<MemberId>) -> Option<String> {
-    if !membership.formats().can_write(POLICY_PURGE) {
-        return Some("`dynamoctl finish-upgrade --yes` has been run, which rules out a rollback".to_owned());
-    }
     if membership.roster.satisfies(Roster::is_linked) {
         return Some("the cluster is no longer linked to other regions".to_owned());
     }

@@ -79,10 +79,8 @@ async fn query_store_state(replica: &LocalReplica, member: &MemberId) -> PeerSto
         as_of_ms: response.as_of_ms,
     };
     match response.copy() {
-        // An older release does not set this field. It would have quarantined a rolled-back store
-        // immediately.
-        Copy::Unspecified if response.suspect => PeerStoreState::Wiped,
-        Copy::Unspecified | Copy::Whole => intact(true),
+        Copy::Unspecified => PeerStoreState::Unknown,
+        Copy::Whole => intact(true),
         Copy::Uncompared => intact(false),
         Copy::Older => PeerStoreState::RolledBack,
         Copy::Emptied => PeerStoreState::Wiped,

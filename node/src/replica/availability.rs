@@ -14,7 +14,6 @@ use dynamo_core::{
     types::{MemberId, PartitionId},
 };
 use dynamo_proto::admin::{self as pb, StatusResponse, status_response::State};
-use dynamo_storage::writer::free_bytes_min;
 use prost_types::Timestamp;
 
 use crate::{
@@ -22,8 +21,8 @@ use crate::{
     replica::LocalReplica,
 };
 
-/// A member's status, or the error that prevented getting it. `Ok(None)` if its release predates the request.
-pub(crate) type MemberStatusResult = Result<Option<StatusResponse>, String>;
+/// A member's status, or the error that prevented getting it.
+pub(crate) type MemberStatusResult = Result<StatusResponse, String>;
 
 impl LocalReplica {
     /// Returns the cluster-wide availability. `statuses` must have an entry for every member of every ring.
@@ -41,17 +40,13 @@ impl LocalReplica {
                     return (member.clone(), Some(MemberReport::default()));
                 }
             );
-            let report = match status {
-                Ok(Some(status)) => {
-                    let hint_bytes = status.hint_owners.iter().map(|owner| owner.bytes).sum();
-                    Some(MemberReport {
-                        declines_hints: self.is_hint_budget_spent(hint_bytes),
-                        ..report_from_status(status, hash, partitions)
-                    })
+            let report = status.as_ref().ok().map(|status| {
+                let hint_bytes = status.hint_owners.iter().map(|owner| owner.bytes).sum();
+                MemberReport {
+                    declines_hints: self.is_hint_budget_spent(hint_bytes),
+                    ..report_from_status(status, hash, partitions)
                 }
-                Ok(None) => Some(MemberReport::default()),
-                Err(_) => None,
-            };
+            });
             (member.clone(), report)
         });
         let mut reports: BTreeMap<_, _> = report.collect();
@@ -65,7 +60,7 @@ impl LocalReplica {
             );
         }
         let with_warning = |text: &str| {
-            let mut responses = statuses.values().flatten().flatten();
+            let mut responses = statuses.values().flatten();
             responses.find(|status| status.warning.contains(text))
         };
         if let Some(status) = with_warning(dynamo_proto::SALVAGE_COMMAND).or(with_warning(UNCONFIRMED_CLOCK))
@@ -209,18 +204,7 @@ fn report_from_status(status: &StatusResponse, hash: u64, partitions: u32) -> Me
         ..MemberReport::default()
     };
     let Some(data) = &status.data else {
-        // An older release reports only its number of suspect partitions and its disk usage.
-        let disk = status.disk_free_bytes.zip(status.disk_bytes);
-        let suspect_count = if status.partitions_suspect > 0 {
-            partitions
-        } else {
-            0
-        };
-        return MemberReport {
-            unreadable: PartitionSet::all(suspect_count),
-            is_full: disk.is_some_and(|(free, total)| free < free_bytes_min(total)),
-            ..report
-        };
+        return report;
     };
     let is_stalled = data.refuses_writes == LocalReplica::DISK_STALLED;
     let unreadable = PartitionSet::from_bytes(&data.unreadable);
@@ -286,23 +270,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn availability_of_older_release_is_derived_from_legacy_status_fields() {
-        let report = |status: StatusResponse| report_from_status(&status, 7, 16);
-        let intact = report(StatusResponse::default());
-        assert!(intact.unreadable.is_empty() && !intact.is_full);
-        let suspect = report(StatusResponse {
-            partitions_suspect: 3,
-            disk_free_bytes: Some(50 << 20),
-            disk_bytes: Some(400 << 20),
-            ..StatusResponse::default()
-        });
-        assert_eq!(
-            (suspect.unreadable, suspect.is_full),
-            (PartitionSet::all(16), true)
-        );
-    }
-
-    #[test]
     fn reported_data_status_is_used_only_if_the_ring_matches() {
         let data = DataStatus {
             unreadable: vec![0b110].into(),
@@ -317,7 +284,7 @@ mod tests {
         };
         let status = |ring_hash| StatusResponse {
             ring_hash,
-            // This count exists only for older readers and must be ignored.
+            // The set of partitions takes precedence over this count.
             partitions_suspect: 9,
             data: Some(data.clone()),
             ..StatusResponse::default()

@@ -28,8 +28,8 @@ mod write;
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use dynamo_core::{
-    anti_entropy::ExchangeSchedule, formats::REGIONS, mutant, regions::RegionStage, restore::RestoreMember,
-    types::PartitionId, version::Stamp,
+    anti_entropy::ExchangeSchedule, mutant, regions::RegionStage, restore::RestoreMember, types::PartitionId,
+    version::Stamp,
 };
 use dynamo_storage::DataKey;
 use parking_lot::Mutex;
@@ -171,11 +171,7 @@ impl LocalReplica {
         if !self.is_undecided_region() {
             return Ok(());
         }
-        let message = if self.cluster.membership.formats().can_write(REGIONS) {
-            "this cluster has become a region, and is checking whether it has data, which needs all its members"
-        } else {
-            "this cluster lists other regions, and cannot join them until `dynamoctl finish-upgrade --yes` has run"
-        };
+        let message = "this cluster has become a region, and is checking whether it has data, which needs all its members";
         Err(Failure::new(Reason::NotReady, message))
     }
 

@@ -4,7 +4,6 @@ use std::{collections::HashSet, time::Duration};
 
 use dynamo_clock as clock;
 use dynamo_core::{
-    patch::RECORD_PATCHES,
     retry::{Attempt, Outages, RETRY_WINDOW_MS, ReceiptLookup, is_overdue},
     version::{KeyState, Receipt, WriteId},
 };
@@ -114,13 +113,9 @@ impl RecentLookups {
 }
 
 impl LocalReplica {
-    /// Records that the process is running, and will call again within `next_in`. Also enables the store's
-    /// patches once the upgrade is finished.
+    /// Records that the process is running, and will call again within `next_in`.
     pub(crate) fn on_tick(&self, next_in: Duration) {
         self.records.garbage.on_tick();
-        if self.cluster.membership.formats().can_write(RECORD_PATCHES) {
-            self.records.store.enable_patches();
-        }
         let (retries, is_isolated) = (&self.records.retries, self.cluster.is_isolated());
         let next_in_ms = next_in.as_millis() as u64;
         retries

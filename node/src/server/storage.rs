@@ -52,6 +52,7 @@ pub(super) fn open_storage(
     config: &Config,
     budget: &MemoryBudget,
     peer_address: &str,
+    faults: Faults,
 ) -> anyhow::Result<OpenedStorage> {
     let Stores { data, hints } = stores;
     mutant!("ForgetHintsOnRestart", erase_records(&*hints)?);
@@ -86,7 +87,6 @@ pub(super) fn open_storage(
         EpochAllocator::new(Incarnation::first(digest_u64(peer_address.as_bytes())), 1)
     });
     let epochs = SharedEpochAllocator::new(epochs);
-    let faults = Faults::new(config.enable_faults);
     let store = faults.wrap(data, config.data_dir.join("data"));
     let hints = faults.wrap(hints, config.data_dir.join("hints"));
     let trees = PartitionTrees::new();

@@ -354,7 +354,7 @@ impl TopicUpdater {
     }
 
     /// Compares all keys of the topic with the store: initially, after a journal gap, and periodically while
-    /// the feed follows too few replicas to see every write (for example, if nodes run an older release).
+    /// the feed follows too few replicas to see every write.
     async fn compare_when_due(&self) {
         let topic = &self.topic;
         let (mut unconfirmed, mut unconfirmed_since) = (UnconfirmedKeys::new(), Instant::now());

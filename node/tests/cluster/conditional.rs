@@ -15,11 +15,6 @@ use tonic::{Code, Status};
 
 use crate::harness::{Cluster, ClusterSpec, detail, get, put, reason_of, until, values};
 
-/// Starts one cluster with linearizable conditional writes, and one with best-effort conditional writes.
-pub(crate) async fn in_both_modes(spec: ClusterSpec) -> [Cluster; 2] {
-    tokio::join!(Cluster::start(spec.clone()), Cluster::start_unfinished(spec)).into()
-}
-
 /// Returns a put request with an op id derived from `value`.
 pub(crate) fn put_with_op_id(bucket: &str, key: &str, value: &str, context: &Bytes) -> v1::PutRequest {
     let mut op_id = value.as_bytes().to_vec();
@@ -79,75 +74,73 @@ pub(crate) async fn read(cluster: &Cluster, bucket: &str, key: &str) -> v1::GetR
 
 #[tokio::test(flavor = "multi_thread")]
 async fn exactly_one_concurrent_create_succeeds_and_its_retries_are_idempotent() {
-    for cluster in in_both_modes(ClusterSpec::fast(4, 0)).await {
-        set_policy(&cluster, "lww", Conflict::Lww).await;
-        for bucket in ["", "lww"] {
-            let cluster = &cluster;
-            let creates = (0..100).map(|number| async move {
-                let value = format!("account {number}");
-                let create = put_with_op_id(bucket, "name", &value, &Bytes::new());
-                (value, put_if(cluster, number % 4, create).await.unwrap())
-            });
-            let (winners, losers): (Vec<_>, Vec<_>) = join_all(creates)
-                .await
-                .into_iter()
-                .partition(|(_, decision)| matches!(decision, Decision::Written(_)));
-            let [(winner, _)] = &winners[..] else {
-                panic!("{} creates succeeded", winners.len());
-            };
-            for (_, decision) in losers {
-                assert_eq!(values(&expect_rejected(decision)), [winner.as_str()]);
-            }
-            // The winner's retries succeed even after the value has been replaced, and do not resurrect it.
-            let first = read(cluster, bucket, "name").await;
-            assert_eq!(values(&first), [winner.as_str()]);
-            for index in 0..4 {
-                let retry = put_with_op_id(bucket, "name", winner, &Bytes::new());
-                expect_written(put_if(cluster, index, retry).await.unwrap());
-            }
-            let replaced = put_with_op_id(bucket, "name", "replaced", &first.context);
-            cluster.put_ok(2, replaced).await;
-            let retry = put_with_op_id(bucket, "name", winner, &Bytes::new());
-            expect_written(put_if(cluster, 3, retry).await.unwrap());
-            assert_eq!(values(&read(cluster, bucket, "name").await), ["replaced"]);
+    let cluster = Cluster::start(ClusterSpec::fast(4, 0)).await;
+    set_policy(&cluster, "lww", Conflict::Lww).await;
+    for bucket in ["", "lww"] {
+        let cluster = &cluster;
+        let creates = (0..100).map(|number| async move {
+            let value = format!("account {number}");
+            let create = put_with_op_id(bucket, "name", &value, &Bytes::new());
+            (value, put_if(cluster, number % 4, create).await.unwrap())
+        });
+        let (winners, losers): (Vec<_>, Vec<_>) = join_all(creates)
+            .await
+            .into_iter()
+            .partition(|(_, decision)| matches!(decision, Decision::Written(_)));
+        let [(winner, _)] = &winners[..] else {
+            panic!("{} creates succeeded", winners.len());
+        };
+        for (_, decision) in losers {
+            assert_eq!(values(&expect_rejected(decision)), [winner.as_str()]);
         }
+        // The winner's retries succeed even after the value has been replaced, and do not resurrect it.
+        let first = read(cluster, bucket, "name").await;
+        assert_eq!(values(&first), [winner.as_str()]);
+        for index in 0..4 {
+            let retry = put_with_op_id(bucket, "name", winner, &Bytes::new());
+            expect_written(put_if(cluster, index, retry).await.unwrap());
+        }
+        let replaced = put_with_op_id(bucket, "name", "replaced", &first.context);
+        cluster.put_ok(2, replaced).await;
+        let retry = put_with_op_id(bucket, "name", winner, &Bytes::new());
+        expect_written(put_if(cluster, 3, retry).await.unwrap());
+        assert_eq!(values(&read(cluster, bucket, "name").await), ["replaced"]);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn conditional_put_fails_after_an_intervening_write_or_delete() {
-    for cluster in in_both_modes(ClusterSpec::fast(3, 0)).await {
-        set_policy(&cluster, "lww", Conflict::Lww).await;
-        for bucket in ["", "lww"] {
-            let create = put_with_op_id(bucket, "session", "first", &Bytes::new());
-            let first = expect_written(put_if(&cluster, 0, create).await.unwrap());
-            let second = put_with_op_id(bucket, "session", "second", &first.context);
-            let second = expect_written(put_if(&cluster, 1, second).await.unwrap());
-            let late = put_with_op_id(bucket, "session", "late", &first.context);
-            let current = expect_rejected(put_if(&cluster, 2, late).await.unwrap());
-            assert_eq!(values(&current), ["second"]);
+    let cluster = Cluster::start(ClusterSpec::fast(3, 0)).await;
+    set_policy(&cluster, "lww", Conflict::Lww).await;
+    for bucket in ["", "lww"] {
+        let create = put_with_op_id(bucket, "session", "first", &Bytes::new());
+        let first = expect_written(put_if(&cluster, 0, create).await.unwrap());
+        let second = put_with_op_id(bucket, "session", "second", &first.context);
+        let second = expect_written(put_if(&cluster, 1, second).await.unwrap());
+        let late = put_with_op_id(bucket, "session", "late", &first.context);
+        let current = expect_rejected(put_if(&cluster, 2, late).await.unwrap());
+        assert_eq!(values(&current), ["second"]);
 
-            let logout = v1::DeleteRequest {
-                bucket: bucket.into(),
-                key: "session".into(),
-                context: second.context.clone(),
-                ..v1::DeleteRequest::default()
-            };
-            cluster.kv(2).delete(logout).await.unwrap();
-            let touch = put_with_op_id(bucket, "session", "touch", &second.context);
-            let current = expect_rejected(put_if(&cluster, 0, touch).await.unwrap());
-            assert!(
-                current.versions.is_empty() && !current.context.is_empty(),
-                "{current:?}"
-            );
-            let recreate = put_with_op_id(bucket, "session", "anew", &Bytes::new());
-            expect_written(put_if(&cluster, 1, recreate).await.unwrap());
-            let current = read(&cluster, bucket, "session").await;
-            assert_eq!(
-                (values(&current), current.deleted_concurrently),
-                (vec!["anew".into()], false)
-            );
-        }
+        let logout = v1::DeleteRequest {
+            bucket: bucket.into(),
+            key: "session".into(),
+            context: second.context.clone(),
+            ..v1::DeleteRequest::default()
+        };
+        cluster.kv(2).delete(logout).await.unwrap();
+        let touch = put_with_op_id(bucket, "session", "touch", &second.context);
+        let current = expect_rejected(put_if(&cluster, 0, touch).await.unwrap());
+        assert!(
+            current.versions.is_empty() && !current.context.is_empty(),
+            "{current:?}"
+        );
+        let recreate = put_with_op_id(bucket, "session", "anew", &Bytes::new());
+        expect_written(put_if(&cluster, 1, recreate).await.unwrap());
+        let current = read(&cluster, bucket, "session").await;
+        assert_eq!(
+            (values(&current), current.deleted_concurrently),
+            (vec!["anew".into()], false)
+        );
     }
 }
 
@@ -347,39 +340,38 @@ async fn conditional_import_of_old_values_never_overwrites_concurrent_puts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn conditional_crdt_update_applies_only_if_its_context_is_current() {
-    for cluster in in_both_modes(ClusterSpec::fast(3, 0)).await {
-        set_policy(&cluster, "likes", Conflict::Counter).await;
-        let increment = |op_id: u8, context: &Bytes| v1::UpdateRequest {
-            bucket: "likes".into(),
-            key: "page".into(),
-            operation: Some(Operation::Increment(5)),
-            context: context.clone(),
-            op_id: vec![op_id; 16].into(),
-            ..v1::UpdateRequest::default()
-        };
-        let number = |typed: Option<v1::TypedValue>| match typed.unwrap().value {
-            Some(Value::Counter(number)) => number,
-            other => panic!("{other:?}"),
-        };
-        let Updated::Written(first) = update_if(&cluster, increment(1, &Bytes::new())).await else {
-            panic!("the first update was rejected");
-        };
-        // Send a retry of the first update, an unrelated update, and an update that has seen the first.
-        assert!(matches!(
-            update_if(&cluster, increment(1, &Bytes::new())).await,
-            Updated::Written(_)
-        ));
-        let Updated::There(current) = update_if(&cluster, increment(2, &Bytes::new())).await else {
-            panic!("the unrelated update was accepted");
-        };
-        assert_eq!(number(current.typed), 5);
-        assert!(matches!(
-            update_if(&cluster, increment(3, &first.context)).await,
-            Updated::Written(_)
-        ));
-        cluster.kv(2).update(increment(4, &Bytes::new())).await.unwrap();
-        assert_eq!(number(read(&cluster, "likes", "page").await.typed), 15);
-    }
+    let cluster = Cluster::start(ClusterSpec::fast(3, 0)).await;
+    set_policy(&cluster, "likes", Conflict::Counter).await;
+    let increment = |op_id: u8, context: &Bytes| v1::UpdateRequest {
+        bucket: "likes".into(),
+        key: "page".into(),
+        operation: Some(Operation::Increment(5)),
+        context: context.clone(),
+        op_id: vec![op_id; 16].into(),
+        ..v1::UpdateRequest::default()
+    };
+    let number = |typed: Option<v1::TypedValue>| match typed.unwrap().value {
+        Some(Value::Counter(number)) => number,
+        other => panic!("{other:?}"),
+    };
+    let Updated::Written(first) = update_if(&cluster, increment(1, &Bytes::new())).await else {
+        panic!("the first update was rejected");
+    };
+    // Send a retry of the first update, an unrelated update, and an update that has seen the first.
+    assert!(matches!(
+        update_if(&cluster, increment(1, &Bytes::new())).await,
+        Updated::Written(_)
+    ));
+    let Updated::There(current) = update_if(&cluster, increment(2, &Bytes::new())).await else {
+        panic!("the unrelated update was accepted");
+    };
+    assert_eq!(number(current.typed), 5);
+    assert!(matches!(
+        update_if(&cluster, increment(3, &first.context)).await,
+        Updated::Written(_)
+    ));
+    cluster.kv(2).update(increment(4, &Bytes::new())).await.unwrap();
+    assert_eq!(number(read(&cluster, "likes", "page").await.typed), 15);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,9 +9,9 @@ use bytes::Bytes;
 use dynamo_node::{Config, RunningNode, config::ListenConfig};
 use dynamo_proto::{
     admin::{
-        BootstrapRequest, Bucket, HintsRequest, HintsResponse, InspectRequest, LocalGetRequest,
-        LocalGetResponse, MerkleRootRequest, PauseTaskRequest, PreferenceEntry, SalvageProgress,
-        SalvageRequest, SetBucketRequest,
+        Bucket, HintsRequest, HintsResponse, InspectRequest, LocalGetRequest, LocalGetResponse,
+        MerkleRootRequest, PauseTaskRequest, PreferenceEntry, SalvageProgress, SalvageRequest,
+        SetBucketRequest,
     },
     peer::{Header, peer_client::PeerClient},
     v1::{self, key_value_client::KeyValueClient},
@@ -175,17 +175,6 @@ impl Cluster {
     pub(crate) async fn start(spec: ClusterSpec) -> Self {
         let cluster = Self::unassigned(spec).await;
         cluster.form(cluster.bootstrap_request()).await;
-        cluster
-    }
-
-    /// Like [`Self::start`], for a cluster that can still be downgraded to the previous release.
-    pub(crate) async fn start_unfinished(spec: ClusterSpec) -> Self {
-        let cluster = Self::unassigned(spec).await;
-        let request = BootstrapRequest {
-            upgrade_finished: false,
-            ..cluster.bootstrap_request()
-        };
-        cluster.form(request).await;
         cluster
     }
 

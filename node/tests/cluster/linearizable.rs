@@ -9,11 +9,8 @@ use futures::future::join_all;
 use tonic::{Code, Status};
 
 use crate::{
-    conditional::{
-        deletion, expect_rejected, expect_written, in_both_modes, put_if, put_with_op_id, read, set_policy,
-    },
+    conditional::{deletion, expect_written, put_if, put_with_op_id, read, set_policy},
     harness::{Cluster, ClusterSpec, count, get, put, reason_of, until, values},
-    upgrade::finish,
 };
 
 async fn delete_if(cluster: &Cluster, index: usize, delete: v1::DeleteRequest) -> Result<Deleted, Status> {
@@ -40,47 +37,46 @@ async fn replace(cluster: &Cluster, index: usize, key: &str, value: &str, contex
 
 #[tokio::test(flavor = "multi_thread")]
 async fn exactly_one_concurrent_conditional_delete_succeeds() {
-    for cluster in in_both_modes(ClusterSpec::fast(4, 0)).await {
-        set_policy(&cluster, "lww", Conflict::Lww).await;
-        set_policy(&cluster, "likes", Conflict::Counter).await;
-        for bucket in ["", "lww"] {
-            cluster
-                .put_ok(0, put_with_op_id(bucket, "token", "unused", &Bytes::new()))
-                .await;
-        }
-        let increment = v1::UpdateRequest {
-            bucket: "likes".into(),
-            key: "token".into(),
-            operation: Some(Operation::Increment(1)),
-            ..v1::UpdateRequest::default()
+    let cluster = Cluster::start(ClusterSpec::fast(4, 0)).await;
+    set_policy(&cluster, "lww", Conflict::Lww).await;
+    set_policy(&cluster, "likes", Conflict::Counter).await;
+    for bucket in ["", "lww"] {
+        cluster
+            .put_ok(0, put_with_op_id(bucket, "token", "unused", &Bytes::new()))
+            .await;
+    }
+    let increment = v1::UpdateRequest {
+        bucket: "likes".into(),
+        key: "token".into(),
+        operation: Some(Operation::Increment(1)),
+        ..v1::UpdateRequest::default()
+    };
+    cluster.kv(0).update(increment).await.unwrap();
+    for bucket in ["", "lww", "likes"] {
+        let context = read(&cluster, bucket, "token").await.context;
+        let deletes =
+            (0..20).map(|number| delete_if(&cluster, number % 4, deletion(bucket, "token", &context)));
+        let results = join_all(deletes).await.into_iter().map(Result::unwrap);
+        assert_eq!(
+            results
+                .filter(|result| matches!(result, Deleted::Written(_)))
+                .count(),
+            1,
+            "{bucket}"
+        );
+        let current = read(&cluster, bucket, "token").await;
+        assert!(
+            current.versions.is_empty() && current.typed.is_none(),
+            "{current:?}"
+        );
+    }
+    for (force, reason) in [(false, "CONTEXT_REQUIRED"), (true, "INVALID_ARGUMENT")] {
+        let delete = v1::DeleteRequest {
+            force,
+            ..deletion("", "token", &Bytes::new())
         };
-        cluster.kv(0).update(increment).await.unwrap();
-        for bucket in ["", "lww", "likes"] {
-            let context = read(&cluster, bucket, "token").await.context;
-            let deletes =
-                (0..20).map(|number| delete_if(&cluster, number % 4, deletion(bucket, "token", &context)));
-            let results = join_all(deletes).await.into_iter().map(Result::unwrap);
-            assert_eq!(
-                results
-                    .filter(|result| matches!(result, Deleted::Written(_)))
-                    .count(),
-                1,
-                "{bucket}"
-            );
-            let current = read(&cluster, bucket, "token").await;
-            assert!(
-                current.versions.is_empty() && current.typed.is_none(),
-                "{current:?}"
-            );
-        }
-        for (force, reason) in [(false, "CONTEXT_REQUIRED"), (true, "INVALID_ARGUMENT")] {
-            let delete = v1::DeleteRequest {
-                force,
-                ..deletion("", "token", &Bytes::new())
-            };
-            let error = delete_if(&cluster, 0, delete).await.unwrap_err();
-            assert_eq!(reason_of(&error), (Code::InvalidArgument, reason.into()));
-        }
+        let error = delete_if(&cluster, 0, delete).await.unwrap_err();
+        assert_eq!(reason_of(&error), (Code::InvalidArgument, reason.into()));
     }
 }
 
@@ -208,19 +204,9 @@ async fn tokens_increase_and_retries_are_recognized_after_all_replicas_are_repla
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn records_keep_the_previous_format_until_the_upgrade_is_finished() {
-    let cluster = Cluster::start_unfinished(ClusterSpec::fast(3, 0)).await;
-    let (context, token) = replace(&cluster, 0, "key", "before", &Bytes::new()).await;
-    let error = get_linearizable(&cluster, 1, "key").await.unwrap_err();
-    assert_eq!(
-        (token, reason_of(&error)),
-        (0, (Code::FailedPrecondition, "OLDER_RELEASE".into()))
-    );
-
-    finish(&cluster, 0, false).await.unwrap();
-    assert!(replace(&cluster, 1, "key", "after", &context).await.1 > 0);
-    let stale = put_if(&cluster, 2, put_with_op_id("", "key", "stale", &context)).await;
-    assert_eq!(values(&expect_rejected(stale.unwrap())), ["after"]);
+async fn replica_get_returns_a_conditionally_written_record_in_the_first_format() {
+    let cluster = Cluster::start(ClusterSpec::fast(3, 0)).await;
+    assert!(replace(&cluster, 0, "key", "value", &Bytes::new()).await.1 > 0);
     // Released clients that coordinate reads themselves decode only the first format.
     cluster.wait_equal("", "key").await;
     let request = v1::ReplicaGetRequest {

@@ -9,10 +9,10 @@ mod harness;
 use alloc_tracker::Session;
 use bytes::Bytes;
 use dynamo_proto::{
-    admin::{BootstrapRequest, Bucket, FinishUpgradeRequest, bucket::Conflict},
+    admin::{Bucket, bucket::Conflict},
     v1::{self, field_update, typed_value, update_request::Operation},
 };
-use harness::{Cluster, ClusterSpec, count, no_repair, until, until_ok};
+use harness::{Cluster, ClusterSpec, count, no_repair, until_ok};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -159,16 +159,6 @@ impl<'a> Value<'a> {
         let digests = self.cluster.digests(self.shape.bucket(), &self.key).await;
         assert_eq!(digests.len(), 1, "{}", self.key);
     }
-
-    /// Adds entries until the logs show that every node writes patches, which it starts at its next tick.
-    async fn wait_for_patches(&self) {
-        until("all nodes write patches", || async {
-            let [_, before] = byte_counters(self.cluster).await;
-            self.add(0, 0).await;
-            byte_counters(self.cluster).await[1] - before < LARGE_BYTES
-        })
-        .await;
-    }
 }
 
 fn count_entries(value: &v1::TypedValue) -> u64 {
@@ -194,7 +184,7 @@ async fn byte_counters(cluster: &Cluster) -> [u64; 2] {
 }
 
 /// Starts three nodes that repair nothing in the background, with a bucket for sets and one for maps.
-async fn start(upgrade_finished: bool) -> Cluster {
+async fn start() -> Cluster {
     let spec = ClusterSpec {
         configure: |config| {
             no_repair(config);
@@ -205,12 +195,7 @@ async fn start(upgrade_finished: bool) -> Cluster {
         },
         ..ClusterSpec::new(3, 0)
     };
-    let cluster = Cluster::unassigned(spec).await;
-    let request = BootstrapRequest {
-        upgrade_finished,
-        ..cluster.bootstrap_request()
-    };
-    cluster.form(request).await;
+    let cluster = Cluster::start(spec).await;
     for (name, conflict) in [("sets", Conflict::Set), ("maps", Conflict::Map)] {
         let bucket = Bucket {
             name: name.to_owned(),
@@ -225,11 +210,12 @@ async fn start(upgrade_finished: bool) -> Cluster {
 #[tokio::test(flavor = "multi_thread")]
 async fn cost_of_a_small_update_is_not_proportional_to_the_value() {
     let _exclusive = EXCLUSIVE.lock().await;
-    let cluster = start(true).await;
+    let cluster = start().await;
     for shape in [Shape::Set, Shape::Counters, Shape::Registers, Shape::SetField] {
         let small = Value::create(&cluster, shape, SMALL).await.measure().await;
         let large = Value::create(&cluster, shape, LARGE).await;
-        large.wait_for_patches().await;
+        // The first update is the base of the patches.
+        large.add(0, 0).await;
         let large = large.measure().await;
         let costs = format!("{shape:?}: {small:?} when small, {large:?} when large");
         println!("{costs}");
@@ -242,32 +228,10 @@ async fn cost_of_a_small_update_is_not_proportional_to_the_value() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn patches_are_sent_and_stored_only_after_the_upgrade_is_finished() {
-    let _exclusive = EXCLUSIVE.lock().await;
-    let cluster = start(false).await;
-    let set = Value::create(&cluster, Shape::Set, LARGE).await;
-    let cost = set.measure().await;
-    assert!(
-        cost.sent_bytes > 2 * LARGE_BYTES && cost.log_bytes > 3 * LARGE_BYTES,
-        "{cost:?}"
-    );
-    let request = FinishUpgradeRequest { dry_run: false };
-    cluster.admin(0).finish_upgrade(request).await.unwrap();
-    set.wait_for_patches().await;
-    until("writes are sent as patches", || async {
-        let [before, _] = byte_counters(&cluster).await;
-        set.add(0, 0).await;
-        byte_counters(&cluster).await[0] - before < 2_000
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn concurrent_adds_and_a_replica_without_the_base_lose_nothing() {
     let _exclusive = EXCLUSIVE.lock().await;
-    let mut cluster = start(true).await;
+    let mut cluster = start().await;
     let set = Value::create(&cluster, Shape::Set, LARGE).await;
-    set.wait_for_patches().await;
     let writer = async |writer: u64| {
         for number in 0..20 {
             set.add(writer as usize % 3, LARGE + 20 * writer + number).await;
@@ -292,7 +256,7 @@ async fn concurrent_adds_and_a_replica_without_the_base_lose_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn http_update_omits_the_value_if_the_client_prefers_a_minimal_response() {
     let _exclusive = EXCLUSIVE.lock().await;
-    let cluster = start(true).await;
+    let cluster = start().await;
     for (member, prefer, status, body) in [
         ("a", "return=minimal", 204, ""),
         ("b", r#"wait=1, Return = "minimal"; x"#, 204, ""),

@@ -48,10 +48,6 @@ impl Store for Wrapped {
         self.1.blocks
     }
 
-    fn enable_patches(&self) {
-        self.0.enable_patches();
-    }
-
     fn get(&self, space: KeySpace, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         if (self.1.is_cold)(key) {
             (self.1.wait)();

@@ -109,11 +109,11 @@ const tests = {
     }
   },
 
-  'restarts, older releases and gaps do not distort the request rate': () => {
+  'restarts, missing totals and gaps do not distort the request rate': () => {
     const traffic = new Traffic();
-    const older = { id: 'c', status: {} };
-    traffic.record([sample('a', 1000, 0), sample('b', 90_000, 5000), older], 0);
-    traffic.record([sample('a', 3000, 20, [[null, 20]]), sample('b', 500, 7), older, { id: 'd' }], 2000);
+    const silent = { id: 'c', status: {} };
+    traffic.record([sample('a', 1000, 0), sample('b', 90_000, 5000), silent], 0);
+    traffic.record([sample('a', 3000, 20, [[null, 20]]), sample('b', 500, 7), silent, { id: 'd' }], 2000);
     assert.deepEqual(traffic.summary(), {
       ms: 2000,
       rate: 10,
@@ -274,8 +274,8 @@ const tests = {
   'the load tables are hidden while they cannot be refreshed': async () => {
     await open('healthy');
     await waitForText('top-buckets', 'carts');
-    server.overrides.set('healthy/top', 404);
-    await waitForText('top-missing', 'Cannot load the figures: the node runs an older release.');
+    server.overrides.set('healthy/top', 503);
+    await waitForText('top-missing', 'Cannot load the figures: the node is not responding.');
     assert.deepEqual(await rowsOf('top-buckets'), []);
     server.overrides.clear();
     await until(async () => (await rowsOf('top-buckets')).length === 2, 'the tables to return');

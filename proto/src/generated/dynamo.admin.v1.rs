@@ -432,7 +432,7 @@ pub mod region_link {
         CatchingUp = 4,
         /// The other region does not respond, or its address or credentials are missing.
         RegionUnreachable = 5,
-        /// One of the regions has not run `dynamoctl finish-upgrade`.
+        /// The regions are at different format generations, because one has not finished its upgrade.
         UpgradeUnfinished = 6,
         /// The regions' lists or settings differ.
         RegionsDiffer = 7,
@@ -541,10 +541,11 @@ pub struct BootstrapRequest {
     /// Replication factor (N), 1..=7. 0 means 3.
     #[prost(uint32, tag = "5")]
     pub factor: u32,
-    /// Starts the cluster as if FinishUpgrade had been called, so that no node of an older release can join.
+    /// Starts the cluster as if FinishUpgrade had been called, so that the previous release cannot join it
+    /// unless that release has the same format generation.
     #[prost(bool, tag = "6")]
     pub upgrade_finished: bool,
-    /// Like `upgrade_finished`, unless a node of an older release responds at a member's peer address.
+    /// Like `upgrade_finished`, unless a node of an earlier format generation responds at a member's peer address.
     #[prost(bool, tag = "7")]
     pub upgrade_finished_if_current: bool,
 }
@@ -716,8 +717,7 @@ pub struct StatusResponse {
     /// The storage quotas that are at least 80% used.
     #[prost(message, repeated, tag = "37")]
     pub quota_warnings: ::prost::alloc::vec::Vec<QuotaUsage>,
-    /// The format generation of the last finished upgrade. Conditional writes are linearizable from
-    /// generation 4. Absent in releases before generation 5.
+    /// The format generation of the last finished upgrade. Absent in releases before generation 5.
     #[prost(uint32, tag = "38")]
     pub formats_written: u32,
 }
@@ -2264,7 +2264,7 @@ pub mod admin_client {
             self.inner.unary(req, path, codec).await
         }
         /// Declares another region permanently lost, so that tombstone garbage collection resumes and a new cluster
-        /// can take its name. Fails while that region is running. Not implemented by older releases.
+        /// can take its name. Fails while that region is running.
         pub async fn unlink_region(
             &mut self,
             request: impl tonic::IntoRequest<super::UnlinkRegionRequest>,
@@ -2601,7 +2601,7 @@ pub mod admin_server {
             tonic::Status,
         >;
         /// Declares another region permanently lost, so that tombstone garbage collection resumes and a new cluster
-        /// can take its name. Fails while that region is running. Not implemented by older releases.
+        /// can take its name. Fails while that region is running.
         async fn unlink_region(
             &self,
             request: tonic::Request<super::UnlinkRegionRequest>,
@@ -4096,7 +4096,7 @@ pub struct TopResponse {
 pub struct MissingMember {
     #[prost(string, tag = "1")]
     pub member_id: ::prost::alloc::string::String,
-    /// The cause, such as a timeout or an older release.
+    /// The cause, such as a timeout.
     #[prost(string, tag = "2")]
     pub error: ::prost::alloc::string::String,
 }
@@ -4133,7 +4133,7 @@ pub struct BucketActivity {
     /// The part of `latency_mean_us` that was spent in queues; see `SlowRequest.queue_us`.
     #[prost(uint64, tag = "7")]
     pub queue_mean_us: u64,
-    /// `errors_per_second` by reason, sorted by reason. Members that run an older release contribute nothing.
+    /// `errors_per_second` by reason, sorted by reason.
     #[prost(message, repeated, tag = "8")]
     pub errors: ::prost::alloc::vec::Vec<ErrorRate>,
 }

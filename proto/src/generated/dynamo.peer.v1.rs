@@ -132,7 +132,7 @@ pub struct GossipResponse {
     /// True until a peer has confirmed the responder's store after startup. Until then its state may be stale.
     #[prost(bool, tag = "8")]
     pub unconfirmed: bool,
-    /// The response to `accept_loss`. Omitted by older releases, which ignore that field.
+    /// The response to `accept_loss`.
     #[prost(message, optional, tag = "9")]
     pub loss_accepted: ::core::option::Option<LossAccepted>,
     /// The responder's wall clock in Unix milliseconds. 0 if not reported.
@@ -354,11 +354,11 @@ pub struct ReadRequest {
     /// of lower ballots.
     #[prost(message, optional, tag = "5")]
     pub ballot: ::core::option::Option<Ballot>,
-    /// The ID of a write whose receipt the receiver should look up. Older releases ignore this field.
+    /// The ID of a write whose receipt the receiver should look up.
     #[prost(fixed64, optional, tag = "6")]
     pub write_id: ::core::option::Option<u64>,
     /// The lowest version of the bucket's policy under which the response may count towards the sender's quorum.
-    /// A receiver that cannot obtain that version responds as suspect. Older releases ignore this field.
+    /// A receiver that cannot obtain that version responds as suspect.
     #[prost(uint64, tag = "7")]
     pub bucket_version: u64,
 }
@@ -411,7 +411,7 @@ pub struct WriteRequest {
     /// it merges the write into its store.
     #[prost(string, tag = "5")]
     pub hint_for: ::prost::alloc::string::String,
-    /// The encoded receipt of a client's write that has an op ID. Older releases ignore this field.
+    /// The encoded receipt of a client's write that has an op ID.
     #[prost(bytes = "bytes", tag = "6")]
     pub receipt: ::prost::bytes::Bytes,
     /// Makes this write a vote for a conditional operation. The receiver rejects it if it has promised a higher
@@ -427,7 +427,6 @@ pub struct WriteRequest {
 }
 /// Nested message and enum types in `WriteRequest`.
 pub mod write_request {
-    /// Set only after the upgrade to format generation 4 is finished.
     #[derive(
         Clone,
         Copy,
@@ -543,7 +542,7 @@ pub struct CoordinateRequest {
     /// As in ReplicaRequest.
     #[prost(string, tag = "6")]
     pub traceparent: ::prost::alloc::string::String,
-    /// Replaces the condition of a conditional write. Older releases ignore it, and check the write's context.
+    /// Replaces the condition of a conditional write.
     #[prost(message, optional, tag = "11")]
     pub any_value: ::core::option::Option<AnyValue>,
     #[prost(oneof = "coordinate_request::Request", tags = "3, 4, 5, 7, 8, 9, 10")]
@@ -559,7 +558,6 @@ pub mod coordinate_request {
         Delete(super::super::super::v1::DeleteRequest),
         #[prost(message, tag = "5")]
         Update(super::super::super::v1::UpdateRequest),
-        /// Releases that predate one of the following decode it as an empty request, and reject it.
         #[prost(message, tag = "7")]
         PutIf(super::super::super::v1::PutIfRequest),
         #[prost(message, tag = "8")]
@@ -623,7 +621,6 @@ pub struct ScanRequest {
     #[prost(uint32, tag = "7")]
     pub limit: u32,
     /// If not empty, only keys that start with one of these prefixes are returned. Each starts with `prefix`.
-    /// Older releases ignore this field and return all keys that start with `prefix`.
     #[prost(bytes = "bytes", repeated, tag = "8")]
     pub prefixes: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
@@ -697,7 +694,7 @@ pub struct CompareResponse {
     /// Indexes into the request's `records` of the records that differ or are missing on this node.
     #[prost(uint32, repeated, tag = "1")]
     pub differing: ::prost::alloc::vec::Vec<u32>,
-    /// The indexes of the records that could not be read. Omitted by older releases.
+    /// The indexes of the records that could not be read.
     #[prost(uint32, repeated, tag = "2")]
     pub unreadable: ::prost::alloc::vec::Vec<u32>,
 }
@@ -735,7 +732,7 @@ pub struct TreeHashesResponse {
     /// True if the node's store may be missing writes, so that it is not a valid source.
     #[prost(bool, tag = "3")]
     pub suspect: bool,
-    /// The store's state as a recovery source for a rolled-back peer. Omitted by older releases.
+    /// The store's state as a recovery source for a rolled-back peer.
     #[prost(enumeration = "Copy", tag = "4")]
     pub copy: i32,
     /// The time as of which the node's data is current, in Unix milliseconds. 0 if unknown, or if the node has
@@ -990,7 +987,7 @@ pub struct DiagnoseResponse {
     pub top: ::core::option::Option<super::super::admin::v1::TopResponse>,
     #[prost(message, repeated, tag = "2")]
     pub slow_requests: ::prost::alloc::vec::Vec<super::super::admin::v1::SlowRequest>,
-    /// Empty unless requested, and in older releases.
+    /// Empty unless requested.
     #[prost(string, repeated, tag = "3")]
     pub bucket_names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -1008,7 +1005,7 @@ pub struct ReportLoadRequest {
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
 pub struct ReportLoadResponse {
     /// The requests that each load may run concurrently. Below 1, the share of the time in which one may run.
-    /// Set only by older releases.
+    /// Never set.
     #[prost(double, optional, tag = "1")]
     pub limit: ::core::option::Option<f64>,
 }
@@ -1073,7 +1070,7 @@ pub struct RegionQueueResponse {
     /// The members for which this node holds hints.
     #[prost(string, repeated, tag = "4")]
     pub hint_owners: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The lowest W of any bucket. Older releases set neither this field nor the following ones.
+    /// The lowest W of any bucket.
     #[prost(uint32, optional, tag = "5")]
     pub lowest_w: ::core::option::Option<u32>,
     /// The lowest W of the replaced bucket policies whose writes may not be on all primaries yet.
@@ -1202,7 +1199,7 @@ impl Standing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum ApplicationLoad {
-    /// There are no such requests, or the node runs an older release.
+    /// There are no such requests.
     Unspecified = 0,
     Normal = 1,
     /// The requests are slower than usual.
@@ -1648,7 +1645,7 @@ pub mod peer_client {
             self.inner.unary(req, path, codec).await
         }
         /// Returns this node's promises and recent write receipts for a hash range, to a member that is taking over
-        /// or recovering that range. Not implemented by older releases.
+        /// or recovering that range.
         pub async fn inherit(
             &mut self,
             request: impl tonic::IntoRequest<super::InheritRequest>,
@@ -1735,7 +1732,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("dynamo.peer.v1.Peer", "Locate"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns this member's status for another node's web page. Not implemented by older releases.
+        /// Returns this member's status for another node's web page.
         pub async fn see(
             &mut self,
             request: impl tonic::IntoRequest<super::SeeRequest>,
@@ -1754,7 +1751,7 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("dynamo.peer.v1.Peer", "See"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns this member's part of the cluster-wide diagnostics. Not implemented by older releases.
+        /// Returns this member's part of the cluster-wide diagnostics.
         pub async fn diagnose(
             &mut self,
             request: impl tonic::IntoRequest<super::DiagnoseRequest>,
@@ -1779,7 +1776,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("dynamo.peer.v1.Peer", "Diagnose"));
             self.inner.unary(req, path, codec).await
         }
-        /// Only older releases call this, to report their bulk loads. The response never has a limit.
+        /// Unused, and kept for compatibility. The response never has a limit.
         pub async fn report_load(
             &mut self,
             request: impl tonic::IntoRequest<super::ReportLoadRequest>,
@@ -1804,8 +1801,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("dynamo.peer.v1.Peer", "ReportLoad"));
             self.inner.unary(req, path, codec).await
         }
-        /// Long-polls for the keys of a bucket that have changed on this node. Used by watches. Not implemented by
-        /// older releases.
+        /// Long-polls for the keys of a bucket that have changed on this node. Used by watches.
         pub async fn changes(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangesRequest>,
@@ -1830,8 +1826,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("dynamo.peer.v1.Peer", "Changes"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the state of this node's notification queue for another region. Not implemented by older
-        /// releases.
+        /// Returns the state of this node's notification queue for another region.
         pub async fn region_queue(
             &mut self,
             request: impl tonic::IntoRequest<super::RegionQueueRequest>,
@@ -1856,8 +1851,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("dynamo.peer.v1.Peer", "RegionQueue"));
             self.inner.unary(req, path, codec).await
         }
-        /// Publishes the replication watermark of another region, and collects the progress of anti-entropy. Not
-        /// implemented by older releases.
+        /// Publishes the replication watermark of another region, and collects the progress of anti-entropy.
         pub async fn region_watermark(
             &mut self,
             request: impl tonic::IntoRequest<super::RegionWatermarkRequest>,
@@ -1963,7 +1957,7 @@ pub mod peer_server {
             request: tonic::Request<super::PageRequest>,
         ) -> std::result::Result<tonic::Response<super::PageResponse>, tonic::Status>;
         /// Returns this node's promises and recent write receipts for a hash range, to a member that is taking over
-        /// or recovering that range. Not implemented by older releases.
+        /// or recovering that range.
         async fn inherit(
             &self,
             request: tonic::Request<super::InheritRequest>,
@@ -1983,12 +1977,12 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::LocateRequest>,
         ) -> std::result::Result<tonic::Response<super::LocateResponse>, tonic::Status>;
-        /// Returns this member's status for another node's web page. Not implemented by older releases.
+        /// Returns this member's status for another node's web page.
         async fn see(
             &self,
             request: tonic::Request<super::SeeRequest>,
         ) -> std::result::Result<tonic::Response<super::SeeResponse>, tonic::Status>;
-        /// Returns this member's part of the cluster-wide diagnostics. Not implemented by older releases.
+        /// Returns this member's part of the cluster-wide diagnostics.
         async fn diagnose(
             &self,
             request: tonic::Request<super::DiagnoseRequest>,
@@ -1996,7 +1990,7 @@ pub mod peer_server {
             tonic::Response<super::DiagnoseResponse>,
             tonic::Status,
         >;
-        /// Only older releases call this, to report their bulk loads. The response never has a limit.
+        /// Unused, and kept for compatibility. The response never has a limit.
         async fn report_load(
             &self,
             request: tonic::Request<super::ReportLoadRequest>,
@@ -2004,14 +1998,12 @@ pub mod peer_server {
             tonic::Response<super::ReportLoadResponse>,
             tonic::Status,
         >;
-        /// Long-polls for the keys of a bucket that have changed on this node. Used by watches. Not implemented by
-        /// older releases.
+        /// Long-polls for the keys of a bucket that have changed on this node. Used by watches.
         async fn changes(
             &self,
             request: tonic::Request<super::ChangesRequest>,
         ) -> std::result::Result<tonic::Response<super::ChangesResponse>, tonic::Status>;
-        /// Returns the state of this node's notification queue for another region. Not implemented by older
-        /// releases.
+        /// Returns the state of this node's notification queue for another region.
         async fn region_queue(
             &self,
             request: tonic::Request<super::RegionQueueRequest>,
@@ -2019,8 +2011,7 @@ pub mod peer_server {
             tonic::Response<super::RegionQueueResponse>,
             tonic::Status,
         >;
-        /// Publishes the replication watermark of another region, and collects the progress of anti-entropy. Not
-        /// implemented by older releases.
+        /// Publishes the replication watermark of another region, and collects the progress of anti-entropy.
         async fn region_watermark(
             &self,
             request: tonic::Request<super::RegionWatermarkRequest>,
@@ -3228,7 +3219,7 @@ pub struct RegionHandshakeResponse {
     /// For each of these policies that has one, the record of its latest changes. Revision 1.
     #[prost(message, repeated, tag = "7")]
     pub policy_edits: ::prost::alloc::vec::Vec<Policy>,
-    /// The digest of the callee's policies before it exported them. Older releases do not set it.
+    /// The digest of the callee's policies before it exported them.
     #[prost(fixed64, optional, tag = "8")]
     pub policies_digest: ::core::option::Option<u64>,
 }
@@ -3277,7 +3268,7 @@ pub struct SourceReportResponse {
     /// If not empty, the reason why the members cannot account for all acknowledged writes.
     #[prost(string, tag = "4")]
     pub obstacle: ::prost::alloc::string::String,
-    /// The hash of the newest ring. Older releases set neither this field nor the following ones.
+    /// The hash of the newest ring.
     #[prost(fixed64, tag = "5")]
     pub newest_ring_hash: u64,
     /// The distinct digests of the members' bucket policies.

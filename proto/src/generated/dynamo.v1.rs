@@ -43,8 +43,7 @@ pub mod request {
         Update(super::UpdateRequest),
         #[prost(message, tag = "7")]
         ReplicaGet(super::ReplicaGetRequest),
-        /// Nodes of older releases reject this and all following kinds with INVALID_ARGUMENT. A client therefore
-        /// starts a stream with this request, and uses the others only if it succeeds.
+        /// A client that routes requests starts a stream with this request, to confirm which member it has reached.
         #[prost(message, tag = "9")]
         GetRing(super::GetRingRequest),
         #[prost(message, tag = "10")]
@@ -261,7 +260,7 @@ pub struct PutRequest {
     #[prost(uint64, tag = "12")]
     pub bucket_version: u64,
     /// The expiry to use if neither the request nor the bucket sets one, in Unix milliseconds. A read-modify-write
-    /// passes the expiry that it read, so that the value keeps it. Nodes of older releases ignore this field.
+    /// passes the expiry that it read, so that the value keeps it.
     #[prost(uint64, tag = "13")]
     pub default_expires_at_ms: u64,
     #[prost(message, optional, tag = "14")]
@@ -393,7 +392,7 @@ pub struct ResponseInfo {
     pub bucket_version: u64,
     /// For a conditional put or delete, a number that is greater than that of every earlier conditional write of
     /// the key, and less than 2^48. For a linearizable get or a failed condition, the number of the conditional
-    /// put that wrote the value. 0 in all other cases, and until the cluster's upgrade is finished.
+    /// put that wrote the value. 0 in all other cases.
     #[prost(uint64, tag = "9")]
     pub fencing_token: u64,
 }
@@ -616,7 +615,7 @@ pub struct GetRingResponse {
     /// Omitted if `known_epoch` is current.
     #[prost(message, optional, tag = "2")]
     pub ring: ::core::option::Option<Ring>,
-    /// The id of the member that responds. Nodes of older releases omit this and the following fields.
+    /// The id of the member that responds.
     #[prost(string, tag = "3")]
     pub member_id: ::prost::alloc::string::String,
     /// The cluster's id, 16 bytes.
@@ -695,15 +694,15 @@ pub struct UpdateRequest {
     /// Return the value after the update. Needs the `read` right as well as `write`.
     #[prost(bool, tag = "16")]
     pub return_value: bool,
-    /// A time to live in milliseconds that restarts with this update. Nodes of older releases ignore this field.
+    /// A time to live in milliseconds that restarts with this update.
     #[prost(uint64, tag = "17")]
     pub ttl_ms: u64,
     /// A time to live in milliseconds that applies only if this update creates the value. An existing value keeps
-    /// its expiry, even in a bucket with a TTL. Nodes of older releases ignore this field.
+    /// its expiry, even in a bucket with a TTL.
     #[prost(uint64, tag = "18")]
     pub initial_ttl_ms: u64,
     /// If neither the request nor the bucket sets an expiry, keep the value's expiry instead of removing it. The
-    /// client libraries always set this field. Nodes of older releases ignore it.
+    /// client libraries always set this field.
     #[prost(bool, tag = "19")]
     pub keep_expiry: bool,
     #[prost(message, optional, tag = "20")]
@@ -779,7 +778,8 @@ pub struct UpdateResponse {
     pub outcome: ::core::option::Option<WriteOutcome>,
     #[prost(message, optional, tag = "3")]
     pub info: ::core::option::Option<ResponseInfo>,
-    /// The coordinator's value after the update, if `return_value` was set. Nodes of older releases omit it.
+    /// The coordinator's value after the update, if `return_value` was set. Unset if the coordinator had to read
+    /// the value and that read failed or found none; use Get in that case.
     #[prost(message, optional, tag = "4")]
     pub typed: ::core::option::Option<TypedValue>,
 }
@@ -919,7 +919,7 @@ pub mod ensure_bucket_request {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EnsureBucketResponse {
     /// The bucket's TTL in milliseconds, or 0 for none. It differs from the request's if the bucket already had
-    /// another TTL. Unset by nodes of older releases, which reject such a request with OTHER_POLICY.
+    /// another TTL. Always set.
     #[prost(uint64, optional, tag = "1")]
     pub ttl_ms: ::core::option::Option<u64>,
 }
@@ -1307,7 +1307,7 @@ pub mod key_value_client {
             self.inner.unary(req, path, codec).await
         }
         /// Reads the key and writes a value that supersedes all versions found, in one request. Versions written
-        /// concurrently remain as siblings. Nodes of older releases fail with UNIMPLEMENTED.
+        /// concurrently remain as siblings.
         pub async fn overwrite(
             &mut self,
             request: impl tonic::IntoRequest<super::OverwriteRequest>,
@@ -1331,8 +1331,7 @@ pub mod key_value_client {
         }
         /// Reads a key like a Get with `absent_ok`, and renews its value's TTL with a conditional write. A concurrent
         /// write counts as the renewal, and a concurrent delete wins. Siblings that differ, and a value with
-        /// `deleted_concurrently`, are returned without a renewal. Needs the rights `read` and `write`. Nodes of older
-        /// releases fail with UNIMPLEMENTED.
+        /// `deleted_concurrently`, are returned without a renewal. Needs the rights `read` and `write`.
         pub async fn get_and_touch(
             &mut self,
             request: impl tonic::IntoRequest<super::GetAndTouchRequest>,
@@ -1555,9 +1554,7 @@ pub mod key_value_client {
         /// and unchanged.
         ///
         /// PutIf, UpdateIf, DeleteIf and GetLinearizable need a majority of the key's primaries, and are linearizable
-        /// for a key that is written only conditionally. Until the cluster's upgrade is finished, conditional writes
-        /// are best effort: two can succeed while a node restarts. A concurrent unconditional put or delete is never
-        /// overwritten.
+        /// for a key that is written only conditionally. A concurrent unconditional put or delete is never overwritten.
         pub async fn put_if(
             &mut self,
             request: impl tonic::IntoRequest<super::PutIfRequest>,
@@ -1628,8 +1625,7 @@ pub mod key_value_client {
             self.inner.unary(req, path, codec).await
         }
         /// Like Get, but ordered with the key's conditional writes: it returns the latest one that has taken effect,
-        /// and no later call returns an earlier one. `r` and `pr` are ignored. Fails with FAILED_PRECONDITION,
-        /// OLDER_RELEASE until the cluster's upgrade is finished.
+        /// and no later call returns an earlier one. `r` and `pr` are ignored.
         pub async fn get_linearizable(
             &mut self,
             request: impl tonic::IntoRequest<super::GetRequest>,
@@ -1732,15 +1728,14 @@ pub mod key_value_server {
             request: tonic::Request<super::PutRequest>,
         ) -> std::result::Result<tonic::Response<super::PutResponse>, tonic::Status>;
         /// Reads the key and writes a value that supersedes all versions found, in one request. Versions written
-        /// concurrently remain as siblings. Nodes of older releases fail with UNIMPLEMENTED.
+        /// concurrently remain as siblings.
         async fn overwrite(
             &self,
             request: tonic::Request<super::OverwriteRequest>,
         ) -> std::result::Result<tonic::Response<super::PutResponse>, tonic::Status>;
         /// Reads a key like a Get with `absent_ok`, and renews its value's TTL with a conditional write. A concurrent
         /// write counts as the renewal, and a concurrent delete wins. Siblings that differ, and a value with
-        /// `deleted_concurrently`, are returned without a renewal. Needs the rights `read` and `write`. Nodes of older
-        /// releases fail with UNIMPLEMENTED.
+        /// `deleted_concurrently`, are returned without a renewal. Needs the rights `read` and `write`.
         async fn get_and_touch(
             &self,
             request: tonic::Request<super::GetAndTouchRequest>,
@@ -1818,9 +1813,7 @@ pub mod key_value_server {
         /// and unchanged.
         ///
         /// PutIf, UpdateIf, DeleteIf and GetLinearizable need a majority of the key's primaries, and are linearizable
-        /// for a key that is written only conditionally. Until the cluster's upgrade is finished, conditional writes
-        /// are best effort: two can succeed while a node restarts. A concurrent unconditional put or delete is never
-        /// overwritten.
+        /// for a key that is written only conditionally. A concurrent unconditional put or delete is never overwritten.
         async fn put_if(
             &self,
             request: tonic::Request<super::PutIfRequest>,
@@ -1843,8 +1836,7 @@ pub mod key_value_server {
             tonic::Status,
         >;
         /// Like Get, but ordered with the key's conditional writes: it returns the latest one that has taken effect,
-        /// and no later call returns an earlier one. `r` and `pr` are ignored. Fails with FAILED_PRECONDITION,
-        /// OLDER_RELEASE until the cluster's upgrade is finished.
+        /// and no later call returns an earlier one. `r` and `pr` are ignored.
         async fn get_linearizable(
             &self,
             request: tonic::Request<super::GetRequest>,

@@ -15,8 +15,7 @@ pub const STARTS: &[u8] = b"starts";
 /// Metadata key of the clean-stop marker, which exists only between a clean stop and the next start.
 pub const CLEAN_STOP: &[u8] = b"clean-stop";
 pub const VIEW: &[u8] = b"view";
-/// Metadata key of the bucket policies that do not fit into the encoded gossip view. Older releases
-/// ignore it.
+/// Metadata key of the bucket policies that a store below format generation 3 keeps outside the gossip view.
 pub const EXCESS_POLICIES: &[u8] = b"excess-policies";
 /// Metadata key of the comma-separated gossip seed addresses that an administrator supplied.
 pub const SEEDS: &[u8] = b"seeds";

@@ -1,13 +1,13 @@
 //! Stores a small change of a large record as a [patch](dynamo_core::patch), in a RocksDB merge operand. RocksDB
 //! applies the patches when it reads, flushes or compacts the record, so all readers get whole records.
 //!
-//! An older release has no merge operator. It would treat a patch in the write-ahead log as corruption and
-//! discard the rest of the log. Before its first patch, a store therefore gets a downgrade guard: an empty
-//! column family. Older releases reject a store with an unknown column family before they open it.
+//! A release before format generation 4 has no merge operator. If it were started on the store by mistake, it
+//! would treat a patch in the write-ahead log as corruption and discard the rest of the log. Before its first
+//! patch, a store therefore gets a downgrade guard: an empty column family, which those releases reject.
 
 use std::sync::atomic::{
     AtomicBool,
-    Ordering::{Acquire, Relaxed, Release},
+    Ordering::{Acquire, Release},
 };
 
 use bytes::Bytes;
@@ -24,10 +24,8 @@ pub(super) const DOWNGRADE_GUARD_FAMILY: &str = "patches";
 /// a read applies.
 const WHOLE_RECORD_INTERVAL: u8 = 64;
 
-/// The conditions under which a store writes patches.
+/// Allows patches once the store has its downgrade guard.
 pub(super) struct PatchGate {
-    /// True once the cluster's upgrade is finished.
-    is_enabled: AtomicBool,
     has_downgrade_guard: AtomicBool,
     /// Held while the downgrade guard is created, because several writer shards may need it at once.
     creation_lock: Mutex<()>,
@@ -36,19 +34,14 @@ pub(super) struct PatchGate {
 impl PatchGate {
     pub(super) fn new(has_downgrade_guard: bool) -> Self {
         Self {
-            is_enabled: AtomicBool::new(false),
             has_downgrade_guard: AtomicBool::new(has_downgrade_guard),
             creation_lock: Mutex::default(),
         }
     }
 
-    pub(super) fn enable(&self) {
-        self.is_enabled.store(true, Relaxed);
-    }
-
     /// Returns true if `batch` could contain patches, but the store has no downgrade guard yet.
     pub(super) fn needs_downgrade_guard(&self, batch: &Batch) -> bool {
-        batch.has_bases() && self.is_enabled.load(Relaxed) && !self.has_downgrade_guard.load(Acquire)
+        batch.has_bases() && !self.has_downgrade_guard.load(Acquire)
     }
 
     /// Returns the patch to store for the change at `index` of `batch`, or `None` to store the whole value.
@@ -56,8 +49,7 @@ impl PatchGate {
         let (base, record) = (batch.base_of(index)?, change.value.as_ref()?);
         // The second byte of a record belongs to its checksum, so the choice needs no state.
         let is_due_whole = record.get(1)?.is_multiple_of(WHOLE_RECORD_INTERVAL);
-        let is_allowed = self.is_enabled.load(Relaxed) && self.has_downgrade_guard.load(Acquire);
-        (is_allowed && !is_due_whole).then(|| patch::diff(base, record))?
+        (self.has_downgrade_guard.load(Acquire) && !is_due_whole).then(|| patch::diff(base, record))?
     }
 }
 

@@ -45,7 +45,7 @@ pub enum Feature {
     RegionSettings,
     /// Backups, and changes of a conflict rule.
     Maintenance,
-    /// An unfinished upgrade, with nodes of the previous release.
+    /// An unfinished upgrade, with nodes of the previous and the next release.
     Upgrade,
     /// Changes of the buckets' N.
     ReplicaChanges,
@@ -65,7 +65,7 @@ pub enum Feature {
     Limits,
 }
 
-/// The pairs of features that the product does not allow together.
+/// The pairs of features that the simulator does not run together.
 const EXCLUSIVE_PAIRS: [(Feature, Feature); 3] = [
     (Feature::Regions, Feature::Upgrade),
     (Feature::LostRegions, Feature::Upgrade),

@@ -137,7 +137,7 @@ pub struct Knobs {
     pub anti_entropy: bool,
     /// Adds backups and changes of a bucket's conflict rule to the plan.
     pub maintenance: bool,
-    /// Starts the cluster with its upgrade unfinished, and adds downgrades to the plan.
+    /// Starts the cluster with its upgrade unfinished, and adds downgrades and further upgrades to the plan.
     pub upgrade: bool,
     /// Adds changes of all buckets' N to the plan.
     pub changes_replicas: bool,

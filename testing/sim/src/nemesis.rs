@@ -130,6 +130,8 @@ pub enum Fault {
     CancelRestore,
     /// The node is downgraded to the previous release.
     OlderRelease(NodeIx, u64),
+    /// The nodes in the bit set are stopped together, and started with a release that needs a finished upgrade.
+    NextRelease(u32, u64),
     FinishUpgrade(NodeIx),
     /// Compares the availability that the node reports with the results of actual reads and writes.
     Status(NodeIx),
@@ -387,7 +389,8 @@ fn maintenance_plan(knobs: &Knobs) -> FaultPlan {
     (0..5).map(random_operation).collect()
 }
 
-/// Generates downgrades of single nodes, and attempts to finish the upgrade.
+/// Generates downgrades of single nodes, attempts to finish the upgrade, and an upgrade to the next release of one
+/// node or, with a full stop, of all.
 fn upgrade_plan(knobs: &Knobs) -> FaultPlan {
     let mut rng = Rng::new(knobs.seed, "upgrade");
     let mut plan = FaultPlan::new();
@@ -399,13 +402,9 @@ fn upgrade_plan(knobs: &Knobs) -> FaultPlan {
             Fault::FinishUpgrade(rng.index(knobs.nodes)),
         ));
     }
-    // Clients of conditional writes wait until their cluster's upgrade is finished.
-    if knobs.has_conditional_writes() {
-        for start_ms in [0].into_iter().chain(knobs.restore_after_ms) {
-            let finish = Fault::FinishUpgrade(rng.index(knobs.nodes));
-            plan.push((start_ms + rng.below(knobs.safety_ms / 4), finish));
-        }
-    }
+    let bits = [1 << rng.index(knobs.nodes), u32::MAX][rng.index(2)];
+    let upgrade = Fault::NextRelease(bits, rng.between(500, 5000));
+    plan.push((rng.below(knobs.safety_ms), upgrade));
     plan
 }
 

@@ -124,7 +124,7 @@ impl Knobs {
             grace_ms: self.grace_ms.max(grace_ms_min),
             // A new region copies the database by anti-entropy.
             anti_entropy: true,
-            // Regions can be linked only after the upgrade is finished.
+            // Replication pauses while regions are at different format generations, which the checks do not model.
             upgrade: false,
             ..self
         };

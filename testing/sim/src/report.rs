@@ -96,6 +96,8 @@ pub struct Stats {
     pub upgrades_finished: u64,
     /// Starts of the previous release that were rejected because the upgrade was finished.
     pub downgrades_rejected: u64,
+    /// Starts of the next release that were rejected because a running member was too old for it.
+    pub upgrades_rejected: u64,
     /// Status checks made while some keys could not be read or written.
     pub outages_checked: u64,
     /// Conditional writes by outcome: acknowledged, rejected by their condition, and unknown.

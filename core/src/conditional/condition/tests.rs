@@ -5,12 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 
 use super::*;
-use crate::coordinator::Candidate;
 use crate::replica::{
     EpochAllocator, EpochEntry, SiblingCaps, Update, create_lww_version, create_version, merge,
     plan_lww_delete,
 };
-use crate::types::{Incarnation, Zone};
+use crate::types::Incarnation;
 use crate::version::Content;
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -276,25 +275,6 @@ fn conditional_read_and_write_quorums_share_a_primary() {
     let default_quorum = Quorum::new(3, 2, 2).unwrap();
     let (read, write) = quorums(&default_quorum, &default_quorum);
     assert_eq!((read.pr, write.w, write.pw), (2, 2, 2));
-}
-
-#[test]
-fn coordinator_is_first_reachable_primary_and_never_a_fallback() {
-    let candidate = |name: &str, reachable| Candidate {
-        member: MemberId::new(name).unwrap(),
-        zone: Zone::default(),
-        reachable,
-    };
-    let mut candidates = Candidates {
-        primaries: vec![candidate("a", false), candidate("b", true), candidate("c", true)],
-        fallbacks: vec![candidate("d", true)],
-        ..Candidates::default()
-    };
-    assert_eq!(coordinator(&candidates).map(MemberId::as_str), Some("b"));
-    for primary in &mut candidates.primaries {
-        primary.reachable = false;
-    }
-    assert_eq!(coordinator(&candidates), None);
 }
 
 /// The concurrent put wins on any coordinator, for any clock skew within the tolerated limit.

@@ -12,9 +12,6 @@ use crate::membership::{DeltaRequest, DigestReply, MemberDigest, MemberEntry, Ri
 use crate::types::{MemberId, digest_u64};
 use crate::wire::{put_bytes, put_varint};
 
-/// The data format generation that adds compact digests.
-const COMPACT_DIGESTS: u32 = 5;
-
 impl RingVersion {
     /// Returns true if this is not a ring's version, but the hash in a [compact digest](View::compact_digest).
     pub fn is_history_hash(self) -> bool {
@@ -26,13 +23,12 @@ impl View {
     /// Returns a digest whose size depends only on the current ring. If the reply requests the
     /// [history hash](RingVersion::is_history_hash), the caller must discard the reply and send [`View::digest`].
     ///
-    /// Returns the full digest until the upgrade is finished, in the first ring, during a ring transition and
-    /// on a node outside the ring.
+    /// Returns the full digest in the first ring, during a ring transition and on a node outside the ring.
     pub fn compact_digest(&self) -> ViewDigest {
         let mut digest = self.digest();
         let is_stable =
             self.is_in_ring(&self.me) && self.transition().is_some_and(|rings| rings.next().is_none());
-        if is_stable && digest.log.len() > 1 && self.formats().can_write(COMPACT_DIGESTS) {
+        if is_stable && digest.log.len() > 1 {
             digest.members.retain(|entry| self.is_in_ring(&entry.member));
             digest.log = vec![self.history_hash()];
         }

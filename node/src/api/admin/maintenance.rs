@@ -192,10 +192,7 @@ async fn forward_accept_loss(
     };
     let response = cluster.peers.gossip(&peer, request).await;
     let response = response.map_err(|error| error.status.message().to_owned())?;
-    let accepted = response.loss_accepted.ok_or(
-        "it runs an older release, which accepts data loss only directly from an administrator; run the \
-         command on that member too",
-    )?;
+    let accepted = response.loss_accepted.ok_or("it sent an invalid response")?;
     Ok(accepted.partitions)
 }
 

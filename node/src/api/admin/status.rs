@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use dynamo_clock as clock;
-use dynamo_core::{availability::PartitionSet, formats::FORMATS, types::MemberId};
+use dynamo_core::{availability::PartitionSet, types::MemberId};
 use dynamo_proto::SALVAGE_COMMAND;
 use dynamo_proto::admin::{
     Availability, BlockedBucket, Comparisons, DataStatus, LastCompared, Pulls, QuotaUsage, SetAsideStore,
@@ -153,7 +153,7 @@ pub(crate) fn local(api: &Api) -> StatusResponse {
         requests: Some(api.metrics.requests.totals()),
         regions: regions::status::local(&api.replica),
         clock_ahead_ms: api.cluster.clock.error_ms().unwrap_or(0),
-        upgrade_unfinished: rings.is_some() && !membership.formats().can_write(FORMATS),
+        upgrade_unfinished: rings.is_some() && !membership.is_upgrade_finished(),
         formats_written: membership.formats().generation(),
         quota_warnings: buckets::quota_usage(api)
             .into_iter()
@@ -278,7 +278,7 @@ pub(crate) async fn request_all(
 
 async fn request_one(api: &Api, member: &MemberId, timeout: Duration) -> MemberStatusResult {
     if api.cluster.membership.me().is_some_and(|me| me.member == *member) {
-        return Ok(Some(for_peers(api).await));
+        return Ok(for_peers(api).await);
     }
     let to = reachable_destination(api, member)?;
     api.cluster.peers.fetch_status(&to, timeout).await

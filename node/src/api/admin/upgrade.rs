@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use dynamo_core::{formats::FORMATS, mutant, types::MemberId};
+use dynamo_core::{
+    mutant,
+    types::{ClusterId, MemberId},
+};
 use dynamo_proto::{
     admin::FinishUpgradeResponse,
     peer::{UpgradeCheckRequest, region_request, region_response},
@@ -10,7 +13,7 @@ use dynamo_proto::{
 use futures::future::join_all;
 
 use crate::{
-    cluster::{Cluster, regions::RemoteRegion},
+    cluster::{Cluster, regions::RemoteRegion, releases},
     failure::{Failure, Reason},
     gossip::policies,
     maintenance::regions,
@@ -33,10 +36,10 @@ pub(crate) async fn finish(
             "cannot finish the upgrade: this node belongs to no cluster yet",
         ));
     }
-    let was_finished = membership.formats().can_write(FORMATS);
+    let (was_finished, formats) = (membership.is_upgrade_finished(), membership.release.newest);
     let mut unreached = Vec::new();
     if !was_finished {
-        let mut blockers = member_blockers(&replica.cluster, FORMATS).await;
+        let mut blockers = member_blockers(&replica.cluster, formats).await;
         let links = replica.cluster.regions.links();
         let checks = links.iter().map(|link| region_blocker(replica, link));
         blockers.extend(join_all(checks).await.into_iter().flatten());
@@ -46,7 +49,9 @@ pub(crate) async fn finish(
             return Err(Failure::new(Reason::OlderRelease, message));
         }
         if !dry_run {
-            membership.finish_upgrade(&replica.records.writer).await?;
+            membership
+                .finish_upgrade(&replica.records.writer, formats)
+                .await?;
             tracing::info!("upgrade finished; the cluster can no longer be downgraded to an older release");
             unreached = policies::announce(replica)
                 .await
@@ -59,13 +64,35 @@ pub(crate) async fn finish(
         was_finished,
         release: env!("CARGO_PKG_VERSION").to_owned(),
         unreached,
-        formats: FORMATS,
+        formats,
     })
+}
+
+/// Returns true if the nodes at `addresses`, which are to form a cluster with this node, all allow the newest formats
+/// of its release or do not respond. For a join, `cluster_id` restricts the check to that cluster's members. A node
+/// that already has a ring checks nothing.
+///
+/// # Errors
+/// FAILED_PRECONDITION if one of the nodes is too old to run beside this node.
+pub(crate) async fn check_new_peers(
+    cluster: &Cluster,
+    cluster_id: Option<ClusterId>,
+    addresses: &[String],
+) -> Result<bool, Failure> {
+    let (peers, membership) = (&cluster.peers, &cluster.membership);
+    if membership.ring().is_some() {
+        return Ok(true);
+    }
+    let (addresses, release) = ([addresses, &membership.seeds()].concat(), membership.release);
+    let lowest =
+        releases::lowest_generation(peers, cluster_id, addresses, peers.call_timeout(), release.oldest);
+    Ok(lowest.await?.is_none_or(|lowest| lowest >= release.newest))
 }
 
 /// Returns the reason why a region blocks finishing the upgrade, or `None` if it does not.
 async fn region_blocker(replica: &LocalReplica, link: &RemoteRegion) -> Option<String> {
-    let request = region_request::Step::UpgradeCheck(UpgradeCheckRequest { formats: FORMATS });
+    let formats = replica.cluster.membership.release.newest;
+    let request = region_request::Step::UpgradeCheck(UpgradeCheckRequest { formats });
     let blockers = match regions::send(replica, link, "", request)
         .await
         .map(|reply| reply.step)

@@ -132,11 +132,9 @@ impl Admin for AdminService {
             .map(|entry| entry.peer_address.clone())
             .filter(|address| !address.is_empty())
             .collect();
-        let probes = seeds
-            .iter()
-            .map(|address| self.api.cluster.peers.may_run_older_release(address));
-        let upgrade_finished = request.upgrade_finished
-            || (request.upgrade_finished_if_current && !join_all(probes).await.contains(&true));
+        let is_current = upgrade::check_new_peers(&self.api.cluster, None, &seeds).await?;
+        let upgrade_finished =
+            request.upgrade_finished || (request.upgrade_finished_if_current && is_current);
         let outcome = self
             .api
             .cluster
@@ -170,6 +168,7 @@ impl Admin for AdminService {
         if request.seeds.len() > SEEDS_MAX {
             return Err(too_many_seeds().into());
         }
+        upgrade::check_new_peers(&self.api.cluster, Some(cluster_id), &request.seeds).await?;
         let joined = self
             .api
             .cluster
@@ -535,7 +534,7 @@ impl Admin for AdminService {
                     .peers
                     .last_error(&entry.member)
                     .unwrap_or_default(),
-                status: statuses.remove(&entry.member).and_then(Result::ok).flatten(),
+                status: statuses.remove(&entry.member).and_then(Result::ok),
                 member_id: entry.member.to_string(),
                 zone: entry.zone.to_string(),
                 peer_address: entry.peer_address,

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use dynamo_clock as clock;
 use dynamo_core::{
-    formats::FORMATS,
     types::{MemberId, PartitionId},
     version::STATE_FORMAT_VERSION,
 };
@@ -100,7 +99,9 @@ impl Peer for PeerService {
             let own = own.filter(|header| header.newest.is_some());
             return Ok(Response::new(HandshakeResponse {
                 header: Some(Header {
-                    formats_read: own.map_or(FORMATS, |header| header.formats_written),
+                    formats_read: own.map_or(self.api.cluster.membership.release.newest, |header| {
+                        header.formats_written
+                    }),
                     ..Header::default()
                 }),
                 ..HandshakeResponse::default()

@@ -58,10 +58,8 @@ impl RegionService {
             }
             RequestStep::Fetch(request) => {
                 let mut fetched = relay::fetch(replica, member, request).await?;
-                if remote.protocol > 0 {
-                    response.patched =
-                        encoding::make_patches(&replica.cluster.regions, patch_bases, &mut fetched);
-                }
+                response.patched =
+                    encoding::make_patches(&replica.cluster.regions, patch_bases, &mut fetched);
                 ResponseStep::Fetch(fetched)
             }
             _ if check_partitions(&local, remote).is_err() => return Ok(None),
@@ -99,6 +97,7 @@ impl Region for RegionService {
             ..RegionResponse::default()
         };
         response.step = Box::pin(self.serve(&remote, step, &patch_bases, &mut response)).await?;
+        // A region that is too old to be linked must still be able to read the reason from the handshake.
         if remote.protocol > 0 {
             response = encoding::compress(&self.api.replica, response).await;
         }

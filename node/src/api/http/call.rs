@@ -533,7 +533,6 @@ impl<'a> Call<'a> {
                 dw,
                 zones,
                 operation: Some(operation),
-                // An absolute expiry also works if the coordinator runs an older release.
                 expires_at_ms: match self.parsed.duration_ms("ttl")? {
                     0 => 0,
                     ttl_ms => self.api.cluster.clock.trusted_now_ms()?.saturating_add(ttl_ms),

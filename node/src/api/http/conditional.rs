@@ -16,18 +16,14 @@ use crate::{
     coordinator::{
         Arrival, Permit, conditional,
         write::{
-            self, ContextSource,
+            self,
             read_before_write::{disables_flag, keep_expiry},
         },
         yield_for_cancellation,
     },
-    failure::{Failure, Reason},
+    failure::Failure,
     messages::{conditional::ConditionalReply, write::ClientWrite},
 };
-
-/// The maximum number of attempts for a write with `If-Match: *` at a coordinator of an older release, which
-/// supports only conditions on certain versions.
-const WILDCARD_ATTEMPTS_MAX: usize = 8;
 
 /// A version that no key has.
 const UNKNOWN_VERSION: Dot = Dot {
@@ -75,7 +71,7 @@ impl Call<'_> {
     }
 
     /// Returns the reply to an admitted write, and the context that has matched. Reads first, because a list must
-    /// be resolved to a single context, as must `*` for a coordinator of an older release.
+    /// be resolved to a single context.
     async fn try_tags(
         &self,
         key: Bytes,
@@ -94,86 +90,45 @@ impl Call<'_> {
             get.pr = Some(v1::Replicas { amount });
         }
         let mut current = write::read_condition(coordinator, &write, get, self.deadline()).await?;
-        let is_wildcard = *tags == EntityTags::Any;
-        let any_value = is_wildcard.then_some(AnyValue {
+        let any_value = (*tags == EntityTags::Any).then_some(AnyValue {
             keeps_expiry: keeps_ttl,
         });
         mutant!("WildcardNeedsVersion", let any_value = None);
-        for _ in 0..WILDCARD_ATTEMPTS_MAX {
-            if keeps_ttl {
-                keep_expiry(&mut write, &current);
-            }
-            for context in self.candidates(tags, &current) {
-                yield_for_cancellation().await;
-                let (attempt, permit) = (write.clone().with_context(context.clone()), next_permit()?);
-                match conditional::serve_write(
-                    coordinator,
-                    attempt,
-                    any_value,
-                    self.deadline(),
-                    arrival,
-                    permit,
-                )
-                .await
-                {
-                    Ok(ConditionalReply::Current(latest)) => current = latest,
-                    Ok(reply) => return Ok((reply, context)),
-                    // The key's coordinator has no conditional delete. Delete the versions that were just read.
-                    Err(error)
-                        if error.reason == Reason::OlderRelease
-                            && matches!(write, ClientWrite::Delete(_)) =>
-                    {
-                        if self.matches(tags, &current) {
-                            let _permit = next_permit()?;
-                            let (delete, source) = (
-                                write.with_context(current.context.clone()),
-                                ContextSource::Request,
-                            );
-                            let reply = Box::pin(write::serve(
-                                coordinator,
-                                delete,
-                                source,
-                                self.deadline(),
-                                arrival,
-                            ));
-                            return Ok((ConditionalReply::Written(reply.await?), current.context));
-                        }
-                    }
-                    Err(error) => return Err(error),
-                }
-            }
-            if !is_wildcard || response::value_count(&current) == 0 {
-                return Ok((ConditionalReply::Current(current), Bytes::new()));
+        if keeps_ttl {
+            keep_expiry(&mut write, &current);
+        }
+        for context in self.candidates(tags, &current) {
+            yield_for_cancellation().await;
+            let (attempt, permit) = (write.clone().with_context(context.clone()), next_permit()?);
+            let deadline = self.deadline();
+            match conditional::serve_write(coordinator, attempt, any_value, deadline, arrival, permit).await?
+            {
+                ConditionalReply::Current(latest) => current = latest,
+                reply @ ConditionalReply::Written(_) => return Ok((reply, context)),
             }
         }
-        mutant!(
-            "WildcardNeedsVersion",
-            return Ok((ConditionalReply::Current(current), Bytes::new()))
-        );
-        let message = "the key changed during every attempt to write it; nothing was written: try again";
-        Err(Failure::new(Reason::Overloaded, message).not_applied())
+        Ok((ConditionalReply::Current(current), Bytes::new()))
     }
 
     /// Returns the contexts to try a conditional write with, those that cover `current` first. The others can
     /// still succeed: the write may be a retry, or the tag may come from a blind write.
     fn candidates(&self, tags: &EntityTags, current: &v1::GetResponse) -> Vec<Bytes> {
         let has_value = response::value_count(current) > 0;
-        let is_linearizable = self.api.cluster.has_linearizable_writes();
-        let Some((scope, hash)) = self.context_scope().filter(|_| has_value || is_linearizable) else {
+        let Some((scope, hash)) = self.context_scope() else {
             return Vec::new();
         };
         let mut candidates = match tags {
             EntityTags::Any => vec![current.context.clone()],
             EntityTags::Contexts(contexts) => contexts.clone(),
         };
-        // The context of a missing value would turn the write into a create. Older nodes do not mark it.
+        // The context of a missing value would turn the write into a create. Earlier releases did not mark it.
         let absent = self.decode_context(&current.context).filter(|_| !has_value);
         candidates.retain(|context| {
             let seen = self.decode_context(context);
             seen.is_some() && seen != absent && !Context::is_absent(context, scope, hash)
         });
         candidates.sort_by_cached_key(|context| !self.covers(context, current));
-        if candidates.is_empty() && is_linearizable {
+        if candidates.is_empty() {
             // Let the coordinator reject the write. It recognizes a retry, and its read is linearizable.
             let seen = Seen::from_iter([UNKNOWN_VERSION]);
             candidates.push(Context { seen }.encode(scope, hash));

@@ -49,11 +49,10 @@ pub(super) async fn collect(api: &Api) -> ClusterJson {
     let mut statuses = status::request_all(api, members.keys().cloned(), STATUS_TIMEOUT).await;
     for (member, status) in members.values_mut().zip(statuses.values()) {
         match status {
-            Ok(Some(status)) => {
+            Ok(status) => {
                 member.release.clone_from(&status.release);
                 member.http.clone_from(&status.http_address);
             }
-            Ok(None) => {}
             Err(error) => member.error = Some(shorten_error(error)),
         }
     }
@@ -68,10 +67,10 @@ pub(super) async fn collect(api: &Api) -> ClusterJson {
 
     let indexes = MemberIndexes(members.keys().map(ToString::to_string).zip(0..).collect());
     let me = api.cluster.membership.me();
-    let responses = statuses.values().flatten().flatten();
+    let responses = statuses.values().flatten();
     let responses = responses.filter(|status| rings.is_none() || status.state() != State::Joining);
     let regions = regions::combine(responses.filter_map(|status| status.regions.as_ref()));
-    let responses = statuses.values().flatten().flatten();
+    let responses = statuses.values().flatten();
     let quotas = quota::combine(responses.flat_map(|status| &status.quota_warnings));
     let full_buckets = quotas.iter().filter(|usage| usage.is_full()).count();
     let indexed_statuses = statuses.into_values().enumerate();
@@ -96,7 +95,7 @@ pub(super) async fn collect(api: &Api) -> ClusterJson {
         regions: regions.map(regions_to_json),
         full_buckets: (full_buckets > 0).then_some(full_buckets),
         answers: indexed_statuses
-            .filter_map(|(index, status)| Some(status_to_json(index, status.ok()??, &indexes)))
+            .filter_map(|(index, status)| Some(status_to_json(index, status.ok()?, &indexes)))
             .collect(),
         members: members.into_values().collect(),
     }

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use dynamo_core::{
-    formats::FORMATS,
     membership::View,
     ring::{Member, Ring},
     types::ClusterId,
@@ -20,13 +19,18 @@ use crate::failure::{Failure, Reason};
 /// The initial settings of a cluster that is being bootstrapped.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct InitialSettings {
-    /// The cluster writes this release's formats from the start.
+    /// The cluster writes this release's newest formats from the start.
     pub(crate) upgrade_finished: bool,
     /// The cluster is a new region, and rejects reads until it has joined or founded a database.
     pub(crate) is_region: bool,
 }
 
 impl Membership {
+    /// Returns the configured and the stored seed addresses.
+    pub(crate) fn seeds(&self) -> Vec<String> {
+        self.state.lock().seeds.clone()
+    }
+
     /// Installs a cluster's initial ring and makes this node its member `me`. Idempotent.
     ///
     /// # Errors
@@ -150,14 +154,15 @@ impl Membership {
             weight: me.weight,
         };
         let mut view = View::new(cluster_id, self.new_entry(&identity), ring);
+        view.finish_upgrade(self.release.oldest);
         if settings.upgrade_finished {
-            view.finish_upgrade(FORMATS);
+            view.finish_upgrade(self.release.newest);
         }
         if settings.is_region {
             view.update_roster(|roster| roster.decide(false));
         }
         let mut batch = metadata::identity_batch(&identity);
-        batch.append(metadata::encoded_view_batch(&view.encode()));
+        batch.append(metadata::view_batch(&view));
         batch.append(metadata::seeds_batch(seeds.join(",").as_bytes()));
         self.persist(writer, batch).await?;
         let mut state = self.state.lock();

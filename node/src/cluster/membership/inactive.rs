@@ -126,7 +126,7 @@ impl Membership {
         let Some((view, home)) = inactive else {
             return Ok(());
         };
-        let mut batch = metadata::encoded_view_batch(&view.encode());
+        let mut batch = metadata::view_batch(&view);
         batch.append(metadata::clear_copy_batch(Some(&home)));
         self.persist(writer, batch).await?;
         self.activate(view, Some(home));
@@ -168,7 +168,7 @@ impl Membership {
             zone: me.zone.clone(),
             weight: ring_member.map_or(1, |member| member.weight),
         });
-        batch.append(metadata::encoded_view_batch(&view.encode()));
+        batch.append(metadata::view_batch(&view));
         batch.append(metadata::seeds_batch(seeds.join(",").as_bytes()));
         // The incarnations that peers recorded for the original member do not apply to the new cluster.
         batch.append(metadata::confirmed_batch());

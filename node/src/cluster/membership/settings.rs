@@ -2,7 +2,7 @@
 
 use dynamo_core::{
     bucket::{BucketPolicy, PolicyError, limits::BucketLimits},
-    formats::{FORMATS, Formats},
+    formats::Formats,
     membership::View,
 };
 use dynamo_storage::writer::Writer;
@@ -204,17 +204,23 @@ impl Membership {
     /// last finished upgrade.
     pub(crate) fn formats(&self) -> Formats {
         let state = self.state.lock();
-        state.view.as_ref().map_or_else(Formats::default, View::formats)
+        let initial = Formats::finished(self.release.oldest);
+        state.view.as_ref().map_or(initial, View::formats)
     }
 
-    /// Durably marks the upgrade to this release as finished, which enables its new formats and rules out a
-    /// rollback to an older release.
+    /// Returns true if the cluster writes this release's newest formats.
+    pub(crate) fn is_upgrade_finished(&self) -> bool {
+        self.formats().can_write(self.release.newest)
+    }
+
+    /// Durably raises the cluster to the format `generation`, which enables its formats and rules out a
+    /// rollback to a release that cannot read them.
     ///
     /// # Errors
     /// If the change cannot be persisted.
-    pub(crate) async fn finish_upgrade(&self, writer: &Writer) -> Result<(), Failure> {
+    pub(crate) async fn finish_upgrade(&self, writer: &Writer, generation: u32) -> Result<(), Failure> {
         let finish = |view: &mut View| {
-            view.finish_upgrade(FORMATS);
+            view.finish_upgrade(generation);
             Ok(())
         };
         self.change_view(writer, finish).await

@@ -1,8 +1,9 @@
 //! Identifies the node at an address, without assuming which member it is.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use dynamo_core::{
-    formats::FORMATS,
     membership::ProbeResult,
     mutant,
     types::{ClusterId, Incarnation, MemberId},
@@ -10,24 +11,56 @@ use dynamo_core::{
 use dynamo_proto::peer::{HandshakeRequest, Header, Standing};
 
 use super::{Peers, handshake_request};
+use crate::failure::{self, Reason};
+
+/// Returns a handshake without a sender ID, which cannot trigger a probe in return.
+fn probe_request(cluster_id: ClusterId) -> HandshakeRequest {
+    // Nodes reject a caller that cannot read their formats. A probe reads only the response's header.
+    let formats_read = u32::MAX;
+    mutant!("ProbeOmitsFormats", let formats_read = 0);
+    handshake_request(Header {
+        cluster_id: Bytes::copy_from_slice(&cluster_id.0),
+        formats_read,
+        ..Header::default()
+    })
+}
 
 impl Peers {
-    /// Returns true if a node responds at `address`, and runs an older release or may be rolled back to one.
-    pub(crate) async fn may_run_older_release(&self, address: &str) -> bool {
-        let Ok(mut client) = self.connect(address) else {
-            return false;
-        };
-        let response =
-            tokio::time::timeout(self.call_timeout, client.handshake(HandshakeRequest::default())).await;
-        // Older releases omit the header or reject the request. Only transport errors have a source.
-        response.is_ok_and(|response| match response {
-            Ok(response) => response.into_inner().header.unwrap_or_default().formats_read < FORMATS,
-            Err(status) => std::error::Error::source(&status).is_none(),
-        })
+    /// Returns the newest format generation that the node at `address` allows: that of its last finished upgrade
+    /// if it has a ring, and otherwise the newest that it can read. Returns `None` if no node responds, or if
+    /// `cluster` is given and the node does not act as one of its members.
+    pub(crate) async fn probe_formats(
+        &self,
+        address: &str,
+        cluster: Option<ClusterId>,
+        timeout: Duration,
+    ) -> Option<u32> {
+        let mut client = self.connect_within(address, timeout).ok()?;
+        let request = cluster.map(probe_request).unwrap_or_default();
+        match tokio::time::timeout(timeout, client.handshake(request))
+            .await
+            .ok()?
+        {
+            Ok(response) => {
+                let response = response.into_inner();
+                let is_active = response.standing() == Standing::Speaks;
+                let header = response.header.unwrap_or_default();
+                is_active.then(|| {
+                    header
+                        .newest
+                        .map_or(header.formats_read, |_| header.formats_written)
+                })
+            }
+            // Releases before generation 5 reject a handshake without a header.
+            Err(status) => {
+                let reason = Reason::parse(&failure::reason_name(&status)?);
+                let is_rejected = matches!(reason, Some(Reason::NotReady | Reason::InvalidArgument));
+                (cluster.is_none() && is_rejected).then_some(0)
+            }
+        }
     }
 
-    /// Probes `address` and reports whether the node there uses the ID `member`. The handshake carries
-    /// no sender ID, so it cannot trigger a probe in return.
+    /// Probes `address` and reports whether the node there uses the ID `member`.
     pub(crate) async fn identify(
         &self,
         address: &str,
@@ -37,14 +70,7 @@ impl Peers {
         let Ok(mut client) = self.connect(address) else {
             return ProbeResult::NoMember;
         };
-        // After an upgrade is finished, nodes reject a caller that does not declare the formats it can read.
-        let formats_read = FORMATS;
-        mutant!("ProbeOmitsFormats", let formats_read = 0);
-        let request = handshake_request(Header {
-            cluster_id: Bytes::copy_from_slice(&cluster_id.0),
-            formats_read,
-            ..Header::default()
-        });
+        let request = probe_request(cluster_id);
         // Use half the timeout, because the caller may be serving a peer's call that has the full timeout.
         let response = tokio::time::timeout(self.call_timeout / 2, client.handshake(request)).await;
         let response = match response {

@@ -5,10 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamo_core::{
-    formats::Formats,
-    patch::{self, RECORD_PATCHES},
-};
+use dynamo_core::patch;
 use dynamo_proto::peer::{WriteRequest, WriteResponse, write_request::Encoding};
 use dynamo_storage::DataKey;
 
@@ -36,11 +33,6 @@ impl BaseKey {
             direction,
         }
     }
-}
-
-/// Returns true if writes of the encoded `state` should go through [`Peers::send_patched`].
-pub(super) fn should_patch(to: &Destination, state: &Bytes) -> bool {
-    Formats::finished(to.header.formats_written).can_write(RECORD_PATCHES) && patch::is_patchable(state)
 }
 
 impl Peers {

@@ -1,5 +1,5 @@
 //! Calls to the members of this cluster that advance the replication watermarks of regions. They bypass the
-//! failure detector, because older releases do not implement them.
+//! failure detector.
 
 use dynamo_proto::peer::{
     RegionQueueRequest, RegionQueueResponse, RegionWatermarkRequest, RegionWatermarkResponse,

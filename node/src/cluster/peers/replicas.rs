@@ -15,11 +15,10 @@ use dynamo_proto::peer::{
     InheritRequest, InheritResponse, ReadRequest, ReadResponse, WriteRequest, WriteResponse,
 };
 use dynamo_storage::{DataKey, records::RecordDigest, writer::RecordSummary};
-use tonic::Code;
 
 use super::{
     BULK_TIMEOUT_FACTOR, CallError, Destination, Peers, RequestKind, ResponseKind, classify,
-    errors::mismatched_response, patches::should_patch,
+    errors::mismatched_response,
 };
 use crate::messages::replica::{ballot_to_proto, decode_receipt, encode_receipt, summary_to_proto};
 
@@ -149,7 +148,7 @@ impl Peers {
             replaced: options.replaced.map(summary_to_proto),
             ..write_request(key, state)
         };
-        let response = if should_patch(to, &request.state) {
+        let response = if dynamo_core::patch::is_patchable(&request.state) {
             // Boxed, so that it does not enlarge the future of every other write.
             Box::pin(self.send_patched(to, key, request, timeout)).await
         } else {
@@ -191,8 +190,7 @@ impl Peers {
         }
     }
 
-    /// Fetches a page of a peer's promises and receipts. An older release has none. Bypasses the failure
-    /// detector, which would count that release's response as a failure.
+    /// Fetches a page of a peer's promises and receipts. Bypasses the failure detector.
     pub(crate) async fn inherit(
         &self,
         to: &Destination,
@@ -201,13 +199,10 @@ impl Peers {
         let peer = self.peer(to).map_err(|status| classify(status, false))?;
         let timeout = self.call_timeout * BULK_TIMEOUT_FACTOR;
         let call = self.send(&peer, to, timeout, |peer| async move {
-            match peer.client.clone().inherit(request).await {
-                Ok(response) => Ok(response.into_inner()),
-                Err(status) if status.code() == Code::Unimplemented => Ok(InheritResponse::default()),
-                Err(status) => Err(classify(status, true)),
-            }
+            let response = peer.client.clone().inherit(request).await;
+            response.map_err(|status| classify(status, true))
         });
-        call.await
+        Ok(call.await?.into_inner())
     }
 }
 

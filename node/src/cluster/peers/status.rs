@@ -6,21 +6,23 @@ use dynamo_proto::{
     admin::StatusResponse,
     peer::{DiagnoseRequest, DiagnoseResponse, SeeRequest},
 };
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
 use super::{Destination, Peer, Peers, classify};
 
 impl Peers {
-    /// Fetches a peer's status. Returns `None` if the peer's release does not support the call.
+    /// Fetches a peer's status.
     pub(crate) async fn fetch_status(
         &self,
         to: &Destination,
         timeout: Duration,
-    ) -> Result<Option<StatusResponse>, String> {
+    ) -> Result<StatusResponse, String> {
         let header = Some(to.header());
         let call = |peer: Arc<Peer>| async move { peer.client.clone().see(SeeRequest { header }).await };
         let response = self.inspect(to, timeout, call).await?;
-        Ok(response.and_then(|response| response.status))
+        response
+            .status
+            .ok_or_else(|| "its response has no status".to_owned())
     }
 
     /// Fetches a peer's activity or slow requests.
@@ -32,23 +34,21 @@ impl Peers {
     ) -> Result<DiagnoseResponse, String> {
         request.header = Some(to.header());
         let call = |peer: Arc<Peer>| async move { peer.client.clone().diagnose(request).await };
-        let response = self.inspect(to, timeout, call).await?;
-        response.ok_or_else(|| "it runs an older release".to_owned())
+        self.inspect(to, timeout, call).await
     }
 
     /// Makes a call that bypasses the failure detector, so that viewing a peer does not change the node's
-    /// behavior. Returns `None` if the peer's release does not support the call.
+    /// behavior.
     async fn inspect<T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
         to: &Destination,
         timeout: Duration,
         call: impl FnOnce(Arc<Peer>) -> F,
-    ) -> Result<Option<T>, String> {
+    ) -> Result<T, String> {
         let peer = self.peer(to).map_err(|status| status.message().to_owned())?;
         let call = |peer| async move { call(peer).await.map_err(|status| classify(status, true)) };
         match self.send(&peer, to, timeout, call).await {
-            Ok(response) => Ok(Some(response.into_inner())),
-            Err(error) if error.status.code() == Code::Unimplemented => Ok(None),
+            Ok(response) => Ok(response.into_inner()),
             Err(error) => Err(error.status.message().to_owned()),
         }
     }

@@ -2,11 +2,9 @@
 //! protocol.
 //!
 //! ```text
-//!   execute ─▶ request (validation) ─┬─▶ route ─▶ linearizable ─▶ round (promises, votes), plan (decision)
-//!                                    └─▶ best_effort, until the cluster's upgrade is finished
+//!   execute ─▶ request (validation) ─▶ route ─▶ linearizable ─▶ round (promises, votes), plan (decision)
 //! ```
 
-mod best_effort;
 mod health;
 mod linearizable;
 mod plan;
@@ -69,7 +67,7 @@ pub(crate) async fn serve_write(
 /// Serves a linearizable get and records its metrics.
 ///
 /// # Errors
-/// As an ordinary get; FAILED_PRECONDITION until the cluster's upgrade is finished.
+/// As an ordinary get.
 pub(crate) async fn serve_get(
     coordinator: &Arc<Coordinator>,
     get: v1::GetRequest,
@@ -161,25 +159,14 @@ async fn execute(
         let (coordinator, _permit) = (&coordinator, permit);
         let checked = CheckedRequest::new(&coordinator.replica, request, deadline).await;
         let checked = &Arc::new(checked.map_err(Failure::not_applied)?);
-        match (coordinator.cluster.has_linearizable_writes(), origin) {
-            (true, Origin::Client | Origin::RoutingClient) => {
+        match origin {
+            Origin::Client | Origin::RoutingClient => {
                 route::route(coordinator, checked, origin, deadline).await
             }
-            (true, Origin::Peer) => {
-                Box::pin(linearizable::run_rounds(
-                    coordinator,
-                    checked,
-                    checked.attempt,
-                    origin,
-                    deadline,
-                ))
-                .await
-            }
-            (false, Origin::Client | Origin::RoutingClient) => {
-                Box::pin(best_effort::route(coordinator, checked, deadline)).await
-            }
-            (false, Origin::Peer) => {
-                Box::pin(best_effort::check_and_write(coordinator, checked, deadline)).await
+            Origin::Peer => {
+                let rounds =
+                    linearizable::run_rounds(coordinator, checked, checked.attempt, origin, deadline);
+                Box::pin(rounds).await
             }
         }
     })));

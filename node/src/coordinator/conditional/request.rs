@@ -19,7 +19,7 @@ use crate::{
     cluster::ActiveRings,
     coordinator::{Coordinator, write::to_command},
     deadline::Deadline,
-    failure::{Failure, Reason},
+    failure::Failure,
     gossip::policies,
     messages::{
         conditional::ConditionalRequest,
@@ -81,7 +81,7 @@ impl CheckedRequest {
                 if any_value.is_some_and(|any_value| any_value.keeps_expiry)
                     && let ClientWrite::Put(put) = write.to_mut()
                 {
-                    // The expiry in the request is for coordinators of older releases.
+                    // The write keeps the expiry of the value that it replaces, not that of an earlier read.
                     put.expires_at_ms = 0;
                 }
                 let command = to_command(replica, &rings, &write, &policy)?;
@@ -108,15 +108,6 @@ impl CheckedRequest {
         let bucket = rings.quorum_of(&self.policy)?;
         let requested = self.write.as_ref().map_or(bucket, |write| write.command.quorum);
         Ok(conditional::quorums(&bucket, &requested))
-    }
-
-    /// Returns the write. Fails for a linearizable get, which has no best-effort equivalent.
-    pub(super) fn require_write(&self) -> Result<&CheckedWrite, Failure> {
-        self.write.as_ref().ok_or_else(|| {
-            let message = "linearizable gets are not enabled until the cluster's upgrade is finished; run \
-                           `dynamoctl finish-upgrade`";
-            Failure::new(Reason::OlderRelease, message)
-        })
     }
 }
 

@@ -98,11 +98,7 @@ fn next_coordinator(
 fn can_fail_over(reason: Reason) -> bool {
     matches!(
         reason,
-        Reason::QuorumNotMet
-            | Reason::WriteTimedOut
-            | Reason::NotReady
-            | Reason::StaleRing
-            | Reason::OlderRelease
+        Reason::QuorumNotMet | Reason::WriteTimedOut | Reason::NotReady | Reason::StaleRing
     )
 }
 

@@ -221,20 +221,17 @@ impl ScanQuery {
             let response = coordinator.cluster.peers.scan(&to, request).await;
             response.map_err(|failure| failure.kind)?
         };
-        decode_page(response, &self.prefixes).ok_or(FailureKind::Storage)
+        decode_page(response).ok_or(FailureKind::Storage)
     }
 }
 
-/// Decodes a replica's page of a key listing. Returns `None` if the response is malformed. Applies `prefixes`
-/// again, because a replica of an older release filters only by the common prefix.
-fn decode_page(response: peer::ScanResponse, prefixes: &PrefixSet) -> Option<ScanPage> {
+/// Decodes a replica's page of a key listing. Returns `None` if the response is malformed.
+fn decode_page(response: peer::ScanResponse) -> Option<ScanPage> {
     let mut entries = Vec::with_capacity(response.entries.len());
     for entry in response.entries {
         let position = Position::decode(entry.position).ok()?;
-        if prefixes.matches(&position.key()) {
-            let state = KeyState::decode(entry.state).ok()?;
-            entries.push(ScannedKey { position, state });
-        }
+        let state = KeyState::decode(entry.state).ok()?;
+        entries.push(ScannedKey { position, state });
     }
     Some(ScanPage {
         entries,

@@ -270,7 +270,7 @@ async fn wait_for_stall(cluster: &Cluster, member: &MemberId) {
     tokio::time::sleep(RETRY_DELAY).await;
     loop {
         if let Some(to) = cluster.membership.destination(member)
-            && let Ok(Some(status)) = cluster.peers.fetch_status(&to, STALL_CHECK_INTERVAL).await
+            && let Ok(status) = cluster.peers.fetch_status(&to, STALL_CHECK_INTERVAL).await
             && let Some(data) = &status.data
             && data.refuses_writes == LocalReplica::DISK_STALLED
         {

@@ -13,7 +13,6 @@ use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{
     admission::BYTES_PER_OPERATION,
-    formats::Formats,
     gc::{self, CreditAccount, ROUND_KEYS_MAX},
     types::{KeyHash, PartitionId},
     version::{Actor, KeyState},
@@ -57,14 +56,8 @@ pub(crate) async fn run(maintenance: Arc<Maintenance>) {
     let metrics = &maintenance.metrics.gc;
     metrics.set_next_scan(interval_ms);
     let mut mark_ages = MarkAges::default();
-    let mut previous_formats = Formats::default();
     loop {
         tokio::time::sleep(Duration::from_millis(interval_ms)).await;
-        let formats = maintenance.cluster.membership.formats();
-        if std::mem::replace(&mut previous_formats, formats) != formats {
-            // A finished upgrade can make unchanged records compactable.
-            maintenance.replica.records.garbage.candidates.invalidate_all();
-        }
         let (backlog, is_complete) = match maintenance.cluster.rings.active() {
             None => (0, true),
             Some(rings) if rings.layouts().in_transition() => continue,
@@ -121,7 +114,6 @@ struct CollectionRules {
     wall_ms: u64,
     actors_max: usize,
     is_retired: Box<dyn Fn(Actor) -> bool + Send + Sync>,
-    formats: Formats,
 }
 
 /// The result of examining a quiet record.
@@ -138,7 +130,7 @@ impl CollectionRules {
     /// Examines a quiet record, which decodes its CRDT values.
     fn examine(&self, state: &KeyState) -> GcFinding {
         let target_if = |is_retired: &dyn Fn(Actor) -> bool| {
-            gc::collection_target(state, self.wall_ms, self.actors_max, is_retired, self.formats)
+            gc::collection_target(state, self.wall_ms, self.actors_max, is_retired)
         };
         let live_actors = RefCell::new(BTreeSet::new());
         let target = target_if(&|actor: Actor| {
@@ -310,7 +302,6 @@ impl Scan {
             wall_ms: cluster.clock.expired_until_ms(),
             actors_max: self.maintenance.config.background.actors_max,
             is_retired: Box::new(cluster.retired_actors(foreign)),
-            formats: cluster.membership.formats(),
         }
     }
 

@@ -98,9 +98,7 @@ async fn perform(replica: &Arc<LocalReplica>, link: &RemoteRegion, join: Bytes) 
             if std::mem::replace(&mut progress.starts, response.starts) != response.starts {
                 progress.missed_ms = now_ms;
             }
-            // An older release sends the digest only in its profile.
-            let profile_digest = progress.remote.as_ref().map(|remote| remote.policies_digest);
-            progress.merged_policies = response.policies_digest.or(profile_digest);
+            progress.merged_policies = response.policies_digest;
             progress.incarnations = response.incarnations;
             let (ahead_ms, behind_ms) = (
                 response.time_ms.saturating_sub(received_ms),
@@ -116,8 +114,7 @@ async fn perform(replica: &Arc<LocalReplica>, link: &RemoteRegion, join: Bytes) 
             let was_up = std::mem::replace(&mut progress.up_since_ms, Err(problem)).is_ok();
             drop(progress);
             if was_up {
-                // Regions of an older release ignore the count of pulls, and fetch the lost region's writes
-                // from this region only after a gap.
+                // After a gap, the other regions fetch the lost region's writes from this region at once.
                 replica.cluster.regions.add_gap();
                 notify::on_stall(replica, link);
             }

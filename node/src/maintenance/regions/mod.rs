@@ -160,7 +160,7 @@ pub(crate) struct RegionReply {
     /// The member that served a relayed request.
     pub(crate) member: String,
     pub(crate) step: Option<Response>,
-    /// The primaries of the partition of a request for hashes. Empty from an older release.
+    /// The primaries of the partition of a request for hashes.
     primaries: Vec<String>,
     /// The indexes of the fetched states that are patches.
     patched: Vec<u32>,

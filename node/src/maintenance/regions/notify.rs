@@ -209,12 +209,6 @@ pub(crate) async fn respond(
             running.push(pull_page(keys));
         }
     }
-    if is_incomplete && remote.protocol == 0 {
-        return Err(Failure::new(
-            Reason::QuorumNotMet,
-            "some records are not on a write quorum",
-        ));
-    }
     Ok(NotifyResponse { is_incomplete })
 }
 

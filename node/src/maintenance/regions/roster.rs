@@ -7,10 +7,7 @@
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use dynamo_clock as clock;
-use dynamo_core::{
-    formats::REGIONS,
-    regions::{JoinStep, RegionProfile, RegionStage, Roster, choose_join_step},
-};
+use dynamo_core::regions::{JoinStep, RegionProfile, RegionStage, Roster, choose_join_step};
 use dynamo_proto::admin::RegionsStatus;
 use futures::future::join_all;
 
@@ -62,7 +59,7 @@ pub(super) fn is_first_reachable(replica: &LocalReplica) -> bool {
     };
     let mut members = rings.placement().ring().members().iter().map(|member| &member.id);
     let first = members.find(|member| *member == rings.me() || cluster.peers.is_reachable(member));
-    first == Some(rings.me()) && !cluster.is_isolated() && cluster.membership.formats().can_write(REGIONS)
+    first == Some(rings.me()) && !cluster.is_isolated()
 }
 
 /// Takes the next steps. `elapsed_ms` is added to the time for which removed regions have been missing.
@@ -158,7 +155,7 @@ async fn member_statuses(replica: &LocalReplica) -> Vec<Option<RegionsStatus>> {
             .peers
             .fetch_status(&to, cluster.peers.call_timeout())
             .await
-            .ok()??
+            .ok()?
             .regions
     });
     let mut statuses = join_all(requests).await;

@@ -94,8 +94,7 @@ fn combine(
     let newest = Some(ring_version_to_proto(rings.newest()));
     let obstacle = if !survey.has_all_writes() {
         format!(
-            "acknowledged writes may be only on its members that are down, dead, recovering or run an older \
-             release: {}",
+            "acknowledged writes may be only on its members that are down, dead or recovering: {}",
             unavailable.join(", ")
         )
     } else if responses.iter().any(|(_, response)| response.newest != newest) {

@@ -193,13 +193,6 @@ impl WatermarkTask<'_> {
     /// Returns the other region's report, and the digests of its members' bucket policies. The error
     /// describes why the region has no valid report.
     async fn request_report(&self) -> Result<(SourceReport, Vec<u64>), String> {
-        if self
-            .link
-            .profile_if_up()
-            .is_some_and(|remote| remote.protocol == 0)
-        {
-            return Err("it runs an older release; upgrade it".to_owned());
-        }
         let reply = call(
             self.replica,
             self.link,
@@ -212,11 +205,7 @@ impl WatermarkTask<'_> {
         let reply = reply.map_err(|problem| problem.message)?;
         match reply.step {
             Some(Response::SourceReport(report)) if report.obstacle.is_empty() => {
-                let mut digests = report.policies_digests.clone();
-                if digests.is_empty() {
-                    // An older release reports only the policies of the node that responds.
-                    digests.push(reply.remote.policies_digest);
-                }
+                let digests = report.policies_digests.clone();
                 Ok((source_report_from_proto(&reply.remote, report), digests))
             }
             Some(Response::SourceReport(report)) => Err(report.obstacle),

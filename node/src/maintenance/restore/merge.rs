@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use dynamo_core::{crdt, formats::CRDT_COMPACTION, restore::StagedSlice};
+use dynamo_core::restore::StagedSlice;
 use dynamo_proto::admin::StageRecordsRequest;
 use dynamo_storage::{Batch, StoreError, read_store, staging};
 use futures::future::try_join_all;
@@ -103,7 +103,7 @@ async fn merge_chunk(
     deleted: &mut DeletedChunks,
 ) -> anyhow::Result<()> {
     let (replica, to_read) = (guard.replica, slice.clone());
-    // A node that does not act as its member yet does not know the cluster's formats.
+    // A copied or moved store stays unchanged until the node acts as its member.
     replica
         .cluster
         .serving_rings()
@@ -118,19 +118,10 @@ async fn merge_chunk(
         }
         chunk => StageRecordsRequest::decode(chunk?)?.records,
     };
-    // Until the upgrade is finished, the previous release must be able to read every record.
-    let keeps_heads = replica.cluster.has_linearizable_writes();
-    let keeps_checkpoints = replica.cluster.membership.formats().can_write(CRDT_COMPACTION);
     for batch in records.chunks(MERGE_BATCH_RECORDS) {
         let mut merges = Vec::with_capacity(batch.len());
         for record in batch {
             let (key, state) = parse_record(record)?;
-            let state = if keeps_heads { state } else { state.without_head() };
-            let state = if keeps_checkpoints {
-                state
-            } else {
-                crdt::without_checkpoints(state)
-            };
             merges.push(replica.records.writer.merge(key, state, false));
         }
         try_join_all(merges).await?;

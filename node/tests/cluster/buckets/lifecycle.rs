@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use dynamo_proto::{
     admin::{
-        self, DeleteBucketPolicyRequest, DeleteBucketPolicyResponse, FinishUpgradeRequest,
-        ListBucketsRequest, SetBucketRequest, bucket::Conflict,
+        self, DeleteBucketPolicyRequest, DeleteBucketPolicyResponse, ListBucketsRequest, SetBucketRequest,
+        bucket::Conflict,
     },
     v1::{self, ensure_bucket_request::Conflict as Rule, typed_value::Value, update_request::Operation},
 };
@@ -40,11 +40,6 @@ async fn policy_names(cluster: &Cluster, node: usize) -> Vec<String> {
     buckets.into_iter().map(|bucket| bucket.name).collect()
 }
 
-async fn finish_upgrade(cluster: &Cluster) {
-    let request = FinishUpgradeRequest { dry_run: false };
-    cluster.admin(0).finish_upgrade(request).await.unwrap();
-}
-
 fn put_into(bucket: &str, key: &str) -> v1::PutRequest {
     v1::PutRequest {
         bucket: bucket.into(),
@@ -54,7 +49,7 @@ fn put_into(bucket: &str, key: &str) -> v1::PutRequest {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ensure_does_not_change_a_nonempty_bucket_with_the_default_policy() {
-    let mut cluster = Cluster::start_unfinished(ClusterSpec::fast(5, 0)).await;
+    let mut cluster = Cluster::start(ClusterSpec::fast(5, 0)).await;
     let written = cluster.put_ok(0, put_into("orders", "key")).await;
     // With five nodes, two have no replica of the key.
     for node in 0..5 {
@@ -97,7 +92,7 @@ async fn ensure_does_not_change_a_nonempty_bucket_with_the_default_policy() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn instances_that_ensure_and_write_concurrently_all_succeed() {
-    let cluster = &Cluster::start_unfinished(ClusterSpec::fast(3, 0)).await;
+    let cluster = &Cluster::start(ClusterSpec::fast(3, 0)).await;
     for round in 0..8 {
         let name = &format!("visits-{round}");
         let instance = |index: usize| async move {
@@ -112,8 +107,7 @@ async fn instances_that_ensure_and_write_concurrently_all_succeed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_policy_stays_deleted_after_an_outage_and_restarts() {
-    let mut cluster = Cluster::start_unfinished(ClusterSpec::fast(3, 0)).await;
-    finish_upgrade(&cluster).await;
+    let mut cluster = Cluster::start(ClusterSpec::fast(3, 0)).await;
     for name in ["old", "stays"] {
         cluster.set_bucket(bucket(name, Conflict::Counter)).await;
     }
@@ -159,7 +153,7 @@ async fn deleted_policy_stays_deleted_after_an_outage_and_restarts() {
 /// Background repair is off, so only the reads can find the single replica of each key.
 #[tokio::test(flavor = "multi_thread")]
 async fn single_replica_keys_stay_readable_after_forced_policy_deletion() {
-    let cluster = Cluster::start_unfinished(ClusterSpec {
+    let cluster = Cluster::start(ClusterSpec {
         configure: no_repair,
         ..ClusterSpec::new(4, 0)
     })
@@ -203,7 +197,7 @@ async fn single_replica_keys_stay_readable_after_forced_policy_deletion() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn policy_limit_error_names_the_remedy_and_deletion_frees_slots() {
-    let cluster = &Cluster::start_unfinished(ClusterSpec::fast(1, 0).with_factor(1)).await;
+    let cluster = &Cluster::start(ClusterSpec::fast(1, 0).with_factor(1)).await;
     let set = async |name: String| {
         let bucket = Some(bucket(&name, Conflict::Lww));
         cluster
@@ -225,13 +219,7 @@ async fn policy_limit_error_names_the_remedy_and_deletion_frees_slots() {
     ensure(cluster, 0, "plain", Rule::Siblings, 0).await.unwrap();
 
     let deleted = delete(cluster, "tenant-0", false).await.unwrap();
-    assert!(deleted.slot_held_until.contains("finish-upgrade"));
-    let status = set("newcomer".into()).await.unwrap_err();
-    assert!(
-        status.message().contains("`dynamoctl finish-upgrade --yes`"),
-        "{status}"
-    );
-    finish_upgrade(cluster).await;
+    assert_eq!(deleted.slot_held_until, "");
     for number in 1000..1010 {
         let name = format!("tenant-{number}");
         set(name.clone()).await.unwrap();

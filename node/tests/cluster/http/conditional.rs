@@ -3,26 +3,22 @@
 use futures::future::join_all;
 
 use super::{send, single_node};
-use crate::{
-    conditional::in_both_modes,
-    harness::{Cluster, ClusterSpec},
-};
+use crate::harness::{Cluster, ClusterSpec};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_time_token_is_redeemed_once() {
-    for cluster in in_both_modes(ClusterSpec::fast(3, 0)).await {
-        let address = |index: usize| cluster.node(index % 3).client;
-        for has_tag in [true, false] {
-            let created = send(address(0), "PUT /v1/tokens/t", "unused").await;
-            let line = format!(
-                "DELETE /v1/tokens/t\nif-match: {}",
-                if has_tag { created.header("etag") } else { "*" }
-            );
-            let responses = join_all((0..8).map(|index| send(address(index), &line, ""))).await;
-            let mut statuses: Vec<u16> = responses.iter().map(|response| response.status).collect();
-            statuses.sort_unstable();
-            assert_eq!(statuses, [204, 412, 412, 412, 412, 412, 412, 412]);
-        }
+    let cluster = Cluster::start(ClusterSpec::fast(3, 0)).await;
+    let address = |index: usize| cluster.node(index % 3).client;
+    for has_tag in [true, false] {
+        let created = send(address(0), "PUT /v1/tokens/t", "unused").await;
+        let line = format!(
+            "DELETE /v1/tokens/t\nif-match: {}",
+            if has_tag { created.header("etag") } else { "*" }
+        );
+        let responses = join_all((0..8).map(|index| send(address(index), &line, ""))).await;
+        let mut statuses: Vec<u16> = responses.iter().map(|response| response.status).collect();
+        statuses.sort_unstable();
+        assert_eq!(statuses, [204, 412, 412, 412, 412, 412, 412, 412]);
     }
 }
 
@@ -99,24 +95,23 @@ async fn unserved_request_with_an_idempotency_key_has_an_unknown_outcome() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wildcard_holds_for_all_concurrent_writers_and_can_keep_the_expiry() {
-    for cluster in in_both_modes(ClusterSpec::fast(3, 0)).await {
-        let address = |index: usize| cluster.node(index % 3).client;
-        assert_eq!(
-            send(address(0), "PUT /v1/jobs/j?ttl=1h&w=all", "0").await.status,
-            204
-        );
-        let before = send(address(0), "GET /v1/jobs/j", "").await;
-        let puts = (0..16).map(|index| send(address(index), "PUT /v1/jobs/j?ttl=keep\nif-match: *", "1"));
-        let statuses: Vec<u16> = join_all(puts)
-            .await
-            .iter()
-            .map(|response| response.status)
-            .collect();
-        assert_eq!(statuses, [204; 16]);
-        let after = send(address(0), "GET /v1/jobs/j", "").await;
-        assert_eq!(after.status_and_body(), (200, "1"));
-        assert_eq!(after.header("dynamo-expires"), before.header("dynamo-expires"));
-    }
+    let cluster = Cluster::start(ClusterSpec::fast(3, 0)).await;
+    let address = |index: usize| cluster.node(index % 3).client;
+    assert_eq!(
+        send(address(0), "PUT /v1/jobs/j?ttl=1h&w=all", "0").await.status,
+        204
+    );
+    let before = send(address(0), "GET /v1/jobs/j", "").await;
+    let puts = (0..16).map(|index| send(address(index), "PUT /v1/jobs/j?ttl=keep\nif-match: *", "1"));
+    let statuses: Vec<u16> = join_all(puts)
+        .await
+        .iter()
+        .map(|response| response.status)
+        .collect();
+    assert_eq!(statuses, [204; 16]);
+    let after = send(address(0), "GET /v1/jobs/j", "").await;
+    assert_eq!(after.status_and_body(), (200, "1"));
+    assert_eq!(after.header("dynamo-expires"), before.header("dynamo-expires"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,8 +9,8 @@ use futures::future::join_all;
 use super::{
     BOTH, counter, increment,
     site::{
-        Site, configure, cut, heal, link, linked_pair, long_grace, notifications_only, single_node,
-        single_node_pair, spec, wait_collected, wait_converged, wait_linked,
+        Site, configure, cut, heal, link, linked_pair, long_grace, notifications_only, single_node_pair,
+        spec, wait_collected, wait_converged, wait_linked,
     },
 };
 use crate::{
@@ -210,28 +210,6 @@ async fn expired_values_shrink_during_an_outage_and_tombstones_go_once_the_regio
     assert!(!unlink("us").await.unwrap().into_inner().was_unlinked);
     wait_collected(&eu, "key", 1).await;
     assert!(unlink("us").await.unwrap().into_inner().was_unlinked);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn listed_cluster_with_an_unfinished_upgrade_serves_nothing_and_joins_afterwards() {
-    let (mut eu, mut us) = tokio::join!(
-        Site::start("eu", &[], single_node(configure)),
-        Site::unassigned("us", BOTH, single_node(configure))
-    );
-    us.bootstrap(false).await;
-    eu.load("key", 1).await;
-    let read = us.kv(0).get(crate::harness::get("key-0")).await.map(drop);
-    let write = us.kv(0).put(put("key-0", "other", &Bytes::new())).await.map(drop);
-    for status in [read.unwrap_err(), write.unwrap_err()] {
-        assert!(status.message().contains("finish-upgrade"), "{status}");
-    }
-    link(&mut eu, &mut us, BOTH).await;
-    until("us finishes its upgrade", || async {
-        crate::upgrade::finish(&us, 0, false).await.is_ok()
-    })
-    .await;
-    wait_linked(&eu, &us).await;
-    assert_eq!(us.read(0, "key-0").await.unwrap(), ["key-0"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

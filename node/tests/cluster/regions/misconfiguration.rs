@@ -3,7 +3,7 @@
 use std::{io, net::SocketAddr};
 
 use bytes::Bytes;
-use dynamo_core::formats::REGIONS;
+use dynamo_core::formats::{FORMATS_MIN, FormatRange};
 use dynamo_node::{Config, Host, Machine, Stores};
 use dynamo_proto::admin::{RestoreRequest, backup_client::BackupClient, region_link::State};
 use futures::FutureExt as _;
@@ -196,10 +196,10 @@ async fn clusters_that_first_list_only_themselves_serve_reads_and_can_be_linked_
     assert_eq!(eu.keys().await.len(), 10);
 }
 
-/// A host whose nodes report the formats of the last release without regions.
-struct OlderHost;
+/// A host whose nodes emulate the release with these format generations.
+struct Release(u32, u32);
 
-impl Host for OlderHost {
+impl Host for Release {
     type Listener = <Machine as Host>::Listener;
 
     async fn listen(&self, address: SocketAddr) -> io::Result<Self::Listener> {
@@ -214,25 +214,53 @@ impl Host for OlderHost {
         Machine.open(config).await
     }
 
-    fn formats(&self) -> u32 {
-        REGIONS - 1
+    fn formats(&self) -> FormatRange {
+        FormatRange {
+            oldest: self.0,
+            newest: self.1,
+        }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn finishing_an_upgrade_needs_every_region_and_linking_needs_a_finished_upgrade() {
+async fn region_of_an_older_release_is_linked_after_a_full_stop() {
     let older = ClusterSpec {
-        start: |config| dynamo_node::start_on(OlderHost, config).boxed(),
+        start: |config| dynamo_node::start_on(Release(FORMATS_MIN - 1, FORMATS_MIN - 1), config).boxed(),
         ..single_node(configure)
     };
     let (mut eu, mut us) = tokio::join!(
-        Site::unassigned("eu", &[], single_node(configure)),
-        Site::unassigned("us", &[], older)
+        Site::start("eu", &[], single_node(configure)),
+        Site::start("us", &[], older)
+    );
+    eu.load("key", 10).await;
+    link(&mut eu, &mut us, BOTH).await;
+    eu.wait_for("us", State::UpgradeUnfinished).await;
+
+    us.spec.start = eu.spec.start;
+    us.restart_node(0).await;
+    eu.route_to(&us).await;
+    wait_linked(&eu, &us).await;
+    assert_eq!(us.keys().await.len(), 10);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn finishing_an_upgrade_needs_every_region() {
+    let upgraded = ClusterSpec {
+        start: |config| dynamo_node::start_on(Release(FORMATS_MIN, FORMATS_MIN + 1), config).boxed(),
+        ..single_node(configure)
+    };
+    let previous = ClusterSpec {
+        start: |config| dynamo_node::start_on(Release(FORMATS_MIN, FORMATS_MIN), config).boxed(),
+        ..single_node(configure)
+    };
+    let (mut eu, mut us) = tokio::join!(
+        Site::unassigned("eu", &[], upgraded),
+        Site::unassigned("us", &[], previous)
     );
     tokio::join!(eu.bootstrap(false), us.bootstrap(false));
     eu.load("key", 10).await;
     link(&mut eu, &mut us, BOTH).await;
-    eu.wait_for("us", State::UpgradeUnfinished).await;
+    wait_linked(&eu, &us).await;
     let status = finish(&eu, 0, false).await.unwrap_err();
     assert_eq!(
         reason_of(&status),
@@ -252,6 +280,7 @@ async fn finishing_an_upgrade_needs_every_region_and_linking_needs_a_finished_up
         finish(&eu, 0, false).await.is_ok()
     })
     .await;
+    eu.wait_for("us", State::UpgradeUnfinished).await;
     finish(&us, 0, false).await.unwrap();
     wait_linked(&eu, &us).await;
     assert_eq!(us.keys().await.len(), 10);

@@ -102,12 +102,10 @@ fn stored_format(store: &RocksStore) -> u8 {
 }
 
 #[test]
-fn store_keeps_the_released_format_until_it_writes_a_patch() {
+fn store_gets_its_downgrade_guard_with_the_first_patch() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path());
     let mut set = GrowingSet::create(&store);
-    assert!(set.grow(&store, 20) > 60_000);
-    store.enable_patches();
     assert_eq!(
         (has_downgrade_guard(directory.path()), stored_format(&store)),
         (false, 2)
@@ -119,7 +117,6 @@ fn store_keeps_the_released_format_until_it_writes_a_patch() {
     );
     drop(store);
     let store = open(directory.path());
-    store.enable_patches();
     assert!(set.grow(&store, 200) < 3_000);
     set.assert_stored_in(&store);
 }
@@ -128,7 +125,6 @@ fn store_keeps_the_released_format_until_it_writes_a_patch() {
 fn patched_record_survives_crashes_flushes_and_compactions() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path());
-    store.enable_patches();
     let mut set = GrowingSet::create(&store);
     for round in 1..=12 {
         set.grow(&store, round);
@@ -154,7 +150,6 @@ fn patched_record_survives_crashes_flushes_and_compactions() {
 fn buffered_store_writes_several_patches_of_one_record_in_one_batch() {
     let directory = tempfile::tempdir().unwrap();
     let store = BufferedStore::new(open(directory.path()), 1 << 20);
-    store.enable_patches();
     let mut set = GrowingSet::create(&store);
     assert!(set.grow(&store, 200) < 3_000);
     drop(store);
@@ -165,7 +160,6 @@ fn buffered_store_writes_several_patches_of_one_record_in_one_batch() {
 fn patch_of_a_wrong_base_corrupts_only_its_record() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path());
-    store.enable_patches();
     let mut set = GrowingSet::create(&store);
     let base = set.record.clone().unwrap();
     drop(set.add(vec!["never stored".into()]));

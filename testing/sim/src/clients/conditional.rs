@@ -20,7 +20,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::{ATTEMPTS_MAX, attempt_field, choose_node, hedging, parse_write_number, response_wait_ms};
 use crate::NodeIx;
 use crate::host::{self, net};
-use crate::invariants::conditional::{is_guaranteed, is_upgrade_finished, lacks_voters};
+use crate::invariants::conditional::{is_guaranteed, lacks_voters};
 use crate::keys::{KeyIx, KeyModel};
 use crate::oracle::computer;
 use crate::register::{ConditionalOutcome, RegisterValue, Tick};
@@ -83,22 +83,17 @@ impl ConditionalClient {
         }
     }
 
-    /// Performs operations from the end of the upgrade until the quiet phase begins.
+    /// Performs operations until the quiet phase begins.
     pub async fn run(mut self) {
-        let (keys, mut has_started) = (self.world.oracle().keys.with_model(KeyModel::Register), false);
+        let keys = self.world.oracle().keys.with_model(KeyModel::Register);
         loop {
             host::sleep(1 + self.rng.exponential(self.world.knobs.think_ms)).await;
             if self.world.phase.get() == RunPhase::Quiet {
-                if has_started {
-                    Box::pin(self.write_key_without_voters()).await;
-                }
+                Box::pin(self.write_key_without_voters()).await;
                 return;
             }
-            has_started |= is_upgrade_finished(&self.world.oracle());
-            if has_started {
-                self.key = keys.start + self.rng.index(keys.len());
-                Box::pin(self.visit_key()).await;
-            }
+            self.key = keys.start + self.rng.index(keys.len());
+            Box::pin(self.visit_key()).await;
         }
     }
 

@@ -1,6 +1,5 @@
 //! Simulated HTTP clients that compete for leases: creates with a TTL that ends during the run. The leases are
-//! [mixed keys](super::mixed), which other clients also update and delete. These clients already run before the
-//! upgrade is finished, when nothing is guaranteed yet.
+//! [mixed keys](super::mixed), which other clients also update and delete.
 
 use std::rc::Rc;
 
@@ -9,7 +8,7 @@ use dynamo_core::bucket::Conflict;
 use super::choose_node;
 use super::http::HttpRequest;
 use crate::host;
-use crate::invariants::conditional::{is_guaranteed, is_upgrade_finished};
+use crate::invariants::conditional::is_guaranteed;
 use crate::invariants::leases::{self, Grant, LEASE_TTL_MS};
 use crate::keys::KeyIx;
 use crate::mixed_history::{ItemChange, MixedOutcome, MixedWrite, Precondition};
@@ -81,7 +80,7 @@ impl LeaseClient {
     /// Returns true if the lease was granted.
     async fn acquire(&mut self, key: KeyIx) -> bool {
         let request = self.create_request(key);
-        let (began_ms, is_checked) = (host::now_ms(), is_upgrade_finished(&self.world.oracle()));
+        let began_ms = host::now_ms();
         let (began, index) = {
             let oracle = &mut self.world.oracle();
             let history = oracle.mixed(key);
@@ -118,7 +117,7 @@ impl LeaseClient {
             ended_ms: host::now_ms(),
             token: is_plain.then(|| token.and_then(|token| token.parse().ok()).unwrap_or(0)),
         };
-        if is_checked && is_guaranteed(oracle, key) {
+        if is_guaranteed(oracle, key) {
             leases::on_grant(oracle, grant);
         }
         true

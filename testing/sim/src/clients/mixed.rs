@@ -25,7 +25,6 @@ use super::hedging::{self, AttemptResult};
 use super::http::HttpRequest;
 use super::{ATTEMPTS_MAX, choose_node};
 use crate::host::{self, net};
-use crate::invariants::conditional::is_upgrade_finished;
 use crate::invariants::leases::{HELD_MS_MIN, LEASE_TTL_MS};
 use crate::keys::{KeyIx, KeyModel};
 use crate::knobs::REPEAT_MS_MAX;
@@ -69,14 +68,11 @@ impl MixedClient {
         }
     }
 
-    /// Performs operations from the end of the upgrade until the quiet phase begins.
+    /// Performs operations until the quiet phase begins.
     pub async fn run(mut self) {
-        let (mut has_started, mut late_attempts) = (false, Vec::new());
+        let mut late_attempts = Vec::new();
         while self.world.phase.get() != RunPhase::Quiet {
-            has_started |= is_upgrade_finished(&self.world.oracle());
-            if has_started {
-                late_attempts.extend(Box::pin(self.run_operation()).await);
-            }
+            late_attempts.extend(Box::pin(self.run_operation()).await);
             host::sleep(1 + self.rng.exponential(THINK_MS)).await;
         }
         join_all(late_attempts).await;

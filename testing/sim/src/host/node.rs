@@ -1,15 +1,8 @@
 //! Runs the production node as a process on the simulated host.
 
-use std::{
-    io,
-    net::SocketAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering::Relaxed},
-    },
-};
+use std::{io, net::SocketAddr, sync::Arc};
 
-use dynamo_core::formats::FORMATS;
+use dynamo_core::formats::FormatRange;
 use dynamo_node::{Config, ExitReason, Host, RegionList, Stores};
 use dynamo_storage::{
     Store as _,
@@ -33,8 +26,8 @@ pub struct Volume {
     pub hints: SimulatedStore,
     /// How the node disposed of each data store that it abandoned, oldest first.
     pub disposals: Arc<Mutex<Vec<Disposal>>>,
-    /// The format generation that the next started process supports.
-    formats: Arc<AtomicU32>,
+    /// The release of the next started process.
+    formats: Arc<Mutex<FormatRange>>,
     regions: Arc<Mutex<Option<RegionList>>>,
     /// A directory for the few files outside the stores.
     dir: Arc<TempDir>,
@@ -46,7 +39,7 @@ impl Volume {
             data: SimulatedStore::new(computer, StoreKind::Data),
             hints: SimulatedStore::new(computer, StoreKind::Hints),
             disposals: Arc::default(),
-            formats: Arc::new(FORMATS.into()),
+            formats: Arc::new(Mutex::new(FormatRange::CURRENT)),
             regions: Arc::default(),
             dir: Arc::new(tempfile::tempdir()?),
         })
@@ -56,9 +49,9 @@ impl Volume {
         [&self.data, &self.hints]
     }
 
-    /// From its next start, the node emulates the release that supports this format generation.
-    pub fn install_release(&self, formats: u32) {
-        self.formats.store(formats, Relaxed);
+    /// From its next start, the node emulates the release with these format generations.
+    pub fn install_release(&self, formats: FormatRange) {
+        *self.formats.lock() = formats;
     }
 
     /// Replaces the node's region list. A running node reloads the list.
@@ -102,8 +95,8 @@ impl Host for Volume {
         net::connect(address.to_owned())
     }
 
-    fn formats(&self) -> u32 {
-        self.formats.load(Relaxed)
+    fn formats(&self) -> FormatRange {
+        *self.formats.lock()
     }
 
     fn regions(&self) -> Option<RegionList> {

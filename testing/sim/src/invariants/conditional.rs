@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use dynamo_core::formats::LINEARIZABLE_WRITES;
-use dynamo_core::membership::View;
 use dynamo_core::ring::Placement;
 use dynamo_core::transition::Transition;
 use dynamo_core::version::KeyState;
@@ -14,13 +12,6 @@ use crate::clients::{mixed::LONG_TTL_MS, parse_write_number};
 use crate::keys::KeyIx;
 use crate::oracle::Oracle;
 use crate::register::ConditionalOutcome;
-
-/// Returns true once every node has seen that the upgrade is finished. The guarantees start then.
-pub fn is_upgrade_finished(oracle: &Oracle) -> bool {
-    let is_finished = |view: &View| view.formats().can_write(LINEARIZABLE_WRITES);
-    let mut nodes = oracle.nodes[..oracle.knobs.nodes].iter();
-    nodes.all(|node| node.view.as_ref().is_some_and(is_finished))
-}
 
 /// Returns true if the guarantees apply to a response for `key` that arrives now. They end permanently once a
 /// node may have voted from a rolled-back store, or the key's region is lost or rolled back.

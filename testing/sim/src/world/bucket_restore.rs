@@ -9,7 +9,6 @@ use super::{RunPhase, World};
 use crate::{
     clients::{conditional::ConditionalClient, mixed::MixedClient},
     host,
-    invariants::conditional::is_upgrade_finished,
     keys::{KeyIx, KeyModel},
     rng::Rng,
 };
@@ -26,10 +25,10 @@ impl World {
             host::sleep(1 + rng.exponential(THINK_MS)).await;
             if self.phase.get() == RunPhase::Quiet {
                 return;
-            } else if !keys.is_empty() {
-                Box::pin(self.restore_bucket(&keys, &mut rng)).await;
-            } else if is_upgrade_finished(&self.oracle()) {
+            } else if keys.is_empty() {
                 keys = self.back_up_keys().await.unwrap_or_default();
+            } else {
+                Box::pin(self.restore_bucket(&keys, &mut rng)).await;
             }
         }
     }

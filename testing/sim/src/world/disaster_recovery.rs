@@ -6,7 +6,7 @@ use std::rc::Rc;
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use dynamo_backup::Record;
-use dynamo_core::{formats::FORMATS, version::KeyState};
+use dynamo_core::version::KeyState;
 use dynamo_storage::memory::MemoryStore;
 
 use super::{
@@ -80,7 +80,7 @@ impl World {
             self.process(node).snapshots.clear();
             host::kill(computer(node));
             volume.restore(&[MemoryStore::new(), MemoryStore::new()]);
-            volume.install_release(FORMATS);
+            volume.install_release(self.release());
             volume.set_regions(None);
             self.oracle().nodes[node] = ObservedNode::new(volume);
             self.oracle().ledger.set_lost(node, false);

@@ -151,6 +151,7 @@ impl World {
             Fault::Restore(backup, pause_ms) => self.restore(backup, pause_ms).await,
             Fault::CancelRestore => self.restore(0, 0).await,
             Fault::OlderRelease(node, ms) => self.downgrade_temporarily(node, ms).await,
+            Fault::NextRelease(bits, ms) => self.install_next_release(bits, ms).await,
             Fault::FinishUpgrade(node) => self.finish_upgrade(node).await,
             Fault::Status(node) => self.check_status(node).await,
             Fault::CutRegions(ms) => self.apply_region_fault(LinkFault::Cut, None, ms).await,

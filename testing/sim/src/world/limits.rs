@@ -11,7 +11,7 @@ const RETRY_MS: u64 = 50;
 const LIFT_TIMEOUT_MS: u64 = 30_000;
 
 impl World {
-    /// Limits all buckets for `ms` milliseconds. The request fails while the upgrade is unfinished.
+    /// Limits all buckets for `ms` milliseconds.
     pub(super) async fn limit_buckets(&self, node: NodeIx, limits: BucketLimits, ms: u64) {
         self.set_limits(node, limits).await;
         self.wait_unless_healed(ms).await;

@@ -7,7 +7,6 @@ use std::{
 };
 
 use anyhow::Context as _;
-use dynamo_core::formats::FORMATS;
 use dynamo_node::{ExitReason, Host as _};
 use dynamo_storage::{memory::MemoryStore, quarantine::Disposal};
 use tokio::{sync::Notify, task::spawn_local};
@@ -171,6 +170,7 @@ impl World {
     /// Adds a computer with an empty volume.
     fn add_node(&self, name: &str) -> anyhow::Result<NodeIx> {
         let volume = Volume::new(host::add_computer(name)).context("failed to create a data directory")?;
+        volume.install_release(self.release());
         for store in volume.stores() {
             store.faults().write_ms = self.knobs.write_ms;
         }
@@ -188,7 +188,7 @@ impl World {
         let (world, volume, stop) = (Rc::clone(self), self.volume(node), Rc::new(Notify::new()));
         self.process(node).stop = Rc::clone(&stop);
         self.process(node).stable_since_ms = Some(host::now_ms());
-        self.process(node).runs_previous_release = volume.formats() < FORMATS;
+        self.process(node).runs_previous_release = volume.formats().newest < self.release().newest;
         {
             let mut oracle = self.oracle();
             oracle.stats.starts += 1;
@@ -210,6 +210,9 @@ impl World {
                 Ok(ExitReason::Stopped | ExitReason::StorageFailed(_) | ExitReason::RestartRequested(_)) => {}
                 Err(error) if error.is::<dynamo_node::ReleaseTooOld>() => {
                     oracle.stats.downgrades_rejected += 1;
+                }
+                Err(error) if error.is::<dynamo_node::OutdatedMembers>() => {
+                    oracle.stats.upgrades_rejected += 1;
                 }
                 Err(error) if format!("{error:#}").contains("simulated") => {}
                 Err(error) => oracle.report_violation("start", format!("n{node}: {error:#}")),

@@ -124,9 +124,6 @@ impl World {
 
     /// Reads the final value of every conditionally written key, and checks the keys' histories.
     async fn check_histories(self: &Rc<Self>) {
-        if self.knobs.has_conditional_writes() {
-            self.await_finished_upgrade().await;
-        }
         let last_reader = ConditionalClient::new(Rc::clone(self), self.knobs.conditional_clients);
         Box::pin(last_reader.read_all_keys()).await;
         Box::pin(MixedClient::new(Rc::clone(self), mixed::CLIENT_COUNT).read_all_keys()).await;

@@ -1,28 +1,65 @@
-//! Mixed-version clusters. The previous release is emulated by the current code limited to the previous
-//! format generation, so this tests version admission and not the behaviour of older code.
+//! Mixed-version clusters. Three consecutive releases are emulated by the current code with other format
+//! generations, so this tests version admission and not the behaviour of older code.
 
 use std::rc::Rc;
 
-use dynamo_core::formats::FORMATS;
+use dynamo_core::formats::{FORMATS_MIN, FormatRange};
 use dynamo_node::Host as _;
 use dynamo_proto::admin::FinishUpgradeRequest;
+use futures::future::join_all;
 
 use super::World;
 use super::admin::admin;
-use crate::invariants::conditional::is_upgrade_finished;
 use crate::{NodeIx, host};
 
 /// Time within which a process of a rejected release must exit.
 const REJECTION_TIMEOUT_MS: u64 = 200;
-const FINISH_TIMEOUT_MS: u64 = 30_000;
+/// Time for which a node is stopped before it starts with the next release.
+const UPGRADE_DOWNTIME_MS: u64 = 500;
+
+const PREVIOUS_RELEASE: FormatRange = FormatRange {
+    oldest: FORMATS_MIN,
+    newest: FORMATS_MIN,
+};
+/// The release to which a cluster with [`Knobs::upgrade`](crate::Knobs::upgrade) is being upgraded.
+const UPGRADED_RELEASE: FormatRange = FormatRange {
+    oldest: FORMATS_MIN,
+    newest: FORMATS_MIN + 1,
+};
+/// A release that needs a finished upgrade, or a full stop.
+const NEXT_RELEASE: FormatRange = FormatRange {
+    oldest: FORMATS_MIN + 1,
+    newest: FORMATS_MIN + 1,
+};
 
 impl World {
+    /// Returns the release that nodes run unless a fault installs another.
+    pub(super) fn release(&self) -> FormatRange {
+        if self.knobs.upgrade {
+            UPGRADED_RELEASE
+        } else {
+            FormatRange::CURRENT
+        }
+    }
+
+    /// Stops the nodes in `bits` together and starts them with the next release, which stays installed for `ms`.
+    pub(super) async fn install_next_release(self: &Rc<Self>, bits: u32, ms: u64) {
+        let upgrade = async |node| {
+            self.volume(node).install_release(NEXT_RELEASE);
+            self.stop(node, UPGRADE_DOWNTIME_MS).await;
+            self.wait_unless_healed(ms).await;
+            self.volume(node).install_release(self.release());
+        };
+        let nodes = (0..self.knobs.nodes).filter(|node| bits >> node & 1 == 1);
+        join_all(nodes.map(upgrade)).await;
+    }
+
     /// Restarts the node with the previous release, and after `ms` with the current release again.
     pub(super) async fn downgrade_temporarily(self: &Rc<Self>, node: NodeIx, ms: u64) {
-        self.volume(node).install_release(FORMATS - 1);
+        self.volume(node).install_release(PREVIOUS_RELEASE);
         self.stop(node, 0).await;
         self.wait_unless_healed(ms).await;
-        self.volume(node).install_release(FORMATS);
+        self.volume(node).install_release(self.release());
         // Retry, because another fault may prevent the restart.
         while self.process(node).runs_previous_release {
             self.stop(node, 0).await;
@@ -33,7 +70,7 @@ impl World {
     /// I23, first part: an upgrade cannot be finished while a member runs the previous release.
     pub(super) async fn finish_upgrade(&self, node: NodeIx) {
         // The request may reach the node's next process.
-        if self.process(node).runs_previous_release || self.volume(node).formats() < FORMATS {
+        if self.process(node).runs_previous_release || self.volume(node).formats() == PREVIOUS_RELEASE {
             return self.skip_fault();
         }
         let began_ms = host::now_ms();
@@ -55,21 +92,6 @@ impl World {
         }
     }
 
-    /// Finishes the upgrade, and waits until every node has seen that.
-    pub(super) async fn await_finished_upgrade(&self) {
-        let deadline_ms = host::now_ms() + FINISH_TIMEOUT_MS;
-        for node in (0..self.knobs.nodes).cycle() {
-            if is_upgrade_finished(&self.oracle()) {
-                return;
-            } else if host::now_ms() > deadline_ms {
-                let message = "the upgrade cannot be finished although all nodes are healthy".to_owned();
-                return self.oracle().report_violation("I23", message);
-            }
-            self.finish_upgrade(node).await;
-            host::sleep(REJECTION_TIMEOUT_MS).await;
-        }
-    }
-
     /// I23, second part: after the upgrade is finished, the previous release can neither start on a member's
     /// disk nor receive the cluster's state.
     pub(super) fn check_release(&self, node: NodeIx) {
@@ -81,7 +103,7 @@ impl World {
         }
         let oracle = &mut self.oracle();
         let view = oracle.nodes[node].view.as_ref();
-        if view.is_some_and(|view| view.formats().can_write(FORMATS)) {
+        if view.is_some_and(|view| view.formats().can_write(UPGRADED_RELEASE.newest)) {
             oracle.report_violation(
                 "I23",
                 format!("n{node} runs the previous release after the upgrade was finished"),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dynamo_proto::{
-    admin::{FinishUpgradeRequest, PreferenceListRequest},
+    admin::PreferenceListRequest,
     v1::{PutIfRequest, PutRequest},
 };
 use dynamo_sim::host;
@@ -155,8 +155,6 @@ fn unconfirmed_clock_expires_nothing_after_another_restart() {
 #[test]
 fn forwarded_write_that_was_stored_is_not_reported_as_not_applied() {
     run(ClusterOptions::new(5), 1, |cluster| async move {
-        let request = FinishUpgradeRequest::default();
-        cluster.admin(0).finish_upgrade(request).await.unwrap();
         let request = PreferenceListRequest {
             bucket: String::new(),
             key: "lease".into(),

@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use dynamo_core::version::Revision;
 use dynamo_proto::{
-    admin::{
-        Bucket, FinishUpgradeRequest, RaiseTokensRequest, SetBucketRequest, backup_client::BackupClient,
-    },
+    admin::{Bucket, RaiseTokensRequest, SetBucketRequest, backup_client::BackupClient},
     v1::{PutIfRequest, put_if_response},
 };
 use futures::future::join_all;
@@ -14,15 +12,13 @@ use tokio::time::sleep;
 
 use super::harness::{Cluster, ClusterOptions, channel, put, reason_of, run, wait_until};
 
-/// Runs `scenario` on three nodes whose conditional writes are linearizable.
+/// Runs `scenario` on three nodes.
 fn check(scenario: impl AsyncFnOnce(&Cluster) + 'static) {
     check_with(ClusterOptions::new(3), scenario);
 }
 
 fn check_with(options: ClusterOptions, scenario: impl AsyncFnOnce(&Cluster) + 'static) {
     run(options, 1, async move |cluster| {
-        let request = FinishUpgradeRequest::default();
-        cluster.admin(0).finish_upgrade(request).await.unwrap();
         sleep(Duration::from_secs(3)).await;
         scenario(&cluster).await;
     });

@@ -223,35 +223,44 @@ impl Cluster {
 
     /// Bootstraps a cluster of the first `members` nodes.
     pub(crate) async fn bootstrap_first(&self, members: usize) {
+        self.admin(0)
+            .bootstrap(self.bootstrap_request(members))
+            .await
+            .unwrap();
+        for index in 1..members {
+            self.join(index).await;
+        }
+    }
+
+    pub(crate) fn bootstrap_request(&self, members: usize) -> BootstrapRequest {
         let member = |index| Member {
             member_id: id(index),
             zone: String::new(),
             weight: 1,
             peer_address: format!("{}:7701", id(index)),
         };
-        let bootstrap = BootstrapRequest {
+        BootstrapRequest {
             cluster_id: Bytes::from_static(&CLUSTER_ID),
             member_id: id(0),
             members: (0..members).map(member).collect(),
             partitions: 16,
             factor: 3,
             ..BootstrapRequest::default()
-        };
-        self.admin(0).bootstrap(bootstrap).await.unwrap();
-        for index in 1..members {
-            self.join(index).await;
         }
     }
 
     pub(crate) async fn join(&self, index: usize) {
-        let join = JoinRequest {
+        self.admin(index).join(self.join_request(index)).await.unwrap();
+    }
+
+    pub(crate) fn join_request(&self, index: usize) -> JoinRequest {
+        JoinRequest {
             cluster_id: Bytes::from_static(&CLUSTER_ID),
             member_id: id(index),
             zone: String::new(),
             weight: 1,
             seeds: vec![format!("{}:7701", id(0))],
-        };
-        self.admin(index).join(join).await.unwrap();
+        }
     }
 
     pub(crate) fn volume(&self, index: usize) -> &Volume {
@@ -438,6 +447,17 @@ impl Cluster {
     /// Kills a node's process.
     pub(crate) fn kill(&self, index: usize) {
         host::kill(computer(id(index)));
+    }
+
+    /// Starts a stopped node whose start must fail, and returns the error.
+    pub(crate) async fn fail_to_start(&self, index: usize) -> anyhow::Error {
+        let (nodes, (sender, receiver)) = (Rc::clone(&self.nodes), tokio::sync::oneshot::channel());
+        host::start(computer(id(index)), async move {
+            let node = &nodes[index];
+            drop(sender.send(node.volume.serve(node.config.clone(), &node.stop).await));
+        });
+        let end = tokio::time::timeout(DEADLINE, receiver).await;
+        end.unwrap().unwrap().unwrap_err()
     }
 
     /// Starts a stopped node on its existing volume.

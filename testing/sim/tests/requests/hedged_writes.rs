@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamo_proto::{
-    admin::{Bucket, FinishUpgradeRequest, SetBucketRequest, bucket::Conflict},
+    admin::{Bucket, SetBucketRequest, bucket::Conflict},
     v1::{self, put_if_response, request::Request, response::Response},
 };
 use dynamo_sim::host::{
@@ -95,11 +95,6 @@ fn check(conflict: Conflict, scenario: impl AsyncFnOnce(&Cluster) + 'static) {
         cluster
             .admin(0)
             .set_bucket(SetBucketRequest { bucket, limits: None })
-            .await
-            .unwrap();
-        cluster
-            .admin(0)
-            .finish_upgrade(FinishUpgradeRequest::default())
             .await
             .unwrap();
         sleep(Duration::from_secs(3)).await;

@@ -44,3 +44,5 @@ mod sloppy;
 mod slow_requests;
 
 mod tenants;
+
+mod upgrades;

@@ -1,7 +1,7 @@
 //! Admission of requests: rate limits, storage quotas, background work and the concurrency limit.
 
 use dynamo_proto::{
-    admin::{Bucket, BucketLimits, FinishUpgradeRequest, SetBucketRequest},
+    admin::{Bucket, BucketLimits, SetBucketRequest},
     v1,
 };
 use dynamo_sim::host;
@@ -34,11 +34,6 @@ async fn limit_rate(cluster: &Cluster) {
 
 async fn set_limits(cluster: &Cluster, requests_per_second: u64, storage_bytes: u64) {
     cluster.wait_settled().await;
-    cluster
-        .admin(0)
-        .finish_upgrade(FinishUpgradeRequest::default())
-        .await
-        .unwrap();
     let request = SetBucketRequest {
         bucket: Some(Bucket {
             name: "tenant".into(),
