@@ -308,6 +308,13 @@ mod digits {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use dynamo_core::{
+        crdt::{self, DataType, LeafOperation, LeafType, TypedOperation, TypedUpdate},
+        replica::EpochAllocator,
+        types::Incarnation,
+        version::{KeyState, Stamp},
+    };
+
     use super::*;
 
     pub(crate) fn backup(number: u64, id: &str, files: &[&str]) -> Backup {
@@ -359,6 +366,39 @@ pub(crate) mod tests {
             !text.contains("encryption") && !text.contains("summaries"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn only_a_compacted_counter_needs_the_newer_manifest_format() {
+        let (counter, mut state) = (DataType::Leaf(LeafType::Counter), KeyState::new());
+        for id in 1..=40 {
+            let mut epochs = EpochAllocator::new(Incarnation { generation: 1, id }, 1);
+            let update = TypedUpdate {
+                operation: TypedOperation::Leaf(LeafOperation::Increment(1)),
+                context: None,
+                op_id: None,
+                stamp: Stamp(id),
+                expires_at_ms: None,
+                keeps_expiry: false,
+                wall_ms: 0,
+                value_bytes_max: 1 << 20,
+                heads: None,
+            };
+            let version = crdt::create_version(counter, Some(&state), None, &mut epochs, update);
+            state = version.unwrap().state;
+        }
+        for (state, format) in [(crdt::compacted(&state, 0).unwrap(), 3), (state, 1)] {
+            let record = crate::Record {
+                position: bytes::Bytes::new(),
+                state: state.encode(),
+            };
+            let mut writer = crate::FileWriter::default();
+            writer.add(&record).unwrap();
+            let mut backup = backup(1, "a", &[]);
+            backup.slices.entry(0).or_default().files = vec![writer.finish(String::new()).unwrap().0];
+            let stored = Backup::decode("m", &backup.encode().unwrap()).unwrap();
+            assert_eq!(stored.format, format);
+        }
     }
 
     #[test]

@@ -11,15 +11,12 @@ use dynamo_proto::admin::{AdvanceRestoreRequest, HoldersResponse};
 use futures::future::join_all;
 use prost::Message as _;
 use tokio::time::{Instant, sleep};
-use tonic::Code;
 
 use crate::Record;
 
-mod legacy;
 mod load;
 mod members;
 
-use members::catch;
 pub use members::{CallError, MemberClient, Members};
 
 /// Delay between retries of a call to a member.
@@ -37,11 +34,6 @@ pub trait Source {
         slice: u32,
         send: impl AsyncFnMut(Vec<Record>) -> Result<(), RestoreError>,
     ) -> impl Future<Output = Result<Vec<MissingFile>, RestoreError>>;
-
-    /// Creates the backup's bucket policies. Called only for members of earlier releases, which cannot stage them.
-    fn create_policies(&self) -> impl Future<Output = Result<(), RestoreError>> {
-        async { Ok(()) }
-    }
 
     /// Reports the number of slices that remain to be loaded or merged.
     fn on_progress(&self, _phase: RestorePhase, _remaining: usize) {}
@@ -79,8 +71,8 @@ pub enum RestoreError {
     /// The backup cannot be read.
     #[error(transparent)]
     Source(#[from] crate::Error),
-    /// A member runs a release without the current protocol.
-    #[error("{0} runs an earlier release")]
+    /// The member with this ID runs a release before format generation 5, which lacks the restore protocol.
+    #[error("{0} runs a release before format generation 5")]
     OlderRelease(String),
     /// Any other failure that a retry does not resolve.
     #[error("{0}")]
@@ -130,14 +122,10 @@ impl<M: Members> Restorer<'_, M> {
     pub async fn find_unfinished(&self) -> Result<Option<Restore>, RestoreError> {
         let restorer = self.with(self.layout, Duration::ZERO);
         let reports = restorer.send(&RestoreCommand::default(), false).await;
-        let results = if has_older_release(&reports) {
-            restorer.legacy_states().await
-        } else {
-            reports
-                .into_iter()
-                .map(|report| Ok(report?.record.restore))
-                .collect()
-        };
+        let results: Vec<_> = reports
+            .into_iter()
+            .map(|report| Ok(report?.record.restore))
+            .collect();
         let states: Vec<Restore> = results.iter().flatten().flatten().cloned().collect();
         if states.iter().any(|state| state.phase().is_in_progress()) {
             return Ok(Restore::newest(states.iter()));
@@ -167,9 +155,6 @@ impl<M: Members> Restorer<'_, M> {
                 .drive(&mut run, source)
                 .await
             {
-                Err(RestoreError::OlderRelease(_)) if run.position.is_none() => {
-                    return Box::pin(self.with(&layout, Duration::MAX).run_legacy(goal, source)).await;
-                }
                 Err(
                     error @ (RestoreError::Stalled(_)
                     | RestoreError::Member(
@@ -283,11 +268,8 @@ impl<M: Members> Restorer<'_, M> {
                 command: command.encode_to_vec().into(),
                 accept_loss,
             };
-            let send = |mut stub: MemberClient<M>| async move {
-                catch(Code::Unimplemented, stub.advance_restore(request.clone()).await)
-            };
+            let send = |mut stub: MemberClient<M>| async move { stub.advance_restore(request.clone()).await };
             let response = self.call(holder, send).await?;
-            let response = response.map_err(|_| RestoreError::OlderRelease(member.clone()))?;
             let report = RestoreReport::decode(response.report)
                 .map_err(|error| RestoreError::Failed(format!("{member} sent an invalid report: {error}")))?;
             if response.merge_error.is_empty() || report.record.phase() != Some(RestorePhase::Merging) {
@@ -300,10 +282,4 @@ impl<M: Members> Restorer<'_, M> {
         });
         join_all(calls).await
     }
-}
-
-fn has_older_release(results: &[Result<RestoreReport, RestoreError>]) -> bool {
-    results
-        .iter()
-        .any(|result| matches!(result, Err(RestoreError::OlderRelease(_))))
 }

@@ -435,12 +435,10 @@ pub(crate) struct Bootstrap {
     /// N: replication factor, the number of replicas of each key
     #[arg(long, default_value_t = 3)]
     pub(crate) factor: u32,
-    /// Create the cluster as if `finish-upgrade` had been run, so that its conditional writes are
-    /// linearizable, and it rejects nodes of an older release. This is the default, unless such a node
-    /// responds at a member's peer address
+    /// Create the cluster as if `finish-upgrade` had been run. This is the default
     #[arg(long)]
     pub(crate) upgrade_finished: bool,
-    /// Let nodes of an older release join; conditional writes are best effort until `finish-upgrade`
+    /// Create the cluster with the previous release's formats. Has no effect, because this release adds no format
     #[arg(long, conflicts_with = "upgrade_finished")]
     pub(crate) upgrade_unfinished: bool,
 }

@@ -12,8 +12,11 @@ pub(crate) const EXIT_SIBLINGS: u8 = 3;
 const EXIT_CONFLICT: u8 = 4;
 const EXIT_FAILED: u8 = 1;
 
+/// The only way to upgrade from a release before format generation 5.
+pub(crate) const FULL_RESTART: &str = "stop all members, then start them all with this release";
+
 /// A command's error.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Failure {
     attempted: Box<str>,
     cause: String,
@@ -67,9 +70,15 @@ impl Failure {
 
     /// Wraps a client library error, and derives the hint and exit code from it.
     pub(crate) fn client(attempted: impl Into<String>, error: &Error) -> Self {
-        let mut failure = Self::new(attempted, error.to_string());
-        error.reason().clone_into(&mut failure.reason);
-        failure.hint = hint(error);
+        let mut failure = if is_unimplemented(error) {
+            Self::unimplemented(attempted)
+        } else {
+            Self {
+                reason: error.reason().to_owned(),
+                hint: hint(error),
+                ..Self::new(attempted, error.to_string())
+            }
+        };
         failure.outcome = Some(error.outcome()).filter(|outcome| *outcome != Outcome::NotApplied);
         failure.code = match error {
             Error::NotFound { .. } => EXIT_NOT_FOUND,
@@ -102,6 +111,9 @@ impl Failure {
         if dynamo_tls::find_rejection(status).is_some() {
             return Self::connecting(attempted, status);
         }
+        if status.code() == tonic::Code::Unimplemented {
+            return Self::unimplemented(attempted);
+        }
         // A status with a source error was created locally, from a broken connection.
         let unresponsive = std::error::Error::source(status).is_some()
             || matches!(
@@ -127,13 +139,23 @@ impl Failure {
         }
     }
 
-    /// Creates the failure of an admin RPC that the node's release does not implement.
+    /// Creates the failure of a command that needs an RPC or a field that the node's release lacks.
     pub(crate) fn older_release(attempted: impl Into<String>) -> Self {
+        let cause = "the node runs an older release than this dynamoctl supports";
         Self {
             reason: "OLDER_RELEASE".to_owned(),
-            ..Self::new(attempted, "the node runs an older release without this feature")
+            ..Self::new(attempted, cause)
         }
-        .hint("upgrade the node, or select an upgraded node with --admin")
+        .hint(format!(
+            "{FULL_RESTART}; until then, use the dynamoctl of the node's release"
+        ))
+    }
+
+    /// Creates the failure for the status UNIMPLEMENTED, which a current node also returns on the wrong port.
+    fn unimplemented(attempted: impl Into<String>) -> Self {
+        let mut failure = Self::older_release(attempted);
+        failure.cause.push_str(", or the address has the wrong port");
+        failure
     }
 
     /// Sets the hint that suggests a remedy.
@@ -185,7 +207,7 @@ impl Failure {
         self.unresponsive
     }
 
-    /// Returns true if the node's release does not support the request.
+    /// Returns true if the node's release, or an unfinished upgrade, rules out the request.
     pub(crate) fn is_older_release(&self) -> bool {
         self.reason == "OLDER_RELEASE"
     }
@@ -307,10 +329,9 @@ pub(crate) fn is_awaiting_region_link(error: &Error) -> bool {
     detail.is_some_and(|detail| detail.reason == "NOT_READY" && mentions_region_link(&detail.message))
 }
 
-/// Returns true if a conditional write failed because a node runs a release without conditional writes.
-pub(crate) fn lacks_conditional_writes(error: &Error) -> bool {
+fn is_unimplemented(error: &Error) -> bool {
     let detail = error.detail();
-    detail.is_some_and(|detail| detail.code == tonic::Code::Unimplemented || detail.reason == "OLDER_RELEASE")
+    detail.is_some_and(|detail| detail.code == tonic::Code::Unimplemented)
 }
 
 fn hint(error: &Error) -> Option<String> {
@@ -319,6 +340,11 @@ fn hint(error: &Error) -> Option<String> {
         (Error::NotFound { .. } | Error::Conflict { .. }, _) => return None,
         // The node's message has the remedy.
         _ if is_awaiting_region_link(error) => return None,
+        (_, "OLDER_RELEASE") => {
+            return Some(format!(
+                "run `dynamoctl finish-upgrade --yes`; if a member is too old for that, {FULL_RESTART}"
+            ));
+        }
         (_, "OTHER_POLICY") => "`dynamoctl bucket set` changes a policy",
         (_, "INVALID_CONTEXT") => {
             "the context is damaged or belongs to another key, bucket or cluster: get the key again and pass the token of that reply"

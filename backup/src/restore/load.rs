@@ -8,24 +8,24 @@ use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
 use prost::Message as _;
 use tonic::Code;
 
-use super::{MemberClient, Members, RestoreError, Restorer, Source, catch};
+use super::{MemberClient, Members, RestoreError, Restorer, Source, members::catch};
 use crate::Record;
 
 /// Number of slices that are read concurrently. Each holds one file in memory.
-pub(super) const SLICE_CONCURRENCY: usize = 4;
+const SLICE_CONCURRENCY: usize = 4;
 /// The size from which a chunk is sent. A node accepts messages of 1 MiB plus its largest record.
 const CHUNK_BYTES: usize = 768 << 10;
 
 /// The records for one member, and the sum of their hashes.
 #[derive(Default)]
-pub(super) struct MemberBatch {
-    pub(super) records: Vec<StoredRecord>,
+struct MemberBatch {
+    records: Vec<StoredRecord>,
     sum: u64,
 }
 
 impl MemberBatch {
     /// Checks the sum that the member has computed.
-    pub(super) fn verify(&self, holder: &Holder, sum: u64) -> Result<(), RestoreError> {
+    fn verify(&self, holder: &Holder, sum: u64) -> Result<(), RestoreError> {
         if sum == self.sum {
             return Ok(());
         }
@@ -99,7 +99,7 @@ impl<M: Members> Restorer<'_, M> {
         members: &BTreeSet<usize>,
         records: Vec<Record>,
     ) -> Result<(), RestoreError> {
-        let mut batches = self.route(records, |hash| restore.backup.slice_of(hash) == header.slice)?;
+        let mut batches = self.route(restore, header.slice, records)?;
         let calls = members.iter().map(|member| {
             let (holder, batch) = (
                 &self.layout.holders[*member],
@@ -124,16 +124,17 @@ impl<M: Members> Restorer<'_, M> {
     }
 
     /// Assigns the records of a slice to their primaries, by index in the layout.
-    pub(super) fn route(
+    fn route(
         &self,
+        restore: &Restore,
+        slice: u32,
         records: Vec<Record>,
-        is_in_slice: impl Fn(u64) -> bool,
     ) -> Result<BTreeMap<usize, MemberBatch>, RestoreError> {
         let mut batches: BTreeMap<usize, MemberBatch> = BTreeMap::new();
         let shift = u64::BITS - self.layout.partitions.len().ilog2();
         for record in records {
             let fingerprint = record.fingerprint();
-            if !is_in_slice(fingerprint.key) {
+            if restore.backup.slice_of(fingerprint.key) != slice {
                 return Err(RestoreError::Failed(
                     "the backup has a record outside its slice".to_owned(),
                 ));

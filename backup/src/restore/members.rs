@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use dynamo_proto::admin::{
     Holder, HoldersResponse, RaiseTokensRequest, Recipient, backup_client::BackupClient,
 };
-use futures::future::try_join_all;
+use futures::{FutureExt as _, future::try_join_all};
 use tokio::time::{Instant, sleep};
 use tonic::{
     Code, Response, Status,
@@ -62,29 +62,20 @@ impl CallError {
 
 impl<M: Members> Restorer<'_, M> {
     /// Makes the cluster's future fencing tokens greater than those of the cluster that was backed up. That
-    /// cluster had reached `highest_round` at the time `backup_ms`. Skips members of older releases with a note.
+    /// cluster had reached `highest_round` at the time `backup_ms`.
     pub async fn raise_tokens(&self, highest_round: u32, backup_ms: u64) -> Result<(), RestoreError> {
         let request = RaiseTokensRequest {
             highest_round,
             backup_ms,
         };
-        let calls = self.primaries().map(|holder| async move {
-            let send = |mut stub: MemberClient<M>| async move {
-                catch(Code::Unimplemented, stub.raise_tokens(request).await)
-            };
-            self.call(holder, send).await
-        });
-        if try_join_all(calls).await?.iter().any(Result::is_err) {
-            (self.notify)(
-                "some members run an older release, so fencing tokens can be lower than before the restore",
-            );
-        }
-        Ok(())
+        let send = |mut stub: MemberClient<M>| async move { stub.raise_tokens(request).await };
+        let calls = self.primaries().map(|holder| self.call(holder, send));
+        try_join_all(calls).await.map(drop)
     }
 
     /// Returns the members that are primaries of a partition. Members that are still joining receive their
     /// data from these.
-    pub(super) fn primaries(&self) -> impl Iterator<Item = &Holder> {
+    fn primaries(&self) -> impl Iterator<Item = &Holder> {
         let partitions = self.layout.partitions.iter();
         let indexes: BTreeSet<u32> = partitions
             .flat_map(|primaries| primaries.holders.iter().copied())
@@ -126,8 +117,11 @@ impl<M: Members> Restorer<'_, M> {
     {
         let started_at = Instant::now();
         loop {
-            match self.members.call(holder, &send).await {
-                Ok(response) => return Ok(response),
+            let attempt = |stub| send(stub).map(|result| catch(Code::Unimplemented, result));
+            match self.members.call(holder, attempt).await {
+                Ok(response) => {
+                    return response.map_err(|_| RestoreError::OlderRelease(holder.member_id.clone()));
+                }
                 Err(error) if error.is_transient && started_at.elapsed() < self.retry_timeout => {
                     sleep(RETRY_INTERVAL).await;
                 }

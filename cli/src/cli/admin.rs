@@ -111,13 +111,17 @@ pub(crate) struct Salvage {
 /// Until the upgrade is finalized, every node can be rolled back to the previous release and keep its data.
 /// Afterwards the cluster may write formats that older releases cannot read, and it rejects nodes that run an
 /// older release. This cannot be undone.
+///
+/// This release adds no format, so its nodes report that the upgrade is already finished. On the previous
+/// release, an unfinished upgrade must be finalized before a rolling upgrade to this one.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   dynamoctl finish-upgrade                  # dry run: checks whether the upgrade can be finalized
   dynamoctl finish-upgrade --yes
 
-The command fails while any member runs an older release or does not respond.")]
+An unfinished upgrade cannot be finalized while any member runs an older release or does not respond. To upgrade a
+release before format generation 5, stop all members, then start them all with this release.")]
 pub(crate) struct FinishUpgrade {
     /// Finalize the upgrade; no node can be downgraded afterwards
     #[arg(long)]
@@ -222,8 +226,7 @@ pub(crate) struct BucketDrop {
 ///
 /// The bucket returns to the default policy: siblings, no expiry, no rate limit or quota, and the cluster's
 /// N, R and W. The command fails if the bucket still has keys, unless you pass --force. The deleted policy
-/// counts towards the limit until every member has received the deletion and
-/// `dynamoctl finish-upgrade --yes` has been run.
+/// counts towards the limit until every member has received the deletion.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

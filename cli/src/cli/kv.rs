@@ -15,8 +15,7 @@ use crate::values;
 ///
 /// With --if-absent or --if-unchanged, only one of several concurrent puts succeeds, and prints a fencing
 /// token. The others exit with code 4 and show the current values. Such puts are linearizable if the key is
-/// written only conditionally. Until the cluster's upgrade is finished (`finish-upgrade`), they are best
-/// effort: two can succeed while a node restarts, and there is no fencing token.
+/// written only conditionally.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -65,7 +64,7 @@ pub(crate) struct Put {
 ///
 /// Nothing is written if the command fails (exit code 1), if the key has siblings (exit code 3), or after 30
 /// seconds of conflicts with other writers (exit code 4). The change is atomic if the key is written only conditionally.
-/// It needs a majority of the key's primaries, and a cluster whose upgrade is finished (`finish-upgrade`).
+/// It needs a majority of the key's primaries.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -124,8 +123,7 @@ pub(crate) struct Get {
     /// Also set this TTL on the value, such as 30m; a deleted or expired value is never revived
     #[arg(long, value_name = "DURATION", value_parser = values::ttl)]
     pub(crate) touch: Option<Duration>,
-    /// Return the latest conditional write of the key; needs a majority of its primaries, and a cluster whose
-    /// upgrade is finished
+    /// Return the latest conditional write of the key; needs a majority of its primaries
     #[arg(long, conflicts_with_all = ["touch", "r", "pr"])]
     pub(crate) linearizable: bool,
     /// R: replicas that must respond: a number, one, quorum or all [default: the bucket's R]

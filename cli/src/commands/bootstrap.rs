@@ -1,19 +1,17 @@
 //! The `bootstrap` and `join` commands, which set up a cluster manually where there is no operator.
 
 use bytes::Bytes;
-use dynamo_proto::admin::{BootstrapRequest, JoinRequest, Member, StatusRequest, admin_client::AdminClient};
+use dynamo_proto::admin::{BootstrapRequest, JoinRequest, Member, admin_client::AdminClient};
 use serde_json::json;
 
 use crate::{
     cli::{Bootstrap, Global, Join},
+    commands::status::{request_status, upgrade_note},
     connect::Admin,
     failure::Failure,
     output::Output,
     values::{ClusterIdArg, show_cluster_id},
 };
-
-const UNFINISHED_NOTE: &str = "note: conditional writes are best effort, because the cluster accepts nodes of \
-    an older release; once all nodes run this release and have joined, run `dynamoctl finish-upgrade`\n";
 
 pub(crate) async fn bootstrap(global: &Global, options: &Bootstrap, output: Output) -> Result<(), Failure> {
     if !options.member.iter().any(|member| member.id == options.member_id) {
@@ -45,10 +43,9 @@ pub(crate) async fn bootstrap(global: &Global, options: &Bootstrap, output: Outp
     let admin = Admin::connect_any(global).await?;
     let send = |mut stub: AdminClient<_>, request| async move { stub.bootstrap(request).await };
     let reply = admin.call("cannot bootstrap the cluster", request, send).await?;
-    let send = |mut stub: AdminClient<_>, request| async move { stub.status(request).await };
     // The cluster exists now, so a failure to read its status must not fail the command.
-    let status = admin.call("cannot read the status", StatusRequest {}, send).await;
-    let is_unfinished = status.map_or(options.upgrade_unfinished, |status| status.upgrade_unfinished);
+    let status = request_status(admin, true).await.ok();
+    let is_unfinished = status.as_ref().is_some_and(|status| status.upgrade_unfinished);
     let id = show_cluster_id(&cluster_id);
     let json = json!({
         "cluster_id": id, "ring_epoch": reply.ring_epoch, "ring_hash": format!("{:016x}", reply.ring_hash),
@@ -60,7 +57,7 @@ pub(crate) async fn bootstrap(global: &Global, options: &Bootstrap, output: Outp
         } else {
             "was there already"
         };
-        let note = if is_unfinished { UNFINISHED_NOTE } else { "" };
+        let note = upgrade_note(&status).map_or_else(String::new, |note| note + "\n");
         format!(
             "cluster {id}: the ring of epoch {} {outcome}\n{note}next: for each other node, at its admin \
              port, run: dynamoctl --admin HOST:7702 join --cluster-id {id} --member-id ID --zone ZONE \

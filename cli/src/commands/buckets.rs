@@ -12,7 +12,6 @@ use dynamo_proto::{
     v1::{BucketCount, located_copy::Role},
 };
 use serde_json::{Value, json};
-use tonic::{Code, Response};
 
 use super::contents::{self, BucketCounts};
 use crate::{
@@ -89,11 +88,17 @@ pub(super) async fn set_if_unchanged(
 ) -> Result<SetBucketResponse, Failure> {
     let name = request.bucket.as_ref().map_or("", |policy| policy.name.as_str());
     let attempted = format!("cannot set the bucket {name:?}");
+    let sets_limits = request.limits.is_some();
     let send = |mut stub: AdminClient<_>, request| async move {
         stub.set_bucket(dynamo_proto::require_listed_version(request))
             .await
     };
-    admin.call(attempted, request, send).await
+    let reply = admin.call(&attempted, request, send).await?;
+    // A node that does not know limits applies the rest of the request.
+    if sets_limits && reply.limits.is_none() {
+        return Err(Failure::older_release(attempted));
+    }
+    Ok(reply)
 }
 
 /// Repeats `attempt`, which lists and sets a policy, while it fails with `BUCKET_CHANGED`.
@@ -114,26 +119,16 @@ where
 async fn set_policy(global: &Global, set: &BucketSet, output: Output) -> Result<(), Failure> {
     let admin = Admin::connect_any(global).await?;
     let listed = list(&admin).await?;
-    let attempted = format!("cannot set the bucket {:?}", set.name);
     let limits = apply_limit_options(&listed.limits, set);
-    let sets_limits = limits.is_some();
-    let older_release = |consequence: &str| {
-        let cause = format!(
-            "the node runs an older release without limits, so {consequence}; use --admin to select \
-             an upgraded node"
-        );
-        Failure::new(attempted.clone(), cause)
-    };
-    if sets_limits && !listed.supports_limits {
-        return Err(older_release("nothing was changed"));
+    if limits.is_some() && !listed.supports_limits {
+        return Err(Failure::older_release(format!(
+            "cannot set the bucket {:?}",
+            set.name
+        )));
     }
     let current = listed.buckets.into_iter().find(|policy| policy.name == set.name);
     let bucket = Some(apply_options(current.unwrap_or_default(), set));
     let reply = set_if_unchanged(&admin, SetBucketRequest { bucket, limits }).await?;
-    // Behind a load balancer, the two requests can reach different nodes.
-    if sets_limits && reply.limits.is_none() {
-        return Err(older_release("only the other options were applied"));
-    }
     let (policy, limits) = (reply.bucket.unwrap_or_default(), reply.limits.as_slice());
     let mut json = policy_json(&policy, limits);
     json["unreached"] = reply.unreached.clone().into();
@@ -154,29 +149,16 @@ async fn delete_policy(global: &Global, options: &BucketDeletePolicy, output: Ou
     let name = &options.name;
     if !options.force {
         // Waits for the other regions' keys. The node rejects the request if a link is then unhealthy.
-        super::region::unreplicated::find_region(global).await;
+        let _ = super::region::unreplicated::check(global).await;
     }
     let request = DeleteBucketPolicyRequest {
         name: name.clone(),
         force: options.force,
     };
-    let send = |mut stub: AdminClient<_>, request| async move {
-        match stub.delete_bucket_policy(request).await {
-            Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
-            result => result.map(|reply| reply.map(Some)),
-        }
-    };
+    let send = |mut stub: AdminClient<_>, request| async move { stub.delete_bucket_policy(request).await };
     let attempted = format!("cannot delete the policy of bucket {name:?}");
-    let reply = Admin::connect_any(global)
-        .await?
-        .call(attempted.clone(), request, send)
-        .await?;
-    let reply = reply.ok_or_else(|| {
-        Failure::new(
-            attempted,
-            "the node runs an older release; use --admin to select an upgraded node",
-        )
-    })?;
+    let admin = Admin::connect_any(global).await?;
+    let reply = admin.call(attempted, request, send).await?;
     let json = json!({
         "name": name, "existed": reply.existed, "unreached": reply.unreached,
         "slot_held_until": reply.slot_held_until,

@@ -9,7 +9,7 @@ use dynamo_proto::{
 };
 use serde_json::json;
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Request, Response};
+use tonic::{Code, Request};
 
 use super::keys;
 use crate::{
@@ -33,34 +33,26 @@ pub(super) struct BucketCounts {
 }
 
 /// Counts the keys, tombstones and bytes of `bucket` across the cluster, or of all buckets if `bucket` is
-/// empty. Returns `None` if the node's release does not support counting.
-pub(super) async fn count(
-    admin: &Admin,
-    bucket: &str,
-    output: Output,
-) -> Result<Option<BucketCounts>, Failure> {
+/// empty.
+pub(super) async fn count(admin: &Admin, bucket: &str, output: Output) -> Result<BucketCounts, Failure> {
     let retry_until = Instant::now() + RETRY_TIME;
     let send = |mut stub: AdminClient<_>, request: Request<CountBucketsRequest>| async move {
         let (metadata, extensions, message) = request.into_parts();
         loop {
             let request = Request::from_parts(metadata.clone(), extensions.clone(), message.clone());
             match stub.count_buckets(request).await {
-                Err(status) if status.code() == Code::Unimplemented => return Ok(Response::new(None)),
                 // The count competes with the bucket's clients for its rate limit.
                 Err(status) if status.code() == Code::ResourceExhausted && Instant::now() < retry_until => {
                     sleep(RETRY_PAUSE).await;
                 }
-                counted => return counted.map(|reports| reports.map(Some)),
+                counted => return counted,
             }
         }
     };
     let request = CountBucketsRequest {
         bucket: bucket.to_owned(),
     };
-    let Some(mut reports) = admin.call(COUNT, request, send).await? else {
-        output.note(&format!("{COUNT}: the node runs an older release"));
-        return Ok(None);
-    };
+    let mut reports = admin.call(COUNT, request, send).await?;
     let bar = output.progress(Some(1), PROGRESS);
     let mut counts = BucketCounts {
         buckets: BTreeMap::new(),
@@ -92,11 +84,11 @@ pub(super) async fn count(
             "the node stopped before it had counted all partitions; run the command again",
         ));
     }
-    Ok(Some(counts))
+    Ok(counts)
 }
 
 /// Counts all buckets or, if the caller does not administer the cluster, the buckets of `policies`. Returns
-/// `None` if the caller may not count those either, or the node's release does not support counting.
+/// `None` if the caller may not count those either.
 pub(super) async fn count_permitted(
     admin: &Admin,
     policies: &[Bucket],
@@ -104,17 +96,16 @@ pub(super) async fn count_permitted(
 ) -> Result<Option<BucketCounts>, Failure> {
     match count(admin, "", output).await {
         Err(failure) if failure.is_denied() => {}
-        result => return result,
+        result => return result.map(Some),
     }
     let mut all = BucketCounts::default();
     for policy in policies {
         let counts = match count(admin, &policy.name, output).await {
-            Ok(Some(counts)) => counts,
             Err(failure) if failure.is_denied() => {
                 output.note(&failure.line());
                 return Ok(None);
             }
-            result => return result,
+            result => result?,
         };
         all.buckets.extend(counts.buckets);
         if counts.last.not_counted >= all.last.not_counted {
@@ -164,7 +155,7 @@ pub(super) async fn drop(global: &Global, options: &BucketDrop, output: Output) 
     let client = connect::background_client(global, Route::Ring)
         .await?
         .with_bucket(&options.name);
-    let before = count(&admin, &options.name, output).await?.unwrap_or_default();
+    let before = count(&admin, &options.name, output).await?;
     let usage = before.buckets.get(&options.name).cloned().unwrap_or_default();
     if !options.yes {
         let size = values::size(usage.bytes);

@@ -2,7 +2,7 @@
 
 use dynamo_proto::admin::{MissingMember, diagnostics_client::DiagnosticsClient};
 use serde_json::{Value, json};
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use crate::{
     cli::Global,
@@ -11,8 +11,7 @@ use crate::{
     output::one_line,
 };
 
-/// Makes one RPC, like [`Admin::call`]. If the node's release lacks the service, the failure has the reason
-/// `OLDER_RELEASE`.
+/// Makes one RPC to the diagnostics service, like [`Admin::call`].
 pub(super) async fn call<M, T, F>(
     admin: &Admin,
     attempted: &str,
@@ -23,37 +22,25 @@ where
     F: Future<Output = Result<Response<T>, Status>>,
 {
     let stub = DiagnosticsClient::new(admin.channel.clone()).max_decoding_message_size(RECEIVE_BYTES_MAX);
-    let send = |_, request| async move {
-        match send(stub, request).await {
-            Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
-            result => result.map(|response| response.map(Some)),
-        }
-    };
-    let response = admin.call(attempted, message, send).await?;
-    response.ok_or_else(|| Failure::older_release(format!("{attempted} (via {})", admin.address)))
+    admin
+        .call(attempted, message, |_, request| send(stub, request))
+        .await
 }
 
-/// Runs `request` against the admin addresses in turn, skipping nodes that do not respond or run an older
-/// release. Returns the response and the connection that delivered it.
+/// Runs `request` against the admin addresses in turn, skipping nodes that do not respond. Returns the response
+/// and the connection that delivered it.
 pub(super) async fn query_any<T>(
     global: &Global,
     request: impl AsyncFn(&Admin) -> Result<T, Failure>,
 ) -> Result<(T, Admin), Failure> {
-    let (mut addresses, mut older_release) = (connect::admin_addresses(global).await?, None);
-    let last_failure = loop {
-        let admin = match Admin::connect_first(&mut addresses, global).await {
-            Ok(admin) => admin,
-            Err(failure) => break failure,
-        };
+    let mut addresses = connect::admin_addresses(global).await?;
+    loop {
+        let admin = Admin::connect_first(&mut addresses, global).await?;
         match request(&admin).await {
-            Ok(response) => return Ok((response, admin)),
-            Err(failure) if failure.is_older_release() => older_release = Some(failure),
-            Err(failure) if !failure.is_unresponsive() => return Err(failure),
-            Err(failure) if addresses.is_empty() => break failure,
-            Err(_) => {}
+            Err(failure) if failure.is_unresponsive() && !addresses.is_empty() => {}
+            result => return Ok((result?, admin)),
         }
-    };
-    Err(older_release.unwrap_or(last_failure))
+    }
 }
 
 pub(super) fn missing_json(missing: &[MissingMember]) -> Value {

@@ -134,7 +134,7 @@ async fn is_unknown_bucket(global: &Global, bucket: &str, output: Output) -> boo
         return false;
     };
     let has_policy = policies.buckets.iter().any(|policy| policy.name == bucket);
-    let Ok(Some(contents)) = contents::count(&admin, bucket, output).await else {
+    let Ok(contents) = contents::count(&admin, bucket, output).await else {
         return false;
     };
     let count = contents.buckets.get(bucket);

@@ -161,12 +161,6 @@ pub(crate) async fn run(global: &Global, import: &Import, output: Output) -> Res
     for (message, count) in remarks.all() {
         output.note(&format!("{count} {message}"));
     }
-    if loader.is_unconditional.get() {
-        output.note(
-            "warning: a node runs a release without conditional writes, so a value that was written between \
-             the import's read and write of its key may have been replaced or got a sibling",
-        );
-    }
     if loader.provenance.is_full() && tally.expired > 0 {
         output.note(&format!(
             "warning: after the first {OWN_VALUES_MAX} records, a key whose last record had expired may have \

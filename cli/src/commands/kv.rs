@@ -92,19 +92,9 @@ pub(super) fn write_failure(
     key_failure(verb, key, error)
 }
 
-/// Returns the failure of an operation on one key, with a hint if the cluster does not support it yet.
+/// Returns the failure of an operation on one key.
 fn key_failure(verb: &str, key: &[u8], error: &Error) -> Failure {
-    let failure = Failure::client(format!("cannot {verb} {:?}", values::show(key)), error);
-    if error.reason() == "OLDER_RELEASE" {
-        failure.hint("once all nodes run this release, run `dynamoctl finish-upgrade`")
-    } else if error
-        .detail()
-        .is_some_and(|detail| detail.code == tonic::Code::Unimplemented)
-    {
-        failure.hint("the node runs an older release, which does not support this operation: upgrade it")
-    } else {
-        failure
-    }
+    Failure::client(format!("cannot {verb} {:?}", values::show(key)), error)
 }
 
 /// Reads the key and returns the latest expiry time of its values in Unix milliseconds, or `None` if it has

@@ -56,16 +56,7 @@ async fn stores(admin: &Admin) -> Result<Vec<SetAsideStore>, Failure> {
     let send = |mut stub: AdminClient<_>, request| async move { stub.status(brief::mark(request)).await };
     let attempted = "cannot list quarantined stores";
     let status: StatusResponse = admin.call(attempted, StatusRequest {}, send).await?;
-    let data = status.data.ok_or_else(|| {
-        Failure::new(
-            attempted,
-            format!(
-                "the node runs release {}, which does not report quarantined stores",
-                status.release
-            ),
-        )
-        .hint("upgrade the node")
-    })?;
+    let data = status.data.ok_or_else(|| Failure::older_release(attempted))?;
     Ok(data.set_aside)
 }
 

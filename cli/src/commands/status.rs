@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use dynamo_core::formats::FORMATS_MIN;
 use dynamo_proto::admin::{
     Availability, DataStatus, StatusRequest, StatusResponse, admin_client::AdminClient,
     status_response::State,
@@ -13,7 +14,7 @@ use crate::{
     cli::{Global, Status},
     commands::fan_out::{self, NodeResult},
     connect::{Admin, with_connection_options},
-    failure::Failure,
+    failure::{FULL_RESTART, Failure},
     output::{Columns, Output},
     values,
 };
@@ -106,7 +107,8 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
         lines.extend(security_warnings(&results, values::now_ms()));
         lines.extend(usage.iter().map(quotas::warning));
         lines.push(status_text(&results, output));
-        lines.extend(upgrade_note(&results));
+        let statuses = results.iter().filter_map(|result| result.response.as_ref().ok());
+        lines.extend(upgrade_note(statuses));
         lines.extend(quarantine_notes(&results));
         lines.extend(
             operator_warning
@@ -174,30 +176,30 @@ fn salvage_summary(result: &NodeResult<StatusResponse>) -> Option<String> {
 
 /// Returns the first line of the output, which summarizes whether keys can be read and written.
 fn available_text(availability: Option<&Availability>) -> String {
-    let Some(availability) = availability else {
-        return "it is not known whether keys can be read and written".to_owned();
-    };
-    if !availability.sentence.is_empty() {
-        return availability.sentence.clone();
-    }
-    // A node of an older release only knows which members it can reach itself.
-    let (partitions, failed) = (availability.partitions, availability.failed.join(", "));
-    match availability.unreadable.max(availability.unwritable) {
-        0 => "this node reaches enough members to read and write every key; its release does not report \
-             whether they have all data"
-            .to_owned(),
-        count => {
-            format!("the keys of {count} of {partitions} partitions cannot be read or written now: {failed}")
-        }
+    match availability {
+        Some(availability) if brief::is_cluster_wide(availability) => availability.sentence.clone(),
+        _ => "it is not known whether keys can be read and written".to_owned(),
     }
 }
 
-/// Returns a note if any node reports that the cluster's upgrade is not finished.
-fn upgrade_note(results: &[NodeResult<StatusResponse>]) -> Option<String> {
-    let mut statuses = results.iter().filter_map(|result| result.response.as_ref().ok());
-    let status = statuses.find(|status| status.upgrade_unfinished)?;
-    let effect = if status.formats_written < dynamo_core::formats::LINEARIZABLE_WRITES {
-        "conditional writes are best effort"
+/// Returns a line about members that are too old for a rolling upgrade, or else about an unfinished upgrade.
+pub(super) fn upgrade_note<'a>(statuses: impl IntoIterator<Item = &'a StatusResponse>) -> Option<String> {
+    let (too_old, others): (Vec<_>, Vec<_>) = statuses
+        .into_iter()
+        .partition(|status| status.formats_written == 0);
+    if !too_old.is_empty() {
+        let names = too_old.iter().map(|status| match status.member_id.as_str() {
+            "" => "this node",
+            member => member,
+        });
+        return Some(format!(
+            "warning: the release of {} is too old for a rolling upgrade and for this dynamoctl; {FULL_RESTART}",
+            names.collect::<Vec<_>>().join(", ")
+        ));
+    }
+    let status = others.iter().find(|status| status.upgrade_unfinished)?;
+    let effect = if status.formats_written < FORMATS_MIN {
+        "a rolling upgrade to this release is not possible"
     } else {
         "nodes can be rolled back"
     };
@@ -417,17 +419,37 @@ mod tests {
     }
 
     #[test]
-    fn upgrade_from_generation_4_is_not_reported_as_best_effort() {
-        let result = NodeResult {
-            member: String::new(),
-            address: String::new(),
-            response: Ok(StatusResponse {
-                upgrade_unfinished: true,
-                formats_written: 4,
-                ..StatusResponse::default()
-            }),
+    fn upgrade_note_distinguishes_an_older_release_from_an_unfinished_upgrade() {
+        let status = |member: &str, formats_written, upgrade_unfinished| StatusResponse {
+            member_id: member.to_owned(),
+            formats_written,
+            upgrade_unfinished,
+            ..StatusResponse::default()
         };
-        assert!(upgrade_note(&[result]).unwrap().contains("can be rolled back"));
+        for (statuses, expected) in [
+            (
+                vec![
+                    status("n1", 4, true),
+                    status("n2", 0, false),
+                    status("n3", 0, true),
+                ],
+                "the release of n2, n3 is too old for a rolling upgrade",
+            ),
+            (vec![status("", 0, false)], "the release of this node is too old"),
+            (
+                vec![status("n1", 4, true)],
+                "is not possible until you run `dynamoctl finish-upgrade`",
+            ),
+            (vec![status("n1", FORMATS_MIN, true)], "can be rolled back until"),
+        ] {
+            let note = upgrade_note(&statuses).unwrap();
+            assert!(note.contains(expected), "{note}");
+        }
+        // A node of the previous release reports generation 1 until it has a ring.
+        assert_eq!(
+            upgrade_note(&[status("", 1, false), status("n1", FORMATS_MIN, false)]),
+            None
+        );
     }
 
     #[test]

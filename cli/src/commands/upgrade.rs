@@ -6,27 +6,29 @@ use serde_json::json;
 
 use crate::{
     cli::{Global, admin::FinishUpgrade},
-    commands::{fan_out, status::request_status},
     connect::Admin,
     failure::Failure,
     output::Output,
 };
 
+const ATTEMPTED: &str = "cannot finish the upgrade";
+
 pub(crate) async fn finish(global: &Global, options: &FinishUpgrade, output: Output) -> Result<(), Failure> {
     let admin = Admin::connect_any(global).await?;
-    let request = FinishUpgradeRequest {
-        dry_run: !options.yes,
-    };
-    let send = |mut stub: AdminClient<_>, request| async move { stub.finish_upgrade(request).await };
-    let reply = admin.call("cannot finish the upgrade", request, send).await?;
-    if reply.formats < FORMATS {
-        let cause = "the node runs an older release than this dynamoctl, and can finish \
-                     only the upgrade to that release";
-        if reply.was_finished && has_newer_member(global).await? {
-            return Err(Failure::new("cannot finish the upgrade", cause)
-                .hint("upgrade all members, then run the command again"));
+    let call = async |dry_run| {
+        let send = |mut stub: AdminClient<_>, request| async move { stub.finish_upgrade(request).await };
+        let reply = admin
+            .call(ATTEMPTED, FinishUpgradeRequest { dry_run }, send)
+            .await?;
+        if reply.formats < FORMATS {
+            return Err(Failure::older_release(ATTEMPTED));
         }
-        output.note(&format!("warning: {cause}"));
+        Ok(reply)
+    };
+    // A dry run first, because an older node would irreversibly finish the upgrade to its own release.
+    let mut reply = call(true).await?;
+    if options.yes {
+        reply = call(false).await?;
     }
     let finished = reply.was_finished || options.yes;
     let json = json!({
@@ -51,11 +53,4 @@ pub(crate) async fn finish(global: &Global, options: &FinishUpgrade, output: Out
         }
         text
     })
-}
-
-/// Returns true if a reachable member runs a newer release than the previews, which report no format generation.
-async fn has_newer_member(global: &Global) -> Result<bool, Failure> {
-    let members = fan_out::query(global, true, |admin| request_status(admin, true)).await?;
-    let mut statuses = members.into_iter().filter_map(|member| member.response.ok());
-    Ok(statuses.any(|status| status.formats_written > 0))
 }

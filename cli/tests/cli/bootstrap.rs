@@ -1,9 +1,9 @@
 //! `bootstrap`, `join` and `finish-upgrade`, on real nodes that start without a cluster.
 
 use dynamo_local::Addresses;
-use dynamo_proto::admin::Availability;
 use dynamo_test_cluster::{StandaloneNode, free_addresses, temp_dir};
 use dynamo_test_support::until_ok;
+use serde_json::json;
 use tempfile::TempDir;
 
 use crate::runner::{RunOutput, run_admin};
@@ -95,60 +95,59 @@ async fn bootstrap_and_join_reject_a_wrong_member_id() {
 }
 
 #[tokio::test]
-async fn bootstrap_finishes_the_upgrade_by_default() {
-    for flag in ["", "--upgrade-finished"] {
+async fn new_cluster_has_a_finished_upgrade_with_every_bootstrap_flag() {
+    for flag in ["", "--upgrade-finished", "--upgrade-unfinished"] {
         let node = ManualNode::start().await;
         let created = node.run(&format!("{BOOTSTRAP} --factor 1 -o json {flag}")).await;
         assert_eq!(created.success().json()["upgrade_unfinished"], false, "{flag}");
+        let status = node.retry("status").await;
+        assert!(!status.contains("upgrade"), "{status}");
+        let dry_run = node.run("finish-upgrade").await.success();
+        assert!(dry_run.text().contains("was finished before"), "{dry_run}");
+        let json = node.run("finish-upgrade --yes -o json").await.success().json();
+        assert!(json["finished"] == true && json["was_finished"] == true, "{json}");
     }
 }
 
 #[tokio::test]
-async fn upgrade_is_reported_as_unfinished_until_finish_upgrade_is_confirmed() {
-    let node = ManualNode::start().await;
-    let run = async |line: &str| node.run(line).await.success();
-    let bootstrap = format!("{BOOTSTRAP} --factor 1 --cluster-id {CLUSTER_ID}");
-    let created = run(&format!("{bootstrap} --upgrade-unfinished")).await;
-    assert!(created.text().contains("finish-upgrade"), "{created}");
-    let unfinished = node.retry("status").await;
-    let dry_run = run("finish-upgrade").await;
+async fn unfinished_upgrade_is_finished_only_with_confirmation() {
+    let admin = crate::admin::start().await;
+    let dry_run = run_admin(&admin, &["finish-upgrade"]).await.success();
     assert!(dry_run.text().contains("nothing was changed"), "{dry_run}");
-    let status = run("status -o json").await.json();
-    assert_eq!(status["nodes"][0]["upgrade_unfinished"], true);
-
-    let json = run("finish-upgrade --yes -o json").await.json();
-    assert!(
-        json["finished"] == true && json["was_finished"] == false,
-        "{json}"
-    );
-    let (rest, note) = unfinished.split_once("\nnote: ").unwrap();
-    assert!(
-        note.lines().count() == 1 && note.contains("best effort") && note.contains("finish-upgrade"),
-        "{unfinished}"
-    );
-    // The uptime and the data size change between the two outputs.
-    let without_figures = |text: &str| -> String {
-        let words = text.split_whitespace();
-        words.filter(|word| !word.starts_with(char::is_numeric)).collect()
-    };
-    let finished = run("status").await.text();
-    assert_eq!(without_figures(rest), without_figures(&finished));
-    let repeated = run("finish-upgrade").await;
-    assert!(repeated.text().contains("was finished before"), "{repeated}");
-    let repeated = run(&bootstrap).await;
-    assert!(!repeated.text().contains("upgrade"), "{repeated}");
+    for (flags, finished, unreached) in [(&[][..], false, json!([])), (&["--yes"], true, json!(["n3"]))] {
+        let output = run_admin(&admin, &[&["finish-upgrade", "-o", "json"], flags].concat()).await;
+        assert_eq!(
+            output.success().json(),
+            json!({ "release": "0.1.0", "finished": finished, "was_finished": false, "unreached": unreached })
+        );
+    }
 }
 
 #[tokio::test]
-async fn finish_upgrade_through_an_older_member_fails_only_in_a_mixed_cluster() {
-    let output = run_admin(&crate::admin::start().await, &["finish-upgrade", "--yes"]).await;
-    assert_eq!(output.code, 0, "{output}");
-    let newer = ManualNode::start().await;
-    let older =
-        crate::admin::start_with_peer(Availability::default(), newer.addresses.admin.to_string()).await;
-    let output = run_admin(&older, &["finish-upgrade", "--yes"]).await;
+async fn node_that_is_too_old_has_a_status_and_other_commands_name_the_steps() {
+    const STEPS: &str = "stop all members, then start them all with this release";
+    let admin = crate::admin::start_too_old().await;
+    let status = run_admin(&admin, &["status"]).await.success().text();
     assert!(
-        output.code == 1 && output.stderr.contains("upgrade all members"),
-        "{output}"
+        status.contains("n1 is too old for a rolling upgrade") && status.contains(STEPS),
+        "{status}"
     );
+    for line in [
+        "finish-upgrade",
+        "finish-upgrade --yes",
+        "top",
+        "slow-requests",
+        "bucket set a --rate-limit 5",
+        "backup cancel-restore --yes",
+        // The fake has no key-value service either.
+        &format!("get k --endpoint {admin}"),
+    ] {
+        let output = run_admin(&admin, &line.split(' ').collect::<Vec<_>>()).await;
+        assert!(
+            output.code == 1 && output.stderr.contains("older release") && output.stderr.contains(STEPS),
+            "{line}: {output}"
+        );
+    }
+    let buckets = run_admin(&admin, &["bucket", "list", "--no-count", "-o", "json"]).await;
+    assert_eq!(buckets.success().json()["buckets"], json!([]));
 }

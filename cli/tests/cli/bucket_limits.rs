@@ -66,16 +66,6 @@ async fn limits_are_set_listed_and_removed_with_the_policy() {
 }
 
 #[tokio::test]
-async fn older_node_is_not_sent_limits_that_it_would_ignore() {
-    let admin = admin::start().await;
-    let output = run_admin(&admin, &["bucket", "set", "a", "--rate-limit", "5"]).await;
-    assert!(
-        output.code != 0 && output.stderr.contains("nothing was changed"),
-        "{output}"
-    );
-}
-
-#[tokio::test]
 async fn rate_limited_count_is_retried_for_a_limited_time() {
     let list = async |bucket: &str| {
         let admin = admin::start().await;

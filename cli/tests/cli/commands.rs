@@ -485,14 +485,15 @@ async fn status_reports_key_availability_first_and_in_its_exit_code() {
         command: "dynamoctl accept-loss --yes".into(),
         ..Default::default()
     };
-    let older_unavailable = Availability {
+    let unwritable = Availability {
         partitions: 8,
         unwritable: 2,
-        failed: vec!["n2 unreachable".into()],
+        sentence: "some keys cannot be written now".into(),
         ..Default::default()
     };
-    let older_available = Availability {
+    let available = Availability {
         partitions: 8,
+        sentence: "every key can be read and written now".into(),
         ..Default::default()
     };
     let first_lines: [(_, _, &[&str]); 3] = [
@@ -504,19 +505,8 @@ async fn status_reports_key_availability_first_and_in_its_exit_code() {
                 "next: dynamoctl accept-loss --yes",
             ],
         ),
-        (
-            older_unavailable,
-            1,
-            &["the keys of 2 of 8 partitions cannot be read or written now: n2 unreachable"],
-        ),
-        (
-            older_available,
-            0,
-            &[
-                "this node reaches enough members to read and write every key; its release does not report \
-                 whether they have all data",
-            ],
-        ),
+        (unwritable, 1, &["some keys cannot be written now"]),
+        (available, 0, &["every key can be read and written now"]),
     ];
     for (availability, code, lines) in first_lines {
         let admin = admin::start_with(availability.clone()).await;

@@ -6,8 +6,7 @@ use serde_json::Value;
 
 use crate::{
     rings::{client, ctl, ring, ring_command, values},
-    runner::{self, RunOutput, run_with},
-    support::Cluster,
+    runner::{RunOutput, run_with},
 };
 
 const INCREMENT: &str = "{ n = $1 } END { print n + 1 }";
@@ -142,19 +141,6 @@ async fn increment(ring: &LocalRing, key: &str) -> Value {
         INCREMENT,
     ];
     ctl(ring, &arguments).await.success().json()
-}
-
-#[tokio::test]
-async fn unsupported_commands_name_the_remedy() {
-    let cluster = Cluster::start(1).await;
-    for (line, hint) in [
-        ("get k --linearizable", "dynamoctl finish-upgrade"),
-        ("modify k -- cat", "dynamoctl finish-upgrade"),
-        ("delete k --if-unchanged --context dG9rZW4", "older release"),
-    ] {
-        let failed = runner::run(&cluster, &line.split(' ').collect::<Vec<_>>()).await;
-        assert!(failed.code == 1 && failed.stderr.contains(hint), "{failed}");
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

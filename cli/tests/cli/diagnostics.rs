@@ -145,15 +145,8 @@ async fn failed_get_is_listed_with_its_hash_and_without_its_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn older_node_is_an_error_for_top_and_a_gap_in_the_report() {
-    let address = admin::start().await;
-    for command in ["top", "slow-requests"] {
-        let output = run_admin(&address, &[command]).await;
-        assert!(
-            output.code == 1 && output.stderr.contains("older release"),
-            "{output}"
-        );
-    }
+async fn node_that_is_too_old_is_a_gap_in_the_report() {
+    let address = admin::start_too_old().await;
     let output = run_admin(&address, &["report", "-"]).await.success();
     let archive = Archive::unpack(&output.stdout);
     assert!(archive.json("ring.json")["members"].is_array());

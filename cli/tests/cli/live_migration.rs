@@ -138,13 +138,21 @@ async fn late_first_sibling_of_an_interrupted_import_is_completed() {
 }
 
 #[tokio::test]
-async fn nodes_without_conditional_writes_keep_existing_keys_with_a_warning() {
-    let cluster = Cluster::start(1).await;
-    cluster.nodes[0].older();
-    run(&cluster, &["put", "k0", "new"]).await.success();
-    let output = import_stdin(&cluster, &numbered(2), &["-o", "json"]).await;
-    assert!(output.stderr.contains("without conditional writes"), "{output}");
-    assert_eq!(fields(output, &["stored", "existing"]), json!([1, 1]));
+async fn import_stops_at_a_node_that_rejects_conditional_writes_as_an_older_release() {
+    for rejection in [
+        Status::unimplemented(""),
+        status(Code::FailedPrecondition, "OLDER_RELEASE", Vec::new()),
+    ] {
+        let cluster = Cluster::start(1).await;
+        let absent = status(Code::NotFound, "KEY_NOT_FOUND", Vec::new());
+        cluster.nodes[0].script([Action::Fail(absent), Action::Fail(rejection)]);
+        let output = import_stdin(&cluster, &numbered(1), &["--continue-on-error"]).await;
+        assert!(
+            output.code == 1 && output.stderr.contains("stop all members"),
+            "{output}"
+        );
+        assert_eq!(run(&cluster, &["get", "k0"]).await.code, 2);
+    }
 }
 
 #[tokio::test]

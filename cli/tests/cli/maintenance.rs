@@ -404,16 +404,11 @@ async fn bucket_drop_shows_the_size_and_requires_confirmation() {
 }
 
 #[tokio::test]
-async fn delete_policy_reports_unreached_members_and_older_releases() {
+async fn delete_policy_reports_unreached_members() {
     let admin = admin::start().await;
     run_admin(&admin, &["bucket", "set", "old", "--conflict", "lww"])
         .await
         .success();
-    let rejected = run_admin(&admin, &["bucket", "delete-policy", "old"]).await;
-    assert!(
-        rejected.code != 0 && rejected.stderr.contains("older release"),
-        "{rejected}"
-    );
     let force = ["bucket", "delete-policy", "old", "--force"];
     let text = run_admin(&admin, &force).await.success().text();
     for part in ["deleted the policy", "not reached: n3", "until n3 is back"] {

@@ -187,12 +187,7 @@ async fn layout(global: &Global) -> Result<HoldersResponse, Failure> {
     let attempted = "cannot fetch the partition layout";
     let result = tokio::time::timeout(global.timeout, stub.holders(HoldersRequest {})).await;
     let response = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")));
-    let layout = response.map_err(|status| match status.code() {
-        Code::Unimplemented => {
-            Failure::new(attempted, "the nodes run a release without backups").hint("upgrade all nodes first")
-        }
-        _ => Failure::admin(attempted, &status),
-    })?;
+    let layout = response.map_err(|status| Failure::admin(attempted, &status))?;
     Ok(layout.into_inner())
 }
 

@@ -285,6 +285,7 @@ fn explain(attempted: &str, error: &RestoreError, unfinished: Option<&Restore>) 
         (RestoreError::Refused(_), _) => {
             failure.hint("`dynamoctl status --all` shows the state of the cluster")
         }
+        (RestoreError::OlderRelease(member), _) => Failure::older_release(format!("{attempted} (via {member})")),
         (RestoreError::Source(error), _) => to_failure(attempted, error).append_hint(resume),
         (RestoreError::Member(member, error), _) if error.is_transient => failure.hint(format!(
             "{resume}. If {member} has lost its disk, assign it again with `dynamoctl join`. Only if it is \

@@ -176,11 +176,8 @@ pub(super) async fn restore_bucket(
     let missing = NoMatchHints::new(bucket, prefix);
     missing.check(&source.backup)?;
     let into = options.into.as_deref().unwrap_or(bucket);
-    if !options.skip_region_check
-        && target::has_data_type(&source.backup, bucket)
-        && let Some(region) = unreplicated::find_region(global).await
-    {
-        return Err(unreplicated::to_failure(&region));
+    if !options.skip_region_check && target::has_data_type(&source.backup, bucket) {
+        unreplicated::check(global).await?;
     }
     let target = retry_if_changed(|| Target::prepare(global, &source.backup, bucket, into, output)).await?;
     if let Err(cause) = raise_tokens(global, source, output).await {

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use dynamo_client::{Context, Error, Found, OpId, PutEntry, Value, WriteOptions, Written};
+use dynamo_client::{Context, Error, Found, OpId, Value, WriteOptions, Written};
 use dynamo_core::mutant;
 
 use super::{
@@ -157,7 +157,7 @@ impl Loader<'_> {
         for (FirstWrite { records, .. }, result) in self.send_first_writes(writes, outcomes).await {
             match result {
                 Ok(written) if records.len() > 1 => {
-                    let is_provisional = self.is_provisional(records);
+                    let is_provisional = has_provisional_expiry(records);
                     continuations.push(Continuation {
                         records: if is_provisional { records } else { &records[1..] },
                         context: written.context,
@@ -232,11 +232,6 @@ impl Loader<'_> {
         self.finish_siblings(provisional, outcomes).await;
     }
 
-    /// Returns true if the first of a key's `records` gets a [provisional expiry](siblings).
-    fn is_provisional(&self, records: &[Put<'_>]) -> bool {
-        records.len() > 1 && records[0].plain.sibling && !self.is_unconditional.get()
-    }
-
     async fn put_first(&self, write: &FirstWrite<'_>) -> Result<Written, Error> {
         let FirstWrite {
             records,
@@ -245,32 +240,27 @@ impl Loader<'_> {
             ..
         } = write;
         let Put { key, plain, .. } = records[0];
-        mutant!("RestoreOverwrites", self.is_unconditional.set(true));
-        if !self.is_unconditional.get() {
-            let expires_at_ms = if self.is_provisional(records) {
-                Some(siblings::provisional_expiry_ms(plain))
-            } else {
-                plain.expires_at_ms
-            };
-            let put = self
+        mutant!(
+            "RestoreOverwrites",
+            return self
                 .client
-                .put_if_until(key, plain.value.clone(), context, options, expires_at_ms);
-            match put.await {
-                Err(error) if self.fall_back(&error) => {}
-                result => return result,
-            }
-        }
-        let entry = PutEntry {
-            key: key.clone(),
-            value: plain.value.clone(),
-            context: context.clone(),
-            op_id: options.op_id,
+                .put_with(key, plain.value.clone(), context, options)
+                .await
+        );
+        let expires_at_ms = if has_provisional_expiry(records) {
+            Some(siblings::provisional_expiry_ms(plain))
+        } else {
+            plain.expires_at_ms
         };
         self.client
-            .batch_put_until([(entry, plain.expires_at_ms)], options)
+            .put_if_until(key, plain.value.clone(), context, options, expires_at_ms)
             .await
-            .remove(0)
     }
+}
+
+/// Returns true if the first of a key's `records` gets a [provisional expiry](siblings).
+fn has_provisional_expiry(records: &[Put<'_>]) -> bool {
+    records.len() > 1 && records[0].plain.sibling
 }
 
 fn set_all(outcomes: &mut [Outcome], puts: &[Put<'_>], outcome: impl Fn() -> Outcome) {

@@ -63,14 +63,9 @@ impl Loader<'_> {
     }
 }
 
-/// Returns true if the bucket has another rule, or the node's release lacks the lookup. Without the `admin`
-/// permission, another rule is reported as a denial.
+/// Returns true if the bucket has another rule. Without the `admin` permission, that is reported as a denial.
 fn is_unconfirmed(error: &Error) -> bool {
-    error.reason() == "OTHER_POLICY"
-        || is_denied(error)
-        || error
-            .detail()
-            .is_some_and(|detail| detail.code == tonic::Code::Unimplemented)
+    error.reason() == "OTHER_POLICY" || is_denied(error)
 }
 
 #[cfg(test)]
@@ -85,7 +80,7 @@ mod tests {
         for (code, reason, expected) in [
             (Code::FailedPrecondition, "OTHER_POLICY", true),
             (Code::PermissionDenied, "", true),
-            (Code::Unimplemented, "", true),
+            (Code::Unimplemented, "", false),
             (Code::Unauthenticated, "INVALID_TOKEN", false),
         ] {
             let detail = Box::new(Detail {

@@ -1,7 +1,7 @@
 //! Stores batches of records: groups them into requests, and chooses their contexts and op ids so that an
 //! import can be repeated without creating siblings.
 
-use std::{cell::Cell, collections::HashMap, time::Duration};
+use std::{collections::HashMap, time::Duration};
 
 use bytes::Bytes;
 use dynamo_client::{
@@ -24,7 +24,7 @@ use crate::{
         region::unreplicated,
         throttle::{Throttle, is_transient},
     },
-    failure::{Failure, is_awaiting_region_link, lacks_conditional_writes},
+    failure::{Failure, is_awaiting_region_link},
     formats::{
         Content, Plain, Record,
         typed::{from_plain, to_json},
@@ -39,7 +39,7 @@ const KEY_CONCURRENCY: usize = 25;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::commands) enum Mode {
     /// Existing keys stay unchanged, and count as existing even if they have the record's value. All records
-    /// of a key must be in one batch. Requires conditional writes.
+    /// of a key must be in one batch.
     Create,
     /// Existing keys keep their values. A key that has the record's value can get a later expiry.
     Keep,
@@ -104,12 +104,9 @@ pub(in crate::commands) struct Loader<'a> {
     /// Whether later records can supersede earlier ones, so that writes are remembered. False for a restore.
     pub(super) can_repeat_keys: bool,
     pub(super) provenance: Provenance,
-    /// Set once a node has rejected a conditional write because of its release. Absent keys are then created
-    /// with ordinary writes.
-    pub(super) is_unconditional: Cell<bool>,
     /// The connection options for the region check before the first CRDT value. `None` skips the check.
     pub(super) region_check: Option<&'a Global>,
-    unreplicated_region: OnceCell<Option<String>>,
+    region_check_result: OnceCell<Result<(), Failure>>,
 }
 
 /// The CRDT type of the import's target bucket, or `None` if it holds plain values. Probed only once the
@@ -152,19 +149,18 @@ impl<'a> Loader<'a> {
             policy: PolicyFacts::default(),
             can_repeat_keys: false,
             provenance: Provenance::default(),
-            is_unconditional: Cell::new(false),
             region_check: None,
-            unreplicated_region: OnceCell::new(),
+            region_check_result: OnceCell::new(),
         }
     }
 
     /// Returns the failure of the [region check](unreplicated), which runs at most once.
     pub(super) async fn region_failure(&self) -> Option<Failure> {
         let global = self.region_check?;
-        let region = self
-            .unreplicated_region
-            .get_or_init(|| unreplicated::find_region(global));
-        region.await.as_deref().map(unreplicated::to_failure)
+        let result = self
+            .region_check_result
+            .get_or_init(|| unreplicated::check(global));
+        result.await.clone().err()
     }
 
     /// Stores a batch, and returns one outcome per record.
@@ -307,16 +303,6 @@ impl<'a> Loader<'a> {
                 .any(|version| version.expires_at_ms.is_some())
         });
         *probe.await
-    }
-
-    /// Switches to ordinary writes if `error` shows that a node lacks conditional writes, and the mode allows
-    /// that. Returns true if the write should be sent again.
-    pub(super) fn fall_back(&self, error: &Error) -> bool {
-        let can_fall_back = self.mode == Mode::Keep && lacks_conditional_writes(error);
-        if can_fall_back {
-            self.is_unconditional.set(true);
-        }
-        can_fall_back
     }
 
     /// Returns the plain values of a read in their order, followed by its CRDT value.
@@ -478,13 +464,8 @@ pub(super) fn failed(key: &[u8], error: &Error) -> Outcome {
 /// Classifies the error of the operation `verb` on `key`.
 pub(super) fn failed_to(verb: &str, key: &[u8], error: &Error) -> Outcome {
     let failure = Failure::client(format!("cannot {verb} {:?}", values::show(key)), error);
-    if is_awaiting_region_link(error) {
+    if is_awaiting_region_link(error) || failure.is_older_release() {
         Outcome::Aborted(failure)
-    } else if lacks_conditional_writes(error) {
-        Outcome::Rejected(failure.hint(
-            "a node runs an older release: upgrade all nodes first. `backup restore --replace` needs no \
-             conditional writes, but overwrites existing keys",
-        ))
     } else if is_transient(error) {
         Outcome::RetriesExhausted(failure)
     } else {

@@ -269,15 +269,12 @@ impl ValueWriter<'_> {
             .options(options)
             .until(self.expires_at_ms.unwrap_or(0));
         let is_map = matches!(self.desired, Typed::Map(_));
-        let attempt = async |_| {
-            if is_conditional && !loader.is_unconditional.get() {
-                match send(update.clone().only_if_unchanged(), step.clone(), is_map).await {
-                    Err(error) if loader.fall_back(&error) => {}
-                    result => return vec![result],
-                }
-            }
-            vec![send(update.clone(), step.clone(), is_map).await]
+        let update = if is_conditional {
+            update.only_if_unchanged()
+        } else {
+            update
         };
+        let attempt = async |_| vec![send(update.clone(), step.clone(), is_map).await];
         let mut results = loader.throttle.retry(&[()], loader.on_retry, attempt).await;
         Ok(results.remove(0)?.context)
     }

@@ -6,40 +6,37 @@ use std::time::Duration;
 use dynamo_proto::admin::{RegionLink, RegionsStatus, region_link::State};
 use tokio::time::{Instant, sleep};
 
-use super::wait::{POLL_INTERVAL, fetch_status, has_passed};
+use super::wait::{POLL_INTERVAL, fetch_status, has_passed, regions_of};
 use crate::{cli::Global, failure::Failure};
 
 /// Waits for the earlier writes of all linked regions. The wait is bounded, because a link with a lag of ten
 /// seconds is unhealthy.
 ///
-/// Returns a region whose writes may be missing here and can still arrive. Returns `None` if the first status is
+/// Fails if a region's writes may be missing here and can still arrive. Succeeds if the first status is
 /// unavailable, because an import does not require access to the admin port.
-pub(in crate::commands) async fn find_region(global: &Global) -> Option<String> {
-    let (started, mut admin, mut pending) = (Instant::now(), None, None);
+pub(in crate::commands) async fn check(global: &Global) -> Result<(), Failure> {
+    let (started, mut admin, mut result) = (Instant::now(), None, Ok(()));
     loop {
         let elapsed = started.elapsed();
         let Ok(status) = Box::pin(fetch_status(global, &mut admin)).await else {
-            return pending;
+            return result;
         };
-        pending = status
-            .links
-            .iter()
-            .find(|link| is_pending(link, elapsed))
-            .map(|link| link.region.clone());
-        let unhealthy = find_unhealthy(status);
-        if unhealthy.is_some() || pending.is_none() {
-            return unhealthy;
+        let status = regions_of(status)?;
+        let pending = status.links.iter().find(|link| is_pending(link, elapsed));
+        result = pending.map_or(Ok(()), |link| Err(to_failure(&link.region)));
+        if let Some(region) = find_unhealthy(status) {
+            return Err(to_failure(&region));
+        }
+        if result.is_ok() {
+            return result;
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Returns true if a healthy link has yet to deliver writes from `elapsed` ago. Older releases report no
-/// watermark.
+/// Returns true if a healthy link has yet to deliver writes from `elapsed` ago.
 fn is_pending(link: &RegionLink, elapsed: Duration) -> bool {
-    matches!(link.state(), State::Linked | State::ClockSkew)
-        && link.replicated_until_ms.is_some()
-        && !has_passed(link, elapsed)
+    matches!(link.state(), State::Linked | State::ClockSkew) && !has_passed(link, elapsed)
 }
 
 fn find_unhealthy(status: RegionsStatus) -> Option<String> {
@@ -59,7 +56,7 @@ fn find_unhealthy(status: RegionsStatus) -> Option<String> {
         .next()
 }
 
-pub(in crate::commands) fn to_failure(region: &str) -> Failure {
+fn to_failure(region: &str) -> Failure {
     let cause = format!(
         "writes of region {region:?} may be missing here; if it has deleted, imported or restored the same \
          keys, their values would be wrong once those writes arrive"
@@ -80,7 +77,6 @@ mod tests {
             (State::Linked, Some(1), 9000, true),
             (State::ClockSkew, Some(1), 9000, true),
             (State::Linked, Some(1), 1000, false),
-            (State::Linked, None, 9000, false),
             (State::Unlinked, Some(1), 9000, false),
         ] {
             let link = RegionLink {

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use dynamo_proto::{
-    admin::{RegionLink, RegionsStatus, StatusRequest, admin_client::AdminClient},
+    admin::{RegionLink, RegionsStatus, StatusRequest, StatusResponse, admin_client::AdminClient},
     regions::state_name,
 };
 use serde_json::json;
@@ -24,22 +24,15 @@ const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
 pub(super) async fn wait(global: &Global, options: &RegionWait, output: Output) -> Result<(), Failure> {
     let started = Instant::now();
-    let mut status = fetch_status(global, &mut None).await?;
+    let mut status = regions_of(fetch_status(global, &mut None).await?)?;
     let regions = select_regions(&status, &options.from)?;
     let (mut pending, mut admin) = (regions.clone(), None);
     let (mut elapsed, mut last_cause) = (Duration::ZERO, String::new());
     let mut failure = None;
     loop {
         for link in &status.links {
-            if !status.rejects_reads
-                && is_complete(link, elapsed)
-                && pending.remove(&link.region)
-                && link.uncovered_members.is_none()
-            {
-                output.note(&format!(
-                    "warning: a node runs an older release, which does not wait for members of {} that are down",
-                    one_line(&link.region)
-                ));
+            if !status.rejects_reads && is_complete(link, elapsed) {
+                pending.remove(&link.region);
             }
         }
         let Some(name) = pending.first() else { break };
@@ -56,7 +49,7 @@ pub(super) async fn wait(global: &Global, options: &RegionWait, output: Output) 
         }
         sleep(POLL_INTERVAL).await;
         let requested_after = started.elapsed();
-        match fetch_status(global, &mut admin).await {
+        match fetch_status(global, &mut admin).await.and_then(regions_of) {
             Ok(current) => (status, elapsed) = (current, requested_after),
             Err(error) => failure = Some(error.line()),
         }
@@ -79,7 +72,7 @@ pub(super) async fn wait(global: &Global, options: &RegionWait, output: Output) 
 pub(super) async fn fetch_status(
     global: &Global,
     admin: &mut Option<Admin>,
-) -> Result<RegionsStatus, Failure> {
+) -> Result<StatusResponse, Failure> {
     let connected = match admin.take() {
         Some(connected) => connected,
         None => Admin::connect_any(global).await?,
@@ -87,7 +80,16 @@ pub(super) async fn fetch_status(
     let send = |mut stub: AdminClient<_>, request| async move { stub.status(request).await };
     let status = connected.call(ATTEMPTED, StatusRequest {}, send).await?;
     *admin = Some(connected);
-    Ok(status.regions.unwrap_or_default())
+    Ok(status)
+}
+
+/// Returns the node's links to other regions. Fails if its release has no watermark that covers all members.
+pub(super) fn regions_of(status: StatusResponse) -> Result<RegionsStatus, Failure> {
+    let regions = status.regions.unwrap_or_default();
+    if status.formats_written == 0 && !regions.links.is_empty() {
+        return Err(Failure::older_release(ATTEMPTED));
+    }
+    Ok(regions)
 }
 
 /// Returns the regions in `requested`, or all other regions if that is empty.
@@ -117,7 +119,7 @@ pub(super) fn has_passed(link: &RegionLink, elapsed: Duration) -> bool {
 
 /// Returns true if the watermark [has passed](has_passed), and covers all members of the other region.
 fn is_complete(link: &RegionLink, elapsed: Duration) -> bool {
-    has_passed(link, elapsed) && link.uncovered_members().is_empty()
+    has_passed(link, elapsed) && link.uncovered_members.as_deref() == Some("")
 }
 
 fn describe(name: &str, status: &RegionsStatus, elapsed: Duration) -> String {
@@ -134,9 +136,6 @@ fn describe(name: &str, status: &RegionsStatus, elapsed: Duration) -> String {
         }
         Some(link) if !link.message.is_empty() => {
             format!("{name} is {}: {}", state_name(link.state()), link.message)
-        }
-        Some(link) if link.replicated_until_ms.is_none() => {
-            "the node runs an older release, which reports no replication watermark".to_owned()
         }
         Some(_) => format!("writes of region {name} are still being replicated"),
     };
@@ -192,6 +191,26 @@ mod tests {
     }
 
     #[test]
+    fn links_of_a_release_before_generation_5_are_not_trusted() {
+        for (formats_written, links, is_trusted) in [(0, 1, false), (0, 0, true), (4, 1, true), (5, 1, true)]
+        {
+            let status = StatusResponse {
+                formats_written,
+                regions: Some(RegionsStatus {
+                    links: vec![RegionLink::default(); links],
+                    ..RegionsStatus::default()
+                }),
+                ..StatusResponse::default()
+            };
+            assert_eq!(
+                regions_of(status).is_ok(),
+                is_trusted,
+                "{formats_written}, {links}"
+            );
+        }
+    }
+
+    #[test]
     fn only_a_proven_watermark_after_the_start_ends_the_wait() {
         let link = |replicated_until_ms, lag_ms| RegionLink {
             replicated_until_ms,
@@ -199,7 +218,7 @@ mod tests {
             ..RegionLink::default()
         };
         let elapsed = Duration::from_secs(2);
-        for (members, expected) in [(None, true), (Some(""), true), (Some("n1"), false)] {
+        for (members, expected) in [(None, false), (Some(""), true), (Some("n1"), false)] {
             let passed = RegionLink {
                 uncovered_members: members.map(str::to_owned),
                 ..link(Some(1), 1500)

@@ -139,11 +139,11 @@ mod tests {
             member_id: "n3".to_owned(),
             error: "timed out".to_owned(),
         });
-        statuses[9] = status("n9", "from an older release");
+        statuses[9] = status("n9", "already cluster-wide");
         let (queried, sentences) = run(statuses, "").await;
         assert_eq!(queried, ["n0", "n7"]);
         let mut expected = vec!["from n0"; 48];
-        (expected[7], expected[9]) = ("from n7", "from an older release");
+        (expected[7], expected[9]) = ("from n7", "already cluster-wide");
         assert_eq!(sentences, expected);
     }
 

@@ -1,10 +1,10 @@
-//! A fake admin service with canned responses, such as those of older releases, damaged stores and
-//! interrupted streams. It remembers only bucket policies. Prefer real nodes where possible.
+//! A fake admin service with canned responses, such as those of damaged stores and interrupted streams. It
+//! remembers only bucket policies. Prefer real nodes where possible.
 
 use std::sync::Mutex;
 
 use bytes::Bytes;
-use dynamo_core::crdt;
+use dynamo_core::{crdt, formats::FORMATS};
 use dynamo_proto::{
     admin::{
         AcceptLossRequest, AcceptLossResponse, ActorCounter, Availability, BootstrapRequest,
@@ -32,27 +32,33 @@ use tonic::{Request, Response, Status};
 
 /// Starts the service for a healthy cluster, and returns its address.
 pub(crate) async fn start() -> String {
-    start_with(Availability {
-        partitions: 8,
-        sentence: "every key can be read and written now".into(),
-        ..Default::default()
-    })
-    .await
+    start_with(healthy()).await
 }
 
 /// Starts the service with the given cluster availability, and returns its address.
 pub(crate) async fn start_with(availability: Availability) -> String {
-    // Nothing listens on the discard port of a test machine's loopback.
-    start_with_peer(availability, "127.0.0.1:9".into()).await
+    serve(availability, FORMATS).await
 }
 
-/// Like [`start_with`], with the admin address of the member n2.
-pub(crate) async fn start_with_peer(availability: Availability, peer_address: String) -> String {
+/// Starts the service of a node that is too old to report a format generation, and returns its address.
+pub(crate) async fn start_too_old() -> String {
+    serve(healthy(), 0).await
+}
+
+fn healthy() -> Availability {
+    Availability {
+        partitions: 8,
+        sentence: "every key can be read and written now".into(),
+        ..Default::default()
+    }
+}
+
+async fn serve(availability: Availability, formats: u32) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let service = AdminServer::new(FakeAdmin {
         address: address.clone(),
-        peer_address,
+        formats,
         availability,
         buckets: Mutex::default(),
         count_rejections: Mutex::default(),
@@ -67,7 +73,7 @@ pub(crate) async fn start_with_peer(availability: Availability, peer_address: St
 
 struct FakeAdmin {
     address: String,
-    peer_address: String,
+    formats: u32,
     availability: Availability,
     buckets: Mutex<Vec<Bucket>>,
     count_rejections: Mutex<u32>,
@@ -124,7 +130,7 @@ impl Admin for FakeAdmin {
             release: "0.1.0".into(),
             hints: 12,
             partitions_suspect: 3,
-            upgrade_unfinished: true,
+            formats_written: self.formats,
             availability: Some(self.availability.clone()),
             data: Some(DataStatus {
                 set_aside: vec![SetAsideStore {
@@ -208,7 +214,8 @@ impl Admin for FakeAdmin {
             member_id: "n2".into(),
             member: true,
             last_error: "connection refused".into(),
-            admin_address: self.peer_address.clone(),
+            // Nothing listens on the discard port of a test machine's loopback.
+            admin_address: "127.0.0.1:9".into(),
             ..Default::default()
         };
         // Only n1 can reach this member.
@@ -220,6 +227,7 @@ impl Admin for FakeAdmin {
             status: Some(StatusResponse {
                 member_id: "n3".into(),
                 state: State::Valid.into(),
+                formats_written: self.formats,
                 ..Default::default()
             }),
             ..Default::default()
@@ -456,9 +464,6 @@ impl Admin for FakeAdmin {
         request: Request<DeleteBucketPolicyRequest>,
     ) -> Result<Response<DeleteBucketPolicyResponse>, Status> {
         let request = request.into_inner();
-        if !request.force {
-            return Err(Status::unimplemented("as an older release responds"));
-        }
         let mut buckets = self.buckets.lock().unwrap();
         let deleted = buckets.extract_if(.., |bucket| bucket.name == request.name);
         Ok(Response::new(DeleteBucketPolicyResponse {
@@ -470,11 +475,20 @@ impl Admin for FakeAdmin {
 
     async fn finish_upgrade(
         &self,
-        _: Request<FinishUpgradeRequest>,
+        request: Request<FinishUpgradeRequest>,
     ) -> Result<Response<FinishUpgradeResponse>, Status> {
+        // The upgrade is unfinished. Only the request that finishes it reports an unreached member.
+        let is_dry_run = request.into_inner().dry_run;
+        if !is_dry_run && self.formats < FORMATS {
+            return Err(Status::internal(
+                "the upgrade to a release that is too old was finished",
+            ));
+        }
         Ok(Response::new(FinishUpgradeResponse {
-            was_finished: true,
-            ..FinishUpgradeResponse::default()
+            was_finished: false,
+            release: "0.1.0".into(),
+            unreached: Vec::from_iter((!is_dry_run).then(|| "n3".to_owned())),
+            formats: self.formats,
         }))
     }
 

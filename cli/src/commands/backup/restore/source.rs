@@ -13,7 +13,6 @@ use dynamo_core::{
     types::digest_u64,
     version::KeyState,
 };
-use dynamo_proto::admin::{ListBucketsRequest, admin_client::AdminClient};
 use indicatif::ProgressBar;
 use prost::Message as _;
 
@@ -22,7 +21,7 @@ use crate::{
     cli::{Global, backup::BackupRestore},
     commands::{
         backup::{OpenBackup, open_repository, parse_address, to_failure},
-        buckets::set_if_unchanged,
+        buckets,
     },
     connect::Admin,
     failure::Failure,
@@ -163,7 +162,7 @@ impl<'a> BackupSource<'a> {
     /// Prints a note for each bucket whose policy or limits differ from the backup's.
     pub(super) async fn report_policies(&self) {
         let existing = match self.cluster_buckets().await {
-            Ok((_, existing)) => existing,
+            Ok(existing) => existing,
             Err(failure) => {
                 return self
                     .output
@@ -179,8 +178,8 @@ impl<'a> BackupSource<'a> {
                     "keeps its existing policy, which differs from the policy in the backup".to_owned()
                 }
                 Some(actual) if actual != wanted => format!(
-                    "does not have the backup's limits ({} requests per second and {} bytes; 0 is unlimited), \
-                     because it has its own or the cluster's upgrade is not finished",
+                    "does not have the backup's limits ({} requests per second and {} bytes; 0 is unlimited); \
+                     `dynamoctl bucket set` changes its limits",
                     wanted.requests_per_second, wanted.storage_bytes
                 ),
                 Some(_) if wanted != original => format!(
@@ -194,17 +193,14 @@ impl<'a> BackupSource<'a> {
         }
     }
 
-    async fn cluster_buckets(&self) -> Result<(Admin, Vec<Bucket>), Failure> {
+    async fn cluster_buckets(&self) -> Result<Vec<Bucket>, Failure> {
         let admin = Admin::connect_any(self.global).await?;
-        let send = |mut stub: AdminClient<_>, request| async move { stub.list_buckets(request).await };
-        let listing = admin
-            .call("cannot list the buckets", ListBucketsRequest {}, send)
-            .await?;
+        let listing = buckets::list(&admin).await?;
         let buckets = listing
             .buckets
             .iter()
             .map(|policy| Bucket::from_listing(policy, &listing.limits));
-        Ok((admin, buckets.collect()))
+        Ok(buckets.collect())
     }
 }
 
@@ -244,28 +240,6 @@ impl Source for BackupSource<'_> {
             reason: damage.error.to_string(),
         });
         Ok(missing.collect())
-    }
-
-    async fn create_policies(&self) -> Result<(), RestoreError> {
-        let failed = |failure: Failure| RestoreError::Failed(failure.line());
-        let (admin, existing) = self.cluster_buckets().await.map_err(failed)?;
-        for bucket in self
-            .buckets
-            .iter()
-            .filter(|bucket| existing.iter().all(|other| other.name != bucket.name))
-        {
-            let mut request = bucket.to_request();
-            if set_if_unchanged(&admin, request.clone()).await.is_err() {
-                // The members may not support limits, which `report_policies` then reports.
-                request.limits = None;
-                if let Err(failure) = set_if_unchanged(&admin, request).await
-                    && !failure.is_bucket_changed()
-                {
-                    return Err(failed(failure));
-                }
-            }
-        }
-        Ok(())
     }
 
     fn on_progress(&self, phase: RestorePhase, remaining: usize) {

@@ -151,15 +151,11 @@ async fn create_policy(
         storage_bytes: PROVISIONAL_QUOTA_BYTES,
         ..BucketLimits::default()
     });
-    let create = async |policy: &Policy| match set_bucket(admin, policy, limits.as_ref()).await {
-        // The cluster accepts no limits until its upgrade is finished. `restore_limits` reports them.
-        Err(failure) if failure.is_older_release() => set_bucket(admin, policy, None).await,
-        result => result,
-    };
+    let create = async |policy: &Policy| set_bucket(admin, policy, limits.as_ref()).await;
     let Err(failure) = create(&policy).await else {
         return Ok(());
     };
-    if (policy.replicas, policy.read_quorum, policy.write_quorum) == (0, 0, 0) {
+    if failure.is_older_release() || (policy.replicas, policy.read_quorum, policy.write_quorum) == (0, 0, 0) {
         return Err(failure);
     }
     // N, R and W may come from a larger cluster, so retry with the defaults.
@@ -173,7 +169,7 @@ async fn create_policy(
     Ok(())
 }
 
-/// Sets a policy, and returns the limits in effect. Nodes of releases without limits return `None`.
+/// Sets a policy, and returns the limits in effect.
 async fn set_bucket(
     admin: &Admin,
     policy: &Policy,
@@ -189,10 +185,8 @@ async fn set_bucket(
 /// Returns true if the bucket has neither keys nor tombstones.
 async fn is_unused(admin: &Admin, bucket: &str, output: Output) -> Result<bool, Failure> {
     let counted = contents::count(admin, bucket, output).await?;
-    Ok(counted.is_some_and(|counted| {
-        let count = counted.buckets.get(bucket);
-        count.is_none_or(|count| count.keys == 0 && count.deleted == 0)
-    }))
+    let count = counted.buckets.get(bucket);
+    Ok(count.is_none_or(|count| count.keys == 0 && count.deleted == 0))
 }
 
 /// Returns true if `bucket` has a CRDT policy in the backup.
