@@ -11,7 +11,7 @@ QUICK_TESTS='
     | (binary(=operator) & test(/^simulated::crash::scale_out_/))
     | (binary(=simulation) & test(/^(requests::|cluster::(conditional::|seeds::histories_))/) - test(/_random_/)
         - test(/^requests::ageing::.*_regions$/))
-    | (binary(=processes) & test(/^(quick_start::|rings::(data_survives_|zone_crash_))/))'
+    | (binary(=processes) & test(/^(quick_start::|released::|rings::(data_survives_|zone_crash_))/))'
 QUICK_TARGETS=(--lib --bins --test={compatible,generated,operator,power,processes,protocol,repository,simulation})
 DETERMINISTIC_TESTS='
     package(dynamo-core) | package(dynamo-sim) | binary(=cost) | binary(=operator) | binary(=power)'
@@ -20,7 +20,7 @@ ROOT_TESTS='binary(=faults) & test(/^namespaces::/)'
 # The nextest profile of timing-dependent tests.
 TIMED=default
 # The commit that the upgrade tests start from.
-LAST_RELEASE=e4860202
+LAST_RELEASE=32d10815
 
 tier_quick() {
     prepare "$KIND/build-tools" helm >/dev/null || return

@@ -83,14 +83,14 @@ func newSnapshot(h history, key, value string, period interval) operation {
 	return op
 }
 
-// check returns an error unless every key's values and fencing tokens are linearizable. Keys that are not in
-// initial start without a value.
-func check(h history, initial map[string]version) error {
+// check returns an error unless every key's values and fencing tokens are linearizable. Keys start without a
+// value.
+func check(h history) error {
 	var valueErrors, tokenErrors []error
-	for key, ops := range h.byKey() {
-		if err := checkKey(ops, initial[key], false); err != nil {
+	for _, ops := range h.byKey() {
+		if err := checkKey(ops, false); err != nil {
 			valueErrors = append(valueErrors, err)
-		} else if err := checkKey(ops, initial[key], true); err != nil {
+		} else if err := checkKey(ops, true); err != nil {
 			tokenErrors = append(tokenErrors, err)
 		}
 	}
@@ -107,7 +107,7 @@ func summarize(subject string, errs []error) error {
 }
 
 // checkKey checks the history of one key. The error lists the operations around the first contradiction.
-func checkKey(h history, initial version, checksTokens bool) error {
+func checkKey(h history, checksTokens bool) error {
 	h = h.filter(func(op operation) bool { return op.outcome != failed })
 	// Snapshots are recorded late, when their backup is restored.
 	slices.SortStableFunc(h, func(a, b operation) int { return cmp.Compare(a.end, b.end) })
@@ -127,7 +127,7 @@ func checkKey(h history, initial version, checksTokens bool) error {
 	ops = append(ops, firstHalves...)
 	ops = append(ops, porcupine.Operation{Input: endOfHistory{}, Call: math.MaxInt64 - 2, Return: math.MaxInt64 - 1})
 	model := porcupine.Model{
-		Init: func() any { return register{value: initial.value, token: initial.token} },
+		Init: func() any { return register{} },
 		Step: func(state, input, _ any) (bool, any) {
 			switch op := input.(type) {
 			case operation:

@@ -62,7 +62,7 @@ func TestCheckerClassifiesKnownHistories(t *testing.T) {
 		"lost after a restore":     {restored("a", nil, write(6, "a", "c", written, 6), read(7, "a", 5)), errNotLinearizable},
 		"old token after a backup": {restored("a", later, write(6, "a", "c", written, 8)), errWrongToken},
 	} {
-		err := check(append(history{write(0, "", "a", written, 5)}, test.history...), nil)
+		err := check(append(history{write(0, "", "a", written, 5)}, test.history...))
 		if !errors.Is(err, test.want) {
 			t.Errorf("%s: got %v, want %v", name, err, test.want)
 		}

@@ -3,7 +3,6 @@ package linearizability
 import (
 	"encoding/json"
 	"fmt"
-	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -28,8 +27,9 @@ type cluster struct {
 	timeouts  atomic.Int64             // Operations that ended without a result.
 }
 
-// startCluster starts three nodes. Their logs are kept if the test fails.
-func startCluster(t *testing.T, release release, state upgradeState) *cluster {
+// startCluster starts three nodes, and passes flags to `dynamoctl bootstrap`. The logs are kept if the
+// test fails.
+func startCluster(t *testing.T, release release, flags ...string) *cluster {
 	logs, err := os.MkdirTemp(os.Getenv("DYNAMO_TEST_LOGS"), strings.ReplaceAll(t.Name(), "/", "-")+"-")
 	c := &cluster{t: t, release: release, dir: t.TempDir(), logs: logs}
 	c.must(err)
@@ -41,13 +41,13 @@ func startCluster(t *testing.T, release release, state upgradeState) *cluster {
 		}
 	})
 	c.must(os.WriteFile(c.configFile(), []byte(nodeConfig), 0o644))
-	c.bootstrap(8, state)
+	c.bootstrap(8, flags...)
 	c.createBucket("lww", "lww")
 	return c
 }
 
 // bootstrap forms a cluster with a new ID from three new nodes.
-func (c *cluster) bootstrap(partitions int, state upgradeState) {
+func (c *cluster) bootstrap(partitions int, flags ...string) {
 	c.id = fmt.Sprintf("11111111-2222-4333-8444-%012d", c.nodeCount)
 	bootstrap := []string{"bootstrap", "--cluster-id", c.id, "--partitions", fmt.Sprint(partitions)}
 	for range 3 {
@@ -57,8 +57,6 @@ func (c *cluster) bootstrap(partitions int, state upgradeState) {
 	for _, n := range c.nodes {
 		n.start()
 	}
-	flags, err := c.release.bootstrapFlags(state)
-	c.must(err)
 	c.nodes[0].awaitCtl(slices.Concat(bootstrap, flags, []string{"--member-id", c.nodes[0].name})...)
 	for _, n := range c.nodes[1:] {
 		n.join()
@@ -73,14 +71,6 @@ func (c *cluster) destroy() {
 		c.must(os.RemoveAll(n.dataDir()))
 	}
 	c.setNodes(nil)
-}
-
-// finishUpgrade runs finish-upgrade, and waits until every node serves linearizable gets.
-func (c *cluster) finishUpgrade() {
-	c.nodes[0].awaitCtl("finish-upgrade", "--yes")
-	for _, n := range c.nodes {
-		c.awaitStatus(n, "GET", "default/absent?linearizable", http.StatusNotFound)
-	}
 }
 
 func (c *cluster) configFile() string { return filepath.Join(c.dir, "node.yaml") }

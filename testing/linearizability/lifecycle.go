@@ -19,14 +19,11 @@ type lifecycle struct {
 	registers *workload
 	data      *dataWorkload
 	leases    leases
-	// False until the upgrade is finished. Only the unconditional clients run until then.
-	isLinearizable bool
-	backup         backup // The latest backup.
+	backup    backup // The latest backup.
 }
 
-// runLifecycle performs the steps of a plan and checks the histories, even if a step fails. state is the state
-// in which c was formed.
-func runLifecycle(c *cluster, state upgradeState, current release, plan []step, random *rand.Rand) {
+// runLifecycle performs the steps of a plan and checks the histories, even if a step fails.
+func runLifecycle(c *cluster, current release, plan []step, random *rand.Rand) {
 	c.t.Logf("the plan is %v", plan)
 	l := &lifecycle{cluster: c, random: random, current: current}
 	l.registers, l.data = newWorkload(c, allOperations), newDataWorkload(c)
@@ -35,14 +32,11 @@ func runLifecycle(c *cluster, state upgradeState, current release, plan []step, 
 	l.leases.workload = l.registers
 	defer func() {
 		l.data.stop()
-		if err := check(l.registers.stop(), nil); err != nil {
+		if err := check(l.registers.stop()); err != nil {
 			c.t.Error(err)
 		}
 	}()
-	l.data.start()
-	if state == upgradeFinished {
-		l.startConditionalClients()
-	}
+	l.startClients()
 	l.awaitProgress()
 	for _, s := range plan {
 		// The short TTL ends during one of the next steps.
@@ -61,8 +55,8 @@ func runLifecycle(c *cluster, state upgradeState, current release, plan []step, 
 	c.t.Logf("unconditional writes: %v", l.data.currentCounts())
 }
 
-func (l *lifecycle) startConditionalClients() {
-	l.isLinearizable = true
+func (l *lifecycle) startClients() {
+	l.data.start()
 	// The leases go first: a write of another key could raise their partition's round, and hide a low token.
 	l.leases.acquireAndRelease()
 	l.registers.start()
@@ -70,9 +64,7 @@ func (l *lifecycle) startConditionalClients() {
 
 func (l *lifecycle) awaitProgress() {
 	l.data.awaitProgress()
-	if l.isLinearizable {
-		l.registers.awaitProgress(0)
-	}
+	l.registers.awaitProgress(0)
 }
 
 // ctl runs dynamoctl once against a random node, and fails the test if the command fails.
@@ -87,20 +79,14 @@ func (l *lifecycle) scaleOut() { scaleOut.inject(l.cluster, pick(l.random, l.nod
 
 func (l *lifecycle) scaleIn() { scaleIn.inject(l.cluster, pick(l.random, l.nodes), l.awaitProgress) }
 
-// upgrade restarts one node at a time with the current release.
+// upgrade restarts one node at a time with the current release, and finishes the upgrade.
 func (l *lifecycle) upgrade() {
 	l.release = l.current
 	for _, n := range l.nodes {
 		n.install(l.current, syscall.SIGTERM)
 		l.awaitProgress()
 	}
-}
-
-func (l *lifecycle) finishUpgrade() {
-	l.cluster.finishUpgrade()
-	if !l.isLinearizable {
-		l.startConditionalClients()
-	}
+	l.ctl("finish-upgrade", "--yes")
 }
 
 // changePolicies changes the settings that affect no guarantee: read repair, a higher R, and a distant TTL.

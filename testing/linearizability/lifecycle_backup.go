@@ -8,7 +8,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"time"
 )
 
@@ -28,14 +27,14 @@ type backup struct {
 }
 
 // backUp creates a backup while the clients run. All clusters of a run share one destination. Two of
-// three backups are encrypted, if the release supports encryption.
+// three backups are encrypted.
 func (l *lifecycle) backUp() {
 	l.data.writeExpiringKeys(24 * time.Hour)
 	l.leases.awaitGarbageCollection()
 	destination := filepath.Join(l.dir, "backups")
 	command := []string{"backup", "create", destination, "--concurrency", "32"}
 	var keyFlags []string
-	if l.random.IntN(3) > 0 && strings.Contains(l.ctl("backup", "create", "--help"), "--encrypt-to") {
+	if l.random.IntN(3) > 0 {
 		identityFile := filepath.Join(l.dir, "backup-identity")
 		l.must(os.WriteFile(identityFile, []byte(backupIdentity), 0o600))
 		command = append(command, "--encrypt-to", backupRecipient)
@@ -65,17 +64,15 @@ func (l *lifecycle) restoreBackup(flags ...string) {
 	l.ctl(slices.Concat([]string{"backup", "restore", l.backup.path}, l.backup.keyFlags, flags)...)
 }
 
-// restoreCluster replaces the cluster with a new cluster in state, restores the latest backup, and moves the
+// restoreCluster replaces the cluster with a new cluster, restores the latest backup, and moves the
 // clients there. The writes since the backup are lost, but their fencing tokens must not be issued again.
-func (l *lifecycle) restoreCluster(state upgradeState) {
-	if l.isLinearizable {
-		l.leases.acquireAndRelease()
-	}
+func (l *lifecycle) restoreCluster() {
+	l.leases.acquireAndRelease()
 	l.data.stop()
 	l.registers.stop()
 	l.destroy()
-	l.release, l.isLinearizable = l.current, false
-	l.bootstrap(pick(l.random, []int{8, 16, 32}), state)
+	l.release = l.current
+	l.bootstrap(pick(l.random, []int{8, 16, 32}))
 	l.restoreBackup()
 	l.awaitHealthy()
 	for _, n := range l.nodes {
@@ -93,10 +90,7 @@ func (l *lifecycle) restoreCluster(state upgradeState) {
 		l.registers.record(newSnapshot(l.registers.history, key, value, l.backup.period))
 		l.registers.record(operation{method: restore, key: key, value: value, start: now(), end: now(), outcome: written})
 	}
-	l.data.start()
-	if state == upgradeFinished {
-		l.startConditionalClients()
-	}
+	l.startClients()
 }
 
 // readRestored returns a register's value with an ordinary get. A linearizable get would write the value back

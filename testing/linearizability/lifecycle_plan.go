@@ -15,17 +15,15 @@ type step struct {
 
 func (s step) String() string { return s.name }
 
-// A planState is the part of a lifecycle's state that decides which steps are possible. It starts with an
-// unfinished upgrade, so that a plan is valid for any first cluster.
+// A planState is the part of a lifecycle's state that decides which steps are possible.
 type planState struct {
-	addedNodes         int
-	isLinearizable     bool
-	hasRegisters       bool // True once the conditional clients have run.
-	hasBackup          bool
-	backupHasRegisters bool
+	addedNodes int
+	hasBackup  bool
 }
 
 func isAlwaysPossible(*planState) bool { return true }
+
+func needsBackup(s *planState) bool { return s.hasBackup }
 
 var (
 	scaleOutStep = step{"scale-out", (*lifecycle).scaleOut, func(s *planState) bool {
@@ -39,21 +37,17 @@ var (
 	policyStep  = step{"change-policies", (*lifecycle).changePolicies, isAlwaysPossible}
 	exportStep  = step{"export-and-import", (*lifecycle).exportAndImport, isAlwaysPossible}
 	upgradeStep = step{"upgrade", (*lifecycle).upgrade, isAlwaysPossible}
-	finishStep  = step{"finish-upgrade", (*lifecycle).finishUpgrade, func(s *planState) bool {
-		s.isLinearizable, s.hasRegisters = true, true
+	tenantStep  = step{"bulk-load-and-quota", (*lifecycle).runTenant, isAlwaysPossible}
+	backupStep  = step{"backup", (*lifecycle).backUp, func(s *planState) bool {
+		s.hasBackup = true
 		return true
 	}}
-	backupStep = step{"backup", (*lifecycle).backUp, func(s *planState) bool {
-		s.hasBackup, s.backupHasRegisters = true, s.hasRegisters
-		return true
+	restoreStep = step{"restore", (*lifecycle).restoreCluster, func(s *planState) bool {
+		s.addedNodes = 0
+		return s.hasBackup
 	}}
-	restoreStep           = newRestoreStep("restore", upgradeFinished)
-	restoreUnfinishedStep = newRestoreStep("restore-before-finish-upgrade", upgradeUnfinished)
-	restoreBucketsStep    = step{"restore-into-new-buckets", (*lifecycle).restoreIntoNewBuckets,
-		func(s *planState) bool { return s.hasBackup }}
-	restoreKeysStep = step{"restore-deleted-keys", (*lifecycle).restoreDeletedKeys,
-		func(s *planState) bool { return s.backupHasRegisters && s.isLinearizable }}
-	tenantStep = step{"bulk-load-and-quota", (*lifecycle).runTenant, func(s *planState) bool { return s.isLinearizable }}
+	restoreBucketsStep = step{"restore-into-new-buckets", (*lifecycle).restoreIntoNewBuckets, needsBackup}
+	restoreKeysStep    = step{"restore-deleted-keys", (*lifecycle).restoreDeletedKeys, needsBackup}
 
 	// The steps that every plan has at random positions.
 	floatingSteps = []step{scaleOutStep, scaleInStep, policyStep, exportStep, restoreBucketsStep, restoreKeysStep,
@@ -62,19 +56,10 @@ var (
 	repeatableSteps = slices.Concat(floatingSteps, []step{upgradeStep, backupStep, restoreStep})
 )
 
-func newRestoreStep(name string, state upgradeState) step {
-	return step{name, func(l *lifecycle) { l.restoreCluster(state) }, func(s *planState) bool {
-		s.addedNodes, s.isLinearizable = 0, state == upgradeFinished
-		return s.hasBackup && s.hasRegisters
-	}}
-}
-
 // newPlan returns every kind of step, and up to repeats more steps, in a random order. Without repeats, the
-// first restore uses a backup from before the upgrade, and the other two use backups of restored clusters.
+// first restore uses a backup from before the upgrade, and the second a backup of the restored cluster.
 func newPlan(random *rand.Rand, repeats int) []step {
-	recoveries := [][]step{{backupStep, restoreStep}, {backupStep, restoreUnfinishedStep, finishStep}}
-	first := random.IntN(2)
-	plan := slices.Concat([]step{backupStep, upgradeStep, finishStep, restoreStep}, recoveries[first], recoveries[1-first])
+	plan := []step{backupStep, upgradeStep, restoreStep, backupStep, restoreStep}
 	for _, s := range floatingSteps {
 		plan = insertAtRandom(random, plan, s)
 	}

@@ -11,19 +11,18 @@ import (
 
 func TestLifecycleKeepsDataAndFencingTokens(t *testing.T) {
 	current := releaseIn(t, "DYNAMO_BINARIES")
-	first, state := current, upgradeUnfinished
+	first := current
 	if os.Getenv("DYNAMO_RELEASED") != "" {
-		// With a finished upgrade, the older release's backup contains fencing tokens.
-		first, state = releaseIn(t, "DYNAMO_RELEASED"), upgradeFinished
+		first = releaseIn(t, "DYNAMO_RELEASED")
 	}
 	random := newRandom(t, 1)
-	runLifecycle(startCluster(t, first, state), state, current, newPlan(random, 0), random)
+	runLifecycle(startCluster(t, first), current, newPlan(random, 0), random)
 }
 
 func TestLifecyclePlanHasEveryKindOfStep(t *testing.T) {
 	for seed := range uint64(200) {
 		plan := newPlan(rand.New(rand.NewPCG(seed, 0)), 0)
-		for _, want := range slices.Concat(repeatableSteps, []step{finishStep, restoreUnfinishedStep}) {
+		for _, want := range repeatableSteps {
 			if !slices.ContainsFunc(plan, func(s step) bool { return s.name == want.name }) {
 				t.Fatalf("the plan of SEED=%d lacks %v: %v", seed, want, plan)
 			}
@@ -41,8 +40,7 @@ func TestSoakLifecycleKeepsDataAndFencingTokens(t *testing.T) {
 		t.Run(fmt.Sprint("round", round), func(t *testing.T) {
 			t.Logf("SEED=%d", seed)
 			random := rand.New(rand.NewPCG(seed, 0))
-			state := pick(random, []upgradeState{upgradeFinished, upgradeFinished, upgradeUnfinished})
-			runLifecycle(startCluster(t, older, state), state, current, newPlan(random, 15), random)
+			runLifecycle(startCluster(t, older), current, newPlan(random, 15), random)
 		})
 	}
 }

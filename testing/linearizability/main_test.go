@@ -58,11 +58,11 @@ func newRandom(t *testing.T, defaultSeed uint64) *rand.Rand {
 }
 
 // runChecked runs a scenario under the full workload and checks the history, even if the scenario fails.
-func runChecked(c *cluster, initial map[string]version, scenario func(*workload)) history {
+func runChecked(c *cluster, scenario func(*workload)) history {
 	w := newWorkload(c, allOperations)
 	w.start()
 	defer func() {
-		if err := check(w.stop(), initial); err != nil {
+		if err := check(w.stop()); err != nil {
 			c.t.Error(err)
 		}
 	}()

@@ -44,6 +44,8 @@ type nodeStatus struct {
 
 func (n *node) dataDir() string { return filepath.Join(n.cluster.dir, n.name) }
 
+func (n *node) logFile() string { return filepath.Join(n.cluster.logs, n.name+".log") }
+
 func (n *node) start() {
 	c := n.cluster
 	args := []string{filepath.Join(string(n.release), "dynamo-node"), "--config", c.configFile(),
@@ -51,7 +53,7 @@ func (n *node) start() {
 	for _, seed := range c.others(n) {
 		args = append(args, "--seed", seed.ip+":7701")
 	}
-	log, err := os.OpenFile(filepath.Join(c.logs, n.name+".log"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
+	log, err := os.OpenFile(n.logFile(), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
 	c.must(err)
 	defer log.Close()
 	process, exited := n.command(args...), make(chan struct{})
@@ -115,9 +117,14 @@ func (n *node) install(release release, signal syscall.Signal) {
 	n.release = release
 	n.start()
 	c.awaitHealthy()
-	// Recovery from the other replicas would hide an unreadable store.
+	n.checkStoreIsKept()
+}
+
+// checkStoreIsKept fails the test if the node has quarantined a store. Recovery from the other replicas would
+// hide an unreadable store.
+func (n *node) checkStoreIsKept() {
 	if stores := n.awaitHealthy().Data.Quarantined; len(stores) > 0 {
-		c.t.Fatalf("%s has quarantined its store: %v", n.name, stores)
+		n.cluster.t.Fatalf("%s has quarantined its store: %v", n.name, stores)
 	}
 }
 

@@ -1,48 +1,64 @@
 package linearizability
 
 import (
-	"errors"
+	"os"
+	"strings"
+	"syscall"
 	"testing"
-	"time"
 )
 
-// The older release has no linearizable gets and no fencing tokens, and its 412 responses may be stale. Only
-// its writes are checked, so that none of these can be the reason for a rejection.
-func TestRejectsHistoriesOfBestEffortRelease(t *testing.T) {
-	for name, mix := range map[string]mix{"puts": {}, "puts and deletes": {deletes: 25}} {
-		t.Run(name, func(t *testing.T) {
-			c := startCluster(t, releaseIn(t, "DYNAMO_RELEASED"), upgradeFinished)
-			random := newRandom(t, 1)
-			w := newWorkload(c, mix)
-			w.start()
-			for _, f := range minorityFaults {
-				w.inject(f, pick(random, c.nodes), 3*time.Second)
-			}
-			var rejections []error
-			keys := onlyWrites(w.stop()).byKey()
-			for _, ops := range keys {
-				if err := checkKey(ops, version{}, false); errors.Is(err, errNotLinearizable) {
-					rejections = append(rejections, err)
-				}
-			}
-			if len(rejections) == 0 {
-				t.Fatalf("the checker rejected no key: %v", w.history.counts())
-			}
-			t.Logf("the checker rejected %d of %d keys, for example:\n%v", len(rejections), len(keys), rejections[0])
-		})
+// The remedy that nodes and dynamoctl must name.
+const fullRestart = "stop all members"
+
+// DYNAMO_RELEASED is a release before format generation 5.
+func TestRejectsRollingUpgradeOfOlderGenerationButOpensItsData(t *testing.T) {
+	older, current := releaseIn(t, "DYNAMO_RELEASED"), releaseIn(t, "DYNAMO_BINARIES")
+	c := startCluster(t, older)
+	d, first := newDataset(c), c.nodes[0]
+
+	status, _ := current.ctl("--admin", first.ip+":7702", "status")
+	if !strings.Contains(status, "too old for a rolling upgrade") {
+		t.Errorf("the status does not report the older release: %s", status)
 	}
+	_, err := current.ctl("--admin", first.ip+":7702", "finish-upgrade", "--yes")
+	if err == nil || !strings.Contains(err.Error(), fullRestart) {
+		t.Errorf("finish-upgrade returned %v, want an error that names the steps", err)
+	}
+
+	first.checkRefusesToStart(current)
+	d.writeWithCtl(first)
+	d.verify()
+
+	for _, n := range c.nodes {
+		n.stop(syscall.SIGTERM)
+	}
+	for _, n := range c.nodes {
+		n.release = current
+		n.start()
+	}
+	for _, n := range c.nodes {
+		n.checkStoreIsKept()
+	}
+	d.verify()
+	// Conditional writes are linearizable without finish-upgrade.
+	runChecked(c, func(w *workload) { w.injectEach([]fault{kill}) })
 }
 
-// onlyWrites discards the values that failed conditions returned. After a retry, such a write may still have
-// been applied.
-func onlyWrites(h history) (writes history) {
-	for _, op := range h {
-		if op.outcome == observed && len(op.attempts) > 1 {
-			op.outcome = unknown
-		}
-		if op.outcome != observed {
-			writes = append(writes, op)
-		}
+// checkRefusesToStart restarts the node with a release that must exit with an error and name the remedy. It then
+// checks that the node's own release still starts with its store.
+func (n *node) checkRefusesToStart(newer release) {
+	c, own := n.cluster, n.release
+	n.stop(syscall.SIGTERM)
+	n.release = newer
+	n.start()
+	state := n.awaitExit()
+	log, err := os.ReadFile(n.logFile())
+	c.must(err)
+	if state.ExitCode() <= 0 || !strings.Contains(string(log), fullRestart) {
+		c.t.Fatalf("%s must fail and name the steps, but has ended with %v", n.name, state)
 	}
-	return writes
+	n.release = own
+	n.start()
+	c.awaitHealthy()
+	n.checkStoreIsKept()
 }

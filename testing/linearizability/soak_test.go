@@ -14,8 +14,8 @@ func TestSoakHistoriesAreLinearizableUnderRandomFaults(t *testing.T) {
 	end := now() + time.Duration(numberIn(t, "LINEARIZABILITY_MINUTES", 10))*time.Minute
 	for round := 1; round == 1 || (now() < end && !t.Failed()); round++ {
 		t.Run(fmt.Sprint("round", round), func(t *testing.T) {
-			c := startCluster(t, releaseIn(t, "DYNAMO_BINARIES"), upgradeFinished)
-			runChecked(c, nil, func(w *workload) {
+			c := startCluster(t, releaseIn(t, "DYNAMO_BINARIES"))
+			runChecked(c, func(w *workload) {
 				for _, f := range randomSchedule(random) {
 					w.inject(f, pick(random, c.nodes), time.Duration(random.IntN(4000))*time.Millisecond)
 				}
@@ -37,8 +37,8 @@ func randomSchedule(random *rand.Rand) (schedule []fault) {
 }
 
 func TestSoakNoOperationFailsWhileOneNodeIsDown(t *testing.T) {
-	c := startCluster(t, releaseIn(t, "DYNAMO_BINARIES"), upgradeFinished)
-	recorded := runChecked(c, nil, func(w *workload) {
+	c := startCluster(t, releaseIn(t, "DYNAMO_BINARIES"))
+	recorded := runChecked(c, func(w *workload) {
 		for _, duration := range []time.Duration{0, 3 * time.Second} {
 			for _, f := range []fault{freeze, kill, restart} {
 				for _, target := range c.nodes {

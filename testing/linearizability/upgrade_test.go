@@ -8,66 +8,64 @@ import (
 	"testing"
 )
 
-func TestUpgradeAndRollbackKeepAllData(t *testing.T) {
-	t.Run("unfinished", func(t *testing.T) { upgradeAndRollBack(t, upgradeUnfinished) })
-	t.Run("finished", func(t *testing.T) { upgradeAndRollBack(t, upgradeFinished) })
-}
-
-// upgradeAndRollBack upgrades a cluster that the older release formed in state.
-func upgradeAndRollBack(t *testing.T, state upgradeState) {
-	older, current := releaseIn(t, "DYNAMO_RELEASED"), releaseIn(t, "DYNAMO_BINARIES")
-	c := startCluster(t, older, state)
-	c.createBucket("counter", "counter")
-	d := &dataset{cluster: c, values: map[string]string{}, written: map[string]version{}}
-	first := c.nodes[0]
-	// install replaces the binaries of one node at a time, and checks the data after each.
-	install := func(release release, signal syscall.Signal, nodes ...*node) {
-		for _, n := range nodes {
-			n.install(release, signal)
-			d.writeWithCtl(n)
-			d.verify()
+func TestUpgradeAndRollbackAreLinearizableAndKeepAllData(t *testing.T) {
+	previous, current := releaseIn(t, "DYNAMO_RELEASED"), releaseIn(t, "DYNAMO_BINARIES")
+	c := startCluster(t, previous)
+	d := newDataset(c)
+	runChecked(c, func(w *workload) {
+		// install replaces the binaries of one node at a time, and checks the data after each.
+		install := func(release release, signal syscall.Signal, nodes ...*node) {
+			for _, n := range nodes {
+				n.install(release, signal)
+				w.awaitProgress(0)
+				d.writeWithCtl(n)
+				d.writeTwice(n)
+				d.verify()
+			}
 		}
-	}
-	d.writeWithCtl(first)
+		install(current, syscall.SIGTERM, c.nodes[0])
+		w.injectEach(minorityFaults)
+		install(current, syscall.SIGTERM, c.nodes[1:]...)
 
-	install(current, syscall.SIGTERM, first)
-	d.writeWithHTTP(first, state == upgradeUnfinished)
-	if _, err := first.ctl("finish-upgrade", "--yes"); err == nil {
-		t.Fatal("finish-upgrade succeeded in a mixed cluster")
-	}
-	install(current, syscall.SIGTERM, c.nodes[1:]...)
-	d.writeWithHTTP(first, false)
-	reply := d.send(first, "GET", keyName(0)+"?linearizable", "")
-	if state == upgradeUnfinished && !isOlderRelease(reply) ||
-		state == upgradeFinished && reply.status != http.StatusOK {
-		t.Fatalf("a linearizable get before finish-upgrade returned %v", reply)
-	}
+		// After a kill, the previous release must also replay the write-ahead log of the current release.
+		install(previous, syscall.SIGKILL, c.nodes[:2]...)
+		install(previous, syscall.SIGTERM, c.nodes[2])
+		install(current, syscall.SIGTERM, c.nodes...)
 
-	// After a kill, the older release must also replay the write-ahead log of the current release.
-	install(older, syscall.SIGKILL, c.nodes[:2]...)
-	install(older, syscall.SIGTERM, c.nodes[2])
-	install(current, syscall.SIGTERM, c.nodes...)
-	d.writeWithHTTP(first, false)
-
-	c.finishUpgrade()
-	d.verify()
-	// The workload starts from values that were written in the older formats.
-	c.release = current
-	runEveryFault(c, d.written)
-	for index := range keyCount {
-		delete(d.values, keyName(index))
-	}
-	d.verify()
+		c.nodes[0].awaitCtl("finish-upgrade", "--yes")
+		c.release = current
+		w.injectEach([]fault{killAll, wipe, scaleOut, scaleIn})
+		d.verify()
+	})
 }
 
-func isOlderRelease(reply response) bool { return reply.header.Get("Dynamo-Reason") == "OLDER_RELEASE" }
+func TestUpgradeOfThePreviousReleaseMustBeFinishedFirst(t *testing.T) {
+	previous, current := releaseIn(t, "DYNAMO_RELEASED"), releaseIn(t, "DYNAMO_BINARIES")
+	c := startCluster(t, previous, "--upgrade-unfinished")
+	d, first := newDataset(c), c.nodes[0]
+	first.checkRefusesToStart(current)
+	_, err := current.ctl("--admin", first.ip+":7702", "--timeout", "60s", "finish-upgrade", "--yes")
+	c.must(err)
+	for _, n := range c.nodes {
+		c.awaitStatus(n, "GET", "default/absent?linearizable", http.StatusNotFound)
+	}
+	first.install(current, syscall.SIGTERM)
+	d.verify()
+}
 
 // A dataset makes sequential writes to all replicas and tracks the expected data.
 type dataset struct {
 	*cluster
-	values  map[string]string  // By BUCKET/KEY. Empty for a deleted key.
-	written map[string]version // The last conditional write of each key.
+	values  map[string]string // By BUCKET/KEY.
 	counter int
+}
+
+// newDataset creates the counter's bucket, and makes the first writes.
+func newDataset(c *cluster) *dataset {
+	c.createBucket("counter", "counter")
+	d := &dataset{cluster: c, values: map[string]string{}}
+	d.writeWithCtl(c.nodes[0])
+	return d
 }
 
 // writeWithCtl makes writes that every release supports.
@@ -83,27 +81,8 @@ func (d *dataset) writeWithCtl(n *node) {
 	d.counter++
 }
 
-// writeWithHTTP creates, replaces or deletes each key of the workload conditionally, and makes unconditional
-// idempotent writes. If isMixed, a key's coordinator may lack conditional writes.
-func (d *dataset) writeWithHTTP(n *node, isMixed bool) {
-	for index := range keyCount {
-		key := keyName(index)
-		op := operation{method: replace, key: key + "?w=all", expected: version{etag: d.written[key].etag}, value: uniqueID()}
-		if d.values[key] == "" {
-			op.method = create
-		} else if index%3 == 2 {
-			op.method, op.value = remove, ""
-		}
-		op.idempotencyKey = uniqueID()
-		reply, err := attempt(op, n.ip, waitTimeout)
-		d.must(err)
-		if reply.status == http.StatusNoContent {
-			result := reply.version()
-			d.values[key], d.written[key] = op.value, version{op.value, result.etag, result.token}
-		} else if !isMixed || !isOlderRelease(reply) {
-			d.t.Fatalf("%s of %s returned %v", op.method, key, reply)
-		}
-	}
+// writeTwice sends a put and an increment twice, each with one idempotency key.
+func (d *dataset) writeTwice(n *node) {
 	id := uniqueID()
 	for range 2 {
 		put := d.send(n, "PUT", "default/"+id+"?w=all", id, "Idempotency-Key", "put-"+id)
@@ -114,7 +93,6 @@ func (d *dataset) writeWithHTTP(n *node, isMixed bool) {
 	}
 	d.values["default/"+id] = id
 	d.counter++
-	d.verify()
 }
 
 func (d *dataset) send(n *node, verb, path, body string, headers ...string) response {
