@@ -94,21 +94,21 @@
         - {is: Put, fail: {code: INTERNAL, reason: STORAGE, outcome: not_applied}}
       answer: {error: {kind: unavailable, reason: STORAGE, outcome: not_applied, attempts: 3}}
 
-- name: a put whose read fails is not applied
+- name: an update whose read fails is not applied
   steps:
-    - call: {call: put, key: a, value: x}
+    - call: {call: update, key: a, item: x}
       requests: [{is: Get, fail: {code: PERMISSION_DENIED, reason: NOT_GRANTED}}]
-      answer: {error: {kind: denied, operation: put, key: a, reason: NOT_GRANTED, outcome: not_applied, attempts: 1}}
+      answer: {error: {kind: denied, operation: update, key: a, reason: NOT_GRANTED, outcome: not_applied, attempts: 1}}
 
-- name: a put is unknown if only some of its requests succeeded
+- name: an update is unknown if only some of its writes succeeded
   steps:
-    - call: {call: put, key: a, value: z}
+    - call: {call: update, key: a, item: z}
       requests:
-        - {is: Get, reply: {versions: [{value: x}], context: c1, left_out: 1}}
+        - {is: Get, reply: {versions: [{value: x}], context: c1}}
         - {is: Put, reply: {context: c2}}
-        - {is: Get, reply: {versions: [{value: y}], context: c3}}
-        - {is: Put, fail: {code: RESOURCE_EXHAUSTED, reason: TOO_MANY_SIBLINGS, outcome: not_applied}}
-      answer: {error: {kind: invalid, operation: put, outcome: unknown, attempts: 1}}
+        - {is: Get, reply: {versions: [{value: "x,z"}, {value: y}], context: c3}}
+        - {is: Put, fail: {code: RESOURCE_EXHAUSTED, reason: VALUE_TOO_LARGE, outcome: not_applied}}
+      answer: {error: {kind: invalid, operation: update, outcome: unknown, attempts: 1}}
 
 - name: a write is not applied if the connection is refused
   down_ms: 500
@@ -159,7 +159,7 @@
     - call: {call: create, key: a, value: x}
       requests:
         - {is: PutIf, fail: {code: UNAVAILABLE, reason: QUORUM_NOT_MET, outcome: not_applied}}
-        - {is: PutIf, fail: {code: UNIMPLEMENTED}}
+        - {is: PutIf, fail: {code: FAILED_PRECONDITION}}
       answer: {error: {kind: invalid, reason: "", outcome: not_applied, attempts: 2}}
 
 - name: permanent errors are not retried

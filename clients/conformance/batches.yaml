@@ -85,9 +85,7 @@
         - is: BatchGet
           reply: {results: [{response: {versions: [{value: v}], context: c1, left_out: 1}}, {response: {context: c2}}]}
         - {is: BatchPut, with: {requests: [{key: b, context: c2}]}, reply: {results: [{response: {}}]}}
-        - {is: Get, with: {key: a}, reply: &siblings {versions: [{value: v}, {value: w}], context: c3}}
-        - {is: Get, optional: true, with: {key: a}, reply: *siblings}
-        - {is: Put, with: {key: a, value: x, context: c3, ttl_ms: 1000}, reply: {context: c4}}
+        - {is: Overwrite, with: {put: {key: a, value: x, context: "", ttl_ms: 1000}}, reply: {context: c3}}
       answer: {done: true}
 
 - name: put_many names the key that fails, and is unknown if another key was written
@@ -125,7 +123,6 @@
       answer: {error: {kind: denied, operation: put_many, key: k101, outcome: unknown}}
 
 - name: delete_many deletes each distinct key, and ignores absent keys
-  serve: true
   steps:
     - call: {call: delete_many, keys: [a, c, a]}
       requests:
@@ -134,7 +131,6 @@
       answer: {done: true}
 
 - name: delete_many retries only the failed keys, with the same op_id
-  serve: true
   steps:
     - call: {call: delete_many, keys: [a, c]}
       requests:
@@ -144,7 +140,6 @@
       answer: {done: true}
 
 - name: delete_many retries a request that gets no response
-  serve: true
   options: {attempt_ms: 2000}
   steps:
     - call: {call: delete_many, keys: [a, c]}
@@ -155,7 +150,6 @@
       answer: {done: true}
 
 - name: delete_many retries at another node if the stream fails
-  serve: true
   nodes: 2
   steps:
     - call: {call: delete_many, keys: [a]}
@@ -165,14 +159,12 @@
       answer: {done: true}
 
 - name: delete_many sends at most 100 keys in a message
-  serve: true
   steps:
     - call: {call: delete_many, keys: !range {from: 1, to: 101, each: "k###"}}
       requests: !range {from: 1, to: 101, each: {is: Serve, with: {delete: {key: "k###", op_id: "=###"}}, reply: {delete: {}}}}
       answer: {done: true}
 
 - name: delete_many names the key that fails, and is unknown if another key was deleted
-  serve: true
   steps:
     - call: {call: delete_many, keys: [a]}
       requests:

@@ -2,7 +2,6 @@
 
 - name: clusters, every kind of request names the client's cluster
   options: &unrouted {routing: false, hedging: false}
-  implements: &get_ring [GetRing]
   steps:
     - &bind {warm_up: {status: {cluster: &own the-mock-cluster, zone: "", members: [], connected: []}}}
     - &put {call: {call: add, key: a, value: x}, cluster: *own, requests: [{is: Put, reply: {}}]}
@@ -19,7 +18,6 @@
 # One identification binds the client, and each survey has three.
 - name: clusters, a client stays while one endpoint confirms its cluster
   options: *unrouted
-  implements: *get_ring
   nodes: 3
   steps:
     - *bind
@@ -33,7 +31,6 @@
 
 - name: clusters, a client stays if only some connections of a load balancer lead elsewhere
   options: *unrouted
-  implements: *get_ring
   steps:
     - *bind
     - {leads_to: {E: *other}, connections: 4}
@@ -44,7 +41,6 @@
 
 - name: clusters, a client stays if most endpoints do not respond
   options: {<<: *unrouted, operation_ms: 4000, attempt_ms: 2000}
-  implements: *get_ring
   down: 2
   steps:
     - *bind
@@ -54,7 +50,6 @@
 
 - name: clusters, all kinds of request follow the endpoints, and follow them back
   options: *unrouted
-  implements: *get_ring
   nodes: 2
   down: 1
   steps:
@@ -71,7 +66,6 @@
 # The read of the omitted siblings moves the client, while the former cluster keeps sending heartbeats.
 - name: clusters, an open watch moves with its client
   options: *unrouted
-  implements: *get_ring
   steps:
     - *bind
     - call: {call: watch, key: a, take: 2}
@@ -86,7 +80,6 @@
 
 - name: clusters, a move discards the versions of bucket policies
   options: *unrouted
-  implements: *get_ring
   steps:
     - *bind
     - {call: {call: get, key: a}, requests: [{is: Get, reply: {info: {bucket_version: 7}}}]}
@@ -136,7 +129,6 @@
 
 - name: clusters, a client follows an endpoint whose identification outlasts the attempt timeout
   options: {<<: *unrouted, attempt_ms: 500}
-  implements: *get_ring
   steps:
     - *bind
     - {<<: *switch, slow_ms: {E: {GetRing: 600}}}
@@ -144,7 +136,6 @@
 
 - name: clusters, without routing, a slow member keeps a client from a reused address until the member is gone
   options: {<<: *unrouted, operation_ms: 6000, attempt_ms: 500}
-  implements: *get_ring
   members: {A: {}, B: {}}
   steps:
     - *bind

@@ -33,7 +33,7 @@
       requests: [{is: GetLinearizable, reply: {context: c3}}]
       answer: {found: {values: [], context: c3, fencing_token: 0}}
 
-- name: get_linearizable is retried at another node, and never falls back to Get
+- name: get_linearizable is retried at another node
   nodes: 2
   steps:
     - call: {call: get_linearizable, key: a}
@@ -41,12 +41,6 @@
         - {is: GetLinearizable, at: A, fail: {code: UNAVAILABLE, reason: QUORUM_NOT_MET}}
         - {is: GetLinearizable, not_at: A, reply: {versions: [{value: x}], context: c1}}
       answer: {found: {values: [x]}}
-    - call: {call: get_linearizable, key: a}
-      requests: [{is: GetLinearizable, fail: {code: FAILED_PRECONDITION, reason: OLDER_RELEASE}}]
-      answer: {error: {kind: invalid, operation: get_linearizable, key: a, reason: OLDER_RELEASE, attempts: 1}}
-    - call: {call: get_linearizable, key: a}
-      requests: [{is: GetLinearizable, fail: {code: UNIMPLEMENTED}}]
-      answer: {error: {kind: invalid, operation: get_linearizable, attempts: 1}}
 
 - name: delete_if deletes only if nothing has changed
   steps:
@@ -88,13 +82,6 @@
     - call: {call: delete_if, key: b}
       answer: {error: {kind: conflict, operation: delete_if, outcome: not_applied, there: {values: []}}}
 
-- name: delete_if never falls back to an unconditional delete
-  steps:
-    - {call: *create, requests: *created}
-    - call: {call: delete_if, key: a}
-      requests: [{is: DeleteIf, fail: {code: UNIMPLEMENTED}}]
-      answer: {error: {kind: invalid, operation: delete_if, outcome: not_applied, attempts: 1}}
-
 - name: update_atomic continues from the value of each conflict without a new read
   steps:
     - call: {call: update_atomic, key: a, item: milk}
@@ -133,8 +120,8 @@
         - {is: PutIf, fail: {code: INTERNAL, reason: STORAGE}}
       answer: {error: {kind: unavailable, operation: update_atomic, reason: STORAGE, outcome: unknown}}
     - call: {call: update_atomic, key: a, item: milk}
-      requests: [{is: GetLinearizable, fail: {code: FAILED_PRECONDITION, reason: OLDER_RELEASE}}]
-      answer: {error: {kind: invalid, operation: update_atomic, reason: OLDER_RELEASE, outcome: not_applied}}
+      requests: [{is: GetLinearizable, fail: {code: PERMISSION_DENIED, reason: NOT_GRANTED}}]
+      answer: {error: {kind: denied, operation: update_atomic, reason: NOT_GRANTED, outcome: not_applied}}
 
 - name: update_atomic rejects a CRDT and invalid TTLs
   steps:

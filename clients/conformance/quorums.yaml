@@ -3,10 +3,10 @@
 - name: every request carries the client's quorums
   options: {quorum: {r: 1, w: all, pr: one, pw: quorum, dw: 2}}
   steps:
-    - call: {call: put, key: a, value: x}
-      requests:
-        - {is: Get, with: &read {r: {count: 1}, pr: {level: LEVEL_ONE}}, reply: {}}
-        - {is: Put, with: &write {w: {level: LEVEL_ALL}, pw: {level: LEVEL_QUORUM}, dw: {count: 2}}, reply: {}}
+    - call: {call: get, key: a}
+      requests: [{is: Get, with: &read {r: {count: 1}, pr: {level: LEVEL_ONE}}, reply: {}}]
+    - call: {call: add, key: a, value: x}
+      requests: [{is: Put, with: &write {w: {level: LEVEL_ALL}, pw: {level: LEVEL_QUORUM}, dw: {count: 2}}, reply: {}}]
     - call: {call: get_many, keys: [a]}
       requests: [{is: BatchGet, with: {requests: [*read]}, reply: {results: [{response: {}}]}}]
     - call: {call: create, key: a, value: x}
@@ -25,7 +25,6 @@
       requests: [{is: Get, with: *read, reply: {}}]
 
 - name: delete_many carries the client's quorums
-  serve: true
   options: {quorum: {w: all, pw: quorum, dw: 2}}
   steps:
     - call: {call: delete_many, keys: [a]}
@@ -43,7 +42,6 @@
 
 - name: without quorums the bucket's settings apply
   steps:
+    - {call: {call: get, key: a}, requests: [{is: Get, with: {r: null, pr: null}, reply: {}}]}
     - call: {call: put, key: a, value: x}
-      requests:
-        - {is: Get, with: {r: null, pr: null}, reply: {}}
-        - {is: Put, with: {w: null, pw: null, dw: null}, reply: {}}
+      requests: [{is: Overwrite, with: {r: null, pr: null, put: {w: null, pw: null, dw: null}}, reply: {}}]

@@ -1,40 +1,27 @@
 # The session store, cart, rate limiter and readiness probe of the clients' READMEs.
 
-- name: session store, parallel requests all find the user
+- name: session store, each request finds the user and renews the session
   options: {bucket: sessions}
   steps:
-    - call: {call: get_and_touch, key: s1, ttl_ms: 1800000}
+    - call: &load {call: get_and_touch, key: s1, ttl_ms: 1800000}
       requests:
-        - {is: Get, with: {bucket: sessions, key: s1}, reply: {versions: [{value: alice}], context: c1}}
-        - is: PutIf
-          with: {put: {bucket: sessions, key: s1, value: alice, context: c1, ttl_ms: 1800000}}
-          reply: {written: {context: c2}}
+        - is: GetAndTouch
+          with: {get: {bucket: sessions, key: s1}, ttl_ms: 1800000}
+          reply: {versions: [{value: alice}], context: c1}
       answer: {found: {values: [alice]}}
-    # Another request renews the session first. That is not a logout, and needs no second write.
-    - call: {call: get_and_touch, key: s1, ttl_ms: 1800000}
-      requests:
-        - {is: Get, reply: {versions: [{value: alice}], context: c2}}
-        - {is: PutIf, with: {put: {context: c2}}, reply: {there: {versions: [{value: alice}], context: c3}}}
-      answer: {found: {values: [alice], context: c3}}
 
 - name: session store, a logout stays a logout
   options: {bucket: sessions}
   steps:
-    # The logout happens between this request's read and its renewal.
-    - call: {call: get_and_touch, key: s1, ttl_ms: 1800000}
-      requests:
-        - {is: Get, reply: {versions: [{value: alice}], context: c1}}
-        - {is: PutIf, with: {put: {context: c1}}, reply: {there: {context: c2}}}
-      answer: {found: {values: []}}
     # A logout does not depend on an earlier read, so it also deletes later renewals.
     - call: {call: delete, key: s1}
       requests: [{is: Delete, with: {bucket: sessions, key: s1, force: true, context: ""}, reply: {context: c3}}]
-    - call: {call: get_and_touch, key: s1, ttl_ms: 1800000}
-      requests: [{is: Get, reply: {context: c3}}]
+    - call: *load
+      requests: [{is: GetAndTouch, reply: {context: c3}}]
       answer: {found: {values: []}}
-    # The other side of a network partition renewed the session. Renewing it again would erase the flag.
-    - call: {call: get_and_touch, key: s1, ttl_ms: 1800000}
-      requests: [{is: Get, reply: {versions: [{value: alice}], context: c4, deleted_concurrently: true}}]
+    # The other side of a network partition renewed the session.
+    - call: *load
+      requests: [{is: GetAndTouch, reply: {versions: [{value: alice}], context: c4, deleted_concurrently: true}}]
       answer: {found: {values: [], deleted: true}}
 
 - name: session store, an outage is an error and not a logout

@@ -76,14 +76,15 @@
 
 - name: the attempt field is empty again for each new op_id of a call
   steps:
-    - call: {call: put, key: a, value: z}
+    - call: {call: update, key: a, item: z}
       requests:
         - {is: Get, fail: {code: UNAVAILABLE}}
-        - {is: Get, reply: {versions: [{value: x}], context: c1, left_out: 1}}
+        - {is: Get, reply: {versions: [{value: x}], context: c1}}
         - {is: Put, with: *first, fail: *partial}
         - {is: Put, with: *retry, reply: {context: c2}}
-        - {is: Get, reply: {versions: [{value: y}], context: c3}}
+        - {is: Get, reply: {versions: [{value: "x,z"}, {value: y}], context: c3}}
         - {is: Put, with: *first, reply: {context: c4}}
+        - {is: Get, reply: {versions: [{value: "x,y,z"}], context: c4}}
     # The node has searched for the first attempt, so the conflict means that the attempt was not applied.
     - call: {call: update_atomic, key: a, item: milk}
       requests:
@@ -122,7 +123,6 @@
       answer: {done: true}
 
 - name: the attempt field of delete_many is tracked for each entry
-  serve: true
   options: {attempt_ms: 2000}
   steps:
     - call: {call: delete_many, keys: [a, b, c]}

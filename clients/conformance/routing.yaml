@@ -100,7 +100,6 @@
 
 - name: routing, other requests go to the endpoint
   options: *unhedged
-  serve: true
   members: &one {A: {}}
   ring: &only_a {primaries: [[A]]}
   steps:
@@ -109,7 +108,7 @@
     - call: {call: put_many, items: {a: x}}
       requests: [*batch, {is: BatchPut, at: E, reply: {results: [{response: {}}]}}]
     - {call: {call: keys, prefix: k}, requests: [{is: ListKeys, at: E, reply: {}}]}
-    - {call: {call: ensure_bucket, conflict: lww}, requests: [{is: EnsureBucket, at: E, reply: {}}]}
+    - {call: {call: ensure_bucket, conflict: lww}, requests: [{is: EnsureBucket, at: E, reply: {ttl_ms: 0}}]}
 
 - name: routing, a client with routing off requests no ring
   options: {routing: false}
@@ -160,7 +159,7 @@
       answer: *first_attempt
 
 # A later stream shows that the client has processed the response to the first handshake.
-- name: routing, another member, another cluster and an older node fail the handshake
+- name: routing, another member, another cluster and an error fail the handshake
   members:
     A: {handshake: {reply: {member_id: b}}}
     B: {handshake: {reply: {cluster_id: &other_cluster a-second-cluster}}}
@@ -171,9 +170,9 @@
     - warm_up: {opened: {A: &third !at_least 3, B: *third, C: *third, D: *third}}
     - *only_endpoint
 
-- name: routing, the ring of an older node is not used
+- name: routing, a ring without primaries is not used
   members: &two {A: {}, B: {}}
-  ring: {primaries: [[A, B]], reply: {primaries: [], member_id: "", cluster_id: ""}}
+  ring: {primaries: [[A, B]], reply: {primaries: []}}
   steps: &ring_is_unused
     - warm_up: {rings: !at_least 1}
     - *unrouted
@@ -282,5 +281,5 @@
     - *newer_epoch
     - warm_up: {rings: !at_least 2}
     - {call: {call: get, key: a}, times: 10, requests: *at_a}
-    - ring: {fail: {code: UNIMPLEMENTED}}
+    - ring: {fail: {code: PERMISSION_DENIED, reason: NOT_GRANTED}}
     - warm_up: {route: [E]}

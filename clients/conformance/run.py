@@ -27,7 +27,7 @@ def run_worker(vectors: Iterator[dict[str, Any]], arguments: argparse.Namespace)
     program, failed = Program(arguments.command), 0
     for vector in vectors:
         try:
-            run_vector(vector, program, arguments.background_probes)
+            run_vector(vector, program, arguments.background_probes, arguments.endpoint_streams)
         except Mismatch as mismatch:
             print(f"{vector['name']}\n    {str(mismatch)[:MESSAGE_CHARS_MAX]}", flush=True)
             failed += 1
@@ -43,6 +43,7 @@ def main() -> int:
     parser.add_argument("--only", default="", metavar="TEXT", help="run only vectors whose name contains the text")
     parser.add_argument("--jobs", default=3, type=int, metavar="N", help="programs to run in parallel (default: 3)")
     parser.add_argument("--background-probes", action="store_true", help="see `after_probe` in README.md")
+    parser.add_argument("--endpoint-streams", action="store_true", help="allow any request on an endpoint's stream")
     parser.add_argument("--no-routing", action="store_true", help="skip the vectors that have a ring")
     parser.add_argument("command", nargs="+", metavar="COMMAND", help="the client's test program, after --")
     arguments = parser.parse_args()

@@ -11,27 +11,6 @@
       requests: [{is: Get, reply: {context: c}}]
       answer: {found: {values: [], context: c, deleted: false, expires_at_ms: 0}}
 
-- name: put replaces the current values
-  steps:
-    - call: {call: put, key: a, value: z, ttl_ms: 1500}
-      requests:
-        - {is: Get, with: {bucket: b, key: a}, reply: {versions: [{value: x}, {value: y}], context: c1}}
-        - {is: Put, with: {bucket: b, key: a, value: z, context: c1, ttl_ms: 1500, op_id: =first}, reply: {context: c2}}
-      answer: {found: {values: [z], context: c2}}
-    - call: {call: put, key: a, value: w, seen: true}
-      requests: [{is: Put, with: {value: w, context: c2, ttl_ms: 0, op_id: =second}, reply: {context: c3}}]
-      answer: {found: {values: [w], context: c3}}
-
-- name: put also replaces siblings that were omitted from the response
-  steps:
-    - call: {call: put, key: a, value: z}
-      requests:
-        - {is: Get, reply: {versions: [{value: x}], context: c1, left_out: 2}}
-        - {is: Put, with: {value: z, context: c1, op_id: =first}, reply: {context: c2}}
-        - {is: Get, reply: {versions: [{value: y}, {value: z}], context: c3}}
-        - {is: Put, with: {value: z, context: c3, op_id: =second}, reply: {context: c4}}
-      answer: {found: {values: [z], context: c4}}
-
 - name: delete removes the versions that were read, or all versions
   steps:
     - call: {call: delete, key: a}
@@ -177,13 +156,7 @@
       answer: &absent {error: {kind: conflict, operation: touch, outcome: not_applied, there: {values: [], context: c1}}}
     - {call: {call: touch, key: a}, answer: *absent}
 
-- name: UNIMPLEMENTED from an older node is not reported as a conflict
-  steps:
-    - call: {call: create, key: a, value: x}
-      requests: [{is: PutIf, fail: {code: UNIMPLEMENTED}}]
-      answer: {error: {kind: invalid, operation: create, outcome: not_applied, attempts: 1}}
-
-- name: counter_add returns the new value, and reads it if an older node omits it
+- name: counter_add returns the new value, and reads it if the response lacks it
   steps:
     - call: {call: counter_add, key: a, by: 2}
       requests:
@@ -225,7 +198,7 @@
 - name: ensure_bucket sends the policy, and fails if the conflict rule differs
   steps:
     - call: {call: ensure_bucket, conflict: counter, ttl_ms: 60000}
-      requests: [{is: EnsureBucket, with: {bucket: b, conflict: CONFLICT_COUNTER, ttl_ms: 60000}, reply: {}}]
+      requests: [{is: EnsureBucket, with: {bucket: b, conflict: CONFLICT_COUNTER, ttl_ms: 60000}, reply: {ttl_ms: 60000}}]
       answer: {done: true}
     - call: {call: ensure_bucket, conflict: lww}
       requests: [{is: EnsureBucket, with: {conflict: CONFLICT_LWW}, fail: {code: FAILED_PRECONDITION, reason: OTHER_POLICY}}]

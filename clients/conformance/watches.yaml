@@ -139,15 +139,6 @@
         told: [{values: []}]
         error: {kind: denied, operation: watch, bucket: b, key: a, reason: NOT_GRANTED, node: A}
 
-- name: UNIMPLEMENTED ends a watch after every node has been tried
-  nodes: 2
-  steps:
-    - call: {call: watch_prefix, prefix: p, take: 1}
-      requests:
-        - {is: Watch, at: A, fail: {code: UNIMPLEMENTED}}
-        - {is: Watch, at: B, fail: {code: UNIMPLEMENTED}}
-      answer: {told: [], error: {kind: invalid, operation: watch_prefix}}
-
 - name: a running watch survives a node that is out of memory for watches
   steps:
     - call: {call: watch, key: a, take: 2}

@@ -47,7 +47,12 @@ func (c *Client) EnsureBucket(ctx context.Context, conflicts Conflicts, ttl time
 		if err := o.call("EnsureBucket", true, request, reply); err != nil {
 			return err
 		}
-		if reply.TtlMs != nil && reply.GetTtlMs() != request.GetTtlMs() {
+		if reply.TtlMs == nil {
+			err := o.newError(ErrInvalid, nodeTooOld+"its response lacks the bucket's TTL")
+			err.Reason, err.Outcome = olderRelease, Unknown
+			return err
+		}
+		if reply.GetTtlMs() != request.GetTtlMs() {
 			bucket, requested := cmp.Or(c.bucket, "default"), formatTTL(request.GetTtlMs())
 			slog.WarnContext(ctx, "dynamo: the bucket already has a different TTL and keeps it",
 				"bucket", bucket, "ttl", formatTTL(reply.GetTtlMs()), "requested_ttl", requested,

@@ -2,7 +2,6 @@ package kv
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"time"
 
@@ -12,8 +11,7 @@ import (
 // Create writes a value only if the key has none, and otherwise fails with [ErrConflict].
 //
 // Conditional writes (Create, [Client.Replace], [Client.Touch], [Client.DeleteIf] and [Client.UpdateAtomic])
-// need a majority of the key's primaries. They are linearizable if the key is written only conditionally and
-// the cluster's upgrade is finished.
+// need a majority of the key's primaries. They are linearizable if the key is written only conditionally.
 func (c *Client) Create(ctx context.Context, key string, value []byte, options ...WriteOption) (Found, error) {
 	return c.putIf(ctx, "create", key, value, nil, newWrite(options...))
 }
@@ -76,7 +74,11 @@ func (c *Client) Touch(ctx context.Context, found Found, ttl time.Duration) (wri
 			}
 			w.defaultExpiresAtMs = latestExpiry(current)
 		}
-		written, err = o.touch(found, w)
+		value, err := o.renewableValue(found)
+		if err != nil {
+			return err
+		}
+		written, err = o.putIf(value, found.Context, w)
 		return err
 	})
 	return written, err
@@ -113,22 +115,15 @@ func (c *Client) GetAndTouchWithTolerance(
 }
 
 func (o *operation) getAndTouch(w *write, tolerance float64) (Found, error) {
-	var reply *pb.GetResponse
-	isSupported, err := o.trySingleRequest(func() (err error) {
-		request := &pb.GetAndTouchRequest{Get: o.getRequest(o.key), TtlMs: milliseconds(w.ttl)}
-		request.Get.ReplyBytesMax, request.ToleranceMs = replyBytesMax, uint64(float64(request.TtlMs)*tolerance)
-		request.W, request.Pw, request.Dw = o.client.quorum.forWrite()
-		method := methodGetAndTouch
-		// With a tolerance, most requests are only reads.
-		method.prefersZone = request.ToleranceMs > 0
-		reply, err = method.call(o, o.key, request)
-		return err
-	})
+	request := &pb.GetAndTouchRequest{Get: o.getRequest(o.key), TtlMs: milliseconds(w.ttl)}
+	request.Get.ReplyBytesMax, request.ToleranceMs = replyBytesMax, uint64(float64(request.TtlMs)*tolerance)
+	request.W, request.Pw, request.Dw = o.client.quorum.forWrite()
+	method := methodGetAndTouch
+	// With a tolerance, most requests are only reads.
+	method.prefersZone = request.ToleranceMs > 0
+	reply, err := method.call(o, o.key, request)
 	if err != nil {
 		return Found{}, err
-	}
-	if !isSupported {
-		return o.getAndPutIf(w)
 	}
 	o.observe(reply.GetInfo())
 	found := foundOf(o.key, reply)
@@ -138,23 +133,6 @@ func (o *operation) getAndTouch(w *write, tolerance float64) (Found, error) {
 		}
 	}
 	return found, nil
-}
-
-// getAndPutIf is getAndTouch for older nodes.
-func (o *operation) getAndPutIf(w *write) (Found, error) {
-	current, err := o.getPlain()
-	if err != nil {
-		return Found{}, err
-	}
-	found := foundOf(o.key, current)
-	if found.Absent() || found.Deleted {
-		return found, nil
-	}
-	found, err = o.touch(found, w)
-	if conflict := (*Error)(nil); errors.As(err, &conflict) && conflict.Kind == ErrConflict {
-		return conflict.Current, nil
-	}
-	return found, err
 }
 
 func (c *Client) putIf(
@@ -177,14 +155,6 @@ func (o *operation) renewableValue(found Found) ([]byte, error) {
 		return nil, o.newError(ErrInvalid, err.Error())
 	}
 	return value, nil
-}
-
-func (o *operation) touch(found Found, w *write) (Found, error) {
-	value, err := o.renewableValue(found)
-	if err != nil {
-		return Found{}, err
-	}
-	return o.putIf(value, found.Context, w)
 }
 
 func (o *operation) putIf(value, causalContext []byte, w *write) (Found, error) {

@@ -53,7 +53,7 @@ func (n Counter) Add(ctx context.Context, by int64, options ...WriteOption) (num
 		}
 		value := reply.GetTyped()
 		if value == nil {
-			// Nodes of older releases do not return the value.
+			// The node omits the value if its own read after the update fails.
 			current, err := o.get()
 			if err != nil {
 				return err

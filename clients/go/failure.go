@@ -15,12 +15,16 @@ import (
 const (
 	diskFull        = "DISK_FULL"
 	foreignCluster  = "FOREIGN_CLUSTER"
+	olderRelease    = "OLDER_RELEASE"
 	overloaded      = "OVERLOADED"
 	replyFull       = "REPLY_FULL"
 	tooManySiblings = "TOO_MANY_SIBLINGS"
 	valueTooLarge   = "VALUE_TOO_LARGE"
 	watchTooLarge   = "WATCH_TOO_LARGE"
 )
+
+// nodeTooOld starts the error message for a node that lacks a call or a response field.
+const nodeTooOld = "the node is too old for this client and must be upgraded: "
 
 // failure is the error of one attempt, or of one entry of a batch.
 type failure struct {
@@ -45,8 +49,9 @@ func failureOf(err error, trailer metadata.MD, wasConnected bool) *failure {
 	}
 	rpcStatus := status.Convert(err)
 	failed := &failure{code: rpcStatus.Code(), message: rpcStatus.Message(), reason: firstValue(trailer, "dynamo-reason")}
-	if failed.code == codes.Unimplemented && failed.message == "" {
-		failed.message = "UNIMPLEMENTED: the node's release does not support this call"
+	if failed.code == codes.Unimplemented {
+		failed.reason = olderRelease
+		failed.message = nodeTooOld + "it does not implement the call, or the address is not a node's client port"
 	}
 	switch outcome := firstValue(trailer, "dynamo-outcome"); {
 	case outcome == "applied" || outcome == "partial":

@@ -25,8 +25,7 @@ type Found struct {
 	Data any
 	// FencingToken increases with every conditional write of the key. The result of a conditional write has
 	// that write's token. The result of [Client.GetLinearizable] and [Error.Current] have the token of the
-	// conditional write that stored the value. It is 0 in all other cases, and until the cluster's upgrade is
-	// finished.
+	// conditional write that stored the value. It is 0 in all other cases.
 	FencingToken uint64
 
 	// Whether this is the result of a read. Only then is latestExpiryMs known.

@@ -63,7 +63,7 @@ func (o *operation) listSegment(request *pb.ListKeysRequest) (*pb.ListKeysRespon
 			err := stream.RecvMsg(page)
 			switch {
 			case err == nil && len(page.GetNextPageToken()) == 0:
-				// Only the last page has no token, but nodes of the first release also sent one before a failure.
+				// A page without a token completes the listing only if no error follows.
 				last = page
 			case err == nil:
 				hasProgress = true

@@ -31,9 +31,8 @@ type shared struct {
 	budget   retryBudget
 	policies policyVersions
 
-	router     *router
-	olderNodes olderNodes
-	hedges     hedgeBudget
+	router *router
+	hedges hedgeBudget
 	// The hedge delays of Get and of all other requests.
 	getDelay, otherDelay hedgeDelay
 }

@@ -143,7 +143,7 @@ func (o *operation) admitAndAttempt(
 	request *keyRequest, send sendFunc,
 ) (address string, failed *failure, isThrottling bool) {
 	shared := o.client.shared
-	// Started operations have priority. Otherwise, in a burst, every put would read and none would write in time.
+	// Started operations have priority. Otherwise, in a burst, every update would read and none would write in time.
 	if !shared.limiter.acquire(o.ctx, o.hasStarted) {
 		message := "timed out or was canceled while queued behind the client's other requests"
 		return "", &failure{code: codes.DeadlineExceeded, message: message, outcome: NotApplied}, false

@@ -163,7 +163,7 @@ func (o *operation) compareAndSwap(
 		}
 		causalContext := current.GetContext()
 		if len(current.GetVersions()) == 0 {
-			// A conditional write with the context of a deleted or expired value would be rejected.
+			// An empty context is the condition that the key has no value.
 			causalContext = nil
 		}
 		var written Found

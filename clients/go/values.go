@@ -18,7 +18,7 @@ func (c *Client) Get(ctx context.Context, key string) (Found, error) {
 
 // GetLinearizable is like [Client.Get], but returns the latest conditional write of the key that has taken
 // effect, and its [Found.FencingToken]. It needs a majority of the key's primaries, and ignores the read
-// quorums. Until the cluster's upgrade is finished, it fails with [ErrInvalid].
+// quorums.
 func (c *Client) GetLinearizable(ctx context.Context, key string) (found Found, err error) {
 	err = c.do(ctx, "get_linearizable", key, func(o *operation) error {
 		reply, err := o.getWith(&methodGetLinearizable, key)
@@ -130,37 +130,14 @@ func hasOnlyCRDT(reply *pb.GetResponse) bool {
 
 // overwrite writes a value that supersedes all siblings of the operation's key.
 func (o *operation) overwrite(value []byte, w *write) (Found, error) {
-	var reply *pb.PutResponse
-	isSupported, err := o.trySingleRequest(func() (err error) {
-		request := &pb.OverwriteRequest{Put: o.putRequest(o.key, value, nil, w)}
-		request.R, request.Pr = o.client.quorum.forRead()
-		reply, err = methodOverwrite.write(o, request, w.id, &request.Put.Attempt)
-		return err
-	})
+	request := &pb.OverwriteRequest{Put: o.putRequest(o.key, value, nil, w)}
+	request.R, request.Pr = o.client.quorum.forRead()
+	reply, err := methodOverwrite.write(o, request, w.id, &request.Put.Attempt)
 	if err != nil {
 		return Found{}, err
 	}
-	if !isSupported {
-		return o.getAndPut(value, w)
-	}
 	o.recordWrite(reply.GetInfo())
 	return writeResult(o.key, value, reply), nil
-}
-
-// getAndPut is overwrite for older nodes.
-func (o *operation) getAndPut(value []byte, w *write) (Found, error) {
-	for {
-		current, err := o.getPlain()
-		if err != nil {
-			return Found{}, err
-		}
-		written, err := o.put(value, current.GetContext(), w)
-		if err != nil || current.GetLeftOut() == 0 {
-			return written, err
-		}
-		// The context did not cover the siblings that were omitted from the response.
-		w.id = newID()
-	}
 }
 
 func (o *operation) putRequest(key string, value, causalContext []byte, w *write) *pb.PutRequest {

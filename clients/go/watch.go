@@ -123,7 +123,7 @@ func (w *watch) run() error {
 			// The watch has fitted before, so other clients' watches may be the cause.
 			slog.WarnContext(o.caller, "dynamo: the node has no memory left for the watch; retrying", "error", o.lastError())
 			pause, w.tooLargePause = w.tooLargePause, min(2*w.tooLargePause, tooLargePauseMax)
-		case !failed.isRetryable() && !w.canTryOtherNode(failed):
+		case !failed.isRetryable():
 			return o.lastError()
 		}
 		w.onAlive(0, w.replicas, o.lastError())
@@ -134,12 +134,6 @@ func (w *watch) run() error {
 		}
 		w.pause = min(2*w.pause, pauseMax)
 	}
-}
-
-// canTryOtherNode reports whether an untried node may support watches, as during a rolling upgrade.
-func (w *watch) canTryOtherNode(failed *failure) bool {
-	list, _ := w.o.client.shared.nodes.snapshot(w.o.caller)
-	return failed.code == codes.Unimplemented && slices.ContainsFunc(list, func(n *node) bool { return w.o.attemptsByNode[n] == 0 })
 }
 
 // follow processes the events of one stream. It returns the stream's *failure, or an error that ends the watch.

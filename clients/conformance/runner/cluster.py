@@ -17,8 +17,8 @@ from google.protobuf.message import Message
 
 from .identities import Identities, named_cluster
 from .nat import Nat
-from .protocol import METHODS, kv, to_dict, to_message
-from .responses import abort, timed_replies, watch_end
+from .protocol import METHODS, RESPONSE_FIELDS, kv, method_name, to_dict, to_message
+from .responses import abort, timed_replies, to_error, watch_end
 from .ring import MockRing
 from .script import Bindings, Script
 
@@ -28,8 +28,6 @@ TIMEOUTS = {"operation_ms": 60_000, "attempt_ms": 20_000, "silence_ms": 60_000}
 DEADLINE_SLACK_S, DEADLINE_SLACK_FACTOR = 0.3, 1.05
 # The most requests that a client may put in one message of a Serve stream.
 SERVE_REQUESTS_MAX = 100
-# These are UNIMPLEMENTED at the endpoints unless a vector enables them, so the other vectors cover older nodes.
-OPTIONAL_METHODS = {"GetRing", "Overwrite", "GetAndTouch"}
 
 
 class MockCluster:
@@ -38,14 +36,11 @@ class MockCluster:
     Vectors share no server, because the last request of a call that timed out can arrive after the call.
     """
 
-    def __init__(self, vector: dict[str, Any]) -> None:
+    def __init__(self, vector: dict[str, Any], allows_endpoint_streams: bool) -> None:
         self.options = TIMEOUTS | {"bucket": "b"} | vector.get("options", {})
         self.attempt_s: float = self.options["attempt_ms"] / 1000
         self.deadline_max_s = self.attempt_s * DEADLINE_SLACK_FACTOR + DEADLINE_SLACK_S
-        self.has_serve = vector.get("serve", False)
-        self.methods = METHODS.keys() - OPTIONAL_METHODS | set(vector.get("implements", []))
-        if "ring" in vector:
-            self.methods.add("GetRing")
+        self._allows_endpoint_streams = allows_endpoint_streams
         self.script: Script | None = None
         self.started_at = time.monotonic()
         self.mismatches: list[str] = []
@@ -63,9 +58,11 @@ class MockCluster:
         self._addresses = [f"{host}:{sock.getsockname()[1]}" for sock in self._sockets]
         self.ring = MockRing(vector, self._addresses[endpoints:], self)
         self.identities = Identities(members)
-        if "GetRing" in self.methods:
-            names = ["E", *(f"E{number}" for number in range(2, endpoints + 1)), *members]
-            for name, address in zip(names, self._addresses, strict=True):
+        names = ["E", *(f"E{number}" for number in range(2, endpoints + 1)), *members]
+        self._names = dict(zip(self._addresses, names, strict=True))
+        # In a vector without members, `at` names the nodes as they receive requests.
+        if members:
+            for address, name in self._names.items():
                 self.node_names.bind(name, address)
         is_up = [index < nodes for index in range(endpoints)] + [not spec.get("down") for spec in members.values()]
         has_nat = any("forget" in step for step in vector["steps"])
@@ -99,13 +96,14 @@ class MockCluster:
 
     def handle(self, node: str, method: str, request: Message, context: grpc.ServicerContext) -> Iterator[Message]:
         """Handles a unary or server-streaming call."""
-        self.identities.disturb(self.node_names.name_of(node), method, context)
-        cluster, named = self.identities.admit(self.node_names.name_of(node), context), named_cluster(context)
+        self.identities.disturb(self._names[node], method, context)
+        cluster, named = self.identities.admit(self._names[node], context), named_cluster(context)
         if method == "GetRing" and not to_dict(request).get("with_primaries"):
             self.ring.identifications += not named
             members = [member.describe() for member in self.ring.members.values() if member.cluster_id == cluster]
-            # Like a node of an older release, which reports its cluster only in the ring.
-            yield to_message(METHODS[method].output_type, {"ring": {"cluster_id": cluster, "members": members}})
+            ring = {"cluster_id": cluster, "members": members}
+            identity = {"member_id": self._names[node].lower(), "cluster_id": cluster}
+            yield to_message(METHODS[method].output_type, identity | {"ring": ring})
             return
         script = self._current_script(context)
         if method != "GetRing" and script.named_cluster not in (None, named):
@@ -140,11 +138,33 @@ class MockCluster:
             for request in reversed(message.requests):
                 if not 0 < request.timeout_ms / 1000 <= self.deadline_max_s:
                     script.mismatches.append(f"a Serve request has a timeout of {request.timeout_ms} ms")
-                response = script.respond(node, "Serve", request)
-                if "fail" in response:
-                    abort(context, response["fail"])
+                if script.is_delete_many:
+                    response = script.respond(node, "Serve", request)
+                    if "fail" in response:
+                        abort(context, response["fail"])
+                else:
+                    response = self._respond_as_unary(node, request, script, context)
                 if "reply" in response:
                     yield to_message(kv.Responses.DESCRIPTOR, {"responses": [response["reply"] | {"id": request.id}]})
+
+    def _respond_as_unary(
+        self, node: str, request: Any, script: Script, context: grpc.ServicerContext
+    ) -> dict[str, Any]:
+        """Matches a request on an endpoint's stream like its unary call. The result's `reply` is a `Response`."""
+        kind = request.WhichOneof("request")
+        method = method_name(kind)
+        if not self._allows_endpoint_streams:
+            script.mismatches.append(f"{method} is on a stream to an endpoint")
+        self.identities.admit(self._names[node], context)
+        if script.named_cluster not in (None, named := named_cluster(context)):
+            script.mismatches.append(f"the dynamo-cluster of a stream is {named!r}")
+        response = script.respond(node, method, getattr(request, kind))
+        if "fail" not in response:
+            return {"reply": {RESPONSE_FIELDS.get(kind, kind): response["reply"]}} if "reply" in response else {}
+        # Nodes always send a reason, so a failure without one is that of the connection.
+        if "reason" not in response["fail"]:
+            abort(context, response["fail"])
+        return {"reply": {"error": to_error(response["fail"])}}
 
     def check_priority(self, method: str, metadata: dict[str, Any]) -> None:
         priority = metadata.get("dynamo-priority")
@@ -162,7 +182,7 @@ class _Handler(grpc.GenericRpcHandler):  # type: ignore[type-arg]
     def service(self, call: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Message, Message] | None:
         service, _, method = call.method.lstrip("/").rpartition("/")
         member = self._cluster.ring.member_at(self._address)
-        if service != "dynamo.v1.KeyValue" or method not in (METHODS if member else self._cluster.methods):
+        if service != "dynamo.v1.KeyValue" or method not in METHODS:
             return None
         self._cluster.check_priority(method, dict(call.invocation_metadata))
         parse, serialize = getattr(kv, METHODS[method].input_type.name).FromString, methodcaller("SerializeToString")
@@ -178,7 +198,4 @@ class _Handler(grpc.GenericRpcHandler):  # type: ignore[type-arg]
             return grpc.unary_stream_rpc_method_handler(handle, parse, serialize)
         if member:
             return grpc.stream_stream_rpc_method_handler(member.serve, parse, serialize)
-        # The Rust client sends all single-key requests on Serve, and falls back to unary calls after UNIMPLEMENTED.
-        if not self._cluster.has_serve:
-            return None
         return grpc.stream_stream_rpc_method_handler(handle_serve, parse, serialize)

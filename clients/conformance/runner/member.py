@@ -14,7 +14,7 @@ import grpc
 from google.protobuf.message import Message
 
 from .identities import DEFAULT_CLUSTER, named_cluster
-from .protocol import kv, to_message
+from .protocol import RESPONSE_FIELDS, kv, method_name, to_message
 from .responses import abort, timed_replies, to_error, watch_end
 from .script import HARMLESS_FAILURE, Script
 
@@ -26,8 +26,6 @@ MESSAGE_BYTES_MAX = 64 * 1024
 PAUSE_MIN_S, PAUSE_MAX_S = 0.25, 8
 # How far a client's clock may be off, because of its resolution.
 CLOCK_SLACK_S = 0.02
-# The kinds of request whose response has another name.
-RESPONSE_FIELDS = {"get_linearizable": "get", "get_and_touch": "get", "overwrite": "put"}
 
 
 class Member:
@@ -145,8 +143,7 @@ class Stream:
         if not 0 < request.timeout_ms / 1000 <= self._cluster.deadline_max_s:
             self._member.report(f"a request has a timeout of {request.timeout_ms} ms")
         self._check_sent_at(request, script.started_at)
-        method = kind.title().replace("_", "")
-        response = script.respond(self._member.address, method, getattr(request, kind), request)
+        response = script.respond(self._member.address, method_name(kind), getattr(request, kind), request)
         threading.Thread(target=self._respond, args=(request.id, kind, response, script), daemon=True).start()
 
     def _check_sent_at(self, request: Any, earliest: float) -> None:

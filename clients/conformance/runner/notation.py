@@ -36,6 +36,13 @@ class Bounds:
     maximum: float = math.inf
 
 
+@dataclass(frozen=True)
+class Contains:
+    """A part of an expected string."""
+
+    text: str
+
+
 def expand_range(loader: Any, node: Any) -> Any:
     """Expands `!range`: a copy of `each` for every number, which replaces `###`. With `mapping`, merges the copies."""
     spec = loader.construct_mapping(node, deep=True)
@@ -59,6 +66,7 @@ class VectorLoader(yaml.CSafeLoader):
 VectorLoader.add_constructor("!range", expand_range)
 VectorLoader.add_constructor("!bytes", lambda _, node: "x" * int(node.value))
 VectorLoader.add_constructor("!exactly", construct_exactly)
+VectorLoader.add_constructor("!contains", lambda _, node: Contains(node.value))
 VectorLoader.add_constructor("!age", construct_age)
 VectorLoader.add_constructor("!at_most", lambda _, node: Bounds(maximum=int(node.value)))
 VectorLoader.add_constructor("!at_least", lambda _, node: Bounds(minimum=int(node.value)))

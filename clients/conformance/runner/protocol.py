@@ -26,6 +26,13 @@ def import_file(path: Path) -> Any:
 
 kv = import_file(Path(__file__).resolve().parents[2] / "python/src/dynamo_kv/_kv_pb2.py")
 METHODS = {method.name: method for method in kv.DESCRIPTOR.services_by_name["KeyValue"].methods}
+# The kinds of request whose response has another name.
+RESPONSE_FIELDS = {"get_linearizable": "get", "get_and_touch": "get", "overwrite": "put"}
+
+
+def method_name(kind: str) -> str:
+    """Returns the unary method for a kind of `Request`."""
+    return kind.title().replace("_", "")
 
 
 def to_dict(message: Message) -> dict[str, Any]:

@@ -14,6 +14,20 @@ if TYPE_CHECKING:
 
 # The shortest time between two requests for the ring, less a margin for coarse clocks.
 REFRESH_MIN_S = 0.95
+# The ring of a vector that has none. Its only member has no address yet, so all requests go to the endpoints.
+UNROUTABLE_RING = {
+    "epoch": 1,
+    "member_id": "endpoint",
+    "cluster_id": DEFAULT_CLUSTER,
+    "primaries": [0],
+    "ring": {
+        "epoch": 1,
+        "cluster_id": DEFAULT_CLUSTER,
+        "factor": 1,
+        "members": [{"member_id": "endpoint", "weight": 1}],
+        "owners": [0],
+    },
+}
 
 
 class MockRing:
@@ -23,7 +37,7 @@ class MockRing:
         self._cluster = cluster
         specs = zip(vector.get("members", {}).items(), addresses, strict=True)
         self.members = {name: Member(name, spec, address, cluster) for (name, spec), address in specs}
-        self.spec: dict[str, Any] = vector.get("ring", {})
+        self.spec: dict[str, Any] = vector.get("ring", {"reply": UNROUTABLE_RING})
         """The `ring` of the vector, or of its last step that has one."""
         self.requests = 0
         self.identifications = 0

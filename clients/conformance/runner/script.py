@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import Message
 
-from .notation import Age, Bounds, Exactly
+from .notation import Age, Bounds, Contains, Exactly
 from .protocol import to_dict
 
 if TYPE_CHECKING:
@@ -73,6 +73,8 @@ def find_difference(expected: Any, actual: Any, script: Script, path: str = "") 
         expected = f"{expected.minimum_ms} to {maximum_ms}"
     elif isinstance(expected, Bounds):
         matches = isinstance(actual, int) and expected.minimum <= actual <= expected.maximum
+    elif isinstance(expected, Contains):
+        matches = isinstance(actual, str) and expected.text in actual
     else:
         matches = (expected.value if isinstance(expected, Exactly) else expected) == actual
     return "" if matches else f"{path[1:]} is {actual!r}, expected {expected!r}"
@@ -98,6 +100,7 @@ class Script:
         self.started_at = time.monotonic()
         self._pending: list[dict[str, Any]] = flatten(step.get("requests", []))
         self.named_cluster: str | None = step.get("cluster")
+        self.is_delete_many = step.get("call", {}).get("call") == "delete_many"
         self._fallback = step.get("always")
         self._any_order = step.get("any_order", False)
         self._lock = threading.Condition()

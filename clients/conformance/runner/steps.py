@@ -14,9 +14,11 @@ from .script import BACKGROUND_S, Mismatch, Script, WarmUpScript, find_differenc
 POLL_INTERVAL_S = 0.01
 
 
-def run_vector(vector: dict[str, Any], program: Program, has_background_probes: bool) -> None:
+def run_vector(
+    vector: dict[str, Any], program: Program, has_background_probes: bool, allows_endpoint_streams: bool
+) -> None:
     """Raises Mismatch if the client deviates from the vector."""
-    with MockCluster(vector) as cluster:
+    with MockCluster(vector, allows_endpoint_streams) as cluster:
         open_client(cluster, program)
         for number, step in enumerate(vector["steps"], 1):
             label = f"step {number}"

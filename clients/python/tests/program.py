@@ -65,7 +65,7 @@ class Program:
             if isinstance(error, Conflict):
                 details["there"] = error.current
             [kind] = [name for base, name in KINDS.items() if isinstance(error, base)]
-            return answer | {"error": {"kind": kind} | details}
+            return answer | {"error": {"kind": kind, "message": str(error)} | details}
         if call in RESULT_FIELDS:
             return {RESULT_FIELDS[call]: result}
         return {"done": True} if result is None else {"found": result}

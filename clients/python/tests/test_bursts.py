@@ -26,8 +26,8 @@ class LimitedNode(grpc.GenericRpcHandler):  # type: ignore[type-arg]
         self.endpoint = ""
 
     def service(self, call: grpc.HandlerCallDetails) -> Any:
-        if call.method.rpartition("/")[2] in ("GetRing", "Overwrite"):
-            # Like an older node, so that a put takes two requests.
+        if call.method.rpartition("/")[2] == "GetRing":
+            # Background requests would distort the counts.
             return None
 
         def respond(_: bytes, context: grpc.ServicerContext) -> bytes:
@@ -54,15 +54,15 @@ def node() -> Iterator[LimitedNode]:
     server.stop(None).wait()
 
 
-def test_a_gather_of_many_puts_succeeds(node: LimitedNode) -> None:
+def test_a_gather_of_many_updates_succeeds(node: LimitedNode) -> None:
     async def burst() -> None:
         async with AsyncClient(endpoint=node.endpoint, timeout=60, attempt_timeout=20) as kv:
             await kv.get("connect")
-            await asyncio.gather(*(kv.put(str(number), "x") for number in range(1000)))
+            await asyncio.gather(*(kv.update(str(number), lambda _: "x") for number in range(1000)))
 
     asyncio.run(burst())
     assert node.methods.count("Put") == 1000
-    # Puts that have read write before the queued ones read.
+    # Updates that have read write before the queued ones read.
     assert node.methods.index("Put") < 500
 
 

@@ -107,16 +107,6 @@ impl Attempts {
         }
     }
 
-    /// Returns the history for another request with the same op id. It keeps only the record of attempts that
-    /// may have been applied.
-    pub(crate) fn for_next_request(&self) -> Self {
-        Self {
-            outcome: self.outcome,
-            started_at: self.started_at,
-            ..Self::new(self.is_write)
-        }
-    }
-
     /// Exempts the last attempt from the limit on attempts, so that only the deadline bounds its retry.
     pub(crate) fn exempt_last(&mut self) {
         self.count_max = self.count_max.saturating_add(1);

@@ -7,7 +7,6 @@ use std::{
 
 use futures::{StreamExt as _, stream};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
-use tonic::Code;
 
 use dynamo_proto::v1::GetRingRequest;
 use dynamo_tls::Credentials as Identity;
@@ -90,7 +89,6 @@ async fn probe(client: Weak<Shared>, period: Duration) {
                         }
                         node.on_response();
                     }
-                    Ok(Err(status)) if status.code() == Code::Unimplemented => node.on_response(),
                     // A node that is draining or has no ring yet stays marked down.
                     Ok(Err(status)) => nodes.mark_down(&node, started, status.message()),
                     Err(_) => nodes.mark_down(&node, started, "the probe timed out"),

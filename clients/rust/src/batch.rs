@@ -162,7 +162,7 @@ impl Client {
             request.attempt = Some(v1::Attempt::default());
             if let Some(expires_at_ms) = expires_at_ms {
                 request.expires_at_ms = expires_at_ms;
-                // Nodes of the first release ignore `expires_at_ms`.
+                // Otherwise a node that is too old for `expires_at_ms` would silently drop the expiry.
                 request.ttl_ms = expires_at_ms.saturating_sub(now_ms).max(1);
             }
             Ok(request)

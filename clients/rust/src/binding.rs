@@ -45,8 +45,7 @@ const CONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 pub(crate) struct MemberAddresses(Mutex<BTreeMap<[u8; 16], Vec<String>>>);
 
 impl MemberAddresses {
-    /// Stores the addresses in the response's ring, and returns the ring's cluster. Nodes of older releases
-    /// report their cluster only there.
+    /// Stores the addresses in the response's ring, and returns the ring's cluster.
     pub(crate) fn record(&self, response: &GetRingResponse) -> Option<ClusterId> {
         let ring = response.ring.as_ref()?;
         let id: &[u8] = &ring.cluster_id;

@@ -9,6 +9,7 @@ use crate::{
     client::Client,
     error::Error,
     operation::{Kind, Operation},
+    status::AttemptFailure,
     stub::with_timeout,
     ttl::ttl_ms,
 };
@@ -47,9 +48,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Refused`] with the reason `OTHER_POLICY` if the bucket has another conflict rule. Nodes of
-    /// older releases also reject a different TTL, or do not implement the call. If the cluster has grants,
-    /// creating the policy needs the `admin` right for the bucket.
+    /// [`Error::Refused`] with the reason `OTHER_POLICY` if the bucket has another conflict rule. If the
+    /// cluster has grants, creating the policy needs the `admin` right for the bucket.
     pub async fn ensure_bucket(&self, conflict: Conflict, ttl: Option<Duration>) -> Result<(), Error> {
         let actual_ms = ttl_ms(self.ensure_bucket_and_get_ttl(conflict, ttl).await?)?;
         let requested_ms = ttl_ms(ttl)?;
@@ -89,11 +89,19 @@ impl Client {
         };
         let reply = self.shared.call(operation, |stub, limit| {
             let request = with_timeout(message.clone(), limit);
-            async move { Ok(stub.grpc().ensure_bucket(request).await?.into_inner()) }
+            async move {
+                let reply = stub.grpc().ensure_bucket(request).await?.into_inner();
+                if reply.ttl_ms.is_none() {
+                    return Err(AttemptFailure {
+                        // An unspecified outcome is unknown: the node may have created the policy.
+                        outcome: Some(v1::WriteOutcome::default()),
+                        ..AttemptFailure::node_too_old("its response lacks the bucket's TTL")
+                    });
+                }
+                Ok(reply)
+            }
         });
-        let reply: v1::EnsureBucketResponse = Box::pin(reply).await?;
-        // An older node omits the TTL, and succeeds only if it matches.
-        let actual_ms = reply.ttl_ms.unwrap_or(message.ttl_ms);
+        let actual_ms = Box::pin(reply).await?.ttl_ms();
         Ok((actual_ms > 0).then(|| Duration::from_millis(actual_ms)))
     }
 }

@@ -8,7 +8,6 @@ use std::{
 use bytes::Bytes;
 use dynamo_core::types::{KeyHash, MemberId};
 use dynamo_proto::v1;
-use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
     sync::{Notify, Semaphore},
@@ -64,8 +63,6 @@ pub(crate) struct Shared {
     pub(crate) read_delay: OverdueDelay,
     /// The overdue delay of all other single-key requests.
     pub(crate) write_delay: OverdueDelay,
-    /// When a node last rejected `Overwrite` or `GetAndTouch` as unimplemented.
-    pub(crate) older_node_seen_at: Mutex<Option<Instant>>,
     retry_budget: Budget,
     upload: Semaphore,
     /// Triggers a ring refresh.
@@ -107,7 +104,6 @@ impl Shared {
             hedge_budget,
             read_delay: OverdueDelay::default(),
             write_delay: OverdueDelay::default(),
-            older_node_seen_at: Mutex::default(),
             retry_budget,
             upload: Semaphore::new(UPLOAD_BYTES as usize),
             refresh_trigger: Arc::new(Notify::new()),
@@ -131,24 +127,9 @@ impl Shared {
     }
 
     /// Like [`Shared::call`], for a write with an op id. `send` must mark its request with the marker.
-    pub(crate) async fn call_marked<T, F>(
+    pub(crate) fn call_marked<T, F>(
         &self,
         operation: Operation,
-        send: impl FnMut(Stub, Duration, RetryMarker) -> F,
-    ) -> Result<T, Error>
-    where
-        T: Reply,
-        F: Future<Output = Result<T, AttemptFailure>> + Send + 'static,
-    {
-        let mut attempts = Attempts::new(operation.kind.is_write());
-        self.call_with_history(operation, &mut attempts, send).await
-    }
-
-    /// Like [`Shared::call_marked`], with an attempt history that outlives the request.
-    pub(crate) fn call_with_history<T, F>(
-        &self,
-        operation: Operation,
-        attempts: &mut Attempts,
         send: impl FnMut(Stub, Duration, RetryMarker) -> F,
     ) -> impl Future<Output = Result<T, Error>>
     where
@@ -156,19 +137,19 @@ impl Shared {
         F: Future<Output = Result<T, AttemptFailure>> + Send + 'static,
     {
         let span = tracing::debug_span!("dynamo request", write = operation.kind.is_write());
-        self.retry_loop(operation, attempts, send).instrument(span)
+        self.retry_loop(operation, send).instrument(span)
     }
 
     async fn retry_loop<T, F>(
         &self,
         operation: Operation,
-        attempts: &mut Attempts,
         mut send: impl FnMut(Stub, Duration, RetryMarker) -> F,
     ) -> Result<T, Error>
     where
         T: Reply,
         F: Future<Output = Result<T, AttemptFailure>> + Send + 'static,
     {
+        let mut attempts = Attempts::new(operation.kind.is_write());
         let deadline_at = Instant::now() + operation.deadline;
         self.check_expiry.wait_if_expired(deadline_at).await;
         self.earn_retry();
@@ -188,7 +169,7 @@ impl Shared {
             if deadline_at.saturating_duration_since(Instant::now()) < ATTEMPT_TIME_MIN {
                 return Err(attempts.error());
             }
-            let round = Round::new(self, operation, deadline_at, permit, attempts);
+            let round = Round::new(self, operation, deadline_at, permit, &mut attempts);
             match round.run(&mut send).await {
                 Ok(reply) => {
                     self.observe_epoch(reply.ring_epoch());

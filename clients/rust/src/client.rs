@@ -212,7 +212,7 @@ impl Client {
             })
         };
         match found {
-            // Nodes of older releases and client-coordinated reads ignore `absent_ok`.
+            // Client-coordinated reads ignore `absent_ok`.
             Err(Error::NotFound { context }) if absent_ok => Ok(Found::absent(context)),
             found => found,
         }
@@ -255,23 +255,12 @@ impl Client {
         message: v1::PutRequest,
         deadline: Option<Duration>,
     ) -> Result<Written, Error> {
-        self.send_put_with_history(message, deadline, &mut Attempts::new(true))
-            .await
-    }
-
-    /// Like [`Client::send_put`], for a put whose op id the attempts in `attempts` have already used.
-    pub(crate) async fn send_put_with_history(
-        &self,
-        message: v1::PutRequest,
-        deadline: Option<Duration>,
-        attempts: &mut Attempts,
-    ) -> Result<Written, Error> {
         let mut operation = self.operation(&message.key, Kind::Put, deadline);
         operation.bytes = message.encoded_len();
         self.check_size(operation.bytes)?;
         let reply = self
             .shared
-            .call_with_history(operation, attempts, |stub, attempt_timeout, marker| {
+            .call_marked(operation, |stub, attempt_timeout, marker| {
                 stub.put(marker.mark(message.clone()), attempt_timeout)
             });
         let reply = Box::pin(reply).await?;

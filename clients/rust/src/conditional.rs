@@ -25,12 +25,10 @@ impl Client {
     /// [fencing token](Written::fencing_token).
     ///
     /// The write needs a majority of the key's primaries. It is linearizable if the key is written only
-    /// conditionally, and the cluster's upgrade is finished (`dynamoctl finish-upgrade`). Until then, two
-    /// calls can both succeed, for example while a node restarts. Unconditional writes are not blocked.
+    /// conditionally. Unconditional writes are not blocked.
     ///
     /// # Errors
-    /// [`Error::Conflict`] with the current values; otherwise see [`Client::put`]. Nodes of older releases do
-    /// not implement the call.
+    /// [`Error::Conflict`] with the current values; otherwise see [`Client::put`].
     pub async fn put_if(
         &self,
         key: impl AsRef<[u8]>,
@@ -151,8 +149,7 @@ impl Client {
     /// ordered with unconditional writes.
     ///
     /// # Errors
-    /// See [`Client::find`]. [`Error::Refused`] with the reason `OLDER_RELEASE` until the cluster's upgrade
-    /// is finished. Nodes of older releases do not implement the call.
+    /// See [`Client::find`].
     pub async fn get_linearizable(&self, key: impl AsRef<[u8]>) -> Result<Found, Error> {
         let key = Bytes::copy_from_slice(key.as_ref());
         let operation = self.operation(&key, Kind::LinearizableRead, None);

@@ -392,7 +392,7 @@ async fn fetch_rules(
     });
     let rules = match Box::pin(reply).await {
         Ok(reply) => reply.rules,
-        // The node's release does not implement the call.
+        // The client may not read replicas directly, so a node must coordinate.
         Err(Error::Refused { .. }) => None,
         Err(_) => return Err(HandOver::RulesUnknown),
     };

@@ -56,7 +56,8 @@ pub enum Error {
         /// The failure that reported the limit, with its reason and node.
         detail: Box<Detail>,
     },
-    /// The request was rejected or failed for another reason, which the gRPC code identifies.
+    /// The request was rejected or failed for another reason, which the gRPC code identifies. The reason
+    /// `OLDER_RELEASE` means that the node is too old for this client.
     #[error("the request was refused with {code:?} ({outcome}): {detail}", code = detail.code)]
     Refused {
         /// Whether the failed write may have been applied. Always `NotApplied` for a read.

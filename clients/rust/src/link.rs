@@ -1,8 +1,7 @@
 //! The connection to one node, and its multiplexed stream.
 //!
-//! A stream is *ready* once a `get_ring` request on it, the handshake, has succeeded. Nodes of older releases
-//! reject that request. Only a ready stream accepts all kinds of single-key requests and detects delayed
-//! writes, which hedged writes depend on.
+//! A stream is *ready* once a `get_ring` request on it, the handshake, has succeeded. Only a ready stream
+//! carries all kinds of single-key requests and detects delayed writes, which hedged writes depend on.
 
 use std::{
     sync::{
@@ -25,8 +24,6 @@ use crate::{config::TraceSource, stub::GrpcClient};
 
 /// The timeout of a handshake, and the time from its start until a failed one is repeated.
 const HANDSHAKE_INTERVAL_MS: u32 = 1000;
-/// The time until a handshake is repeated at a node of an older release.
-const OLDER_NODE_INTERVAL_MS: u64 = 60_000;
 
 /// The channel and the multiplexed stream to one node.
 #[derive(Debug)]
@@ -34,7 +31,7 @@ pub(crate) struct Link {
     pub(crate) grpc: GrpcClient,
     pub(crate) traces: TraceSource,
     mux: Mux<ClientProtocol>,
-    /// The node does not implement streams, so every request is a unary call.
+    /// `Serve` was UNIMPLEMENTED, as behind a proxy that passes only unary calls. Every request is then unary.
     is_unary_only: AtomicBool,
     /// The origin of the link's clock.
     created_at: Instant,
@@ -103,13 +100,8 @@ impl Link {
             })),
             ..v1::Request::default()
         });
-        let result = timeout(Duration::from_millis(HANDSHAKE_INTERVAL_MS.into()), request).await;
-        if let Ok(Ok(Some(WireResponse::Error(error)))) = result
-            && Code::from_i32(error.code) == Code::InvalidArgument
-        {
-            let due_ms = self.now_ms() + OLDER_NODE_INTERVAL_MS;
-            self.handshake.due_ms.store(due_ms, Ordering::Relaxed);
-        }
+        // `HandshakeObserver` records a success.
+        let _ = timeout(Duration::from_millis(HANDSHAKE_INTERVAL_MS.into()), request).await;
     }
 
     /// Sends a request on the stream, which is opened if necessary. Sets the request's id.

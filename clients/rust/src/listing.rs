@@ -48,8 +48,7 @@ pub struct KeyPage {
 pub struct KeyFound {
     /// The listed key, including its prefix.
     pub key: Bytes,
-    /// Covers the listed versions, so that a delete with it keeps later writes. `None` from nodes of the
-    /// first release.
+    /// Covers the listed versions, so that a delete with it keeps later writes. Always `Some`.
     pub context: Option<Context>,
 }
 
@@ -87,12 +86,10 @@ impl Client {
             ..ListOptions::default()
         };
         let found = self.list(options, true).map_ok(|page| {
-            let contexts = page
-                .contexts
-                .into_iter()
-                .map(|context| Some(Context::of_response(&context, None)));
-            let found = page.keys.into_iter().zip(contexts.chain(std::iter::repeat(None)));
-            stream::iter(found.map(|(key, context)| Ok(KeyFound { key, context })))
+            stream::iter(page.keys.into_iter().zip(page.contexts).map(|(key, context)| {
+                let context = Some(Context::of_response(&context, None));
+                Ok(KeyFound { key, context })
+            }))
         });
         found.try_flatten().boxed()
     }
@@ -232,7 +229,7 @@ impl Listing {
         let request = async {
             let page = open.pages.message().await?;
             if page.as_ref().is_some_and(is_complete_without_keys) {
-                // Nodes of the first release also sent such a page before an error.
+                // A page without keys and a token completes the listing only if no error follows.
                 open.pages.message().await?;
             }
             Ok(page)
@@ -243,6 +240,10 @@ impl Listing {
             .attempt(&open.node, attempt_timeout, full_timeout, request)
             .await
         {
+            Ok(Some(page)) if self.with_contexts && page.contexts.len() < page.keys.len() => {
+                let failure = AttemptFailure::node_too_old("its listing lacks the keys' contexts");
+                return Err((failure, open.node));
+            }
             Ok(Some(page)) => page,
             Ok(None) => {
                 let message = "the node ended the stream before the listing was complete".to_owned();

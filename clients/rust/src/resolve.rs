@@ -14,9 +14,9 @@ use crate::{
     types::{Context, Found, ReadOptions, WriteOptions, Written},
 };
 
-/// The maximum number of read-and-write rounds in one `resolve` or `overwrite` call. Remaining siblings are
-/// left to the next call.
-pub(crate) const ROUNDS_MAX: u32 = 8;
+/// The maximum number of read-and-write rounds in one `resolve` call. Remaining siblings are left to the next
+/// call.
+const ROUNDS_MAX: u32 = 8;
 /// The maximum backoff before the second round. It doubles with each round, so that concurrent resolvers of a
 /// key stop colliding.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(10);
@@ -214,7 +214,7 @@ impl Client {
         let mut backoff = ConflictBackoff::new(self.shared.settings.deadline);
         loop {
             if found.is_absent() {
-                // Older nodes reject a conditional write with the context of a deleted or expired value.
+                // An empty context is the condition that the key has no value.
                 found.context = Context::none();
             }
             let put = merged_put(&found, found.expires_at_ms())?;

@@ -244,11 +244,6 @@ impl Router {
         }
     }
 
-    pub(crate) fn has_ready_primary(&self, hash: KeyHash) -> bool {
-        self.routes()
-            .is_some_and(|routes| routes.primaries(hash).any(|node| node.is_ready()))
-    }
-
     /// Returns the first of a key's primaries that has a ready stream and can take a hedge. Primaries in the
     /// client's zone come first if `prefers_zone`.
     pub(crate) fn pick_ready_primary(

@@ -10,6 +10,9 @@ use tonic_types::pb;
 
 use crate::error::Outcome;
 
+/// The error message for a node that lacks a call or a response field. All client libraries use this text.
+const NODE_TOO_OLD: &str = "the node is too old for this client and must be upgraded";
+
 /// The failure of one request to one node, from which the client decides whether to retry.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct AttemptFailure {
@@ -73,6 +76,10 @@ impl AttemptFailure {
         }
         failure.read_trailers(status.metadata());
         failure.read_details(status.details());
+        if failure.code == Code::Unimplemented {
+            let cause = "it does not implement the call, or the address is not a node's client port";
+            return Self::node_too_old(cause);
+        }
         // Nodes always send a reason. A status without one comes from an intermediary, such as a proxy whose
         // node is gone.
         if failure.origin == Origin::Node && failure.reason.is_empty() {
@@ -85,6 +92,18 @@ impl AttemptFailure {
             };
         }
         failure
+    }
+
+    /// Returns the permanent failure of a request that the node's release does not support.
+    pub(crate) fn node_too_old(cause: &str) -> Self {
+        Self {
+            reason: "OLDER_RELEASE".to_owned(),
+            ..Self::local(
+                Origin::Node,
+                Code::Unimplemented,
+                format!("{NODE_TOO_OLD}: {cause}"),
+            )
+        }
     }
 
     /// Returns the failure of a conditional write whose condition did not hold for `key_state`.

@@ -1,5 +1,5 @@
 //! Sends requests to one node. Small single-key requests share one multiplexed stream per node. All other
-//! requests, and those that the node's release does not accept on a stream, are unary calls.
+//! requests, and those that need a handshake before it has succeeded, are unary calls.
 
 use std::{sync::Arc, time::Duration};
 
@@ -184,7 +184,8 @@ impl Stub {
     }
 }
 
-/// Returns true if nodes of older releases reject this kind of request on a stream.
+/// Returns true if this kind of request needs a ready stream. A node that is too old would reject it there as
+/// malformed, whereas the unary call fails with a clear error.
 fn needs_handshake(message: &WireRequest) -> bool {
     use WireRequest::{Delete, Get, Put, ReplicaGet, Update};
     !matches!(message, Get(_) | Put(_) | Delete(_) | Update(_) | ReplicaGet(_))

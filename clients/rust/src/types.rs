@@ -372,7 +372,7 @@ impl From<v1::GetResponse> for Found {
 impl Written {
     /// Returns the fencing token of a conditional put or delete: a number below 2^48 that is greater than
     /// that of every earlier conditional write of the key. Returns 0 for all other writes, including
-    /// conditional CRDT updates, and until the cluster's upgrade is finished.
+    /// conditional CRDT updates.
     pub fn fencing_token(&self) -> u64 {
         self.context.fencing_token.0
     }

@@ -44,8 +44,8 @@ pub struct Update<Output = Written> {
 pub struct Updated {
     /// The update's acknowledgement, with its causal context and replica counts.
     pub written: Written,
-    /// The coordinator's value after the update. If the node's release does not return it, the client reads
-    /// the key; the value is then `None` if the key was deleted concurrently.
+    /// The coordinator's value after the update. If the response lacks it, because the node's own read
+    /// failed, the client reads the key; the value is then `None` if the key was deleted concurrently.
     pub value: Option<Typed>,
 }
 

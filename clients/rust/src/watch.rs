@@ -1,13 +1,6 @@
 //! Watches: an initial snapshot and then each change, with failover between nodes.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    convert::Infallible,
-    pin::Pin,
-    sync::Arc,
-    task::Poll,
-    time::Duration,
-};
+use std::{collections::BTreeMap, convert::Infallible, pin::Pin, sync::Arc, task::Poll, time::Duration};
 
 use bytes::Bytes;
 use dynamo_proto::v1::{self, watch_event::Event, watch_request::What};
@@ -189,8 +182,6 @@ impl<T, F: FnMut(Change) -> Option<T>> WatchTask<T, F> {
             What::Prefix(_) => None,
         };
         let mut attempts = Attempts::unlimited();
-        // Nodes of releases without watches.
-        let mut unsupported_nodes = BTreeSet::new();
         let mut too_large_backoff = TOO_LARGE_BACKOFF_MIN;
         let mut node = shared
             .router
@@ -204,14 +195,11 @@ impl<T, F: FnMut(Change) -> Option<T>> WatchTask<T, F> {
             }
             if self.delivered.is_current() {
                 attempts = Attempts::unlimited();
-                unsupported_nodes.clear();
                 too_large_backoff = TOO_LARGE_BACKOFF_MIN;
                 // A node ends a stream when its token expires, and the new token may have appeared only just
                 // now.
                 reload_credentials(&shared).await;
             }
-            let is_unsupported = failure.code == Code::Unimplemented;
-            unsupported_nodes.extend(is_unsupported.then_some(node.id));
             tracing::debug!(
                 node = node.address,
                 why = failure.message,
@@ -224,7 +212,6 @@ impl<T, F: FnMut(Change) -> Option<T>> WatchTask<T, F> {
                 .pick(hash, None, &attempts, shared.router.next_rotation());
             match decision {
                 RetryDecision::Retry(backoff) => sleep(backoff).await,
-                RetryDecision::Fail(_) if is_unsupported && !unsupported_nodes.contains(&node.id) => {}
                 // This watch fitted into memory before, so other clients' watches may be the cause.
                 RetryDecision::Fail(error)
                     if error.reason() == "WATCH_TOO_LARGE" && self.delivered.ready.is_some() =>

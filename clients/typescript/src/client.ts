@@ -164,7 +164,7 @@ export class Client implements AsyncDisposable {
 
   /**
    * Reads a key like `get`, but returns its latest conditional write, with that write's `fencingToken`. Needs a majority
-   * of the key's primaries. Rejects with `Invalid` until the cluster's upgrade is finished.
+   * of the key's primaries.
    */
   async getLinearizable(key: Key, options: CallOptions = {}): Promise<Found> {
     return await this.#run("get_linearizable", key, options, reads.findLinearizable);
@@ -282,7 +282,7 @@ export class Client implements AsyncDisposable {
 
   /**
    * Writes if the key has no value, else rejects with `Conflict`. Conditional writes need a majority of the key's
-   * primaries. They are linearizable if the key is written only conditionally and the cluster's upgrade is finished.
+   * primaries. They are linearizable if the key is written only conditionally.
    * Their results have a `fencingToken`.
    */
   async create(key: Key, value: Value, options: WriteOptions = {}): Promise<Found> {

@@ -58,7 +58,7 @@ export async function increment(
   const value = amountIn(operation, by);
   makeRetryable(operation, again);
   const { typed } = await update(operation, { case: "increment", value }, { ...expiry, returnValue: true });
-  // Nodes of older releases do not return the value.
+  // The node omits the value if its own read after the update fails.
   return typed?.value.case === "counter"
     ? Number(typed.value.value)
     : ((await read(operation, "counter")).counter ?? 0);

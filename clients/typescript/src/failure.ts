@@ -21,6 +21,10 @@ const NOT_SENT = /^No connection established|^Channel closed before call started
 const BY_SEVERITY: Outcome[] = ["not_applied", "unknown", "partial"];
 const OUTCOMES: Partial<Record<State, Outcome>> = { [State.NOT_APPLIED]: "not_applied", [State.PARTIAL]: "partial" };
 
+/** The reason and the start of the message for a node that lacks a call or a response field. */
+export const OLDER_RELEASE = "OLDER_RELEASE";
+export const NODE_TOO_OLD = "the node is too old for this client and must be upgraded";
+
 export interface FailedAttempt {
   readonly failure: Failure;
   /** The endpoint or member, which formats as its address. */
@@ -49,6 +53,10 @@ export class Failure {
 
   /** `reason` and `outcome` are empty if the trailer is missing. */
   static fromTrailers(code: Code, message: string, reason: string, outcome: string): Failure {
+    if (code === Code.UNIMPLEMENTED) {
+      const cause = "it does not implement the call, or the address is not a node's client port";
+      return new Failure(code, `${NODE_TOO_OLD}: ${cause}`, OLDER_RELEASE);
+    }
     const fallback = !outcome && NOT_APPLIED.includes(code) ? "not_applied" : "unknown";
     return new Failure(code, message || Code[code], reason, BY_SEVERITY.find((known) => known === outcome) ?? fallback);
   }

@@ -35,8 +35,8 @@ export class Found {
   readonly map: MapValue | undefined;
   /**
    * A number that increases with every conditional put or delete of the key. Set in the results of conditional writes
-   * and of `getLinearizable`, and in conflicts. It is 0 in other results, for a value that was written unconditionally,
-   * and until the cluster's upgrade is finished.
+   * and of `getLinearizable`, and in conflicts. It is 0 in other results, and for a value that was written
+   * unconditionally.
    */
   readonly fencingToken: number;
 

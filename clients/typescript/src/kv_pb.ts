@@ -84,8 +84,7 @@ export type Request = Message<"dynamo_kv.Request"> & {
     case: "replicaGet";
   } | {
     /**
-     * Nodes of older releases reject this and all following kinds with INVALID_ARGUMENT. A client therefore
-     * starts a stream with this request, and uses the others only if it succeeds.
+     * A client that routes requests starts a stream with this request, to confirm which member it has reached.
      *
      * @generated from field: dynamo_kv.GetRingRequest get_ring = 9;
      */
@@ -572,7 +571,7 @@ export type PutRequest = Message<"dynamo_kv.PutRequest"> & {
 
   /**
    * The expiry to use if neither the request nor the bucket sets one, in Unix milliseconds. A read-modify-write
-   * passes the expiry that it read, so that the value keeps it. Nodes of older releases ignore this field.
+   * passes the expiry that it read, so that the value keeps it.
    *
    * @generated from field: uint64 default_expires_at_ms = 13;
    */
@@ -906,7 +905,7 @@ export type ResponseInfo = Message<"dynamo_kv.ResponseInfo"> & {
   /**
    * For a conditional put or delete, a number that is greater than that of every earlier conditional write of
    * the key, and less than 2^48. For a linearizable get or a failed condition, the number of the conditional
-   * put that wrote the value. 0 in all other cases, and until the cluster's upgrade is finished.
+   * put that wrote the value. 0 in all other cases.
    *
    * @generated from field: uint64 fencing_token = 9;
    */
@@ -1398,7 +1397,7 @@ export type GetRingResponse = Message<"dynamo_kv.GetRingResponse"> & {
   ring?: Ring;
 
   /**
-   * The id of the member that responds. Nodes of older releases omit this and the following fields.
+   * The id of the member that responds.
    *
    * @generated from field: string member_id = 3;
    */
@@ -1635,7 +1634,7 @@ export type UpdateRequest = Message<"dynamo_kv.UpdateRequest"> & {
   returnValue: boolean;
 
   /**
-   * A time to live in milliseconds that restarts with this update. Nodes of older releases ignore this field.
+   * A time to live in milliseconds that restarts with this update.
    *
    * @generated from field: uint64 ttl_ms = 17;
    */
@@ -1643,7 +1642,7 @@ export type UpdateRequest = Message<"dynamo_kv.UpdateRequest"> & {
 
   /**
    * A time to live in milliseconds that applies only if this update creates the value. An existing value keeps
-   * its expiry, even in a bucket with a TTL. Nodes of older releases ignore this field.
+   * its expiry, even in a bucket with a TTL.
    *
    * @generated from field: uint64 initial_ttl_ms = 18;
    */
@@ -1651,7 +1650,7 @@ export type UpdateRequest = Message<"dynamo_kv.UpdateRequest"> & {
 
   /**
    * If neither the request nor the bucket sets an expiry, keep the value's expiry instead of removing it. The
-   * client libraries always set this field. Nodes of older releases ignore it.
+   * client libraries always set this field.
    *
    * @generated from field: bool keep_expiry = 19;
    */
@@ -1789,7 +1788,8 @@ export type UpdateResponse = Message<"dynamo_kv.UpdateResponse"> & {
   info?: ResponseInfo;
 
   /**
-   * The coordinator's value after the update, if `return_value` was set. Nodes of older releases omit it.
+   * The coordinator's value after the update, if `return_value` was set. Unset if the coordinator had to read
+   * the value and that read failed or found none; use Get in that case.
    *
    * @generated from field: dynamo_kv.TypedValue typed = 4;
    */
@@ -2038,7 +2038,7 @@ export const EnsureBucketRequest_ConflictSchema: GenEnum<EnsureBucketRequest_Con
 export type EnsureBucketResponse = Message<"dynamo_kv.EnsureBucketResponse"> & {
   /**
    * The bucket's TTL in milliseconds, or 0 for none. It differs from the request's if the bucket already had
-   * another TTL. Unset by nodes of older releases, which reject such a request with OTHER_POLICY.
+   * another TTL. Always set.
    *
    * @generated from field: optional uint64 ttl_ms = 1;
    */
@@ -2632,7 +2632,7 @@ export const KeyValue: GenService<{
   },
   /**
    * Reads the key and writes a value that supersedes all versions found, in one request. Versions written
-   * concurrently remain as siblings. Nodes of older releases fail with UNIMPLEMENTED.
+   * concurrently remain as siblings.
    *
    * @generated from rpc dynamo_kv.KeyValue.Overwrite
    */
@@ -2644,8 +2644,7 @@ export const KeyValue: GenService<{
   /**
    * Reads a key like a Get with `absent_ok`, and renews its value's TTL with a conditional write. A concurrent
    * write counts as the renewal, and a concurrent delete wins. Siblings that differ, and a value with
-   * `deleted_concurrently`, are returned without a renewal. Needs the rights `read` and `write`. Nodes of older
-   * releases fail with UNIMPLEMENTED.
+   * `deleted_concurrently`, are returned without a renewal. Needs the rights `read` and `write`.
    *
    * @generated from rpc dynamo_kv.KeyValue.GetAndTouch
    */
@@ -2747,9 +2746,7 @@ export const KeyValue: GenService<{
    * and unchanged.
    *
    * PutIf, UpdateIf, DeleteIf and GetLinearizable need a majority of the key's primaries, and are linearizable
-   * for a key that is written only conditionally. Until the cluster's upgrade is finished, conditional writes
-   * are best effort: two can succeed while a node restarts. A concurrent unconditional put or delete is never
-   * overwritten.
+   * for a key that is written only conditionally. A concurrent unconditional put or delete is never overwritten.
    *
    * @generated from rpc dynamo_kv.KeyValue.PutIf
    */
@@ -2781,8 +2778,7 @@ export const KeyValue: GenService<{
   },
   /**
    * Like Get, but ordered with the key's conditional writes: it returns the latest one that has taken effect,
-   * and no later call returns an earlier one. `r` and `pr` are ignored. Fails with FAILED_PRECONDITION,
-   * OLDER_RELEASE until the cluster's upgrade is finished.
+   * and no later call returns an earlier one. `r` and `pr` are ignored.
    *
    * @generated from rpc dynamo_kv.KeyValue.GetLinearizable
    */

@@ -46,8 +46,6 @@ export interface Settings {
 export interface WriteRules<R> {
   /** Identifies responses that mean that nothing was written. */
   readonly isRejection?: (reply: R) => boolean;
-  /** The earlier attempts with the request's op_id. */
-  readonly history?: AttemptHistory | undefined;
   /** Overrides whether the method prefers a primary in the client's zone. */
   readonly prefersZone?: boolean;
 }
@@ -104,8 +102,9 @@ export class Operation {
   write<Q extends DescMessage, R extends DescMessage>(
     method: Method<Q, R>,
     request: (attempt: AttemptField) => MessageInitShape<Q>,
-    { isRejection, prefersZone, history = this.history ?? new AttemptHistory() }: WriteRules<MessageShape<R>> = {},
+    { isRejection, prefersZone }: WriteRules<MessageShape<R>> = {},
   ): Promise<MessageShape<R>> {
+    const history = this.history ?? new AttemptHistory();
     return this.#send<MessageShape<R>>({
       method,
       prefersZone,
@@ -117,23 +116,6 @@ export class Operation {
         this.recordOutcome(outcome);
       },
     });
-  }
-
-  /**
-   * Runs a request that nodes of older releases do not implement. Returns undefined if the caller must use the older
-   * requests instead.
-   */
-  async unlessOlderNode<T>(request: () => Promise<T>): Promise<T | undefined> {
-    const { router } = this.settings.shared;
-    if (router.expectsOlderNode(this.settings.bucket, this.key)) return undefined;
-    try {
-      return await request();
-    } catch (error) {
-      if (this.#last?.failure.code !== Code.UNIMPLEMENTED) throw error;
-      this.#last = this.#lastWithReason = undefined;
-      router.onUnimplemented();
-      return undefined;
-    }
   }
 
   recordOutcome(outcome: Outcome): void {

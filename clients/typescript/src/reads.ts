@@ -40,7 +40,7 @@ export function list(operation: Operation, pageToken: Uint8Array): Promise<ListK
     for await (const page of channel.stream(KeyValue.method.listKeys, request, call)) {
       if (!(page instanceof Failure)) pages.push(page);
       else {
-        // Only the last page has no token. Nodes of the first release also sent such a page before a failure.
+        // A page without a token completes the listing only if no error follows.
         const resumable = pages.filter(({ nextPageToken }) => nextPageToken.length > 0);
         return resumable.length > 0 && page.isRetryable ? resumable : page;
       }

@@ -16,8 +16,6 @@ const REFRESH_MS = 30_000;
 const REFRESH_IF_SUSPECT_MS = 1000;
 /** This many failed handshakes in a row cause a warning. */
 const HANDSHAKES_BEFORE_WARNING = 3;
-/** How long calls avoid Overwrite and GetAndTouch after a node did not implement one. */
-const OLDER_NODES_MS = 60_000;
 
 export class Router {
   readonly binding: Binding;
@@ -33,7 +31,6 @@ export class Router {
   #requestedAt = -Infinity;
   #isSuspect = false;
   #refresh: { readonly abort: AbortController; readonly idleTimer: NodeJS.Timeout } | undefined;
-  #olderNodesUntil = 0;
   readonly #warnings = new Set<string>();
 
   constructor(
@@ -89,15 +86,6 @@ export class Router {
   disconnectSilent(since: number): void {
     for (const member of this.#members) if (member.isReady && member.stream?.isSilentSince(since)) member.disconnect();
     this.nodes.disconnectSilent(since);
-  }
-
-  onUnimplemented(): void {
-    this.#olderNodesUntil = clock.now() + OLDER_NODES_MS;
-  }
-
-  /** Whether a request for this key would probably go to a node without Overwrite and GetAndTouch. */
-  expectsOlderNode(bucket: string, key: Uint8Array): boolean {
-    return clock.now() < this.#olderNodesUntil && !this.#primariesOf(bucket, key).some((one) => one.isReady);
   }
 
   /** Half-closes all streams. Requests in flight complete. */

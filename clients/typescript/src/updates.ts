@@ -7,7 +7,7 @@ import { Conflict, DynamoError, Invalid } from "./errors.js";
 import { Found } from "./found.js";
 import { type GetResponse, KeyValue, Replicas_Level } from "./kv_pb.js";
 import { type Operation, PAUSE_MAX_MS } from "./operation.js";
-import { find, get, getLinearizable, getRequest, PROBE_KEY } from "./reads.js";
+import { get, getLinearizable, getRequest, PROBE_KEY } from "./reads.js";
 import type { Value } from "./types.js";
 import { conflict, type Put, put, putIf, tryPutIf } from "./writes.js";
 
@@ -82,13 +82,11 @@ export async function getAndTouch(operation: Operation, ttlMs: bigint, tolerance
   const request = { get: getRequest(operation), ttlMs, toleranceMs, ...quorum.write };
   // Without a tolerance every call is a conditional write, which the first primary coordinates.
   const rules = { isRejection: (reply: GetResponse) => !isRenewable(reply), prefersZone: toleranceMs > 0n };
-  const reply = await operation.unlessOlderNode(() =>
-    operation.write(KeyValue.method.getAndTouch, () => request, rules),
-  );
-  const found = reply ? foundOut(bucket, operation.key, reply) : await getThenTouch(operation, ttlMs);
+  const reply = await operation.write(KeyValue.method.getAndTouch, () => request, rules);
+  const found = foundOut(bucket, operation.key, reply);
   const { key, context, deleted } = found;
   if (deleted) return new Found({ bucket, key, context, deleted });
-  if (reply && found.exists && !isRenewable(reply)) {
+  if (found.exists && !isRenewable(reply)) {
     const problem = reply.typed
       ? CRDT_NOT_TOUCHABLE
       : `the key has ${found.values.length} values from concurrent writes; merge them with update()`;
@@ -100,18 +98,6 @@ export async function getAndTouch(operation: Operation, ttlMs: bigint, tolerance
 /** Whether the key has one plain value. Identical siblings count as one. */
 function isRenewable({ versions: [first, ...others], deletedConcurrently }: GetResponse): boolean {
   return !!first && !deletedConcurrently && others.every(({ value }) => Buffer.compare(value, first.value) === 0);
-}
-
-/** Replaces GetAndTouch for nodes of older releases. */
-async function getThenTouch(operation: Operation, ttlMs: bigint): Promise<Found> {
-  const found = await find(operation);
-  if (!found.exists || found.deleted) return found;
-  try {
-    return await touch(operation, found, ttlMs);
-  } catch (error) {
-    if (error instanceof Conflict) return error.current;
-    throw error;
-  }
 }
 
 function rejectCrdt(operation: Operation, current: GetResponse): void {
@@ -127,7 +113,7 @@ function expiryFields(current: GetResponse, { ttlMs, initialTtlMs }: Expiry, exp
   return current.versions.length > 0 ? { expiresAtMs } : { ttlMs: initialTtlMs };
 }
 
-/** Adds the condition that the key is unchanged. The context of a deleted or expired value would be rejected. */
+/** Adds the condition that the key is unchanged. Without a context, the key must have no value. */
 function ifUnchanged(current: GetResponse, fields: Put): Put {
   return current.versions.length > 0 ? { ...fields, context: current.context } : fields;
 }

@@ -63,11 +63,7 @@ class Follower {
         this.#tooLargePauseMs = Math.min(this.#tooLargePauseMs * 2, TOO_LARGE_PAUSE_MAX_MS);
         continue;
       }
-      // A node of an older release does not support watches, but another node may.
-      const isUnsupported = failure.code === Code.UNIMPLEMENTED;
-      if (isUnsupported ? nodes.all.every((one) => this.#attemptsByNode.has(one)) : !failure.isRetryable) {
-        throw new failure.errorClass(failure.message, details);
-      }
+      if (!failure.isRetryable) throw new failure.errorClass(failure.message, details);
       await wait(Math.random() * this.#pauseMs, this.signal);
       this.#pauseMs = Math.min(this.#pauseMs * 2, PAUSE_MAX_MS);
     }

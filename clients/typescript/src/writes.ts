@@ -3,6 +3,7 @@
 import { randomUUID } from "node:crypto";
 import { foundOut, nameOut } from "./convert.js";
 import { Conflict, DynamoError, Invalid } from "./errors.js";
+import { NODE_TOO_OLD, OLDER_RELEASE } from "./failure.js";
 import { Found } from "./found.js";
 import {
   type DeleteResponse,
@@ -12,8 +13,6 @@ import {
   EnsureBucketRequest_Conflict as Rule,
 } from "./kv_pb.js";
 import type { Operation } from "./operation.js";
-import { get } from "./reads.js";
-import { type AttemptField, AttemptHistory } from "./retries.js";
 import type { Policy } from "./types.js";
 
 const POLICIES: Record<Policy, Rule> = {
@@ -60,28 +59,21 @@ function writeResult(
   return new Found({ bucket: settings.bucket, key: nameOut(key), values, context, fencingToken });
 }
 
-/** Replaces the versions that the context covers. `history` continues a write whose op_id is in `fields`. */
-export async function put(operation: Operation, fields: Put, history?: AttemptHistory): Promise<Found> {
+/** Replaces the versions that the context covers. */
+export async function put(operation: Operation, fields: Put): Promise<Found> {
   const request = { ...writeFields(operation), ...fields };
-  const reply = await operation.write(KeyValue.method.put, (attempt) => ({ ...request, attempt }), { history });
+  const reply = await operation.write(KeyValue.method.put, (attempt) => ({ ...request, attempt }));
   return writeResult(operation, [fields.value], reply);
 }
 
 /** Replaces all current versions. */
 export async function overwrite(operation: Operation, fields: Put): Promise<Found> {
   const request = { ...writeFields(operation), ...fields };
-  const history = new AttemptHistory();
-  const build = (attempt: AttemptField) => ({ put: { ...request, attempt }, ...operation.settings.quorum.read });
-  const reply = await operation.unlessOlderNode(() => operation.write(KeyValue.method.overwrite, build, { history }));
-  if (reply) return writeResult(operation, [fields.value], reply);
-  for (let isFirst = true; ; isFirst = false) {
-    const { context, leftOut } = await get(operation);
-    const found = await (isFirst
-      ? put(operation, { ...request, context }, history)
-      : put(operation, { ...fields, context }));
-    // The next round replaces the siblings that did not fit into the response.
-    if (!leftOut) return found;
-  }
+  const reply = await operation.write(KeyValue.method.overwrite, (attempt) => ({
+    put: { ...request, attempt },
+    ...operation.settings.quorum.read,
+  }));
+  return writeResult(operation, [fields.value], reply);
 }
 
 /** Writes conditionally. Throws `Conflict` if the condition fails. */
@@ -138,7 +130,11 @@ export async function ensureBucket(operation: Operation, policy: Policy, ttlMs: 
   const { bucket } = operation.settings;
   const request = { bucket, conflict: POLICIES[policy], ttlMs };
   const reply = await operation.write(KeyValue.method.ensureBucket, () => request);
-  if (reply.ttlMs === undefined || reply.ttlMs === ttlMs) return;
+  if (reply.ttlMs === undefined) {
+    const details = { ...operation.details(), reason: OLDER_RELEASE };
+    throw new Invalid(`${NODE_TOO_OLD}: its response lacks the bucket's TTL`, details);
+  }
+  if (reply.ttlMs === ttlMs) return;
   const format = (ms: bigint) => (ms ? `${ms}ms` : "never");
   const name = bucket || "default";
   process.emitWarning(

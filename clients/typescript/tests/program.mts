@@ -81,7 +81,7 @@ function formatFound(found: Found): object {
 function formatError(error: unknown): object {
   if (!(error instanceof DynamoError)) throw error;
   const there = error instanceof Conflict ? formatFound(error.current) : undefined;
-  return { error: { ...error, kind: error.name.toLowerCase(), there } };
+  return { error: { ...error, kind: error.name.toLowerCase(), message: error.message, there } };
 }
 
 async function follow(watch: Watch<Found | Change>, line: Line): Promise<object> {

@@ -315,6 +315,7 @@ impl Driver {
             "bucket": self.client.bucket(),
             "key": key,
             "reason": error.reason(),
+            "message": detail.message,
             "node": detail.node,
             "attempts": detail.attempts,
             "outcome": match error.outcome() {

@@ -536,8 +536,7 @@ type Request_ReplicaGet struct {
 }
 
 type Request_GetRing struct {
-	// Nodes of older releases reject this and all following kinds with INVALID_ARGUMENT. A client therefore
-	// starts a stream with this request, and uses the others only if it succeeds.
+	// A client that routes requests starts a stream with this request, to confirm which member it has reached.
 	GetRing *GetRingRequest `protobuf:"bytes,9,opt,name=get_ring,json=getRing,proto3,oneof"`
 }
 
@@ -1227,7 +1226,7 @@ type PutRequest struct {
 	// See GetRequest.
 	BucketVersion uint64 `protobuf:"varint,12,opt,name=bucket_version,json=bucketVersion,proto3" json:"bucket_version,omitempty"`
 	// The expiry to use if neither the request nor the bucket sets one, in Unix milliseconds. A read-modify-write
-	// passes the expiry that it read, so that the value keeps it. Nodes of older releases ignore this field.
+	// passes the expiry that it read, so that the value keeps it.
 	DefaultExpiresAtMs uint64   `protobuf:"varint,13,opt,name=default_expires_at_ms,json=defaultExpiresAtMs,proto3" json:"default_expires_at_ms,omitempty"`
 	Attempt            *Attempt `protobuf:"bytes,14,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	unknownFields      protoimpl.UnknownFields
@@ -1852,7 +1851,7 @@ type ResponseInfo struct {
 	BucketVersion uint64 `protobuf:"varint,8,opt,name=bucket_version,json=bucketVersion,proto3" json:"bucket_version,omitempty"`
 	// For a conditional put or delete, a number that is greater than that of every earlier conditional write of
 	// the key, and less than 2^48. For a linearizable get or a failed condition, the number of the conditional
-	// put that wrote the value. 0 in all other cases, and until the cluster's upgrade is finished.
+	// put that wrote the value. 0 in all other cases.
 	FencingToken  uint64 `protobuf:"varint,9,opt,name=fencing_token,json=fencingToken,proto3" json:"fencing_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2822,7 +2821,7 @@ type GetRingResponse struct {
 	Epoch uint64                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	// Omitted if `known_epoch` is current.
 	Ring *Ring `protobuf:"bytes,2,opt,name=ring,proto3" json:"ring,omitempty"`
-	// The id of the member that responds. Nodes of older releases omit this and the following fields.
+	// The id of the member that responds.
 	MemberId string `protobuf:"bytes,3,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
 	// The cluster's id, 16 bytes.
 	ClusterId []byte `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
@@ -3089,13 +3088,13 @@ type UpdateRequest struct {
 	ExpiresAtMs uint64 `protobuf:"varint,15,opt,name=expires_at_ms,json=expiresAtMs,proto3" json:"expires_at_ms,omitempty"`
 	// Return the value after the update. Needs the `read` right as well as `write`.
 	ReturnValue bool `protobuf:"varint,16,opt,name=return_value,json=returnValue,proto3" json:"return_value,omitempty"`
-	// A time to live in milliseconds that restarts with this update. Nodes of older releases ignore this field.
+	// A time to live in milliseconds that restarts with this update.
 	TtlMs uint64 `protobuf:"varint,17,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	// A time to live in milliseconds that applies only if this update creates the value. An existing value keeps
-	// its expiry, even in a bucket with a TTL. Nodes of older releases ignore this field.
+	// its expiry, even in a bucket with a TTL.
 	InitialTtlMs uint64 `protobuf:"varint,18,opt,name=initial_ttl_ms,json=initialTtlMs,proto3" json:"initial_ttl_ms,omitempty"`
 	// If neither the request nor the bucket sets an expiry, keep the value's expiry instead of removing it. The
-	// client libraries always set this field. Nodes of older releases ignore it.
+	// client libraries always set this field.
 	KeepExpiry    bool     `protobuf:"varint,19,opt,name=keep_expiry,json=keepExpiry,proto3" json:"keep_expiry,omitempty"`
 	Attempt       *Attempt `protobuf:"bytes,20,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -3571,7 +3570,8 @@ type UpdateResponse struct {
 	Context []byte                 `protobuf:"bytes,1,opt,name=context,proto3" json:"context,omitempty"`
 	Outcome *WriteOutcome          `protobuf:"bytes,2,opt,name=outcome,proto3" json:"outcome,omitempty"`
 	Info    *ResponseInfo          `protobuf:"bytes,3,opt,name=info,proto3" json:"info,omitempty"`
-	// The coordinator's value after the update, if `return_value` was set. Nodes of older releases omit it.
+	// The coordinator's value after the update, if `return_value` was set. Unset if the coordinator had to read
+	// the value and that read failed or found none; use Get in that case.
 	Typed         *TypedValue `protobuf:"bytes,4,opt,name=typed,proto3" json:"typed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4082,7 +4082,7 @@ func (x *EnsureBucketRequest) GetTtlMs() uint64 {
 type EnsureBucketResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The bucket's TTL in milliseconds, or 0 for none. It differs from the request's if the bucket already had
-	// another TTL. Unset by nodes of older releases, which reject such a request with OTHER_POLICY.
+	// another TTL. Always set.
 	TtlMs         *uint64 `protobuf:"varint,1,opt,name=ttl_ms,json=ttlMs,proto3,oneof" json:"ttl_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

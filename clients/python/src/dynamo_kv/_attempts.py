@@ -32,8 +32,6 @@ PAUSE_MIN_S, PAUSE_MAX_S = 0.02, 0.5
 ATTEMPT_MIN_S = 0.005
 # The capacity of the retry budget, and the amount that each operation adds to it.
 BUDGET_MAX, BUDGET_PER_OPERATION = 10.0, 0.2
-# How long calls avoid `Overwrite` and `GetAndTouch` after a node has rejected one as UNIMPLEMENTED.
-OLDER_NODES_S = 60.0
 
 
 @dataclass
@@ -44,7 +42,6 @@ class Shared:
     routing: Routing
     budget: Budget = field(default_factory=lambda: Budget(BUDGET_MAX, BUDGET_PER_OPERATION))
     """The budget for retries after ``OVERLOADED``."""
-    older_nodes_until: float = 0.0
 
 
 class Operation:
@@ -121,30 +118,13 @@ class Operation:
                 return reply
             yield from self.back_off(result, node, started)
 
-    def send_if_supported(self, method: Method[Q, R], request: Q) -> Steps[R | None]:
-        """Like ``send``, but returns None if the nodes' release does not have the method."""
-        now = monotonic()
-        if now < self._shared.older_nodes_until:
-            self.start_request()
-            router = self._shared.routing.router()
-            if self._routed(router, method, request).choose(now) is None:
-                return None
-        try:
-            return (yield from self.send(method, request))
-        except Invalid:
-            if self._last_failure is None or self._last_failure[0].code != "UNIMPLEMENTED":
-                raise
-        self._shared.older_nodes_until = monotonic() + OLDER_NODES_S
-        self._last_failure = self._last_with_reason = None
-        return None
-
     def list_pages(self, request: kv.ListKeysRequest) -> Steps[list[kv.ListKeysResponse]]:
         """Returns the next pages of a listing. If the stream fails after some pages, returns those."""
         while True:
             node, started, (pages, failure) = yield from self.attempt(LIST_KEYS, request)
             if failure is None:
                 return list(pages)
-            # Only the last page has no token, but nodes of the first release also send such a page before an error.
+            # A page without a token completes the listing only if no error follows.
             resumable = [page for page in pages if page.next_page_token]
             if not resumable or not failure.is_retryable():
                 yield from self.back_off(failure, node, started)
@@ -156,7 +136,7 @@ class Operation:
     def attempt(self, method: Method[Q, R], request: Q) -> Steps[tuple[Target, float, Any]]:
         """Makes one attempt. Returns the node, the start time, and the result as described for ``Attempt``."""
         limiter = self._shared.nodes().limiter
-        # Started operations go first. Otherwise, in a burst, every put would read and none would write in time.
+        # Started operations go first. Otherwise, in a burst, every update would read and none would write in time.
         ticket, overloaded = limiter.acquire(has_priority=self._has_started), False
         try:
             if ticket.admission:

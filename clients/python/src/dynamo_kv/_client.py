@@ -118,7 +118,7 @@ class Client:
     def get_linearizable(self, key: Key) -> Found:
         """Reads a key like ``get``, but returns its latest conditional write, with that write's ``fencing_token``.
 
-        Needs a majority of the key's primaries. Raises ``Invalid`` until the cluster's upgrade is finished.
+        Needs a majority of the key's primaries.
         """
         return self._driver.run(self._ops.get_linearizable(key))
 
@@ -204,7 +204,7 @@ class Client:
         """Writes if the key has no value, else raises ``Conflict``.
 
         Conditional writes need a majority of the key's primaries. They are linearizable if the key is written only
-        conditionally and the cluster's upgrade is finished. Their results have a ``fencing_token``.
+        conditionally. Their results have a ``fencing_token``.
         """
         return self._driver.run(self._ops.create(key, value, ttl))
 

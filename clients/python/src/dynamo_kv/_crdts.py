@@ -72,7 +72,7 @@ class Crdt:
             operation.resume(again)
             request.ttl_ms, request.initial_ttl_ms = encode_ttls(ttl, initial_ttl)
             reply = yield from operation.send(UPDATE, request)
-            # Nodes of older releases do not return the value.
+            # The node omits the value if its own read after the update fails.
             source = reply if reply.HasField("typed") else (yield from self.client.read(operation, self.key))
             return source.typed.counter
 

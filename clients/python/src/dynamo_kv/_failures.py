@@ -37,6 +37,9 @@ OUTCOMES_BY_STATE: dict[int, Outcome] = {
 # gRPC's message for a request that was never sent
 # (https://github.com/grpc/grpc/blob/master/src/core/load_balancing/pick_first/pick_first.cc).
 NOT_CONNECTED = "failed to connect to all addresses"
+# The reason and the start of the message for a node that lacks a call or a response field.
+OLDER_RELEASE = "OLDER_RELEASE"
+NODE_TOO_OLD = "the node is too old for this client and must be upgraded"
 
 
 @dataclass(frozen=True)
@@ -58,8 +61,9 @@ class Failure:
         is_unsent = code in NOT_APPLIED or (not reason and message.startswith(NOT_CONNECTED))
         inferred: Outcome = "not_applied" if is_unsent and not reported else "unknown"
         outcome = next((known for known in OUTCOMES_BY_SEVERITY if known == reported), inferred)
-        if code == "UNIMPLEMENTED" and not message:
-            message = "UNIMPLEMENTED: the node's release does not support this call"
+        if code == "UNIMPLEMENTED":
+            reason = OLDER_RELEASE
+            message = f"{NODE_TOO_OLD}: it does not implement the call, or the address is not a node's client port"
         return Failure(code, message or code, reason, outcome)
 
     @staticmethod

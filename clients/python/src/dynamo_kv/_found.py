@@ -49,7 +49,7 @@ class Found:
     """A number that increases with every conditional put or delete of the key.
 
     Set in the results of conditional writes and of ``get_linearizable``, and in conflicts. It is 0 in other results,
-    for a value that was written unconditionally, and until the cluster's upgrade is finished.
+    and for a value that was written unconditionally.
     """
     _latest_expiry_ms: int | None = field(default=None, repr=False, compare=False)
     """See ``latest_expiry``. None in the result of a write."""

@@ -13,6 +13,7 @@ from . import _kv_pb2 as kv
 from ._attempts import Operation, Shared
 from ._conflict_backoff import ConflictBackoff
 from ._errors import Conflict, Error, Invalid
+from ._failures import NODE_TOO_OLD, OLDER_RELEASE
 from ._found import (
     AbsentConflict,
     Found,
@@ -134,17 +135,7 @@ class Operations:
         """Replaces all values of a key."""
         put, read = self.put_request(key, value, b"", ttl_ms), with_quorum(kv.GetRequest(), self.quorum)
         quorum = {field.name: replicas for field, replicas in read.ListFields()}
-        reply = yield from operation.send_if_supported(OVERWRITE, kv.OverwriteRequest(put=put, **quorum))
-        if reply is not None:
-            return self._write_result(put, reply)
-        # Older nodes need a read for the context, and another round if siblings were left out of the reply.
-        while True:
-            current = yield from self.read(operation, key)
-            put.context = current.context
-            written = yield from self._put(operation, put)
-            if not current.left_out:
-                return written
-            put = self.put_request(key, value, b"", ttl_ms)
+        return self._write_result(put, (yield from operation.send(OVERWRITE, kv.OverwriteRequest(put=put, **quorum))))
 
     def add(self, name: Key, value: Value, ttl: Ttl) -> Steps[Found]:
         """Writes without a context (a blind write)."""
@@ -248,7 +239,7 @@ class Operations:
         while True:
             request = plan(current)
             if not current.versions:
-                # A conditional write with the context of a deleted or expired value would be rejected.
+                # An empty context is the condition that the key has no value.
                 request.context = b""
             try:
                 return (yield from self._put_if(operation, request))
@@ -346,21 +337,15 @@ class Operations:
                 tolerance_ms=int(ttl_ms * tolerance),
                 **{field.name: replicas for field, replicas in write.ListFields()},
             )
-            reply = yield from operation.send_if_supported(GET_AND_TOUCH, request)
-            found = decode_found(self.bucket, key, (yield from self.read(operation, key)) if reply is None else reply)
+            found = decode_found(self.bucket, key, (yield from operation.send(GET_AND_TOUCH, request)))
             if found.data is not None:
                 raise operation.error(Invalid, "the key holds a CRDT, which cannot be touched")
-            if found and not found.deleted:
+            if found.deleted:
+                return replace(found, values=(), expires_at=None)
+            if found:
                 # Raises `Invalid` if siblings differ.
-                value = found.value
-                if reply is not None:
-                    return found
-                # Older nodes need a separate write.
-                try:
-                    return (yield from self._put_if(operation, self.put_request(key, value, found.context, ttl_ms)))
-                except Conflict as conflict:
-                    found = conflict.current
-            return replace(found, values=(), expires_at=None) if found.deleted else found
+                _ = found.value
+            return found
 
     def _put_if(self, operation: Operation, request: kv.PutRequest) -> Steps[Found]:
         reply = yield from operation.send(PUT_IF, kv.PutIfRequest(put=request))
@@ -385,7 +370,10 @@ class Operations:
             conflict = f"CONFLICT_{policy.upper()}"
             request = kv.EnsureBucketRequest(bucket=self.bucket, conflict=conflict, ttl_ms=encode_ttl(ttl))
             reply = yield from operation.send(ENSURE_BUCKET, request)
-        if reply.HasField("ttl_ms") and reply.ttl_ms != request.ttl_ms:
+            if not reply.HasField("ttl_ms"):
+                message = f"{NODE_TOO_OLD}: its response lacks the bucket's TTL"
+                raise operation.error(Invalid, message, reason=OLDER_RELEASE)
+        if reply.ttl_ms != request.ttl_ms:
             bucket, actual, requested = self.bucket or "default", format_ttl(reply.ttl_ms), format_ttl(request.ttl_ms)
             message = "bucket %s keeps its TTL (%s) instead of the requested one (%s); to change it, run `%s`"
             log.warning(message, bucket, actual, requested, f"dynamoctl bucket set {bucket} --ttl {requested}")

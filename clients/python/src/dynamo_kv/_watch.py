@@ -183,11 +183,7 @@ class WatchState:
             while not self._closed and (left := resume_at - monotonic()) > 0:
                 yield Pause(min(left, PAUSE_MAX_S))
             return
-        # During a rolling upgrade, only some nodes support watches.
-        can_fail_over = failure.code == "UNIMPLEMENTED" and not self._ops.shared.nodes().has_tried_all(
-            self._attempts_by_node
-        )
-        if not failure.is_retryable() and not can_fail_over:
+        if not failure.is_retryable():
             self.close()
             raise self._error(failure, node)
         if self._failures == FAILURES_BEFORE_WARNING:

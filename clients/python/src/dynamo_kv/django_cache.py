@@ -110,8 +110,7 @@ def _apply_deltas(client: Client, name: str, deltas: list[Any]) -> list[Any]:
         totals[:] = itertools.accumulate([pickle.loads(values[0]), *deltas])
         return _serialize(totals[-1])
 
-    # In an lww bucket `update` repeats the function only after a conflict. Unlike `update_atomic`, it also works
-    # during a cluster upgrade.
+    # In an lww bucket `update` repeats the function only after a conflict.
     client.update(name, increment)
     return totals[1:]
 

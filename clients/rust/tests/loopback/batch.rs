@@ -216,6 +216,17 @@ async fn delete_with_a_listed_context_keeps_later_writes() {
 }
 
 #[tokio::test]
+async fn listing_without_the_requested_contexts_reports_a_node_that_is_too_old() {
+    let cluster = Cluster::start(1).await;
+    let client = long_timeout_builder(&cluster).connect().await.unwrap();
+    // The mock node lists CRDTs without their contexts.
+    client.update(client.bucket(), "a").increment(1).await.unwrap();
+    let error = client.list_found("").try_collect::<Vec<_>>().await.unwrap_err();
+    assert_eq!(error.reason(), "OLDER_RELEASE");
+    assert_eq!(error.detail().unwrap().attempts, 1);
+}
+
+#[tokio::test]
 async fn listing_failure_before_the_first_key_is_not_an_empty_result() {
     let cluster = Cluster::start(1).await;
     let client = long_timeout_builder(&cluster).connect().await.unwrap();

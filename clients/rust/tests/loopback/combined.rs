@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::support::{self, Action, Cluster, SeenRequest};
-use dynamo_client::{Client, Context, Error, Outcome, Quorums, Replicas, WriteOptions};
+use crate::support::Cluster;
+use dynamo_client::{Client, Context, Error, Quorums, Replicas, WriteOptions};
 use dynamo_proto::v1::request::Request;
 
 const TTL: Duration = Duration::from_mins(1);
@@ -68,63 +68,6 @@ async fn get_and_touch_is_one_request_with_the_tolerance() {
         assert!(matches!(error, Error::InvalidArgument { .. }), "{error}");
     }
     assert_eq!(cluster.data_requests(), 6);
-}
-
-#[tokio::test]
-async fn older_node_gets_two_requests_and_only_one_handshake() {
-    let cluster = Cluster::start(1).await;
-    cluster.nodes[0].without_handshake();
-    let client = client(&cluster).await;
-    client
-        .overwrite("two", "c", &WriteOptions::default())
-        .await
-        .unwrap();
-    let found = client
-        .get_and_touch_with_tolerance("two", TTL, 0.5)
-        .await
-        .unwrap();
-    assert_eq!(found.single().unwrap(), "c");
-    let requests = cluster.nodes[0].data_requests();
-    assert!(
-        matches!(
-            requests[3..],
-            [
-                SeenRequest::Get(_),
-                SeenRequest::Put { .. },
-                SeenRequest::Get(_),
-                SeenRequest::Put { ttl_ms: 60_000, .. }
-            ]
-        ),
-        "{requests:?}"
-    );
-    let mut streamed = cluster.nodes[0].streamed();
-    streamed.retain(|request| !matches!(request.request, Some(Request::Get(_) | Request::Put(_))));
-    assert_eq!(streamed.len(), 1, "{streamed:?}");
-}
-
-#[tokio::test]
-async fn put_at_an_older_node_continues_the_attempts_of_the_overwrite() {
-    crate::clock::simulate();
-    let cluster = Cluster::start(2).await;
-    cluster.nodes[1].without_handshake();
-    let client = Client::builder()
-        .endpoints(cluster.addresses())
-        .connect()
-        .await
-        .unwrap();
-    let (key, options) = (cluster.key_at(0), WriteOptions::default());
-    cluster.nodes[0].script([Action::Fail(support::partial(1))]);
-    client.overwrite(&key, "v", &options).await.unwrap();
-    let op_ids = cluster.nodes[0].op_ids();
-    assert!(op_ids.len() == 2 && op_ids[0] == op_ids[1], "{op_ids:?}");
-    let last_attempt = cluster.state.attempts.lock().unwrap()[1].unwrap();
-    assert!(last_attempt.retry_age_ms > 0 && !last_attempt.may_be_retry);
-
-    // The first primary is ready, so the call starts with an Overwrite again. Then its read fails.
-    let denied = support::status(tonic::Code::PermissionDenied, "DENIED", Vec::new());
-    cluster.nodes[0].script([Action::Fail(support::partial(1)), Action::Fail(denied)]);
-    let error = client.overwrite(&key, "w", &options).await.unwrap_err();
-    assert_eq!((error.reason(), error.outcome()), ("DENIED", Outcome::Unknown));
 }
 
 #[tokio::test]

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use crate::support::{self, Action, Cluster};
 use dynamo_client::{Client, Context, Error, Outcome, WriteOptions};
-use tonic::Code;
 
 async fn client(cluster: &Cluster) -> Client {
     crate::clock::simulate();
@@ -81,31 +80,18 @@ async fn touch_rewrites_the_value_only_if_it_is_unchanged() {
 }
 
 #[tokio::test]
-async fn older_node_rejects_a_conditional_put_and_nothing_is_written() {
-    let cluster = Cluster::start(3).await;
-    cluster.nodes.iter().for_each(support::FakeNode::older);
-    let client = client(&cluster).await;
-    let error = client.put_if("key", "mine", &Context::none()).await.unwrap_err();
-    assert_eq!(error.outcome(), Outcome::NotApplied);
-    assert_eq!(
-        error.detail().map(|detail| detail.code),
-        Some(Code::Unimplemented)
-    );
-    assert!(client.get("key").await.unwrap_err().is_not_found());
-}
-
-#[tokio::test]
-async fn linearizable_read_goes_to_the_first_primary_and_never_falls_back() {
+async fn linearizable_read_goes_to_the_first_primary() {
     let cluster = Cluster::start(4).await;
     let client = client(&cluster).await;
     let key = cluster.key_at(2);
+    client.put_if(&key, "v", &Context::none()).await.unwrap();
     for _ in 0..4 {
-        let error = client.get_linearizable(&key).await.unwrap_err();
-        assert_eq!(error.reason(), "OLDER_RELEASE");
+        let found = client.get_linearizable(&key).await.unwrap();
+        assert_eq!(found.single().unwrap(), "v");
     }
     assert_eq!(
         (cluster.nodes[2].data_requests().len(), cluster.data_requests()),
-        (4, 4)
+        (5, 5)
     );
 }
 

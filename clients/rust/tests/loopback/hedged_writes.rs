@@ -176,16 +176,16 @@ async fn deletes_crdt_updates_and_large_puts_are_not_hedged() {
 }
 
 #[tokio::test]
-async fn write_is_not_hedged_from_or_to_an_older_node_or_with_hedging_off() {
-    for (older_nodes, hedge_percent) in [(vec![0], 5), (vec![1, 2], 5), (vec![], 0)] {
+async fn write_is_not_hedged_from_or_to_a_node_without_a_stream_or_with_hedging_off() {
+    for (unary_nodes, hedge_percent) in [(vec![0], 5), (vec![1, 2], 5), (vec![], 0)] {
         let cluster = Cluster::start(3).await;
-        for node in &older_nodes {
-            cluster.nodes[*node].without_handshake();
+        for node in &unary_nodes {
+            cluster.nodes[*node].without_streams();
         }
         let setup = Setup::with(cluster, Client::builder().hedge_percent(hedge_percent)).await;
         setup.primary(0).script([Action::Hang]);
         let put = setup.client.put(&setup.key, "new", &setup.context);
-        assert!(timeout(NO_HEDGE_WAIT, put).await.is_err(), "{older_nodes:?}");
+        assert!(timeout(NO_HEDGE_WAIT, put).await.is_err(), "{unary_nodes:?}");
         assert_eq!(setup.client.stats().hedged, 0);
     }
 }

@@ -341,7 +341,7 @@ async fn dropping_the_last_handle_ends_the_background_work() {
     let tasks = || Handle::current().metrics().num_alive_tasks();
     let without_client = tasks();
     // Avoid a stream, which would stay open for the responses that this node never sends.
-    cluster.nodes[1].older();
+    cluster.nodes[1].without_streams();
     cluster.nodes[1].freeze(true);
     let client = builder(&cluster).connect().await.unwrap();
     let key = cluster.key_at(1);

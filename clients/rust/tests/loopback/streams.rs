@@ -51,9 +51,9 @@ async fn large_put_uses_a_unary_call() {
 }
 
 #[tokio::test]
-async fn client_falls_back_to_unary_calls_for_a_node_without_streams() {
+async fn client_falls_back_to_unary_calls_behind_a_proxy_without_streams() {
     let cluster = Cluster::start(1).await;
-    cluster.nodes[0].older();
+    cluster.nodes[0].without_streams();
     let client = client(&cluster).await;
     for round in 0..10 {
         let key = format!("key-{round}");

@@ -58,7 +58,7 @@ async fn increment_with_lost_response_is_retried_with_its_op_id_and_applied_once
 }
 
 #[tokio::test]
-async fn update_reads_the_new_value_if_the_node_omits_it() {
+async fn update_returns_the_new_value() {
     let cluster = Cluster::start(3).await;
     let client = client(&cluster).await;
     for likes in [2, 4] {

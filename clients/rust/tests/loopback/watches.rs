@@ -44,12 +44,13 @@ async fn watch_fails_over_between_primaries_until_it_is_dropped() {
 }
 
 #[tokio::test]
-async fn watch_skips_older_nodes_and_ends_after_a_permanent_error() {
+async fn watch_fails_over_and_ends_after_a_permanent_error() {
     let cluster = Cluster::start(3).await;
     let key = cluster.key_at(0);
     let primaries = cluster.primaries(&key);
-    cluster.nodes[primaries[0]].older();
-    cluster.nodes[primaries[1]].script([Action::Fail(status(Code::Unavailable, "NOT_READY", Vec::new()))]);
+    for primary in &primaries[..2] {
+        cluster.nodes[*primary].script([Action::Fail(status(Code::Unavailable, "NOT_READY", Vec::new()))]);
+    }
     let mut watch = client(&cluster).await.watch(&key);
     let watcher = cluster.watcher().await;
     assert_eq!(watcher.node, primaries[2]);

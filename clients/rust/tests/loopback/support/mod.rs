@@ -164,11 +164,8 @@ struct Inner {
     suspect: AtomicBool,
     behind: AtomicBool,
     foreign: AtomicBool,
-    /// The node simulates a release without streams.
-    older: AtomicBool,
-    /// The node simulates a release whose streams reject the handshake, and which has no `Overwrite` and
-    /// `GetAndTouch`.
-    without_handshake: AtomicBool,
+    /// `Serve` is UNIMPLEMENTED.
+    without_streams: AtomicBool,
     /// The requests that have arrived on streams.
     streamed: Mutex<Vec<v1::Request>>,
     /// The number of streams that clients have opened, including rejected ones.
@@ -275,8 +272,7 @@ impl FakeNode {
             suspect: AtomicBool::new(false),
             behind: AtomicBool::new(false),
             foreign: AtomicBool::new(false),
-            older: AtomicBool::new(false),
-            without_handshake: AtomicBool::new(false),
+            without_streams: AtomicBool::new(false),
             streamed: Mutex::default(),
             streams: AtomicUsize::new(0),
             stopped: watch::Sender::new(false),
@@ -354,19 +350,14 @@ impl FakeNode {
         self.inner.foreign.store(foreign, Ordering::SeqCst);
     }
 
-    /// Makes the node act as a release without streams.
-    pub fn older(&self) {
-        self.inner.older.store(true, Ordering::SeqCst);
+    /// Makes the node act as if it were behind a proxy that passes only unary calls.
+    pub fn without_streams(&self) {
+        self.inner.without_streams.store(true, Ordering::SeqCst);
     }
 
     /// Returns the number of streams that clients have opened, including rejected ones.
     pub fn streams(&self) -> usize {
         self.inner.streams.load(Ordering::SeqCst)
-    }
-
-    /// Makes the node act as a release with streams, but without the handshake, `Overwrite` and `GetAndTouch`.
-    pub fn without_handshake(&self) {
-        self.inner.without_handshake.store(true, Ordering::SeqCst);
     }
 
     /// Returns the requests that have arrived on streams, including handshakes.

@@ -74,9 +74,6 @@ impl Service {
             RequestBody::ReplicaGet(get) => {
                 ResponseBody::ReplicaGet(self.replica_get(Request::new(get)).await?.into_inner())
             }
-            _ if self.0.without_handshake.load(Ordering::SeqCst) => {
-                return Err(status(Code::InvalidArgument, "INVALID_ARGUMENT", Vec::new()));
-            }
             // A handshake is not recorded as a ring refresh or probe.
             RequestBody::GetRing(_) if self.0.frozen.load(Ordering::SeqCst) => std::future::pending().await,
             RequestBody::GetRing(_) => ResponseBody::GetRing(v1::GetRingResponse::default()),
@@ -99,13 +96,6 @@ impl Service {
                 ResponseBody::Get(self.get_linearizable(Request::new(get)).await?.into_inner())
             }
         })
-    }
-
-    fn require_combined_calls(&self) -> Result<(), Status> {
-        if self.0.older.load(Ordering::SeqCst) || self.0.without_handshake.load(Ordering::SeqCst) {
-            return Err(Status::unimplemented("no such call"));
-        }
-        Ok(())
     }
 
     async fn respond<T>(
@@ -277,7 +267,7 @@ impl KeyValue for Service {
         request: Request<Streaming<v1::Requests>>,
     ) -> Result<Response<Self::ServeStream>, Status> {
         self.0.streams.fetch_add(1, Ordering::SeqCst);
-        if self.0.older.load(Ordering::SeqCst) {
+        if self.0.without_streams.load(Ordering::SeqCst) {
             return Err(Status::unimplemented("no such call"));
         }
         let mut stopped = self.0.stopped.subscribe();
@@ -325,7 +315,6 @@ impl KeyValue for Service {
         &self,
         request: Request<v1::OverwriteRequest>,
     ) -> Result<Response<v1::PutResponse>, Status> {
-        self.require_combined_calls()?;
         let mut put = request.into_inner().put.unwrap();
         let storage_key = (put.bucket.clone(), put.key.clone());
         if let Some(stored) = self.0.state.data.lock().unwrap().get(&storage_key) {
@@ -339,7 +328,6 @@ impl KeyValue for Service {
         &self,
         request: Request<v1::GetAndTouchRequest>,
     ) -> Result<Response<v1::GetResponse>, Status> {
-        self.require_combined_calls()?;
         let get = request.into_inner().get.unwrap();
         let action = self.begin(SeenRequest::GetAndTouch(text(&get.key))).await;
         Self::respond(action, || Ok(self.get_one(&get).unwrap_or_default())).await
@@ -350,9 +338,6 @@ impl KeyValue for Service {
         request: Request<v1::PutIfRequest>,
     ) -> Result<Response<v1::PutIfResponse>, Status> {
         use v1::put_if_response::Result as Decision;
-        if self.0.older.load(Ordering::SeqCst) {
-            return Err(Status::unimplemented("no such call"));
-        }
         let put = request.into_inner().put.unwrap();
         let seen = SeenRequest::Put {
             key: text(&put.key),
@@ -396,30 +381,29 @@ impl KeyValue for Service {
         }))
     }
 
-    /// Responds like a node of an older release. The conformance vectors cover the call.
+    /// Deletes the versions of the context without checking the condition.
     async fn delete_if(
         &self,
-        _: Request<v1::DeleteIfRequest>,
+        request: Request<v1::DeleteIfRequest>,
     ) -> Result<Response<v1::DeleteIfResponse>, Status> {
-        Err(Status::unimplemented("no such call"))
+        let delete = request.into_inner().delete.unwrap();
+        let written = self.delete(Request::new(delete)).await?.into_inner();
+        Ok(Response::new(v1::DeleteIfResponse {
+            result: Some(v1::delete_if_response::Result::Written(written)),
+        }))
     }
 
-    /// Responds like a node whose cluster has not finished its upgrade.
     async fn get_linearizable(
         &self,
         request: Request<v1::GetRequest>,
     ) -> Result<Response<v1::GetResponse>, Status> {
-        self.begin(SeenRequest::Get(text(&request.get_ref().key))).await;
-        Err(status(Code::FailedPrecondition, "OLDER_RELEASE", Vec::new()))
+        self.get(request).await
     }
 
     type WatchStream = ReceiverStream<Result<v1::WatchEvent, Status>>;
 
     /// The test sends the events, through a `Watcher`.
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        if self.0.older.load(Ordering::SeqCst) {
-            return Err(Status::unimplemented("no such call"));
-        }
         let action = self.begin(SeenRequest::Watch).await;
         Self::respond(action, || {
             let (events, stream) = tokio::sync::mpsc::channel(1);
@@ -436,9 +420,10 @@ impl KeyValue for Service {
 
     async fn ensure_bucket(
         &self,
-        _: Request<v1::EnsureBucketRequest>,
+        request: Request<v1::EnsureBucketRequest>,
     ) -> Result<Response<v1::EnsureBucketResponse>, Status> {
-        Ok(Response::new(v1::EnsureBucketResponse::default()))
+        let ttl_ms = Some(request.into_inner().ttl_ms);
+        Ok(Response::new(v1::EnsureBucketResponse { ttl_ms }))
     }
 
     async fn delete(
@@ -595,7 +580,7 @@ impl KeyValue for Service {
                     return;
                 }
             }
-            // As nodes of the first release did when they failed before the first key.
+            // The error follows a page that looks like the end of an empty listing.
             if let Some(Action::ServeThenFail(status)) = action {
                 let _ = send.send(Err(status)).await;
             }
@@ -635,7 +620,7 @@ impl KeyValue for Service {
                 context: State::context([typed.version]),
                 outcome: Some(applied()),
                 info: Some(self.info(&request.bucket, &request.key, true)),
-                typed: None,
+                typed: request.return_value.then(|| typed.value.clone()),
             })
         })
         .await

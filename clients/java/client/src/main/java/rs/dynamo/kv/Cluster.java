@@ -1,7 +1,5 @@
 package rs.dynamo.kv;
 
-import static java.util.concurrent.TimeUnit.SECONDS;
-
 import io.grpc.Metadata;
 import java.util.Map;
 import java.util.Set;
@@ -10,9 +8,6 @@ import java.util.function.BiConsumer;
 
 /** State shared by a client and all clients derived from it. */
 final class Cluster {
-    /** The time for which calls avoid the methods that an older node has rejected. */
-    private static final long OLDER_NODE_MEMORY = SECONDS.toNanos(60);
-
     /** The credentials of a connection. The token may be empty, and {@code tls} is null for plaintext. */
     record Identity(String token, Credentials.Tls tls) {}
 
@@ -26,7 +21,6 @@ final class Cluster {
     final Set<Watch<?>> watches = ConcurrentHashMap.newKeySet();
     private final Credentials credentials;
     private final boolean isBackground;
-    private volatile long olderNodeSeenAt = System.nanoTime() - OLDER_NODE_MEMORY;
 
     Cluster(Endpoints endpoints, Nodes.Resolver resolver, RoutingOptions options, boolean isBackground) {
         this.isBackground = isBackground;
@@ -46,17 +40,6 @@ final class Cluster {
 
     private String token() {
         return hasCredentials() ? credentials.token() : "";
-    }
-
-    /** Records that a node does not implement {@code Overwrite} and {@code GetAndTouch}. */
-    void onOlderNode() {
-        olderNodeSeenAt = System.nanoTime();
-    }
-
-    /** Returns true if a request for the key is likely to reach such a node. */
-    boolean expectsOlderNode(String bucket, String key) {
-        return System.nanoTime() - olderNodeSeenAt < OLDER_NODE_MEMORY
-                && router.primaries(bucket, Keys.toWire(key), "").stream().noneMatch(Member::isReady);
     }
 
     /** Returns the headers for one attempt, with the current token and the client's cluster. */

@@ -82,7 +82,7 @@ final class Crdts {
     static Call<Long> increment(String key, long by, Expiry expiry, DynamoException again) {
         return Writes.call("counter_add", key, op -> {
             var request = retryableRequest(op, expiry, again).setIncrement(by).setReturnValue(true);
-            // Nodes of older releases do not return the value.
+            // The node omits the value if its own read after the update fails.
             return send(op, request)
                     .thenCompose(reply -> reply.hasTyped()
                             ? completedFuture(reply.getTyped())

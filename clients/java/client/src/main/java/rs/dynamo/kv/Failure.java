@@ -15,6 +15,11 @@ record Failure(Code code, String message, String reason, Outcome outcome, String
             Metadata.Key.of("dynamo-outcome", Metadata.ASCII_STRING_MARSHALLER);
 
     static final String OVERLOADED = "OVERLOADED";
+    /** The reason of the error for a node that lacks a call or a response field. */
+    static final String OLDER_RELEASE = "OLDER_RELEASE";
+    /** The start of that error's message. */
+    static final String NODE_TOO_OLD = "the node is too old for this client and must be upgraded: ";
+
     static final Failure CLOSED = local(Code.FAILED_PRECONDITION, "the client is closed");
 
     /** Creates a failure that occurred before any node was contacted. */
@@ -23,6 +28,10 @@ record Failure(Code code, String message, String reason, Outcome outcome, String
     }
 
     static Failure of(Status status, Metadata trailers, boolean sent, String node) {
+        if (status.getCode() == Code.UNIMPLEMENTED) {
+            String cause = "it does not implement the call, or the address is not a node's client port";
+            return new Failure(Code.UNIMPLEMENTED, NODE_TOO_OLD + cause, OLDER_RELEASE, Outcome.NOT_APPLIED, node);
+        }
         String message = Objects.requireNonNullElse(
                 status.getDescription(), status.getCode().name());
         if (status.getCause() != null) {

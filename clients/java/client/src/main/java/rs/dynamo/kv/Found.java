@@ -92,8 +92,7 @@ public final class Found implements Event {
     /**
      * Returns a number that increases with every conditional write of the key. The result of a conditional
      * write has that write's token. The result of {@code getLinearizable} and {@link ConflictException#current}
-     * have the token of the conditional write that stored the value. It is 0 in all other cases, and until
-     * the cluster's upgrade is finished.
+     * have the token of the conditional write that stored the value. It is 0 in all other cases.
      */
     public long fencingToken() {
         return reply.getInfo().getFencingToken();

@@ -109,24 +109,6 @@ final class Operation {
         return sendWithRetries(method, () -> request, List.of());
     }
 
-    /**
-     * Runs {@code steps}, whose request the nodes of older releases do not implement, or else {@code fallback}.
-     */
-    <T> CompletableFuture<T> withFallback(
-            Supplier<CompletableFuture<T>> steps, Supplier<CompletableFuture<T>> fallback) {
-        if (cluster.expectsOlderNode(bucket.name(), key)) {
-            return fallback.get();
-        }
-        return steps.get().exceptionallyCompose(error -> {
-            if (lastFailure == null || lastFailure.code() != Code.UNIMPLEMENTED) {
-                return CompletableFuture.failedFuture(error);
-            }
-            lastFailure = null;
-            cluster.onOlderNode();
-            return fallback.get();
-        });
-    }
-
     /** Starts counting the attempts of a new request. */
     void resetAttempts() {
         attempts = 0;
@@ -195,7 +177,7 @@ final class Operation {
             if (result.failure() == null) {
                 return completedFuture(result.replies());
             }
-            // Only the last page has no token, but nodes of the first release also sent such a page before a failure.
+            // A page without a token completes the listing only if no error follows.
             var received = result.replies().stream()
                     .filter(page -> !page.getNextPageToken().isEmpty())
                     .toList();

@@ -62,7 +62,7 @@ final class Updates {
                 throw op.invalid("the tolerance must be at least 0 and less than 1, but is " + tolerance);
             }
             long toleranceMs = Math.min((long) (ttlMs * tolerance), ttlMs - 1);
-            return op.withFallback(() -> touchAtNode(op, ttlMs, toleranceMs), () -> readThenTouch(op, ttlMs))
+            return touchAtNode(op, ttlMs, toleranceMs)
                     .thenApply(found -> found.deleted()
                             ? new Found(
                                     found.bucket(),
@@ -80,16 +80,6 @@ final class Updates {
         op.bucket.quorum().applyToWrite(request::setW, request::setPw, request::setDw);
         return op.send(Methods.GET_AND_TOUCH, request.build())
                 .thenApply(reply -> checkTouchable(op, Reads.found(op, op.key, reply)));
-    }
-
-    private static CompletableFuture<Found> readThenTouch(Operation op, long ttlMs) {
-        return Reads.read(op)
-                .thenCompose(found -> checkTouchable(op, found).deleted()
-                        ? completedFuture(found)
-                        : new Updates(op).touch(found, ttlMs))
-                .exceptionallyCompose(error -> Threads.cause(error) instanceof ConflictException conflict
-                        ? completedFuture(conflict.current())
-                        : failedFuture(error));
     }
 
     /** Returns {@code found}, unless it is a CRDT or has siblings that differ. */
@@ -193,7 +183,7 @@ final class Updates {
      */
     private CompletableFuture<Found> swap(Found found, Plan plan, boolean readsAgain) {
         var request = plan.apply(found);
-        // A conditional write with the context of a deleted or expired value would be rejected.
+        // An empty context is the condition that the key has no value.
         return Writes.putIf(op, found.isAbsent() ? request.clearContext() : request)
                 .exceptionallyCompose(error -> {
                     if (!(Threads.cause(error) instanceof ConflictException conflict)) {

@@ -15,7 +15,7 @@ import rs.dynamo.kv.Bucket.Call;
  *
  * <p>The conditional writes ({@code create}, {@code replace}, {@code touch}, {@code deleteIf} and
  * {@code updateAtomic}) need a majority of the key's primaries. They are linearizable if the key is written
- * only conditionally and the cluster's upgrade is finished.
+ * only conditionally.
  *
  * @param <R> a {@link Found}, or a future of one
  */
@@ -36,7 +36,6 @@ public abstract sealed class Values<R> permits Client, AsyncClient {
     /**
      * Like {@link #get}, but returns the latest conditional write of the key that has taken effect, and its
      * {@link Found#fencingToken}. Needs a majority of the key's primaries, and ignores the read quorums.
-     * Fails with {@link InvalidException} until the cluster's upgrade is finished.
      */
     public R getLinearizable(String key) {
         return run(Reads.getLinearizable(key));
@@ -159,7 +158,7 @@ public abstract sealed class Values<R> permits Client, AsyncClient {
     /**
      * Like {@link #getAndTouch(String, Duration)}, but skips the write while it would move the expiry by less than
      * {@code tolerance} times the TTL, so that most calls for a busy key only read. The value can expire that much
-     * earlier. The tolerance must be at least 0 and less than 1; 0.01 suits sessions. Nodes of older releases ignore it.
+     * earlier. The tolerance must be at least 0 and less than 1; 0.01 suits sessions.
      */
     public R getAndTouch(String key, Duration ttl, double tolerance) {
         return run(Updates.getAndTouch(key, ttl, tolerance));

@@ -43,8 +43,6 @@ final class Watcher {
 
     /** The attempts in the current round over all nodes. */
     private final Map<Node, Integer> attemptsByNode = new HashMap<>();
-    /** The nodes tried since the last Ready. */
-    private final Set<Node> triedNodes = new HashSet<>();
 
     /** How often the client had moved to another cluster when the stream was opened. */
     private int moves;
@@ -119,8 +117,6 @@ final class Watcher {
                 return;
             }
             attempts++;
-            triedNodes.retainAll(nodes.all());
-            triedNodes.add(node);
             if (attemptsByNode.keySet().containsAll(nodes.all())) {
                 nextRound(node);
             }
@@ -222,7 +218,6 @@ final class Watcher {
         stream.snapshotKeys = null;
         stream.node.markHealthy();
         nextRound(stream.node);
-        triedNodes.clear();
         attempts = 1;
         tooLargePause = TOO_LARGE_PAUSE_MIN;
         backoff = Backoff.betweenAttempts();
@@ -236,10 +231,8 @@ final class Watcher {
     private void reconnectOrThrow(Failure failure) {
         watch.followed = 0;
         cancelStream();
-        // During an upgrade, some nodes can watch and others cannot.
-        boolean canTryOtherNodes = failure.code() == Code.UNIMPLEMENTED && !triedNodes.containsAll(nodes.all());
         long pause = backoff.nextNanos();
-        if (!failure.isRetryable() && !canTryOtherNodes) {
+        if (!failure.isRetryable()) {
             var id = Details.NONE.id();
             var error = failure.exception(new Details(
                     operation(), bucket.name(), name, failure.reason(), failure.node(), attempts, null, id, null));

@@ -33,28 +33,11 @@ final class Writes {
     /** Replaces all values of the operation's key. */
     static CompletableFuture<Found> overwrite(Operation op, ByteString value, long ttl) {
         var put = putRequest(op, value, ByteString.EMPTY, ttl);
-        var retryAge = new RetryAge();
-        return op.withFallback(() -> overwriteAtNode(op, put, retryAge), () -> readThenStore(op, put, retryAge));
-    }
-
-    private static CompletableFuture<Found> overwriteAtNode(
-            Operation op, Kv.PutRequest.Builder put, RetryAge retryAge) {
         var overwrite = Kv.OverwriteRequest.newBuilder();
         op.bucket.quorum().applyToRead(overwrite::setR, overwrite::setPr);
         Function<Kv.Attempt, Kv.OverwriteRequest> request =
                 attempt -> overwrite.setPut(put.setAttempt(attempt)).build();
-        return op.write(Methods.OVERWRITE, retryAge, request).thenApply(reply -> written(op, put.getValue(), reply));
-    }
-
-    private static CompletableFuture<Found> readThenStore(Operation op, Kv.PutRequest.Builder put, RetryAge retryAge) {
-        return Reads.read(op).thenCompose(found -> {
-            put.setContext(found.reply.getContext()).setBucketVersion(op.policyVersion());
-            // Siblings omitted from the response are replaced in the next round.
-            return store(op, put, retryAge)
-                    .thenCompose(written -> found.reply.getLeftOut() > 0
-                            ? readThenStore(op, put.setOpId(newId()), new RetryAge())
-                            : completedFuture(written));
-        });
+        return op.write(Methods.OVERWRITE, new RetryAge(), request).thenApply(reply -> written(op, value, reply));
     }
 
     static Call<Found> put(Found seen, ByteString value, Duration ttl) {
@@ -70,13 +53,9 @@ final class Writes {
     }
 
     static CompletableFuture<Found> store(Operation op, Kv.PutRequest.Builder put) {
-        return store(op, put, new RetryAge());
-    }
-
-    private static CompletableFuture<Found> store(Operation op, Kv.PutRequest.Builder put, RetryAge retryAge) {
         Function<Kv.Attempt, Kv.PutRequest> request =
                 attempt -> put.setAttempt(attempt).build();
-        return op.write(Methods.PUT, retryAge, request).thenApply(reply -> written(op, put.getValue(), reply));
+        return op.write(Methods.PUT, new RetryAge(), request).thenApply(reply -> written(op, put.getValue(), reply));
     }
 
     static Kv.PutRequest.Builder putRequest(Operation op, ByteString value, ByteString context, long ttl) {
@@ -199,7 +178,13 @@ final class Writes {
                     .setConflict(conflict)
                     .setTtlMs(Expiry.toMillis(op, ttl));
             return op.send(Methods.ENSURE_BUCKET, request.build()).thenAccept(reply -> {
-                if (reply.hasTtlMs() && reply.getTtlMs() != request.getTtlMs()) {
+                if (!reply.hasTtlMs()) {
+                    op.recordOutcome(Outcome.UNKNOWN);
+                    throw new InvalidException(
+                            Failure.NODE_TOO_OLD + "its response lacks the bucket's TTL",
+                            op.details(Failure.OLDER_RELEASE, op.node));
+                }
+                if (reply.getTtlMs() != request.getTtlMs()) {
                     Log.warn(TTL_MISMATCH.formatted(
                             op.bucket.name(), formatTtl(reply.getTtlMs()), formatTtl(request.getTtlMs())));
                 }
