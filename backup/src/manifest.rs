@@ -389,7 +389,7 @@ pub(crate) mod tests {
         }
         for (state, format) in [(crdt::compacted(&state, 0).unwrap(), 3), (state, 1)] {
             let record = crate::Record {
-                position: bytes::Bytes::new(),
+                position: Bytes::new(),
                 state: state.encode(),
             };
             let mut writer = crate::FileWriter::default();
