@@ -128,7 +128,7 @@ fn limits_of_deleted_policies_are_purged_from_all_views() {
     exchange(&mut first, &mut rolled_back);
     for view in [&first, &second, &rolled_back] {
         let names: Vec<&str> = view.policies().map(|(name, _)| name).collect();
-        assert_eq!(names, ["!floor", "!formats", "!region-limits/a", "a"]);
+        assert_eq!(names, ["!floor", "!region-limits/a", "a"]);
         assert_eq!(limits(view), [("a".to_owned(), LIMITS)]);
     }
 }
