@@ -1,5 +1,5 @@
-//! Upgrades from the last release to this one as `docs/upgrade.md` describes, rolls back, and upgrades again,
-//! under load from plain gRPC clients. No request may fail.
+//! Upgrades from the previous release to this one as `docs/upgrade.md` describes, rolls back, and upgrades
+//! again, under load from plain gRPC clients. No request may fail.
 //!
 //! Needs that release's `dynamo-node` and `dynamo-operator` binaries and their `librocksdb.so` in the
 //! directory `DYNAMO_RELEASED`, and its commit in `DYNAMO_RELEASED_COMMIT`, from which the chart is taken.
@@ -9,12 +9,13 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
+use dynamo_core::formats::{FORMATS, FORMATS_MIN};
 use dynamo_e2e::{
     cluster::{Cluster, is_ready, repo_root},
     command, forward, image, install,
     wait::{self, PollResult},
 };
-use dynamo_proto::admin::FinishUpgradeRequest;
+use dynamo_proto::admin::{FinishUpgradeRequest, StatusRequest};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
 use serde_json::json;
@@ -42,6 +43,11 @@ pub(crate) async fn older_release_is_upgraded_under_load(suite: &Suite) -> anyho
     let tags = ["--set", "image.tag=released", "--set", "nodeImage.tag=released"];
     install::install_chart(cluster, &extract_older_chart().await?, &tags).await?;
     apply_and_wait(suite).await?;
+    let older_formats = formats_written(cluster).await?;
+    ensure!(
+        older_formats >= FORMATS_MIN,
+        "the older release runs at format generation {older_formats}, which allows no rolling upgrade"
+    );
     let clients = Clients::start(suite, cluster, "upgrade", "").await?;
 
     let registry = std::env::var("DYNAMO_REGISTRY").ok();
@@ -79,7 +85,7 @@ pub(crate) async fn older_release_is_upgraded_under_load(suite: &Suite) -> anyho
         upgrade_operator().await?;
         cluster.patch_spec(&json!({"image": newer})).await?;
         wait_for_rollout(cluster, &newer).await?;
-        finish_upgrade(cluster).await
+        finish_upgrade(cluster, older_formats).await
     };
     step(&clients, "second upgrade, and its finish", upgrade_again).await?;
     clients.stop().await?;
@@ -223,17 +229,33 @@ async fn wait_for_rollout(cluster: &Cluster, expected: &str) -> anyhow::Result<(
     Ok(())
 }
 
-/// Finishes the upgrade, after which a downgrade is no longer possible.
-async fn finish_upgrade(cluster: &Cluster) -> anyhow::Result<()> {
-    let members = cluster.pods().await?;
-    let member = members.first().context("no members")?.name_any();
-    let (_forward, mut admin) = forward::admin(cluster, &member).await?;
-    // Between releases with the same format generation, the upgrade is finished from the start.
-    let mut was_finished = false;
-    for dry_run in [true, false, true] {
+async fn first_member(cluster: &Cluster) -> anyhow::Result<String> {
+    Ok(cluster.pods().await?.first().context("no members")?.name_any())
+}
+
+/// Returns the format generation of the cluster's last finished upgrade.
+async fn formats_written(cluster: &Cluster) -> anyhow::Result<u32> {
+    let (_forward, mut admin) = forward::admin(cluster, &first_member(cluster).await?).await?;
+    Ok(admin.status(StatusRequest {}).await?.into_inner().formats_written)
+}
+
+/// Finishes the upgrade from the format generation `older_formats`. Between releases of the same generation,
+/// the upgrade must be reported as already finished.
+async fn finish_upgrade(cluster: &Cluster, older_formats: u32) -> anyhow::Result<()> {
+    let (_forward, mut admin) = forward::admin(cluster, &first_member(cluster).await?).await?;
+    let is_same = older_formats == FORMATS;
+    for (dry_run, expected) in [(true, is_same), (false, is_same), (true, true)] {
         let response = admin.finish_upgrade(FinishUpgradeRequest { dry_run }).await?;
-        was_finished = response.into_inner().was_finished;
+        let was_finished = response.into_inner().was_finished;
+        ensure!(
+            was_finished == expected,
+            "was_finished is {was_finished} with dry_run {dry_run}, from generation {older_formats} to {FORMATS}"
+        );
     }
-    ensure!(was_finished, "the upgrade is not finished");
+    let written = formats_written(cluster).await?;
+    ensure!(
+        written == FORMATS,
+        "the cluster writes generation {written}, not {FORMATS}"
+    );
     Ok(())
 }
