@@ -3,9 +3,9 @@
 
 use std::{future::Future, net::IpAddr, sync::Arc, time::Duration};
 
-use dynamo_core::{ring::Placement, types::ClusterId};
+use dynamo_core::{formats::FORMATS_MIN, ring::Placement, types::ClusterId};
 use dynamo_proto::{
-    admin::{self as pb, admin_client::AdminClient, backup_client::BackupClient},
+    admin::{self as pb, admin_client::AdminClient},
     brief,
 };
 use tonic::transport::{Channel, Endpoint};
@@ -43,6 +43,9 @@ pub struct NodeReport {
     pub ring_hash: u64,
     /// Software version.
     pub release: String,
+    /// The format generation of the cluster's last finished upgrade. 0 from releases that cannot read
+    /// generation 5. Meaningless while the node has no ring.
+    pub formats_written: u32,
     /// The reason that the node is not ready. Empty if it is ready.
     pub not_ready_reason: String,
     /// Number of hints on the node: writes that it stores for unreachable members until it can deliver them.
@@ -65,9 +68,16 @@ pub struct NodeReport {
     /// The node's view of the replication with other regions. `None` if the node has not loaded a region
     /// list.
     pub regions: Option<pb::RegionsStatus>,
-    /// The cluster's most recent full restore. `None` if there has been none, or the node's release is too old
-    /// to report it.
+    /// The cluster's most recent full restore. `None` if there has been none.
     pub restore: Option<pb::RestoreStatus>,
+}
+
+impl NodeReport {
+    /// Returns true if the node runs below the oldest supported format generation. Other fields of such a
+    /// report may be missing.
+    pub fn is_too_old(&self) -> bool {
+        self.ring_epoch > 0 && self.formats_written < FORMATS_MIN
+    }
 }
 
 /// The size and the free space of a file system.
@@ -81,8 +91,7 @@ pub struct DiskUsage {
 /// The status that a node reports without querying other members.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BriefReport {
-    /// The status, in which `availability` is only the node's local estimate. Older releases do not support
-    /// brief responses, and report the cluster-wide availability.
+    /// The status, in which `availability` is only the node's local estimate.
     pub report: NodeReport,
     /// The members that the node's failure detector considers unreachable.
     pub unreached: Vec<String>,
@@ -130,35 +139,13 @@ pub enum AdminError {
     InvalidResponse { address: IpAddr, reason: String },
 }
 
-impl AdminError {
-    /// Returns true if the node's release does not implement the call.
-    pub fn is_unimplemented(&self) -> bool {
-        matches!(
-            self,
-            Self::Rejected {
-                code: tonic::Code::Unimplemented,
-                ..
-            }
-        )
-    }
-}
-
 /// The admin calls that the operator makes. Each node is addressed by its pod IP.
 pub trait Admin: Send + Sync + 'static {
     /// Returns a copy of this client that uses `credentials`.
     #[must_use]
     fn with_credentials(&self, credentials: Option<Arc<Credentials>>) -> Self;
-    /// Returns the node's identity and health, without making it query other members. The default
-    /// implementation returns the full status, as older releases do.
-    fn brief_status(&self, node: IpAddr) -> impl Future<Output = Result<BriefReport, AdminError>> + Send {
-        async move {
-            Ok(BriefReport {
-                report: self.status(node).await?,
-                unreached: Vec::new(),
-                is_in_transition: false,
-            })
-        }
-    }
+    /// Returns the node's identity and health, without making it query other members.
+    fn brief_status(&self, node: IpAddr) -> impl Future<Output = Result<BriefReport, AdminError>> + Send;
     /// Returns the node's identity and health. The node queries all members to compute the availability.
     fn status(&self, node: IpAddr) -> impl Future<Output = Result<NodeReport, AdminError>> + Send;
     /// Returns the ring that the node uses.
@@ -185,9 +172,7 @@ pub trait Admin: Send + Sync + 'static {
     fn brief_transition(
         &self,
         node: IpAddr,
-    ) -> impl Future<Output = Result<pb::TransitionResponse, AdminError>> + Send {
-        self.transition(node)
-    }
+    ) -> impl Future<Output = Result<pb::TransitionResponse, AdminError>> + Send;
     /// Previews a ring change without applying it.
     fn plan(
         &self,
@@ -217,11 +202,6 @@ pub trait Admin: Send + Sync + 'static {
         &self,
         node: IpAddr,
     ) -> impl Future<Output = Result<pb::AcceptLossResponse, AdminError>> + Send;
-    /// Returns the state of the node's restore, for releases that lack [`NodeReport::restore`].
-    fn restoring(
-        &self,
-        node: IpAddr,
-    ) -> impl Future<Output = Result<pb::RestoringResponse, AdminError>> + Send;
 }
 
 /// The gRPC implementation of [`Admin`]. Each call opens its own connection: pod IPs change often, and one
@@ -332,14 +312,6 @@ impl Admin for GrpcAdmin {
         };
         let call = async { self.connect(node).await?.accept_loss(request).await };
         call_with_timeout(node, "AcceptLoss", CHANGE_TIMEOUT, call).await
-    }
-
-    async fn restoring(&self, node: IpAddr) -> Result<pb::RestoringResponse, AdminError> {
-        let call = async {
-            let mut client = BackupClient::new(self.channel(node).await?);
-            client.restoring(pb::RestoringRequest {}).await
-        };
-        call_with_timeout(node, "Restoring", CALL_TIMEOUT, call).await
     }
 }
 
@@ -491,6 +463,7 @@ fn parse_report(node: IpAddr, status: pb::StatusResponse) -> Result<NodeReport, 
         ring_epoch: status.ring_epoch,
         ring_hash: status.ring_hash,
         release: status.release,
+        formats_written: status.formats_written,
         not_ready_reason: status.not_ready_reason,
         hints: status.hints,
         partitions_suspect: status.partitions_suspect,

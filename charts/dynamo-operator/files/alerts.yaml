@@ -3,8 +3,8 @@
 # The PodMonitors add the labels namespace, pod and dynamo_cluster. Nodes are scraped every 30 s, so a
 # two-minute window has enough samples for a rate.
 #
-# Alerts and metrics have their released names here (docs/previews.md), so that existing routes and silences
-# match, and older nodes are covered. templates/monitoring.yaml can rename the alerts.
+# Alerts and metrics have their released names here, so that existing routes and silences match.
+# templates/monitoring.yaml can rename the alerts.
 groups:
   - name: dynamo
     rules:

@@ -4,13 +4,9 @@
 //! later manual change is kept, unless `spec.enforce` is set, and the object's status reports the drift.
 //! Deleting an object changes neither the policy nor the data.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
+use dynamo_core::formats::FORMATS_MIN;
 use dynamo_proto::admin::QuotaUsage;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
@@ -24,6 +20,7 @@ use serde_json::json;
 use self::decision::{Decision, decide, has_limits, name_of};
 use super::{
     context::Context,
+    message::{NODES_TOO_OLD, UPGRADE_WITH_STOP},
     model::objects::PodInfo,
     names,
     observe::secrets::{credentials, read_tls_secrets},
@@ -48,16 +45,13 @@ const WHILE_WAITING: Duration = Duration::from_secs(5);
 const TRIES: usize = 3;
 /// Maximum number of members whose estimates of a bucket's size one reconciliation pass reads.
 const USAGE_SAMPLES: usize = 9;
-/// Condition reason: some members do not enforce the spec's limits.
-const NODES_TOO_OLD: &str = "NodesTooOld";
 
 /// The result of synchronizing a bucket's policy.
-struct Synced {
-    decision: Decision,
-    /// A member whose release does not support the limits that the spec sets.
-    outdated_member: Option<String>,
-    /// `None` if the bucket has no storage quota, or the members' release does not report its usage.
-    usage: Option<QuotaUsage>,
+enum Synced {
+    /// The nodes have the policy, or a manual change of it. The usage is `None` without a storage quota.
+    Decided(Decision, Option<QuotaUsage>),
+    /// Nothing was changed, because the spec sets limits that the members may not enforce.
+    NodesTooOld,
 }
 
 /// Runs one reconciliation pass for a `DynamoBucket`.
@@ -91,9 +85,17 @@ pub async fn reconcile<A: Admin>(
         }
         Some(cluster) => {
             match sync_policy(&object, &context, cluster, written && !object.spec.enforce).await? {
-                Ok(synced) => {
-                    let within_quota = synced.usage.as_ref().map(quota::condition);
-                    (true, ready_condition(synced), within_quota)
+                Ok(Synced::Decided(decision, usage)) => (
+                    true,
+                    ready_condition(decision),
+                    usage.as_ref().map(quota::condition),
+                ),
+                Ok(Synced::NodesTooOld) => {
+                    let message = format!(
+                        "cannot apply a policy with spec.limits: the members run below format generation \
+                         {FORMATS_MIN}. {UPGRADE_WITH_STOP}"
+                    );
+                    not_applied(NODES_TOO_OLD, message)
                 }
                 Err(AdminError::Rejected { reason: cause, .. }) => not_applied("Refused", cause),
                 Err(error) => not_applied("NoMember", error.to_string()),
@@ -109,9 +111,7 @@ pub async fn reconcile<A: Admin>(
             old.observed_generation
         },
         cluster_id: if applied {
-            // Without the cluster ID, the spec counts as not written, so the limits are set after the
-            // upgrade.
-            cluster_id.filter(|_| update.reason != NODES_TOO_OLD)
+            cluster_id
         } else {
             old.cluster_id.clone()
         },
@@ -140,17 +140,9 @@ pub async fn reconcile<A: Admin>(
 }
 
 /// Returns the Ready condition of a bucket whose policy the nodes have accepted.
-fn ready_condition(synced: Synced) -> ConditionUpdate {
-    let (truth, reason, message) = match (synced.outdated_member, synced.decision) {
-        (Some(member), _) => (
-            ConditionStatus::False,
-            NODES_TOO_OLD,
-            format!(
-                "spec.limits is not enforced by member {member}, whose release does not support limits. The \
-                 rest of the policy is in effect. Upgrade the cluster's image"
-            ),
-        ),
-        (None, Decision::Drifted(fields)) => (
+fn ready_condition(decision: Decision) -> ConditionUpdate {
+    let (truth, reason, message) = match decision {
+        Decision::Drifted(fields) => (
             ConditionStatus::False,
             "PolicyDiffers",
             format!(
@@ -159,7 +151,7 @@ fn ready_condition(synced: Synced) -> ConditionUpdate {
                 fields.join(", ")
             ),
         ),
-        (None, Decision::UpToDate | Decision::Set(_)) => (
+        Decision::UpToDate | Decision::Set(_) => (
             ConditionStatus::True,
             "Applied",
             "the bucket's policy matches the spec".into(),
@@ -187,16 +179,14 @@ async fn sync_policy<A: Admin>(
         context
             .admin
             .with_credentials(credentials(tls_secrets.as_ref(), &object.spec.cluster, &pods));
-    let is_ready = |pod: &PodInfo| pod.ready && !pod.deleting;
-    let ready = pods.iter().filter(|(_, pod)| is_ready(pod));
-    let ready = ready.filter_map(|(name, pod)| Some((name.as_str(), pod.ip?, pod.image.as_deref())));
-    let ready: Vec<ReadyMember> = ready.collect();
+    let ready = pods.values().filter(|pod| pod.ready && !pod.deleting);
+    let ready: Vec<IpAddr> = ready.filter_map(|pod| pod.ip).collect();
     let mut last = Err(AdminError::NoResponse {
         address: IpAddr::from([0, 0, 0, 0]),
         reason: "no member is ready".into(),
     });
-    for member in ready.iter().take(TRIES) {
-        last = sync_policy_via(object, &admin, *member, &ready, written).await;
+    for node in ready.iter().take(TRIES) {
+        last = sync_policy_via(object, &admin, *node, &ready, written).await;
         if matches!(last, Ok(_) | Err(AdminError::Rejected { .. })) {
             break;
         }
@@ -204,16 +194,17 @@ async fn sync_policy<A: Admin>(
     Ok(last)
 }
 
-/// The name, address and image of a ready member.
-type ReadyMember<'a> = (&'a str, IpAddr, Option<&'a str>);
-
 async fn sync_policy_via<A: Admin>(
     object: &DynamoBucket,
     admin: &A,
-    (member, node, image): ReadyMember<'_>,
-    ready: &[ReadyMember<'_>],
+    node: IpAddr,
+    ready: &[IpAddr],
     written: bool,
 ) -> Result<Synced, AdminError> {
+    // The format generation is cluster-wide, so one member's report covers the others.
+    if has_limits(object) && admin.brief_status(node).await?.report.is_too_old() {
+        return Ok(Synced::NodesTooOld);
+    }
     let list = admin.buckets(node).await?;
     let decision = decide(object, &list, written);
     if let Decision::Set(request) = &decision {
@@ -224,11 +215,6 @@ async fn sync_policy_via<A: Admin>(
         );
         admin.set_bucket(node, request.clone()).await?;
     }
-    let outdated_member = match (has_limits(object), list.supports_limits) {
-        (false, _) => None,
-        (true, false) => Some(member.to_owned()),
-        (true, true) => find_member_without_limits(admin, ready, image).await?,
-    };
     let name = name_of(object);
     let has_quota = match &decision {
         Decision::Set(request) => request.limits.as_ref(),
@@ -241,39 +227,19 @@ async fn sync_policy_via<A: Admin>(
     } else {
         None
     };
-    Ok(Synced {
-        decision,
-        outdated_member,
-        usage,
-    })
+    Ok(Synced::Decided(decision, usage))
 }
 
 /// Returns the highest quota usage that the sampled members report for `bucket`. Each member enforces the
 /// quota by its own estimate.
-async fn read_usage<A: Admin>(admin: &A, ready: &[ReadyMember<'_>], bucket: &str) -> Option<QuotaUsage> {
+async fn read_usage<A: Admin>(admin: &A, ready: &[IpAddr], bucket: &str) -> Option<QuotaUsage> {
     let mut reports = Vec::new();
-    for &(_, node, _) in ready.iter().take(USAGE_SAMPLES) {
+    for &node in ready.iter().take(USAGE_SAMPLES) {
         if let Ok(list) = admin.buckets(node).await {
             reports.extend(list.usage.into_iter().find(|usage| usage.bucket == bucket));
         }
     }
     reports.into_iter().max_by_key(QuotaUsage::percent)
-}
-
-/// Returns a member that does not support limits. Queries one member for each image other than `known_image`,
-/// so it sends requests only during an upgrade.
-async fn find_member_without_limits<A: Admin>(
-    admin: &A,
-    ready: &[ReadyMember<'_>],
-    known_image: Option<&str>,
-) -> Result<Option<String>, AdminError> {
-    let mut images = BTreeSet::from([known_image]);
-    for &(member, node, image) in ready {
-        if images.insert(image) && !admin.buckets(node).await?.supports_limits {
-            return Ok(Some(member.to_owned()));
-        }
-    }
-    Ok(None)
 }
 
 /// Logs a failed pass and requeues the object.

@@ -1,4 +1,10 @@
-//! Formatting of lists and sizes in conditions and events.
+//! Formatting of lists and sizes in conditions and events, and the texts that several conditions share.
+
+/// Condition reason: members run a release or a format generation that the operator does not support.
+pub const NODES_TOO_OLD: &str = "NodesTooOld";
+/// The remedy for [`NODES_TOO_OLD`].
+pub const UPGRADE_WITH_STOP: &str = "Upgrade the DynamoCluster with a full stop: set spec.stopped to true, wait \
+    until no pod runs, then set spec.image to the new image and spec.stopped to false";
 
 /// Maximum number of entries listed in a message.
 pub const LISTED_MAX: usize = 5;

@@ -107,8 +107,7 @@ pub const PVC_TEMPLATE: &str = "data";
 pub const SECURITY_VOLUME: &str = "dynamo-security";
 /// Mount path of the certificate directory.
 pub const SECURITY_DIR: &str = "/etc/dynamo-security";
-/// The environment variable that passes the certificate directory to nodes. It is not a setting in the
-/// configuration file, because older nodes refuse to start with unknown settings.
+/// The environment variable that passes the certificate directory to nodes.
 pub const SECURITY_VARIABLE: &str = "DYNAMO_SECURITY_DIR";
 /// The environment variable that makes nodes serve the region port.
 pub const REGION_LISTEN_VARIABLE: &str = "DYNAMO_REGION_LISTEN";

@@ -25,6 +25,7 @@ use crate::crd::{DynamoCluster, conditions::truncate};
 
 pub mod auto_expand;
 mod intervention;
+mod old_members;
 mod resizes;
 mod restarts;
 mod safety;
@@ -306,7 +307,11 @@ impl Planner<'_> {
         if self.cluster.should_stop {
             return (Step::Idle, self.stopped());
         }
-        if let Some(stalled) = self.foreign_volume().or_else(|| self.ring_mismatch()) {
+        if let Some(stalled) = self
+            .foreign_volume()
+            .or_else(|| self.ring_mismatch())
+            .or_else(|| self.too_old_for_change())
+        {
             return (Step::Idle, stalled);
         }
         let repair = || self.repair()?.ok();

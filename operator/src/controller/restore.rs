@@ -20,7 +20,8 @@ use super::{
     apply::ApplyInputs,
     context::Context,
     k8s::is_permanent_rejection,
-    model::cluster::RestoreState,
+    message::NODES_TOO_OLD,
+    model::{cluster::RestoreState, members::too_old_message},
     names,
     restore_state::{DONE, NOT_NEW, state},
     status::set_condition,
@@ -159,12 +160,16 @@ async fn advance_pending<A: Admin>(
         let message = "spec.paused is true, so the operator changes nothing";
         return Ok(Some(not_restored("Paused", message)));
     }
+    // Such members may omit a restore from their reports, which would look like a finished cancellation.
+    if let Some(message) = too_old_message(cluster, &inputs.plan.members) {
+        return Ok(Some(not_restored(NODES_TOO_OLD, message)));
+    }
     // Read the Job first, so that the members' reports include all effects of a pod that has ended.
     let runner = Runner::read(&context.client, source).await?;
     let admin = context
         .admin
         .with_credentials(inputs.observed.credentials.clone());
-    let members = members::query(&admin, &inputs.plan.members, runner.has_succeeded()).await;
+    let members = members::query(&admin, &inputs.plan.members).await;
     let from = requested_backup(source);
     let update = match Goal::of(from, &members, cluster.is_adopted(), status.ring.is_some()) {
         Goal::Record(report) => return record(context, inputs, &runner, report, status).await.map(Some),

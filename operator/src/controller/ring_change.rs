@@ -113,8 +113,7 @@ impl ChangePlanner<'_> {
                 .values()
                 .find_map(|report| report.as_ref().err());
             let message = format!(
-                "the ring has to change, but no member has reported whether a transition is in progress{}. \
-                 Members on a release that does not support ring changes need a newer image first",
+                "the ring has to change, but no member has reported whether a transition is in progress{}",
                 reason.map_or_else(String::new, |reason| format!(" ({reason})"))
             );
             return Some(NextRing::Wait("RingUnknown", message));

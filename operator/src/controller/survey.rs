@@ -71,14 +71,11 @@ fn groups_without_availability(briefs: &[Result<BriefReport, AdminError>]) -> Ve
             unreached: brief.unreached.iter().map(String::as_str).collect(),
         }
     });
-    let is_estimate = |(_, brief): &(usize, &BriefReport)| {
-        let availability = brief.report.availability.as_ref();
-        availability.is_some_and(|availability| !brief::is_cluster_wide(availability))
-    };
+    let has_estimate = |(_, brief): &(usize, &BriefReport)| brief.report.availability.is_some();
     let groups = group_by_reachability(&reports.collect::<Vec<_>>()).into_iter();
     let groups = groups.map(|group| {
         let members = group.into_iter().map(|position| responses[position]);
-        members.filter(is_estimate).map(|(index, _)| index).collect()
+        members.filter(has_estimate).map(|(index, _)| index).collect()
     });
     groups.filter(|group: &Vec<usize>| !group.is_empty()).collect()
 }

@@ -159,7 +159,7 @@ pub struct DynamoBucketStatus {
     /// Generation of the spec that the operator last applied to the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// ID of the cluster to which the spec was applied. Absent while the nodes do not support its limits.
+    /// ID of the cluster to which the spec was applied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
     /// Ready: the bucket policy in the cluster matches the spec. WithinQuota: the bucket is below its storage

@@ -617,12 +617,12 @@ pub struct Limits {
     #[serde(default = "defaults::requests_in_flight_max")]
     #[schemars(range(min = 1, max = 100_000))]
     pub requests_in_flight_max: i32,
-    /// Whether background work, such as an import, yields to applications. Default: true. Nodes of
-    /// earlier releases do not start with this field. A change causes a rolling restart.
+    /// Whether background work, such as an import, yields to applications. Default: true. A change causes a
+    /// rolling restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fair_sharing: Option<bool>,
-    /// Latency in milliseconds from which a request is logged as slow, 1 to 3600000. Default: 100. Nodes of
-    /// earlier releases do not start with this field. A change causes a rolling restart.
+    /// Latency in milliseconds from which a request is logged as slow, 1 to 3600000. Default: 100. A change
+    /// causes a rolling restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 3_600_000))]
     pub slow_request_ms: Option<i32>,

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use dynamo_core::formats::FORMATS_MIN;
 use dynamo_operator::{controller::buckets, crd::bucket::DynamoBucket};
 use dynamo_operator_sim::world::{Simulated, World};
 use dynamo_proto::admin as pb;
-use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 
@@ -84,26 +84,15 @@ async fn manual_limits_are_kept_unless_the_spec_sets_them() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn limits_are_reported_as_unenforced_until_all_members_are_upgraded() {
-    let world = with_bucket(json!({"requestsPerSecond": 100})).await;
-    let mut ips = Vec::new();
-    for member in MEMBERS {
-        ips.push(world.ip(member).await);
-    }
-    world.nodes.ignore_bucket_limits(&ips);
-    assert_ready(&world, "NodesTooOld", "demo-a-0").await;
-    assert_eq!(world.nodes.bucket("likes").unwrap().ttl_ms, 60_000);
+async fn policy_with_limits_is_applied_only_after_old_members_are_upgraded() {
+    let world = with_bucket(Value::Null).await;
+    world.nodes.set_formats_written(FORMATS_MIN - 1);
+    assert_ready(&world, "Applied", "").await;
+    change(&world, json!({"limits": {"requestsPerSecond": 100}})).await;
+    assert_ready(&world, "NodesTooOld", "spec.stopped").await;
     assert_eq!(world.nodes.bucket_limits("likes"), (0, 0));
 
-    let image = Patch::Merge(json!({"spec": {"containers": [{"name": "node", "image": "newer"}]}}));
-    let pods = world.api::<Pod>();
-    pods.patch(MEMBERS[0], &PatchParams::default(), &image)
-        .await
-        .unwrap();
-    world.nodes.ignore_bucket_limits(&ips[1..]);
-    assert_ready(&world, "NodesTooOld", "demo-b-0").await;
-
-    world.nodes.ignore_bucket_limits(&[]);
+    world.nodes.set_formats_written(FORMATS_MIN);
     assert_ready(&world, "Applied", "").await;
     assert_eq!(world.nodes.bucket_limits("likes"), (100, 0));
 }

@@ -42,7 +42,8 @@
 //! | a restore fails, is changed or cancelled, lacks files, or loses a member | `restores` |
 //! | Velero restores the namespace; a restored cluster is recreated | `recreation` |
 //! | the private key of an encrypted backup is missing or wrong | `encrypted_restore` |
-//! | a bucket's limits are changed manually, or some nodes do not support limits | `bucket_limits` |
+//! | a bucket's limits are changed manually, or the members are too old for limits | `bucket_limits` |
+//! | members run below the oldest supported format generation | `old_members` |
 //! | a cluster migrates to TLS and back; its Secrets are deleted or belong to another cluster | `security` |
 //! | a region's Secret is copied or deleted; the operator is killed while it sets up a region | `regions` |
 //!
@@ -63,6 +64,7 @@ mod events;
 mod faults;
 mod idle_load;
 mod loss;
+mod old_members;
 mod outages;
 mod pass_cost;
 mod recreation;

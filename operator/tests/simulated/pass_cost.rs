@@ -41,15 +41,6 @@ async fn pass_sends_two_brief_requests_per_member_and_a_constant_number_of_other
 }
 
 #[tokio::test(start_paused = true)]
-async fn older_nodes_are_not_queried_twice() {
-    let world = &serving(6).await.world;
-    world.nodes.ignore_brief_requests();
-    let calls = calls_of_one_pass(world).await;
-    assert_eq!((calls.get("status"), calls.get("transition")), (None, None));
-    assert_eq!(condition_status(&world.status("demo").await, "Ready"), "True");
-}
-
-#[tokio::test(start_paused = true)]
 async fn member_with_broken_links_reports_its_own_availability() {
     let world = &serving(6).await.world;
     let peers = ["demo-a-0", "demo-a-1", "demo-b-0", "demo-b-1"];

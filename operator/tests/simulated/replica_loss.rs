@@ -144,17 +144,6 @@ async fn loss_of_two_volumes_stalls_until_data_loss_is_accepted() {
         .await;
 }
 
-/// Older nodes do not report cluster-wide availability, so the operator counts the intact members itself.
-#[tokio::test(start_paused = true)]
-async fn cluster_of_older_nodes_is_not_ready_after_losing_two_volumes() {
-    let (world, operator) = serving(json!({})).await;
-    world.nodes.simulate_older_release();
-    lose_two_volumes(&world, &operator).await;
-    let status = world.status("demo").await;
-    let statuses = ["Ready", "QuorumAvailable"].map(|type_| condition_status(&status, type_));
-    assert_eq!((statuses, status.ready_members), (["False", "False"], 1));
-}
-
 pub(crate) async fn lose_two_volumes(world: &World, operator: &Operator) {
     for member in &MEMBERS[..2] {
         world.delete_pvc(member).await;

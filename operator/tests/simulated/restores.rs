@@ -277,7 +277,7 @@ async fn restore_that_is_requested_again_during_a_cancellation_still_runs() {
         .faults
         .calls()
         .iter()
-        .any(|call| call.description.contains("query restore"))
+        .any(|call| call.description.ends_with("jobs/demo-restore"))
     {
         assert!(futures::poll!(&mut pass).is_pending());
         tokio::task::yield_now().await;
@@ -352,12 +352,15 @@ async fn missing_files_stop_the_job_and_are_reported_until_they_are_restored() {
     assert_eq!(world.status("demo").await.restored.unwrap().missing, "");
 }
 
+/// The members know no details of a restore that an earlier `dynamoctl` has started.
 #[tokio::test(start_paused = true)]
-async fn result_on_earlier_release_comes_from_the_job_and_outlasts_the_disks() {
+async fn result_of_earlier_dynamoctl_comes_from_the_job_and_outlasts_the_disks() {
     let (simulated, operator) = restoring_cluster().await;
     let world = &simulated.world;
-    world.nodes.simulate_older_release();
-    world.nodes.set_restore(Some(&report(Phase::Restored)));
+    world.nodes.set_restore(Some(&RestoreStatus {
+        records: 0,
+        ..report(Phase::Restored)
+    }));
     let log = "{\"number\":42,\"records\":7}\n{\"error\":\"files/7f/3 is damaged\",\"partial_restore\":true}";
     set_job_pod(world, "demo-restore", log, "Running", json!({"running": {}})).await;
     assert_restored(world, &operator, "Restoring", "waiting for the result").await;

@@ -28,6 +28,8 @@ use kube::{
 };
 use serde_json::{Value, json};
 
+use super::old_members::restart_with_stop;
+
 const DAY: Duration = Duration::from_hours(24);
 
 fn spec(security: &Value) -> Value {
@@ -398,21 +400,15 @@ async fn certificate_with_mismatched_key_is_rejected_and_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_too_old_for_tls_stay_in_plaintext_and_are_reported() {
-    let mut old = spec(&Value::Null);
+async fn nodes_too_old_for_tls_are_reported_and_get_tls_after_a_stop() {
+    let mut old = spec(&json!({"tls": "Required"}));
     old["image"] = json!("dynamo-node:old");
-    let world = Simulated::serving(old).await.world;
+    let world = Simulated::new().await.world;
+    world.create("demo", old).await.unwrap();
     let operator = world.operator();
-    world
-        .patch_spec("demo", json!({"security": {"tls": "Required"}}))
-        .await
-        .unwrap();
-    world.run_until_tls_step(&operator, None).await;
+    world.run_rounds(&operator, 5).await;
     assert_eq!(secured_reason(&world.status("demo").await), "NodesTooOld");
-    world
-        .patch_spec("demo", json!({"image": "dynamo-node:new"}))
-        .await
-        .unwrap();
+    restart_with_stop(&world, &operator, "dynamo-node:new").await;
     world.run_until_tls_step(&operator, Some(TlsStep::Require)).await;
     assert_eq!(secured_reason(&world.status("demo").await), "OpenToEveryone");
 }

@@ -407,7 +407,7 @@ impl Kubelet {
     }
 
     /// Starts the pod's node if possible, and writes the pod's status. An image name that contains `bad`
-    /// cannot be pulled, and one that contains `old` has no TLS support.
+    /// cannot be pulled, and one that contains `old` is a release before format generation 5, without TLS.
     async fn update_pod_status(&self, pod: &Pod, pvcs: &Pvcs) {
         let spec = pod.spec.as_ref().unwrap();
         if let Some(pvc) = pvcs.get(&format!("data-{}", pod.name_any())) {
@@ -442,7 +442,8 @@ impl Kubelet {
         }
         let image = spec.containers[0].image.clone().unwrap_or_default();
         let (ip, is_bad_image) = (ip_of(pod).unwrap_or_else(allocate_ip), image.contains("bad"));
-        let mounted = self.sync_secret(pod, ip, !image.contains("old")).await;
+        let is_old = image.contains("old");
+        let mounted = self.sync_secret(pod, ip, !is_old).await;
         if !mounted {
             let waiting = json!({"waiting": {"reason": "ContainerCreating"}});
             let status = json!({"phase": "Pending", "containerStatuses": [{
@@ -452,7 +453,7 @@ impl Kubelet {
         }
         if !is_bad_image {
             let pvc = &pvcs[&format!("data-{}", pod.name_any())];
-            self.nodes.start(ip, pvc.metadata.uid.as_ref().unwrap());
+            self.nodes.start(ip, pvc.metadata.uid.as_ref().unwrap(), is_old);
         }
         let ready = !is_bad_image && self.nodes.is_ready(ip);
         let state = if is_bad_image {

@@ -8,11 +8,12 @@ use std::{
 };
 
 use dynamo_core::{
+    formats::FORMATS,
     ring::{Member, Placement, Ring},
     types::{ClusterId, MemberId, Zone},
 };
 use dynamo_operator::admin::{Admin, AdminError, BriefReport, Credentials, DiskUsage, NodeReport, NodeState};
-use dynamo_proto::admin::{self as pb, restore_status::Phase, restoring_response::Stage};
+use dynamo_proto::admin::{self as pb, restore_status::Phase};
 use dynamo_tls::{files::Files, nodes::TlsStep};
 
 use crate::{
@@ -40,12 +41,9 @@ pub struct Volume {
 }
 
 impl Volume {
-    fn restore_stage(&self) -> Stage {
-        match self.restore.as_ref().map(pb::RestoreStatus::phase) {
-            None | Some(Phase::Cancelled) => Stage::Unspecified,
-            Some(Phase::Restored) => Stage::Over,
-            Some(_) => Stage::Filling,
-        }
+    fn is_restoring(&self) -> bool {
+        let phase = self.restore.as_ref().map(pb::RestoreStatus::phase);
+        !matches!(phase, None | Some(Phase::Cancelled | Phase::Restored))
     }
 }
 
@@ -69,17 +67,15 @@ pub(super) struct State {
     bucket_limits: BTreeMap<String, pb::BucketLimits>,
     /// Each node's estimate of the size of every bucket.
     bucket_bytes: BTreeMap<IpAddr, u64>,
-    /// The nodes whose release does not support bucket limits.
-    without_limits: BTreeSet<IpAddr>,
+    /// The nodes whose release reports neither its format generation nor a restore.
+    old_nodes: BTreeSet<IpAddr>,
+    /// See [`Nodes::set_formats_written`].
+    formats_written: u32,
     /// Members that have had data. If such a member joins again while it is in the ring, it has lost its
     /// data.
     known_members: BTreeSet<(ClusterId, String)>,
     /// See [`Nodes::set_rebuild_turns`].
     pub(super) rebuild_turns: u32,
-    /// See [`Nodes::simulate_older_release`].
-    pub(super) is_older_release: bool,
-    /// See [`Nodes::ignore_brief_requests`].
-    ignores_brief: bool,
     /// See [`Nodes::break_links`].
     broken_links: BTreeMap<IpAddr, Vec<String>>,
     pub(super) losses_accepted: u32,
@@ -99,11 +95,10 @@ impl Default for State {
             buckets: BTreeMap::new(),
             bucket_limits: BTreeMap::new(),
             bucket_bytes: BTreeMap::new(),
-            without_limits: BTreeSet::new(),
+            old_nodes: BTreeSet::new(),
+            formats_written: FORMATS,
             known_members: BTreeSet::new(),
             rebuild_turns: REBUILD_TURNS,
-            is_older_release: false,
-            ignores_brief: false,
             broken_links: BTreeMap::new(),
             losses_accepted: 0,
         }
@@ -115,9 +110,10 @@ impl Default for State {
 pub struct Nodes(pub(super) Arc<Mutex<State>>);
 
 impl Nodes {
-    /// Starts a node at `ip` on the volume of this PVC.
-    pub fn start(&self, ip: IpAddr, pvc_uid: &str) {
+    /// Starts a node at `ip` on the volume of this PVC. `is_old` selects a release before format generation 5.
+    pub fn start(&self, ip: IpAddr, pvc_uid: &str, is_old: bool) {
         let mut state = self.0.lock().unwrap();
+        state.old_nodes.extend(is_old.then_some(ip));
         state.volumes.entry(pvc_uid.into()).or_default();
         state.running.insert(ip, pvc_uid.into());
     }
@@ -126,6 +122,7 @@ impl Nodes {
     pub fn stop(&self, ip: IpAddr) {
         let mut state = self.0.lock().unwrap();
         state.running.remove(&ip);
+        state.old_nodes.remove(&ip);
         state.tls_dirs.remove(&ip);
     }
 
@@ -184,9 +181,9 @@ impl Nodes {
         self.0.lock().unwrap().broken_links.insert(ip, members);
     }
 
-    /// Makes all nodes send full responses to requests for brief ones, as older releases do.
-    pub fn ignore_brief_requests(&self) {
-        self.0.lock().unwrap().ignores_brief = true;
+    /// Sets the format generation of the last finished upgrade.
+    pub fn set_formats_written(&self, generation: u32) {
+        self.0.lock().unwrap().formats_written = generation;
     }
 
     /// Makes all nodes reachable again.
@@ -257,11 +254,6 @@ impl Nodes {
         self.0.lock().unwrap().bucket_bytes.insert(ip, bytes);
     }
 
-    /// Makes exactly the nodes at `ips` ignore bucket limits, as older releases do.
-    pub fn ignore_bucket_limits(&self, ips: &[IpAddr]) {
-        self.0.lock().unwrap().without_limits = ips.iter().copied().collect();
-    }
-
     /// Returns the number of distinct initial rings created, across all clusters.
     pub fn initial_rings(&self) -> usize {
         self.0.lock().unwrap().initial_rings.len()
@@ -295,7 +287,8 @@ impl State {
         };
         let listed = ring.is_some_and(|ring| ring.members().iter().any(|m| m.id.as_str() == member_id));
         let suspect = Self::suspect_partitions(&volume);
-        let mut availability = volume.ring.as_ref().and_then(|ring| self.availability(ring));
+        let is_old = self.old_nodes.contains(&ip);
+        let mut availability = volume.ring.as_ref().map(|ring| self.availability(ring));
         if let Some(availability) = availability
             .as_mut()
             .filter(|_| self.broken_links.contains_key(&ip))
@@ -315,9 +308,15 @@ impl State {
             ring_epoch: ring.map_or(0, Ring::epoch),
             ring_hash: ring.map_or(0, Ring::hash),
             release: "0.1.0".into(),
+            formats_written: match ring {
+                _ if is_old => 0,
+                // A node learns the generation from its cluster.
+                None => 1,
+                Some(_) => self.formats_written,
+            },
             not_ready_reason: match (listed, suspect) {
                 (false, _) => "no ring".into(),
-                _ if volume.restore_stage() == Stage::Filling => "restoring: reads are rejected".into(),
+                _ if volume.is_restoring() => "restoring: reads are rejected".into(),
                 (true, 0) => String::new(),
                 (true, count) => {
                     format!("suspect: {count} partitions still have to be recovered from other members")
@@ -337,7 +336,7 @@ impl State {
             security: self.tls_dirs.get(&ip).map(TlsDir::status),
             availability,
             regions: None,
-            restore: volume.restore.filter(|_| !self.is_older_release),
+            restore: volume.restore.filter(|_| !is_old),
         })
     }
 
@@ -511,13 +510,11 @@ impl Admin for FakeAdmin {
     async fn brief_status(&self, node: IpAddr) -> Result<BriefReport, AdminError> {
         let respond = |state: &mut State| {
             let mut report = state.report(node)?;
-            if !state.ignores_brief {
-                // A local estimate includes no other member's recovery state, and no summary.
-                report.availability = report.availability.map(|availability| pb::Availability {
-                    partitions: availability.partitions,
-                    ..pb::Availability::default()
-                });
-            }
+            // A local estimate includes no other member's recovery state, and no summary.
+            report.availability = report.availability.map(|availability| pb::Availability {
+                partitions: availability.partitions,
+                ..pb::Availability::default()
+            });
             Ok(BriefReport {
                 report,
                 unreached: state.broken_links.get(&node).cloned().unwrap_or_default(),
@@ -561,10 +558,8 @@ impl Admin for FakeAdmin {
         let respond = |state: &mut State| {
             let volume = state.volume(node)?.clone();
             let mut response = state.transition_response(&volume);
-            if !state.ignores_brief {
-                response.base_members.clear();
-                response.next_members.clear();
-            }
+            response.base_members.clear();
+            response.next_members.clear();
             Ok(response)
         };
         self.call(node, "brief transition", false, respond).await
@@ -582,8 +577,7 @@ impl Admin for FakeAdmin {
 
     async fn buckets(&self, node: IpAddr) -> Result<pb::ListBucketsResponse, AdminError> {
         let list = |state: &mut State| {
-            let supports_limits = !state.without_limits.contains(&node);
-            let limits = state.bucket_limits.values().filter(|_| supports_limits);
+            let limits = state.bucket_limits.values();
             let quotas = limits.clone().filter(|limits| limits.storage_bytes > 0);
             let usage = quotas.map(|limits| pb::QuotaUsage {
                 bucket: limits.bucket.clone(),
@@ -594,7 +588,6 @@ impl Admin for FakeAdmin {
                 usage: usage.collect(),
                 buckets: state.buckets.values().cloned().collect(),
                 limits: limits.cloned().collect(),
-                supports_limits,
                 ..pb::ListBucketsResponse::default()
             })
         };
@@ -611,7 +604,7 @@ impl Admin for FakeAdmin {
                     "replicas exceeds the replication factor of 3",
                 ));
             }
-            if let Some(mut limits) = limits.filter(|_| !state.without_limits.contains(&node)) {
+            if let Some(mut limits) = limits {
                 limits.bucket.clone_from(&bucket.name);
                 state.bucket_limits.insert(bucket.name.clone(), limits);
             }
@@ -637,17 +630,5 @@ impl Admin for FakeAdmin {
     async fn accept_loss(&self, node: IpAddr) -> Result<pb::AcceptLossResponse, AdminError> {
         self.call(node, "accept loss", true, |state| state.accept_loss(node))
             .await
-    }
-
-    async fn restoring(&self, node: IpAddr) -> Result<pb::RestoringResponse, AdminError> {
-        let respond = |state: &mut State| {
-            let volume = state.volume(node)?;
-            Ok(pb::RestoringResponse {
-                stage: volume.restore_stage().into(),
-                backup: volume.restore.clone().unwrap_or_default().backup,
-                ..pb::RestoringResponse::default()
-            })
-        };
-        self.call(node, "query restore", false, respond).await
     }
 }

@@ -45,11 +45,6 @@ impl Nodes {
         self.0.lock().unwrap().rebuild_turns = turns;
     }
 
-    /// Simulates nodes of an older release, which report neither cluster-wide availability nor a restore.
-    pub fn simulate_older_release(&self) {
-        self.0.lock().unwrap().is_older_release = true;
-    }
-
     /// Destroys all volumes except those of the PVCs with these UIDs. Panics if that destroys the last intact
     /// replica of any partition.
     pub fn retain_volumes(&self, pvc_uids: &BTreeSet<String>) {
@@ -145,11 +140,8 @@ impl State {
         }
     }
 
-    /// Returns the cluster-wide availability that a node reports, or `None` for an older release.
-    pub(super) fn availability(&self, ring: &Arc<Ring>) -> Option<pb::Availability> {
-        if self.is_older_release {
-            return None;
-        }
+    /// Returns the cluster-wide availability that a node reports.
+    pub(super) fn availability(&self, ring: &Arc<Ring>) -> pb::Availability {
         let placement = decode_ring(ring).unwrap();
         let (reachable, intact_members, factor) = (self.reachable(), self.intact_members(), ring.factor());
         let mut report = pb::Availability {
@@ -184,7 +176,7 @@ impl State {
         if report.stuck > 0 {
             report.command = "dynamoctl accept-loss --everywhere --yes".into();
         }
-        Some(report)
+        report
     }
 
     pub(super) fn accept_loss(

@@ -17,16 +17,15 @@ pub(super) enum Decision {
     Drifted(Vec<&'static str>),
 }
 
-/// Compares the bucket's entries in a node's `list` with the spec. Ignores the limits if the node does not
-/// support them. `written` is true if the operator has already applied this version of the spec.
+/// Compares the bucket's entries in a node's `list` with the spec. `written` is true if the operator has
+/// already applied this version of the spec.
 pub(super) fn decide(object: &DynamoBucket, list: &pb::ListBucketsResponse, written: bool) -> Decision {
     let name = name_of(object);
     let current = list.buckets.iter().find(|policy| policy.name == name);
     let wanted = wanted_policy(object, current);
     let limits = list.limits.iter().find(|limits| limits.bucket == name);
     let limits = limits.cloned().unwrap_or_default();
-    let new_limits =
-        Some(wanted_limits(object, &limits)).filter(|new| list.supports_limits && *new != limits);
+    let new_limits = Some(wanted_limits(object, &limits)).filter(|new| *new != limits);
     match current {
         Some(current) if *current == wanted && new_limits.is_none() => Decision::UpToDate,
         Some(current) if written => {

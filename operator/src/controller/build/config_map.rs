@@ -20,7 +20,7 @@ pub(super) fn config(cluster: &ValidatedCluster) -> Result<String, serde_yaml::E
         cluster.namespace
     );
     let (gc_interval_s, gc_grace_s) = spec.gc_interval_and_grace_seconds();
-    // Use the settings' released names: older nodes know no others, and a new text would restart the pods.
+    // Use the settings' released names, because a new text would restart the pods.
     let mut config = json!({
         "seeds": [seeds],
         "replication": {"readQuorum": cluster.read_quorum, "writeQuorum": cluster.write_quorum},
@@ -57,7 +57,7 @@ pub(super) fn config(cluster: &ValidatedCluster) -> Result<String, serde_yaml::E
         },
         "shutdownGraceS": SHUTDOWN_GRACE_S,
     });
-    // Write optional settings only if they are set, because older nodes reject unknown settings.
+    // Write optional settings only if they are set, for the same reason.
     if let Some(fair_sharing) = spec.limits.fair_sharing {
         config["limits"]["fairSharing"] = json!(fair_sharing);
     }

@@ -5,7 +5,7 @@
 //! (plain)    plaintext      plaintext    plaintext   no certificate directory
 //! accept     both           both         plaintext
 //! dial       both           both         TLS
-//! guard      both           TLS          TLS         older releases treat it as `dial`
+//! guard      both           TLS          TLS
 //! require    TLS            TLS          TLS
 //! ```
 //!
@@ -87,7 +87,6 @@ impl ObservedTls {
         let sets = &observed.stateful_sets;
         let reports = observed.reports.values().flatten();
         let mut reports = reports.filter_map(|report| report.security.as_ref());
-        // Older nodes report only the connection count.
         let has_plaintext_clients = reports.any(|member_state| {
             member_state.plaintext_connections > 0 || !member_state.plaintext_clients.is_empty()
         });

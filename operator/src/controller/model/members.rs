@@ -1,6 +1,6 @@
 //! Derives each planned member's state from its pod and its node's status report. Performs no I/O.
 
-use dynamo_core::mutant;
+use dynamo_core::{formats::FORMATS_MIN, mutant};
 use dynamo_proto::admin as pb;
 
 use super::{
@@ -10,7 +10,10 @@ use super::{
 };
 use crate::{
     admin::{NodeReport, NodeState},
-    controller::names,
+    controller::{
+        message::{UPGRADE_WITH_STOP, format_list},
+        names,
+    },
 };
 
 /// A member's state. Only `Valid` confirms that the member is serving with complete data, and so can be
@@ -126,7 +129,7 @@ impl MemberView<'_> {
 }
 
 /// Returns the worst cluster-wide availability that a ring member reports. Returns `None` if there is no such
-/// report, as with older releases.
+/// report.
 pub fn worst_availability<'a>(members: &[MemberView<'a>]) -> Option<&'a pb::Availability> {
     let listed = members.iter().filter(|member| member.in_ring);
     let summaries = listed.filter_map(|member| member.report?.availability.as_ref());
@@ -140,6 +143,29 @@ pub fn worst_availability<'a>(members: &[MemberView<'a>]) -> Option<&'a pb::Avai
             summary.degraded,
         )
     })
+}
+
+/// Lists the members that are [too old](NodeReport::is_too_old), and the steps that upgrade them. Returns
+/// `None` if no member reports that.
+pub fn too_old_message(cluster: &ValidatedCluster, members: &[MemberView<'_>]) -> Option<String> {
+    let counted = members.iter().filter(|member| member.counts_for_health());
+    let reports = counted.filter_map(|member| member.report);
+    let too_old: Vec<&NodeReport> = reports.filter(|report| report.is_too_old()).collect();
+    if too_old.is_empty() {
+        return None;
+    }
+    let message = format!(
+        "members run below format generation {FORMATS_MIN} ({}). {UPGRADE_WITH_STOP}",
+        format_list(too_old.iter().map(|report| report.member_id.as_str()))
+    );
+    if too_old.iter().any(|report| report.formats_written == 0) {
+        return Some(message);
+    }
+    Some(format!(
+        "{message}. Or, without a stop, finish the previous upgrade with the dynamoctl of the members' \
+         release: dynamoctl --cluster {}/{} finish-upgrade --yes",
+        cluster.namespace, cluster.name
+    ))
 }
 
 /// Returns the state, pod and status report of every member that needs a pod, ordered by zone and ordinal.
@@ -179,7 +205,8 @@ pub fn members<'a>(cluster: &'a ValidatedCluster, observed: &'a Observed) -> Vec
 }
 
 /// Returns true if the base ring lists the member. Uses the reported transition state, and falls back to the
-/// fetched ring if no member reports that state, as with releases that do not support ring changes.
+/// fetched ring if no member reports that state, so that failed calls do not hide a member from the safety
+/// checks.
 fn in_ring(cluster: &ValidatedCluster, observed: &Observed, id: &str) -> bool {
     if cluster.rings.base.is_some() {
         return cluster.rings.in_base(id);

@@ -227,14 +227,24 @@ impl Planner<'_> {
     /// Returns `None` if the pod is up to date, or while that template is itself out of date, because a
     /// replacement pod would be outdated too.
     pub(super) fn outdated(&self, member: &MemberView) -> Option<Outdated> {
-        let pod = member.pod.filter(|pod| !pod.deleting)?;
+        member.pod.filter(|pod| !pod.deleting)?;
         let set = self.observed.stateful_sets.get(member.stateful_set)?;
+        self.difference_from_spec(member).filter(|_| {
+            self.desired_set(member)
+                .is_some_and(|wanted| has_template(set, wanted))
+        })
+    }
+
+    fn desired_set(&self, member: &MemberView) -> Option<&StatefulSet> {
         let mut sets = self.desired.stateful_sets.iter();
-        let wanted = sets.find(|set| set.metadata.name.as_deref() == Some(member.stateful_set))?;
+        sets.find(|set| set.metadata.name.as_deref() == Some(member.stateful_set))
+    }
+
+    /// Returns the update that the member's pod needs to match the spec, whatever the current template of its
+    /// StatefulSet.
+    pub(super) fn difference_from_spec(&self, member: &MemberView) -> Option<Outdated> {
+        let (pod, wanted) = (member.pod?, self.desired_set(member)?);
         let hash = template_hash(wanted)?;
-        if !has_template(set, wanted) {
-            return None;
-        }
         let zone = self.cluster.zone_of(member.stateful_set)?;
         let restart_requested = zone.is_restart_pending(pod);
         // Another Kubernetes node may be large enough for the replacement.

@@ -16,8 +16,8 @@ pub(super) enum Progress {
 }
 
 impl Progress {
-    /// Combines the members' reports. A member without a report does not contradict the others, because
-    /// members of earlier releases forget a restore with their disk.
+    /// Combines the members' reports. A member without a report does not contradict the others, because it may
+    /// have lost its disk since the restore.
     pub(super) fn of(reports: impl Iterator<Item = RestoreStatus>) -> Self {
         let reports: Vec<_> = reports
             .filter(|report| report.phase() != Phase::Cancelled)
@@ -71,7 +71,7 @@ impl<'a> Goal<'a> {
         match (&members.progress, from, members.unknown.as_deref()) {
             // Adopted volumes need no Job, so a member that is down does not keep clients out.
             (Progress::Restored(report), _, unknown) if unknown.is_none() || is_adopted => {
-                // Early releases do not store the backup's name.
+                // The name can be missing if the `dynamoctl` of an earlier release started the restore.
                 let is_unnamed = report.backup.is_empty();
                 if from.is_none_or(|from| is_backup(report, from)) || (is_unnamed && !is_adopted) {
                     Self::Record(report)

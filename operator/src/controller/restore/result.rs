@@ -40,7 +40,8 @@ pub(super) fn is_backup(report: &RestoreStatus, from: &str) -> bool {
     is_selected && is_same_destination(wanted_destination, destination)
 }
 
-/// Returns true if the report has the record count and the missing files, which earlier releases do not store.
+/// Returns true if the report has the record count and the missing files. Both are absent if the
+/// `dynamoctl` of an earlier release started the restore.
 pub(super) fn has_details(report: &RestoreStatus) -> bool {
     report.records > 0 || report.missing_files > 0
 }

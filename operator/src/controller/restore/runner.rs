@@ -65,12 +65,6 @@ impl<'a> Runner<'a> {
         pods.max_by_key(|pod| &pod.metadata.creation_timestamp)
     }
 
-    /// Returns true if the Job has restored a backup without an error.
-    pub(super) fn has_succeeded(&self) -> bool {
-        let result = self.job.as_ref().and_then(outcome::job_result);
-        self.source.spec.restore.is_some() && result.is_some_and(|result| result.failed.is_none())
-    }
-
     /// Returns the output of the last failed attempt, or an empty string.
     pub(super) fn last_error(&self) -> String {
         self.pod().map(outcome::termination_message).unwrap_or_default()

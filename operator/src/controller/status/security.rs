@@ -12,7 +12,7 @@ use crate::{
             settings::effective_security,
             tokens::{self, STALE_AFTER_S},
         },
-        message::format_list,
+        message::{NODES_TOO_OLD, UPGRADE_WITH_STOP, format_list},
         model::{cluster::ValidatedCluster, observed::Observed, tls::TlsMigration},
         names,
     },
@@ -120,10 +120,10 @@ fn certificate_problem(
     if !observed.without_tls_support.is_empty() {
         let members = format_list(observed.without_tls_support.iter().map(String::as_str));
         return Some(not_secured(
-            "NodesTooOld",
+            NODES_TOO_OLD,
             format!(
-                "the image of these members does not support TLS: {members}. Set spec.image to a newer \
-                 image. Until then the cluster stays at TLS migration step {}",
+                "the image of these members does not support TLS: {members}. {UPGRADE_WITH_STOP}. \
+                 Until then the cluster stays at TLS migration step {}",
                 status.step
             ),
         ));
@@ -259,9 +259,9 @@ fn migration_progress(
     if !open.is_empty() && status.waits_for.is_empty() {
         let message = format!(
             "the image of these members accepts unauthenticated plaintext connections on peer port 7701: \
-             {open}. Set spec.image to a newer image"
+             {open}. {UPGRADE_WITH_STOP}"
         );
-        return Some(not_secured("NodesTooOld", message));
+        return Some(not_secured(NODES_TOO_OLD, message));
     }
     (!renewal.grants_applied).then(|| {
         let message = format!(
@@ -347,7 +347,7 @@ fn completed_condition(renewal: &Renewal, omitted_fields: &[&str]) -> ConditionU
 /// administrator's attention.
 pub(super) fn warning_event(old: &DynamoClusterStatus, new: &DynamoClusterStatus) -> Option<ClusterEvent> {
     let reasons = [
-        "NodesTooOld",
+        NODES_TOO_OLD,
         "CertificateRejected",
         "ExpiresSoon",
         "TokenKeysStale",

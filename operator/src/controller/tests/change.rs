@@ -192,12 +192,11 @@ fn pod_removal_requires_current_confirmation_from_majority() {
     assert_eq!(world.pods(), sets(&[2, 2, 1]));
 }
 
-/// Nodes of a release without ring changes keep serving and can be upgraded, but their ring is not changed.
 #[test]
-fn nodes_without_transition_rpc_are_restarted_but_not_scaled_in() {
+fn members_that_report_no_transition_state_are_restarted_but_not_scaled_in() {
     let mut world = World::serving(json!({"members": 5}));
     for reported in world.observed.transitions.values_mut() {
-        *reported = Err("refused Transition: Unimplemented".into());
+        *reported = Err("timed out after 1000 ms".into());
     }
     check(&world, "rest: Steady");
     assert_eq!(

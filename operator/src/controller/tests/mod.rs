@@ -5,6 +5,7 @@ mod change;
 mod disruptions;
 mod golden;
 mod layout;
+mod old_members;
 mod plan;
 mod regions;
 mod rejections;
@@ -16,6 +17,7 @@ mod upgrades;
 use std::{net::IpAddr, sync::Arc};
 
 use dynamo_core::{
+    formats::FORMATS,
     ring::{Member, Placement, Ring},
     types::{ClusterId, MemberId, Zone},
 };
@@ -287,6 +289,7 @@ pub(super) fn unassigned() -> NodeReport {
         ring_epoch: 0,
         ring_hash: 0,
         release: "0.1.0".into(),
+        formats_written: FORMATS,
         not_ready_reason: "unassigned".into(),
         hints: 0,
         partitions_suspect: 0,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dynamo_core::types::ClusterId;
+use dynamo_core::{formats::FORMATS, types::ClusterId};
 use dynamo_operator::admin::{NodeReport, NodeState};
 use dynamo_proto::admin::{PlaintextClient, SecurityStatus};
 use dynamo_tls::LoadedSecurity;
@@ -14,7 +14,8 @@ pub(super) struct Pod {
     pub(super) secret_version: usize,
     pub(super) loaded: Option<Arc<LoadedSecurity>>,
     pub(super) unreachable: bool,
-    /// Whether the pod runs an older release that lacks the `guard` step.
+    /// Whether the pod runs a release that lacks the `guard` step. The operator renews the Secrets of such
+    /// clusters too.
     pub(super) is_older_release: bool,
     pub(super) plaintext_clients: Vec<PlaintextClient>,
 }
@@ -36,6 +37,7 @@ impl Pod {
             ring_epoch: 1,
             ring_hash: 1,
             release: String::new(),
+            formats_written: FORMATS,
             not_ready_reason: String::new(),
             hints: 0,
             partitions_suspect: 0,
