@@ -1,7 +1,9 @@
 # The cluster that a client uses (clusters.md). A request that a node of another cluster rejects is not in `requests`.
+# `leads_to` cannot move an open stream, so the endpoints in vectors without a ring have none.
 
 - name: clusters, every kind of request names the client's cluster
   options: &unrouted {routing: false, hedging: false}
+  serve: false
   steps:
     - &bind {warm_up: {status: {cluster: &own the-mock-cluster, zone: "", members: [], connected: []}}}
     - &put {call: {call: add, key: a, value: x}, cluster: *own, requests: [{is: Put, reply: {}}]}
@@ -19,6 +21,7 @@
 - name: clusters, a client stays while one endpoint confirms its cluster
   options: *unrouted
   nodes: 3
+  serve: false
   steps:
     - *bind
     - leads_to: {E: &other a-second-cluster, E2: *other}
@@ -31,6 +34,7 @@
 
 - name: clusters, a client stays if only some connections of a load balancer lead elsewhere
   options: *unrouted
+  serve: false
   steps:
     - *bind
     - {leads_to: {E: *other}, connections: 4}
@@ -42,6 +46,7 @@
 - name: clusters, a client stays if most endpoints do not respond
   options: {<<: *unrouted, operation_ms: 4000, attempt_ms: 2000}
   down: 2
+  serve: false
   steps:
     - *bind
     - &switch {leads_to: {E: *other}}
@@ -52,6 +57,7 @@
   options: *unrouted
   nodes: 2
   down: 1
+  serve: false
   steps:
     - *bind
     - leads_to: {E: *other, E2: *other}
@@ -66,6 +72,7 @@
 # The read of the omitted siblings moves the client, while the former cluster keeps sending heartbeats.
 - name: clusters, an open watch moves with its client
   options: *unrouted
+  serve: false
   steps:
     - *bind
     - call: {call: watch, key: a, take: 2}
@@ -80,6 +87,7 @@
 
 - name: clusters, a move discards the versions of bucket policies
   options: *unrouted
+  serve: false
   steps:
     - *bind
     - {call: {call: get, key: a}, requests: [{is: Get, reply: {info: {bucket_version: 7}}}]}
@@ -129,6 +137,7 @@
 
 - name: clusters, a client follows an endpoint whose identification outlasts the attempt timeout
   options: {<<: *unrouted, attempt_ms: 500}
+  serve: false
   steps:
     - *bind
     - {<<: *switch, slow_ms: {E: {GetRing: 600}}}
@@ -137,6 +146,7 @@
 - name: clusters, without routing, a slow member keeps a client from a reused address until the member is gone
   options: {<<: *unrouted, operation_ms: 6000, attempt_ms: 500}
   members: {A: {}, B: {}}
+  serve: false
   steps:
     - *bind
     - {leads_to: {E: *other, B: *other}, slow_ms: {A: {GetRing: 600}}}

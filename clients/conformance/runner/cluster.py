@@ -40,6 +40,7 @@ class MockCluster:
         self.options = TIMEOUTS | {"bucket": "b"} | vector.get("options", {})
         self.attempt_s: float = self.options["attempt_ms"] / 1000
         self.deadline_max_s = self.attempt_s * DEADLINE_SLACK_FACTOR + DEADLINE_SLACK_S
+        self.has_serve = vector.get("serve", True)
         self._allows_endpoint_streams = allows_endpoint_streams
         self.script: Script | None = None
         self.started_at = time.monotonic()
@@ -155,12 +156,11 @@ class MockCluster:
         method = method_name(kind)
         if not self._allows_endpoint_streams:
             script.mismatches.append(f"{method} is on a stream to an endpoint")
-        self.identities.admit(self._names[node], context)
-        if script.named_cluster not in (None, named := named_cluster(context)):
-            script.mismatches.append(f"the dynamo-cluster of a stream is {named!r}")
         response = script.respond(node, method, getattr(request, kind))
+        for reply in timed_replies(response | {"silent": False}, watch_end(context)):
+            return {"reply": {RESPONSE_FIELDS.get(kind, kind): reply}}
         if "fail" not in response:
-            return {"reply": {RESPONSE_FIELDS.get(kind, kind): response["reply"]}} if "reply" in response else {}
+            return {}
         # Nodes always send a reason, so a failure without one is that of the connection.
         if "reason" not in response["fail"]:
             abort(context, response["fail"])
@@ -198,4 +198,6 @@ class _Handler(grpc.GenericRpcHandler):  # type: ignore[type-arg]
             return grpc.unary_stream_rpc_method_handler(handle, parse, serialize)
         if member:
             return grpc.stream_stream_rpc_method_handler(member.serve, parse, serialize)
+        if not self._cluster.has_serve:
+            return None
         return grpc.stream_stream_rpc_method_handler(handle_serve, parse, serialize)
