@@ -74,8 +74,7 @@ impl Process {
             }
         }
         command
-            // An environment variable, because nodes of earlier releases would reject an unknown flag.
-            .env("DYNAMO_NODES_SHARING_MEMORY", start.nodes.to_string())
+            .args(["--nodes-sharing-memory", &start.nodes.to_string()])
             .arg("--data-dir")
             .arg(dir.join("data"))
             .args([
