@@ -6,4 +6,5 @@ mod floods;
 mod kills;
 mod overload;
 mod quick_start;
+mod released;
 mod rings;
