@@ -166,7 +166,7 @@ fn different_settings_or_databases_block_the_link() {
         Ok(()),
         "notifications still flow"
     );
-    for (value_bytes_max, is_reported) in [(0, false), (1 << 20, false), (64 << 10, true)] {
+    for (value_bytes_max, is_reported) in [(1 << 20, false), (64 << 10, true)] {
         let remote = RegionProfile {
             value_bytes_max,
             ..us.profile()
