@@ -58,6 +58,7 @@ use crate::{
         membership::{Addresses, Membership},
         peers::{Peers, connect_on},
         regions::Regions,
+        releases,
     },
     config::Config,
     coordinator::Coordinator,
@@ -150,32 +151,31 @@ pub async fn start(mut config: Config) -> anyhow::Result<RunningNode> {
 /// As [`start`].
 pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<RunningNode> {
     let security = Security::open(config.security_dir.as_deref())?;
-    let client = listen(&host, "clients", config.listen.client).await?;
-    let peer = listen(&host, "peers", config.listen.peer).await?;
-    let admin = listen(&host, "administrators", config.listen.admin).await?;
-    let http = listen(&host, "probes and metrics", config.listen.http).await?;
-    let region = match config.regions.listen {
-        Some(address) => Some(listen(&host, "other regions", address).await?),
-        None => None,
-    };
-    let client_address = advertised_address(&config, &client)?;
-    let qualified = address::qualify(&client_address, dynamo_tls::dns::cluster_domain, |name, alias| {
-        security.can_serve_alias(name, alias)
-    });
-    let addresses = Addresses {
-        client: qualified.unwrap_or(client_address),
-        peer: advertised_address(&config, &peer)?,
-        admin: advertised_address(&config, &admin)?,
-        http: advertised_address(&config, &http)?,
-    };
-
+    let mut listeners = Listeners::bind(&host, &config).await?;
     let (stores, storage_config) = (host.open(&config).await?, config.clone());
     let budget = MemoryBudget::new(MemoryLimit::new(host.memory_limit()), &config);
     tracing::info!(?budget, "memory budget in bytes");
     let (host, faults) = (Arc::new(host), Faults::new(config.enable_faults));
     let connect = connect_on(Arc::clone(&host), Arc::clone(&security));
     let peers = Peers::new(&config, faults.clone(), connect);
-    let older_formats = formats::check(&stores.data, &peers, &config.seeds, host.formats()).await?;
+    let older_view = formats::older_view(&stores.data, host.formats()).await?;
+    if let Some(view) = &older_view {
+        // The probes can take seconds. Closed ports make clients and starting peers move on at once.
+        drop(listeners);
+        releases::check_members_of(&peers, view, &config.seeds, host.formats().oldest).await?;
+        listeners = Listeners::bind(&*host, &config).await?;
+    }
+    let client_address = advertised_address(&config, &listeners.client)?;
+    let qualified = address::qualify(&client_address, dynamo_tls::dns::cluster_domain, |name, alias| {
+        security.can_serve_alias(name, alias)
+    });
+    let addresses = Addresses {
+        client: qualified.unwrap_or(client_address),
+        peer: advertised_address(&config, &listeners.peer)?,
+        admin: advertised_address(&config, &listeners.admin)?,
+        http: advertised_address(&config, &listeners.http)?,
+    };
+
     let is_blocking = stores.data.is_blocking();
     let peer_address = addresses.peer.clone();
     let opened = run_blocking(is_blocking, move || {
@@ -183,30 +183,24 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
     })
     .await??;
     let membership = Membership::new(&opened.started, addresses, &config.seeds, host.formats())?;
-    if let Some(older_formats) = older_formats {
-        formats::raise(&membership, &opened.records.writer, older_formats).await?;
+    if let Some(view) = older_view {
+        formats::raise(&membership, &opened.records.writer, view.formats()).await?;
     }
     let cluster = Cluster::new(membership, peers, Regions::new(host, Arc::clone(&security)));
     let (api, failure, hints_failure) = wire(config, security, cluster, opened, budget)?;
 
     let running = RunningNode {
-        client: local_connect_address(&client)?,
-        peer: local_connect_address(&peer)?,
-        admin: local_connect_address(&admin)?,
-        http: local_connect_address(&http)?,
-        region: region.as_ref().map(local_connect_address).transpose()?,
+        client: local_connect_address(&listeners.client)?,
+        peer: local_connect_address(&listeners.peer)?,
+        admin: local_connect_address(&listeners.admin)?,
+        http: local_connect_address(&listeners.http)?,
+        region: listeners.region.as_ref().map(local_connect_address).transpose()?,
         api,
         failure,
         hints_failure,
         tasks: Supervisor::default(),
     };
-    running.serve(Listeners {
-        client,
-        peer,
-        admin,
-        http,
-        region,
-    })?;
+    running.serve(listeners)?;
     running.publish_addresses()?;
     Ok(running)
 }
@@ -275,6 +269,21 @@ struct Listeners<L> {
     admin: L,
     http: L,
     region: Option<L>,
+}
+
+impl<L> Listeners<L> {
+    async fn bind(host: &impl Host<Listener = L>, config: &Config) -> anyhow::Result<Self> {
+        Ok(Self {
+            client: listen(host, "clients", config.listen.client).await?,
+            peer: listen(host, "peers", config.listen.peer).await?,
+            admin: listen(host, "administrators", config.listen.admin).await?,
+            http: listen(host, "probes and metrics", config.listen.http).await?,
+            region: match config.regions.listen {
+                Some(address) => Some(listen(host, "other regions", address).await?),
+                None => None,
+            },
+        })
+    }
 }
 
 async fn listen<H: Host>(host: &H, port_name: &str, address: SocketAddr) -> anyhow::Result<H::Listener> {

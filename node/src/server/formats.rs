@@ -4,28 +4,19 @@
 
 use std::sync::Arc;
 
-use dynamo_core::formats::{FormatRange, Formats};
+use dynamo_core::{
+    formats::{FormatRange, Formats},
+    membership::View,
+};
 use dynamo_storage::{Store, metadata, run_blocking, writer::Writer};
 
-use crate::cluster::{membership::Membership, peers::Peers, releases};
+use crate::cluster::membership::Membership;
 
-/// Returns the generation of `store` if it must be raised. Must run before the start is recorded in the store.
-///
-/// # Errors
-/// [`releases::OutdatedMembers`] if the store must be raised while members that are too old are running.
-pub(super) async fn check(
-    store: &Arc<dyn Store>,
-    peers: &Peers,
-    seeds: &[String],
-    release: FormatRange,
-) -> anyhow::Result<Option<Formats>> {
+/// Returns the view in `store` if it must be raised. Must run before the start is recorded in the store.
+pub(super) async fn older_view(store: &Arc<dyn Store>, release: FormatRange) -> anyhow::Result<Option<View>> {
     let store = Arc::clone(store);
     let view = run_blocking(store.is_blocking(), move || metadata::peek_view(&*store)).await?;
-    let Some(view) = view.filter(|view| !view.formats().can_write(release.oldest)) else {
-        return Ok(None);
-    };
-    releases::check_members_of(peers, &view, seeds, release.oldest).await?;
-    Ok(Some(view.formats()))
+    Ok(view.filter(|view| !view.formats().can_write(release.oldest)))
 }
 
 /// Persists the raised view, so that no older release starts on the store once it has newer formats. A copied or

@@ -4,10 +4,11 @@ use bytes::Bytes;
 use dynamo_core::formats::{FORMATS_MIN, FormatRange};
 use dynamo_node::{OutdatedMembers, ReleaseTooOld};
 use dynamo_proto::admin::{FinishUpgradeRequest, FinishUpgradeResponse};
+use dynamo_sim::host::{self, net};
 use dynamo_storage::Store;
 use tonic::{Code, Status};
 
-use super::harness::{Cluster, ClusterOptions, World, get, put, reason_of, values, wait_until};
+use super::harness::{Cluster, ClusterOptions, World, computer, get, id, put, reason_of, values, wait_until};
 
 const fn release(oldest: u32, newest: u32) -> FormatRange {
     FormatRange {
@@ -164,5 +165,21 @@ fn upgrade_is_finished_only_while_every_member_runs_the_new_release() {
         // The next upgrade is a rolling one.
         restart(cluster, 1, THIRD).await;
         cluster.wait_healthy().await;
+    });
+}
+
+#[test]
+fn node_refuses_connections_while_it_probes_a_frozen_member() {
+    check(&[FIRST; 3], async |cluster| {
+        cluster.bootstrap().await;
+        cluster.kill(1);
+        cluster.kill(2);
+        host::pause(computer(id(0)), 60_000);
+        cluster.volume(2).install_release(THIRD);
+        cluster.start(2);
+        // The probe takes three seconds.
+        host::sleep(1000).await;
+        assert!(net::connect_to(computer(id(2)), 7700).await.is_err());
+        wait_until("the node responds", || async { cluster.status(2).await.is_ok() }).await;
     });
 }
