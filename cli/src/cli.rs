@@ -438,7 +438,7 @@ pub(crate) struct Bootstrap {
     /// Create the cluster as if `finish-upgrade` had been run. This is the default
     #[arg(long)]
     pub(crate) upgrade_finished: bool,
-    /// Create the cluster with the previous release's formats. Has no effect, because this release adds no format
+    /// Create the cluster with the previous release's formats. Has no effect on nodes of this release, which adds no format
     #[arg(long, conflicts_with = "upgrade_finished")]
     pub(crate) upgrade_unfinished: bool,
 }

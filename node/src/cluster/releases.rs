@@ -3,7 +3,7 @@
 //! A node writes the formats of that generation from its first request on, which older nodes cannot read and
 //! which rules out a rollback. It therefore probes the other members before it raises an older store, joins a
 //! cluster or bootstraps one. A member that does not respond is assumed to be stopped. If it runs an older release
-//! after all, it and the node reject each other's messages.
+//! after all, it and the node reject each other's messages. A member that rejects the probe is running.
 
 use std::time::Duration;
 
@@ -41,27 +41,37 @@ pub struct OutdatedMembers {
     needed: u32,
 }
 
-impl From<OutdatedMembers> for Failure {
-    fn from(error: OutdatedMembers) -> Self {
-        Self::new(Reason::OlderRelease, error.to_string())
-    }
-}
+/// The result of probing one address: the generation that its node allows, `None` if no member responds, or the
+/// reason why a running node has rejected the probe.
+type Probe = (String, Result<Option<u32>, String>);
 
 /// Probes the other members in the stored `view`, and also `seeds`, because addresses may have changed.
 ///
 /// # Errors
-/// If a running member is below the generation `needed`.
+/// [`OutdatedMembers`] if a running member is below the generation `needed`, and another error if the generation of
+/// a running member is unknown.
 pub(crate) async fn check_members_of(
     peers: &Peers,
     view: &View,
     seeds: &[String],
     needed: u32,
-) -> Result<(), OutdatedMembers> {
+) -> anyhow::Result<()> {
     let others = view.members().filter(|entry| entry.member != view.me().member);
     let mut addresses: Vec<String> = others.map(|entry| entry.peer_address.clone()).collect();
     addresses.extend_from_slice(seeds);
-    let cluster = Some(view.cluster_id());
-    lowest_generation(peers, cluster, addresses, STARTUP_PROBE_TIMEOUT, needed).await?;
+    let probes = probe(peers, Some(view.cluster_id()), addresses, STARTUP_PROBE_TIMEOUT).await;
+    if let Some(members) = list_outdated(&probes, needed) {
+        return Err(OutdatedMembers { members, needed }.into());
+    }
+    for (address, result) in probes {
+        result.map_err(|cause| {
+            anyhow::anyhow!(
+                "cannot check the release of the running member at {address} before upgrading this node's data: \
+                 {cause}. Nothing was changed. Check --security-dir, and stop all members before you upgrade them \
+                 (see docs/upgrade.md)"
+            )
+        })?;
+    }
     Ok(())
 }
 
@@ -69,32 +79,53 @@ pub(crate) async fn check_members_of(
 /// `cluster` is given, only its members count.
 ///
 /// # Errors
-/// If a node is below the generation `needed`.
+/// `OLDER_RELEASE` if a node is below the generation `needed`.
 pub(crate) async fn lowest_generation(
+    peers: &Peers,
+    cluster: Option<ClusterId>,
+    addresses: Vec<String>,
+    timeout: Duration,
+    needed: u32,
+) -> Result<Option<u32>, Failure> {
+    let probes = probe(peers, cluster, addresses, timeout).await;
+    if let Some(nodes) = list_outdated(&probes, needed) {
+        let message = format!(
+            "this release needs format generation {needed}, but these nodes have an older release or an unfinished \
+             upgrade: {nodes}. Nothing was changed. Upgrade them first (see docs/upgrade.md)"
+        );
+        return Err(Failure::new(Reason::OlderRelease, message));
+    }
+    Ok(probes.into_iter().filter_map(|(_, result)| result.ok()?).min())
+}
+
+async fn probe(
     peers: &Peers,
     cluster: Option<ClusterId>,
     mut addresses: Vec<String>,
     timeout: Duration,
-    needed: u32,
-) -> Result<Option<u32>, OutdatedMembers> {
+) -> Vec<Probe> {
     addresses.sort_unstable();
     addresses.dedup();
-    let probes = addresses.iter().map(|address| async move {
-        let generation = peers.probe_formats(address, cluster, timeout).await?;
-        Some((address.as_str(), generation))
+    let probes = addresses.into_iter().map(|address| async move {
+        let result = peers.probe_formats(&address, cluster, timeout).await;
+        (address, result)
     });
-    let responses: Vec<(&str, u32)> = join_all(probes).await.into_iter().flatten().collect();
-    let outdated = responses.iter().filter(|(_, generation)| *generation < needed);
-    let outdated: Vec<&str> = outdated.map(|(address, _)| *address).collect();
-    mutant!("OutdatedMembersIgnored", let outdated = Vec::<&str>::new());
-    if outdated.is_empty() {
-        return Ok(responses.iter().map(|(_, generation)| *generation).min());
-    }
-    let members = match outdated.split_at_checked(LISTED_MAX) {
+    join_all(probes).await
+}
+
+/// Lists the addresses of the nodes that are below the generation `needed`. Returns `None` if there are none.
+fn list_outdated(probes: &[Probe], needed: u32) -> Option<String> {
+    mutant!("OutdatedMembersIgnored", return None);
+    let is_outdated = |(_, result): &&Probe| matches!(result, Ok(Some(generation)) if *generation < needed);
+    let outdated: Vec<&str> = probes
+        .iter()
+        .filter(is_outdated)
+        .map(|(address, _)| address.as_str())
+        .collect();
+    match outdated.split_at_checked(LISTED_MAX) {
         Some((listed, others)) if !others.is_empty() => {
-            format!("{} and {} more", listed.join(", "), others.len())
+            Some(format!("{} and {} more", listed.join(", "), others.len()))
         }
-        _ => outdated.join(", "),
-    };
-    Err(OutdatedMembers { members, needed })
+        _ => (!outdated.is_empty()).then(|| outdated.join(", ")),
+    }
 }

@@ -9,6 +9,7 @@ use dynamo_core::{
     types::{ClusterId, Incarnation, MemberId},
 };
 use dynamo_proto::peer::{HandshakeRequest, Header, Standing};
+use tonic::Status;
 
 use super::{Peers, handshake_request};
 use crate::failure::{self, Reason};
@@ -25,37 +26,55 @@ fn probe_request(cluster_id: ClusterId) -> HandshakeRequest {
     })
 }
 
+/// Returns the cause if a call has failed because one end rejects the other's certificate or its use of plaintext.
+fn tls_mismatch(status: &Status) -> Option<String> {
+    match failure::reason_of(status) {
+        Some(Reason::TlsRequired | Reason::NoIdentity) => Some(status.message().to_owned()),
+        _ => dynamo_tls::find_rejection(status).map(|rejection| rejection.to_string()),
+    }
+}
+
 impl Peers {
     /// Returns the newest format generation that the node at `address` allows: that of its last finished upgrade
     /// if it has a ring, and otherwise the newest that it can read. Returns `None` if no node responds, or if
     /// `cluster` is given and the node does not act as one of its members.
+    ///
+    /// # Errors
+    /// The cause, if a node runs there but the two nodes' TLS settings do not match.
     pub(crate) async fn probe_formats(
         &self,
         address: &str,
         cluster: Option<ClusterId>,
         timeout: Duration,
-    ) -> Option<u32> {
-        let mut client = self.connect_within(address, timeout).ok()?;
+    ) -> Result<Option<u32>, String> {
+        let Ok(mut client) = self.connect_within(address, timeout) else {
+            return Ok(None);
+        };
         let request = cluster.map(probe_request).unwrap_or_default();
-        match tokio::time::timeout(timeout, client.handshake(request))
-            .await
-            .ok()?
-        {
+        let Ok(result) = tokio::time::timeout(timeout, client.handshake(request)).await else {
+            return Ok(None);
+        };
+        match result {
             Ok(response) => {
                 let response = response.into_inner();
                 let is_active = response.standing() == Standing::Speaks;
                 let header = response.header.unwrap_or_default();
-                is_active.then(|| {
+                Ok(is_active.then(|| {
                     header
                         .newest
                         .map_or(header.formats_read, |_| header.formats_written)
-                })
+                }))
             }
-            // Releases before generation 5 reject a handshake without a header.
             Err(status) => {
-                let reason = Reason::parse(&failure::reason_name(&status)?);
-                let is_rejected = matches!(reason, Some(Reason::NotReady | Reason::InvalidArgument));
-                (cluster.is_none() && is_rejected).then_some(0)
+                if let Some(cause) = tls_mismatch(&status) {
+                    return Err(cause);
+                }
+                // Releases before generation 5 reject a handshake without a header.
+                let is_rejected = matches!(
+                    failure::reason_of(&status),
+                    Some(Reason::NotReady | Reason::InvalidArgument)
+                );
+                Ok((cluster.is_none() && is_rejected).then_some(0))
             }
         }
     }
@@ -91,5 +110,29 @@ impl Peers {
                 moving: standing == Standing::Moving,
             },
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use dynamo_tls::rustls::{self, InvalidMessage};
+
+    use super::*;
+    use crate::failure::Failure;
+
+    #[test]
+    fn tls_mismatch_shows_a_running_node_but_a_refused_connection_does_not() {
+        let response = |reason| Status::from(Failure::new(reason, "cause"));
+        let broken = |error: io::Error| Status::from_error(Box::new(error));
+        let not_tls = rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType);
+        assert_eq!(tls_mismatch(&response(Reason::TlsRequired)).unwrap(), "cause");
+        assert!(tls_mismatch(&broken(io::Error::new(io::ErrorKind::InvalidData, not_tls))).is_some());
+        assert_eq!(tls_mismatch(&response(Reason::ForeignCluster)), None);
+        assert_eq!(
+            tls_mismatch(&broken(io::ErrorKind::ConnectionRefused.into())),
+            None
+        );
     }
 }
