@@ -13,6 +13,7 @@ use crate::coordinator::{
     Ack, Candidate, Candidates, FailureKind, GetCoordinator, GetEffect, GetEvent, GetResult, PutCoordinator,
     PutEffect, PutEvent, ReadRepair, ReplicaFailure, ReplicaRead,
 };
+use crate::health::{Condition, Conditions, Use};
 use crate::quorum::Quorum;
 use crate::ring::{Member, Placement};
 use crate::transition::Layouts;
@@ -46,20 +47,11 @@ pub struct MemberReport {
     pub stuck: PartitionSet,
     /// Like `unreadable`, for single buckets whose writes under a former N or W are unreachable.
     pub blocked_buckets: BTreeMap<String, PartitionSet>,
-    /// The member's disk is full, so it rejects writes.
-    pub is_full: bool,
-    /// The member's disk has stopped completing writes.
-    pub is_stalled: bool,
-    /// The cause of `unreadable` is a read error, and no recovery is in progress.
-    pub is_damaged: bool,
+    /// The conditions that the member reports.
+    pub conditions: Conditions,
     /// The member's disk budget for hints is exhausted, so it stores no more writes on behalf of unreachable
     /// members.
     pub declines_hints: bool,
-    /// The member's store is being restored from a backup.
-    pub is_restoring: bool,
-    /// The member has just started and is waiting for a peer to confirm that its store is not stale. Until
-    /// then it coordinates no writes and serves no reads.
-    pub is_starting: bool,
     /// Estimated time until the member has recovered all recoverable data.
     pub remaining_ms: Option<u64>,
     /// Start time of the member's process, in Unix milliseconds.
@@ -77,7 +69,25 @@ pub struct MemberReport {
 
 impl MemberReport {
     fn can_write(&self) -> bool {
-        !self.is_full && !self.is_stalled
+        self.conditions.permit(Use::AddData)
+    }
+
+    /// Returns true if the member coordinates no reads or no writes, as after a start. Ignores the state of its
+    /// region, because the availability also decides whether a member of a new region may restart.
+    fn is_starting(&self) -> bool {
+        let own = self.conditions.difference(Conditions::OF_REGION);
+        !own.permit(Use::CoordinateReads) || !own.permit(Use::CoordinateWrites)
+    }
+
+    /// Returns true if the member's store is being restored from a backup.
+    pub fn is_restoring(&self) -> bool {
+        self.conditions.contains(Condition::Restoring)
+    }
+
+    /// Returns true if the cause of `unreadable` is a read error, and no recovery is in progress.
+    pub fn is_damaged(&self) -> bool {
+        self.conditions.contains(Condition::DiskUnreadable)
+            && !self.conditions.contains(Condition::Recovering)
     }
 }
 
@@ -287,8 +297,9 @@ impl<'a> WrittenRings<'a> {
 
     /// Returns true if every member has responded and none reports a problem.
     fn is_healthy(&self) -> bool {
-        let is_healthy =
-            |report: &MemberReport| !report.is_starting && report.can_write() && report.unreadable.is_empty();
+        let is_healthy = |report: &MemberReport| {
+            !report.is_starting() && report.can_write() && report.unreadable.is_empty()
+        };
         self.members
             .iter()
             .all(|(_, report)| report.is_some_and(is_healthy))
@@ -310,9 +321,9 @@ impl<'a> WrittenRings<'a> {
         ReplicaHealth {
             is_reachable: report.is_some(),
             can_read: report
-                .is_some_and(|report| !report.is_starting && !report.unreadable.contains(partition)),
+                .is_some_and(|report| !report.is_starting() && !report.unreadable.contains(partition)),
             can_write: report.is_some_and(MemberReport::can_write),
-            can_coordinate: report.is_some_and(|report| !report.is_starting),
+            can_coordinate: report.is_some_and(|report| !report.is_starting()),
             accepts_hints: report.is_some_and(|report| report.can_write() && !report.declines_hints),
         }
     }
@@ -347,15 +358,17 @@ impl<'a> WrittenRings<'a> {
         let reads = match self.members[member_index].1 {
             None => Some(ReplicaProblem::Unreachable),
             Some(_) if replica.can_read => None,
-            Some(report) if report.is_starting => Some(ReplicaProblem::Starting),
-            Some(report) if report.is_restoring => Some(ReplicaProblem::Restoring),
+            Some(report) if report.is_starting() => Some(ReplicaProblem::Starting),
+            Some(report) if report.is_restoring() => Some(ReplicaProblem::Restoring),
             Some(report) if report.stuck.contains(partition) => Some(ReplicaProblem::Stuck),
-            Some(report) if report.is_damaged => Some(ReplicaProblem::Damaged),
+            Some(report) if report.is_damaged() => Some(ReplicaProblem::Damaged),
             Some(_) => Some(ReplicaProblem::Recovering),
         };
         let writes = match self.members[member_index].1 {
-            Some(report) if report.is_stalled => Some(ReplicaProblem::Stalled),
-            Some(report) if report.is_full => Some(ReplicaProblem::Full),
+            Some(report) if report.conditions.contains(Condition::DiskStalled) => {
+                Some(ReplicaProblem::Stalled)
+            }
+            Some(report) if report.conditions.contains(Condition::DiskFull) => Some(ReplicaProblem::Full),
             _ => None,
         };
         reads.into_iter().chain(writes)

@@ -26,6 +26,7 @@
 //! - [`coordinator`]: the state machines for gets and puts (§4.5, §5).
 //! - [`retry`] and [`transit`]: applying a retried write once, and detecting a delayed attempt.
 //! - [`conditional`]: linearizable conditional writes (compare-and-set).
+//! - [`health`]: a member's conditions, and what it may be used for in each.
 //! - [`availability`]: determining which partitions are readable and writable.
 //! - [`anti_entropy`]: Merkle trees and replica synchronization (§4.7).
 //! - [`trust`] and [`recovery`]: detecting that the local store may have lost writes, and recovering them.
@@ -76,6 +77,8 @@ pub mod anti_entropy;
 pub mod recovery;
 
 pub mod restore;
+
+pub mod health;
 
 pub mod trust;
 

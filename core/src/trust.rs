@@ -44,6 +44,7 @@
 use std::collections::BTreeSet;
 
 use crate::{
+    health::{Condition, Conditions},
     mutant,
     recovery::Recovery,
     types::{Incarnation, MemberId, PartitionId},
@@ -324,6 +325,51 @@ impl Trust {
 
 /// Queries.
 impl Trust {
+    /// The conditions that [`conditions`](Self::conditions) decides.
+    pub const CONDITIONS: Conditions = Conditions::of(&[
+        Condition::IdConflict,
+        Condition::RolledBack,
+        Condition::Confirming,
+        Condition::AwaitingPeers,
+        Condition::Recovering,
+        Condition::Unconfirmed,
+        Condition::PossiblyOutdated,
+    ]);
+
+    /// Returns the store's conditions in `partition`, or in any partition. A [healthy](Self::is_healthy) store has
+    /// none.
+    ///
+    /// `knows_all_rings` returns true if the member knows all rings for which an earlier incarnation may have
+    /// confirmed transition steps. Otherwise a recovering store may not have pulled from the current owners.
+    pub fn conditions(
+        &self,
+        partition: Option<PartitionId>,
+        knows_all_rings: impl FnOnce() -> bool,
+        now_ms: u64,
+    ) -> Conditions {
+        let is_recovering = self.recovery().is_some_and(|recovery| {
+            partition.is_none_or(|partition| !recovery.can_serve_reads(partition) || !knows_all_rings())
+        });
+        let (is_rolled_back, is_waiting) = (self.is_rolled_back(), self.is_waiting(now_ms));
+        let candidates = [
+            (Condition::IdConflict, self.id_conflict().is_some()),
+            (Condition::RolledBack, is_rolled_back),
+            (Condition::Confirming, is_waiting),
+            (Condition::AwaitingPeers, !self.can_coordinate(now_ms)),
+            (Condition::Recovering, is_recovering),
+            (
+                Condition::Unconfirmed,
+                !is_rolled_back && self.may_be_quarantined(),
+            ),
+            (
+                Condition::PossiblyOutdated,
+                !is_rolled_back && self.may_have_obsolete_values(now_ms),
+            ),
+        ];
+        let present = candidates.into_iter().filter(|(_, is_present)| *is_present);
+        present.map(|(condition, _)| condition).collect()
+    }
+
     /// Returns whether a peer has confirmed that the local store is current, accounting for the wait's
     /// timeout at the monotonic time `now_ms`.
     pub fn confirmation(&self, now_ms: u64) -> Confirmation {
@@ -378,20 +424,6 @@ impl Trust {
             self.confirmation(now_ms),
             Confirmation::Inactive | Confirmation::Awaiting
         )
-    }
-
-    /// Returns true if the local replica of `partition` must not count towards a read quorum.
-    ///
-    /// `knows_all_rings` returns true if the member knows all rings for which an earlier incarnation may have
-    /// confirmed transition steps. Otherwise a recovering store may not have pulled from the current owners.
-    pub fn is_suspect(
-        &self,
-        partition: PartitionId,
-        knows_all_rings: impl FnOnce() -> bool,
-        now_ms: u64,
-    ) -> bool {
-        let is_incomplete = |recovery: &Recovery| !recovery.can_serve_reads(partition) || !knows_all_rings();
-        self.blocks_reads(now_ms) || self.recovery().is_some_and(is_incomplete)
     }
 
     /// Returns true if the node may coordinate writes, that is, assign dots. Until its store is confirmed, it

@@ -4,7 +4,7 @@
 mod reason;
 mod wire;
 
-use dynamo_core::{coordinator::WriteState, retry::Attempt};
+use dynamo_core::{coordinator::WriteState, health::Condition, retry::Attempt};
 use dynamo_proto::v1;
 use dynamo_storage::writer::WriteError;
 use tonic::Code;
@@ -28,6 +28,8 @@ pub(crate) struct Failure {
     pub(crate) lacks_op_id: bool,
     /// True if a conditional operation would miss its quorum at every other coordinator too.
     pub(crate) is_final: bool,
+    /// The node's condition that has caused a `NOT_READY` failure, if the node still works as a replica.
+    pub(crate) condition: Option<Condition>,
     /// The details of a get that found no value, such as its causal context. Boxed, so that results stay
     /// small.
     pub(crate) not_found: Option<Box<v1::NotFound>>,
@@ -54,6 +56,7 @@ impl Failure {
             acks: None,
             lacks_op_id: false,
             is_final: false,
+            condition: None,
             not_found: None,
             unknown_reason: None,
         }

@@ -2,7 +2,9 @@
 
 use std::{
     io::{self, Write as _},
-    process::ExitCode,
+    process::{self, ExitCode},
+    thread,
+    time::Duration,
 };
 
 use dynamo_daemon::{log::FATAL, parse_arguments, termination_signal};
@@ -62,6 +64,7 @@ fn serve(config: Config) -> ExitCode {
                 reason,
                 "shutting down after a storage failure; restart the node to reopen the store"
             );
+            exit_if_stuck();
             ExitCode::from(EXIT_RESTART)
         }
         Ok(ExitReason::RestartRequested(reason)) => {
@@ -77,6 +80,15 @@ fn serve(config: Config) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Ends the process after a few seconds. Dropping the runtime and the stores waits for their threads, which never
+/// return from a hung disk.
+fn exit_if_stuck() {
+    thread::spawn(|| {
+        thread::sleep(Duration::from_secs(5));
+        process::exit(EXIT_RESTART.into());
+    });
 }
 
 /// Builds the tokio runtime. With a single thread, the current-thread runtime avoids locking and cross-thread

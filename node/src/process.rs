@@ -12,6 +12,8 @@ use tokio_util::sync::CancellationToken;
 /// The lifecycle state of a node's process.
 pub(crate) struct Process {
     started_ms: u64,
+    /// The start time in Unix seconds.
+    pub(crate) started_at_s: u64,
     /// Cancelled when the node starts to drain before shutdown: it reports not ready but still serves
     /// requests.
     draining: CancellationToken,
@@ -31,6 +33,7 @@ impl Process {
     pub(crate) fn new() -> Self {
         Self {
             started_ms: clock::monotonic_ms(),
+            started_at_s: clock::wall_ms() / 1000,
             draining: CancellationToken::new(),
             stopping: CancellationToken::new(),
             clients_closing: CancellationToken::new(),

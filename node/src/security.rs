@@ -8,6 +8,8 @@
 //!   api: authorization ─▶ Requester ───────────────────┘
 //! ```
 
+mod expiry;
+
 mod requester;
 
 mod plaintext;
@@ -28,7 +30,10 @@ use std::{
 use anyhow::Context as _;
 use arc_swap::ArcSwapOption;
 use dynamo_clock as clock;
-use dynamo_core::access::{Access, Caller, Right};
+use dynamo_core::{
+    access::{Access, Caller, Right},
+    health::CERTIFICATE_WARNING_S,
+};
 use dynamo_proto::admin::SecurityStatus;
 use dynamo_tls::{
     LoadedSecurity,
@@ -37,16 +42,13 @@ use dynamo_tls::{
         CERTIFICATE, CLIENTS_CA, Grant, PEERS_CA, POLICY, PUBLIC_CERTIFICATE, Policy, TlsStep, revision,
     },
     regions::LIST,
-    rustls::{
-        self, ClientConfig, ServerConfig,
-        pki_types::{CertificateDer, UnixTime},
-        time_provider::TimeProvider,
-    },
+    rustls::{self, ClientConfig, ServerConfig, pki_types::UnixTime, time_provider::TimeProvider},
 };
 use parking_lot::Mutex;
 use x509_parser::{certificate::X509Certificate, extensions::ParsedExtension, prelude::FromDer as _};
 
 use crate::telemetry::security::SecurityMetrics;
+use expiry::{chain_not_after_s, not_after_s, public_not_before_s, server_not_after_s};
 use plaintext::PlaintextClients;
 use token::Tokens;
 
@@ -86,6 +88,9 @@ struct SecurityRevision {
     access: Access,
     tokens: Tokens,
     not_after_s: u64,
+    /// The expiries of the node's own chain and of the public chain, in Unix seconds.
+    own_not_after_s: Option<u64>,
+    public_not_after_s: Option<u64>,
     /// The start of the public certificate's validity in Unix seconds, if there is such a certificate.
     public_not_before_s: Option<u64>,
     warnings: Vec<String>,
@@ -207,6 +212,8 @@ impl Security {
             number: self.revisions.fetch_add(1, Ordering::Relaxed),
             access: access(&loaded.policy).context(POLICY)?,
             not_after_s: server_not_after_s(files, now_s())?,
+            own_not_after_s: expiry::file_not_after_s(files, CERTIFICATE, now_s()),
+            public_not_after_s: expiry::file_not_after_s(files, PUBLIC_CERTIFICATE, now_s()),
             regions: regions.transpose().context(LIST)?.map(Arc::new),
             public_not_before_s: public_not_before_s(files),
             warnings: certificate_warnings(files)
@@ -257,6 +264,31 @@ impl Security {
         (loaded.policy.step >= TlsStep::Dial).then(|| Arc::clone(&loaded.peer_client))
     }
 
+    /// Returns the reason why the last reload of the security directory failed, if it did.
+    pub(crate) fn reload_error(&self) -> Option<String> {
+        Some(self.rejected.lock().clone()).filter(|reason| !reason.is_empty())
+    }
+
+    /// Returns true if the node's own certificate has expired, and peers connect with TLS.
+    pub(crate) fn is_certificate_expired(&self) -> bool {
+        self.current.load().as_ref().is_some_and(|revision| {
+            revision.loaded.policy.step >= TlsStep::Dial
+                && revision.own_not_after_s.is_some_and(|end_s| end_s < now_s())
+        })
+    }
+
+    pub(crate) fn is_public_certificate_expired(&self) -> bool {
+        let revision = self.current.load();
+        let not_after_s = revision.as_ref().and_then(|revision| revision.public_not_after_s);
+        not_after_s.is_some_and(|end_s| end_s < now_s())
+    }
+
+    /// Returns the earliest expiry of the node's certificates and its CA in Unix seconds, if it is near or past.
+    pub(crate) fn expiring_at_s(&self) -> Option<u64> {
+        let not_after_s = self.current.load().as_ref()?.not_after_s;
+        (not_after_s < now_s() + CERTIFICATE_WARNING_S).then_some(not_after_s)
+    }
+
     /// Returns the status for the admin API, or `None` if security is disabled.
     pub(crate) fn status(&self) -> Option<SecurityStatus> {
         let revision = self.current.load();
@@ -292,55 +324,6 @@ impl Security {
         let keys_age_s = (read_s > 0).then(|| now_s().saturating_sub(read_s));
         self.metrics.encode(revision.not_after_s, keys_age_s)
     }
-}
-
-/// Returns a certificate's expiry in Unix seconds.
-fn not_after_s(certificate: &[u8]) -> anyhow::Result<u64> {
-    let (_, certificate) = X509Certificate::from_der(certificate)?;
-    Ok(u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or_default())
-}
-
-/// Returns the earliest expiry in a chain that was verified at `verified_s`, in Unix seconds. Ignores
-/// intermediates that the verification cannot have used, such as an expired cross-signed certificate.
-fn chain_not_after_s(chain: &[CertificateDer<'_>], verified_s: u64) -> anyhow::Result<u64> {
-    let (leaf, intermediates) = chain.split_first().context("the certificate chain is empty")?;
-    let expiries = intermediates.iter().filter_map(|ca| not_after_s(ca).ok());
-    Ok(expiries
-        .filter(|expiry_s| *expiry_s >= verified_s)
-        .fold(not_after_s(leaf)?, u64::min))
-}
-
-/// Returns the earliest expiry of the node's certificate chains and its CA, in Unix seconds. rustls ignores
-/// the expiry of a trusted CA, but clients that use OpenSSL do not.
-fn server_not_after_s(files: &Files, verified_s: u64) -> anyhow::Result<u64> {
-    let chain = files::parse_certificates(files, CERTIFICATE)?;
-    let own_s = chain_not_after_s(&chain, verified_s).context(CERTIFICATE)?;
-    let public = files::parse_certificates(files, PUBLIC_CERTIFICATE).unwrap_or_default();
-    let public_s = chain_not_after_s(&public, verified_s).ok();
-    // The public chain is not verified, so the leaf's own issuer may have expired already.
-    let public_ca_s = public
-        .split_at_checked(1)
-        .and_then(|(leaf, cas)| issuer_not_after_s(leaf, cas));
-    let ca_s = issuer_not_after_s(&chain, &files::parse_certificates(files, PEERS_CA)?);
-    Ok([public_s, public_ca_s, ca_s]
-        .into_iter()
-        .flatten()
-        .fold(own_s, u64::min))
-}
-
-/// Returns the latest expiry of the issuers of `chain` among `cas`, in Unix seconds. During a rotation, `cas`
-/// also contains unused CAs, or several certificates of one CA.
-fn issuer_not_after_s(chain: &[CertificateDer<'_>], cas: &[CertificateDer<'_>]) -> Option<u64> {
-    let issuers = cas
-        .iter()
-        .filter(|ca| chain.iter().any(|certificate| has_issuer(certificate, ca)));
-    issuers.filter_map(|ca| not_after_s(ca).ok()).max()
-}
-
-fn public_not_before_s(files: &Files) -> Option<u64> {
-    let chain = files::parse_certificates(files, PUBLIC_CERTIFICATE).ok()?;
-    let (_, leaf) = X509Certificate::from_der(chain.first()?).ok()?;
-    u64::try_from(leaf.validity().not_before.timestamp()).ok()
 }
 
 /// Returns warnings about certificate files that load, but trust more or less than they appear to.

@@ -15,6 +15,7 @@ use std::{future::Future, net::SocketAddr, path::Path, sync::Arc, time::Duration
 use anyhow::Context as _;
 use axum::serve::Listener;
 use dynamo_clock as clock;
+use dynamo_core::health::Use;
 use dynamo_mux::{CLIENT_MESSAGE_BYTES_MAX, link};
 use dynamo_proto::{
     admin::admin_server::{self, AdminServer},
@@ -234,6 +235,7 @@ fn wire(
         opened.records,
         opened.trust,
         opened.restore,
+        Arc::clone(&security),
     );
     let replica = Arc::new(replica);
     let memory = NodeMemory::new(budget)?;
@@ -471,7 +473,7 @@ impl RunningNode {
             .spawn_server("readiness", shutdown.clone(), async move {
                 let poll = async {
                     loop {
-                        let ready = api.replica.not_ready_reason().is_none();
+                        let ready = api.replica.permits(Use::Ready);
                         readiness.send_if_modified(|previous| std::mem::replace(previous, ready) != ready);
                         tokio::time::sleep(clock::until_next_tick(HEALTH_INTERVAL)).await;
                     }

@@ -99,6 +99,7 @@ function memberState({ status, unreachableFrom, error }, responseCount) {
   if (status.warning) notes.push(status.warning);
   if (freeFraction < LOW_DISK_FRACTION)
     notes.push(`Only ${Math.floor(freeFraction * 100)}% of its disk is free`);
+  if (status.is_down) return result('down', 'out of service');
   if (status.state === 'draining') return result('starting', 'stopping');
   if (suspectPartitions > 0)
     return result('starting', `recovering, ${pluralize(suspectPartitions, 'partition')} left`);

@@ -44,6 +44,7 @@ pub use dynamo::peer::v1 as peer;
 pub use dynamo::v1;
 
 pub mod brief;
+pub mod health;
 pub mod quota;
 pub mod regions;
 
@@ -69,10 +70,6 @@ pub fn require_listed_version(
         .insert(POLICY_VERSION_METADATA, version.into());
     request
 }
-
-/// The text by which peers and `dynamoctl status` recognize a status warning about keys that may exist only in
-/// quarantine. It must be the same in all releases.
-pub const SALVAGE_COMMAND: &str = "dynamoctl salvage";
 
 /// Fields that `dynamoctl --output json` adds to the errors of backup commands, and that the operator reads
 /// from its Jobs. The names are stable.

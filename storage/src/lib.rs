@@ -488,6 +488,14 @@ pub enum StoreError {
         /// The underlying error message.
         reason: String,
     },
+    /// The disk has failed to read a block of an open file.
+    #[error("{operation}: {reason}")]
+    Unreadable {
+        /// The failed operation, with its key space and record.
+        operation: String,
+        /// The underlying error message.
+        reason: String,
+    },
     /// The stored bytes are corrupt.
     #[error(
         "{operation}: the stored bytes are damaged ({reason}); the record must come from another replica"
@@ -516,7 +524,7 @@ impl StoreError {
     /// Returns the kind of error as a metric label: `io`, `damaged` or `newer_format`.
     pub const fn label(&self) -> &'static str {
         match self {
-            Self::Io { .. } => "io",
+            Self::Io { .. } | Self::Unreadable { .. } => "io",
             Self::Damaged { .. } => "damaged",
             Self::NewerFormat { .. } => "newer_format",
         }

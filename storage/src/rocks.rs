@@ -418,7 +418,7 @@ fn store_error(operation: String, error: &rocksdb::Error) -> StoreError {
         StoreError::Damaged { operation, reason }
     } else if reason.contains("While pread") {
         let reason = format!("{reason}; {}", crate::quarantine::READ_ERROR_REMEDY);
-        StoreError::Io { operation, reason }
+        StoreError::Unreadable { operation, reason }
     } else {
         StoreError::Io { operation, reason }
     }

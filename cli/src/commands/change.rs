@@ -2,7 +2,7 @@
 
 mod target;
 
-mod free_space;
+mod obstacles;
 
 pub(super) mod render;
 
@@ -246,21 +246,26 @@ async fn send(admin: &Admin, request: CommitRequest) -> Result<CommitResponse, F
 
 async fn status(global: &Global, options: &ChangeStatus, output: Output) -> Result<ExitCode, Failure> {
     let admin = Admin::connect_any(global).await?;
-    let mut out_of_space = BTreeMap::new();
+    let mut obstacles = Vec::new();
     let last = if options.watch {
         watch::watch(global, admin, 0, output).await?
     } else {
         let last = transition(&admin, watch::STATUS).await?;
-        out_of_space = free_space::members_out_of_space(global, &admin, &last.waits_for).await;
+        if !last.waits_for.is_empty() {
+            obstacles = obstacles::find(&admin, &last).await;
+        }
         last
     };
+    let full = obstacles.iter().filter(|obstacle| obstacle.is_full_disk());
+    let out_of_space: BTreeMap<_, _> = full
+        .map(|obstacle| (&obstacle.member, &obstacle.message))
+        .collect();
     let mut json = render::transition_json(&last);
     json["out_of_space"] = json!(out_of_space);
     json["without_room"] = json!(out_of_space);
+    json["obstacles"] = obstacles.iter().map(obstacles::Obstacle::json).collect();
     output.print(&json, |_| {
-        let lines = out_of_space
-            .iter()
-            .map(|(member, reason)| format!("\n{member} is out of disk space: {reason}"));
+        let lines = obstacles.iter().map(|obstacle| format!("\n{obstacle}"));
         render::transition_text(&last) + &lines.collect::<String>()
     })?;
     Ok(ExitCode::SUCCESS)

@@ -2,12 +2,15 @@
 
 use std::process::ExitCode;
 
-use dynamo_core::formats::FORMATS_MIN;
+use dynamo_core::{
+    formats::FORMATS_MIN,
+    health::{CERTIFICATE_WARNING_S, Condition, Conditions},
+};
 use dynamo_proto::admin::{
     Availability, DataStatus, StatusRequest, StatusResponse, admin_client::AdminClient,
     status_response::State,
 };
-use dynamo_proto::brief;
+use dynamo_proto::{brief, health};
 use serde_json::{Map, Value, json};
 
 use crate::{
@@ -27,8 +30,9 @@ mod restore;
 
 pub(super) mod regions;
 
-/// Prints the status. The exit code is 1 if a node is unreachable or not ready, or if some keys cannot be
-/// read or written. A link to another region affects it only while this region rejects reads, as it does
+/// Prints the status. The exit code is 1 if a node is unreachable, outside the ring or [counts as
+/// down](Conditions::is_down), or if some keys cannot be read or written.
+/// A link to another region affects it only while this region rejects reads, as it does
 /// during its initial copy. A bucket over its quota does not affect it.
 pub(crate) async fn status(global: &Global, options: &Status, output: Output) -> Result<ExitCode, Failure> {
     let query = |admin: Admin| request_status(admin, options.all);
@@ -47,18 +51,11 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
     if results.iter().any(|result| result.response.is_err()) {
         fill_from_relay(global, &mut results).await?;
     }
-    let statuses = results.iter().filter_map(|result| result.response.as_ref().ok());
-    let availability = statuses.filter_map(|status| status.availability.as_ref());
-    let worst = availability.max_by_key(|availability| {
-        (
-            availability.unreadable.max(availability.unwritable),
-            availability.stuck,
-            availability.degraded,
-        )
-    });
+    let statuses = || results.iter().filter_map(|result| result.response.as_ref().ok());
+    let (worst, shown) = (worst_availability(statuses()), shown_availability(statuses()));
     let is_valid = |result: &NodeResult<StatusResponse>| {
         let response = result.response.as_ref();
-        response.is_ok_and(|status| status.state() == State::Valid)
+        response.is_ok_and(|status| status.state() == State::Valid && !conditions(status).is_down())
     };
     let replication = regions::collect(global, &results, options.all).await;
     let rejects_reads = replication
@@ -69,7 +66,7 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
     let has_quorums = worst.is_none_or(is_available);
     let ready = results.iter().all(is_valid) && has_quorums && is_complete && !rejects_reads;
     let nodes = results.iter().map(|result| result.json(status_json));
-    let command = worst
+    let command = shown
         .map(|availability| with_connection_options(global, &availability.command))
         .unwrap_or_default();
     let operator_warning = match global.kubernetes.get() {
@@ -79,7 +76,7 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
     let usage = quotas::collect(&results);
     let summary = salvage
         .filter(|_| has_quorums)
-        .unwrap_or_else(|| quotas::qualify_summary(available_text(worst), &usage));
+        .unwrap_or_else(|| quotas::qualify_summary(available_text(shown), &usage));
     let mut json = json!({
         "ready": ready,
         "available": worst.map(|_| has_quorums && is_complete),
@@ -161,6 +158,28 @@ async fn fill_from_relay(global: &Global, results: &mut [NodeResult<StatusRespon
     Ok(())
 }
 
+fn worst_availability<'a>(statuses: impl Iterator<Item = &'a StatusResponse>) -> Option<&'a Availability> {
+    let availability = statuses.filter_map(|status| status.availability.as_ref());
+    availability.max_by_key(|availability| {
+        (
+            availability.unreadable.max(availability.unwritable),
+            availability.stuck,
+            availability.degraded,
+        )
+    })
+}
+
+/// Returns the availability for the summary. An isolated member would blame all others, so its view is used only if
+/// no other member has one.
+fn shown_availability<'a>(
+    statuses: impl Iterator<Item = &'a StatusResponse> + Clone,
+) -> Option<&'a Availability> {
+    let connected = statuses
+        .clone()
+        .filter(|status| !conditions(status).contains(Condition::Isolated));
+    worst_availability(connected).or_else(|| worst_availability(statuses))
+}
+
 fn is_available(availability: &Availability) -> bool {
     availability.unreadable + availability.unwritable == 0
 }
@@ -168,10 +187,14 @@ fn is_available(availability: &Availability) -> bool {
 /// Returns the node's warning, or its summary of the cluster, if that reports keys that need a salvage.
 fn salvage_summary(result: &NodeResult<StatusResponse>) -> Option<String> {
     let status = result.response.as_ref().ok()?;
-    let warning = format!("{}: {}", result.name(), status.warning);
-    [warning, available_text(status.availability.as_ref())]
-        .into_iter()
-        .find(|text| text.contains(dynamo_proto::SALVAGE_COMMAND))
+    if conditions(status).contains(Condition::NeedsSalvage) {
+        return Some(format!("{}: {}", result.name(), status.warning));
+    }
+    health::is_salvage_in_summary(status).then(|| available_text(status.availability.as_ref()))
+}
+
+pub(super) fn conditions(status: &StatusResponse) -> Conditions {
+    Conditions::from_names(health::names(status))
 }
 
 /// Returns the first line of the output, which summarizes whether keys can be read and written.
@@ -192,8 +215,16 @@ pub(super) fn upgrade_note<'a>(statuses: impl IntoIterator<Item = &'a StatusResp
             "" => "this node",
             member => member,
         });
+        // Upgraded members serve without the old ones, which were missed in a full stop.
+        let is_upgraded =
+            |status: &&StatusResponse| status.ring_epoch > 0 && status.formats_written >= FORMATS_MIN;
+        let remedy = if others.iter().any(is_upgraded) {
+            "the other members are already upgraded, so restart only the old ones with this release"
+        } else {
+            FULL_RESTART
+        };
         return Some(format!(
-            "warning: the release of {} is too old for a rolling upgrade and for this dynamoctl; {FULL_RESTART}",
+            "warning: the release of {} is too old for a rolling upgrade and for this dynamoctl; {remedy}",
             names.collect::<Vec<_>>().join(", ")
         ));
     }
@@ -224,9 +255,8 @@ fn clock_warnings(results: &[NodeResult<StatusResponse>]) -> impl Iterator<Item 
 }
 
 /// Returns warnings for members whose security directory is rejected or unsafe, or whose certificate expires
-/// within a week.
+/// soon.
 fn security_warnings(results: &[NodeResult<StatusResponse>], now_ms: u64) -> Vec<String> {
-    const WEEK_MS: u64 = 7 * 86_400_000;
     let mut warnings = Vec::new();
     for result in results {
         let status = result.response.as_ref().ok();
@@ -243,7 +273,7 @@ fn security_warnings(results: &[NodeResult<StatusResponse>], now_ms: u64) -> Vec
             warnings.push(format!("warning: {member}: {}", security.warning));
         }
         let expiry_ms = security.certificate_not_after_s.saturating_mul(1000);
-        if (1..now_ms + WEEK_MS).contains(&expiry_ms) {
+        if (1..now_ms + CERTIFICATE_WARNING_S * 1000).contains(&expiry_ms) {
             let time = values::show_time(expiry_ms);
             warnings.push(format!(
                 "warning: a certificate of {member} expires at {time}; check tls.crt, ca.crt and public.crt"
@@ -333,7 +363,7 @@ pub(super) fn status_json(status: &StatusResponse) -> Map<String, Value> {
         "tokens": status.tokens, "partitions": status.partitions, "release": status.release,
         "uptime_s": status.uptime_s, "keys_estimate": status.keys_estimate, "data_bytes": status.data_bytes,
         "hints": status.hints, "partitions_suspect": status.partitions_suspect,
-        "confirming": status.confirming, "warning": status.warning,
+        "conditions": health::names(status), "confirming": status.confirming, "warning": status.warning,
         "peers_down": status.peers_down, "not_ready_reason": status.not_ready_reason,
         "upgrade_unfinished": status.upgrade_unfinished, "clock_ahead_ms": status.clock_ahead_ms,
     });
@@ -390,12 +420,18 @@ fn status_text(results: &[NodeResult<StatusResponse>], output: Output) -> String
 /// Returns the NOTE column: the reason why the node is not ready, and its warning.
 fn status_note(status: &StatusResponse) -> String {
     let mut parts = vec![status.not_ready_reason.as_str(), status.warning.as_str()];
+    if status.health.is_none() {
+        // The previous release reports a full or stalled disk only here.
+        parts.extend(status.data.iter().map(|data| data.refuses_writes.as_str()));
+    }
     parts.retain(|part| !part.is_empty());
     parts.join("; ")
 }
 
 #[cfg(test)]
 mod tests {
+    use dynamo_proto::admin::{MemberCondition, MemberHealth};
+
     use super::*;
 
     #[test]
@@ -424,6 +460,7 @@ mod tests {
             member_id: member.to_owned(),
             formats_written,
             upgrade_unfinished,
+            ring_epoch: (!member.is_empty()).into(),
             ..StatusResponse::default()
         };
         for (statuses, expected) in [
@@ -434,6 +471,14 @@ mod tests {
                     status("n3", 0, true),
                 ],
                 "the release of n2, n3 is too old for a rolling upgrade",
+            ),
+            (
+                vec![status("n1", FORMATS_MIN, false), status("n3", 0, false)],
+                "restart only the old ones",
+            ),
+            (
+                vec![status("", FORMATS_MIN, false), status("n3", 0, false)],
+                FULL_RESTART,
             ),
             (vec![status("", 0, false)], "the release of this node is too old"),
             (
@@ -454,7 +499,7 @@ mod tests {
 
     #[test]
     fn status_shows_rejected_security_files_and_imminent_expiry() {
-        let members = [("n1", "bad key", 9), ("n2", "", 1), ("n3", "", 9)];
+        let members = [("n1", "bad key", 15), ("n2", "", 1), ("n3", "", 15)];
         let results = members.map(|(member, cause, days)| NodeResult {
             member: member.to_owned(),
             address: String::new(),
@@ -478,6 +523,29 @@ mod tests {
             ]
         );
         assert_eq!(results[0].json(status_json)["security"]["rejected"], "bad key");
+    }
+
+    #[test]
+    fn summary_comes_from_an_isolated_member_only_if_no_other_responds() {
+        let status = |conditions: &[&str], unreadable| StatusResponse {
+            health: Some(MemberHealth {
+                conditions: conditions
+                    .iter()
+                    .map(|name| MemberCondition {
+                        name: (*name).to_owned(),
+                        message: String::new(),
+                    })
+                    .collect(),
+            }),
+            availability: Some(Availability {
+                unreadable,
+                ..Availability::default()
+            }),
+            ..StatusResponse::default()
+        };
+        let statuses = [status(&["Isolated"], 16), status(&[], 4)];
+        assert_eq!(shown_availability(statuses.iter()).unwrap().unreadable, 4);
+        assert_eq!(shown_availability(statuses[..1].iter()).unwrap().unreadable, 16);
     }
 
     #[test]

@@ -51,6 +51,8 @@ pub enum ExchangeMode {
     /// Like `PullOnly`, but also pulls from a suspect peer (one that may have lost writes). Used when no
     /// better replica is left.
     PullFromAny,
+    /// Only pushes records, so that a node whose disk is full can hand them off.
+    PushOnly,
 }
 
 /// The key and hash of a record, as listed in a [`KeyPage`].
@@ -202,7 +204,7 @@ pub struct ExchangeReport {
     /// exchange was pull-only or the peer may have lost writes.
     pub finished: bool,
     /// True if the anti-entropy exchange `finished`, and all data that the peer had at its start is merged
-    /// locally. Never true if the peer is suspect.
+    /// locally, unless the mode is `PushOnly`. Never true if the peer is suspect.
     ///
     /// Pulled records are durable. Records that were already equal may stem from writes that are not yet
     /// synced, so a caller that relies on this flag must sync the store first.
@@ -339,11 +341,15 @@ impl Exchange {
     }
 
     fn can_push(&self) -> bool {
-        self.mode == ExchangeMode::Both
+        matches!(self.mode, ExchangeMode::Both | ExchangeMode::PushOnly)
     }
 
     fn can_pull(&self) -> bool {
-        !self.report.peer_suspect || self.mode == ExchangeMode::PullFromAny
+        match self.mode {
+            ExchangeMode::Both | ExchangeMode::PullOnly => !self.report.peer_suspect,
+            ExchangeMode::PullFromAny => true,
+            ExchangeMode::PushOnly => false,
+        }
     }
 
     /// Returns the next effect. Full batches of pending transfers take priority over further comparison,

@@ -61,7 +61,7 @@ fn rolled_back(since_ms: u64) -> MemberReport {
 
 fn full() -> MemberReport {
     MemberReport {
-        is_full: true,
+        conditions: Condition::DiskFull.into(),
         ..MemberReport::default()
     }
 }
@@ -103,7 +103,7 @@ fn availability_summary_matches_each_failure_scenario() {
         ..recovering(16)
     };
     let restoring = MemberReport {
-        is_restoring: true,
+        conditions: Condition::Restoring.into(),
         ..recovering(16)
     };
     let with_exchange_times = MemberReport {
@@ -115,7 +115,7 @@ fn availability_summary_matches_each_failure_scenario() {
         ..MemberReport::default()
     };
     let starting = MemberReport {
-        is_starting: true,
+        conditions: Condition::Confirming.into(),
         ..MemberReport::default()
     };
     let scenarios: Vec<Scenario> = vec![

@@ -57,6 +57,11 @@ impl ExchangeQueue {
         })
     }
 
+    /// Replaces the pending members of a partition.
+    pub(super) fn set(&mut self, partition: PartitionId, members: BTreeSet<MemberId>) {
+        self.pending.insert(partition, members);
+    }
+
     pub(super) fn remove(&mut self, partition: PartitionId) {
         self.pending.remove(&partition);
     }

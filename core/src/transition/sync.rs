@@ -7,10 +7,11 @@
 //! If an administrator has declared the predecessor dead, now or before the base ring took effect, the new
 //! replica pulls from all remaining replicas. These are the primaries in the base ring and in superseded or
 //! retained rings, which may have received data from the dead member. Data that only dead members held is
-//! lost.
+//! lost. The same sources [replace](RingSync::avoid_source) a predecessor that cannot read its disk.
 //!
 //! A bucket may have a lower replication factor than the ring, and then uses a prefix of the same preference
-//! list. So a member that moves up in the list also becomes a new replica for such buckets.
+//! list. So a member that moves up in the list also becomes a new replica for such buckets. Without such a bucket
+//! the member gains no data, and [may skip](RingSync::skip_promotions) the pull.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,6 +30,10 @@ pub struct RingSync {
     ring: RingVersion,
     /// For each partition of the base ring, the members that it must still be pulled from.
     pending: ExchangeQueue,
+    /// The partitions that the member already replicates, and pulls only because it moves up in their lists.
+    promotions: BTreeSet<PartitionId>,
+    /// The partitions of which one source has been avoided.
+    rerouted: BTreeSet<PartitionId>,
     partitions: usize,
 }
 
@@ -64,8 +69,15 @@ impl RingSync {
             .map(|partition| (partition, sources(layouts, base, next, partition, me)))
             .filter(|(_, sources)| !sources.is_empty())
             .collect();
+        let is_promotion = |partition: &PartitionId| {
+            let hash = KeyHash(*base.ring().range(*partition).start());
+            let mut old = primaries(base, hash, base.ring().factor());
+            old.any(|member| member == me) && layouts.has_complete_data(me)
+        };
         Some(Self {
             ring: RingVersion::from(next.ring().as_ref()),
+            promotions: pending.keys().copied().filter(is_promotion).collect(),
+            rerouted: BTreeSet::new(),
             partitions: pending.len(),
             pending: ExchangeQueue::new(pending),
         })
@@ -97,6 +109,43 @@ impl RingSync {
         }
     }
 
+    /// Pulls a pending partition from all of its other replicas instead of `source`. They have every write that two
+    /// replicas have acknowledged. Does nothing if another replica is already dead or avoided, or none exists.
+    pub fn avoid_source(
+        &mut self,
+        layouts: &Layouts,
+        me: &MemberId,
+        partition: PartitionId,
+        source: &MemberId,
+    ) {
+        let base = layouts.base();
+        let (hash, n) = (
+            KeyHash(*base.ring().range(partition).start()),
+            base.ring().factor(),
+        );
+        let mut others = remaining_replicas(layouts, hash, n, me);
+        others.remove(source);
+        let is_only_fault = primaries(base, hash, n).all(|member| layouts.has_complete_data(member));
+        if is_only_fault
+            && !others.is_empty()
+            && self.pending.contains(partition)
+            && self.rerouted.insert(partition)
+        {
+            self.pending.set(partition, others);
+        }
+    }
+
+    /// Counts the partitions as done that the member already replicates. The caller must know that no bucket has,
+    /// or recently had, a lower replication factor than the ring. Returns true if one was still pending.
+    pub fn skip_promotions(&mut self) -> bool {
+        let mut has_skipped = false;
+        for partition in std::mem::take(&mut self.promotions) {
+            has_skipped |= self.pending.contains(partition);
+            self.pending.remove(partition);
+        }
+        has_skipped
+    }
+
     /// Returns the partitions that are not fully pulled for the proposed ring yet, in ascending order.
     pub fn pending_partitions(&self) -> impl Iterator<Item = PartitionId> {
         self.pending.partitions()
@@ -123,7 +172,6 @@ fn sources(
     partition: PartitionId,
     me: &MemberId,
 ) -> BTreeSet<MemberId> {
-    let dead = layouts.dead();
     let hash = KeyHash(*base.ring().range(partition).start());
     let lists = |n| {
         let primaries_in = |placement| primaries(placement, hash, n).cloned().collect::<Vec<_>>();
@@ -143,13 +191,22 @@ fn sources(
         if let Some(predecessor) = predecessor.filter(|member| layouts.has_complete_data(member)) {
             sources.insert(predecessor);
         } else {
-            let is_source = |member: &&MemberId| *member != me && !dead.contains(*member);
-            sources.extend(old.iter().filter(is_source).cloned());
-            mutant!("SupersededRingNotPulled", continue);
-            let superseded = layouts.superseded();
-            let others = superseded.flat_map(|placement| primaries(placement, hash, n));
-            sources.extend(others.filter(is_source).cloned());
+            sources.extend(remaining_replicas(layouts, hash, n, me));
         }
     }
     sources
+}
+
+/// Returns the first `n` primaries of the base ring and of superseded rings, except `me` and dead members.
+fn remaining_replicas(layouts: &Layouts, hash: KeyHash, n: u32, me: &MemberId) -> BTreeSet<MemberId> {
+    let is_source = |member: &&MemberId| *member != me && !layouts.dead().contains(*member);
+    let of_base = primaries(layouts.base(), hash, n);
+    mutant!(
+        "SupersededRingNotPulled",
+        return of_base.filter(is_source).cloned().collect()
+    );
+    let of_superseded = layouts
+        .superseded()
+        .flat_map(|placement| primaries(placement, hash, n));
+    of_base.chain(of_superseded).filter(is_source).cloned().collect()
 }

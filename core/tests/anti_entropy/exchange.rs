@@ -214,6 +214,20 @@ fn pull_only_never_pushes() {
     }
 }
 
+#[test]
+fn push_only_delivers_everything_and_stores_nothing() {
+    let all = keys(500);
+    let (mut a, mut b) = equal_pair(&all);
+    diverge(&mut a, &mut b, &all, &mut Random::new(1));
+    let (local, before) = (a.records.clone(), b.records.clone());
+    let Traffic { report, .. } = exchange(&mut a, &mut b, ExchangeMode::PushOnly);
+    assert!(report.complete && report.keys_pushed > 0);
+    assert_eq!(a.records, local);
+    for key in &all {
+        assert_eq!(b.records[key], merged([local.get(key), before.get(key)]));
+    }
+}
+
 /// Both replicas accept writes and garbage-collect records during the exchange. All of the peer's initial
 /// data still arrives, and collected records do not reappear.
 #[test]

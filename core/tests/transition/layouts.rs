@@ -140,6 +140,45 @@ fn new_replica_pulls_each_partition_from_its_predecessor() {
 }
 
 #[test]
+fn skipping_promotions_leaves_exactly_the_partitions_that_a_member_gains() {
+    let base = initial_ring(5);
+    let (_, layouts) = proposed(5, &base, &[0, 1, 2, 3], &[]);
+    let mut has_skipped = false;
+    for member in (0..4).map(name) {
+        let mut sync = RingSync::new(&layouts, &member).unwrap();
+        has_skipped |= sync.skip_promotions();
+        let is_gained = |partition: &PartitionId| {
+            let hash = hash(&base, partition.0);
+            layouts.is_primary(hash, &member) && !holders(layouts.base(), hash).contains(&member)
+        };
+        let gained: Vec<PartitionId> = (0..32).map(PartitionId).filter(is_gained).collect();
+        assert!(!gained.is_empty());
+        assert_eq!(sync.pending_partitions().collect::<Vec<_>>(), gained);
+    }
+    assert!(has_skipped);
+}
+
+#[test]
+fn unreadable_source_is_replaced_by_all_other_replicas_but_only_once() {
+    let base = initial_ring(4);
+    let (_, layouts) = proposed(4, &base, &[0, 1, 2, 3, 4], &[]);
+    let mut sync = RingSync::new(&layouts, &name(4)).unwrap();
+    let (partition, unreadable) = sync.next(&|_| true, 0).unwrap();
+    sync.on_exchange_ended(partition, &unreadable, false);
+    sync.avoid_source(&layouts, &name(4), partition, &unreadable);
+    let mut expected = holders(layouts.base(), hash(&base, partition.0));
+    expected.retain(|member| *member != unreadable);
+    let mut sources = Vec::new();
+    while sync.pending_partitions().next() == Some(partition) {
+        let (_, source) = sync.next(&|_| true, 0).unwrap();
+        sync.avoid_source(&layouts, &name(4), partition, &source);
+        sync.on_exchange_ended(partition, &source, true);
+        sources.push(source);
+    }
+    assert!(sources.len() == 2 && expected.iter().all(|member| sources.contains(member)));
+}
+
+#[test]
 fn new_replica_pulls_from_all_survivors_if_its_predecessor_is_dead() {
     let base = initial_ring(4);
     let (_, layouts) = proposed(4, &base, &[0, 1, 2, 4], &[3]);

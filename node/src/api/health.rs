@@ -10,7 +10,7 @@ use axum::{
     routing::get,
     serve::Listener,
 };
-use dynamo_core::availability::UnavailablePartitions;
+use dynamo_core::{availability::UnavailablePartitions, health::Use};
 use tokio_util::sync::CancellationToken;
 
 use crate::api::{
@@ -40,24 +40,21 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-/// Returns 200 if this node serves its partitions. Readiness never depends on peers or free disk space,
-/// because nodes that can still accept writes would then stop receiving traffic.
+/// Returns 200 unless a condition rules out [`Use::Ready`].
 ///
 /// Kubernetes probes every two seconds with a one-second timeout, so the body uses only local state. With
 /// `?verbose`, the node queries all members and adds the summary that `dynamoctl status` prints.
 async fn readyz(State(api): State<Arc<Api>>, RawQuery(query): RawQuery) -> (StatusCode, String) {
-    let (code, mut lines) = match api.replica.not_ready_reason() {
+    let conditions = api.replica.conditions();
+    let (code, mut lines) = match conditions.blocker(Use::Ready) {
         None => (StatusCode::OK, vec!["ok".to_owned()]),
-        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, vec![reason]),
+        Some(blocker) => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            vec![api.replica.describe(blocker)],
+        ),
     };
     if code == StatusCode::OK {
-        let warnings = api
-            .replica
-            .trust
-            .id_conflicts
-            .warning()
-            .into_iter()
-            .chain(api.replica.write_rejection_reason());
+        let warnings = status::warnings(&api.replica, conditions).into_iter();
         lines.extend(warnings.map(|warning| format!("warning: {warning}")));
     }
     if query.as_deref() == Some("verbose") {

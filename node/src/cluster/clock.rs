@@ -11,6 +11,7 @@ use dynamo_core::{
     types::MemberId,
     version::KeyState,
 };
+use dynamo_proto::health::phrases;
 use dynamo_storage::metadata::SnapshotTime;
 use parking_lot::RwLock;
 use tokio::{sync::Notify, time::timeout};
@@ -22,10 +23,6 @@ use crate::{
 
 /// The not-ready reason of a node that has not learned the cluster's time yet.
 pub(crate) const CHECKING_CLOCK: &str = "confirming: comparing this node's clock with those of its peers";
-
-/// The state of a node that has given up on that check, and its remedy.
-pub(crate) const UNCONFIRMED_CLOCK: &str = "too few members have confirmed its clock since it started, so it \
-    rejects values with a TTL and last-write-wins writes (start the missing members, or check NTP)";
 
 /// The cluster's time, as this node knows it.
 #[derive(Default)]
@@ -49,12 +46,7 @@ impl Clock {
     /// UNAVAILABLE if too few peers have confirmed the local clock.
     pub(crate) fn trusted_now_ms(&self) -> Result<u64, Failure> {
         self.read(ClusterClock::trusted_now_ms)
-            .ok_or_else(|| not_ready(UNCONFIRMED_CLOCK).not_applied())
-    }
-
-    /// Returns a warning for the node's status while [`trusted_now_ms`](Self::trusted_now_ms) fails.
-    pub(crate) fn warning(&self) -> Option<String> {
-        self.trusted_now_ms().err().map(|_| UNCONFIRMED_CLOCK.to_owned())
+            .ok_or_else(|| not_ready(phrases::CLOCK_UNCONFIRMED).not_applied())
     }
 
     /// Returns the times that the store persists.

@@ -22,6 +22,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use dynamo_core::{
     bucket::BucketPolicy,
     coordinator::{FailureKind, ReplicaFailure},
+    health::Conditions,
     membership::RingVersion,
     transition::Transition,
     types::{MemberId, PartitionId},
@@ -181,6 +182,13 @@ impl Cluster {
         let own = entries.iter().map(|entry| entry.incarnation.id);
         let alive: BTreeSet<u64> = own.chain(foreign.iter().copied()).collect();
         move |actor: Actor| !alive.contains(&actor.incarnation)
+    }
+
+    /// Returns the conditions that `member` reports, or `None` if it does not respond in time.
+    pub(crate) async fn conditions_of(&self, member: &MemberId) -> Option<Conditions> {
+        let to = self.membership.destination(member)?;
+        let status = self.peers.fetch_status(&to, self.peers.call_timeout()).await;
+        Some(Conditions::from_names(dynamo_proto::health::names(&status.ok()?)))
     }
 
     /// Returns true if `member` responds, is not recovering lost writes in `partition`, and has built the

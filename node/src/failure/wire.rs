@@ -5,7 +5,7 @@
 //! trailers, for clients without the `google.rpc` types.
 
 use bytes::Bytes;
-use dynamo_core::coordinator::WriteState;
+use dynamo_core::{coordinator::WriteState, health::Condition};
 use dynamo_proto::v1::{self, write_outcome::State};
 use prost::Message;
 use tonic::{
@@ -20,6 +20,8 @@ const ERROR_INFO: &str = "google.rpc.ErrorInfo";
 const WRITE_OUTCOME: &str = "dynamo.v1.WriteOutcome";
 /// The key in `ErrorInfo.metadata` that stands for [`Failure::is_final`]. Only peers receive it.
 const FINAL_KEY: &str = "final";
+/// The key in the metadata of `ErrorInfo` for [`Failure::condition`].
+const CONDITION_KEY: &str = "condition";
 
 /// Returns the name of a write's state in the trailer `dynamo-outcome`, and in the HTTP header of that name.
 pub(crate) fn state_name(state: WriteState) -> &'static str {
@@ -54,6 +56,10 @@ impl Failure {
             }),
             acks: acks.map(Box::new),
             is_final: info.metadata.contains_key(FINAL_KEY),
+            condition: info
+                .metadata
+                .get(CONDITION_KEY)
+                .and_then(|name| Condition::parse(name)),
             unknown_reason: (reason == Reason::Unknown).then(|| Box::new((status.code(), name))),
             ..Self::uncounted(reason, status.message().to_owned())
         }
@@ -115,10 +121,13 @@ impl From<Failure> for Status {
         let is_final = failure
             .is_final
             .then(|| (FINAL_KEY.to_owned(), "true".to_owned()));
+        let condition = failure
+            .condition
+            .map(|condition| (CONDITION_KEY.to_owned(), condition.name().to_owned()));
         let info = pb::ErrorInfo {
             reason: name.to_owned(),
             domain: "dynamo.rs".to_owned(),
-            metadata: is_final.into_iter().collect(),
+            metadata: is_final.into_iter().chain(condition).collect(),
         };
         let mut details = vec![pack_any(ERROR_INFO, &info)];
         details.extend(failure.outcome().map(|outcome| pack_any(WRITE_OUTCOME, &outcome)));

@@ -6,7 +6,11 @@ use std::{
 };
 
 use dynamo_clock as clock;
-use dynamo_core::{bucket::BucketPolicy, types::PartitionId};
+use dynamo_core::{
+    bucket::BucketPolicy,
+    health::{Condition, Use},
+    types::PartitionId,
+};
 use dynamo_storage::{
     DiskUsage,
     quarantine::retention::{self, QuarantinedStore, next_to_evict},
@@ -25,7 +29,9 @@ pub(crate) async fn monitor(maintenance: Arc<Maintenance>) {
     loop {
         maintenance.mark_unreplicated_stores().await;
         tokio::time::sleep(clock::until_next_tick(INTERVAL)).await;
-        let reason = maintenance.replica.write_rejection_reason();
+        maintenance.find_unsalvaged_store().await;
+        let blocker = maintenance.replica.blocker(Use::AddData, None);
+        let reason = blocker.map(|condition| maintenance.replica.describe(condition));
         match &reason {
             Some(reason) if !was_rejecting => tracing::warn!("this node is rejecting writes: {reason}"),
             None if was_rejecting => {
@@ -69,8 +75,23 @@ pub(crate) async fn monitor(maintenance: Arc<Maintenance>) {
 
 impl Maintenance {
     /// Returns true if a quarantined store could have the only copy of a key.
-    pub(crate) fn has_unreplicated_keys(&self) -> bool {
+    fn has_unreplicated_keys(&self) -> bool {
         self.has_unreplicated_store.load(Relaxed) || self.is_any_bucket_unreplicated()
+    }
+
+    /// Updates the condition [`Condition::NeedsSalvage`]. Reads the disk only if a quarantined store could have the
+    /// only copy of a key, and the disk is not stalled.
+    pub(crate) async fn find_unsalvaged_store(&self) {
+        let mut stores = Vec::new();
+        if self.has_unreplicated_keys() {
+            if self.replica.has(Condition::DiskStalled) {
+                return;
+            }
+            stores = self.quarantined_stores_on_disk().await;
+        }
+        let mut stores = stores.into_iter();
+        let store = stores.find(|store| store.bytes > 0 && store.name.starts_with("set-aside-"));
+        *self.replica.unsalvaged_store.lock() = store.map(|store| store.name);
     }
 
     fn is_any_bucket_unreplicated(&self) -> bool {
@@ -100,16 +121,20 @@ impl Maintenance {
         disk: DiskUsage,
         reserve_bytes: u64,
     ) -> Option<(QuarantinedStore, &'static str)> {
-        let data_dir = self.config.data_dir.clone();
-        let result = run_blocking(self.replica.records.store.is_blocking(), move || {
-            let stores = retention::list(&data_dir)?;
-            let next = next_to_evict(&stores, disk, reserve_bytes);
-            std::io::Result::Ok(next.map(|(store, reason)| (store.clone(), reason)))
-        });
-        let result = result.await.map_err(std::io::Error::from).flatten();
+        let stores = self.quarantined_stores_on_disk().await;
+        next_to_evict(&stores, disk, reserve_bytes).map(|(store, reason)| (store.clone(), reason))
+    }
+
+    async fn quarantined_stores_on_disk(&self) -> Vec<QuarantinedStore> {
+        let (data_dir, is_blocking) = (
+            self.config.data_dir.clone(),
+            self.replica.records.store.is_blocking(),
+        );
+        let result = run_blocking(is_blocking, move || retention::list(&data_dir)).await;
+        let result = result.map_err(std::io::Error::from).flatten();
         result.unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to list the quarantined stores");
-            None
+            Vec::new()
         })
     }
 
@@ -120,11 +145,11 @@ impl Maintenance {
         let Some(rings) = self.cluster.rings.active() else {
             return false;
         };
-        if self.replica.trust.blocks_reads() || self.has_unreplicated_keys() {
+        if !self.replica.permits(Use::Participate) || self.has_unreplicated_keys() {
             return false;
         }
         let gaps = self.replica.data_gaps();
-        let partitions = match (rings.is_in_base_ring(), self.replica.trust.is_suspect_anywhere()) {
+        let partitions = match (rings.is_in_base_ring(), self.replica.has(Condition::Recovering)) {
             (true, false) => return true,
             (true, true) => gaps.unreadable,
             (false, _) => (0..rings.placement().ring().partitions())

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use dynamo_clock as clock;
 use dynamo_core::{
+    health::Use,
     membership::{Announcer, history::ANNOUNCE_INTERVAL_MS},
     mutant,
     trust::Trust,
@@ -80,10 +81,10 @@ async fn gossip_periodically(maintenance: &Maintenance) {
         }
         // Announcing would overwrite the sync position that peers have recorded, so wait until it has
         // been checked.
-        if !maintenance.replica.trust.blocks_reads() {
+        if maintenance.replica.permits(Use::Participate) {
             let writer = &maintenance.replica.records.writer;
             // A rolled-back store must still look old after another restart, or it would be merged.
-            let is_current = !maintenance.replica.trust.may_have_obsolete_values();
+            let is_current = maintenance.replica.permits(Use::TrustOldValues);
             mutant!("UnconfirmedStoreLooksCurrent", let is_current = true);
             let time = is_current.then(|| maintenance.cluster.clock.snapshot_time());
             maintenance
@@ -92,7 +93,7 @@ async fn gossip_periodically(maintenance: &Maintenance) {
                 .announce_synced(writer, &mut announcer, time)
                 .await;
         }
-        if maintenance.cluster.membership.ring().is_some() && !maintenance.replica.trust.blocks_reads() {
+        if maintenance.cluster.membership.ring().is_some() && maintenance.replica.permits(Use::Participate) {
             rounds += 1;
         }
         let quick = rounds <= QUICK_ROUNDS || maintenance.cluster.is_in_transition();

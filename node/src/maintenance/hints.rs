@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use dynamo_core::{mutant, types::MemberId, version::KeyState};
+use dynamo_core::{health::Use, mutant, types::MemberId, version::KeyState};
 use dynamo_storage::{DataKey, ScanLimit, hints::Hint};
 use futures::future::join_all;
 
@@ -36,7 +36,7 @@ pub(crate) async fn deliver(maintenance: &Maintenance) -> bool {
         }
         return true;
     };
-    let may_be_quarantined = maintenance.replica.trust.may_be_quarantined();
+    let may_be_quarantined = !maintenance.replica.permits(Use::KeepStore);
     mutant!("RemovedMemberAdmitted", let may_be_quarantined = false);
     if may_be_quarantined {
         // The hints of a rolled-back volume may hold records that have since been garbage-collected.

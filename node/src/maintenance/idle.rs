@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use dynamo_core::membership::FailureDetector;
+use dynamo_core::{health::Use, membership::FailureDetector};
 
 use crate::maintenance::Maintenance;
 
@@ -27,7 +27,7 @@ impl Maintenance {
                 .active()
                 .is_some_and(|rings| !rings.layouts().in_transition())
             && self.cluster.rings.with_unowned(|unowned| unowned.count()) == 0
-            && !self.replica.is_incomplete()
+            && self.replica.permits(Use::Compare)
             && self.replica.records.hints.is_empty()
             && self.cluster.peers.with_detector(are_all_reachable)
     }

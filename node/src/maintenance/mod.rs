@@ -32,8 +32,13 @@ use std::{
 };
 
 use dynamo_clock as clock;
-use dynamo_core::{anti_entropy::schedule, mutant, trust::Trust, types::MemberId};
-use dynamo_storage::{ScanLimit, writer::has_free_space};
+use dynamo_core::{
+    anti_entropy::schedule,
+    health::{Condition, Use},
+    mutant,
+    types::MemberId,
+};
+use dynamo_storage::{ScanLimit, trees::TreeBuildError, writer::has_free_space};
 use tokio::sync::{RwLock, Semaphore};
 
 use crate::{
@@ -172,7 +177,9 @@ async fn idle(maintenance: &Maintenance) {
     tokio::time::sleep(clock::until_next_tick(maintenance.tick())).await;
 }
 
+/// Builds Merkle trees, which reads all of their records. When idle, repeats any other read that has failed.
 async fn tree_build_loop(maintenance: Arc<Maintenance>) {
+    let mut failures = corruption::ReadFailures::default();
     loop {
         maintenance.throttle.acquire(Task::Rebuild, 0, 0).await;
         match maintenance
@@ -183,15 +190,21 @@ async fn tree_build_loop(maintenance: Arc<Maintenance>) {
             .await
         {
             Ok(Some(step)) => {
+                failures.on_success();
                 let throttle = &maintenance.throttle;
                 throttle
                     .acquire(Task::Rebuild, (step.records / RECORDS_PER_OPERATION) as u32, 0)
                     .await;
             }
+            Ok(None) if failures.repeat_failed_read(&maintenance.replica).await => {
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
             Ok(None) => idle(&maintenance).await,
             Err(error) => {
                 tracing::warn!(%error, "failed to build a Merkle tree");
-                corruption::on_tree_build_error(&maintenance.replica, &error).await;
+                if let TreeBuildError::Read(_, error) = &error {
+                    failures.on_error(&maintenance.replica, error).await;
+                }
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         }
@@ -258,7 +271,7 @@ async fn hints_loop(maintenance: Arc<Maintenance>) {
 
 async fn recovery_loop(maintenance: Arc<Maintenance>) {
     loop {
-        if maintenance.replica.trust.read(Trust::is_rolled_back) {
+        if maintenance.replica.has(Condition::RolledBack) {
             rollback::decide(&maintenance.replica).await;
             idle(&maintenance).await;
         } else if !recovery::step(&maintenance).await {
@@ -272,7 +285,9 @@ async fn anti_entropy_loop(maintenance: Arc<Maintenance>) {
         maintenance.throttle.acquire(Task::Exchange, 0, 0).await;
         let now_ms = clock::monotonic_ms();
         // Skip anti-entropy while a recovery or a restore supplies the missing data.
-        let due = (!maintenance.replica.is_incomplete())
+        let due = maintenance
+            .replica
+            .permits(Use::Compare)
             .then(|| {
                 let is_reachable = |member: &MemberId| {
                     mutant!("OneWayExchange", {

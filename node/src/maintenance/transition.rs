@@ -8,14 +8,19 @@
 //!             off to their owners, then erased                        and periodically
 //! ```
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use dynamo_clock as clock;
 use dynamo_core::{
-    anti_entropy::ExchangeMode,
+    anti_entropy::{ExchangeMode, ExchangeReport},
+    health::{Condition, Use},
     membership::RingVersion,
     mutant,
-    transition::{LocalProgress, Step},
+    transition::{LocalProgress, RingSync, Step},
     types::{MemberId, PartitionId},
     version::KeyState,
 };
@@ -42,6 +47,8 @@ pub(super) const CONCURRENT_PULLS: usize = 2;
 /// Interval between scans for stray records: records in partitions that no ring assigns to this node. A ring
 /// transition schedules its own strays without a scan.
 const UNOWNED_SCAN_INTERVAL: Duration = Duration::from_mins(1);
+/// The time for which a source must report unreadable blocks before its partitions are pulled from the other replicas.
+const UNREADABLE_SOURCE_WAIT: Duration = Duration::from_secs(10);
 /// Number of records erased per batch from a partition that this node no longer holds.
 const ERASE_BATCH_RECORDS: usize = 256;
 
@@ -55,7 +62,7 @@ pub(super) async fn step_loop(maintenance: Arc<Maintenance>) {
             .await;
         while let Some(rings) = maintenance.cluster.rings.active()
             && rings.layouts().in_transition()
-            && !maintenance.replica.trust.blocks_reads()
+            && maintenance.replica.permits(Use::Participate)
         {
             if maintenance.cluster.rings.should_clear_marks(rings.newest())
                 && unmark(&maintenance.replica, None).await
@@ -132,8 +139,9 @@ async fn disconnect_clients(replica: &LocalReplica) {
 
 /// Runs a loop that pulls the partitions that this node gains in a ring transition, one at a time.
 pub(super) async fn pull_gained_partitions(maintenance: Arc<Maintenance>) {
+    let mut unreadable_sources = UnreadableSources::default();
     loop {
-        if !pull_next(&maintenance).await {
+        if !pull_next(&maintenance, &mut unreadable_sources).await {
             idle(&maintenance).await;
         }
     }
@@ -141,19 +149,20 @@ pub(super) async fn pull_gained_partitions(maintenance: Arc<Maintenance>) {
 
 /// Pulls the next partition that this node gains in a ring transition, if a pull can start now. Returns false
 /// if there was no work or the pull was incomplete.
-async fn pull_next(maintenance: &Arc<Maintenance>) -> bool {
+async fn pull_next(maintenance: &Arc<Maintenance>, unreadable_sources: &mut UnreadableSources) -> bool {
     // As in recovery, first wait for in-flight requests that may have counted an acknowledgement from the
     // lost disk.
     let is_too_early = maintenance
         .replica
         .trust
         .with_recovery(|recovery| clock::monotonic_ms() < recovery.earliest_ms());
-    if maintenance.replica.trust.blocks_reads()
+    if !maintenance.replica.permits(Use::Participate)
         || is_too_early == Some(true)
         || !maintenance.cluster.membership.can_sync()
     {
         return false;
     }
+    skip_promotions_if_full(&maintenance.replica);
     let is_reachable = |member: &MemberId| maintenance.cluster.peers.is_reachable(member);
     let next = maintenance.cluster.rings.with_sync(|sync| {
         let ring = sync.ring();
@@ -176,10 +185,17 @@ async fn pull_next(maintenance: &Arc<Maintenance>) -> bool {
     .await;
     // Records that compared equal may come from local writes that are not synced yet.
     let complete = report.is_some_and(|report| report.complete) && promises.store(&maintenance.replica).await;
+    let is_unreadable = unreadable_sources
+        .on_pulled(&maintenance.replica, &member, report)
+        .await;
+    let rings = maintenance.cluster.rings.active();
     maintenance.cluster.rings.with_sync(|sync| {
         // Do not credit the pull to a replacement ring, whose pulls may start only once all members know it.
         if sync.ring() == ring {
             sync.on_exchange_ended(partition, &member, complete);
+            if let Some(rings) = rings.filter(|rings| is_unreadable && rings.newest() == ring) {
+                sync.avoid_source(rings.layouts(), rings.me(), partition, &member);
+            }
         }
     });
     if maintenance.cluster.rings.with_sync(|sync| sync.is_done()) == Some(true) {
@@ -188,15 +204,57 @@ async fn pull_next(maintenance: &Arc<Maintenance>) -> bool {
     complete
 }
 
+/// The time since which each source has reported unreadable blocks.
+#[derive(Default)]
+struct UnreadableSources(BTreeMap<MemberId, Instant>);
+
+impl UnreadableSources {
+    /// Records the result of a pull. Returns true if it has failed, and the other replicas should replace `source`.
+    async fn on_pulled(
+        &mut self,
+        replica: &LocalReplica,
+        source: &MemberId,
+        report: Option<ExchangeReport>,
+    ) -> bool {
+        // A suspect source is recovering, and is complete afterwards.
+        if report.is_none_or(|report| report.complete || report.peer_suspect) || replica.has_lower_n() {
+            return false;
+        }
+        let conditions = replica.cluster.conditions_of(source).await;
+        if !conditions.is_some_and(|conditions| conditions.contains(Condition::DiskUnreadable)) {
+            self.0.remove(source);
+            return false;
+        }
+        self.0
+            .entry(source.clone())
+            .or_insert_with(Instant::now)
+            .elapsed()
+            >= UNREADABLE_SOURCE_WAIT
+    }
+}
+
+/// Keeps a full member from blocking a transition in which it gains no data. Other members also pull the partitions
+/// in which they only move up, because a bucket with a lower N may not have reached them yet.
+fn skip_promotions_if_full(replica: &LocalReplica) {
+    if replica.cluster.is_in_transition()
+        && replica.has(Condition::DiskFull)
+        && !replica.has_lower_n()
+        && replica.cluster.rings.with_sync(RingSync::skip_promotions) == Some(true)
+    {
+        replica.cluster.wakeups.trigger_transition();
+    }
+}
+
 /// Runs the loop that finds records in partitions that no ring assigns to this node, hands them off to their
 /// owners and erases them.
 pub(super) async fn unowned_loop(maintenance: Arc<Maintenance>) {
     let mut last_scan: Option<Instant> = None;
     loop {
-        let rings = maintenance.cluster.rings.active().filter(|_| {
-            !maintenance.replica.trust.may_be_quarantined()
-                && !maintenance.replica.trust.is_suspect_anywhere()
-        });
+        let rings = maintenance
+            .cluster
+            .rings
+            .active()
+            .filter(|_| maintenance.replica.permits(Use::HandOff));
         let Some(rings) = rings else {
             idle(&maintenance).await;
             continue;
@@ -259,7 +317,13 @@ async fn hand_off_next(maintenance: &Arc<Maintenance>, rings: &ActiveRings) -> b
     // Records that are marked for garbage collection would be left out of the exchange and then erased.
     let unmarked = unmark(&maintenance.replica, Some(partition)).await;
     mutant!("StrayErasedEarly", _ = erase(maintenance, partition).await);
-    let report = anti_entropy::run(maintenance, Task::Transfer, partition, &owner, ExchangeMode::Both).await;
+    // Pulling first avoids sending records that the owner has in a newer state, but needs disk space.
+    let mode = if maintenance.replica.permits(Use::AddData) {
+        ExchangeMode::Both
+    } else {
+        ExchangeMode::PushOnly
+    };
+    let report = anti_entropy::run(maintenance, Task::Transfer, partition, &owner, mode).await;
     let complete = unmarked && report.is_some_and(|report| report.complete);
     maintenance
         .cluster

@@ -10,16 +10,17 @@ use dynamo_clock as clock;
 use dynamo_core::{
     availability::{self, Availability, MemberReport, PartitionSet, QuorumNeeds, UnavailablePartitions},
     bucket::BucketPolicy,
+    health::{Condition, Conditions, Use},
     mutant,
     types::{MemberId, PartitionId},
 };
-use dynamo_proto::admin::{self as pb, StatusResponse, status_response::State};
+use dynamo_proto::{
+    admin::{self as pb, StatusResponse},
+    health,
+};
 use prost_types::Timestamp;
 
-use crate::{
-    cluster::{ActiveRings, clock::UNCONFIRMED_CLOCK},
-    replica::LocalReplica,
-};
+use crate::{cluster::ActiveRings, replica::LocalReplica};
 
 /// A member's status, or the error that prevented getting it.
 pub(crate) type MemberStatusResult = Result<StatusResponse, String>;
@@ -52,25 +53,28 @@ impl LocalReplica {
         let mut reports: BTreeMap<_, _> = report.collect();
         self.add_buckets_blocked_by_recovery(rings, &mut reports);
         let mut availability = self.evaluate_availability(rings, &reports);
-        if self.cluster.is_incomplete_region() || self.is_undecided_region() {
+        if self.check_region_complete().is_err() {
             // The counts describe only the members, because they decide whether a member may restart.
             availability.summary = format!(
                 "no key can be read until this new region has copied the database; after that, {}",
                 availability.summary
             );
         }
-        let with_warning = |text: &str| {
+        let with_condition = |condition| {
             let mut responses = statuses.values().flatten();
-            responses.find(|status| status.warning.contains(text))
+            responses.find(|status| Conditions::from_names(health::names(status)).contains(condition))
         };
-        if let Some(status) = with_warning(dynamo_proto::SALVAGE_COMMAND).or(with_warning(UNCONFIRMED_CLOCK))
-        {
+        let unsalvaged = with_condition(Condition::NeedsSalvage);
+        if let Some(status) = unsalvaged.or_else(|| with_condition(Condition::ClockUnconfirmed)) {
             availability.summary = format!(
                 "{}; however, {} reports: {}",
                 availability.summary, status.member_id, status.warning
             );
         }
-        availability_to_proto(availability)
+        pb::Availability {
+            needs_salvage: unsalvaged.is_some(),
+            ..availability_to_proto(availability)
+        }
     }
 
     /// Returns the availability as this node alone estimates it: the partitions for which it would reject
@@ -91,13 +95,9 @@ impl LocalReplica {
             let report = if member == rings.me() {
                 Some(MemberReport {
                     unreadable: self.unreadable_partitions(rings),
-                    is_full: self.disk_full_reason().is_some(),
-                    is_stalled: self.records.writer.is_stalled(),
-                    is_damaged: self.damage_warning().is_some() && self.trust.partitions_suspect() == 0,
+                    conditions: self.conditions(),
                     declines_hints: self
                         .is_hint_budget_spent(hint_counts.values().map(|count| count.bytes).sum()),
-                    is_restoring: self.restore.is_in_progress(),
-                    is_starting: self.trust.blocks_reads() || !self.trust.can_coordinate(),
                     ..MemberReport::default()
                 })
             } else {
@@ -161,13 +161,14 @@ impl LocalReplica {
 
     /// Returns the partitions that this node holds but does not serve all reads for.
     pub(crate) fn unreadable_partitions(&self, rings: &ActiveRings) -> PartitionSet {
-        let damaged = self.records.trees.unreadable_partition();
-        if !self.trust.blocks_reads() && !self.is_incomplete() {
+        let damaged = self.damaged_partition();
+        if self.permits(Use::Read) {
             return damaged.into_iter().collect();
         }
         let partitions = (0..rings.placement().ring().partitions()).map(PartitionId);
-        let is_unreadable =
-            |partition: &PartitionId| rings.is_primary_in_any_ring(*partition) && self.is_suspect(*partition);
+        let is_unreadable = |partition: &PartitionId| {
+            rings.is_primary_in_any_ring(*partition) && !self.permits_in(Use::Read, *partition)
+        };
         partitions.filter(is_unreadable).chain(damaged).collect()
     }
 
@@ -193,12 +194,8 @@ fn report_from_status(status: &StatusResponse, hash: u64, partitions: u32) -> Me
     // Uptime has a resolution of one second. Round to the minute, so that the start time is stable and causes
     // no status updates.
     let started_ms = now_ms.saturating_sub(status.uptime_s * 1000);
-    // A wiped member responds before it has received the ring and detected its data loss.
-    let lacks_ring = status.ring_epoch == 0 && matches!(status.state(), State::Unassigned | State::Joining);
     let report = MemberReport {
-        is_starting: status.confirming || lacks_ring,
-        is_damaged: status.warning.contains(LocalReplica::UNREADABLE_BLOCKS)
-            && status.partitions_suspect == 0,
+        conditions: Conditions::from_names(health::names(status)),
         started_ms: started_ms.next_multiple_of(60_000).min(now_ms),
         unavailable: unavailable.unwrap_or_default(),
         ..MemberReport::default()
@@ -206,7 +203,6 @@ fn report_from_status(status: &StatusResponse, hash: u64, partitions: u32) -> Me
     let Some(data) = &status.data else {
         return report;
     };
-    let is_stalled = data.refuses_writes == LocalReplica::DISK_STALLED;
     let unreadable = PartitionSet::from_bytes(&data.unreadable);
     let compared = data.last_compared.iter().filter_map(|compared| {
         let member = MemberId::new(compared.member_id.clone()).ok()?;
@@ -225,9 +221,6 @@ fn report_from_status(status: &StatusResponse, hash: u64, partitions: u32) -> Me
             .iter()
             .map(|bucket| (bucket.name.clone(), PartitionSet::from_bytes(&bucket.partitions)))
             .collect(),
-        is_full: !is_stalled && !data.refuses_writes.is_empty(),
-        is_stalled,
-        is_restoring: data.restore_id.is_some(),
         // A rolled-back member lists itself with its snapshot timestamp.
         rolled_back_to_ms: data
             .last_compared
@@ -255,6 +248,7 @@ fn availability_to_proto(availability: Availability) -> pb::Availability {
         stuck: availability.stuck,
         lost_from_ms,
         lost_until_ms,
+        needs_salvage: false,
     }
 }
 
@@ -284,6 +278,7 @@ mod tests {
         };
         let status = |ring_hash| StatusResponse {
             ring_hash,
+            ring_epoch: 1,
             // The set of partitions takes precedence over this count.
             partitions_suspect: 9,
             data: Some(data.clone()),
@@ -292,7 +287,8 @@ mod tests {
         let report = report_from_status(&status(7), 7, 16);
         assert_eq!(report.unreadable, [1, 2].map(PartitionId).into_iter().collect());
         assert_eq!(report.stuck, [PartitionId(2)].into_iter().collect());
-        assert!(report.is_full && report.is_restoring && !report.is_starting);
+        let expected = [Condition::Restoring, Condition::Recovering, Condition::DiskFull];
+        assert_eq!(report.conditions, Conditions::of(&expected));
         assert_eq!(report.last_compared, [(MemberId::new("n2").unwrap(), 5)].into());
         assert_eq!(
             report_from_status(&status(8), 7, 16).unreadable,
@@ -302,15 +298,42 @@ mod tests {
     }
 
     #[test]
-    fn member_without_a_ring_does_not_count_as_serving() {
-        for (ring_epoch, expected) in [(0, true), (1, false)] {
-            let status = StatusResponse {
-                state: State::Joining.into(),
-                ring_epoch,
-                ..StatusResponse::default()
-            };
-            assert_eq!(report_from_status(&status, 7, 16).is_starting, expected);
-        }
+    fn conditions_of_the_previous_release_are_derived_from_its_texts() {
+        let status = StatusResponse {
+            confirming: true,
+            not_ready_reason: "restoring: reads are rejected until the restore completes".into(),
+            partitions_suspect: 1,
+            clock_ahead_ms: -2000,
+            warning: "partition 3 has unreadable blocks; too few members have confirmed its clock since it \
+                      started, so it rejects values with a TTL and last-write-wins writes (start the missing \
+                      members, or check NTP); on n1, run `dynamoctl salvage set-aside-1 --yes`"
+                .into(),
+            data: Some(DataStatus {
+                refuses_writes: "its disk is stalled: check or replace the volume".into(),
+                ..DataStatus::default()
+            }),
+            ..StatusResponse::default()
+        };
+        let expected = [
+            Condition::NoRing,
+            Condition::Confirming,
+            Condition::Restoring,
+            Condition::Recovering,
+            Condition::DiskStalled,
+            Condition::DiskUnreadable,
+            Condition::ClockUnconfirmed,
+            Condition::ClockWrong,
+            Condition::NeedsSalvage,
+        ];
+        assert_eq!(
+            report_from_status(&status, 7, 16).conditions,
+            Conditions::of(&expected)
+        );
+        let current = StatusResponse {
+            health: Some(pb::MemberHealth::default()),
+            ..status
+        };
+        assert_eq!(report_from_status(&current, 7, 16).conditions, Conditions::NONE);
     }
 
     #[test]

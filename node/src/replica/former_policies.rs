@@ -121,6 +121,20 @@ impl LocalReplica {
         self.former().is_some()
     }
 
+    /// Returns true if a current or replaced policy of any bucket has fewer replicas than the ring.
+    pub(crate) fn has_lower_n(&self) -> bool {
+        let factor = self
+            .cluster
+            .rings
+            .active()
+            .map(|rings| rings.placement().ring().factor());
+        let is_lower = |policy: &BucketPolicy| policy.n.is_some() && policy.n < factor;
+        self.cluster.membership.buckets().iter().any(is_lower)
+            || self
+                .former()
+                .is_some_and(|policies| policies.lock().all().any(is_lower))
+    }
+
     /// Returns true if a replaced policy of `bucket` has fewer than `replicas` replicas.
     pub(crate) fn has_lower_former_n(&self, bucket: &str, replicas: usize) -> bool {
         self.former().is_some_and(|policies| {
@@ -395,7 +409,10 @@ impl LocalReplica {
                     let Some(Some(report)) = reports.get(member) else {
                         continue;
                     };
-                    if report.unreadable.contains(*partition) && !report.is_damaged && !report.is_restoring {
+                    if report.unreadable.contains(*partition)
+                        && !report.is_damaged()
+                        && !report.is_restoring()
+                    {
                         has_recovering = true;
                     } else {
                         sources.insert(position);

@@ -10,11 +10,12 @@ pub(crate) mod cloned_volumes;
 mod corrupt_records;
 mod data_gaps;
 mod disk;
+mod failed_reads;
 mod former_policies;
+mod health;
 mod id_conflicts;
 mod pending_increments;
 mod read;
-mod readiness;
 mod records;
 mod restore;
 mod retries;
@@ -27,10 +28,7 @@ mod write;
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
-use dynamo_core::{
-    anti_entropy::ExchangeSchedule, mutant, regions::RegionStage, restore::RestoreMember, types::PartitionId,
-    version::Stamp,
-};
+use dynamo_core::{anti_entropy::ExchangeSchedule, health::Use, regions::RegionStage, version::Stamp};
 use dynamo_storage::DataKey;
 use parking_lot::Mutex;
 
@@ -38,11 +36,13 @@ use self::former_policies::FormerPolicyState;
 use crate::{
     cluster::{ActiveRings, Cluster},
     config::Config,
-    failure::{Failure, Reason, not_ready},
+    failure::Failure,
+    security::Security,
     telemetry::metrics::Metrics,
 };
 
 pub(crate) use corrupt_records::CorruptRecords;
+pub(crate) use failed_reads::FailedReads;
 pub(crate) use pending_increments::PendingIncrement;
 pub(crate) use read::ReadIfChanged;
 pub(crate) use records::{Records, TRANSFER_BYTES_MAX};
@@ -58,6 +58,9 @@ pub(crate) struct LocalReplica {
     pub(crate) records: Records,
     pub(crate) trust: StoreTrust,
     pub(crate) restore: SharedRestore,
+    security: Arc<Security>,
+    /// The name of a quarantined store that may have the only copy of some keys.
+    pub(crate) unsalvaged_store: Mutex<Option<String>>,
     /// The partitions that this node shares with each peer, and when they were last compared.
     schedule: Mutex<ExchangeSchedule>,
     former_policies: FormerPolicyState,
@@ -72,6 +75,7 @@ impl LocalReplica {
         records: Records,
         trust: StoreTrust,
         restore: SharedRestore,
+        security: Arc<Security>,
     ) -> Self {
         let replica = Self {
             schedule: Mutex::new(ExchangeSchedule::new(config.background.exchange_interval_ms)),
@@ -82,6 +86,8 @@ impl LocalReplica {
             records,
             trust,
             restore,
+            security,
+            unsalvaged_store: Mutex::default(),
         };
         replica.stage_policies();
         replica.reserve_bucket_sizes();
@@ -94,13 +100,9 @@ impl LocalReplica {
     /// Like [`Cluster::serving_rings`], for coordinating a write, which includes assigning its dot.
     ///
     /// # Errors
-    /// As `serving_rings`, at startup until a peer has confirmed that the local store is not stale, and in an
-    /// [undecided region](Self::is_undecided_region).
+    /// If a condition rules out [`Use::CoordinateWrites`].
     pub(crate) fn rings_for_write(&self) -> Result<Arc<ActiveRings>, Failure> {
-        self.check_region_decided()?;
-        if !self.trust.can_coordinate() {
-            return Err(not_ready(self.trust.blocked_reason()));
-        }
+        self.check(Use::CoordinateWrites)?;
         self.cluster.serving_rings()
     }
 
@@ -119,7 +121,7 @@ impl LocalReplica {
         let written_ms = values.map(|sibling| sibling.stamp.ms()).min();
         let age_ms = written_ms.map(|written_ms| self.cluster.clock.now_ms().saturating_sub(written_ms));
         if age_ms >= Some(self.config.background.gc_grace_ms) {
-            return Err(not_ready(self.trust.blocked_reason()));
+            return self.check(Use::TrustOldValues);
         }
         Ok(())
     }
@@ -127,34 +129,15 @@ impl LocalReplica {
     /// Like [`confirmed_rings`](Self::confirmed_rings), for coordinating a read.
     ///
     /// # Errors
-    /// As `confirmed_rings` and [`check_region_complete`](Self::check_region_complete).
+    /// If a condition rules out [`Use::CoordinateReads`].
     pub(crate) fn rings_for_read(&self) -> Result<Arc<ActiveRings>, Failure> {
-        self.check_region_complete()?;
-        self.confirmed_rings()
-    }
-
-    /// # Errors
-    /// UNAVAILABLE if the cluster is a new region that has not copied all data yet.
-    pub(crate) fn check_region_complete(&self) -> Result<(), Failure> {
-        self.check_region_decided()?;
-        if !self.cluster.is_incomplete_region() {
-            return Ok(());
-        }
-        let links = self.cluster.regions.links();
-        let advice = if links.iter().all(|link| link.client.address().is_empty()) {
-            "it has no address or credentials of any other region, so run `dynamoctl region link`"
-        } else {
-            "`dynamoctl status` shows the progress"
-        };
-        let message = format!(
-            "this region is new, and rejects reads until it has copied all data from another region; {advice}"
-        );
-        Err(Failure::new(Reason::NotReady, message))
+        self.check(Use::CoordinateReads)?;
+        self.cluster.serving_rings()
     }
 
     /// Returns true if the cluster lists other regions and may be empty, but is not marked as a new region
     /// yet. A read would miss the database's keys, and a write would keep the cluster from joining it.
-    pub(crate) fn is_undecided_region(&self) -> bool {
+    fn is_undecided_region(&self) -> bool {
         let (regions, roster) = (&self.cluster.regions, &self.cluster.membership.roster);
         if !regions.has_links()
             || roster.satisfies(|roster| roster.stage != RegionStage::Undecided)
@@ -167,47 +150,14 @@ impl LocalReplica {
         !has_data && self.cluster.rings.active().is_some()
     }
 
-    fn check_region_decided(&self) -> Result<(), Failure> {
-        if !self.is_undecided_region() {
-            return Ok(());
-        }
-        let message = "this cluster has become a region, and is checking whether it has data, which needs all its members";
-        Err(Failure::new(Reason::NotReady, message))
-    }
-
     /// Like [`Cluster::serving_rings`], but a rolled-back disk may hold an outdated ring, so this fails until a
     /// peer has had the chance to report a newer one.
     ///
     /// # Errors
     /// As `serving_rings`, and at startup until a peer has confirmed that the local store is not stale.
     pub(crate) fn confirmed_rings(&self) -> Result<Arc<ActiveRings>, Failure> {
-        if self.trust.blocks_reads() {
-            return Err(not_ready(self.trust.blocked_reason()));
-        }
+        self.check(Use::Participate)?;
         self.cluster.serving_rings()
-    }
-
-    /// Returns true if the local replica of `partition` must not count towards a quorum, because the store
-    /// may have lost writes or a backup is being restored.
-    pub(crate) fn is_suspect(&self, partition: PartitionId) -> bool {
-        self.restore.is_in_progress() || self.may_have_lost_writes(partition)
-    }
-
-    /// Returns true if a recovery or a restore is in progress.
-    pub(crate) fn is_incomplete(&self) -> bool {
-        self.restore.is_in_progress() || self.trust.is_suspect_anywhere()
-    }
-
-    /// Returns true if a member that pulls `partition` from this node may not receive all writes.
-    pub(crate) fn is_suspect_source(&self, partition: PartitionId) -> bool {
-        (self.restore.is_in_progress() && !self.restore.read(RestoreMember::is_source))
-            || self.may_have_lost_writes(partition)
-    }
-
-    fn may_have_lost_writes(&self, partition: PartitionId) -> bool {
-        mutant!("EmptiedCountsInReads", return false);
-        self.trust
-            .is_suspect(partition, || self.cluster.membership.knows_all_rings())
     }
 
     /// Returns the timestamp for a new version.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use dynamo_core::{
     coordinator::{FailureKind, ReplicaFailure, ReplicaRead},
     gc::{ForeignData, NodeCondition},
+    health::Use,
     types::{MemberId, PartitionId},
     version::KeyState,
 };
@@ -92,7 +93,7 @@ impl LocalReplica {
     ) -> Result<ReadIfChanged, StoreError> {
         let suspect = self.is_suspect_for_read(key).await;
         let is_cached_match = known.is_some() && self.records.cached_digest(key) == known;
-        if is_cached_match && !self.trust.blocks_reads() && self.records.hints.is_empty() {
+        if is_cached_match && self.permits(Use::Participate) && self.records.hints.is_empty() {
             return Ok(ReadIfChanged::Unchanged { suspect });
         }
         // Boxed, so that it does not enlarge the future of a cached read.
@@ -111,12 +112,12 @@ impl LocalReplica {
         // Boxed, so that it does not enlarge the future of every read.
         let is_complete = !self.has_former_policies() || Box::pin(self.fetch_missed_writes(key)).await;
         let partition = self.cluster.rings.active().map(|rings| rings.partition_of(key));
-        !is_complete || partition.is_some_and(|partition| self.is_suspect(partition))
+        !is_complete || partition.is_some_and(|partition| !self.permits_in(Use::Read, partition))
     }
 
     async fn load_copies(&self, key: &DataKey, suspect: bool) -> Result<LocalCopies, StoreError> {
         let stored = self.records.load_encoded(key).await?;
-        if self.trust.blocks_reads() {
+        if !self.permits(Use::Participate) {
             // A rolled-back store may hold records that all other replicas have since garbage-collected.
             let (stored, hinted) = (None, None);
             return Ok(LocalCopies {
@@ -156,12 +157,12 @@ impl LocalReplica {
     /// is not cached, or if hints, an unconfirmed store or a changed policy require the full read path.
     pub(crate) fn read_cached(&self, key: &DataKey) -> Option<(ReplicaRead, Option<RecordDigest>)> {
         let rings = self.cluster.rings.active()?;
-        let suspect = self.is_suspect(rings.partition_of(key));
+        let suspect = !self.permits_in(Use::Read, rings.partition_of(key));
         let Ok(CacheLookup::Hit(stored)) = self.records.store.get_cached(KeySpace::Data, key.as_bytes())
         else {
             return None;
         };
-        if self.trust.blocks_reads() || !self.records.hints.is_empty() || self.may_lack_writes(key) {
+        if !self.permits(Use::Participate) || !self.records.hints.is_empty() || self.may_lack_writes(key) {
             return None;
         }
         let digest = stored.as_ref().map(RecordDigest::of);
@@ -224,7 +225,7 @@ impl LocalReplica {
                 .rings
                 .active()
                 .is_some_and(|rings| rings.layouts().in_transition()),
-            suspect: self.is_suspect(partition),
+            suspect: !self.permits_in(Use::CollectGarbage, partition),
         }
     }
 

@@ -26,12 +26,17 @@ use dynamo_storage::{
 };
 use parking_lot::Mutex;
 
+use super::failed_reads::{FailedRead, FailedReads};
 use super::{CorruptRecords, RetryState};
 
 /// Maximum record bytes that one page of a scan reads.
 pub(super) const SCAN_BYTES_MAX: usize = 4 << 20;
 /// Maximum record bytes in one message between nodes, not counting the first record.
 pub(crate) const TRANSFER_BYTES_MAX: usize = 1 << 20;
+const TRANSFER_LIMIT: ScanLimit = ScanLimit {
+    entries: usize::MAX,
+    bytes: TRANSFER_BYTES_MAX,
+};
 
 /// A node's data and hint stores, and the structures derived from them.
 pub(crate) struct Records {
@@ -44,6 +49,7 @@ pub(crate) struct Records {
     pub(crate) garbage: Arc<GarbageTracker>,
     /// Corrupt records that must be refetched from other members.
     pub(crate) corrupt: CorruptRecords,
+    pub(crate) failed_reads: FailedReads,
     /// Hybrid logical clock that timestamps new versions.
     pub(crate) hlc: Mutex<Hlc>,
     /// The promises of conditional operations. Locked while a vote or promise is queued for the writer.
@@ -122,7 +128,11 @@ impl Records {
         if matches!(stored, Err(StoreError::Damaged { .. })) {
             self.corrupt.enqueue(key);
         }
-        stored
+        stored.inspect_err(|error| {
+            let hashes = key.hash().0..=key.hash().0;
+            self.failed_reads
+                .report(error, || FailedRead::new(&hashes, None, TRANSFER_LIMIT));
+        })
     }
 
     /// Loads a record for anti-entropy, which treats a record that is marked for garbage collection as
@@ -184,7 +194,7 @@ impl Records {
         after: Option<Position>,
     ) -> Result<KeyPage, StoreError> {
         let after = after.and_then(|after| DataKey::parse(after.as_bytes().clone()).ok());
-        let shape = self.trees.shape();
+        let (shape, failed_reads) = (self.trees.shape(), self.failed_reads.clone());
         read_store(&self.store, "listing the keys of a partition", move |store| {
             let mut page = KeyPage {
                 keys: Vec::new(),
@@ -204,7 +214,9 @@ impl Records {
                 // A page without keys gives the caller no position to resume from, so keep reading the leaf
                 // until a key is found.
                 loop {
-                    let leaf_page = leaf_keys(store, &range, after.as_ref(), limit)?;
+                    let leaf_page = leaf_keys(store, &range, after.as_ref(), limit).inspect_err(|error| {
+                        failed_reads.report(error, || FailedRead::new(&range, after.as_ref(), limit));
+                    })?;
                     page.keys
                         .extend(leaf_page.keys.into_iter().map(|(key, hash)| KeySummary {
                             position: key.position(),
@@ -244,6 +256,10 @@ impl Records {
             records::scan(store, &range, limit)
         })
         .await
+        .inspect_err(|error| {
+            self.failed_reads
+                .report(error, || FailedRead::new(hashes, after, limit));
+        })
     }
 
     /// Returns the next page (about 1 MiB) of records in a hash range, in their stored encoding.
@@ -256,14 +272,14 @@ impl Records {
         after: Option<&DataKey>,
     ) -> Result<EncodedPage, StoreError> {
         let range = range(hashes, after);
-        let limit = ScanLimit {
-            entries: usize::MAX,
-            bytes: TRANSFER_BYTES_MAX,
-        };
         read_store(&self.store, "reading a partition", move |store| {
-            records::scan_encoded(store, &range, limit)
+            records::scan_encoded(store, &range, TRANSFER_LIMIT)
         })
         .await
+        .inspect_err(|error| {
+            self.failed_reads
+                .report(error, || FailedRead::new(hashes, after, TRANSFER_LIMIT));
+        })
     }
 
     /// Returns true if the data store contains any record.
@@ -320,7 +336,7 @@ impl Records {
     }
 }
 
-fn range(hashes: &RangeInclusive<u64>, after: Option<&DataKey>) -> HashRange {
+pub(super) fn range(hashes: &RangeInclusive<u64>, after: Option<&DataKey>) -> HashRange {
     let all = HashRange::all(hashes);
     match after {
         Some(after) => all.after(after),

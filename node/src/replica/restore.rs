@@ -10,6 +10,7 @@ use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{
     bucket::{BucketPolicy, limits::BucketLimits},
+    health::Condition,
     recovery::Recovery,
     restore::{
         MemberFacts, Restore, RestoreMember, RestorePhase, RestoreRecord, RestoreReport, RestoreVersion,
@@ -209,7 +210,7 @@ impl LocalReplica {
         let is_unmerged =
             |rings: Arc<ActiveRings>| !self.restore_report(&rings, MemberFacts::default()).is_merged();
         if self.restore.is_in_progress()
-            && !self.trust.is_suspect_anywhere()
+            && !self.has(Condition::Recovering)
             && self.cluster.rings.active().is_some_and(is_unmerged)
         {
             tracing::warn!("the store lacks restored records; recovering them from the other primaries");
@@ -230,7 +231,7 @@ impl LocalReplica {
         }
         let guard = self.lock_restore().await;
         let is_in_use = self.cluster.rings.active().is_some()
-            && !self.trust.is_suspect_anywhere()
+            && !self.has(Condition::Recovering)
             && self.records.has_records_or_hints();
         match self.restore.read(|member| member.on_gossip(&restore, is_in_use)) {
             Some(record) => guard.set_record(record).await,

@@ -7,6 +7,7 @@ use std::{ops::Bound, sync::Arc};
 use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{
+    health::{Condition, Use},
     membership::RingVersion,
     mutant,
     quorum::Quorum,
@@ -226,7 +227,8 @@ impl LocalReplica {
         // steps.
         let is_dead = layouts.dead().contains(previous.me());
         let synced = read_ring == Some(newest) || *self.cluster.rings.synced_by_all.lock() == Some(newest);
-        previous.is_leaving() && !is_dead && synced
+        // The successors of a member with unreadable blocks may have pulled from the other replicas.
+        previous.is_leaving() && !is_dead && synced && !self.has(Condition::DiskUnreadable)
     }
 
     /// Returns the proposed ring for which this node may confirm the `synced` transition step: it has pulled
@@ -239,8 +241,7 @@ impl LocalReplica {
             .rings
             .with_sync(|sync| sync.ring() == newest && sync.is_done())?;
         let has_no_hints = || self.records.hints.owners().is_empty();
-        (done && !self.trust.is_suspect_anywhere() && (!rings.is_leaving() || has_no_hints()))
-            .then_some(newest)
+        (done && self.permits(Use::ConfirmSync) && (!rings.is_leaving() || has_no_hints())).then_some(newest)
     }
 
     /// Handles this node's removal from the ring. The remaining members may now garbage-collect keys that the

@@ -3,6 +3,7 @@
 
 use dynamo_clock as clock;
 use dynamo_core::{
+    health::Use,
     mutant,
     trust::{DataLoss, Trust},
     types::{Incarnation, MemberId},
@@ -68,7 +69,9 @@ pub(crate) fn recovery_source_state(replica: &LocalReplica) -> Copy {
     match rollback {
         Some(Some(rollback)) if !rollback.partial => Copy::Older,
         Some(_) => Copy::Emptied,
-        None if replica.trust.blocks_reads() || first_pending_peer(replica).is_some() => Copy::Uncompared,
+        None if !replica.permits(Use::Participate) || first_pending_peer(replica).is_some() => {
+            Copy::Uncompared
+        }
         None => Copy::Whole,
     }
 }

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use bytes::Bytes;
 use dynamo_core::{
+    health::Use,
     listing::PrefixSet,
     mutant,
     types::{KeyHash, PartitionId},
@@ -68,14 +69,14 @@ impl LocalReplica {
 
     fn first_suspect_partition(&self, hashes: &RangeInclusive<u64>) -> Result<Option<PartitionId>, Failure> {
         mutant!("ListingCountsSuspect", return Ok(None));
-        if !self.trust.blocks_reads() && !self.is_incomplete() {
+        if self.permits(Use::Read) {
             return Ok(None);
         }
         let rings = self.cluster.serving_rings()?;
         let ring = rings.placement().ring();
         let [first, last] = [hashes.start(), hashes.end()].map(|hash| ring.partition_of(KeyHash(*hash)).0);
         let mut partitions = (first..=last).map(PartitionId);
-        Ok(partitions.find(|partition| self.is_suspect(*partition)))
+        Ok(partitions.find(|partition| !self.permits_in(Use::Read, *partition)))
     }
 
     /// Returns the per-bucket totals of the next page of records in a range.
@@ -86,7 +87,7 @@ impl LocalReplica {
         &self,
         request: peer::CountRequest,
     ) -> Result<peer::CountResponse, Failure> {
-        if self.is_incomplete() {
+        if !self.permits(Use::Compare) {
             return Err(not_ready(
                 "its store is still recovering lost data, or being restored",
             ));

@@ -8,6 +8,7 @@ use std::{
 
 use dynamo_clock as clock;
 use dynamo_core::{
+    health::Conditions,
     recovery::Recovery,
     trust::{RecoveryId, StoreAtStart, Trust},
     types::{KeyHash, PartitionId},
@@ -62,52 +63,16 @@ impl StoreTrust {
         query(&self.state.lock())
     }
 
-    /// Returns the result of `restriction` for the store's trust state. Returns false without locking if the
-    /// store is healthy, because no restriction applies then.
-    fn is_restricted(&self, restriction: impl FnOnce(&Trust) -> bool) -> bool {
-        !self.is_healthy.load(Relaxed) && self.read(restriction)
-    }
-
-    /// Returns true if the node must reject all reads, because its store may be stale or may be a copy.
-    pub(crate) fn blocks_reads(&self) -> bool {
-        self.is_restricted(|trust| trust.blocks_reads(clock::monotonic_ms()))
-    }
-
-    /// Returns the reason to report while the node rejects all reads, or cannot coordinate writes.
-    pub(crate) fn blocked_reason(&self) -> &'static str {
-        if self.read(Trust::is_rolled_back) {
-            "the disk was rolled back; checking the other replicas before its data is merged or quarantined"
-        } else {
-            "waiting for a peer to confirm that local data is not stale"
+    /// Returns the store's conditions; see [`Trust::conditions`]. Takes no lock if the store is healthy.
+    pub(super) fn conditions(
+        &self,
+        partition: Option<PartitionId>,
+        knows_all_rings: impl FnOnce() -> bool,
+    ) -> Conditions {
+        if self.is_healthy.load(Relaxed) {
+            return Conditions::NONE;
         }
-    }
-
-    /// Returns true if the node may coordinate writes, which assigns their dots (version IDs). At startup,
-    /// that may have to wait for a peer to confirm that the store is not stale; see
-    /// [`Trust::can_coordinate`].
-    pub(crate) fn can_coordinate(&self) -> bool {
-        !self.is_restricted(|trust| !trust.can_coordinate(clock::monotonic_ms()))
-    }
-
-    /// Returns true if the store is rolled back or may still turn out to be.
-    pub(crate) fn may_be_quarantined(&self) -> bool {
-        self.is_restricted(Trust::may_be_quarantined)
-    }
-
-    /// See [`Trust::may_have_obsolete_values`].
-    pub(crate) fn may_have_obsolete_values(&self) -> bool {
-        self.is_restricted(|trust| trust.may_have_obsolete_values(clock::monotonic_ms()))
-    }
-
-    /// Returns true if the local replica of `partition` must not count towards a read quorum; see
-    /// [`Trust::is_suspect`].
-    pub(super) fn is_suspect(&self, partition: PartitionId, knows_all_rings: impl FnOnce() -> bool) -> bool {
-        self.is_restricted(|trust| trust.is_suspect(partition, knows_all_rings, clock::monotonic_ms()))
-    }
-
-    /// Returns true while the store may lack acknowledged writes, because a recovery is in progress.
-    pub(crate) fn is_suspect_anywhere(&self) -> bool {
-        self.is_restricted(|trust| trust.recovery().is_some())
+        self.read(|trust| trust.conditions(partition, knows_all_rings, clock::monotonic_ms()))
     }
 
     /// Runs `action` on the recovery in progress. Returns `None` if the store is intact.

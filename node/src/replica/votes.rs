@@ -9,6 +9,7 @@ use dynamo_clock as clock;
 use dynamo_core::{
     conditional::{Ballot, Preempted},
     coordinator::ReplicaRead,
+    health::Use,
     mutant,
     retry::ReceiptLookup,
     version::{KeyState, WriteId},
@@ -128,8 +129,8 @@ impl LocalReplica {
     /// Returns true if this node is a primary of the key and has all promises and votes that it ever made for
     /// it. During a ring transition, a recovering store may also have lost a partition that it is gaining.
     fn can_vote(&self, rings: &ActiveRings, key: &DataKey) -> bool {
-        let is_recovering = self.is_suspect(rings.partition_of(key))
-            || (rings.layouts().in_transition() && self.trust.is_suspect_anywhere());
+        let partition = (!rings.layouts().in_transition()).then(|| rings.partition_of(key));
+        let is_recovering = self.blocker(Use::Vote, partition).is_some();
         mutant!("RecoveringStoreVotes", let is_recovering = false);
         rings.is_primary(key) && !is_recovering
     }

@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 use dynamo_core::{
+    health::Use,
     mutant,
     types::MemberId,
     version::{KeyState, Receipt, WriteId},
@@ -120,7 +121,7 @@ impl LocalReplica {
             .cluster
             .rings
             .active()
-            .filter(|_| self.trust.may_be_quarantined())
+            .filter(|_| !self.permits(Use::KeepStore))
         {
             Some(rings) => rings.me().clone(),
             None => owner,
@@ -131,7 +132,7 @@ impl LocalReplica {
     /// rolled back and be quarantined, so that the write survives the quarantine.
     pub(super) fn safety_hint(&self, delta: &KeyState) -> Option<Box<KeyState>> {
         mutant!("UnconfirmedStoreKeepsNoHints", return None);
-        self.trust.may_be_quarantined().then(|| Box::new(delta.clone()))
+        (!self.permits(Use::KeepStore)).then(|| Box::new(delta.clone()))
     }
 
     /// Stores `hint`, the extra copy of a committed write that survives a quarantine of the store, if it is
@@ -142,7 +143,7 @@ impl LocalReplica {
         hint: Option<Box<KeyState>>,
         committed: Committed,
     ) -> Result<Committed, WriteError> {
-        let Some(delta) = hint.filter(|_| self.trust.may_be_quarantined()) else {
+        let Some(delta) = hint.filter(|_| !self.permits(Use::KeepStore)) else {
             return Ok(committed);
         };
         let Some(rings) = self.cluster.rings.active() else {

@@ -29,7 +29,7 @@ use crate::{
     faults::Faults,
     host::Stores,
     memory::MemoryBudget,
-    replica::{CorruptRecords, Records, RetryState, SharedRestore, StoreTrust},
+    replica::{CorruptRecords, FailedReads, Records, RetryState, SharedRestore, StoreTrust},
     watch::Journal,
 };
 
@@ -119,6 +119,7 @@ pub(super) fn open_storage(
         index: ListingIndex::new(started.starts, started.index_coverage.clone()),
         garbage,
         corrupt: CorruptRecords::default(),
+        failed_reads: FailedReads::default(),
         hlc: Mutex::default(),
         promises: Mutex::new(promises),
         retries: RetryState::new(started.origin != IncarnationOrigin::First),

@@ -10,7 +10,10 @@ use std::{
 };
 
 use dynamo_clock as clock;
-use dynamo_core::anti_entropy::ExchangeReport;
+use dynamo_core::{
+    anti_entropy::ExchangeReport,
+    health::{Condition, Conditions, Use},
+};
 use dynamo_mux::Traffic;
 use dynamo_storage::Store;
 use opentelemetry::{
@@ -124,6 +127,8 @@ struct Gauges {
     partitions: Gauge<u64>,
     zone_violations: Gauge<u64>,
     ready: Gauge<u64>,
+    condition: Gauge<u64>,
+    started_at: Gauge<u64>,
     requests_in_flight: Gauge<u64>,
     requests_in_flight_bound: Gauge<u64>,
     watches: Gauge<u64>,
@@ -149,7 +154,8 @@ pub(crate) struct Snapshot {
     pub(crate) peers: Vec<(String, bool)>,
     /// During a ring transition: the newest ring's epoch, and the total steps that members have completed.
     pub(crate) ring_change: Option<(u64, usize)>,
-    pub(crate) ready: bool,
+    pub(crate) conditions: Conditions,
+    pub(crate) started_at_s: u64,
     pub(crate) requests_in_flight: u64,
     pub(crate) requests_in_flight_bound: u64,
     pub(crate) watches: u64,
@@ -313,6 +319,11 @@ impl Metrics {
                     "Partitions whose replicas break the zone rule",
                 ),
                 ready: gauge("dynamo_ready", "1 if this node serves its ranges"),
+                condition: gauge("dynamo_member_condition", "1 if this node is in the condition"),
+                started_at: gauge(
+                    "dynamo_start_time_seconds",
+                    "Start of this process, in Unix seconds",
+                ),
                 requests_in_flight: gauge("dynamo_requests_in_flight", "Client requests being served"),
                 requests_in_flight_bound: gauge(
                     "dynamo_requests_in_flight_bound",
@@ -450,7 +461,15 @@ impl Metrics {
         gauges.zone_violations.record(snapshot.zone_violations, &[]);
         self.peers.lock().clone_from(&snapshot.peers);
         self.change.update(snapshot.ring_change, clock::monotonic_ms());
-        gauges.ready.record(u64::from(snapshot.ready), &[]);
+        let conditions = snapshot.conditions;
+        gauges.ready.record(conditions.permit(Use::Ready).into(), &[]);
+        for condition in Condition::ALL {
+            let label = KeyValue::new("condition", condition.name());
+            gauges
+                .condition
+                .record(conditions.contains(condition).into(), &[label]);
+        }
+        gauges.started_at.record(snapshot.started_at_s, &[]);
         gauges.requests_in_flight.record(snapshot.requests_in_flight, &[]);
         gauges
             .requests_in_flight_bound

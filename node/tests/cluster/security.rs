@@ -40,6 +40,7 @@ use crate::harness::{Cluster, ClusterSpec, channel, detail, reason_of, until};
 mod issuer;
 
 mod bucket_limits;
+mod expiry;
 mod handshakes;
 mod http;
 mod matrix;

@@ -720,6 +720,9 @@ pub struct StatusResponse {
     /// The format generation of the last finished upgrade. Absent in releases before generation 5.
     #[prost(uint32, tag = "38")]
     pub formats_written: u32,
+    /// The source of `not_ready_reason` and `warning`. Omitted by older releases.
+    #[prost(message, optional, tag = "39")]
+    pub health: ::core::option::Option<MemberHealth>,
 }
 /// Nested message and enum types in `StatusResponse`.
 pub mod status_response {
@@ -772,6 +775,22 @@ pub mod status_response {
             }
         }
     }
+}
+/// The states in which a member is restricted or needs attention.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MemberHealth {
+    /// Empty if the member is healthy.
+    #[prost(message, repeated, tag = "1")]
+    pub conditions: ::prost::alloc::vec::Vec<MemberCondition>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemberCondition {
+    /// A stable name, such as DiskStalled. docs/reference/conditions.md lists them.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The cause and the remedy, for people. Its wording can change.
+    #[prost(string, tag = "2")]
+    pub message: ::prost::alloc::string::String,
 }
 /// Totals of the gets, puts, deletes and updates that a node has served since it started. The difference
 /// between two samples gives rates and percentiles.
@@ -921,6 +940,9 @@ pub struct Availability {
     pub lost_from_ms: u64,
     #[prost(uint64, tag = "11")]
     pub lost_until_ms: u64,
+    /// True if a member has the condition NeedsSalvage. `sentence` then names the member.
+    #[prost(bool, tag = "12")]
+    pub needs_salvage: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RingRequest {}

@@ -167,6 +167,7 @@ fn commit_until_closed(slot: &CommitterSlot) -> Option<()> {
 /// elapses after a group's versions are assigned and before the group is written. Returns `None` if the store
 /// fails.
 pub(super) async fn run_non_blocking(slot: Arc<CommitterSlot>, ended: oneshot::Sender<()>) -> Option<()> {
+    let busy_since_ms = &slot.shared.busy_since_ms[slot.shared.shard.index];
     loop {
         let mut work = slot.shared.queue().take_async(slot.next_wait()?).await;
         let closed = matches!(work, ThreadWork::Closed);
@@ -175,7 +176,9 @@ pub(super) async fn run_non_blocking(slot: Arc<CommitterSlot>, ended: oneshot::S
         }
         let write = slot.prepare(work)?;
         if let Some(latency) = write.as_ref().and_then(DueWrite::simulated_latency) {
+            busy_since_ms.store(clock::monotonic_ms(), Relaxed);
             tokio::time::sleep(latency).await;
+            busy_since_ms.store(u64::MAX, Relaxed);
         }
         slot.write_and_sync(write, closed)?;
         if closed {

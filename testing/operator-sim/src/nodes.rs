@@ -9,6 +9,7 @@ use std::{
 
 use dynamo_core::{
     formats::FORMATS,
+    health::{Condition, Conditions},
     ring::{Member, Placement, Ring},
     types::{ClusterId, MemberId, Zone},
 };
@@ -324,7 +325,12 @@ impl State {
             },
             hints: volume.hints,
             partitions_suspect: suspect,
-            has_wrong_clock: false,
+            conditions: match (listed, suspect) {
+                (false, _) => Condition::NoRing.into(),
+                _ if volume.is_restoring() => Condition::Restoring.into(),
+                (true, 0) => Conditions::NONE,
+                (true, _) => Condition::Recovering.into(),
+            },
             data_bytes: volume.data_bytes,
             disk: self
                 .disk_bytes

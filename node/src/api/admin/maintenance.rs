@@ -6,6 +6,7 @@ use dynamo_clock as clock;
 use dynamo_core::{
     admission::Task,
     anti_entropy::ExchangeMode,
+    health::Use,
     types::{MemberId, PartitionId},
 };
 use dynamo_proto::{
@@ -96,10 +97,10 @@ pub(crate) async fn repair(
             partition.0
         )));
     }
-    let mode = if maintenance.replica.is_suspect(partition) {
-        ExchangeMode::PullOnly
-    } else {
+    let mode = if maintenance.replica.permits_in(Use::Read, partition) {
         ExchangeMode::Both
+    } else {
+        ExchangeMode::PullOnly
     };
     let mut response = RepairResponse::default();
     for member in rings

@@ -31,7 +31,8 @@ fn snapshot(api: &Api) -> Snapshot {
     let writer = api.replica.records.writer.counters();
     let (in_flight, bound) = api.coordinator.limiter.usage();
     let mut snapshot = Snapshot {
-        ready: api.replica.not_ready_reason().is_none(),
+        conditions: api.replica.conditions(),
+        started_at_s: api.cluster.process.started_at_s,
         requests_in_flight: in_flight,
         requests_in_flight_bound: bound,
         watches: api.watches.watchers() as u64,

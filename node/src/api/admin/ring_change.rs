@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use dynamo_core::{
+    health::Use,
     membership::RingVersion,
     ring::{DesiredRing, Member, Plan, Ring, WEIGHT_MAX, plan},
     transition::{Step, Transition},
@@ -114,7 +115,7 @@ pub(crate) async fn commit(
             request.expected_hash
         )));
     }
-    if replica.trust.blocks_reads() || replica.trust.is_suspect_anywhere() {
+    if !replica.permits(Use::ProposeRing) {
         return Err(stale(
             "this node's store is not confirmed or fully recovered, so it may be missing other rings and \
              cannot propose a ring change; try another member"

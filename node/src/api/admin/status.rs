@@ -4,11 +4,14 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use dynamo_clock as clock;
-use dynamo_core::{availability::PartitionSet, types::MemberId};
-use dynamo_proto::SALVAGE_COMMAND;
+use dynamo_core::{
+    availability::PartitionSet,
+    health::{Condition, Conditions, Use},
+    types::MemberId,
+};
 use dynamo_proto::admin::{
-    Availability, BlockedBucket, Comparisons, DataStatus, LastCompared, Pulls, QuotaUsage, SetAsideStore,
-    StatusResponse, UnreachedMember, status_response::State,
+    Availability, BlockedBucket, Comparisons, DataStatus, LastCompared, MemberCondition, MemberHealth, Pulls,
+    QuotaUsage, StatusResponse, UnreachedMember, status_response::State,
 };
 use futures::future::join_all;
 
@@ -27,69 +30,50 @@ pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_millis(600);
 /// Returns the node's full status: the result of [`brief`], plus the cluster's availability, for which it
 /// queries all members.
 pub(crate) async fn full(api: &Api) -> StatusResponse {
-    let (quarantined, availability) = tokio::join!(quarantine::list_stores(&api.replica), availability(api));
+    let (status, availability) = tokio::join!(brief(api), availability(api));
     StatusResponse {
         availability,
-        ..local_with_stores(api, quarantined)
+        ..status
     }
 }
 
-/// Returns the result of [`local`], plus the quarantined stores on disk. Contacts no other member.
+/// Returns the result of [`for_peers`], plus the quarantined stores on disk. Contacts no other member.
 pub(crate) async fn brief(api: &Api) -> StatusResponse {
     let quarantined = quarantine::list_stores(&api.replica).await;
-    local_with_stores(api, quarantined)
-}
-
-/// Returns the status from which members compute the cluster's availability. Reads the disk, which may
-/// block, only if a quarantined store could have the only copy of a key.
-pub(crate) async fn for_peers(api: &Api) -> StatusResponse {
-    if api.maintenance.has_unreplicated_keys() && !api.replica.records.writer.is_stalled() {
-        brief(api).await
-    } else {
-        local(api)
-    }
-}
-
-/// Returns all of the node's warnings. None may hide another, because peers derive the cluster's availability
-/// from them.
-fn warnings(api: &Api, is_ready: bool) -> Vec<String> {
-    let warnings = [
-        api.replica.trust.id_conflicts.warning(),
-        cloned_volumes::warning(&api.replica),
-        api.replica.damage_warning(),
-        // Every clock is unconfirmed during startup.
-        is_ready.then(|| api.cluster.clock.warning()).flatten(),
-    ];
-    warnings.into_iter().flatten().collect()
-}
-
-fn local_with_stores(api: &Api, quarantined: Vec<SetAsideStore>) -> StatusResponse {
-    let mut status = local(api);
-    if let Some(warning) = salvage_warning(api, &quarantined) {
-        if !status.warning.is_empty() {
-            status.warning.push_str("; ");
-        }
-        status.warning.push_str(&warning);
-    }
+    let mut status = for_peers(api).await;
     if let Some(data) = &mut status.data {
         data.set_aside = quarantined;
     }
     status
 }
 
-/// Returns a warning if a quarantined data store may have the only copy of some keys.
-fn salvage_warning(api: &Api, quarantined: &[SetAsideStore]) -> Option<String> {
-    let store = quarantined
+/// Returns the status from which members compute the cluster's availability. Reads the disk, which may
+/// block, only if a quarantined store could have the only copy of a key.
+pub(crate) async fn for_peers(api: &Api) -> StatusResponse {
+    api.maintenance.find_unsalvaged_store().await;
+    local(api)
+}
+
+/// Returns the descriptions of the faults that the not-ready reason does not cover, and other warnings. None may
+/// hide another, because peers of release 32d10815 derive the cluster's availability from them.
+pub(crate) fn warnings(replica: &LocalReplica, conditions: Conditions) -> Vec<String> {
+    let reported = conditions.blocker(Use::Ready);
+    let faults = conditions
+        .faults()
         .iter()
-        .find(|store| store.bytes > 0 && store.name.starts_with("set-aside-"))?;
-    let name = &store.name;
-    let member = api.cluster.membership.me()?.member.to_string();
-    api.maintenance.has_unreplicated_keys().then(|| {
-        format!(
-            "keys with N = 1 may exist only in quarantine: on {member}, run `{SALVAGE_COMMAND} {name} \
-             --yes`, then `dynamoctl quarantine delete {name}`"
-        )
-    })
+        .filter(|fault| Some(*fault) != reported);
+    let faults = faults.map(|fault| replica.describe(fault));
+    faults.chain(cloned_volumes::warning(replica)).collect()
+}
+
+fn health(replica: &LocalReplica, conditions: Conditions) -> MemberHealth {
+    let to_proto = |condition: Condition| MemberCondition {
+        name: condition.name().to_owned(),
+        message: replica.describe(condition),
+    };
+    MemberHealth {
+        conditions: conditions.iter().map(to_proto).collect(),
+    }
 }
 
 /// Queries all members to determine which keys can currently be read and written. Returns `None` if this node
@@ -101,7 +85,7 @@ pub(crate) async fn availability(api: &Api) -> Option<Availability> {
 }
 
 /// Returns the node's local status, without contacting other members.
-pub(crate) fn local(api: &Api) -> StatusResponse {
+fn local(api: &Api) -> StatusResponse {
     let membership = &api.cluster.membership;
     let (me, rings) = (membership.me(), api.cluster.rings.active());
     let away = membership.inactive_store();
@@ -123,8 +107,7 @@ pub(crate) fn local(api: &Api) -> StatusResponse {
     let hints = maintenance::hints(&api.replica).owners;
     let incarnation = membership.incarnation();
     let [get_p99_us, put_p99_us] = api.maintenance.throttle.latencies();
-    let not_ready_reason = api.replica.not_ready_reason();
-    let warning = warnings(api, not_ready_reason.is_none()).join("; ");
+    let conditions = api.replica.conditions();
     let mut response = StatusResponse {
         state: state.into(),
         cluster_id: membership
@@ -137,11 +120,12 @@ pub(crate) fn local(api: &Api) -> StatusResponse {
         uptime_s: api.cluster.process.uptime_s(),
         keys_estimate: estimate.keys,
         data_bytes: estimate.bytes,
-        not_ready_reason: not_ready_reason.unwrap_or_default(),
+        not_ready_reason: describe_blocker(&api.replica, conditions, Use::Ready),
         hints: hints.iter().map(|owner| owner.hints).sum(),
         partitions_suspect: api.replica.trust.partitions_suspect(),
-        confirming: api.replica.trust.blocks_reads() || !api.replica.trust.can_coordinate(),
-        warning,
+        confirming: !conditions.permit(Use::Participate) || conditions.contains(Condition::AwaitingPeers),
+        warning: warnings(&api.replica, conditions).join("; "),
+        health: Some(health(&api.replica, conditions)),
         get_p99_us,
         put_p99_us,
         disk_free_bytes: disk.map(|disk| disk.free_bytes),
@@ -149,7 +133,7 @@ pub(crate) fn local(api: &Api) -> StatusResponse {
         http_address: membership.http_address().to_owned(),
         hint_owners: hints,
         security: api.security.status(),
-        data: Some(data_status(&api.replica, rings.as_deref())),
+        data: Some(data_status(&api.replica, rings.as_deref(), conditions)),
         requests: Some(api.metrics.requests.totals()),
         regions: regions::status::local(&api.replica),
         clock_ahead_ms: api.cluster.clock.error_ms().unwrap_or(0),
@@ -176,15 +160,23 @@ pub(crate) fn local(api: &Api) -> StatusResponse {
     response
 }
 
+/// Describes the condition that rules out `purpose`. Returns an empty string if none does.
+fn describe_blocker(replica: &LocalReplica, conditions: Conditions, purpose: Use) -> String {
+    let blocker = conditions.blocker(purpose);
+    blocker
+        .map(|condition| replica.describe(condition))
+        .unwrap_or_default()
+}
+
 /// Returns the recovery status of this node's data, including its unreadable partitions.
-fn data_status(replica: &LocalReplica, rings: Option<&ActiveRings>) -> DataStatus {
+fn data_status(replica: &LocalReplica, rings: Option<&ActiveRings>, conditions: Conditions) -> DataStatus {
     let gaps = replica.data_gaps();
     let compared = gaps.last_compared.into_iter();
     let unreadable = rings.map(|rings| replica.unreadable_partitions(rings));
     DataStatus {
         unreadable: to_bitmap(&unreadable.unwrap_or_else(|| gaps.unreadable.into_iter().collect())),
         stuck: to_bitmap(&gaps.stuck.into_iter().collect()),
-        refuses_writes: replica.write_rejection_reason().unwrap_or_default(),
+        refuses_writes: describe_blocker(replica, conditions, Use::AddData),
         restore_id: replica.restore.backup_id(),
         restore: replica.restore.status(),
         remaining_ms: gaps.remaining_ms,

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use dynamo_core::health::Use;
 use dynamo_proto::admin::{
     AdvanceRestoreRequest, AdvanceRestoreResponse, CallOffRequest, CallOffResponse, ChangesRequest,
     ChangesResponse, GatherRequest, GatherResponse, HandHintsRequest, HandHintsResponse, HoldersRequest,
@@ -30,7 +31,7 @@ impl BackupService {
         step: impl Future<Output = Result<T, Status>>,
     ) -> Result<Response<T>, Status> {
         let stall = async {
-            while !self.maintenance.replica.records.writer.is_stalled() {
+            while self.maintenance.replica.permits(Use::Write) {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         };

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use dynamo_clock as clock;
 use dynamo_core::{
+    health::Use,
     types::{MemberId, PartitionId},
     version::STATE_FORMAT_VERSION,
 };
@@ -165,7 +166,7 @@ impl Peer for PeerService {
                 fresh: self.api.replica.trust.read(|trust| {
                     trust.cannot_confirm_peer(can_confirm, sender_has_ring, clock::monotonic_ms())
                 }),
-                unconfirmed: self.api.replica.trust.blocks_reads(),
+                unconfirmed: !self.api.replica.permits(Use::Participate),
                 time_ms,
                 cluster_time_ms,
                 ..GossipResponse::default()

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use dynamo_core::{
+    health::Conditions,
     ring::Placement,
     types::{MemberId, PartitionId},
 };
@@ -209,6 +210,7 @@ fn status_to_json(index: usize, status: StatusResponse, indexes: &MemberIndexes)
     MemberStatusJson {
         seen_by: index,
         state,
+        is_down: Conditions::from_names(dynamo_proto::health::names(&status)).is_down(),
         ring_epoch: status.ring_epoch,
         uptime_s: status.uptime_s,
         partitions_suspect: status.partitions_suspect,

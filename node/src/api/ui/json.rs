@@ -122,6 +122,9 @@ pub(super) struct MemberStatusJson {
     pub(super) not_ready_reason: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) warning: String,
+    /// True if the member responds, but a fault keeps it from being ready.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_down: bool,
     pub(super) partitions_suspect: u32,
     /// The peers that this member cannot reach: each peer's index in the member list, and the last error.
     pub(super) unreached: Vec<(usize, String)>,

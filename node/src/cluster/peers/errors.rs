@@ -49,6 +49,10 @@ fn classify_response(reason: Option<Reason>, past_handshake: bool, status: Statu
     let (sent, kind, responded) = match reason {
         // A coordinator can stop being ready between two rounds of a conditional write.
         Some(Reason::NotReady) if reports_possible_write(&status) => (true, FailureKind::Unreachable, false),
+        // A node that cannot write still serves reads, so it must not count as unreachable.
+        Some(Reason::NotReady) if Failure::from_status(&status).condition.is_some() => {
+            (false, FailureKind::Storage, true)
+        }
         // Rejections that precede any processing of the request.
         Some(
             Reason::NotReady

@@ -150,7 +150,6 @@ async fn forward(
             coordinator.conditional.health.on_response(target);
             ConditionalReply::from_forwarded(*response)
         }
-        Forwarded::DiskFull(failure) => Err(failure),
         Forwarded::NotSent => {
             let message =
                 format!("cannot reach {target}, the coordinator of the key with hash {hash}; try again");

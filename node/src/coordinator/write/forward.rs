@@ -12,6 +12,7 @@ use dynamo_proto::peer;
 
 use crate::{
     cluster::ActiveRings,
+    coordinator::Arrival,
     deadline::Deadline,
     failure::{Failure, Reason},
     messages::write::{ClientWrite, WriteReply},
@@ -19,19 +20,47 @@ use crate::{
     telemetry::traces,
 };
 
+/// The destination and the timing of a write.
+#[derive(Clone, Copy)]
+pub(super) struct Route<'a> {
+    pub(super) rings: &'a ActiveRings,
+    pub(super) candidates: &'a Candidates,
+    pub(super) hash: KeyHash,
+    /// The coordinator uses at least this version of the bucket's policy.
+    pub(super) bucket_version: u64,
+    pub(super) arrival: Arrival,
+    pub(super) deadline: Deadline,
+}
+
+/// Returns true if a coordinator has stored nothing, for a reason that lies with its own disk or connections.
+/// Overload does not count, because trying more nodes would add to it.
+pub(super) fn may_succeed_elsewhere(failure: &Failure) -> bool {
+    let is_about_node = failure.condition.is_some()
+        || matches!(
+            failure.reason,
+            Reason::DiskFull | Reason::Storage | Reason::CorruptRecord | Reason::QuorumNotMet
+        );
+    is_about_node && matches!(failure.state, Some(WriteState::NotApplied | WriteState::Unknown))
+}
+
 /// Forwards an unconditional write to the first candidate that accepts it. Returns `None` if that is this
 /// node: a new replica of the key, or a fallback that reaches no primary and stores the write as a hint.
 ///
 /// If this node has already rejected the write, `rejection` is that failure, and this node is skipped.
 pub(super) async fn to_coordinator(
     replica: &LocalReplica,
-    rings: &ActiveRings,
-    candidates: &Candidates,
-    write: &ClientWrite,
-    (hash, bucket_version): (KeyHash, u64),
+    route: Route<'_>,
+    write: &mut ClientWrite,
     mut rejection: Option<Failure>,
-    deadline: Deadline,
 ) -> Result<Option<WriteReply>, Failure> {
+    let Route {
+        rings,
+        candidates,
+        hash,
+        bucket_version,
+        arrival,
+        deadline,
+    } = route;
     let is_leaving = |member: &MemberId| {
         mutant!("ForwardedToLeavers", return false);
         rings.is_removal_imminent(member)
@@ -44,12 +73,19 @@ pub(super) async fn to_coordinator(
             }
             continue;
         }
-        // Make the coordinator use at least this version of the bucket's policy.
+        let earlier = rejection.as_ref().and_then(|rejection| rejection.state);
+        let may_be_retry =
+            earlier == Some(WriteState::Unknown) || arrival.is_hedged() || arrival.may_be_overtaken();
+        if rejection.is_some() && may_be_retry {
+            write.mark_possible_retry();
+        }
         let request = write.clone().into_forwarded(bucket_version);
-        match send(replica, request, None, hash, &candidate.member, deadline).await? {
-            Forwarded::Done(response) => return WriteReply::from_forwarded(*response).map(Some),
-            Forwarded::DiskFull(failure) => rejection = Some(failure),
-            Forwarded::NotSent => {}
+        let result = send(replica, request, None, hash, &candidate.member, deadline).await;
+        match result.map_err(|failure| failure.after(earlier.unwrap_or(WriteState::NotApplied))) {
+            Ok(Forwarded::Done(response)) => return WriteReply::from_forwarded(*response).map(Some),
+            Ok(Forwarded::NotSent) => {}
+            Err(failure) if may_succeed_elsewhere(&failure) => rejection = Some(failure),
+            Err(failure) => return Err(failure),
         }
     }
     Err(rejection.unwrap_or_else(|| {
@@ -61,12 +97,10 @@ pub(super) async fn to_coordinator(
     }))
 }
 
-/// The result of forwarding a write. Unless it is `Done`, the write may be forwarded to another node.
+/// The result of forwarding a write.
 pub(in crate::coordinator) enum Forwarded {
     Done(Box<peer::CoordinateResponse>),
-    /// The node to which the write was forwarded rejected it because its disk is full. Another node may
-    /// accept it.
-    DiskFull(Failure),
+    /// The write may be forwarded to another node.
     NotSent,
 }
 
@@ -107,10 +141,7 @@ pub(in crate::coordinator) async fn send(
             replica.cluster.wakeups.trigger_gossip();
             Ok(Forwarded::NotSent)
         }
-        Err(error) if error.responded => match Failure::from_status(&error.status) {
-            failure if failure.reason == Reason::DiskFull => Ok(Forwarded::DiskFull(failure)),
-            failure => Err(failure),
-        },
+        Err(error) if error.responded => Err(Failure::from_status(&error.status)),
         Err(error) if error.sent => {
             let message = format!(
                 "coordinator {target} did not complete the write of the key with hash {hash} ({}); some \

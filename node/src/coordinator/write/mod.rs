@@ -18,6 +18,7 @@ use bytes::Bytes;
 use dynamo_core::{
     bucket::BucketPolicy,
     coordinator::WriteState,
+    health::{Condition, Use},
     mutant,
     types::KeyHash,
     version::{Context, Seen},
@@ -34,7 +35,7 @@ use super::{
 use crate::{
     cluster::ActiveRings,
     deadline::Deadline,
-    failure::{Failure, Reason, not_ready},
+    failure::{Failure, Reason},
     gossip::policies,
     messages::{
         data_types,
@@ -173,7 +174,7 @@ fn count_quorum_failure<T>(
     if let Err(failure) = result
         && match failure.reason {
             Reason::QuorumNotMet | Reason::WriteTimedOut | Reason::ReadTimedOut => true,
-            _ => is_disk_failure(&coordinator.replica, failure),
+            reason => reason == Reason::DiskFull || failure.condition == Some(Condition::DiskStalled),
         }
     {
         coordinator.metrics.record_quorum_failure(operation);
@@ -220,52 +221,40 @@ async fn route(
         .primaries
         .iter()
         .any(|primary| primary.member == *rings.me());
-    let routing = (command.key.hash(), command.bucket_version);
+    let route = forward::Route {
+        rings: &rings,
+        candidates: &candidates,
+        hash: command.key.hash(),
+        bucket_version: command.bucket_version,
+        arrival,
+        deadline,
+    };
     if !is_primary {
         if arrival.is_hedged() {
             // The coordinator cannot tell how long the write has been delayed.
             write.mark_possible_retry();
         }
-        let forward = Box::pin(forward::to_coordinator(
-            replica,
-            &rings,
-            &candidates,
-            &write,
-            routing,
-            None,
-            deadline,
-        ));
+        let forward = Box::pin(forward::to_coordinator(replica, route, &mut write, None));
         if let Some(reply) = forward.await? {
             return Ok(reply);
         }
     }
     let rejection = match apply_once(coordinator, &rings, command, deadline).await {
+        // The primaries that this node reaches have already counted towards a quorum that it has missed.
         Err(failure)
-            if failure.state == Some(WriteState::NotApplied) && is_disk_failure(replica, &failure) =>
+            if failure.reason != Reason::QuorumNotMet && forward::may_succeed_elsewhere(&failure) =>
         {
             failure
         }
         result => return result,
     };
-    if arrival.is_hedged() || arrival.may_be_overtaken() {
-        write.mark_possible_retry();
-    }
     let forward = Box::pin(forward::to_coordinator(
         replica,
-        &rings,
-        &candidates,
-        &write,
-        routing,
+        route,
+        &mut write,
         Some(rejection.clone()),
-        deadline,
     ));
     forward.await?.ok_or(rejection)
-}
-
-/// Returns true if a full or stalled disk has caused the failure.
-fn is_disk_failure(replica: &LocalReplica, failure: &Failure) -> bool {
-    failure.reason == Reason::DiskFull
-        || (failure.reason == Reason::NotReady && replica.records.writer.is_stalled())
 }
 
 /// Validates a write against its bucket's policy.
@@ -315,7 +304,7 @@ pub(super) async fn apply_once(
     deadline: Deadline,
 ) -> Result<WriteReply, Failure> {
     let replica = &coordinator.replica;
-    if command.change.content().is_none() && replica.trust.may_have_obsolete_values() {
+    if command.change.content().is_none() && !replica.permits(Use::TrustOldValues) {
         let check = Box::pin(replica.check_update_base(&command.key));
         check.await.map_err(Failure::not_applied)?;
     }
@@ -329,7 +318,7 @@ pub(super) async fn apply_once(
     let attempt = write_id.map(|id| (id, replica.records.retries.assess(command.attempt)));
     let prepared = match attempt {
         // The write would time out here. After a rejection, the sender tries another primary.
-        _ if replica.records.writer.is_stalled() => Err(not_ready(LocalReplica::DISK_STALLED).not_applied()),
+        _ if !replica.permits(Use::Write) => Err(replica.rejection(Condition::DiskStalled).not_applied()),
         Some((id, _)) if command.may_have_increments() => {
             Box::pin(increments::deduplicate(
                 coordinator,

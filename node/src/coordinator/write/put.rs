@@ -10,6 +10,7 @@ use dynamo_core::{
         WriteState,
     },
     crdt::{self, DataType, LeafType, TypedOperation, TypedUpdate, ValueView},
+    health::Use,
     membership::RingVersion,
     mutant,
     replica::Update,
@@ -375,7 +376,7 @@ impl RunningPut {
         let is_typed = matches!(self.command.change, WriteEffect::Typed(..));
         let has_op_id = self.command.op_id.is_some();
         // A fallback node or a node with a suspect or restoring store may not have the complete value.
-        let is_complete = |_: &DataType| hint_for.is_none() && !self.replica.is_incomplete();
+        let is_complete = |_: &DataType| hint_for.is_none() && self.replica.permits(Use::Compare);
         let reply_type = self.command.reply_type().filter(is_complete);
         let client_context = self.command.context.clone().unwrap_or_default();
         let (key, sync) = (self.command.key.clone(), self.command.quorum.dw > 0);

@@ -8,6 +8,7 @@ use dynamo_core::{
         exchange::{HASHES_PER_MESSAGE, LEAVES_PER_MESSAGE, RECORDS_PER_TRANSFER},
         has_changes_for, record_hash,
     },
+    health::Use,
     trust::Trust,
     types::{MemberId, PartitionId},
     version::KeyState,
@@ -32,11 +33,8 @@ pub(crate) fn tree_hashes(
     check_count("nodes", request.nodes.len(), HASHES_PER_MESSAGE)?;
     let partition = PartitionId(request.partition);
     // A restore does not load other regions, so they must wait for its end.
-    let suspect = if request.relayed {
-        replica.is_suspect(partition)
-    } else {
-        replica.is_suspect_source(partition)
-    };
+    let purpose = if request.relayed { Use::Read } else { Use::Source };
+    let suspect = !replica.permits_in(purpose, partition);
     if request.nodes.is_empty() {
         replica.trust.update(Trust::on_query_from_rolled_back_peer);
     }
@@ -91,7 +89,7 @@ pub(crate) async fn tree_keys(
 ) -> Result<TreeKeysResponse, Failure> {
     check_count("leaves", request.leaves.len(), LEAVES_PER_MESSAGE)?;
     let partition = PartitionId(request.partition);
-    let suspect = replica.is_suspect_source(partition);
+    let suspect = !replica.permits_in(Use::Source, partition);
     if replica.records.tree(partition).is_none() {
         return Ok(TreeKeysResponse {
             not_ready: true,
@@ -146,7 +144,7 @@ pub(crate) async fn compare(
 pub(crate) async fn fetch(replica: &LocalReplica, request: FetchRequest) -> Result<FetchResponse, Failure> {
     check_count("keys", request.keys.len(), RECORDS_PER_TRANSFER)?;
     let mut response = FetchResponse {
-        may_be_stale: replica.trust.blocks_reads(),
+        may_be_stale: !replica.permits(Use::Participate),
         ..FetchResponse::default()
     };
     let mut bytes = 0;
@@ -160,7 +158,7 @@ pub(crate) async fn fetch(replica: &LocalReplica, request: FetchRequest) -> Resu
             .rings
             .active()
             .map(|rings| rings.partition_of(&data_key));
-        response.suspect |= partition.is_some_and(|partition| replica.is_suspect_source(partition));
+        response.suspect |= partition.is_some_and(|partition| !replica.permits_in(Use::Source, partition));
         // An unreadable record has no result, so that it does not block the others.
         let result = match replica.records.load_unmarked(&data_key).await {
             Ok(stored) => Some(fetch_result(stored, &data_key, key)?),

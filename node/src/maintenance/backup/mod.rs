@@ -11,6 +11,7 @@ use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 
 use dynamo_core::{
     anti_entropy::{ExchangeMode, MerkleTree, record_hash},
+    health::{Condition, Use},
     mutant,
     types::{KeyHash, MemberId, PartitionId},
     version::KeyState,
@@ -46,7 +47,7 @@ const MARKS_PER_PAGE: usize = 256;
 /// exchange per partition at a time, so others must retry.
 const EXCHANGE_ATTEMPTS: u32 = 40;
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Interval and timeout of the status requests that detect a peer's stalled disk.
+/// Interval of the status requests that detect a peer's stalled disk.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the members that may hold records, and the primaries of each partition, for planning a backup or
@@ -96,7 +97,7 @@ pub(crate) async fn copy_hints(
     request: HandHintsRequest,
 ) -> Result<HandHintsResponse, Status> {
     let rings = maintenance.cluster.serving_rings()?;
-    if maintenance.replica.trust.may_be_quarantined() {
+    if !maintenance.replica.permits(Use::KeepStore) {
         // The hints of a rolled-back volume may hold records that have since been garbage-collected.
         return Err(Status::unavailable(
             "cannot copy hints for a backup: no peer has confirmed the node's store yet, so it may be stale",
@@ -224,12 +225,16 @@ pub(crate) async fn pull_partition(
             "the hash range is outside the partition",
         ));
     }
-    maintenance.replica.check_region_complete()?;
-    if maintenance.replica.is_suspect(partition) || maintenance.replica.trust.may_be_quarantined() {
-        return Err(Status::failed_precondition(
-            "cannot back up from this node: the node's store is suspect or unconfirmed, so it may lack \
-             acknowledged writes",
-        ));
+    if let Some(condition) = maintenance.replica.blocker(Use::BackUp, Some(partition)) {
+        return Err(match condition {
+            Condition::UndecidedRegion | Condition::NewRegion | Condition::DiskStalled => {
+                maintenance.replica.rejection(condition).into()
+            }
+            _ => Status::failed_precondition(
+                "cannot back up from this node: the node's store is suspect or unconfirmed, so it may lack \
+                 acknowledged writes",
+            ),
+        });
     }
     let moment = current_moment(&maintenance.cluster.membership, &rings);
     let dead = rings.layouts().dead();
@@ -269,11 +274,8 @@ async fn wait_for_stall(cluster: &Cluster, member: &MemberId) {
     // Most exchanges end sooner, and need no status request.
     tokio::time::sleep(RETRY_DELAY).await;
     loop {
-        if let Some(to) = cluster.membership.destination(member)
-            && let Ok(status) = cluster.peers.fetch_status(&to, STALL_CHECK_INTERVAL).await
-            && let Some(data) = &status.data
-            && data.refuses_writes == LocalReplica::DISK_STALLED
-        {
+        let conditions = cluster.conditions_of(member).await;
+        if conditions.is_some_and(|conditions| !conditions.permit(Use::Write)) {
             return;
         }
         tokio::time::sleep(STALL_CHECK_INTERVAL).await;

@@ -1,6 +1,6 @@
 //! Drops the bytes of expired values while a member or a region is absent, which blocks garbage collection.
 
-use dynamo_core::{admission::BYTES_PER_OPERATION, bucket::Conflict, gc, types::PartitionId};
+use dynamo_core::{admission::BYTES_PER_OPERATION, bucket::Conflict, gc, health::Use, types::PartitionId};
 use futures::future::join_all;
 
 use crate::{
@@ -40,7 +40,7 @@ pub(super) async fn drop_values(maintenance: &Maintenance) {
     );
     let partitions = (0..rings.placement().ring().partitions()).map(PartitionId);
     for partition in partitions.filter(|partition| rings.is_partition_primary(*partition)) {
-        let can_drop = || is_any_absent(cluster, rings) && !replica.is_suspect(partition);
+        let can_drop = || is_any_absent(cluster, rings) && replica.permits_in(Use::CollectGarbage, partition);
         if !can_drop() {
             continue;
         }

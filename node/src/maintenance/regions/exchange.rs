@@ -7,6 +7,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use dynamo_clock as clock;
 use dynamo_core::{
     anti_entropy::{Exchange, ExchangeEffect, ExchangeEvent, ExchangeMode},
+    health::Use,
     listing::Position,
     mutant,
     types::{MemberId, PartitionId},
@@ -58,7 +59,7 @@ pub(super) fn assigned_partitions(replica: &LocalReplica, rings: &ActiveRings) -
     let is_assigned = |partition: &PartitionId| {
         let is_available = |member: &&MemberId| {
             if *member == rings.me() {
-                return !replica.is_suspect(*partition);
+                return replica.permits_in(Use::Read, *partition);
             }
             replica.cluster.peers.is_reachable(member)
                 && !replica.with_schedule(|schedule| schedule.is_suspect(*partition, member))
@@ -164,7 +165,7 @@ async fn copy_to_primaries(maintenance: &Arc<Maintenance>, partition: PartitionI
     }
     quorums::covers_partition(cluster, &rings, partition, &holders)
         && replica.records.sync().await
-        && !replica.is_suspect(partition)
+        && replica.permits_in(Use::Read, partition)
         && cluster
             .rings
             .active()

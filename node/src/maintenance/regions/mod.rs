@@ -18,7 +18,10 @@ use std::{
 };
 
 use dynamo_clock as clock;
-use dynamo_core::regions::{LinkProblem, LinkState, REGION_PROTOCOL, RegionProfile, check_link};
+use dynamo_core::{
+    health::Use,
+    regions::{LinkProblem, LinkState, REGION_PROTOCOL, RegionProfile, check_link},
+};
 use dynamo_proto::peer::{RegionRequest, region_request::Step as Request, region_response::Step as Response};
 use tokio::task::JoinSet;
 
@@ -116,7 +119,7 @@ fn poll_interval(replica: &LocalReplica) -> Duration {
 
 /// Returns true if the local store may lack writes.
 fn is_recovering(replica: &LocalReplica) -> bool {
-    replica.is_incomplete() || replica.trust.blocks_reads()
+    !replica.permits(Use::Read)
 }
 
 /// Returns this region's profile.

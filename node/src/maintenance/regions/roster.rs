@@ -7,7 +7,10 @@
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use dynamo_clock as clock;
-use dynamo_core::regions::{JoinStep, RegionProfile, RegionStage, Roster, choose_join_step};
+use dynamo_core::{
+    health::Condition,
+    regions::{JoinStep, RegionProfile, RegionStage, Roster, choose_join_step},
+};
 use dynamo_proto::admin::RegionsStatus;
 use futures::future::join_all;
 
@@ -24,7 +27,7 @@ pub(super) async fn run(maintenance: Arc<Maintenance>) {
     loop {
         tokio::time::sleep(poll_interval(replica)).await;
         // A node without data serves no request until it knows that the cluster has some.
-        if replica.is_undecided_region() && has_data(replica).await == Some(true) {
+        if replica.has(Condition::UndecidedRegion) && has_data(replica).await == Some(true) {
             replica.cluster.regions.has_data.store(true, Relaxed);
         }
         let now_ms = clock::monotonic_ms();

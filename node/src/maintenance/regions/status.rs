@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{
+    health::Use,
     mutant,
     regions::{LinkProblem, LinkState, RegionName, RegionStage, check_partitions, check_value_limits},
     types::PartitionId,
@@ -50,7 +51,7 @@ pub(crate) fn local(replica: &LocalReplica) -> Option<RegionsStatus> {
         region: name.to_string(),
         remaining_ms: replica.config.regions.removal_ms.saturating_sub(*removed_ms),
     };
-    let is_deciding = stage == RegionStage::Undecided && !replica.is_incomplete();
+    let is_deciding = stage == RegionStage::Undecided && replica.permits(Use::Compare);
     let mut conflicts = cluster.membership.policy_conflicts();
     conflicts.retain(|(.., until_ms)| *until_ms > cluster.clock.now_ms());
     let to_conflict = |(bucket, setting, _): (String, &str, u64)| PolicyConflict {
@@ -62,7 +63,7 @@ pub(crate) fn local(replica: &LocalReplica) -> Option<RegionsStatus> {
             .map(|settings| settings.names.own().to_string())
             .unwrap_or_default(),
         database_id: stage.database().map(cluster_id_to_proto).unwrap_or_default(),
-        rejects_reads: cluster.is_incomplete_region() || replica.is_undecided_region(),
+        rejects_reads: replica.check_region_complete().is_err(),
         links,
         removed: removed.into_iter().map(to_removed).collect(),
         has_data: is_deciding.then(|| replica.records.has_records_or_hints()),

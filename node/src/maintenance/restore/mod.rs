@@ -6,6 +6,7 @@ use std::sync::Arc;
 use dynamo_core::{
     anti_entropy::record_hash,
     conditional,
+    health::Condition,
     regions::Roster,
     restore::{ChunkHeader, MemberFacts, RestoreCommand, RestorePhase, RestoreRecord, RestoreReport},
     version::KeyState,
@@ -108,7 +109,7 @@ async fn current_report(replica: &LocalReplica) -> Result<RestoreReport, Status>
     let facts = MemberFacts {
         ring: (!rings.layouts().in_transition()).then(|| rings.placement().ring().hash()),
         has_data: has_records || !replica.records.hints.is_empty(),
-        is_recovering: replica.trust.is_suspect_anywhere(),
+        is_recovering: replica.has(Condition::Recovering),
         is_linked: replica.cluster.membership.roster.satisfies(Roster::is_linked),
     };
     Ok(replica.restore_report(&rings, facts))

@@ -29,10 +29,11 @@ The metrics of connections, TLS, tokens and authorization are exported only by n
 [region](../regions.md); their label `region` is the other region.";
 
 /// The metrics whose label values depend on the cluster, the release or the traffic, or have their own page.
-const UNLISTED_LABEL_VALUES: [&str; 6] = [
+const UNLISTED_LABEL_VALUES: [&str; 7] = [
     "dynamo_build_info",
     "dynamo_denied_total",
     "dynamo_limit_reached_total",
+    "dynamo_member_condition",
     "dynamo_peer_up",
     "dynamo_request_duration_seconds",
     "dynamo_tls_handshakes_total",

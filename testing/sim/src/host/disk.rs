@@ -140,7 +140,10 @@ impl SimulatedStore {
     fn memory_for_read(&self, space: KeySpace) -> Result<MemoryStore, StoreError> {
         let state = self.state.lock();
         if state.faults.read_errors && space == KeySpace::Data {
-            return Err(io_error("reading"));
+            return Err(StoreError::Unreadable {
+                operation: "reading".to_owned(),
+                reason: "simulated input/output error".to_owned(),
+            });
         }
         Ok(state.memory.clone())
     }

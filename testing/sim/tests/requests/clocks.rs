@@ -111,7 +111,8 @@ fn unconfirmed_clock_decides_no_expiry_and_no_order() {
 
             cluster.start(2);
             cluster.wait_settled().await;
-            assert_eq!(cluster.status(0).await.unwrap().warning, "");
+            let conditions = dynamo_proto::health::names(&cluster.status(0).await.unwrap());
+            assert_eq!(conditions, ["ClockWrong"]);
             send(&cluster, 0, "GET /v1/plain/lease", 404).await;
             send(&cluster, 0, "PUT /v1/latest/new", 204).await;
             send(&cluster, 0, "POST /v1/visits/home?add=100&ttl=1h", 200).await;

@@ -425,6 +425,11 @@ impl Cluster {
         !self.nodes[index].exits.borrow().is_empty()
     }
 
+    /// Returns the reason why the node has exited by itself, once for each exit.
+    pub(crate) fn take_exit(&self, index: usize) -> Option<ExitReason> {
+        self.nodes[index].exits.borrow_mut().pop()
+    }
+
     /// Waits for a node's shutdown, and asserts that it was clean.
     pub(crate) async fn wait_stopped(&self, index: usize) {
         wait_until(&format!("{} has stopped", id(index)), || async {

@@ -39,6 +39,8 @@ mod retries;
 
 mod sequential;
 
+mod single_faults;
+
 mod sloppy;
 
 mod slow_requests;
