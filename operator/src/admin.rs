@@ -3,7 +3,7 @@
 
 use std::{future::Future, net::IpAddr, sync::Arc, time::Duration};
 
-use dynamo_core::{formats::FORMATS_MIN, ring::Placement, types::ClusterId};
+use dynamo_core::{formats::FORMATS_MIN, health::Conditions, ring::Placement, types::ClusterId};
 use dynamo_proto::{
     admin::{self as pb, admin_client::AdminClient},
     brief,
@@ -53,8 +53,8 @@ pub struct NodeReport {
     /// Number of the node's partitions that may lack acknowledged writes. The node serves no reads for these
     /// partitions until they have recovered.
     pub partitions_suspect: u32,
-    /// True if the node's clock differs from the cluster's time by more than a second.
-    pub has_wrong_clock: bool,
+    /// The states in which the node is restricted or needs attention.
+    pub conditions: Conditions,
     /// Estimated size of the live data in bytes.
     pub data_bytes: u64,
     /// The space on the data volume's file system. `None` if the node could not measure it.
@@ -454,6 +454,7 @@ fn parse_report(node: IpAddr, status: pb::StatusResponse) -> Result<NodeReport, 
             "the node is joining or valid but has no cluster id".into(),
         ));
     }
+    let conditions = Conditions::from_names(dynamo_proto::health::names(&status));
     let disk = status.disk_bytes.zip(status.disk_free_bytes);
     Ok(NodeReport {
         state,
@@ -467,7 +468,7 @@ fn parse_report(node: IpAddr, status: pb::StatusResponse) -> Result<NodeReport, 
         not_ready_reason: status.not_ready_reason,
         hints: status.hints,
         partitions_suspect: status.partitions_suspect,
-        has_wrong_clock: status.clock_ahead_ms != 0,
+        conditions,
         data_bytes: status.data_bytes,
         disk: disk.map(|(total_bytes, free_bytes)| DiskUsage {
             total_bytes,

@@ -6,6 +6,7 @@ use std::{
     process::{Command, Output},
 };
 
+use dynamo_core::health::{Condition, Conditions, Use};
 use dynamo_operator::{controller::names, crd::definition::definitions, telemetry::Metrics};
 use serde::Deserialize as _;
 use serde_json::{Value, json};
@@ -479,6 +480,36 @@ fn every_alert_is_documented_and_can_be_disabled_by_either_name() {
     let disabled = &schema["properties"]["monitoring"]["properties"]["disabledAlerts"];
     let names: BTreeSet<&String> = standard.iter().chain(&released).collect();
     assert_eq!(disabled["items"]["enum"].as_array().unwrap().len(), names.len());
+}
+
+#[test]
+fn every_member_condition_has_a_metric_an_alert_and_a_runbook() {
+    assert!(exported_metrics()["dynamo_member_condition"].contains("condition"));
+    let (page, alerts) = (file("../../docs/reference/conditions.md"), alerts());
+    let standard_names = alert_names("monitoring.standardAlertNames=true");
+    for condition in Condition::ALL {
+        // These alerts use the measurements behind the conditions, which the previous release exports too.
+        let needed = match condition {
+            Condition::Recovering => vec!["dynamo_partitions_suspect"],
+            Condition::ClockWrong => vec!["dynamo_clock_ahead_seconds"],
+            _ => vec!["dynamo_member_condition", condition.name()],
+        };
+        let is_queried = |alert: &Value| {
+            let found: Vec<&str> = words(alert["expr"].as_str().unwrap()).collect();
+            needed.iter().all(|word| found.contains(word))
+        };
+        let index = alerts.iter().position(is_queried);
+        let alert = &standard_names[index.unwrap_or_else(|| panic!("{condition:?} has no alert"))];
+        let start = format!("| `{}` |", condition.name());
+        let row = page.lines().find(|line| line.starts_with(&start));
+        let is_ready = Conditions::from(condition).permit(Use::Ready);
+        let end = format!(
+            "| {} | [{alert}](../alerts.md#{}) |",
+            if is_ready { "yes" } else { "no" },
+            alert.to_lowercase()
+        );
+        assert!(row.is_some_and(|row| row.ends_with(&end)), "{start} ... {end}");
+    }
 }
 
 /// Returns the label names of each exported metric, parsed from lines such as `name{op=,result=}`.

@@ -307,3 +307,132 @@ tests:
           - {labels: '{alertname="BucketNearlyFull"}', value: 1}
           - {labels: '{alertname="BucketFull"}', value: 1}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 15m, exp_samples: []}
+
+  - name: a certificate nears its end and expires
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_member_condition{pod="a", condition="CertificateExpiring"}', values: "1x30"}
+      - {series: 'dynamo_member_condition{pod="a", condition="CertificateExpired"}', values: "0x20 1x9"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 9m, exp_samples: []}
+      - expr: count by (alertname, pod) (ALERTS{alertstate="firing"})
+        eval_time: 22m
+        exp_samples:
+          - {labels: '{alertname="CertificateExpiring"}', value: 1}
+          - {labels: '{alertname="CertificateExpired", pod="a"}', value: 1}
+
+  - name: a disk hangs, and its node exits
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_member_condition{pod="a", condition="DiskStalled"}', values: "0 1x2 stale"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 30s, exp_samples: []}
+      - expr: count by (alertname, pod) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="DiskStalled", pod="a"}', value: 1}
+
+  - name: a disk has unreadable blocks, and its node replaces the store
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_member_condition{pod="a", condition="DiskUnreadable"}', values: "0 1 0x20"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 30s, exp_samples: []}
+      - expr: count by (alertname, pod) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="DiskUnreadable", pod="a"}', value: 1}
+
+  - name: a large reserve fills while no client writes
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_member_condition{pod="a", condition="DiskFull"}', values: "1x20"}
+      - {series: 'dynamo_disk_free_bytes{pod="a"}', values: "20x20"}
+      - {series: 'dynamo_disk_bytes{pod="a"}', values: "100x20"}
+    promql_expr_test:
+      - expr: count by (alertname, pod) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="DiskNearlyFull", pod="a"}', value: 1}
+
+  - name: a member restarts every two minutes, and another three times
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_start_time_seconds{pod="a"}', values: "1 _ 2 _ 3 _ 4 _ 5 _ 6"}
+      - {series: 'dynamo_start_time_seconds{pod="b"}', values: "1 2 3 4x7"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 7m, exp_samples: []}
+      - expr: count by (alertname, pod) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="MemberRestarting", pod="a"}', value: 1}
+
+  - name: a member cannot open connections
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_member_condition{pod="a", condition="Isolated"}', values: "1x20"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 1m, exp_samples: []}
+      - expr: count by (alertname, pod) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="MemberIsolated", pod="a"}', value: 1}
+
+  - name: two of three members are down, which isolates the third
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_member_condition{pod="a", condition="Isolated"}', values: "1x20"}
+      - {series: 'dynamo_peer_up{pod="a", peer="b"}', values: "0x20"}
+    promql_expr_test:
+      - expr: count by (alertname, pod) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="MemberDown"}', value: 1}
+
+  - name: a member waits for a peer, and another has an invalid security directory
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_member_condition{pod="a", condition="Confirming"}', values: "1x40"}
+      - {series: 'dynamo_member_condition{pod="b", condition="SecurityRejected"}', values: "1x40"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 4m, exp_samples: []}
+      - expr: count by (alertname, pod) (ALERTS{alertstate="firing"})
+        eval_time: 31m
+        exp_samples:
+          - {labels: '{alertname="MemberNotReady", pod="a"}', value: 1}
+          - {labels: '{alertname="MemberNeedsAction", pod="b"}', value: 1}
+
+  - name: a restore is interrupted
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_member_condition{pod="a", condition="Restoring"}', values: "1x1500"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 23h, exp_samples: []}
+      - expr: count by (alertname, pod) (ALERTS{alertstate="firing"})
+        eval_time: 24h1m
+        exp_samples:
+          - {labels: '{alertname="DataCopyOverdue"}', value: 1}
+
+  - name: all shed requests are for a hot key
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_request_duration_seconds_count{pod="a", op="update"}', values: "0+1000x20"}
+      - {series: 'dynamo_requests_shed_total{pod="a"}', values: "0+50x20"}
+      - {series: 'dynamo_limit_reached_total{pod="a", limit="hot_key"}', values: "0+50x20"}
+    promql_expr_test:
+      - expr: count by (alertname, pod) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="HotKey"}', value: 1}
+
+  - name: few shed requests are for a hot key
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_request_duration_seconds_count{pod="a", op="update"}', values: "0+1000x20"}
+      - {series: 'dynamo_requests_shed_total{pod="a"}', values: "0+50x20"}
+      - {series: 'dynamo_limit_reached_total{pod="a", limit="hot_key"}', values: "0+5x20"}
+    promql_expr_test:
+      - expr: count by (alertname, pod) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="Overloaded"}', value: 1}

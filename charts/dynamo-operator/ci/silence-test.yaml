@@ -16,7 +16,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="ClusterDown"}', value: 1}
 
-  - name: no metrics for ReadsFailing, WritesFailing, Overloaded and RegionNeedsAction, because scrapes fail
+  - name: no metrics for ReadsFailing, WritesFailing, Overloaded, CertificateExpired and RegionNeedsAction, because scrapes fail
     input_series:
       - {series: 'dynamo_operator_leader', values: "1x30"}
       - {series: 'dynamo_cluster_members_desired{dynamo_cluster="demo"}', values: "1x30"}

@@ -80,6 +80,13 @@ groups:
             Do not delete, drain or stop these pods.
             `kubectl -n {{ $labels.namespace }} describe dync {{ $labels.dynamo_cluster }}` shows the next
             step.
+      - alert: CertificateExpired
+        expr: dynamo_member_condition{condition=~"CertificateExpired|PublicCertificateExpired"} == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: A certificate of {{ $labels.pod }} has expired. Clients cannot connect to it.
+          description: Renew the certificate. The node loads the new one without a restart.
       # A normal restart takes less than two minutes.
       - alert: MemberDown
         expr: avg by (namespace, dynamo_cluster, peer) (dynamo_peer_up) < 0.5
@@ -90,6 +97,73 @@ groups:
           summary: >-
             {{ $labels.peer }} is down. Clients are unaffected while its keys still have a quorum.
           description: "`kubectl -n {{ $labels.namespace }} describe pod {{ $labels.peer }}` shows the cause."
+      # A member that is up for a moment between restarts never fires MemberDown.
+      - alert: MemberRestarting
+        expr: |-
+          sum by (namespace, dynamo_cluster, pod) (changes(dynamo_start_time_seconds[30m])) > 3
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.pod }} has restarted {{ $value }} times in half an hour."
+          description: "`kubectl -n {{ $labels.namespace }} logs {{ $labels.pod }} --previous` shows the cause."
+      # If most members are down, the others are isolated too, through no fault of their own.
+      - alert: MemberIsolated
+        expr: |-
+          dynamo_member_condition{condition="Isolated"} == 1
+            unless on (namespace, dynamo_cluster)
+          ALERTS{alertname="MemberDown"}
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            {{ $labels.pod }} cannot connect to most of its peers, and fails the requests that it receives.
+          description: >-
+            Check its outgoing connections and DNS.
+            `dynamoctl --cluster {{ $labels.namespace }}/{{ $labels.dynamo_cluster }} status --all`
+            shows the peers that it cannot reach.
+      - alert: MemberNotReady
+        expr: |-
+          max by (namespace, dynamo_cluster, pod, condition) (dynamo_member_condition{
+            condition=~"Draining|NoRing|Leaving|RolledBack|Confirming|AwaitingPeers|CheckingClock|Unconfirmed|PossiblyOutdated"
+          }) == 1
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            {{ $labels.pod }} has been in the condition {{ $labels.condition }} for half an hour, which normally
+            takes seconds.
+          description: >-
+            `dynamoctl --cluster {{ $labels.namespace }}/{{ $labels.dynamo_cluster }} status --all`
+            shows what it is waiting for.
+      - alert: MemberNeedsAction
+        expr: |-
+          max by (namespace, dynamo_cluster, pod, condition) (dynamo_member_condition{
+            condition=~"CopiedStore|IdConflict|DuplicateId|ClockUnconfirmed|NeedsSalvage|SecurityRejected"
+          }) == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.pod }} needs an administrator: {{ $labels.condition }}."
+          description: >-
+            `dynamoctl --cluster {{ $labels.namespace }}/{{ $labels.dynamo_cluster }} status --all`
+            shows the cause and the remedy.
+      - alert: DataCopyOverdue
+        expr: |-
+          max by (namespace, dynamo_cluster, condition) (dynamo_member_condition{
+            condition=~"Joining|Restoring|RestoreUnmerged|NewRegion|UndecidedRegion"
+          }) == 1
+        for: 1d
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Members of {{ $labels.dynamo_cluster }} have been in the condition {{ $labels.condition }} for a day.
+          description: >-
+            `dynamoctl --cluster {{ $labels.namespace }}/{{ $labels.dynamo_cluster }} status --all`
+            shows the progress.
       - alert: ViewsDiffer
         expr: |-
           dynamo_peer_up == 0
@@ -159,9 +233,15 @@ groups:
           description: >-
             `dynamoctl --cluster {{ $labels.namespace }}/{{ $labels.dynamo_cluster }} status --all`
             shows unreachable members, pending hints and ring changes, each of which blocks collection.
+      # The shed requests include those for a hot key, which more members would not help.
       - alert: Overloaded
         expr: |-
-          sum by (namespace, dynamo_cluster) (rate(dynamo_requests_shed_total[2m]))
+          sum by (namespace, dynamo_cluster) (
+            rate(dynamo_requests_shed_total[2m])
+              - ignoring (limit) rate(dynamo_limit_reached_total{limit="hot_key"}[2m])
+              or
+            rate(dynamo_requests_shed_total[2m])
+          )
             > 0.01 *
           sum by (namespace, dynamo_cluster) (rate(dynamo_request_duration_seconds_count[2m]))
         for: 10m
@@ -173,12 +253,57 @@ groups:
           description: >-
             Add members or CPU with
             `kubectl -n {{ $labels.namespace }} edit dync {{ $labels.dynamo_cluster }}`.
+      - alert: HotKey
+        expr: |-
+          sum by (namespace, dynamo_cluster) (rate(dynamo_limit_reached_total{limit="hot_key"}[2m]))
+            > 0.01 *
+          sum by (namespace, dynamo_cluster) (rate(dynamo_request_duration_seconds_count[2m]))
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            {{ $labels.dynamo_cluster }} rejects requests for a hot key. More members do not help.
+          description: >-
+            `dynamoctl --cluster {{ $labels.namespace }}/{{ $labels.dynamo_cluster }} top`
+            shows the key and its clients.
+      # The node may exit or replace its store. The window keeps the cause of the next two alerts visible.
+      - alert: DiskStalled
+        expr: |-
+          max by (namespace, dynamo_cluster, pod) (
+            max_over_time(dynamo_member_condition{condition="DiskStalled"}[10m])
+          ) == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: The disk of {{ $labels.pod }} has hung. Writes have one copy less while that lasts.
+          description: >-
+            Check the volume and its machine, which
+            `kubectl -n {{ $labels.namespace }} describe pod {{ $labels.pod }}` shows.
+      - alert: DiskUnreadable
+        expr: |-
+          max by (namespace, dynamo_cluster, pod) (
+            max_over_time(dynamo_member_condition{condition="DiskUnreadable"}[10m])
+          ) == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The disk of {{ $labels.pod }} has unreadable blocks. The member rebuilds its store if the other
+            replicas are intact.
+          description: >-
+            Check the disk, and replace it if it is failing.
+            `dynamoctl --cluster {{ $labels.namespace }}/{{ $labels.dynamo_cluster }} status --all`
+            shows the recovery.
       - alert: DiskNearlyFull
         expr: |-
           dynamo_disk_free_bytes < 0.1 * dynamo_disk_bytes
             or
           dynamo_disk_free_bytes
             and ignoring (limit) rate(dynamo_limit_reached_total{limit="disk_space"}[4m]) > 0
+            or
+          dynamo_disk_free_bytes
+            and ignoring (condition) dynamo_member_condition{condition="DiskFull"} == 1
         for: 5m
         labels:
           severity: warning
@@ -249,6 +374,18 @@ groups:
           description: >-
             `kubectl -n {{ $labels.namespace }} get pod {{ $labels.pod }} -o wide` shows the Kubernetes
             node. Check its time synchronization (NTP).
+      - alert: CertificateExpiring
+        expr: |-
+          max by (namespace, dynamo_cluster) (dynamo_member_condition{condition="CertificateExpiring"}) == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            A certificate of {{ $labels.dynamo_cluster }} expires within 14 days. All requests can fail then.
+          description: >-
+            `dynamoctl --cluster {{ $labels.namespace }}/{{ $labels.dynamo_cluster }} status --all`
+            shows the members and the time.
       # The operator refreshes the token signing keys every hour. Some issuers rotate them weekly.
       - alert: TokenKeysStale
         expr: max by (namespace, dynamo_cluster) (dynamo_token_keys_age_seconds) > 3 * 3600

@@ -33,6 +33,7 @@ use crate::{
 
 mod clocks;
 mod disk_space;
+mod faults;
 mod health;
 mod regions;
 mod security;
@@ -186,6 +187,7 @@ pub fn status(
         conditions: updates
             .into_iter()
             .chain(clocks::synchronized(plan, &old.conditions))
+            .chain(faults::members_healthy(plan, &old.conditions))
             .map(|f| conditions::condition(&old.conditions, f, generation, now))
             .collect(),
     }

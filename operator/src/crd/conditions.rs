@@ -27,6 +27,8 @@ pub const LINKED: &str = "Linked";
 
 /// No member's clock differs from the cluster's time. Set only after a member has reported a wrong clock.
 pub const CLOCKS_SYNCHRONIZED: &str = "ClocksSynchronized";
+/// No member reports a condition that needs attention.
+pub const MEMBERS_HEALTHY: &str = "MembersHealthy";
 
 /// Every volume is below the threshold of `storage.autoExpand`, or is being expanded. Set only on clusters
 /// with that setting. Does not affect [`READY`].

@@ -98,6 +98,7 @@ pub struct DynamoClusterStatus {
     /// spec.security, and no certificate expires soon. Restored: the backup in spec.restore has been
     /// restored. Linked: writes replicate to all other regions, and this region serves reads.
     /// ClocksSynchronized: no member's clock differs from the cluster's time; set only after one has.
+    /// MembersHealthy: no member reports a fault, such as a full or stalled disk; set only after one has.
     /// DiskSpaceSufficient: every volume is below the threshold of storage.autoExpand, or is being expanded;
     /// set only with storage.autoExpand, and does not affect Ready.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

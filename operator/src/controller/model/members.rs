@@ -1,6 +1,10 @@
 //! Derives each planned member's state from its pod and its node's status report. Performs no I/O.
 
-use dynamo_core::{formats::FORMATS_MIN, mutant};
+use dynamo_core::{
+    formats::FORMATS_MIN,
+    health::{Condition, Use},
+    mutant,
+};
 use dynamo_proto::admin as pb;
 
 use super::{
@@ -101,7 +105,9 @@ impl MemberView<'_> {
     /// the cluster is restoring a backup.
     pub fn is_intact(&self) -> bool {
         let is_restoring = |report: &NodeReport| {
-            report.partitions_suspect == 0 && report.not_ready_reason.starts_with("restoring:")
+            report.partitions_suspect == 0
+                && report.conditions.blocker(Use::Ready) == Some(Condition::Restoring)
+                && !report.conditions.is_down()
         };
         self.state == MemberState::Valid
             || (self.state == MemberState::Recovering && self.report.is_some_and(is_restoring))

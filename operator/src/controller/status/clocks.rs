@@ -1,5 +1,6 @@
 //! Computes the `ClocksSynchronized` condition. Performs no I/O.
 
+use dynamo_core::health::Condition::ClockWrong;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
 use crate::{
@@ -10,7 +11,11 @@ use crate::{
 /// Returns the condition, or `None` if no member has ever reported a wrong clock.
 pub(super) fn synchronized(plan: &Plan<'_>, old: &[Condition]) -> Option<ConditionUpdate> {
     let members = plan.members.iter();
-    let wrong = members.filter(|member| member.report.is_some_and(|report| report.has_wrong_clock));
+    let wrong = members.filter(|member| {
+        member
+            .report
+            .is_some_and(|report| report.conditions.contains(ClockWrong))
+    });
     let labels: Vec<String> = wrong.map(|member| member.label().clone()).collect();
     let update = |truth, reason, message: String| {
         ConditionUpdate::new(conditions::CLOCKS_SYNCHRONIZED, truth, reason, message)

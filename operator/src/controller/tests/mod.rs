@@ -18,6 +18,7 @@ use std::{net::IpAddr, sync::Arc};
 
 use dynamo_core::{
     formats::FORMATS,
+    health::Conditions,
     ring::{Member, Placement, Ring},
     types::{ClusterId, MemberId, Zone},
 };
@@ -293,7 +294,7 @@ pub(super) fn unassigned() -> NodeReport {
         not_ready_reason: "unassigned".into(),
         hints: 0,
         partitions_suspect: 0,
-        has_wrong_clock: false,
+        conditions: Conditions::NONE,
         data_bytes: 0,
         disk: None,
         security: None,

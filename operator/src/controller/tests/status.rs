@@ -1,5 +1,7 @@
 //! Tests of the cluster's status and events.
 
+use dynamo_core::health::Condition as MemberCondition;
+
 use jiff::Timestamp;
 use kube::runtime::events::EventType;
 use serde_json::json;
@@ -375,7 +377,9 @@ fn condition_names_the_member_with_a_wrong_clock_until_it_is_corrected() {
     };
     let mut world = World::serving(json!({}));
     assert_eq!(find(&status_of(&world, None, NOW)), None);
-    world.report("demo-b-0", |report| report.has_wrong_clock = true);
+    world.report("demo-b-0", |report| {
+        report.conditions = MemberCondition::ClockWrong.into();
+    });
     let wrong = status_of(&world, None, NOW);
     assert_eq!(find(&wrong), Some(("False".into(), true)));
     let mut corrected = World::serving(json!({}));
@@ -416,4 +420,31 @@ fn cluster_in_too_few_zones_is_ready_with_a_condition_and_one_warning() {
         world.source.status = Some(status.clone());
         assert!(!warns(&world));
     }
+}
+
+#[test]
+fn condition_names_the_member_and_its_fault_until_it_ends() {
+    let find = |status: &DynamoClusterStatus| {
+        let mut conditions = status.conditions.iter();
+        let condition = conditions.find(|condition| condition.type_ == "MembersHealthy")?;
+        let message = &condition.message;
+        let is_named = message.contains("demo-b-0") && message.contains("DiskUnreadable");
+        Some((condition.reason.clone(), is_named))
+    };
+    let mut world = World::serving(json!({}));
+    world.report("demo-a-0", |report| {
+        report.conditions = MemberCondition::Unconfirmed.into();
+    });
+    assert_eq!(find(&status_of(&world, None, NOW)), None);
+    world.report("demo-b-0", |report| {
+        report.conditions = MemberCondition::DiskUnreadable.into();
+    });
+    let faulty = status_of(&world, None, NOW);
+    assert_eq!(find(&faulty), Some(("DiskUnreadable".into(), true)));
+    let mut repaired = World::serving(json!({}));
+    repaired.source.status = Some(faulty);
+    assert_eq!(
+        find(&status_of(&repaired, None, NOW)),
+        Some(("NoFaults".into(), false))
+    );
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dynamo_core::{formats::FORMATS, types::ClusterId};
+use dynamo_core::{formats::FORMATS, health::Conditions, types::ClusterId};
 use dynamo_operator::admin::{NodeReport, NodeState};
 use dynamo_proto::admin::{PlaintextClient, SecurityStatus};
 use dynamo_tls::LoadedSecurity;
@@ -29,7 +29,7 @@ impl Pod {
             ..SecurityStatus::default()
         });
         NodeReport {
-            has_wrong_clock: false,
+            conditions: Conditions::NONE,
             state: NodeState::Valid,
             cluster_id: Some(ClusterId([7; 16])),
             member_id: name.into(),
