@@ -9,6 +9,7 @@ use dynamo_core::version::{Dot, KeyState, Seen, Sibling};
 
 use super::format_state;
 use crate::NodeIx;
+use crate::host;
 use crate::keys::KeyIx;
 use crate::ledger::{NodeSet, WriteStatus};
 use crate::oracle::{Oracle, parse_node_index};
@@ -80,10 +81,19 @@ pub fn on_record_replaced(oracle: &mut Oracle, key: KeyIx, before: &KeyState, af
         .siblings()
         .values()
         .filter(|sibling| sibling.value().is_some());
-    if before.seen() == after.seen()
-        && after.value_bytes() < before.value_bytes()
-        && values.all(|sibling| sibling.expires_at_ms.is_some())
-    {
+    let is_dropped = if before.seen() == after.seen() {
+        after.value_bytes() < before.value_bytes() && values.all(|sibling| sibling.expires_at_ms.is_some())
+    } else {
+        // One group commit can contain both the drop and a merge of concurrent versions.
+        let is_gone = |dot| after.seen().contains(dot) && !after.siblings().contains_key(dot);
+        values.next().is_some()
+            && before.is_deleted(host::wall_ms().saturating_sub(oracle.knobs.grace_ms))
+            && before
+                .siblings()
+                .keys()
+                .all(|dot| is_gone(dot) && !oracle.ledger.true_past(key, after).contains(dot))
+    };
+    if is_dropped {
         oracle.stats.expired_values_dropped += 1;
         let expired = oracle.ledger.true_past(key, before);
         oracle.ledger.keys[key].expired.union(&expired);
