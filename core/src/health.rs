@@ -151,11 +151,23 @@ impl Condition {
         const O: bool = true;
         const X: bool = false;
         match self {
-            //                           Ready             Read           BackUp         HandOff     Write
-            //                           |  Participate    |  Vote        |  Compare     |  KeepStore|  AddData
-            //                           |  |  CoordinateReads|  Source   |  |  ProposeRing |  TrustOldValues
-            //                           |  |  |  CoordinateWrites  CollectGarbage  ConfirmSync|     |  |
-            //                           |  |  |  |        |  |  |  |     |  |  |  |     |  |  |     |  |
+            //                           Ready
+            //                           |  Participate
+            //                           |  |  CoordinateReads
+            //                           |  |  |  CoordinateWrites
+            //                           |  |  |  |        Read
+            //                           |  |  |  |        |  Vote
+            //                           |  |  |  |        |  |  Source
+            //                           |  |  |  |        |  |  |  CollectGarbage
+            //                           |  |  |  |        |  |  |  |     BackUp
+            //                           |  |  |  |        |  |  |  |     |  Compare
+            //                           |  |  |  |        |  |  |  |     |  |  ProposeRing
+            //                           |  |  |  |        |  |  |  |     |  |  |  ConfirmSync
+            //                           |  |  |  |        |  |  |  |     |  |  |  |     HandOff
+            //                           |  |  |  |        |  |  |  |     |  |  |  |     |  KeepStore
+            //                           |  |  |  |        |  |  |  |     |  |  |  |     |  |  TrustOldValues
+            //                           |  |  |  |        |  |  |  |     |  |  |  |     |  |  |     Write
+            //                           |  |  |  |        |  |  |  |     |  |  |  |     |  |  |     |  AddData
             Self::Draining =>           [X, O, O, O,       O, O, O, O,    O, O, O, O,    O, O, O,    O, O],
             Self::CopiedStore =>        [X, O, X, X,       O, O, O, O,    O, O, O, O,    O, O, O,    O, O],
             Self::NoRing =>             [X, O, X, X,       O, O, O, O,    O, O, O, O,    O, O, O,    O, O],

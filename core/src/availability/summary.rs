@@ -220,6 +220,12 @@ impl<'a> Findings<'a> {
         if let Some(all) = first {
             let phrases = all.describe(self.partitions, "").join(", ");
             let suffix = match all.unavailable {
+                // Only writes are monitored, so it is unknown whether a stalled disk can still read.
+                UnavailablePartitions { reads: 0, .. }
+                    if self.blocking_problems.contains_key(&ReplicaProblem::Stalled) =>
+                {
+                    ", and reads may fail too"
+                }
                 UnavailablePartitions { reads: 0, .. } => ", every key can be read",
                 // `unavailable.writes` covers only blind writes. An ordinary put or delete reads the key
                 // first.

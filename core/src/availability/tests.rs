@@ -66,6 +66,13 @@ fn full() -> MemberReport {
     }
 }
 
+fn stalled() -> MemberReport {
+    MemberReport {
+        conditions: Condition::DiskStalled.into(),
+        ..MemberReport::default()
+    }
+}
+
 /// Reports of the unhealthy members, by index. `None` means that the member did not respond.
 type UnhealthyMembers = Vec<(usize, Option<MemberReport>)>;
 
@@ -212,6 +219,14 @@ fn availability_summary_matches_each_failure_scenario() {
             (0, 16, 16),
             "no key can be written now, every key can be read: the disks of all 3 members are full; expand \
              them or delete keys",
+        ),
+        (
+            "two disks are stalled",
+            (3, 3),
+            default_needs(),
+            vec![(0, Some(stalled())), (1, Some(stalled()))],
+            (0, 16, 16),
+            "no key can be written now, and reads may fail too: disk writes are stalled on m0 and m1",
         ),
         (
             "one disk is full",
