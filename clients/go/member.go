@@ -1,6 +1,8 @@
 package kv
 
 import (
+	"cmp"
+	"net"
 	"sync"
 	"time"
 
@@ -30,6 +32,7 @@ type member struct {
 
 	mu        sync.Mutex
 	stream    *stream // nil unless the member is ready
+	location  location
 	isOpening bool
 	reopenAt  time.Time
 	// The pause after the last failed handshake, or 0 if the last handshake succeeded.
@@ -38,15 +41,24 @@ type member struct {
 }
 
 // readyStream returns the member's stream, or nil if the member is not ready. It then opens a stream in the background,
-// unless the member has failed recently.
-func (m *member) readyStream(epoch uint64, now time.Time) *stream {
+// unless the member has failed recently. isFailing is true after a failed handshake, until one succeeds.
+func (m *member) readyStream(epoch uint64, now time.Time) (s *stream, isFailing bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.stream == nil && !m.isOpening && !m.hasLeft && m.address != "" && !now.Before(m.reopenAt) {
 		m.isOpening = true
-		go m.open(epoch)
+		go m.open(epoch, m.location.nextIP())
 	}
-	return m.stream
+	return m.stream, m.pause > 0
+}
+
+// onReportedIP ends the member's pause if its IP address has changed.
+func (m *member) onReportedIP(ip string) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.location.update(ip) && m.pause > 0 {
+		m.pause, m.reopenAt = 0, time.Time{}
+	}
 }
 
 func (m *member) isReady() bool {
@@ -55,17 +67,21 @@ func (m *member) isReady() bool {
 	return m.stream != nil
 }
 
-func (m *member) open(epoch uint64) {
+func (m *member) open(epoch uint64, ip string) {
 	var s *stream
 	credentials, err := m.router.readCredentials()
 	if err == nil {
-		s = m.connect(credentials, epoch)
+		s = m.connect(credentials, epoch, ip)
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.isOpening = false
 	switch {
 	case s == nil || s.hasEnded.Load():
+		m.location.onFailure(ip)
+		if ip != "" {
+			return
+		}
 		if m.pause == 0 {
 			m.router.isSuspect.Store(true)
 		}
@@ -81,13 +97,13 @@ func (m *member) open(epoch uint64) {
 	}
 }
 
-// connect returns a stream whose handshake has succeeded, or nil.
-func (m *member) connect(credentials streamCredentials, epoch uint64) *stream {
+// connect returns a stream whose handshake has succeeded, or nil. It resolves the member's name if ip is "".
+func (m *member) connect(credentials streamCredentials, epoch uint64, ip string) *stream {
 	target, _, err := parseEndpoint(m.address)
 	if err != nil {
 		return nil
 	}
-	conn, err := dial(target, target.String(), credentials.identity,
+	conn, err := dial(target, net.JoinHostPort(cmp.Or(ip, target.host), target.port), credentials.identity,
 		grpc.WithStaticStreamWindowSize(windowBytes), grpc.WithStaticConnWindowSize(windowBytes))
 	if err != nil {
 		return nil

@@ -39,6 +39,8 @@ type router struct {
 
 	routes    atomic.Pointer[routes] // nil without a ring
 	isSuspect atomic.Bool
+	// Whether a request has ever found a ready member.
+	hasReachedMember atomic.Bool
 
 	unreachableWarning, zoneWarning sync.Once
 
@@ -85,9 +87,12 @@ func (r *router) appendCandidates(candidates []candidate, hash uint64) []candida
 	}
 	for _, index := range routes.ring.primariesOf(hash) {
 		m := routes.members[index]
-		if s := m.readyStream(routes.ring.epoch, now); s != nil {
+		if s, isFailing := m.readyStream(routes.ring.epoch, now); s != nil {
+			r.hasReachedMember.CompareAndSwap(false, true)
 			isInZone := r.zone != "" && routes.ring.members[index].GetZone() == r.zone
 			candidates = append(candidates, candidate{m, s, isInZone, s.overdue.Load() > 0})
+		} else if isFailing && r.hasReachedMember.Load() {
+			r.isSuspect.Store(true)
 		}
 	}
 	return candidates
@@ -204,9 +209,11 @@ func (r *router) adopt(next *ring) {
 		known := maps.Clone(departed)
 		for _, entry := range next.members {
 			id := memberID{next.cluster, entry.GetMemberId(), entry.GetClientAddress()}
+			ip := entry.GetIpAddress()
 			if known[id] == nil {
-				known[id] = &member{memberID: id, router: r}
+				known[id] = &member{memberID: id, router: r, location: location{ip: ip, skippedIP: ip}}
 			}
+			known[id].onReportedIP(ip)
 			adopted.members = append(adopted.members, known[id])
 			delete(departed, id)
 		}

@@ -47,7 +47,7 @@ func TestUnreachableMembersAndAnUnknownZoneAreLoggedOnce(t *testing.T) {
 
 	members := r.routes.Load().members
 	for _, index := range []int{0, 0, 1, 1, 1} {
-		members[index].open(0)
+		members[index].open(0, "")
 	}
 	expectLine("member=b")
 	r.warnUnreachable(members[2])

@@ -57,6 +57,12 @@ class MockCluster:
         for sock in self._sockets:
             sock.bind((host.strip("[]"), 0))
         self._addresses = [f"{host}:{sock.getsockname()[1]}" for sock in self._sockets]
+        for index, spec in enumerate(members.values(), endpoints):
+            if "port_of" in spec:
+                port = self._sockets[endpoints + list(members).index(spec["port_of"])].getsockname()[1]
+                self._sockets[index].close()
+                self._sockets[index], self._addresses[index] = socket.socket(socket.AF_INET6), f"[::1]:{port}"
+                self._sockets[index].bind(("::1", port))
         self.ring = MockRing(vector, self._addresses[endpoints:], self)
         self.identities = Identities(members)
         names = ["E", *(f"E{number}" for number in range(2, endpoints + 1)), *members]

@@ -42,8 +42,14 @@ class Member:
 
     def describe(self) -> dict[str, Any]:
         """Returns the member's `RingMember`."""
-        address = self._spec.get("client_address", self.cluster.client_addresses[self.address])
-        return {"member_id": self.id, "zone": self._spec.get("zone", ""), "weight": 1, "client_address": address}
+        host, _, port = self.cluster.client_addresses[self.address].rpartition(":")
+        return {
+            "member_id": self.id,
+            "zone": self._spec.get("zone", ""),
+            "weight": 1,
+            "client_address": self._spec.get("client_address", f"{self._spec.get('host', host)}:{port}"),
+            "ip_address": self.cluster.ring.spec.get("ip_addresses", {}).get(self.name, ""),
+        }
 
     def report(self, mismatch: str) -> None:
         self.cluster.mismatches.append(f"member {self.name}: {mismatch}")

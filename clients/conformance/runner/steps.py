@@ -39,7 +39,7 @@ def run_vector(
                 case {"reopen": True}:
                     open_client(cluster, program)
                 case {"warm_up": goal}:
-                    warm_up(label, goal, cluster, program)
+                    warm_up(label, goal, step.get("within_ms", BACKGROUND_S * 1000) / 1000, cluster, program)
                 case {"counts": counts}:
                     wait_for_counts(label, counts, cluster)
                 case _:
@@ -63,9 +63,9 @@ def read_status(program: Program) -> dict[str, Any]:
     return status | {"cluster": cluster_name(status["cluster"])}
 
 
-def warm_up(label: str, goal: dict[str, Any], cluster: MockCluster, program: Program) -> None:
+def warm_up(label: str, goal: dict[str, Any], limit_s: float, cluster: MockCluster, program: Program) -> None:
     """Reads one key after another until the client's background work has reached the goal."""
-    deadline = time.monotonic() + BACKGROUND_S
+    deadline = time.monotonic() + limit_s
     unreached = set(goal.get("reaches", []))
     for number in itertools.count():
         script = cluster.script = WarmUpScript(cluster)
@@ -81,7 +81,7 @@ def warm_up(label: str, goal: dict[str, Any], cluster: MockCluster, program: Pro
         if not problem and not unreached:
             return
         if time.monotonic() > deadline:
-            raise Mismatch(f"{label}: after {BACKGROUND_S} s, {problem or f'no request went to {sorted(unreached)}'}")
+            raise Mismatch(f"{label}: after {limit_s:g} s, {problem or f'no request went to {sorted(unreached)}'}")
         time.sleep(POLL_INTERVAL_S)
 
 

@@ -14,6 +14,7 @@ from dynamo_kv import Client, Invalid
 from dynamo_kv import _kv_pb2 as kv
 from dynamo_kv._config import RoutingSettings, load_routing
 from dynamo_kv._hedging import HedgeDelay
+from dynamo_kv._location import Location
 from dynamo_kv._process import process
 from dynamo_kv._ring import Ring, partition_of
 from dynamo_kv._router import Router, select
@@ -86,7 +87,7 @@ def test_the_hedge_budget_refills_with_requests() -> None:
 
 
 def ready_streams() -> list[Stream]:
-    streams = [Stream(member, ring(), Identity(), 0, lambda: None) for member in ring().members]
+    streams = [Stream(member, Location(""), ring(), Identity(), 0, lambda: None) for member in ring().members]
     for stream in streams:
         assert stream._finish_handshake(kv.GetRingResponse(member_id=stream.member.id, cluster_id=bytes(16)))
     return streams

@@ -117,6 +117,11 @@ impl Attempts {
         self.outcome != Outcome::NotApplied
     }
 
+    /// Returns the number of nodes that this operation has tried.
+    pub(crate) fn node_count(&self) -> usize {
+        self.by_node.len()
+    }
+
     /// Returns the number of attempts that this operation has made at the node with the id `node`.
     pub(crate) fn count_at(&self, node: usize) -> u32 {
         self.by_node

@@ -9,9 +9,12 @@ use futures::{StreamExt as _, stream};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use dynamo_proto::v1::GetRingRequest;
-use dynamo_tls::Credentials as Identity;
+use dynamo_tls::{
+    Credentials as Identity,
+    tcp::{NEXT_ATTEMPT_DELAY, first_success},
+};
 
-use crate::{binding, call::Shared, status::AttemptFailure};
+use crate::{binding, call::Shared, nodes::Node, status::AttemptFailure};
 
 /// The minimum interval between ring refreshes.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(200);
@@ -62,7 +65,7 @@ async fn refresh(client: Weak<Shared>, period: Duration, wake: Arc<tokio::sync::
     }
 }
 
-/// Probes the nodes that are marked down, until the client is dropped.
+/// Probes the nodes that are marked down or have a new IP address, until the client is dropped.
 async fn probe(client: Weak<Shared>, period: Duration) {
     // Polling faster than the probe interval keeps each node's actual interval close to the configured one.
     let mut ticks = interval((period / 4).max(Duration::from_millis(10)));
@@ -71,11 +74,21 @@ async fn probe(client: Weak<Shared>, period: Duration) {
         ticks.tick().await;
         let Some(client) = client.upgrade() else { return };
         let due = client.router.nodes.probes_due();
+        if let Some(routes) = client.router.routes()
+            && due.iter().any(|node| node.is_down() && routes.contains(node))
+        {
+            // A restarted member may have a new address.
+            client.refresh_soon();
+        }
         let probes = due.into_iter().map(|node| {
             let client = Arc::clone(&client);
             async move {
                 let nodes = &client.router.nodes;
                 let started = Instant::now();
+                if !locate(&client, &node).await {
+                    nodes.mark_down(&node, started, "the member responds at none of its addresses");
+                    return;
+                }
                 let request = GetRingRequest {
                     known_epoch: client.router.epoch(),
                     with_primaries: false,
@@ -100,6 +113,29 @@ async fn probe(client: Weak<Shared>, period: Duration) {
             .collect::<()>()
             .await;
     }
+}
+
+/// Selects the first location at which the node's member responds. Returns false if there is none. Has no
+/// effect on a node without a reported IP address.
+async fn locate(client: &Shared, node: &Node) -> bool {
+    let Some(report) = node.report() else { return true };
+    let (nodes, current, member_id) = (&client.router.nodes, node.location(), &report.member_id);
+    let request = GetRingRequest {
+        known_epoch: client.router.epoch(),
+        with_primaries: false,
+    };
+    let mut probes = Vec::new();
+    for location in current.candidates(report.ip) {
+        probes.push(async move {
+            let mut calls = nodes.connection_to(node, &location);
+            match timeout(client.settings.attempt_timeout, calls.get_ring(request)).await {
+                Ok(Ok(response)) if response.get_ref().member_id == *member_id => Ok(location),
+                _ => Err(()),
+            }
+        });
+    }
+    let found = first_success(probes.into_iter(), NEXT_ATTEMPT_DELAY).await;
+    found.map(|location| nodes.relocate(node, &location)).is_ok()
 }
 
 /// Polls for new credentials, until the client is dropped.

@@ -524,6 +524,7 @@ mod tests {
                 zone: member.zone.to_string(),
                 weight: 1,
                 client_address: format!("127.0.0.1:{}", index + 1),
+                ip_address: String::new(),
             });
         let wire = v1::Ring {
             cluster_id: Bytes::copy_from_slice(&ring.cluster_id().0),

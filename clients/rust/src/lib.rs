@@ -93,6 +93,8 @@ mod nodes;
 
 mod dial;
 
+mod location;
+
 mod stub;
 
 mod link;

@@ -5,6 +5,7 @@
 
 use std::{
     collections::BTreeMap,
+    mem,
     pin::pin,
     sync::{
         Arc, Weak,
@@ -29,6 +30,7 @@ use crate::{
     error::Error,
     hedge::Latencies,
     link::Link,
+    location::{Location, Report},
     status::{AttemptFailure, Origin},
     stub::{ClusterHeader, GrpcClient, RequestMetadata, Stub},
 };
@@ -84,6 +86,11 @@ struct State {
     last_response: Option<Instant>,
     probe_due: Option<Instant>,
     probe_failures: u32,
+    location: Location,
+    /// The last IP address that a ring has reported for the node.
+    report: Option<Report>,
+    /// Whether `report` has changed since the last probe. The node is then probed at once, even if it is up.
+    has_moved: bool,
 }
 
 /// The time limits of one attempt.
@@ -173,16 +180,16 @@ impl Nodes {
         let (link, is_over_limit) = {
             let mut state = node.state.lock();
             let is_new = state.link.is_none();
+            let State { link, location, .. } = &mut *state;
             let connect = || {
-                let identity = self.settings.credentials.as_ref().map(Credentials::current);
-                let calls = self.connect(&node.endpoint, identity.as_deref(), self.cluster.clone());
+                let calls = self.connection_to(node, location);
                 let epoch = self
                     .settings
                     .ring_aware
                     .then(|| self.ring_epoch.load(Ordering::Relaxed));
                 Arc::new(Link::new(calls, self.settings.traces.clone(), epoch))
             };
-            let link = state.link.get_or_insert_with(connect);
+            let link = link.get_or_insert_with(connect);
             // Count the channel while the lock is held, so that `close` cannot subtract it first.
             let is_over_limit =
                 is_new && self.open.fetch_add(1, Ordering::Relaxed) >= self.settings.channels_max as u64;
@@ -265,7 +272,7 @@ impl Nodes {
             .initial_stream_window_size(WATCH_WINDOW_BYTES)
             .initial_connection_window_size(WATCHES_MAX * WATCH_WINDOW_BYTES);
         let identity = self.settings.credentials.as_ref().map(Credentials::current);
-        let calls = Arc::new(self.connect(&endpoint, identity.as_deref(), self.cluster.clone()));
+        let calls = Arc::new(self.connect(&endpoint, &state.location, identity.as_deref()));
         state.watches = Arc::downgrade(&calls);
         calls
     }
@@ -303,7 +310,7 @@ impl Nodes {
         let nodes = self.by_address.read();
         let in_use = nodes.values().filter(|node| node.state.lock().link.is_some());
         in_use
-            .map(|node| self.connect(&node.endpoint, Some(identity), self.cluster.clone()))
+            .map(|node| self.connect(&node.endpoint, &node.location(), Some(identity)))
             .collect()
     }
 
@@ -318,14 +325,37 @@ impl Nodes {
         Some(self.wrap_channel(channel, identity.as_deref(), ClusterHeader::default()))
     }
 
-    fn connect(
-        &self,
-        endpoint: &Endpoint,
-        identity: Option<&Identity>,
-        cluster: ClusterHeader,
-    ) -> GrpcClient {
-        let channel = endpoint.connect_with_connector_lazy(self.settings.dial(identity));
-        self.wrap_channel(channel, identity, cluster)
+    /// Returns a new connection to the node at a location.
+    pub(crate) fn connection_to(&self, node: &Node, location: &Location) -> GrpcClient {
+        let identity = self.settings.credentials.as_ref().map(Credentials::current);
+        self.connect(&node.endpoint, location, identity.as_deref())
+    }
+
+    /// Sends the node's further requests to a location.
+    pub(crate) fn relocate(&self, node: &Node, location: &Location) {
+        let previous = mem::replace(&mut node.state.lock().location.ip, location.ip);
+        if previous != location.ip {
+            self.close(node);
+        }
+    }
+
+    /// Stores the IP address that a ring reports for the node. A tunnel reaches nodes only by name.
+    pub(crate) fn on_report(&self, node: &Node, report: Report) {
+        if self.settings.tunnel.is_none() {
+            let mut state = node.state.lock();
+            state.has_moved |= state
+                .report
+                .as_ref()
+                .map_or(node.is_down(), |known| *known != report);
+            state.report = Some(report);
+        }
+    }
+
+    fn connect(&self, endpoint: &Endpoint, location: &Location, identity: Option<&Identity>) -> GrpcClient {
+        let mut dial = self.settings.dial(identity);
+        dial.tunnel.get_or_insert_with(|| Arc::new(location.clone()));
+        let channel = endpoint.connect_with_connector_lazy(dial);
+        self.wrap_channel(channel, identity, self.cluster.clone())
     }
 
     fn wrap_channel(
@@ -369,16 +399,15 @@ impl Nodes {
         self.close(node);
     }
 
-    /// Returns the nodes that are marked down and due for a health probe, and schedules their next probes.
+    /// Returns the nodes that are due for a health probe, and schedules their next probes.
     pub(crate) fn probes_due(&self) -> Vec<Arc<Node>> {
         let now = Instant::now();
         let nodes = self.by_address.read();
         let due = nodes.values().filter(|node| {
-            if !node.is_down() {
-                return false;
-            }
             let mut state = node.state.lock();
-            if state.probe_due.is_some_and(|due| due > now) {
+            if mem::take(&mut state.has_moved) {
+                state.probe_failures = 0;
+            } else if !node.is_down() || state.probe_due.is_some_and(|due| due > now) {
                 return false;
             }
             let interval = self.settings.probe_interval;
@@ -422,6 +451,16 @@ impl Nodes {
 }
 
 impl Node {
+    /// Returns the destination of the node's connections.
+    pub(crate) fn location(&self) -> Location {
+        self.state.lock().location.clone()
+    }
+
+    /// Returns the last IP address that a ring has reported for the node.
+    pub(crate) fn report(&self) -> Option<Report> {
+        self.state.lock().report.clone()
+    }
+
     /// Returns true if the node is marked down. Such a node is used only as a last resort.
     pub(crate) fn is_down(&self) -> bool {
         self.down.load(Ordering::Relaxed)

@@ -17,6 +17,7 @@ use crate::{
     attempts::Attempts,
     config::Settings,
     error::Error,
+    location::Report,
     nodes::{Node, Nodes},
 };
 
@@ -24,6 +25,9 @@ use crate::{
 const CLASS_MEMBER: u8 = 3;
 /// The rank class of endpoints that are not members.
 const CLASS_ENDPOINT: u8 = 5;
+/// An operation tries an endpoint after this many unreachable members, because trying all of them would
+/// outlast its deadline.
+const UNREACHABLE_MEMBERS_MAX: usize = 2;
 
 /// A snapshot of a client's routing state, from [`Client::status`](crate::Client::status).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -164,10 +168,12 @@ impl Router {
     }
 
     /// Returns the epoch to send in `GetRing`, so that the response can omit an unchanged ring. Returns 0
-    /// while an address is unknown or a node is down, because addresses change without a new epoch.
+    /// while an address is unknown, a member reports an IP address or a node is down, because addresses
+    /// change without a new epoch.
     pub(crate) fn known_epoch(&self) -> u64 {
+        let is_fixed = |node: &Option<Arc<Node>>| node.as_ref().is_some_and(|node| node.report().is_none());
         match &*self.routes.load() {
-            Some(routes) if routes.members.iter().all(Option::is_some) && !self.nodes.has_down_node() => {
+            Some(routes) if routes.members.iter().all(is_fixed) && !self.nodes.has_down_node() => {
                 routes.placement.ring().epoch()
             }
             _ => 0,
@@ -177,11 +183,7 @@ impl Router {
     /// Adopts a ring if it belongs to the same cluster and is not older. The same version may have new
     /// addresses.
     pub(crate) fn adopt(&self, ring: v1::Ring) -> Result<(), RingRejected> {
-        let addresses: Vec<String> = ring
-            .members
-            .iter()
-            .map(|member| member.client_address.clone())
-            .collect();
+        let entries = ring.members.clone();
         let ring = Arc::new(decode(ring)?);
         let mut cluster = self.cluster.lock();
         if *cluster.get_or_insert(ring.cluster_id()) != ring.cluster_id() {
@@ -194,9 +196,9 @@ impl Router {
             return Ok(());
         }
         self.nodes.set_ring(ring.cluster_id(), ring.epoch());
-        let members = addresses
-            .iter()
-            .map(|address| self.nodes.get_or_create(address).ok())
+        let members = entries
+            .into_iter()
+            .map(|entry| self.adopt_member(entry))
             .collect();
         let in_own_zone: Vec<bool> = ring
             .members()
@@ -225,6 +227,16 @@ impl Router {
         self.nodes
             .retain(|node| self.is_endpoint(node) || routes.contains(node));
         Ok(())
+    }
+
+    /// Returns a member's node, and stores its IP address. Returns `None` without a valid client address.
+    fn adopt_member(&self, entry: v1::RingMember) -> Option<Arc<Node>> {
+        let node = self.nodes.get_or_create(&entry.client_address).ok()?;
+        if let Ok(ip) = entry.ip_address.parse() {
+            let member_id = entry.member_id;
+            self.nodes.on_report(&node, Report { member_id, ip });
+        }
+        Some(node)
     }
 
     /// Returns the member that coordinates a key's conditional writes while it is reachable.
@@ -270,6 +282,8 @@ impl Router {
     /// small. Next are the key's fallback nodes in order, or for a request without a key all members in
     /// rotation, and finally the endpoints in rotation. An overdue primary comes after the other primaries,
     /// and any other overdue node after the remaining nodes.
+    ///
+    /// [`Router::fallback_endpoint`] overrides this order.
     pub(crate) fn pick(
         &self,
         hash: Option<KeyHash>,
@@ -278,6 +292,11 @@ impl Router {
         rotation: usize,
     ) -> Arc<Node> {
         let routes = self.routes.load();
+        if let Some(routes) = &*routes
+            && let Some(endpoint) = self.fallback_endpoint(routes, attempts, rotation)
+        {
+            return Arc::clone(endpoint);
+        }
         let primaries = match (&*routes, hash) {
             (Some(routes), Some(hash)) => routes.placement.primaries_of(hash),
             _ => &[],
@@ -319,6 +338,27 @@ impl Router {
         // There is at least one endpoint, which is a candidate here or above.
         best.candidate
             .map_or_else(|| Arc::clone(&self.endpoints[0]), |(_, node)| Arc::clone(node))
+    }
+
+    /// Returns an endpoint that is not a member, if an operation has tried no such endpoint yet, and has
+    /// found `UNREACHABLE_MEMBERS_MAX` members unreachable.
+    fn fallback_endpoint(&self, routes: &Routes, attempts: &Attempts, rotation: usize) -> Option<&Arc<Node>> {
+        let is_tried = |node: &Node| attempts.count_at(node.id) > 0;
+        let members = routes.members.iter().flatten();
+        if attempts.node_count() < UNREACHABLE_MEMBERS_MAX
+            || members.filter(|node| node.is_down() && is_tried(node)).count() < UNREACHABLE_MEMBERS_MAX
+        {
+            return None;
+        }
+        let endpoints = self.endpoints.iter().enumerate();
+        let (_, endpoint) =
+            endpoints
+                .filter(|(_, node)| !routes.contains(node))
+                .min_by_key(|(index, node)| {
+                    let position = rotation_position(*index, self.endpoints.len(), rotation);
+                    (!is_tried(node), node.is_down(), position)
+                })?;
+        (!is_tried(endpoint)).then_some(endpoint)
     }
 }
 
@@ -366,7 +406,7 @@ impl Routes {
         }
     }
 
-    fn contains(&self, node: &Node) -> bool {
+    pub(crate) fn contains(&self, node: &Node) -> bool {
         self.members.iter().flatten().any(|member| member.id == node.id)
     }
 }

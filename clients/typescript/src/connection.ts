@@ -30,10 +30,14 @@ export class Connection {
   readonly #socket: net.Socket;
   readonly #session: ClientHttp2Session;
 
-  /** `onClosing` is called, perhaps several times, once the connection accepts no new calls. */
-  constructor({ host, port }: Endpoint, secureContext: SecureContext | undefined, onClosing: () => void) {
+  /**
+   * Connects to `ip`, or resolves the endpoint's host if `ip` is empty. The certificate must match the endpoint's host.
+   * `onClosing` is called, perhaps several times, once the connection accepts no new calls.
+   */
+  constructor(endpoint: Endpoint, ip: string, secureContext: SecureContext | undefined, onClosing: () => void) {
+    const [host, port] = [ip || endpoint.host, endpoint.port];
     // The zone of an IPv6 address is not part of its name, and a TLS server name must not be an IP address.
-    const name = host.replace(/%.*/, "");
+    const name = endpoint.host.replace(/%.*/, "");
     const socket = secureContext
       ? tls.connect({
           host,

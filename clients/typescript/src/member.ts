@@ -6,6 +6,7 @@ import { type Endpoint, endpointOf } from "./config.js";
 import { Failure } from "./failure.js";
 import type { FlushScheduler } from "./flush-scheduler.js";
 import { type GetRingResponse, KeyValue } from "./kv_pb.js";
+import { Location } from "./location.js";
 import { type Candidate, type Ring, uuidOf } from "./ring.js";
 import { ServeStream } from "./stream.js";
 
@@ -24,6 +25,7 @@ export class Member implements Candidate {
   stream: ServeStream | undefined;
   /** Undefined while the member's address is unknown. */
   readonly #endpoint: Endpoint | undefined;
+  readonly #location: Location;
   #failedHandshakes = 0;
   #pausedUntil = 0;
 
@@ -31,14 +33,26 @@ export class Member implements Candidate {
   constructor(
     readonly id: string,
     readonly address: string,
+    ip: string,
     private readonly scheduler: FlushScheduler,
     private readonly onFailure: (member: Member, failedHandshakes: number) => void,
   ) {
     this.#endpoint = endpointOf(address);
+    this.#location = new Location(ip);
+  }
+
+  /** True after a failed handshake, until one succeeds. */
+  get isFailing(): boolean {
+    return this.#failedHandshakes > 0;
   }
 
   get isOverdue(): boolean {
     return this.stream?.isOverdue ?? false;
+  }
+
+  /** Ends the member's pause if its IP address has changed. */
+  onReportedIp(ip: string): void {
+    if (this.#location.update(ip) && this.isFailing) this.#failedHandshakes = this.#pausedUntil = 0;
   }
 
   /** Opens a stream in the background, unless the member has one or has failed recently. */
@@ -50,7 +64,9 @@ export class Member implements Candidate {
   ): void {
     if (this.stream || !this.#endpoint || clock.now() < this.#pausedUntil) return;
     const metadata = { "dynamo-cluster": cluster, ...priority, ...(authorization ? { authorization } : {}) };
-    const stream = new ServeStream(this.#endpoint, tls, metadata, this.scheduler, () => this.#onFailure(stream));
+    const ip = this.#location.nextIp;
+    const onEnd = () => this.#onFailure(stream, ip);
+    const stream: ServeStream = new ServeStream(this.#endpoint, ip, tls, metadata, this.scheduler, onEnd);
     this.stream = stream;
     const handshake = stream.send({
       method: KeyValue.method.getRing,
@@ -63,7 +79,7 @@ export class Member implements Candidate {
       onOverdue: () => {},
       onResult: (result) => {
         const reply = result instanceof Failure ? undefined : (result as GetRingResponse);
-        if (reply?.memberId !== this.id || uuidOf(reply.clusterId) !== cluster) this.#onFailure(stream);
+        if (reply?.memberId !== this.id || uuidOf(reply.clusterId) !== cluster) this.#onFailure(stream, ip);
         else if (this.stream === stream) [this.isReady, this.#failedHandshakes] = [true, 0];
       },
     });
@@ -84,9 +100,16 @@ export class Member implements Candidate {
     return this.address;
   }
 
-  #onFailure(stream: ServeStream): void {
+  #onFailure(stream: ServeStream, ip: string): void {
     if (this.stream !== stream) return;
-    if (!this.isReady) this.#failedHandshakes++;
+    if (!this.isReady) {
+      this.#location.onFailure(ip);
+      if (ip) {
+        this.disconnect();
+        return;
+      }
+      this.#failedHandshakes++;
+    }
     this.onFailure(this, this.#failedHandshakes);
     const pauseMs = PAUSE_MIN_MS * 2 ** Math.max(0, this.#failedHandshakes - 1);
     this.#pausedUntil = clock.now() + Math.min(pauseMs, PAUSE_MAX_MS);

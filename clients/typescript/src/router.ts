@@ -30,6 +30,8 @@ export class Router {
   #identity: Identity = { tls: undefined, authorization: undefined };
   #requestedAt = -Infinity;
   #isSuspect = false;
+  /** Whether a request has ever found a ready member. */
+  #hasReachedMember = false;
   #refresh: { readonly abort: AbortController; readonly idleTimer: NodeJS.Timeout } | undefined;
   readonly #warnings = new Set<string>();
 
@@ -73,7 +75,11 @@ export class Router {
     }
     if (!this.#ring) return [];
     const primaries = this.#primariesOf(bucket, key);
-    for (const member of primaries) member.connect(this.#ring, this.#identity, this.priority, timeoutMs);
+    for (const member of primaries) {
+      member.connect(this.#ring, this.#identity, this.priority, timeoutMs);
+      if (member.isReady) this.#hasReachedMember = true;
+      else if (member.isFailing && this.#hasReachedMember) this.#isSuspect = true;
+    }
     return primaries;
   }
 
@@ -141,9 +147,11 @@ export class Router {
     }
     const previous = this.#members;
     const onFailure = this.#onMemberFailure.bind(this);
-    const members = (ring?.members ?? []).map(({ memberId, clientAddress, zone }) => {
+    const members = (ring?.members ?? []).map(({ memberId, clientAddress, ipAddress, zone }) => {
       const known = previous.find(({ id, address }) => id === memberId && address === clientAddress);
-      return Object.assign(known || new Member(memberId, clientAddress, this.#scheduler, onFailure), { zone });
+      known?.onReportedIp(ipAddress);
+      const member = known ?? new Member(memberId, clientAddress, ipAddress, this.#scheduler, onFailure);
+      return Object.assign(member, { zone });
     });
     for (const member of previous) if (!members.includes(member)) member.disconnect();
     this.#ring = ring;

@@ -94,12 +94,13 @@ export class ServeStream {
   /** `onEnd` is called when the stream stops accepting requests, unless `halfClose` or `destroy` is the cause. */
   constructor(
     endpoint: Endpoint,
+    ip: string,
     tls: SecureContext | undefined,
     private readonly metadata: Record<string, string>,
     private readonly scheduler: FlushScheduler,
     private readonly onEnd: () => void,
   ) {
-    this.#connection = new Connection(endpoint, tls, () => this.#end());
+    this.#connection = new Connection(endpoint, ip, tls, () => this.#end());
     this.#call = this.#connection.call(KeyValue.method.serve.name, metadata, {
       onMessage: (message) => this.#onMessage(message),
       onEnd: (failure) => {

@@ -2998,6 +2998,10 @@ type RingMember struct {
 	Weight   uint32                 `protobuf:"varint,3,opt,name=weight,proto3" json:"weight,omitempty"`
 	// host:port for clients; empty while unknown.
 	ClientAddress string `protobuf:"bytes,4,opt,name=client_address,json=clientAddress,proto3" json:"client_address,omitempty"`
+	// The current IP address of the host in `client_address`, as the member itself reports it; empty while
+	// unknown. It reaches a restarted member while DNS is stale or down, but may not be routable from outside the
+	// members' network. The port and the TLS server name are still those of `client_address`.
+	IpAddress     string `protobuf:"bytes,5,opt,name=ip_address,json=ipAddress,proto3" json:"ip_address,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3056,6 +3060,13 @@ func (x *RingMember) GetWeight() uint32 {
 func (x *RingMember) GetClientAddress() string {
 	if x != nil {
 		return x.ClientAddress
+	}
+	return ""
+}
+
+func (x *RingMember) GetIpAddress() string {
+	if x != nil {
+		return x.IpAddress
 	}
 	return ""
 }
@@ -5420,13 +5431,15 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\x04hash\x18\x03 \x01(\x04R\x04hash\x12\x16\n" +
 	"\x06factor\x18\x04 \x01(\rR\x06factor\x129\n" +
 	"\amembers\x18\x05 \x03(\v2\x1f.dynamo.rs.kv.client.RingMemberR\amembers\x12\x16\n" +
-	"\x06owners\x18\x06 \x03(\rR\x06owners\"|\n" +
+	"\x06owners\x18\x06 \x03(\rR\x06owners\"\x9b\x01\n" +
 	"\n" +
 	"RingMember\x12\x1b\n" +
 	"\tmember_id\x18\x01 \x01(\tR\bmemberId\x12\x12\n" +
 	"\x04zone\x18\x02 \x01(\tR\x04zone\x12\x16\n" +
 	"\x06weight\x18\x03 \x01(\rR\x06weight\x12%\n" +
-	"\x0eclient_address\x18\x04 \x01(\tR\rclientAddress\"\xf5\x05\n" +
+	"\x0eclient_address\x18\x04 \x01(\tR\rclientAddress\x12\x1d\n" +
+	"\n" +
+	"ip_address\x18\x05 \x01(\tR\tipAddress\"\xf5\x05\n" +
 	"\rUpdateRequest\x12\x16\n" +
 	"\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x1e\n" +

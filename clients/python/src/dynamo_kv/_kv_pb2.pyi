@@ -455,16 +455,18 @@ class Ring(_message.Message):
     def __init__(self, cluster_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., hash: _Optional[int] = ..., factor: _Optional[int] = ..., members: _Optional[_Iterable[_Union[RingMember, _Mapping]]] = ..., owners: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class RingMember(_message.Message):
-    __slots__ = ("member_id", "zone", "weight", "client_address")
+    __slots__ = ("member_id", "zone", "weight", "client_address", "ip_address")
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     ZONE_FIELD_NUMBER: _ClassVar[int]
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
     CLIENT_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    IP_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     member_id: str
     zone: str
     weight: int
     client_address: str
-    def __init__(self, member_id: _Optional[str] = ..., zone: _Optional[str] = ..., weight: _Optional[int] = ..., client_address: _Optional[str] = ...) -> None: ...
+    ip_address: str
+    def __init__(self, member_id: _Optional[str] = ..., zone: _Optional[str] = ..., weight: _Optional[int] = ..., client_address: _Optional[str] = ..., ip_address: _Optional[str] = ...) -> None: ...
 
 class UpdateRequest(_message.Message):
     __slots__ = ("bucket", "key", "increment", "set", "flag", "register", "map", "context", "op_id", "w", "pw", "dw", "zones", "bucket_version", "expires_at_ms", "return_value", "ttl_ms", "initial_ttl_ms", "keep_expiry", "attempt")

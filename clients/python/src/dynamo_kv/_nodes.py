@@ -341,12 +341,14 @@ def resolve(endpoint: Endpoint) -> Any:
         return error if isinstance(error, OSError) else OSError(str(error))
 
 
-def resolve_member(address: str) -> list[Address]:
-    """Resolves a member's ``host:port``. Returns no address after a failure."""
+def resolve_member(address: str, ip: str = "") -> list[Address]:
+    """Resolves a member's ``host:port``, to ``ip`` if that is given. Returns no address after a failure."""
     try:
         endpoint = parse_endpoint(address)
     except Invalid:
         return []
+    if ip:
+        return [Address(ip, endpoint.port, endpoint.host)]
     results = resolve(endpoint)
     if isinstance(results, OSError):
         return []

@@ -18,6 +18,8 @@ class Member:
     zone: str
     address: str
     """The ``host:port`` for clients. Empty while unknown."""
+    ip: str = ""
+    """The IP address of that host, as the member reports it. Empty while unknown."""
 
 
 @dataclass(frozen=True)
@@ -44,7 +46,9 @@ class Ring:
         )
         if not is_consistent:
             return None
-        members = tuple(Member(member.member_id, member.zone, member.client_address) for member in ring.members)
+        members = tuple(
+            Member(member.member_id, member.zone, member.client_address, member.ip_address) for member in ring.members
+        )
         primaries = tuple(members[index] for index in indexes)
         partitions = tuple(primaries[start : start + factor] for start in range(0, len(primaries), factor))
         return Ring(ring.cluster_id, ring.epoch, members, partitions)

@@ -25,6 +25,7 @@ from ._config import Credentials, RoutingSettings
 from ._errors import Invalid
 from ._failures import Failure
 from ._hedging import HedgeDelay
+from ._location import Location
 from ._nodes import Address, Node, Nodes, connect
 from ._process import can_block_in_threads, process
 from ._ring import Member, Ring
@@ -78,6 +79,10 @@ class Router:
         self._reload_at = 0.0
         self._streams: dict[str, Stream] = {}
         """The latest stream of each member, by member id."""
+        self._locations: dict[tuple[str, str], Location] = {}
+        """The location of each member of the ring, by member id and address."""
+        self._has_reached_member = False
+        """A request has found a ready member at some time."""
         self._all_streams: weakref.WeakSet[Stream] = weakref.WeakSet()
 
     def hedge_delay(self, method: Method[Any, Any]) -> HedgeDelay:
@@ -123,11 +128,14 @@ class Router:
         streams = []
         for member in ring.primaries(bucket, key, self.settings.zone if prefers_zone else ""):
             stream = self._streams.get(member.id)
+            if stream and stream.failed_handshakes and self._has_reached_member:
+                self._mark_suspect()
             if stream is None or now >= stream.reopen_at:
                 self._open(member, ring, stream)
                 continue
             stream.expire_abandoned(now)
             if stream.is_ready():
+                self._has_reached_member = True
                 streams.append(stream)
         return streams
 
@@ -137,7 +145,8 @@ class Router:
             if not is_current or not member.address or self._identity is None or self._is_closed:
                 return
             failed_handshakes = previous.failed_handshakes if previous else 0
-            stream = Stream(member, ring, self._identity, failed_handshakes, self._mark_suspect)
+            location = self._locations[member.id, member.address]
+            stream = Stream(member, location, ring, self._identity, failed_handshakes, self._mark_suspect)
             self._streams[member.id] = stream
             self._all_streams.add(stream)
         stream.open(self._timeout, self.settings.priority)
@@ -156,6 +165,16 @@ class Router:
             if (member_id, stream.address) not in current:
                 del self._streams[member_id]
                 stream.half_close()
+
+    def _update_locations(self, members: Sequence[Member]) -> None:
+        """Stores the members' IP addresses. A new address ends a member's pause. The caller holds the lock."""
+        previous, self._locations = self._locations, {}
+        for member in members:
+            key = member.id, member.address
+            location = self._locations[key] = previous.get(key) or Location(member.ip)
+            stream = self._streams.get(member.id)
+            if location.update(member.ip) and stream and stream.failed_handshakes:
+                self._streams.pop(member.id).half_close()
 
     def replace_silent(self, since: float) -> None:
         """Half-closes the ready streams that have delivered nothing after ``since``."""
@@ -277,6 +296,7 @@ class Router:
             if ring and self._ring and ring.is_older_than(self._ring):
                 return
             self._retain_streams(ring.members if ring else ())
+            self._update_locations(ring.members if ring else ())
             self._ring = ring
         if ring and (zone := self.settings.zone) and all(member.zone != zone for member in ring.members):
             self._warn_once("no member is in the client's zone %r; check DYNAMO_ZONE", zone)

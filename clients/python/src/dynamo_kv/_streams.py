@@ -23,6 +23,7 @@ from . import _kv_pb2 as kv
 from ._clock import GrpcTimeout, monotonic
 from ._config import Secrets
 from ._failures import Failure
+from ._location import Location
 from ._nodes import REPLY_BYTES_MAX, connect, resolve_member
 from ._process import process
 from ._ring import Member, Ring
@@ -34,6 +35,8 @@ MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX = 64 << 10, 32 << 10
 RESPONSES_BYTES_MAX = 2 * REPLY_BYTES_MAX
 # The pause before a member gets a new stream. It doubles with each consecutive failed handshake.
 REOPEN_MIN_S, REOPEN_MAX_S = 0.25, 8.0
+# The time for the DNS lookup of a member that has an IP address. Each consecutive failed handshake adds as much.
+LOOKUP_S = 1.0
 # How often an idle stream with unanswered requests checks their timeouts.
 EXPIRY_POLL_S = 0.1
 # The range of `Request.timeout_ms` and `Request.hedge_after_ms`.
@@ -82,7 +85,13 @@ class Stream:
     """A stream and its connection, from the handshake to the end. Thread-safe."""
 
     def __init__(
-        self, member: Member, ring: Ring, identity: Identity, failed_handshakes: int, on_loss: Callable[[], None]
+        self,
+        member: Member,
+        location: Location,
+        ring: Ring,
+        identity: Identity,
+        failed_handshakes: int,
+        on_loss: Callable[[], None],
     ) -> None:
         """``on_loss`` is called after a failure that suggests that the ring has changed."""
         self.member, self.address, self.identity = member, member.address, identity
@@ -91,6 +100,7 @@ class Stream:
         self.reopen_at = math.inf
         """When the member may get another stream. Infinite while this stream is opening or ready."""
         self._ring, self._on_loss = ring, on_loss
+        self._location, self._ip = location, location.next_ip()
         self._metadata: Headers = (("dynamo-cluster", str(uuid.UUID(bytes=ring.cluster_id))), *identity.authorization)
         self._created_at = self._received_at = monotonic()
         self._has_handshake = self._has_ended = False
@@ -247,6 +257,10 @@ class Stream:
 
     def _end(self, cause: str) -> None:
         with self._lock:
+            if self.reopen_at == math.inf and not self._has_handshake:
+                self._location.on_failure(self._ip)
+                if self._ip:
+                    self.reopen_at = 0.0
             if self.reopen_at == math.inf:
                 self.failed_handshakes += not self._has_handshake
                 self.reopen_at = monotonic() + reopen_pause(self.failed_handshakes)
@@ -267,7 +281,9 @@ class Stream:
     def _run(self, timeout: float) -> None:
         pid = os.getpid()
         try:
-            if not (addresses := resolve_member(self.address)):
+            if self._location.ip and not self._ip:
+                self._abort_after(LOOKUP_S * (self.failed_handshakes + 1), "the DNS lookup timed out")
+            if not (addresses := resolve_member(self.address, self._ip)):
                 return
             # Consecutive handshakes try the addresses of a name in turn.
             address = addresses[self.failed_handshakes % len(addresses)]

@@ -5,6 +5,8 @@ mod support;
 
 mod clock;
 
+mod addresses;
+
 mod batch;
 
 mod clusters;

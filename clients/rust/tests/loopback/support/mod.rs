@@ -117,6 +117,8 @@ pub struct State {
     applied: Mutex<BTreeMap<Vec<u8>, u64>>,
     next: AtomicU64,
     ring: Mutex<Option<(Placement, Vec<String>)>>,
+    /// The IP address that the ring reports for every member.
+    pub ip_address: Mutex<String>,
     /// The epoch that responses report, regardless of the ring.
     pub reported_epoch: AtomicU64,
     /// The CRDT values.
@@ -187,6 +189,7 @@ impl Cluster {
             applied: Mutex::default(),
             next: AtomicU64::new(1),
             ring: Mutex::default(),
+            ip_address: Mutex::default(),
             reported_epoch: AtomicU64::new(1),
             typed: Mutex::default(),
             updated: Mutex::default(),
@@ -574,6 +577,7 @@ pub fn encode(ring: &Ring, addresses: &[String]) -> v1::Ring {
             zone: member.zone.to_string(),
             weight: member.weight,
             client_address: address.clone(),
+            ip_address: String::new(),
         });
     v1::Ring {
         cluster_id: Bytes::copy_from_slice(&ring.cluster_id().0),

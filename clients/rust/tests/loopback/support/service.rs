@@ -666,10 +666,16 @@ impl KeyValue for Service {
             };
             let ring = placement.ring();
             let epoch = ring.epoch();
-            let ring = (known_epoch != epoch).then(|| encode(ring, addresses));
+            let mut ring = encode(ring, addresses);
+            for member in &mut ring.members {
+                member
+                    .ip_address
+                    .clone_from(&self.0.state.ip_address.lock().unwrap());
+            }
             Ok(v1::GetRingResponse {
                 epoch,
-                ring,
+                ring: (known_epoch != epoch).then_some(ring),
+                member_id: self.0.member.clone(),
                 ..Default::default()
             })
         })

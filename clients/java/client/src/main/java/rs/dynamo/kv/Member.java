@@ -6,9 +6,14 @@ import static java.util.concurrent.TimeUnit.SECONDS;
 
 import io.grpc.ManagedChannel;
 import io.grpc.Metadata;
+import java.net.InetAddress;
+import java.net.InetSocketAddress;
 import java.net.UnknownHostException;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionException;
 import java.util.concurrent.atomic.AtomicBoolean;
 import rs.dynamo.kv.Cluster.Identity;
+import rs.dynamo.kv.Endpoints.HostPort;
 import rs.dynamo.kv.internal.Kv;
 
 /**
@@ -19,10 +24,13 @@ final class Member implements Route.Candidate, MemberStream.Owner {
     private static final int HANDSHAKES_BEFORE_WARNING = 3;
     private static final long PAUSE_MIN = MILLISECONDS.toNanos(250);
     private static final long PAUSE_MAX = SECONDS.toNanos(8);
+    /** The time for the DNS lookup of a member that has an IP address. Each failed handshake in a row adds as much. */
+    private static final long LOOKUP_TIMEOUT = SECONDS.toNanos(1);
 
     private final Router router;
     final String id;
     private final String address;
+    private final Location location;
     /** True while the member has a stream or is opening one. */
     private final AtomicBoolean isInUse = new AtomicBoolean();
 
@@ -32,9 +40,12 @@ final class Member implements Route.Candidate, MemberStream.Owner {
     private volatile MemberStream ready;
 
     private MemberStream current;
+    /** The IP address of the latest connection, or an empty string if that connection used the name. */
+    private volatile String currentIp = "";
+
     private volatile Identity identity;
     private long handshakeTimeoutNanos;
-    private int failedHandshakes;
+    private volatile int failedHandshakes;
     private boolean isClosed;
 
     Member(Router router, RingMap ring, Kv.RingMember member) {
@@ -42,6 +53,7 @@ final class Member implements Route.Candidate, MemberStream.Owner {
         this.ring = ring;
         id = member.getMemberId();
         address = member.getClientAddress();
+        location = new Location(member.getIpAddress());
     }
 
     /** Moves to a new ring if {@code member} is the same node at the same address. Returns true in that case. */
@@ -51,6 +63,10 @@ final class Member implements Route.Candidate, MemberStream.Owner {
                 && member.getClientAddress().equals(address);
         if (isSame) {
             ring = next;
+            if (location.update(member.getIpAddress()) && isFailing()) {
+                failedHandshakes = 0;
+                pausedUntil = System.nanoTime();
+            }
         }
         return isSame;
     }
@@ -72,6 +88,11 @@ final class Member implements Route.Candidate, MemberStream.Owner {
         return stream != null && stream.isOverdue();
     }
 
+    /** Returns true after a failed handshake, until one succeeds. Thread-safe. */
+    boolean isFailing() {
+        return failedHandshakes > 0;
+    }
+
     /** Adds the header with which a node of another cluster rejects the call. Thread-safe. */
     Metadata withClusterId(Metadata headers) {
         headers.discardAll(Binding.HEADER);
@@ -83,6 +104,7 @@ final class Member implements Route.Candidate, MemberStream.Owner {
     void openIfDue(long timeoutNanos) {
         if (!isInUse.get() && System.nanoTime() - pausedUntil >= 0 && isInUse.compareAndSet(false, true)) {
             int failures = failedHandshakes;
+            currentIp = location.nextIp();
             Threads.POOL.execute(() -> connect(timeoutNanos, failures));
         }
     }
@@ -115,14 +137,34 @@ final class Member implements Route.Candidate, MemberStream.Owner {
             Identity latest = router.reloadIdentity();
             var headers = withClusterId(router.cluster.headers(Trace.NONE, latest.token()));
             var hostPort = Endpoints.parse(address);
-            var addresses = router.cluster.nodes.resolve(hostPort);
-            var builder = Node.channelBuilder(hostPort, addresses.get(failures % addresses.size()), latest.tls());
+            var builder = Node.channelBuilder(hostPort, resolve(hostPort, failures), latest.tls());
             var channel = EventLoops.bind(builder, router.loop).build();
             router.loop.execute(() -> start(channel, headers, latest, timeoutNanos));
         } catch (UnknownHostException | RuntimeException | LinkageError unusable) {
             // Requests go to the endpoints, and report the error if it affects them too.
             router.loop.execute(this::onHandshakeFailed);
         }
+    }
+
+    /** Returns the address for a handshake. Consecutive handshakes try the addresses of a name in turn. */
+    private InetSocketAddress resolve(HostPort hostPort, int failures) throws UnknownHostException {
+        if (!currentIp.isEmpty()) {
+            return new InetSocketAddress(InetAddress.getByName(currentIp), hostPort.port());
+        }
+        var lookup = CompletableFuture.supplyAsync(
+                () -> {
+                    try {
+                        return router.cluster.nodes.resolve(hostPort);
+                    } catch (UnknownHostException error) {
+                        throw new CompletionException(error);
+                    }
+                },
+                Threads.POOL);
+        if (location.hasIp()) {
+            lookup.orTimeout(LOOKUP_TIMEOUT * (failures + 1), NANOSECONDS);
+        }
+        var addresses = lookup.join();
+        return addresses.get(failures % addresses.size());
     }
 
     private void start(ManagedChannel channel, Metadata headers, Identity used, long timeoutNanos) {
@@ -200,6 +242,11 @@ final class Member implements Route.Candidate, MemberStream.Owner {
     }
 
     private void onHandshakeFailed() {
+        location.onFailure(currentIp);
+        if (!currentIp.isEmpty()) {
+            pause(0);
+            return;
+        }
         if (++failedHandshakes == 1) {
             router.markSuspect();
         }

@@ -47,6 +47,8 @@ final class Router {
     private volatile long credentialsCheckedAt = System.nanoTime();
     private volatile boolean isSuspect;
     private volatile boolean isClosed;
+    /** Whether a request has ever found a ready member. */
+    private volatile boolean hasReachedMember;
 
     Router(Cluster cluster, RoutingOptions options) {
         this.cluster = cluster;
@@ -69,6 +71,11 @@ final class Router {
         var primaries = primaries(bucket, request.key(), request.needsFirstPrimary() ? "" : options.zone());
         for (Member primary : primaries) {
             primary.openIfDue(timeoutNanos);
+            if (!hasReachedMember && primary.isReady()) {
+                hasReachedMember = true;
+            } else if (hasReachedMember && primary.isFailing()) {
+                markSuspect();
+            }
         }
         if (cluster.hasCredentials() && !primaries.isEmpty() && now - credentialsCheckedAt >= CREDENTIALS_INTERVAL) {
             checkCredentials();
