@@ -59,6 +59,8 @@ named_enum! {
         AwaitingPeers,
         /// The node is comparing its clock with those of its peers for the first time.
         CheckingClock,
+        /// The node has just started, and has not checked yet that the names of its peers resolve.
+        CheckingDns,
         /// A full restore is in progress.
         Restoring,
         /// The store lacks restored records that a peer would not receive from the restore itself.
@@ -87,6 +89,8 @@ named_enum! {
         NeedsSalvage,
         /// The node cannot reach more than half of its peers.
         Isolated,
+        /// The node cannot resolve the names of its peers, and reaches only those whose IP addresses it knows.
+        DnsFailing,
         /// Clients that use the names of the public certificate reject it, because it has expired.
         PublicCertificateExpired,
         /// A certificate or its CA expires within [`CERTIFICATE_WARNING_S`].
@@ -133,6 +137,10 @@ named_enum! {
         Write,
         /// Stores more data.
         AddData,
+        /// Sends and receives partitions without errors.
+        Transfer,
+        /// Is relied on while another member is restarted or drained.
+        Cover,
     }
 }
 
@@ -155,46 +163,50 @@ impl Condition {
             //                           |  Participate
             //                           |  |  CoordinateReads
             //                           |  |  |  CoordinateWrites
-            //                           |  |  |  |        Read
-            //                           |  |  |  |        |  Vote
-            //                           |  |  |  |        |  |  Source
-            //                           |  |  |  |        |  |  |  CollectGarbage
-            //                           |  |  |  |        |  |  |  |     BackUp
-            //                           |  |  |  |        |  |  |  |     |  Compare
-            //                           |  |  |  |        |  |  |  |     |  |  ProposeRing
-            //                           |  |  |  |        |  |  |  |     |  |  |  ConfirmSync
-            //                           |  |  |  |        |  |  |  |     |  |  |  |     HandOff
-            //                           |  |  |  |        |  |  |  |     |  |  |  |     |  KeepStore
-            //                           |  |  |  |        |  |  |  |     |  |  |  |     |  |  TrustOldValues
-            //                           |  |  |  |        |  |  |  |     |  |  |  |     |  |  |     Write
-            //                           |  |  |  |        |  |  |  |     |  |  |  |     |  |  |     |  AddData
-            Self::Draining =>           [X, O, O, O,       O, O, O, O,    O, O, O, O,    O, O, O,    O, O],
-            Self::CopiedStore =>        [X, O, X, X,       O, O, O, O,    O, O, O, O,    O, O, O,    O, O],
-            Self::NoRing =>             [X, O, X, X,       O, O, O, O,    O, O, O, O,    O, O, O,    O, O],
-            Self::Joining =>            [X, O, O, O,       O, O, O, O,    O, O, O, O,    O, O, O,    O, O],
-            Self::Leaving =>            [X, O, O, O,       O, O, O, O,    O, O, O, O,    O, O, O,    O, O],
-            Self::UndecidedRegion =>    [O, O, X, X,       O, O, O, O,    X, O, O, O,    O, O, O,    O, O],
-            Self::NewRegion =>          [O, O, X, O,       O, O, O, O,    X, O, O, O,    O, O, O,    O, O],
-            Self::IdConflict =>         [X, X, X, O,       X, X, X, X,    X, O, X, O,    O, O, O,    O, O],
-            Self::RolledBack =>         [X, X, X, O,       X, X, X, X,    X, X, X, X,    X, X, X,    O, O],
-            Self::Confirming =>         [X, X, X, O,       X, X, X, X,    X, O, X, O,    O, O, O,    O, O],
-            Self::AwaitingPeers =>      [O, O, O, X,       O, O, O, O,    O, O, O, O,    O, O, O,    O, O],
-            Self::CheckingClock =>      [X, O, O, O,       O, O, O, O,    O, O, O, O,    O, O, O,    O, O],
-            Self::Restoring =>          [X, O, O, O,       X, X, O, X,    X, X, O, O,    O, O, O,    O, O],
-            Self::RestoreUnmerged =>    [X, O, O, O,       O, O, X, O,    O, O, O, O,    O, O, O,    O, O],
-            Self::Recovering =>         [X, O, O, O,       X, X, X, X,    X, X, X, X,    X, O, O,    O, O],
-            Self::Unconfirmed =>        [O, O, O, O,       O, O, O, O,    X, O, O, O,    X, X, O,    O, O],
-            Self::PossiblyOutdated =>   [O, O, O, O,       O, O, O, O,    X, O, O, O,    X, X, X,    O, O],
-            Self::CertificateExpired => [X, O, O, O,       O, O, O, O,    O, O, O, O,    O, O, O,    O, O],
-            Self::DiskStalled =>        [X, O, O, O,       O, O, O, O,    X, O, O, O,    O, O, O,    X, X],
-            Self::DiskFull =>           [O, O, O, O,       O, O, O, O,    O, O, O, O,    O, O, O,    O, X],
+            //                           |  |  |  |    Read
+            //                           |  |  |  |    |  Vote
+            //                           |  |  |  |    |  |  Source
+            //                           |  |  |  |    |  |  |  CollectGarbage
+            //                           |  |  |  |    |  |  |  |    BackUp
+            //                           |  |  |  |    |  |  |  |    |  Compare
+            //                           |  |  |  |    |  |  |  |    |  |  ProposeRing
+            //                           |  |  |  |    |  |  |  |    |  |  |  ConfirmSync
+            //                           |  |  |  |    |  |  |  |    |  |  |  |    HandOff
+            //                           |  |  |  |    |  |  |  |    |  |  |  |    |  KeepStore
+            //                           |  |  |  |    |  |  |  |    |  |  |  |    |  |  TrustOldValues
+            //                           |  |  |  |    |  |  |  |    |  |  |  |    |  |  |  Write
+            //                           |  |  |  |    |  |  |  |    |  |  |  |    |  |  |  |    AddData
+            //                           |  |  |  |    |  |  |  |    |  |  |  |    |  |  |  |    |  Transfer
+            //                           |  |  |  |    |  |  |  |    |  |  |  |    |  |  |  |    |  |  Cover
+            Self::Draining =>           [X, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, X],
+            Self::CopiedStore =>        [X, O, X, X,   O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, X],
+            Self::NoRing =>             [X, O, X, X,   O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, X],
+            Self::Joining =>            [X, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, X],
+            Self::Leaving =>            [X, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, X],
+            Self::UndecidedRegion =>    [O, O, X, X,   O, O, O, O,   X, O, O, O,   O, O, O, O,   O, O, O],
+            Self::NewRegion =>          [O, O, X, O,   O, O, O, O,   X, O, O, O,   O, O, O, O,   O, O, O],
+            Self::IdConflict =>         [X, X, X, O,   X, X, X, X,   X, O, X, O,   O, O, O, O,   O, X, X],
+            Self::RolledBack =>         [X, X, X, O,   X, X, X, X,   X, X, X, X,   X, X, X, O,   O, X, X],
+            Self::Confirming =>         [X, X, X, O,   X, X, X, X,   X, O, X, O,   O, O, O, O,   O, X, X],
+            Self::AwaitingPeers =>      [O, O, O, X,   O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, X],
+            Self::CheckingClock =>      [X, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, X],
+            Self::CheckingDns =>        [O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, X],
+            Self::Restoring =>          [X, O, O, O,   X, X, O, X,   X, X, O, O,   O, O, O, O,   O, O, X],
+            Self::RestoreUnmerged =>    [X, O, O, O,   O, O, X, O,   O, O, O, O,   O, O, O, O,   O, X, X],
+            Self::Recovering =>         [X, O, O, O,   X, X, X, X,   X, X, X, X,   X, O, O, O,   O, X, X],
+            Self::Unconfirmed =>        [O, O, O, O,   O, O, O, O,   X, O, O, O,   X, X, O, O,   O, O, X],
+            Self::PossiblyOutdated =>   [O, O, O, O,   O, O, O, O,   X, O, O, O,   X, X, X, O,   O, O, X],
+            Self::CertificateExpired => [X, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, O, O,   O, X, X],
+            Self::DiskStalled =>        [X, O, O, O,   O, O, O, O,   X, O, O, O,   O, O, O, X,   X, X, X],
+            Self::DiskFull =>           [O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, O, O,   X, O, X],
+            Self::DiskUnreadable =>     [O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, O, O,   O, X, X],
+            Self::Isolated =>           [O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, O, O,   O, X, O],
+            Self::DnsFailing =>         [O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, X],
             // These only inform administrators. The affected requests fail individually.
-            Self::DiskUnreadable
-            | Self::DuplicateId
+            Self::DuplicateId
             | Self::ClockUnconfirmed
             | Self::ClockWrong
             | Self::NeedsSalvage
-            | Self::Isolated
             | Self::PublicCertificateExpired
             | Self::CertificateExpiring
             | Self::SecurityRejected => [O; Use::ALL.len()],
@@ -216,6 +228,7 @@ impl Condition {
             | Self::ClockWrong
             | Self::NeedsSalvage
             | Self::Isolated
+            | Self::DnsFailing
             | Self::PublicCertificateExpired
             | Self::CertificateExpiring
             | Self::SecurityRejected => true,
@@ -229,6 +242,7 @@ impl Condition {
             | Self::Confirming
             | Self::AwaitingPeers
             | Self::CheckingClock
+            | Self::CheckingDns
             | Self::Restoring
             | Self::RestoreUnmerged
             | Self::Recovering
@@ -266,7 +280,7 @@ impl Use {
 
 /// A set of conditions.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub struct Conditions(u32);
+pub struct Conditions(u64);
 
 impl Conditions {
     /// The conditions of a healthy member.
@@ -384,7 +398,13 @@ mod tests {
     #[test]
     fn member_that_cannot_be_read_is_trusted_with_nothing_that_needs_its_data() {
         for condition in Use::Read.blockers().iter() {
-            for purpose in [Use::Ready, Use::Vote, Use::CollectGarbage, Use::BackUp] {
+            for purpose in [
+                Use::Ready,
+                Use::Vote,
+                Use::CollectGarbage,
+                Use::BackUp,
+                Use::Cover,
+            ] {
                 assert!(
                     purpose.blockers().contains(condition),
                     "{condition:?} {purpose:?}"

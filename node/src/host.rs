@@ -4,7 +4,7 @@
 use std::{
     future::Future,
     io,
-    net::{Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
 };
 
@@ -20,7 +20,7 @@ use dynamo_storage::{
 };
 use dynamo_tls::regions::RegionList;
 use rustix::net::sockopt::set_ipv6_v6only;
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 
 use crate::{
     config::{Config, DurabilityMode},
@@ -53,6 +53,17 @@ pub trait Host: Send + Sync + 'static {
         &self,
         address: &str,
     ) -> impl Future<Output = io::Result<<Self::Listener as Listener>::Io>> + Send + 'static;
+
+    /// Returns the local address of an outgoing connection, if it is known.
+    fn local_ip(_connection: &<Self::Listener as Listener>::Io) -> Option<IpAddr> {
+        None
+    }
+
+    /// Checks that the name in `name:port` resolves.
+    fn resolve(&self, address: &str) -> impl Future<Output = io::Result<()>> + Send + 'static {
+        let address = address.to_owned();
+        async move { lookup_host(address).await.map(drop) }
+    }
 
     /// Opens the node's data store and hint store.
     fn open(&self, config: &Config) -> impl Future<Output = anyhow::Result<Stores>> + Send;
@@ -111,6 +122,10 @@ impl Host for Machine {
             disable_nagle(&mut stream);
             Ok(stream)
         }
+    }
+
+    fn local_ip(connection: &TcpStream) -> Option<IpAddr> {
+        Some(connection.local_addr().ok()?.ip().to_canonical())
     }
 
     async fn open(&self, config: &Config) -> anyhow::Result<Stores> {

@@ -8,6 +8,7 @@
 
 mod address;
 mod formats;
+mod locations;
 mod storage;
 
 use std::{future::Future, net::SocketAddr, path::Path, sync::Arc, time::Duration};
@@ -57,7 +58,7 @@ use crate::{
     cluster::{
         Cluster,
         membership::{Addresses, Membership},
-        peers::{Peers, connect_on},
+        peers::{Dialer, Peers},
         regions::Regions,
         releases,
     },
@@ -157,8 +158,13 @@ pub async fn start_on<H: Host>(host: H, config: Config) -> anyhow::Result<Runnin
     let budget = MemoryBudget::new(MemoryLimit::new(host.memory_limit()), &config);
     tracing::info!(?budget, "memory budget in bytes");
     let (host, faults) = (Arc::new(host), Faults::new(config.enable_faults));
-    let connect = connect_on(Arc::clone(&host), Arc::clone(&security));
-    let peers = Peers::new(&config, faults.clone(), connect);
+    let dialer = Dialer::new(
+        Arc::clone(&host),
+        Arc::clone(&security),
+        listeners.peer.local_addr()?.ip(),
+    );
+    let peers = Peers::new(&config, faults.clone(), dialer);
+    peers.learn_locations(locations::take(&config.data_dir));
     let older_view = formats::older_view(&stores.data, host.formats()).await?;
     if let Some(view) = &older_view {
         // The probes can take seconds. Closed ports make clients and starting peers move on at once.
@@ -577,6 +583,7 @@ impl RunningNode {
             metadata::stop(store.as_ref(), &epochs)
         })
         .await??;
+        locations::save(&self.api.config.data_dir, self.api.cluster.peers.locations.all());
         tracing::info!("stopped");
         Ok(ExitReason::Stopped)
     }

@@ -19,6 +19,7 @@
 //! - [`copy_check`]: detection of copied volumes that run alongside the original
 //! - [`gossip`]: selection of the gossip partner
 //! - [`detector`]: the failure detector and peer latency
+//! - [`locations`]: the members' IP addresses, for when DNS fails
 //!
 //! Only an administrator changes the membership, by creating a ring with a higher epoch, which gossip then
 //! spreads. A crash does not change the membership (§4.8.1).
@@ -52,6 +53,8 @@ pub mod copy_check;
 pub mod gossip;
 
 pub mod detector;
+
+pub mod locations;
 
 pub use copy_check::{ProbeResult, RelocationCheck, RelocationVerdict};
 pub use detector::{FailureDetector, NoResponse, PeerLatency};

@@ -17,7 +17,7 @@ mod rings;
 mod unlisted;
 mod wakeups;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use dynamo_core::{
     bucket::BucketPolicy,
@@ -161,11 +161,12 @@ impl Cluster {
         2 * unreachable > members.saturating_sub(1)
     }
 
-    /// Returns a member's client address, if known.
-    pub(crate) fn client_address(&self, member: &str) -> Option<String> {
-        self.membership
-            .entry(&MemberId::new(member).ok()?)
-            .map(|entry| entry.client_address)
+    /// Returns a member's client address, and the IP address of its host, as far as they are known.
+    pub(crate) fn client_address(&self, member: &MemberId) -> Option<(String, Option<IpAddr>)> {
+        let entry = self.membership.entry(member)?;
+        let generation = entry.incarnation.generation;
+        let location = self.peers.locations.get(member, &entry.peer_address, generation);
+        Some((entry.client_address, location.map(|(ip, _)| ip)))
     }
 
     /// Returns the bucket's policy, or the default policy if it has none.

@@ -19,19 +19,17 @@ use std::{
 use dynamo_clock as clock;
 use dynamo_core::{
     coordinator::{FailureKind, ReplicaFailure},
-    formats::Formats,
     membership::{FailureDetector, NoResponse},
     types::MemberId,
-    version::STATE_FORMAT_VERSION,
 };
 use dynamo_mux::{
     Mux, PeerProtocol, Traffic,
     link::{Link, LinkConfig},
 };
 use dynamo_proto::peer::{
-    self, CoordinateRequest, CoordinateResponse, GossipRequest, GossipResponse, HandshakeRequest,
-    HandshakeResponse, Header, ScanRequest, ScanResponse, Standing, peer_client::PeerClient,
-    replica_request::Request as RequestKind, replica_response::Response as ResponseKind,
+    self, CoordinateRequest, CoordinateResponse, GossipRequest, GossipResponse, Header, ScanRequest,
+    ScanResponse, peer_client::PeerClient, replica_request::Request as RequestKind,
+    replica_response::Response as ResponseKind,
 };
 use futures::TryFutureExt as _;
 use hyper_util::rt::TokioIo;
@@ -59,9 +57,13 @@ mod connect;
 
 mod errors;
 
+mod handshake;
+
 mod identify;
 
 mod load;
+
+mod locations;
 
 mod patches;
 
@@ -71,8 +73,10 @@ mod replicas;
 
 mod status;
 
-pub(crate) use connect::{Connector, Socket, connect_on};
+pub(crate) use connect::{Dialer, Socket};
 pub(crate) use errors::CallError;
+pub(crate) use handshake::are_formats_compatible;
+pub(crate) use locations::LocationCache;
 pub(crate) use replicas::{KnownRecord, ReplicaWriteOptions};
 
 /// The oldest and newest peer protocol versions that this release supports.
@@ -87,7 +91,8 @@ const IDLE_TIMEOUT_FACTOR: u32 = 2;
 pub(crate) struct Peers {
     /// The state of the applications on the peers, from their responses as replicas.
     pub(crate) load: RecentLoad,
-    connect: Connector,
+    pub(crate) dialer: Dialer,
+    pub(crate) locations: Arc<LocationCache>,
     channels: Mutex<BTreeMap<MemberId, Arc<Peer>>>,
     detector: Mutex<FailureDetector>,
     bases: Mutex<super::patch_bases::PatchBases<patches::BaseKey>>,
@@ -97,8 +102,12 @@ pub(crate) struct Peers {
     message_bytes_max: usize,
 }
 
+type Dial = Arc<dyn Fn() -> connect::Connecting + Send + Sync>;
+
 struct Peer {
     address: Arc<str>,
+    /// Opens a connection to the member's current location.
+    dial: Dial,
     client: PeerClient<Channel>,
     mux: Mux<PeerProtocol>,
     handshake_done: AtomicBool,
@@ -118,10 +127,11 @@ impl Peer {
 }
 
 impl Peers {
-    pub(crate) fn new(config: &Config, faults: Faults, connect: Connector) -> Self {
+    pub(crate) fn new(config: &Config, faults: Faults, dialer: Dialer) -> Self {
         Self {
             load: RecentLoad::default(),
-            connect,
+            dialer,
+            locations: Arc::default(),
             channels: Mutex::default(),
             bases: Mutex::default(),
             faults,
@@ -333,15 +343,6 @@ impl Peers {
         .await
     }
 
-    /// Runs a handshake to fetch the peer's current identity, even if that identity has changed.
-    pub(crate) async fn handshake(&self, to: &Destination) -> Result<HandshakeResponse, CallError> {
-        let request = handshake_request(to.header.as_ref().clone());
-        self.call(to, self.call_timeout, |mut client| async move {
-            client.handshake(request).await
-        })
-        .await
-    }
-
     /// Sends a gossip message to a seed address, whose member ID is not known yet.
     pub(crate) async fn gossip_seed(
         &self,
@@ -369,6 +370,9 @@ impl Peers {
         self.channels.lock().remove(&to.member);
         let was_reachable = self.is_reachable(&to.member);
         let result = self.call(to, timeout, |_| async { Ok(Response::new(())) }).await;
+        if result.is_err() {
+            self.locations.on_probe_failed(&to.member);
+        }
         let is_back = result.is_ok() && !was_reachable;
         if is_back {
             tracing::info!(peer = %to.member, "peer is reachable again");
@@ -417,7 +421,7 @@ impl Peers {
         let header = Arc::clone(&to.header);
         self.call_and_record(to, timeout, move |peer| async move {
             let open = |outgoing| {
-                let (connecting, limits) = ((self.connect)(&peer.address), self.link_limits());
+                let (connecting, limits) = ((peer.dial)(), self.link_limits());
                 let connecting = tokio::time::timeout(self.call_timeout, connecting);
                 async move {
                     let connection = connecting.await.map_err(io::Error::from).flatten();
@@ -472,7 +476,7 @@ impl Peers {
         let call = async {
             if !peer.handshake_done.load(Ordering::Relaxed) {
                 // Boxed, so that it does not enlarge the future of every call.
-                Box::pin(perform_handshake(peer, &to.header))
+                Box::pin(self.perform_handshake(peer, &to.header))
                     .await
                     .map_err(|status| classify(status, false))?;
                 peer.handshake_done.store(true, Ordering::Relaxed);
@@ -531,9 +535,14 @@ impl Peers {
         {
             return Ok(Arc::clone(peer));
         }
+        let (dialer, locations) = (self.dialer.clone(), Arc::clone(&self.locations));
+        let (member, address, generation) = (to.member.clone(), Arc::clone(&to.address), to.generation);
+        let dial: Dial =
+            Arc::new(move || dialer.connect(&address, locations.get(&member, &address, generation)));
         let peer = Arc::new(Peer {
             address: Arc::clone(&to.address),
-            client: self.connect(&to.address)?,
+            client: self.client(&to.address, self.call_timeout, Arc::clone(&dial))?,
+            dial,
             mux: Mux::new(Arc::clone(&self.traffic)),
             handshake_done: AtomicBool::new(false),
             gossiped_generation: to.generation,
@@ -548,11 +557,15 @@ impl Peers {
     }
 
     fn connect_within(&self, address: &str, timeout: Duration) -> Result<PeerClient<Channel>, Status> {
+        let (dialer, target) = (self.dialer.clone(), address.to_owned());
+        self.client(address, timeout, Arc::new(move || dialer.connect(&target, None)))
+    }
+
+    fn client(&self, address: &str, timeout: Duration, dial: Dial) -> Result<PeerClient<Channel>, Status> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| Status::unavailable(format!("invalid address {address:?}: {error}")))?
             .connect_timeout(timeout);
-        let (connect, address) = (Arc::clone(&self.connect), address.to_owned());
-        let connector = service_fn(move |_| connect(&address).map_ok(TokioIo::new));
+        let connector = service_fn(move |_| dial().map_ok(TokioIo::new));
         Ok(PeerClient::new(endpoint.connect_with_connector_lazy(connector))
             .max_decoding_message_size(self.message_bytes_max)
             .max_encoding_message_size(self.message_bytes_max))
@@ -577,56 +590,4 @@ impl Destination {
     pub(crate) fn header(&self) -> Header {
         Header::clone(&self.header)
     }
-}
-
-fn handshake_request(header: Header) -> HandshakeRequest {
-    HandshakeRequest {
-        header: Some(header),
-        protocol_version_min: PROTOCOL_VERSIONS.0,
-        protocol_version_max: PROTOCOL_VERSIONS.1,
-        state_format_version: STATE_FORMAT_VERSION.into(),
-        release: env!("CARGO_PKG_VERSION").to_owned(),
-    }
-}
-
-async fn perform_handshake(peer: &Peer, header: &Header) -> Result<(), Status> {
-    let request = handshake_request(header.clone());
-    let response = peer.client.clone().handshake(request).await?.into_inner();
-    if response.standing() != Standing::Speaks {
-        return Err(Status::unavailable(
-            "peer handshake failed: the peer is not active as its member: its store is a copy or has moved \
-             to a new address",
-        ));
-    }
-    let peer_header = response.header.unwrap_or_default();
-    if peer_header.cluster_id != header.cluster_id || peer_header.member_id != header.recipient {
-        return Err(Status::unavailable(format!(
-            "peer handshake failed: member {} is at {} where {} was expected",
-            peer_header.member_id, peer.address, header.recipient
-        )));
-    }
-    if !are_formats_compatible(header, &peer_header) {
-        return Err(Status::unavailable(
-            "the peer's release is incompatible with this node's: the upgrade of the cluster is finished, \
-             so the node with the older release must be upgraded",
-        ));
-    }
-    let (min, max) = PROTOCOL_VERSIONS;
-    if !(min..=max).contains(&response.protocol_version) {
-        return Err(Status::unavailable(format!(
-            "the peer uses unsupported protocol version {}",
-            response.protocol_version
-        )));
-    }
-    let generation = peer_header.incarnation.unwrap_or_default().generation;
-    peer.handshake_generation.get_or_init(|| generation);
-    Ok(())
-}
-
-/// Returns true if each of the two nodes can read the formats that the other may write.
-pub(crate) fn are_formats_compatible(first: &Header, second: &Header) -> bool {
-    let can_read = |first: &Header, second: &Header| {
-        Formats::finished(second.formats_written).admits(first.formats_read)
-    };
-    can_read(first, second) && can_read(second, first)
 }

@@ -48,7 +48,7 @@ impl ReadFailures {
             .rings
             .active()
             .is_some_and(|rings| rings.is_leaving());
-        let is_needed = !is_leaving || replica.has_lower_n();
+        let is_needed = !is_leaving || !replica.can_spare_a_source();
         if is_permanent && is_needed && are_other_replicas_intact(replica).await {
             replica.quarantine_store(&error.to_string());
         }

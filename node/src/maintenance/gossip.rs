@@ -16,7 +16,7 @@ use futures::future::join_all;
 use crate::{
     cluster::{Cluster, membership::GossipTarget},
     gossip::{copy_check, gossip_with, policies},
-    maintenance::{Maintenance, clock_check},
+    maintenance::{Maintenance, clock_check, locations},
     replica::{LocalReplica, rollback},
 };
 
@@ -31,7 +31,8 @@ const QUICK_ROUNDS: u32 = 10;
 /// Interval between attempts to remove former bucket policies.
 const RETIRE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Waits until this node may act as its member, and then gossips periodically and checks the peers' clocks.
+/// Waits until this node may act as its member, and then gossips periodically, announces its address and
+/// checks the peers' clocks.
 pub(super) async fn gossip_loop(maintenance: Arc<Maintenance>) {
     match read_store(
         &maintenance.replica.records.store,
@@ -55,7 +56,8 @@ pub(super) async fn gossip_loop(maintenance: Arc<Maintenance>) {
     tokio::join!(
         gossip_periodically(&maintenance),
         retire_policies_periodically(&maintenance.replica),
-        clock_check::run(&maintenance.cluster)
+        clock_check::run(&maintenance.cluster),
+        locations::run(&maintenance.cluster)
     );
 }
 

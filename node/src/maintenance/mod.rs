@@ -79,6 +79,8 @@ mod gossip;
 
 mod idle;
 
+mod locations;
+
 mod promise_transfer;
 
 pub(crate) mod store_health;

@@ -17,6 +17,9 @@ const HEALTH_TICKS: u32 = 4;
 /// cause, and for a network volume to fail over.
 const HUNG_AFTER: Duration = Duration::from_mins(2);
 
+/// The interval at which a node with a stalled disk queries all of its peers.
+const PEER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Waits until the node must exit because of its storage, and returns the reason.
 pub(crate) async fn wait_for_failure(maintenance: &Maintenance) -> String {
     tokio::select! {
@@ -29,11 +32,16 @@ pub(crate) async fn wait_for_failure(maintenance: &Maintenance) -> String {
 }
 
 /// Waits until the disk has been stalled for [`HUNG_AFTER`] while most members could write. During an outage of
-/// shared storage, restarts would only delay the recovery.
+/// shared storage, restarts would only delay the recovery, so the time starts again.
 async fn wait_for_hung_disk(maintenance: &Maintenance) {
     let mut since = None;
     loop {
         tokio::time::sleep(clock::until_next_tick(maintenance.tick() * HEALTH_TICKS)).await;
+        if maintenance.replica.permits(Use::Write) {
+            since = None;
+            continue;
+        }
+        tokio::time::sleep(PEER_CHECK_INTERVAL).await;
         if maintenance.replica.permits(Use::Write) || !can_majority_write(&maintenance.cluster).await {
             since = None;
         } else if since.get_or_insert_with(Instant::now).elapsed() >= HUNG_AFTER {

@@ -17,7 +17,7 @@ use std::{
 use dynamo_clock as clock;
 use dynamo_core::{
     anti_entropy::{ExchangeMode, ExchangeReport},
-    health::{Condition, Use},
+    health::{Condition, Conditions, Use},
     membership::RingVersion,
     mutant,
     transition::{LocalProgress, RingSync, Step},
@@ -142,6 +142,9 @@ pub(super) async fn pull_gained_partitions(maintenance: Arc<Maintenance>) {
     let mut unreadable_sources = UnreadableSources::default();
     loop {
         if !pull_next(&maintenance, &mut unreadable_sources).await {
+            if !maintenance.cluster.is_in_transition() {
+                unreadable_sources.0.clear();
+            }
             idle(&maintenance).await;
         }
     }
@@ -216,12 +219,18 @@ impl UnreadableSources {
         source: &MemberId,
         report: Option<ExchangeReport>,
     ) -> bool {
+        let Some(report) = report else { return false };
         // A suspect source is recovering, and is complete afterwards.
-        if report.is_none_or(|report| report.complete || report.peer_suspect) || replica.has_lower_n() {
-            return false;
-        }
-        let conditions = replica.cluster.conditions_of(source).await;
-        if !conditions.is_some_and(|conditions| conditions.contains(Condition::DiskUnreadable)) {
+        let has_failed = !report.complete && !report.peer_suspect;
+        let is_unreadable = |conditions: Conditions| conditions.contains(Condition::DiskUnreadable);
+        if !has_failed
+            || !replica.can_spare_a_source()
+            || !replica
+                .cluster
+                .conditions_of(source)
+                .await
+                .is_some_and(is_unreadable)
+        {
             self.0.remove(source);
             return false;
         }

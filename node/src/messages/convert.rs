@@ -1,11 +1,13 @@
 //! Converts between the client protocol and the core. Requests are also validated.
 
+use std::net::IpAddr;
+
 use bytes::Bytes;
 use dynamo_core::{
     bucket::BUCKET_NAME_BYTES_MAX,
     quorum::{Quorum, QuorumOverrides, ReplicaCount},
     ring::Ring,
-    types::{KeyHash, OpId},
+    types::{KeyHash, MemberId, OpId},
     version::{CONTEXT_BYTES_MAX, Context, ContextScope, KeyState, Seen, Sibling},
 };
 use dynamo_proto::v1;
@@ -166,7 +168,10 @@ pub(crate) fn version(sibling: &Sibling) -> Option<v1::Version> {
 }
 
 /// Converts a ring to its protobuf message, including the known client addresses.
-pub(crate) fn ring(ring: &Ring, client_address: impl Fn(&str) -> Option<String>) -> v1::Ring {
+pub(crate) fn ring(
+    ring: &Ring,
+    client_address: impl Fn(&MemberId) -> Option<(String, Option<IpAddr>)>,
+) -> v1::Ring {
     v1::Ring {
         cluster_id: Bytes::copy_from_slice(&ring.cluster_id().0),
         epoch: ring.epoch(),
@@ -175,11 +180,15 @@ pub(crate) fn ring(ring: &Ring, client_address: impl Fn(&str) -> Option<String>)
         members: ring
             .members()
             .iter()
-            .map(|member| v1::RingMember {
-                member_id: member.id.as_str().to_owned(),
-                zone: member.zone.as_str().to_owned(),
-                weight: member.weight,
-                client_address: client_address(member.id.as_str()).unwrap_or_default(),
+            .map(|member| {
+                let (client_address, ip) = client_address(&member.id).unwrap_or_default();
+                v1::RingMember {
+                    member_id: member.id.as_str().to_owned(),
+                    zone: member.zone.as_str().to_owned(),
+                    weight: member.weight,
+                    client_address,
+                    ip_address: ip.map(|ip| ip.to_string()).unwrap_or_default(),
+                }
             })
             .collect(),
         owners: ring.owners().iter().map(|owner| u32::from(*owner)).collect(),

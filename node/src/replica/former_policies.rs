@@ -135,6 +135,19 @@ impl LocalReplica {
                 .is_some_and(|policies| policies.lock().all().any(is_lower))
     }
 
+    /// Returns true if the policies put each acknowledged write on two or more of the ring's primaries, so that a
+    /// new replica can pull a partition without one of them.
+    pub(crate) fn can_spare_a_source(&self) -> bool {
+        let Some(rings) = self.cluster.rings.active() else {
+            return false;
+        };
+        let mut policies = self.cluster.membership.buckets();
+        policies.push(self.cluster.bucket(""));
+        let quorums = policies.iter().filter_map(|policy| rings.quorum_of(policy).ok());
+        let mut write_quorums = quorums.map(|quorum| quorum.w).chain(self.lowest_former_w(&rings));
+        !self.has_lower_n() && write_quorums.all(|w| w >= 2)
+    }
+
     /// Returns true if a replaced policy of `bucket` has fewer than `replicas` replicas.
     pub(crate) fn has_lower_former_n(&self, bucket: &str, replicas: usize) -> bool {
         self.former().is_some_and(|policies| {

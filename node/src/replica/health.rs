@@ -106,6 +106,9 @@ impl LocalReplica {
             Condition::UndecidedRegion => self.is_undecided_region(),
             Condition::NewRegion => cluster.is_incomplete_region(),
             Condition::CheckingClock => cluster.clock.is_starting(),
+            Condition::CheckingDns | Condition::DnsFailing => {
+                cluster.rings.active().is_some() && cluster.peers.locations.condition() == Some(condition)
+            }
             Condition::Restoring => self.restore.is_in_progress(),
             Condition::RestoreUnmerged => {
                 self.restore.is_in_progress() && !self.restore.read(RestoreMember::is_source)

@@ -20,3 +20,5 @@ mod hints;
 mod identity;
 
 mod load;
+
+mod single_faults;

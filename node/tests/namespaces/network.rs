@@ -138,7 +138,7 @@ impl Network {
     /// Removes all packet drop rules.
     pub(crate) fn heal(&self) {
         for node in &self.nodes {
-            node.sh("iptables -w 10 -F INPUT");
+            node.sh("iptables -w 10 -F");
         }
     }
 

@@ -56,8 +56,27 @@ pub struct HandshakeRequest {
     /// The sender's release, for display only.
     #[prost(string, tag = "5")]
     pub release: ::prost::alloc::string::String,
+    /// The sender's location. Absent until the sender knows it.
+    #[prost(message, optional, tag = "6")]
+    pub location: ::core::option::Option<Location>,
 }
+/// The IP address of a member that advertises a host name. Peers use it while DNS is stale or down.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Location {
+    #[prost(string, tag = "1")]
+    pub member_id: ::prost::alloc::string::String,
+    /// The member's advertised host:port.
+    #[prost(string, tag = "2")]
+    pub peer_address: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub ip_address: ::prost::alloc::string::String,
+    /// The location with the greater (generation, starts) wins. As in Incarnation and MemberEntry.
+    #[prost(uint32, tag = "4")]
+    pub generation: u32,
+    #[prost(uint64, tag = "5")]
+    pub starts: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HandshakeResponse {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
@@ -75,6 +94,9 @@ pub struct HandshakeResponse {
     pub time_ms: u64,
     #[prost(uint64, tag = "7")]
     pub cluster_time_ms: u64,
+    /// The locations that the responder knows, including its own.
+    #[prost(message, repeated, tag = "8")]
+    pub locations: ::prost::alloc::vec::Vec<Location>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GossipRequest {

@@ -662,6 +662,11 @@ pub struct RingMember {
     /// host:port for clients; empty while unknown.
     #[prost(string, tag = "4")]
     pub client_address: ::prost::alloc::string::String,
+    /// The current IP address of the host in `client_address`, as the member itself reports it; empty while
+    /// unknown. It reaches a restarted member while DNS is stale or down, but may not be routable from outside the
+    /// members' network. The port and the TLS server name are still those of `client_address`.
+    #[prost(string, tag = "5")]
+    pub ip_address: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UpdateRequest {

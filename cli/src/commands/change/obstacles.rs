@@ -15,13 +15,6 @@ use crate::{
     connect::Admin,
 };
 
-/// The conditions that keep data from moving, although the member may take part in the change.
-const TRANSFER_FAULTS: Conditions = Conditions::of(&[
-    Condition::CertificateExpired,
-    Condition::DiskUnreadable,
-    Condition::Isolated,
-]);
-
 /// A member's reason for holding up a ring change.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Obstacle {
@@ -91,9 +84,7 @@ fn of_peer(peer: &PeerInfo, transition: &TransitionResponse) -> Vec<Obstacle> {
 }
 
 fn of_member(status: &StatusResponse, transition: &TransitionResponse) -> Vec<Obstacle> {
-    let mut relevant = TRANSFER_FAULTS
-        .union(Use::Source.blockers())
-        .union(Use::Write.blockers());
+    let mut relevant = Use::Transfer.blockers();
     if transition.waits_for.contains(&status.member_id) {
         relevant = relevant.union(Use::AddData.blockers());
     }

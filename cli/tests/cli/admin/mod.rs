@@ -85,6 +85,7 @@ fn member(id: &str, zone: &str) -> v1::RingMember {
         zone: zone.into(),
         weight: 1,
         client_address: format!("{id}:7700"),
+        ip_address: String::new(),
     }
 }
 

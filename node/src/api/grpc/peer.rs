@@ -128,7 +128,10 @@ impl Peer for PeerService {
             return Err(Failure::new(Reason::UnsupportedProtocol, message).into());
         }
         let (time_ms, cluster_time_ms) = self.api.cluster.clock.report();
+        let peers = &self.api.cluster.peers;
+        peers.learn_locations(request.location);
         Ok(Response::new(HandshakeResponse {
+            locations: peers.locations.all(),
             time_ms,
             cluster_time_ms,
             header: Some(local_header),

@@ -11,7 +11,7 @@ use dynamo_core::{
 use dynamo_proto::peer::{HandshakeRequest, Header, Standing};
 use tonic::Status;
 
-use super::{Peers, handshake_request};
+use super::{Peers, handshake::handshake_request};
 use crate::failure::{self, Reason};
 
 /// Returns a handshake without a sender ID, which cannot trigger a probe in return.

@@ -65,6 +65,11 @@ impl LocalReplica {
                 UNCONFIRMED.to_owned()
             }
             Condition::CheckingClock => CHECKING_CLOCK.to_owned(),
+            Condition::CheckingDns => "it has just started, and is checking its DNS".to_owned(),
+            Condition::DnsFailing => format!(
+                "it cannot resolve the names of its peers ({}): check the DNS servers, and its own DNS settings",
+                cluster.peers.locations.dns_error()?
+            ),
             Condition::Restoring | Condition::RestoreUnmerged => format!(
                 "{} reads are rejected until the restore completes. If it was interrupted, run `dynamoctl backup \
                  restore` again. Before its commit, you can cancel it with `dynamoctl backup cancel-restore`",

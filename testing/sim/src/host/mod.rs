@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::rng::Rng;
 
 pub mod disk;
+pub mod dns;
 pub mod net;
 pub mod node;
 pub mod rare;

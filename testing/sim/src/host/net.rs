@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, ErrorKind};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::{Channel, Endpoint, Uri};
 
+use super::dns::{self, Dns};
 use super::rare::RarePath;
 use super::{CLIENT, ComputerIx, HostEvent, Scheduler, sleep, with_scheduler};
 use crate::rng::Rng;
@@ -97,6 +98,7 @@ struct Backlog {
 
 pub(super) struct Network {
     pub(super) names: BTreeMap<String, ComputerIx>,
+    pub(super) dns: Dns,
     /// The computers behind each load balancer, by its host name.
     load_balancers: BTreeMap<String, Vec<ComputerIx>>,
     quality: NetworkQuality,
@@ -199,7 +201,10 @@ pub async fn connect(address: String) -> io::Result<SimulatedSocket> {
     let (name, port) = address.rsplit_once(':').ok_or(ErrorKind::InvalidInput)?;
     let port = port.parse().map_err(|_| ErrorKind::InvalidInput)?;
     let Some(backend) = with_scheduler(|scheduler| scheduler.choose_backend(name)) else {
-        return connect_to(resolve(name).ok_or(ErrorKind::NotFound)?, port).await;
+        return match dns::route(name)? {
+            Some(computer) => connect_to(computer, port).await,
+            None => std::future::pending().await,
+        };
     };
     let socket = connect_to(backend, port).await?;
     with_scheduler(|scheduler| scheduler.network.sockets[socket.0].is_balanced = true);
@@ -236,6 +241,7 @@ impl Network {
     pub(super) fn new(seed: u64) -> Self {
         Self {
             names: BTreeMap::new(),
+            dns: Dns::default(),
             load_balancers: BTreeMap::new(),
             quality: NetworkQuality {
                 loss: 0,
@@ -544,10 +550,6 @@ impl SimulatedListener {
     }
 }
 
-fn address(computer: ComputerIx, port: u16) -> SocketAddr {
-    (Ipv4Addr::new(10, 0, 0, computer as u8), port).into()
-}
-
 impl axum::serve::Listener for SimulatedListener {
     type Io = SimulatedSocket;
     type Addr = SocketAddr;
@@ -563,7 +565,7 @@ impl axum::serve::Listener for SimulatedListener {
                     backlog.acceptor = Some(context.waker().clone());
                     return Poll::Pending;
                 };
-                let from = address(network.ends(socket).1, socket as u16);
+                let from = (network.dns.ip(network.ends(socket).1), socket as u16).into();
                 Poll::Ready((SimulatedSocket(socket), from))
             })
         })
@@ -571,7 +573,12 @@ impl axum::serve::Listener for SimulatedListener {
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        Ok(address(self.address_key.0, self.address_key.1))
+        let (computer, port) = self.address_key;
+        Ok((
+            with_scheduler(|scheduler| scheduler.network.dns.ip(computer)),
+            port,
+        )
+            .into())
     }
 }
 

@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use super::{
     ComputerIx,
     disk::SimulatedStore,
+    dns,
     net::{self, SimulatedListener, SimulatedSocket},
 };
 
@@ -93,6 +94,11 @@ impl Host for Volume {
 
     fn connect(&self, address: &str) -> impl Future<Output = io::Result<SimulatedSocket>> + Send + 'static {
         net::connect(address.to_owned())
+    }
+
+    fn resolve(&self, address: &str) -> impl Future<Output = io::Result<()>> + Send + 'static {
+        let name = address.rsplit_once(':').map_or(address, |(name, _)| name);
+        std::future::ready(dns::route(name).map(drop))
     }
 
     fn formats(&self) -> FormatRange {

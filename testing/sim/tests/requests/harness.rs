@@ -80,6 +80,7 @@ pub(crate) struct Cluster {
 struct TestNode {
     volume: Volume,
     config: Config,
+    zone: RefCell<String>,
     /// Simulates SIGTERM.
     stop: Notify,
     /// The exit results of the node's processes, except those that were killed.
@@ -163,6 +164,7 @@ impl TestNode {
         Self {
             volume: Volume::new(host::add_computer(&id(index))).unwrap(),
             config,
+            zone: RefCell::default(),
             stop: Notify::new(),
             exits: RefCell::default(),
         }
@@ -215,6 +217,15 @@ impl Cluster {
         self.nodes.len()
     }
 
+    /// Sets the zone with which a node joins. By default it has none.
+    pub(crate) fn set_zone(&self, index: usize, zone: String) {
+        self.nodes[index].zone.replace(zone);
+    }
+
+    pub(crate) fn zone(&self, index: usize) -> String {
+        self.nodes[index].zone.borrow().clone()
+    }
+
     /// Bootstraps the cluster and waits until all nodes serve requests.
     pub(crate) async fn bootstrap(&self) {
         self.bootstrap_first(self.len()).await;
@@ -233,9 +244,9 @@ impl Cluster {
     }
 
     pub(crate) fn bootstrap_request(&self, members: usize) -> BootstrapRequest {
-        let member = |index| Member {
+        let member = |index: usize| Member {
             member_id: id(index),
-            zone: String::new(),
+            zone: self.zone(index),
             weight: 1,
             peer_address: format!("{}:7701", id(index)),
         };
@@ -257,7 +268,7 @@ impl Cluster {
         JoinRequest {
             cluster_id: Bytes::from_static(&CLUSTER_ID),
             member_id: id(index),
-            zone: String::new(),
+            zone: self.zone(index),
             weight: 1,
             seeds: vec![format!("{}:7701", id(0))],
         }
@@ -356,21 +367,25 @@ impl Cluster {
         .await;
     }
 
+    /// Returns the primaries of a key, according to the first node.
+    pub(crate) async fn primaries(&self, key: &str) -> Vec<usize> {
+        let request = PreferenceListRequest {
+            bucket: String::new(),
+            key: Bytes::copy_from_slice(key.as_bytes()),
+        };
+        let list = self.admin(0).preference_list(request).await.unwrap().into_inner();
+        list.entries
+            .iter()
+            .filter(|entry| entry.primary)
+            .map(|entry| entry.member_id.strip_prefix("node-").unwrap().parse().unwrap())
+            .collect()
+    }
+
     /// Returns the first generated key whose primaries satisfy `predicate`.
     pub(crate) async fn find_key(&self, predicate: impl Fn(&[usize]) -> bool) -> String {
         for number in 0..1000 {
             let key = format!("key-{number}");
-            let request = PreferenceListRequest {
-                bucket: String::new(),
-                key: Bytes::copy_from_slice(key.as_bytes()),
-            };
-            let list = self.admin(0).preference_list(request).await.unwrap().into_inner();
-            let primaries: Vec<usize> = list
-                .entries
-                .iter()
-                .filter(|entry| entry.primary)
-                .map(|entry| entry.member_id.strip_prefix("node-").unwrap().parse().unwrap())
-                .collect();
+            let primaries = self.primaries(&key).await;
             if predicate(&primaries) {
                 return key;
             }

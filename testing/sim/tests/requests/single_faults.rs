@@ -1,126 +1,21 @@
-//! One faulty member, in clusters of three and six, alone and while it is being replaced. Calls succeed, the
+//! Each fault of the fault model, in clusters of three and six, alone and during a replacement. Calls succeed, the
 //! status and the metrics name the member and the cause, the replacement ends, and the cluster heals.
+
+mod fault;
 
 use std::{cell::RefCell, time::Duration};
 
-use dynamo_core::health::Condition;
 use dynamo_proto::admin::{CommitRequest, RingTarget, TargetMember};
-use dynamo_sim::host::{
-    self,
-    net::{self, LinkFault},
-};
-use dynamo_storage::memory::MemoryStore;
+use dynamo_sim::host::{self, dns};
 
+use self::fault::{FAULT_MS, FAULTY, Fault, Report};
 use super::harness::{
     Cluster, ClusterOptions, World, computer, get, id, put, values, wait_until, with_timeout,
 };
 
-const FAULTY: usize = 1;
-/// The duration of a fault. Longer than the node needs to replace an unreadable store.
-const FAULT_MS: u64 = 50_000;
+/// A member in another zone than the faulty one.
+const HEALTHY: usize = 2;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fault {
-    Crashed,
-    Frozen,
-    Slow,
-    CutOff,
-    CannotConnect,
-    CannotBeReached,
-    DiskFull,
-    DiskHung,
-    DiskUnreadable,
-    DiskEmpty,
-    DiskRolledBack,
-    WrongClock,
-}
-
-/// How a fault must be reported.
-enum Report {
-    /// The member's peers report that it does not respond.
-    Unreachable,
-    Condition(Condition),
-    /// The fault is harmless, or the member repairs it within seconds.
-    Nothing,
-}
-
-impl Fault {
-    fn report(self) -> Report {
-        match self {
-            Self::Crashed | Self::Frozen | Self::CutOff | Self::CannotBeReached => Report::Unreachable,
-            Self::CannotConnect => Report::Condition(Condition::Isolated),
-            Self::DiskFull => Report::Condition(Condition::DiskFull),
-            Self::DiskHung => Report::Condition(Condition::DiskStalled),
-            Self::DiskUnreadable => Report::Condition(Condition::DiskUnreadable),
-            Self::WrongClock => Report::Condition(Condition::ClockWrong),
-            Self::Slow | Self::DiskEmpty | Self::DiskRolledBack => Report::Nothing,
-        }
-    }
-
-    /// Returns true if a ring change must end while the fault lasts. It waits for a member that is down.
-    fn lets_change_end(self) -> bool {
-        use Fault::{DiskEmpty, DiskFull, DiskRolledBack, DiskUnreadable, Slow, WrongClock};
-        matches!(
-            self,
-            Slow | DiskFull | DiskUnreadable | DiskEmpty | DiskRolledBack | WrongClock
-        )
-    }
-
-    /// Returns the fault of the links from the faulty member to its peers, and that of the opposite direction.
-    fn link_faults(self) -> [Option<LinkFault>; 2] {
-        match self {
-            Self::Slow => [Some(LinkFault::Slow(100)); 2],
-            Self::CutOff => [Some(LinkFault::Cut); 2],
-            Self::CannotConnect => [Some(LinkFault::Refuse), None],
-            Self::CannotBeReached => [None, Some(LinkFault::Refuse)],
-            _ => [None; 2],
-        }
-    }
-
-    async fn inject(self, cluster: &Cluster, snapshot: &[MemoryStore; 2]) {
-        self.for_each_link(cluster, net::add_link_fault);
-        let (volume, node) = (cluster.volume(FAULTY), computer(id(FAULTY)));
-        match self {
-            Self::Crashed => cluster.kill(FAULTY),
-            Self::Frozen => host::pause(node, FAULT_MS),
-            Self::DiskFull => volume.data.faults().free_bytes = Some(0),
-            Self::DiskHung => cluster.stall_disk(FAULTY, FAULT_MS),
-            Self::DiskUnreadable => volume.data.faults().read_errors = true,
-            Self::DiskEmpty => cluster.wipe(FAULTY).await,
-            Self::DiskRolledBack => {
-                cluster.kill(FAULTY);
-                volume.restore(snapshot);
-                cluster.start(FAULTY);
-            }
-            Self::WrongClock => host::step_clock(node, 3_600_000),
-            Self::Slow | Self::CutOff | Self::CannotConnect | Self::CannotBeReached => {}
-        }
-    }
-
-    fn heal(self, cluster: &Cluster) {
-        self.for_each_link(cluster, net::remove_link_fault);
-        match self {
-            Self::Crashed => cluster.start(FAULTY),
-            Self::DiskFull => cluster.volume(FAULTY).data.faults().free_bytes = None,
-            Self::WrongClock => host::step_clock(computer(id(FAULTY)), -3_600_000),
-            _ => {}
-        }
-    }
-
-    fn for_each_link(self, cluster: &Cluster, apply: fn(host::ComputerIx, host::ComputerIx, LinkFault)) {
-        let (faulty, [outgoing, incoming]) = (computer(id(FAULTY)), self.link_faults());
-        for peer in (0..cluster.len()).filter(|peer| *peer != FAULTY) {
-            let peer = computer(id(peer));
-            let links = [(faulty, peer, outgoing), (peer, faulty, incoming)];
-            for (from, to, fault) in links {
-                if let Some(fault) = fault {
-                    apply(from, to, fault);
-                }
-            }
-        }
-    }
-}
 
 /// A cluster with spare nodes, and a client that remembers its acknowledged writes.
 struct Scenario {
@@ -130,16 +25,24 @@ struct Scenario {
 }
 
 impl Scenario {
+    fn next_key(&self) -> String {
+        format!("key-{}", self.keys.borrow().len())
+    }
+
     /// Writes and reads a new key, with one attempt at each of `nodes` until one succeeds.
     async fn write_and_read(&self, nodes: impl Iterator<Item = usize> + Clone) {
-        let key = format!("key-{}", self.keys.borrow().len());
+        let key = self.next_key();
         let mut errors = Vec::new();
         for node in nodes.clone() {
             let request = with_timeout(ATTEMPT_TIMEOUT, put(&key, "value", 2));
             match self.cluster.kv(node).put(request).await {
-                Ok(_) => {
+                Ok(response) => {
                     self.keys.borrow_mut().push(key.clone());
-                    return self.read(&key, nodes).await;
+                    // A write with a sloppy quorum may be invisible until the fault has healed.
+                    if response.into_inner().info.unwrap().fallbacks_counted == 0 {
+                        self.read(&key, nodes).await;
+                    }
+                    return;
                 }
                 Err(status) => errors.push(status),
             }
@@ -160,16 +63,16 @@ impl Scenario {
         panic!("cannot read {key}: {errors:?}");
     }
 
-    /// Makes calls that start at each member in turn, and fail over like a client library's. Restarts the faulty
-    /// member whenever it exits. Returns false if `condition` is still false at `deadline_ms`.
+    /// Makes calls that start at each of the key's primaries in turn, and fail over like a client library's.
+    /// Restarts the faulty member whenever it exits. Returns false if `condition` is still false at `deadline_ms`.
     async fn work_until(&self, deadline_ms: u64, condition: impl AsyncFn() -> bool) -> bool {
         while !condition().await {
             if host::now_ms() >= deadline_ms {
                 return false;
             }
-            let first = self.keys.borrow().len();
-            self.write_and_read((first..first + 4).map(|node| node % self.members))
-                .await;
+            let mut primaries = self.cluster.primaries(&self.next_key()).await;
+            primaries.rotate_left(self.keys.borrow().len() % 3);
+            self.write_and_read(primaries.into_iter()).await;
             if self.cluster.take_exit(FAULTY).is_some() {
                 // Bad blocks stay behind in the quarantined store.
                 self.cluster.volume(FAULTY).data.faults().read_errors = false;
@@ -197,7 +100,8 @@ impl Scenario {
                     .availability
                     .unwrap()
                     .sentence;
-                summary.contains(&format!("{} does not answer", id(FAULTY)))
+                summary.contains(&id(FAULTY))
+                    && summary.contains(" not answer")
                     && has_metric(0, format!("dynamo_peer_up{{peer=\"{}\"}} 0", id(FAULTY))).await
             }
             Report::Condition(condition) => {
@@ -228,6 +132,7 @@ impl Scenario {
             let is_healthy = status.is_ok_and(|status| {
                 status.health.is_some_and(|health| health.conditions.is_empty())
                     && status.peers_down.is_empty()
+                    && status.hints == 0
             });
             if !is_healthy {
                 return false;
@@ -237,9 +142,10 @@ impl Scenario {
     }
 
     /// Proposes a ring of `members`. With `replaced`, the last of them replaces that member.
-    async fn propose(&self, members: &[usize], replaced: Option<usize>) {
+    async fn propose(&self, members: &[usize], replaced: Option<usize>, dead: Option<usize>) {
         let member = |index: &usize| TargetMember {
             member_id: id(*index),
+            zone: self.cluster.zone(*index),
             replaces: replaced
                 .filter(|_| members.last() == Some(index))
                 .map(id)
@@ -249,6 +155,7 @@ impl Scenario {
         let change = CommitRequest {
             target: Some(RingTarget {
                 members: members.iter().map(member).collect(),
+                dead: dead.map(id).into_iter().collect(),
                 ..RingTarget::default()
             }),
             expected_epoch: 1,
@@ -265,46 +172,57 @@ impl Scenario {
             .is_ok_and(|status| status.ring_epoch == 2)
     }
 
-    async fn check(&self, fault: Fault, is_replaced: bool) {
+    /// Injects `fault` into `victims`. If `replaced` is set, the spare node then replaces that member.
+    async fn check(&self, fault: Fault, victims: &[usize], replaced: Option<usize>) {
         let snapshot = self.cluster.volume(FAULTY).snapshot();
         // A rollback by less than ten seconds can go undetected.
         self.work_until(host::now_ms() + 12_000, async || false).await;
         let end_ms = host::now_ms() + FAULT_MS;
-        fault.inject(&self.cluster, &snapshot).await;
+        fault.inject(&self.cluster, victims, &snapshot).await;
         let report = fault.report();
         let is_reported = self.work_until(end_ms - 30_000, async || self.is_reported(&report).await);
         assert!(is_reported.await, "{:?}", self.faults(FAULTY).await);
 
-        let mut members: Vec<usize> = (0..self.members).filter(|node| *node != FAULTY).collect();
         // Once every member has noticed the fault, a healthy member needs no second attempt.
         self.work_until(host::now_ms() + 5000, async || false).await;
-        for node in members.iter().cycle().take(40) {
-            self.write_and_read(std::iter::once(*node)).await;
+        let healthy = (0..self.members).filter(|node| !victims.contains(node));
+        for node in healthy.cycle().take(40) {
+            self.write_and_read(std::iter::once(node)).await;
         }
 
-        members.push(if is_replaced { self.members } else { FAULTY });
-        if is_replaced {
-            self.propose(&members, Some(FAULTY)).await;
+        let mut members: Vec<usize> = (0..self.members).filter(|node| Some(*node) != replaced).collect();
+        let dead = replaced.filter(|replaced| fault == Fault::Gone && victims == [*replaced]);
+        if replaced.is_some() {
+            members.push(self.members);
+            self.propose(&members, replaced, dead).await;
         }
         self.work_until(end_ms, async || false).await;
-        if is_replaced && fault.lets_change_end() {
+        if replaced.is_some() && (dead.is_some() || !fault.counts_as_down()) {
             assert!(self.has_changed().await, "the fault blocks the replacement");
         }
-        fault.heal(&self.cluster);
+        if dead.is_none() {
+            fault.heal(&self.cluster, victims).await;
+        }
         let is_healed =
-            async || (!is_replaced || self.has_changed().await) && self.are_healthy(&members).await;
+            async || (replaced.is_none() || self.has_changed().await) && self.are_healthy(&members).await;
         let is_healed = self.work_until(host::now_ms() + 90_000, is_healed).await;
         assert!(is_healed, "{:?}", self.faults(FAULTY).await);
+        let reader = if replaced.is_some() { self.members } else { FAULTY };
         for key in self.keys.take() {
-            self.read(&key, members.last().copied().into_iter()).await;
+            self.read(&key, std::iter::once(reader)).await;
         }
     }
 }
 
-/// Runs `test` on a healthy cluster of `members` members, which `spares` more nodes have joined.
-fn run(members: usize, spares: usize, test: impl AsyncFnOnce(&Scenario) + 'static) {
-    let mut world = World::new(ClusterOptions::new(members + spares), 1);
+/// Runs `test` on a healthy cluster of `members` members in three zones. One more node has joined for each of
+/// `spares`, in the zone of that member.
+fn run(members: usize, spares: &[usize], test: impl AsyncFnOnce(&Scenario) + 'static) {
+    let zones: Vec<usize> = (0..members).chain(spares.iter().copied()).collect();
+    let mut world = World::new(ClusterOptions::new(zones.len()), 1);
     world.client("user", async move |cluster| {
+        for (index, zone) in zones.into_iter().enumerate() {
+            cluster.set_zone(index, format!("zone-{}", zone % 3));
+        }
         cluster.bootstrap_first(members).await;
         for spare in members..cluster.len() {
             cluster.join(spare).await;
@@ -321,56 +239,88 @@ fn run(members: usize, spares: usize, test: impl AsyncFnOnce(&Scenario) + 'stati
     world.run();
 }
 
+/// Declares the tests of each fault, for each cluster size and its faulty members.
 macro_rules! matrix {
-    ($($module:ident: $fault:ident,)*) => {$(
-        mod $module {
-            use super::{Fault, run};
+    (@sizes $fault:ident [$($size:ident: $members:literal $victims:expr,)*]) => {$(
+        mod $size {
+            use crate::requests::single_faults::{FAULTY, Fault, HEALTHY, run};
 
-            fn check(members: usize, is_replaced: bool) {
-                run(members, 1, async move |scenario| Box::pin(scenario.check(Fault::$fault, is_replaced)).await);
+            fn check(replaced: Option<usize>) {
+                run($members, &[replaced.unwrap_or(FAULTY)], async move |scenario| {
+                    Box::pin(scenario.check(Fault::$fault, &$victims, replaced)).await;
+                });
             }
 
             #[test]
-            fn one_of_three() {
-                check(3, false);
+            fn alone() {
+                check(None);
             }
 
             #[test]
-            fn one_of_six() {
-                check(6, false);
+            fn while_it_is_replaced() {
+                check(Some(FAULTY));
             }
 
             #[test]
-            fn one_of_three_while_it_is_replaced() {
-                check(3, true);
-            }
-
-            #[test]
-            fn one_of_six_while_it_is_replaced() {
-                check(6, true);
+            fn while_another_is_replaced() {
+                check(Some(HEALTHY));
             }
         }
     )*};
+    ($sizes:tt $($module:ident: $fault:ident,)*) => {
+        $(mod $module { matrix!(@sizes $fault $sizes); })*
+    };
 }
 
 matrix! {
+    [one_of_three: 3 [FAULTY], one_of_six: 6 [FAULTY], zone_of_six: 6 [FAULTY, FAULTY + 3],]
     crashed: Crashed,
     frozen: Frozen,
     slow: Slow,
     cut_off: CutOff,
     cannot_connect: CannotConnect,
     cannot_be_reached: CannotBeReached,
+    gone: Gone,
+}
+
+matrix! {
+    [one_of_three: 3 [FAULTY], one_of_six: 6 [FAULTY],]
     disk_full: DiskFull,
     disk_hung: DiskHung,
     disk_unreadable: DiskUnreadable,
+    disk_corrupt: DiskCorrupt,
     disk_empty: DiskEmpty,
     disk_rolled_back: DiskRolledBack,
     wrong_clock: WrongClock,
+    dns_stale: DnsStale,
+    dns_down: DnsDown,
+    wrong_resolver: WrongResolver,
+    power_failure: PowerFailure,
+}
+
+#[test]
+fn restarted_members_are_reached_within_seconds_while_all_names_are_stale_or_dns_is_down() {
+    for (members, is_dns_down) in [(3, false), (6, false), (3, true)] {
+        run(members, &[], async move |scenario| {
+            let (cluster, all) = (&scenario.cluster, Vec::from_iter(0..members));
+            scenario.write_and_read(0..1).await;
+            dns::set_failing(all.iter().filter(|_| is_dns_down).map(|node| computer(id(*node))));
+            for node in 0..members {
+                fault::restart_at_new_ip(cluster, node, 200_000).await;
+                host::sleep(3000).await;
+                for other in 0..members {
+                    assert!(cluster.is_healthy(other).await.unwrap(), "{other} after {node}");
+                    let request = put(&format!("{node}-{other}"), "value", 3);
+                    cluster.kv(other).put(request).await.unwrap();
+                }
+            }
+        });
+    }
 }
 
 #[test]
 fn full_members_that_have_missed_writes_scale_out_and_hand_off_their_data() {
-    run(3, 3, async |scenario| {
+    run(3, &[0, 1, 2], async |scenario| {
         let cluster = &scenario.cluster;
         for full in [&[2][..], &[0, 1]] {
             for _ in 0..100 {
@@ -381,7 +331,7 @@ fn full_members_that_have_missed_writes_scale_out_and_hand_off_their_data() {
             }
             host::sleep(200).await;
         }
-        scenario.propose(&[0, 1, 2, 3, 4, 5], None).await;
+        scenario.propose(&[0, 1, 2, 3, 4, 5], None, None).await;
         wait_until("the change ends", || scenario.has_changed()).await;
         let has_no_strays = || async {
             let transition = cluster
@@ -405,7 +355,7 @@ fn full_members_that_have_missed_writes_scale_out_and_hand_off_their_data() {
 #[test]
 fn hung_disk_makes_its_node_unready_and_exit_unless_most_disks_hang() {
     for (hung, should_exit) in [(&[1][..], true), (&[1, 2], false), (&[0, 1, 2], false)] {
-        run(3, 0, async move |scenario| {
+        run(3, &[], async move |scenario| {
             let cluster = &scenario.cluster;
             for node in hung {
                 cluster.stall_disk(*node, 280_000);
@@ -438,7 +388,7 @@ fn hung_disk_makes_its_node_unready_and_exit_unless_most_disks_hang() {
 #[test]
 fn store_is_kept_after_brief_read_errors_or_if_another_replica_has_them_too() {
     for (unreadable, ms) in [(&[1][..], 15_000), (&[1, 2], 90_000)] {
-        run(3, 0, async move |scenario| {
+        run(3, &[], async move |scenario| {
             let cluster = &scenario.cluster;
             scenario.write_and_read(0..1).await;
             for node in unreadable {
