@@ -55,6 +55,8 @@ pub struct NodeReport {
     pub partitions_suspect: u32,
     /// The states in which the node is restricted or needs attention.
     pub conditions: Conditions,
+    /// The members that the node's failure detector considers unreachable.
+    pub unreached: Vec<String>,
     /// Estimated size of the live data in bytes.
     pub data_bytes: u64,
     /// The space on the data volume's file system. `None` if the node could not measure it.
@@ -93,8 +95,6 @@ pub struct DiskUsage {
 pub struct BriefReport {
     /// The status, in which `availability` is only the node's local estimate.
     pub report: NodeReport,
-    /// The members that the node's failure detector considers unreachable.
-    pub unreached: Vec<String>,
     /// True if the node knows of a ring transition in progress.
     pub is_in_transition: bool,
 }
@@ -217,12 +217,10 @@ impl Admin for GrpcAdmin {
     }
 
     async fn brief_status(&self, node: IpAddr) -> Result<BriefReport, AdminError> {
-        let mut status = self
+        let status = self
             .request_status(node, brief::request(pb::StatusRequest {}))
             .await?;
-        let unreached = std::mem::take(&mut status.unreached).into_iter();
         Ok(BriefReport {
-            unreached: unreached.map(|member| member.member_id).collect(),
             is_in_transition: status.transition.is_some(),
             report: parse_report(node, status)?,
         })
@@ -469,6 +467,11 @@ fn parse_report(node: IpAddr, status: pb::StatusResponse) -> Result<NodeReport, 
         hints: status.hints,
         partitions_suspect: status.partitions_suspect,
         conditions,
+        unreached: status
+            .unreached
+            .into_iter()
+            .map(|member| member.member_id)
+            .collect(),
         data_bytes: status.data_bytes,
         disk: disk.map(|(total_bytes, free_bytes)| DiskUsage {
             total_bytes,

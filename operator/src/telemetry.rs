@@ -57,6 +57,7 @@ pub struct Metrics {
     errors: Counter<u64>,
     leader: Gauge<u64>,
     backup_missed_runs: PerObjectGauge<3>,
+    backup_stalled: PerObjectGauge<3>,
     claims_terminating: PerObjectGauge<2>,
     partitions_stuck: PerObjectGauge<2>,
     expansions_blocked: PerObjectGauge<3>,
@@ -141,6 +142,12 @@ impl Metrics {
             "Scheduled runs of a DynamoBackup since its last complete backup finished.",
             ["namespace", "dynamo_cluster", "backup"],
         )?;
+        let backup_stalled = PerObjectGauge::new(
+            &registry,
+            "dynamo_backup_stalled",
+            "1 if a Job of a DynamoBackup has been unable to run for five minutes.",
+            ["namespace", "dynamo_cluster", "backup"],
+        )?;
         let claims_terminating = PerObjectGauge::new(
             &registry,
             "dynamo_claims_terminating",
@@ -184,6 +191,7 @@ impl Metrics {
             members_serving,
             condition,
             backup_missed_runs,
+            backup_stalled,
             claims_terminating,
             partitions_stuck,
             duration: meter
@@ -224,6 +232,11 @@ impl Metrics {
     /// and DynamoBackup.
     pub fn record_missed_backups(&self, labels: [&str; 3], runs: u32) {
         self.backup_missed_runs.set(labels, runs.into());
+    }
+
+    /// Records the `Stalled` condition of a DynamoBackup, with the labels of [`Self::record_missed_backups`].
+    pub fn record_backup_stalled(&self, labels: [&str; 3], is_stalled: bool) {
+        self.backup_stalled.set(labels, is_stalled.into());
     }
 
     /// Sets a cluster's gauges for data at risk: the number of deleted PVCs that pods still use, and the
@@ -286,6 +299,7 @@ impl Metrics {
         self.members_serving.expire(after);
         self.condition.expire(after);
         self.backup_missed_runs.expire(after);
+        self.backup_stalled.expire(after);
         self.claims_terminating.expire(after);
         self.partitions_stuck.expire(after);
     }

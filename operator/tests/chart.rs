@@ -157,10 +157,10 @@ fn golden_rules() -> Value {
         "pods/log: get",
         "pods/resize: patch",
         "pods: create delete get list patch watch",
-        "policy/poddisruptionbudgets: create get list patch watch",
+        "policy/poddisruptionbudgets: create delete get list patch watch",
         "resourcequotas: list",
         "secrets: create delete get list update",
-        "serviceaccounts: create get list patch watch",
+        "serviceaccounts: create delete get list patch watch",
         "services: create delete get list patch watch",
     ])
 }
@@ -527,6 +527,7 @@ fn exported_metrics() -> BTreeMap<String, BTreeSet<String>> {
         &serde_json::from_value(status).unwrap(),
     );
     operator.record_missed_backups(["shop", "demo", "nightly"], 2);
+    operator.record_backup_stalled(["shop", "demo", "nightly"], true);
     operator.record_data_risks(["shop", "demo"], 3, 256);
     operator.record_blocked_expansions(["shop", "demo"], &[("MaxSizeReached", 1)]);
     let operator = operator.encode().unwrap();

@@ -378,6 +378,28 @@ tests:
         exp_samples:
           - {labels: '{alertname="MemberIsolated", pod="a"}', value: 1}
 
+  - name: a member cannot resolve names, which stalls a rollout, and a backup cannot run
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_member_condition{pod="a", condition="DnsFailing"}', values: "1x20"}
+      - {series: 'dynamo_cluster_condition{condition="Stalled", status="True", reason="MembersImpaired"}', values: "1x20"}
+      - {series: 'dynamo_backup_stalled{backup="nightly"}', values: "1x20"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 1m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="DnsFailing"}', value: 1}
+          - {labels: '{alertname="ClusterStalled"}', value: 1}
+          - {labels: '{alertname="BackupStalled"}', value: 1}
+
+  - name: a ring change awaits manual approval
+    interval: 1m
+    input_series:
+      - {series: 'dynamo_cluster_condition{condition="Stalled", status="True", reason="WaitingForApproval"}', values: "1x20"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 15m, exp_samples: []}
+
   - name: two of three members are down, which isolates the third
     interval: 1m
     input_series:

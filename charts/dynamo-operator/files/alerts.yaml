@@ -122,10 +122,19 @@ groups:
             Check its outgoing connections and DNS.
             `dynamoctl --cluster {{ $labels.namespace }}/{{ $labels.dynamo_cluster }} status --all`
             shows the peers that it cannot reach.
+      - alert: DnsFailing
+        expr: dynamo_member_condition{condition="DnsFailing"} == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            {{ $labels.pod }} cannot resolve the names of its peers. Restarts and drains wait.
+          description: Check the cluster's DNS, and the pod's dnsPolicy and dnsConfig.
       - alert: MemberNotReady
         expr: |-
           max by (namespace, dynamo_cluster, pod, condition) (dynamo_member_condition{
-            condition=~"Draining|NoRing|Leaving|RolledBack|Confirming|AwaitingPeers|CheckingClock|Unconfirmed|PossiblyOutdated"
+            condition=~"Draining|NoRing|Leaving|RolledBack|Confirming|AwaitingPeers|CheckingClock|CheckingDns|Unconfirmed|PossiblyOutdated"
           }) == 1
         for: 30m
         labels:
@@ -413,6 +422,29 @@ groups:
           description: >-
             `dynamoctl --cluster {{ $labels.namespace }}/{{ $labels.dynamo_cluster }} change status`
             shows which members are blocking it.
+      # The operator has already waited. The window keeps a change of the reason from resetting the timer.
+      - alert: ClusterStalled
+        expr: |-
+          max by (namespace, dynamo_cluster) (max_over_time(dynamo_cluster_condition{
+            condition="Stalled", status="True", reason!="WaitingForApproval"
+          }[1m]))
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The operator cannot continue with {{ $labels.dynamo_cluster }} without an administrator.
+          description: >-
+            `kubectl -n {{ $labels.namespace }} describe dync {{ $labels.dynamo_cluster }}` shows the cause and
+            the remedy, in the condition Stalled.
+      - alert: BackupStalled
+        expr: max by (namespace, dynamo_cluster, backup) (dynamo_backup_stalled) == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A backup Job of {{ $labels.dynamo_cluster }} cannot run, and blocks later backups.
+          description: >-
+            `kubectl -n {{ $labels.namespace }} describe dynamobackup {{ $labels.backup }}` shows the cause.
       # `for` gives the second scheduled run an hour to complete. The ten-minute window keeps an operator
       # restart from resetting that timer.
       - alert: BackupLate

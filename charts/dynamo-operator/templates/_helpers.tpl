@@ -67,7 +67,8 @@ requests in earlier pod templates. */}}
   verbs: [get, list, create, delete]
 - apiGroups: [""]
   resources: [serviceaccounts]
-  verbs: [get, list, watch, create, patch]
+  # delete is never used. Where OwnerReferencesPermissionEnforcement is on, as on OpenShift, adopting needs it.
+  verbs: [get, list, watch, create, patch, delete]
 - apiGroups: [""]
   resources: [services]
   # delete is used only for the region Service, when spec.regions is removed.
@@ -84,7 +85,8 @@ requests in earlier pod templates. */}}
   verbs: [get, list, delete]
 - apiGroups: [policy]
   resources: [poddisruptionbudgets]
-  verbs: [get, list, watch, create, patch]
+  # delete: as for serviceaccounts.
+  verbs: [get, list, watch, create, patch, delete]
 - apiGroups: [""]
   resources: [pods]
   # create is used only for dry runs, to check that a replacement is admitted before a pod is terminated.

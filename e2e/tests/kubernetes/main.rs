@@ -12,6 +12,7 @@ mod clients;
 mod convergence;
 mod data;
 mod disaster;
+mod disruptions;
 mod drains;
 mod hooks;
 mod install;
@@ -173,6 +174,11 @@ const STAGES: &[&[Sequence]] = &[
         scenario!(drains::draining_one_zone_blocks_drain_of_another),
         scenario!(scaling::scale_in_and_scale_out_under_load_fail_no_request),
         scenario!(lab_lifecycle::deleting_lab_cluster_deletes_its_volumes),
+        scenario!(disruptions::restart_drains_bad_setting_and_move_of_three_members_fail_no_request),
+        scenario!(
+            disruptions::restart_drains_bad_setting_and_move_of_six_members_fail_no_request,
+            Whole
+        ),
         scenario!(install::recreated_cluster_adopts_retained_volumes),
         scenario!(disaster::lost_cluster_is_restored_with_different_topology),
         scenario!(

@@ -28,12 +28,15 @@ use self::{
 use super::{
     context::Context,
     jobs::{
-        api::{create_job, delete, ensure_service_account, final_output, missing_pod_reason},
+        api::{create_job, delete, ensure_service_account, final_output, force_delete, missing_pod_reason},
         credentials::{self, Credentials},
+        outcome::is_stuck_terminating,
     },
     k8s::{can_manage, contains_desired, hash_of, is_permanent_rejection, name_conflict_message, owner_of},
     model::cluster::RestoreState,
-    names, restore_state,
+    names,
+    plan::deadline::DEADLINE_S,
+    restore_state,
 };
 use crate::{
     admin::Admin,
@@ -53,6 +56,9 @@ const WHILE_STEADY: Duration = Duration::from_mins(1);
 /// Delay before a DynamoBackup is reconciled again while its Job runs, while a prerequisite such as its
 /// cluster is missing, or after an error.
 const WHILE_WAITING: Duration = Duration::from_secs(5);
+
+/// The reason of a backup whose Job cannot run.
+const WAITING: &str = "Waiting";
 
 /// Reconciles one DynamoBackup.
 ///
@@ -95,7 +101,22 @@ pub async fn reconcile<A: Admin>(
     let is_waiting =
         status.job.is_some() || matches!(update.reason, "ClusterNotFound" | "Restoring" | "NameTaken");
     let generation = backup.metadata.generation;
-    status.conditions = vec![conditions::condition(&old.conditions, update, generation, now)];
+    let stalled = stalled_condition(&old, &update, now);
+    let labels = [
+        &backup.namespace().unwrap_or_default(),
+        &backup.spec.cluster,
+        &backup.name_any(),
+    ];
+    let is_stalled = stalled
+        .as_ref()
+        .is_some_and(|stalled| stalled.truth == ConditionStatus::True);
+    context
+        .metrics
+        .record_backup_stalled(labels.map(String::as_str), is_stalled);
+    let updates = [update].into_iter().chain(stalled);
+    status.conditions = updates
+        .map(|update| conditions::condition(&old.conditions, update, generation, now))
+        .collect();
     if status != old {
         let patch = json!({
             "apiVersion": DynamoBackup::api_version(&()),
@@ -112,6 +133,29 @@ pub async fn reconcile<A: Admin>(
     } else {
         WHILE_STEADY
     }))
+}
+
+/// Returns the `Stalled` condition, which exists only while a Job cannot run, and becomes true after
+/// [`DEADLINE_S`].
+fn stalled_condition(
+    old: &DynamoBackupStatus,
+    ready: &ConditionUpdate,
+    now: Timestamp,
+) -> Option<ConditionUpdate> {
+    let is_overdue = conditions::find(&old.conditions, conditions::STALLED).is_some_and(|old| {
+        old.status == "True" || now.duration_since(old.last_transition_time.0).as_secs() >= DEADLINE_S
+    });
+    let (truth, message) = if is_overdue {
+        let remedy =
+            "Resolve that, or correct the spec. No later backup starts before the Job ends or is deleted";
+        (
+            ConditionStatus::True,
+            format!("{}. {remedy}", conditions::truncate(ready.message.clone(), 800)),
+        )
+    } else {
+        (ConditionStatus::False, ready.message.clone())
+    };
+    (ready.reason == WAITING).then(|| ConditionUpdate::new(conditions::STALLED, truth, WAITING, message))
 }
 
 /// Logs a failed reconcile pass and schedules a retry.
@@ -148,7 +192,7 @@ async fn run_pass<A: Admin>(
 ) -> Result<ConditionUpdate, kube::Error> {
     let (client, image) = (&context.client, &context.dynamoctl_image);
     let namespace = backup.namespace().unwrap_or_default();
-    let runs = runs(client, backup).await?;
+    let runs = runs(client, backup, now).await?;
     for (run, end) in runs::newly_finished(status, &runs) {
         let output = final_output(client, &namespace, run.pod.as_deref(), &run.output).await?;
         runs::record_result(status, run, end, &output);
@@ -274,7 +318,7 @@ fn ready_condition(
     if let Some(job) = &status.job {
         let run = runs.iter().find(|run| run.name == *job);
         return match run.and_then(|run| run.pending_reason.as_ref()) {
-            Some(cause) => not_ready("Waiting", format!("Job {job} is not running yet: {cause}")),
+            Some(cause) => not_ready(WAITING, format!("Job {job} is not running: {cause}")),
             // A one-off backup is not Ready until it finishes, so that users can wait for the condition.
             None if failed.is_some() || backup.spec.schedule.is_none() => {
                 not_ready("Running", format!("Job {job} is creating a backup"))
@@ -337,16 +381,19 @@ fn ready_condition(
     }
 }
 
-/// Lists all Jobs of a DynamoBackup, including those created manually.
-async fn runs(client: &Client, backup: &DynamoBackup) -> Result<Vec<BackupRun>, kube::Error> {
+/// Lists all Jobs of a DynamoBackup, including those created manually. Removes their pods from dead
+/// Kubernetes nodes, so that the Jobs fail and later backups can start.
+async fn runs(client: &Client, backup: &DynamoBackup, now: Timestamp) -> Result<Vec<BackupRun>, kube::Error> {
     let namespace = backup.namespace().unwrap_or_default();
     let owned = ListParams::default().labels(&format!("{}={}", names::BACKUP, backup.name_any()));
     let jobs = Api::<Job>::namespaced(client.clone(), &namespace)
         .list(&owned)
         .await?;
-    let pods = Api::<Pod>::namespaced(client.clone(), &namespace)
-        .list(&owned)
-        .await?;
+    let api = Api::<Pod>::namespaced(client.clone(), &namespace);
+    let pods = api.list(&owned).await?;
+    for pod in pods.iter().filter(|pod| is_stuck_terminating(pod, now)) {
+        force_delete(&api, pod).await?;
+    }
     let runs = jobs
         .iter()
         .filter_map(|job| Some((job, BackupRun::from_job(job, &pods.items, backup)?)));

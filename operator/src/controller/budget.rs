@@ -5,11 +5,9 @@ use std::collections::BTreeSet;
 
 use dynamo_core::ring::Placement;
 
-use super::model::{
-    cluster::ValidatedCluster,
-    members::{MemberState, MemberView},
-    observed::Observed,
-    rings::Rings,
+use super::{
+    disruption,
+    model::{cluster::ValidatedCluster, members::MemberView, observed::Observed, rings::Rings},
 };
 use crate::ring;
 
@@ -19,8 +17,8 @@ pub struct Budget {
     /// If set, all members of this zone may be evicted, and no others. If `None`, one member of any zone may
     /// be evicted at a time.
     pub zone: Option<String>,
-    /// Pods of members that are not in the ring that currently serves requests. These pods can always be
-    /// evicted, and do not count against the disruption budget.
+    /// Pods that can always be evicted, and do not count against the budget: those of members outside the serving
+    /// ring, and that of an impaired member whose zone is not exempt.
     pub idle: Vec<String>,
     /// The number of pods outside `zone` and `idle` that must stay ready. `None` for a new or stopped
     /// cluster.
@@ -64,9 +62,11 @@ pub fn one_member(observed: &Observed, rings: &Rings) -> Budget {
     }
 }
 
-/// Computes the disruption budget. Any single member may be evicted. Once a member is down, the rest of its
-/// zone may be evicted too, if every partition keeps its quorum without that zone. A paused cluster exempts
-/// no zone, because its nodes may use other quorums than its spec.
+/// Computes the disruption budget, which allows only the evictions that are [safe](disruption).
+///
+/// In a healthy cluster, any single member may be evicted. Otherwise only the member whose absence leaves a healthy
+/// cluster may be, together with its zone if every partition keeps its quorum without that zone. A paused cluster
+/// exempts no zone, because its nodes may use other quorums than its spec.
 pub fn budget(
     cluster: &ValidatedCluster,
     observed: &Observed,
@@ -77,45 +77,57 @@ pub fn budget(
     if cluster.should_stop && observed.pods.is_empty() {
         return Budget::default();
     }
-    let mut budget = one_member(observed, &cluster.rings);
-    let ring = ring.filter(|_| !cluster.spec.paused);
-    if let Some(zone) = ring.and_then(|ring| exempt_zone(cluster, members, ring)) {
-        let exempt = members
-            .iter()
-            .filter(|member| member.in_ring && member.zone == zone)
-            .count();
-        // All other members must stay ready.
-        budget.available_min = budget
-            .available_min
-            .map(|all_but_one| (all_but_one + 1).saturating_sub(exempt));
-        budget.zone = Some(zone);
+    let budget = one_member(observed, &cluster.rings);
+    let obstacles = disruption::in_ring(members, observed.at);
+    if obstacles.is_empty() {
+        return budget;
     }
-    budget
+    // Evicting a pod whose PVC was deleted destroys its volume, so such a pod always counts against the budget.
+    let loses_volume = |member: &MemberView| cluster.deleted_pvc_members.contains(&member.id);
+    let ring = ring.filter(|_| !cluster.spec.paused);
+    for suspect in disruption::suspects(members, &obstacles) {
+        let in_zone = |member: &&MemberView| member.zone == suspect.zone;
+        let zone: Vec<&MemberView> = members
+            .iter()
+            .filter(|member| member.in_ring)
+            .filter(in_zone)
+            .collect();
+        let is_expendable = |ring| {
+            let stays = |id: &str| zone.iter().all(|member| member.id != id);
+            ring::partitions_without_quorum(ring, cluster.quorum_needed(), stays) == 0
+        };
+        if !suspect.zone.is_empty()
+            && disruption::can_stop(&obstacles, &zone)
+            && ring.is_some_and(is_expendable)
+            && !members.iter().filter(in_zone).any(loses_volume)
+        {
+            return Budget {
+                zone: Some(suspect.zone.to_owned()),
+                ..budget.require_all_but(zone.len())
+            };
+        }
+        if disruption::can_stop(&obstacles, &[suspect]) {
+            return match (loses_volume(suspect), suspect.has_ready_pod()) {
+                (false, _) => budget.exempt_only(&suspect.id),
+                (true, false) => budget,
+                (true, true) => budget.require_all_but(0),
+            };
+        }
+    }
+    budget.require_all_but(0)
 }
 
-/// Returns the only zone in which members are down, if the cluster can do without that whole zone.
-fn exempt_zone(cluster: &ValidatedCluster, members: &[MemberView<'_>], ring: &Placement) -> Option<String> {
-    let serving = || members.iter().filter(|member| member.in_ring);
-    let is_valid = |member: &&MemberView| member.state == MemberState::Valid;
-    let down_zones: BTreeSet<&str> = serving()
-        .filter(|member| !is_valid(member))
-        .map(|member| member.zone)
-        .collect();
-    let only_down_zone = down_zones
-        .first()
-        .filter(|zone| down_zones.len() == 1 && !zone.is_empty());
-    let is_expendable = |zone: &&&str| {
-        let stays = |id: &str| serving().any(|member| member.id == id && member.zone != **zone);
-        ring::partitions_without_quorum(ring, cluster.quorum_needed(), stays) == 0
-    };
-    // Evicting a pod whose PVC was deleted destroys its volume, so such a zone is always drained one pod at a
-    // time.
-    let loses_volumes = |zone: &&str| {
-        let mut is_valid = members.iter().filter(|member| member.zone == *zone);
-        is_valid.any(|member| cluster.deleted_pvc_members.contains(&member.id))
-    };
-    only_down_zone
-        .filter(is_expendable)
-        .filter(|zone| !loses_volumes(zone))
-        .map(|zone| (*zone).to_owned())
+impl Budget {
+    /// Turns a budget of [`one_member`] into one that allows the eviction of this ring member, and of no other.
+    #[must_use]
+    pub fn exempt_only(mut self, member: &str) -> Self {
+        self.idle.push(member.to_owned());
+        self.require_all_but(1)
+    }
+
+    fn require_all_but(mut self, exempt: usize) -> Self {
+        let required = |all_but_one: usize| (all_but_one + 1).saturating_sub(exempt);
+        self.available_min = self.available_min.map(required);
+        self
+    }
 }

@@ -173,13 +173,30 @@ fn desired(
     let layout = zones.into_iter().map(|(zone, weight)| ZoneLayout {
         stateful_set: set(&zone),
         members: 0,
+        temporary: 0,
         leaving: false,
         zone,
         weight,
     });
     let mut layout: Vec<_> = layout.collect();
     distribute_members(&mut layout, cluster.spec.members, observed);
+    for zone in &mut layout {
+        add_temporary_members(zone, observed);
+    }
     Ok(layout)
+}
+
+/// Adds one member to the zone for each of its members that is being evacuated, so that the zone keeps its replicas
+/// and its capacity. The member leaves again once the evacuated pod has been recreated.
+fn add_temporary_members(zone: &mut ZoneLayout, observed: &Observed) {
+    let mut ordinal = 0;
+    while ordinal < zone.members {
+        let pod = observed.pods.get(&names::member_id(&zone.stateful_set, ordinal));
+        if pod.is_some_and(|pod| pod.evacuate && !pod.deleting) {
+            (zone.members, zone.temporary) = (zone.members + 1, zone.temporary + 1);
+        }
+        ordinal += 1;
+    }
 }
 
 /// Distributes members across zones as evenly as possible. The remainder goes first to zones that already
@@ -189,7 +206,11 @@ fn distribute_members(zones: &mut [ZoneLayout], members: i32, observed: &Observe
     let count = u32::try_from(zones.len()).unwrap_or(1).max(1);
     let each = members / count;
     let mut order: Vec<&mut ZoneLayout> = zones.iter_mut().collect();
-    order.sort_by_key(|zone| observed.pod_count(&zone.stateful_set) <= each);
+    order.sort_by_key(|zone| {
+        let set = observed.stateful_sets.get(&zone.stateful_set);
+        let recorded = set.and_then(|set| set.permanent_members);
+        recorded.unwrap_or_else(|| observed.pod_count(&zone.stateful_set)) <= each
+    });
     for (zone, index) in order.into_iter().zip(0..) {
         zone.members = each + u32::from(index < members % count);
     }
@@ -210,6 +231,7 @@ fn zones_from_stateful_sets(observed: &Observed) -> Vec<ZoneLayout> {
         zone: set.zone.clone(),
         stateful_set: name.clone(),
         members: set.members,
+        temporary: 0,
         weight: set.weight,
         leaving: false,
     };
@@ -237,6 +259,7 @@ fn zones_from_pvcs(observed: &Observed) -> Vec<ZoneLayout> {
             zone: pvc.zone.clone(),
             stateful_set: set.clone(),
             members: 0,
+            temporary: 0,
             weight: 1,
             leaving: false,
         });
@@ -323,10 +346,7 @@ pub fn eligible<'a>(cluster: &DynamoCluster, nodes: &'a [K8sNode]) -> Vec<&'a K8
                     .iter()
                     .any(|t| tolerates(t, key, value, effect))
         };
-        let selected = placement
-            .node_selector
-            .iter()
-            .all(|(key, value)| node.labels.get(key) == Some(value));
+        let selected = node.matches(&placement.node_selector);
         !node.cordoned && selected && node.taints.iter().all(tolerated)
     };
     let control_plane = |node: &K8sNode| node.labels.contains_key("node-role.kubernetes.io/control-plane");

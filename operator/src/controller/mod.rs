@@ -36,7 +36,11 @@ pub mod validate;
 
 pub mod ring_change;
 
+pub mod capacity;
+
 pub mod topology;
+
+pub mod disruption;
 
 pub mod budget;
 

@@ -24,13 +24,15 @@ pub const ZONE: &str = "dynamo.rs/zone";
 pub const STATEFUL_SET: &str = "dynamo.rs/stateful-set";
 /// On StatefulSets: the ring weight of each member.
 pub const WEIGHT: &str = "dynamo.rs/weight";
+/// On a StatefulSet with temporary or leaving members: its share of `spec.members`.
+pub const MEMBERS: &str = "dynamo.rs/members";
 /// Annotation on generated objects: the hash of the desired state that the operator last applied. It lets the
 /// operator detect that a field was removed from the desired state.
 pub const DESIRED_HASH: &str = "dynamo.rs/desired-hash";
 /// On pods: the hash of the template that they were created from.
 pub const TEMPLATE_HASH: &str = "dynamo.rs/template-hash";
-/// Set to "true" on a pod by an administrator: moves the member's data to other members, then recreates the
-/// pod and its PVC.
+/// Set to "true" on a pod by an administrator: moves the member's data to a temporary member, then
+/// recreates the pod and its PVC.
 pub const EVACUATE: &str = "dynamo.rs/evacuate";
 /// Set to "true" on a PVC by an administrator: keeps pods from using the volume, while its member stays in
 /// the ring.

@@ -90,7 +90,7 @@ pub async fn observe<A: Admin>(
     let mut pvcs: BTreeMap<String, PvcInfo> = pvcs.iter().map(|pvc| (pvc.name_any(), pvc.into())).collect();
     let provisioning_error = provisioning_error(client, &namespace, &pods, &pvcs).await;
     let is_scaling_up = is_scaling_up(client, &namespace, &pods).await;
-    volumes::find_lost(client, &pods, &mut pvcs, k8s_nodes.as_deref()).await?;
+    volumes::inspect(client, &stateful_sets, &pods, &mut pvcs, k8s_nodes.as_deref()).await?;
     let at = (context.now)();
     if let Some(tls_secrets) = &mut tls_secrets {
         tls_secrets.regions = regions::read(client, cluster).await?;

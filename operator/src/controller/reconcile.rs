@@ -171,29 +171,14 @@ async fn run_pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Res
     let cluster = match validate::validate(&source, &observed, &context.defaults) {
         Ok(cluster) => cluster,
         Err(error) => {
-            let budget_result = Box::pin(write_budget_of_invalid(context, &source, &observed)).await;
-            let mut status = status::invalid(&source, &observed, &error, (context.now)());
-            let volumes = plan::auto_expand::plan_for_invalid(&source.spec.storage, &observed);
-            let blocked = status::add_disk_space_status(
+            return Box::pin(report_invalid(
+                context,
                 &source,
-                &volumes,
-                true,
-                &BTreeMap::new(),
-                observed.at,
-                &mut status,
-            );
-            context.metrics.record_blocked_expansions(
-                [&source.namespace().unwrap_or_default(), &source.name_any()],
-                &blocked,
-            );
-            context.metrics.record_cluster(&source, &status);
-            apply::patch_status(client, &source, &status).await?;
-            publish(context, &source, status::events(&source, &status, &[])).await;
-            budget_result?;
-            return match restart_errors.pop() {
-                Some(error) => Err(error.into()),
-                None => Ok(Action::requeue(WHILE_STALLED)),
-            };
+                &observed,
+                &error,
+                restart_errors,
+            ))
+            .await;
         }
     };
     let source = status::without_copied_status(source, &cluster);
@@ -205,11 +190,15 @@ async fn run_pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Res
         Ok(renewal) => (renewal, None),
         Err(error) => (None, Some(error)),
     };
-    let desired = build::Desired {
+    let mut desired = build::Desired {
         renewal: renewal.clone(),
         ..objects
     };
     let plan = plan::plan(&cluster, &desired, &observed, &source, topology, preview.as_ref());
+    if let Some(member) = &plan.exempt {
+        let budget = budget::one_member(&observed, &cluster.rings).exempt_only(member);
+        desired.pdb = build::pdb(&cluster.namespace, &cluster.owner, &budget)?;
+    }
     let inputs = apply::ApplyInputs {
         source: &source,
         cluster: &cluster,
@@ -242,7 +231,7 @@ async fn run_pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Res
         .record_blocked_expansions([&cluster.namespace, &cluster.name], &blocked);
     status::add_security_status(&source, &cluster, &observed, renewal.as_ref(), &mut status);
     status::add_regions_status(&source, &cluster, &observed, &plan.members, &mut status);
-    restore::advance(context, inputs, &mut status).await;
+    let is_restore_running = restore::advance(context, inputs, &mut status).await;
     Box::pin(pause::report_deferred_changes(
         client,
         &context.defaults,
@@ -252,6 +241,9 @@ async fn run_pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Res
         &mut status,
     ))
     .await?;
+    if !is_restore_running {
+        status::enforce_deadline(&source, &plan.deadline, &mut status, observed.at);
+    }
     let cluster_events = status::events(&source, &status, &done);
     context.metrics.record_cluster(&source, &status);
     apply::patch_status(client, &source, &status).await?;
@@ -266,6 +258,8 @@ async fn run_pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Res
         Some(error) => Err(error.into()),
         None if !done.is_empty() => Ok(Action::requeue(AFTER_STEP)),
         None => Ok(Action::requeue(match plan.state {
+            // The disruption budget must follow the members' health.
+            plan::ReconcileState::Steady if !plan.is_healthy => WHILE_WAITING,
             plan::ReconcileState::Progressing(..) => WHILE_WAITING,
             plan::ReconcileState::Steady => {
                 if conditions::is_true(&status.conditions, conditions::READY) {
@@ -279,6 +273,33 @@ async fn run_pass<A: Admin>(cached: &DynamoCluster, context: &Context<A>) -> Res
             | plan::ReconcileState::Paused
             | plan::ReconcileState::Stopped => WHILE_STALLED,
         })),
+    }
+}
+
+/// Ends the pass of a cluster that failed validation. `restart_errors` are the errors of the pass so far.
+async fn report_invalid<A: Admin>(
+    context: &Context<A>,
+    source: &DynamoCluster,
+    observed: &Observed,
+    error: &validate::ValidateError,
+    mut restart_errors: Vec<apply::ApplyError>,
+) -> Result<Action, ReconcileError> {
+    let budget_result = Box::pin(write_budget_of_invalid(context, source, observed)).await;
+    let mut status = status::invalid(source, observed, error, (context.now)());
+    let volumes = plan::auto_expand::plan_for_invalid(&source.spec.storage, observed);
+    let blocked =
+        status::add_disk_space_status(source, &volumes, true, &BTreeMap::new(), observed.at, &mut status);
+    context.metrics.record_blocked_expansions(
+        [&source.namespace().unwrap_or_default(), &source.name_any()],
+        &blocked,
+    );
+    context.metrics.record_cluster(source, &status);
+    apply::patch_status(&context.client, source, &status).await?;
+    publish(context, source, status::events(source, &status, &[])).await;
+    budget_result?;
+    match restart_errors.pop() {
+        Some(error) => Err(error.into()),
+        None => Ok(Action::requeue(WHILE_STALLED)),
     }
 }
 

@@ -49,12 +49,12 @@ mod runner;
 const BACKUP_MISMATCH: &str = "BackupMismatch";
 
 /// Advances the restore of a new cluster, and updates `status`. Errors are reported in the `Restored`
-/// condition.
+/// condition. Returns true if the restore's Job is at work, for which no deadline applies.
 pub async fn advance<A: Admin>(
     context: &Context<A>,
     inputs: ApplyInputs<'_>,
     status: &mut DynamoClusterStatus,
-) {
+) -> bool {
     let (source, now) = (inputs.source, inputs.observed.at);
     if !inputs.cluster.initialized {
         // The annotations are being written in this pass. Until then only the status records the restore
@@ -63,7 +63,7 @@ pub async fn advance<A: Admin>(
         let known = old.filter(|known| known.type_ == RESTORED && state(source).is_some());
         status.conditions.extend(known.cloned());
         status.restored.take_if(|_| state(source).is_none());
-        return;
+        return false;
     }
     let from = requested_backup(source);
     let reports = inputs.plan.members.iter().filter_map(|member| member.report);
@@ -71,6 +71,7 @@ pub async fn advance<A: Admin>(
     if matches!(progress, Progress::Unfinished) && inputs.cluster.restore != Some(RestoreState::Pending) {
         report_unmanaged_restore(inputs, status);
     }
+    let mut is_running = false;
     let update = match inputs.cluster.restore {
         // The volumes of an earlier cluster, or a restore by a user.
         None if let Progress::Restored(report) = &progress
@@ -90,7 +91,7 @@ pub async fn advance<A: Admin>(
             (from.is_some() || is_incomplete).then(|| result::condition(backup, from))
         }
         Some(RestoreState::Pending) => {
-            let update = Box::pin(advance_pending(context, inputs, status)).await;
+            let update = Box::pin(advance_pending(context, inputs, status, &mut is_running)).await;
             let update = update.unwrap_or_else(|error| Some(api_failure(from, &error)));
             update.inspect(|update| withhold_ready(inputs, update, status))
         }
@@ -98,6 +99,7 @@ pub async fn advance<A: Admin>(
     if let Some(update) = update {
         set_condition(source, status, update, now);
     }
+    is_running
 }
 
 /// Reports a restore that a user has started, or that an earlier cluster has left on these volumes.
@@ -149,11 +151,12 @@ fn withhold_ready(inputs: ApplyInputs<'_>, restored: &ConditionUpdate, status: &
 }
 
 /// Takes one step towards the [`Goal`]. Returns the `Restored` condition, or `None` once the restore is
-/// cancelled.
+/// cancelled. Sets `is_running` if the Job is at work and needs no member that is down.
 async fn advance_pending<A: Admin>(
     context: &Context<A>,
     inputs: ApplyInputs<'_>,
     status: &mut DynamoClusterStatus,
+    is_running: &mut bool,
 ) -> Result<Option<ConditionUpdate>, kube::Error> {
     let (source, cluster) = (inputs.source, inputs.cluster);
     if source.spec.paused {
@@ -175,6 +178,8 @@ async fn advance_pending<A: Admin>(
         Goal::Record(report) => return record(context, inputs, &runner, report, status).await.map(Some),
         Goal::RunJob => {
             let delay = members.start_delay(conditions::is_true(&status.conditions, READY));
+            *is_running =
+                runner.is_running() && inputs.plan.members.iter().all(|member| member.report.is_some());
             runner.run(&context.dynamoctl_image, delay).await?
         }
         Goal::Verify(cause) => {

@@ -14,8 +14,8 @@ use super::{
         cluster::ValidatedCluster,
         members::{MemberState, MemberView},
         observed::{Observed, Preview},
+        rings::Rings,
     },
-    names,
 };
 use crate::crd::{Rebalance, ZonePolicy, conditions::truncate};
 
@@ -34,9 +34,8 @@ pub enum NextRing {
     Propose(pb::RingTarget),
 }
 
-/// Maximum percentage of a remaining member's volume that data may fill after a scale-in. The operator blocks
-/// a scale-in that would exceed it. The rest is reserved for storage engine overhead and for growth.
-const FILL_PERCENT_MAX: u128 = 80;
+/// The time for which an evacuation waits for Kubernetes to schedule its temporary member, if it can do without.
+const PLACEMENT_WAIT_S: i64 = 60;
 
 /// Returns the ring change that the spec requires, or the reason why it cannot start.
 pub fn change(
@@ -57,20 +56,15 @@ pub fn change(
     planner.change()
 }
 
-/// Returns the desired members whose pods have the evacuate annotation and are not being deleted.
-pub fn evacuating<'a>(
-    members: &'a [MemberView<'_>],
-    observed: &Observed,
-) -> impl Iterator<Item = &'a MemberView<'a>> {
-    let annotated: BTreeSet<&String> = observed
-        .pods
-        .iter()
-        .filter(|(_, pod)| pod.evacuate && !pod.deleting)
-        .map(|(name, _)| name)
-        .collect();
-    members
-        .iter()
-        .filter(move |member| member.wanted && annotated.contains(&member.id))
+/// Returns true if a transition is in progress, and `target` has the members of its proposed ring or its base ring.
+/// Such a change needs no checks: they passed at its start, and reverting is always allowed.
+pub fn is_started_or_reverted(rings: &Rings, target: &[pb::TargetMember]) -> bool {
+    let ids: BTreeSet<&String> = target.iter().map(|member| &member.member_id).collect();
+    let mut known = rings
+        .newest()
+        .into_iter()
+        .chain(rings.base.as_ref().map(|base| &base.members));
+    rings.change.is_some() && known.any(|members| members.iter().eq(ids.iter().copied()))
 }
 
 struct ChangePlanner<'a> {
@@ -82,15 +76,13 @@ struct ChangePlanner<'a> {
 
 impl ChangePlanner<'_> {
     fn change(&self) -> NextRing {
-        let (target, too_few) = self.target();
+        let target = self.target();
         let base = self.base();
         let same_members = target.len() == base.len() && target.iter().all(|member| base.contains(member));
         let partitions = self.partitions(same_members);
         let changing = self.cluster.rings.change.is_some();
         if same_members && partitions == 0 && !changing {
-            return too_few.map_or(NextRing::None, |reason| {
-                NextRing::Blocked("EvacuationBlocked", reason)
-            });
+            return NextRing::None;
         }
         if let Some(obstacle) = self.obstacle(&target) {
             return obstacle;
@@ -125,50 +117,48 @@ impl ChangePlanner<'_> {
         if let Some(waiting) = self.wait_for_new_members(target) {
             return Some(waiting);
         }
-        let ids: BTreeSet<&str> = target.iter().map(|member| member.member_id.as_str()).collect();
-        let newest = rings.newest().into_iter().flatten().map(String::as_str);
-        // Skip the checks if this transition has already started: they passed at its start, and data has been
-        // moving since. Reverting to the base ring is always allowed.
-        let in_progress = rings.change.is_some()
-            && (newest.eq(ids.iter().copied()) || base.members.iter().map(String::as_str).eq(ids));
-        if in_progress {
+        if is_started_or_reverted(rings, target) {
             return None;
         }
         self.check_zones(target)
-            .or_else(|| self.check_disk_space(target))
             .or_else(|| self.wait_for_down_members(target))
     }
 
-    /// Returns the members of the target ring: all desired members except those being evacuated, as long as
-    /// at least N remain. Also returns a message that lists the members that cannot be evacuated, if any.
-    fn target(&self) -> (Vec<pb::TargetMember>, Option<String>) {
+    /// Returns the members of the target ring: all desired members except those being evacuated.
+    ///
+    /// An evacuation continues without its temporary member if Kubernetes has no place for the pod, and the other
+    /// members keep all replicas and zones.
+    fn target(&self) -> Vec<pb::TargetMember> {
         let factor = usize::try_from(self.cluster.spec.replication.factor).unwrap_or(0);
-        let wanted: Vec<&MemberView> = self.members.iter().filter(|member| member.wanted).collect();
-        let spare = wanted.len().saturating_sub(factor);
-        let leaving: Vec<&str> = evacuating(self.members, self.observed)
-            .map(|member| member.id.as_str())
-            .collect();
-        let (removed, retained) = leaving.split_at(leaving.len().min(spare));
-        let target = wanted
-            .iter()
-            .filter(|member| !removed.contains(&member.id.as_str()))
-            .map(|member| pb::TargetMember {
-                member_id: member.id.clone(),
-                zone: member.zone.to_owned(),
-                weight: self.weight(&member.id),
-                replaces: String::new(),
-            });
-        let reason = (!retained.is_empty()).then(|| {
-            format!(
-                "{} cannot be evacuated: {} members are needed to keep {factor} replicas of every key without it, and the spec asks for {}. Raise spec.members by {}, or remove annotation {} from the pod",
-                format_list(retained.iter().copied()),
-                factor + 1,
-                wanted.len(),
-                retained.len(),
-                names::EVACUATE
-            )
-        });
-        (target.collect(), reason)
+        let stays = |member: &&MemberView| member.wanted && !member.is_evacuating();
+        let all: Vec<&MemberView> = self.members.iter().filter(stays).collect();
+        let (unplaced, placed): (Vec<&MemberView>, Vec<&MemberView>) =
+            all.iter().partition(|member| self.is_unplaced_temporary(member));
+        let keeps_zone = |member: &&MemberView| placed.iter().any(|other| other.zone == member.zone);
+        let target = if placed.len() >= factor && unplaced.iter().all(keeps_zone) {
+            placed
+        } else {
+            all
+        };
+        let to_target = |member: &MemberView| pb::TargetMember {
+            member_id: member.id.clone(),
+            zone: member.zone.to_owned(),
+            weight: self.weight(&member.id),
+            replaces: String::new(),
+        };
+        target.into_iter().map(to_target).collect()
+    }
+
+    fn is_unplaced_temporary(&self, member: &MemberView) -> bool {
+        let is_overdue = |since| self.observed.at.duration_since(since).as_secs() >= PLACEMENT_WAIT_S;
+        let is_unschedulable = member
+            .pod
+            .and_then(|pod| pod.unscheduled_since)
+            .is_some_and(is_overdue);
+        let is_rejected = self.observed.pod_creation_errors.contains_key(&member.id);
+        member.temporary
+            && !member.listed
+            && (is_rejected || (is_unschedulable && !self.observed.is_scaling_up))
     }
 
     fn weight(&self, member: &str) -> u32 {
@@ -245,51 +235,6 @@ impl ChangePlanner<'_> {
         })
     }
 
-    /// Returns `NextRing::Blocked` if the remaining members, `target`, lack the disk space for the data of
-    /// the leaving members.
-    fn check_disk_space(&self, target: &[pb::TargetMember]) -> Option<NextRing> {
-        let stays = |id: &str| target.iter().any(|member| member.member_id == id);
-        let ring = self.ring.ring();
-        if ring.members().iter().all(|member| stays(member.id.as_str())) {
-            return None;
-        }
-        let total: u64 = self
-            .members
-            .iter()
-            .filter(|member| member.in_ring)
-            .filter_map(|member| member.report)
-            .fold(0, |sum, report| sum.saturating_add(report.data_bytes));
-        let weights: u64 = target.iter().map(|member| u64::from(member.weight)).sum();
-        let full = target.iter().find_map(|member| {
-            let share = u128::from(total) * u128::from(member.weight) / u128::from(weights.max(1));
-            let share = u64::try_from(share).unwrap_or(u64::MAX);
-            let volume = self.volume(&member.member_id);
-            (share > usable_bytes(volume)).then_some((&member.member_id, share, volume))
-        })?;
-        let (member, share, volume) = full;
-        let message = format!(
-            "{} of {} members would leave, and {member} would then hold about {} of data. Its volume has \
-             {}, of which data may fill {}. No data is moved. Keep more members, raise storage.size, or \
-             delete data",
-            ring.members().iter().filter(|m| !stays(m.id.as_str())).count(),
-            ring.members().len(),
-            format_bytes(share),
-            format_bytes(volume),
-            format_bytes(usable_bytes(volume)),
-        );
-        Some(NextRing::Blocked("ScaleDownBlocked", message))
-    }
-
-    /// Returns the capacity of a member's volume, in bytes. Falls back to the requested size if the capacity
-    /// is unknown.
-    fn volume(&self, member: &str) -> u64 {
-        let pvc = self.observed.pvcs.get(&names::pvc(member));
-        let size = pvc.and_then(|pvc| pvc.capacity.as_ref().or(pvc.size.as_ref()));
-        size.unwrap_or(self.cluster.new_volume_size())
-            .bytes()
-            .unwrap_or(0)
-    }
-
     /// Delays a new transition while a ring member is down, because the transition would only wait for that
     /// member while every write goes to both rings. A recovering member does not delay joins, but does delay
     /// the removal of any other member.
@@ -335,11 +280,6 @@ impl ChangePlanner<'_> {
         );
         Some(NextRing::Wait("MembersNotValid", truncate(message, 900)))
     }
-}
-
-/// Returns the number of bytes that data may fill on a volume of the given size.
-fn usable_bytes(volume: u64) -> u64 {
-    u64::try_from(u128::from(volume) * FILL_PERCENT_MAX / 100).unwrap_or(u64::MAX)
 }
 
 /// Returns the reason and message if a previewed change must not be proposed, because it would worsen a

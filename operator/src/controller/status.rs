@@ -9,7 +9,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::runtime::events::EventType;
 
 use self::health::{
-    TEMPLATE_EDITED, balanced, for_new_region, quorum, ready, reconciling, stalled, with_template_edits,
+    TEMPLATE_EDITED, UNEQUAL_ZONES, balanced, for_new_region, quorum, ready, reconciling, stalled,
+    with_template_edits,
 };
 use super::{
     apply::{ApplyError, CompletedAction},
@@ -20,7 +21,10 @@ use super::{
         observed::{Observed, Preview},
     },
     names,
-    plan::{Plan, ReconcileState, combine_problems},
+    plan::{
+        Plan, ReconcileState, combine_problems,
+        deadline::{DEADLINE_S, Deadline, progress},
+    },
     validate::ValidateError,
 };
 use crate::{
@@ -32,6 +36,7 @@ use crate::{
 };
 
 mod clocks;
+mod deadline;
 mod disk_space;
 mod faults;
 mod health;
@@ -41,6 +46,7 @@ mod transition;
 mod unchecked;
 mod zones;
 
+pub use deadline::enforce_deadline;
 pub use disk_space::add_disk_space_status;
 pub use regions::add_regions_status;
 pub use security::add_security_status;
@@ -93,6 +99,14 @@ pub fn invalid(
     for update in updates {
         set_condition(source, &mut status, update, now);
     }
+    let deadline = Deadline {
+        progress: progress(source, reason, now),
+        limit_s: DEADLINE_S,
+        reason,
+        cause: None,
+        remedy: "The operator continues once that is resolved".into(),
+    };
+    enforce_deadline(source, &deadline, &mut status, now);
     status
 }
 
@@ -145,7 +159,7 @@ pub fn status(
         // Read the id from the annotation, which stays set while a zone change makes `initialized` false.
         cluster_id: names::cluster_id_of(source).map(|id| id.to_string()),
         version: release(plan).or(old.version),
-        image: image(plan).or(old.image),
+        image: plan.served_image.clone().or(old.image),
         new_image: cluster.new_image.clone(),
         restarts_since: old
             .restarts_since
@@ -160,6 +174,7 @@ pub fn status(
             cluster.namespace
         )),
         transition: transition::transition(&cluster.rings, old.transition.as_ref(), now),
+        progress: None,
         plan: transition::plan_status(plan, cluster, preview, old.plan.as_ref()),
         ring: plan.ring.as_deref().map(ring_status).or(old.ring),
         security: None,
@@ -182,7 +197,7 @@ pub fn status(
         nodes: plan
             .members
             .iter()
-            .map(|member| node_status(member, plan.ring.as_deref()))
+            .map(|member| node_status(member, plan.ring.as_deref(), &old.nodes))
             .collect(),
         conditions: updates
             .into_iter()
@@ -225,10 +240,12 @@ pub fn events(
     events.extend(upgrade(&old, new));
     events.extend(security::warning_event(&old, new));
     events.extend(regions::link_event(&old, new));
-    let is_edited = |condition: &Condition| condition.reason == TEMPLATE_EDITED;
-    if !old.conditions.iter().any(is_edited) {
-        let edited = new.conditions.iter().find(|condition| is_edited(condition));
-        events.extend(edited.map(|condition| warning(TEMPLATE_EDITED, &condition.message)));
+    for reason in [TEMPLATE_EDITED, UNEQUAL_ZONES] {
+        let has_reason = |condition: &&Condition| condition.reason == reason;
+        if old.conditions.iter().find(has_reason).is_none() {
+            let found = new.conditions.iter().find(has_reason);
+            events.extend(found.map(|condition| warning(reason, &condition.message)));
+        }
     }
     let find = conditions::find;
     if let Some(condition) = find(&new.conditions, conditions::QUORUM_AVAILABLE) {
@@ -256,6 +273,7 @@ pub fn events(
                 let quiet = matches!(
                     reason,
                     "AllMembersValid"
+                        | "MembersNotValid"
                         | "WaitingForPods"
                         | "RollingRestart"
                         | "Paused"
@@ -446,17 +464,6 @@ fn release(plan: &Plan<'_>) -> Option<String> {
     (!text.is_empty()).then_some(text)
 }
 
-/// Returns the members' image if all desired members are valid and run the same image.
-fn image(plan: &Plan<'_>) -> Option<String> {
-    let wanted = plan.members.iter().filter(|member| member.wanted);
-    let mut images = wanted.map(|member| {
-        let pod = member.pod.filter(|_| member.state == MemberState::Valid);
-        pod.and_then(|pod| pod.image.as_ref())
-    });
-    let first = images.next()??;
-    images.all(|image| image == Some(first)).then(|| first.clone())
-}
-
 fn ring_status(placement: &Placement) -> RingStatus {
     let ring = placement.ring();
     let tokens = || (0..ring.members().len()).map(|index| placement.tokens(index));
@@ -485,7 +492,7 @@ fn zone_status(layout: &ZoneLayout, plan: &Plan<'_>) -> ZoneStatus {
     }
 }
 
-fn node_status(member: &MemberView<'_>, ring: Option<&Placement>) -> NodeStatus {
+fn node_status(member: &MemberView<'_>, ring: Option<&Placement>, old: &[NodeStatus]) -> NodeStatus {
     let owned = ring.and_then(|placement| {
         let index = placement
             .ring()
@@ -500,6 +507,7 @@ fn node_status(member: &MemberView<'_>, ring: Option<&Placement>) -> NodeStatus 
         k8s_node: member
             .pod
             .and_then(|pod| pod.k8s_node.clone())
+            .or_else(|| Some(old.iter().find(|old| old.name == member.id)?.k8s_node.clone()))
             .unwrap_or_default(),
         state: member.display_state().into(),
         owned: count(owned.unwrap_or(0) as usize),

@@ -68,7 +68,7 @@ fn groups_without_availability(briefs: &[Result<BriefReport, AdminError>]) -> Ve
                 report.ring_hash,
                 brief.is_in_transition,
             ),
-            unreached: brief.unreached.iter().map(String::as_str).collect(),
+            unreached: report.unreached.iter().map(String::as_str).collect(),
         }
     });
     let has_estimate = |(_, brief): &(usize, &BriefReport)| brief.report.availability.is_some();

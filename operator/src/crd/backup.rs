@@ -152,7 +152,8 @@ pub struct DynamoBackupStatus {
     /// The most recent failed Job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_failure: Option<FailedBackup>,
-    /// Ready: the last backup is complete, or the first scheduled backup is not due yet.
+    /// Ready: the last backup is complete, or the first scheduled backup is not due yet. Stalled: a Job has
+    /// been unable to run for five minutes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8), extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["type"]))]
     pub conditions: Vec<Condition>,

@@ -30,8 +30,8 @@ pub use quantity::Quantity;
 pub use regions::{Region, RegionService};
 pub use security::{Ca, Grant, Security, Tls};
 pub use status::{
-    CertificateStatus, DynamoClusterStatus, NodeStatus, PlanStatus, PlannedMember, RegionStatus, RingStatus,
-    SecurityStatus, TransitionStatus, ZoneStatus,
+    CertificateStatus, DynamoClusterStatus, NodeStatus, PlanStatus, PlannedMember, ProgressStatus,
+    RegionStatus, RingStatus, SecurityStatus, TransitionStatus, ZoneStatus,
 };
 pub use ui::{Ui, UiMode};
 

@@ -1,5 +1,6 @@
 //! The status of a `DynamoCluster`.
 
+use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -57,6 +58,10 @@ pub struct DynamoClusterStatus {
     /// The ring transition in progress. Absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transition: Option<TransitionStatus>,
+    /// The last progress while the cluster is reconciling, from which the deadline for Stalled counts. Absent
+    /// otherwise.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<ProgressStatus>,
     /// The ring change that is awaiting approval, if rebalance is Manual. Absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub plan: Option<PlanStatus>,
@@ -288,7 +293,7 @@ pub struct NodeStatus {
     /// Zone of the member. Empty for a cluster without zones.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub zone: String,
-    /// The Kubernetes node that the member's pod runs on.
+    /// The Kubernetes node that the member's pod runs on, or last ran on.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub k8s_node: String,
     /// State of the member. Valid: it serves requests and has all of its data. Recovering: it is recovering
@@ -304,4 +309,21 @@ pub struct NodeStatus {
     /// Explanation if the state is not Valid.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
+}
+
+/// The last progress of a reconciling cluster.
+#[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProgressStatus {
+    /// Opaque hash of the work that is done.
+    pub state: String,
+    /// Time at which the state last changed, in UTC.
+    pub since: String,
+}
+
+impl ProgressStatus {
+    /// Returns the seconds since the last progress.
+    pub fn waited_s(&self, now: Timestamp) -> i64 {
+        let since = self.since.parse().unwrap_or(now);
+        now.duration_since(since).as_secs()
+    }
 }

@@ -254,34 +254,21 @@ async fn rejected_ring_proposal_is_retried_without_stalling() {
 
 #[tokio::test]
 async fn evacuated_pod_is_recreated_with_empty_volume() {
-    let (world, operator) = world::serving("evacuate", json!({"members": 4})).await;
+    let (world, operator) = world::serving("evacuate", json!({})).await;
     let (before, pod) = (world.pvcs().await, world.pod("demo-b-0").await.uid());
     world.evacuate("demo-b-0").await;
     settle_after(&world, &operator, |status| epoch(status) == 3).await;
     let after = world.pvcs().await;
-    for (old, new) in before.iter().zip(&after) {
+    for (old, new) in before
+        .iter()
+        .zip(after.iter().filter(|pvc| pvc.0 != "data-demo-b-1"))
+    {
         assert_eq!(old.1 != new.1, old.0 == "data-demo-b-0", "{old:?} {new:?}");
     }
     assert_ne!(world.pod("demo-b-0").await.uid(), pod);
-    let proposed: Vec<usize> = world.nodes.proposed_rings().iter().map(Vec::len).collect();
-    assert_eq!(proposed, [3, 4]);
+    let rings = ["demo-b-1", "demo-b-0"].map(|member| ["demo-a-0", member, "demo-c-0"]);
+    assert_eq!(world.nodes.proposed_rings(), rings);
     world.assert_events(&["Normal Evacuated"]).await;
-}
-
-#[tokio::test]
-async fn evacuation_is_blocked_until_enough_members_remain() {
-    let (world, operator) = world::serving("few", json!({})).await;
-    world.evacuate("demo-b-0").await;
-    world
-        .run_until_reason(&operator, "demo", "EvacuationBlocked")
-        .await;
-    world.run_rounds(&operator, 3).await;
-    assert_eq!(world.nodes.proposed_rings().len(), 0);
-    // With one more member, the evacuation proceeds.
-    world.set_members(4).await;
-    settle_after(&world, &operator, |status| epoch(status) == 3).await;
-    let sizes: Vec<usize> = world.nodes.proposed_rings().iter().map(Vec::len).collect();
-    assert_eq!(sizes.last(), Some(&4));
 }
 
 /// Reconciles until the status satisfies `predicate`, and then until the cluster has settled.

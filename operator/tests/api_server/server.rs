@@ -50,6 +50,7 @@ trap 'exit 0' INT TERM
     --unsafe-no-fsync --log-level warn >"$DIR/etcd.log" 2>&1 & etcd=$!
 "$BIN/kube-apiserver" --etcd-servers "$ETCD" --bind-address 127.0.0.1 --secure-port "$PORT" --cert-dir "$DIR/certs" \
     --token-auth-file "$DIR/tokens.csv" --authorization-mode RBAC --service-cluster-ip-range 10.96.0.0/16,fd00:10:96::/112 \
+    --enable-admission-plugins OwnerReferencesPermissionEnforcement \
     --service-account-issuer https://kubernetes.default.svc --service-account-signing-key-file "$DIR/sa.key" \
     --service-account-key-file "$DIR/sa.pub" --enable-priority-and-fairness=false >"$DIR/api.log" 2>&1 & api=$!
 read -r _

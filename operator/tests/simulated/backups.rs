@@ -376,3 +376,46 @@ async fn withheld_pruning_is_reported_until_the_next_backup() {
         assert!(conditions[0].message.ends_with(ending), "{conditions:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn backup_on_a_dead_kubernetes_node_is_not_ready_stalls_and_has_its_pod_removed() {
+    let world = serving().await.world;
+    let (operator, pods) = (world.operator(), world.api::<Pod>());
+    create(&world, "nightly", Some("0 3 * * *")).await;
+    reconcile_backup(&operator, &world, "nightly").await;
+    let job = create_scheduled_job(&world, "nightly", 1).await;
+    set_job_pod(&world, &job, "", "Running", json!({"running": {}})).await;
+    assert_eq!(reconcile_backup(&operator, &world, "nightly").await, "Running");
+    let conditions =
+        json!([{"type": "Ready", "status": "False"}, {"type": "ContainersReady", "status": "True"}]);
+    let (params, status_patch) = (
+        PatchParams::default(),
+        json!({"status": {"conditions": conditions}}),
+    );
+    pods.patch_status(&job, &params, &Patch::Merge(status_patch))
+        .await
+        .unwrap();
+    pods.patch(
+        &job,
+        &params,
+        &Patch::Merge(json!({"spec": {"nodeName": "worker-b"}})),
+    )
+    .await
+    .unwrap();
+    assert_eq!(reconcile_backup(&operator, &world, "nightly").await, "Waiting");
+    assert_eq!(operator.gauge("dynamo_backup_stalled"), Some(0));
+    advance_clock(Duration::from_mins(5));
+    reconcile_backup(&operator, &world, "nightly").await;
+    let stalled = status(&world, "nightly").await.conditions.remove(1);
+    assert!(
+        stalled.status == "True" && stalled.message.contains("worker-b is unreachable"),
+        "{stalled:?}"
+    );
+    assert_eq!(operator.gauge("dynamo_backup_stalled"), Some(1));
+
+    // Kubernetes evicts the pod, whose kubelet never confirms that.
+    world.delete_pod(&job).await;
+    assert!(pods.get_opt(&job).await.unwrap().is_some());
+    reconcile_backup(&operator, &world, "nightly").await;
+    assert!(pods.get_opt(&job).await.unwrap().is_none());
+}

@@ -29,7 +29,7 @@ async fn uids(world: &World) -> Vec<(String, Option<String>)> {
 }
 
 /// Requests one eviction, as `kubectl drain` does. Returns false if the disruption budget blocks it.
-async fn try_evict(world: &World, pod: &str) -> bool {
+pub(crate) async fn try_evict(world: &World, pod: &str) -> bool {
     let response = world.api::<Pod>().evict(pod, &EvictParams::default()).await;
     match response {
         Ok(_) => true,

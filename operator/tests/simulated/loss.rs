@@ -118,7 +118,9 @@ async fn assert_stale_pod_lists_delete_no_pvc(world: &World) {
         }
     }
     world.settle(&world.operator()).await;
-    assert_eq!(world.pvcs().await, pvcs);
+    // The temporary member's PVC is now annotated as left.
+    let uids = |pvcs: Vec<(String, String, bool)>| Vec::from_iter(pvcs.into_iter().map(|(_, uid, _)| uid));
+    assert_eq!(uids(world.pvcs().await), uids(pvcs));
 }
 
 #[tokio::test(start_paused = true)]

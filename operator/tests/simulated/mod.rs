@@ -23,6 +23,7 @@
 //! | a pod and its PVC disappear unobserved | `loss` |
 //! | a write's response is lost; calls fail with conflicts and throttling | `faults` |
 //! | 30 % of calls fail for ten minutes | `events` |
+//! | a bad setting or node selector is rolled out and reverted; a wait passes its deadline | `bad_settings` |
 //! | an image is bad | `api_server/lifecycle` |
 //! | pods need a restart while another pod is down | `operator/src/controller/tests/plan.rs` |
 //! | a pod is stuck terminating, because its Kubernetes node is gone | `loss` |
@@ -55,6 +56,7 @@ mod scenarios;
 
 mod auto_expand;
 mod backups;
+mod bad_settings;
 mod bucket_limits;
 mod certificates;
 mod crash;

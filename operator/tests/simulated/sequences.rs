@@ -1,5 +1,5 @@
 //! Sequences of edits and faults. After every pass, a steady status must mean that the objects match the
-//! spec, and the disruption budget must be right.
+//! spec, and the disruption budget must be right. No wait may be endless without `Stalled`.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -8,7 +8,7 @@ use dynamo_operator::controller::names;
 use dynamo_operator_sim::{
     faults::{CallOutcome, Faults},
     kubelet::ip_of,
-    world::{Simulated, advance_clock, now},
+    world::{Operator, Simulated, advance_clock, now},
 };
 use k8s_openapi::api::{apps::v1::StatefulSet, core::v1::Pod};
 use kube::{
@@ -210,14 +210,10 @@ impl SequenceRun {
         }
     }
 
-    /// Applies the stimulus, runs Kubernetes and one pass of a new operator, and checks the invariants.
-    async fn step(&mut self, stimulus: Stimulus) {
-        println!("{stimulus:?}");
-        self.apply(stimulus).await;
+    fn operator(&self) -> Operator {
         let (world, are_quotas_full) = (&self.simulated.world, self.are_quotas_full);
         let are_revisions_forbidden = self.are_revisions_forbidden;
-        world.kubelet.run_turn().await;
-        let operator = world.operator_with(Faults::new(move |call| {
+        world.operator_with(Faults::new(move |call| {
             let writes_pvc = call.write.is_some() && call.description.contains("/persistentvolumeclaims/");
             let lists_revisions = call.description.ends_with("/controllerrevisions");
             if (are_quotas_full && writes_pvc) || (are_revisions_forbidden && lists_revisions) {
@@ -225,7 +221,16 @@ impl SequenceRun {
             } else {
                 CallOutcome::Delivered
             }
-        }));
+        }))
+    }
+
+    /// Applies the stimulus, runs Kubernetes and one pass of a new operator, and checks the invariants.
+    async fn step(&mut self, stimulus: Stimulus) {
+        println!("{stimulus:?}");
+        self.apply(stimulus).await;
+        let world = &self.simulated.world;
+        world.kubelet.run_turn().await;
+        let operator = self.operator();
         let _ = operator.reconcile(&world.get("demo").await).await;
         world.assert_steady_matches_spec(&self.pods_to_restart).await;
         world.assert_budget_is_right().await;
@@ -269,6 +274,11 @@ async fn start(members: u32) -> SequenceRun {
 
 /// Runs the sequence, then ends all faults and asserts that the cluster settles.
 async fn run(members: u32, sequence: &[Stimulus]) {
+    run_and_wait(members, sequence, false).await;
+}
+
+/// Like [`run`]. If `waits` is true, first checks the wait that the faults cause.
+async fn run_and_wait(members: u32, sequence: &[Stimulus], waits: bool) {
     let mut run = start(members).await;
     let recovery = [
         RevertSize,
@@ -278,8 +288,14 @@ async fn run(members: u32, sequence: &[Stimulus]) {
         Paused(false),
         Stopped(false),
     ];
-    for stimulus in sequence.iter().chain(&recovery) {
+    for stimulus in sequence {
         run.step(*stimulus).await;
+    }
+    if waits {
+        run.simulated.world.assert_no_endless_wait(&run.operator()).await;
+    }
+    for stimulus in recovery {
+        run.step(stimulus).await;
     }
     run.settle().await;
 }
@@ -330,7 +346,7 @@ async fn run_random(stimulus: fn(&mut Random) -> Stimulus) {
         println!("seed {seed}");
         let mut random = Random::new(seed);
         let sequence: Vec<Stimulus> = (0..30).map(|_| stimulus(&mut random)).collect();
-        run(3 + 3 * random.below(2), &sequence).await;
+        run_and_wait(3 + 3 * random.below(2), &sequence, seed % 2 == 1).await;
     }
 }
 

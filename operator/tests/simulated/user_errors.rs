@@ -83,6 +83,9 @@ async fn run_random_actions(world: &World, mut random: Random) -> u32 {
             degraded_rounds += u32::from(run_checked_round(world, &operator).await < 3);
         }
     }
+    if random.below(2) == 0 {
+        world.assert_no_endless_wait(&operator).await;
+    }
     switch_on(world, powered_off).await;
     world.nodes.set_rebuild_turns(REBUILD_TURNS);
     world.patch_spec("demo", json!({"stopped": false})).await.unwrap();

@@ -1,11 +1,11 @@
 //! Invariants that hold after every complete reconciliation pass. They compare the Kubernetes objects with
 //! the spec and the status, without the operator's logic.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use dynamo_operator::{
     controller::names,
-    crd::conditions::{DISK_SPACE_SUFFICIENT, READY, RECONCILING, find, is_true},
+    crd::conditions::{DISK_SPACE_SUFFICIENT, READY, RECONCILING, STALLED, find, is_true},
 };
 use k8s_openapi::api::{
     apps::v1::StatefulSet,
@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::{
     budgets,
     volumes::{capacity_bytes, requested_bytes},
-    world::{Operator, World},
+    world::{Operator, World, advance_clock},
 };
 
 impl World {
@@ -87,6 +87,23 @@ impl World {
                 "{name} requests {request} bytes"
             );
         }
+    }
+
+    /// Lets hours pass while no fault ends and no user acts, and asserts that the operator finishes or reports
+    /// `Stalled`. `operator` must be subject to the faults that are in effect.
+    pub async fn assert_no_endless_wait(&self, operator: &Operator) {
+        for _ in 0..30 {
+            self.run_rounds(operator, 2).await;
+            let conditions = self.status("demo").await.conditions;
+            if !is_true(&conditions, RECONCILING) || is_true(&conditions, STALLED) {
+                return;
+            }
+            advance_clock(Duration::from_mins(31));
+        }
+        panic!(
+            "the operator waits without Stalled: {:#?}",
+            self.status("demo").await
+        );
     }
 
     /// Asserts that the metrics of the operator's last pass could not hide a total outage.

@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 use crate::{
     api_server::merge,
     budgets,
-    nodes::Nodes,
+    nodes::{BadSetting, Nodes},
     resize,
     volumes::{StorageBackend, requested_bytes},
 };
@@ -407,7 +407,7 @@ impl Kubelet {
     }
 
     /// Starts the pod's node if possible, and writes the pod's status. An image name that contains `bad`
-    /// cannot be pulled, and one that contains `old` is a release before format generation 5, without TLS.
+    /// cannot be pulled, and one that contains `old` is a release before format generation 5, without TLS. One that contains `crashing` keeps exiting, and `isolated` and `silent` select a [`BadSetting`].
     async fn update_pod_status(&self, pod: &Pod, pvcs: &Pvcs) {
         let spec = pod.spec.as_ref().unwrap();
         if let Some(pvc) = pvcs.get(&format!("data-{}", pod.name_any())) {
@@ -441,7 +441,11 @@ impl Kubelet {
             return self.patch_status(pod, status).await;
         }
         let image = spec.containers[0].image.clone().unwrap_or_default();
-        let (ip, is_bad_image) = (ip_of(pod).unwrap_or_else(allocate_ip), image.contains("bad"));
+        let is_crashing = image.contains("crashing");
+        let (ip, is_bad_image) = (
+            ip_of(pod).unwrap_or_else(allocate_ip),
+            image.contains("bad") || is_crashing,
+        );
         let is_old = image.contains("old");
         let mounted = self.sync_secret(pod, ip, !is_old).await;
         if !mounted {
@@ -455,8 +459,15 @@ impl Kubelet {
             let pvc = &pvcs[&format!("data-{}", pod.name_any())];
             self.nodes.start(ip, pvc.metadata.uid.as_ref().unwrap(), is_old);
         }
+        for (word, setting) in [("isolated", BadSetting::Isolated), ("silent", BadSetting::Silent)] {
+            if image.contains(word) {
+                self.nodes.misconfigure(ip, setting);
+            }
+        }
         let ready = !is_bad_image && self.nodes.is_ready(ip);
-        let state = if is_bad_image {
+        let state = if is_crashing {
+            json!({"waiting": {"reason": "CrashLoopBackOff"}})
+        } else if is_bad_image {
             json!({"waiting": {"reason": "ErrImagePull", "message": "no such image"}})
         } else {
             json!({"running": {}})
@@ -471,8 +482,8 @@ impl Kubelet {
             "podIPs": [{"ip": ip.to_string()}],
             "conditions": conditions,
             "containerStatuses": [{
-                "name": "node", "image": "x", "imageID": "x", "ready": ready, "restartCount": 0, "state": state,
-                "resources": resources,
+                "name": "node", "image": "x", "imageID": "x", "ready": ready, "state": state,
+                "restartCount": if is_crashing { 5 } else { 0 }, "resources": resources,
             }],
         });
         self.patch_status(pod, status).await;

@@ -79,6 +79,8 @@ pub(super) struct State {
     pub(super) rebuild_turns: u32,
     /// See [`Nodes::break_links`].
     broken_links: BTreeMap<IpAddr, Vec<String>>,
+    /// The nodes that run with a bad pod setting.
+    misconfigured: BTreeMap<IpAddr, BadSetting>,
     pub(super) losses_accepted: u32,
 }
 
@@ -101,9 +103,19 @@ impl Default for State {
             known_members: BTreeSet::new(),
             rebuild_turns: REBUILD_TURNS,
             broken_links: BTreeMap::new(),
+            misconfigured: BTreeMap::new(),
             losses_accepted: 0,
         }
     }
+}
+
+/// A pod setting that leaves its node running and ready.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BadSetting {
+    /// The node reaches no peer.
+    Isolated,
+    /// The operator cannot reach the node.
+    Silent,
 }
 
 /// All fake nodes of a simulation. Clones share their state.
@@ -117,6 +129,11 @@ impl Nodes {
         state.old_nodes.extend(is_old.then_some(ip));
         state.volumes.entry(pvc_uid.into()).or_default();
         state.running.insert(ip, pvc_uid.into());
+    }
+
+    /// Applies a bad setting to the node at `ip`.
+    pub fn misconfigure(&self, ip: IpAddr, setting: BadSetting) {
+        self.0.lock().unwrap().misconfigured.insert(ip, setting);
     }
 
     /// Stops the node at `ip`.
@@ -297,6 +314,15 @@ impl State {
             availability.unwritable = availability.partitions;
             availability.sentence = format!("{member_id} does not reach enough members");
         }
+        let mut unreached = self.broken_links.get(&ip).cloned().unwrap_or_default();
+        if self.misconfigured.get(&ip) == Some(&BadSetting::Isolated) {
+            let members = ring.iter().flat_map(|ring| ring.members());
+            unreached.extend(
+                members
+                    .map(|member| member.id.to_string())
+                    .filter(|id| *id != member_id),
+            );
+        }
         Ok(NodeReport {
             state: match (cluster_id, listed) {
                 (None, _) => NodeState::Unassigned,
@@ -331,6 +357,7 @@ impl State {
                 (true, 0) => Conditions::NONE,
                 (true, _) => Condition::Recovering.into(),
             },
+            unreached,
             data_bytes: volume.data_bytes,
             disk: self
                 .disk_bytes
@@ -474,6 +501,9 @@ impl FakeAdmin {
         if let CallOutcome::Rejected(_) = outcome {
             return Err(no_response("the request was lost"));
         }
+        if self.nodes.0.lock().unwrap().misconfigured.get(&ip) == Some(&BadSetting::Silent) {
+            return Err(no_response("connection refused"));
+        }
         let dir = self.nodes.0.lock().unwrap().tls_dirs.get(&ip).cloned();
         match try_connect(ip, dir.as_ref(), self.credentials.as_deref()).await {
             ConnectOutcome::Connected => {}
@@ -523,7 +553,6 @@ impl Admin for FakeAdmin {
             });
             Ok(BriefReport {
                 report,
-                unreached: state.broken_links.get(&node).cloned().unwrap_or_default(),
                 is_in_transition: false,
             })
         };

@@ -194,6 +194,8 @@ pub fn plan_response(plan: &Plan) -> pb::PlanResponse {
         weight_after: share.weight.1,
         tokens_before: share.tokens.0,
         tokens_after: share.tokens.1,
+        partitions_before: share.partitions.0,
+        partitions_after: share.partitions.1,
         gets: share.incoming,
         ..pb::MemberChange::default()
     });
@@ -313,7 +315,7 @@ fn ring_response(ring: &Ring) -> pb::RingResponse {
         member_id: member.id.as_str().into(),
         zone: member.zone.as_str().into(),
         weight: member.weight,
-        client_address: String::new(),
+        ..v1::RingMember::default()
     });
     pb::RingResponse {
         ring: Some(v1::Ring {

@@ -31,7 +31,7 @@ fn operator_modules_import_only_from_lower_layers() {
     assert_layers("operator/src", &[], "crd ring admin telemetry controller run");
     let shared =
         "names message model k8s survey cache context layout restore_state certificates pod_template jobs";
-    let stages = "observe validate ring_change topology budget build plan apply status restore pause";
+    let stages = "observe validate ring_change capacity topology disruption budget build plan apply status restore pause";
     assert_layers(
         "operator/src",
         &["controller"],

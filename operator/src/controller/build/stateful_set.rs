@@ -52,6 +52,10 @@ pub(super) fn stateful_set(
         identity(cluster, zone),
         [(names::WEIGHT, zone.layout.weight.to_string())],
     ));
+    if zone.pods != zone.layout.permanent() {
+        let annotations = metadata.annotations.get_or_insert_default();
+        annotations.insert(names::MEMBERS.into(), zone.layout.permanent().to_string());
+    }
     let retain = StatefulSetPersistentVolumeClaimRetentionPolicy {
         when_deleted: Some("Retain".into()),
         when_scaled: Some("Retain".into()),

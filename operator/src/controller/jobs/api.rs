@@ -107,6 +107,24 @@ where
     }
 }
 
+/// Removes a pod without waiting for its kubelet.
+pub async fn force_delete(api: &Api<Pod>, pod: &Pod) -> Result<(), kube::Error> {
+    tracing::warn!(
+        pod = pod.name_any(),
+        "removing a pod that its Kubernetes node does not terminate"
+    );
+    let params = DeleteParams::default()
+        .grace_period(0)
+        .preconditions(Preconditions {
+            uid: pod.uid(),
+            resource_version: None,
+        });
+    match api.delete(&pod.name_any(), &params).await {
+        Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
+        deleted => deleted.map(drop),
+    }
+}
+
 /// Returns the backup ServiceAccount, and creates it if necessary. The user may have created it to attach a
 /// cloud workload identity.
 pub async fn ensure_service_account(

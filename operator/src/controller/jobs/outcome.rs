@@ -15,6 +15,9 @@ use crate::{
 const OUT_OF_MEMORY: &str =
     "the container ran out of memory. Raise the memory limit of the dynamoctl container in podTemplate";
 
+/// The time that a kubelet may need beyond the grace period to remove a pod.
+const TERMINATION_SLACK_S: i64 = 30;
+
 /// Maximum length of a message in the status.
 pub const MESSAGE_BYTES_MAX: usize = 1024;
 
@@ -46,14 +49,30 @@ pub fn job_result(job: &Job) -> Option<JobResult> {
     })
 }
 
-/// Returns the reason that a Job's pod is still pending. The reason for a missing pod is available only from
-/// events.
+/// Returns the reason that a Job's pod is not running. The reason for a missing pod is available only from events.
 pub fn pending_reason(pod: &Pod) -> Option<String> {
     let pending = pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Pending");
+    let has = |type_: &str, status: &str| {
+        let mut conditions = pod.status.iter().flat_map(|status| &status.conditions).flatten();
+        conditions.any(|condition| condition.type_ == type_ && condition.status == status)
+    };
     match container_status(pod, pods::CONTAINER) {
         ContainerStatus::Stopped(cause) if pending => Some(cause),
+        // Only the node controller marks a pod as unready while its containers are ready.
+        ContainerStatus::Running if has("Ready", "False") && has("ContainersReady", "True") => {
+            let host = pod.spec.as_ref()?.node_name.as_ref()?;
+            Some(format!("Kubernetes node {host} is unreachable"))
+        }
         _ => None,
     }
+}
+
+/// Returns true if the pod should have terminated a while ago. Its Kubernetes node is then unreachable, and the Job
+/// cannot end until the pod is gone: <https://github.com/kubernetes/kubernetes/issues/123775>
+pub fn is_stuck_terminating(pod: &Pod, now: Timestamp) -> bool {
+    // The deletion timestamp is the end of the grace period.
+    let due = pod.metadata.deletion_timestamp.as_ref();
+    due.is_some_and(|due| now.duration_since(due.0).as_secs() >= TERMINATION_SLACK_S)
 }
 
 /// Returns the termination message of the `dynamoctl` container, even if the container has restarted since.

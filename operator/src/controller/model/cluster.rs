@@ -176,6 +176,11 @@ impl ValidatedZone {
 }
 
 impl PlannedMember<'_> {
+    /// Returns true if the member is wanted only while another member of its zone is evacuated.
+    pub fn is_temporary(&self) -> bool {
+        self.wanted && self.ordinal >= self.zone.layout.permanent()
+    }
+
     /// Returns the member id, which is also the pod's name.
     pub fn id(&self) -> String {
         names::member_id(&self.zone.layout.stateful_set, self.ordinal)
@@ -190,9 +195,12 @@ pub struct ZoneLayout {
     pub zone: String,
     /// The name of the zone's StatefulSet.
     pub stateful_set: String,
-    /// The desired number of members.
+    /// The desired number of members, including the temporary ones.
     #[serde(skip)]
     pub members: u32,
+    /// The number of members that the zone has only while others are evacuated. They have the highest ordinals.
+    #[serde(skip)]
+    pub temporary: u32,
     /// The ring weight of each member in the zone. A member's share of the partitions is proportional to its
     /// weight.
     #[serde(skip)]
@@ -200,6 +208,13 @@ pub struct ZoneLayout {
     /// True if the zone is to be removed once its members have left the ring.
     #[serde(skip)]
     pub leaving: bool,
+}
+
+impl ZoneLayout {
+    /// Returns the zone's share of `spec.members`.
+    pub fn permanent(&self) -> u32 {
+        self.members - self.temporary
+    }
 }
 
 /// The restore state of a cluster that was created with `spec.restore`.

@@ -79,6 +79,8 @@ pub struct MemberView<'a> {
     pub report: Option<&'a NodeReport>,
     /// True if the spec includes the member, false if the member is to leave.
     pub wanted: bool,
+    /// True if the member is wanted only while another member of its zone is evacuated.
+    pub temporary: bool,
     /// True if the ring that currently serves requests (the base ring) lists the member. This does not imply
     /// that the member has its data: see [`MemberState::Valid`].
     pub in_ring: bool,
@@ -113,6 +115,25 @@ impl MemberView<'_> {
             || (self.state == MemberState::Recovering && self.report.is_some_and(is_restoring))
     }
 
+    /// Returns true if the member is unready only while it receives data: in a recovery, a restore or a join.
+    pub fn is_receiving_data(&self) -> bool {
+        self.report.is_some_and(|report| {
+            let is_new = matches!(self.state, MemberState::Unassigned | MemberState::Joining);
+            let is_restoring = report.conditions.contains(Condition::Restoring);
+            (is_new || is_restoring || report.partitions_suspect > 0)
+                && report.conditions.faults().permit(Use::Cover)
+        })
+    }
+
+    /// Returns true if the member's data is to move. Restarting its pod would remove the annotation that requests this.
+    pub fn is_evacuating(&self) -> bool {
+        self.wanted && self.pod.is_some_and(|pod| pod.evacuate && !pod.deleting)
+    }
+
+    pub fn has_ready_pod(&self) -> bool {
+        self.pod.is_some_and(|pod| pod.ready && !pod.deleting)
+    }
+
     /// Returns the state shown in the status, which is `Leaving` or `Left` for a running member that the spec
     /// no longer includes.
     pub fn display_state(&self) -> &'static str {
@@ -135,20 +156,28 @@ impl MemberView<'_> {
 }
 
 /// Returns the worst cluster-wide availability that a ring member reports. Returns `None` if there is no such
-/// report.
+/// report. The view of an isolated member counts only if all are isolated, because clients fail over to the others.
 pub fn worst_availability<'a>(members: &[MemberView<'a>]) -> Option<&'a pb::Availability> {
     let listed = members.iter().filter(|member| member.in_ring);
-    let summaries = listed.filter_map(|member| member.report?.availability.as_ref());
-    let summaries = summaries.filter(|summary| !summary.sentence.is_empty());
-    summaries.max_by_key(|summary| {
+    let summaries = listed.filter_map(|member| {
+        let report = member.report?;
+        Some((
+            report.conditions.contains(Condition::Isolated),
+            report.availability.as_ref()?,
+        ))
+    });
+    let summaries = summaries.filter(|(_, summary)| !summary.sentence.is_empty());
+    let worst = summaries.max_by_key(|(is_isolated, summary)| {
         let unavailable = summary.unreadable.max(summary.unwritable);
         (
+            !is_isolated,
             unavailable,
             summary.stuck,
             !summary.command.is_empty(),
             summary.degraded,
         )
-    })
+    });
+    worst.map(|(_, summary)| summary)
 }
 
 /// Lists the members that are [too old](NodeReport::is_too_old), and the steps that upgrade them. Returns
@@ -196,6 +225,7 @@ pub fn members<'a>(cluster: &'a ValidatedCluster, observed: &'a Observed) -> Vec
             MemberView {
                 stateful_set: &planned.zone.layout.stateful_set,
                 wanted: planned.wanted,
+                temporary: planned.is_temporary(),
                 in_ring: in_ring(cluster, observed, &id),
                 // If no member has reported the rings, assume that every member is listed.
                 listed: cluster.rings.may_hold_data(&id),
@@ -226,7 +256,7 @@ fn in_ring(cluster: &ValidatedCluster, observed: &Observed, id: &str) -> bool {
 /// <https://kubernetes.io/docs/concepts/cluster-administration/node-shutdown/#non-graceful-node-shutdown>
 ///
 /// For an unscheduled pod, checks the Kubernetes node for which its volume was provisioned.
-fn unreachable_k8s_node<'a>(observed: &'a Observed, id: &str, pod: &'a PodInfo) -> Option<&'a str> {
+pub fn unreachable_k8s_node<'a>(observed: &'a Observed, id: &str, pod: &'a PodInfo) -> Option<&'a str> {
     let name = match &pod.k8s_node {
         Some(name) => name.as_str(),
         None => observed.pvcs.get(&names::pvc(id))?.selected_node.as_deref()?,

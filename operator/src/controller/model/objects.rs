@@ -41,6 +41,8 @@ pub struct StatefulSetInfo {
     /// The StatefulSet's zone. Empty in a cluster without zones.
     pub zone: String,
     pub members: u32,
+    /// The zone's share of `spec.members`, if the StatefulSet has more pods than that.
+    pub permanent_members: Option<u32>,
     /// The ring weight of each of the StatefulSet's members, which determines a member's share of the
     /// partitions.
     pub weight: u32,
@@ -91,6 +93,9 @@ pub struct PodInfo {
     /// The last transition time of the `Ready` condition, in either direction.
     pub ready_since: Option<Timestamp>,
     pub deleting: bool,
+    /// The number of restarts of the Dynamo container.
+    pub restarts: i32,
+    /// The image in the pod's spec, which an admission webhook may have rewritten.
     pub image: Option<String>,
     /// Hash of the template that the pod was created from.
     pub template_hash: Option<String>,
@@ -175,6 +180,8 @@ pub struct PvcInfo {
     /// The cause of the loss if the PVC's volume, or the Kubernetes node that it is tied to, is confirmed
     /// gone.
     pub lost: Option<VolumeLoss>,
+    /// The Kubernetes nodes that a local volume is tied to. Known only if the pod is unschedulable or must move.
+    pub hosts: Vec<String>,
 }
 
 /// The observed version of an object. As a precondition, it makes a deletion fail after a stale read.
@@ -211,6 +218,15 @@ impl VolumeLoss {
             reason: reason.into(),
             may_return: false,
         }
+    }
+}
+
+impl K8sNode {
+    /// Returns true if the node has all labels of a `nodeSelector`.
+    pub fn matches(&self, selector: &BTreeMap<String, String>) -> bool {
+        selector
+            .iter()
+            .all(|(key, value)| self.labels.get(key) == Some(value))
     }
 }
 
@@ -274,6 +290,7 @@ impl From<&StatefulSet> for StatefulSetInfo {
             deleting: set.metadata.deletion_timestamp.is_some(),
             zone: annotation(names::ZONE).unwrap_or_default(),
             members: u32::try_from(spec.replicas.unwrap_or(0)).unwrap_or(0),
+            permanent_members: annotation(names::MEMBERS).and_then(|members| members.parse().ok()),
             weight: annotation(names::WEIGHT)
                 .and_then(|weight| weight.parse().ok())
                 .unwrap_or(1),
@@ -362,6 +379,7 @@ impl From<&PersistentVolumeClaim> for PvcInfo {
             left: pvc.annotations().contains_key(names::LEFT),
             restored: pvc.annotations().contains_key(names::RESTORE),
             volume,
+            hosts: Vec::new(),
             selected_node: pvc.annotations().get(names::SELECTED_NODE).cloned(),
             // The PersistentVolume controller sets this phase permanently once the volume of a bound PVC is
             // gone.
@@ -387,6 +405,12 @@ impl From<&Pod> for PodInfo {
             ready: ready.is_some_and(|condition| condition.status == "True"),
             ready_since: ready.and_then(since),
             deleting: pod.metadata.deletion_timestamp.is_some(),
+            restarts: status
+                .container_statuses
+                .iter()
+                .flatten()
+                .find(|own| own.name == names::CONTAINER)
+                .map_or(0, |own| own.restart_count),
             image: containers
                 .filter(|container| container.name == names::CONTAINER)
                 .find_map(|own| own.image.clone()),

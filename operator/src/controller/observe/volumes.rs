@@ -1,4 +1,4 @@
-//! Detects lost volumes.
+//! Detects lost volumes, and local volumes that keep their pods from moving.
 //!
 //! A volume counts as lost only if the API server confirms that the PersistentVolume no longer exists, or
 //! that it is tied to Kubernetes nodes that no longer exist.
@@ -10,60 +10,84 @@ use kube::{Api, Client};
 
 use crate::controller::{
     k8s::ObserveError,
-    model::objects::{K8sNode, PodInfo, PvcInfo, VolumeLoss},
+    model::objects::{K8sNode, PodInfo, PvcInfo, StatefulSetInfo, VolumeLoss},
     names,
 };
 
-/// Checks the volumes of unschedulable pods, and sets `lost` on the PVCs whose volumes are lost.
+/// Reads the volumes of the pods that are unschedulable, or whose Kubernetes nodes no longer match their
+/// StatefulSets. Sets `hosts` on their PVCs, and `lost` if the volume of an unschedulable pod is lost.
 ///
 /// # Errors
 /// Fails if a request to the API server fails. Missing permission to read PersistentVolumes is not an error:
 /// no volume is then marked as lost.
-pub(super) async fn find_lost(
+pub(super) async fn inspect(
     client: &Client,
+    sets: &BTreeMap<String, StatefulSetInfo>,
     pods: &BTreeMap<String, PodInfo>,
     pvcs: &mut BTreeMap<String, PvcInfo>,
     k8s_nodes: Option<&[K8sNode]>,
 ) -> Result<(), ObserveError> {
     let api = Api::<PersistentVolume>::all(client.clone());
-    for (pod, _) in pods.iter().filter(|(_, pod)| pod.unscheduled_since.is_some()) {
-        let Some(pvc) = pvcs.get_mut(&names::pvc(pod)) else {
+    let nodes = k8s_nodes.unwrap_or_default();
+    for (name, pod) in pods {
+        let host = nodes
+            .iter()
+            .find(|node| pod.k8s_node.as_ref() == Some(&node.name));
+        let set = sets.iter().find(|(set, _)| names::ordinal(set, name).is_some());
+        let must_move = host
+            .zip(set)
+            .is_some_and(|(host, (_, set))| !host.matches(&set.node_selector));
+        let is_unschedulable = pod.unscheduled_since.is_some();
+        let Some(pvc) = pvcs
+            .get_mut(&names::pvc(name))
+            .filter(|_| is_unschedulable || must_move)
+        else {
             continue;
         };
         let Some(volume) = pvc.volume.clone().filter(|_| pvc.lost.is_none()) else {
             continue;
         };
-        pvc.lost = match api.get_opt(&volume).await {
+        let loss = match api.get_opt(&volume).await {
             Ok(None) => Some(VolumeLoss::permanent(format!(
                 "its volume {volume} no longer exists"
             ))),
-            Ok(Some(found)) => on_lost_k8s_node(&volume, &found, k8s_nodes).map(|reason| VolumeLoss {
-                reason,
-                may_return: true,
-            }),
+            Ok(Some(found)) => {
+                let hosts = hosts(&found);
+                let tied = nodes
+                    .iter()
+                    .filter(|node| hosts.iter().any(|host| is_host(node, host)));
+                pvc.hosts = tied.map(|node| node.name.clone()).collect();
+                on_lost_k8s_node(&volume, &found, k8s_nodes).map(|reason| VolumeLoss {
+                    reason,
+                    may_return: true,
+                })
+            }
             Err(kube::Error::Api(status)) if status.is_forbidden() => None,
             Err(source) => {
                 return Err(ObserveError {
-                    resource: "the PersistentVolumes of unschedulable pods",
+                    resource: "PersistentVolumes",
                     source: Box::new(source),
                 });
             }
         };
+        pvc.lost = loss.filter(|_| is_unschedulable);
     }
     Ok(())
+}
+
+fn is_host(node: &K8sNode, (label, host): &(String, String)) -> bool {
+    node.name == *host || node.labels.get(label) == Some(host)
 }
 
 /// Returns a message if the volume is tied to specific Kubernetes nodes, none of which exists any more.
 fn on_lost_k8s_node(name: &str, volume: &PersistentVolume, nodes: Option<&[K8sNode]>) -> Option<String> {
     let nodes = nodes?;
     let hosts = hosts(volume);
-    let exists = |(label, host): &(String, String)| {
-        let mut matching = nodes
-            .iter()
-            .filter(|node| node.name == *host || node.labels.get(label) == Some(host));
+    let exists = |host: &(String, String)| {
         // Storage drivers label the Kubernetes nodes at startup. If no node has the label yet, assume that
         // the volume's node exists.
-        matching.next().is_some() || !nodes.iter().any(|node| node.labels.contains_key(label))
+        nodes.iter().any(|node| is_host(node, host))
+            || !nodes.iter().any(|node| node.labels.contains_key(&host.0))
     };
     (!hosts.is_empty() && !hosts.iter().any(exists)).then(|| {
         format!(

@@ -8,6 +8,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use super::{Planner, PodVersion, ReconcileState, Step};
 use crate::{
     controller::{
+        disruption,
         model::{
             members::{MemberState, MemberView},
             objects::{ContainerStatus, PodInfo, StatefulSetInfo, template_annotation, template_hash},
@@ -33,27 +34,31 @@ pub(super) enum Outdated {
 /// Maximum time, in seconds after the last pod became ready, for which undelivered hints delay the next
 /// restart. The limit is needed because some hints are for members that stay down, and under load there are
 /// always some hints.
-const HINTS_WAIT_MAX_S: i64 = 300;
+pub(super) const HINTS_WAIT_MAX_S: i64 = 300;
 
 impl Planner<'_> {
-    /// Plans the restart or in-place resize of the next running pod that differs from the spec, if all other
-    /// ring members are fully serving. Returns `None` if no pod can be updated now, as during a ring
+    /// Plans the restart or in-place resize of the next running pod that differs from the spec, if stopping
+    /// it is [safe](disruption). Returns `None` if no pod can be updated now, as during a ring
     /// transition, which would have to wait for each restart.
     pub(super) fn restart(&self) -> Option<(Step, ReconcileState)> {
-        if self.cluster.rings.change.is_some() {
+        if self.cluster.rings.change.is_some() || self.members.iter().any(|member| self.is_stranded(member)) {
             return None;
         }
         let outdated: Vec<(&MemberView, Outdated)> = self
             .members
             .iter()
-            .filter(|member| member.in_ring)
+            .filter(|member| member.in_ring && !member.is_evacuating())
             .filter_map(|member| Some((member, self.pending_update(member)?)))
             .collect();
         // A recovering member goes first: the new pod may fix its problem, and its restart does not reduce
         // availability.
         let is_recovering = |(member, _): &&(&MemberView, Outdated)| member.state == MemberState::Recovering;
         let (next, update) = outdated.iter().find(is_recovering).or(outdated.first())?;
-        if !self.are_others_valid(next) || self.undelivered_hints().is_some() {
+        let is_safe = match next.state {
+            MemberState::Recovering => disruption::can_stop(&self.obstacles, &[next]),
+            _ => self.obstacles.is_empty(),
+        };
+        if !is_safe || !self.have_same_ring() || self.undelivered_hints().is_some() {
             return None;
         }
         // If R or W equals N, every restart loses quorum. In that case restart anyway and report the impact.
@@ -179,13 +184,16 @@ impl Planner<'_> {
             .filter(|member| !self.has_deleted_pvc(member) || self.may_be_emptied(member))
             .find(|member| {
                 let another_volume = self.ring.is_some() && self.has_deleted_pvc(member);
-                another_volume || self.outdated(member).is_some()
+                another_volume || (self.outdated(member).is_some() && !self.is_stranded(member))
             })?;
         restart_step(next, "its container is not running")
     }
 
     /// Returns the reason why the next restart is delayed.
     pub(super) fn restart_delay_reason(&self) -> String {
+        if let Some(obstacle) = self.obstacles.first() {
+            return format!("the next pod restarts once all members serve and reach each other: {obstacle}");
+        }
         match self.undelivered_hints() {
             Some(hints) => format!(
                 "the next pod restarts after the other members have delivered {hints} hints (writes stored \
@@ -198,7 +206,7 @@ impl Planner<'_> {
     /// Returns the number of undelivered hints (writes stored for a member that was down) that delay the next
     /// pod restart. Returns `None` if there are none, or `HINTS_WAIT_MAX_S` after the last change of a pod's
     /// readiness.
-    fn undelivered_hints(&self) -> Option<u64> {
+    pub(super) fn undelivered_hints(&self) -> Option<u64> {
         let hints: u64 = self
             .members
             .iter()
@@ -211,7 +219,7 @@ impl Planner<'_> {
 
     /// Returns the update that the member's pod needs. If its PVC was deleted, any restart empties the
     /// volume, so this returns `Outdated::Volume` if that is safe and `None` otherwise.
-    fn pending_update(&self, member: &MemberView) -> Option<Outdated> {
+    pub(super) fn pending_update(&self, member: &MemberView) -> Option<Outdated> {
         if self.has_deleted_pvc(member) {
             return self.may_be_emptied(member).then_some(Outdated::Volume);
         }
@@ -233,6 +241,17 @@ impl Planner<'_> {
             self.desired_set(member)
                 .is_some_and(|wanted| has_template(set, wanted))
         })
+    }
+
+    /// Returns the image of the desired template if all desired members serve with that template. The pods' own
+    /// images may have been rewritten by an admission webhook.
+    pub(super) fn served_image(&self) -> Option<String> {
+        let is_current = |member: &MemberView| {
+            let wanted = self.desired_set(member).and_then(template_hash);
+            member.state == MemberState::Valid && member.pod.is_some_and(|pod| pod.template_hash == wanted)
+        };
+        let are_current = self.members.iter().filter(|member| member.wanted).all(is_current);
+        StatefulSetInfo::from(self.desired.stateful_sets.first().filter(|_| are_current)?).image
     }
 
     fn desired_set(&self, member: &MemberView) -> Option<&StatefulSet> {
@@ -297,18 +316,9 @@ impl Planner<'_> {
             })
     }
 
-    /// Returns true if all ring members report the same ring and are fully serving, except that `next`, the
-    /// member to be restarted, may be recovering. Members that are not in the ring yet do not block a
-    /// restart.
-    fn are_others_valid(&self, next: &MemberView) -> bool {
-        let listed = || self.members.iter().filter(|member| member.in_ring);
-        let rings: BTreeSet<Option<(u64, u64)>> = listed().map(MemberView::ring).collect();
-        let ready = |member: &MemberView| match member.state {
-            MemberState::Valid => true,
-            MemberState::Recovering => member.id == next.id,
-            _ => false,
-        };
-        rings.len() == 1 && listed().all(ready)
+    fn have_same_ring(&self) -> bool {
+        let listed = self.members.iter().filter(|member| member.in_ring);
+        listed.map(MemberView::ring).collect::<BTreeSet<_>>().len() == 1
     }
 }
 
@@ -319,7 +329,7 @@ fn has_template(set: &StatefulSetInfo, wanted: &StatefulSet) -> bool {
         && set.resources_hash == template_annotation(wanted, names::RESOURCES_HASH)
 }
 
-fn restart_step(member: &MemberView, reason: &str) -> Option<(Step, ReconcileState)> {
+pub(super) fn restart_step(member: &MemberView, reason: &str) -> Option<(Step, ReconcileState)> {
     let message = format!(
         "restarting {} with the latest image and configuration: {reason}",
         member.label()

@@ -165,13 +165,8 @@ impl Planner<'_> {
     pub(super) fn manual_procedure(&self) -> Option<String> {
         let first = self.cluster.deleted_pvc_members.first()?;
         if self.is_unreplicated() {
-            let more = if self.cluster.spec.members < 2 {
-                "Set spec.members to 2, and then move"
-            } else {
-                "Move"
-            };
             return Some(format!(
-                "replication.factor is 1, so this data has no other replica. {more} the data off one pod \
+                "replication.factor is 1, so this data has no other replica. Move the data off one pod \
                  at a time: kubectl -n {} annotate pod {first} {}=true",
                 self.cluster.namespace,
                 names::EVACUATE

@@ -8,10 +8,12 @@ use super::{
 };
 use crate::{
     controller::{
+        capacity,
         message::format_list,
         model::{
             members::{MemberState, MemberView},
             objects::{ContainerStatus, ObjectVersion, PodInfo, VolumeLoss},
+            observed::Preview,
             rings::RingChange,
         },
         names,
@@ -48,7 +50,7 @@ impl Planner<'_> {
         let ring = match (self.change, self.preview) {
             (NextRing::Blocked(reason, message), _) => Some((*reason, message.clone())),
             (NextRing::Propose(_), Some(Ok(preview))) if !preview.plan.unchanged => {
-                match ring_change::rejection_reason(self.cluster, preview) {
+                match self.rejection(preview) {
                     None => return urgent,
                     objection => objection,
                 }
@@ -60,11 +62,19 @@ impl Planner<'_> {
             self.rejected_pods(),
             self.no_such_zone(),
             self.cannot_start(),
+            self.crash_loop(),
+            self.stranded_volumes(),
             self.no_volume(),
             self.failed_expansion(),
             self.stuck_resize(),
         ];
         combine_problems(ring.into_iter().chain(others.into_iter().flatten())).or(urgent)
+    }
+
+    /// Returns the reason and message if a previewed ring must not be proposed.
+    fn rejection(&self, preview: &Preview) -> Option<(&'static str, String)> {
+        capacity::shortfall(self.cluster, self.observed, self.members, preview)
+            .or_else(|| ring_change::rejection_reason(self.cluster, preview))
     }
 
     /// Returns the condition reason and message for a lost volume that the operator does not replace without
@@ -95,7 +105,7 @@ impl Planner<'_> {
             return None;
         };
         let preview = self.preview?.as_ref().ok()?;
-        let is_rejected = ring_change::rejection_reason(self.cluster, preview).is_some();
+        let is_rejected = self.rejection(preview).is_some();
         if preview.target != *target || preview.plan.unchanged || is_rejected {
             return None;
         }
@@ -118,7 +128,10 @@ impl Planner<'_> {
     /// Plans to give one member an empty volume and a new pod: an evacuated member that no ring lists any
     /// more, or else a member whose volume is lost. Returns `None` if no member qualifies.
     pub(super) fn replace(&self) -> Option<(Step, ReconcileState)> {
-        let evacuated = ring_change::evacuating(self.members, self.observed)
+        let evacuated = self
+            .members
+            .iter()
+            .filter(|member| member.is_evacuating())
             .find_map(|member| self.evacuation_replacement(member));
         let lost = || {
             self.lost().find_map(|(_, action)| match action {

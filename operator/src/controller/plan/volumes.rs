@@ -47,18 +47,13 @@ impl Planner<'_> {
     /// have their own condition.
     pub(super) fn expanding(&self) -> Option<ReconcileState> {
         let storage = &self.cluster.spec.storage;
-        let remedy = if self.cluster.spec.members > self.cluster.spec.replication.factor {
-            "evacuate the pod"
-        } else {
-            "raise spec.members by 1 and evacuate the pod"
-        };
         let texts = self.claims().filter_map(|(member, pvc)| {
             let capacity = describe_capacity(member, pvc);
             let text = if is_smaller(pvc, &storage.size) {
                 capacity
             } else if is_expanding(pvc) && !has_automatic_request(pvc, storage) {
                 format!(
-                    "{capacity}, but PVC {} still requests {} ({remedy} to discard the request)",
+                    "{capacity}, but PVC {} still requests {} (evacuate the pod to discard the request)",
                     names::pvc(&member.id),
                     pvc.size.as_ref()?.0
                 )

@@ -105,6 +105,13 @@ impl<'a> Runner<'a> {
         Ok(cause)
     }
 
+    /// Returns true if the Job's pod runs, and has not failed so far.
+    pub(super) fn is_running(&self) -> bool {
+        let is_running =
+            |pod: &Pod| outcome::pending_reason(pod).is_none() && pod.metadata.deletion_timestamp.is_none();
+        self.pod().is_some_and(is_running) && self.last_error().is_empty()
+    }
+
     /// Keeps the Job that the spec requires running, and returns the `Restored` condition. Creates no Job
     /// while there is a reason for a `delay`.
     pub(super) async fn run(&self, image: &str, delay: Option<&str>) -> Result<ConditionUpdate, kube::Error> {
@@ -166,7 +173,7 @@ impl<'a> Runner<'a> {
         };
         let error = outcome::failure_message(&self.last_error(), "");
         Ok(match (error.as_str(), pending, delay) {
-            ("", Some(cause), _) => not_restored(running, format!("Job {name} is not running yet: {cause}")),
+            ("", Some(cause), _) => not_restored(running, format!("Job {name} is not running: {cause}")),
             ("", None, Some(cause)) => not_restored(running, format!("Job {name} is {activity}; {cause}")),
             ("", None, None) => not_restored(running, format!("Job {name} is {activity}")),
             _ => not_restored(

@@ -9,6 +9,7 @@ use super::regions::{NEW_REGION, REJECTS_READS};
 use crate::{
     controller::{
         apply::ApplyError,
+        capacity,
         message::format_list,
         model::{
             cluster::{RestoreState, ValidatedCluster},
@@ -162,7 +163,7 @@ pub(super) fn quorum(
         _ if cluster.should_stop => (Unknown, "Stopped", STOPPED.into()),
         None if was_stopped => starting(&plan.members),
         None if old.ring.is_none() => (Unknown, "NoRing", "there is no ring yet".into()),
-        None if !is_new && !plan.members.iter().any(has_ready_pod) => {
+        None if !is_new && !plan.members.iter().any(MemberView::has_ready_pod) => {
             let message = format!("no member is serving: {}", list_down(&plan.members));
             (False, "QuorumLost", message)
         }
@@ -231,10 +232,6 @@ fn starting(members: &[MemberView]) -> Finding {
     (Unknown, "Starting", message)
 }
 
-fn has_ready_pod(member: &MemberView) -> bool {
-    member.pod.is_some_and(|pod| pod.ready && !pod.deleting)
-}
-
 fn is_valid(member: &MemberView) -> bool {
     member.state == MemberState::Valid
 }
@@ -257,6 +254,8 @@ fn list_down(members: &[MemberView]) -> String {
     let labels = down.map(|member| format!("{} {}", member.label(), member.state.as_str()));
     truncate(labels.collect::<Vec<_>>().join(", "), 700)
 }
+
+pub(super) const UNEQUAL_ZONES: &str = "UnequalZones";
 
 pub(super) fn balanced(cluster: &ValidatedCluster, plan: &Plan<'_>) -> ConditionUpdate {
     let (truth, reason, message) = match (plan.ring.as_deref(), &cluster.rings.change) {
@@ -294,6 +293,7 @@ fn balance(placement: &Placement) -> Finding {
     });
     match (imbalance, placement.zone_violations()) {
         (Some(imbalance), _) => (False, "UnevenShares", imbalance),
+        (None, 0) if let Some(message) = capacity::unequal_zones(ring) => (True, UNEQUAL_ZONES, message),
         (None, 0) => {
             let message = "every member owns its fair share of partitions, and replicas are spread as evenly \
                            as the zones allow";

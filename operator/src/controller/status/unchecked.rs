@@ -60,6 +60,7 @@ pub fn unchecked_status(
     DynamoClusterStatus {
         observed_generation: generation,
         ready_members,
+        progress: None,
         conditions: updates.into_iter().chain(restored).collect(),
         ..old
     }

@@ -213,38 +213,6 @@ fn members_that_report_no_transition_state_are_restarted_but_not_scaled_in() {
 }
 
 #[test]
-fn scale_in_without_enough_disk_space_is_blocked_with_sizes() {
-    let mut world = World::serving(json!({"members": 5, "storage": {"size": "10Gi"}}));
-    world.set_data_bytes(5 << 30);
-    world.spec(&json!({"members": 3}));
-    let NextRing::Blocked("ScaleDownBlocked", reason) = world.preview_change() else {
-        panic!()
-    };
-    for part in [
-        "2 of 5 members",
-        "8.3 GiB",
-        "10.0 GiB",
-        "8.0 GiB",
-        "raise storage.size",
-    ] {
-        assert!(reason.contains(part), "{part}: {reason}");
-    }
-    check(&world, "rest: Steady");
-    assert_eq!(world.pods(), sets(&[2, 2, 1]));
-    assert_eq!(
-        condition_summary(&status_of(&world, None, NOW)),
-        "False False True True False ScaleDownBlocked"
-    );
-    // Four members have enough disk space, with 6.25 GiB of data each.
-    world.spec(&json!({"members": 4}));
-    assert!(matches!(world.preview_change(), NextRing::Propose(_)));
-    // A transition that has started continues even if the data grows.
-    world.propose();
-    world.set_data_bytes(9 << 30);
-    assert!(matches!(world.preview_change(), NextRing::Propose(_)));
-}
-
-#[test]
 fn zone_removal_is_blocked_when_zone_spread_is_required() {
     let zones =
         |names: &[&str]| json!({"zones": names.iter().map(|n| json!({"name": n})).collect::<Vec<_>>()});
@@ -316,62 +284,6 @@ fn spec_change_during_transition_proposes_new_ring_immediately() {
     assert_eq!(world.pods(), sets(&[2, 2, 1]));
     world.preview_change();
     check(&world, &format!("commit {FIVE_MEMBERS}: ProposingRing"));
-}
-
-#[test]
-fn evacuated_member_leaves_ring_and_rejoins_empty() {
-    let mut world = World::serving(json!({"members": 4}));
-    world.pod("demo-b-0", |pod| pod.evacuate = true);
-    world.preview_change();
-    check(&world, "commit demo-a-0 demo-a-1 demo-c-0: ProposingRing");
-    assert_eq!(world.pods(), sets(&[2, 1, 1]));
-    world.propose();
-    world.preview_change();
-    check(&world, "rest: RingChanging");
-    world.finish();
-    world.preview_change();
-    check(&world, "replace demo-b-0: Evacuated");
-    // The volume is not replaced without confirmation by a majority.
-    let mut minority = World::serving(json!({"members": 4}));
-    minority.pod("demo-b-0", |pod| pod.evacuate = true);
-    minority.preview_change();
-    minority.finish();
-    minority.make_unreachable("demo-a-0");
-    minority.make_unreachable("demo-a-1");
-    assert_eq!(minority.plan().0, Step::Idle);
-
-    world.observed.pods.remove("demo-b-0");
-    world.observed.reports.remove("demo-b-0");
-    world.run_missing_pods();
-    check(&world, "join demo-b-0: Joining");
-    world.join_all();
-    world.preview_change();
-    check(
-        &world,
-        "commit demo-a-0 demo-a-1 demo-b-0 demo-c-0: ProposingRing",
-    );
-}
-
-#[test]
-fn evacuation_below_replication_factor_is_blocked_with_remedy() {
-    let mut world = World::serving(json!({}));
-    world.pod("demo-b-0", |pod| pod.evacuate = true);
-    assert!(matches!(
-        world.preview_change(),
-        NextRing::Blocked("EvacuationBlocked", _)
-    ));
-    let (_, reason) = world.blocked();
-    assert!(
-        reason.contains("4 members are needed") && reason.contains("Raise spec.members by 1"),
-        "{reason}"
-    );
-    assert_eq!(world.plan().0, Step::Idle);
-    // Only one of the two annotated members can be evacuated.
-    let mut world = World::serving(json!({"members": 4}));
-    world.pod("demo-a-1", |pod| pod.evacuate = true);
-    world.pod("demo-c-0", |pod| pod.evacuate = true);
-    world.preview_change();
-    check(&world, "commit demo-a-0 demo-b-0 demo-c-0: ProposingRing");
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Tests that restarts and evictions affect only one member, or one zone, at a time.
 
+use dynamo_core::health::Condition;
+use dynamo_proto::admin as pb;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -13,6 +15,7 @@ use crate::controller::{
     names,
     plan::{ReconcileState, Step},
 };
+use crate::crd::conditions::is_true;
 
 const NOW: Timestamp = Timestamp::constant(1_700_000_000, 0);
 
@@ -42,14 +45,72 @@ fn disruption_budget_allows_one_member_and_then_only_its_zone() {
     world.make_unreachable("demo-c-0");
     assert_eq!(
         budget(&world),
-        json!([null, 5, []]),
-        "the budget allows one disruption, which members in two zones already exceed"
+        json!([null, 6, []]),
+        "no eviction is safe while members of two zones are down"
     );
     // A zone cannot be drained at once if some keys would lose their quorum without it.
     let two_zones = json!({"members": 6, "zones": [{"name": "a"}, {"name": "b"}]});
     let mut world = World::serving(two_zones);
     world.make_unreachable("demo-a-0");
-    assert_eq!(budget(&world), json!([null, 5, []]));
+    assert_eq!(budget(&world), json!([null, 5, [["demo-a-0"]]]));
+}
+
+/// In each case, all pods are ready, and only `demo-b-0` has been updated.
+#[test]
+fn restart_and_budget_do_not_rely_on_a_member_that_works_only_halfway() {
+    let impairments: [fn(&mut World); 5] = [
+        |world| {
+            world.report("demo-b-0", |report| {
+                report.conditions = Condition::DnsFailing.into()
+            })
+        },
+        |world| {
+            world.report("demo-b-0", |report| {
+                report.conditions = Condition::CheckingDns.into()
+            })
+        },
+        |world| world.pod("demo-b-0", |pod| pod.ready_since = Some(Timestamp::UNIX_EPOCH)),
+        |world| {
+            world.report("demo-b-0", |report| {
+                report.unreached = vec!["demo-a-0".into(), "demo-c-0".into()]
+            })
+        },
+        |world| {
+            for peer in ["demo-a-0", "demo-c-0"] {
+                world.report(peer, |report| report.unreached = vec!["demo-b-0".into()]);
+            }
+        },
+    ];
+    for impair in impairments {
+        let mut world = World::serving(json!({}));
+        for outdated in ["demo-a-0", "demo-c-0"] {
+            world.pod(outdated, |pod| pod.template_hash = Some("older".into()));
+        }
+        check(&world, "restart demo-a-0: RollingRestart");
+        impair(&mut world);
+        check(&world, "rest: RollingRestart");
+        assert_eq!(budget(&world), json!([null, 2, [["b"]]]));
+    }
+}
+
+#[test]
+fn view_of_an_isolated_member_does_not_count_as_a_lost_quorum() {
+    let mut world = World::serving(json!({}));
+    for (member, unwritable) in [("demo-a-0", 256), ("demo-b-0", 0)] {
+        world.report(member, |report| {
+            report.availability = Some(pb::Availability {
+                unwritable,
+                sentence: "summary".into(),
+                ..pb::Availability::default()
+            });
+        });
+    }
+    let has_quorum = |world: &World| is_true(&status_of(world, None, NOW).conditions, "QuorumAvailable");
+    assert!(!has_quorum(&world));
+    world.report("demo-a-0", |report| {
+        report.conditions = Condition::Isolated.into()
+    });
+    assert!(has_quorum(&world));
 }
 
 #[test]

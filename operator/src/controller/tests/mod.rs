@@ -5,6 +5,7 @@ mod change;
 mod disruptions;
 mod golden;
 mod layout;
+mod moves;
 mod old_members;
 mod plan;
 mod regions;
@@ -295,6 +296,7 @@ pub(super) fn unassigned() -> NodeReport {
         hints: 0,
         partitions_suspect: 0,
         conditions: Conditions::NONE,
+        unreached: Vec::new(),
         data_bytes: 0,
         disk: None,
         security: None,

@@ -273,7 +273,11 @@ fn pods_restart_one_at_a_time_while_all_others_are_serving() {
     check(&world, "restart demo-b-0: RollingRestart");
 
     for change in [
-        |world: &mut World| world.make_unreachable("demo-a-0"),
+        |world: &mut World| {
+            let newest = world.observed.stateful_sets["demo-a"].template_hash.clone();
+            world.pod("demo-a-0", |pod| pod.template_hash = newest);
+            world.make_unreachable("demo-a-0");
+        },
         |world: &mut World| world.report("demo-a-0", |report| report.state = NodeState::Joining),
         |world: &mut World| world.report("demo-a-0", |report| report.ring_epoch = 2),
         |world: &mut World| {
@@ -331,8 +335,10 @@ fn pod_stuck_on_bad_image_is_recreated_with_corrected_image() {
         pod.container = ContainerStatus::Stopped("ErrImagePull".into());
     });
     check(&world, "restart demo-b-0: RollingRestart");
-    // A running pod that is merely unresponsive is not restarted.
+    // An unresponsive pod goes first, unless another is unresponsive too: either may still be serving.
     let mut world = outdated(json!({}));
+    world.make_unreachable("demo-b-0");
+    check(&world, "restart demo-b-0: RollingRestart");
     world.make_unreachable("demo-a-0");
     assert_eq!(world.plan().0, Step::Idle);
 }

@@ -206,7 +206,7 @@ fn request_above_the_spec_is_reported() {
     let status = status_of(&world, None, NOW);
     let message = &find(&status.conditions, "Reconciling").unwrap().message;
     assert!(
-        message.contains("PVC data-demo-a-0 still requests 10Ti (raise spec.members by 1 and evacuate"),
+        message.contains("PVC data-demo-a-0 still requests 10Ti (evacuate"),
         "{message}"
     );
 }

@@ -194,11 +194,12 @@ fn rebuild_allows_scale_out_but_blocks_removal_of_other_members() {
     );
     // The recovering member itself may be evacuated, since its data may recover better elsewhere.
     let mut world = World::serving(json!({"members": 4}));
-    world.pod("demo-a-0", |pod| pod.evacuate = true);
+    super::moves::evacuate(&mut world, "demo-a-0");
     start_recovery(&mut world, "demo-a-0");
     assert!(matches!(world.preview_change(), NextRing::Propose(_)));
-    world.pod("demo-b-0", |pod| pod.evacuate = true);
-    world.pod("demo-a-0", |pod| pod.evacuate = false);
+    let mut world = World::serving(json!({"members": 4}));
+    super::moves::evacuate(&mut world, "demo-b-0");
+    start_recovery(&mut world, "demo-a-0");
     assert!(matches!(
         world.preview_change(),
         NextRing::Wait("MembersNotValid", _)

@@ -11,12 +11,14 @@ const NOW: Timestamp = Timestamp::constant(1_700_000_000, 0);
 
 /// Returns a serving cluster whose pods and StatefulSets all use `image`.
 fn running(image: &str) -> World {
-    let mut world = World::serving(json!({}));
+    let mut world = World::serving(json!({"image": image}));
+    world.source.spec.image = None;
     for set in world.observed.stateful_sets.values_mut() {
         set.image = Some(image.into());
     }
     for pod in world.observed.pods.values_mut() {
-        pod.image = Some(image.into());
+        // As an admission webhook would.
+        pod.image = Some(format!("mirror.test/{image}"));
     }
     world
 }

@@ -41,6 +41,7 @@ impl Pod {
             not_ready_reason: String::new(),
             hints: 0,
             partitions_suspect: 0,
+            unreached: Vec::new(),
             data_bytes: 0,
             disk: None,
             security: tls_status,
