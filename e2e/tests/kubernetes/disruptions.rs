@@ -73,7 +73,9 @@ fn selector(cluster: &Cluster) -> String {
     format!("app.kubernetes.io/instance={}", cluster.name)
 }
 
-/// Returns the warning events of the DynamoCluster and its pods.
+/// Returns the warning events of the DynamoCluster and its pods, except failed probes. The kubelet reports those by
+/// chance, because it also probes a process that has just started or exited (`SyncTerminatingPod` in Kubernetes'
+/// pkg/kubelet/kubelet.go).
 async fn warnings(cluster: &Cluster) -> anyhow::Result<BTreeSet<String>> {
     let columns =
         "--output=custom-columns=OBJECT:.involvedObject.name,ID:.metadata.name,COUNT:.count,TEXT:.message";
@@ -82,7 +84,7 @@ async fn warnings(cluster: &Cluster) -> anyhow::Result<BTreeSet<String>> {
         cluster.namespace,
         "get",
         "events",
-        "--field-selector=type=Warning",
+        "--field-selector=type=Warning,reason!=Unhealthy",
         columns,
     ];
     let events = cluster.kubectl(&events).await?;

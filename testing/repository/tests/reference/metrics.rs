@@ -127,6 +127,7 @@ fn operator_metrics() -> Metrics {
         &serde_json::from_value(status).unwrap(),
     );
     recorder.record_missed_backups(["shop", "demo", "nightly"], 0);
+    recorder.record_backup_stalled(["shop", "demo", "nightly"], false);
     recorder.record_data_risks(["shop", "demo"], 0, 0);
     recorder.record_blocked_expansions(["shop", "demo"], &[("MaxSizeReached", 0)]);
     let metrics = parse(&recorder.encode().unwrap());
