@@ -608,6 +608,7 @@ impl BackupJob<'_> {
             retry_timeout: self.options.give_up_after,
             output: self.output,
             sources: Sources::default(),
+            accepts_isolated: false.into(),
         };
         let bar = self.output.progress(
             Some(pending.len() as u64),

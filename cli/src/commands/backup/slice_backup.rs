@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::Duration,
 };
 
@@ -49,6 +50,8 @@ pub(super) struct SliceWorker<'a> {
     pub(super) retry_timeout: Duration,
     pub(super) output: Output,
     pub(super) sources: Sources,
+    /// True once all primaries of a partition have failed. A primary that reaches no other is then used too.
+    pub(super) accepts_isolated: AtomicBool,
 }
 
 /// A slice (hash range) of an earlier backup, whose files an incremental backup reuses.
@@ -129,6 +132,7 @@ impl SliceWorker<'_> {
                 Err(SliceError::Primary(reason)) => last_error = reason,
                 Err(SliceError::NoPrimaryLeft) => {
                     failed_members.clear();
+                    self.accepts_isolated.store(true, Relaxed);
                     sleep(RETRY_INTERVAL).await;
                     // If the refresh fails, keep using the old addresses.
                     let _ = self.cluster.refresh_layout().await;
@@ -193,7 +197,9 @@ impl SliceWorker<'_> {
             self.flush_hints(&layout, &span, primary, &mut files.slice.lacks)
                 .await;
             let known = &known[index_range(known, &span.hashes)];
-            let result = self.fetch_changes(&span, primary, known, &mut files).await;
+            let result = self
+                .fetch_changes(&span, (primary, primaries.len()), known, &mut files)
+                .await;
             if result.is_err() {
                 failed_members.insert(primary.member_id.clone());
             }
@@ -233,7 +239,7 @@ impl SliceWorker<'_> {
     async fn fetch_changes(
         &self,
         span: &Span,
-        primary: &Holder,
+        (primary, primary_count): (&Holder, usize),
         known: &[Fingerprint],
         files: &mut SliceFiles<'_>,
     ) -> Result<(), SliceError> {
@@ -244,6 +250,11 @@ impl SliceWorker<'_> {
         };
         let send = |mut stub: super::cluster::Stub| async move { stub.gather(request).await };
         let gathered = self.cluster.call(primary, send).await?;
+        let is_isolated = gathered.silent.len() >= (primary_count - 1).max(2);
+        if is_isolated && !self.accepts_isolated.load(Relaxed) {
+            let reason = format!("{} cannot read from the other primaries", primary.member_id);
+            return Err(SliceError::Primary(reason));
+        }
         let unreachable = gathered.silent.into_iter();
         files
             .slice
