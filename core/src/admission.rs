@@ -1,19 +1,25 @@
 //! Admission control: throttles background work so that it does not slow down client requests. Paper: §6.5.
 //!
-//! Once a second, the p99 latency of client requests over the last minute is compared with a target. Above
-//! the target the background rate is halved; otherwise it grows by a fixed step (additive increase,
-//! multiplicative decrease). Background work therefore backs off within seconds and ramps up slowly. The rate
-//! never falls to zero, or hinted handoff and anti-entropy would never finish under sustained load.
+//! Tasks draw from a token bucket in small amounts. One operation costs 1, and so do [`BYTES_PER_OPERATION`]
+//! bytes. There are two rates:
 //!
-//! All background tasks share one token bucket, the budget, and draw from it in small amounts. One operation
-//! costs 1, and so do [`BYTES_PER_OPERATION`] bytes.
+//! - **Bulk work**, such as a rebuild or a backup, is limited only by its effect on clients. See `bulk.rs`.
+//! - **Routine work** has a fixed maximum. Once a second, the p99 latency of client requests over the last minute
+//!   is compared with a target. Above the target the rate is halved; otherwise it grows by a fixed step. The rate
+//!   never falls to zero, or anti-entropy would never finish under sustained load.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+
+mod budget;
+mod bulk;
+mod latency;
+
+use budget::Budget;
+use bulk::BulkRate;
+pub use latency::{LatencyWindow, WINDOW_MS};
 
 /// Number of bytes that count as one operation against the rate limit for background work.
 pub const BYTES_PER_OPERATION: u64 = 4 << 10;
-/// Length of the sliding window over which the p99 latency of client requests is computed.
-pub const WINDOW_MS: u64 = 60_000;
 /// Maximum time that a paused or throttled background task waits before it retries.
 pub const WAIT_MS_MAX: u64 = 250;
 
@@ -21,18 +27,10 @@ pub const WAIT_MS_MAX: u64 = 250;
 /// not urgent. A backup still gets the minimum background rate, or it would never finish while requests are
 /// slow.
 const BACKUP_COST: u64 = 4;
-/// A throttled background task loses its priority over other tasks if it retries more than this many
-/// milliseconds after it was due.
-const GRACE_MS: u64 = 3;
-const SLOTS: usize = 12;
-const SLOT_MS: u64 = WINDOW_MS / SLOTS as u64;
 const ADJUST_INTERVAL_MS: u64 = 1000;
 /// Number of additive increases, one per second, that take the background rate limit from zero to its
 /// maximum.
 const STEPS: u64 = 20;
-/// Histogram buckets per doubling of the latency.
-const PER_OCTAVE: u32 = 4;
-const BUCKETS: usize = 128;
 
 /// A kind of background work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,6 +54,15 @@ pub enum Task {
     Backup,
 }
 
+/// The rate that applies to a piece of background work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pace {
+    /// Work that recurs, and for which no one waits.
+    Routine,
+    /// Work that restores redundancy, or for which an administrator waits.
+    Bulk,
+}
+
 /// Rate limits for background work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackgroundLimits {
@@ -66,6 +73,10 @@ pub struct BackgroundLimits {
     /// Target for the p99 latency of client requests, in microseconds. Background work is throttled while the
     /// latency is above the target.
     pub p99_target_us: u64,
+    /// True if the limits above apply to bulk work too. Otherwise they apply only to routine work.
+    pub limit_bulk_work: bool,
+    /// Maximum bytes per second that all background work together transfers.
+    pub bytes_per_s_max: Option<u64>,
 }
 
 /// The rate limiter for all background work on one node. Times are in milliseconds, from one monotonic clock.
@@ -76,14 +87,12 @@ pub struct Admission {
     /// True if there were client requests in the last minute.
     has_client_traffic: bool,
     rate: u64,
-    /// Balance of the token bucket for background work, in thousandths of an operation. Negative after a task
-    /// has taken more than the balance; all tasks then wait for the refill.
-    budget: i64,
-    refilled_ms: u64,
+    budget: Budget,
     adjusted_ms: u64,
+    bulk: BulkRate,
+    /// Enforces [`BackgroundLimits::bytes_per_s_max`].
+    byte_budget: Budget,
     paused: BTreeSet<Task>,
-    /// The time at which each throttled task is due to retry.
-    waiting: BTreeMap<Task, u64>,
 }
 
 impl Task {
@@ -113,6 +122,16 @@ impl Task {
         }
     }
 
+    /// Returns the pace of the task's work, unless the caller names another.
+    pub fn pace(self) -> Pace {
+        match self {
+            Self::Exchange | Self::Gc => Pace::Routine,
+            Self::Rebuild | Self::Hints | Self::Recovery | Self::Transfer | Self::Salvage | Self::Backup => {
+                Pace::Bulk
+            }
+        }
+    }
+
     /// Returns the task with the given [`name`](Self::name).
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|task| task.name() == name)
@@ -127,53 +146,75 @@ impl Admission {
             limits,
             foreground: LatencyWindow::default(),
             has_client_traffic: false,
-            budget: 0,
-            refilled_ms: 0,
+            budget: Budget::default(),
             adjusted_ms: 0,
+            bulk: BulkRate::default(),
+            byte_budget: Budget::default(),
             paused: BTreeSet::new(),
-            waiting: BTreeMap::new(),
         }
     }
 
     /// Records the latency of a client request.
     pub fn record_latency(&mut self, latency_us: u64, now_ms: u64) {
         self.foreground.add(latency_us, now_ms);
+        self.bulk.record_latency(latency_us, now_ms);
     }
 
-    /// Charges a background task's `operations` and `bytes` to the node's shared token bucket (the budget). A
-    /// request larger than the remaining budget is granted as long as the budget is not negative, and later
-    /// requests wait until the debt is paid off.
+    /// Records that this node has supplied `bytes` for a peer's bulk work. Returns true if the peer should slow down.
+    pub fn on_bulk_served(&mut self, bytes: u64, now_ms: u64) -> bool {
+        self.bulk.on_served(1 + bytes / BYTES_PER_OPERATION, now_ms)
+    }
+
+    /// Slows bulk work down, because a peer has reported that it delays that peer's clients.
+    pub fn on_source_congested(&mut self) {
+        self.bulk.on_source_congested();
+    }
+
+    /// Like [`try_acquire_at`](Self::try_acquire_at), at the task's own pace.
+    ///
+    /// # Errors
+    /// As `try_acquire_at`.
+    pub fn try_acquire(&mut self, task: Task, operations: u64, bytes: u64, now_ms: u64) -> Result<(), u64> {
+        self.try_acquire_at(task.pace(), task, operations, bytes, now_ms)
+    }
+
+    /// Charges a background task's `operations` and `bytes`. A request larger than the remaining budget is granted
+    /// as long as the budget is not negative, and later requests wait until the debt is paid off.
     ///
     /// # Errors
     /// If the task is paused or throttled, returns the time to wait before retrying: 1..=[`WAIT_MS_MAX`] ms.
-    pub fn try_acquire(&mut self, task: Task, operations: u64, bytes: u64, now_ms: u64) -> Result<(), u64> {
+    pub fn try_acquire_at(
+        &mut self,
+        pace: Pace,
+        task: Task,
+        operations: u64,
+        bytes: u64,
+        now_ms: u64,
+    ) -> Result<(), u64> {
         self.adjust(now_ms);
         if self.paused.contains(&task) {
             return Err(WAIT_MS_MAX);
         }
+        let bytes_per_s = self.limits.bytes_per_s_max.filter(|_| bytes > 0);
+        if let Some(rate) = bytes_per_s {
+            self.byte_budget.refill(rate, now_ms);
+            self.byte_budget.check(task, rate, now_ms)?;
+        }
         let mut cost = operations + bytes / BYTES_PER_OPERATION;
-        if cost == 0 {
-            return Ok(());
+        if cost > 0 && pace == Pace::Bulk && !self.limits.limit_bulk_work {
+            self.bulk.try_acquire(task, cost, now_ms)?;
+        } else if cost > 0 {
+            if task == Task::Backup && self.has_client_traffic {
+                cost *= BACKUP_COST
+                    .min(self.rate / self.limits.operations_per_s_min.max(1))
+                    .max(1);
+            }
+            self.budget.check(task, self.rate, now_ms)?;
+            self.budget.charge(task, cost);
         }
-        if task == Task::Backup && self.has_client_traffic {
-            cost *= BACKUP_COST
-                .min(self.rate / self.limits.operations_per_s_min.max(1))
-                .max(1);
+        if bytes_per_s.is_some() {
+            self.byte_budget.charge(task, bytes);
         }
-        let wait_ms = if self.budget < 0 {
-            self.budget
-                .unsigned_abs()
-                .div_ceil(self.rate)
-                .clamp(1, WAIT_MS_MAX)
-        } else {
-            u64::from(self.should_yield(task, now_ms))
-        };
-        if wait_ms > 0 {
-            self.waiting.insert(task, now_ms + wait_ms);
-            return Err(wait_ms);
-        }
-        self.waiting.remove(&task);
-        self.budget -= (cost * 1000).cast_signed();
         Ok(())
     }
 
@@ -196,29 +237,13 @@ impl Admission {
         self.foreground.p99_us()
     }
 
-    /// Returns the current rate limit for background work.
+    /// Returns the current rate limit for routine work.
     pub fn operations_per_s(&self) -> u64 {
         self.rate
     }
 
-    /// Returns true if the background task `task` must yield to another task that has waited longer and is
-    /// about to retry. Otherwise a task that always retries sooner would take the whole budget.
-    fn should_yield(&self, task: Task, now_ms: u64) -> bool {
-        let own_due_ms = self.waiting.get(&task).copied().unwrap_or(u64::MAX);
-        let is_due_sooner = |(other, due_ms): (&Task, &u64)| {
-            *other != task
-                && *due_ms < own_due_ms
-                && (now_ms.saturating_sub(GRACE_MS)..=now_ms + 1).contains(due_ms)
-        };
-        self.waiting.iter().any(is_due_sooner)
-    }
-
     fn adjust(&mut self, now_ms: u64) {
-        let elapsed_ms = now_ms.saturating_sub(self.refilled_ms).min(WAIT_MS_MAX * 4);
-        self.refilled_ms = now_ms;
-        // Cap the budget at 100 ms worth of work, to prevent bursts.
-        let budget_max = (self.rate * 100).cast_signed();
-        self.budget = (self.budget + (self.rate * elapsed_ms).cast_signed()).min(budget_max);
+        self.budget.refill(self.rate, now_ms);
         if now_ms.saturating_sub(self.adjusted_ms) < ADJUST_INTERVAL_MS {
             return;
         }
@@ -228,6 +253,7 @@ impl Admission {
             operations_per_s_max: max,
             operations_per_s_min: min,
             p99_target_us,
+            ..
         } = self.limits;
         let p99_us = self.p99_us();
         self.has_client_traffic = p99_us > 0;
@@ -237,83 +263,6 @@ impl Admission {
             (self.rate + (max / STEPS).max(1)).min(max).max(1)
         };
     }
-}
-
-/// A latency histogram over a one-minute sliding window, made of time slots that expire one at a time.
-#[derive(Debug, Default)]
-pub struct LatencyWindow {
-    slots: [LatencySlot; SLOTS],
-}
-
-#[derive(Debug, Clone, Copy)]
-struct LatencySlot {
-    start_ms: u64,
-    counts: [u32; BUCKETS],
-}
-
-impl Default for LatencySlot {
-    fn default() -> Self {
-        Self {
-            start_ms: 0,
-            counts: [0; BUCKETS],
-        }
-    }
-}
-
-impl LatencyWindow {
-    /// Records the latency of a request.
-    pub fn add(&mut self, latency_us: u64, now_ms: u64) {
-        let start_ms = now_ms / SLOT_MS * SLOT_MS;
-        let slot = &mut self.slots[(now_ms / SLOT_MS) as usize % SLOTS];
-        if slot.start_ms != start_ms {
-            *slot = LatencySlot {
-                start_ms,
-                ..LatencySlot::default()
-            };
-        }
-        let count = &mut slot.counts[bucket(latency_us)];
-        *count = count.saturating_add(1);
-    }
-
-    /// Discards samples older than a minute. Call this before [`p99_us`](Self::p99_us).
-    pub fn expire(&mut self, now_ms: u64) {
-        for slot in &mut self.slots {
-            if slot.start_ms + WINDOW_MS <= now_ms {
-                slot.counts = [0; BUCKETS];
-            }
-        }
-    }
-
-    /// Returns the p99 latency in microseconds, rounded up by at most 25%, or 0 if there are no samples.
-    pub fn p99_us(&self) -> u64 {
-        let count =
-            |bucket: usize| -> u64 { self.slots.iter().map(|slot| u64::from(slot.counts[bucket])).sum() };
-        let total: u64 = (0..BUCKETS).map(count).sum();
-        let tail_count = total / 100;
-        let mut cumulative = 0;
-        for bucket in (0..BUCKETS).rev() {
-            cumulative += count(bucket);
-            if cumulative > tail_count {
-                return bucket_upper_bound_us(bucket);
-            }
-        }
-        0
-    }
-}
-
-/// Returns the histogram bucket for a latency. There are four buckets per power of two.
-fn bucket(latency_us: u64) -> usize {
-    let latency_us = latency_us.max(1);
-    let octave = latency_us.ilog2();
-    let sub_bucket = ((u128::from(latency_us) * u128::from(PER_OCTAVE)) >> octave) as u32 - PER_OCTAVE;
-    ((octave * PER_OCTAVE + sub_bucket) as usize).min(BUCKETS - 1)
-}
-
-/// Returns the upper bound of a histogram bucket, in microseconds.
-fn bucket_upper_bound_us(bucket: usize) -> u64 {
-    let (octave, sub_bucket) = (bucket as u32 / PER_OCTAVE, bucket as u32 % PER_OCTAVE);
-    let quarters = u64::from(PER_OCTAVE + sub_bucket + 1);
-    ((quarters << octave) / u64::from(PER_OCTAVE)).max(1)
 }
 
 #[cfg(test)]

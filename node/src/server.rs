@@ -570,6 +570,7 @@ impl RunningNode {
                 "the shutdown grace period expired; dropping requests in flight"
             );
         }
+        maintenance::checkpoints::save_if_due(&self.api.replica.records, true).await;
         // Stop the hint store first: its dots must also be on disk before the shutdown is marked clean.
         if let Err(error) = self.api.replica.records.hints.stop().await {
             return Ok(ExitReason::StorageFailed(format!("hints: {error}")));

@@ -7,7 +7,7 @@ use std::{
 };
 
 use dynamo_clock as clock;
-use dynamo_core::admission::{Admission, LatencyWindow, Task};
+use dynamo_core::admission::{Admission, LatencyWindow, Pace, Task};
 use parking_lot::Mutex;
 
 use crate::{config::Config, telemetry::metrics::ClientOperation};
@@ -74,6 +74,11 @@ impl Throttle {
 
     /// Waits until the throttle admits `operations` and `bytes` of work for `task`.
     pub(crate) async fn acquire(&self, task: Task, operations: u32, bytes: u64) {
+        self.acquire_at(task.pace(), task, operations, bytes).await;
+    }
+
+    /// Like [`acquire`](Self::acquire), for work that does not have the usual pace of its task.
+    pub(crate) async fn acquire_at(&self, pace: Pace, task: Task, operations: u32, bytes: u64) {
         if let Some(count) = self.operations.get(&task) {
             count.fetch_add(operations.into(), Relaxed);
         }
@@ -82,12 +87,22 @@ impl Throttle {
             let result = self
                 .admission
                 .lock()
-                .try_acquire(task, operations.into(), bytes, now_ms);
+                .try_acquire_at(pace, task, operations.into(), bytes, now_ms);
             match result {
                 Ok(()) => return,
                 Err(wait_ms) => tokio::time::sleep(Duration::from_millis(wait_ms)).await,
             }
         }
+    }
+
+    /// Records that this node has supplied `bytes` for a peer's bulk copy. Returns true if the peer should slow down.
+    pub(crate) fn on_bulk_served(&self, bytes: u64) -> bool {
+        self.admission.lock().on_bulk_served(bytes, clock::monotonic_ms())
+    }
+
+    /// Slows bulk work down for the sake of a source's clients.
+    pub(crate) fn on_source_congested(&self) {
+        self.admission.lock().on_source_congested();
     }
 
     /// Pauses or resumes a background maintenance task.
@@ -105,7 +120,7 @@ impl Throttle {
         self.operations.iter().map(status).collect()
     }
 
-    /// Returns the p99 client latency in microseconds, and the background rate limit in operations per
+    /// Returns the p99 client latency in microseconds, and the rate limit of routine work in operations per
     /// second.
     pub(crate) fn latency_and_rate(&self) -> (u64, u64) {
         let admission = self.admission.lock();

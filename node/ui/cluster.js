@@ -154,6 +154,8 @@ export function analyze(overview) {
     leaves: members.filter(({ index }) => change?.leaves?.includes(index)),
     pulls: sum(transitions.map(({ pulls }) => pulls)),
     pulled: sum(transitions.map(({ pulled }) => pulled)),
+    pulledBytes: sum(transitions.map((transition) => toNumber(transition.pulled_bytes))),
+    pulledBytesPerS: sum(transitions.map((transition) => toNumber(transition.pulled_bytes_per_s))),
     remainingMs: Math.max(0, ...transitions.map((transition) => toNumber(transition.remaining_ms))),
   };
   return { ...cluster, headline: withRegions(buildHeadline(cluster), overview.regions) };

@@ -336,7 +336,8 @@ function renderTiles() {
   if (change) {
     const done = pulls ? `${pulled} of ${pulls}` : change.step;
     const remaining = remainingMs ? `${formatDuration(remainingMs)} left` : '';
-    const note = `Partitions copied to ${describe(joins) || 'other members'}.`;
+    const volume = `: ${formatBytes(cluster.pulledBytes)} at ${formatBytes(cluster.pulledBytesPerS)}/s`;
+    const note = `Partitions copied to ${describe(joins) || 'other members'}${cluster.pulledBytes ? volume : ''}.`;
     const progress = pulls ? pulled / pulls : undefined;
     renderTile('change', `Ring ${base.epoch} to ${change.epoch}`, done, remaining, note, [], progress);
   } else {

@@ -14,10 +14,12 @@ use bytes::Bytes;
 use dynamo_core::{
     anti_entropy::TreeShape,
     bucket::limits::StoredSize,
-    types::{KeyHash, PartitionId},
+    types::PartitionId,
+    wire::{DecodeError, Reader, put_bytes, put_varint},
 };
 
 use crate::{
+    checkpoint::RecordEffect,
     keys::{bucket_of, hash_of},
     writer::{PreviousRecord, RecordChange},
 };
@@ -42,6 +44,8 @@ pub struct BucketSizes {
     coverage: Vec<Coverage>,
     /// The fraction of all partitions that the node stores.
     share: f64,
+    /// True if a bucket has been left out because of [`SIZED_BUCKETS_MAX`].
+    has_omitted: bool,
 }
 
 /// The number and size of the non-empty, unreserved buckets under a prefix.
@@ -60,24 +64,9 @@ enum Coverage {
     Everything,
 }
 
-/// The sizes of records that are about to be ingested as a file.
-#[derive(Debug, Default)]
-pub struct IngestedSizes(BTreeMap<String, Vec<(KeyHash, u64)>>);
-
 /// Returns the counted size of a record whose encoded state has `state_bytes`.
-fn record_bytes(key: &[u8], state_bytes: usize) -> u64 {
+pub(crate) fn record_bytes(key: &[u8], state_bytes: usize) -> u64 {
     (key.len() + state_bytes) as u64
-}
-
-impl IngestedSizes {
-    /// Adds a record, given as its encoded data key and state.
-    pub fn push(&mut self, key: &[u8], state: &[u8]) {
-        let (bucket, record) = (bucket_of(key), (hash_of(key), record_bytes(key, state.len())));
-        match self.0.get_mut(bucket) {
-            Some(records) => records.push(record),
-            None => drop(self.0.insert(bucket.to_owned(), vec![record])),
-        }
-    }
 }
 
 impl BucketSizes {
@@ -141,9 +130,8 @@ impl BucketSizes {
     pub(crate) fn set_partitions(&mut self, q: u32, stored: usize) {
         let shape = Some(TreeShape::for_partitions(q));
         if self.shape != shape {
-            (self.shape, self.coverage) = (shape, vec![Coverage::Nothing; q as usize]);
-            self.sizes.clear();
-            self.running_totals.clear();
+            self.shape = shape;
+            self.clear();
         }
         self.share = stored as f64 / f64::from(q);
     }
@@ -172,17 +160,69 @@ impl BucketSizes {
         }
     }
 
-    /// Counts ingested records, except those with the `existing` hashes, which the store has not replaced.
-    /// Must be called on the writer thread.
-    pub fn add_ingested(&mut self, ingested: IngestedSizes, existing: &BTreeSet<KeyHash>) {
-        for (bucket, records) in ingested.0 {
-            for (hash, bytes) in records {
-                // A bare hash sorts directly before the data key that it begins.
-                if !existing.contains(&hash) && self.is_counted(&hash.0.to_be_bytes()) {
-                    self.replace(&bucket, 0, bytes);
+    /// Starts counting again, with the next build of each Merkle tree.
+    pub(crate) fn clear(&mut self) {
+        self.coverage = vec![Coverage::Nothing; self.shape.map_or(0, TreeShape::partitions) as usize];
+        self.sizes.clear();
+        self.running_totals.clear();
+        self.has_omitted = false;
+    }
+
+    /// Counts changes that bypassed the writer.
+    pub(crate) fn apply(&mut self, effects: &[RecordEffect]) {
+        for effect in effects.iter().filter(|effect| effect.tree_change.is_some()) {
+            // A bare hash sorts directly before the data key that it begins.
+            if self.is_counted(&effect.hash.0.to_be_bytes()) {
+                self.replace(effect.bucket(), effect.old_bytes, effect.new_bytes);
+            }
+        }
+    }
+
+    /// Returns true if a bucket has been left out. Only counting again can include it.
+    pub(crate) fn has_omitted(&self) -> bool {
+        self.has_omitted
+    }
+
+    /// Appends the sizes, and the counted part of each partition, to `out`.
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        out.push(self.has_omitted.into());
+        for coverage in &self.coverage {
+            match coverage {
+                Coverage::Nothing => out.push(0),
+                Coverage::Everything => out.push(1),
+                Coverage::UpTo(last) => {
+                    out.push(2);
+                    put_bytes(out, last);
                 }
             }
         }
+        put_varint(out, self.sizes.len() as u64);
+        for (bucket, size) in &self.sizes {
+            put_bytes(out, bucket.as_bytes());
+            size.encode(out);
+        }
+    }
+
+    /// Reads the sizes for a ring of `q` partitions, as [`encode`](Self::encode) wrote them.
+    pub(crate) fn decode(q: u32, reader: &mut Reader) -> Result<Self, DecodeError> {
+        let mut sizes = Self {
+            shape: Some(TreeShape::for_partitions(q)),
+            has_omitted: reader.byte()? != 0,
+            ..Self::default()
+        };
+        for _ in 0..q {
+            sizes.coverage.push(match reader.byte()? {
+                0 => Coverage::Nothing,
+                1 => Coverage::Everything,
+                _ => Coverage::UpTo(Bytes::copy_from_slice(&reader.bytes()?)),
+            });
+        }
+        for _ in 0..reader.count(18)? {
+            let bucket =
+                String::from_utf8(reader.bytes()?.into()).map_err(|_| DecodeError::Invalid("bucket"))?;
+            sizes.sizes.insert(bucket, StoredSize::decode(reader)?);
+        }
+        Ok(sizes)
     }
 
     pub(crate) fn on_committed(&mut self, changes: &[RecordChange]) {
@@ -225,6 +265,8 @@ impl BucketSizes {
         } else if new > 0 && (self.sizes.len() < SIZED_BUCKETS_MAX || self.reserved.contains(bucket)) {
             after.replace(0, new);
             self.sizes.insert(bucket.to_owned(), after);
+        } else {
+            self.has_omitted |= new > 0;
         }
         for (prefix, total) in &mut self.running_totals {
             if bucket.starts_with(prefix.as_str()) && !self.reserved.contains(bucket) {
@@ -238,6 +280,8 @@ impl BucketSizes {
 
 #[cfg(test)]
 mod tests {
+    use dynamo_core::types::KeyHash;
+
     use super::*;
     use crate::{DataKey, writer::RecordSummary};
 
@@ -277,13 +321,19 @@ mod tests {
     }
 
     #[test]
-    fn ingested_records_count_unless_they_existed_or_the_scan_will_read_them() {
+    fn ingested_records_count_unless_the_scan_will_read_them() {
         let mut sizes = scanned(Some(&key("a", 3)));
-        let mut ingested = IngestedSizes::default();
-        for (bucket, hash) in [("a", 1), ("b", 2), ("a", 3), ("c", 4)] {
-            ingested.push(key(bucket, hash).as_bytes(), &[0; 9]);
-        }
-        sizes.add_ingested(ingested, &[KeyHash(2)].into());
+        sizes.apply(
+            &[("a", 1), ("a", 3), ("c", 4)].map(|(bucket, hash)| RecordEffect {
+                hash: KeyHash(hash),
+                bucket: bucket.into(),
+                tree_change: Some(0),
+                old_bytes: 0,
+                new_bytes: 20,
+                due_ms: None,
+                expiry_due_ms: None,
+            }),
+        );
         assert_eq!(sizes.all(), [("a".to_owned(), 40)]);
     }
 

@@ -4,8 +4,9 @@
 //! that contains its scheduled records, and their earliest due time. An entry can therefore cause an early or
 //! unnecessary read, but never hides a record.
 //!
-//! A partition is read in full by its first scan after a start, and is tracked from then on. A scan removes
-//! entries before it reads, and the writer adds them after it commits, so a concurrent write is never missed.
+//! A partition is read in full by its first scan, and is tracked from then on, also across restarts if there is a
+//! [checkpoint](crate::checkpoint). A scan removes entries before it reads, and the writer adds them after it
+//! commits, so a concurrent write is never missed.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -16,6 +17,7 @@ use dynamo_core::{
     ring::PARTITIONS_MAX,
     types::KeyHash,
     version::{Actor, KeyState},
+    wire::{DecodeError, Reader, put_varint},
 };
 use parking_lot::Mutex;
 
@@ -43,6 +45,8 @@ struct ScheduleState {
     /// The first and last hash of each tracked partition.
     tracked: BTreeMap<u64, u64>,
     timed: BTreeMap<u32, SlotSpan>,
+    /// The entries that each unfinished scan has removed, by its partition's first hash. `None` for a first scan.
+    scanning: BTreeMap<u64, Option<Vec<(u32, SlotSpan)>>>,
     /// The records that are due once one of `awaited_actors` has retired.
     awaiting_retirement: BTreeMap<u32, SlotSpan>,
     /// One actor of each awaited incarnation.
@@ -78,6 +82,14 @@ impl SlotSpan {
     fn hashes(self, slot: u32) -> RangeInclusive<u64> {
         let hash_at = |offset: u16| (u64::from(slot) << SLOT_SHIFT) | (u64::from(offset) << OFFSET_SHIFT);
         hash_at(self.first)..=(hash_at(self.last) | ((1 << OFFSET_SHIFT) - 1))
+    }
+}
+
+impl ScheduleState {
+    /// Returns the first and last hash of each partition whose first scan has finished.
+    fn scanned(&self) -> impl Iterator<Item = [u64; 2]> {
+        let partitions = self.tracked.iter().map(|(first, last)| [*first, *last]);
+        partitions.filter(|[first, _]| !matches!(self.scanning.get(first), Some(None)))
     }
 }
 
@@ -117,11 +129,90 @@ impl GcSchedule {
 
     /// Makes the next scan read the whole partition.
     pub fn invalidate(&self, partition: &RangeInclusive<u64>) {
-        self.0.lock().tracked.remove(partition.start());
+        let mut state = self.0.lock();
+        state.tracked.remove(partition.start());
+        state.scanning.remove(partition.start());
+    }
+
+    /// Records that a scan has read all of the partition's [due](Self::take_due) ranges.
+    pub fn finish(&self, partition: &RangeInclusive<u64>) {
+        self.0.lock().scanning.remove(partition.start());
+    }
+
+    pub(crate) fn clear(&self) {
+        *self.0.lock() = ScheduleState::default();
+    }
+
+    /// Returns the number of partitions whose first scan has finished.
+    pub(crate) fn scanned_count(&self) -> usize {
+        self.0.lock().scanned().count()
+    }
+
+    /// Appends the schedule to `out`, as it would be if the unfinished scans had not started.
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        let state = self.0.lock();
+        put_varint(out, state.latest_wall_ms);
+        let scanned: Vec<[u64; 2]> = state.scanned().collect();
+        let actors = state.awaited_actors.values();
+        for pairs in [
+            scanned,
+            actors.map(|actor| [actor.incarnation, actor.epoch]).collect(),
+        ] {
+            put_varint(out, pairs.len() as u64);
+            pairs
+                .into_iter()
+                .flatten()
+                .for_each(|number| put_varint(out, number));
+        }
+        let entries = |table: &BTreeMap<u32, SlotSpan>| -> Vec<_> {
+            table.iter().map(|(slot, span)| (*slot, *span)).collect()
+        };
+        let mut timed = entries(&state.timed);
+        timed.extend(state.scanning.values().flatten().flatten());
+        for table in [timed, entries(&state.awaiting_retirement)] {
+            put_varint(out, table.len() as u64);
+            for (slot, span) in table {
+                out.extend(slot.to_be_bytes());
+                out.extend(span.first.to_be_bytes());
+                out.extend(span.last.to_be_bytes());
+                out.extend(span.due_s.to_be_bytes());
+            }
+        }
+    }
+
+    /// Replaces the schedule with one that [`encode`](Self::encode) wrote.
+    pub(crate) fn restore(&self, reader: &mut Reader) -> Result<(), DecodeError> {
+        let mut state = ScheduleState {
+            latest_wall_ms: reader.varint()?,
+            ..ScheduleState::default()
+        };
+        for _ in 0..reader.count(2)? {
+            state.tracked.insert(reader.varint()?, reader.varint()?);
+        }
+        for _ in 0..reader.count(2)? {
+            let (incarnation, epoch) = (reader.varint()?, reader.varint()?);
+            state
+                .awaited_actors
+                .insert(incarnation, Actor { incarnation, epoch });
+        }
+        for table in [&mut state.timed, &mut state.awaiting_retirement] {
+            for _ in 0..reader.count(12)? {
+                let slot = u32::from_be_bytes(reader.array()?);
+                let span = SlotSpan {
+                    first: u16::from_be_bytes(reader.array()?),
+                    last: u16::from_be_bytes(reader.array()?),
+                    due_s: u32::from_be_bytes(reader.array()?),
+                };
+                span.add_to(table, slot);
+            }
+        }
+        *self.0.lock() = state;
+        Ok(())
     }
 
     /// Removes and returns the partition's due ranges. The caller must schedule each record that needs
-    /// another check, or [invalidate](Self::invalidate) the partition if it does not read them all.
+    /// another check, and then [finish](Self::finish), or [invalidate](Self::invalidate) the partition if it does not
+    /// read them all.
     pub fn take_due(&self, partition: &RangeInclusive<u64>, wall_ms: u64) -> DueRanges {
         let mut state = self.0.lock();
         if state.latest_wall_ms.saturating_sub(wall_ms) > CLOCK_STEP_MS_MAX {
@@ -139,6 +230,7 @@ impl GcSchedule {
         for (slot, _) in &due {
             state.timed.remove(slot);
         }
+        state.scanning.insert(first, is_tracked.then(|| due.clone()));
         drop(state);
         if !is_tracked {
             return DueRanges([HashRange::all(partition)].into());
@@ -219,7 +311,33 @@ mod tests {
             let page = due.read_page(&store, limit).unwrap();
             hashes.extend(page.iter().map(|(key, _)| key.hash().0));
         }
+        schedule.finish(&RING);
         hashes
+    }
+
+    fn restored(schedule: &GcSchedule) -> GcSchedule {
+        let (mut bytes, copy) = (Vec::new(), GcSchedule::default());
+        schedule.encode(&mut bytes);
+        copy.restore(&mut Reader::new(bytes.into())).unwrap();
+        copy
+    }
+
+    #[test]
+    fn restored_schedule_repeats_only_the_unfinished_scans() {
+        let (schedule, incarnation, epoch) = (GcSchedule::default(), 7, 1);
+        schedule.take_due(&RING, 0);
+        assert_eq!(scan(&restored(&schedule), 0), hashes());
+        schedule.finish(&RING);
+        schedule.insert(KeyHash(hashes()[1]), 0);
+        schedule.insert(KeyHash(hashes()[4]), 9000);
+        schedule.insert_on_retirement(KeyHash(hashes()[3]), [Actor { incarnation, epoch }]);
+        schedule.take_due(&RING, 0);
+        assert_eq!(scan(&restored(&schedule), 0), [hashes()[1]]);
+        schedule.finish(&RING);
+        let copy = restored(&schedule);
+        assert!(scan(&copy, 0).is_empty());
+        copy.check_retirements(&|_| true);
+        assert_eq!(scan(&copy, 9000), hashes()[3..]);
     }
 
     #[test]

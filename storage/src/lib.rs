@@ -24,6 +24,7 @@
 //! - [`bucket_sizes`]: the stored bytes per bucket.
 //! - [`gc_schedule`]: the records that garbage collection must read.
 //! - [`observer`]: passes record changes on to the trees, garbage collection and watches.
+//! - [`checkpoint`]: saves the trees, sizes and schedules, so that a start does not read the records.
 //! - [`quarantine`] and [`salvage`]: quarantining unusable stores, and reading them afterwards.
 //! - [`listing_index`]: the per-bucket index for listings.
 
@@ -71,6 +72,8 @@ pub mod bucket_sizes;
 pub mod gc_schedule;
 
 pub mod observer;
+
+pub mod checkpoint;
 
 pub mod quarantine;
 

@@ -12,12 +12,14 @@ use dynamo_core::{
     gc::{self, QuietTable},
     types::KeyHash,
     version::KeyState,
+    wire::{DecodeError, Reader, put_varint},
 };
 use parking_lot::Mutex;
 
 use super::{
+    Batch,
+    checkpoint::{Checkpoints, RecordEffect},
     gc_schedule::GcSchedule,
-    trees::PartitionTrees,
     writer::{ChangeObserver, RecordChange},
 };
 
@@ -73,7 +75,7 @@ impl GarbageTracker {
     }
 
     /// Like [`earliest_due_ms`](Self::earliest_due_ms), but ignores the compaction of data types.
-    pub fn removal_due_ms(&self, state: &KeyState) -> Option<u64> {
+    fn removal_due_ms(&self, state: &KeyState) -> Option<u64> {
         if state.siblings().is_empty()
             || state.has_tombstone()
             || state.seen().actors().len() > self.actors_max
@@ -87,30 +89,67 @@ impl GarbageTracker {
             .min()
     }
 
-    /// Adds the record to [`expiries`](Self::expiries), if it has values and all of them expire.
-    pub fn schedule_expiry(&self, hash: KeyHash, state: &KeyState) {
+    /// Returns the time at which the record is due in [`expiries`](Self::expiries), if it has values and all of
+    /// them expire.
+    pub(crate) fn expiry_due_ms(&self, state: &KeyState) -> Option<u64> {
         let values = state
             .siblings()
             .values()
             .filter(|sibling| sibling.value().is_some());
         let last_ms = values
             .map(|sibling| sibling.expires_at_ms.unwrap_or(u64::MAX))
-            .max();
-        if let Some(last_ms) = last_ms.filter(|last_ms| *last_ms < u64::MAX) {
-            self.expiries.insert(hash, last_ms.saturating_add(self.grace_ms));
+            .max()?;
+        (last_ms < u64::MAX).then(|| last_ms.saturating_add(self.grace_ms))
+    }
+
+    /// Adds the record to [`expiries`](Self::expiries), if it has values and all of them expire.
+    pub fn schedule_expiry(&self, hash: KeyHash, state: &KeyState) {
+        if let Some(due_ms) = self.expiry_due_ms(state) {
+            self.expiries.insert(hash, due_ms);
         }
     }
 
-    /// Schedules compaction candidates that bypassed the writer. Their states are no longer in memory, so the
-    /// quiet time of all records restarts.
-    pub fn on_ingested(&self, candidates: &[KeyHash]) {
-        if !candidates.is_empty() {
-            let mut quiet = self.quiet.lock();
-            *quiet = QuietTable::new(clock::monotonic_ms(), self.grace_ms);
+    /// Schedules records that bypassed the writer. Their states are no longer in memory, so the quiet time of all
+    /// records restarts.
+    pub(crate) fn apply(&self, effects: &[RecordEffect]) {
+        if effects.iter().any(|effect| effect.due_ms.is_some()) {
+            self.quiet.lock().restart(clock::monotonic_ms());
         }
-        for hash in candidates {
-            self.candidates.insert(*hash, 0);
+        for effect in effects {
+            for (schedule, due_ms) in [
+                (&self.candidates, effect.due_ms),
+                (&self.expiries, effect.expiry_due_ms),
+            ] {
+                if let Some(due_ms) = due_ms {
+                    schedule.insert(effect.hash, due_ms);
+                }
+            }
         }
+    }
+
+    /// Appends the schedules to `out`, after the settings that they depend on.
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.grace_ms);
+        put_varint(out, self.actors_max as u64);
+        self.candidates.encode(out);
+        self.expiries.encode(out);
+    }
+
+    /// Restores the schedules, unless the settings have changed.
+    pub(crate) fn restore(&self, reader: &mut Reader) -> Result<(), DecodeError> {
+        let settings = (reader.varint()?, reader.varint()?);
+        self.candidates.restore(reader)?;
+        self.expiries.restore(reader)?;
+        if settings != (self.grace_ms, self.actors_max as u64) {
+            self.clear();
+        }
+        Ok(())
+    }
+
+    /// Makes the next scans read all records.
+    pub(crate) fn clear(&self) {
+        self.candidates.clear();
+        self.expiries.clear();
     }
 
     fn on_arrival(&self, state: &KeyState) {
@@ -138,35 +177,31 @@ impl GarbageTracker {
     }
 }
 
-/// Forwards changes in the node's data store to the Merkle trees, the garbage tracker and the watch journal.
+/// Forwards changes in the node's data store to the checkpoint's log, the Merkle trees, the garbage tracker and the
+/// watch journal.
 pub struct DataObserver {
-    trees: Arc<PartitionTrees>,
-    garbage: Arc<GarbageTracker>,
+    checkpoints: Arc<Checkpoints>,
     journal: Arc<dyn ChangeObserver>,
 }
 
 impl DataObserver {
-    pub fn new(
-        trees: Arc<PartitionTrees>,
-        garbage: Arc<GarbageTracker>,
-        journal: Arc<dyn ChangeObserver>,
-    ) -> Self {
-        Self {
-            trees,
-            garbage,
-            journal,
-        }
+    pub fn new(checkpoints: Arc<Checkpoints>, journal: Arc<dyn ChangeObserver>) -> Self {
+        Self { checkpoints, journal }
     }
 }
 
 impl ChangeObserver for DataObserver {
     fn on_applied(&self, state: &KeyState) {
-        self.garbage.on_arrival(state);
+        self.checkpoints.garbage.on_arrival(state);
+    }
+
+    fn on_sealed(&self, changes: &[RecordChange], batch: &mut Batch) {
+        self.checkpoints.log_changes(changes, batch);
     }
 
     fn on_committed(&self, changes: &[RecordChange]) {
-        self.trees.on_committed(changes);
-        self.garbage.on_committed(changes);
+        self.checkpoints.trees.on_committed(changes);
+        self.checkpoints.garbage.on_committed(changes);
         self.journal.on_committed(changes);
     }
 }

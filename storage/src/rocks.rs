@@ -244,7 +244,8 @@ impl Store for RocksStore {
     fn scan(&self, space: KeySpace, range: KeyRange<'_>, limit: ScanLimit) -> Result<Page, StoreError> {
         let mut options = ReadOptions::default();
         // A full scan reads each block once, and must not evict the blocks that point reads use.
-        options.fill_cache(space == KeySpace::Meta);
+        let is_checkpoint = matches!(range.0, Bound::Included(key) | Bound::Excluded(key) if key.starts_with(keys::meta::CHECKPOINT));
+        options.fill_cache(space == KeySpace::Meta && !is_checkpoint);
         if let Bound::Excluded(end) = range.1 {
             options.set_iterate_upper_bound(end);
         }

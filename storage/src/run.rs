@@ -13,7 +13,7 @@ use super::ScanLimit;
 /// Limit on the existing records within the key range of a file that is bulk-ingested. The store copies those
 /// records while all writes are blocked.
 pub const OVERLAP_MAX: ScanLimit = ScanLimit {
-    entries: 1000,
+    entries: 8192,
     bytes: 16 << 20,
 };
 

@@ -5,7 +5,7 @@
 //!   background task ── build_next ─▶ writer thread: adds one page of a partition's records to its tree
 //! ```
 //!
-//! The trees exist only in memory. After a start, and for a newly assigned partition, they are built
+//! After a start without a [checkpoint](crate::checkpoint), and for a newly assigned partition, the trees are built
 //! from the records, page by page between writes. The caller sets the pace.
 //! `dynamo_core::anti_entropy::MerkleTrees` has the rules.
 
@@ -15,13 +15,15 @@ use bytes::Bytes;
 use dynamo_core::{
     anti_entropy::{MerkleTree, MerkleTrees, TreeShape, TreeState, record_hash},
     listing::Position,
-    types::{KeyHash, PartitionId},
+    types::PartitionId,
+    wire::{DecodeError, Reader, put_varint},
 };
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::{
     DataKey, KeySpace, ScanLimit, Store, StoreError, Writer,
     bucket_sizes::BucketSizes,
+    checkpoint::RecordEffect,
     keys::HashRange,
     records,
     writer::{ChangeObserver, PreviousRecord, RecordChange, WriteError},
@@ -111,11 +113,49 @@ impl PartitionTrees {
         }
     }
 
-    /// Adds the [hashes](record_hash) of records that bypassed the normal write path, as in bulk ingestion,
-    /// to a partition's Merkle tree. Must be called on the writer thread.
-    pub fn add(&self, partition: PartitionId, records: impl IntoIterator<Item = (KeyHash, u64)>) {
+    /// Updates the trees and sizes for changes that bypassed the writer. The caller must exclude concurrent writes.
+    pub(crate) fn apply(&self, effects: &[RecordEffect]) {
+        let mut guard = self.trees.write();
+        let Some(trees) = &mut *guard else { return };
+        self.bucket_sizes().apply(effects);
+        let shape = trees.shape();
+        let partition_of = |effect: &RecordEffect| shape.partition_of(effect.hash);
+        for effects in effects.chunk_by(|left, right| partition_of(left) == partition_of(right)) {
+            let partition = partition_of(&effects[0]);
+            if effects.iter().all(|effect| effect.tree_change.is_some()) {
+                let change = |effect: &RecordEffect| Some((effect.hash, effect.tree_change?));
+                trees.add(partition, effects.iter().filter_map(change));
+            } else if trees.state(partition) != TreeState::Unknown {
+                trees.rebuild(partition);
+            }
+        }
+    }
+
+    /// Appends the partition count, the complete trees and the sizes to `out`. Returns false if the partition count
+    /// is not known yet.
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) -> bool {
+        let guard = self.trees.read();
+        let Some(trees) = &*guard else { return false };
+        put_varint(out, trees.shape().partitions().into());
+        trees.encode(out);
+        self.bucket_sizes().encode(out);
+        true
+    }
+
+    /// Replaces the trees and sizes with those that [`encode`](Self::encode) wrote.
+    pub(crate) fn restore(&self, reader: &mut Reader) -> Result<(), DecodeError> {
+        let q = u32::try_from(reader.varint()?).map_err(|_| DecodeError::Invalid("partition count"))?;
+        let (trees, sizes) = (MerkleTrees::decode(q, reader)?, BucketSizes::decode(q, reader)?);
+        *self.trees.write() = Some(trees);
+        *self.bucket_sizes() = sizes;
+        Ok(())
+    }
+
+    /// Schedules a rebuild of all trees and sizes.
+    pub(crate) fn rebuild_all(&self) {
         if let Some(trees) = &mut *self.trees.write() {
-            trees.add(partition, records);
+            trees.rebuild_all();
+            self.bucket_sizes().clear();
         }
     }
 
@@ -273,25 +313,18 @@ impl TreeBuildPosition {
         if let Some(position) = &self.after {
             range = range.after(&parse_key(position.as_bytes().clone())?);
         }
-        let page = store.scan(KeySpace::Data, range.as_range(), limit)?;
+        let page = records::scan_encoded(store, &range, limit)?;
+        let position = |key: Bytes| Ok::<_, StoreError>(parse_key(key)?.position());
         let mut read = TreeBuildPage {
             hashes: Vec::new(),
             sizes: Vec::new(),
-            records: page.entries.len(),
-            last_read: None,
+            records: page.records.len(),
+            last_read: page.next.map(position).transpose()?,
         };
-        for (bytes, state) in page.entries {
-            let position =
-                Position::decode(bytes.clone()).map_err(|error| damaged_error(&error.to_string()))?;
-            if records::read_mark(store, &parse_key(bytes)?.into())?.is_none() {
-                let hash = record_hash(position.as_bytes(), &state);
-                read.hashes.push((position.clone(), hash));
-                read.sizes.push((position.as_bytes().clone(), state.len()));
-            }
-            read.last_read = Some(position);
-        }
-        if page.done {
-            read.last_read = None;
+        for (key, state) in page.records {
+            read.hashes
+                .push((position(key.clone())?, record_hash(&key, &state)));
+            read.sizes.push((key, state.len()));
         }
         Ok(read)
     }

@@ -1,12 +1,23 @@
 //! Tests of the background rate limiter and its latency histogram.
 
-use super::*;
+use super::{
+    latency::{bucket, bucket_upper_bound_us},
+    *,
+};
 
 const LIMITS: BackgroundLimits = BackgroundLimits {
     operations_per_s_max: 1000,
     operations_per_s_min: 10,
     p99_target_us: 50_000,
+    limit_bulk_work: true,
+    bytes_per_s_max: None,
 };
+const DEFAULTS: BackgroundLimits = BackgroundLimits {
+    limit_bulk_work: false,
+    ..LIMITS
+};
+/// The operations that the hardware in [`transfer`] completes per millisecond.
+const CAPACITY: u64 = 90;
 
 /// Returns the number of operations that an always-busy task completes in the second starting at `from_ms`.
 fn operations_in_one_second(admission: &mut Admission, task: Task, from_ms: u64) -> u64 {
@@ -170,4 +181,80 @@ fn histogram_bucket_bounds_latency_within_25_percent() {
             bucket_upper_bound_us(bucket)
         );
     }
+}
+
+/// Runs clients for 10 s, and then a transfer beside them for 60 s. `latency_us` maps the transfer's recent share of
+/// the capacity, in percent, to the clients' latency. Returns the share in the last 30 s.
+fn transfer(mut admission: Admission, latency_us: impl Fn(u64) -> Option<u64>) -> u64 {
+    let mut has_run: Vec<bool> = Vec::new();
+    let share = |has_run: &[bool], ms: usize| {
+        (has_run.iter().rev().take(ms).filter(|has_run| **has_run).count() * 100 / ms) as u64
+    };
+    for now_ms in 0..70_000 {
+        if let Some(latency_us) = latency_us(share(&has_run, 100)) {
+            admission.record_latency(latency_us, now_ms);
+        }
+        let bytes = CAPACITY * BYTES_PER_OPERATION;
+        has_run.push(now_ms >= 10_000 && admission.try_acquire(Task::Transfer, 0, bytes, now_ms).is_ok());
+    }
+    share(&has_run, 30_000)
+}
+
+#[test]
+fn bulk_work_is_unlimited_unless_it_delays_clients() {
+    assert_eq!(transfer(Admission::new(DEFAULTS), |_| None), 100);
+    assert_eq!(
+        transfer(Admission::new(DEFAULTS), |share| Some(1000 + 3 * share)),
+        100
+    );
+    assert_eq!(
+        transfer(Admission::new(DEFAULTS), |_| Some(200_000)),
+        100,
+        "slow for another reason"
+    );
+}
+
+#[test]
+fn bulk_work_yields_to_clients_but_keeps_a_third() {
+    let share = transfer(Admission::new(DEFAULTS), |share| {
+        Some(if share > 70 { 9000 } else { 1000 })
+    });
+    assert!((40..=70).contains(&share), "{share}");
+    let share = transfer(Admission::new(DEFAULTS), |share| {
+        Some(if share > 0 { 9000 } else { 1000 })
+    });
+    assert!((32..=34).contains(&share), "{share}");
+}
+
+#[test]
+fn configured_limits_apply_to_bulk_work() {
+    assert_eq!(transfer(Admission::new(LIMITS), |_| None), 1);
+    let bytes_per_s_max = Some(CAPACITY * BYTES_PER_OPERATION * 205);
+    assert_eq!(
+        transfer(
+            Admission::new(BackgroundLimits {
+                bytes_per_s_max,
+                ..DEFAULTS
+            }),
+            |_| None
+        ),
+        20
+    );
+}
+
+#[test]
+fn puller_slows_down_for_the_clients_of_its_source() {
+    let (mut source, mut puller) = (Admission::new(DEFAULTS), Admission::new(DEFAULTS));
+    let mut pages = [0; 10];
+    for now_ms in 0..10_000 {
+        source.record_latency(if now_ms < 3000 { 1000 } else { 9000 }, now_ms);
+        if now_ms >= 3000 && puller.try_acquire(Task::Transfer, 0, 1 << 20, now_ms).is_ok() {
+            pages[now_ms as usize / 1000] += 1;
+            if source.on_bulk_served(1 << 20, now_ms) {
+                puller.on_source_congested();
+            }
+        }
+    }
+    assert_eq!(pages[3], 1000);
+    assert!((330..=336).contains(&pages[9]), "{pages:?}");
 }

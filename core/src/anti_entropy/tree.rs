@@ -68,6 +68,10 @@ impl TreeShape {
         }
     }
 
+    pub fn partitions(self) -> u32 {
+        1 << self.partition_bits
+    }
+
     pub fn leaves(self) -> u32 {
         1 << self.leaf_bits
     }
@@ -139,6 +143,11 @@ impl MerkleTree {
         let leaf = &mut self.leaves[self.shape.leaf_of(hash) as usize];
         *leaf = leaf.wrapping_add(change);
         self.root = self.root.wrapping_add(change);
+    }
+
+    /// Returns the hashes of all leaves.
+    pub fn leaves(&self) -> &[u64] {
+        &self.leaves
     }
 
     /// Returns the sum of all record hashes, which is equal for equal replicas and 0 for an empty partition.

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use super::tree::{MerkleTree, TreeShape, record_hash};
 use crate::listing::Position;
 use crate::types::{KeyHash, PartitionId};
+use crate::wire::{DecodeError, Reader, put_varint};
 
 /// The Merkle trees of a node's partitions.
 #[derive(Debug)]
@@ -186,6 +187,63 @@ impl MerkleTrees {
         for (key, hash) in records {
             entry.tree.update(key, None, Some(hash));
         }
+    }
+
+    /// Restarts the build of every tree.
+    pub fn rebuild_all(&mut self) {
+        for partition in self.trees.keys().copied().collect::<Vec<_>>() {
+            self.rebuild(partition);
+        }
+    }
+
+    /// Appends the complete trees to `out`.
+    ///
+    /// ```text
+    ///   trees   count ‖ tree…
+    ///   tree    partition ‖ count ‖ for each nonzero leaf: the distance to the previous one ‖ hash, 8 bytes
+    /// ```
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.counts().0 as u64);
+        for partition in self.trees.keys() {
+            let Some(tree) = self.ready(*partition) else {
+                continue;
+            };
+            let leaves = tree.leaves().iter().enumerate().filter(|(_, hash)| **hash != 0);
+            put_varint(out, partition.0.into());
+            put_varint(out, leaves.clone().count() as u64);
+            let mut previous = 0;
+            for (leaf, hash) in leaves {
+                put_varint(out, (leaf - std::mem::replace(&mut previous, leaf)) as u64);
+                out.extend(hash.to_be_bytes());
+            }
+        }
+    }
+
+    /// Reads the trees of a ring of `q` partitions, as [`encode`](Self::encode) wrote them.
+    ///
+    /// # Errors
+    /// If the input is malformed.
+    pub fn decode(q: u32, reader: &mut Reader) -> Result<Self, DecodeError> {
+        let mut trees = Self::new(q);
+        let index_below = |index: u64, end: u32| {
+            let index = u32::try_from(index).ok().filter(|index| *index < end);
+            index.ok_or(DecodeError::Invalid("Merkle tree"))
+        };
+        for _ in 0..reader.count(2)? {
+            let partition = PartitionId(index_below(reader.varint()?, q)?);
+            let (mut tree, mut leaf) = (MerkleTree::new(trees.shape), 0);
+            for _ in 0..reader.count(9)? {
+                leaf = index_below(
+                    reader.varint()?.saturating_add(u64::from(leaf)),
+                    trees.shape.leaves(),
+                )?;
+                let key = KeyHash(*trees.shape.leaf_range(partition, leaf).start());
+                tree.update(key, None, Some(reader.fixed_u64()?));
+            }
+            let progress = BuildProgress::Ready;
+            trees.trees.insert(partition, TreeEntry { tree, progress });
+        }
+        Ok(trees)
     }
 
     fn put(&mut self, partition: PartitionId, progress: BuildProgress) {

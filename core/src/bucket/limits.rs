@@ -97,6 +97,23 @@ impl StoredSize {
         self.bytes
     }
 
+    /// Appends the encoding to `out`: the bytes as a varint, and the sum of squares in 16 bytes.
+    pub fn encode(self, out: &mut Vec<u8>) {
+        put_varint(out, self.bytes);
+        out.extend(self.squares.to_be_bytes());
+    }
+
+    /// Reverses [`encode`](Self::encode).
+    ///
+    /// # Errors
+    /// If the input is truncated.
+    pub fn decode(reader: &mut Reader) -> Result<Self, crate::wire::DecodeError> {
+        Ok(Self {
+            bytes: reader.varint()?,
+            squares: u128::from_be_bytes(reader.array()?),
+        })
+    }
+
     /// Returns the size of the records of both buckets.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {

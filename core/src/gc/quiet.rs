@@ -58,6 +58,12 @@ impl QuietTable {
         self.last_tick_ms = self.last_tick_ms.max(now_ms);
     }
 
+    /// Restarts the grace period of all records.
+    pub fn restart(&mut self, now_ms: u64) {
+        self.on_tick(now_ms);
+        self.floor_ms = self.floor_ms.max(now_ms);
+    }
+
     /// Records a write or merge that left a record in `state`, even if it changed nothing. This restarts the
     /// record's garbage collection grace period.
     ///

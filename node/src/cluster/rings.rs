@@ -33,6 +33,8 @@ pub(crate) struct Rings {
     marks_cleared: Mutex<Option<RingVersion>>,
     /// When this node started to pull the partitions that it gains in the newest ring.
     pull_started_at: Mutex<Option<Instant>>,
+    /// The time of the first transfer of the current transition or recovery, and the bytes since.
+    pulled: Mutex<Option<(Instant, u64)>>,
     unowned: Mutex<UnownedPartitions>,
     /// The newest ring known to any sender of an early write: a write that this node accepted before a ring
     /// listed it.
@@ -141,6 +143,7 @@ impl Rings {
         if sync.as_ref().map(RingSync::ring) != newest {
             *sync = RingSync::new(layouts, me);
             *self.pull_started_at.lock() = None;
+            *self.pulled.lock() = None;
         }
     }
 
@@ -148,6 +151,23 @@ impl Rings {
     /// data that was already pulled may have been lost.
     pub(crate) fn restart_sync(&self, layouts: &Layouts, me: &MemberId) {
         *self.sync.lock() = RingSync::new(layouts, me);
+        *self.pulled.lock() = None;
+    }
+
+    /// Counts the bytes that this node has received for a ring transition or a recovery.
+    pub(crate) fn on_pulled(&self, bytes: u64) {
+        self.pulled.lock().get_or_insert_with(|| (Instant::now(), 0)).1 += bytes;
+    }
+
+    /// Returns the bytes that this process has received for the current ring transition or recovery, and their
+    /// mean rate per second.
+    pub(crate) fn pulled_bytes_and_rate(&self) -> (u64, u64) {
+        self.pulled.lock().map_or((0, 0), |(since, bytes)| {
+            (
+                bytes,
+                bytes * 1000 / (since.elapsed().as_millis() as u64).max(1000),
+            )
+        })
     }
 
     /// Records when the first partition pull of a ring transition started, to estimate the remaining time.

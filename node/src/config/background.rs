@@ -3,6 +3,8 @@
 use dynamo_core::admission;
 use serde::{Deserialize, Serialize};
 
+const DAY_MS: u64 = 86_400_000;
+
 /// Intervals and rate limits of background maintenance. `--print-config` prints a setting that has an alias
 /// under that released name, which scripts and older nodes expect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,14 +30,21 @@ pub struct BackgroundConfig {
     /// Milliseconds that a store that has lost writes waits before it starts recovery, 0..=600000. The
     /// default is the maximum request timeout.
     pub recovery_delay_ms: u64,
-    /// Maximum operations per second of all background tasks together, which applies while client traffic is
-    /// idle or meets the latency target, 1..=1000000.
-    pub operations_per_s_max: u64,
+    /// Milliseconds in which the scrub reads all records once, to find damaged blocks, 10000..=31536000000.
+    pub scrub_interval_ms: u64,
+    /// The size of a store from which it saves checkpoints of its Merkle trees, and the size of the log after which
+    /// the next is due, 1 KiB..=1 TiB. A smaller store is read at each start.
+    pub checkpoint_bytes: u64,
+    /// Maximum bytes per second that all background tasks together transfer, 64 KiB..=1 TiB.
+    pub bytes_per_s_max: Option<u64>,
+    /// Maximum operations per second of the background tasks, which applies while client traffic is idle or meets
+    /// the latency target, 1..=1000000. This setting and the next two limit only routine work, unless one is set.
+    pub operations_per_s_max: Option<u64>,
     /// Operations per second that background tasks are always allowed, 1..=1000000.
-    pub operations_per_s_min: u64,
+    pub operations_per_s_min: Option<u64>,
     /// Target for the p99 latency of client requests over the last minute, in milliseconds, 1..=30000.
     /// Background work is throttled while the latency exceeds it.
-    pub p99_target_ms: u64,
+    pub p99_target_ms: Option<u64>,
 }
 
 impl Default for BackgroundConfig {
@@ -47,9 +56,12 @@ impl Default for BackgroundConfig {
             gc_grace_ms: 600_000,
             actors_max: 50,
             recovery_delay_ms: super::REQUEST_TIMEOUT_MS_MAX,
-            operations_per_s_max: 5_000,
-            operations_per_s_min: 50,
-            p99_target_ms: 50,
+            scrub_interval_ms: 7 * DAY_MS,
+            checkpoint_bytes: 32 << 20,
+            bytes_per_s_max: None,
+            operations_per_s_max: None,
+            operations_per_s_min: None,
+            p99_target_ms: None,
         }
     }
 }
@@ -57,16 +69,22 @@ impl Default for BackgroundConfig {
 impl BackgroundConfig {
     /// Returns the limits for admission control of background work.
     pub fn admission(&self) -> admission::BackgroundLimits {
+        let settings = [
+            self.operations_per_s_max,
+            self.operations_per_s_min,
+            self.p99_target_ms,
+        ];
         admission::BackgroundLimits {
-            operations_per_s_max: self.operations_per_s_max,
-            operations_per_s_min: self.operations_per_s_min,
-            p99_target_us: self.p99_target_ms * 1000,
+            operations_per_s_max: self.operations_per_s_max.unwrap_or(5000),
+            operations_per_s_min: self.operations_per_s_min.unwrap_or(50),
+            p99_target_us: self.p99_target_ms.unwrap_or(50) * 1000,
+            limit_bulk_work: settings.iter().any(Option::is_some),
+            bytes_per_s_max: self.bytes_per_s_max,
         }
     }
 
     /// Calls `check_range` with the name, value, minimum and maximum of each setting.
     pub(super) fn check_ranges(&self, check_range: &mut dyn FnMut(&str, u64, u64, u64)) {
-        const DAY_MS: u64 = 86_400_000;
         check_range(
             "background.hintsIntervalMs",
             self.hints_interval_ms,
@@ -84,17 +102,36 @@ impl BackgroundConfig {
         check_range("background.actorsMax", self.actors_max as u64, 4, 10_000);
         check_range("background.recoveryDelayMs", self.recovery_delay_ms, 0, 600_000);
         check_range(
-            "background.operationsPerSMax",
-            self.operations_per_s_max,
-            1,
-            1_000_000,
+            "background.scrubIntervalMs",
+            self.scrub_interval_ms,
+            10_000,
+            365 * DAY_MS,
         );
         check_range(
-            "background.operationsPerSMin",
-            self.operations_per_s_min,
-            1,
-            1_000_000,
+            "background.checkpointBytes",
+            self.checkpoint_bytes,
+            1 << 10,
+            1 << 40,
         );
-        check_range("background.p99TargetMs", self.p99_target_ms, 1, 30_000);
+        for (name, value, min, max) in [
+            ("background.bytesPerSMax", self.bytes_per_s_max, 64 << 10, 1 << 40),
+            (
+                "background.operationsPerSMax",
+                self.operations_per_s_max,
+                1,
+                1_000_000,
+            ),
+            (
+                "background.operationsPerSMin",
+                self.operations_per_s_min,
+                1,
+                1_000_000,
+            ),
+            ("background.p99TargetMs", self.p99_target_ms, 1, 30_000),
+        ] {
+            if let Some(value) = value {
+                check_range(name, value, min, max);
+            }
+        }
     }
 }

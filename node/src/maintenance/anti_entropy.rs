@@ -241,6 +241,9 @@ impl ExchangeContext {
         let results = join_all(merges).await;
         resurrection::report_resurrected(&self.maintenance.replica, &absent, newer_local_ms).await;
         self.maintenance.metrics.record_pulled("exchange", bytes);
+        if matches!(self.task, Task::Recovery | Task::Transfer) {
+            self.maintenance.cluster.rings.on_pulled(bytes);
+        }
         self.maintenance.throttle.acquire(self.task, 0, bytes).await;
         if results.is_empty() {
             return ExchangeEvent::Failed;

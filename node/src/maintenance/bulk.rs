@@ -1,53 +1,50 @@
-//! Bulk-copies a partition to a node that has almost none of its data. Paper: §6.2 (strategy 3).
+//! Bulk-copies a partition to a node that lacks most of its data. Paper: §6.2 (strategy 3).
 //!
 //! ```text
 //!   source    page ─▶ page ─▶ page                records in their stored encoding, 1 MiB per page
-//!   local                │  validated
+//!   local                │  validated, and compared with the local records
+//!                        ├──────────▶ writer      the few records that exist locally, and differ
 //!                        ▼
-//!                 a sorted run (a file)           written outside the store; blocks no writes
+//!                 a sorted run (a file)           the absent records; written outside the store
 //!                        │  ingested
 //!                        ▼
 //!                 the store and its Merkle tree   concurrently written records are left unchanged
 //! ```
 //!
 //! This is only an optimization. An anti-entropy exchange always follows, and only its result counts as
-//! progress. That exchange covers any failure here, records that were written concurrently, and records that
-//! may expire.
+//! progress. That exchange covers any failure here, and the records that were written concurrently. The position
+//! of the last run is persisted, so that the copy resumes after a restart of either side.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use dynamo_core::{
-    anti_entropy::record_hash,
-    types::{KeyHash, MemberId, PartitionId},
+    types::{MemberId, PartitionId},
     version::KeyState,
 };
-use dynamo_proto::peer::{PageRequest, PageResponse, StoredState};
+use dynamo_proto::peer::{PageRequest, PageResponse};
 use dynamo_storage::{
-    DataKey, KeySpace, SortedRun, StoreError,
-    bucket_sizes::IngestedSizes,
-    keys::{HashRange, hash_of},
-    read_store,
-    run::OVERLAP_MAX,
-    writer::has_free_space,
+    Batch, DataKey, KeySpace, SortedRun, checkpoint::RecordEffect, keys::meta, read_store, run::OVERLAP_MAX,
+    run_blocking, writer::has_free_space,
 };
-use futures::future::{Either, try_join_all};
+use futures::future::{Either, try_join, try_join_all};
 use tokio::sync::mpsc;
 
+use self::page::SortedPage;
 use super::{Task, anti_entropy};
 use crate::{cluster::peers::Destination, maintenance::Maintenance};
 
+mod page;
+
 /// Approximate maximum size of a sorted run: a file of bulk-copied records that the store ingests as a whole.
-/// If a run fails, the earlier runs are kept and anti-entropy transfers the rest.
 const RUN_BYTES: u64 = 64 << 20;
-/// Maximum number of records per sorted run (file) of a bulk copy. Their key hashes stay in memory until the
-/// run is written.
-const RUN_RECORDS: usize = 250_000;
+/// Maximum number of records per sorted run. Their effects stay in memory until the run is ingested.
+const RUN_RECORDS: usize = 125_000;
 /// A bulk copy merges a partition through the storage writer, instead of ingesting a sorted file, if it fits
-/// in one page and has fewer records than this.
+/// in one page and has fewer records than this. Also the number of merges that are queued at once.
 const RUN_RECORDS_MIN: usize = 256;
-/// Maximum number of pages that a bulk copy has fetched from the peer but not yet written to disk.
+/// Maximum number of pages that a bulk copy has validated but not yet written to disk.
 const PAGES_AHEAD: usize = 2;
 
 /// Bulk-copies a partition from `member` if most of its records are missing locally. Errors are only logged.
@@ -88,13 +85,30 @@ struct BulkSource {
 /// Keys and encoded states for a sorted run, in key order.
 type RunRecords = Vec<(Bytes, Bytes)>;
 
-/// A sorted run, with the record hashes to add to the Merkle tree and the sizes to add to the buckets.
-struct PendingRun {
-    run: SortedRun,
-    hashes: Vec<(KeyHash, u64)>,
-    sizes: IngestedSizes,
-    /// The records that garbage collection may compact.
-    gc_candidates: Vec<KeyHash>,
+/// A page and the position after which it starts.
+struct FetchedPage {
+    after: Bytes,
+    response: PageResponse,
+}
+
+/// The totals of the pages in a sorted run.
+#[derive(Default)]
+struct RunContents {
+    effects: Vec<RecordEffect>,
+    bytes: u64,
+    /// The local records in the run's key range, which the ingestion must copy.
+    local_records: usize,
+    local_bytes: usize,
+}
+
+impl RunContents {
+    /// Leaves half of [`OVERLAP_MAX`] for one more page and for concurrent writes.
+    fn is_full(&self) -> bool {
+        self.bytes >= RUN_BYTES
+            || self.effects.len() >= RUN_RECORDS
+            || self.local_records >= OVERLAP_MAX.entries / 4
+            || self.local_bytes >= OVERLAP_MAX.bytes / 4
+    }
 }
 
 impl BulkSource {
@@ -103,76 +117,104 @@ impl BulkSource {
         if !anti_entropy::roots_differ(&self.maintenance, self.task, self.partition, &self.to).await {
             return Ok(0);
         }
-        let Some(local_keys) = self.local_keys().await? else {
-            return Ok(0);
-        };
-        let mut page = self.fetch_page(Bytes::new()).await?;
-        let known = page
-            .states
-            .iter()
-            .filter(|state| local_keys.contains(&state.position));
-        if known.count() * 2 > page.states.len() {
-            return Ok(0);
-        }
-        if page.next.is_empty() && page.states.len() < RUN_RECORDS_MIN {
-            self.merge(page.states).await?;
-            return Ok(0);
-        }
-        let mut bytes = 0;
-        loop {
-            let (pending_run, next) = self.write_run(page).await?;
-            if let Some(pending_run) = pending_run {
-                bytes += pending_run.run.bytes();
-                ensure!(
-                    self.ingest_run(pending_run).await?,
-                    "too many concurrent writes to the partition"
-                );
+        let (records, key) = (
+            &self.maintenance.replica.records,
+            meta::copy_cursor(self.partition.0),
+        );
+        let cursor = read_store(
+            &records.store,
+            "reading the position of a bulk copy",
+            move |store| store.get(KeySpace::Meta, &key),
+        );
+        let cursor = cursor.await?.and_then(|cursor| DataKey::parse(cursor).ok());
+        let mut has_cursor = cursor.is_some();
+        let after = cursor.map(|cursor| cursor.as_bytes().clone());
+        let (mut page, mut bytes) = (Some(self.fetch_page(after.unwrap_or_default()).await?), 0);
+        while let Some(first) = page {
+            let (run, effects, next) = self.write_run(first).await?;
+            if let Some(run) = run {
+                bytes += run.bytes();
+                self.ingest_run(run, effects, next.as_ref()).await?;
+                has_cursor |= next.is_some();
             }
-            match next {
-                Some(next) => page = next,
-                None => return Ok(bytes),
-            }
+            page = next;
         }
+        if has_cursor {
+            let mut batch = Batch::new();
+            batch.delete(KeySpace::Meta, meta::copy_cursor(self.partition.0));
+            records.writer.write_meta(batch, false).await?;
+        }
+        Ok(bytes)
     }
 
-    /// Returns the partition's local keys, or `None` if there are too many for a bulk copy.
-    async fn local_keys(&self) -> Result<Option<BTreeSet<Bytes>>, StoreError> {
-        let Some(rings) = self.maintenance.cluster.rings.active() else {
-            return Ok(None);
-        };
-        let range = HashRange::all(&rings.placement().ring().range(self.partition));
-        read_store(
-            &self.maintenance.replica.records.store,
-            "counting records",
-            move |store| {
-                let page = store.scan(KeySpace::Data, range.as_range(), OVERLAP_MAX)?;
-                let keys = page.entries.into_iter().map(|(key, _)| key).collect();
-                Ok(page.done.then_some(keys))
-            },
-        )
-        .await
-    }
-
-    async fn fetch_page(&self, after: Bytes) -> anyhow::Result<PageResponse> {
+    async fn fetch_page(&self, after: Bytes) -> anyhow::Result<FetchedPage> {
         let throttle = &self.maintenance.throttle;
         throttle.acquire(self.task, 1, 0).await;
         let request = PageRequest {
             header: Some(self.to.header()),
             partition: self.partition.0,
-            after,
+            after: after.clone(),
         };
-        let page = self.maintenance.cluster.peers.page(&self.to, request).await;
-        let page = page.map_err(|error| anyhow::anyhow!("fetching a page: {}", error.status.message()))?;
-        throttle.acquire(self.task, 0, total_bytes(&page.states)).await;
-        Ok(page)
+        let response = self.maintenance.cluster.peers.page(&self.to, request).await;
+        let response =
+            response.map_err(|error| anyhow::anyhow!("fetching a page: {}", error.status.message()))?;
+        if response.congested {
+            throttle.on_source_congested();
+        }
+        let sizes = response
+            .states
+            .iter()
+            .map(|state| state.position.len() + state.state.len());
+        let bytes = sizes.sum::<usize>() as u64;
+        self.maintenance.cluster.rings.on_pulled(bytes);
+        throttle.acquire(self.task, 0, bytes).await;
+        Ok(FetchedPage { after, response })
     }
 
-    /// Writes `first` and the following pages to a sorted run. Returns the run and the first page that did
-    /// not fit.
+    /// Sorts out a page while it fetches the next one. Returns `None` if anti-entropy is the cheaper way to
+    /// continue.
+    async fn advance(&self, page: FetchedPage) -> anyhow::Result<Option<(SortedPage, Option<FetchedPage>)>> {
+        let FetchedPage { after, response } = page;
+        let rings = self
+            .maintenance
+            .cluster
+            .rings
+            .active()
+            .context("this node has no ring")?;
+        let hashes = rings.placement().ring().range(self.partition);
+        let records = &self.maintenance.replica.records;
+        let (store, garbage, is_first) = (
+            Arc::clone(&records.store),
+            Arc::clone(&records.garbage),
+            after.is_empty(),
+        );
+        let sort = async {
+            let sort = move || page::sort_out(&*store, &garbage, &hashes, after, response.states);
+            run_blocking(records.store.is_blocking(), sort).await?
+        };
+        let fetch = async {
+            if response.next.is_empty() {
+                return Ok(None);
+            }
+            self.fetch_page(response.next).await.map(Some)
+        };
+        // The first page often shows that no other is needed.
+        if is_first {
+            let Some(sorted) = sort.await? else {
+                return Ok(None);
+            };
+            return Ok(Some((sorted, fetch.await?)));
+        }
+        let (sorted, next) = try_join(sort, fetch).await?;
+        Ok(sorted.map(|sorted| (sorted, next)))
+    }
+
+    /// Writes the absent records of `first` and the following pages to a sorted run, and merges the others. Returns
+    /// the run, the effects of its records, and the first page that did not fit.
     async fn write_run(
         &self,
-        first: PageResponse,
-    ) -> anyhow::Result<(Option<PendingRun>, Option<PageResponse>)> {
+        first: FetchedPage,
+    ) -> anyhow::Result<(Option<SortedRun>, Vec<RecordEffect>, Option<FetchedPage>)> {
         let store = Arc::clone(&self.maintenance.replica.records.store);
         // An in-memory store uses no thread, which would make the simulation nondeterministic. It writes the
         // run after all pages have arrived.
@@ -185,7 +227,6 @@ impl BulkSource {
             "not enough free disk space"
         );
         let mut write = move || {
-            let (mut hashes, mut sizes) = (Vec::new(), IngestedSizes::default());
             let next = || {
                 if is_blocking {
                     receiver.blocking_recv()
@@ -193,138 +234,69 @@ impl BulkSource {
                     receiver.try_recv().ok()
                 }
             };
-            let records = std::iter::from_fn(next).flatten();
-            let mut records = records.inspect(|(key, state)| {
-                hashes.push((hash_of(key), record_hash(key, state)));
-                sizes.push(key, state);
-            });
-            let run = store.write_run(&mut records);
-            run.map(|run| run.map(|run| (run, hashes, sizes)))
+            store.write_run(&mut std::iter::from_fn(next).flatten())
         };
         let writing = if is_blocking {
             Either::Left(tokio::task::spawn_blocking(write))
         } else {
             Either::Right(async move { Ok(write()) })
         };
-        let (mut page, mut bytes, mut record_count, mut last) = (first, 0, 0, Bytes::new());
-        let mut gc_candidates = Vec::new();
-        let rest = loop {
-            bytes += total_bytes(&page.states);
-            record_count += page.states.len();
-            let records = self.validate_page(page.states, &mut last, &mut gc_candidates)?;
+        let (mut page, mut contents) = (Some(first), RunContents::default());
+        while let Some(current) = page.take_if(|_| !contents.is_full()) {
+            let is_only_page = current.after.is_empty() && current.response.next.is_empty();
+            let Some((mut sorted, next)) = self.advance(current).await? else {
+                break;
+            };
+            if is_only_page && sorted.absent.len() < RUN_RECORDS_MIN {
+                sorted.merge_absent()?;
+            }
+            self.merge(sorted.merges, sorted.merge_bytes).await?;
+            contents.effects.append(&mut sorted.effects);
+            contents.bytes += sorted.absent_bytes;
+            contents.local_records += sorted.local_records;
+            contents.local_bytes += sorted.local_bytes;
             // If the send fails, awaiting `writing` below returns the cause.
-            if sender.send(records).await.is_err() || page.next.is_empty() {
-                break None;
+            if sender.send(sorted.absent).await.is_ok() {
+                page = next;
             }
-            page = self.fetch_page(page.next).await?;
-            if bytes >= RUN_BYTES || record_count >= RUN_RECORDS {
-                break Some(page);
-            }
-        };
+        }
         drop(sender);
         let run = writing.await.context("writing a sorted run")??;
-        let run = run.map(|(run, hashes, sizes)| PendingRun {
-            run,
-            hashes,
-            sizes,
-            gc_candidates,
-        });
-        Ok((run, rest))
+        Ok((run, contents.effects, page))
     }
 
-    /// Checks that a bulk-copied page's records decode, belong to the partition and ascend from the key
-    /// `last`, which is advanced. Returns them without those that may be removed or truncated, which are left
-    /// to anti-entropy. Adds the records that may be compacted to `gc_candidates`.
-    fn validate_page(
+    async fn merge(&self, records: Vec<(DataKey, KeyState)>, bytes: u64) -> anyhow::Result<()> {
+        self.maintenance.metrics.record_pulled("page", bytes);
+        let writer = &self.maintenance.replica.records.writer;
+        for records in records.chunks(RUN_RECORDS_MIN) {
+            let merge = |(key, state): &(DataKey, KeyState)| writer.merge(key.clone(), state.clone(), true);
+            try_join_all(records.iter().map(merge)).await?;
+        }
+        Ok(())
+    }
+
+    /// Ingests a run on the writer thread, which excludes concurrent writes, and persists the position of the
+    /// `next` page.
+    async fn ingest_run(
         &self,
-        states: Vec<StoredState>,
-        last: &mut Bytes,
-        gc_candidates: &mut Vec<KeyHash>,
-    ) -> anyhow::Result<RunRecords> {
-        let garbage = &self.maintenance.replica.records.garbage;
-        let mut records = Vec::with_capacity(states.len());
-        for StoredState { position, state } in states {
-            let (key, decoded) = parse_record(position.clone(), state.clone())?;
-            let rings = self.maintenance.cluster.rings.active();
-            let is_in_partition = rings.is_some_and(|rings| rings.partition_of(&key) == self.partition);
-            ensure!(
-                is_in_partition && position > *last,
-                "the peer sent a record that is out of order or outside the partition"
+        run: SortedRun,
+        effects: Vec<RecordEffect>,
+        next: Option<&FetchedPage>,
+    ) -> anyhow::Result<()> {
+        let (records, bytes, mut cursor) = (&self.maintenance.replica.records, run.bytes(), Batch::new());
+        if let Some(next) = next {
+            cursor.put(
+                KeySpace::Meta,
+                meta::copy_cursor(self.partition.0),
+                Bytes::copy_from_slice(&next.after),
             );
-            last.clone_from(&position);
-            if garbage.removal_due_ms(&decoded).is_none() {
-                if garbage.earliest_due_ms(&decoded).is_some() {
-                    gc_candidates.push(key.hash());
-                }
-                records.push((position, state));
-            }
         }
-        Ok(records)
+        let checkpoints = Arc::clone(&records.checkpoints);
+        let ingested = records
+            .writer
+            .inspect(move |store| checkpoints.ingest(store, &run, effects, cursor));
+        ensure!(ingested.await??, "too many concurrent writes to the partition");
+        self.maintenance.metrics.record_pulled("run", bytes);
+        Ok(())
     }
-
-    async fn merge(&self, states: Vec<StoredState>) -> anyhow::Result<()> {
-        self.maintenance
-            .metrics
-            .record_pulled("page", total_bytes(&states));
-        let merges = states.into_iter().map(|StoredState { position, state }| async {
-            let (key, state) = parse_record(position, state)?;
-            anyhow::Ok(
-                self.maintenance
-                    .replica
-                    .records
-                    .writer
-                    .merge(key, state, true)
-                    .await?,
-            )
-        });
-        try_join_all(merges).await.map(drop)
-    }
-
-    /// Ingests a run on the writer thread, which excludes concurrent writes. Returns false if the store
-    /// rejected the run.
-    async fn ingest_run(&self, pending: PendingRun) -> anyhow::Result<bool> {
-        let PendingRun {
-            run,
-            hashes,
-            sizes,
-            gc_candidates,
-        } = pending;
-        let garbage = Arc::clone(&self.maintenance.replica.records.garbage);
-        let (trees, partition, bytes) = (
-            Arc::clone(&self.maintenance.replica.records.trees),
-            self.partition,
-            run.bytes(),
-        );
-        let ingested = self.maintenance.replica.records.writer.inspect(move |store| {
-            let Some(existing) = store.ingest_run(&run)? else {
-                return Ok(false);
-            };
-            let existing: BTreeSet<KeyHash> = existing.iter().map(|key| hash_of(key)).collect();
-            trees.bucket_sizes().add_ingested(sizes, &existing);
-            trees.add(
-                partition,
-                hashes.into_iter().filter(|(key, _)| !existing.contains(key)),
-            );
-            garbage.on_ingested(&gc_candidates);
-            Ok::<_, StoreError>(true)
-        });
-        let ingested = ingested.await??;
-        if ingested {
-            self.maintenance.metrics.record_pulled("run", bytes);
-        }
-        Ok(ingested)
-    }
-}
-
-fn total_bytes(states: &[StoredState]) -> u64 {
-    let bytes = states
-        .iter()
-        .map(|state| state.position.len() + state.state.len());
-    bytes.sum::<usize>() as u64
-}
-
-fn parse_record(position: Bytes, state: Bytes) -> anyhow::Result<(DataKey, KeyState)> {
-    let key = DataKey::parse(position).context("failed to parse a storage key")?;
-    let state = KeyState::decode(state).context("failed to decode a record")?;
-    Ok((key, state))
 }

@@ -9,13 +9,15 @@
 //!   read repair     compares primaries that gets skipped (§5)       soon after the gets
 //!   regions         replicates writes to other regions              see `regions`
 //!   restore         merges or deletes staged records                after a commit or cancellation
+//!   checkpoints     saves the Merkle trees                          after many writes, and at a stop
 //!   ------------------------------------------ throttled ------------------------------------------
-//!   rebuild         builds Merkle trees from the records            at startup
+//!   rebuild         builds Merkle trees from the records            at a start without a checkpoint
 //!                   and the listing index                           if it is incomplete
 //!   hints           delivers hints to their owners (§4.6)           periodically, and when a member returns
 //!   recovery        pulls the data that a suspect store lost        until fully recovered
 //!   transition      moves partitions that this node gains or loses  during a ring transition
 //!   anti-entropy    compares data with the other primaries (§4.7)   each pair once per interval × (N - 1)
+//!   scrub           reads all records to find damage                once per week
 //!   refetch         replaces corrupt records from other primaries   on detection
 //!   cloned volumes  compares the data of cloned volumes             once they have formed a new cluster
 //!   gc              removes tombstones, truncates version vectors   each partition once per interval,
@@ -23,7 +25,7 @@
 //!   backup, salvage                                                 on an administrator's request
 //! ```
 //!
-//! The throttled tasks share one [`Throttle`], whose rate adapts to the p99 latency of client requests.
+//! The throttled tasks share one [`Throttle`], whose rates adapt to the p99 latency of client requests.
 //! Garbage collection may bypass it in proportion to the rate of deletes and expiring writes.
 
 use std::{
@@ -49,6 +51,10 @@ use crate::{
 pub(crate) mod backup;
 
 mod bulk;
+
+pub(crate) mod checkpoints;
+
+mod scrub;
 
 pub(crate) mod read_repair;
 
@@ -146,6 +152,8 @@ pub(crate) fn start(maintenance: &Arc<Maintenance>, coordinator: &Arc<Coordinato
     tasks.spawn_loop("copy check", copy_check::watch_previous_address(replica));
     tasks.spawn_loop("probes", gossip::probe_loop(shared()));
     tasks.spawn_loop("Merkle trees", tree_build_loop(shared()));
+    tasks.spawn_loop("checkpoints", checkpoints::run(shared()));
+    tasks.spawn_loop("scrub", scrub::run(shared()));
     tasks.spawn_finite("listing index", index_loop(shared()));
     tasks.spawn_loop("hinted handoff", hints_loop(shared()));
     tasks.spawn_loop("recovery", recovery_loop(shared()));

@@ -16,6 +16,7 @@ use dynamo_core::{
 };
 use dynamo_storage::{
     CacheLookup, DataKey, HintStore, KeySpace, ScanLimit, Store, StoreError,
+    checkpoint::Checkpoints,
     keys::HashRange,
     listing_index::ListingIndex,
     observer::GarbageTracker,
@@ -47,6 +48,8 @@ pub(crate) struct Records {
     /// Index of keys by bucket, for listings.
     pub(crate) index: ListingIndex,
     pub(crate) garbage: Arc<GarbageTracker>,
+    /// Saves `trees` and `garbage`.
+    pub(crate) checkpoints: Arc<Checkpoints>,
     /// Corrupt records that must be refetched from other members.
     pub(crate) corrupt: CorruptRecords,
     pub(crate) failed_reads: FailedReads,
@@ -101,7 +104,7 @@ impl Records {
     }
 
     /// Decodes a stored record. Queues a corrupt record to be refetched from other members.
-    pub(super) fn decode(&self, key: &DataKey, stored: Bytes) -> Result<KeyState, StoreError> {
+    pub(crate) fn decode(&self, key: &DataKey, stored: Bytes) -> Result<KeyState, StoreError> {
         let decoded = records::decode(&key.into(), stored);
         if matches!(decoded, Err(StoreError::Damaged { .. })) {
             self.corrupt.enqueue(key);

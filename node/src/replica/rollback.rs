@@ -108,10 +108,14 @@ pub(crate) async fn on_data_loss(replica: &LocalReplica, peer_known: Incarnation
         .update(|trust| trust.on_data_loss(current, peer_known, clock::monotonic_ms(), delay_ms));
     // Persist the suspect state first: the loss cannot be detected again once the new incarnation has
     // started.
+    let (writer, checkpoints) = (&replica.records.writer, &replica.records.checkpoints);
     if is_new {
+        // The files may have been restored from different moments.
+        if checkpoints.is_loaded() {
+            checkpoints.discard(writer);
+        }
         begin_recovery(replica).await;
     }
-    let writer = &replica.records.writer;
     match loss {
         DataLoss::Emptied => {
             if is_new {

@@ -12,6 +12,7 @@ use dynamo_core::{
 };
 use dynamo_storage::{
     Batch, HintStore, KeySpace, ScanLimit, Store, StoreError,
+    checkpoint::Checkpoints,
     listing_index::ListingIndex,
     metadata::{self, MetadataError, StartupState},
     observer::{DataObserver, GarbageTracker},
@@ -19,7 +20,6 @@ use dynamo_storage::{
     quarantine::{self, Disposal},
     receipts::ReceiptLog,
     staging,
-    trees::PartitionTrees,
     writer::{Durability, FailureSignal, SharedEpochAllocator, Writer, WriterOptions},
 };
 use parking_lot::Mutex;
@@ -89,15 +89,17 @@ pub(super) fn open_storage(
     let epochs = SharedEpochAllocator::new(epochs);
     let store = faults.wrap(data, config.data_dir.join("data"));
     let hints = faults.wrap(hints, config.data_dir.join("hints"));
-    let trees = PartitionTrees::new();
-    let garbage = Arc::new(GarbageTracker::new(
-        config.background.gc_grace_ms,
-        config.background.actors_max,
-    ));
+    let background = &config.background;
+    let garbage = GarbageTracker::new(background.gc_grace_ms, background.actors_max);
+    let checkpoints = Arc::new(Checkpoints::open(
+        &*store,
+        garbage,
+        started.starts,
+        background.checkpoint_bytes,
+    )?);
     let journal = Arc::new(Journal::new(budget.watch_journal));
     let observer = Arc::new(DataObserver::new(
-        Arc::clone(&trees),
-        Arc::clone(&garbage),
+        Arc::clone(&checkpoints),
         Arc::clone(&journal) as _,
     ));
     let shards = (config.limits.thread_count() / THREADS_PER_WRITER_SHARD).clamp(1, WRITER_SHARDS_MAX);
@@ -115,9 +117,10 @@ pub(super) fn open_storage(
         store,
         writer,
         hints,
-        trees,
+        trees: Arc::clone(&checkpoints.trees),
         index: ListingIndex::new(started.starts, started.index_coverage.clone()),
-        garbage,
+        garbage: Arc::clone(&checkpoints.garbage),
+        checkpoints,
         corrupt: CorruptRecords::default(),
         failed_reads: FailedReads::default(),
         hlc: Mutex::default(),

@@ -213,8 +213,8 @@ async fn expired_keys_are_collected_under_load_despite_background_throttling() {
     let cluster = Cluster::start(ClusterSpec {
         configure: |config| {
             crate::harness::fast(config);
-            config.background.operations_per_s_min = 1;
-            config.background.operations_per_s_max = 1;
+            config.background.operations_per_s_min = Some(1);
+            config.background.operations_per_s_max = Some(1);
         },
         ..ClusterSpec::new(3, 0)
     })

@@ -143,7 +143,7 @@ pub(crate) fn fast(config: &mut Config) {
     background.gc_interval_ms = 200;
     background.gc_grace_ms = 500;
     background.recovery_delay_ms = 500;
-    background.p99_target_ms = 30_000;
+    background.p99_target_ms = Some(30_000);
 }
 
 /// Like [`fast`], but disables hints and anti-entropy, so that only the test repairs replicas.

@@ -29,6 +29,8 @@ mod http;
 
 mod interface;
 
+mod large_members;
+
 mod limits;
 
 mod linearizable;

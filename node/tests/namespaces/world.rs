@@ -57,7 +57,7 @@ fn fast(config: &mut Config) {
     background.gc_grace_ms = 1000;
     // No request in these tests takes longer than this.
     background.recovery_delay_ms = 2000;
-    background.p99_target_ms = 30_000;
+    background.p99_target_ms = Some(30_000);
     config.limits.block_cache_bytes = Some(4 << 20);
     config.shutdown_grace_s = 5;
     config.leave_s = 0;

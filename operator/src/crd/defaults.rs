@@ -218,6 +218,7 @@ impl Default for Limits {
             requests_in_flight_max: requests_in_flight_max(),
             fair_sharing: None,
             slow_request_ms: None,
+            background_bytes_per_second: None,
         }
     }
 }

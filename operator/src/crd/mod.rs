@@ -626,6 +626,12 @@ pub struct Limits {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 3_600_000))]
     pub slow_request_ms: Option<i32>,
+    /// Maximum bytes per second that each member transfers in the background, for rebuilds, scaling, backups,
+    /// restores, hints and anti-entropy; at least 65536. Default: no limit, so that this work takes the capacity that
+    /// clients leave. A change causes a rolling restart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 65_536, max = 1_099_511_627_776_i64))]
+    pub background_bytes_per_second: Option<i64>,
 }
 
 /// Minimum log level of the nodes.

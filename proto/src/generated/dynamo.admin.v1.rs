@@ -159,6 +159,11 @@ pub struct TransitionResponse {
     /// dead ones. They are released once a ring without the dead members takes effect.
     #[prost(string, repeated, tag = "14")]
     pub kept_members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The bytes that this node has pulled since the transition or its process started, and their mean rate.
+    #[prost(uint64, tag = "15")]
+    pub pulled_bytes: u64,
+    #[prost(uint64, tag = "16")]
+    pub pulled_bytes_per_s: u64,
 }
 /// Partition sets are bitmaps with one bit per partition of the base ring, starting at the least significant
 /// bit of the first byte. Trailing zero bytes are omitted.
@@ -900,6 +905,10 @@ pub struct Pulls {
     pub pulled: u32,
     #[prost(uint64, optional, tag = "3")]
     pub remaining_ms: ::core::option::Option<u64>,
+    #[prost(uint64, tag = "4")]
+    pub pulled_bytes: u64,
+    #[prost(uint64, tag = "5")]
+    pub pulled_bytes_per_s: u64,
 }
 /// Read and write availability of the key space, according to one node's view of the members.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -867,6 +867,9 @@ pub struct PageResponse {
     /// The `after` for the next page. Empty on the last page.
     #[prost(bytes = "bytes", tag = "2")]
     pub next: ::prost::bytes::Bytes,
+    /// True if bulk work is delaying the responder's clients, so that the requester should slow down.
+    #[prost(bool, tag = "3")]
+    pub congested: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StoreRequest {

@@ -38,6 +38,12 @@ pub const RESTORED: &[u8] = b"restored";
 pub(crate) const LEGACY_RESTORE: &[u8] = b"restore";
 /// Metadata key of the member's [restore record](crate::staging).
 pub(crate) const RESTORE_RECORD: &[u8] = b"restore-record";
+/// Metadata key of the record that identifies the valid [checkpoint](crate::checkpoint).
+pub(crate) const CHECKPOINT_HEAD: &[u8] = b"checkpoint-head";
+/// Prefix of the metadata keys of checkpoints and their logs.
+pub(crate) const CHECKPOINT: &[u8] = b"checkpoint/";
+/// The first key after those with the prefix [`CHECKPOINT`].
+pub(crate) const CHECKPOINT_END: &[u8] = b"checkpoint0";
 /// Prefix of the metadata keys of [promises](crate::promises).
 pub(crate) const PROMISE: &[u8] = b"promise/";
 
@@ -67,4 +73,27 @@ pub(crate) fn staged_chunk(slice: u32, index: u32) -> Bytes {
     [&b"~chunk/"[..], &slice.to_be_bytes(), &index.to_be_bytes()]
         .concat()
         .into()
+}
+
+/// Returns the metadata key of the entry with `number` that the process with the start count `starts` has logged.
+/// Part 0 is a log entry, and the others are the parts of a checkpoint.
+pub(crate) fn checkpoint_entry(starts: u64, number: u64, part: u32) -> Bytes {
+    [
+        CHECKPOINT,
+        &starts.to_be_bytes(),
+        &number.to_be_bytes(),
+        &part.to_be_bytes(),
+    ]
+    .concat()
+    .into()
+}
+
+/// Returns true if a key from [`checkpoint_entry`] belongs to a log entry.
+pub(crate) fn is_log_entry(key: &[u8]) -> bool {
+    key.ends_with(&0_u32.to_be_bytes())
+}
+
+/// Returns the metadata key of the last data key that an unfinished bulk copy of a partition has ingested.
+pub fn copy_cursor(partition: u32) -> Bytes {
+    [&b"copied/"[..], &partition.to_be_bytes()].concat().into()
 }

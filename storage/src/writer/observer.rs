@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use dynamo_core::{anti_entropy::record_hash, version::KeyState};
 
-use crate::{keys::StorageKey, records};
+use crate::{Batch, keys::StorageKey, records};
 
 /// An observer of a store. It is notified of every change after the write, on the writing thread. The changes
 /// of one key arrive in log order.
@@ -15,6 +15,9 @@ pub trait ChangeObserver: Send + Sync {
 
     /// Called for every write, merge or announced compaction, even if nothing changed, with the resulting state.
     fn on_applied(&self, _state: &KeyState) {}
+
+    /// Called before `batch` is written. Metadata that the observer adds is written atomically with the changes.
+    fn on_sealed(&self, _changes: &[RecordChange], _batch: &mut Batch) {}
 
     /// Called after a batch is written, with one entry per changed record.
     fn on_committed(&self, changes: &[RecordChange]);

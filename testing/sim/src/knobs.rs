@@ -434,12 +434,15 @@ impl Knobs {
         background.gc_grace_ms = self.grace_ms;
         background.actors_max = self.actors_max;
         background.recovery_delay_ms = self.message_lifetime_ms();
+        if self.seed % 2 == 1 {
+            background.checkpoint_bytes = 1 << 10;
+        }
         if let Some(per_s) = self.background_per_s {
-            background.operations_per_s_max = per_s;
-            background.operations_per_s_min = per_s / 2;
+            background.operations_per_s_max = Some(per_s);
+            background.operations_per_s_min = Some(per_s / 2);
         } else {
-            background.operations_per_s_max = 1_000_000;
-            background.p99_target_ms = 30_000;
+            background.operations_per_s_max = Some(1_000_000);
+            background.p99_target_ms = Some(30_000);
         }
         config
     }

@@ -166,8 +166,18 @@ pub(crate) fn transition_json(transition: &TransitionResponse) -> Value {
         "next": next,
         "step": in_progress.then_some(&transition.step), "waits_for": transition.waits_for,
         "pulls": transition.pulls, "pulled": transition.pulled, "strays": transition.strays,
+        "pulled_bytes": transition.pulled_bytes, "pulled_bytes_per_s": transition.pulled_bytes_per_s,
         "remaining_ms": transition.remaining_ms,
     })
+}
+
+/// Formats the bytes that this node has pulled, and their rate. Empty if there are none.
+fn volume(transition: &TransitionResponse) -> String {
+    if transition.pulled_bytes == 0 {
+        return String::new();
+    }
+    let [bytes, rate] = [transition.pulled_bytes, transition.pulled_bytes_per_s].map(indicatif::HumanBytes);
+    format!(" ({bytes} at {rate}/s)")
 }
 
 /// Formats the estimated time until this node has pulled its partitions. Empty if it is not pulling or has no
@@ -210,9 +220,10 @@ pub(super) fn transition_text(transition: &TransitionResponse) -> String {
         };
         let _ = write!(
             text,
-            "\nthis node has pulled {} of {} partitions{}",
+            "\nthis node has pulled {} of {} partitions{}{}",
             transition.pulled,
             transition.pulls,
+            volume(transition),
             remaining(transition)
         );
     }
@@ -442,6 +453,8 @@ mod tests {
             waits_for: names(&["n1", "n3", "n4", "n5", "n6"]),
             pulls: 4,
             pulled: 1,
+            pulled_bytes: 3 << 30,
+            pulled_bytes_per_s: 100 << 20,
             remaining_ms: Some(89_000),
             strays: 2,
             kept_members: names(&["n7", "n8"]),
@@ -455,7 +468,7 @@ mod tests {
             "ring epoch 3 (hash 0000000000000009), 2 members\n\
              changes to epoch 4 (hash 000000000000000a), 2 members; joins n3; goes n2; dead n2\n\
              waits for step synced of n1, n3, n4, n5, n6\n\
-             this node has pulled 1 of 4 partitions; about 89 seconds left\n\
+             this node has pulled 1 of 4 partitions (3.00 GiB at 100.00 MiB/s); about 89 seconds left\n\
              this node is handing off 2 stray partitions to their owners\n\
              these members must stay until another ring serves, because this ring lists dead members: n7, n8"
         );

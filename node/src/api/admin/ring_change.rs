@@ -222,6 +222,7 @@ fn describe_transition(
         response.remaining_ms = remaining_ms;
         response.pulls = progress.partitions as u32;
         response.pulled = progress.done as u32;
+        (response.pulled_bytes, response.pulled_bytes_per_s) = rings.pulled_bytes_and_rate();
     }
     if let Some((step, members)) = transition.pending_step() {
         step_name(step).clone_into(&mut response.step);

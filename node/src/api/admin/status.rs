@@ -233,7 +233,10 @@ fn add_ring_status(replica: &LocalReplica, rings: &ActiveRings, response: &mut S
     response.exchanges = Some(exchange_status(replica));
     response.transition = rings.layouts().in_transition().then(|| {
         let (progress, remaining_ms) = replica.cluster.rings.pull_progress();
+        let (pulled_bytes, pulled_bytes_per_s) = replica.cluster.rings.pulled_bytes_and_rate();
         Pulls {
+            pulled_bytes,
+            pulled_bytes_per_s,
             pulls: progress.partitions as u32,
             pulled: progress.done as u32,
             remaining_ms,

@@ -325,7 +325,7 @@ impl Peer for PeerService {
         let header = request.header.take();
         self.serve_data(
             header.as_ref(),
-            anti_entropy::responder::page(&self.api.replica, request),
+            anti_entropy::responder::page(&self.api.maintenance, request),
         )
         .await
     }

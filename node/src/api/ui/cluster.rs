@@ -236,6 +236,8 @@ fn status_to_json(index: usize, status: StatusResponse, indexes: &MemberIndexes)
         transition: status.transition.map(|progress| TransitionJson {
             pulls: progress.pulls,
             pulled: progress.pulled,
+            pulled_bytes: Number(progress.pulled_bytes),
+            pulled_bytes_per_s: Number(progress.pulled_bytes_per_s),
             remaining_ms: progress.remaining_ms,
         }),
         requests: status.requests.map(|totals| RequestsJson {

@@ -182,6 +182,8 @@ pub(super) struct AvailabilityJson {
 pub(super) struct TransitionJson {
     pub(super) pulls: u32,
     pub(super) pulled: u32,
+    pub(super) pulled_bytes: Number,
+    pub(super) pulled_bytes_per_s: Number,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) remaining_ms: Option<u64>,
 }

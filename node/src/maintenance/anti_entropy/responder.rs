@@ -23,6 +23,7 @@ use futures::future::try_join_all;
 
 use crate::{
     failure::{Failure, Reason},
+    maintenance::Maintenance,
     replica::{LocalReplica, ReadIfChanged, Records, TRANSFER_BYTES_MAX, rollback},
 };
 
@@ -195,20 +196,29 @@ fn fetch_result(
 }
 
 /// Returns the next page of a partition's records in their stored encoding. The receiver validates them.
-pub(crate) async fn page(replica: &LocalReplica, request: PageRequest) -> Result<PageResponse, Failure> {
+pub(crate) async fn page(maintenance: &Maintenance, request: PageRequest) -> Result<PageResponse, Failure> {
     let after = if request.after.is_empty() {
         None
     } else {
         Some(parse_key(request.after)?)
     };
-    let page = replica.encoded_page(PartitionId(request.partition), after).await;
+    let page = maintenance
+        .replica
+        .encoded_page(PartitionId(request.partition), after)
+        .await;
     let page = page.map_err(|error| Failure::new(Reason::Storage, error.to_string()))?;
+    let bytes: usize = page
+        .records
+        .iter()
+        .map(|(key, state)| key.len() + state.len())
+        .sum();
     let states = page.records.into_iter();
     Ok(PageResponse {
         states: states
             .map(|(position, state)| StoredState { position, state })
             .collect(),
         next: page.next.unwrap_or_default(),
+        congested: maintenance.throttle.on_bulk_served(bytes as u64),
     })
 }
 

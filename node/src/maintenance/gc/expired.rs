@@ -76,5 +76,6 @@ pub(super) async fn drop_values(maintenance: &Maintenance) {
                 1 + merge_count + page.len() / RECORDS_PER_OPERATION + bytes / BYTES_PER_OPERATION as usize;
             maintenance.throttle.acquire(Task::Gc, cost as u32, 0).await;
         }
+        garbage.expiries.finish(&hashes);
     }
 }

@@ -286,6 +286,7 @@ impl Scan {
                 batch.overdue += u64::from(is_overdue);
             }
         }
+        schedule.finish(&hashes);
         if !batch.candidates.is_empty() {
             self.start_round(partition, batch).await;
         }

@@ -6,6 +6,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use dynamo_clock as clock;
 use dynamo_core::{
+    admission::Pace,
     anti_entropy::{Exchange, ExchangeEffect, ExchangeEvent, ExchangeMode},
     health::Use,
     listing::Position,
@@ -285,7 +286,10 @@ impl RegionExchange<'_> {
 
     async fn pull(&self, positions: &[Position]) -> Result<ExchangeEvent, String> {
         let (replica, throttle) = (&self.maintenance.replica, &self.maintenance.throttle);
-        throttle.acquire(Task::Exchange, positions.len() as u32, 0).await;
+        // A new region is filled in this way.
+        throttle
+            .acquire_at(Pace::Bulk, Task::Exchange, positions.len() as u32, 0)
+            .await;
         // Records are read after the wait, during which a notification may deliver them.
         let slot = self.link.fetches.acquire(&self.maintenance.region_pulls).await;
         let mut keys = Vec::with_capacity(positions.len());
@@ -299,7 +303,9 @@ impl RegionExchange<'_> {
             keys.push(anti_entropy::fetch_key(position, known));
         }
         let pulled = pull(replica, self.link, slot, &self.member, &keys).await?;
-        throttle.acquire(Task::Exchange, 0, pulled.bytes).await;
+        throttle
+            .acquire_at(Pace::Bulk, Task::Exchange, 0, pulled.bytes)
+            .await;
         Ok(ExchangeEvent::Pulled {
             results: pulled.results,
             suspect: pulled.is_source_suspect,

@@ -145,11 +145,31 @@ impl LocalReplica {
 
     fn describe_recovery(&self) -> String {
         let suspect = self.trust.partitions_suspect();
-        let summary = format!("suspect: {suspect} partitions still have to be recovered from other members");
+        let mut summary =
+            format!("suspect: {suspect} partitions still have to be recovered from other members");
+        let remaining_ms = self
+            .trust
+            .with_recovery(|recovery| recovery.remaining_ms(dynamo_clock::monotonic_ms()));
+        summary += &self.describe_transfer(remaining_ms.flatten());
         match self.trust.with_recovery(|recovery| recovery.progress().stuck) {
             None | Some(0) => summary,
             Some(stuck) => format!("{summary}; {}", self.stuck_remedy(stuck)),
         }
+    }
+
+    /// Describes the progress of a transfer in parentheses. Returns an empty string until it has copied 1 MiB.
+    fn describe_transfer(&self, remaining_ms: Option<u64>) -> String {
+        let (bytes, bytes_per_s) = self.cluster.rings.pulled_bytes_and_rate();
+        if bytes < MIB {
+            return String::new();
+        }
+        let remaining = remaining_ms.map(|ms| format!(", about {} min left", ms.div_ceil(60_000)));
+        let rate = bytes_per_s as f64 / MIB as f64;
+        format!(
+            " ({} MiB copied at {rate:.1} MiB/s{})",
+            bytes / MIB,
+            remaining.unwrap_or_default()
+        )
     }
 
     /// Returns the advice for an administrator when `stuck` partitions cannot be recovered, because all their
@@ -168,11 +188,7 @@ impl LocalReplica {
     fn describe_joining(&self, rings: &ActiveRings) -> Option<String> {
         let next = rings.layouts().next()?;
         let epoch = next.ring().epoch();
-        let progress = self
-            .cluster
-            .rings
-            .with_sync(|sync| sync.progress())
-            .unwrap_or_default();
+        let (progress, remaining_ms) = self.cluster.rings.pull_progress();
         let pending_step = self.cluster.membership.transition().and_then(|transition| {
             transition.pending_step().map(|(step, members)| {
                 let members: Vec<&str> = members.into_iter().map(MemberId::as_str).collect();
@@ -180,9 +196,10 @@ impl LocalReplica {
             })
         });
         let mut reason = format!(
-            "joining: ring {epoch} adds this member; {} of {} partitions transferred; {}",
+            "joining: ring {epoch} adds this member; {} of {} partitions transferred{}; {}",
             progress.done,
             progress.partitions,
+            self.describe_transfer(remaining_ms),
             pending_step.unwrap_or_default()
         );
         if let Some(disk_full) = self.describe_full_disk() {

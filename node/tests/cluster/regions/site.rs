@@ -39,7 +39,7 @@ pub(super) const GRACE_MS: u64 = 4000;
 pub(super) fn configure(config: &mut Config) {
     fast(config);
     config.background.gc_grace_ms = GRACE_MS;
-    config.background.operations_per_s_max = 100_000;
+    config.background.operations_per_s_max = Some(100_000);
     config.regions.listen = Some("127.0.0.1:0".parse().unwrap());
 }
 

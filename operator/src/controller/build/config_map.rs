@@ -64,6 +64,9 @@ pub(super) fn config(cluster: &ValidatedCluster) -> Result<String, serde_yaml::E
     if let Some(slow_request_ms) = spec.limits.slow_request_ms {
         config["log"]["slowRequestMs"] = json!(slow_request_ms);
     }
+    if let Some(bytes_per_s) = spec.limits.background_bytes_per_second {
+        config["background"]["bytesPerSMax"] = json!(bytes_per_s);
+    }
     if let Some(ui) = &spec.ui {
         let mode = match ui.mode {
             UiMode::Disabled => "off",

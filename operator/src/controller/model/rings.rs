@@ -85,6 +85,9 @@ pub struct RingChange {
     /// The number of partitions that members have finished copying for the ring transition, summed over the
     /// responding members.
     pub pulled: u64,
+    /// The bytes that the responding members have copied, and the total rate of those that are still copying.
+    pub pulled_bytes: u64,
+    pub pulled_bytes_per_s: u64,
     /// Estimated minutes, rounded up, until the slowest member has copied its partitions for the ring
     /// transition, at its rate so far. `None` if there is no estimate yet, or nothing is left to copy.
     pub minutes_left: Option<u64>,
@@ -224,7 +227,18 @@ fn change(
         .map(|report| report.waits_for.iter().cloned().collect::<BTreeSet<_>>());
     let first = waits.next().unwrap_or_default();
     let waits_for = waits.fold(first, |all, more| all.intersection(&more).cloned().collect());
+    let copying = current_reports
+        .iter()
+        .filter(|report| report.pulled < report.pulls);
     Some(RingChange {
+        pulled_bytes: current_reports
+            .iter()
+            .map(|report| report.pulled_bytes)
+            .fold(0, u64::saturating_add),
+        pulled_bytes_per_s: copying
+            .clone()
+            .map(|report| report.pulled_bytes_per_s)
+            .fold(0, u64::saturating_add),
         step: step.to_owned(),
         waits_for: waits_for.into_iter().collect(),
         pulls: current_reports.iter().map(|report| u64::from(report.pulls)).sum(),
@@ -232,12 +246,7 @@ fn change(
             .iter()
             .map(|report| u64::from(report.pulled))
             .sum(),
-        minutes_left: minutes_left(
-            current_reports
-                .iter()
-                .filter(|report| report.pulled < report.pulls)
-                .map(|report| report.remaining_ms),
-        ),
+        minutes_left: minutes_left(copying.map(|report| report.remaining_ms)),
         ring,
     })
 }

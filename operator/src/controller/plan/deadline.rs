@@ -78,7 +78,14 @@ impl Planner<'_> {
         let summary = (
             self.source.metadata.generation,
             epoch.or(known.map(|ring| ring.epoch)),
-            change.map(|change| (change.ring.epoch, &change.step, change.pulled)),
+            change.map(|change| {
+                (
+                    change.ring.epoch,
+                    &change.step,
+                    change.pulled,
+                    change.pulled_bytes >> 26,
+                )
+            }),
             (outdated, suspect, departed_hints),
             volumes,
         );

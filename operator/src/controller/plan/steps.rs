@@ -9,7 +9,7 @@ use super::{
 use crate::{
     controller::{
         capacity,
-        message::format_list,
+        message::{format_bytes, format_list},
         model::{
             members::{MemberState, MemberView},
             objects::{ContainerStatus, ObjectVersion, PodInfo, VolumeLoss},
@@ -341,7 +341,7 @@ impl Planner<'_> {
             other => other,
         };
         let message = format!(
-            "the transition to ring {} is in progress; waiting for {} {activity}; {} of {} partitions copied{}",
+            "the transition to ring {} is in progress; waiting for {} {activity}; {} of {} partitions copied{}{}",
             change.ring.epoch,
             if pending_members.is_empty() {
                 "its members".to_owned()
@@ -350,6 +350,10 @@ impl Planner<'_> {
             },
             change.pulled,
             change.pulls,
+            match [change.pulled_bytes, change.pulled_bytes_per_s] {
+                [_, 0] => String::new(),
+                [bytes, rate] => format!(" ({} at {}/s)", format_bytes(bytes), format_bytes(rate)),
+            },
             match change.minutes_left {
                 None => String::new(),
                 Some(1) => ", less than a minute left".to_owned(),

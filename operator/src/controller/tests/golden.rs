@@ -256,7 +256,10 @@ fn optional_settings_reach_the_node_configuration_only_if_set() {
     for unset in [json!({}), json!({"cors": {"allowedOrigins": []}})] {
         assert_eq!(config(unset).get("cors"), None);
     }
-    let limits = config(json!({"limits": {"fairSharing": false, "slowRequestMs": 250}}));
+    let limits = config(
+        json!({"limits": {"fairSharing": false, "slowRequestMs": 250, "backgroundBytesPerSecond": 70_000}}),
+    );
     assert_eq!(limits["limits"]["fairSharing"], false);
     assert_eq!(limits["log"]["slowRequestMs"], 250);
+    assert_eq!(limits["background"]["bytesPerSMax"], 70_000);
 }

@@ -123,7 +123,10 @@ impl Committer {
             .receipts
             .lock()
             .save(&mut group.meta, self.shared.shard, now_ms);
-        let ready = group.into_ready();
+        let mut ready = group.into_ready();
+        if let Some(observer) = &self.observer {
+            observer.on_sealed(&ready.changes, &mut ready.batch);
+        }
         self.mark_count = self.mark_count.saturating_add_signed(ready.mark_count_change);
         Some(ready)
     }

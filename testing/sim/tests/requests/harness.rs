@@ -199,7 +199,7 @@ fn shorten_intervals(config: &mut Config) {
     background.gc_interval_ms = 1000;
     background.gc_grace_ms = 60_000;
     background.recovery_delay_ms = 500;
-    background.p99_target_ms = 30_000;
+    background.p99_target_ms = Some(30_000);
     config.shutdown_grace_s = 10;
     config.leave_s = 0;
 }

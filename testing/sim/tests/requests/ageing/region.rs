@@ -171,7 +171,7 @@ impl Region {
         background.gc_interval_ms = 1000;
         background.gc_grace_ms = GRACE_MS;
         background.recovery_delay_ms = 500;
-        background.p99_target_ms = 30_000;
+        background.p99_target_ms = Some(30_000);
         let node = Node {
             name,
             computer,
