@@ -506,6 +506,10 @@ impl<'a> WrittenRings<'a> {
         let rejecting = self
             .members
             .iter()
+            // A joining member has no clients yet.
+            .filter(|(_, report)| {
+                report.is_some_and(|report| !report.conditions.contains(Condition::Joining))
+            })
             .filter_map(|(member, report)| Some((&member.id, (*report)?.unavailable)));
         for (member, unavailable) in
             rejecting.filter(|(_, unavailable)| *unavailable != UnavailablePartitions::default())

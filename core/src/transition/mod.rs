@@ -464,6 +464,11 @@ impl Transition {
         }
     }
 
+    /// Returns true if no ring assigns data to this member, so that its store cannot lack any.
+    pub fn is_known_to_be_unlisted(&self) -> bool {
+        self.is_state_complete() && !self.lists(&self.me)
+    }
+
     /// Returns all other members that take part in the transition and must learn of the newest ring.
     pub fn other_participants(&self) -> BTreeSet<MemberId> {
         let others = self

@@ -23,16 +23,23 @@ const NAMES_MAX: usize = 4;
 
 /// Runs until the node stops, once the node acts as its member.
 pub(super) async fn run(cluster: &Cluster) {
-    tokio::join!(announce_on_change(cluster), check_dns_periodically(cluster));
+    tokio::join!(
+        announce_on_change(cluster),
+        refresh_while_unreachable(cluster),
+        check_dns_periodically(cluster)
+    );
 }
 
 async fn announce_on_change(cluster: &Cluster) {
     let started = Instant::now();
+    let mut has_announced = false;
     loop {
         let me = cluster.membership.me().filter(|me| has_name(&me.peer_address));
-        if me.is_some_and(|me| cluster.peers.update_own_location(me)) {
+        has_announced &= !me.clone().is_some_and(|me| cluster.peers.update_own_location(me));
+        if me.is_some() && !has_announced {
             let peers = other_members(cluster);
             join_all(peers.iter().map(|to| cluster.peers.handshake(to))).await;
+            has_announced = !peers.is_empty();
         }
         let is_starting = started.elapsed() < DNS_INTERVAL;
         let interval = if is_starting {
@@ -41,6 +48,26 @@ async fn announce_on_change(cluster: &Cluster) {
             POLL_INTERVAL
         };
         sleep(clock::until_next_tick(interval)).await;
+    }
+}
+
+/// Fetches the locations that the other members know. Two members that have both moved cannot announce themselves to
+/// each other.
+async fn refresh_while_unreachable(cluster: &Cluster) {
+    for round in 0_usize.. {
+        sleep(clock::until_next_tick(POLL_INTERVAL)).await;
+        if cluster
+            .peers
+            .with_detector(|detector| detector.unreachable().next().is_none())
+        {
+            continue;
+        }
+        let (reachable, unreachable): (Vec<_>, Vec<_>) = other_members(cluster)
+            .into_iter()
+            .partition(|to| cluster.peers.is_reachable(&to.member));
+        if !reachable.is_empty() && unreachable.iter().any(|to| has_name(&to.address)) {
+            let _ = cluster.peers.handshake(&reachable[round % reachable.len()]).await;
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use dynamo_clock as clock;
 use dynamo_core::{
     anti_entropy::{ExchangeMode, ExchangeReport},
+    health::Condition,
     recovery::Recovery,
     trust::Trust,
     types::{MemberId, PartitionId},
@@ -122,6 +123,17 @@ pub(crate) async fn accept_loss(replica: &LocalReplica, partitions: &[u32], forc
 /// the next ring. During a ring transition, all members must also have responded, because the base ring may
 /// have been retired on confirmations that this node sent before it lost its data.
 fn is_recovered(replica: &LocalReplica) -> bool {
+    // Otherwise a former member that rejoins could not vote until it has pulled all its partitions.
+    let is_unlisted = || {
+        replica
+            .cluster
+            .membership
+            .transition()
+            .is_some_and(|rings| rings.is_known_to_be_unlisted())
+    };
+    if replica.has(Condition::Recovering) && !replica.has(Condition::RolledBack) && is_unlisted() {
+        return true;
+    }
     let pulled = replica
         .cluster
         .rings

@@ -97,7 +97,10 @@ impl LocalReplica {
                 cluster.rings.active().is_none() && is_copy()
             }
             Condition::NoRing => cluster.rings.active().is_none(),
-            Condition::Joining => rings_satisfy(is_joining),
+            // Ends when the leaving members stop being ready, so that a load balancer always has a target.
+            Condition::Joining => {
+                rings_satisfy(|rings| is_joining(rings) && rings.epoch() != rings.newest().epoch)
+            }
             Condition::Leaving => {
                 let is_outside =
                     |rings: &ActiveRings| is_dead(rings) || !(rings.is_in_base_ring() || is_joining(rings));

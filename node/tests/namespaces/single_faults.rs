@@ -4,7 +4,10 @@
 use dynamo_client::Context;
 use dynamo_core::health::Condition;
 use dynamo_proto::fault::SetRequest;
-use dynamo_test_cluster::{Writers, assert_no_lost_writes};
+use dynamo_test_cluster::{
+    binary,
+    writers::{Writers, assert_no_lost_writes},
+};
 use dynamo_test_support::until;
 
 use super::world::{ClusterSpec, World, name, scenario};
@@ -54,6 +57,15 @@ fn member_that_cannot_open_connections_is_reported_and_fails_no_call() {
                 world.network.sh(FAULTY, &rule);
             }
             wait_for_condition(world, Condition::Isolated).await;
+            let (destination, admin) = (
+                tempfile::tempdir().unwrap(),
+                world.ring.nodes()[0].addresses().admin,
+            );
+            let mut backup = tokio::process::Command::new(binary("dynamoctl"));
+            backup.args(["--admin", &admin.to_string(), "-o", "json", "backup", "create"]);
+            let output = backup.arg(destination.path()).output().await.unwrap();
+            let report = String::from_utf8_lossy(&output.stdout);
+            assert!(report.contains("\"complete\":true"), "{output:?}");
         });
     }
 }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use dynamo_core::health::{Condition, Conditions};
 use dynamo_core::ring::Placement;
 use dynamo_proto::admin as pb;
 
@@ -196,9 +197,22 @@ impl ChangePlanner<'_> {
     /// Returns `NextRing::Wait` until all new members of `target` are running and have joined, because a
     /// single ring transition moves less data than several.
     fn wait_for_new_members(&self, target: &[pb::TargetMember]) -> Option<NextRing> {
+        // A former member with an empty volume cannot vote until all members have responded to it.
+        let do_all_respond = self
+            .members
+            .iter()
+            .all(|member| !member.listed || member.report.is_some());
+        let is_about_to_recover = |conditions: Conditions| {
+            do_all_respond
+                && conditions.contains(Condition::Recovering)
+                && !conditions.contains(Condition::RolledBack)
+        };
         let ready = |member: &MemberView| {
             let ready = [MemberState::Joining, MemberState::Recovering, MemberState::Valid];
-            ready.contains(&member.state) && member.report.is_some()
+            ready.contains(&member.state)
+                && member
+                    .report
+                    .is_some_and(|report| !is_about_to_recover(report.conditions))
         };
         let missing: Vec<String> = self
             .members

@@ -165,7 +165,7 @@ async fn new_node_pool_stops_no_pod_with_a_local_volume_and_its_remedy_moves_the
     }
     let hosts = async || {
         let pods = world.pods().await.into_iter();
-        Vec::from_iter(pods.filter_map(|pod| pod.spec?.node_name))
+        pods.filter_map(|pod| pod.spec?.node_name).collect::<Vec<_>>()
     };
     let pool = json!({"placement": {"nodeSelector": {"pool": "new"}}});
     world.patch_spec("demo", pool).await.unwrap();
@@ -191,7 +191,9 @@ async fn routine_restart_emits_no_warning() {
     let (world, operator) = serving(6).await;
     let warnings = async || {
         let events = world.events().await.into_iter();
-        Vec::from_iter(events.filter(|event| event.starts_with("Warning")))
+        events
+            .filter(|event| event.starts_with("Warning"))
+            .collect::<Vec<_>>()
     };
     let before = warnings().await;
     set_image(&world, "newer").await;

@@ -119,7 +119,8 @@ async fn assert_stale_pod_lists_delete_no_pvc(world: &World) {
     }
     world.settle(&world.operator()).await;
     // The temporary member's PVC is now annotated as left.
-    let uids = |pvcs: Vec<(String, String, bool)>| Vec::from_iter(pvcs.into_iter().map(|(_, uid, _)| uid));
+    let uids =
+        |pvcs: Vec<(String, String, bool)>| pvcs.into_iter().map(|(_, uid, _)| uid).collect::<Vec<_>>();
     assert_eq!(uids(world.pvcs().await), uids(pvcs));
 }
 

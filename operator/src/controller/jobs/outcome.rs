@@ -63,6 +63,10 @@ pub fn pending_reason(pod: &Pod) -> Option<String> {
             let host = pod.spec.as_ref()?.node_name.as_ref()?;
             Some(format!("Kubernetes node {host} is unreachable"))
         }
+        _ if pending => {
+            let host = pod.spec.as_ref()?.node_name.as_ref()?;
+            Some(format!("Kubernetes node {host} has not started its pod"))
+        }
         _ => None,
     }
 }

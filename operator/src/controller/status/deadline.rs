@@ -23,9 +23,11 @@ pub fn enforce_deadline(
     status: &mut DynamoClusterStatus,
     now: Timestamp,
 ) {
-    let reconciling = conditions::find(&status.conditions, RECONCILING);
-    let Some(reconciling) = reconciling.filter(|condition| condition.status == "True" && !source.spec.paused)
-    else {
+    let find = |type_| conditions::find(&status.conditions, type_);
+    let reconciling = find(RECONCILING).filter(|condition| condition.status == "True");
+    // Members can lose the quorum although they match the spec.
+    let quorum_lost = find(READY).filter(|condition| condition.reason == "QuorumLost");
+    let Some(waiting) = reconciling.or(quorum_lost).filter(|_| !source.spec.paused) else {
         return;
     };
     status.progress = Some(deadline.progress.clone());
@@ -36,7 +38,7 @@ pub fn enforce_deadline(
     let cause = deadline
         .cause
         .clone()
-        .unwrap_or_else(|| truncate(reconciling.message.clone(), 700));
+        .unwrap_or_else(|| truncate(waiting.message.clone(), 700));
     let (since, remedy) = (&deadline.progress.since, &deadline.remedy);
     let message = format!(
         "no progress since {since}: {}. {remedy}",

@@ -221,6 +221,7 @@ fn partition_quorum(
         return (Unknown, "Joining", message);
     }
     let message = match report.map(|report| report.sentence.trim_end_matches('.')) {
+        Some(sentence) if down.is_empty() => truncate(sentence.to_owned(), 1000),
         Some(sentence) => truncate(format!("{sentence}. Members not serving: {down}"), 1000),
         None => format!("{lost} of {total} partitions have fewer than {needed} available replicas: {down}"),
     };

@@ -14,6 +14,7 @@ use crate::controller::{
     model::objects::{PvcInfo, template_hash},
     names,
     plan::{ReconcileState, Step},
+    status::enforce_deadline,
 };
 use crate::crd::conditions::is_true;
 
@@ -61,19 +62,19 @@ fn restart_and_budget_do_not_rely_on_a_member_that_works_only_halfway() {
     let impairments: [fn(&mut World); 5] = [
         |world| {
             world.report("demo-b-0", |report| {
-                report.conditions = Condition::DnsFailing.into()
-            })
+                report.conditions = Condition::DnsFailing.into();
+            });
         },
         |world| {
             world.report("demo-b-0", |report| {
-                report.conditions = Condition::CheckingDns.into()
-            })
+                report.conditions = Condition::CheckingDns.into();
+            });
         },
         |world| world.pod("demo-b-0", |pod| pod.ready_since = Some(Timestamp::UNIX_EPOCH)),
         |world| {
             world.report("demo-b-0", |report| {
-                report.unreached = vec!["demo-a-0".into(), "demo-c-0".into()]
-            })
+                report.unreached = vec!["demo-a-0".into(), "demo-c-0".into()];
+            });
         },
         |world| {
             for peer in ["demo-a-0", "demo-c-0"] {
@@ -107,8 +108,16 @@ fn view_of_an_isolated_member_does_not_count_as_a_lost_quorum() {
     }
     let has_quorum = |world: &World| is_true(&status_of(world, None, NOW).conditions, "QuorumAvailable");
     assert!(!has_quorum(&world));
+    let mut status = status_of(&world, None, NOW);
+    let deadline = world.full_plan(&world.validated().unwrap()).deadline;
+    let overdue = world.observed.at + jiff::SignedDuration::from_mins(5);
+    enforce_deadline(&world.source, &deadline, &mut status, overdue);
+    assert!(
+        is_true(&status.conditions, "Stalled"),
+        "a lost quorum has a deadline"
+    );
     world.report("demo-a-0", |report| {
-        report.conditions = Condition::Isolated.into()
+        report.conditions = Condition::Isolated.into();
     });
     assert!(has_quorum(&world));
 }

@@ -1,5 +1,6 @@
 //! Tests of evacuations, and of the disk space that a ring change needs.
 
+use dynamo_core::health::{Condition, Conditions};
 use serde_json::json;
 
 use super::{World, plan::check, status::status_of};
@@ -44,6 +45,11 @@ fn evacuated_member_is_replaced_by_a_temporary_member_of_its_zone_and_rejoins_em
     world.run_missing_pods();
     check(&world, "join demo-b-0: Joining");
     world.join_all();
+    world.report("demo-b-0", |report| {
+        report.conditions = Condition::Recovering.into()
+    });
+    check(&world, "rest: WaitingForPods");
+    world.report("demo-b-0", |report| report.conditions = Conditions::NONE);
     world.preview_change();
     check(&world, "commit demo-a-0 demo-b-0 demo-c-0: ProposingRing");
 }
@@ -85,7 +91,7 @@ fn evacuation_does_without_an_unschedulable_temporary_member_only_if_its_zone_re
         evacuate(&mut world, "demo-b-0");
         world.observed.reports.remove(temporary);
         world.pod(temporary, |pod| {
-            (pod.k8s_node, pod.unscheduled_since) = (None, Some(NOW))
+            (pod.k8s_node, pod.unscheduled_since) = (None, Some(NOW));
         });
         for (waited_s, expected) in [(59, "rest: WaitingForPods"), (60, expected)] {
             world.observed.at = NOW + jiff::SignedDuration::from_secs(waited_s);

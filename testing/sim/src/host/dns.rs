@@ -14,6 +14,8 @@ pub(super) struct Dns {
     failing: BTreeSet<ComputerIx>,
     /// For each computer that has moved, the number of its moves, and the time until which DNS is stale.
     moves: BTreeMap<ComputerIx, (u8, u64)>,
+    /// The receivers of the packets for each computer's IP address, if another computer has taken it over.
+    receivers: BTreeMap<ComputerIx, ComputerIx>,
 }
 
 impl Dns {
@@ -39,6 +41,11 @@ pub fn change_ip(computer: ComputerIx, stale_ms: u64) {
     });
 }
 
+/// Delivers new connections to the IP address of `computer` to `receiver`.
+pub fn redirect_ip(computer: ComputerIx, receiver: ComputerIx) {
+    with_scheduler(|scheduler| scheduler.network.dns.receivers.insert(computer, receiver));
+}
+
 /// Returns the computer that receives the packets for a host name or an IP address, or `None` if they are dropped.
 ///
 /// # Errors
@@ -50,7 +57,8 @@ pub fn route(host: &str) -> io::Result<Option<ComputerIx>> {
         if let Ok(ip) = host.parse::<Ipv4Addr>() {
             let [.., high, low] = ip.octets();
             let computer = usize::from(u16::from_be_bytes([high, low]));
-            return Ok((dns.ip(computer) == ip).then_some(computer));
+            let receiver = dns.receivers.get(&computer).copied().unwrap_or(computer);
+            return Ok((dns.ip(computer) == ip).then_some(receiver));
         }
         let computer = named
             .filter(|_| !dns.failing.contains(&scheduler.computer()))

@@ -310,9 +310,13 @@ impl World {
 
     /// Points the address of `node` to the node `to` for `ms`.
     async fn redirect(&self, node: NodeIx, to: NodeIx, ms: u64) {
-        net::redirect(&member(node), computer(to));
+        let point_to = |to| {
+            host::dns::redirect_ip(computer(node), computer(to));
+            net::redirect(&member(node), computer(to));
+        };
+        point_to(to);
         self.wait_unless_healed(ms).await;
-        net::redirect(&member(node), computer(node));
+        point_to(node);
     }
 
     /// Points a node's address to a node of another cluster. That cluster's ring has the same member ids and

@@ -1,6 +1,6 @@
 //! Scripted runs in which members join, leave, and are declared dead and replaced while other members fail.
 
-use dynamo_core::coordinator::ReadRepair;
+use dynamo_core::{admission::Task, coordinator::ReadRepair};
 use dynamo_history::{case_count, is_exhaustive};
 use dynamo_sim::knobs::OperationMix;
 use dynamo_sim::nemesis::{Fault, FaultPlan};
@@ -326,7 +326,12 @@ fn leaving_member_keeps_its_data_when_its_successor_dies() {
     for seed in 1..=case_count(3, 1) {
         let knobs = single_replica(seed);
         let leave = (2000, Fault::Members(0, FIVE & !(1 << 4)));
-        let serves_ms = first_time_ms(&run_and_check(&knobs, &[leave]), |stats| stats.transitions == 1);
+        // Another successor must be the last to have its data.
+        let transfer = Task::ALL.iter().position(|task| *task == Task::Transfer).unwrap();
+        let delay = (1900, Fault::PauseTask(0, transfer, 2500));
+        let serves_ms = first_time_ms(&run_and_check(&knobs, &[delay, leave]), |stats| {
+            stats.transitions == 1
+        });
         // Find a timing in which the successor reports that it is synced, but does not learn that all members
         // are.
         let is_reproduced = (serves_ms.saturating_sub(400).max(2000)..serves_ms)
@@ -337,6 +342,7 @@ fn leaving_member_keeps_its_data_when_its_successor_dies() {
                 let report = run_and_check(
                     &knobs,
                     &[
+                        delay,
                         leave,
                         (hold_gossip_ms, Fault::HoldGossip(1, 3000)),
                         (dies_ms, Fault::DeclareDead(1, seed, 60_000)),

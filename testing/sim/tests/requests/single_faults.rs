@@ -302,7 +302,7 @@ matrix! {
 fn restarted_members_are_reached_within_seconds_while_all_names_are_stale_or_dns_is_down() {
     for (members, is_dns_down) in [(3, false), (6, false), (3, true)] {
         run(members, &[], async move |scenario| {
-            let (cluster, all) = (&scenario.cluster, Vec::from_iter(0..members));
+            let (cluster, all) = (&scenario.cluster, (0..members).collect::<Vec<_>>());
             scenario.write_and_read(0..1).await;
             dns::set_failing(all.iter().filter(|_| is_dns_down).map(|node| computer(id(*node))));
             for node in 0..members {
@@ -316,6 +316,25 @@ fn restarted_members_are_reached_within_seconds_while_all_names_are_stale_or_dns
             }
         });
     }
+}
+
+#[test]
+fn new_members_reach_each_other_while_their_names_are_stale() {
+    run(3, &[0, 1, 2], async |scenario| {
+        let cluster = &scenario.cluster;
+        let recreate = async |node| {
+            fault::restart_at_new_ip(cluster, node, 200_000).await;
+            cluster.wipe(node).await;
+        };
+        futures::future::join_all((3..6).map(recreate)).await;
+        let end_ms = host::now_ms() + 20_000;
+        scenario.propose(&[0, 1, 2, 3, 4, 5], None, None).await;
+        assert!(
+            scenario
+                .work_until(end_ms, async || scenario.has_changed().await)
+                .await
+        );
+    });
 }
 
 #[test]
