@@ -61,7 +61,7 @@ const INGESTION_STARTED: u8 = 1;
 const INGESTION_ENDED: u8 = 2;
 
 /// The derived state of a data store, and its saved copy.
-pub struct Checkpoints {
+pub struct DerivedState {
     pub trees: Arc<PartitionTrees>,
     pub garbage: Arc<GarbageTracker>,
     /// The start count of this process.
@@ -79,19 +79,19 @@ pub struct Checkpoints {
 struct SavedState {
     /// True if the derived state comes from a checkpoint, instead of from the records.
     is_loaded: bool,
-    /// The number of calls of [`Checkpoints::discard`].
+    /// The number of calls of [`DerivedState::discard`].
     discards: u64,
-    /// The [coverage](Checkpoints::coverage) of the valid checkpoint, if there is one.
+    /// The [coverage](DerivedState::coverage) of the valid checkpoint, if there is one.
     coverage: Option<[usize; 3]>,
     /// The latest checkpoint that this process has saved.
-    head: Option<Head>,
+    head: Option<CheckpointHead>,
     /// A key before which all entries have been deleted.
     deleted_to: Option<Bytes>,
 }
 
 /// The position and length of a checkpoint.
 #[derive(Clone, Copy)]
-struct Head {
+struct CheckpointHead {
     starts: u64,
     number: u64,
     parts: u64,
@@ -107,7 +107,7 @@ enum LoadError {
     Outdated(&'static str),
 }
 
-impl Checkpoints {
+impl DerivedState {
     /// Loads the derived state if `store` has a valid checkpoint. Must be called before the writer starts. `starts`
     /// is the start count of this process. Blocks on disk I/O.
     ///
@@ -149,7 +149,7 @@ impl Checkpoints {
         Ok(checkpoints)
     }
 
-    fn load(&self, store: &dyn Store) -> Result<Option<Head>, LoadError> {
+    fn load(&self, store: &dyn Store) -> Result<Option<CheckpointHead>, LoadError> {
         let unseal = |key: &[u8], value: &Bytes| {
             let checked = format::open(FORMAT, key, value, || "reading the checkpoint".to_owned())?;
             let payload = (checked.version == FORMAT).then_some(checked.payload);
@@ -162,7 +162,7 @@ impl Checkpoints {
         if reader.varint()? + 1 != self.starts {
             return Err(LoadError::Outdated("the last process did not keep it up to date"));
         }
-        let head = Head {
+        let head = CheckpointHead {
             starts: reader.varint()?,
             number: reader.varint()?,
             parts: reader.varint()?,
@@ -305,7 +305,7 @@ impl Checkpoints {
             this.trees.encode(&mut encoded).then(|| {
                 this.garbage.encode(&mut encoded);
                 this.is_logging.store(true, Relaxed);
-                let head = Head {
+                let head = CheckpointHead {
                     starts: this.starts,
                     number: this.next_number.fetch_add(1, Relaxed),
                     parts: encoded.len().div_ceil(PART_BYTES) as u64,
@@ -385,7 +385,7 @@ impl Checkpoints {
         drop(writer.submit_meta(batch, true));
     }
 
-    fn head_batch(&self, head: Head) -> Batch {
+    fn head_batch(&self, head: CheckpointHead) -> Batch {
         let (mut payload, mut batch) = (Vec::new(), Batch::new());
         for number in [self.starts, head.starts, head.number, head.parts] {
             put_varint(&mut payload, number);
@@ -396,7 +396,7 @@ impl Checkpoints {
     }
 }
 
-impl Head {
+impl CheckpointHead {
     fn key(self, part: u64) -> Bytes {
         meta::checkpoint_entry(self.starts, self.number, part as u32)
     }

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 
 use super::{
     Batch,
-    checkpoint::{Checkpoints, RecordEffect},
+    checkpoint::{DerivedState, RecordEffect},
     gc_schedule::GcSchedule,
     writer::{ChangeObserver, RecordChange},
 };
@@ -180,12 +180,12 @@ impl GarbageTracker {
 /// Forwards changes in the node's data store to the checkpoint's log, the Merkle trees, the garbage tracker and the
 /// watch journal.
 pub struct DataObserver {
-    checkpoints: Arc<Checkpoints>,
+    checkpoints: Arc<DerivedState>,
     journal: Arc<dyn ChangeObserver>,
 }
 
 impl DataObserver {
-    pub fn new(checkpoints: Arc<Checkpoints>, journal: Arc<dyn ChangeObserver>) -> Self {
+    pub fn new(checkpoints: Arc<DerivedState>, journal: Arc<dyn ChangeObserver>) -> Self {
         Self { checkpoints, journal }
     }
 }

@@ -16,7 +16,7 @@ use dynamo_core::{
 };
 use dynamo_storage::{
     CacheLookup, DataKey, HintStore, KeySpace, ScanLimit, Store, StoreError,
-    checkpoint::Checkpoints,
+    checkpoint::DerivedState,
     keys::HashRange,
     listing_index::ListingIndex,
     observer::GarbageTracker,
@@ -49,7 +49,7 @@ pub(crate) struct Records {
     pub(crate) index: ListingIndex,
     pub(crate) garbage: Arc<GarbageTracker>,
     /// Saves `trees` and `garbage`.
-    pub(crate) checkpoints: Arc<Checkpoints>,
+    pub(crate) checkpoints: Arc<DerivedState>,
     /// Corrupt records that must be refetched from other members.
     pub(crate) corrupt: CorruptRecords,
     pub(crate) failed_reads: FailedReads,

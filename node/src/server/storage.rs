@@ -12,7 +12,7 @@ use dynamo_core::{
 };
 use dynamo_storage::{
     Batch, HintStore, KeySpace, ScanLimit, Store, StoreError,
-    checkpoint::Checkpoints,
+    checkpoint::DerivedState,
     listing_index::ListingIndex,
     metadata::{self, MetadataError, StartupState},
     observer::{DataObserver, GarbageTracker},
@@ -91,7 +91,7 @@ pub(super) fn open_storage(
     let hints = faults.wrap(hints, config.data_dir.join("hints"));
     let background = &config.background;
     let garbage = GarbageTracker::new(background.gc_grace_ms, background.actors_max);
-    let checkpoints = Arc::new(Checkpoints::open(
+    let checkpoints = Arc::new(DerivedState::open(
         &*store,
         garbage,
         started.starts,

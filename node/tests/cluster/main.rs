@@ -68,6 +68,8 @@ mod security;
 
 mod single_requests;
 
+mod successors;
+
 mod ui;
 
 mod slow_disks;

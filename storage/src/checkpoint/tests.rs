@@ -43,14 +43,14 @@ fn tombstone(id: u64) -> KeyState {
 
 struct Node {
     store: Arc<dyn Store>,
-    checkpoints: Arc<Checkpoints>,
+    checkpoints: Arc<DerivedState>,
     writer: Writer,
 }
 
 impl Node {
     fn start(store: Arc<dyn Store>, starts: u64) -> Self {
         let checkpoints =
-            Arc::new(Checkpoints::open(&*store, GarbageTracker::new(1000, 50), starts, 0).unwrap());
+            Arc::new(DerivedState::open(&*store, GarbageTracker::new(1000, 50), starts, 0).unwrap());
         let options = WriterOptions {
             durability: Durability::Interval(std::time::Duration::from_hours(1)),
             caps: SiblingCaps::NONE,
