@@ -31,9 +31,12 @@ async fn successors_are_ready_while_the_members_that_they_replace_still_serve() 
 #[tokio::test(flavor = "multi_thread")]
 async fn former_members_can_vote_while_they_rejoin() {
     let mut cluster = Cluster::start(ClusterSpec::fast(6, 3)).await;
-    let epoch = cluster.commit(0, &cluster.target(&[0, 1, 2])).await;
-    cluster.wait_for_ring(epoch, &[0, 1, 2]).await;
-    cluster.stop_node(5).await;
+    cluster.commit(0, &cluster.target(&[0, 1, 2])).await;
+    for index in 3..6 {
+        cluster.wait_for_exit(index).await;
+    }
+    cluster.start_node(3).await;
+    cluster.start_node(4).await;
     cluster.start_wiped(5).await;
     for index in 3..6 {
         until("the member has nothing to recover", || async {

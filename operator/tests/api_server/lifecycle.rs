@@ -60,6 +60,13 @@ async fn ring_is_unchanged_when_pods_fail_and_return_with_new_addresses() {
     assert_eq!(count_joins(&operator), before);
 }
 
+/// Returns true for the writes that follow the members' health: the status, events and the disruption budget.
+fn is_report_or_budget(write: &str) -> bool {
+    ["/status", "/events", "/poddisruptionbudgets"]
+        .iter()
+        .any(|path| write.contains(path))
+}
+
 #[tokio::test]
 async fn cluster_recovers_from_deletion_of_all_pods_without_operator_action() {
     let (world, operator) = world::serving("all", json!({})).await;
@@ -76,10 +83,7 @@ async fn cluster_recovers_from_deletion_of_all_pods_without_operator_action() {
     world.run_until_reason(&operator, "demo", "AllMembersValid").await;
     assert_eq!(world.status("demo").await.ring, ring);
     let since = &operator.faults.writes()[writes.len()..];
-    let only_status_and_events = since
-        .iter()
-        .all(|write| write.contains("/status") || write.contains("/events"));
-    assert!(only_status_and_events, "{since:?}");
+    assert!(since.iter().all(|write| is_report_or_budget(write)), "{since:?}");
     assert_eq!((world.nodes.initial_rings(), world.nodes.bootstraps()), (1, 1));
 }
 
@@ -237,9 +241,10 @@ async fn bad_image_rollout_stops_at_first_pod_and_can_be_reverted() {
     );
 }
 
-/// The operator keeps reporting a paused cluster's status, but writes none of its objects.
+/// The operator keeps reporting a paused cluster's status and updating its disruption budget, but
+/// writes no other object.
 #[tokio::test]
-async fn paused_cluster_gets_only_status_and_event_writes() {
+async fn paused_cluster_gets_only_status_event_and_budget_writes() {
     let (world, operator) = world::serving("paused", json!({})).await;
     world
         .patch_spec("demo", json!({"paused": true, "logLevel": "trace"}))
@@ -257,12 +262,7 @@ async fn paused_cluster_gets_only_status_and_event_writes() {
         reconcile(&world, &operator).await;
     }
     let since = &operator.faults.writes()[writes..];
-    assert!(
-        since
-            .iter()
-            .all(|write| write.contains("/status") || write.contains("/events")),
-        "{since:?}"
-    );
+    assert!(since.iter().all(|write| is_report_or_budget(write)), "{since:?}");
     assert_eq!(ready_reason(&world.status("demo").await), "Paused");
     world.patch_spec("demo", json!({"paused": false})).await.unwrap();
     world.kubelet.run_turn().await;
