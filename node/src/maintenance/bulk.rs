@@ -222,10 +222,8 @@ impl BulkSource {
         let (sender, mut receiver) =
             mpsc::channel::<RunRecords>(if is_blocking { PAGES_AHEAD } else { RUN_RECORDS });
         let reserve_bytes = self.maintenance.config.storage.free_bytes_min;
-        ensure!(
-            has_free_space(&*store, reserve_bytes, 2 * RUN_BYTES),
-            "not enough free disk space"
-        );
+        // Unlike a file, the writer stops at the disk's reserve.
+        let can_write_file = has_free_space(&*store, reserve_bytes, 2 * RUN_BYTES);
         let mut write = move || {
             let next = || {
                 if is_blocking {
@@ -247,7 +245,7 @@ impl BulkSource {
             let Some((mut sorted, next)) = self.advance(current).await? else {
                 break;
             };
-            if is_only_page && sorted.absent.len() < RUN_RECORDS_MIN {
+            if !can_write_file || (is_only_page && sorted.absent.len() < RUN_RECORDS_MIN) {
                 sorted.merge_absent()?;
             }
             self.merge(sorted.merges, sorted.merge_bytes).await?;

@@ -99,6 +99,9 @@ pub(crate) use dynamo_core::admission::Task;
 
 /// Delay before a failed task retries.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Extra delay before a node with a full disk retries an exchange. Prompt retries would fail too, and keep
+/// [other members locked out](schedule::ExchangeSchedule::try_admit_peer) of the partition.
+const FULL_DISK_BACKOFF_MS: u64 = 10_000;
 /// Number of sequentially read records that the throttle counts as one operation. Scanning and hashing is
 /// cheaper than transferring.
 const RECORDS_PER_OPERATION: usize = 8;
@@ -326,7 +329,9 @@ async fn anti_entropy_loop(maintenance: Arc<Maintenance>) {
         )
         .await;
         let finished = report.is_some_and(|report| report.finished);
-        let ended_ms = clock::monotonic_ms();
+        let is_full = maintenance.replica.has(Condition::DiskFull);
+        mutant!("FullMemberKeepsLock", let is_full = false);
+        let ended_ms = clock::monotonic_ms() + if is_full { FULL_DISK_BACKOFF_MS } else { 0 };
         maintenance.replica.with_schedule(|schedule| {
             schedule.on_exchange_ended(&due, now_ms, finished, ended_ms, clock::random_u64());
         });

@@ -46,7 +46,7 @@ fn evacuated_member_is_replaced_by_a_temporary_member_of_its_zone_and_rejoins_em
     check(&world, "join demo-b-0: Joining");
     world.join_all();
     world.report("demo-b-0", |report| {
-        report.conditions = Condition::Recovering.into()
+        report.conditions = Condition::Recovering.into();
     });
     check(&world, "rest: WaitingForPods");
     world.report("demo-b-0", |report| report.conditions = Conditions::NONE);

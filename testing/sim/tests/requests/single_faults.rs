@@ -372,6 +372,28 @@ fn full_members_that_have_missed_writes_scale_out_and_hand_off_their_data() {
 }
 
 #[test]
+fn full_member_does_not_lock_others_out_of_anti_entropy() {
+    run(3, &[], async |scenario| {
+        let cluster = &scenario.cluster;
+        for node in [1, 2] {
+            cluster.volume(node).data.faults().free_bytes = Some(0);
+        }
+        host::sleep(6000).await;
+        for number in 0..100 {
+            cluster
+                .kv(0)
+                .put(put(&format!("key-{number}"), "value", 1))
+                .await
+                .unwrap();
+        }
+        host::sleep(30_000).await;
+        cluster.volume(1).data.faults().free_bytes = None;
+        let has_all = || async { cluster.status(1).await.unwrap().keys_estimate == 100 };
+        wait_until("the member with free space has all records", has_all).await;
+    });
+}
+
+#[test]
 fn hung_disk_makes_its_node_unready_and_exit_unless_most_disks_hang() {
     for (hung, should_exit) in [(&[1][..], true), (&[1, 2], false), (&[0, 1, 2], false)] {
         run(3, &[], async move |scenario| {
