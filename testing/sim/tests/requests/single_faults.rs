@@ -373,8 +373,15 @@ fn full_members_that_have_missed_writes_scale_out_and_hand_off_their_data() {
 
 #[test]
 fn full_member_does_not_lock_others_out_of_anti_entropy() {
-    run(3, &[], async |scenario| {
-        let cluster = &scenario.cluster;
+    let options = ClusterOptions {
+        // With a shorter interval, a lock expires between two polls.
+        configure: |config| config.background.exchange_interval_ms = 30_000,
+        ..ClusterOptions::new(3)
+    };
+    let mut world = World::new(options, 1);
+    world.client("user", async |cluster| {
+        cluster.bootstrap().await;
+        cluster.wait_healthy().await;
         for node in [1, 2] {
             cluster.volume(node).data.faults().free_bytes = Some(0);
         }
@@ -386,11 +393,12 @@ fn full_member_does_not_lock_others_out_of_anti_entropy() {
                 .await
                 .unwrap();
         }
-        host::sleep(30_000).await;
+        host::sleep(70_000).await;
         cluster.volume(1).data.faults().free_bytes = None;
         let has_all = || async { cluster.status(1).await.unwrap().keys_estimate == 100 };
         wait_until("the member with free space has all records", has_all).await;
     });
+    world.run();
 }
 
 #[test]
