@@ -293,7 +293,7 @@ impl DerivedState {
         self.log_bytes.load(Relaxed) >= log_bytes_max || self.saved.lock().coverage != Some(coverage)
     }
 
-    /// Saves a checkpoint. Blocks writes only to copy the state, which takes at most 12 MiB. If the call is
+    /// Saves a checkpoint. Blocks writes only to copy the state, which takes at most 15 MiB. If the call is
     /// cancelled, the previous checkpoint remains valid.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! The disruptions that the operator allows, beside a client with the default settings.
+//! Tests that restarts, drains, a bad setting and a node pool move fail no call of a default client.
 
 use std::collections::{BTreeMap, BTreeSet};
 

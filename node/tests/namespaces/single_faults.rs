@@ -14,7 +14,7 @@ use super::world::{ClusterSpec, World, name, scenario};
 
 const FAULTY: usize = 2;
 
-/// Runs `fault` beside writers, none of whose calls may fail, and checks the data after the cluster has healed.
+/// Injects `fault` while clients write. Checks that no call fails, and that the healed cluster has all writes.
 fn check(nodes: usize, fault: impl AsyncFnOnce(&mut World) + Send) {
     let spec = ClusterSpec {
         nodes,
