@@ -34,7 +34,7 @@ pub(crate) use self::{
     files::{Export, Import, Origin, RecordFormat},
     kv::{Get, Modify, Put, Touch},
 };
-use crate::{failure::Failure, kubernetes::Kubernetes, values};
+use crate::{failure::Failure, kubernetes::Kubernetes, member_ips::MemberIps, values};
 
 /// Reads and writes data in a Dynamo cluster (the key-value store of the SOSP 2007 paper), and manages the
 /// cluster.
@@ -71,6 +71,8 @@ pub(crate) struct Global {
     /// The cluster that `--cluster` names, looked up on first use.
     #[arg(skip)]
     pub(crate) kubernetes: OnceCell<Kubernetes>,
+    #[arg(skip)]
+    pub(crate) member_ips: MemberIps,
     /// Client address of a node, or of a Kubernetes Service in front of the nodes; repeatable [default: the
     /// endpoints in the credentials directory, or 127.0.0.1:7700]
     #[arg(

@@ -22,6 +22,7 @@ use crate::{
     cli::{BenchLite, Global, ReadCoordination, Route},
     failure::Failure,
     kubernetes::{Kubernetes, Purpose},
+    member_ips::MemberIps,
 };
 
 /// Response size limit. Even a ring with 16,384 partitions and thousands of members is far smaller.
@@ -86,6 +87,8 @@ pub(crate) struct Admin {
     timeout: Duration,
     /// The hint to show if the node does not respond.
     hint: Option<String>,
+    /// Shared with all other connections of this process.
+    pub(crate) member_ips: MemberIps,
 }
 
 /// Returns the Kubernetes cluster selected by `--cluster`, if any. The lookup is cached.
@@ -339,18 +342,23 @@ impl Admin {
         let endpoint = endpoint
             .http2_keep_alive_interval(keepalive.0)
             .keep_alive_timeout(keepalive.1);
-        let dial = Dial {
-            timeout: time_limit,
-            tls: credentials
-                .as_ref()
-                .map(|credentials| Arc::clone(credentials.tls())),
-            tunnel: kubernetes.map(Kubernetes::tunnel),
-        };
-        let connecting = endpoint.connect_with_connector(dial);
+        // The name comes first, because the IP address may not be routable from outside the members' network.
+        let by_ip = global.member_ips.route(host).filter(|_| kubernetes.is_none());
+        let routes = std::iter::once(kubernetes.map(Kubernetes::tunnel)).chain(by_ip.map(Some));
+        let attempts = routes.map(|tunnel| {
+            endpoint.connect_with_connector(Dial {
+                timeout: time_limit,
+                tls: credentials
+                    .as_ref()
+                    .map(|credentials| Arc::clone(credentials.tls())),
+                tunnel,
+            })
+        });
+        let connecting = first_success(attempts, NEXT_ADDRESS_DELAY.min(time_limit / 2));
         let channel = match tokio::time::timeout(timeout, connecting).await {
             Ok(Ok(channel)) => channel,
-            Ok(Err(error)) => return Err(failed(&error)),
-            Err(_) => return Err(failed(&std::io::Error::other("connection timed out"))),
+            Ok(Err(Some(error))) => return Err(failed(&error)),
+            _ => return Err(failed(&std::io::Error::other("connection timed out"))),
         };
         let authorization = credentials.and_then(|credentials| credentials.authorization());
         // The token was validated when it was read.
@@ -361,6 +369,7 @@ impl Admin {
             channel,
             timeout,
             hint,
+            member_ips: global.member_ips.clone(),
         })
     }
 

@@ -20,6 +20,8 @@ mod connect;
 
 mod kubernetes;
 
+mod member_ips;
+
 mod output;
 
 mod failure;

@@ -69,7 +69,15 @@ where
 /// Returns one node's view of the membership, without the members' statuses.
 pub(super) async fn peers(admin: &Admin) -> Result<PeersResponse, Failure> {
     let send = |mut stub: AdminClient<_>, request| async move { stub.peers(brief::mark(request)).await };
-    admin.call("cannot list the members", PeersRequest {}, send).await
+    let response = admin
+        .call("cannot list the members", PeersRequest {}, send)
+        .await?;
+    let ips = response
+        .peers
+        .iter()
+        .map(|peer| (&peer.admin_address, &peer.ip_address));
+    admin.member_ips.replace(ips);
+    Ok(response)
 }
 
 /// Like [`peers`], but the node also queries and relays the status of every member.

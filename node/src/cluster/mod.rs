@@ -169,6 +169,15 @@ impl Cluster {
         Some((entry.client_address, location.map(|(ip, _)| ip)))
     }
 
+    /// Returns a member's IP address for the admin API, or an empty string. The last address of an unreachable
+    /// member is withheld, because another member may have it by now.
+    pub(crate) fn verified_ip_address(&self, member: &MemberId) -> String {
+        let is_me = self.membership.me().is_some_and(|me| me.member == *member);
+        let ip = self.client_address(member).and_then(|(_, ip)| ip);
+        let ip = ip.filter(|_| is_me || self.peers.is_reachable(member));
+        ip.map(|ip| ip.to_string()).unwrap_or_default()
+    }
+
     /// Returns the bucket's policy, or the default policy if it has none.
     pub(crate) fn bucket(&self, name: &str) -> BucketPolicy {
         self.membership.bucket(name)

@@ -1127,6 +1127,10 @@ pub struct PeerInfo {
     /// The status that the peer reports. Absent if the peer did not respond promptly, and in older releases.
     #[prost(message, optional, tag = "12")]
     pub status: ::core::option::Option<StatusResponse>,
+    /// The IP address at which this node reaches the peer, for use while DNS is stale or down. Empty if the peer is
+    /// unreachable or advertises no host name.
+    #[prost(string, tag = "13")]
+    pub ip_address: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HintsRequest {}
@@ -4774,6 +4778,9 @@ pub struct Holder {
     /// host:port; empty while unknown.
     #[prost(string, tag = "3")]
     pub admin_address: ::prost::alloc::string::String,
+    /// See `PeerInfo.ip_address`.
+    #[prost(string, tag = "4")]
+    pub ip_address: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Primaries {

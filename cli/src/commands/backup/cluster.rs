@@ -187,8 +187,15 @@ async fn layout(global: &Global) -> Result<HoldersResponse, Failure> {
     let attempted = "cannot fetch the partition layout";
     let result = tokio::time::timeout(global.timeout, stub.holders(HoldersRequest {})).await;
     let response = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")));
-    let layout = response.map_err(|status| Failure::admin(attempted, &status))?;
-    Ok(layout.into_inner())
+    let layout = response
+        .map_err(|status| Failure::admin(attempted, &status))?
+        .into_inner();
+    let ips = layout
+        .holders
+        .iter()
+        .map(|holder| (&holder.admin_address, &holder.ip_address));
+    global.member_ips.replace(ips);
+    Ok(layout)
 }
 
 fn unreachable_error(reason: String) -> CallError {

@@ -208,7 +208,9 @@ impl Admin for FakeAdmin {
             zone: "a".into(),
             member: true,
             reachable: true,
-            admin_address: self.address.clone(),
+            // As with stale DNS, only the IP address reaches the member.
+            admin_address: self.address.replace("127.0.0.1", "[::1]"),
+            ip_address: "127.0.0.1".into(),
             ..Default::default()
         };
         let other = PeerInfo {

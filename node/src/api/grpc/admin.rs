@@ -535,6 +535,7 @@ impl Admin for AdminService {
                     .last_error(&entry.member)
                     .unwrap_or_default(),
                 status: statuses.remove(&entry.member).and_then(Result::ok),
+                ip_address: self.api.cluster.verified_ip_address(&entry.member),
                 member_id: entry.member.to_string(),
                 zone: entry.zone.to_string(),
                 peer_address: entry.peer_address,

@@ -69,6 +69,7 @@ pub(crate) fn holders(replica: &LocalReplica) -> Result<HoldersResponse, Status>
             member_id: member.to_string(),
             zone,
             admin_address,
+            ip_address: cluster.verified_ip_address(member),
         }
     };
     let ring = rings.placement().ring();

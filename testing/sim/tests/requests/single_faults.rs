@@ -5,7 +5,7 @@ mod fault;
 
 use std::{cell::RefCell, time::Duration};
 
-use dynamo_proto::admin::{CommitRequest, RingTarget, TargetMember};
+use dynamo_proto::admin::{CommitRequest, PeersRequest, RingTarget, TargetMember};
 use dynamo_sim::host::{self, dns};
 
 use self::fault::{FAULT_MS, FAULTY, Fault, Report};
@@ -312,6 +312,11 @@ fn restarted_members_are_reached_within_seconds_while_all_names_are_stale_or_dns
                     assert!(cluster.is_healthy(other).await.unwrap(), "{other} after {node}");
                     let request = put(&format!("{node}-{other}"), "value", 3);
                     cluster.kv(other).put(request).await.unwrap();
+                }
+                // `dynamoctl` needs these addresses to back up a member whose name is stale.
+                let peers = cluster.admin(0).peers(PeersRequest {}).await.unwrap();
+                for peer in peers.into_inner().peers {
+                    assert_ne!(peer.ip_address, "", "{} after {node}", peer.member_id);
                 }
             }
         });
