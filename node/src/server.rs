@@ -585,6 +585,7 @@ impl RunningNode {
         })
         .await??;
         locations::save(&self.api.config.data_dir, self.api.cluster.peers.locations.all());
+        maintenance::checkpoints::flush_log(&self.api.replica.records).await;
         tracing::info!("stopped");
         Ok(ExitReason::Stopped)
     }

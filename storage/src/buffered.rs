@@ -235,6 +235,11 @@ impl<S: Store> Store for BufferedStore<S> {
         self.inner.ingest_run(run)
     }
 
+    fn flush_log(&self) -> Result<(), StoreError> {
+        self.sync()?;
+        self.inner.flush_log()
+    }
+
     fn reclaim_range(&self, space: KeySpace, first: &[u8], last: &[u8]) -> Result<(), StoreError> {
         self.sync()?;
         self.inner.reclaim_range(space, first, last)

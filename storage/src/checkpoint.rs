@@ -279,6 +279,11 @@ impl DerivedState {
         ]
     }
 
+    /// Returns true if the store is large enough to have checkpoints.
+    pub fn is_logging(&self) -> bool {
+        self.is_logging.load(Relaxed)
+    }
+
     /// Returns true if a new checkpoint is due. Before a stop, that is the case after any change.
     pub fn is_due(&self, store: &dyn Store, is_stopping: bool) -> bool {
         if !self.is_logging.load(Relaxed) {

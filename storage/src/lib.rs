@@ -157,6 +157,11 @@ pub trait Store: Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Moves the contents of the write-ahead log into table files, so that the next start has no log to replay.
+    fn flush_log(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
     /// Reclaims the disk space of deleted and overwritten values in steps, while `should_continue` returns
     /// true. Returns false if it was stopped early. Concurrent writes are allowed.
     fn reclaim_space(&self, _should_continue: &dyn Fn() -> bool) -> Result<bool, StoreError> {

@@ -319,6 +319,10 @@ impl Store for RocksStore {
         self.compact(space, (Some(first), Some(last)))
     }
 
+    fn flush_log(&self) -> Result<(), StoreError> {
+        self.flush_memtables()
+    }
+
     fn reclaim_space(&self, should_continue: &dyn Fn() -> bool) -> Result<bool, StoreError> {
         self.reclaim(should_continue)
     }

@@ -7,14 +7,15 @@ use std::{
 };
 
 use bytes::Bytes;
+use dynamo_core::types::KeyHash;
 
 use super::ScanLimit;
 
-/// Limit on the existing records within the key range of a file that is bulk-ingested. The store copies those
+/// Limit on the existing records within the key range of a file that is bulk-ingested. The store reads those
 /// records while all writes are blocked.
 pub const OVERLAP_MAX: ScanLimit = ScanLimit {
-    entries: 8192,
-    bytes: 16 << 20,
+    entries: 65_536,
+    bytes: 32 << 20,
 };
 
 /// A synced file of sorted records, staged for [`Store::ingest_run`](super::Store::ingest_run). The file is
@@ -27,6 +28,8 @@ pub struct SortedRun {
     bytes: u64,
     /// A separate file with the records' [listing index](super::listing_index) entries.
     entries: Option<Box<SortedRun>>,
+    /// The key hashes of the records, in ascending order.
+    hashes: Vec<KeyHash>,
 }
 
 impl SortedRun {
@@ -37,12 +40,17 @@ impl SortedRun {
             bytes: (first.len() + value.len()) as u64,
             key_bounds: (first.clone(), first),
             entries: None,
+            hashes: Vec::new(),
         }
     }
 
-    pub(super) fn with_entries(mut self, entries: Option<Self>) -> Self {
-        self.entries = entries.map(Box::new);
+    pub(super) fn with_index(mut self, entries: Option<Self>, hashes: Vec<KeyHash>) -> Self {
+        (self.entries, self.hashes) = (entries.map(Box::new), hashes);
         self
+    }
+
+    pub(super) fn has_hash(&self, hash: KeyHash) -> bool {
+        self.hashes.binary_search(&hash).is_ok()
     }
 
     pub(super) fn entries(&self) -> Option<&Self> {

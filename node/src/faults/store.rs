@@ -125,6 +125,10 @@ impl Store for FaultyStore {
         self.store.ingest_run(run)
     }
 
+    fn flush_log(&self) -> Result<(), StoreError> {
+        self.store.flush_log()
+    }
+
     fn reclaim_range(&self, space: KeySpace, first: &[u8], last: &[u8]) -> Result<(), StoreError> {
         self.store.reclaim_range(space, first, last)
     }

@@ -96,7 +96,7 @@ struct FetchedPage {
 struct RunContents {
     effects: Vec<RecordEffect>,
     bytes: u64,
-    /// The local records in the run's key range, which the ingestion must copy.
+    /// The local records in the run's key range, which the ingestion must read.
     local_records: usize,
     local_bytes: usize,
 }

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use dynamo_clock as clock;
+use dynamo_storage::read_store;
 
 use crate::{maintenance::Maintenance, replica::Records};
 
@@ -32,4 +33,14 @@ pub(crate) async fn save_if_due(records: &Records, is_stopping: bool) -> bool {
     result
         .inspect_err(|error| tracing::warn!(%error, "failed to save a checkpoint of the Merkle trees"))
         .is_ok()
+}
+
+/// Empties the write-ahead log of a stopped store that has checkpoints. A failure only prolongs the next start.
+pub(crate) async fn flush_log(records: &Records) {
+    if records.checkpoints.is_logging() {
+        let flushed = read_store(&records.store, "flushing the log", |store| store.flush_log());
+        if let Err(error) = flushed.await {
+            tracing::warn!(%error, "failed to flush the write-ahead log; the next start replays it");
+        }
+    }
 }

@@ -8,11 +8,8 @@ use crate::{KeySpace, Store as _, StoreError};
 const OPERATION: &str = "reclaiming the disk space of deleted values";
 
 impl RocksStore {
-    /// Flushes the memtables, which frees the write-ahead logs, then compacts every key space range by range.
-    /// A step starts only if its output is sure to fit on the disk, because RocksDB treats a failed flush or
-    /// compaction as a failure of the store.
-    pub(super) fn reclaim(&self, should_continue: &dyn Fn() -> bool) -> Result<bool, StoreError> {
-        let to_error = |error: &rocksdb::Error| store_error(OPERATION.to_owned(), error);
+    /// Flushes the memtables, which frees the write-ahead logs, if the output is sure to fit on the disk.
+    pub(super) fn flush_memtables(&self) -> Result<(), StoreError> {
         let families: Result<Vec<_>, _> = KeySpace::ALL
             .into_iter()
             .map(|space| self.family(space))
@@ -22,7 +19,14 @@ impl RocksStore {
         self.require_free_space(self.buffers_bytes)?;
         self.db
             .flush_cfs_opt(&families?, &flush)
-            .map_err(|error| to_error(&error))?;
+            .map_err(|error| store_error("flushing the memtables".to_owned(), &error))
+    }
+
+    /// Flushes the memtables, then compacts every key space range by range. A step starts only if its output is
+    /// sure to fit on the disk, because RocksDB treats a failed flush or compaction as a failure of the store.
+    pub(super) fn reclaim(&self, should_continue: &dyn Fn() -> bool) -> Result<bool, StoreError> {
+        let to_error = |error: &rocksdb::Error| store_error(OPERATION.to_owned(), error);
+        self.flush_memtables()?;
         for space in KeySpace::ALL {
             let files = self.files(space).map_err(|error| to_error(&error))?;
             let bottom_level = files.iter().map(|file| file.level).max();

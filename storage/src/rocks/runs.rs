@@ -14,7 +14,7 @@ use super::{RocksStore, store_error};
 use crate::{
     KeySpace, Store as _, StoreError,
     directory::{STAGING, remove_store_files},
-    keys::index_entry,
+    keys::{hash_of, index_entry},
     run::{OVERLAP_MAX, SortedRun},
 };
 
@@ -47,11 +47,14 @@ impl RunFiles {
         &self,
         records: &mut dyn Iterator<Item = (Bytes, Bytes)>,
     ) -> Result<Option<SortedRun>, StoreError> {
-        let mut entries = Vec::new();
-        let run = self.write_file(&mut records.inspect(|(key, _)| entries.push(index_entry(key))))?;
+        let (mut entries, mut hashes) = (Vec::new(), Vec::new());
+        let run = self.write_file(&mut records.inspect(|(key, _)| {
+            entries.push(index_entry(key));
+            hashes.push(hash_of(key));
+        }))?;
         entries.sort_unstable();
         let entries = self.write_file(&mut entries.into_iter().map(|entry| (entry, Bytes::new())))?;
-        Ok(run.map(|run| run.with_entries(entries)))
+        Ok(run.map(|run| run.with_index(entries, hashes)))
     }
 
     fn write_file(
@@ -91,9 +94,9 @@ fn write_run_error(error: &rocksdb::Error) -> StoreError {
 
 impl RocksStore {
     /// Adds a staged SST file (a sorted run) to the database without overwriting existing records. The
-    /// existing records in the file's key range are written to a second, newer file, and RocksDB ingests both
-    /// atomically. Returns the keys of those records, or `None` without a change if they exceed
-    /// `OVERLAP_MAX`.
+    /// existing records that the file would overwrite are written to a second, newer file, and RocksDB ingests both
+    /// atomically. Returns the keys of all existing records in the file's key range, or `None` without a change if
+    /// they exceed `OVERLAP_MAX`.
     pub(super) fn ingest(&self, run: &SortedRun) -> Result<Option<Vec<Bytes>>, StoreError> {
         let (first, last) = run.key_bounds();
         let key_range = (Bound::Included(first.as_ref()), Bound::Included(last.as_ref()));
@@ -102,7 +105,11 @@ impl RocksStore {
             return Ok(None);
         }
         let keys = existing.entries.iter().map(|(key, _)| key.clone()).collect();
-        let existing = self.runs.write_file(&mut existing.entries.into_iter())?;
+        let mut overwritten = existing
+            .entries
+            .into_iter()
+            .filter(|(key, _)| run.has_hash(hash_of(key)));
+        let existing = self.runs.write_file(&mut overwritten)?;
         // Ingest the index first: it may refer to missing records, but must never lack a record.
         self.ingest_files(KeySpace::Meta, &[run.entries()])?;
         let ingested = self.ingest_files(KeySpace::Data, &[Some(run), existing.as_ref()]);
