@@ -89,7 +89,7 @@ WORKDIR /src
 COPY . .
 # Release builds compile RocksDB into the binary.
 ENV ROCKSDB_COMPILE=1
-RUN cargo build --profile dist --features dynamo-node/jemalloc --locked \
+RUN cargo build --profile dist --features jemalloc --locked \
     -p dynamo-node -p dynamo-operator -p dynamoctl -p dynamo-local \
  && mkdir -p /dist \
  && for binary in dynamo-node dynamo-operator dynamoctl dynamo-local; do strip -o "/dist/$binary" "target/dist/$binary"; done
