@@ -42,8 +42,13 @@ const RUN_BYTES: u64 = 64 << 20;
 /// Maximum number of records per sorted run. Their effects stay in memory until the run is ingested.
 const RUN_RECORDS: usize = 125_000;
 /// A bulk copy merges a partition through the storage writer, instead of ingesting a sorted file, if it fits
-/// in one page and has fewer records than this. Also the number of merges that are queued at once.
+/// in one page and has fewer records than this.
 const RUN_RECORDS_MIN: usize = 256;
+/// A smaller partition is merged too if it has local records. RocksDB would flush the memtable before the ingestion
+/// and add both files to L0 (`ExternalSstFileIngestionJob`), and every fourth file there rewrites the whole next level.
+const OVERLAPPING_RUN_BYTES_MIN: u64 = 16 << 20;
+/// Maximum number of merges that are queued at once.
+const MERGE_BATCH_RECORDS: usize = 1024;
 /// Maximum number of pages that a bulk copy has validated but not yet written to disk.
 const PAGES_AHEAD: usize = 2;
 
@@ -223,7 +228,7 @@ impl BulkSource {
             mpsc::channel::<RunRecords>(if is_blocking { PAGES_AHEAD } else { RUN_RECORDS });
         let reserve_bytes = self.maintenance.config.storage.free_bytes_min;
         // Unlike a file, the writer stops at the disk's reserve.
-        let can_write_file = has_free_space(&*store, reserve_bytes, 2 * RUN_BYTES);
+        let mut prefers_merges = !has_free_space(&*store, reserve_bytes, 2 * RUN_BYTES);
         let mut write = move || {
             let next = || {
                 if is_blocking {
@@ -245,7 +250,11 @@ impl BulkSource {
             let Some((mut sorted, next)) = self.advance(current).await? else {
                 break;
             };
-            if !can_write_file || (is_only_page && sorted.absent.len() < RUN_RECORDS_MIN) {
+            if contents.effects.is_empty() {
+                prefers_merges |=
+                    sorted.local_records > 0 && sorted.partition_bytes < OVERLAPPING_RUN_BYTES_MIN;
+            }
+            if prefers_merges || (is_only_page && sorted.absent.len() < RUN_RECORDS_MIN) {
                 sorted.merge_absent()?;
             }
             self.merge(sorted.merges, sorted.merge_bytes).await?;
@@ -263,11 +272,12 @@ impl BulkSource {
         Ok((run, contents.effects, page))
     }
 
+    /// Merges without a sync. A pull counts only after a later sync.
     async fn merge(&self, records: Vec<(DataKey, KeyState)>, bytes: u64) -> anyhow::Result<()> {
         self.maintenance.metrics.record_pulled("page", bytes);
         let writer = &self.maintenance.replica.records.writer;
-        for records in records.chunks(RUN_RECORDS_MIN) {
-            let merge = |(key, state): &(DataKey, KeyState)| writer.merge(key.clone(), state.clone(), true);
+        for records in records.chunks(MERGE_BATCH_RECORDS) {
+            let merge = |(key, state): &(DataKey, KeyState)| writer.merge(key.clone(), state.clone(), false);
             try_join_all(records.iter().map(merge)).await?;
         }
         Ok(())

@@ -159,11 +159,12 @@ pub(crate) fn start(maintenance: &Arc<Maintenance>, coordinator: &Arc<Coordinato
     tasks.spawn_loop("scrub", scrub::run(shared()));
     tasks.spawn_finite("listing index", index_loop(shared()));
     tasks.spawn_loop("hinted handoff", hints_loop(shared()));
-    tasks.spawn_loop("recovery", recovery_loop(shared()));
+    let concurrent_pulls = coordinator.memory.budget.concurrent_pulls();
+    tasks.spawn_loop("recovery", recovery_loop(shared(), concurrent_pulls));
     tasks.spawn_loop("anti-entropy", anti_entropy_loop(shared()));
     // This task returns after it has requested a restart.
     tasks.spawn_finite("ring transition", transition::step_loop(shared()));
-    for _ in 0..transition::CONCURRENT_PULLS {
+    for _ in 0..concurrent_pulls {
         tasks.spawn_loop("partition transfer", transition::pull_gained_partitions(shared()));
     }
     tasks.spawn_loop("stray records", transition::unowned_loop(shared()));
@@ -282,14 +283,25 @@ async fn hints_loop(maintenance: Arc<Maintenance>) {
     }
 }
 
-async fn recovery_loop(maintenance: Arc<Maintenance>) {
-    loop {
-        if maintenance.replica.has(Condition::RolledBack) {
-            rollback::decide(&maintenance.replica).await;
-            idle(&maintenance).await;
-        } else if !recovery::step(&maintenance).await {
-            idle(&maintenance).await;
+async fn recovery_loop(maintenance: Arc<Maintenance>, concurrent_pulls: usize) {
+    let replica = &maintenance.replica;
+    let can_pull =
+        || replica.trust.read(|trust| trust.recovery().is_some()) && !replica.has(Condition::RolledBack);
+    let pull_all = || async {
+        while can_pull() {
+            if !recovery::step(&maintenance).await {
+                idle(&maintenance).await;
+            }
         }
+    };
+    loop {
+        if replica.has(Condition::RolledBack) {
+            rollback::decide(replica).await;
+        } else if can_pull() {
+            futures::future::join_all((0..concurrent_pulls).map(|_| pull_all())).await;
+            continue;
+        }
+        idle(&maintenance).await;
     }
 }
 

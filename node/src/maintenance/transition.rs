@@ -41,9 +41,6 @@ use crate::{
     replica::{LocalReplica, Records},
 };
 
-/// Number of partitions that a node pulls concurrently in a ring transition. Two let network and disk waits
-/// overlap.
-pub(super) const CONCURRENT_PULLS: usize = 2;
 /// Interval between scans for stray records: records in partitions that no ring assigns to this node. A ring
 /// transition schedules its own strays without a scan.
 const UNOWNED_SCAN_INTERVAL: Duration = Duration::from_mins(1);

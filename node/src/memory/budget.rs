@@ -91,6 +91,12 @@ impl MemoryBudget {
         }
     }
 
+    /// Returns the number of partitions that the node pulls concurrently, so that network and disk waits overlap.
+    /// Each pull of small records needs up to 25 MiB.
+    pub(crate) fn concurrent_pulls(&self) -> usize {
+        self.limit.map_or(4, |limit| (limit / (256 * MIB)).clamp(2, 4))
+    }
+
     /// Returns the bytes that each component may use, with the component's label in metrics.
     pub(crate) fn shares(&self) -> [(&'static str, usize); 11] {
         [
