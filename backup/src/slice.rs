@@ -142,6 +142,11 @@ pub struct Damage {
 }
 
 impl Slice {
+    /// Returns the total size of the slice's files.
+    pub fn bytes(&self) -> u64 {
+        self.files.iter().map(|file| file.bytes).sum()
+    }
+
     /// Returns true if the file `name` may contain records of `bucket`, or supersede such records.
     pub fn can_affect_bucket(&self, name: &str, bucket: &str) -> bool {
         let Some(index) = self.files.iter().position(|file| file.name == name) else {

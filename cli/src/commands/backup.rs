@@ -13,6 +13,8 @@ mod diff;
 
 mod live_records;
 
+mod progress;
+
 mod prune;
 
 mod restore_bucket;

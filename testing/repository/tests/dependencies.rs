@@ -131,24 +131,11 @@ fn crates_depend_on_each_other_in_one_direction() {
     }
 }
 
+/// Cargo would apply `dynamo-node/jemalloc` only to the node's dev-dependency on itself, without a warning.
 #[test]
-fn release_builds_enable_jemalloc() {
+fn release_builds_name_the_jemalloc_feature_without_its_package() {
     for path in ["Dockerfile", "scripts/build", "scripts/dependencies"] {
         let text = std::fs::read_to_string(crate::files::repo_root().join(path)).unwrap();
-        let mut words = text.split([' ', ')']);
-        let feature = words.find(|word| word.ends_with("jemalloc")).unwrap();
-        let tree = [
-            "tree",
-            "--edges=normal",
-            "--depth=1",
-            "--package=dynamo-node",
-            "--features",
-            feature,
-        ];
-        assert_eq!(
-            crate::cargo::run(&tree).contains("jemallocator"),
-            cfg!(target_os = "linux"),
-            "{path}"
-        );
+        assert!(text.contains("--features jemalloc"), "{path}");
     }
 }

@@ -20,6 +20,7 @@ use serde_json::json;
 use super::{
     cluster::Cluster,
     describe_incomplete, interrupted, live_records, new_id, open_repository,
+    progress::{SliceProgress, SlicesDone},
     prune::Prune,
     resume_command,
     slice_backup::{BaseSlice, SliceWorker},
@@ -610,10 +611,13 @@ impl BackupJob<'_> {
             sources: Sources::default(),
             accepts_isolated: false.into(),
         };
-        let bar = self.output.progress(
-            Some(pending.len() as u64),
-            "{wide_bar} {percent} % {msg} {elapsed} (eta {eta})",
-        );
+        let progress = SliceProgress::new(self.output, pending.len() as u64);
+        let mut done = SlicesDone {
+            phase: "backing up",
+            slices: 0,
+            bytes: 0,
+        };
+        progress.update(done);
         let tasks = pending.iter().map(|(number, base)| {
             let worker = &worker;
             async move { (*number, worker.back_up(*number, base).await) }
@@ -622,16 +626,17 @@ impl BackupJob<'_> {
             stream::iter(tasks.collect::<Vec<_>>()).buffer_unordered(self.options.concurrency as usize);
         let mut checkpointed_at = Instant::now();
         while let Some((number, result)) = tasks.next().await {
-            backup.slices.insert(number, result?);
-            bar.inc(1);
-            bar.set_message(format!("{} records", backup.records()));
+            let slice = result?;
+            (done.slices, done.bytes) = (done.slices + 1, done.bytes + slice.bytes());
+            progress.update(done);
+            backup.slices.insert(number, slice);
             if checkpointed_at.elapsed() > CHECKPOINT_INTERVAL {
                 checkpointed_at = Instant::now();
                 Self::checkpoint(backup, lease)?;
             }
         }
         Self::checkpoint(backup, lease)?;
-        bar.finish_and_clear();
+        progress.finish();
         Ok(())
     }
 }

@@ -97,7 +97,7 @@ async fn restore_cluster(
     output: Output,
 ) -> Result<ExitCode, Failure> {
     let result = restorer.run(goal, source, rand::random()).await;
-    source.progress.finish_and_clear();
+    source.progress.finish();
     let (name, records) = (&source.backup.name, source.backup.backup.records());
     let number = name.number;
     let mut json = json!({ "number": number, "id": name.id, "records": records });

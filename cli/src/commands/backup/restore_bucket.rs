@@ -22,7 +22,12 @@ use futures::{TryStreamExt as _, stream};
 use serde_json::json;
 
 use self::{missing::NoMatchHints, target::Target};
-use super::{OpenBackup, SLICE_CONCURRENCY, cluster::Cluster, to_failure};
+use super::{
+    OpenBackup, SLICE_CONCURRENCY,
+    cluster::Cluster,
+    progress::{SliceProgress, SlicesDone},
+    to_failure,
+};
 use crate::{
     cli::{Global, Route, backup::BackupRestore},
     commands::{
@@ -214,23 +219,26 @@ pub(super) async fn restore_bucket(
         missing: &missing,
         target: &target,
     };
-    let bar = output.progress(
-        Some(source.backup.slices.len() as u64),
-        "{wide_bar} {percent} % {msg} {elapsed} (eta {eta})",
-    );
+    let progress = SliceProgress::new(output, source.backup.slices.len() as u64);
+    let mut done = SlicesDone {
+        phase: "restoring",
+        slices: 0,
+        bytes: 0,
+    };
+    progress.update(done);
     let slices = source.backup.slices.values().map(|slice| {
         let restorer = &restorer;
-        async move { restorer.slice(source, slice).await }
+        async move { Ok::<_, Failure>((restorer.slice(source, slice).await?, slice.bytes())) }
     });
     let mut slices = stream::iter(slices.map(Ok::<_, Failure>).collect::<Vec<_>>())
         .try_buffer_unordered(SLICE_CONCURRENCY);
     let mut total = Tally::default();
-    while let Some(tally) = slices.try_next().await? {
+    while let Some((tally, bytes)) = slices.try_next().await? {
         total.add(tally);
-        bar.inc(1);
-        bar.set_message(format!("{} keys", total.restored));
+        (done.slices, done.bytes) = (done.slices + 1, done.bytes + bytes);
+        progress.update(done);
     }
-    bar.finish_and_clear();
+    progress.finish();
     if total.is_empty() {
         missing.explain(&source.backup)?;
     }

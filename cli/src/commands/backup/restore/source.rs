@@ -13,14 +13,17 @@ use dynamo_core::{
     types::digest_u64,
     version::KeyState,
 };
-use indicatif::ProgressBar;
 use prost::Message as _;
 
 use super::ATTEMPTED;
 use crate::{
     cli::{Global, backup::BackupRestore},
     commands::{
-        backup::{OpenBackup, open_repository, parse_address, to_failure},
+        backup::{
+            OpenBackup, open_repository, parse_address,
+            progress::{SliceProgress, SlicesDone},
+            to_failure,
+        },
         buckets,
     },
     connect::Admin,
@@ -106,7 +109,7 @@ pub(super) struct BackupSource<'a> {
     buckets: Vec<Bucket>,
     /// The number of records that had already expired when this command read them.
     pub(super) expired: Cell<u64>,
-    pub(super) progress: ProgressBar,
+    pub(super) progress: SliceProgress,
     output: Output,
 }
 
@@ -125,10 +128,7 @@ impl<'a> BackupSource<'a> {
             backup,
             buckets,
             expired: Cell::new(0),
-            progress: output.progress(
-                Some(SLICES.into()),
-                "{msg} {wide_bar} {percent} % {elapsed} (eta {eta})",
-            ),
+            progress: SliceProgress::new(output, SLICES.into()),
             output,
         }
     }
@@ -243,13 +243,16 @@ impl Source for BackupSource<'_> {
     }
 
     fn on_progress(&self, phase: RestorePhase, remaining: usize) {
-        self.progress.set_message(if phase == RestorePhase::Merging {
-            "merging"
-        } else {
-            "loading"
+        let slices = u64::from(SLICES).saturating_sub(remaining as u64);
+        self.progress.update(SlicesDone {
+            phase: if phase == RestorePhase::Merging {
+                "merging"
+            } else {
+                "loading"
+            },
+            slices,
+            bytes: self.backup.backup.bytes().0 * slices / u64::from(SLICES),
         });
-        self.progress
-            .set_position(u64::from(SLICES).saturating_sub(remaining as u64));
     }
 }
 
