@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
+import time
 from collections import deque
 from contextlib import ExitStack
 from pathlib import Path
@@ -12,9 +14,12 @@ from .cluster import Node
 from .load import script_of
 from .process import BenchError, Child, output_of, spawn
 from .servers import free_ports, peer_servers
+from .usage import cpu_seconds, disk_mib
 
 PEERS = Path(script_of("peers")).parent
 LOG_TIMEOUT_S = 180
+STREAMING_TIMEOUT_S = 3600
+FAILURE_DETECTION_S = 25
 
 
 class Cassandra:
@@ -42,7 +47,32 @@ class Cassandra:
         else:
             os.kill(self.pids[index], {"pause": signal.SIGSTOP, "resume": signal.SIGCONT}[action])
 
+    def replace_last(self) -> tuple[float, float, float]:
+        """Kills the last node, and replaces it with an empty one.
+
+        Returns the megabytes, seconds and CPU seconds of the streaming, without the start of the JVM.
+        """
+        host = self.nodes[-1].name
+        self._cleanups[host].close()
+        shutil.rmtree(self._directory / host)
+        # A replacement is refused until the other nodes have marked the old one as down.
+        time.sleep(FAILURE_DETECTION_S)
+        node = self._spawn(host, f"-Dcassandra.replace_address_first_boot={host}")
+        self.pids[-1] = node.pid
+        _wait_for_log(node, "Executing streaming plan")
+        started, cpu_s = time.monotonic(), cpu_seconds(self.pids)
+        _wait_for_log(node, "All sessions completed", STREAMING_TIMEOUT_S)
+        seconds, cpu_s = time.monotonic() - started, cpu_seconds(self.pids) - cpu_s
+        megabytes = disk_mib(self._directory / host / "data" / "kvbench") * 2**20 / 1e6
+        _wait_for_log(node, "Startup complete")
+        return megabytes, seconds, cpu_s
+
     def _start(self, host: str) -> int:
+        node = self._spawn(host)
+        _wait_for_log(node, "Startup complete")
+        return node.pid
+
+    def _spawn(self, host: str, *options: str) -> Child:
         data, libraries, stack = self._directory / host, self._libraries, self._cleanups[host]
         data.mkdir(exist_ok=True)
         configuration = data / "cassandra.yaml"
@@ -52,19 +82,19 @@ class Cassandra:
             *("java", f"@{PEERS}/cassandra.options", f"-javaagent:{next(libraries.glob('jamm-*.jar'))}"),
             f"-Dlogback.configurationFile={PEERS}/logback.xml",
             *(f"-Dcassandra.config={configuration.as_uri()}", f"-Dcassandra.storagedir={data}"),
+            *options,
             *("-cp", f"{libraries}/*", "org.apache.cassandra.service.CassandraDaemon"),
         ]
         node = stack.enter_context(spawn(f"Cassandra at {host}", command, os.environ, merge_stderr=True))
         # A graceful stop would flush data that is about to be deleted.
         stack.callback(os.kill, node.pid, signal.SIGKILL)
-        _wait_for_log(node, "Startup complete")
-        return node.pid
+        return node
 
 
-def _wait_for_log(node: Child, text: str) -> None:
+def _wait_for_log(node: Child, text: str, timeout_s: float = LOG_TIMEOUT_S) -> None:
     lines = deque([""], maxlen=20)
     try:
         while text not in lines[-1]:
-            lines.append(node.read_line(LOG_TIMEOUT_S))
+            lines.append(node.read_line(timeout_s))
     except BenchError as error:
         raise BenchError("\n".join([f"{error} before it logged {text!r}:", *lines])) from None

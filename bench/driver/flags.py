@@ -11,7 +11,8 @@ from types import ModuleType
 from typing import TypeVar
 
 from . import etcd
-from .cases import clients, etcd_conditional, faults, load_curve, restart, tenants, ycsb, zones
+from .cases import clients, etcd_conditional, faults, large_members, load_curve, rebuild, restart, tenants, ycsb, zones
+from .cases.large_members import STEPS
 from .load import LANGUAGES, OPERATIONS
 from .testbed import DURABILITIES, WORKLOADS
 
@@ -41,6 +42,11 @@ YCSB_CASES: dict[str, tuple[ModuleType, str, dict[str, object]]] = {
         "get,put,a",
         {"systems": ["dynamo"], "rounds": 1, "keys": 3_000_000, "warm_up": 100_000, "nodes": 1, "secs": 15},
     ),
+}
+# The defaults of the cases that run `large_members`.
+LARGE_CASES: dict[str, dict[str, object]] = {
+    "large-members": {"keys": 2_500_000, "value_bytes": 4096},
+    "small-keys": {"keys": 50_000_000, "value_bytes": 16, "nodes": 1},
 }
 
 
@@ -82,8 +88,13 @@ def parse_flags(arguments: Sequence[str]) -> Namespace:
     for name, (module, workloads, defaults) in YCSB_CASES.items():
         _add_ycsb_flags(name, add_case(name, module, workloads, allowed=list(WORKLOADS)), defaults)
 
+    for name, defaults in LARGE_CASES.items():
+        _add_large_flags(add_case(name, large_members, ",".join(STEPS), allowed=list(STEPS)), defaults)
+    _add_rebuild_flags(add_case("rebuild", rebuild, "get,put", allowed=("get", "put")))
+
     cost = add_case("clients", clients, "get,put_seen,put,session,touch,cas")
     cost.add_argument("--nodes", type=_list_of(_count), default="3,6,12", help="cluster sizes")
+    cost.add_argument("--grow", action="store_true", help="keys, concurrency and rate are for every three nodes")
     cost.add_argument("--rate", type=_count, default=0, help="operations per second, instead of a closed loop")
 
     latency = add_case("client-faults", faults, "get,put,cas", concurrency=512)
@@ -157,6 +168,32 @@ def _add_ycsb_flags(name: str, case: ArgumentParser, defaults: dict[str, object]
     if name == "network-volume":
         case.add_argument("--volume", choices=("local", "network"), default="network", help="the nodes' disk")
     case.set_defaults(**defaults)
+
+
+def _add_dataset_flags(case: ArgumentParser) -> None:
+    case.set_defaults(languages=["kvbench"])
+    case.add_argument("--nodes", type=_count, default=3, help="cluster size")
+    case.add_argument("--cgroup", type=Path, help="directory of a memory cgroup; without it, memory is unlimited")
+    case.add_argument("--memory-mib", type=_count, default=1024, help="limit of each member, with --cgroup")
+    case.add_argument("--secs", type=_seconds, default=20, help="duration of a measurement of requests")
+    case.add_argument("--settle-secs", type=_seconds, default=2, help="quiet time that marks the end of compactions")
+
+
+def _add_large_flags(case: ArgumentParser, defaults: dict[str, object]) -> None:
+    _add_dataset_flags(case)
+    case.add_argument("--percent", type=_list_of(_count), default="10,100", help="sizes, as shares of --records")
+    case.add_argument("--ttl-secs", type=_count, default=30, help="TTL of the records that expire")
+    case.set_defaults(**defaults)
+
+
+def _add_rebuild_flags(case: ArgumentParser) -> None:
+    _add_dataset_flags(case)
+    case.set_defaults(keys=1_000_000, secs=10)
+    case.add_argument("--systems", type=_subset(rebuild.SYSTEMS), default="dynamo,cassandra", help="systems")
+    case.add_argument("--loads", type=_subset(rebuild.LOADS), default=",".join(rebuild.LOADS), help="Dynamo's clients")
+    case.add_argument("--rounds", type=_count, default=3, help="replacements per system and load")
+    case.add_argument("--ttl", action="store_true", help="give all of Dynamo's records a TTL")
+    case.add_argument("--baseline-secs", type=_seconds, default=50, help="unmeasured load before each replacement")
 
 
 def _add_load_flags(case: ArgumentParser) -> None:

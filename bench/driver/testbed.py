@@ -41,7 +41,7 @@ RESUME_TIMEOUT_S = 60
 
 @dataclass(frozen=True)
 class YcsbJob(Job):
-    """A job of kvbench, which has only a closed loop and one bucket."""
+    """A job of kvbench, which has only one bucket."""
 
     # The duration of a job whose count is 0.
     seconds: float = 0

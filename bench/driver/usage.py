@@ -66,6 +66,21 @@ def written_bytes(pids: Sequence[int]) -> int:
     return sum(_read_counter(pid, "io", "write_bytes:") for pid in pids)
 
 
+def read_bytes(pid: int) -> int:
+    """Returns the bytes that the process has read from files, including those in the page cache."""
+    return _read_counter(pid, "io", "rchar:")
+
+
+def read_calls(pid: int) -> int:
+    """Returns the process's calls of `read` and `pread`, which exclude those of `recv`."""
+    return _read_counter(pid, "io", "syscr:")
+
+
+def peak_memory_mib(pid: int) -> float:
+    """Returns the process's highest resident set size."""
+    return _read_counter(pid, "status", "VmHWM:") / 1024
+
+
 def disk_mib(directory: Path) -> float:
     """Returns the allocated size of the files below the directory."""
     blocks = 0

@@ -30,3 +30,8 @@ memtable_allocation_type: offheap_objects
 # Raised from 5 s and 2 s, because all nodes share one machine and a slow node should not count as failed.
 read_request_timeout: 10s
 write_request_timeout: 10s
+# No rate limits for streaming, which only the case `rebuild` uses.
+stream_throughput_outbound: 0MiB/s
+inter_dc_stream_throughput_outbound: 0MiB/s
+entire_sstable_stream_throughput_outbound: 0MiB/s
+entire_sstable_inter_dc_stream_throughput_outbound: 0MiB/s

@@ -7,6 +7,7 @@ from collections import defaultdict
 from contextlib import ExitStack
 from dataclasses import asdict
 from itertools import product
+from math import ceil
 from statistics import median
 
 from ..cluster import start_cluster
@@ -52,6 +53,8 @@ def _ratio(costs: list[Cost], baseline: list[Cost]) -> float:
 
 
 def _measure_cluster(size: int, flags: Namespace, report: Report, costs: Costs) -> Idle:
+    factor = size / 3 if flags.grow else 1
+    keys, concurrency, rate = (ceil(each * factor) for each in (flags.keys, flags.concurrency, flags.rate))
     with start_cluster(size) as cluster, ExitStack() as stack:
         programs = [stack.enter_context(start_program(language, cluster.client_env)) for language in flags.languages]
         for program in programs:
@@ -64,7 +67,7 @@ def _measure_cluster(size: int, flags: Namespace, report: Report, costs: Costs) 
             # In a shared bucket, `put` would outdate the contexts of `put_seen`, and all sessions of an earlier
             # round would be due for renewal at once.
             bucket = f"{language}-{operation.replace('_', '-')}-{number}"
-            job = Job(bucket, [operation], flags.keys, flags.value_bytes, flags.concurrency, flags.rate)
+            job = Job(bucket, [operation], keys, flags.value_bytes, concurrency, rate)
             cost = measure_cost(program, job, flags.secs, cluster.pids, idle)
             costs[size, operation, language].append(cost)
             report.record("costs", nodes=size, round=number, operation=operation, client=language, **asdict(cost))

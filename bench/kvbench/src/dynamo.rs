@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::Result;
 use bytes::Bytes;
-use dynamo_client::{Builder, Client, Context, Error};
+use dynamo_client::{Builder, Client, Context, Error, PutEntry, WriteOptions};
 use futures::{FutureExt as _, future::BoxFuture};
 use parking_lot::Mutex;
 
@@ -63,6 +63,14 @@ impl Target for DynamoTarget {
             Some(context) => async move { self.write(key, value, &context).await }.boxed(),
             None => self.read_modify_write(key, value),
         }
+    }
+
+    fn insert_all(&self, records: Vec<(Bytes, Bytes)>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let entries = records.into_iter().map(|(key, value)| PutEntry::new(key, value));
+            let results = self.client.batch_put(entries, &WriteOptions::default()).await;
+            Ok(results.into_iter().try_for_each(|result| result.map(drop))?)
+        })
     }
 
     fn get(&self, key: Bytes) -> BoxFuture<'_, Result<()>> {

@@ -10,11 +10,20 @@ use std::{env, sync::Arc};
 
 use anyhow::Result;
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::{
+    TryFutureExt as _,
+    future::{BoxFuture, try_join_all},
+};
 
 /// A client of the system under test. All requests use quorums.
 trait Target: Send + Sync {
     fn put(&self, key: Bytes, value: Bytes) -> BoxFuture<'_, Result<()>>;
+
+    /// Writes new records in the system's cheapest way.
+    fn insert_all(&self, records: Vec<(Bytes, Bytes)>) -> BoxFuture<'_, Result<()>> {
+        let puts = records.into_iter().map(|(key, value)| self.put(key, value));
+        Box::pin(try_join_all(puts).map_ok(drop))
+    }
 
     /// Reads a record. A missing record is an error.
     fn get(&self, key: Bytes) -> BoxFuture<'_, Result<()>>;

@@ -1,4 +1,4 @@
-//! Runs a job in a closed loop, with YCSB's keys and distributions.
+//! Runs a job with YCSB's keys and distributions.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
     task::JoinSet,
-    time::{sleep, timeout},
+    time::{sleep, sleep_until, timeout},
 };
 
 use crate::{
@@ -26,6 +26,8 @@ use crate::{
 
 /// Size of the incompressible buffer from which values are sliced.
 const RANDOM_BYTES: usize = 1 << 20;
+/// Must equal `BATCH_RECORDS` in `bench/driver/dataset.py`.
+const BATCH_RECORDS: u64 = 100;
 const INSERT_ATTEMPTS: u32 = 10;
 const INSERT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Timeout of one attempt to read from a starting server, including the connection setup.
@@ -39,6 +41,7 @@ pub(crate) struct YcsbJob {
     keys: u64,
     value_bytes: usize,
     concurrency: usize,
+    rate: u32,
     count: u64,
     seconds: f64,
     first: u64,
@@ -51,6 +54,8 @@ pub(crate) struct YcsbJob {
 enum YcsbOperation {
     /// Writes the record that has the operation's number.
     Insert,
+    /// Writes the `BATCH_RECORDS` records of the batch that has the operation's number.
+    InsertBatch,
     Get,
     Put,
     ReadModifyWrite,
@@ -106,6 +111,9 @@ impl YcsbRun {
         let job = &self.job;
         loop {
             let index = self.next_index.fetch_add(1, Ordering::Relaxed);
+            if job.rate > 0 {
+                sleep_until((self.started + Duration::from_secs(index) / job.rate).into()).await;
+            }
             if index >= job.count.max(1) && self.started.elapsed().as_secs_f64() >= job.seconds {
                 return;
             }
@@ -132,21 +140,18 @@ impl YcsbRun {
             _ if job.is_uniform => splitmix::next(&mut seed) % job.keys,
             _ => scrambled_record(splitmix::next(&mut seed), job.keys),
         };
-        let key = Bytes::from(format!("user{:020}", fnv(record)));
-        let offset = splitmix::next(&mut seed) as usize % RANDOM_BYTES;
-        let value = self.random.slice(offset..offset + job.value_bytes);
+        let (key, value) = (key_of(record), self.value(&mut seed));
         match operation {
             YcsbOperation::Get => target.get(key).await,
             YcsbOperation::Put => target.put(key, value).await,
             YcsbOperation::ReadModifyWrite => target.read_modify_write(key, value).await,
-            YcsbOperation::Insert => {
-                for _ in 1..INSERT_ATTEMPTS {
-                    if target.put(key.clone(), value.clone()).await.is_ok() {
-                        return Ok(());
-                    }
-                    sleep(INSERT_RETRY_DELAY).await;
-                }
-                target.put(key, value).await
+            YcsbOperation::Insert => retry(|| target.put(key.clone(), value.clone())).await,
+            YcsbOperation::InsertBatch => {
+                let numbers = number * BATCH_RECORDS..(number + 1) * BATCH_RECORDS;
+                let records: Vec<_> = numbers
+                    .map(|record| (key_of(record), self.value(&mut seed)))
+                    .collect();
+                retry(|| target.insert_all(records.clone())).await
             }
             YcsbOperation::Probe => loop {
                 let read = target.get_from(job.endpoint.clone(), key.clone());
@@ -157,4 +162,23 @@ impl YcsbRun {
             },
         }
     }
+
+    fn value(&self, seed: &mut u64) -> Bytes {
+        let offset = splitmix::next(seed) as usize % RANDOM_BYTES;
+        self.random.slice(offset..offset + self.job.value_bytes)
+    }
+}
+
+fn key_of(record: u64) -> Bytes {
+    format!("user{:020}", fnv(record)).into()
+}
+
+async fn retry<F: Future<Output = Result<()>>>(insert: impl Fn() -> F) -> Result<()> {
+    for _ in 1..INSERT_ATTEMPTS {
+        if insert().await.is_ok() {
+            return Ok(());
+        }
+        sleep(INSERT_RETRY_DELAY).await;
+    }
+    insert().await
 }
