@@ -65,7 +65,7 @@ class Dataset:
         limit = MemoryLimit(flags.cgroup, flags.memory_mib) if flags.cgroup else None
         self.members = Members(self.directory, [f"--config={config}"], limit)
         stack.callback(self.members.delete)
-        self.members.create(flags.nodes)
+        self.members.create(flags.nodes, flags.partitions)
         self.set_bucket()
         self._client = stack.enter_context(ExitStack())
         self.connect()

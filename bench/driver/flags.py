@@ -173,6 +173,7 @@ def _add_ycsb_flags(name: str, case: ArgumentParser, defaults: dict[str, object]
 def _add_dataset_flags(case: ArgumentParser) -> None:
     case.set_defaults(languages=["kvbench"])
     case.add_argument("--nodes", type=_count, default=3, help="cluster size")
+    case.add_argument("--partitions", type=_count, default=256, help="partitions of Dynamo's ring")
     case.add_argument("--cgroup", type=Path, help="directory of a memory cgroup; without it, memory is unlimited")
     case.add_argument("--memory-mib", type=_count, default=1024, help="limit of each member, with --cgroup")
     case.add_argument("--secs", type=_seconds, default=20, help="duration of a measurement of requests")
@@ -188,7 +189,8 @@ def _add_large_flags(case: ArgumentParser, defaults: dict[str, object]) -> None:
 
 def _add_rebuild_flags(case: ArgumentParser) -> None:
     _add_dataset_flags(case)
-    case.set_defaults(keys=1_000_000, secs=10)
+    # Each partition is then as large as on a member with 12 GB and the default ring.
+    case.set_defaults(keys=700_000, partitions=16, secs=10)
     case.add_argument("--systems", type=_subset(rebuild.SYSTEMS), default="dynamo,cassandra", help="systems")
     case.add_argument("--loads", type=_subset(rebuild.LOADS), default=",".join(rebuild.LOADS), help="Dynamo's clients")
     case.add_argument("--rounds", type=_count, default=3, help="replacements per system and load")

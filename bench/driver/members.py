@@ -141,15 +141,14 @@ class Members:
         """The process IDs of all members."""
         return [member.pid for member in self.all]
 
-    def create(self, size: int) -> None:
+    def create(self, size: int, partitions: int) -> None:
         """Deletes all members, and starts an empty cluster."""
         self.delete()
         self._id, self._created = str(uuid.uuid4()), 0
         first, *others = (self._start(f"z{index % ZONES}") for index in range(size))
         ring = [f"--member={each.name},zone={each.zone},peer={each.addresses['peer']}" for each in self.all]
-        first.control(
-            "bootstrap", f"--cluster-id={self._id}", f"--member-id={first.name}", f"--factor={min(size, 3)}", *ring
-        )
+        ring += [f"--factor={min(size, 3)}", f"--partitions={partitions}"]
+        first.control("bootstrap", f"--cluster-id={self._id}", f"--member-id={first.name}", *ring)
         for member in others:
             self.join(member)
         for member in self.all:

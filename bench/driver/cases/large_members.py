@@ -19,7 +19,7 @@ from ..testbed import BUCKET
 from ..usage import cpu_seconds, disk_mib, peak_memory_mib, read_bytes, read_calls, written_bytes
 
 Figures = Iterator[tuple[str, Cell]]
-# The share of the records that is written again with a TTL, and expires.
+# The share of the records that is added with a TTL, and expires.
 EXPIRING_SHARE = 0.1
 
 
@@ -152,7 +152,7 @@ def _back_up_and_restore(dataset: Dataset, flags: Namespace, report: Report) -> 
     with stopwatch(dataset.members) as elapsed:
         dataset.first.control("backup", "create", str(destination))
     yield "unchanged backup, s", elapsed.seconds
-    dataset.members.create(flags.nodes)
+    dataset.members.create(flags.nodes, flags.partitions)
     with stopwatch(dataset.members) as elapsed:
         dataset.first.control("backup", "restore", f"{destination}/latest")
     yield "restore, s", elapsed.seconds

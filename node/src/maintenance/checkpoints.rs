@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use dynamo_clock as clock;
-use dynamo_storage::read_store;
+use dynamo_storage::run_blocking;
 
 use crate::{maintenance::Maintenance, replica::Records};
 
@@ -38,8 +38,9 @@ pub(crate) async fn save_if_due(records: &Records, is_stopping: bool) -> bool {
 /// Empties the write-ahead log of a stopped store that has checkpoints. A failure only prolongs the next start.
 pub(crate) async fn flush_log(records: &Records) {
     if records.checkpoints.is_logging() {
-        let flushed = read_store(&records.store, "flushing the log", |store| store.flush_log());
-        if let Err(error) = flushed.await {
+        let store = Arc::clone(&records.store);
+        let flushed = run_blocking(store.is_blocking(), move || store.flush_log()).await;
+        if let Ok(Err(error)) = flushed {
             tracing::warn!(%error, "failed to flush the write-ahead log; the next start replays it");
         }
     }
