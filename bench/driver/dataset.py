@@ -136,17 +136,18 @@ class Dataset:
     def replace(self) -> Transfer:
         """Replaces the last member with an empty node."""
         old, new = self.members.all[-1], self.members.add(self.members.all[-1].zone)
-        transfer = self._transfer(new, lambda: self._commit(f"--replace={old.name}={new.name}"))
+        transfer = self._transfer(new, lambda: self._commit(new, f"--replace={old.name}={new.name}"))
         self.members.remove(old)
         return transfer
 
     def scale_out(self) -> Transfer:
         """Adds a member to the first zone, which then shares that zone's data."""
         new = self.members.add(self.first.zone)
-        return self._transfer(new, lambda: self._commit(f"--add={new.name}"))
+        return self._transfer(new, lambda: self._commit(new, f"--add={new.name}"))
 
-    def _commit(self, change: str) -> None:
-        self.first.control("change", "commit", change, "--yes", "--wait")
+    def _commit(self, new: Member, change: str) -> None:
+        # The first member exits if it is the one that is replaced.
+        self.first.control(f"--admin={new.addresses['admin']}", "change", "commit", change, "--yes", "--wait")
 
     def _transfer(self, receiver: Member, run: Callable[[], None]) -> Transfer:
         with stopwatch(self.members) as elapsed:

@@ -1,4 +1,4 @@
-//! Recovers a suspect store from the other primaries, one partition at a time. Paper: §4.7.
+//! Recovers a suspect store from the other primaries, partition by partition. Paper: §4.7.
 //!
 //! A store is suspect after it was emptied, rolled back or repaired. It accepts writes, but does not count
 //! towards read quorums or act as a source for other nodes until it has pulled all data that it may have
@@ -145,6 +145,7 @@ fn is_recovered(replica: &LocalReplica) -> bool {
 
 /// Persists the recovery progress. Clears the suspect state once the recovery is complete.
 async fn try_persist_progress(replica: &LocalReplica) -> Result<(), WriteError> {
+    let _guard = replica.trust.progress_lock.lock().await;
     // Read first, so that the result of the check is never attributed to a later recovery.
     let id = replica.trust.read(Trust::recovery_id);
     let completed = is_recovered(replica).then_some(id);

@@ -31,6 +31,8 @@ pub(crate) struct StoreTrust {
     state: Mutex<Trust>,
     /// Caches [`Trust::is_healthy`], so that requests to a healthy node take no lock.
     is_healthy: AtomicBool,
+    /// Held while the progress of a recovery is checked and written, so that concurrent pulls end it only once.
+    pub(crate) progress_lock: tokio::sync::Mutex<()>,
     /// Hashes of deleted keys that this store may have resurrected.
     resurrected_keys: Mutex<BTreeSet<KeyHash>>,
     /// The cases of two nodes with the same member ID that this node has detected.
@@ -44,6 +46,7 @@ impl StoreTrust {
         Self {
             state: Mutex::new(Trust::new(store, clock::monotonic_ms())),
             is_healthy: AtomicBool::new(false),
+            progress_lock: tokio::sync::Mutex::default(),
             resurrected_keys: Mutex::default(),
             id_conflicts: IdConflicts::default(),
             cloned_volumes: ClonedVolumes::default(),
