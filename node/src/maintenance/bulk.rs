@@ -44,9 +44,6 @@ const RUN_RECORDS: usize = 125_000;
 /// A bulk copy merges a partition through the storage writer, instead of ingesting a sorted file, if it fits
 /// in one page and has fewer records than this.
 const RUN_RECORDS_MIN: usize = 256;
-/// A smaller partition is merged too if it has local records. RocksDB would flush the memtable before the ingestion
-/// and add both files to L0 (`ExternalSstFileIngestionJob`), and every fourth file there rewrites the whole next level.
-const OVERLAPPING_RUN_BYTES_MIN: u64 = 16 << 20;
 /// Maximum number of merges that are queued at once.
 const MERGE_BATCH_RECORDS: usize = 1024;
 /// Maximum number of pages that a bulk copy has validated but not yet written to disk.
@@ -228,7 +225,7 @@ impl BulkSource {
             mpsc::channel::<RunRecords>(if is_blocking { PAGES_AHEAD } else { RUN_RECORDS });
         let reserve_bytes = self.maintenance.config.storage.free_bytes_min;
         // Unlike a file, the writer stops at the disk's reserve.
-        let mut prefers_merges = !has_free_space(&*store, reserve_bytes, 2 * RUN_BYTES);
+        let can_write_file = has_free_space(&*store, reserve_bytes, 2 * RUN_BYTES);
         let mut write = move || {
             let next = || {
                 if is_blocking {
@@ -250,11 +247,7 @@ impl BulkSource {
             let Some((mut sorted, next)) = self.advance(current).await? else {
                 break;
             };
-            if contents.effects.is_empty() {
-                prefers_merges |=
-                    sorted.local_records > 0 && sorted.partition_bytes < OVERLAPPING_RUN_BYTES_MIN;
-            }
-            if prefers_merges || (is_only_page && sorted.absent.len() < RUN_RECORDS_MIN) {
+            if !can_write_file || (is_only_page && sorted.absent.len() < RUN_RECORDS_MIN) {
                 sorted.merge_absent()?;
             }
             self.merge(sorted.merges, sorted.merge_bytes).await?;

@@ -10,10 +10,7 @@ use bytes::Bytes;
 use dynamo_core::{anti_entropy::has_changes_for, version::KeyState};
 use dynamo_proto::peer::StoredState;
 use dynamo_storage::{
-    DataKey, KeySpace, ScanLimit, Store,
-    checkpoint::RecordEffect,
-    keys::{HashRange, hash_of},
-    observer::GarbageTracker,
+    DataKey, KeySpace, ScanLimit, Store, checkpoint::RecordEffect, keys::HashRange, observer::GarbageTracker,
     run::OVERLAP_MAX,
 };
 
@@ -36,8 +33,6 @@ pub(super) struct SortedPage {
     /// The number and size of the local records in the page's key range.
     pub(super) local_records: usize,
     pub(super) local_bytes: usize,
-    /// The size of the source's partition, extrapolated from the page's share of the hashes.
-    pub(super) partition_bytes: u64,
 }
 
 impl SortedPage {
@@ -79,18 +74,7 @@ pub(super) fn sort_out(
     if !local.done {
         return Ok(None);
     }
-    let first_hash = if after.is_empty() {
-        *hashes.start()
-    } else {
-        hash_of(&after).0
-    };
-    let page_bytes: usize = states
-        .iter()
-        .map(|state| state.position.len() + state.state.len())
-        .sum();
-    let pages = (hashes.end() - hashes.start()) as f64 / hash_of(&last).0.saturating_sub(first_hash) as f64;
     let mut page = SortedPage {
-        partition_bytes: (page_bytes as f64 * pages) as u64,
         local_records: local.entries.len(),
         local_bytes: local
             .entries
