@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from .process import BenchError, Child, spawn
+from .process import BenchError, Child, environment_without_dynamo, spawn
 
 CONSOLE_TIMEOUT_S = 120
 ERROR_PREFIX = "dynamo-local: error: "
@@ -54,9 +54,7 @@ class Cluster:
         while (export := EXPORT.match(self._read_line())) or not exports:
             exports += shlex.split(export[1]) if export else []
         self.client_env = dict(each.split("=", 1) for each in exports)
-        # Omits the caller's variables, such as DYNAMO_CLUSTER, which would point dynamoctl at another cluster.
-        inherited = {name: value for name, value in os.environ.items() if not name.startswith("DYNAMO_")}
-        self.admin_env = inherited | self.client_env
+        self.admin_env = environment_without_dynamo() | self.client_env
 
     def wait_for_age(self, seconds: float) -> None:
         """Sleeps until the cluster has been ready for `seconds`."""

@@ -42,6 +42,11 @@ class Transfer:
         """The average speed."""
         return self.megabytes / self.seconds
 
+    @property
+    def cpu_s_per_gb(self) -> float:
+        """The CPU time of all servers per gigabyte."""
+        return self.cpu_s / self.megabytes * 1e3
+
 
 def insert(program: LoadProgram, flags: Namespace, first: int, count: int) -> None:
     """Writes the records from the number `first` on, in whole batches."""

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 from urllib.request import ProxyHandler, build_opener
 
-from .process import BenchError, output_of
+from .process import BenchError, environment_without_dynamo, output_of
 from .servers import HOST, free_ports
 
 PORTS = ("client", "peer", "admin", "http")
@@ -77,7 +77,7 @@ class Member:
 
     def start(self) -> None:
         """Starts the process, and waits until its ports are open."""
-        self._process = subprocess.Popen(self._command, stdin=subprocess.DEVNULL, env=_environment())
+        self._process = subprocess.Popen(self._command, stdin=subprocess.DEVNULL, env=environment_without_dynamo())
         self.wait_for("livez")
 
     def stop(self, number: signal.Signals) -> None:
@@ -110,7 +110,7 @@ class Member:
 
     def control(self, *arguments: str) -> Any:
         """Runs dynamoctl against this member, and returns its JSON output."""
-        return json.loads(output_of(*self.dynamoctl("--output=json", *arguments), env=_environment()))
+        return json.loads(output_of(*self.dynamoctl("--output=json", *arguments), env=environment_without_dynamo()))
 
     def dynamoctl(self, *arguments: str) -> list[str]:
         """Returns a command line of dynamoctl for this member."""
@@ -161,7 +161,9 @@ class Members:
         plan = self.all[0].dynamoctl("change", "plan", f"--add={member.name}")
 
         def is_known() -> bool:
-            return subprocess.run(plan, env=_environment(), capture_output=True, check=False).returncode == 0
+            return (
+                subprocess.run(plan, env=environment_without_dynamo(), capture_output=True, check=False).returncode == 0
+            )
 
         wait_until(f"{member.name} is known", is_known, START_TIMEOUT_S)
         return member
@@ -188,8 +190,3 @@ class Members:
         self._created += 1
         self.all[-1].start()
         return self.all[-1]
-
-
-def _environment() -> dict[str, str]:
-    """Omits the caller's variables, which would configure the nodes or point dynamoctl at another cluster."""
-    return {name: value for name, value in os.environ.items() if not name.startswith("DYNAMO_")}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import queue
 import subprocess
 import threading
@@ -82,3 +83,8 @@ def output_of(*command: str, env: Mapping[str, str] | None = None) -> str:
         ).stdout
     except (OSError, subprocess.CalledProcessError) as error:
         raise BenchError(f"cannot run {command[0]}: {error}") from None
+
+
+def environment_without_dynamo() -> dict[str, str]:
+    """Omits the caller's `DYNAMO_` variables, which would configure nodes or point dynamoctl at another cluster."""
+    return {name: value for name, value in os.environ.items() if not name.startswith("DYNAMO_")}

@@ -90,7 +90,7 @@ def _restart(number: signal.Signals) -> Callable[[Dataset, Namespace, Report], F
 def _speed(transfer: Transfer) -> Figures:
     yield "seconds", transfer.seconds
     yield "MB per second", transfer.mb_per_s
-    yield "CPU per GB, s", transfer.cpu_s / transfer.megabytes * 1e3
+    yield "CPU per GB, s", transfer.cpu_s_per_gb
 
 
 def _rebuild(dataset: Dataset, flags: Namespace, _: Report) -> Figures:

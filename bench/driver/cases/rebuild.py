@@ -1,4 +1,4 @@
-"""The speed of replacing a member: beside `cp`, beside clients, and beside Cassandra."""
+"""The speed of replacing a member, with and without client load, compared with `cp` and Cassandra."""
 
 from __future__ import annotations
 
@@ -89,5 +89,5 @@ def _measure_cassandra(flags: Namespace, report: Report, stack: ExitStack) -> No
 
 def _add_row(report: Report, system: str, load: str, transfer: Transfer, clients: list[Cell]) -> None:
     report.record("transfers", system=system, load=load, **vars(transfer), clients=clients)
-    cpu_per_gb = transfer.cpu_s / transfer.megabytes * 1e3 if load == "none" else None
+    cpu_per_gb = transfer.cpu_s_per_gb if load == "none" else None
     report.row(system, load, transfer.seconds, transfer.mb_per_s, cpu_per_gb, *clients)
