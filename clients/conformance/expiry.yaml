@@ -83,7 +83,7 @@
     - call: {call: update, key: b, item: tea, initial_ttl_ms: 3000}
       requests:
         - {is: Get, reply: {versions: [{value: milk}], context: c4}}
-        - {is: Put, with: {ttl_ms: 0, expires_at_ms: 0}, reply: {context: c5}}
+        - {is: Put, with: {ttl_ms: 0, expires_at_ms: 18446744073709551615}, reply: {context: c5}}
         - {is: Get, reply: {versions: [{value: "milk,tea"}], context: c5}}
 
 - name: an lww update with initial_ttl keeps the expiry of a concurrent creation

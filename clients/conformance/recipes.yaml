@@ -24,6 +24,32 @@
       requests: [{is: GetAndTouch, reply: {versions: [{value: alice}], context: c4, deleted_concurrently: true}}]
       answer: {found: {values: [], deleted: true}}
 
+- name: session store, a save replaces a live session
+  steps:
+    - call: &save {call: put_if_present, key: s1, value: new, ttl_ms: 1800000}
+      requests:
+        - &live {is: GetLinearizable, reply: {versions: [{value: old}], context: c1}}
+        - {is: PutIf, with: {put: {value: new, context: c1}}, reply: {there: {versions: [{value: old}], context: c2}}}
+        - {is: PutIf, with: {put: {value: new, context: c2, ttl_ms: 1800000}}, reply: {written: {context: c3}}}
+      answer: {written: true}
+    - call: {call: put_if_present, key: s1, value: new}
+      requests:
+        - {is: GetLinearizable, reply: {versions: [{value: old, expires_at_ms: 7000}], context: c1}}
+        - {is: PutIf, with: {put: {ttl_ms: 0, default_expires_at_ms: 7000}}, reply: {written: {context: c2}}}
+      answer: {written: true}
+
+- name: session store, a save does not revive a session after a logout
+  steps:
+    - call: *save
+      requests: [{is: GetLinearizable, reply: {context: c3}}]
+      answer: &ended !exactly {written: false}
+    - call: *save
+      requests: [*live, {is: PutIf, reply: {there: {context: c3}}}]
+      answer: *ended
+    - call: *save
+      requests: [{is: GetLinearizable, reply: {versions: [{value: old}], context: c4, deleted_concurrently: true}}]
+      answer: *ended
+
 - name: session store, an outage is an error and not a logout
   options: {bucket: sessions, operation_ms: 3000}
   steps:
@@ -68,6 +94,19 @@
         - {is: Update, with: {<<: *window, op_id: =second}, silent: true}
         - {is: Update, with: {<<: *window, op_id: =second}, reply: {typed: {counter: 2}}}
       answer: {number: 2}
+
+- name: rate limiter, a hit returns the rest of the window
+  steps:
+    - call: &windowed {call: counter_add_in_window, key: alice, by: 2, window_ms: 60000}
+      requests:
+        - is: Update
+          with: {increment: 2, return_value: true, initial_ttl_ms: 60000, ttl_ms: 0}
+          reply: {typed: {counter: 5}, expires_in_ms: 1500}
+      answer: {number: 5, remaining_ms: 1500}
+    # A node of the previous release reports no expiry.
+    - call: *windowed
+      requests: [{is: Update, reply: {typed: {counter: 7}}}]
+      answer: {number: 7, remaining_ms: 60000}
 
 - name: ping reads one key, with the usual retries
   nodes: 2

@@ -2,6 +2,7 @@ package kv
 
 import (
 	"context"
+	"time"
 
 	"dynamo.rs/kv/internal/pb"
 )
@@ -45,6 +46,23 @@ func (c *Client) Register(key string) Register { return Register{c, key} }
 // Add increments the counter (by may be negative) and returns the coordinator's view of it. Concurrent calls can
 // return the same number. If the call fails and may have been applied, retry it with [Again].
 func (n Counter) Add(ctx context.Context, by int64, options ...WriteOption) (number int64, err error) {
+	number, _, err = n.add(ctx, by, options)
+	return number, err
+}
+
+// AddInWindow is [Counter.Add] with window as the [InitialTTL], for a rate limiter. It also returns the time until the
+// window ends, or the whole window if the node does not report an expiry.
+func (n Counter) AddInWindow(
+	ctx context.Context, by int64, window time.Duration, options ...WriteOption,
+) (number int64, remaining time.Duration, err error) {
+	number, remaining, err = n.add(ctx, by, append([]WriteOption{InitialTTL(window)}, options...))
+	if err == nil && remaining == 0 {
+		remaining = window
+	}
+	return number, remaining, err
+}
+
+func (n Counter) add(ctx context.Context, by int64, options []WriteOption) (number int64, remaining time.Duration, err error) {
 	err = n.client.doUpdate(ctx, "counter_add", n.key, options, func(o *operation, w *write) error {
 		request := &pb.UpdateRequest{Operation: &pb.UpdateRequest_Increment{Increment: by}, ReturnValue: true}
 		reply, err := o.update(request, w)
@@ -60,10 +78,10 @@ func (n Counter) Add(ctx context.Context, by int64, options ...WriteOption) (num
 			}
 			value = current.GetTyped()
 		}
-		number = value.GetCounter()
+		number, remaining = value.GetCounter(), time.Duration(reply.GetExpiresInMs())*time.Millisecond
 		return nil
 	})
-	return number, err
+	return number, remaining, err
 }
 
 // Get returns the counter's value, or 0 if the key is absent.

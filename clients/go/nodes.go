@@ -55,6 +55,7 @@ type nodePool struct {
 	refreshedAt time.Time
 	refreshDone chan struct{} // closed when the refresh in progress ends
 	refreshErr  error
+	deniedAt    time.Time // when a denial last caused new connections
 	closed      bool
 }
 
@@ -62,10 +63,10 @@ type nodePool struct {
 type node struct {
 	endpoint endpoint
 	address  string
-	identity *identity
 	inFlight atomic.Int64
 
 	mu           sync.Mutex
+	identity     *identity
 	conn         *grpc.ClientConn
 	closed       bool
 	ejectedUntil time.Time     // the node is avoided until then
@@ -137,6 +138,24 @@ func (p *nodePool) currentIdentity() *identity {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.identity
+}
+
+// recoverFromDenial reads the credentials again and replaces all connections, unless the credentials are unchanged and
+// an earlier denial has done that recently. It returns false if the client has no credentials.
+func (p *nodePool) recoverFromDenial() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	current := p.identity.reload()
+	if current != nil && (current != p.identity || time.Since(p.deniedAt) >= refreshInterval) {
+		p.identity, p.deniedAt = current, time.Now()
+		for _, n := range p.list {
+			n.mu.Lock()
+			n.identity = current
+			n.reconnect()
+			n.mu.Unlock()
+		}
+	}
+	return current != nil
 }
 
 // refresh resolves all endpoints and reloads the credentials. An endpoint that fails to resolve keeps its addresses.

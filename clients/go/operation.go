@@ -39,6 +39,8 @@ type operation struct {
 	timeout, attemptTimeout time.Duration
 	// Whether the limiter has admitted one of the operation's requests.
 	hasStarted bool
+	// Whether a denial has been retried with freshly read credentials, so that the next denial is final.
+	hasRetriedDenial bool
 
 	// The state of the current request.
 	attemptsByNode map[*node]int
@@ -119,6 +121,12 @@ func (o *operation) retryRouted(isWrite bool, request *keyRequest, send sendFunc
 			return nil
 		}
 		o.recordFailure(address, failed, isWrite)
+		if o.recoverFromDenial(failed) {
+			if request != nil {
+				request.needsEndpoint = true
+			}
+			continue
+		}
 		if !failed.isRetryable() || o.ctx.Err() != nil {
 			return o.lastError()
 		}
@@ -136,6 +144,15 @@ func (o *operation) retryRouted(isWrite bool, request *keyRequest, send sendFunc
 			return o.lastError()
 		}
 	}
+}
+
+// recoverFromDenial reports whether failed is a denial that must be retried at an endpoint, and prepares that retry.
+func (o *operation) recoverFromDenial(failed *failure) bool {
+	if o.hasRetriedDenial || failed.isRetryable() || failed.kind() != ErrDenied {
+		return false
+	}
+	o.hasRetriedDenial = true
+	return o.client.shared.nodes.recoverFromDenial()
 }
 
 // admitAndAttempt waits for admission and makes one attempt on the best node. See release for isThrottling.
@@ -177,7 +194,7 @@ func (o *operation) attemptAtEndpoint(node *node, send sendFunc) *failure {
 	node.inFlight.Add(1)
 	defer node.inFlight.Add(-1)
 	start := time.Now()
-	ctx, failed := o.client.shared.withHeaders(o.ctx, node)
+	ctx, failed := o.client.shared.withHeaders(o.ctx)
 	if failed != nil {
 		return failed
 	}
@@ -227,11 +244,11 @@ func (o *operation) recordUnanswered(start time.Time, outcome Outcome) {
 }
 
 // withHeaders adds the metadata of an application's request to an endpoint.
-func (s *shared) withHeaders(ctx context.Context, node *node) (context.Context, *failure) {
+func (s *shared) withHeaders(ctx context.Context) (context.Context, *failure) {
 	if s.settings.isBackground {
 		ctx = metadata.AppendToOutgoingContext(ctx, priorityHeader, backgroundPriority)
 	}
-	return withToken(s.router.binding.withCluster(ctx), node.identity)
+	return withToken(s.router.binding.withCluster(ctx), s.nodes.currentIdentity())
 }
 
 // withToken adds the current bearer token to the request metadata, if there is a token.

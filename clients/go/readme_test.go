@@ -1,6 +1,7 @@
 package kv_test
 
 import (
+	"bufio"
 	"cmp"
 	"fmt"
 	"os"
@@ -8,7 +9,9 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"dynamo.rs/kv/dynamotest"
 )
@@ -28,7 +31,7 @@ replace dynamo.rs/kv => %q
 `
 
 // The sections whose examples also run under load, driven by testdata/readme/NAME_test.go.
-var recipes = []string{"session-store", "shopping-cart", "rate-limiter", "lease"}
+var recipes = []string{"session-store", "shopping-cart", "rate-limiter", "lock"}
 
 func runCommand(t *testing.T, command *exec.Cmd) string {
 	t.Helper()
@@ -87,20 +90,77 @@ func TestREADMEExamples(t *testing.T) {
 	runCommand(t, build)
 
 	ring := dynamotest.StartRing(t, "--nodes", "3")
-	runAll := func(prefix, pattern string, names []string) {
-		for _, name := range names {
-			t.Run(prefix+name, func(t *testing.T) {
-				command := exec.Command(filepath.Join(bin, name+".test"), "-test.v", "-test.run", pattern)
-				command.Env = append(os.Environ(), "DYNAMO_ENDPOINT="+ring.Endpoint)
-				if output := runCommand(t, command); !strings.Contains(output, "--- PASS") {
-					t.Fatalf("no test ran:\n%s", output)
-				}
-			})
+	program := func(name, pattern string) *exec.Cmd {
+		command := exec.Command(filepath.Join(bin, name+".test"), "-test.v", "-test.run", pattern)
+		command.Env = append(os.Environ(), "DYNAMO_ENDPOINT="+ring.Endpoint)
+		return command
+	}
+	for _, name := range names {
+		t.Run(name, func(t *testing.T) {
+			if output := runCommand(t, program(name, ".")); !strings.Contains(output, "--- PASS") {
+				t.Fatalf("no test ran:\n%s", output)
+			}
+		})
+	}
+	t.Run("faults", func(t *testing.T) {
+		var running []*runningRecipe
+		for _, name := range recipes {
+			running = append(running, startRecipe(t, program(name, "TestParallel")))
+		}
+		for _, fault := range []string{
+			"", "stop node-1,start node-1", "stop node-2,start node-2", "stop node-3,start node-3",
+			"kill node-1", "start node-1", "pause node-2", "resume node-2",
+		} {
+			for _, command := range strings.FieldsFunc(fault, func(r rune) bool { return r == ',' }) {
+				ring.Do(t, command)
+			}
+			for _, recipe := range running {
+				recipe.awaitFullRound(t, fault)
+			}
+		}
+	})
+}
+
+// runningRecipe is a process that repeats a recipe's checks until the test ends.
+type runningRecipe struct {
+	rounds   atomic.Int64
+	hasEnded atomic.Bool
+}
+
+func startRecipe(t *testing.T, command *exec.Cmd) *runningRecipe {
+	input, err := command.StdinPipe()
+	check(t, err)
+	output, err := command.StdoutPipe()
+	check(t, err)
+	command.Stderr = command.Stdout
+	check(t, command.Start())
+	recipe, report := new(runningRecipe), make(chan string, 1)
+	go func() {
+		var text strings.Builder
+		for lines := bufio.NewScanner(output); lines.Scan(); {
+			if lines.Text() == "round" {
+				recipe.rounds.Add(1)
+			} else {
+				fmt.Fprintln(&text, lines.Text())
+			}
+		}
+		recipe.hasEnded.Store(true)
+		report <- text.String()
+	}()
+	t.Cleanup(func() {
+		_ = input.Close()
+		if text, err := <-report, command.Wait(); err != nil {
+			t.Errorf("%s: %v\n%s", command.Path, err, text)
+		}
+	})
+	return recipe
+}
+
+// awaitFullRound waits until a round has both started and ended.
+func (r *runningRecipe) awaitFullRound(t *testing.T, fault string) {
+	for target := r.rounds.Load() + 2; r.rounds.Load() < target; time.Sleep(10 * time.Millisecond) {
+		if r.hasEnded.Load() {
+			t.Fatalf("a recipe failed during or after %q", fault)
 		}
 	}
-	runAll("healthy/", ".", names)
-
-	ring.Do(t, "pause node-2")
-	defer ring.Do(t, "resume node-2")
-	runAll("frozen/", "TestParallel", recipes)
 }

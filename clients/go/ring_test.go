@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"iter"
 	"net"
 	"net/netip"
 	"os"
@@ -302,21 +303,26 @@ func TestCredentialsDirectory(t *testing.T) {
 	ca, err := os.ReadFile(filepath.Join(ring.Credentials, "ca.crt"))
 	check(t, err)
 	check(t, os.WriteFile(filepath.Join(dir, "ca.crt"), ca, 0o600))
-	anonymous := ring.Client(t, kv.Credentials(dir), generousTimeout)
-	if _, err := anonymous.Get(ctx, "a"); !errors.Is(err, kv.ErrDenied) {
-		t.Fatal(err)
+	anonymous, watcher := ring.Client(t, kv.Credentials(dir), generousTimeout), ring.Client(t, kv.Credentials(dir), generousTimeout)
+	read := func() []error {
+		_, getErr := anonymous.Get(ctx, "a")
+		next, stop := iter.Pull2(watcher.Watch(ctx, "a"))
+		defer stop()
+		_, watchErr, _ := next()
+		return []error{getErr, watchErr}
 	}
-	// The client picks up a certificate that is added later.
+	for _, err := range read() {
+		if !errors.Is(err, kv.ErrDenied) {
+			t.Fatal(err)
+		}
+	}
+	// A denial is final only with freshly read credentials.
 	for _, name := range []string{"tls.crt", "tls.key"} {
 		content, err := os.ReadFile(filepath.Join(ring.Credentials, name))
 		check(t, err)
 		check(t, os.WriteFile(filepath.Join(dir, name), content, 0o600))
 	}
-	kv.SetResolver(anonymous, 0, func(host string) []netip.Addr { return []netip.Addr{netip.MustParseAddr(host)} })
-	eventually(t, "the client uses its new certificate", func() bool {
-		_, err := anonymous.Get(ctx, "a")
-		return err == nil
-	})
+	check(t, errors.Join(read()...))
 	plain := ring.Client(t, kv.Endpoint("http://"+ring.Endpoint), generousTimeout)
 	if _, err := plain.Get(ctx, "a"); !errors.Is(err, kv.ErrDenied) && !errors.Is(err, kv.ErrInvalid) {
 		t.Fatal(err)

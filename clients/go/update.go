@@ -1,8 +1,10 @@
 package kv
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"math"
 	"math/rand/v2"
 	"time"
 
@@ -13,6 +15,8 @@ const (
 	mergeRounds = 8
 	// The longest pause before the second round of merging. It doubles, so that concurrent writers spread out.
 	roundPause = 10 * time.Millisecond
+	// The `expires_at_ms` of a value that never expires, even in a bucket with a TTL.
+	noExpiryMs = math.MaxUint64
 )
 
 // Update reads a key, calls merge with all its values (none for an absent key), writes the result, and returns the
@@ -73,9 +77,31 @@ func (c *Client) Update(
 func (c *Client) UpdateAtomic(
 	ctx context.Context, key string, modify func(current Found) ([]byte, error), options ...WriteOption,
 ) (written Found, err error) {
-	err = c.doUpdate(ctx, "update_atomic", key, options, func(o *operation, w *write) error {
+	return c.updateAtomic(ctx, "update_atomic", key, modify, options)
+}
+
+// PutIfPresent replaces a key's value only if it has one, and reports whether it has written. A session that is saved
+// with this call stays ended after a logout, also a concurrent one. TTLs and errors are as for [Client.UpdateAtomic].
+func (c *Client) PutIfPresent(ctx context.Context, key string, value []byte, options ...WriteOption) (bool, error) {
+	isPresent := false
+	_, err := c.updateAtomic(ctx, "put_if_present", key, func(current Found) ([]byte, error) {
+		if isPresent = !current.Absent() && !current.Deleted; !isPresent {
+			return nil, errNothingToWrite
+		}
+		return value, nil
+	}, options)
+	return isPresent && err == nil, err
+}
+
+// errNothingToWrite ends an atomic update successfully, without a write.
+var errNothingToWrite = errors.New("nothing to write")
+
+func (c *Client) updateAtomic(
+	ctx context.Context, name, key string, modify func(current Found) ([]byte, error), options []WriteOption,
+) (written Found, err error) {
+	err = c.doUpdate(ctx, name, key, options, func(o *operation, w *write) error {
 		if w.isAgain || w.seen != nil {
-			return o.newError(ErrInvalid, "Again and Seen do not apply to UpdateAtomic; use Replace")
+			return o.newError(ErrInvalid, "Again and Seen do not apply to UpdateAtomic or PutIfPresent; use Replace")
 		}
 		current, err := o.getWith(&methodGetLinearizable, key)
 		if err != nil {
@@ -90,7 +116,9 @@ func (c *Client) UpdateAtomic(
 			defer o.restartTimeout()
 			return modify(foundOf(key, current))
 		}
-		written, err = o.compareAndSwap(current, w, prepare, false)
+		if written, err = o.compareAndSwap(current, w, prepare, false); err == errNothingToWrite {
+			return nil
+		}
 		return err
 	})
 	return written, err
@@ -100,7 +128,7 @@ func (c *Client) UpdateAtomic(
 func (w *write) keepExpiry(hasValue bool, expiryMs uint64) {
 	switch {
 	case w.initialTTL != nil && hasValue:
-		w.ttl, w.expiresAtMs = 0, expiryMs
+		w.ttl, w.expiresAtMs = 0, cmp.Or(expiryMs, noExpiryMs)
 	case w.initialTTL != nil:
 		w.ttl, w.expiresAtMs = *w.initialTTL, 0
 	case w.ttl == 0:
@@ -144,7 +172,7 @@ func (o *operation) mergeSiblings(current *pb.GetResponse, w *write, prepare pre
 		if putErr == nil && (len(current.GetVersions())+int(current.GetLeftOut()) < 2 || round == mergeRounds) {
 			return foundOf(o.key, current), nil
 		}
-		o.pause(rand.N(min(roundPause<<(round-1), pauseMax)))
+		sleep(o.caller, rand.N(min(roundPause<<(round-1), pauseMax)))
 		w.id = newID()
 	}
 }
@@ -174,7 +202,7 @@ func (o *operation) compareAndSwap(
 		if !canRetry {
 			return Found{}, o.conflictError(current)
 		}
-		o.pause(pause)
+		sleep(o.caller, pause)
 		w.id = newID()
 		o.restartTimeout()
 		if readsAgain {
@@ -182,12 +210,5 @@ func (o *operation) compareAndSwap(
 				return Found{}, err
 			}
 		}
-	}
-}
-
-func (o *operation) pause(duration time.Duration) {
-	select {
-	case <-time.After(duration):
-	case <-o.caller.Done():
 	}
 }

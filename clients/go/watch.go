@@ -123,7 +123,7 @@ func (w *watch) run() error {
 			// The watch has fitted before, so other clients' watches may be the cause.
 			slog.WarnContext(o.caller, "dynamo: the node has no memory left for the watch; retrying", "error", o.lastError())
 			pause, w.tooLargePause = w.tooLargePause, min(2*w.tooLargePause, tooLargePauseMax)
-		case !failed.isRetryable():
+		case !failed.isRetryable() && !o.recoverFromDenial(failed):
 			return o.lastError()
 		}
 		w.onAlive(0, w.replicas, o.lastError())
@@ -142,7 +142,7 @@ func (w *watch) follow(n *node) error {
 	defer cancel()
 	binding := w.o.client.shared.router.binding
 	moves := binding.moves.Load()
-	ctx, failed := w.o.client.shared.withHeaders(ctx, n)
+	ctx, failed := w.o.client.shared.withHeaders(ctx)
 	if failed != nil {
 		return failed
 	}
@@ -185,7 +185,7 @@ func (w *watch) follow(n *node) error {
 		case *pb.WatchEvent_Ready:
 			// If this node fails later, prefer the others.
 			w.o.attemptsByNode, w.o.attempts, w.pause = map[*node]int{n: 1}, 1, pauseMin
-			w.tooLargePause = tooLargePauseMin
+			w.tooLargePause, w.o.hasRetriedDenial = tooLargePauseMin, false
 			err = w.onSnapshotEnd(slices.Sorted(maps.Keys(unconfirmed)))
 		}
 	}

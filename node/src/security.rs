@@ -45,7 +45,10 @@ use dynamo_tls::{
     rustls::{self, ClientConfig, ServerConfig, pki_types::UnixTime, time_provider::TimeProvider},
 };
 use parking_lot::Mutex;
-use x509_parser::{certificate::X509Certificate, extensions::ParsedExtension, prelude::FromDer as _};
+use x509_parser::{
+    certificate::X509Certificate, extensions::ParsedExtension, oid_registry::OID_SIG_ED25519,
+    prelude::FromDer as _,
+};
 
 use crate::telemetry::security::SecurityMetrics;
 use expiry::{chain_not_after_s, not_after_s, public_not_before_s, server_not_after_s};
@@ -326,7 +329,8 @@ impl Security {
     }
 }
 
-/// Returns warnings about certificate files that load, but trust more or less than they appear to.
+/// Returns warnings about certificate files that load, but trust more or less than they appear to, or lock out
+/// a client library.
 fn certificate_warnings(files: &Files) -> Vec<String> {
     let parse = |name: &str| files::parse_certificates(files, name).unwrap_or_default();
     let (chain, cas) = (parse(CERTIFICATE), parse(PEERS_CA));
@@ -336,6 +340,14 @@ fn certificate_warnings(files: &Files) -> Vec<String> {
         warnings.push(SHARED_CA_WARNING.to_owned());
     } else if intermediates.any(|intermediate| cas.iter().any(|ca| has_issuer(intermediate, ca))) {
         warnings.push(PARENT_CA_WARNING.to_owned());
+    }
+    for name in [CERTIFICATE, PUBLIC_CERTIFICATE] {
+        if parse(name).first().is_some_and(|leaf| has_ed25519_key(leaf)) {
+            warnings.push(format!(
+                "{name} has an Ed25519 key, so the Python client cannot connect; use an ECDSA P-256, ECDSA \
+                 P-384 or RSA key"
+            ));
+        }
     }
     // The parser skips a block with an unknown label, or whose marker does not start a line (`read` in
     // `pem.rs` of rustls-pki-types).
@@ -351,6 +363,11 @@ fn certificate_warnings(files: &Files) -> Vec<String> {
         }
     }
     warnings
+}
+
+fn has_ed25519_key(certificate: &[u8]) -> bool {
+    X509Certificate::from_der(certificate)
+        .is_ok_and(|(_, certificate)| certificate.public_key().algorithm.algorithm == OID_SIG_ED25519)
 }
 
 /// Returns true if a client CA is in the peers' CA bundle, or names a CA of that bundle as its issuer.
@@ -623,6 +640,19 @@ mod tests {
             Some(157_766_400),
             "rcgen's default, 1975"
         );
+    }
+
+    #[test]
+    fn key_type_that_a_client_cannot_use_causes_a_warning() {
+        for name in [CERTIFICATE, PUBLIC_CERTIFICATE] {
+            let warnings = |algorithm| {
+                let key = rcgen::KeyPair::generate_for(algorithm).unwrap();
+                let certificate = rcgen::CertificateParams::default().self_signed(&key).unwrap();
+                certificate_warnings(&directory(&[(name, &certificate.pem())]))
+            };
+            assert!(warnings(&rcgen::PKCS_ECDSA_P384_SHA384).is_empty());
+            assert!(warnings(&rcgen::PKCS_ED25519)[0].starts_with(&format!("{name} has an Ed25519 key")));
+        }
     }
 
     #[test]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import math
+import re
 import threading
 import time
 from typing import TYPE_CHECKING, Any
@@ -23,6 +25,8 @@ BACKGROUND_S = 15
 MESSAGE_CHARS_MAX = 1000
 # Clients retry this error, and do not hold it against the node.
 HARMLESS_FAILURE = {"code": "UNAVAILABLE", "reason": "QUORUM_NOT_MET", "outcome": "not_applied"}
+# Stands for the random owner ID of a lock, in requests and in responses.
+OWNER = "$owner"
 
 
 class Mismatch(Exception):
@@ -67,7 +71,9 @@ def find_difference(expected: Any, actual: Any, script: Script, path: str = "") 
     if isinstance(actual, bytes) and isinstance(expected, str) and expected.startswith("="):
         matches = len(actual) == 16 and script.cluster.op_ids.bind(expected[1:], actual)
         return "" if matches else f"{path[1:]} is {actual.hex()}, expected the op_id {expected[1:]}"
-    if isinstance(expected, Age):
+    if expected == OWNER:
+        matches = bool(re.fullmatch("[0-9a-f]{32}", str(actual))) and script.owners.bind(OWNER, actual)
+    elif isinstance(expected, Age):
         maximum_ms = math.ceil(script.elapsed_ms()) - expected.excluded_ms
         matches = isinstance(actual, int) and expected.minimum_ms <= actual <= maximum_ms
         expected = f"{expected.minimum_ms} to {maximum_ms}"
@@ -100,6 +106,7 @@ class Script:
         self.started_at = time.monotonic()
         self._pending: list[dict[str, Any]] = flatten(step.get("requests", []))
         self.named_cluster: str | None = step.get("cluster")
+        self.owners = Bindings()
         self.is_delete_many = step.get("call", {}).get("call") == "delete_many"
         self._fallback = step.get("always")
         self._any_order = step.get("any_order", False)
@@ -140,6 +147,8 @@ class Script:
                 self.cluster.failed_at[node] = time.monotonic()
             elif expected.get("silent"):
                 self.cluster.failed_at[node] = self.started_at + self.cluster.attempt_s
+            if (owner := self.owners.get(OWNER)) and "reply" in expected:
+                return expected | {"reply": json.loads(json.dumps(expected["reply"]).replace(OWNER, owner))}
             return expected
 
     def _check_node(self, node: str, expected: dict[str, Any]) -> str:

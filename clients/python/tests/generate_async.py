@@ -14,6 +14,9 @@ REPLACEMENTS = [
     (r"  # noqa: UP028.*", ""),
     (r'\A""".*"""', '"""The asyncio client. Generated from _client.py by `clients/python/generate`."""'),
     (r"from \._driver import Driver", "from ._driver_async import AsyncDriver"),
+    (r"from \._lock import Lock", "from ._lock_async import AsyncLock"),
+    (r"AbstractContextManager\[Lock", "AbstractContextManager[AsyncLock"),
+    (r"AbstractContextManager", "AbstractAsyncContextManager"),
     (r"\bDriver\(", "AsyncDriver("),
     (rf"(^class |return |-> |: |\()({CLASSES})\b", r"\1Async\2"),
     (r"(return|=) (self\._driver\.run)", r"\1 await \2"),
@@ -25,7 +28,17 @@ REPLACEMENTS = [
     (r": it is thread-safe and survives a fork\.", "."),
 ]
 # Methods without I/O stay synchronous.
-SYNCHRONOUS = {"__init__", "__aiter__", "with_options", "status", "watch", "watch_prefix", "followed", "replicas"}
+SYNCHRONOUS = {
+    "lock",
+    "__init__",
+    "__aiter__",
+    "with_options",
+    "status",
+    "watch",
+    "watch_prefix",
+    "followed",
+    "replicas",
+}
 HANDLE_FACTORY = re.compile(r"\(self, key: Key\) -> Async")
 
 

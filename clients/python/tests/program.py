@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import json
 import sys
@@ -25,6 +26,7 @@ RESULT_FIELDS = {
     "keys": "keys",
     "counter_add": "number",
     "counter_get": "number",
+    "put_if_present": "written",
     "set_members": "members",
     "flag_get": "flag",
     "register_get": "register",
@@ -59,6 +61,13 @@ class Program:
             if call.startswith("watch"):
                 await self.watch(call, line, answer)
                 return answer
+            if call == "lock":
+                await self.lock(line, answer)
+                return answer
+            if call == "counter_add_in_window":
+                counted = self.kv.counter(line["key"]).add_in_window(line["by"], window=line["window_ms"] / 1000)
+                number, remaining = await self.wait(counted)
+                return {"number": number, "remaining_ms": round(remaining * 1000)}
             result = await self.execute(call, line)
         except Error as error:
             details = {name: getattr(error, name) for name in ERROR_FIELDS if getattr(error, name) is not None}
@@ -69,6 +78,38 @@ class Program:
         if call in RESULT_FIELDS:
             return {RESULT_FIELDS[call]: result}
         return {"done": True} if result is None else {"found": result}
+
+    async def lock(self, line: dict[str, Any], answer: dict[str, Any]) -> None:
+        hold_s, cancel_s = line.get("hold_ms", 0) / 1000, line.get("cancel_ms", 0) / 1000
+        # A blocking call cannot be cancelled, so its timeout ends the wait.
+        timeout = cancel_s if cancel_s and self.kind is Client else line["wait_ms"] / 1000
+        lock = self.kv.lock(line["key"], ttl=line["ttl_ms"] / 1000, timeout=timeout)
+
+        async def hold() -> None:
+            async with lock as held:
+                answer.update(token=held.token, signalled=True)
+                await asyncio.sleep(hold_s)
+                answer["signalled"] = False
+
+        try:
+            if cancel_s:
+                with contextlib.suppress(asyncio.TimeoutError, Conflict):
+                    if self.kind is Client:
+                        with lock:
+                            pass
+                    else:
+                        await asyncio.wait_for(hold(), cancel_s)
+                        return
+                answer["cancelled"] = True
+            elif self.kind is Client:
+                with lock as held:
+                    answer.update(token=held.token, signalled=held.wait_lost(hold_s))
+            else:
+                await hold()
+        except Error as error:
+            if error.reason != "LOCK_LOST":
+                raise
+            answer["lost"] = True
 
     async def watch(self, call: str, line: dict[str, Any], answer: dict[str, Any]) -> None:
         watch = getattr(self.kv, call)(line.get("key", line.get("prefix")), silence=self.silence)

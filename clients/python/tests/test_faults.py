@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import threading
 import time
@@ -9,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from dynamo_kv import Client, Error, Unavailable
+from dynamo_kv import AsyncClient, Client, Error, Unavailable, _attempts, _clock
 from dynamo_kv._nodes import Node, Nodes
 from dynamo_kv.testing import Ring, new_bucket
 
@@ -207,3 +208,16 @@ def test_few_of_many_concurrent_calls_are_rejected(dynamo: Ring) -> None:
         accepted = list(pool.map(call, range(800)))
     # On an idle machine, no call is rejected.
     assert sum(accepted) >= 0.9 * len(accepted)
+
+
+def test_a_blocked_event_loop_fails_no_call(dynamo: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The clock jumps past the timeout while the calls wait, as if a callback had blocked the loop."""
+
+    async def main() -> None:
+        async with AsyncClient(new_bucket(), routing=False) as kv:
+            calls = [asyncio.create_task(kv.create(str(number), "x")) for number in range(5)]
+            await asyncio.sleep(0)
+            monkeypatch.setattr(_attempts, "monotonic", lambda: _clock.monotonic() + 100)
+            assert all(await asyncio.gather(*calls))
+
+    asyncio.run(main())

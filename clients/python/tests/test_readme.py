@@ -2,28 +2,35 @@
 
 from __future__ import annotations
 
+import asyncio
+import functools
 import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
+import tempfile
+import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from dynamo_kv import Client, Conflict
+from dynamo_kv import AsyncLock, Lock
 from dynamo_kv.testing import Ring
 
+from .faults import HAS_DEFAULT_TIMEOUTS, run_through_faults
 from .helpers import LONG_TIMEOUTS, wait_until
 
 README = (Path(__file__).parent.parent / "README.md").read_text()
 EXAMPLES: list[str] = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 PROGRAMS = [example for example in EXAMPLES if "def test_" not in example]
 # Prepended to each example, so that a busy machine cannot fail it.
-PRELUDE = f"__import__('dynamo_kv').Client.__init__.__kwdefaults__.update({LONG_TIMEOUTS})\n"
-THREADS = 6
+PRELUDE = "".join(
+    f"__import__('dynamo_kv').{client}.__init__.__kwdefaults__.update({LONG_TIMEOUTS})\n"
+    for client in ("Client", "AsyncClient")
+)
 
 
 @pytest.mark.parametrize("program", PROGRAMS, ids=range(len(PROGRAMS)))
@@ -43,87 +50,90 @@ def test_pytest_example_passes(tmp_path: Path) -> None:
     subprocess.run(command, check=True, cwd=tmp_path, env=environment, timeout=240)
 
 
-@pytest.fixture(scope="module", params=["healthy", "frozen"])
-def recipes(request: pytest.FixtureRequest) -> Iterator[dict[str, Any]]:
-    """Returns the functions of the recipes, on a cluster that is healthy or has one of three nodes frozen."""
-    with Ring(3) as ring, pytest.MonkeyPatch.context() as patch:
-        patch.setenv("DYNAMO_ENDPOINT", ring.endpoint)
-        patch.delenv("DYNAMO_CREDENTIALS", raising=False)
-        assert Client.__init__.__kwdefaults__
-        patch.setitem(Client.__init__.__kwdefaults__, "timeout", 60.0)
-        patch.setitem(Client.__init__.__kwdefaults__, "attempt_timeout", 1.0 if request.param == "frozen" else 10.0)
-        functions: dict[str, Any] = {}
-        for function in "login", "items", "allowed", "acquire":
-            exec(next(program for program in PROGRAMS if f"def {function}(" in program), functions)
-        if request.param == "frozen":
-            ring.pause("node-2")
-        yield functions
-        ring.heal()
+def load_recipes(*functions: str) -> dict[str, Any]:
+    """Runs the examples that define these functions, and returns their global names."""
+    names: dict[str, Any] = {}
+    for function in functions:
+        exec(next(program for program in PROGRAMS if f"def {function}(" in program), names)
+    return names
 
 
-def test_parallel_requests_all_find_the_user(recipes: dict[str, Any]) -> None:
-    token = recipes["login"]("bob")
-    with ThreadPoolExecutor(THREADS) as pool:
-        assert set(pool.map(recipes["user_of"], [token] * 36)) == {"bob"}
-    assert [recipes["user_of"](cookie) for cookie in ["", "unknown", "x" * 5000]] == [None] * 3
-
-
-def test_logout_ignores_an_invalid_cookie(recipes: dict[str, Any]) -> None:
-    for cookie in None, "", "x" * 5000:
+@pytest.mark.usefixtures("dynamo", "long_timeouts")
+def test_session_store_ignores_an_invalid_cookie() -> None:
+    recipes = load_recipes("login")
+    for cookie in None, "", "unknown", "x" * 5000:
+        assert recipes["user_of"](cookie) is None
         recipes["logout"](cookie)
 
 
-def test_logout_wins_over_parallel_requests(recipes: dict[str, Any]) -> None:
-    with ThreadPoolExecutor(THREADS) as pool:
-        for _ in range(8):
-            token = recipes["login"]("bob")
-            calls = [pool.submit(recipes[name], token) for name in ["user_of", "user_of", "logout", "user_of"]]
-            assert {call.result() for call in calls} <= {"bob", None}
-            assert recipes["user_of"](token) is None
+@pytest.mark.usefixtures("dynamo", "long_timeouts")
+def test_rate_limiter_window_ends_despite_continuous_requests() -> None:
+    retry_after = load_recipes("retry_after")["retry_after"]
+    wait_until(lambda: 0 < retry_after("carol", 1, 1) < 1)
+    wait_until(lambda: not retry_after("carol", 1, 1))
 
 
-def test_parallel_additions_lose_no_item(recipes: dict[str, Any]) -> None:
-    items = [f"item-{number:02}" for number in range(18)]
-    with ThreadPoolExecutor(THREADS) as pool:
-        list(pool.map(lambda item: recipes["add"]("bob", item), items))
-    assert recipes["items"]("bob") == items
+@pytest.mark.usefixtures("fault_timeouts")
+def test_recipes_survive_faults(own_ring: Ring) -> None:
+    recipes = load_recipes("login", "quantities", "retry_after", "exclusively", "exclusively_async")
+    checks = check_session, check_cart, check_rate_limiter, check_lock
+    run_through_faults(own_ring, [functools.partial(check, recipes) for check in checks])
 
 
-def test_rate_limiter_counts_parallel_requests(recipes: dict[str, Any]) -> None:
-    with ThreadPoolExecutor(THREADS) as pool:
-        allowed = list(pool.map(lambda _: recipes["allowed"]("bob", 10, 3600), range(60)))
-    # Each of the three nodes sees at least its own increments.
-    assert 1 <= sum(allowed) <= 3 * 10
-    assert recipes["limits"].counter("bob").get() >= 60
-    assert not recipes["allowed"]("bob", 10, 3600)
+def in_parallel(*calls: Callable[[], Any]) -> list[Any]:
+    with ThreadPoolExecutor(len(calls)) as pool:
+        return list(pool.map(lambda call: call(), calls))
 
 
-def test_rate_limiter_window_ends_despite_continuous_requests(recipes: dict[str, Any]) -> None:
-    wait_until(lambda: not recipes["allowed"]("carol", 1, 1))
-    wait_until(lambda: recipes["allowed"]("carol", 1, 1))
+def check_session(recipes: dict[str, Any], user: str) -> None:
+    token = recipes["login"](user)
+    read, save = functools.partial(recipes["user_of"], token), functools.partial(recipes["save"], token, "saved")
+    assert in_parallel(save, save) == [True, True]
+    assert in_parallel(read, read, read) == ["saved"] * 3
+    in_parallel(read, save, lambda: recipes["logout"](token), save)
+    assert (save(), read()) == (False, None)
 
 
-def test_lease_has_one_holder_at_a_time(recipes: dict[str, Any]) -> None:
-    tokens = []
-    with ThreadPoolExecutor(THREADS) as pool:
-        for _ in range(4):
-            [lease] = filter(None, pool.map(lambda owner: recipes["acquire"]("job", str(owner), 600), range(THREADS)))
-            renewed = recipes["renew"](lease, 600)
-            assert recipes["acquire"]("job", "other", 600) is None
-            recipes["release"](renewed)
-            tokens += [lease.fencing_token, renewed.fencing_token]
-    assert tokens[0] > 0
-    assert tokens == sorted(set(tokens))
+def check_cart(recipes: dict[str, Any], user: str) -> None:
+    in_parallel(*(functools.partial(recipes["add"], user, product, 2) for product in ["eggs", "tea"] * 2))
+    in_parallel(*[lambda: recipes["set_quantity"](user, "eggs", 3)] * 2)
+    recipes["add"](user, "eggs")
+    assert recipes["quantities"](user) == {"eggs": 4, "tea": 4}
 
 
-def test_holder_of_an_expired_lease_is_fenced_off(recipes: dict[str, Any]) -> None:
-    report, expired = recipes["Report"](), recipes["acquire"]("export", "alice", 0.2)
-    report.write("by alice", expired.fencing_token)
-    wait_until(lambda: not recipes["leases"].get_linearizable("export"))
-    report.write("by bob", recipes["acquire"]("export", "bob", 600).fencing_token)
-    with pytest.raises(PermissionError):
-        report.write("by alice", expired.fencing_token)
-    with pytest.raises(Conflict):
-        recipes["renew"](expired, 600)
-    recipes["release"](expired)
-    assert (report.text, recipes["leases"].get_linearizable("export").text) == ("by bob", "bob")
+def check_rate_limiter(recipes: dict[str, Any], user: str) -> None:
+    request = functools.partial(recipes["retry_after"], user, 3, 3600)
+    assert in_parallel(request, request, request) == [0] * 3
+    assert recipes["limits"].counter(user).get() == 3
+    # The coordinator may lag behind the other replicas.
+    wait_until(lambda: 3000 < request() < 3600)
+
+
+def check_lock(recipes: dict[str, Any], name: str) -> None:
+    """A thread, a task and dynamoctl compete, and each appends its entry and its exit to one file."""
+    with tempfile.TemporaryDirectory() as directory, Path(directory, "journal").open("a", buffering=1) as journal:
+
+        def work(lock: Lock | AsyncLock) -> None:
+            for _ in "enter", "exit":
+                journal.write(f"{lock.token}\n")
+                time.sleep(0.01)
+
+        async def contend() -> None:
+            await recipes["exclusively_async"](name, lambda lock: asyncio.to_thread(work, lock))
+            for delay in 0, 0.001, 0.005:
+                with pytest.raises(asyncio.TimeoutError):
+                    await asyncio.wait_for(recipes["exclusively_async"](name, lambda _: asyncio.Future()), delay)
+            await recipes["async_locks"].close()
+
+        timeout = [] if HAS_DEFAULT_TIMEOUTS else ["--timeout", "20s"]
+        script = f"for _ in enter exit; do echo $DYNAMO_FENCING_TOKEN >>{journal.name}; sleep 0.01; done"
+        command = ["dynamoctl", "lock", name, "--bucket", "locks", *timeout, "--", "sh", "-c", script]
+        in_parallel(
+            lambda: recipes["exclusively"](name, work),
+            lambda: asyncio.run(contend()),
+            lambda: subprocess.run(command, check=True, timeout=120),
+        )
+        tokens = [int(line) for line in Path(journal.name).read_text().split()]
+    assert tokens == sorted([*set(tokens)] * 2)
+    assert len(tokens) == 6
+    assert not recipes["locks"].get_linearizable(name)

@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from dynamo_kv import Absent, AsyncClient, Client, Conflict, Denied, Found, Invalid, Policy, Quorum, Unavailable
+from dynamo_kv._operations import NO_EXPIRY_MS
 from dynamo_kv.testing import Ring
 
 from .helpers import LONG_TIMEOUTS, single_attempt, wait_until
@@ -175,6 +176,17 @@ def test_update_and_touch_restart_the_ttl_of_the_bucket(dynamo: Ring) -> None:
     for found in kv.get_many(["a", "b"]).values():
         assert found.expires_at
         assert found.expires_at.timestamp() == pytest.approx(time.time() + 3600, abs=60)
+
+
+def test_initial_ttl_keeps_a_value_without_expiry_in_a_bucket_with_a_ttl(dynamo: Ring) -> None:
+    kv = dynamo.client()
+    kv.ensure_bucket("lww", ttl=3600)
+    # Only the protocol can write such a value, unless it is older than the bucket's TTL.
+    request = kv._ops.put_request(b"a", b"permanent", b"", 0)
+    request.expires_at_ms = NO_EXPIRY_MS
+    kv._driver.run(kv._ops._put(kv._ops.start("put", b"a"), request))
+    kv.update_atomic("a", lambda _: "changed", initial_ttl=60)
+    assert (kv.get("a").text, kv.get("a").expires_at) == ("changed", None)
 
 
 def test_identical_siblings_are_one_value(dynamo: Ring) -> None:
@@ -401,6 +413,18 @@ def test_missing_or_invalid_credentials_are_denied(secure: Ring, tmp_path: Path)
     assert raised.value.reason == "INVALID_TOKEN"
     with pytest.raises((Denied, Invalid)):
         Client("b", endpoint=f"http://{secure.endpoint}").get("a")
+
+
+@pytest.mark.parametrize("call", ["get", "watch"])
+def test_a_denial_is_final_only_with_freshly_read_credentials(secure: Ring, tmp_path: Path, call: str) -> None:
+    assert secure.credentials
+    shutil.copy(Path(secure.credentials) / "ca.crt", tmp_path)
+    with Client("b", endpoint=secure.endpoint, credentials=tmp_path) as kv:
+        with pytest.raises(Denied):
+            kv.get("absent") if call == "get" else next(kv.watch("absent"))
+        for name in "tls.crt", "tls.key":
+            shutil.copy(Path(secure.credentials) / name, tmp_path)
+        assert not (kv.get("absent") if call == "get" else next(kv.watch("absent")))
 
 
 def test_the_certificate_must_match_the_host_name(secure: Ring, monkeypatch: pytest.MonkeyPatch) -> None:

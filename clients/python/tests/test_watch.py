@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from dynamo_kv import Client, Found, Invalid, Watch
+from dynamo_kv import Client, Found, Invalid, Unavailable, Watch
 from dynamo_kv.testing import Ring
 
 from .helpers import wait_until
@@ -118,6 +118,12 @@ def test_an_outage_is_logged(caplog: pytest.LogCaptureFixture, monkeypatch: pyte
     with ThreadPoolExecutor(1) as pool, Client(endpoint="nodes.test:7700").watch("a") as watch:
         pool.submit(list, watch)
         wait_until(lambda: "cannot resolve nodes.test" in caplog.text)
+
+
+def test_the_initial_snapshot_has_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dynamo_kv._driver.resolve", lambda endpoint: OSError("no such name"))
+    with Client(endpoint="nodes.test:7700").watch_prefix() as watch, pytest.raises(Unavailable, match="timed out"):
+        watch.initial(timeout=0.1)
 
 
 def test_a_watch_survives_a_fork(dynamo: Ring) -> None:

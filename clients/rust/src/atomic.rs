@@ -1,6 +1,6 @@
-//! The atomic read-modify-write call.
+//! The calls that are compare-and-swap loops.
 
-use std::future::ready;
+use std::{future::ready, time::Duration};
 
 use bytes::Bytes;
 
@@ -12,7 +12,46 @@ use crate::{
     types::{Context, Found, WriteOptions},
 };
 
+/// The reason why [`Client::put_if_present`] has not written.
+enum NotWritten {
+    Absent,
+    Failed(Error),
+}
+
+impl From<Error> for NotWritten {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
 impl Client {
+    /// Replaces a key's value only if it has one, and returns whether it has written. A session that is
+    /// saved with this call stays ended after a logout, also a concurrent one. Without `ttl` the bucket's TTL
+    /// restarts; in a bucket without a TTL, the value keeps its expiry.
+    ///
+    /// # Errors
+    /// See [`Client::update_atomic`].
+    pub async fn put_if_present(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Bytes>,
+        ttl: Option<Duration>,
+    ) -> Result<bool, Error> {
+        let (value, initial_ttl): (Bytes, _) = (value.into(), None);
+        let change = |found: Found| {
+            let is_present = !found.is_absent() && !found.deleted_concurrently;
+            ready(is_present.then(|| value.clone()).ok_or(NotWritten::Absent))
+        };
+        match self
+            .try_update_atomic(key, &ResolveOptions { ttl, initial_ttl }, change)
+            .await
+        {
+            Ok(_) => Ok(true),
+            Err(NotWritten::Absent) => Ok(false),
+            Err(NotWritten::Failed(error)) => Err(error),
+        }
+    }
+
     /// Replaces a key's value atomically with the result of `change`, and returns the written value with its
     /// fencing token. Works in any bucket of plain values, for a key that is written only conditionally.
     ///

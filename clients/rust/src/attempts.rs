@@ -38,6 +38,8 @@ pub(crate) struct Attempts {
     count_max: u32,
     /// The number of attempts that ended with a certificate rejection.
     certificate_rejections: u32,
+    /// A denial has been retried with freshly read credentials, so the next denial is final.
+    has_retried_denial: bool,
     /// The number of attempts per node id.
     by_node: Vec<(usize, u32)>,
     /// The failure to report, and its node's address. A node's response takes precedence over a transport
@@ -63,6 +65,7 @@ impl Attempts {
             count: 0,
             count_max: ATTEMPTS_MAX,
             certificate_rejections: 0,
+            has_retried_denial: false,
             by_node: Vec::new(),
             last: None,
         }
@@ -110,6 +113,13 @@ impl Attempts {
     /// Exempts the last attempt from the limit on attempts, so that only the deadline bounds its retry.
     pub(crate) fn exempt_last(&mut self) {
         self.count_max = self.count_max.saturating_add(1);
+    }
+
+    /// Returns true if `error` is the operation's first denial.
+    pub(crate) fn claim_denial_retry(&mut self, error: &Error) -> bool {
+        let is_denial = matches!(error, Error::Refused { detail, .. }
+            if matches!(detail.code, Code::Unauthenticated | Code::PermissionDenied));
+        is_denial && !std::mem::replace(&mut self.has_retried_denial, true)
     }
 
     /// Returns true if a failed attempt may have applied the write.

@@ -292,10 +292,11 @@ impl<'a, R: Batched> Batch<'a, R> {
             .min(deadline_at.saturating_duration_since(Instant::now()));
         let mut backoff = None;
         loop {
-            for item in &self.items {
-                if let Some(Err(error)) = &item.result
-                    && is_fatal(error)
-                {
+            for item in &mut self.items {
+                let Some(Err(error)) = &item.result else { continue };
+                if self.shared.recover_from_denial(&mut item.attempts, error).await {
+                    item.result = None;
+                } else if is_fatal(error) {
                     return Some((item.request.key().clone(), error.clone()));
                 }
             }

@@ -18,6 +18,7 @@ use tracing::Instrument as _;
 
 use crate::{
     attempts::{Attempts, RetryDecision},
+    background::reload_credentials,
     binding::{CheckExpiry, MemberAddresses},
     cache::Cache,
     config::{Builder, Settings},
@@ -175,12 +176,30 @@ impl Shared {
                     self.observe_epoch(reply.ring_epoch());
                     return Ok(reply);
                 }
-                Err(RetryDecision::Fail(error)) => return Err(error),
+                Err(RetryDecision::Fail(error)) => {
+                    if !self.recover_from_denial(&mut attempts, &error).await {
+                        return Err(error);
+                    }
+                }
                 Err(RetryDecision::Retry(backoff)) => {
                     sleep_until((Instant::now() + backoff).min(deadline_at)).await;
                 }
             }
         }
+    }
+
+    /// After an operation's first denial, reads the credentials again and replaces the connections. Returns
+    /// true if the operation must then be retried.
+    pub(crate) async fn recover_from_denial(&self, attempts: &mut Attempts, error: &Error) -> bool {
+        let Some(credentials) = &self.settings.credentials else {
+            return false;
+        };
+        if credentials.is_fixed() || !attempts.claim_denial_retry(error) {
+            return false;
+        }
+        Box::pin(reload_credentials(self)).await;
+        credentials.reconnect_if_due(|| self.router.nodes.reconnect_all());
+        true
     }
 
     /// Credits the retry budget for a new operation.

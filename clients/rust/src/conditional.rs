@@ -82,7 +82,7 @@ impl Client {
                             context: written.context,
                             outcome: written.outcome,
                             info: written.info,
-                            typed: None,
+                            ..v1::UpdateResponse::default()
                         }),
                         Some(put_if_response::Result::There(current)) => Err(client.conflict(current)),
                         None => Err(unexpected_response()),
@@ -131,7 +131,7 @@ impl Client {
                         context: written.context,
                         outcome: written.outcome,
                         info: written.info,
-                        typed: None,
+                        ..v1::UpdateResponse::default()
                     }),
                     Some(delete_if_response::Result::There(current)) => Err(client.conflict(current)),
                     None => Err(unexpected_response()),

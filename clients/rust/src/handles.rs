@@ -75,6 +75,16 @@ handle!(
     "A map whose fields are counters, sets, flags and registers."
 );
 
+/// The result of [`CounterHandle::add_in_window`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WindowCount {
+    /// The counter's value after the increment.
+    pub count: i64,
+    /// The time until the counter expires. It is the whole window if the node does not report an expiry.
+    pub remaining: Duration,
+}
+
 impl CounterHandle {
     /// Reads the counter's value, or 0 if the key is absent.
     pub async fn get(&self) -> Result<i64, Error> {
@@ -87,6 +97,19 @@ impl CounterHandle {
     pub async fn add(self, by: i64) -> Result<i64, Error> {
         let updated = self.0.returning().increment(by).await?;
         Ok(updated.value.as_ref().and_then(Typed::counter).unwrap_or(0))
+    }
+
+    /// Like [`Self::add`] with `window` as the initial TTL, for a rate limiter. Also returns the time until
+    /// the window ends.
+    pub async fn add_in_window(self, by: i64, window: Duration) -> Result<WindowCount, Error> {
+        let updated = self.0.initial_ttl(window).returning().increment(by).await?;
+        Ok(WindowCount {
+            count: updated.value.as_ref().and_then(Typed::counter).unwrap_or(0),
+            remaining: match updated.expires_in_ms {
+                0 => window,
+                remaining_ms => Duration::from_millis(remaining_ms),
+            },
+        })
     }
 }
 

@@ -16,8 +16,9 @@
 //! handles such as [`Client::counter`], or with [`Client::update`], and never have siblings.
 //!
 //! The public API is in the modules `client`, `conditional`, `update`, `handles`, `resolve`, `combined`,
-//! `atomic`, `batch`, `bulk`, `listing`, `watch`, `bucket`, `config`, `environment`, `types`, `typed` and
-//! `error`. Internally, `operation` classifies requests, `call` runs the retry loop, `round` runs one attempt
+//! `atomic`, `lock`, `batch`, `bulk`, `listing`, `watch`, `bucket`, `config`, `environment`, `types`, `typed`
+//! and `error`. Internally, `lease` is the protocol of a lock,
+//! `operation` classifies requests, `call` runs the retry loop, `round` runs one attempt
 //! and its hedge, `attempts` is the retry policy, `retry_marker` marks retried writes, `limiter` bounds
 //! concurrency, `routing` selects nodes, and `hedge` has the delays and the budget of hedges. `coordinate`
 //! reads from replicas directly, `cache` stores metadata from responses, `nodes` tracks connections and node
@@ -40,6 +41,10 @@ mod combined;
 mod atomic;
 
 mod conflict_backoff;
+
+mod lock;
+
+mod lease;
 
 mod bucket;
 
@@ -111,8 +116,9 @@ pub use config::{Builder, Coordination};
 #[doc(hidden)]
 pub use dial::{Connection, Dial, Tunnel};
 pub use error::{CurrentState, Detail, Error, Outcome, There};
-pub use handles::{CounterHandle, FlagHandle, MapHandle, RegisterHandle, SetHandle};
+pub use handles::{CounterHandle, FlagHandle, MapHandle, RegisterHandle, SetHandle, WindowCount};
 pub use listing::{KeyFound, KeyPage, ListOptions};
+pub use lock::LockGuard;
 pub use resolve::ResolveOptions;
 pub use routing::ClientStatus;
 pub use typed::{MapValue, Typed};

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use dynamo_core::bucket::NO_EXPIRY_MS;
 use dynamo_proto::v1;
 
 use crate::{
@@ -55,7 +56,7 @@ impl ExpiryRule {
         match (self.ttl_ms, self.initial_ttl_ms) {
             (0, 0) => put.default_expires_at_ms = expiry.unwrap_or(0),
             (0, _) if found.is_absent() => put.ttl_ms = self.initial_ttl_ms,
-            (0, _) => put.expires_at_ms = expiry.unwrap_or(0),
+            (0, _) => put.expires_at_ms = expiry.unwrap_or(NO_EXPIRY_MS),
             _ => put.ttl_ms = self.ttl_ms,
         }
     }

@@ -47,31 +47,33 @@ pub struct Updated {
     /// The coordinator's value after the update. If the response lacks it, because the node's own read
     /// failed, the client reads the key; the value is then `None` if the key was deleted concurrently.
     pub value: Option<Typed>,
+    /// The milliseconds until the value expires, or 0 if the node has not reported an expiry.
+    pub(crate) expires_in_ms: u64,
 }
 
 mod sealed {
-    use super::{Typed, Updated, Written};
+    use super::{Updated, Written};
 
     /// The result type of a CRDT update: `Written`, or `Updated` if the caller requested the new value.
     pub trait Output: Sized {
         const WITH_VALUE: bool;
 
-        fn new(written: Written, value: Option<Typed>) -> Self;
+        fn new(updated: Updated) -> Self;
     }
 
     impl Output for Written {
         const WITH_VALUE: bool = false;
 
-        fn new(written: Written, _: Option<Typed>) -> Self {
-            written
+        fn new(updated: Updated) -> Self {
+            updated.written
         }
     }
 
     impl Output for Updated {
         const WITH_VALUE: bool = true;
 
-        fn new(written: Written, value: Option<Typed>) -> Self {
-            Self { written, value }
+        fn new(updated: Updated) -> Self {
+            updated
         }
     }
 }
@@ -294,22 +296,23 @@ impl<Output: sealed::Output> Update<Output> {
             initial_ttl_ms,
             keep_expiry: self.keep_expiry,
         };
-        let (written, value) = if self.is_conditional {
-            self.client.update_if(message, options).await?
+        let mut updated = if self.is_conditional {
+            let (written, value) = self.client.update_if(message, options).await?;
+            Updated {
+                written,
+                value,
+                expires_in_ms: 0,
+            }
         } else {
             self.send_unconditional(message).await?
         };
-        let value = match value {
-            None if Output::WITH_VALUE => self.find().await.map_err(Error::after_write)?.typed,
-            value => value,
-        };
-        Ok(Output::new(written, value))
+        if Output::WITH_VALUE && updated.value.is_none() {
+            updated.value = self.find().await.map_err(Error::after_write)?.typed;
+        }
+        Ok(Output::new(updated))
     }
 
-    async fn send_unconditional(
-        &self,
-        message: v1::UpdateRequest,
-    ) -> Result<(Written, Option<Typed>), Error> {
+    async fn send_unconditional(&self, message: v1::UpdateRequest) -> Result<Updated, Error> {
         self.client.check_size(message.encoded_len())?;
         let operation = self
             .client
@@ -325,8 +328,11 @@ impl<Output: sealed::Output> Update<Output> {
         self.client
             .shared
             .on_write_served(bucket, operation, reply.info());
-        let value = reply.typed.and_then(Typed::decode);
-        Ok((Written::new(&reply.context, reply.outcome, reply.info), value))
+        Ok(Updated {
+            written: Written::new(&reply.context, reply.outcome, reply.info),
+            value: reply.typed.and_then(Typed::decode),
+            expires_in_ms: reply.expires_in_ms,
+        })
     }
 }
 

@@ -224,7 +224,11 @@ impl<T, F: FnMut(Change) -> Option<T>> WatchTask<T, F> {
                     sleep(too_large_backoff).await;
                     too_large_backoff = (too_large_backoff * 2).min(TOO_LARGE_BACKOFF_MAX);
                 }
-                RetryDecision::Fail(error) => break error,
+                RetryDecision::Fail(error) => {
+                    if !shared.recover_from_denial(&mut attempts, &error).await {
+                        break error;
+                    }
+                }
             }
         };
         let _ = self.sender.send(Err(error)).await;

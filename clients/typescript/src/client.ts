@@ -17,6 +17,7 @@ import { DynamoError, Invalid } from "./errors.js";
 import { Found } from "./found.js";
 import * as handles from "./handles.js";
 import { ConcurrencyLimiter, RetryBudget } from "./limiter.js";
+import { withLock } from "./lock.js";
 import { Nodes } from "./nodes.js";
 import { Operation, type Settings, type Shared } from "./operation.js";
 import { quorumIn } from "./quorum.js";
@@ -32,6 +33,8 @@ import type {
   Flag,
   GetAndTouchOptions,
   Key,
+  Lock,
+  LockOptions,
   Options,
   Policy,
   PutOptions,
@@ -64,6 +67,7 @@ const OPTIONS: Record<string, string[]> = {
   touch: TTL,
   get_and_touch: [...TTL, "tolerance"],
   put_many: TTL,
+  put_if_present: TTL,
   ensure_bucket: TTL,
   put: [...TTL, "seen"],
   update: EITHER_TTL,
@@ -72,6 +76,7 @@ const OPTIONS: Record<string, string[]> = {
   flag_enable: EITHER_TTL,
   register_set: EITHER_TTL,
   counter_add: [...EITHER_TTL, "again"],
+  counter_add_in_window: ["windowMs", "again"],
   map_update: [...EITHER_TTL, "again"],
 };
 const NONE = new Uint8Array();
@@ -323,6 +328,27 @@ export class Client implements AsyncDisposable {
     return await this.#write("update_atomic", key, options, (operation) =>
       updates.updateAtomic(operation, change, expiryIn(options, operation.details())),
     );
+  }
+
+  /**
+   * Replaces a key's value only if it has one, and returns whether it has written. A session that is saved with this
+   * call stays ended after a logout, also a concurrent one. TTLs and errors are as for `updateAtomic`.
+   */
+  async putIfPresent(key: Key, value: Value, options: WriteOptions = {}): Promise<boolean> {
+    const [bytes, ttlMs] = [valueIn(value), ttlIn(options.ttlMs)];
+    return await this.#write("put_if_present", key, options, (operation) =>
+      updates.putIfPresent(operation, bytes, ttlMs),
+    );
+  }
+
+  /**
+   * Takes the lock `name`, runs `work` while renewing the lock, releases it, and returns the result of `work`.
+   *
+   * Rejects with `Conflict` if the lock is still held at the timeout, and with `Unavailable`, reason `LOCK_LOST`, if it
+   * was lost. The lock is the key `name` of this bucket, which must get no other writes. It is not reentrant.
+   */
+  lock<T>(name: Key, work: (lock: Lock) => T | Promise<T>, options: LockOptions = {}): Promise<T> {
+    return withLock(this, this.#settings.bucket, name, work, options);
   }
 
   /**

@@ -8,7 +8,7 @@ import { type FieldUpdateSchema, KeyValue, type UpdateRequestSchema, type Update
 import type { Operation } from "./operation.js";
 import { find } from "./reads.js";
 import { AttemptHistory } from "./retries.js";
-import type { MapChange } from "./types.js";
+import type { MapChange, WindowCount } from "./types.js";
 import { newOpId, writeFields } from "./writes.js";
 
 type DataType = "counter" | "set" | "flag" | "register" | "map";
@@ -48,20 +48,23 @@ export async function remove(operation: Operation, type: DataType, change: Updat
   if (exists) await update(operation, change, { context });
 }
 
-/** Returns the counter after the increment. */
+/** Returns the counter after the increment, and the time until it expires. */
 export async function increment(
   operation: Operation,
   by: number | bigint,
   expiry: Expiry,
   again: DynamoError | undefined,
-): Promise<number> {
+): Promise<WindowCount> {
   const value = amountIn(operation, by);
   makeRetryable(operation, again);
-  const { typed } = await update(operation, { case: "increment", value }, { ...expiry, returnValue: true });
+  const { typed, expiresInMs } = await update(
+    operation,
+    { case: "increment", value },
+    { ...expiry, returnValue: true },
+  );
   // The node omits the value if its own read after the update fails.
-  return typed?.value.case === "counter"
-    ? Number(typed.value.value)
-    : ((await read(operation, "counter")).counter ?? 0);
+  const count = typed?.value.case === "counter" ? typed.value.value : (await read(operation, "counter")).counter;
+  return { count: Number(count ?? 0), remainingMs: Number(expiresInMs || expiry.initialTtlMs) };
 }
 
 export async function updateMap(

@@ -86,8 +86,12 @@ export class Failure {
     return this.reason === "FOREIGN_CLUSTER";
   }
 
+  get isDenial(): boolean {
+    return DENIED.includes(this.code);
+  }
+
   get errorClass(): typeof DynamoError {
-    if (DENIED.includes(this.code)) return Denied;
+    if (this.isDenial) return Denied;
     if (this.isForeignCluster) return Unavailable;
     return INVALID.includes(this.code) || INVALID_REASONS.includes(this.reason) ? Invalid : Unavailable;
   }

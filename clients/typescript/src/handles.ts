@@ -1,6 +1,6 @@
 // The handles that `Client.counter`, `set`, `flag`, `register` and `map` return.
 
-import { expiryIn, namesIn, valueIn } from "./convert.js";
+import { expiryIn, namesIn, ttlIn, valueIn } from "./convert.js";
 import { increment, read, remove, update, updateMap } from "./crdts.js";
 import { emptyMap } from "./found.js";
 import type { Operation } from "./operation.js";
@@ -17,9 +17,15 @@ export interface KeyRunner {
 export function counter(key: KeyRunner): Counter {
   return {
     add: (by = 1, options = {}) =>
-      key.write("counter_add", options, (operation) =>
-        increment(operation, by, expiryIn(options, operation.details()), options.again),
-      ),
+      key.write("counter_add", options, async (operation) => {
+        return (await increment(operation, by, expiryIn(options, operation.details()), options.again)).count;
+      }),
+    addInWindow: (by, options) =>
+      key.write("counter_add_in_window", options, (operation) => {
+        const initialTtlMs = ttlIn(options.windowMs, operation.details(), "windowMs");
+        if (!initialTtlMs) throw new TypeError("addInWindow() needs the option windowMs");
+        return increment(operation, by, { ttlMs: 0n, initialTtlMs }, options.again);
+      }),
     get: (options = {}) =>
       key.read("counter_get", options, async (operation) => (await read(operation, "counter")).counter ?? 0),
   };

@@ -46,6 +46,7 @@ export class Nodes {
   #cursor = Math.floor(Math.random() * 65536);
   #ringCursor = this.#cursor;
   #refreshedAt = -Infinity;
+  #deniedAt = -Infinity;
   #hasFailure = false;
   readonly #lookups = new Map<Endpoint, Promise<void>>();
   /** Set while calls must wait for the refresh of stale addresses. */
@@ -151,13 +152,7 @@ export class Nodes {
     const isStale = this.#nodes.length > 0 && now - this.#refreshedAt > STALE_MS;
     this.#refreshedAt = now;
     this.#hasFailure = false;
-    try {
-      const tls = this.credentials?.context();
-      if (tls !== this.#tls) this.disconnect();
-      this.#tls = tls;
-    } catch {
-      // The files are being rotated. The old certificates stay valid for a while.
-    }
+    this.#reloadCertificates();
     // Names are resolved independently, so that a slow lookup delays no other.
     for (const endpoint of this.endpoints) {
       if (!this.#lookups.has(endpoint)) this.#lookups.set(endpoint, this.#resolve(endpoint));
@@ -166,6 +161,30 @@ export class Nodes {
     this.staleRefresh = wait(STALE_WAIT_MS, undefined, Promise.all(this.#lookups.values())).then(() => {
       this.staleRefresh = undefined;
     });
+  }
+
+  /**
+   * Reads the certificates again and replaces all connections, unless the certificates are unchanged and an earlier
+   * denial has done that recently. Returns false if the client has no credentials.
+   */
+  recoverFromDenial(): boolean {
+    if (!this.credentials) return false;
+    this.#reloadCertificates();
+    if (clock.now() - this.#deniedAt >= REFRESH_MS) {
+      this.#deniedAt = clock.now();
+      this.disconnect();
+    }
+    return true;
+  }
+
+  #reloadCertificates(): void {
+    try {
+      const tls = this.credentials?.context();
+      if (tls !== this.#tls) this.disconnect();
+      this.#tls = tls;
+    } catch {
+      // The files are being rotated. The old certificates stay valid for a while.
+    }
   }
 
   /** Updates the addresses of an endpoint. A failed lookup keeps the previous addresses. */

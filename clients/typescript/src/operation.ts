@@ -66,6 +66,8 @@ export class Operation {
   history: AttemptHistory | undefined;
   #attempts = 0;
   #hasStarted = false;
+  /** Set once a denial is retried, at an endpoint and with freshly read credentials. The next denial is final. */
+  #hasRetriedDenial = false;
   #deadline = 0;
   #pauseMs = 0;
   #attemptsByNode = new Map<Node, number>();
@@ -213,7 +215,7 @@ export class Operation {
     const call = { headers: this.headers(), timeoutMs, signal: this.signal };
     this.hasProgress = false;
     router.onAttempt(call.headers.authorization, this.#fullMs);
-    if (exchange && router.binding.canUseMembers(this.#remainingMs, this.#fullMs)) {
+    if (exchange && !this.#hasRetriedDenial && router.binding.canUseMembers(this.#remainingMs, this.#fullMs)) {
       const primaries = router.route(this.settings.bucket, this.key, call.headers.authorization, this.#fullMs);
       const member = exchange.select(primaries, nodes.all.length);
       if (member) return this.#attemptAtMember(exchange, member, call);
@@ -256,6 +258,10 @@ export class Operation {
     const permanent = failures.find(({ failure }) => !failure.isRetryable);
     this.#last = permanent ?? failures.at(-1);
     this.#lastWithReason = failures.findLast(({ failure }) => failure.reason) ?? this.#lastWithReason;
+    if (permanent?.failure.isDenial && !this.#hasRetriedDenial && this.settings.shared.nodes.recoverFromDenial()) {
+      this.#hasRetriedDenial = true;
+      return;
+    }
     const pauseMs = Math.random() * this.#pauseMs;
     this.#pauseMs = Math.min(this.#pauseMs * 2, PAUSE_MAX_MS);
     // Rejections are expected, and need no budget, while the client can still reduce its load: the limiter probes above

@@ -100,6 +100,11 @@ export class Ring implements AsyncDisposable {
     return this.#send(`kill ${nodes}`, `killed ${nodes}`);
   }
 
+  /** Stops nodes gracefully, as a rolling restart does. */
+  shutDown(nodes = "all"): Promise<void> {
+    return this.#send(`stop ${nodes}`, `stopped ${nodes}`);
+  }
+
   /** Starts stopped nodes, and waits until they serve requests. */
   restart(nodes = "all"): Promise<void> {
     return this.#send(`start ${nodes}`, `${nodes} runs and serves`);

@@ -95,10 +95,41 @@ export interface CountOptions extends UpdateOptions {
   again?: DynamoError | undefined;
 }
 
+export interface WindowOptions extends Pick<CountOptions, "signal" | "again"> {
+  /** The length of the window, which starts when the counter is created. */
+  windowMs: number;
+}
+
+export interface WindowCount {
+  /** The counter's value after the increment. */
+  readonly count: number;
+  /** The time until the counter expires. It is the whole window if the node does not report an expiry. */
+  readonly remainingMs: number;
+}
+
+export interface LockOptions {
+  /** Ends the wait, or aborts the signal of the callback. The lock is released in both cases. */
+  signal?: AbortSignal | undefined;
+  /** How long to wait while the lock is held or the cluster is unavailable. 0 tries once. Default: 60000. */
+  timeoutMs?: number | undefined;
+  /** How long the lock outlives a crashed holder, from a second to a day. Default: 15000. */
+  ttlMs?: number | undefined;
+}
+
+/** A held lock. */
+export interface Lock {
+  /** The fencing token, which is greater than that of every earlier holder. */
+  readonly token: number;
+  /** Aborts with the call's signal, and when renewals have failed for two thirds of the TTL or the key has changed. */
+  readonly signal: AbortSignal;
+}
+
 /** A counter CRDT: concurrent increments add up. Results are rounded beyond 2^53; `Found.data` is exact. */
 export interface Counter {
   /** Adds 1, or `by`, and returns the coordinator's view of the counter. Concurrent calls can get the same number. */
   add(by?: number | bigint, options?: CountOptions): Promise<number>;
+  /** Like `add` with `windowMs` as `initialTtlMs`, for a rate limiter. Also returns the rest of the window. */
+  addInWindow(by: number | bigint, options: WindowOptions): Promise<WindowCount>;
   /** Returns 0 if the key is absent. */
   get(options?: CallOptions): Promise<number>;
 }

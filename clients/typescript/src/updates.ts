@@ -15,6 +15,8 @@ import { conflict, type Put, put, putIf, tryPutIf } from "./writes.js";
 const MERGE_ROUNDS_MAX = 8;
 /** The longest pause before the second round of merging. It doubles, so that concurrent writers spread out. */
 const ROUND_PAUSE_MS = 10;
+/** The `expires_at_ms` of a value that never expires, even in a bucket with a TTL. */
+const NO_EXPIRY_MS = 2n ** 64n - 1n;
 const CRDT_NOT_TOUCHABLE = "the key holds a CRDT, which cannot be touched";
 
 /** Computes the write of one round from its read. */
@@ -60,6 +62,19 @@ export async function updateAtomic(
     operation.restartTimeout();
     // A read has a higher size limit than a conflict.
     current = result.leftOut ? await getLinearizable(operation) : result;
+  }
+}
+
+/** Replaces a value unless it is absent, or was deleted concurrently with its last write. */
+export async function putIfPresent(operation: Operation, value: Value, ttlMs: bigint): Promise<boolean> {
+  const absent = new Error("the key has no value");
+  const change = (current: Found) => (current.exists && !current.deleted ? value : Promise.reject(absent));
+  try {
+    await updateAtomic(operation, change, { ttlMs, initialTtlMs: 0n });
+    return true;
+  } catch (error) {
+    if (error !== absent) throw error;
+    return false;
   }
 }
 
@@ -110,7 +125,7 @@ function rejectCrdt(operation: Operation, current: GetResponse): void {
 function expiryFields(current: GetResponse, { ttlMs, initialTtlMs }: Expiry, expiresAtMs: bigint): Omit<Put, "value"> {
   if (ttlMs) return { ttlMs };
   if (!initialTtlMs) return { defaultExpiresAtMs: expiresAtMs };
-  return current.versions.length > 0 ? { expiresAtMs } : { ttlMs: initialTtlMs };
+  return current.versions.length > 0 ? { expiresAtMs: expiresAtMs || NO_EXPIRY_MS } : { ttlMs: initialTtlMs };
 }
 
 /** Adds the condition that the key is unchanged. Without a context, the key must have no value. */

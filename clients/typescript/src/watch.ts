@@ -32,6 +32,7 @@ class Follower {
   #tooLargePauseMs = TOO_LARGE_PAUSE_MIN_MS;
   #hasDelivered = false;
   #isReady = false;
+  #hasRetriedDenial = false;
 
   constructor(
     private readonly settings: Settings,
@@ -63,7 +64,8 @@ class Follower {
         this.#tooLargePauseMs = Math.min(this.#tooLargePauseMs * 2, TOO_LARGE_PAUSE_MAX_MS);
         continue;
       }
-      if (!failure.isRetryable) throw new failure.errorClass(failure.message, details);
+      if (failure.isDenial && !this.#hasRetriedDenial && nodes.recoverFromDenial()) this.#hasRetriedDenial = true;
+      else if (!failure.isRetryable) throw new failure.errorClass(failure.message, details);
       await wait(Math.random() * this.#pauseMs, this.signal);
       this.#pauseMs = Math.min(this.#pauseMs * 2, PAUSE_MAX_MS);
     }
@@ -140,6 +142,7 @@ class Follower {
     this.#pauseMs = PAUSE_MIN_MS;
     this.#tooLargePauseMs = TOO_LARGE_PAUSE_MIN_MS;
     this.#attemptsByNode.clear();
+    this.#hasRetriedDenial = false;
     const absent = (key: string): Change => {
       return { type: "changed", key, found: new Found({ bucket: this.settings.bucket, key }) };
     };

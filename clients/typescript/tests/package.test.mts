@@ -11,7 +11,7 @@ import { Ring } from "dynamo-kv/testing";
 import { file_dynamo_kv_kv } from "../dist/kv_pb.js";
 import { run, tempDirectory } from "./helpers.mjs";
 
-test("the README's examples compile and run, also in parallel and with a frozen node", async (t) => {
+test("the README's examples compile and run, also in parallel and during faults", async (t) => {
   const project = tempDirectory(t);
   const write = (name: string, text: string) => writeFileSync(join(project, name), text);
   const packed = await run(["npm", "pack", "--ignore-scripts", "--pack-destination", project]);
@@ -23,7 +23,7 @@ test("the README's examples compile and run, also in parallel and with a frozen 
     return name;
   });
   const withPeers = ["app.ts", "cache.ts", "crash.test.ts"];
-  const standalone = ["cart.ts", "flag.ts", "invoices.ts", "lease.ts", "limiter.ts", "sessions.ts", "shop.ts"];
+  const standalone = ["cart.ts", "flag.ts", "invoices.ts", "limiter.ts", "lock.ts", "sessions.ts", "shop.ts"];
   assert.deepEqual(names.sort(), [...withPeers, ...standalone].sort());
 
   // The main entry point needs neither Node's types nor the optional peer dependencies.

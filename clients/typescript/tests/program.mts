@@ -8,6 +8,7 @@ import {
   Conflict,
   DynamoError,
   Found,
+  type Lock,
   type MapChange,
   type MapValue,
   type Policy,
@@ -43,6 +44,10 @@ interface Line {
   background?: boolean;
   zone?: string;
   tolerance?: number;
+  wait_ms: number;
+  hold_ms?: number;
+  cancel_ms?: number;
+  window_ms: number;
 }
 
 let client: Client;
@@ -100,6 +105,23 @@ async function follow(watch: Watch<Found | Change>, line: Line): Promise<object>
   }
 }
 
+async function lock(kv: Client, line: Line): Promise<object> {
+  const signal = line.cancel_ms ? AbortSignal.timeout(line.cancel_ms) : undefined;
+  const answer = { token: 0, signalled: false, lost: false };
+  const hold = async (held: Lock) => {
+    answer.token = held.token;
+    answer.signalled = await sleep(line.hold_ms ?? 0, false, { signal: held.signal }).catch(() => true);
+  };
+  try {
+    await kv.lock(line.key, hold, { ttlMs: line.ttl_ms, timeoutMs: line.wait_ms, signal });
+  } catch (error) {
+    if (signal?.aborted && error === signal.reason) return { cancelled: true };
+    if (!(error instanceof DynamoError && error.reason === "LOCK_LOST")) throw error;
+    answer.lost = true;
+  }
+  return answer;
+}
+
 async function execute(line: Line): Promise<unknown> {
   const { key, value } = line;
   const options = { ttlMs: line.ttl_ms };
@@ -152,6 +174,14 @@ async function execute(line: Line): Promise<unknown> {
       return kv.getAndTouch(key, { ttlMs: line.ttl_ms ?? 0, tolerance: line.tolerance });
     case "counter_add":
       return { number: await kv.counter(key).add(line.by, expiry) };
+    case "counter_add_in_window": {
+      const { count, remainingMs } = await kv.counter(key).addInWindow(line.by, { windowMs: line.window_ms });
+      return { number: count, remaining_ms: remainingMs };
+    }
+    case "put_if_present":
+      return { written: await kv.putIfPresent(key, value, options) };
+    case "lock":
+      return lock(kv, line);
     case "counter_get":
       return { number: await kv.counter(key).get() };
     case "set_add":

@@ -1,21 +1,23 @@
-// Exercises the README's examples with parallel requests. package.test.mts runs this file next to the compiled
-// examples, in a project that has installed the package.
+// Exercises the README's examples with parallel requests and during faults. package.test.mts runs this file next to
+// the compiled examples, in a project that has installed the package.
 
 import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
 import { once } from "node:events";
 import type { Server } from "node:http";
 import type { AddressInfo } from "node:net";
 import { setTimeout as sleep } from "node:timers/promises";
-import type { Found } from "dynamo-kv";
+import { promisify } from "node:util";
+import { Client } from "dynamo-kv";
 import { Ring } from "dynamo-kv/testing";
 
 const ring = await Ring.start({ nodes: 3, partitions: 8 });
 process.env.DYNAMO_ENDPOINT = ring.endpoint;
 process.env.SESSION_SECRET = "test";
 
-// The examples use the default timeouts, which a busy machine can exceed. This replaces the defaults.
+// The examples use the default timeouts, which a busy machine can exceed. They stay only on request.
 const { DEFAULTS } = await import(new URL("client.js", import.meta.resolve("dynamo-kv")).href);
-Object.assign(DEFAULTS, { timeoutMs: 60_000, attemptTimeoutMs: 1000 });
+if (!process.env.KV_TEST_DEFAULT_TIMEOUTS) Object.assign(DEFAULTS, { timeoutMs: 60_000, attemptTimeoutMs: 1000 });
 
 const example = (name: string) => import(`./${name}.js`);
 const parallel = <T,>(count: number, run: (index: number) => Promise<T>) =>
@@ -23,10 +25,10 @@ const parallel = <T,>(count: number, run: (index: number) => Promise<T>) =>
 
 await example("shop");
 await example("cache");
-const { addItem, removeItem, itemsOf } = await example("cart");
-const { login, logout, userOf } = await example("sessions");
-const { isAllowed } = await example("limiter");
-const { acquire, renew, release, Report } = await example("lease");
+const { addItem, setQuantity, itemsOf } = await example("cart");
+const { login, logout, save, userOf } = await example("sessions");
+const { retryAfterMs } = await example("limiter");
+const { exclusively } = await example("lock");
 const { nextNumber } = await example("invoices");
 
 const { sale, watchSale } = await example("flag");
@@ -36,6 +38,7 @@ const watching = watchSale((isOn: boolean) => (states.push(isOn) === 1 ? sale.en
 await assert.rejects(watching, { name: "AbortError" });
 assert.deepEqual(states, [false, true]);
 
+const locks = new Client({ bucket: "locks" });
 const server: Server = (await example("app")).app.listen(0, "127.0.0.1");
 await once(server, "listening");
 assert.equal((await fetch(`http://127.0.0.1:${(server.address() as AddressInfo).port}/ready`)).status, 200);
@@ -43,55 +46,76 @@ server.close().closeAllConnections();
 
 async function checkSessions(user: string): Promise<void> {
   const token = await login(user);
-  assert.deepEqual(await parallel(12, () => userOf(token)), Array(12).fill(user));
-  await parallel(7, (index) => (index === 3 ? logout(token) : userOf(token)));
+  assert.deepEqual(await parallel(2, () => save(token, "saved")), [true, true]);
+  assert.deepEqual(await parallel(4, () => userOf(token)), Array(4).fill("saved"));
+  await Promise.all([userOf(token), save(token, user), logout(token), save(token, user)]);
+  assert.equal(await save(token, user), false);
   for (const ended of [token, "", "x".repeat(5000)]) assert.equal(await userOf(ended), undefined);
 }
 
 async function checkCart(user: string): Promise<void> {
-  await parallel(12, (index) => addItem(user, `item ${index}`, 2));
-  await parallel(2, (index) => (index ? addItem(user, "item 1") : removeItem(user, "item 0")));
-  const items = await itemsOf(user);
-  assert.deepEqual([items.size, items.has("item 0"), items.get("item 1"), items.get("item 11")], [11, false, 3, 2]);
+  await parallel(4, (index) => addItem(user, index % 2 ? "eggs" : "tea", 2));
+  await parallel(2, () => setQuantity(user, "eggs", 3));
+  await addItem(user, "eggs", 2);
+  assert.deepEqual(Object.fromEntries(await itemsOf(user)), { eggs: 5, tea: 4 });
 }
 
 async function checkLimiter(user: string): Promise<void> {
-  // A burst within the limit passes, and a burst after the limit is reached does not. The nodes can lag behind each
-  // other by one burst, so both sides have a margin.
-  const burst = () => parallel(5, () => isAllowed(user, 20, 3_600_000));
-  assert.deepEqual(await burst(), Array(5).fill(true));
-  for (let round = 0; round < 9; round++) await burst();
-  assert.deepEqual(await burst(), Array(5).fill(false));
+  const request = (): Promise<number> => retryAfterMs(user, 3, 3_600_000);
+  assert.deepEqual(await parallel(3, request), [0, 0, 0]);
+  // The coordinator may lag behind the other replicas.
+  for (let count = 0, ms = 0; !(ms > 3_000_000 && ms < 3_600_000); ms = await request()) assert(count++ < 1000);
 }
 
-async function checkLease(name: string): Promise<void> {
-  const report = new Report();
-  const holders = await parallel<Found | undefined>(6, (index) => acquire(name, `worker ${index}`, 600_000));
-  const [first, ...others] = holders.filter(Boolean);
-  assert.deepEqual([first?.exists, others], [true, []]);
-  const expiring: Found = await renew(first, 200);
-  report.write("first", expiring.fencingToken);
-
-  let second: Found | undefined;
-  for (; !second; await sleep(20)) second = await acquire(name, "successor", 600_000);
-  report.write("second", second.fencingToken);
-  assert.throws(() => report.write("late", expiring.fencingToken), /stale/);
-  await assert.rejects(renew(expiring), { name: "Conflict" });
-  await release(expiring);
-  assert.equal(await acquire(name, "third"), undefined);
-  await release(second);
-  assert((await acquire(name, "third")).fencingToken > second.fencingToken);
+async function checkLock(name: string): Promise<void> {
+  const rival = ["lock", name, "--bucket", "locks", "--timeout", "1m", "--wait", "0s", "--", "true"];
+  const journal: number[] = [];
+  await parallel(3, (index) =>
+    exclusively(name, async (token: number) => {
+      journal.push(token);
+      await (index ? sleep(10) : assert.rejects(promisify(execFile)("dynamoctl", rival), { code: 4 }));
+      journal.push(token);
+    }),
+  );
+  const tokens = [...new Set(journal)].sort((a, b) => a - b);
+  assert.deepEqual([tokens.length, journal], [3, tokens.flatMap((token) => [token, token])]);
+  for (const ms of [1, 5]) {
+    const job = (_: number, signal: AbortSignal) => sleep(600_000, undefined, { signal });
+    await assert.rejects(exclusively(name, job, AbortSignal.timeout(ms)), { name: /TimeoutError|AbortError/ });
+    assert.equal((await locks.getLinearizable(name)).exists, false);
+  }
 }
 
 async function checkInvoices(shop: string): Promise<void> {
-  assert.deepEqual((await parallel(6, () => nextNumber(shop))).sort(), [1, 2, 3, 4, 5, 6]);
+  assert.deepEqual((await parallel(3, () => nextNumber(shop))).sort(), [1, 2, 3]);
 }
 
-const checkRecipes = (user: string) =>
-  Promise.all([checkSessions, checkCart, checkLimiter, checkLease, checkInvoices].map((check) => check(user)));
+let rounds = 0;
+let isDone = false;
 
-await checkRecipes("alice");
-await ring.pause("node-2");
-await checkRecipes("bob");
-await ring.resume();
+async function repeatChecks(): Promise<void> {
+  const checks = [checkSessions, checkCart, checkLimiter, checkLock, checkInvoices];
+  for (; !isDone; rounds++) await Promise.all(checks.map((check) => check(`round-${rounds}`)));
+}
+
+async function awaitFullRound(): Promise<void> {
+  for (const target = rounds + 2; rounds < target; ) await sleep(10);
+}
+
+const restart = (node: string) => ring.shutDown(node).then(() => ring.restart(node));
+// An unhandled rejection ends the process.
+const load = repeatChecks();
+for (const inject of [
+  async () => {},
+  ...["node-1", "node-2", "node-3"].map((node) => () => restart(node)),
+  () => ring.kill("node-1"),
+  () => ring.restart("node-1"),
+  () => ring.pause("node-2"),
+  () => ring.resume("node-2"),
+]) {
+  await inject();
+  await awaitFullRound();
+}
+isDone = true;
+await load;
 await ring.stop();

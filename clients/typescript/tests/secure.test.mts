@@ -25,6 +25,18 @@ test("the token is read for each call", async (t) => {
   await assert.rejects(kv.get("a"), (error: Error) => error.name === "Invalid" && !error.message.includes("secret"));
 });
 
+test("a denial is final only with freshly read credentials", async (t) => {
+  for (const read of [(kv: Client) => kv.get("a"), (kv: Client) => kv.watch("a").next()]) {
+    const directory = tempDirectory(t);
+    const copy = (name: string) => copyFileSync(join(credentials, name), join(directory, name));
+    copy("ca.crt");
+    await using kv = new Client({ ...LONG_TIMEOUTS, endpoint, credentials: directory });
+    await assert.rejects(read(kv), { name: "Denied", reason: "NO_IDENTITY" });
+    ["tls.crt", "tls.key"].forEach(copy);
+    await read(kv);
+  }
+});
+
 test("certificates are checked, and reloaded in any text encoding", async (t) => {
   const directory = tempDirectory(t);
   assert.throws(() => new Client({ endpoint, credentials: directory }), /ca.crt is missing/);

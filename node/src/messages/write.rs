@@ -109,6 +109,8 @@ pub(crate) struct WriteReply {
     pub(crate) info: Option<v1::ResponseInfo>,
     /// The CRDT value after an update with `return_value`.
     pub(crate) typed: Option<v1::TypedValue>,
+    /// The milliseconds until `typed` expires. 0 if it never expires, or if that is unknown.
+    pub(crate) expires_in_ms: u64,
 }
 
 impl Command {
@@ -529,10 +531,16 @@ impl WriteReply {
     /// Converts the coordinator's response to a forwarded write, and increments its hop count.
     pub(crate) fn from_forwarded(response: peer::CoordinateResponse) -> Result<Self, Failure> {
         use peer::coordinate_response::Response;
-        let (context, outcome, info, typed) = match response.response {
-            Some(Response::Put(put)) => (put.context, put.outcome, put.info, None),
-            Some(Response::Delete(delete)) => (delete.context, delete.outcome, delete.info, None),
-            Some(Response::Update(update)) => (update.context, update.outcome, update.info, update.typed),
+        let (context, outcome, info, typed, expires_in_ms) = match response.response {
+            Some(Response::Put(put)) => (put.context, put.outcome, put.info, None, 0),
+            Some(Response::Delete(delete)) => (delete.context, delete.outcome, delete.info, None, 0),
+            Some(Response::Update(update)) => (
+                update.context,
+                update.outcome,
+                update.info,
+                update.typed,
+                update.expires_in_ms,
+            ),
             _ => {
                 return Err(Failure::internal(
                     "the coordinator returned an unexpected response type for a forwarded write",
@@ -548,6 +556,7 @@ impl WriteReply {
             outcome,
             info,
             typed,
+            expires_in_ms,
         })
     }
 
@@ -600,12 +609,14 @@ impl WriteReply {
             outcome,
             info,
             typed,
+            expires_in_ms,
         } = self;
         v1::UpdateResponse {
             context,
             outcome,
             info,
             typed,
+            expires_in_ms,
         }
     }
 }

@@ -310,8 +310,17 @@ async fn reflection_lists_only_the_services_of_each_port() {
             ..ServerReflectionRequest::default()
         };
         let mut client = ServerReflectionClient::new(channel.connect_lazy());
-        let responses = client.server_reflection_info(futures::stream::iter([request]));
-        let response = responses.await.unwrap().into_inner().message().await.unwrap();
+        let error_details = ServerReflectionRequest {
+            message_request: Some(MessageRequest::FileContainingSymbol(
+                "google.rpc.ErrorInfo".to_owned(),
+            )),
+            ..ServerReflectionRequest::default()
+        };
+        let responses = client.server_reflection_info(futures::stream::iter([error_details, request]));
+        let mut responses = responses.await.unwrap().into_inner();
+        let file = responses.message().await.unwrap().unwrap().message_response;
+        assert!(matches!(file, Some(MessageResponse::FileDescriptorResponse(_))));
+        let response = responses.message().await.unwrap();
         let Some(MessageResponse::ListServicesResponse(list)) = response.unwrap().message_response else {
             panic!("not a list of services");
         };

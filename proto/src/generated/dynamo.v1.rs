@@ -253,7 +253,8 @@ pub struct PutRequest {
     /// The number of distinct zones that must acknowledge the write (default 0).
     #[prost(message, optional, tag = "10")]
     pub zones: ::core::option::Option<Replicas>,
-    /// An absolute expiry in Unix milliseconds. Unless it is 0, it overrides `ttl_ms`.
+    /// An absolute expiry in Unix milliseconds. Unless it is 0, it overrides `ttl_ms`. With 2^64 - 1, the value
+    /// never expires, even in a bucket with a TTL.
     #[prost(uint64, tag = "11")]
     pub expires_at_ms: u64,
     /// See GetRequest.
@@ -787,6 +788,10 @@ pub struct UpdateResponse {
     /// the value and that read failed or found none; use Get in that case.
     #[prost(message, optional, tag = "4")]
     pub typed: ::core::option::Option<TypedValue>,
+    /// The milliseconds until `typed` expires, by the cluster's time. 0 if it never expires, in the response to
+    /// UpdateIf, and from nodes of earlier releases.
+    #[prost(uint64, tag = "5")]
+    pub expires_in_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutIfRequest {

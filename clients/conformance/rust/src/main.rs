@@ -8,8 +8,8 @@ use std::{
 
 use bytes::Bytes;
 use dynamo_client::{
-    Change, Client, Conflict, Context, Error, Found, KeyError, MapUpdate, MapValue, Outcome, Quorums,
-    ReadOptions, Replicas, ResolveOptions, Typed, Watch, WriteOptions, Written,
+    Change, Client, Conflict, Context, Error, Found, KeyError, LockGuard, MapUpdate, MapValue, Outcome,
+    Quorums, ReadOptions, Replicas, ResolveOptions, Typed, Watch, WriteOptions, Written,
 };
 use futures::TryStreamExt as _;
 use serde::Deserialize;
@@ -46,6 +46,10 @@ struct Line {
     conflict: String,
     take: usize,
     pause_ms: u64,
+    wait_ms: u64,
+    hold_ms: u64,
+    cancel_ms: Option<u64>,
+    window_ms: i64,
 }
 
 #[derive(Deserialize)]
@@ -201,6 +205,10 @@ impl Driver {
                     .get_and_touch_with_tolerance(key, ttl.unwrap_or_default(), line.tolerance)
                     .await?
             }
+            "put_if_present" => {
+                return Ok(json!({ "written": client.put_if_present(key, value, ttl).await? }));
+            }
+            "lock" => return lock(client, line).await,
             "get_many" => return Ok(self.get_many(client, line).await),
             "put_many" => return Ok(self.bulk_response(line, client.put_many(line.items.clone(), ttl).await)),
             "delete_many" => return Ok(self.bulk_response(line, client.delete_many(&line.keys).await)),
@@ -328,6 +336,28 @@ impl Driver {
     }
 }
 
+async fn lock(client: &Client, line: &Line) -> Result<Value, Error> {
+    let ttl = line.ttl_ms.map_or(LockGuard::DEFAULT_TTL, duration);
+    let after = |ms| tokio::time::sleep(Duration::from_millis(ms));
+    // A dropped future cleans up in the background, so the program could not wait for that.
+    let give_up = after(line.cancel_ms.unwrap_or(line.wait_ms));
+    let acquired = client.lock_with(&line.key, ttl, give_up).await;
+    if line.cancel_ms.is_some() {
+        if let Ok(lock) = acquired {
+            lock.release().await?;
+        }
+        return Ok(json!({ "cancelled": true }));
+    }
+    let lock = acquired?;
+    let is_lost = tokio::select! {
+        _ = lock.lost() => true,
+        () = after(line.hold_ms) => false,
+    };
+    let token = lock.token();
+    let reason = lock.release().await.err().map(|error| error.reason().to_owned());
+    Ok(json!({ "token": token, "signalled": is_lost, "lost": reason.as_deref() == Some("LOCK_LOST") }))
+}
+
 async fn call_crdt(client: &Client, line: &Line) -> Result<Value, Error> {
     macro_rules! handle {
         ($kind:ident) => {{
@@ -351,6 +381,13 @@ async fn call_crdt(client: &Client, line: &Line) -> Result<Value, Error> {
         "counter_add" => {
             let sum = handle!(counter).add(line.by).await?;
             json!({ "number": sum })
+        }
+        "counter_add_in_window" => {
+            let counted = client
+                .counter(key)
+                .add_in_window(line.by, duration(line.window_ms))
+                .await?;
+            json!({ "number": counted.count, "remaining_ms": counted.remaining.as_millis() as u64 })
         }
         "set_add" => handle!(set).add(&line.members).await.map(done)?,
         "set_remove" => client.set(key).remove(&line.members).await.map(done)?,

@@ -1221,7 +1221,8 @@ type PutRequest struct {
 	TtlMs uint64 `protobuf:"varint,9,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	// The number of distinct zones that must acknowledge the write (default 0).
 	Zones *Replicas `protobuf:"bytes,10,opt,name=zones,proto3" json:"zones,omitempty"`
-	// An absolute expiry in Unix milliseconds. Unless it is 0, it overrides `ttl_ms`.
+	// An absolute expiry in Unix milliseconds. Unless it is 0, it overrides `ttl_ms`. With 2^64 - 1, the value
+	// never expires, even in a bucket with a TTL.
 	ExpiresAtMs uint64 `protobuf:"varint,11,opt,name=expires_at_ms,json=expiresAtMs,proto3" json:"expires_at_ms,omitempty"`
 	// See GetRequest.
 	BucketVersion uint64 `protobuf:"varint,12,opt,name=bucket_version,json=bucketVersion,proto3" json:"bucket_version,omitempty"`
@@ -3583,7 +3584,10 @@ type UpdateResponse struct {
 	Info    *ResponseInfo          `protobuf:"bytes,3,opt,name=info,proto3" json:"info,omitempty"`
 	// The coordinator's value after the update, if `return_value` was set. Unset if the coordinator had to read
 	// the value and that read failed or found none; use Get in that case.
-	Typed         *TypedValue `protobuf:"bytes,4,opt,name=typed,proto3" json:"typed,omitempty"`
+	Typed *TypedValue `protobuf:"bytes,4,opt,name=typed,proto3" json:"typed,omitempty"`
+	// The milliseconds until `typed` expires, by the cluster's time. 0 if it never expires, in the response to
+	// UpdateIf, and from nodes of earlier releases.
+	ExpiresInMs   uint64 `protobuf:"varint,5,opt,name=expires_in_ms,json=expiresInMs,proto3" json:"expires_in_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3644,6 +3648,13 @@ func (x *UpdateResponse) GetTyped() *TypedValue {
 		return x.Typed
 	}
 	return nil
+}
+
+func (x *UpdateResponse) GetExpiresInMs() uint64 {
+	if x != nil {
+		return x.ExpiresInMs
+	}
+	return 0
 }
 
 type PutIfRequest struct {
@@ -5476,12 +5487,13 @@ const file_dynamo_rs_kv_internal_pb_kv_proto_rawDesc = "" +
 	"\x04flag\x18\x04 \x01(\bH\x00R\x04flag\x12\x1c\n" +
 	"\bregister\x18\x05 \x01(\fH\x00R\bregister\x12\x18\n" +
 	"\x06remove\x18\x06 \x01(\bH\x00R\x06removeB\v\n" +
-	"\toperation\"\xd5\x01\n" +
+	"\toperation\"\xf9\x01\n" +
 	"\x0eUpdateResponse\x12\x18\n" +
 	"\acontext\x18\x01 \x01(\fR\acontext\x12;\n" +
 	"\aoutcome\x18\x02 \x01(\v2!.dynamo.rs.kv.client.WriteOutcomeR\aoutcome\x125\n" +
 	"\x04info\x18\x03 \x01(\v2!.dynamo.rs.kv.client.ResponseInfoR\x04info\x125\n" +
-	"\x05typed\x18\x04 \x01(\v2\x1f.dynamo.rs.kv.client.TypedValueR\x05typed\"A\n" +
+	"\x05typed\x18\x04 \x01(\v2\x1f.dynamo.rs.kv.client.TypedValueR\x05typed\x12\"\n" +
+	"\rexpires_in_ms\x18\x05 \x01(\x04R\vexpiresInMs\"A\n" +
 	"\fPutIfRequest\x121\n" +
 	"\x03put\x18\x01 \x01(\v2\x1f.dynamo.rs.kv.client.PutRequestR\x03put\"\x91\x01\n" +
 	"\rPutIfResponse\x12<\n" +

@@ -44,6 +44,10 @@ type call struct {
 	Zone             string
 	Background       bool
 	Tolerance        float64
+	WaitMs           int64 `json:"wait_ms"`
+	HoldMs           int64 `json:"hold_ms"`
+	CancelMs         int64 `json:"cancel_ms"`
+	WindowMs         int64 `json:"window_ms"`
 }
 
 // change is one field operation of a map_update.
@@ -157,6 +161,14 @@ func (p *program) execute(c call) (answer, error) {
 	case "update_atomic":
 		modify := func(current kv.Found) ([]byte, error) { return union(current.Values, c.Item), nil }
 		return p.remember(client.UpdateAtomic(ctx, c.Key, modify, options...))
+	case "put_if_present":
+		isWritten, err := client.PutIfPresent(ctx, c.Key, value, options...)
+		return answer{"written": isWritten}, err
+	case "lock":
+		return lock(client, c)
+	case "counter_add_in_window":
+		number, remaining, err := client.Counter(c.Key).AddInWindow(ctx, c.By, time.Duration(c.WindowMs)*time.Millisecond)
+		return answer{"number": number, "remaining_ms": remaining.Milliseconds()}, err
 	case "delete_if":
 		_, err := client.DeleteIf(ctx, last)
 		return done, err
@@ -241,6 +253,28 @@ func (p *program) execute(c call) (answer, error) {
 		return done, client.EnsureBucket(ctx, conflicts[c.Conflict], time.Duration(c.TTLMs)*time.Millisecond)
 	}
 	return nil, fmt.Errorf("unknown call %q", c.Call)
+}
+
+func lock(client *kv.Client, c call) (answer, error) {
+	ctx, cancel := context.WithCancel(context.Background())
+	defer cancel()
+	if c.CancelMs > 0 {
+		time.AfterFunc(time.Duration(c.CancelMs)*time.Millisecond, cancel)
+	}
+	held, err := client.Lock(ctx, c.Key, time.Duration(c.WaitMs)*time.Millisecond, kv.LockTTL(time.Duration(c.TTLMs)*time.Millisecond))
+	if errors.Is(err, context.Canceled) {
+		return answer{"cancelled": true}, nil
+	} else if err != nil {
+		return nil, err
+	}
+	select {
+	case <-held.Context().Done():
+	case <-time.After(time.Duration(c.HoldMs) * time.Millisecond):
+	}
+	isSignalled := held.Context().Err() != nil
+	var failed *kv.Error
+	isLost := errors.As(held.Unlock(), &failed) && failed.Reason == "LOCK_LOST"
+	return answer{"token": held.Token, "signalled": isSignalled, "lost": isLost}, nil
 }
 
 // union merges comma-separated lists and one more item into a sorted list.

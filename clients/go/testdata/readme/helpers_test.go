@@ -3,7 +3,10 @@ package main
 import (
 	"context"
 	"fmt"
+	"io"
+	"os"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -14,7 +17,12 @@ var ctx = context.Background()
 
 func openBucket(t *testing.T, bucket string, conflicts kv.Conflicts) *kv.Client {
 	t.Helper()
-	c, err := kv.Open(kv.Bucket(bucket), kv.Timeout(2*time.Minute, 3*time.Second))
+	options := []kv.Option{kv.Bucket(bucket), kv.Timeout(2*time.Minute, 2*time.Second)}
+	// A busy machine can exceed the default timeouts.
+	if os.Getenv("KV_TEST_DEFAULT_TIMEOUTS") != "" {
+		options = options[:1]
+	}
+	c, err := kv.Open(options...)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -25,7 +33,19 @@ func openBucket(t *testing.T, bucket string, conflicts kv.Conflicts) *kv.Client 
 	return c
 }
 
-func uniqueUser() string { return fmt.Sprint("user-", time.Now().UnixNano()) }
+// repeat runs rounds with a new key each, until standard input ends. It prints a line after each round.
+func repeat(t *testing.T, round func(key string)) {
+	var isDone atomic.Bool
+	go func() {
+		_, _ = io.Copy(io.Discard, os.Stdin)
+		isDone.Store(true)
+	}()
+	for isLast := false; !isLast && !t.Failed(); isLast = isDone.Load() {
+		round(fmt.Sprint("key-", time.Now().UnixNano()))
+		fmt.Println("round")
+		time.Sleep(20 * time.Millisecond) // Limits the load.
+	}
+}
 
 // inParallel runs count requests concurrently, and fails the test if any returns an error.
 func inParallel(t *testing.T, count int, request func(i int) error) {

@@ -9,27 +9,28 @@ import (
 )
 
 func TestParallelRequestsAreCountedAndLimited(t *testing.T) {
-	const limit, nodes = 10, 3
-	limits, user := openBucket(t, "limits", kv.Counters), uniqueUser()
-	inParallel(t, limit, func(int) error {
-		if ok, err := allow(ctx, limits, user, limit, time.Hour); !ok || err != nil {
-			return fmt.Errorf("a request within the limit got %v, %v", ok, err)
+	const limit = 4
+	limits := openBucket(t, "limits", kv.Counters)
+	repeat(t, func(user string) {
+		inParallel(t, limit, func(int) error {
+			if pause, err := retryAfter(ctx, limits, user, limit); pause != 0 || err != nil {
+				return fmt.Errorf("a request within the limit got %v, %v", pause, err)
+			}
+			return nil
+		})
+		if count, err := limits.Counter(user).Get(ctx); err != nil || count != limit {
+			t.Fatalf("got %d, %v; want %d requests", count, err, limit)
 		}
-		return nil
+		// Even if replication lags, a coordinator sees its own increments, and its window shrinks.
+		for range 1000 {
+			pause, err := retryAfter(ctx, limits, user, limit)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if pause > 50*time.Minute && pause < time.Hour {
+				return
+			}
+		}
+		t.Fatal("no request was rejected for the rest of the window")
 	})
-	found, err := limits.Get(ctx, user)
-	if count, _ := found.Counter(); err != nil || count != limit || time.Until(found.Expires).Round(time.Hour) != time.Hour {
-		t.Fatalf("got %+v, %v; want %d requests in a window of one hour", found, err, limit)
-	}
-	// Even if replication lags, a coordinator sees its own increments.
-	for range nodes*limit + 1 {
-		ok, err := allow(ctx, limits, user, limit, time.Hour)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if !ok {
-			return
-		}
-	}
-	t.Fatal("no request was rejected")
 }

@@ -19,7 +19,7 @@ func TestLogoutIgnoresAnInvalidCookie(t *testing.T) {
 
 func TestParallelRequestsFindTheUserUntilLogout(t *testing.T) {
 	sessions := openBucket(t, "sessions", kv.LastWriteWins)
-	for range 10 {
+	repeat(t, func(string) {
 		id, err := logIn(ctx, sessions, "alice")
 		if err != nil {
 			t.Fatal(err)
@@ -37,9 +37,13 @@ func TestParallelRequestsFindTheUserUntilLogout(t *testing.T) {
 			if i == 3 {
 				return logOut(ctx, sessions, id)
 			}
+			if i%2 == 0 {
+				_, err := save(ctx, sessions, id, "alice")
+				return err
+			}
 			_, err := userOf(ctx, sessions, id)
 			return err
 		})
 		inParallel(t, 6, expectUser(""))
-	}
+	})
 }

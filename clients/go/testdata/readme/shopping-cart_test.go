@@ -8,11 +8,15 @@ import (
 	"dynamo.rs/kv"
 )
 
-func TestParallelAdditionsLoseNoItem(t *testing.T) {
-	baskets, user := openBucket(t, "baskets", kv.Maps), uniqueUser()
-	inParallel(t, 30, func(i int) error { return addToCart(ctx, baskets, user, fmt.Sprint("item", i%3), 2) })
-	cart, err := baskets.Map(user).Get(ctx)
-	if want := map[string]int64{"item0": 20, "item1": 20, "item2": 20}; err != nil || !maps.Equal(cart.Counters, want) {
-		t.Fatalf("got %v, %v; want %v", cart.Counters, err, want)
-	}
+func TestParallelChangesGiveTheRightQuantity(t *testing.T) {
+	baskets := openBucket(t, "baskets", kv.Maps)
+	repeat(t, func(user string) {
+		inParallel(t, 6, func(i int) error { return addToCart(ctx, baskets, user, fmt.Sprint("item", i%2), 2) })
+		inParallel(t, 2, func(int) error { return setQuantity(ctx, baskets, user, "item0", 3) })
+		inParallel(t, 1, func(int) error { return addToCart(ctx, baskets, user, "item0", 1) })
+		cart, err := quantities(ctx, baskets, user)
+		if want := map[string]int64{"item0": 4, "item1": 6}; err != nil || !maps.Equal(cart, want) {
+			t.Fatalf("got %v, %v; want %v", cart, err, want)
+		}
+	})
 }

@@ -7,9 +7,11 @@
 
 from ._async_client import AsyncClient, AsyncCounter, AsyncFlag, AsyncMap, AsyncRegister, AsyncSet, AsyncWatch
 from ._client import Client, Counter, Flag, Map, Register, Set, Watch
-from ._crdts import MapChange
+from ._crdts import MapChange, WindowCount
 from ._errors import Conflict, Denied, Error, Invalid, Outcome, Unavailable
 from ._found import Absent, Data, Found, Key, MapValue, Value
+from ._lock import Lock
+from ._lock_async import AsyncLock
 from ._operations import Policy
 from ._quorum import Quorum, Replicas
 from ._router import Status
@@ -19,6 +21,7 @@ __all__ = [
     "AsyncClient",
     "AsyncCounter",
     "AsyncFlag",
+    "AsyncLock",
     "AsyncMap",
     "AsyncRegister",
     "AsyncSet",
@@ -33,6 +36,7 @@ __all__ = [
     "Found",
     "Invalid",
     "Key",
+    "Lock",
     "Map",
     "MapChange",
     "MapValue",
@@ -46,4 +50,5 @@ __all__ = [
     "Unavailable",
     "Value",
     "Watch",
+    "WindowCount",
 ]

@@ -30,6 +30,8 @@ Target = Node | Stream
 PAUSE_MIN_S, PAUSE_MAX_S = 0.02, 0.5
 # No attempt starts with less time left.
 ATTEMPT_MIN_S = 0.005
+# An attempt that ends this long after its timeout shows that the process or its event loop was blocked.
+STALL_S = 1.5
 # The capacity of the retry budget, and the amount that each operation adds to it.
 BUDGET_MAX, BUDGET_PER_OPERATION = 10.0, 0.2
 
@@ -57,6 +59,7 @@ class Operation:
         self._timeout, self._attempt_timeout = timeout, min(attempt_timeout, timeout / 2)
         self.start_request()
         self._has_started = self._is_throttled = self._is_batch = False
+        self._has_retried_denial = self._has_stalled = False
         self._op_id = b""
         self.history = AttemptHistory()
         self._outcome: Outcome | None = None
@@ -149,10 +152,16 @@ class Operation:
                 raise self.error(Unavailable, "timed out queueing behind this client's other calls; raise `timeout`")
             self._has_started = True
             node, started, result = yield from self._send_to_next_node(method, request)
+            self._excuse_stall(started)
             overloaded = is_overloaded(result)
             return node, started, result
         finally:
             self._is_throttled = limiter.release(ticket, overloaded)
+
+    def _excuse_stall(self, started: float) -> None:
+        """Restarts the timeout, once per operation, if a wait that began at ``started`` was blocked locally."""
+        if not self._has_stalled and (now := monotonic()) >= started + self._attempt_timeout + STALL_S:
+            self._has_stalled, self._deadline = True, now + self._timeout
 
     def _send_to_next_node(self, method: Method[Q, R], request: Q) -> Steps[tuple[Target, float, Any]]:
         router = self._shared.routing.router()
@@ -179,6 +188,8 @@ class Operation:
                 if self._shared.nodes().choose({}) is None:
                     self._last_failure = (Failure("UNAVAILABLE", self._shared.nodes().last_error), "")
                     yield Pause(min(0.1, remaining))
+                else:
+                    self._excuse_stall(now)
                 continue
             headers = self._headers()
             self._attempts_by_node[node] = self._attempts_by_node.get(node, 0) + 1
@@ -280,6 +291,9 @@ class Operation:
         if started is not None:
             self._update_health(node, failure, started)
         self._record_failure(failure, node)
+        if failure.code in DENIED and not self._has_retried_denial and self._shared.nodes().recover_from_denial():
+            self._has_retried_denial = self._needs_endpoint = True
+            return
         if not failure.is_retryable():
             raise self._final_error()
         needs_budget = failure.reason == "OVERLOADED" and not self._is_throttled and not has_progressed

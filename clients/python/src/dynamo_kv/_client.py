@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import math
 import os
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from datetime import timedelta
 from types import TracebackType
 from typing import TypeVar
@@ -14,14 +16,16 @@ from typing import TypeVar
 from . import _batches as batches
 from ._attempts import Shared
 from ._config import load_config, load_routing
-from ._crdts import Crdt, MapChange
+from ._crdts import Crdt, MapChange, WindowCount
 from ._driver import Driver
 from ._errors import Error
 from ._found import Found, Key, MapValue, Ttl, Value, encode_name
+from ._lease import Lease
+from ._lock import Lock, hold
 from ._operations import Operations, Policy
 from ._quorum import Quorum, settings_of
 from ._router import Routing, Status
-from ._watch import WatchState
+from ._watch import SILENCE_S, WatchState
 
 K = TypeVar("K", bound=Key)
 
@@ -142,7 +146,7 @@ class Client:
 
     # --- Watches
 
-    def watch(self, key: Key, *, silence: float = 6.0) -> Watch:
+    def watch(self, key: Key, *, silence: float = SILENCE_S) -> Watch:
         """Yields a key's current state, then each change. An event is falsy if the key is absent, deleted or expired.
 
         Intermediate values may be skipped. The watch reconnects indefinitely if its node fails or sends nothing for
@@ -150,7 +154,7 @@ class Client:
         """
         return Watch(self, WatchState(self._ops, key, False, silence))
 
-    def watch_prefix(self, prefix: Key = "", *, silence: float = 6.0) -> Watch:
+    def watch_prefix(self, prefix: Key = "", *, silence: float = SILENCE_S) -> Watch:
         """Yields each key with this prefix, then each change, like ``watch``. A falsy event is a removed key."""
         return Watch(self, WatchState(self._ops, prefix, True, silence))
 
@@ -206,11 +210,11 @@ class Client:
         Conditional writes need a majority of the key's primaries. They are linearizable if the key is written only
         conditionally. Their results have a ``fencing_token``.
         """
-        return self._driver.run(self._ops.create(key, value, ttl))
+        return self._driver.run(self._ops.put_if("create", key, value, b"", ttl))
 
     def replace(self, found: Found, value: Value, *, ttl: Ttl = None) -> Found:
         """Writes if the key is unchanged since ``found`` (compare-and-swap), else raises ``Conflict``."""
-        return self._driver.run(self._ops.replace(found, value, ttl))
+        return self._driver.run(self._ops.put_if("replace", found.key, value, found.context, ttl))
 
     def delete_if(self, found: Found) -> Found:
         """Deletes the key if it is unchanged since ``found``, else raises ``Conflict``.
@@ -235,6 +239,31 @@ class Client:
         The conditions are those of ``create`` and ``get_linearizable``. TTLs work as in ``update``.
         """
         return self._driver.run(self._ops.update_atomic(key, function, ttl, initial_ttl))
+
+    def put_if_present(self, key: Key, value: Value, *, ttl: Ttl = None) -> bool:
+        """Replaces a key's value only if it has one, and returns whether it has written.
+
+        A session that is saved with this call stays ended after a logout, also a concurrent one. TTLs and errors are as
+        for ``update_atomic``.
+        """
+        return self._driver.run(self._ops.put_if_present(key, value, ttl))
+
+    def lock(
+        self,
+        name: Key,
+        *,
+        timeout: float = 60.0,
+        ttl: float | timedelta = 15.0,
+    ) -> AbstractContextManager[Lock]:
+        """Returns a context manager that holds the lock ``name``, and renews it in the background.
+
+        Entering waits up to ``timeout`` seconds while the lock is held or the cluster is unavailable, and then raises
+        ``Conflict`` or ``Unavailable``. Leaving raises ``Unavailable`` with the reason ``LOCK_LOST`` if the lock was
+        lost. If the holder crashes, the lock is free again after at most ``ttl``.
+
+        The lock is the key ``name`` of this bucket, which must get no other writes. It is not reentrant.
+        """
+        return hold(self._driver, lambda: Lease(self._ops, name, ttl, timeout))
 
     def touch(self, found: Found, ttl: Ttl = None) -> Found:
         """Sets a new TTL. Raises ``Conflict`` if the value was changed, deleted, or touched by another caller.
@@ -302,9 +331,13 @@ class Watch:
             raise StopIteration
         return found
 
-    def initial(self) -> dict[str, Found]:
-        """Waits for the initial snapshot and returns it. Iterating afterwards yields only changes."""
-        return self._driver.run(self._state.initial())
+    def initial(self, timeout: float = math.inf) -> dict[str, Found]:
+        """Waits for the initial snapshot and returns it. Iterating afterwards yields only changes.
+
+        Raises ``Unavailable`` after ``timeout`` seconds, or up to ``silence`` later if a node does not respond. The
+        watch stays open.
+        """
+        return self._driver.run(self._state.initial(timeout))
 
     @property
     def followed(self) -> int:
@@ -351,6 +384,10 @@ class Counter(Handle):
         attempt. A later retry can raise ``Unavailable`` with the reason ``OUTCOME_UNKNOWN``.
         """
         return self._driver.run(self._crdt.counter_add(by, ttl, initial_ttl, again))
+
+    def add_in_window(self, by: int = 1, *, window: float | timedelta, again: Error | None = None) -> WindowCount:
+        """Like ``add`` with ``window`` as ``initial_ttl``, for a rate limiter. Also returns the rest of the window."""
+        return self._driver.run(self._crdt.counter_add_in_window(by, window, again))
 
     def get(self) -> int:
         """Returns the value, or 0 if the key is absent."""

@@ -6,7 +6,8 @@ import operator
 import os
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Literal
+from datetime import timedelta
+from typing import Literal, NamedTuple
 
 from . import _kv_pb2 as kv
 from ._attempts import Operation
@@ -17,6 +18,15 @@ from ._quorum import with_quorum
 from ._steps import UPDATE, Steps
 
 Kind = Literal["counter", "set", "flag", "register", "map"]
+
+
+class WindowCount(NamedTuple):
+    """The result of ``Counter.add_in_window``."""
+
+    number: int
+    """The counter's value after the increment."""
+    remaining: float
+    """The seconds until the counter expires. It is the whole window if the node does not report an expiry."""
 
 
 @dataclass(frozen=True)
@@ -67,6 +77,15 @@ class Crdt:
 
     def counter_add(self, by: int, ttl: Ttl, initial_ttl: Ttl, again: Error | None) -> Steps[int]:
         """Increments a counter and returns the coordinator's value."""
+        return (yield from self._increment(by, ttl, initial_ttl, again)).number
+
+    def counter_add_in_window(self, by: int, window: float | timedelta, again: Error | None) -> Steps[WindowCount]:
+        """Increments a counter that expires at the end of a window."""
+        if window is None:
+            raise TypeError("add_in_window() needs a window")
+        return self._increment(by, None, window, again)
+
+    def _increment(self, by: int, ttl: Ttl, initial_ttl: Ttl, again: Error | None) -> Steps[WindowCount]:
         request = self._prepare(kv.UpdateRequest(increment=encode_amount(by), return_value=True), again)
         with self.client.start("counter_add", self.key).as_write(request.op_id) as operation:
             operation.resume(again)
@@ -74,7 +93,7 @@ class Crdt:
             reply = yield from operation.send(UPDATE, request)
             # The node omits the value if its own read after the update fails.
             source = reply if reply.HasField("typed") else (yield from self.client.read(operation, self.key))
-            return source.typed.counter
+            return WindowCount(source.typed.counter, (reply.expires_in_ms or request.initial_ttl_ms) / 1000)
 
     def counter_get(self) -> Steps[int]:
         """Reads a counter."""

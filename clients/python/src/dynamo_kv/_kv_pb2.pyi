@@ -543,16 +543,18 @@ class FieldUpdate(_message.Message):
     def __init__(self, name: _Optional[bytes] = ..., increment: _Optional[int] = ..., set: _Optional[_Union[SetUpdate, _Mapping]] = ..., flag: bool = ..., register: _Optional[bytes] = ..., remove: bool = ...) -> None: ...
 
 class UpdateResponse(_message.Message):
-    __slots__ = ("context", "outcome", "info", "typed")
+    __slots__ = ("context", "outcome", "info", "typed", "expires_in_ms")
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     INFO_FIELD_NUMBER: _ClassVar[int]
     TYPED_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_IN_MS_FIELD_NUMBER: _ClassVar[int]
     context: bytes
     outcome: WriteOutcome
     info: ResponseInfo
     typed: TypedValue
-    def __init__(self, context: _Optional[bytes] = ..., outcome: _Optional[_Union[WriteOutcome, _Mapping]] = ..., info: _Optional[_Union[ResponseInfo, _Mapping]] = ..., typed: _Optional[_Union[TypedValue, _Mapping]] = ...) -> None: ...
+    expires_in_ms: int
+    def __init__(self, context: _Optional[bytes] = ..., outcome: _Optional[_Union[WriteOutcome, _Mapping]] = ..., info: _Optional[_Union[ResponseInfo, _Mapping]] = ..., typed: _Optional[_Union[TypedValue, _Mapping]] = ..., expires_in_ms: _Optional[int] = ...) -> None: ...
 
 class PutIfRequest(_message.Message):
     __slots__ = ("put",)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import math
 import random
 import socket
 import threading
@@ -125,6 +126,7 @@ class Nodes:
         self._leases: weakref.WeakSet[ChannelLease] = weakref.WeakSet()
         self._round_robin = itertools.count(random.randrange(1 << 16))
         self._resolve_at = 0.0
+        self._denied_at = -math.inf
         self.has_resolved = False
         """The first resolution has ended, with or without addresses."""
         self.stale_until = 0.0
@@ -150,13 +152,7 @@ class Nodes:
 
     def update_addresses(self, results: Iterable[tuple[Endpoint, Any]]) -> list[Any]:
         """Applies the results or errors of getaddrinfo. Returns the retired channels, which the caller closes."""
-        secrets, now = self.secrets, monotonic()
-        if self.credentials:
-            try:
-                secrets = self.credentials.secrets()
-            except ValueError as error:
-                # The files are being rotated. The old certificates remain valid for a while.
-                self.last_error = str(error)
+        secrets, now = self._read_secrets(), monotonic()
         with self._lock:
             known: dict[Address, Node] = {}
             for endpoint, result in results:
@@ -177,6 +173,29 @@ class Nodes:
             expired = [channel for since, channel in self._retired if now - since > RETIRED_S and channel not in leased]
             self._retired = [(since, channel) for since, channel in self._retired if channel not in expired]
             return expired
+
+    def recover_from_denial(self) -> bool:
+        """Reads the credentials again and replaces all channels. Returns false if the client has no credentials.
+
+        The channels stay if the credentials are unchanged and an earlier denial has replaced them recently.
+        """
+        if not self.credentials:
+            return False
+        secrets, now = self._read_secrets(), monotonic()
+        with self._lock:
+            if secrets != self.secrets or now >= self._denied_at + RESOLVE_S:
+                self.secrets, self._denied_at = secrets, now
+                for node in self._nodes.values():
+                    self._retire(node, now)
+        return True
+
+    def _read_secrets(self) -> Secrets | None:
+        try:
+            return self.credentials.secrets() if self.credentials else None
+        except ValueError as error:
+            # The files are being rotated. The old certificates remain valid for a while.
+            self.last_error = str(error)
+            return self.secrets
 
     def _retire(self, node: Node, now: float) -> None:
         if node.channel is not None:

@@ -54,6 +54,8 @@ Plan = Callable[[kv.GetResponse], kv.PutRequest]
 ROUNDS_MAX = 8
 # The maximum pause before the second round. It doubles, so that concurrent updaters stop colliding.
 ROUND_PAUSE_S = 0.01
+# The `expires_at_ms` of a value that never expires, even in a bucket with a TTL.
+NO_EXPIRY_MS = 2**64 - 1
 # For requests that work with any key. An unused key avoids transferring a value.
 PROBE_KEY = b"\0"
 # Keys per listing request, and its timeouts. A node reports its progress every 0.5 s.
@@ -253,17 +255,11 @@ class Operations:
 
     # --- Conditional writes
 
-    def create(self, name: Key, value: Value, ttl: Ttl) -> Steps[Found]:
-        """Writes if the key has no value."""
+    def put_if(self, call: str, name: Key, value: Value, context: bytes, ttl: Ttl) -> Steps[Found]:
+        """Writes if the key is unchanged since ``context``, or without a context if it has no value."""
         key, data = encode_name(name), encode_value(value)
-        with self.start("create", key).as_write() as operation:
-            return (yield from self._put_if(operation, self.put_request(key, data, b"", encode_ttl(ttl))))
-
-    def replace(self, found: Found, value: Value, ttl: Ttl) -> Steps[Found]:
-        """Writes if the key is unchanged."""
-        key, data = encode_name(found.key), encode_value(value)
-        with self.start("replace", key).as_write() as operation:
-            return (yield from self._put_if(operation, self.put_request(key, data, found.context, encode_ttl(ttl))))
+        with self.start(call, key).as_write() as operation:
+            return (yield from self._put_if(operation, self.put_request(key, data, context, encode_ttl(ttl))))
 
     def delete_if(self, found: Found) -> Steps[Found]:
         """Deletes if the key is unchanged."""
@@ -280,30 +276,48 @@ class Operations:
             return decode_found(self.bucket, key, absent)
 
     def update_atomic(self, name: Key, function: Callable[[Found], Value], ttl: Ttl, initial_ttl: Ttl) -> Steps[Found]:
-        """Runs a compare-and-swap loop that starts with a linearizable read, and continues from each conflict."""
-        key = encode_name(name)
-        with self.start("update_atomic", key).as_write() as operation:
-            ttl_ms, initial_ttl_ms = encode_ttls(ttl, initial_ttl)
-            current = yield from self._read_linearizable(operation, key)
-            backoff = ConflictBackoff(self.timeout)
-            while True:
-                reject_crdt(operation, current)
-                value = encode_value(function(decode_found(self.bucket, key, current)))
+        """Replaces a value with the result of ``function``."""
+        with self.start("update_atomic", encode_name(name)).as_write() as operation:
+            written = yield from self._swap(operation, lambda found: encode_value(function(found)), ttl, initial_ttl)
+            assert written
+            return written
+
+    def put_if_present(self, name: Key, value: Value, ttl: Ttl) -> Steps[bool]:
+        """Replaces a value unless it is absent, or was deleted concurrently with its last write."""
+        data = encode_value(value)
+        with self.start("put_if_present", encode_name(name)).as_write() as operation:
+            written = yield from self._swap(operation, lambda found: data if found and not found.deleted else None, ttl)
+            return written is not None
+
+    def _swap(
+        self, operation: Operation, function: Callable[[Found], bytes | None], ttl: Ttl, initial_ttl: Ttl = None
+    ) -> Steps[Found | None]:
+        """Runs a compare-and-swap loop that starts with a linearizable read, and continues from each conflict.
+
+        Returns None, without a write, if ``function`` does.
+        """
+        key, (ttl_ms, initial_ttl_ms) = operation.key, encode_ttls(ttl, initial_ttl)
+        current = yield from self._read_linearizable(operation, key)
+        backoff = ConflictBackoff(self.timeout)
+        while True:
+            reject_crdt(operation, current)
+            if (value := function(decode_found(self.bucket, key, current))) is None:
+                return None
+            operation.reset_deadline()
+            request = self.put_request(key, value, current.context if current.versions else b"", ttl_ms)
+            request = with_expiry(request, current, latest_expiry(current), initial_ttl_ms)
+            reply = yield from operation.send(PUT_IF, kv.PutIfRequest(put=request))
+            if reply.HasField("written"):
+                return self._write_result(request, reply.written)
+            if (pause := backoff.on_conflict()) is None:
+                raise self._conflict(operation, reply.there)
+            if pause:
+                yield Pause(pause)
+            current = reply.there
+            if current.left_out:
+                # A read has a higher size limit than a conflict.
                 operation.reset_deadline()
-                request = self.put_request(key, value, current.context if current.versions else b"", ttl_ms)
-                request = with_expiry(request, current, latest_expiry(current), initial_ttl_ms)
-                reply = yield from operation.send(PUT_IF, kv.PutIfRequest(put=request))
-                if reply.HasField("written"):
-                    return self._write_result(request, reply.written)
-                if (pause := backoff.on_conflict()) is None:
-                    raise self._conflict(operation, reply.there)
-                if pause:
-                    yield Pause(pause)
-                current = reply.there
-                if current.left_out:
-                    # A read has a higher size limit than a conflict.
-                    operation.reset_deadline()
-                    current = yield from self._read_linearizable(operation, key)
+                current = yield from self._read_linearizable(operation, key)
 
     def touch(self, found: Found, ttl: Ttl) -> Steps[Found]:
         """Rewrites a value with a new TTL. Keeps the expiry if neither the call nor the bucket has a TTL."""
@@ -355,7 +369,7 @@ class Operations:
 
     def _conflict(self, operation: Operation, reply: kv.GetResponse) -> Conflict:
         current = decode_found(self.bucket, operation.key, reply)
-        message = "the key has a different value" if current else "the value was deleted or has expired"
+        message = "the key already exists or has changed" if current else "the value was deleted or has expired"
         error = operation.error(Conflict, message, reason="CONFLICT")
         error.current = current
         return error
@@ -398,7 +412,7 @@ def with_expiry(request: kv.PutRequest, current: kv.GetResponse, expiry: int, in
     if initial_ttl_ms and not current.versions:
         request.ttl_ms = initial_ttl_ms
     elif initial_ttl_ms:
-        request.expires_at_ms = expiry
+        request.expires_at_ms = expiry or NO_EXPIRY_MS
     elif not request.ttl_ms:
         request.default_expires_at_ms = expiry
     return request

@@ -11,12 +11,14 @@ from . import _kv_pb2 as kv
 from ._attempts import PAUSE_MAX_S, PAUSE_MIN_S
 from ._clock import monotonic
 from ._errors import Error, Invalid, Unavailable
-from ._failures import Failure
+from ._failures import DENIED, Failure
 from ._found import Found, Key, decode_found, decode_name, encode_name
 from ._nodes import REPLY_BYTES_MAX, RESOLVE_S, ChannelLease, Node, Nodes
 from ._operations import Operations
 from ._steps import WATCH, Attempt, AwaitResolution, Pause, Receive, Steps, Stream
 
+# The default time without an event after which a watch fails over.
+SILENCE_S = 6.0
 # This many consecutive failures are more than the restart of one node, so a warning is logged.
 FAILURES_BEFORE_WARNING = 8
 # The pause after a node ran out of memory for watches. It doubles, because each attempt lists all watched keys.
@@ -52,7 +54,8 @@ class WatchState:
         self._connection: Connection | None = None
         # Since the last Ready.
         self._attempts_by_node: Counter[Node] = Counter()
-        self._failures = 0
+        self._failures, self._last_failure = 0, ""
+        self._has_retried_denial = False
         self._too_large_pause = TOO_LARGE_PAUSE_MIN_S
         self.ready = False
         self.followed = self.replicas = 0
@@ -63,9 +66,13 @@ class WatchState:
             yield from self._advance()
         return None if self._closed else self._pending.popleft()
 
-    def initial(self) -> Steps[dict[str, Found]]:
+    def initial(self, timeout: float) -> Steps[dict[str, Found]]:
         """Returns the part of the initial snapshot that has not been delivered yet."""
+        deadline = monotonic() + timeout
         while not self.ready and not self._closed:
+            if monotonic() >= deadline:
+                cause = f": {self._last_failure}" if self._last_failure else ""
+                raise self._error(Failure("DEADLINE_EXCEEDED", f"timed out waiting for the initial snapshot{cause}"))
             yield from self._advance()
         if not self.ready:
             raise self._error(Failure("CANCELLED", "the watch was closed"))
@@ -168,13 +175,17 @@ class WatchState:
             self._digests.pop(key, None)
             self._pending.append(Found(self._ops.bucket, decode_name(key), (), b""))
         self.ready, self._failures, self._too_large_pause = True, 0, TOO_LARGE_PAUSE_MIN_S
+        self._has_retried_denial = False
         # When this stream fails, the other healthy nodes are tried first.
         self._attempts_by_node = Counter([self._connection.node] if self._connection else [])
 
     def _back_off(self, failure: Failure, node: Node | None = None) -> Steps[None]:
         """Pauses before reconnecting. Closes the watch and raises the error if the failure is permanent."""
         self._disconnect()
-        self._failures += 1
+        self._failures, self._last_failure = self._failures + 1, failure.message
+        if failure.code in DENIED and not self._has_retried_denial and self._ops.shared.nodes().recover_from_denial():
+            self._has_retried_denial = True
+            return
         if failure.reason == "WATCH_TOO_LARGE" and self.ready:
             # The watch has fitted before, so other clients' watches may be the cause.
             log.warning("%s; the watch keeps trying", self._error(failure, node))

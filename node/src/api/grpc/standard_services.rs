@@ -54,6 +54,8 @@ impl StandardServices {
             Builder::configure()
                 .register_encoded_file_descriptor_set(DESCRIPTORS)
                 .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
+                // The types of error details, such as `ErrorInfo`.
+                .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
                 // Without explicit names, reflection would list every service in the descriptors.
                 .with_service_name(service)
                 .with_service_name(health_server::SERVICE_NAME)

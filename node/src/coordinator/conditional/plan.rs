@@ -195,6 +195,7 @@ impl Planner {
             outcome: None,
             info: Some(self.info(fencing_token(dot))),
             typed: command.reply_type().map(value).map(data_types::typed_value),
+            expires_in_ms: 0,
         })
     }
 

@@ -128,24 +128,22 @@ fn read_rules(rings: &ActiveRings, policy: &BucketPolicy) -> Result<v1::ReadRule
     })
 }
 
-/// Reads the CRDT value after a write whose coordinator does not have the complete value. The write has
-/// already succeeded, so a failed or timed-out read returns `None` instead of an error.
+/// Reads the CRDT value and its expiry after a write whose coordinator does not have the complete value. The
+/// write has already succeeded, so a failed or timed-out read returns `None` instead of an error.
 pub(super) async fn read_value(
     coordinator: &Arc<Coordinator>,
     key: &DataKey,
     bucket_version: u64,
     deadline: Deadline,
-) -> Option<v1::TypedValue> {
+) -> Option<(v1::TypedValue, u64)> {
     let get = v1::GetRequest {
         bucket: key.bucket().to_owned(),
         key: key.key(),
         bucket_version,
         ..v1::GetRequest::default()
     };
-    read(coordinator, get, ReadPurpose::Get, deadline)
-        .await
-        .ok()?
-        .typed
+    let current = read(coordinator, get, ReadPurpose::Get, deadline).await.ok()?;
+    Some((current.typed?, current.typed_expires_at_ms))
 }
 
 /// The use of a read's result.

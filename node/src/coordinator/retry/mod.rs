@@ -195,7 +195,7 @@ pub(super) async fn replay_delete(
             ..v1::WriteOutcome::default()
         }),
         info: absent.info.clone(),
-        typed: None,
+        ..WriteReply::default()
     }))
 }
 

@@ -379,14 +379,21 @@ pub(super) async fn apply(
         write.context.without(&overwritten)
     };
     let context = encode_context(rings, key.hash(), kind, seen);
-    let typed = match write.value {
-        Some(value) => Some(data_types::typed_value(value)),
+    let value = match write.value {
+        Some((value, expires_at_ms)) => Some((data_types::typed_value(value), expires_at_ms)),
         None if returns_value => {
             Box::pin(read::read_value(coordinator, &key, bucket_version, deadline)).await
         }
         None => None,
     };
+    let (typed, expires_at_ms) = value.unzip();
+    let remaining_ms = |at_ms: u64| {
+        at_ms
+            .saturating_sub(coordinator.replica.cluster.clock.now_ms())
+            .max(1)
+    };
     Ok(WriteReply {
+        expires_in_ms: expires_at_ms.filter(|at_ms| *at_ms > 0).map_or(0, remaining_ms),
         context,
         outcome: Some(write.outcome),
         info: Some(response_info(&write.served_by, bucket_version)),

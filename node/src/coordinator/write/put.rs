@@ -51,7 +51,7 @@ pub(crate) struct QuorumWrite {
     pub(crate) outcome: v1::WriteOutcome,
     pub(crate) served_by: ServedBy,
     /// The resulting CRDT value, if the client requested it and this node has the complete value.
-    pub(crate) value: Option<ValueView>,
+    pub(crate) value: Option<ResultingValue>,
 }
 
 /// The result of the steps that precede a write's replication.
@@ -85,7 +85,7 @@ enum PutInput {
         delta: Bytes,
         receipt: Option<Receipt>,
         replaced: Option<RecordSummary>,
-        value: Option<ValueView>,
+        value: Option<ResultingValue>,
         committed: PendingInput,
     },
     /// The local writer rejected the write with an error that is returned to the client.
@@ -183,7 +183,7 @@ struct RunningPut {
     /// The local replica's previous record, if the write supersedes it completely.
     replaced: Option<RecordSummary>,
     /// The resulting CRDT value, if the client requested it and this node has the complete value.
-    value: Option<ValueView>,
+    value: Option<ResultingValue>,
     /// Registers the write for replication to other regions, from the time at which it has its dot.
     notification: PendingNotification,
     /// True if this node stores the write as a hint, which other regions cannot pull.
@@ -488,6 +488,9 @@ async fn peer_result(
     }
 }
 
+/// A CRDT's value after an update, and its expiry in Unix milliseconds, which is 0 if it never expires.
+type ResultingValue = (ValueView, u64);
+
 /// Returns the value that a CRDT update has produced, if the reply includes it. The delta holds the whole
 /// value.
 async fn resulting_value(
@@ -495,10 +498,20 @@ async fn resulting_value(
     key: &DataKey,
     reply_type: Option<DataType>,
     delta: &KeyState,
-) -> Option<ValueView> {
+) -> Option<ResultingValue> {
     let (data_type, cost, delta) = (reply_type?, delta.value_bytes(), delta.clone());
     let now_ms = replica.cluster.clock.expired_until_ms();
-    let view = move || crdt::resolve(data_type, &delta, now_ms).view();
+    let expiries = delta
+        .live(now_ms)
+        .into_iter()
+        .map(|(_, sibling)| sibling.expires_at_ms);
+    let expires_at_ms = expiries.max_by_key(|at_ms| at_ms.unwrap_or(u64::MAX)).flatten();
+    let view = move || {
+        (
+            crdt::resolve(data_type, &delta, now_ms).view(),
+            expires_at_ms.unwrap_or(0),
+        )
+    };
     offload::decode(&replica.records, key, cost, view).await.ok()
 }
 
@@ -617,7 +630,7 @@ fn finish(
     context: Option<Seen>,
     outcome: WriteOutcome,
     served_by: ServedBy,
-    value: Option<ValueView>,
+    value: Option<ResultingValue>,
 ) -> Result<QuorumWrite, Failure> {
     let reported = v1::WriteOutcome {
         state: v1::write_outcome::State::Applied.into(),

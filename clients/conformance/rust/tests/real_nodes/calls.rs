@@ -198,3 +198,36 @@ async fn ping_needs_the_read_quorum_of_its_client() {
     assert_eq!(all_replicas.ping().await.unwrap_err().reason(), "QUORUM_NOT_MET");
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn denial_is_final_only_with_freshly_read_credentials() {
+    let _exclusive = dynamo_test_cluster::lock_exclusive().await;
+    let ring = dynamo_test_cluster::ProcessCluster::start_with(1, 1, |settings| settings.tls = true).await;
+    for call in ["get", "batch", "watch"] {
+        let directory = ring.scratch_dir().join(call);
+        std::fs::create_dir(&directory).unwrap();
+        let copy =
+            |name| std::fs::copy(ring.credentials().unwrap().join(name), directory.join(name)).unwrap();
+        copy("ca.crt");
+        let timeout = dynamo_test_support::deadline();
+        let builder = dynamo_client::Client::builder()
+            .endpoints(ring.endpoints())
+            .credentials(&directory);
+        // This interval also applies to the periodic reload of the credentials.
+        let builder = builder.probe_interval(Duration::from_hours(1));
+        let client = builder
+            .deadline(timeout)
+            .attempt_timeout(timeout / 4)
+            .build()
+            .unwrap();
+        let read = async || match call {
+            "get" => client.find("a").await,
+            "batch" => client.batch_find(["a"], &ReadOptions::default()).await.remove(0),
+            _ => client.watch("a").next().await.unwrap(),
+        };
+        assert_eq!(read().await.unwrap_err().reason(), "NO_IDENTITY", "{call}");
+        copy("tls.crt");
+        copy("tls.key");
+        assert!(read().await.unwrap().is_absent(), "{call}");
+    }
+}

@@ -1,8 +1,8 @@
 //! Runs the programs of `clients/rust/README.md`, which `build.rs` extracts.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
-use dynamo_client::{Conflict, Error};
+use dynamo_client::{Client, Conflict, Error};
 use dynamo_test_support::until;
 use futures::future::join_all;
 
@@ -31,18 +31,21 @@ mod session_store {
     pub(super) const MAIN: super::Main = main;
 
     pub(super) async fn check_parallel_requests(sessions: &Client, id: &str) {
-        let requests = || super::join_all((0..30).map(|_| current_user(sessions, id)));
+        let requests = || super::join_all((0..6).map(|_| current_user(sessions, id)));
         for cookie in [String::new(), "x".repeat(5000)] {
             assert_eq!(current_user(sessions, &cookie).await.unwrap(), None);
             log_out(sessions, &cookie).await.unwrap();
         }
         log_in(sessions, id, "alice").await.unwrap();
+        assert!(save(sessions, id, "bob").await.unwrap());
         for user in requests().await {
-            assert_eq!(user.unwrap().as_deref(), Some("alice"));
+            assert_eq!(user.unwrap().as_deref(), Some("bob"));
         }
-        let (users, logout) = tokio::join!(requests(), log_out(sessions, id));
-        logout.unwrap();
+        let (users, saved, logout) =
+            tokio::join!(requests(), save(sessions, id, "eve"), log_out(sessions, id));
+        saved.and(logout).unwrap();
         assert!(users.iter().all(Result::is_ok), "{users:?}");
+        assert!(!save(sessions, id, "eve").await.unwrap());
         for user in requests().await {
             assert_eq!(user.unwrap(), None);
         }
@@ -55,11 +58,15 @@ mod shopping_cart {
     pub(super) const MAIN: super::Main = main;
 
     pub(super) async fn check_parallel_requests(carts: &Client, user: &str) {
-        let items: BTreeSet<String> = (0..12).map(|index| format!("item-{index}")).collect();
-        for result in super::join_all(items.iter().map(|item| add_item(carts, user, item))).await {
+        for result in super::join_all((0..4).map(|_| add(carts, user, "eggs", 2))).await {
             result.unwrap();
         }
-        assert_eq!(union(carts.find(user).await.unwrap().values()), items);
+        assert_eq!(quantities(carts, user).await.unwrap()["eggs"], 8);
+        for result in super::join_all((0..2).map(|_| set_quantity(carts, user, "eggs", 3))).await {
+            result.unwrap();
+        }
+        add(carts, user, "eggs", 1).await.unwrap();
+        assert_eq!(quantities(carts, user).await.unwrap()["eggs"], 4);
     }
 }
 
@@ -69,57 +76,45 @@ mod rate_limiter {
     pub(super) const MAIN: super::Main = main;
 
     pub(super) async fn check_parallel_requests(limits: &Client, user: &str) {
-        for result in super::join_all((0..REQUESTS_PER_HOUR).map(|_| is_allowed(limits, user))).await {
-            assert!(result.unwrap());
+        for result in super::join_all((0..4).map(|_| retry_after(limits, user))).await {
+            assert_eq!(result.unwrap(), None);
         }
-        assert_eq!(limits.counter(user).get().await.unwrap(), REQUESTS_PER_HOUR);
+        assert_eq!(limits.counter(user).get().await.unwrap(), 4);
         assert!(crate::expiry(limits, user).await.is_some());
+        let rest = limits.counter(user).initial_ttl(Duration::from_hours(1));
+        rest.add(REQUESTS_PER_HOUR).await.unwrap();
         // The coordinator may lag behind the other replicas.
-        dynamo_test_support::until("a request is denied", async || {
-            !is_allowed(limits, user).await.unwrap()
+        super::until("a request is rejected for less than a whole window", async || {
+            let remaining = retry_after(limits, user).await.unwrap();
+            remaining.is_some_and(|remaining| remaining < Duration::from_hours(1))
         })
         .await;
-        let count = limits.counter(user).get().await.unwrap();
-        assert!(count <= 2 * REQUESTS_PER_HOUR, "{count} requests were needed");
     }
 }
 
-mod lease {
-    include!(concat!(env!("OUT_DIR"), "/lease.rs"));
+mod lock {
+    include!(concat!(env!("OUT_DIR"), "/lock.rs"));
 
     pub(super) const MAIN: super::Main = main;
 
-    pub(super) async fn check_parallel_requests(leases: &Client, name: &str) {
-        let (none, hour) = (Context::none(), Duration::from_hours(1));
-        let owners: Vec<String> = (0..8).map(|index| format!("worker-{index}")).collect();
-        let results =
-            super::join_all(owners.iter().map(|owner| hold(leases, name, owner, &none, hour))).await;
-        let holders = owners.iter().zip(results);
-        let mut holders: Vec<_> = holders
-            .filter_map(|(owner, lease)| Some((owner, lease.unwrap()?)))
-            .collect();
-        assert_eq!(holders.len(), 1, "{holders:?}");
-        let (owner, acquired) = holders.remove(0);
-
-        // The holder renews the lease for a moment, and is then paused until it has expired.
-        let renewal = hold(leases, name, owner, &acquired.context, Duration::from_millis(50));
-        let stale = renewal.await.unwrap().unwrap();
-        assert!(stale.fencing_token() > acquired.fencing_token());
-        let mut resource = Resource::default();
-        assert!(resource.admit(stale.fencing_token()));
-        let mut successor = None;
-        dynamo_test_support::until("the lease has expired", async || {
-            successor = hold(leases, name, "successor", &none, hour).await.unwrap();
-            successor.is_some()
-        })
-        .await;
-        let successor = successor.unwrap();
-        assert!(resource.admit(successor.fencing_token()));
-        assert!(!resource.admit(stale.fencing_token()));
-        assert_eq!(hold(leases, name, owner, &stale.context, hour).await, Ok(None));
-        assert_eq!(release(leases, name, &stale).await, Ok(false));
-        assert_eq!(release(leases, name, &successor).await, Ok(true));
-        assert!(leases.get_linearizable(name).await.unwrap().is_absent());
+    pub(super) async fn check_parallel_requests(locks: &Client, name: &str) {
+        let (is_held, highest) = (std::cell::Cell::new(false), std::cell::Cell::new(0));
+        let work = async |token| {
+            assert!(!is_held.replace(true), "two holders overlap");
+            assert!(highest.replace(token) < token);
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            is_held.set(false);
+        };
+        for result in super::join_all((0..3).map(|_| exclusively(locks, name, &work))).await {
+            result.unwrap();
+        }
+        // With this TTL, only a release can free the lock in time.
+        let patient = || locks.lock_with(name, Duration::from_hours(1), std::future::pending());
+        for micros in [0, 1000, 5000] {
+            let _ = tokio::time::timeout(Duration::from_micros(micros), patient()).await;
+        }
+        let lock = dynamo_test_support::within_deadline("cancelled calls release the lock", patient());
+        lock.await.unwrap().release().await.unwrap();
     }
 }
 
@@ -136,7 +131,7 @@ async fn every_example_runs() {
         ("session_store", session_store::MAIN),
         ("shopping_cart", shopping_cart::MAIN),
         ("rate_limiter", rate_limiter::MAIN),
-        ("lease", lease::MAIN),
+        ("lock", lock::MAIN),
         ("watch", watch::MAIN),
     ];
     assert_eq!(examples.map(|(name, _)| name).join(" "), env!("README_EXAMPLES"));
@@ -164,27 +159,55 @@ async fn every_example_runs() {
     cluster.stop().await;
 }
 
+/// With `KV_TEST_DEFAULT_TIMEOUTS` set, the client has the default timeouts, which a busy machine can exceed.
 #[tokio::test(flavor = "multi_thread")]
-async fn recipes_are_correct_with_parallel_requests_and_with_a_frozen_node() {
+async fn recipes_survive_a_rolling_restart_and_a_killed_and_a_frozen_node() {
     let mut cluster = Cluster::start().await;
     let sessions = cluster.bucket("sessions", Conflict::LastWriteWins).await;
-    let carts = cluster.bucket("carts", Conflict::Siblings).await;
+    let carts = cluster.bucket("baskets", Conflict::Map).await;
     let limits = cluster.bucket("limits", Conflict::Counter).await;
-    let leases = cluster.client.with_bucket("leases");
-    let check_recipes = async |phase: &str| {
-        // Several keys, so that the frozen node is likely to be the first primary of one.
-        for index in 0..4 {
-            let key = format!("{phase}-{index}");
-            session_store::check_parallel_requests(&sessions, &key).await;
-            shopping_cart::check_parallel_requests(&carts, &key).await;
-            rate_limiter::check_parallel_requests(&limits, &key).await;
-            lease::check_parallel_requests(&leases, &key).await;
+    let mut builder = Client::builder().endpoints(cluster.ring.endpoints());
+    if std::env::var_os("KV_TEST_DEFAULT_TIMEOUTS").is_none() {
+        builder = builder.deadline(dynamo_test_support::deadline());
+        builder = builder.attempt_timeout(std::time::Duration::from_secs(2));
+    }
+    let client = builder.connect().await.unwrap();
+    let [sessions, carts, limits] = [sessions, carts, limits].map(|one| client.with_bucket(one.bucket()));
+    let (rounds, is_done) = (Cell::new(0), Cell::new(false));
+    let load = async {
+        while !is_done.get() {
+            let key = format!("round-{}", rounds.get());
+            tokio::join!(
+                Box::pin(session_store::check_parallel_requests(&sessions, &key)),
+                Box::pin(shopping_cart::check_parallel_requests(&carts, &key)),
+                Box::pin(rate_limiter::check_parallel_requests(&limits, &key)),
+                Box::pin(lock::check_parallel_requests(&client, &key)),
+            );
+            rounds.set(rounds.get() + 1);
         }
     };
-    Box::pin(check_recipes("healthy")).await;
-
-    let member = cluster.ring.nodes()[2].member().to_owned();
-    cluster.ring.pause(&member).unwrap();
-    Box::pin(check_recipes("frozen")).await;
+    let full_round = async || {
+        let target = rounds.get() + 2;
+        until("the recipes complete a round", async || rounds.get() >= target).await;
+    };
+    let faults = async {
+        let ring = &mut cluster.ring;
+        for node in ["node-1", "node-2", "node-3"] {
+            full_round().await;
+            ring.stop(node).await.unwrap();
+            ring.start_nodes(node).await.unwrap();
+        }
+        full_round().await;
+        ring.kill("node-1").await.unwrap();
+        full_round().await;
+        ring.start_nodes("node-1").await.unwrap();
+        full_round().await;
+        ring.pause("node-2").unwrap();
+        full_round().await;
+        ring.resume("node-2").unwrap();
+        full_round().await;
+        is_done.set(true);
+    };
+    tokio::join!(Box::pin(load), Box::pin(faults));
     cluster.stop().await;
 }

@@ -617,6 +617,7 @@ impl KeyValue for Service {
                 typed.expires_at_ms = self.0.state.expiry(request.expires_at_ms, typed.version);
             }
             Ok(v1::UpdateResponse {
+                expires_in_ms: 0,
                 context: State::context([typed.version]),
                 outcome: Some(applied()),
                 info: Some(self.info(&request.bucket, &request.key, true)),

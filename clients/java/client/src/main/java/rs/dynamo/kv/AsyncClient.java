@@ -60,6 +60,14 @@ public final class AsyncClient extends Values<CompletableFuture<Found>> {
         return bucket.start(Writes.delete(seen));
     }
 
+    public CompletableFuture<Boolean> putIfPresent(String key, String value, Duration ttl) {
+        return bucket.start(Updates.putIfPresent(key, ByteString.copyFromUtf8(value), ttl));
+    }
+
+    public CompletableFuture<Boolean> putIfPresent(String key, byte[] value, Duration ttl) {
+        return bucket.start(Updates.putIfPresent(key, ByteString.copyFrom(value), ttl));
+    }
+
     public CompletableFuture<Void> ensureBucket(Policy policy) {
         return ensureBucket(policy, null);
     }
@@ -121,6 +129,10 @@ public final class AsyncClient extends Values<CompletableFuture<Found>> {
 
         public CompletableFuture<Long> add(long by, DynamoException again) {
             return bucket.start(Crdts.increment(key, by, expiry, again));
+        }
+
+        public CompletableFuture<WindowCount> addInWindow(long by, Duration window) {
+            return bucket.start(Crdts.incrementInWindow(key, by, expiry, window));
         }
 
         public CompletableFuture<Long> get() {

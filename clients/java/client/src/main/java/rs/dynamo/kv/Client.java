@@ -145,6 +145,35 @@ public final class Client extends Values<Found> implements AutoCloseable {
     }
 
     /**
+     * Replaces a key's value only if it has one, and returns whether it has written. A session that is saved with this
+     * call stays ended after a logout, also a concurrent one. The TTL may be null; it and the errors are as for {@code
+     * updateAtomic}.
+     */
+    public boolean putIfPresent(String key, String value, Duration ttl) {
+        return bucket.await(Updates.putIfPresent(key, ByteString.copyFromUtf8(value), ttl));
+    }
+
+    public boolean putIfPresent(String key, byte[] value, Duration ttl) {
+        return bucket.await(Updates.putIfPresent(key, ByteString.copyFrom(value), ttl));
+    }
+
+    /**
+     * Takes a lock, and waits up to {@code timeout} while it is held or the cluster is unavailable. The lock is the key
+     * {@code name} of this bucket, which must get no other writes. It is not reentrant. After an interrupt, the call
+     * awaits a write in flight and undoes it.
+     *
+     * @throws ConflictException if the lock is still held at the timeout
+     */
+    public HeldLock lock(String name, Duration timeout) {
+        return lock(name, timeout, HeldLock.TTL_DEFAULT);
+    }
+
+    /** Like {@link #lock(String, Duration)}, for a lock that outlives a crashed holder by {@code ttl} instead of 15 s. */
+    public HeldLock lock(String name, Duration timeout, Duration ttl) {
+        return HeldLock.acquire(new Lease(bucket, Objects.requireNonNull(name, "name"), ttl), timeout);
+    }
+
+    /**
      * Creates the bucket's policy if it has none. Call it at startup. Creating a policy needs the {@code admin} right.
      *
      * @throws InvalidException with the reason {@code OTHER_POLICY}, if the bucket has another conflict rule
@@ -239,6 +268,11 @@ public final class Client extends Values<Found> implements AutoCloseable {
          */
         public long add(long by, DynamoException again) {
             return bucket.await(Crdts.increment(key, by, expiry, again));
+        }
+
+        /** Like {@link #add(long)} with {@code window} as the initial TTL. Also returns the rest of the window. */
+        public WindowCount addInWindow(long by, Duration window) {
+            return bucket.await(Crdts.incrementInWindow(key, by, expiry, window));
         }
 
         /** Returns the value, or 0 if the key is absent. */

@@ -7,7 +7,9 @@ public final class ConflictException extends DynamoException {
     private final transient Found current;
 
     ConflictException(Found current, Details details) {
-        super(current.isPresent() ? "the key has a conflicting value" : "the key was deleted or has expired", details);
+        super(
+                current.isPresent() ? "the key already exists or has changed" : "the key was deleted or has expired",
+                details);
         this.current = current;
     }
 

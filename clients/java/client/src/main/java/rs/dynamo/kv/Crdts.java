@@ -3,6 +3,7 @@ package rs.dynamo.kv;
 import static java.util.concurrent.CompletableFuture.completedFuture;
 
 import com.google.protobuf.ByteString;
+import java.time.Duration;
 import java.util.Collections;
 import java.util.LinkedHashSet;
 import java.util.List;
@@ -10,6 +11,7 @@ import java.util.Locale;
 import java.util.Objects;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.BiFunction;
 import java.util.function.Function;
 import java.util.function.UnaryOperator;
 import rs.dynamo.kv.Bucket.Call;
@@ -80,14 +82,28 @@ final class Crdts {
 
     /** {@code again} is the failure of the call that this call retries, or null. */
     static Call<Long> increment(String key, long by, Expiry expiry, DynamoException again) {
+        return increment(key, by, expiry, again, (count, expiresInMs) -> count);
+    }
+
+    static Call<WindowCount> incrementInWindow(String key, long by, Expiry options, Duration window) {
+        var expiry = new Expiry(options.ttl(), Objects.requireNonNull(window, "window"));
+        BiFunction<Long, Long, WindowCount> result = (count, expiresInMs) ->
+                new WindowCount(count, expiresInMs == 0 ? window : Duration.ofMillis(expiresInMs));
+        return increment(key, by, expiry, null, result);
+    }
+
+    /** {@code result} receives the counter's value and the response's {@code expires_in_ms}. */
+    private static <T> Call<T> increment(
+            String key, long by, Expiry expiry, DynamoException again, BiFunction<Long, Long, T> result) {
         return Writes.call("counter_add", key, op -> {
             var request = retryableRequest(op, expiry, again).setIncrement(by).setReturnValue(true);
-            // The node omits the value if its own read after the update fails.
-            return send(op, request)
-                    .thenCompose(reply -> reply.hasTyped()
-                            ? completedFuture(reply.getTyped())
-                            : Reads.read(op).thenApply(found -> found.reply.getTyped()))
-                    .thenApply(Kv.TypedValue::getCounter);
+            return send(op, request).thenCompose(reply -> {
+                // The node omits the value if its own read after the update fails.
+                var typed = reply.hasTyped()
+                        ? completedFuture(reply.getTyped())
+                        : Reads.read(op).thenApply(found -> found.reply.getTyped());
+                return typed.thenApply(value -> result.apply(value.getCounter(), reply.getExpiresInMs()));
+            });
         });
     }
 

@@ -93,6 +93,10 @@ record Failure(Code code, String message, String reason, Outcome outcome, String
         return code == Code.UNAUTHENTICATED || isForeignCluster();
     }
 
+    boolean isDenial() {
+        return code == Code.UNAUTHENTICATED || code == Code.PERMISSION_DENIED;
+    }
+
     boolean isOverload() {
         return reason.equals(OVERLOADED);
     }

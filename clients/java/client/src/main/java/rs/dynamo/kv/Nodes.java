@@ -47,6 +47,7 @@ final class Nodes {
     private volatile Tls tls;
     private CompletableFuture<Void> pendingRefresh = completedFuture(null);
     private long refreshedAt = System.nanoTime() - STALE_AGE;
+    private long deniedAt = System.nanoTime() - REFRESH_INTERVAL;
     private boolean closed;
 
     Nodes(Endpoints endpoints, Resolver resolver) {
@@ -91,18 +92,41 @@ final class Nodes {
 
     private void refresh() {
         hasRecentFailure = false;
-        Tls currentTls = tls;
-        try {
-            currentTls = tls == null ? null : endpoints.credentials().tls(tls);
-        } catch (InvalidException partiallyRotated) {
-            // The previous credentials remain valid for a while.
-            hasRecentFailure = true;
-        }
+        Tls currentTls = readTls();
         var resolved = new LinkedHashMap<InetSocketAddress, HostPort>();
         for (HostPort hostPort : endpoints.hostPorts()) {
             addresses(hostPort).forEach(address -> resolved.putIfAbsent(address, hostPort));
         }
         replaceNodes(resolved, currentTls);
+    }
+
+    private Tls readTls() {
+        Tls previous = tls;
+        try {
+            return previous == null ? null : endpoints.credentials().tls(previous);
+        } catch (InvalidException partiallyRotated) {
+            // The previous credentials remain valid for a while.
+            hasRecentFailure = true;
+            return previous;
+        }
+    }
+
+    /**
+     * Reads the credentials again and replaces all connections, unless the credentials are unchanged and an earlier
+     * denial has done that recently. Returns false if the client has no credentials.
+     */
+    synchronized boolean recoverFromDenial() {
+        Tls currentTls = readTls();
+        if (currentTls != null && (currentTls != tls || System.nanoTime() - deniedAt >= REFRESH_INTERVAL)) {
+            deniedAt = System.nanoTime();
+            List<Node> old = all;
+            all = old.stream()
+                    .map(node -> new Node(node.hostPort, node.address, currentTls))
+                    .toList();
+            tls = currentTls;
+            old.forEach(Node::close);
+        }
+        return currentTls != null;
     }
 
     List<InetSocketAddress> resolve(HostPort hostPort) throws UnknownHostException {

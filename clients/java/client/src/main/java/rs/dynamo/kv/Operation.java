@@ -63,6 +63,8 @@ final class Operation {
     private Failure lastFailureWithReason;
     /** True if a retry of the last attempt is exempt from the retry budget. */
     private boolean isRetryFree;
+    /** True once a denial is retried with freshly read credentials. The next denial is final. */
+    private boolean hasRetriedDenial;
 
     Operation(Bucket bucket, Bucket.Call<?> call, Executor executor) {
         this.bucket = bucket;
@@ -197,6 +199,11 @@ final class Operation {
         lastFailure = failure;
         if (!failure.reason().isEmpty()) {
             lastFailureWithReason = failure;
+        }
+        if (failure.isDenial() && !hasRetriedDenial && cluster.nodes.recoverFromDenial()) {
+            hasRetriedDenial = true;
+            route.retryAtEndpoints(failure);
+            return completedFuture(null);
         }
         long pause = backoff.nextNanos();
         if (!failure.isRetryable()

@@ -18,6 +18,9 @@ final class Updates {
     /** Rounds of merging siblings. The next update merges any that remain. */
     private static final int MERGE_ROUNDS_MAX = 8;
 
+    /** The {@code expires_at_ms} of a value that never expires, even in a bucket with a TTL: 2^64 - 1. */
+    private static final long NO_EXPIRY_MS = -1;
+
     private final Operation op;
     /** Pauses between rounds of merging, so that concurrent writers spread out. */
     private final Backoff backoff = new Backoff(10, 500);
@@ -26,7 +29,7 @@ final class Updates {
     /** The expiry to keep, in Unix milliseconds, or 0 for none. */
     private long expiresAtMs;
 
-    /** Computes a write from a read. */
+    /** Computes a write from a read. In a compare-and-swap loop, null ends the loop without a write. */
     private interface Plan extends Function<Found, Kv.PutRequest.Builder> {}
 
     private Updates(Operation op) {
@@ -46,6 +49,18 @@ final class Updates {
             var updates = new Updates(op);
             Plan plan = updates.plan(modify, expiry.toMillis(op), true);
             return Reads.readLinearizable(op).thenCompose(first -> updates.swap(first, plan, false));
+        });
+    }
+
+    /** Replaces a value unless it is absent, or was deleted concurrently with its last write. */
+    static Call<Boolean> putIfPresent(String key, ByteString value, Duration ttl) {
+        return Writes.call("put_if_present", key, op -> {
+            var updates = new Updates(op);
+            Plan replace = updates.plan(found -> value, new Expiry(ttl, null).toMillis(op), true);
+            Plan plan = found -> found.isPresent() && !found.deleted() ? replace.apply(found) : null;
+            return Reads.readLinearizable(op)
+                    .thenCompose(first -> updates.swap(first, plan, false))
+                    .thenApply(Objects::nonNull);
         });
     }
 
@@ -120,7 +135,9 @@ final class Updates {
             op.restartTimeout();
             var request = Writes.putRequest(op, value, found.reply.getContext(), millis.ttl());
             if (millis.initialTtl() > 0) {
-                return found.isAbsent() ? request.setTtlMs(millis.initialTtl()) : request.setExpiresAtMs(expiresAtMs);
+                return found.isAbsent()
+                        ? request.setTtlMs(millis.initialTtl())
+                        : request.setExpiresAtMs(expiresAtMs == 0 ? NO_EXPIRY_MS : expiresAtMs);
             }
             return millis.ttl() > 0 ? request : request.setDefaultExpiresAtMs(expiresAtMs);
         };
@@ -183,6 +200,9 @@ final class Updates {
      */
     private CompletableFuture<Found> swap(Found found, Plan plan, boolean readsAgain) {
         var request = plan.apply(found);
+        if (request == null) {
+            return completedFuture(null);
+        }
         // An empty context is the condition that the key has no value.
         return Writes.putIf(op, found.isAbsent() ? request.clearContext() : request)
                 .exceptionallyCompose(error -> {

@@ -40,6 +40,7 @@ final class Watcher {
 
     private boolean hasDeliveredValue;
     private boolean hasBeenReady;
+    private boolean hasRetriedDenial;
 
     /** The attempts in the current round over all nodes. */
     private final Map<Node, Integer> attemptsByNode = new HashMap<>();
@@ -215,6 +216,7 @@ final class Watcher {
             watch.publish(absent(name));
         }
         hasBeenReady = true;
+        hasRetriedDenial = false;
         stream.snapshotKeys = null;
         stream.node.markHealthy();
         nextRound(stream.node);
@@ -232,7 +234,9 @@ final class Watcher {
         watch.followed = 0;
         cancelStream();
         long pause = backoff.nextNanos();
-        if (!failure.isRetryable()) {
+        if (failure.isDenial() && !hasRetriedDenial && nodes.recoverFromDenial()) {
+            hasRetriedDenial = true;
+        } else if (!failure.isRetryable()) {
             var id = Details.NONE.id();
             var error = failure.exception(new Details(
                     operation(), bucket.name(), name, failure.reason(), failure.node(), attempts, null, id, null));

@@ -6,22 +6,28 @@ import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
+import static org.junit.jupiter.api.Assertions.fail;
 import static rs.dynamo.kv.Eventually.TIMEOUT;
 import static rs.dynamo.kv.Eventually.until;
 
 import java.io.ByteArrayOutputStream;
 import java.io.IOException;
 import java.io.PrintStream;
+import java.io.UncheckedIOException;
 import java.nio.file.Path;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.Collections;
-import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
-import java.util.Objects;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.function.Consumer;
 import java.util.function.IntFunction;
 import java.util.stream.IntStream;
+import java.util.stream.Stream;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
@@ -31,7 +37,7 @@ import rs.dynamo.kv.junit.Ring;
 /** Runs the examples of README.md. `clients/java/test installed` also runs the first one with the built artifacts. */
 @Ring(nodes = 3)
 class ReadmeTest {
-    private static final int REQUESTS = 12;
+    private static final int REQUESTS = 4;
 
     private static Map<String, ReadmeExample> examples;
 
@@ -58,88 +64,116 @@ class ReadmeTest {
         });
     }
 
+    /** The client has the default timeouts only with KV_TEST_DEFAULT_TIMEOUTS, because a busy machine can exceed them. */
     @Test
-    void recipesHandleParallelRequests(Client client) {
-        var kv = Eventually.withLongTimeouts(client);
-        checkRecipes(kv, () -> {});
-    }
-
-    @Test
-    void recipesHandleParallelRequestsWithFrozenNode(Client client, LocalRing ring) {
-        var kv = client.withTimeouts(TIMEOUT.multipliedBy(4), Duration.ofSeconds(2));
-        checkRecipes(kv, () -> ring.pause("node-3"));
-    }
-
-    @Test
-    void holderOfExpiredLeaseIsFencedOff(Client client) {
-        var kv = Eventually.withLongTimeouts(client);
-        var example = examples.get("Leases");
-        Object leases = example.newInstance(kv, Duration.ofHours(1));
-        var expired = (Found) example.call(example.newInstance(kv, Duration.ofMillis(200)), "acquire", "job", "paused");
-        until(() -> kv.getLinearizable("job").isAbsent());
-        var current = (Found) example.call(leases, "acquire", "job", "successor");
-        assertTrue(current.fencingToken() > expired.fencingToken());
-        assertThrows(ConflictException.class, () -> example.call(leases, "renew", expired));
-        assertThrows(ConflictException.class, () -> example.call(leases, "release", expired));
-        example.call(leases, "release", current);
-    }
-
-    private static void checkRecipes(Client kv, Runnable injectFault) {
-        String prefix = kv.bucket.name();
+    void recipesSurviveFaults(Client client, LocalRing ring) {
+        var setup = Eventually.withLongTimeouts(client);
+        String prefix = client.bucket.name();
+        Map.of("-sessions", Policy.LWW, "-baskets", Policy.MAP, "-limits", Policy.COUNTER)
+                .forEach((suffix, policy) -> setup.withBucket(prefix + suffix)
+                        .ensureBucket(policy, policy == Policy.LWW ? Duration.ofMinutes(30) : null));
+        var kv = System.getenv("KV_TEST_DEFAULT_TIMEOUTS") == null
+                ? client.withTimeouts(TIMEOUT.multipliedBy(4), Duration.ofSeconds(2))
+                : client.withTimeouts(Duration.ofSeconds(2), Duration.ofMillis(500));
         Object sessions = examples.get("Sessions").newInstance(kv.withBucket(prefix + "-sessions"));
         Object carts = examples.get("Carts").newInstance(kv.withBucket(prefix + "-baskets"));
-        Client limits = kv.withBucket(prefix + "-limits");
-        Object limiter = examples.get("RateLimiter").newInstance(limits, 5, Duration.ofHours(1));
-        injectFault.run();
-        checkSessions(examples.get("Sessions"), sessions);
-        checkCarts(examples.get("Carts"), carts);
-        checkRateLimiter(examples.get("RateLimiter"), limiter, limits);
-        checkLeases(examples.get("Leases"), examples.get("Leases").newInstance(kv, Duration.ofHours(1)));
+        Object limiter = examples.get("RateLimiter")
+                .newInstance(kv.withBucket(prefix + "-limits"), REQUESTS, Duration.ofHours(1));
+        var rounds = new AtomicInteger();
+        var isDone = new AtomicBoolean();
+        Runnable repeat = () -> {
+            for (; !isDone.get(); rounds.incrementAndGet()) {
+                String key = "round-" + rounds.get();
+                checkSessions(examples.get("Sessions"), sessions);
+                checkCarts(examples.get("Carts"), carts, key);
+                checkRateLimiter(examples.get("RateLimiter"), limiter, key);
+                checkLock(examples.get("Jobs"), kv, key, ring);
+            }
+        };
+        var load = CompletableFuture.runAsync(repeat, Threads.POOL);
+        var faults = new ArrayList<Runnable>(List.of(() -> {}));
+        for (String node : List.of("node-1", "node-2", "node-3")) {
+            faults.add(() -> {
+                ring.shutDown(node);
+                ring.restart(node);
+            });
+        }
+        faults.addAll(List.of(() -> ring.kill("node-1"), () -> ring.restart("node-1")));
+        faults.addAll(List.of(() -> ring.pause("node-2"), () -> ring.resume("node-2")));
+        try {
+            for (Runnable fault : faults) {
+                fault.run();
+                int target = rounds.get() + 2;
+                until(() -> rounds.get() >= target || load.isDone());
+            }
+        } finally {
+            isDone.set(true);
+            load.join();
+        }
     }
 
-    private static void checkLeases(ReadmeExample example, Object leases) {
-        long highest = 0;
-        for (int round = 0; round < 3; round++) {
-            var results = inParallel(i -> {
-                try {
-                    return example.call(leases, "acquire", "job", "worker-" + i);
-                } catch (ConflictException held) {
-                    return null;
-                }
-            });
-            var holders = results.stream().filter(Objects::nonNull).toList();
-            assertEquals(1, holders.size());
-            var lease = (Found) holders.get(0);
-            var renewed = (Found) example.call(leases, "renew", lease);
-            assertTrue(highest < lease.fencingToken() && lease.fencingToken() < renewed.fencingToken());
-            highest = renewed.fencingToken();
-            example.call(leases, "release", renewed);
+    private static void checkLock(ReadmeExample example, Client kv, String name, LocalRing ring) {
+        Object jobs = example.newInstance(kv);
+        var journal = Collections.synchronizedList(new ArrayList<Long>());
+        inParallel(i -> example.call(jobs, "exclusively", name, (Consumer<HeldLock>) lock -> {
+            journal.add(lock.token());
+            if (i == 0) {
+                assertEquals(4, tryWithDynamoctl(ring, kv.bucket.name(), name));
+            }
+            journal.add(lock.token());
+        }));
+        var expected = journal.stream().distinct().sorted().flatMap(token -> Stream.of(token, token));
+        assertEquals(expected.toList(), journal);
+        assertEquals(REQUESTS, Set.copyOf(journal).size());
+
+        Thread.currentThread().interrupt();
+        Consumer<HeldLock> never = lock -> fail("an interrupted caller got the lock");
+        assertThrows(UnavailableException.class, () -> example.call(jobs, "exclusively", name, never));
+        assertTrue(Thread.interrupted());
+        assertTrue(kv.getLinearizable(name).isAbsent());
+    }
+
+    /** Returns the exit code of one try to take the lock. */
+    private static int tryWithDynamoctl(LocalRing ring, String bucket, String name) {
+        String command = "dynamoctl lock %s --bucket %s --endpoint %s --timeout 1m --wait 0s -- true";
+        try {
+            var rival = new ProcessBuilder(
+                    command.formatted(name, bucket, ring.endpoint()).split(" "));
+            return rival.start().onExit().join().exitValue();
+        } catch (IOException error) {
+            throw new UncheckedIOException(error);
         }
     }
 
     private static void checkSessions(ReadmeExample example, Object sessions) {
         Object token = example.call(sessions, "login", "alice");
-        assertEquals(Collections.nCopies(REQUESTS, "alice"), inParallel(i -> example.call(sessions, "userOf", token)));
-        inParallel(i -> example.call(sessions, i == REQUESTS / 2 ? "logout" : "userOf", token));
+        assertEquals(true, example.call(sessions, "save", token, "bob"));
+        assertEquals(Collections.nCopies(REQUESTS, "bob"), inParallel(i -> example.call(sessions, "userOf", token)));
+        inParallel(i -> i % 2 == 0
+                ? example.call(sessions, "save", token, "eve")
+                : example.call(sessions, i == 1 ? "logout" : "userOf", token));
+        assertEquals(false, example.call(sessions, "save", token, "eve"));
         inParallel(i -> example.call(sessions, "userOf", token)).forEach(user -> assertNull(user));
         assertNull(example.call(sessions, "userOf", ""));
         example.call(sessions, "logout", "");
     }
 
-    private static void checkCarts(ReadmeExample example, Object carts) {
-        inParallel(i -> example.call(carts, "add", "alice", "item-" + i, 2));
-        var expected = new HashMap<String, Long>();
-        IntStream.range(0, REQUESTS).forEach(i -> expected.put("item-" + i, 2L));
-        assertEquals(expected, example.call(carts, "items", "alice"));
+    private static void checkCarts(ReadmeExample example, Object carts, String user) {
+        inParallel(i -> example.call(carts, "add", user, i % 2 == 0 ? "eggs" : "tea", 2));
+        inParallel(i -> example.call(carts, "setQuantity", user, "eggs", 3));
+        example.call(carts, "add", user, "eggs", 2);
+        assertEquals(Map.of("eggs", 5L, "tea", 4L), example.call(carts, "quantities", user));
     }
 
-    private static void checkRateLimiter(ReadmeExample example, Object limiter, Client limits) {
-        // Concurrent requests may exceed the limit, but none is rejected below it.
-        assertTrue(Collections.frequency(inParallel(i -> example.call(limiter, "allow", "alice")), true) >= 5);
-        assertEquals(REQUESTS, limits.counter("alice").get());
-        assertTrue(limits.get("alice").expiresAt().isPresent());
-        until(() -> example.call(limiter, "allow", "alice").equals(false));
-        assertEquals(true, example.call(limiter, "allow", "bob"));
+    private static void checkRateLimiter(ReadmeExample example, Object limiter, String user) {
+        assertEquals(
+                Collections.nCopies(REQUESTS, Duration.ZERO),
+                inParallel(i -> example.call(limiter, "retryAfter", user)));
+        // The coordinator may lag behind the other replicas.
+        until(() -> {
+            long minutes = ((Duration) example.call(limiter, "retryAfter", user)).toMinutes();
+            return minutes > 50 && minutes < 60;
+        });
     }
 
     private static List<Object> inParallel(IntFunction<Object> request) {

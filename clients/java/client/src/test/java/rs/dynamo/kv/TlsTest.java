@@ -10,6 +10,7 @@ import java.net.InetAddress;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.nio.file.StandardCopyOption;
+import java.util.function.Function;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
 import rs.dynamo.kv.junit.LocalRing;
@@ -40,6 +41,27 @@ class TlsTest {
             assertEquals(
                     "INVALID_TOKEN",
                     assertThrows(DeniedException.class, () -> kv.get("a")).reason());
+        }
+    }
+
+    @Test
+    void callRetriesDenialWithFreshCredentials(LocalRing ring) throws IOException {
+        checkDenial(ring, kv -> kv.get("a"));
+    }
+
+    @Test
+    void watchRetriesDenialWithFreshCredentials(LocalRing ring) throws IOException {
+        checkDenial(ring, kv -> kv.watch("a").iterator().next());
+    }
+
+    private void checkDenial(LocalRing ring, Function<Client, Found> read) throws IOException {
+        copy(ring, "ca.crt", "ca.crt");
+        try (var client = ring.builder().credentials(directory).open()) {
+            var kv = Eventually.withLongTimeouts(client);
+            assertThrows(DeniedException.class, () -> read.apply(kv));
+            copy(ring, "tls.key", "tls.key");
+            copy(ring, "tls.crt", "tls.crt");
+            assertTrue(read.apply(kv).isAbsent());
         }
     }
 

@@ -1,6 +1,7 @@
 package rs.dynamo.kv;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
 
 import com.google.gson.GsonBuilder;
 import java.io.BufferedReader;
@@ -17,6 +18,7 @@ import java.util.Locale;
 import java.util.Map;
 import java.util.Objects;
 import java.util.TreeSet;
+import java.util.concurrent.CompletableFuture;
 
 /** The conformance test driver specified in clients/conformance/README.md. */
 final class VectorProgram {
@@ -49,6 +51,10 @@ final class VectorProgram {
             String conflict,
             int take,
             long pause_ms,
+            long wait_ms,
+            long hold_ms,
+            long cancel_ms,
+            long window_ms,
             Map<String, Object> quorum) {}
 
     private record Change(
@@ -107,6 +113,16 @@ final class VectorProgram {
             case "get_and_touch" -> found(kv.getAndTouch(key, ttl, line.tolerance()));
             case "counter_add" ->
                 Map.of("number", withTtls(kv.counter(key), line).add(line.by()));
+            case "counter_add_in_window" -> {
+                var counted = kv.counter(key).addInWindow(line.by(), duration(line.window_ms()));
+                yield Map.of(
+                        "number",
+                        counted.count(),
+                        "remaining_ms",
+                        counted.remaining().toMillis());
+            }
+            case "put_if_present" -> Map.of("written", kv.putIfPresent(key, line.value(), ttl));
+            case "lock" -> lock(kv, line);
             case "counter_get" -> Map.of("number", kv.counter(key).get());
             case "set_add" -> done(() -> withTtls(kv.set(key), line).add(line.members()));
             case "set_remove" -> done(() -> kv.set(key).remove(line.members()));
@@ -140,6 +156,29 @@ final class VectorProgram {
             case "watch_prefix" -> collectEvents(kv.watchPrefix(line.prefix()), line);
             default -> throw new IllegalArgumentException(line.call());
         };
+    }
+
+    private static Map<String, ?> lock(Client kv, Line line) {
+        if (line.cancel_ms() > 0) {
+            CompletableFuture.delayedExecutor(line.cancel_ms(), MILLISECONDS)
+                    .execute(Thread.currentThread()::interrupt);
+        }
+        var answer = new HashMap<String, Object>();
+        try (var lock = kv.lock(line.key(), duration(line.wait_ms()), duration(line.ttl_ms()))) {
+            answer.put("token", lock.token());
+            var signal = lock.lost().thenApply(lost -> true);
+            answer.put(
+                    "signalled",
+                    signal.completeOnTimeout(false, line.hold_ms(), MILLISECONDS)
+                            .join());
+        } catch (UnavailableException error) {
+            switch (error.reason()) {
+                case "LOCK_LOST" -> answer.put("lost", true);
+                case "INTERRUPTED" -> answer.put("cancelled", Thread.interrupted());
+                default -> throw error;
+            }
+        }
+        return answer;
     }
 
     private static Duration duration(Long millis) {

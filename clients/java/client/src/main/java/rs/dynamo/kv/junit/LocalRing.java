@@ -95,6 +95,11 @@ public final class LocalRing implements AutoCloseable {
         sendCommand("kill", nodes);
     }
 
+    /** Stops nodes gracefully, as a rolling restart does. */
+    public void shutDown(String nodes) {
+        sendCommand("stop", nodes);
+    }
+
     /** Starts stopped nodes with their data, and waits until they serve requests. */
     public void restart(String nodes) {
         sendCommand("start", nodes);

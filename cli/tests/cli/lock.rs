@@ -1,0 +1,96 @@
+//! `dynamoctl lock`.
+
+use std::{process::Stdio, time::Duration};
+
+use dynamo_local::LocalRing;
+use dynamo_test_support::within_deadline;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader},
+    process::{Child, ChildStdout},
+};
+
+use crate::rings::{client, ctl, ring, ring_command};
+
+/// Starts a shell script under the lock `job`, and waits until it runs.
+async fn hold(ring: &LocalRing, ttl: &str, script: &str) -> (Child, BufReader<ChildStdout>) {
+    let mut command = ring_command(ring);
+    command.args(["lock", "job", "--ttl", ttl, "--", "sh", "-c", script]);
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let mut child = command.spawn().unwrap();
+    let mut output = BufReader::new(child.stdout.take().unwrap());
+    let mut line = String::new();
+    within_deadline("the command starts", output.read_line(&mut line))
+        .await
+        .unwrap();
+    assert_eq!(line, "started\n");
+    (child, output)
+}
+
+/// Returns the exit code and stderr, and the rest of stdout, which ends when all child processes have exited.
+async fn finish(child: Child, mut output: BufReader<ChildStdout>) -> (Option<i32>, String, String) {
+    let mut rest = String::new();
+    within_deadline("all processes exit", output.read_to_string(&mut rest))
+        .await
+        .unwrap();
+    let exit = child.wait_with_output().await.unwrap();
+    (exit.status.code(), String::from_utf8(exit.stderr).unwrap(), rest)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lock_excludes_a_library_and_passes_on_the_token_and_the_exit_code() {
+    let ring = ring(1, 1, 1, 8).await;
+    let client = client(&ring).await;
+    let held = client.lock_with("job", Duration::from_hours(1), std::future::pending());
+    let held = held.await.unwrap();
+    let script = "echo $DYNAMO_FENCING_TOKEN; exit 7";
+    let arguments = ["lock", "job", "--wait", "0s", "--", "sh", "-c", script];
+    let rejected = ctl(&ring, &arguments).await;
+    assert_eq!((rejected.code, rejected.text().as_str()), (4, ""));
+
+    let token = held.token();
+    held.release().await.unwrap();
+    let accepted = ctl(&ring, &arguments).await;
+    assert_eq!(accepted.code, 7);
+    assert!(accepted.text().trim().parse::<u64>().unwrap() > token);
+    assert_eq!(
+        ctl(&ring, &["lock", "job", "--", "/no/such/program"]).await.code,
+        1
+    );
+    assert!(client.get_linearizable("job").await.unwrap().is_absent());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn interrupted_lock_forwards_the_signal_and_releases() {
+    let ring = ring(1, 1, 1, 8).await;
+    let script = "trap 'echo stopping; exit 3' TERM; echo started; while :; do sleep 0.1; done";
+    let (child, output) = hold(&ring, "1h", script).await;
+    kill_process(
+        Pid::from_raw(child.id().unwrap().cast_signed()).unwrap(),
+        Signal::TERM,
+    )
+    .unwrap();
+    let (code, _, rest) = finish(child, output).await;
+    assert_eq!((code, rest.as_str()), (Some(3), "stopping\n"));
+    assert!(
+        client(&ring)
+            .await
+            .get_linearizable("job")
+            .await
+            .unwrap()
+            .is_absent()
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_lock_kills_a_command_and_its_children_that_ignore_sigterm() {
+    let mut ring = ring(1, 1, 1, 8).await;
+    let (child, output) = hold(&ring, "9s", "trap '' TERM; sleep 3600 & echo started; wait").await;
+    ring.kill("all").await.unwrap();
+    let (code, stderr, _) = finish(child, output).await;
+    assert_eq!(code, Some(1));
+    assert!(stderr.contains("lost the lock \"job\""), "{stderr}");
+}

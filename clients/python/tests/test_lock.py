@@ -1,0 +1,92 @@
+"""Locks on a real cluster. The conformance vectors cover the protocol."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from typing import Any
+
+import pytest
+
+from dynamo_kv import Unavailable
+from dynamo_kv._lease import Lease
+from dynamo_kv.testing import Ring, new_bucket
+
+pytestmark = pytest.mark.usefixtures("time_limit", "long_timeouts")
+
+
+def test_the_lock_of_a_crashed_holder_expires(dynamo: Ring) -> None:
+    bucket = new_bucket()
+    program = f"""if True:
+        import os, dynamo_kv
+        with dynamo_kv.Client("{bucket}", timeout=60, attempt_timeout=10).lock("job", ttl=1) as lock:
+            print(lock.token, flush=True)
+            os._exit(0)"""
+    token = int(subprocess.run([sys.executable, "-c", program], check=True, stdout=subprocess.PIPE).stdout)
+    # With this TTL, only the watch can report the expiry in time.
+    with dynamo.client(bucket).lock("job", ttl=3600) as lock:
+        assert lock.token > token
+
+
+def test_an_outage_ends_the_lock(dynamo: Ring) -> None:
+    kv = dynamo.client()
+
+    def hold() -> None:
+        with kv.lock("job", ttl=1) as lock:
+            dynamo.pause("all")
+            assert lock.wait_lost(60)
+            dynamo.resume("all")
+
+    with pytest.raises(Unavailable, match="LOCK_LOST"):
+        hold()
+
+
+def test_a_hundred_waiters_take_turns_with_few_writes(dynamo: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
+    waiters, tokens, tries = 100, list[int](), list[Lease]()
+    try_acquire = Lease.try_acquire
+
+    def count_try(lease: Lease) -> Any:
+        tries.append(lease)
+        return try_acquire(lease)
+
+    monkeypatch.setattr(Lease, "try_acquire", count_try)
+
+    async def main() -> float:
+        async with dynamo.async_client() as kv:
+
+            async def hold() -> None:
+                async with kv.lock("job", timeout=240, ttl=3600) as lock:
+                    tokens.append(lock.token)
+                    await asyncio.sleep(0.001)
+                    tokens.append(lock.token)
+
+            started = asyncio.get_running_loop().time()
+            await asyncio.gather(*(hold() for _ in range(waiters)))
+            return asyncio.get_running_loop().time() - started
+
+    seconds = asyncio.run(main())
+    assert tokens == sorted([*set(tokens)] * 2)
+    assert len(tokens) == 2 * waiters
+    # After its first tries, a waiter makes at most four per second on average.
+    assert len(tries) < waiters * (6 + 5 * seconds)
+
+
+def test_a_cancelled_holder_releases_the_lock(dynamo: Ring) -> None:
+    async def main() -> None:
+        async with dynamo.async_client() as kv:
+            is_held = asyncio.Event()
+
+            async def hold() -> None:
+                async with kv.lock("job", ttl=3600):
+                    is_held.set()
+                    await asyncio.Future()
+
+            holder = asyncio.create_task(hold())
+            await is_held.wait()
+            holder.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await holder
+            assert not await kv.get_linearizable("job")
+
+    asyncio.run(main())
