@@ -25,6 +25,11 @@ class Usage:
     client_cpu_s: float
     machine_cpu_s: float
 
+    @property
+    def other_cores(self) -> float:
+        """The CPU use of the rest of the machine."""
+        return max(0.0, self.machine_cpu_s - self.server_cpu_s - self.client_cpu_s) / self.seconds
+
 
 @dataclass(frozen=True)
 class Idle:
@@ -74,7 +79,7 @@ def cost_of(result: Result, usage: Usage, idle: Idle) -> Cost:
         server_us=(usage.server_cpu_s - idle.cores * usage.seconds) / result.succeeded * 1e6,
         server_switches=(usage.server_switches - idle.switches_per_s * usage.seconds) / result.succeeded,
         client_us=usage.client_cpu_s / result.succeeded * 1e6,
-        other_cores=max(0.0, usage.machine_cpu_s - usage.server_cpu_s - usage.client_cpu_s) / usage.seconds,
+        other_cores=usage.other_cores,
         failed=result.failed,
         first_error=result.first_error,
     )

@@ -122,7 +122,7 @@ def parse_flags(arguments: Sequence[str]) -> Namespace:
     shared.add_argument("--settle-secs", type=_seconds, default=12, help="cluster's age at the first measurement")
     shared.add_argument("--languages", type=_subset(LANGUAGES), default="rust", help="the client; only one is used")
 
-    versus = add_case("etcd-conditional", etcd_conditional, "atomic,cas", allowed=("atomic", "cas"))
+    versus = add_case("etcd-conditional", etcd_conditional, "atomic,cas", allowed=etcd_conditional.OPERATIONS)
     versus.set_defaults(languages=["go", "peers"])
     versus.add_argument(
         "--etcd-threads",

@@ -22,6 +22,25 @@ var excludesTimerDelay = os.Getenv("LOAD_EXCLUDE_TIMER_DELAY") != ""
 // caller runs one operation.
 type caller func(operation, key string, value []byte) error
 
+// target is one bucket of the system under test. Its lock is nil if the system has no locks.
+type target struct {
+	call caller
+	lock locker
+}
+
+// run runs one operation that was due at the given time, and returns its latency.
+func (t target) run(operation, key string, value []byte, due time.Time) (latency time.Duration, err error) {
+	switch waiters := handoverWaiters[operation]; {
+	case t.lock != nil && waiters > 0:
+		return handOver(t.lock, "lock-"+key, waiters)
+	case t.lock != nil && operation == "lock":
+		err = lockOnce(t.lock, "lock-"+key)
+	default:
+		err = t.call(operation, key, value)
+	}
+	return time.Since(due), err
+}
+
 type job struct {
 	Bucket      string
 	Operations  []string
@@ -41,9 +60,9 @@ type result struct {
 }
 
 // serveJobs runs the jobs on standard input. It calls open once per bucket.
-func serveJobs(open func(bucket string) caller) {
+func serveJobs(open func(bucket string) target) {
 	jobs, results := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
-	buckets := map[string]caller{}
+	buckets := map[string]target{}
 	for {
 		var job job
 		if err := jobs.Decode(&job); errors.Is(err, io.EOF) {
@@ -54,7 +73,7 @@ func serveJobs(open func(bucket string) caller) {
 		if len(job.Operations) == 0 || job.Keys < 1 || job.Concurrency < 1 {
 			log.Fatal("a job needs operations, keys and a concurrency")
 		}
-		if buckets[job.Bucket] == nil {
+		if buckets[job.Bucket].call == nil {
 			buckets[job.Bucket] = open(job.Bucket)
 		}
 		if err := results.Encode(runJob(job, buckets[job.Bucket])); err != nil {
@@ -63,7 +82,7 @@ func serveJobs(open func(bucket string) caller) {
 	}
 }
 
-func runJob(job job, call caller) result {
+func runJob(job job, bucket target) result {
 	value := make([]byte, job.ValueBytes)
 	_, _ = rand.Read(value)
 	total := result{LatenciesUs: map[string][]int64{}}
@@ -90,8 +109,7 @@ func runJob(job job, call caller) result {
 					}
 				}
 				operation := job.Operations[i%len(job.Operations)]
-				err := call(operation, "key-"+strconv.Itoa(i%job.Keys), value)
-				latency := time.Since(due)
+				latency, err := bucket.run(operation, "key-"+strconv.Itoa(i%job.Keys), value, due)
 				mu.Lock()
 				if err == nil {
 					total.LatenciesUs[operation] = append(total.LatenciesUs[operation], latency.Microseconds())

@@ -6,12 +6,33 @@ import (
 	"sync"
 
 	etcd "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
 )
 
 type etcdStore struct {
 	client *etcd.Client
 	// The mod_revision of each key after its last `cas`. A missing key has revision 0.
 	revisions sync.Map
+	// The sessions that hold no lock. They are reused, so that an acquisition does not pay for a lease.
+	sessions chan *concurrency.Session
+}
+
+func (s *etcdStore) lock(name string) (unlock func() error, err error) {
+	var session *concurrency.Session
+	select {
+	case session = <-s.sessions:
+	default:
+		if session, err = concurrency.NewSession(s.client); err != nil {
+			return nil, err
+		}
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), lockTimeout)
+	defer cancel()
+	mutex := concurrency.NewMutex(session, name)
+	return func() error {
+		defer func() { s.sessions <- session }()
+		return mutex.Unlock(context.Background())
+	}, mutex.Lock(ctx)
 }
 
 // putIf writes the key if it has the given mod_revision. It returns the key's mod_revision after the call.
@@ -81,7 +102,8 @@ func (s *etcdStore) call(operation, key string, value []byte) error {
 	return fmt.Errorf("unsupported operation %q", operation)
 }
 
-func connectEtcd(endpoints []string) (caller, error) {
+func connectEtcd(endpoints []string) (target, error) {
 	client, err := etcd.New(etcd.Config{Endpoints: endpoints})
-	return (&etcdStore{client: client}).call, err
+	store := &etcdStore{client: client, sessions: make(chan *concurrency.Session, 1<<16)}
+	return target{store.call, store.lock}, err
 }
