@@ -14,7 +14,7 @@
 //! formats, [`slice`] merges the incremental files of a slice, and [`repository`] finds backups and garbage
 //! collects unreferenced files. [`encryption`] optionally encrypts files and manifests. [`restore`]
 //! coordinates the members of a cluster during a restore.
-//! [`retention`] selects the backups to prune.
+//! [`retention`] selects the backups to prune, and [`latest`] the backup of that name.
 #![warn(missing_docs)]
 
 use std::fmt::Write as _;
@@ -23,6 +23,7 @@ pub mod destination;
 pub mod encryption;
 pub mod error;
 pub mod file;
+pub mod latest;
 pub mod manifest;
 pub mod repository;
 pub mod restore;

@@ -60,6 +60,13 @@ pub struct Backup {
     /// continues above it, so that fencing tokens keep increasing. 0 in manifests of earlier releases.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub highest_round: u32,
+    /// The smallest write quorum (W) of any bucket, if members did not respond. 0 if it is unknown, as in
+    /// manifests of earlier releases.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub write_quorum_min: u32,
+    /// True if the backup was read from the cluster over TLS. False in manifests of earlier releases.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub tls: bool,
     /// The cluster's members at the time of the backup. Informational: a restore does not use them.
     pub members: Vec<Member>,
     /// The policies and limits of all buckets with a policy. Empty in an encrypted backup until it is
@@ -190,6 +197,8 @@ impl Backup {
             partitions: 0,
             factor: 0,
             highest_round: 0,
+            write_quorum_min: 0,
+            tls: false,
             members: Vec::new(),
             buckets: Vec::new(),
             encryption: None,
@@ -247,9 +256,11 @@ impl Backup {
             .collect()
     }
 
-    /// Returns true if the backup contains every write that was acknowledged before it started.
+    /// Returns true if the backup contains every write that was acknowledged before it started, with its
+    /// bucket's write quorum: in every slice, fewer members than that quorum did not respond.
     pub fn is_complete(&self) -> bool {
-        self.missing_members().is_empty()
+        let quorum = self.write_quorum_min.max(1) as usize;
+        self.slices.values().all(|slice| slice.lacks.len() < quorum)
     }
 
     /// Returns true if both backups are unencrypted, or have the same cluster and recipients. Only such

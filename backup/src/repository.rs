@@ -55,7 +55,7 @@ pub struct BackupName {
 /// The user's choice of a backup in a repository: `latest`, `NUMBER` or `NUMBER-ID`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Selector {
-    /// The complete backup that started last.
+    /// The backup that [`latest::resolve`](crate::latest::resolve) selects.
     Latest,
     /// A backup number, with the ID if several backups have that number.
     Number(u64, Option<String>),
@@ -202,35 +202,17 @@ impl Repository {
         Ok(successors.fold(StartOrder { after, rank: 0 }, StartOrder::max))
     }
 
-    /// Finds and loads the selected backup.
+    /// Finds and loads the backup with this number, and with this ID if one is given.
     ///
     /// # Errors
     /// Returns `Missing` if no backup matches or the number is ambiguous.
-    pub async fn find(&self, selector: &Selector) -> Result<(BackupName, Backup), Error> {
-        if let Selector::Number(number, id) = selector {
-            let name = self.resolve(*number, id.as_deref()).await?;
-            return match self.load(&name).await {
-                // The backup was deleted concurrently.
-                Err(error) if error.kind == Kind::Missing => Err(self.no_such_backup(*number)),
-                loaded => loaded.map(|backup| (name, backup)),
-            };
+    pub async fn find(&self, number: u64, id: Option<&str>) -> Result<(BackupName, Backup), Error> {
+        let name = self.resolve(number, id).await?;
+        match self.load(&name).await {
+            // The backup was deleted concurrently.
+            Err(error) if error.kind == Kind::Missing => Err(self.no_such_backup(number)),
+            loaded => loaded.map(|backup| (name, backup)),
         }
-        let mut latest: Option<(BackupName, Backup)> = None;
-        for name in self.names().await?.into_iter().rev() {
-            let latest_key = latest.as_ref().map(|(_, backup)| sort_key(backup));
-            // The remaining backups were published before `latest` started.
-            if latest_key.is_some_and(|(start, _)| name.number <= start.after) {
-                break;
-            }
-            match self.load(&name).await {
-                Ok(backup) if backup.is_complete() && Some(sort_key(&backup)) > latest_key => {
-                    latest = Some((name, backup));
-                }
-                Err(error) if error.kind != Kind::Missing => return Err(error),
-                _ => {}
-            }
-        }
-        latest.ok_or_else(|| self.missing("there is no complete backup; `dynamoctl backup list` shows all"))
     }
 
     /// Resolves a backup number to its name, without reading the manifest.

@@ -10,6 +10,8 @@ pub(crate) mod diagnostics;
 
 mod files;
 
+pub(crate) mod help;
+
 mod kv;
 
 pub(crate) mod region;
@@ -24,6 +26,8 @@ pub(crate) mod typed;
 
 pub(crate) mod watch;
 
+pub(crate) mod lock;
+
 use std::{ffi::OsStr, path::PathBuf, time::Duration};
 
 use clap::{Args, Command, Parser, Subcommand, ValueEnum};
@@ -32,9 +36,9 @@ use tokio::sync::OnceCell;
 
 pub(crate) use self::{
     files::{Export, Import, Origin, RecordFormat},
-    kv::{Get, Modify, Put, Touch},
+    kv::{Get, Modify, Put, Set, Touch, ValueInput},
 };
-use crate::{failure::Failure, kubernetes::Kubernetes, member_ips::MemberIps, values};
+use crate::{connect::Selection, failure::Failure, kubernetes::Kubernetes, member_ips::MemberIps, values};
 
 /// Reads and writes data in a Dynamo cluster (the key-value store of the SOSP 2007 paper), and manages the
 /// cluster.
@@ -50,9 +54,9 @@ pub(crate) struct Cli {
 const EXAMPLES: &str = "\
 Examples:
   dynamoctl --cluster shop/demo status       # a cluster on Kubernetes, using your kubeconfig
-  dynamoctl put cart:alice potato            # without a context: replaces no existing value
-  dynamoctl get cart:alice                   # shows all values, and a context for the next put
-  dynamoctl put cart:alice both --context TOKEN     # replaces the values that the get returned
+  dynamoctl set cart:alice potato            # replaces the key's value
+  dynamoctl get cart:alice
+  dynamoctl delete cart:alice
   dynamoctl ring                             # members, tokens and partitions
   dynamoctl import words.ndjson --concurrency 16
 
@@ -73,8 +77,9 @@ pub(crate) struct Global {
     pub(crate) kubernetes: OnceCell<Kubernetes>,
     #[arg(skip)]
     pub(crate) member_ips: MemberIps,
-    /// Client address of a node, or of a Kubernetes Service in front of the nodes; repeatable [default: the
-    /// endpoints in the credentials directory, or 127.0.0.1:7700]
+    /// Client address of a node, or of a Kubernetes Service in front of the nodes; repeatable. Either this
+    /// option or --admin selects the cluster [default: found through --admin, or the endpoints in the
+    /// credentials directory, or 127.0.0.1:7700]
     #[arg(
         long,
         global = true,
@@ -83,7 +88,8 @@ pub(crate) struct Global {
         value_delimiter = ','
     )]
     pub(crate) endpoint: Vec<String>,
-    /// Admin address of a node; repeatable, the first reachable node is used [default: 127.0.0.1:7702]
+    /// Admin address of a node; repeatable, the first reachable node is used [default: found through --endpoint,
+    /// or 127.0.0.1:7702]
     #[arg(
         long,
         global = true,
@@ -92,6 +98,10 @@ pub(crate) struct Global {
         value_delimiter = ','
     )]
     pub(crate) admin: Vec<String>,
+    #[arg(skip)]
+    pub(crate) endpoint_selection: Selection,
+    #[arg(skip)]
+    pub(crate) admin_selection: Selection,
     /// Credentials for a cluster with TLS: a directory with ca.crt, and either token or tls.crt and tls.key
     /// [default: /var/run/dynamo if it exists]
     #[arg(long, global = true, env = "DYNAMO_CREDENTIALS", value_name = "DIR")]
@@ -118,6 +128,7 @@ pub(crate) enum Format {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Commands {
+    Set(Set),
     Put(Put),
     Get(Get),
     Modify(Modify),
@@ -125,6 +136,7 @@ pub(crate) enum Commands {
     Delete(Delete),
     Keys(Keys),
     Watch(watch::Watch),
+    Lock(lock::Lock),
     Update(typed::Update),
     Ring(Ring),
     Members(Members),
@@ -189,7 +201,7 @@ pub(crate) struct WriteQuorum {
 
 /// Delete one key, or many keys at once
 ///
-/// To delete one key, pass the context from a get, or --force. A concurrently written value is not deleted.
+/// Deletes the values that the key has now, or those that --context covers. A concurrent write survives.
 /// With --prefix or --all, the command counts the keys, shows a sample, and asks for confirmation before
 /// deleting.
 ///
@@ -198,9 +210,9 @@ pub(crate) struct WriteQuorum {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
+  dynamoctl delete greeting
   dynamoctl delete greeting --context TOKEN
   dynamoctl delete lease --context TOKEN --if-unchanged
-  dynamoctl delete greeting --force         # reads the key, then deletes the values it read
   dynamoctl delete --prefix cart:           # shows the keys, asks for confirmation, then deletes them
   dynamoctl delete --all --bucket old --yes")]
 pub(crate) struct Delete {
@@ -220,18 +232,13 @@ pub(crate) struct Delete {
     #[arg(long, conflicts_with = "key")]
     pub(crate) yes: bool,
     /// Causal context from an earlier get or put of this key; the delete removes the values that it covers
-    #[arg(
-        long,
-        value_name = "TOKEN",
-        required_unless_present_any = ["force", "prefix", "all"],
-        conflicts_with = "force"
-    )]
+    #[arg(long, value_name = "TOKEN", conflicts_with = "force")]
     pub(crate) context: Option<String>,
     /// Delete only if the key has not been written or deleted since the get or put that returned --context,
     /// and has not expired
     #[arg(long, requires = "context", conflicts_with_all = ["force", "prefix", "all"])]
     pub(crate) if_unchanged: bool,
-    /// Delete without a context: the coordinator reads the key first and deletes the values it read
+    /// Delete the values that the key has now; this is the default without --context
     #[arg(long)]
     pub(crate) force: bool,
     #[command(flatten)]
@@ -322,6 +329,8 @@ pub(crate) struct PreferenceList {
 }
 
 /// Show a node's state, and whether all keys are available for reads and writes
+///
+/// KEYS and DATA are the storage engine's estimates for one node, and include recently overwritten values.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -586,6 +595,7 @@ mod tests {
             "dynamoctl put k --value-file -",
             "dynamoctl watch --prefix=",
             "dynamoctl put k - --context dG9rZW4",
+            "dynamoctl delete k",
             "dynamoctl delete k --force",
             "dynamoctl delete k --if-unchanged --context t",
             "dynamoctl get k --linearizable --raw",
@@ -620,7 +630,7 @@ mod tests {
             "dynamoctl put k v --if-absent --context t",
             "dynamoctl watch",
             "dynamoctl watch k --prefix p",
-            "dynamoctl delete k",
+            "dynamoctl set k",
             "dynamoctl delete k --force --context t",
             "dynamoctl delete k --if-unchanged",
             "dynamoctl delete k --if-unchanged --force",

@@ -1,6 +1,8 @@
 //! Connects to the nodes' client and admin ports, directly or through Kubernetes, with the user's
 //! credentials.
 
+mod target;
+
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -18,6 +20,9 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
+pub(crate) use self::target::{
+    AddressSource, Port, Selection, cluster_id, describe_cluster, explain_wrong_port,
+};
 use crate::{
     cli::{BenchLite, Global, ReadCoordination, Route},
     failure::Failure,
@@ -84,6 +89,7 @@ pub(crate) struct Admin {
     pub(crate) address: String,
     /// The authenticated gRPC channel to the node, shared by all services on its admin port.
     pub(crate) channel: AuthChannel,
+    pub(crate) has_tls: bool,
     timeout: Duration,
     /// The hint to show if the node does not respond.
     hint: Option<String>,
@@ -102,24 +108,7 @@ async fn on_kubernetes(global: &Global) -> Result<Option<&Kubernetes>, Failure> 
 
 /// Returns the admin addresses to try, in order.
 pub(crate) async fn admin_addresses(global: &Global) -> Result<Vec<String>, Failure> {
-    if !global.admin.is_empty() {
-        return Ok(global.admin.clone());
-    }
-    let found = on_kubernetes(global).await?;
-    Ok(found.map_or_else(
-        || vec![format!("127.0.0.1:{ADMIN_PORT}")],
-        |kubernetes| kubernetes.addresses(ADMIN_PORT),
-    ))
-}
-
-/// Returns false if only `--endpoint` selects the cluster, so that the default admin address may belong to an
-/// unrelated cluster.
-pub(crate) fn has_admin_address(global: &Global) -> bool {
-    let defaults = ["127.0.0.1", "localhost"].map(|host| format!("{host}:{CLIENT_PORT}"));
-    !global.admin.is_empty()
-        || global.cluster.is_some()
-        || global.endpoint.is_empty()
-        || defaults.iter().any(|address| global.endpoint.contains(address))
+    target::addresses(global, Port::Admin).await
 }
 
 /// Adds this invocation's connection options to a suggested command, so that it reaches the same nodes. Omits
@@ -133,7 +122,12 @@ pub(crate) fn with_connection_options(global: &Global, command: &str) -> String 
             format!(" --{name} {value}")
         }
     };
+    let selecting_endpoints = match target::selecting_port(global) {
+        Some(Port::Client) => global.endpoint.join(","),
+        _ => String::new(),
+    };
     let options = [
+        option("endpoint", &selecting_endpoints, "DYNAMO_ENDPOINT"),
         option(
             "cluster",
             global.cluster.as_deref().unwrap_or_default(),
@@ -238,28 +232,20 @@ async fn configure(
     purpose: Purpose<'_>,
     builder: Builder,
 ) -> Result<(Builder, Vec<String>), Failure> {
-    let (mut builder, mut endpoints) = (builder.stay_with_cluster(true), global.endpoint.clone());
+    let mut builder = builder.stay_with_cluster(true);
+    let endpoints = target::addresses(global, Port::Client).await?;
     if let Some(kubernetes) = on_kubernetes(global).await? {
         let credentials = match &global.credentials {
             Some(credentials_dir) => Some(read_credentials(credentials_dir)?),
             None => kubernetes.credentials(purpose).await?,
         };
-        if endpoints.is_empty() {
-            endpoints = kubernetes.addresses(CLIENT_PORT);
-        }
         let (interval, timeout) = KEEPALIVE_THROUGH_KUBERNETES;
         builder = builder.tunnel(kubernetes.tunnel(), credentials);
         builder = builder
             .connect_timeout(global.timeout)
             .keepalive(interval, timeout);
     } else if let Some(credentials_dir) = credentials_dir(global) {
-        if endpoints.is_empty() {
-            endpoints = read_credentials(&credentials_dir)?.endpoints().to_vec();
-        }
         builder = builder.credentials(credentials_dir);
-    }
-    if endpoints.is_empty() {
-        endpoints.push(format!("127.0.0.1:{CLIENT_PORT}"));
     }
     // Propagate the calling process's trace context:
     // https://opentelemetry.io/docs/specs/otel/context/env-carriers/
@@ -309,6 +295,16 @@ impl Admin {
         global: &Global,
         timeout_max: Duration,
     ) -> Result<Self, Failure> {
+        Box::pin(Self::connect_port(address, Port::Admin, global, timeout_max)).await
+    }
+
+    /// Opens a channel to either port of a node. Only [`target`] uses the client port, to identify its cluster.
+    async fn connect_port(
+        address: &str,
+        port: Port,
+        global: &Global,
+        timeout_max: Duration,
+    ) -> Result<Self, Failure> {
         let timeout = global.timeout;
         let plaintext = address.strip_prefix("http://");
         let host = plaintext.unwrap_or_else(|| address.strip_prefix("https://").unwrap_or(address));
@@ -331,8 +327,11 @@ impl Admin {
         }
         let hint = kubernetes.map(Kubernetes::pods_hint);
         let failed = |error: &(dyn std::error::Error + 'static)| {
-            Failure::connecting(format!("cannot reach the admin port of a node at {host}"), error)
-                .hint_if_unresponsive(hint.as_deref())
+            Failure::connecting(
+                format!("cannot reach the {} port of a node at {host}", port.name()),
+                error,
+            )
+            .hint_if_unresponsive(hint.as_deref())
         };
         let endpoint = Endpoint::from_shared(format!("http://{host}")).map_err(|error| failed(&error))?;
         let (time_limit, keepalive) = match kubernetes {
@@ -360,6 +359,7 @@ impl Admin {
             Ok(Err(Some(error))) => return Err(failed(&error)),
             _ => return Err(failed(&std::io::Error::other("connection timed out"))),
         };
+        let has_tls = credentials.is_some();
         let authorization = credentials.and_then(|credentials| credentials.authorization());
         // The token was validated when it was read.
         let bearer = Bearer(authorization.and_then(|header| header.try_into().ok()));
@@ -367,6 +367,7 @@ impl Admin {
         Ok(Self {
             address: host.to_owned(),
             channel,
+            has_tls,
             timeout,
             hint,
             member_ips: global.member_ips.clone(),
@@ -413,7 +414,6 @@ impl Admin {
 mod tests {
     use clap::Parser as _;
 
-    use super::has_admin_address;
     use crate::cli::Cli;
 
     #[tokio::test]
@@ -423,21 +423,5 @@ mod tests {
         let address = format!("https://{}", listener.local_addr().unwrap());
         let result = super::Admin::connect_to(&address, &cli.global).await;
         assert!(result.is_err_and(|failure| failure.line().ends_with("https:// needs credentials")));
-    }
-
-    #[test]
-    fn default_admin_address_belongs_only_to_the_default_endpoint() {
-        for (options, expected) in [
-            ("", true),
-            ("--endpoint localhost:7700", true),
-            ("--endpoint localhost:7710", false),
-            ("--endpoint db:7700", false),
-            ("--endpoint db:7700 --admin db:7702", true),
-            ("--endpoint db:7700 --cluster db", true),
-        ] {
-            let line = format!("dynamoctl status {options}");
-            let cli = Cli::try_parse_from(line.split_whitespace()).unwrap();
-            assert_eq!(has_admin_address(&cli.global), expected, "{options}");
-        }
     }
 }

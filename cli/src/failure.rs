@@ -71,7 +71,7 @@ impl Failure {
     /// Wraps a client library error, and derives the hint and exit code from it.
     pub(crate) fn client(attempted: impl Into<String>, error: &Error) -> Self {
         let mut failure = if is_unimplemented(error) {
-            Self::unimplemented(attempted)
+            Self::older_release(attempted)
         } else {
             Self {
                 reason: error.reason().to_owned(),
@@ -112,7 +112,7 @@ impl Failure {
             return Self::connecting(attempted, status);
         }
         if status.code() == tonic::Code::Unimplemented {
-            return Self::unimplemented(attempted);
+            return Self::older_release(attempted);
         }
         // A status with a source error was created locally, from a broken connection.
         let unresponsive = std::error::Error::source(status).is_some()
@@ -149,13 +149,6 @@ impl Failure {
         .hint(format!(
             "{FULL_RESTART}; until then, use the dynamoctl of the node's release"
         ))
-    }
-
-    /// Creates the failure for the status UNIMPLEMENTED, which a current node also returns on the wrong port.
-    fn unimplemented(attempted: impl Into<String>) -> Self {
-        let mut failure = Self::older_release(attempted);
-        failure.cause.push_str(", or the address has the wrong port");
-        failure
     }
 
     /// Sets the hint that suggests a remedy.
@@ -230,6 +223,16 @@ impl Failure {
         self.reason == "WRONG_KIND"
     }
 
+    /// Marks the failure as an address that leads to a node, but to another of its ports.
+    pub(super) fn into_wrong_port(mut self) -> Self {
+        "WRONG_PORT".clone_into(&mut self.reason);
+        self
+    }
+
+    pub(super) fn is_wrong_port(&self) -> bool {
+        self.reason == "WRONG_PORT"
+    }
+
     pub(crate) fn is_bucket_changed(&self) -> bool {
         self.reason == "BUCKET_CHANGED"
     }
@@ -298,7 +301,7 @@ fn auth_hint(reason: &str) -> Option<&'static str> {
         "CERTIFICATE_REFUSED" => {
             "run `openssl x509 -noout -subject -issuer -dates -in tls.crt` in the --credentials directory \
              to check the certificate's subject, issuer and expiry; copy a new one from the cluster's \
-             Secret"
+             Secret. Also check the port, because a node's peer port can reject a client's certificate"
         }
         "NODE_CERTIFICATE_REFUSED" => {
             "ca.crt in the --credentials directory must be this cluster's CA, and the node's host name \

@@ -18,11 +18,15 @@ mod extended_json;
 
 mod foreign;
 
+mod header;
+
 mod json;
 
 mod members;
 
 mod native;
+
+mod nulls;
 
 pub(crate) mod compression;
 
@@ -55,6 +59,8 @@ use crate::cli::{Origin, RecordFormat};
 /// exercise the limit.
 const RECORD_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 24 << 20 };
 const EMPTY_KEY: &str = "the key is empty";
+const COMPOUND_KEY: &str = "is a JSON object or array, but a key must be text or a number; if the file has one \
+    object per column, export one object per row, as with orient=\"records\" in pandas";
 /// Error suffix that follows the name of a field with invalid UTF-8.
 const NOT_UTF8: &str =
     "is not UTF-8; name the encoding of the file, as in --encoding windows-1252, or use base64";
@@ -103,18 +109,42 @@ impl Content {
             Self::Deleted => None,
         }
     }
+
+    pub(crate) fn as_plain(&self) -> Option<&Plain> {
+        match self {
+            Self::Plain(plain) => Some(plain),
+            _ => None,
+        }
+    }
+
+    /// Returns the expiry time in Unix milliseconds. `None` means that the bucket's TTL applies.
+    pub(crate) fn expires_at_ms(&self) -> Option<u64> {
+        match self {
+            Self::Plain(Plain { expires_at_ms, .. }) | Self::Typed { expires_at_ms, .. } => *expires_at_ms,
+            Self::Deleted => None,
+        }
+    }
 }
 
 impl Record {
     /// Returns the expiry time in Unix milliseconds. `None` means that the bucket's TTL applies.
     pub(crate) fn expires_at_ms(&self) -> Option<u64> {
-        match &self.content {
-            Content::Plain(Plain { expires_at_ms, .. }) | Content::Typed { expires_at_ms, .. } => {
-                *expires_at_ms
-            }
-            Content::Deleted => None,
-        }
+        self.content.expires_at_ms()
     }
+}
+
+/// The identity or the time of a record in the store that exported it, for a comparison with other records of
+/// its key.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Lineage {
+    #[default]
+    Unknown,
+    /// A hash of the database's number.
+    RedisDatabase(u64),
+    /// A hash of an item of a scan or a full export.
+    DynamodbItem(u64),
+    /// The time of a change in Unix microseconds.
+    DynamodbChange(u64),
 }
 
 /// A parsed record or a parse error, with the 1-based number of the line where it starts.
@@ -122,6 +152,7 @@ impl Record {
 pub(crate) struct ParsedLine {
     pub(crate) line: u64,
     pub(crate) record: Result<Record, String>,
+    pub(crate) lineage: Lineage,
     /// True if the error is fatal, so that nothing after it can be read.
     pub(crate) is_fatal: bool,
 }
@@ -131,6 +162,7 @@ impl ParsedLine {
         Self {
             line,
             record: Err(reason),
+            lineage: Lineage::Unknown,
             is_fatal,
         }
     }
@@ -225,7 +257,7 @@ impl<W: Write> Writer<W> {
             RecordFormat::Ndjson => Inner::Ndjson(out),
             RecordFormat::Csv => {
                 let mut writer = ::csv::Writer::from_writer(out);
-                writer.write_record(&csv::NAMES[..4])?;
+                writer.write_record(&header::NAMES[..4])?;
                 Inner::Csv(Box::new(writer))
             }
         };

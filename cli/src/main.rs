@@ -42,7 +42,7 @@ const EXIT_USAGE: u8 = 64;
 fn main() -> ExitCode {
     let name = std::env::args_os().next().unwrap_or_default();
     let command = precedence::ignore_empty_env(cli::with_invoked_name(Cli::command(), &name));
-    let parsed = command.try_get_matches().and_then(|matches| {
+    let parsed = cli::help::arrange(command).try_get_matches().and_then(|matches| {
         let mut cli = Cli::from_arg_matches(&matches)?;
         precedence::apply_precedence(&matches, &mut cli.global);
         let is_variable_empty = std::env::var_os("DYNAMO_BUCKET").is_some_and(|name| name.is_empty());
@@ -76,7 +76,7 @@ fn main() -> ExitCode {
 
 fn run(cli: &Cli, output: Output) -> Result<ExitCode, Failure> {
     #[cfg(unix)]
-    if matches!(cli.command, Commands::Backup(_)) {
+    if matches!(&cli.command, Commands::Backup(backup) if backup.action.is_background_work()) {
         // A backup may share a host with nodes, so give client traffic priority. Threads started after this
         // call inherit the nice value.
         let _ = rustix::process::nice(19);

@@ -182,7 +182,7 @@ impl Output {
     /// Prints a failure for one line of an input file to standard error. `file` is given if there are
     /// several.
     pub(crate) fn failure_in_line(self, file: Option<&str>, line: u64, failure: &Failure) {
-        let position = file.map_or_else(|| format!("line {line}"), |file| format!("{file}, line {line}"));
+        let position = describe_line(file, line);
         let mut json = failure.json();
         json["error"] = format!("{position}: {}", failure.line()).into();
         json["line"] = line.into();
@@ -293,6 +293,11 @@ fn distribute_width(min_widths: &[usize], max_widths: &[usize], terminal_width: 
         spare -= more;
     }
     widths
+}
+
+/// Names a line of an input file. `file` is given if there are several.
+pub(crate) fn describe_line(file: Option<&str>, line: u64) -> String {
+    file.map_or_else(|| format!("line {line}"), |file| format!("{file}, line {line}"))
 }
 
 /// Writes raw bytes to standard output.

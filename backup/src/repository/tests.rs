@@ -15,6 +15,7 @@ use object_store::{
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 
 use super::*;
+use crate::latest;
 use crate::{
     file::{File, FileWriter, Record},
     manifest::{Slice, tests::backup},
@@ -61,9 +62,9 @@ async fn read(repository: Repository, id: String) {
         .acquire_lease(&id, reader_lease(ANY_BACKUP))
         .await
         .unwrap();
-    match repository.find(&Selector::Latest).await {
-        Ok((_, backup)) => assert_files_intact(&repository, &backup).await,
-        Err(error) => assert_eq!(error.kind, Kind::Missing),
+    match latest::resolve(&repository.load_all().await.unwrap(), None) {
+        Ok((_, backup)) => assert_files_intact(&repository, backup).await,
+        Err(ambiguity) => assert_eq!(ambiguity, latest::Ambiguity::NoBackups),
     }
     lease.release().await.unwrap();
 }
@@ -492,7 +493,10 @@ async fn backups_are_ordered_by_their_start_even_if_clocks_run_backwards() {
     };
     let publish = async |manifest: Backup| {
         repository.publish(&manifest).await.unwrap();
-        repository.find(&Selector::Latest).await.unwrap().0.number
+        latest::resolve(&repository.load_all().await.unwrap(), None)
+            .unwrap()
+            .0
+            .number
     };
     // Backups 1 and 5 are from an earlier release.
     assert_eq!(publish(backup(1, "aaaaaaaa", &[])).await, 1);

@@ -14,8 +14,9 @@ pub(crate) const RECIPIENTS_VARIABLE: &str = "DYNAMO_BACKUP_ENCRYPT_TO";
 ///
 /// A DESTINATION is a directory, s3://BUCKET/PATH for S3-compatible storage, gs://BUCKET/PATH for Google
 /// Cloud Storage or az://CONTAINER/PATH for Azure. A BACKUP is a destination followed by a backup number,
-/// such as s3://acme/demo/42, or s3://acme/demo/latest for the newest complete backup. Credentials come from
-/// environment variables such as AWS_ENDPOINT, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+/// such as s3://acme/demo/42, or s3://acme/demo/latest. `latest` is the newest of the cluster's own backups, or
+/// of all backups if it has none. It is an error if those belong to several clusters, or the newest is
+/// incomplete. Credentials come from environment variables such as AWS_ENDPOINT, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 ///
 /// The command connects directly to every member, at its advertised admin address.
 #[derive(Debug, Args)]
@@ -38,6 +39,14 @@ pub(crate) enum BackupAction {
     Restore(BackupRestore),
     CancelRestore(BackupCancelRestore),
     Delete(BackupDelete),
+}
+
+impl BackupAction {
+    /// Returns true if the command runs at the lowest CPU priority. A restore does not, because users wait for it.
+    #[cfg(unix)]
+    pub(crate) fn is_background_work(&self) -> bool {
+        matches!(self, Self::Create(_) | Self::Verify(_))
+    }
 }
 
 /// Authentication options for a backup destination.
@@ -66,8 +75,8 @@ pub(crate) struct Decryption {
 ///
 /// Backups are incremental: only the changes since the last backup in the same destination are written. The
 /// cluster keeps serving reads and writes. The backup contains every write that was acknowledged before it
-/// started. If members did not respond, writes that only they acknowledged are missing, and `list` shows
-/// those members.
+/// started. If members did not respond, `list` shows them. The backup is still complete if they are fewer than
+/// the write quorum (W) of every bucket. The command runs at the lowest CPU priority.
 ///
 /// With --encrypt-to, the backup is encrypted with age. Creating, listing and deleting backups need no
 /// private key. The first backup after a change of the recipients is a full backup.
@@ -161,6 +170,8 @@ pub(crate) struct BackupVerify {
 /// fails. Every later run for that backup repeats the list and fails too.
 ///
 /// With --only, one bucket is restored into a running cluster. By default, existing keys are left unchanged.
+///
+/// A restore that restores nothing fails, unless the backup's values are still in place from an earlier run.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -28,7 +28,10 @@ pub(crate) enum Origin {
     Json,
     /// A table with commas, semicolons, tabs or bars between its cells, which may be in quotes
     Csv,
-    /// Tab-separated text in which quotes are data; add --backslash-escapes for PostgreSQL, MySQL and jq
+    /// Like csv, where an empty cell without quotes is NULL, as from PostgreSQL's COPY and sqlite3 -csv
+    Sql,
+    /// Text with tabs, or --delimiter, in which quotes are data; add --backslash-escapes for PostgreSQL, MySQL
+    /// and jq
     Tsv,
     /// The CSV of cqlsh's COPY TO; implies --backslash-escapes
     Cqlsh,
@@ -58,6 +61,9 @@ impl Origin {
 
 /// Import records from files
 ///
+/// The import first reads all input, sorts it by key in TMPDIR, and shows its first records. If a line is
+/// malformed, nothing is written.
+///
 /// By default nothing is overwritten or deleted: keys that already exist are kept and counted, so the
 /// application may write to the bucket during the import. With --overwrite, records replace the values of
 /// existing keys, and the deletions of an incremental export are applied to them. NDJSON files written by
@@ -73,6 +79,7 @@ impl Origin {
 #[command(after_help = "\
 Examples:
   dynamoctl import words.ndjson
+  dynamoctl import users.csv --key-column id --dry-run
   dynamoctl import prices.csv --bucket prices --concurrency 16
   dynamoctl import kunden.csv --encoding windows-1252
   dynamoctl import orders.csv.gz --key-column id --value-column total
@@ -88,6 +95,9 @@ pub(crate) struct Import {
     /// Files to read, in this order; - is standard input
     #[arg(required = true, value_name = "FILE")]
     pub(crate) files: Vec<PathBuf>,
+    /// Check the input and show its first records, without connecting to the cluster
+    #[arg(long)]
+    pub(crate) dry_run: bool,
     /// File format [default: detected from the file extension or the first character]
     #[arg(long, value_enum)]
     pub(crate) format: Option<RecordFormat>,
@@ -116,10 +126,10 @@ pub(crate) struct Import {
     /// Maximum number of record batches to write concurrently
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub(crate) concurrency: u32,
-    /// Maximum number of records to import per second [default: as many as the cluster accepts]
+    /// Maximum number of keys to write per second [default: as many as the cluster accepts]
     #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) rate: Option<u32>,
-    /// Continue after malformed lines and failed puts; the exit code is still 1
+    /// Skip malformed lines, and continue after failed puts; the exit code is still 1
     #[arg(long)]
     pub(crate) continue_on_error: bool,
     /// Replace or delete existing keys; if a key occurs more than once, the last line wins

@@ -1,4 +1,4 @@
-//! Arguments of `put`, `modify`, `touch` and `get`.
+//! Arguments of `set`, `put`, `modify`, `touch` and `get`.
 
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 
@@ -8,10 +8,45 @@ use dynamo_client::Replicas;
 use super::{Key, WriteQuorum};
 use crate::values;
 
-/// Write a value
+/// The value of a write.
+#[derive(Debug, Args)]
+pub(crate) struct ValueInput {
+    /// The value as text; - reads it from standard input
+    #[arg(required_unless_present = "value_file", conflicts_with = "value_file")]
+    pub(crate) value: Option<String>,
+    /// File to read the value from; - is standard input
+    #[arg(long, value_name = "FILE")]
+    pub(crate) value_file: Option<PathBuf>,
+}
+
+/// Write a value, replacing the key's current values
+///
+/// Like a PUT over HTTP, the write reads the key first. Only a concurrent write survives, as a sibling.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  dynamoctl set greeting hello
+  dynamoctl set photo --value-file cat.jpg
+  date | dynamoctl set now -                      # the value from standard input
+  dynamoctl set --hex 00ff01 binary-key -w all
+  dynamoctl set session:7 token --ttl 30s --zones 2")]
+pub(crate) struct Set {
+    #[command(flatten)]
+    pub(crate) key: Key,
+    #[command(flatten)]
+    pub(crate) value: ValueInput,
+    /// Time to live (TTL) of the value, such as 30s, 1h or 7d [default: the bucket's TTL]
+    #[arg(long, value_name = "DURATION", value_parser = values::ttl)]
+    pub(crate) ttl: Option<Duration>,
+    #[command(flatten)]
+    pub(crate) quorum: WriteQuorum,
+}
+
+/// Write a value with a causal context or a condition
 ///
 /// With --context, the new value replaces the values that the context covers. Without it, the put replaces
-/// nothing: if the key already has values, the new value becomes their sibling.
+/// nothing: if the key already has values, the new value becomes their sibling, and a warning is printed. To
+/// replace the current values, use `set`.
 ///
 /// With --if-absent or --if-unchanged, only one of several concurrent puts succeeds, and prints a fencing
 /// token. The others exit with code 4 and show the current values. Such puts are linearizable if the key is
@@ -19,23 +54,14 @@ use crate::values;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  dynamoctl put greeting hello
   dynamoctl put greeting hallo --context TOKEN    # replaces the values that the get showed with TOKEN
   dynamoctl put name:alice account-7 --if-absent
-  dynamoctl put stock 41 --context TOKEN --if-unchanged
-  dynamoctl put photo --value-file cat.jpg
-  date | dynamoctl put now -                      # the value from standard input
-  dynamoctl put --hex 00ff01 binary-key -w all
-  dynamoctl put session:7 token --ttl 30s --zones 2")]
+  dynamoctl put stock 41 --context TOKEN --if-unchanged")]
 pub(crate) struct Put {
     #[command(flatten)]
     pub(crate) key: Key,
-    /// The value as text; - reads it from standard input
-    #[arg(required_unless_present = "value_file", conflicts_with = "value_file")]
-    pub(crate) value: Option<String>,
-    /// File to read the value from; - is standard input
-    #[arg(long, value_name = "FILE")]
-    pub(crate) value_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) value: ValueInput,
     /// Causal context from an earlier get or put of this key; the put replaces the values that it covers
     #[arg(long, value_name = "TOKEN")]
     pub(crate) context: Option<String>,

@@ -5,6 +5,7 @@ use std::env;
 use clap::{ArgMatches, Command, parser::ValueSource};
 
 use super::Global;
+use crate::connect::AddressSource;
 
 /// Treats empty environment variables as unset, because they usually come from a template with a missing
 /// value.
@@ -18,7 +19,7 @@ pub(crate) fn ignore_empty_env(command: Command) -> Command {
     command.mut_subcommands(ignore_empty_env)
 }
 
-/// Resolves conflicts between `--cluster` and explicit addresses.
+/// Records the source of each address, and resolves conflicts between `--cluster` and explicit addresses.
 ///
 /// They are mutually exclusive unless both are on the command line, in which case the addresses refer to the
 /// cluster's members. Otherwise the command line overrides the environment, and within the environment the
@@ -26,6 +27,13 @@ pub(crate) fn ignore_empty_env(command: Command) -> Command {
 pub(crate) fn apply_precedence(matches: &ArgMatches, global: &mut Global) {
     let on_command_line = |option| matches.value_source(option) == Some(ValueSource::CommandLine);
     global.is_bucket_on_command_line = on_command_line("bucket");
+    let source = |option| match matches.value_source(option) {
+        Some(ValueSource::CommandLine) => AddressSource::CommandLine,
+        Some(ValueSource::EnvVariable) => AddressSource::Environment,
+        _ => AddressSource::Default,
+    };
+    global.endpoint_selection.source = source("endpoint");
+    global.admin_selection.source = source("admin");
     if !on_command_line("cluster") && (on_command_line("endpoint") || on_command_line("admin")) {
         global.cluster = None;
     }

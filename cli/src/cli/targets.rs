@@ -12,6 +12,7 @@ pub(crate) fn check(cli: &Cli, matches: &ArgMatches, is_variable_empty: bool) ->
         Commands::Delete(delete) => delete.key.is_none(),
         Commands::Import(import) => import.overwrite,
         Commands::Put(_)
+        | Commands::Set(_)
         | Commands::Modify(_)
         | Commands::Touch(_)
         | Commands::Update(_)
@@ -75,6 +76,7 @@ mod tests {
             "delete --all --yes -b ''",
             "delete k --force -b ''",
             "-b '' put k v",
+            "-b '' set k v",
             "import f -b ''",
             "export f -b ''",
         ] {

@@ -11,9 +11,13 @@ mod decrypt;
 
 mod diff;
 
+mod latest;
+
 mod live_records;
 
 mod progress;
+
+mod protection;
 
 mod prune;
 
@@ -24,6 +28,8 @@ mod restore;
 mod sources;
 
 mod slice_backup;
+
+mod write_quorum;
 
 use std::{fmt::Write as _, path::Path as FilePath, process::ExitCode, time::Duration};
 
@@ -64,7 +70,7 @@ pub(crate) async fn backup(global: &Global, backup: &Backup, output: Output) -> 
     match &backup.action {
         BackupAction::Create(options) => create::create(global, options, output).await,
         BackupAction::List(options) => list(options, output).await,
-        BackupAction::Verify(options) => verify(options, output).await,
+        BackupAction::Verify(options) => verify(global, options, output).await,
         BackupAction::Restore(options) => restore::restore(global, options, output).await,
         BackupAction::CancelRestore(options) => restore::cancel(global, options, output).await,
         BackupAction::Delete(options) => delete(options, output).await,
@@ -156,29 +162,25 @@ struct OpenBackup {
 }
 
 impl OpenBackup {
-    async fn open(address: &str, credentials: Credentials, output: Output) -> Result<Self, Failure> {
+    async fn open(
+        global: &Global,
+        address: &str,
+        credentials: Credentials,
+        output: Output,
+    ) -> Result<Self, Failure> {
         let (destination, selector) = parse_address(address)?;
         let repository = open_repository(destination, credentials, false, output).await?;
-        Self::from_repository(repository, address, &selector, output).await
+        Self::from_repository(global, repository, address, &selector, output).await
     }
 
     /// Acquires a lease and loads the backup's manifest. `address` is used only in error messages.
     async fn from_repository(
+        global: &Global,
         repository: Repository,
         address: &str,
         selector: &Selector,
         output: Output,
     ) -> Result<Self, Failure> {
-        let to_failure = |error: &Error| {
-            let failure = to_failure(format!("cannot open the backup {address}"), error);
-            match error.kind {
-                Kind::Damaged => failure.hint(format!(
-                    "choose another backup by its number: dynamoctl backup list {}",
-                    repository.destination.display_address()
-                )),
-                _ => failure,
-            }
-        };
         // Write the lease before looking up the backup. Deletion works in the opposite order, so one side
         // always sees the other.
         let lease = repository.start_lease(&new_id(), reader_lease(ANY_BACKUP));
@@ -189,18 +191,7 @@ impl OpenBackup {
                  finished: the files being read are not protected from deletion"
             ));
         }
-        let lookup = repository
-            .find(selector)
-            .await
-            .map_err(|error| to_failure(&error));
-        if let (Selector::Latest, Ok((name, backup))) = (selector, &lookup) {
-            // Name the cluster, because several clusters may share a destination.
-            let (number, started_at, cluster) = (name.number, format_time(backup.began_ms), &backup.cluster);
-            output.note(&format!(
-                "the latest is backup {number} of cluster {cluster}, begun {started_at}"
-            ));
-        }
-        match lookup {
+        match Box::pin(latest::find(global, &repository, address, selector, output)).await {
             Ok((name, backup)) => {
                 lease.set_contents(reader_lease(&name.to_string()));
                 if saved.is_ok() {
@@ -350,8 +341,8 @@ fn format_list(all: &[(BackupName, Result<Contents, Error>)], output: Output) ->
                     None => "not encrypted".to_owned(),
                 }));
                 columns.row(row);
-                if !backup.is_complete() {
-                    let _ = write!(notes, "\n{label} lacks {}", describe_incomplete(backup));
+                if let Some(missing) = describe_missing(backup) {
+                    let _ = write!(notes, "\n{label} {missing}");
                 }
             }
             Err(error) => {
@@ -378,25 +369,30 @@ fn format_time(ms: u64) -> String {
     at.map_or_else(String::new, |at| at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
 }
 
-/// Describes the writes that an incomplete backup may be missing.
-fn describe_incomplete(backup: &Contents) -> String {
-    let missing = backup.missing_members();
+/// Describes the effect of the members that did not respond, as a phrase such as "lacks writes that …". Returns
+/// `None` if all members responded.
+fn describe_missing(backup: &Contents) -> Option<String> {
+    let missing = Some(backup.missing_members()).filter(|missing| !missing.is_empty())?;
     let members: Vec<&str> = missing.keys().copied().collect();
     let reasons: Vec<String> = missing
         .iter()
         .map(|(member, reason)| format!("{member}: {reason}"))
         .collect();
-    format!(
-        "writes that only {} had acknowledged ({})",
-        members.join(" and "),
-        reasons.join("; ")
-    )
+    let (members, reasons) = (members.join(" and "), reasons.join("; "));
+    Some(if backup.is_complete() {
+        let quorum = backup.write_quorum_min;
+        format!(
+            "has every write with a quorum of {quorum} or more, although {members} did not respond ({reasons})"
+        )
+    } else {
+        format!("lacks writes that only {members} had acknowledged ({reasons})")
+    })
 }
 
-async fn verify(options: &BackupVerify, output: Output) -> Result<ExitCode, Failure> {
+async fn verify(global: &Global, options: &BackupVerify, output: Output) -> Result<ExitCode, Failure> {
     let attempted = format!("cannot verify the backup {}", options.backup);
     let identities = decrypt::load_identities(&options.decryption, &attempted)?;
-    let mut source = OpenBackup::open(&options.backup, options.credentials, output).await?;
+    let mut source = OpenBackup::open(global, &options.backup, options.credentials, output).await?;
     if identities.is_some() {
         source = source.unseal(identities, &attempted, output).await?;
     }
@@ -421,11 +417,8 @@ async fn verify(options: &BackupVerify, output: Output) -> Result<ExitCode, Fail
     }
     if damages.is_empty() {
         output.print(&json, |_| {
-            let missing = if backup.is_complete() {
-                String::new()
-            } else {
-                format!("; it lacks {}", describe_incomplete(&backup))
-            };
+            let missing =
+                describe_missing(&backup).map_or_else(String::new, |missing| format!("; it {missing}"));
             let decrypted = if is_sealed {
                 " according to the checksums, but were not decrypted (--identity-file tests the private key)"
             } else {

@@ -140,6 +140,12 @@ async fn commit(global: &Global, options: &ChangeCommit, output: Output) -> Resu
     }
     let admin = Admin::connect_any(global).await?;
     let newest = newest(&admin, COMMIT).await?;
+    // The change may remove the only member that the user has named.
+    let members = if options.wait {
+        watch::member_addresses(&admin).await
+    } else {
+        Vec::new()
+    };
     let (reply, planned) = if let Some((epoch, hash)) = expected {
         (commit_planned(&admin, &newest, options, epoch, hash).await?, None)
     } else {
@@ -170,7 +176,7 @@ async fn commit(global: &Global, options: &ChangeCommit, output: Output) -> Resu
     if !output.is_json() {
         output::write(format!("{message}\n").as_bytes())?;
     }
-    let last = watch::watch(global, admin, reply.epoch, output).await?;
+    let last = watch::watch(global, admin, members, reply.epoch, output).await?;
     json["transition"] = render::transition_json(&last);
     output.print(&json, |_| render::transition_text(&last))?;
     Ok(
@@ -248,7 +254,8 @@ async fn status(global: &Global, options: &ChangeStatus, output: Output) -> Resu
     let admin = Admin::connect_any(global).await?;
     let mut obstacles = Vec::new();
     let last = if options.watch {
-        watch::watch(global, admin, 0, output).await?
+        let members = watch::member_addresses(&admin).await;
+        watch::watch(global, admin, members, 0, output).await?
     } else {
         let last = transition(&admin, watch::STATUS).await?;
         if !last.waits_for.is_empty() {

@@ -46,6 +46,8 @@ struct Tally {
     /// Counts of expiring values and of keys with siblings, neither of which CSV can represent.
     expiring: u64,
     siblings: u64,
+    /// The data type of the exported CRDT values, if there are any.
+    data_type: Option<&'static str>,
 }
 
 pub(crate) async fn run(global: &Global, export: &Export, output: Output) -> Result<ExitCode, Failure> {
@@ -120,9 +122,7 @@ async fn export_all(
 /// Returns true if the bucket has no policy, keys or tombstones. This needs the admin port; without it, the
 /// bucket is assumed to exist and be empty.
 async fn is_unknown_bucket(global: &Global, bucket: &str, output: Output) -> bool {
-    // With only `--endpoint` given, the default admin address may belong to a different cluster.
-    let admin_may_differ = global.admin.is_empty() && !global.endpoint.is_empty();
-    if bucket == DEFAULT_BUCKET || admin_may_differ {
+    if bucket == DEFAULT_BUCKET {
         return false;
     }
     let Ok(admin) = Admin::connect_any(global).await else {
@@ -244,6 +244,7 @@ fn records(
 ) -> Result<Vec<Record>, Failure> {
     let attempted = || format!("cannot export {:?}", values::show(&key));
     if let Some(value) = found.typed {
+        tally.data_type = Some(crate::formats::typed::type_name(&value));
         let content = Content::Typed {
             value,
             expires_at_ms: typed_expires_at_ms,
@@ -281,6 +282,12 @@ fn records(
 }
 
 fn summary(export: &Export, tally: &Tally, format: RecordFormat, output: Output) -> Result<(), Failure> {
+    if let Some(data_type) = tally.data_type.filter(|_| format == RecordFormat::Csv) {
+        output.note(&format!(
+            "CSV omits the data type, so an import stores plain values unless you first run `dynamoctl bucket \
+             set NAME --conflict {data_type}`"
+        ));
+    }
     if format == RecordFormat::Csv && tally.expiring + tally.siblings > 0 {
         output.note(&format!(
             "CSV omits expiry times and sibling flags: {} values expire, and {} keys have several values, \

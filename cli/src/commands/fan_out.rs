@@ -8,6 +8,7 @@ use dynamo_proto::{
 };
 use futures::{StreamExt as _, stream};
 use serde_json::{Map, Value, json};
+use tonic::Request;
 
 use crate::{cli::Global, connect::Admin, failure::Failure};
 
@@ -68,7 +69,20 @@ where
 
 /// Returns one node's view of the membership, without the members' statuses.
 pub(super) async fn peers(admin: &Admin) -> Result<PeersResponse, Failure> {
-    let send = |mut stub: AdminClient<_>, request| async move { stub.peers(brief::mark(request)).await };
+    request_peers(admin, brief::mark).await
+}
+
+/// Like [`peers`], but the node also queries and relays the status of every member.
+pub(super) async fn peers_with_statuses(admin: &Admin) -> Result<PeersResponse, Failure> {
+    request_peers(admin, |request| request).await
+}
+
+/// Sends a request that `prepare` has marked, and records the members' IP addresses.
+async fn request_peers(
+    admin: &Admin,
+    prepare: fn(Request<PeersRequest>) -> Request<PeersRequest>,
+) -> Result<PeersResponse, Failure> {
+    let send = |mut stub: AdminClient<_>, request| async move { stub.peers(prepare(request)).await };
     let response = admin
         .call("cannot list the members", PeersRequest {}, send)
         .await?;
@@ -78,12 +92,6 @@ pub(super) async fn peers(admin: &Admin) -> Result<PeersResponse, Failure> {
         .map(|peer| (&peer.admin_address, &peer.ip_address));
     admin.member_ips.replace(ips);
     Ok(response)
-}
-
-/// Like [`peers`], but the node also queries and relays the status of every member.
-pub(super) async fn peers_with_statuses(admin: &Admin) -> Result<PeersResponse, Failure> {
-    let send = |mut stub: AdminClient<_>, request| async move { stub.peers(request).await };
-    admin.call("cannot list the members", PeersRequest {}, send).await
 }
 
 /// Connects to a member at its advertised admin address.

@@ -1,14 +1,15 @@
-//! The single-key commands `put`, `get`, `touch` and `delete`.
+//! The single-key commands `set`, `put`, `get`, `touch` and `delete`.
 
-use std::fmt::Write as _;
+use std::{fmt::Write as _, time::Duration};
 
 use dynamo_client::{
-    Client, Context, Error, Found, Info, Outcome, PutEntry, Quorums, Replicas, Typed, WriteOptions, Written,
+    Client, Context, Error, Found, Info, Outcome, PutEntry, Quorums, ReadOptions, Replicas, Typed,
+    WriteOptions, Written,
 };
 use serde_json::{Map, Value, json};
 
 use crate::{
-    cli::{Delete, Get, Global, Key, Put, Touch, WriteQuorum},
+    cli::{Delete, Get, Global, Key, Put, Set, Touch, ValueInput, WriteQuorum},
     connect,
     failure::{EXIT_SIBLINGS, Failure},
     formats::typed::{put_bytes, to_json, type_name},
@@ -20,14 +21,33 @@ use crate::{
 const SHOWN_CHARS_MAX: usize = 400;
 /// Maximum number of attempts for a touch that conflicts with concurrent writes.
 const TOUCH_ATTEMPTS_MAX: u32 = 8;
+/// Time limit of the read that checks a put for siblings. The put has succeeded, so the read is optional.
+const SIBLING_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
+fn read_value(input: &ValueInput) -> Result<bytes::Bytes, Failure> {
+    match (&input.value, &input.value_file) {
+        (_, Some(path)) => values::read_value(path),
+        (Some(value), None) if value == "-" => values::read_value("-".as_ref()),
+        (value, None) => Ok(value.clone().unwrap_or_default().into()),
+    }
+}
+
+pub(crate) async fn set(global: &Global, set: &Set, output: Output) -> Result<(), Failure> {
+    let (key, value) = (set.key.bytes()?, read_value(&set.value)?);
+    let client = connect::single_op_client(global).await?;
+    let options = WriteOptions {
+        ttl: set.ttl,
+        ..options(&set.quorum)
+    };
+    let written = client.overwrite(&key, value, &options).await;
+    let written = written.map_err(|error| key_failure("set", &key, &error))?;
+    output.print(&written_json(&key, &written), |output| {
+        written_text("stored", &written, output)
+    })
+}
 
 pub(crate) async fn put(global: &Global, put: &Put, output: Output) -> Result<(), Failure> {
-    let key = put.key.bytes()?;
-    let value = match (&put.value, &put.value_file) {
-        (_, Some(path)) => values::read_value(path)?,
-        (Some(value), None) if value == "-" => values::read_value("-".as_ref())?,
-        (value, None) => value.clone().unwrap_or_default().into(),
-    };
+    let (key, value) = (put.key.bytes()?, read_value(&put.value)?);
     let context = put
         .context
         .as_deref()
@@ -69,7 +89,23 @@ pub(crate) async fn put(global: &Global, put: &Put, output: Output) -> Result<()
     let written = written.map_err(|error| write_failure("put", &key, &error, is_conditional, output))?;
     output.print(&written_json(&key, &written), |output| {
         written_text("stored", &written, output)
-    })
+    })?;
+    let check = ReadOptions {
+        deadline: Some(global.timeout.min(SIBLING_CHECK_TIMEOUT)),
+        ..ReadOptions::default()
+    };
+    if !is_conditional
+        && let Ok(found) = client.get_with(&key, &check).await
+        && found.versions.len() > 1
+    {
+        output.note(&format!(
+            "warning: {:?} now has {} siblings, because a put replaces only the values that its --context \
+             covers; `dynamoctl set` replaces all",
+            values::show(&key),
+            found.versions.len()
+        ));
+    }
+    Ok(())
 }
 
 /// Returns the failure of a write. For a conflict, also prints the key's current values.
@@ -175,7 +211,7 @@ pub(crate) async fn get(global: &Global, get: &Get, output: Output) -> Result<()
         None => client.get(&key).await,
         Some(ttl) => client.get_and_touch(&key, ttl).await.and_then(require_value),
     };
-    let found = found.map_err(|error| get_failure(&key, &error))?;
+    let found = found.map_err(|error| get_failure(&key, &global.bucket, &error))?;
     if found.info.fallbacks_counted > 0 {
         output::note(&format!(
             "warning: the value may be stale: too few primaries responded, so {} of {} responses came from \
@@ -196,7 +232,7 @@ pub(crate) async fn get(global: &Global, get: &Get, output: Output) -> Result<()
                 Some(typed) => format!("it has plain values and a {}", type_name(typed)),
             },
         )
-        .hint("`dynamoctl get` without --raw shows them all; to keep one value, put it with --context")
+        .hint("`dynamoctl get` without --raw shows them all; `dynamoctl set` replaces them with one")
         .with_code(EXIT_SIBLINGS)),
     }
 }
@@ -210,13 +246,14 @@ fn require_value(found: Found) -> Result<Found, Error> {
     Ok(found)
 }
 
-fn get_failure(key: &[u8], error: &Error) -> Failure {
+fn get_failure(key: &[u8], bucket: &str, error: &Error) -> Failure {
     let failure = key_failure("get", key, error);
     match error {
         Error::NotFound { context } if !context.is_none() => failure.hint(format!(
-            "the key was deleted; to put it again, pass --context {}",
+            "the key was deleted from bucket {bucket:?}; to put it again, pass --context {}",
             values::token(context)
         )),
+        Error::NotFound { .. } => failure.hint(format!("the bucket is {bucket:?}; --bucket selects another")),
         _ => failure,
     }
 }
@@ -450,6 +487,7 @@ mod tests {
         let context = Context::from_bytes("seen");
         let failure = get_failure(
             b"k",
+            "b",
             &Error::NotFound {
                 context: context.clone(),
             },

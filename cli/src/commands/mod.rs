@@ -5,7 +5,8 @@ use std::process::ExitCode;
 use clap::CommandFactory as _;
 
 use crate::{
-    cli::{self, Cli, Commands, Target},
+    cli::{self, Cli, Commands, Target, admin::BucketAction, backup::BackupAction, change::ChangeAction},
+    connect::{self, Port},
     failure::Failure,
     output::{self, Output},
 };
@@ -17,6 +18,8 @@ mod modify;
 mod update;
 
 mod watch;
+
+mod lock;
 
 mod fan_out;
 
@@ -61,6 +64,8 @@ mod import;
 mod export;
 
 mod keys;
+
+mod progress;
 
 mod prompt;
 
@@ -119,10 +124,56 @@ fn interrupted(attempted: &str) -> impl Future<Output = Failure> {
     }
 }
 
+/// Returns the port through which a command deletes or replaces data in bulk, or changes the cluster permanently.
+fn destructive_port(command: &Commands) -> Option<Port> {
+    let (port, is_destructive) = match command {
+        Commands::Delete(delete) => (Port::Client, delete.key.is_none()),
+        Commands::Import(import) => (Port::Client, import.overwrite && !import.dry_run),
+        Commands::Bucket(bucket) => match bucket.action {
+            BucketAction::Drop(_) => (Port::Client, true),
+            _ => (
+                Port::Admin,
+                matches!(bucket.action, BucketAction::DeletePolicy(_)),
+            ),
+        },
+        Commands::Backup(backup) => match &backup.action {
+            BackupAction::Restore(restore) if restore.only.is_some() => (Port::Client, true),
+            action => (
+                Port::Admin,
+                matches!(action, BackupAction::Restore(_) | BackupAction::CancelRestore(_)),
+            ),
+        },
+        Commands::Change(change) => (Port::Admin, matches!(change.action, ChangeAction::Commit(_))),
+        Commands::Region(region) => (
+            Port::Admin,
+            matches!(region.action, cli::region::RegionAction::Unlink(_)),
+        ),
+        Commands::Quarantine(options) | Commands::SetAside(options) => {
+            (Port::Admin, options.action.is_some())
+        }
+        Commands::AcceptLoss(_) | Commands::FinishUpgrade(_) => (Port::Admin, true),
+        _ => return None,
+    };
+    is_destructive.then_some(port)
+}
+
 /// Runs the selected command.
 pub(crate) async fn run(cli: &Cli, output: Output) -> Result<ExitCode, Failure> {
+    if let Some(port) = destructive_port(&cli.command)
+        && let Some(cluster) = Box::pin(connect::describe_cluster(&cli.global, port)).await?
+    {
+        output.note(&format!("using {cluster}"));
+    }
+    match Box::pin(dispatch(cli, output)).await {
+        Err(failure) => Err(connect::explain_wrong_port(&cli.global, failure).await),
+        result => result,
+    }
+}
+
+async fn dispatch(cli: &Cli, output: Output) -> Result<ExitCode, Failure> {
     let global = &cli.global;
     match &cli.command {
+        Commands::Set(set) => kv::set(global, set, output).await?,
         Commands::Put(put) => kv::put(global, put, output).await?,
         Commands::Get(get) => kv::get(global, get, output).await?,
         Commands::Modify(modify) => modify::modify(global, modify, output).await?,
@@ -133,6 +184,7 @@ pub(crate) async fn run(cli: &Cli, output: Output) -> Result<ExitCode, Failure> 
         },
         Commands::Keys(keys) => keys::list(global, keys, output).await?,
         Commands::Watch(watch) => watch::watch(global, watch, output).await?,
+        Commands::Lock(options) => return lock::run(global, options, output).await,
         Commands::Update(update) => update::update(global, update, output).await?,
         Commands::Ring(ring) => cluster::ring(global, ring, output).await?,
         Commands::Members(_) => cluster::members(global, output).await?,

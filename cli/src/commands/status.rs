@@ -104,6 +104,11 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
         lines.extend(security_warnings(&results, values::now_ms()));
         lines.extend(usage.iter().map(quotas::warning));
         lines.push(status_text(&results, output));
+        lines.extend(
+            output
+                .is_terminal()
+                .then(|| "KEYS and DATA are estimates".to_owned()),
+        );
         let statuses = results.iter().filter_map(|result| result.response.as_ref().ok());
         lines.extend(upgrade_note(statuses));
         lines.extend(quarantine_notes(&results));
@@ -417,9 +422,20 @@ fn status_text(results: &[NodeResult<StatusResponse>], output: Output) -> String
     output.table(&columns)
 }
 
-/// Returns the NOTE column: the reason why the node is not ready, and its warning.
+/// Returns the NOTE column: the reason why the node is not ready, and the warnings that have no line of their own.
 fn status_note(status: &StatusResponse) -> String {
-    let mut parts = vec![status.not_ready_reason.as_str(), status.warning.as_str()];
+    let own_lines = [
+        Condition::ClockWrong,
+        Condition::CertificateExpiring,
+        Condition::SecurityRejected,
+    ];
+    let mut warning = format!("; {}", status.warning);
+    for condition in status.health.iter().flat_map(|health| &health.conditions) {
+        if own_lines.iter().any(|own| own.name() == condition.name) {
+            warning = warning.replace(&format!("; {}", condition.message), "");
+        }
+    }
+    let mut parts = vec![status.not_ready_reason.as_str(), warning.trim_start_matches("; ")];
     if status.health.is_none() {
         // The previous release reports a full or stalled disk only here.
         parts.extend(status.data.iter().map(|data| data.refuses_writes.as_str()));
@@ -433,6 +449,24 @@ mod tests {
     use dynamo_proto::admin::{MemberCondition, MemberHealth};
 
     use super::*;
+
+    #[test]
+    fn note_omits_the_warnings_that_have_their_own_line() {
+        let condition = |name: &str, message: &str| MemberCondition {
+            name: name.to_owned(),
+            message: message.to_owned(),
+        };
+        let mut status = StatusResponse {
+            warning: "wrong clock; isolated; old certificate".to_owned(),
+            ..StatusResponse::default()
+        };
+        status.health.get_or_insert_default().conditions = vec![
+            condition("ClockWrong", "wrong clock"),
+            condition("Isolated", "isolated"),
+            condition("CertificateExpiring", "old certificate"),
+        ];
+        assert_eq!(status_note(&status), "isolated");
+    }
 
     #[test]
     fn warnings_name_only_the_members_with_wrong_clocks() {

@@ -3,7 +3,9 @@
 use std::{cmp::Reverse, io::Read};
 
 use super::{
-    ColumnMapping, Line, ParsedLine, ReadSettings, Record, dialect, members,
+    ColumnMapping, Line, Lineage, ParsedLine, ReadSettings, Record, dialect,
+    header::{NAMES, columns, is_same_header, is_same_name, mapped_names, names},
+    nulls::NullMarker,
     rows::{self, Cell, Escapes, Row, RowError, Style},
     source::Source,
     table::{self, DecodedRow},
@@ -12,8 +14,6 @@ use super::{
 };
 use crate::cli::Origin;
 
-/// The recognized column names. An export writes the first four, in this order.
-pub(super) const NAMES: [&str; 5] = ["key", "value", "key_b64", "value_b64", "expires_at_ms"];
 /// Candidate separators, most common first.
 const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
 /// Number of lines searched for the header, which may follow titles or export metadata.
@@ -48,6 +48,7 @@ struct Table {
     /// The first line with two consecutive backslashes, which are ambiguous unless `--backslash-escapes` is
     /// set.
     double_backslash_line: Option<u64>,
+    nulls: NullMarker,
 }
 
 impl<R: Read> CsvReader<R> {
@@ -91,10 +92,12 @@ impl<R: Read> Iterator for CsvReader<R> {
                 Ok(Some(row)) => row,
                 Ok(None) => return None,
                 Err(error) => {
-                    let may_be_tsv = table.style.separator == b'\t' && !matches!(error, RowError::Other(_));
+                    let separator = table.style.separator;
+                    let may_be_tsv = separator != b',' && !matches!(error, RowError::Other(_));
                     let (line, mut reason, can_resume) = error.describe(&mut self.source);
                     if may_be_tsv {
-                        reason.push_str("; if all quotes in the file are data, pass --from tsv");
+                        reason += "; if all quotes in the file are data, pass ";
+                        reason += &dialect::unquoted_options(separator);
                     }
                     if can_resume && let Ok((_, length)) = self.source.line_length(0) {
                         self.source.consume(length);
@@ -107,7 +110,7 @@ impl<R: Read> Iterator for CsvReader<R> {
             let raw = self.source.peeked(row.length);
             if let Err(reason) = dialect::resolve(&mut row, raw, table.columns.len(), &mut table.style) {
                 self.state = State::Done;
-                return Some(ParsedLine::failed(line, reason.to_owned(), true));
+                return Some(ParsedLine::failed(line, reason, true));
             }
             if let Some(remark) = table.damage_remark(&row, raw) {
                 self.settings.remarks.add(remark);
@@ -145,6 +148,10 @@ impl<R: Read> Iterator for CsvReader<R> {
                 // With all four columns present, a repeated header cannot be a valid record, so skip it.
                 continue;
             }
+            if let Err(reason) = table.nulls.mark(&mut row, &self.settings.remarks) {
+                self.state = State::Done;
+                return Some(ParsedLine::failed(line, reason, true));
+            }
             let record = if repeats {
                 Err("repeats the header; remove this line".to_owned())
             } else {
@@ -153,6 +160,7 @@ impl<R: Read> Iterator for CsvReader<R> {
             return Some(ParsedLine {
                 line,
                 record,
+                lineage: Lineage::Unknown,
                 is_fatal: false,
             });
         }
@@ -266,20 +274,6 @@ fn first_row_remark(cells: &[Cell]) -> Option<&'static str> {
     is_padded.then_some("files have a space after each separator, which was stored as part of the values")
 }
 
-fn is_same_header(names: &[String], others: &[String]) -> bool {
-    names.len() == others.len()
-        && names
-            .iter()
-            .zip(others)
-            .all(|(name, other)| is_same_name(name, other))
-}
-
-fn is_same_name(name: &str, other: &str) -> bool {
-    name.chars()
-        .flat_map(char::to_lowercase)
-        .eq(other.chars().flat_map(char::to_lowercase))
-}
-
 /// Finds the header row, and consumes the input up to its end.
 fn header<R: Read>(source: &mut Source<R>, settings: &ReadSettings) -> Result<Table, (u64, String)> {
     let failed = |reason: String| (1, reason);
@@ -365,97 +359,6 @@ fn check_preamble<R: Read>(source: &mut Source<R>, header: usize, style: Style) 
     Ok(())
 }
 
-/// Returns the header's column names, trimmed but otherwise as written.
-fn names(header: &Row) -> Vec<String> {
-    let name = |cell: &Cell| String::from_utf8_lossy(cell.text.trim_ascii()).into_owned();
-    header.cells.iter().map(name).collect()
-}
-
-/// Checks that a CSV header has all columns that the user's `mapping` requires, and returns the column names.
-/// A name that differs from a required name only in letter case gets the user's spelling. On failure, returns
-/// the number of required columns found and the error.
-fn mapped_names(header: &Row, mapping: &ColumnMapping) -> Result<Vec<String>, (usize, String)> {
-    let mut names = names(header);
-    let mut required = mapping.key_columns("key");
-    required.extend(mapping.values.iter().chain(&mapping.expires).map(String::as_str));
-    let mut missing = Vec::new();
-    for name in &required {
-        if names.iter().any(|known| known == name) {
-            continue;
-        }
-        let is_similar =
-            |known: &&mut String| is_same_name(known, name) && !required.contains(&known.as_str());
-        match names
-            .iter_mut()
-            .filter(is_similar)
-            .collect::<Vec<_>>()
-            .as_mut_slice()
-        {
-            [only] => (*name).clone_into(only),
-            _ => missing.push(name),
-        }
-    }
-    if let Some(name) = missing.first() {
-        let all = members::names(names.iter().map(String::as_str));
-        return Err((
-            required.len() - missing.len(),
-            format!("in the header of the input file there is no column {name:?}; the columns are {all}"),
-        ));
-    }
-    let mut others = names
-        .iter_mut()
-        .filter(|name| !name.is_empty() && !required.contains(&name.as_str()));
-    if let (Some(only), None) = (others.next(), others.next())
-        && is_same_name(only, "value")
-        && !required.contains(&"value")
-    {
-        only.make_ascii_lowercase();
-    }
-    for (index, name) in names.iter().enumerate() {
-        if !name.is_empty() && names[..index].contains(name) {
-            return Err((0, format!("the column {name:?} occurs twice")));
-        }
-    }
-    Ok(names)
-}
-
-/// Maps each header cell to its index in `NAMES`. On failure, returns the number of recognized names and the
-/// error.
-fn columns(header: &Row) -> Result<Vec<Option<usize>>, (usize, String)> {
-    let name_of = |cell: &Cell| String::from_utf8_lossy(cell.text.trim_ascii()).to_lowercase();
-    let names: Vec<String> = header.cells.iter().map(name_of).collect();
-    let found: Vec<Option<usize>> = names
-        .iter()
-        .map(|name| NAMES.iter().position(|known| known == name))
-        .collect();
-    let known = found.iter().flatten().count();
-    let unknown = names
-        .iter()
-        .zip(&found)
-        .find(|(name, found)| found.is_none() && !name.is_empty());
-    if let Some((name, _)) = unknown {
-        let all = NAMES.join(", ");
-        return Err((
-            known,
-            format!(
-                "the column {name:?} is not known; the known columns are {all}; remove it, or say which columns are the key and \
-                 the value: --key-column NAME --value-column NAME (without the latter: all others as JSON)"
-            ),
-        ));
-    }
-    for (index, name) in NAMES.iter().enumerate() {
-        if found.iter().flatten().filter(|column| **column == index).count() > 1 {
-            return Err((known, format!("the column {name:?} occurs twice")));
-        }
-    }
-    for (field, columns) in [("key", [0, 2]), ("value", [1, 3])] {
-        if !found.iter().flatten().any(|column| columns.contains(column)) {
-            return Err((known, format!("no column is named {field:?}")));
-        }
-    }
-    Ok(found)
-}
-
 fn indent(cell: &Cell) -> usize {
     let spaces = cell.text.iter().take_while(|byte| **byte == b' ').count();
     if cell.quoted { 0 } else { spaces }
@@ -467,7 +370,7 @@ impl Table {
         if header.cells.iter().any(|cell| cell.quoted) {
             style.origin.get_or_insert(Origin::Csv);
         }
-        let (columns, mapping) = match &settings.mapping {
+        let (columns, mapping): (Vec<_>, _) = match &settings.mapping {
             Some(mapping) => {
                 let names = mapped_names(header, mapping)?;
                 (
@@ -477,6 +380,13 @@ impl Table {
             }
             None => (columns(header)?, None),
         };
+        let value_columns = match &mapping {
+            Some((mapping, names)) => mapping.value_columns(names),
+            None => (
+                Vec::from_iter(columns.iter().position(|column| *column == Some(1))),
+                false,
+            ),
+        };
         let indents = header.cells.iter().map(indent).collect();
         Ok(Self {
             style,
@@ -485,6 +395,7 @@ impl Table {
             mapping,
             indents,
             double_backslash_line: None,
+            nulls: NullMarker::new(settings, value_columns),
         })
     }
 
@@ -559,12 +470,24 @@ impl Table {
             && !is_same_header(&names(row), &self.header)
     }
 
-    /// Returns a warning if `row`, which was parsed from `raw`, may have been truncated or rounded.
+    /// Returns a warning if `row`, which was parsed from `raw`, may have been truncated or rounded, or has
+    /// an unnamed cell.
     fn damage_remark(&self, row: &Row, raw: &[u8]) -> Option<&'static str> {
         if self.has_all() && !matches!(raw.last(), Some(b'\n' | b'\r')) {
             return Some(
                 "exports end without a line break and may be cut off; if so, delete the key of the last row, \
                  and import a complete copy",
+            );
+        }
+        let stores_all = self
+            .mapping
+            .as_ref()
+            .is_some_and(|(mapping, _)| mapping.values.is_empty());
+        let mut cells = self.header.iter().zip(&row.cells);
+        if stores_all && cells.any(|(name, cell)| name.is_empty() && !cell.text.is_empty()) {
+            return Some(
+                "rows have a column without a name, such as the index that pandas writes, which becomes the \
+                 field \"\"; to leave it out, name the other columns with --value-column",
             );
         }
         let selected = self
@@ -601,6 +524,16 @@ impl Table {
             let Some(column) = self.columns.get(index).copied().flatten() else {
                 if cell.text.is_empty() {
                     continue;
+                }
+                if self.columns[index.min(self.columns.len())..]
+                    .iter()
+                    .any(Option::is_some)
+                {
+                    return Err(format!(
+                        "column {} has no name in the header; to leave it out, as with the index that pandas \
+                         writes, pass --key-column key --value-column value",
+                        index + 1
+                    ));
                 }
                 let separator = char::from(self.style.separator);
                 return Err(format!(

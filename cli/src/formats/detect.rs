@@ -127,6 +127,7 @@ pub(super) fn conforms(origin: Origin, members: &Members<'_>) -> bool {
         Origin::Dynamoctl
         | Origin::Json
         | Origin::Csv
+        | Origin::Sql
         | Origin::Tsv
         | Origin::Cqlsh
         | Origin::CqlshSingle
@@ -161,7 +162,7 @@ pub(super) fn describe(origin: Origin) -> &'static str {
     match origin {
         Origin::Dynamoctl => "dynamoctl NDJSON",
         Origin::Json => "JSON objects",
-        Origin::Csv => "CSV",
+        Origin::Csv | Origin::Sql => "CSV",
         Origin::Tsv => "TSV",
         Origin::Cqlsh | Origin::CqlshSingle | Origin::CqlshDouble => "CSV from cqlsh",
         Origin::Redis => "Redis dump",

@@ -3,8 +3,6 @@
 use super::rows::{Escapes, Row, Style, push_hex};
 use crate::cli::Origin;
 
-const AMBIGUOUS_QUOTES: &str = "the quotes in this tab-separated row may enclose a cell or belong to it; \
-    pass --from csv to remove them (spreadsheets), or --from tsv to keep them (database dumps, jq, sqlite3)";
 const AMBIGUOUS_ESCAPES: &str = "cqlsh may have escaped this row once or twice; pass --from cqlsh-double if \
     the file has \\\\n for a line break and four backslashes for one, as with current Python versions, and \
     otherwise --from cqlsh-single";
@@ -13,14 +11,10 @@ const NOT_ESCAPED_TWICE: &str = "this row is not escaped twice; import the file 
 
 /// Finishes decoding `row`, which was parsed from `raw` in a table of `width` columns. Updates `style` if the
 /// row shows the file's dialect.
-pub(super) fn resolve(
-    row: &mut Row,
-    raw: &[u8],
-    width: usize,
-    style: &mut Style,
-) -> Result<(), &'static str> {
+pub(super) fn resolve(row: &mut Row, raw: &[u8], width: usize, style: &mut Style) -> Result<(), String> {
     match style.origin {
-        None if style.separator == b'\t' && row.cells.iter().any(|cell| cell.quoted) => {
+        // With commas, RFC 4180 defines the meaning of quotes.
+        None if style.separator != b',' && row.cells.iter().any(|cell| cell.quoted) => {
             let has_doubled_quote = style.escapes == Escapes::None
                 && row
                     .cells
@@ -28,11 +22,15 @@ pub(super) fn resolve(
                     .any(|cell| cell.quoted && cell.text.contains(&b'"'));
             let is_table_without_quoting = raw.split(|byte| matches!(byte, b'\r' | b'\n')).all(|line| {
                 line.is_empty()
-                    || [width, row.cells.len()].contains(&line.split(|byte| *byte == b'\t').count())
+                    || [width, row.cells.len()].contains(&line.split(|byte| *byte == style.separator).count())
             });
-            // An escaped tab or line break would defeat the count of cells.
+            // An escaped separator or line break would defeat the count of cells.
             if style.escapes == Escapes::All || (is_table_without_quoting && !has_doubled_quote) {
-                return Err(AMBIGUOUS_QUOTES);
+                return Err(format!(
+                    "the quotes in this row may enclose a cell or belong to it; pass --from csv to remove them \
+                     (spreadsheets), or {} to keep them (database dumps, jq, sqlite3)",
+                    unquoted_options(style.separator)
+                ));
             }
             style.origin = Some(Origin::Csv);
         }
@@ -40,7 +38,7 @@ pub(super) fn resolve(
             if row.has_double_backslash
                 && row.cells.iter().all(|cell| unescape_text(&cell.text).is_some()) =>
         {
-            return Err(AMBIGUOUS_ESCAPES);
+            return Err(AMBIGUOUS_ESCAPES.to_owned());
         }
         Some(Origin::CqlshDouble) => {
             for cell in &mut row.cells {
@@ -50,6 +48,14 @@ pub(super) fn resolve(
         _ => {}
     }
     Ok(())
+}
+
+/// Returns the options for a file with this separator in which all quotes are data.
+pub(super) fn unquoted_options(separator: u8) -> String {
+    match separator {
+        b'\t' => "--from tsv".to_owned(),
+        _ => format!("--from tsv --delimiter '{}'", char::from(separator)),
+    }
 }
 
 /// Reverses the escapes of cqlsh's `format_value_text`. Returns `None` for any other escape sequence.

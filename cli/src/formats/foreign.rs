@@ -3,16 +3,17 @@
 
 use std::{
     collections::BTreeMap,
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     sync::{Arc, Mutex, PoisonError},
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
 use super::{
-    Content, ReadSettings, Record,
+    Content, Lineage, ReadSettings, Record,
     detect::{self, Sample},
     dynamodb, extended_json,
-    members::{Members, string, text},
+    members::{Members, is_compound, one_line, string, text},
     native,
     table::{Cell, ColumnMapping, DecodedRow},
     time,
@@ -49,10 +50,9 @@ pub(super) struct Decoder {
 }
 
 impl Decoder {
-    /// Creates the decoder for a file that begins with `samples`, and reports the format to the survey.
+    /// Creates the decoder for a file that begins with `samples`.
     pub(super) fn new(settings: ReadSettings, samples: &[Sample<'_>]) -> Self {
         let origin = settings.origin.unwrap_or_else(|| detect::detect(samples));
-        settings.survey.set_format(detect::describe(origin));
         let mapping = settings.mapping.clone().unwrap_or_default();
         let has_only_value = samples
             .iter()
@@ -65,8 +65,13 @@ impl Decoder {
         }
     }
 
-    /// Converts one object. Returns `None` for an object that is not a record, and for an outdated change.
-    pub(super) fn record(&self, members: &Members<'_>) -> Result<Option<Record>, String> {
+    /// Returns the name of the file's format.
+    pub(super) fn format(&self) -> &'static str {
+        detect::describe(self.origin)
+    }
+
+    /// Converts one object. Returns `None` for an object that is not a record.
+    pub(super) fn record(&self, members: &Members<'_>) -> Result<Option<(Record, Lineage)>, String> {
         if self.settings.origin.is_none() && !detect::conforms(self.origin, members) {
             return Err(format!(
                 "this record does not have the format of the file's first records ({}); if that format is \
@@ -81,13 +86,16 @@ impl Decoder {
             Origin::Consul => consul(members, remarks)?,
             Origin::Couchdb if detect::is_end_of_couchdb_feed(members) => return Ok(None),
             Origin::Couchdb => couchdb(members, remarks)?,
-            Origin::Mongodb => DecodedRow::new(cells(members, extended_json::cell), "_id"),
+            Origin::Mongodb => mongodb(members),
             Origin::Dynamodb => dynamodb(members, &self.mapping)?,
-            _ if self.settings.mapping.is_none() => return native::parse(members)?.record().map(Some),
+            _ if self.settings.mapping.is_none() => {
+                return Ok(Some((native::parse(members)?.record()?, Lineage::Unknown)));
+            }
             Origin::Dynamoctl if native::has_only_known_fields(members) => exported(members)?,
             Origin::Dynamoctl
             | Origin::Json
             | Origin::Csv
+            | Origin::Sql
             | Origin::Tsv
             | Origin::Cqlsh
             | Origin::CqlshSingle
@@ -97,30 +105,21 @@ impl Decoder {
             self.settings.survey.on_columns(row.names());
         }
         let record = self.mapping.record(row)?;
-        self.check_unique(&record, members)?;
-        Ok((!self.is_outdated(&record, members)).then_some(record))
+        let lineage = self.lineage(&record, members);
+        Ok(Some((record, lineage)))
     }
 
-    /// Returns true for a DynamoDB change that follows a newer change of its key. File names do not sort by time.
-    fn is_outdated(&self, record: &Record, members: &Members<'_>) -> bool {
-        if self.origin != Origin::Dynamodb {
-            return false;
+    fn lineage(&self, record: &Record, members: &Members<'_>) -> Lineage {
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        let is_snapshot = matches!(&record.content, Content::Plain(plain) if !plain.is_update);
+        match self.origin {
+            Origin::Redis => Lineage::RedisDatabase(hasher.hash_one(members.get("db"))),
+            Origin::Dynamodb if is_snapshot => Lineage::DynamodbItem(hasher.hash_one(&members.0)),
+            Origin::Dynamodb => {
+                dynamodb::change_time(members).map_or(Lineage::Unknown, Lineage::DynamodbChange)
+            }
+            _ => Lineage::Unknown,
         }
-        let Some(time) = dynamodb::change_time(members) else {
-            return false;
-        };
-        let remarks = &self.settings.remarks;
-        let Some(newest) = self.settings.survey.on_change(&record.key, time) else {
-            remarks.add(
-                "changes were applied in file order, because there are too many keys to compare their times: \
-                 check that the exports were named from oldest to newest",
-            );
-            return false;
-        };
-        if time < newest {
-            remarks.add("changes were skipped, because they follow a newer change of their key");
-        }
-        time < newest
     }
 
     fn generic(&self, members: &Members<'_>) -> Result<DecodedRow, String> {
@@ -140,28 +139,6 @@ impl Decoder {
         }
         Ok(row)
     }
-
-    /// Fails if two different records of the source store have the same key, so that one would be lost.
-    fn check_unique(&self, record: &Record, members: &Members<'_>) -> Result<(), String> {
-        let (survey, key) = (&self.settings.survey, &record.key);
-        let is_snapshot = matches!(&record.content, Content::Plain(plain) if !plain.is_update);
-        let cause = match self.origin {
-            Origin::Redis if survey.is_collision(key, members.get("db")) => {
-                "occurs in several Redis databases; keep them apart with --key-column db --key-column key, or \
-                 dump each database separately"
-            }
-            Origin::Dynamodb if is_snapshot && survey.has_change(key) => {
-                "occurs in a full export after an incremental export has changed it; name the files of the \
-                 full export first"
-            }
-            Origin::Dynamodb if is_snapshot && survey.is_collision(key, &members.0) => {
-                "belongs to several DynamoDB items; if the table has a sort key, name it with a second \
-                 --key-column, and delete the keys that were imported without it"
-            }
-            _ => return Ok(()),
-        };
-        Err(format!("the key {:?} {cause}", values::show(key)))
-    }
 }
 
 fn cells(members: &Members<'_>, cell: impl Fn(&str) -> Cell) -> Vec<(String, Cell)> {
@@ -174,6 +151,18 @@ fn cells(members: &Members<'_>, cell: impl Fn(&str) -> Cell) -> Vec<(String, Cel
 
 fn json_row(members: &Members<'_>, key_column: &str) -> DecodedRow {
     DecodedRow::new(cells(members, |json| Cell::Json(json.to_owned())), key_column)
+}
+
+/// Decodes a MongoDB document. A compound `_id` is the document's own key, so its JSON counts as a scalar.
+fn mongodb(members: &Members<'_>) -> DecodedRow {
+    let mut row = DecodedRow::new(cells(members, extended_json::cell), "_id");
+    if let Some(id) = members
+        .get("_id")
+        .filter(|id| is_compound(id) && extended_json::cell(id).is_compound())
+    {
+        row.set("_id", Cell::Decoded(id.to_owned(), one_line(id).into_bytes()));
+    }
+    row
 }
 
 /// Decodes a record of `dynamoctl export`.

@@ -73,7 +73,13 @@ impl<R: Read> JsonReader<R> {
             let (members, is_in_array) = (object.members().ok()?, object.is_in_array);
             Some(Sample { members, is_in_array })
         });
+        let survey = settings.survey.clone();
         let decoder = Decoder::new(settings, &parsed.collect::<Vec<_>>());
+        if !samples.is_empty() {
+            survey.set_format(decoder.format());
+        } else if objects.shape == Shape::Objects {
+            survey.set_format("JSON without records");
+        }
         Self {
             objects,
             samples,
@@ -92,12 +98,17 @@ impl<R: Read> Iterator for JsonReader<R> {
                 Err(fatal) => return Some(fatal),
             };
             let record = object.members().and_then(|members| self.decoder.record(&members));
-            if let Some(record) = record.transpose() {
-                return Some(ParsedLine {
-                    line: object.line,
-                    record,
-                    is_fatal: false,
-                });
+            match record {
+                Ok(None) => {}
+                Ok(Some((record, lineage))) => {
+                    return Some(ParsedLine {
+                        line: object.line,
+                        record: Ok(record),
+                        lineage,
+                        is_fatal: false,
+                    });
+                }
+                Err(reason) => return Some(ParsedLine::failed(object.line, reason, false)),
             }
         }
     }

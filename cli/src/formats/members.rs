@@ -79,6 +79,11 @@ pub(super) fn names<'a>(mut names: impl Iterator<Item = &'a str>) -> String {
     quoted.join(", ") + more
 }
 
+/// Returns true if a JSON value is an object or an array.
+pub(super) fn is_compound(value: &str) -> bool {
+    value.starts_with(['{', '['])
+}
+
 /// Converts a JSON value to text: the contents of a string, or else the raw JSON on a single line.
 pub(super) fn text(value: &str) -> Result<String, String> {
     if value.starts_with('"') {

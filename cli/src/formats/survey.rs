@@ -1,8 +1,7 @@
-//! Observations about the input that span records and files: its format, its columns and repeated keys.
+//! Observations about the input that span records and files: its format and its columns.
 
 use std::{
-    collections::{BTreeSet, HashMap},
-    hash::{DefaultHasher, Hash, Hasher as _},
+    collections::BTreeSet,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
@@ -10,8 +9,6 @@ use super::members;
 
 /// Maximum number of column names that are remembered for an error message.
 const EXAMPLES_MAX: usize = 100;
-/// Number of keys after which the search for repeated keys starts over, which bounds its memory to 70 MB.
-const KEYS_MAX: usize = 3 << 20;
 
 /// The observations of the readers that share it.
 #[derive(Debug, Clone, Default)]
@@ -24,10 +21,6 @@ struct Observations {
     missing_columns: Vec<String>,
     /// Columns that the records have had. `None` until the first record.
     examples: Option<BTreeSet<String>>,
-    /// Maps the hash of each key to the hash of the source record's identity.
-    identities: HashMap<u64, u64>,
-    /// Maps the hash of each changed key to the time of its newest change, for at most `KEYS_MAX` keys.
-    change_times: HashMap<u64, u64>,
 }
 
 impl Survey {
@@ -66,11 +59,6 @@ impl Survey {
         }
     }
 
-    /// Returns true once each requested column has occurred in a record.
-    pub(crate) fn has_all_columns(&self) -> bool {
-        self.lock().missing_columns.is_empty()
-    }
-
     /// Fails if there were records, but none had one of the requested columns.
     pub(crate) fn check_columns(&self) -> Result<(), String> {
         let observations = self.lock();
@@ -87,36 +75,4 @@ impl Survey {
         };
         Err(format!("no record has the column {missing:?}; {advice}"))
     }
-
-    /// Records a change of `key`, and returns the time of the key's newest change so far. Returns `None` if
-    /// there are too many keys to remember this one.
-    pub(super) fn on_change(&self, key: &[u8], time: u64) -> Option<u64> {
-        let (times, key) = (&mut self.lock().change_times, hash(key));
-        if times.len() >= KEYS_MAX && !times.contains_key(&key) {
-            return None;
-        }
-        let newest = times.entry(key).or_default();
-        *newest = time.max(*newest);
-        Some(*newest)
-    }
-
-    pub(super) fn has_change(&self, key: &[u8]) -> bool {
-        self.lock().change_times.contains_key(&hash(key))
-    }
-
-    /// Returns true if an earlier record had the same key, but another `identity` in the source store.
-    pub(super) fn is_collision(&self, key: &[u8], identity: impl Hash) -> bool {
-        let identities = &mut self.lock().identities;
-        if identities.len() >= KEYS_MAX {
-            identities.clear();
-        }
-        let identity = hash(identity);
-        *identities.entry(hash(key)).or_insert(identity) != identity
-    }
-}
-
-fn hash(value: impl Hash) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    value.hash(&mut hasher);
-    hasher.finish()
 }

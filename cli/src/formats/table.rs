@@ -101,6 +101,10 @@ impl Cell {
         String::from_utf8(bytes).map_or_else(|error| Self::Bytes(error.into_bytes()), Self::Text)
     }
 
+    pub(super) fn is_compound(&self) -> bool {
+        matches!(self, Self::Json(json) if members::is_compound(json))
+    }
+
     pub(super) fn bytes(self) -> Result<Vec<u8>, String> {
         match self {
             Self::Text(text) => Ok(text.into_bytes()),
@@ -153,6 +157,21 @@ impl ColumnMapping {
     /// expiry. That column is then stored as it is, and not as an object with one field.
     pub(super) fn leaves_only_value<'a>(&self, names: impl Iterator<Item = &'a str>) -> bool {
         names.filter(|name| self.is_unselected(name, "key")).eq(["value"])
+    }
+
+    /// Returns the positions of the columns among `names` that make up the value, and whether they are stored as
+    /// a JSON object.
+    pub(super) fn value_columns(&self, names: &[String]) -> (Vec<usize>, bool) {
+        let is_object = match self.values.len() {
+            0 => !self.leaves_only_value(names.iter().map(String::as_str).filter(|name| !name.is_empty())),
+            count => count > 1,
+        };
+        let is_stored = |name: &String| match self.values.as_slice() {
+            [] => !name.is_empty() && self.is_unselected(name, "key"),
+            values => values.contains(name),
+        };
+        let positions = (0..names.len()).filter(|position| is_stored(&names[*position]));
+        (positions.collect(), is_object)
     }
 
     /// Applies the base64, expiry and sibling columns of `dynamoctl export` to the selected columns `key` and
@@ -209,6 +228,9 @@ impl ColumnMapping {
                 return Err(format!(
                     "the column {name:?} is null, but a key column must have a value"
                 ));
+            }
+            if cell.is_compound() {
+                return Err(format!("the key column {name:?} {}", super::COMPOUND_KEY));
             }
             parts.push(cell.bytes()?);
         }

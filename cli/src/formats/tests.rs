@@ -573,6 +573,17 @@ fn ambiguous_quotes_and_escapes_need_an_origin() {
 }
 
 #[test]
+fn needless_quotes_need_an_origin_with_every_separator_but_the_comma() {
+    for separator in ['|', ';', '\t', ','] {
+        let text = format!("key{separator}value\nzip{separator}\"01234\"\n");
+        match read_all(RecordFormat::Csv, text).remove(0).record {
+            Ok(parsed) => assert_eq!((separator, parsed), (',', record("zip", "01234"))),
+            Err(reason) => assert!(separator != ',' && reason.contains("--from tsv"), "{reason}"),
+        }
+    }
+}
+
+#[test]
 fn truncated_export_and_rounded_expiry_cause_a_warning() {
     for (text, count) in [
         ("key,value,key_b64,value_b64\na,123,,\n", 0),

@@ -23,6 +23,8 @@ use crate::{
     s3,
 };
 
+mod choice;
+
 mod encryption;
 
 const KEYS: u32 = 2000;
@@ -124,7 +126,7 @@ async fn backup_taken_during_a_node_crash_restores_into_a_different_topology() {
         .await
         .success();
     assert_eq!(
-        restored.stderr.contains("backup 1 lacks"),
+        restored.stderr.contains("although node-2 did not respond"),
         !missing_members.is_empty()
     );
     let manifest = files(&destination.path().join("backups")).remove(0);
@@ -176,36 +178,6 @@ async fn backup_taken_during_a_node_crash_restores_into_a_different_topology() {
     let other = ctl(&new, &["backup", "restore", &format!("{location}/2")]).await;
     assert_eq!(other.code, 1, "{other}");
     assert_eq!(values(&reader, "new").await, ["n"]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn latest_backup_in_a_shared_destination_may_be_small_but_not_empty() {
-    let (large, small, new) = (
-        ring(1, 1, 1, 16).await,
-        ring(1, 1, 1, 16).await,
-        ring(1, 1, 1, 16).await,
-    );
-    let destination = tempfile::tempdir().unwrap();
-    let location = destination.path().to_str().unwrap();
-    let writer = client(&large).await;
-    for key in 0..20 {
-        put(&writer, &format!("k{key}"), "v", &Context::none()).await;
-    }
-    let latest = format!("{location}/latest");
-    let (create, restore) = (["backup", "create", location], ["backup", "restore", &latest]);
-    ctl(&large, &create).await.success();
-    ctl(&small, &create).await.success();
-    let empty = ctl(&new, &restore).await;
-    assert!(
-        empty.code == 1 && empty.stderr.contains("by its number"),
-        "{empty}"
-    );
-
-    put(&client(&small).await, "only", "v", &Context::none()).await;
-    ctl(&small, &create).await.success();
-    let restored = ctl(&new, &restore).await.success();
-    assert!(restored.stderr.contains("another cluster has 20"), "{restored}");
-    assert_eq!(values(&client(&new).await, "only").await, ["v"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

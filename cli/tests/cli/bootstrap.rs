@@ -139,8 +139,6 @@ async fn node_that_is_too_old_has_a_status_and_other_commands_name_the_steps() {
         "slow-requests",
         "bucket set a --rate-limit 5",
         "backup cancel-restore --yes",
-        // The fake has no key-value service either.
-        &format!("get k --endpoint {admin}"),
     ] {
         let output = run_admin(&admin, &line.split(' ').collect::<Vec<_>>()).await;
         assert!(

@@ -141,3 +141,34 @@ async fn weights_and_partitions_are_taken_from_the_ring() {
         "{same}"
     );
 }
+
+#[tokio::test]
+async fn watch_continues_at_another_member_once_the_named_member_is_gone() {
+    let [n1, n2, n3] = ring_with_spare().await;
+    n3.run("tasks pause transfer").await.success();
+    n2.run_after_gossip("change plan --add n3:b --remove n2")
+        .await
+        .success();
+    let mut commit = command(&[n2.addresses.client.to_string()])
+        .env("DYNAMO_ADMIN", n2.addresses.admin.to_string())
+        .args("change commit --add n3:b --remove n2 --yes --wait".split(' '))
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut progress = BufReader::new(commit.stderr.take().unwrap()).lines();
+    until("only the new member's step is pending", async || {
+        progress.next_line().await.unwrap().unwrap() == "epoch 1 -> 2: step synced of n3"
+    })
+    .await;
+    drop(n2);
+    // The command reports the failure of its node before the change can end.
+    progress.next_line().await.unwrap().unwrap();
+    n1.run("change commit --dead n2 --yes").await.success();
+    n3.run("tasks resume transfer").await.success();
+    let output = within_deadline("the wait ends", commit.wait_with_output())
+        .await
+        .unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(text.contains("no change is under way"), "{output:?}");
+}

@@ -272,6 +272,7 @@ async fn import_reports_invalid_and_rejected_lines() {
         stopped.stderr.contains("line 4: ") && stopped.stderr.contains("--continue-on-error"),
         "{stopped}"
     );
+    assert_eq!(cluster.data_requests(), 0);
     let all = import(&cluster, &file, &text, &["--continue-on-error", "-o", "json"]).await;
     assert_eq!(all.code, 1);
     let json = all.json();

@@ -4,6 +4,8 @@
 #[path = "../../../clients/rust/tests/loopback/support/mod.rs"]
 mod support;
 
+mod addresses;
+
 mod admin;
 
 mod backup;
@@ -57,3 +59,5 @@ mod repeated_records;
 mod retention;
 
 mod watch;
+
+mod lock;

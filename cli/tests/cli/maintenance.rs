@@ -378,9 +378,10 @@ async fn bucket_drop_shows_the_size_and_requires_confirmation() {
     let put = ["put", "k", "v", "--bucket", "sessions"];
     run(&cluster, &put).await.success();
     let drop = |more: &'static [&str]| {
-        let arguments = [&["bucket", "drop", "sessions", "--admin", &admin], more].concat();
-        let cluster = &cluster;
-        async move { run(cluster, &arguments).await }
+        let mut command = command(&cluster.addresses());
+        command.env("DYNAMO_ADMIN", &admin);
+        let arguments = [&["bucket", "drop", "sessions"], more].concat();
+        async move { run_with(command, &arguments, b"").await }
     };
     let unconfirmed = drop(&[]).await;
     assert!(

@@ -165,3 +165,71 @@ async fn unmatched_prefix_fails_an_export_and_is_noted_by_a_listing() {
         "{output}"
     );
 }
+
+#[tokio::test]
+async fn refused_input_and_dry_run_write_nothing() {
+    let cluster = Cluster::start(1).await;
+    let item =
+        |pk: &str, sk: u8| format!("{{\"Item\":{{\"pk\":{{\"S\":\"{pk}\"}},\"sk\":{{\"N\":\"{sk}\"}}}}}}\n");
+    let items = [
+        item("ann", 1),
+        item("bob", 1),
+        item("google:7", 1),
+        item("ann", 2),
+    ]
+    .concat();
+    let both = "--key-column pk --key-column sk";
+    for (text, options, cause) in [
+        (items.as_str(), both, "line 3: a part of the key"),
+        (
+            &items,
+            "--key-column pk",
+            "line 4: the key \"ann\" belongs to several",
+        ),
+        (&items, "--key-column pk --dry-run", "line 4"),
+        ("\n", "--format ndjson", "the input is empty"),
+    ] {
+        let options: Vec<&str> = options.split(' ').collect();
+        let refused = import_stdin(&cluster, text.as_bytes(), &options).await;
+        assert!(refused.code == 1 && refused.stderr.contains(cause), "{refused}");
+    }
+    let options = format!("{both} --key-separator # --dry-run");
+    let shown = import_stdin(
+        &cluster,
+        items.as_bytes(),
+        &options.split(' ').collect::<Vec<_>>(),
+    )
+    .await
+    .success();
+    assert_eq!(shown.text(), "read 4 records of 4 keys, and wrote nothing\n");
+    assert_eq!(
+        shown.stderr,
+        "reading standard input as DynamoDB export\n  \"ann#1\" = {}\n  \"bob#1\" = {}\n  \"google:7#1\" = {}\n"
+    );
+    import_stdin(&cluster, b"[]", &[]).await.success();
+    assert_eq!(cluster.data_requests(), 0);
+    let keys_only = br#"{"kvs":[{"key":"YQ==","mod_revision":2}]}"#;
+    let warned = import_stdin(&cluster, keys_only, &[]).await.success();
+    assert!(warned.stderr.contains("all values are empty"), "{warned}");
+}
+
+#[tokio::test]
+async fn lack_of_temporary_space_is_reported_before_the_first_write() {
+    let cluster = Cluster::start(1).await;
+    let dir = tempfile::tempdir().unwrap();
+    let import = async |records: usize| {
+        let rows = (0..records).map(|key| format!("{key},{}\n", "x".repeat(500_000)));
+        let text = format!("key,value\n{}", rows.collect::<Vec<_>>().concat());
+        let mut command = command(&cluster.addresses());
+        command.env("TMPDIR", dir.path().join("absent"));
+        run_with(command, &["import", "-", "--format", "csv"], text.as_bytes()).await
+    };
+    let refused = import(18).await;
+    assert!(
+        refused.code == 1 && refused.stderr.contains("TMPDIR"),
+        "{refused}"
+    );
+    assert_eq!(cluster.data_requests(), 0);
+    // A small input is sorted in memory.
+    import(1).await.success();
+}

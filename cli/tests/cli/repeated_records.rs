@@ -96,9 +96,9 @@ async fn expired_last_record_supersedes_earlier_records_but_no_value_of_the_appl
         }
         assert_eq!(expiries(&ring, bucket, "app").await, [0], "{bucket}");
     }
-    // The value of an interrupted import could also be the application's.
+    // A value from another command could be the application's.
     import(&ring, "lww", "", &records[..1]).await.success();
-    assert_eq!(import(&ring, "lww", "", &records).await.code, 1);
+    import(&ring, "lww", "", &records).await.success();
     assert_eq!(expiries(&ring, "lww", "k").await, [0]);
 
     let siblings = [FUTURE_MS, PAST_MS]
@@ -145,7 +145,7 @@ async fn merged_record_removes_the_expiry_of_an_earlier_record() {
 async fn key_with_its_last_record_counts_as_existing_only_if_it_lacks_siblings() {
     let ring = ring(1, 1, 1, 8).await;
     let records = [1, 2, 3, 2].map(|value| record("k", value, None));
-    for (bucket, existing) in [("lww", 0), ("counter", 0), ("siblings", 1)] {
+    for (bucket, existing) in [("lww", 0), ("siblings", 1)] {
         set_bucket(&ring, bucket, &format!("--conflict {bucket}")).await;
         import(&ring, bucket, "", &records[3..]).await.success();
         let report = import(&ring, bucket, "", &records).await.success().json();
@@ -177,6 +177,9 @@ async fn deletion_applies_to_a_map_that_is_stored_in_another_form_than_its_recor
         json!({ "Item": { "id": { "S": "k" }, "off": { "BOOL": false }, "tags": { "SS": ["b", "a"] } } }),
         json!({ "Metadata": {}, "Keys": { "id": { "S": "k" } } }),
     ];
+    import(&ring, "b", "--key-column id", &records[..1])
+        .await
+        .success();
     let output = import(&ring, "b", "--key-column id", &records).await.success();
     assert_eq!(output.json()["deleted"], 1, "{output}");
 }
@@ -190,4 +193,54 @@ async fn merged_permanent_member_does_not_expire_with_the_stored_set() {
         import(&ring, "b", "--merge", &records).await.success();
     }
     assert_eq!(expiries(&ring, "b", "k").await, [0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn input_that_does_not_fit_the_buckets_data_type_changes_nothing() {
+    let ring = ring(1, 1, 1, 8).await;
+    set_bucket(&ring, "b", "--conflict counter").await;
+    // The last key is in a later batch than the others.
+    let valid: Vec<Value> = (0..1000).map(|key| record(&key.to_string(), 1, None)).collect();
+    for (last, cause) in [
+        (vec![json!({ "key": "the last", "value": "many" })], "line 1001"),
+        (
+            vec![record("the last", 1, None), record("the last", 2, None)],
+            "--overwrite",
+        ),
+    ] {
+        let refused = import(&ring, "b", "", &[valid.clone(), last].concat()).await;
+        assert!(refused.code == 1 && refused.stderr.contains(cause), "{refused}");
+        assert_eq!(ctl(&ring, &["keys", "-b", "b"]).await.success().text(), "");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn records_of_a_key_become_siblings_or_the_last_wins_also_in_a_rerun() {
+    let ring = ring(1, 1, 1, 8).await;
+    let records = [1, 2, 3, 2].map(|value| record("k", value, None));
+    for (conflict, mode, expected) in [
+        ("siblings", "", ["1", "2", "3"].as_slice()),
+        ("siblings", "--merge", &["1", "2", "3"]),
+        ("siblings", "--overwrite", &["2"]),
+        ("lww", "", &["2"]),
+        ("lww", "--merge", &["2"]),
+    ] {
+        let bucket = &format!("{conflict}{mode}");
+        set_bucket(&ring, bucket, &format!("--conflict {conflict}")).await;
+        let client = crate::rings::client(&ring).await.with_bucket(bucket);
+        for _ in 0..2 {
+            let report = import(&ring, bucket, mode, &records).await.success().json();
+            assert_eq!(
+                (&report["stored"], &report["keys"]),
+                (&json!(4), &json!(1)),
+                "{bucket}"
+            );
+            assert_eq!(crate::rings::values(&client, "k").await, expected, "{bucket}");
+            assert_eq!(
+                expiries(&ring, bucket, "k").await,
+                vec![0; expected.len()],
+                "{bucket}"
+            );
+        }
+    }
 }

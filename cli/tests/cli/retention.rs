@@ -88,7 +88,7 @@ async fn empty_replacement_is_neither_backed_up_for_the_old_cluster_nor_restored
     run(&new, &dir, "backup create DIR").await;
     let restored = ctl(&new, &["backup", "restore", &format!("{path}/latest")]).await;
     assert!(
-        restored.code == 1 && restored.stderr.contains("backup 1 of another cluster"),
+        restored.code == 1 && restored.stderr.contains("empty backup of this same cluster"),
         "{restored}"
     );
 }

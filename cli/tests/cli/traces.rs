@@ -75,19 +75,24 @@ async fn only_traced_puts_emit_coordinator_and_replica_spans() {
     traced.env("TRACEPARENT", format!("00-{TRACE:032x}-{SPAN:016x}-01"));
     run_with(traced, &["put", "cart", "secret"], b"").await.success();
 
-    // The coordinator writes locally and to two other replicas.
+    // The coordinator writes locally and to two other replicas. The command's check for siblings is traced too.
     let replicas = |spans: &[(String, Span)]| {
-        let replica_spans = spans.iter().filter(|(_, span)| span.name == "replica");
-        replica_spans
-            .map(|(node, _)| node.clone())
-            .collect::<BTreeSet<_>>()
-            .len()
+        let writes = spans.iter().filter(|(_, span)| span.name == "replica write");
+        let callers = writes.flat_map(|(caller, write)| {
+            let is_child =
+                |(_, span): &&(_, Span)| span.name == "replica" && span.parent_span_id == write.span_id;
+            spans
+                .iter()
+                .filter(is_child)
+                .map(|(node, _)| (caller.clone(), node.clone()))
+        });
+        callers.collect::<BTreeSet<_>>()
     };
     // Nodes export their spans asynchronously.
     eventually("all nodes have exported their spans", || {
         let spans = collector.0.lock();
         let count = |name: &str| spans.iter().filter(|(_, span)| span.name == name).count();
-        replicas(&spans) == 2 && count("replica write") >= 2 && count("dynamo.v1.KeyValue/Put") > 0
+        replicas(&spans).len() == 2 && count("replica write") >= 2 && count("dynamo.v1.KeyValue/Put") > 0
     })
     .await;
     let spans = collector.0.lock().clone();
@@ -102,19 +107,14 @@ async fn only_traced_puts_emit_coordinator_and_replica_spans() {
     };
     assert_eq!(put.parent_span_id, SPAN.to_be_bytes());
     assert_eq!(put.kind(), SpanKind::Server);
-    for (node, span) in &spans {
+    for (caller, node) in &replicas(&spans) {
+        assert!(
+            caller == coordinator && node != coordinator,
+            "{caller} wrote to {node}"
+        );
+    }
+    for (_, span) in &spans {
         assert_eq!(span.trace_id, TRACE.to_be_bytes(), "{span:?}");
-        if span.name == "replica" {
-            assert_ne!(node, coordinator);
-            let parent = spans
-                .iter()
-                .find(|(_, candidate)| candidate.span_id == span.parent_span_id);
-            let (parent_node, parent) = parent.unwrap();
-            assert_eq!(
-                (parent_node, parent.name.as_str()),
-                (coordinator, "replica write")
-            );
-        }
         assert!(!format!("{span:?}").contains("secret"));
     }
 }

@@ -204,7 +204,8 @@ pub struct FailedBackup {
 pub struct Restore {
     /// The backup to restore, up to 512 characters: the backup destination, as in `to` of a DynamoBackup,
     /// followed by the backup number, such as s3://acme/demo/42. Use latest instead of a number for the
-    /// newest complete backup. Required. A change takes effect immediately until the restore is committed,
+    /// newest backup, which fails if the destination has backups of several clusters or the newest is
+    /// incomplete. Required. A change takes effect immediately until the restore is committed,
     /// and has no effect afterwards.
     #[schemars(length(min = 1, max = 512))]
     #[x_kube(

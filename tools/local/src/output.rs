@@ -62,7 +62,7 @@ pub(crate) fn banner(ring: &LocalRing, elapsed: Duration) -> String {
          \x20 export PATH={binary_dir}:$PATH\n\
          \x20 export DYNAMO_ENDPOINT={endpoints}\n\
          \x20 export DYNAMO_ADMIN={admins}{export}\n\
-         \x20 dynamoctl put cart milk\n\
+         \x20 dynamoctl set cart milk\n\
          \x20 dynamoctl get cart\n\
          \x20 dynamoctl status --all\n\
          \x20 grpcurl {grpcurl} -d '{{\"key\":\"Y2FydA==\"}}' {client} dynamo.v1.KeyValue/Get\n\
@@ -80,7 +80,7 @@ pub(crate) fn regions_banner(rings: &[LocalRing], are_linked: bool, elapsed: Dur
         "\n{} regions, each with {}: {} after {:.1} s. Data and logs: {}\n\n{}\n\n\
          Open one terminal for each region, paste its variables, and try:\n\
          \x20 export PATH={}:$PATH\n\
-         \x20 dynamoctl put cart milk    # in eu\n\
+         \x20 dynamoctl set cart milk    # in eu\n\
          \x20 dynamoctl get cart         # in us\n\
          \x20 dynamoctl status           # shows the links and the replication lag\n\
          To try a failover, enter `kill eu` here, write in us, and enter `start eu`.\n{note}",
@@ -198,7 +198,7 @@ pub(crate) fn prompt_hint() -> String {
 /// Returns instructions for a manual tour, printed when there is no interactive prompt.
 pub(crate) fn manual_tour() -> String {
     "A manual tour (in a terminal, type `tour` at the prompt instead; `make tour` runs it unattended):
-  dynamoctl put basket milk
+  dynamoctl set basket milk
   dynamoctl get basket                                          # prints the value and a context: TOKEN
   dynamoctl put basket milk,bread --context TOKEN               # two writes with the same context ...
   dynamoctl put basket milk,eggs --context TOKEN

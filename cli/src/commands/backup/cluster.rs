@@ -7,12 +7,19 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use dynamo_backup::restore::{CallError, Members};
-use dynamo_proto::admin::{Holder, HoldersRequest, HoldersResponse, backup_client::BackupClient};
+use dynamo_backup::{
+    Backup, Member,
+    restore::{CallError, Members},
+};
+use dynamo_proto::admin::{
+    ChangesRequest, ChangesResponse, GatherRequest, Holder, HoldersRequest, HoldersResponse, Moment,
+    backup_client::BackupClient,
+};
 use dynamo_tls::CREDENTIALS_DIR;
 use futures::future::join_all;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Response, Status, Streaming};
 
+use super::diff::Span;
 use crate::{
     cli::Global,
     connect::{Admin, AuthChannel, Bearer},
@@ -35,6 +42,7 @@ pub(super) struct Cluster<'a> {
     global: &'a Global,
     layout: Mutex<Arc<HoldersResponse>>,
     links: Mutex<HashMap<String, Link>>,
+    pub(super) has_tls: bool,
 }
 
 /// The cached connection state for one admin address.
@@ -52,9 +60,11 @@ type CredentialMtimes = [Option<SystemTime>; 3];
 impl<'a> Cluster<'a> {
     /// Fetches the members and partition layout from the first reachable node.
     pub(super) async fn discover(global: &'a Global) -> Result<Self, Failure> {
+        let admin = Admin::connect_any(global).await?;
         Ok(Self {
             global,
-            layout: Mutex::new(Arc::new(layout(global).await?)),
+            has_tls: admin.has_tls,
+            layout: Mutex::new(Arc::new(request_layout(global, &admin).await?)),
             links: Mutex::default(),
         })
     }
@@ -101,11 +111,50 @@ impl<'a> Cluster<'a> {
         Arc::clone(&self.layout.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
+    /// Records the cluster's topology and its use of TLS in a manifest.
+    pub(super) fn record_topology(&self, backup: &mut Backup) {
+        let layout = self.layout();
+        backup.partitions = layout.partitions.len() as u32;
+        (backup.factor, backup.tls) = (layout.factor, self.has_tls);
+        let member = |holder: &Holder| Member {
+            id: holder.member_id.clone(),
+            zone: holder.zone.clone(),
+        };
+        backup.members = layout.holders.iter().map(member).collect();
+    }
+
     /// Refreshes the layout, because members may have joined, left, or changed their addresses.
     pub(super) async fn refresh_layout(&self) -> Result<(), Failure> {
         let layout = Arc::new(layout(self.global).await?);
         *self.layout.lock().unwrap_or_else(PoisonError::into_inner) = layout;
         Ok(())
+    }
+
+    /// Streams all records that `primary` has in `span`. Without the `moment` of an earlier call, the primary
+    /// first fetches the records of the other primaries. Also returns the moment.
+    pub(super) async fn read_records(
+        &self,
+        primary: &Holder,
+        span: &Span,
+        mut moment: Option<Moment>,
+    ) -> Result<(Streaming<ChangesResponse>, Option<Moment>), CallError> {
+        let (hash_first, hash_last) = (*span.hashes.start(), *span.hashes.end());
+        if moment.is_none() {
+            let request = GatherRequest {
+                partition: span.partition,
+                hash_first,
+                hash_last,
+            };
+            let send = |mut stub: Stub| async move { stub.gather(request).await };
+            moment = self.call(primary, send).await?.moment;
+        }
+        let request = ChangesRequest {
+            moment,
+            ranges: vec![hash_first, hash_last],
+            known: None,
+        };
+        let send = |mut stub: Stub| async move { stub.changes(request).await };
+        Ok((self.call(primary, send).await?, moment))
     }
 
     async fn link(&self, holder: &Holder) -> Result<Stub, CallError> {
@@ -182,7 +231,10 @@ impl Members for Cluster<'_> {
 }
 
 async fn layout(global: &Global) -> Result<HoldersResponse, Failure> {
-    let admin = Admin::connect_any(global).await?;
+    request_layout(global, &Admin::connect_any(global).await?).await
+}
+
+async fn request_layout(global: &Global, admin: &Admin) -> Result<HoldersResponse, Failure> {
     let mut stub = BackupClient::new(admin.channel.clone()).max_decoding_message_size(RECEIVE_BYTES_MAX);
     let attempted = "cannot fetch the partition layout";
     let result = tokio::time::timeout(global.timeout, stub.holders(HoldersRequest {})).await;
@@ -221,6 +273,7 @@ mod tests {
         };
         let cluster = Cluster {
             global: &cli.global,
+            has_tls: false,
             layout: Mutex::new(Arc::new(layout)),
             links: Mutex::default(),
         };

@@ -8,24 +8,25 @@ use std::{
 };
 
 use dynamo_backup::{
-    Backup, BackupName, Bucket, Encrypter, Error, Kind, Member, Recipients, Repository, SLICES, Slice,
+    Backup, BackupName, Bucket, Encrypter, Error, Kind, Recipients, Repository, SLICES, Slice,
     repository::{ANY_BACKUP, Lease},
 };
 use dynamo_core::bucket::BUCKETS_MAX;
-use dynamo_proto::admin::{self, ListBucketsResponse};
+use dynamo_proto::admin::ListBucketsResponse;
 use dynamo_proto::backup_error::RESUME_ID;
 use futures::{StreamExt as _, stream};
 use serde_json::json;
 
 use super::{
     cluster::Cluster,
-    describe_incomplete, interrupted, live_records, new_id, open_repository,
-    progress::{SliceProgress, SlicesDone},
+    describe_missing, interrupted, live_records, new_id, open_repository,
+    progress::SliceProgress,
+    protection,
     prune::Prune,
     resume_command,
     slice_backup::{BaseSlice, SliceWorker},
     sources::Sources,
-    summary_json, to_failure,
+    summary_json, to_failure, write_quorum,
 };
 use crate::{
     cli::{
@@ -74,6 +75,9 @@ pub(super) async fn create(
     {
         let cause = format!("the cluster has the ID {cluster_id}, but this backup is meant for {expected}");
         return Err(Failure::new("cannot create a backup", cause));
+    }
+    if recipients.is_none() && options.resume.is_none() {
+        protection::confirm_unencrypted(&repository, &cluster_id, output).await?;
     }
     let job = BackupJob {
         global,
@@ -178,10 +182,10 @@ fn restrict_new_files(destination: &str) {
 
 fn summary(backup: &Backup, seconds: f64) -> String {
     let (bytes, new) = backup.bytes();
-    let complete = if backup.is_complete() {
-        "complete".to_owned()
-    } else {
-        format!("lacks {}", describe_incomplete(backup))
+    let complete = match describe_missing(backup) {
+        None => "complete".to_owned(),
+        Some(missing) if backup.is_complete() => format!("complete: it {missing}"),
+        Some(missing) => missing,
     };
     let encrypted = if backup.encryption.is_some() {
         "encrypted, "
@@ -358,7 +362,7 @@ impl BackupJob<'_> {
                 .as_ref()
                 .map_or_else(String::new, |(name, _)| name.to_string()),
         );
-        self.record_topology(backup);
+        self.cluster.record_topology(backup);
         // A resumed backup has the policies of its first attempt, unless they are encrypted.
         let policies = self.list_policies(&backup.buckets).await?;
         self.set_policies(backup, policies.clone())?;
@@ -385,7 +389,7 @@ impl BackupJob<'_> {
         });
         let pending = pending.collect();
         self.back_up_slices(backup, lease, pending).await?;
-        if !backup.is_complete() {
+        if !backup.missing_members().is_empty() {
             // A restarted member may have a new address. If the refresh fails, the old addresses remain.
             let _ = self.cluster.refresh_layout().await;
         }
@@ -407,6 +411,10 @@ impl BackupJob<'_> {
         self.ensure_files_exist(backup, lease).await?;
         // The slices can have records of buckets that were created or changed after the first listing.
         let policies = self.list_policies(&policies).await?;
+        if !backup.missing_members().is_empty() {
+            let quorum = write_quorum::smallest(self.global, backup.factor, &policies);
+            backup.write_quorum_min = Box::pin(quorum).await.unwrap_or_default();
+        }
         self.set_policies(backup, policies)?;
         backup.ended_ms = values::now_ms();
         backup.shares = None;
@@ -540,18 +548,6 @@ impl BackupJob<'_> {
         Ok((number, None))
     }
 
-    /// Records the cluster's topology in the manifest, for information.
-    fn record_topology(&self, backup: &mut Backup) {
-        let layout = self.cluster.layout();
-        backup.partitions = layout.partitions.len() as u32;
-        backup.factor = layout.factor;
-        let member = |holder: &admin::Holder| Member {
-            id: holder.member_id.clone(),
-            zone: holder.zone.clone(),
-        };
-        backup.members = layout.holders.iter().map(member).collect();
-    }
-
     /// Returns the current policies and limits. Adds the `earlier` policies that have since been deleted, as far
     /// as a cluster can hold them, because the backup may have records of their buckets.
     async fn list_policies(&self, earlier: &[Bucket]) -> Result<Vec<Bucket>, Failure> {
@@ -611,13 +607,7 @@ impl BackupJob<'_> {
             sources: Sources::default(),
             accepts_isolated: false.into(),
         };
-        let progress = SliceProgress::new(self.output, pending.len() as u64);
-        let mut done = SlicesDone {
-            phase: "backing up",
-            slices: 0,
-            bytes: 0,
-        };
-        progress.update(done);
+        let progress = SliceProgress::start(self.output, "backing up", pending.len() as u64);
         let tasks = pending.iter().map(|(number, base)| {
             let worker = &worker;
             async move { (*number, worker.back_up(*number, base).await) }
@@ -627,8 +617,7 @@ impl BackupJob<'_> {
         let mut checkpointed_at = Instant::now();
         while let Some((number, result)) = tasks.next().await {
             let slice = result?;
-            (done.slices, done.bytes) = (done.slices + 1, done.bytes + slice.bytes());
-            progress.update(done);
+            progress.add_slice(slice.bytes());
             backup.slices.insert(number, slice);
             if checkpointed_at.elapsed() > CHECKPOINT_INTERVAL {
                 checkpointed_at = Instant::now();

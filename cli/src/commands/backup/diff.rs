@@ -4,7 +4,7 @@
 use std::ops::{Range, RangeInclusive};
 
 use dynamo_backup::{Fingerprint, SLICES};
-use dynamo_proto::admin::Fingerprints;
+use dynamo_proto::admin::{Fingerprints, Holder, HoldersResponse};
 
 /// Maximum number of fingerprints of already backed-up records in one request for changes. The last hash
 /// range may exceed the limit; nodes accept twice as many.
@@ -16,6 +16,16 @@ const KNOWN_MAX: usize = 64 << 10;
 pub(super) struct Span {
     pub(super) partition: u32,
     pub(super) hashes: RangeInclusive<u64>,
+}
+
+impl Span {
+    /// Returns the primaries of the span's partition, in order of preference.
+    pub(super) fn primaries<'a>(&self, layout: &'a HoldersResponse) -> Vec<&'a Holder> {
+        let indexes = layout.partitions[self.partition as usize].holders.iter();
+        indexes
+            .filter_map(|index| layout.holders.get(*index as usize))
+            .collect()
+    }
 }
 
 /// One request for changes: hash ranges, and the fingerprints of the already backed-up records in them.

@@ -7,15 +7,12 @@
 
 use std::collections::HashMap;
 
-use dynamo_backup::{
-    Backup,
-    restore::{CallError, Members as _},
-};
+use dynamo_backup::{Backup, restore::CallError};
 use dynamo_core::version::KeyState;
-use dynamo_proto::admin::{ChangesRequest, GatherRequest, Holder, Moment};
+use dynamo_proto::admin::{Holder, Moment};
 
 use super::{
-    cluster::{Cluster, Stub},
+    cluster::Cluster,
     diff::{Span, spans},
 };
 use crate::values;
@@ -60,10 +57,7 @@ async fn sample_slices(cluster: &Cluster<'_>, backup: &Backup, numbers: &[u32]) 
         .iter()
         .flat_map(|number| spans(*number, layout.partitions.len() as u32))
     {
-        let primaries = layout.partitions[span.partition as usize].holders.iter();
-        let mut primaries: Vec<&Holder> = primaries
-            .filter_map(|index| layout.holders.get(*index as usize))
-            .collect();
+        let mut primaries = span.primaries(&layout);
         primaries.sort_by_key(|primary| !sample.moments.contains_key(&primary.member_id));
         for primary in primaries {
             match sample.read(cluster, primary, &span).await {
@@ -94,24 +88,8 @@ impl Sample {
     }
 
     async fn read(&mut self, cluster: &Cluster<'_>, primary: &Holder, span: &Span) -> Result<(), CallError> {
-        let (hash_first, hash_last) = (*span.hashes.start(), *span.hashes.end());
-        let mut moment = self.moments.remove(&primary.member_id);
-        if moment.is_none() {
-            let request = GatherRequest {
-                partition: span.partition,
-                hash_first,
-                hash_last,
-            };
-            let send = |mut stub: Stub| async move { stub.gather(request).await };
-            moment = cluster.call(primary, send).await?.moment;
-        }
-        let request = ChangesRequest {
-            moment,
-            ranges: vec![hash_first, hash_last],
-            known: None,
-        };
-        let send = |mut stub: Stub| async move { stub.changes(request).await };
-        let mut responses = cluster.call(primary, send).await?;
+        let moment = self.moments.remove(&primary.member_id);
+        let (mut responses, moment) = cluster.read_records(primary, span, moment).await?;
         let now_ms = values::now_ms();
         while !self.is_full() {
             let response = responses.message().await;

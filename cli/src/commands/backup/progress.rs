@@ -1,15 +1,13 @@
-//! Shows the progress of a backup or restore: as a bar on a terminal, and otherwise as periodic lines for a log.
+//! Reports the bytes, the rate and the remaining time of a backup or restore, from its finished slices.
 
 use std::{
     cell::Cell,
     time::{Duration, Instant},
 };
 
-use indicatif::{HumanDuration, ProgressBar};
+use indicatif::HumanDuration;
 
-use crate::{output::Output, values};
-
-const LOG_INTERVAL: Duration = Duration::from_secs(30);
+use crate::{commands::progress::Progress, output::Output, values};
 
 /// The slices that a phase has finished, and their size.
 #[derive(Clone, Copy)]
@@ -20,22 +18,39 @@ pub(super) struct SlicesDone {
 }
 
 pub(super) struct SliceProgress {
-    bar: ProgressBar,
-    output: Output,
+    progress: Progress,
     slices: u64,
     /// The first update of the current phase. The rate excludes the work of an earlier command that it resumes.
     first: Cell<Option<(Instant, SlicesDone)>>,
-    logged_at: Cell<Instant>,
+    last: Cell<Option<SlicesDone>>,
 }
 
 impl SliceProgress {
     pub(super) fn new(output: Output, slices: u64) -> Self {
         Self {
-            bar: output.progress(Some(slices), "{bar:30} {wide_msg}"),
-            output,
+            progress: Progress::new(output, Some(slices)),
             slices,
             first: Cell::new(None),
-            logged_at: Cell::new(Instant::now()),
+            last: Cell::new(None),
+        }
+    }
+
+    /// Starts a `phase` whose slices are counted with [`add_slice`](Self::add_slice).
+    pub(super) fn start(output: Output, phase: &'static str, slices: u64) -> Self {
+        let progress = Self::new(output, slices);
+        progress.update(SlicesDone {
+            phase,
+            slices: 0,
+            bytes: 0,
+        });
+        progress
+    }
+
+    /// Counts a finished slice of this size.
+    pub(super) fn add_slice(&self, bytes: u64) {
+        if let Some(mut done) = self.last.get() {
+            (done.slices, done.bytes) = (done.slices + 1, done.bytes + bytes);
+            self.update(done);
         }
     }
 
@@ -44,17 +59,13 @@ impl SliceProgress {
         let first = self.first.get().filter(|(_, first)| first.phase == done.phase);
         let (started_at, first) = first.unwrap_or((now, done));
         self.first.set(Some((started_at, first)));
-        let line = describe(first, done, self.slices, now - started_at);
-        if self.bar.is_hidden() && now - self.logged_at.get() >= LOG_INTERVAL {
-            self.logged_at.set(now);
-            self.output.note(&line);
-        }
-        self.bar.set_position(done.slices);
-        self.bar.set_message(line);
+        self.last.set(Some(done));
+        self.progress
+            .update(done.slices, describe(first, done, self.slices, now - started_at));
     }
 
     pub(super) fn finish(&self) {
-        self.bar.finish_and_clear();
+        self.progress.finish();
     }
 }
 

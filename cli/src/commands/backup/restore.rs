@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 use self::source::BackupSource;
 use super::{
-    OpenBackup, can_prompt, cluster::Cluster, confirm, decrypt::load_identities, describe_incomplete,
-    format_damage, interrupted, parse_address, restore_bucket, to_failure,
+    OpenBackup, can_prompt, cluster::Cluster, confirm, decrypt::load_identities, describe_missing,
+    format_damage, interrupted, parse_address, protection, restore_bucket, to_failure,
 };
 use crate::{
     cli::{
@@ -23,7 +23,10 @@ use crate::{
     },
     failure::Failure,
     output::Output,
+    values,
 };
+
+mod in_place;
 
 mod source;
 
@@ -39,9 +42,9 @@ pub(super) async fn restore(
 ) -> Result<ExitCode, Failure> {
     let identities = load_identities(&options.decryption, ATTEMPTED)?;
     if let Some(bucket) = &options.only {
-        let source = OpenBackup::open(&options.backup, options.credentials, output).await?;
+        let source = OpenBackup::open(global, &options.backup, options.credentials, output).await?;
         let source = source.unseal(identities, ATTEMPTED, output).await?;
-        warn_if_incomplete(&source, output);
+        note_missing_members(&source, output);
         let mut hint = RESUME_HINT.to_owned();
         if parse_address(&options.backup).is_ok_and(|(_, selector)| selector == Selector::Latest) {
             // The next backup may contain the half-restored bucket.
@@ -66,9 +69,9 @@ pub(super) async fn restore(
         retry_timeout: options.give_up_after,
         notify: &|note| output.note(note),
     };
-    let (backup, is_latest) = source::open(restorer.unfinished().await, options, output).await?;
+    let (backup, is_latest) = source::open(global, restorer.unfinished().await, options, output).await?;
     let backup = backup.unseal(identities, ATTEMPTED, output).await?;
-    warn_if_incomplete(&backup, output);
+    note_missing_members(&backup, output);
     let source = BackupSource::new(global, &backup, restorer.layout.factor, output);
     let goal = RestoreGoal::Restore {
         backup: source.summary(is_latest),
@@ -83,10 +86,14 @@ pub(super) async fn restore(
     restored
 }
 
-fn warn_if_incomplete(source: &OpenBackup, output: Output) {
-    if !source.backup.is_complete() {
-        let (number, missing) = (source.name.number, describe_incomplete(&source.backup));
-        output.note(&format!("warning: backup {number} lacks {missing}"));
+fn note_missing_members(source: &OpenBackup, output: Output) {
+    if let Some(missing) = describe_missing(&source.backup) {
+        let prefix = if source.backup.is_complete() {
+            ""
+        } else {
+            "warning: "
+        };
+        output.note(&format!("{prefix}backup {} {missing}", source.name.number));
     }
 }
 
@@ -96,10 +103,19 @@ async fn restore_cluster(
     source: &BackupSource<'_>,
     output: Output,
 ) -> Result<ExitCode, Failure> {
+    let (name, manifest) = (&source.backup.name, &source.backup.backup);
+    let (number, records) = (name.number, manifest.records());
+    // A schedule can back up a new cluster before its restore, and that backup is then its `latest`.
+    let live_records_max = manifest.live_records.map_or(records, |[_, max]| max);
+    if live_records_max == 0 && manifest.cluster == values::show_cluster_id(&restorer.layout.cluster_id) {
+        let cause =
+            format!("backup {number} is an empty backup of this same cluster, so it restores nothing");
+        return Err(Failure::new(ATTEMPTED, cause)
+            .hint("select a backup by its number; `dynamoctl backup list` shows all"));
+    }
+    protection::confirm_open_cluster(manifest, restorer.members.has_tls, output).await?;
     let result = restorer.run(goal, source, rand::random()).await;
     source.progress.finish();
-    let (name, records) = (&source.backup.name, source.backup.backup.records());
-    let number = name.number;
     let mut json = json!({ "number": number, "id": name.id, "records": records });
     let (restore, text) = match result.map(|result| result.outcome) {
         Err(error) => return Err(explain(ATTEMPTED, &error, restorer.unfinished().await.as_ref())),
@@ -119,6 +135,22 @@ async fn restore_cluster(
         }
         // An automated caller may retry because it has missed the earlier result.
         Ok(RestoreOutcome::AlreadyRestored(restore)) => {
+            if restore.missing.is_empty()
+                && let Some(key) = Box::pin(in_place::find_changed_key(
+                    restorer.members,
+                    source.backup,
+                    output,
+                ))
+                .await?
+            {
+                let cause = format!(
+                    "backup {number} was restored here before, but keys such as {key} have been deleted or changed \
+                     since; nothing was restored"
+                );
+                return Err(Failure::new(ATTEMPTED, cause).with_field("before", true).hint(
+                    "a full restore needs a new cluster; `--only BUCKET --replace` resets the backup's keys in any cluster",
+                ));
+            }
             json["before"] = json!(true);
             (
                 restore,

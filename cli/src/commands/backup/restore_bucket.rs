@@ -23,22 +23,22 @@ use serde_json::json;
 
 use self::{missing::NoMatchHints, target::Target};
 use super::{
-    OpenBackup, SLICE_CONCURRENCY,
-    cluster::Cluster,
-    progress::{SliceProgress, SlicesDone},
-    to_failure,
+    OpenBackup, SLICE_CONCURRENCY, cluster::Cluster, progress::SliceProgress, protection, to_failure,
 };
 use crate::{
     cli::{Global, Route, backup::BackupRestore},
     commands::{
         buckets::retry_if_changed,
-        import::store::{BucketType, Loader, Mode, Outcome},
+        import::{
+            reduce::DesiredKey,
+            store::{Loader, Mode, Outcome},
+        },
         region::unreplicated,
         throttle::Throttle,
     },
     connect,
     failure::Failure,
-    formats::{self, Content, Plain, typed::from_view},
+    formats::{Content, Plain, typed::from_view},
     output::Output,
     values,
 };
@@ -58,9 +58,7 @@ const REJECTED_LISTED_MAX: usize = 20;
 
 /// A key and its values in the backup.
 struct BackedUpKey {
-    key: Bytes,
-    /// One record for each sibling, or a single record with the CRDT value.
-    records: Vec<formats::Record>,
+    desired: DesiredKey,
     /// True if the key has a CRDT value beside its plain values. A bucket accepts only one kind of value.
     is_mixed: bool,
 }
@@ -71,6 +69,8 @@ struct Tally {
     restored: u64,
     /// Number of keys that were not restored because they already exist in the target bucket.
     existing: u64,
+    /// Number of the `existing` keys that have the values of the backup.
+    unchanged: u64,
     /// Number of keys that were not restored because they are deleted in the backup, or have expired by now.
     gone: u64,
     /// Keys with both a CRDT value and plain values, of which only the bucket's kind was restored.
@@ -103,6 +103,7 @@ impl Tally {
     fn add(&mut self, other: Self) {
         self.restored += other.restored;
         self.existing += other.existing;
+        self.unchanged += other.unchanged;
         self.gone += other.gone;
         self.omitted.extend(other.omitted);
         self.damage.extend(other.damage);
@@ -112,11 +113,23 @@ impl Tally {
         self.rejections.truncate(REJECTED_LISTED_MAX);
     }
 
-    /// Fails if keys of `bucket` in backup `number` were not restored, and lists the causes.
+    /// Fails if keys of `bucket` in backup `number` were not restored, and lists the causes. Also fails
+    /// if no key has its value from the backup now.
     fn into_result(mut self, number: u64, bucket: &str) -> Result<ExitCode, Failure> {
         let rejected = self.too_large + self.wrong_kind;
         if self.damage.is_empty() && rejected == 0 {
-            return Ok(ExitCode::SUCCESS);
+            let failure = |cause: &str| Failure::new(format!("cannot restore bucket {bucket:?}"), cause);
+            return match (self.restored + self.unchanged, self.existing) {
+                (0, 0) => Err(failure(&format!(
+                    "none of the requested keys has a value in backup {number}"
+                ))
+                .hint("if they were deleted before that backup, restore an earlier one")),
+                (0, _) => Err(
+                    failure("all keys exist with other values, so nothing was restored")
+                        .hint("pass --replace to replace them, or --into to restore into another bucket"),
+                ),
+                _ => Ok(ExitCode::SUCCESS),
+            };
         }
         let mut hint = "everything else was restored".to_owned();
         let mut attempted = format!("cannot restore {rejected} keys of backup {number}");
@@ -142,23 +155,19 @@ impl Tally {
         .hint(hint))
     }
 
-    /// Counts a key by the outcomes of its records. Returns a failure that ends the restore.
-    fn count(&mut self, backed_up: &BackedUpKey, outcomes: Vec<Outcome>) -> Result<(), Failure> {
-        let is_existing = outcomes
-            .iter()
-            .any(|outcome| matches!(outcome, Outcome::Existing));
-        let is_expired = outcomes.iter().all(|outcome| matches!(outcome, Outcome::Expired));
-        if let Some(failure) = outcomes.into_iter().find_map(Outcome::into_failure) {
-            return self.count_rejected(failure);
-        }
-        if is_existing {
-            self.existing += 1;
-        } else if is_expired {
-            self.gone += 1;
-        } else {
-            self.restored += 1;
-            self.omitted
-                .extend(backed_up.is_mixed.then(|| backed_up.key.clone()));
+    /// Counts a key by its outcome. Returns a failure that ends the restore.
+    fn count(&mut self, key: &Bytes, is_mixed: bool, outcome: Outcome) -> Result<(), Failure> {
+        match outcome {
+            Outcome::Existing => self.existing += 1,
+            Outcome::Unchanged => (self.existing, self.unchanged) = (self.existing + 1, self.unchanged + 1),
+            Outcome::Stored => {
+                self.restored += 1;
+                self.omitted.extend(is_mixed.then(|| key.clone()));
+            }
+            other => match other.into_failure() {
+                Some(failure) => return self.count_rejected(failure),
+                None => self.gone += 1,
+            },
         }
         Ok(())
     }
@@ -180,6 +189,11 @@ pub(super) async fn restore_bucket(
     let prefix = options.prefix.as_deref().unwrap_or_default();
     let missing = NoMatchHints::new(bucket, prefix);
     missing.check(&source.backup)?;
+    if source.backup.tls
+        && let Ok(cluster) = Cluster::discover(global).await
+    {
+        protection::confirm_open_cluster(&source.backup, cluster.has_tls, output).await?;
+    }
     let into = options.into.as_deref().unwrap_or(bucket);
     if !options.skip_region_check && target::has_data_type(&source.backup, bucket) {
         unreplicated::check(global).await?;
@@ -219,13 +233,7 @@ pub(super) async fn restore_bucket(
         missing: &missing,
         target: &target,
     };
-    let progress = SliceProgress::new(output, source.backup.slices.len() as u64);
-    let mut done = SlicesDone {
-        phase: "restoring",
-        slices: 0,
-        bytes: 0,
-    };
-    progress.update(done);
+    let progress = SliceProgress::start(output, "restoring", source.backup.slices.len() as u64);
     let slices = source.backup.slices.values().map(|slice| {
         let restorer = &restorer;
         async move { Ok::<_, Failure>((restorer.slice(source, slice).await?, slice.bytes())) }
@@ -235,8 +243,7 @@ pub(super) async fn restore_bucket(
     let mut total = Tally::default();
     while let Some((tally, bytes)) = slices.try_next().await? {
         total.add(tally);
-        (done.slices, done.bytes) = (done.slices + 1, done.bytes + bytes);
-        progress.update(done);
+        progress.add_slice(bytes);
     }
     progress.finish();
     if total.is_empty() {
@@ -388,31 +395,18 @@ impl BucketRestorer<'_> {
             value: from_view(view),
             expires_at_ms: visible.typed_expires_at_ms.or(no_expiry),
         }));
-        let records = contents.into_iter().map(|content| formats::Record {
-            key: position.key(),
-            content,
-        });
         Ok(Some(BackedUpKey {
-            key: position.key(),
-            records: records.collect(),
+            desired: DesiredKey::exact(position.key(), contents),
             is_mixed,
         }))
     }
 
     async fn put(&self, batch: Vec<BackedUpKey>, tally: &mut Tally) -> Result<(), Failure> {
-        let records: Vec<_> = batch.iter().flat_map(|backed_up| &backed_up.records).collect();
-        // Unlike an import, a restore never converts plain values to the bucket's data type.
-        let no_conversion = BucketType::from(None);
-        let mut outcomes = self
-            .loader
-            .store(records.into_iter(), &no_conversion)
-            .await
-            .into_iter();
-        for backed_up in &batch {
-            tally.count(
-                backed_up,
-                outcomes.by_ref().take(backed_up.records.len()).collect(),
-            )?;
+        let (keys, mixed): (Vec<_>, Vec<_>) =
+            batch.into_iter().map(|key| (key.desired, key.is_mixed)).unzip();
+        let outcomes = Box::pin(self.loader.store(&keys)).await;
+        for ((desired, is_mixed), outcome) in keys.iter().zip(mixed).zip(outcomes) {
+            tally.count(&desired.key, is_mixed, outcome)?;
         }
         Ok(())
     }
@@ -428,20 +422,29 @@ mod tests {
 
     #[test]
     fn crdt_value_beside_plain_values_is_counted_as_omitted() {
-        let mut backed_up = BackedUpKey {
-            key: "cart".into(),
-            records: Vec::new(),
-            is_mixed: false,
-        };
-        let mut tally = Tally::default();
-        tally.count(&backed_up, vec![Outcome::Stored]).unwrap();
-        backed_up.is_mixed = true;
-        tally.count(&backed_up, vec![Outcome::Existing]).unwrap();
+        let (key, mut tally) = (Bytes::from("cart"), Tally::default());
+        tally.count(&key, false, Outcome::Stored).unwrap();
+        tally.count(&key, true, Outcome::Existing).unwrap();
         assert!(tally.omitted.is_empty());
-        tally
-            .count(&backed_up, vec![Outcome::Expired, Outcome::Stored])
-            .unwrap();
+        tally.count(&key, true, Outcome::Stored).unwrap();
         assert_eq!((tally.restored, tally.existing), (2, 1));
-        assert_eq!(tally.omitted, [backed_up.key]);
+        assert_eq!(tally.omitted, [key]);
+    }
+
+    #[test]
+    fn restore_fails_unless_a_key_has_its_value_from_the_backup() {
+        for (outcomes, is_success) in [
+            (vec![], false),
+            (vec![Outcome::Absent], false),
+            (vec![Outcome::Existing], false),
+            (vec![Outcome::Existing, Outcome::Unchanged], true),
+            (vec![Outcome::Existing, Outcome::Stored], true),
+        ] {
+            let mut tally = Tally::default();
+            for outcome in outcomes.clone() {
+                tally.count(&Bytes::new(), false, outcome).unwrap();
+            }
+            assert_eq!(tally.into_result(1, "b").is_ok(), is_success, "{outcomes:?}");
+        }
     }
 }

@@ -188,10 +188,7 @@ impl SliceWorker<'_> {
             },
         };
         for span in spans(number, layout.partitions.len() as u32) {
-            let primaries = layout.partitions[span.partition as usize].holders.iter();
-            let primaries: Vec<&Holder> = primaries
-                .filter_map(|index| layout.holders.get(*index as usize))
-                .collect();
+            let primaries = span.primaries(&layout);
             let primary = self.sources.pick(span.partition, &primaries, failed_members);
             let primary = primary.ok_or(SliceError::NoPrimaryLeft)?;
             self.flush_hints(&layout, &span, primary, &mut files.slice.lacks)

@@ -9,7 +9,8 @@ use tokio::time::Instant;
 use super::{render, transition};
 use crate::{
     cli::Global,
-    connect::Admin,
+    commands::fan_out,
+    connect::{self, Admin},
     failure::Failure,
     output::{self, Output},
 };
@@ -39,11 +40,19 @@ impl Progress {
     }
 }
 
+/// Returns the admin addresses of all members that the node knows, or none if the node does not respond.
+pub(super) async fn member_addresses(admin: &Admin) -> Vec<String> {
+    let peers = fan_out::peers(admin).await.unwrap_or_default().peers;
+    let addresses = peers.into_iter().map(|peer| peer.admin_address);
+    addresses.filter(|address| !address.is_empty()).collect()
+}
+
 /// Polls until the change completes, and returns the last response. `epoch` is the epoch of the proposed
-/// ring, or 0 if unknown.
+/// ring, or 0 if unknown. Continues at the addresses of the `members` if a node fails.
 pub(super) async fn watch(
     global: &Global,
     admin: Admin,
+    members: Vec<String>,
     epoch: u64,
     output: Output,
 ) -> Result<TransitionResponse, Failure> {
@@ -51,9 +60,10 @@ pub(super) async fn watch(
     let mut progress = Progress { newest: epoch };
     let mut last_line = String::new();
     let mut admin = Some(admin);
+    let mut addresses = [connect::admin_addresses(global).await?, members].concat();
     let mut last_response_at = (epoch != 0).then(Instant::now);
     loop {
-        match poll(global, &mut admin).await {
+        match poll(global, &mut admin, &mut addresses).await {
             Ok(response) => {
                 last_response_at = Some(Instant::now());
                 if progress.is_done(&response) {
@@ -79,11 +89,18 @@ pub(super) async fn watch(
 }
 
 /// Fetches the ring change status once. `admin` caches the connection; it is cleared on failure, so that the
-/// next call connects to the first reachable node.
-async fn poll(global: &Global, admin: &mut Option<Admin>) -> Result<TransitionResponse, Failure> {
-    let connection = match admin.take() {
-        Some(admin) => admin,
-        None => Admin::connect_any(global).await?,
+/// next call connects to the first reachable node of `addresses`, which then moves to their end.
+async fn poll(
+    global: &Global,
+    admin: &mut Option<Admin>,
+    addresses: &mut [String],
+) -> Result<TransitionResponse, Failure> {
+    let connection = if let Some(admin) = admin.take() {
+        admin
+    } else {
+        let connection = Admin::connect_first(&mut addresses.to_vec(), global).await?;
+        addresses.sort_by_key(|address| address.ends_with(&connection.address));
+        connection
     };
     let response = transition(&connection, STATUS).await?;
     *admin = Some(connection);

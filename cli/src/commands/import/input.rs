@@ -1,16 +1,16 @@
-//! Opens the files of an import, checks them before anything is written, and reads them as batches.
+//! Opens the files of an import, and selects their formats.
 
 use std::{
     fs::{self, File},
-    io::{self, Read, Seek as _, Write as _},
-    path::{Path, PathBuf},
+    io::{self, Read},
+    path::Path,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
 
-use super::batches::{Batch, batch_size, batches};
+use super::prepare::REFUSED;
 use crate::{
     cli::{Import, Origin, RecordFormat},
     failure::Failure,
@@ -22,186 +22,87 @@ use crate::{
 
 type Reader = Box<dyn Read + Send>;
 
-/// A batch with its origin.
-pub(super) struct FileBatch {
-    /// The position of the batch's file among the arguments.
-    pub(super) file: usize,
-    /// The description of the file's format, in the file's first batch.
-    pub(super) format: Option<String>,
-    pub(super) batch: Batch,
-}
-
-/// The files of an import.
-pub(super) struct Inputs {
-    import: Import,
-    files: Vec<Input>,
-    /// Number of bytes imported so far, before decompression.
-    pub(super) read_bytes: Arc<AtomicU64>,
+/// The files of an import, and the observations about those that were read.
+pub(super) struct Inputs<'a> {
+    import: &'a Import,
+    /// The total size in bytes, if all inputs are regular files.
+    pub(super) size: Option<u64>,
+    read_bytes: Arc<AtomicU64>,
     pub(super) remarks: Remarks,
+    pub(super) survey: Survey,
 }
 
-struct Input {
-    path: PathBuf,
-    /// The size of a regular file. `None` for a pipe or a terminal, which can be read only once.
-    size: Option<u64>,
-    /// The pipe, if the search for columns has already read from it.
-    recording: Option<Recording>,
-}
-
-/// A pipe, and a temporary file with all bytes that were read from it.
-#[derive(Clone)]
-struct Recording(Arc<Mutex<(Reader, File)>>);
-
-impl Read for Recording {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let (pipe, copy) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let read = pipe.read(buffer)?;
-        copy.write_all(&buffer[..read])?;
-        Ok(read)
-    }
-}
-
-impl Recording {
-    /// Returns a reader of the recorded bytes, followed by the rest of the pipe.
-    fn replay(&self) -> io::Result<Reader> {
-        let (pipe, copy) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        copy.rewind()?;
-        Ok(Box::new(
-            copy.try_clone()?
-                .chain(std::mem::replace(pipe, Box::new(io::empty()))),
-        ))
-    }
-}
-
-impl Input {
-    fn new(path: &Path) -> io::Result<Self> {
-        let metadata = (path != Path::new("-")).then(|| fs::metadata(path)).transpose()?;
-        if metadata.as_ref().is_some_and(fs::Metadata::is_dir) {
-            return Err(io::Error::other(
-                "it is a directory; name its files, as in data/*.json.gz",
-            ));
-        }
-        let size = metadata
-            .filter(fs::Metadata::is_file)
-            .map(|metadata| metadata.len());
-        Ok(Self {
-            path: path.to_owned(),
-            size,
-            recording: None,
-        })
-    }
-
-    /// Opens the input at its beginning, for the last time.
-    fn open(&self) -> io::Result<Reader> {
-        match &self.recording {
-            Some(recording) => recording.replay(),
-            None if self.path == Path::new("-") => Ok(Box::new(io::stdin())),
-            None => Ok(Box::new(File::open(&self.path)?)),
-        }
-    }
-
-    /// Opens the input so that [`open`](Self::open) can read it again. Must be called at most once for a
-    /// pipe.
-    fn preview(&mut self) -> io::Result<Reader> {
-        let reader = self.open()?;
-        if self.size.is_some() {
-            return Ok(reader);
-        }
-        let recording = Recording(Arc::new(Mutex::new((reader, tempfile::tempfile()?))));
-        self.recording = Some(recording.clone());
-        Ok(Box::new(recording))
-    }
-}
-
-impl Inputs {
-    /// Checks that all files exist and have a known format, that compressed regular files are intact, and
-    /// that each selected column occurs in some record. Reads other input only until the columns are found.
-    pub(super) fn check(import: Import) -> Result<Self, Failure> {
-        let mut files = Vec::new();
+impl<'a> Inputs<'a> {
+    /// Checks that all files exist and have a known format, and that compressed regular files are intact.
+    pub(super) fn open(import: &'a Import) -> Result<Self, Failure> {
+        let mut total = Some(0);
         for path in &import.files {
-            let input = Input::new(path).map_err(|error| cannot_open(path, &error))?;
-            if input.size.is_some() {
-                decompress(&import, path, input.open())?;
-                input
-                    .open()
+            let size = regular_size(path).map_err(|error| cannot_open(path, &error))?;
+            if size.is_some() {
+                decompress(import, path, open(path))?;
+                open(path)
                     .and_then(compression::verify)
                     .map_err(|error| damaged(path, &error))?;
             }
-            files.push(input);
+            total = total.zip(size).map(|(total, size)| total + size);
         }
         let columns = import.column_mapping().map(|mapping| mapping.optional_columns());
-        let survey = Survey::of_columns(columns.unwrap_or_default());
-        for input in &mut files {
-            if survey.has_all_columns() {
-                break;
-            }
-            let reader = input.preview();
-            let mut records = read(&import, &input.path, reader, &Remarks::default(), &survey)?;
-            while !survey.has_all_columns() && records.next().is_some() {}
-        }
-        survey
-            .check_columns()
-            .map_err(|cause| Failure::new("cannot import anything", cause))?;
         Ok(Self {
             import,
-            files,
+            size: total,
             read_bytes: Arc::default(),
             remarks: Remarks::default(),
+            survey: Survey::of_columns(columns.unwrap_or_default()),
         })
     }
 
-    /// Returns the total size in bytes, if all inputs are regular files.
-    pub(super) fn size(&self) -> Option<u64> {
-        self.files.iter().map(|input| input.size).sum()
+    /// Returns the number of bytes read so far, before decompression.
+    pub(super) fn read_bytes(&self) -> u64 {
+        self.read_bytes.load(Ordering::Relaxed)
     }
 
-    /// Passes the batches of all files to `emit`, until it returns false, or a line is malformed and
-    /// `--continue-on-error` is not set.
-    pub(super) fn read_batches(&self, mut emit: impl FnMut(FileBatch) -> bool) -> Result<(), Failure> {
-        let size = batch_size(self.import.rate);
-        let survey = Survey::default();
-        for (file, input) in self.files.iter().enumerate() {
-            let count = Arc::clone(&self.read_bytes);
-            let reader = input
-                .open()
-                .map(|inner| Box::new(CountingReader { inner, count }) as Reader);
-            let records = read(&self.import, &input.path, reader, &self.remarks, &survey)?;
-            let is_complete = batches(records, size, |batch| {
-                let may_continue = batch.malformed.is_empty() || self.import.continue_on_error;
-                let format = survey.take_format();
-                emit(FileBatch { file, format, batch }) && may_continue
-            });
-            if !is_complete {
-                break;
-            }
-        }
-        Ok(())
+    /// Returns the records of one of the files.
+    pub(super) fn read(&self, path: &Path) -> Result<Box<dyn Iterator<Item = ParsedLine>>, Failure> {
+        let (import, count) = (self.import, Arc::clone(&self.read_bytes));
+        let reader = open(path).map(|inner| Box::new(CountingReader { inner, count }) as Reader);
+        let (reader, format) = decompress(import, path, reader)?;
+        let settings = ReadSettings {
+            format,
+            encoding: import.encoding,
+            origin: import.from,
+            backslashes: import.backslash_escapes || import.from.is_some_and(Origin::is_cqlsh),
+            separator: import
+                .delimiter
+                .or((import.from == Some(Origin::Tsv)).then_some(b'\t')),
+            column_names: import.columns.clone(),
+            keep_totals: import.keep_totals,
+            mapping: import.column_mapping(),
+            remarks: self.remarks.clone(),
+            survey: self.survey.clone(),
+        };
+        Ok(formats::read(settings, reader))
     }
 }
 
-fn read(
-    import: &Import,
-    path: &Path,
-    reader: io::Result<Reader>,
-    remarks: &Remarks,
-    survey: &Survey,
-) -> Result<Box<dyn Iterator<Item = ParsedLine>>, Failure> {
-    let (reader, format) = decompress(import, path, reader)?;
-    let settings = ReadSettings {
-        format,
-        encoding: import.encoding,
-        origin: import.from,
-        backslashes: import.backslash_escapes || import.from.is_some_and(Origin::is_cqlsh),
-        separator: import
-            .delimiter
-            .or((import.from == Some(Origin::Tsv)).then_some(b'\t')),
-        column_names: import.columns.clone(),
-        keep_totals: import.keep_totals,
-        mapping: import.column_mapping(),
-        remarks: remarks.clone(),
-        survey: survey.clone(),
-    };
-    Ok(formats::read(settings, reader))
+/// Returns the size of a regular file, or `None` for a pipe or a terminal, which can be read only once.
+fn regular_size(path: &Path) -> io::Result<Option<u64>> {
+    if path == Path::new("-") {
+        return Ok(None);
+    }
+    let metadata = fs::metadata(path)?;
+    if metadata.is_dir() {
+        return Err(io::Error::other(
+            "it is a directory; name its files, as in data/*.json.gz",
+        ));
+    }
+    Ok(metadata.is_file().then_some(metadata.len()))
+}
+
+fn open(path: &Path) -> io::Result<Reader> {
+    if path == Path::new("-") {
+        return Ok(Box::new(io::stdin()));
+    }
+    Ok(Box::new(File::open(path)?))
 }
 
 /// Returns a decompressing reader, and the file's format.
@@ -226,9 +127,12 @@ fn decompress(
 /// Returns the format that the options imply. Fails if they contradict each other.
 fn requested_format(import: &Import) -> Result<Option<RecordFormat>, Failure> {
     let of_origin = import.from.and_then(|origin| match origin {
-        Origin::Csv | Origin::Tsv | Origin::Cqlsh | Origin::CqlshSingle | Origin::CqlshDouble => {
-            Some(RecordFormat::Csv)
-        }
+        Origin::Csv
+        | Origin::Sql
+        | Origin::Tsv
+        | Origin::Cqlsh
+        | Origin::CqlshSingle
+        | Origin::CqlshDouble => Some(RecordFormat::Csv),
         // `dynamoctl export` writes both formats.
         Origin::Dynamoctl => None,
         _ => Some(RecordFormat::Ndjson),
@@ -238,7 +142,7 @@ fn requested_format(import: &Import) -> Result<Option<RecordFormat>, Failure> {
     let first = formats.next();
     if formats.any(|format| Some(format) != first) {
         let cause = "one of --format, --from and --columns selects CSV, and another selects JSON";
-        return Err(Failure::new("cannot import anything", cause));
+        return Err(Failure::new(REFUSED, cause));
     }
     Ok(first)
 }
@@ -279,9 +183,9 @@ pub(crate) fn format_of(path: &Path, explicit: Option<RecordFormat>) -> Result<R
 
 fn damaged(path: &Path, error: &io::Error) -> Failure {
     let cause = format!("{} is damaged or cut off: {error}", path.display());
-    Failure::new("cannot import anything", cause).hint(
+    Failure::new(REFUSED, cause).hint(
         "import an intact copy; or, to salvage records that may be wrong, pipe the file into \
-         `dynamoctl import - --format FORMAT`",
+         `dynamoctl import - --format FORMAT --continue-on-error`",
     )
 }
 

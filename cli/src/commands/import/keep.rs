@@ -1,33 +1,33 @@
 //! Stores plain values without changing existing keys. Each key is created with a conditional write, so that
 //! a concurrent write of the application is never replaced, whatever the bucket's conflict rule.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use dynamo_client::{Context, Error, Found, OpId, Value, WriteOptions, Written};
 use dynamo_core::mutant;
 
 use super::{
-    provenance::{InputValue, Plan, RecordVerdict},
+    existing::{Comparison, compare, extends_expiry},
     siblings,
-    store::{Loader, Mode, Outcome, Put, concurrently, failed, is_denied, is_invalid},
+    store::{Loader, Mode, Outcome, PlainKey, Put, concurrently, failed, is_denied, is_invalid},
 };
-use crate::formats::Plain;
+use crate::formats::{Content, Plain};
 
 /// Maximum number of times that a key is read and planned. A conflict can come from a late write of an
 /// interrupted run, so it does not show that the application has written the key.
 const PASSES_MAX: usize = 3;
 
-/// A conditional write of the first record of a key.
+/// A conditional write of the first of a key's values.
 #[derive(Clone)]
 struct FirstWrite<'a> {
-    records: &'a [Put<'a>],
+    puts: Vec<Put<'a>>,
     context: Context,
     options: WriteOptions,
 }
 
 impl<'a> FirstWrite<'a> {
-    fn new(records: &'a [Put<'a>], context: Context, ttl: Option<Duration>) -> Self {
+    fn new(puts: Vec<Put<'a>>, context: Context, ttl: Option<Duration>) -> Self {
         let op_id = Some(rand::random::<OpId>());
         let options = WriteOptions {
             ttl,
@@ -35,20 +35,11 @@ impl<'a> FirstWrite<'a> {
             ..WriteOptions::default()
         };
         Self {
-            records,
+            puts,
             context,
             options,
         }
     }
-}
-
-/// The further records of a key that has only values of this run.
-struct Continuation<'a> {
-    records: &'a [Put<'a>],
-    /// Covers the key's values.
-    context: Context,
-    /// Whether the first record is already stored, with a [provisional expiry](siblings).
-    is_provisional: bool,
 }
 
 /// Returns the TTL that `stored` was written with, if it is known.
@@ -58,125 +49,95 @@ fn original_ttl(stored: &Value) -> Option<Duration> {
 }
 
 impl Loader<'_> {
-    /// Decides on the `records` of a key that exists.
-    fn plan_existing(&self, key: &[u8], found: &Found, records: &[Put<'_>]) -> Plan {
-        let plains: Vec<&Plain> = records.iter().map(|put| put.plain).collect();
-        let stored = &found.versions;
-        if siblings::is_unfinished(stored, &plains) {
-            return Plan::Replace;
-        }
-        if self.mode == Mode::Create {
-            return Plan::Keep(vec![RecordVerdict::Existing; records.len()]);
-        }
-        let values = self.existing_values(key, found, None);
-        let records = plains.into_iter().map(|plain| {
-            let position = stored.iter().position(|stored| stored.value == plain.value);
-            InputValue {
-                equal_digest: position.map(|position| values[position].digest),
-                ..InputValue::from(plain)
-            }
-        });
-        self.provenance.plan(&values, &records.collect::<Vec<_>>())
-    }
-
-    /// Stores the `puts` whose keys do not exist, and records the others in `outcomes`. Returns the indexes
-    /// of the records that may be meant for a bucket of CRDT values.
-    pub(super) async fn put_absent(&self, puts: &[Put<'_>], outcomes: &mut [Outcome]) -> Vec<usize> {
-        let (mut pending, mut typed) = (puts.to_vec(), Vec::new());
+    /// Stores the `keys` that do not exist, and records all results in `outcomes`. Returns the indexes of the
+    /// keys that may be meant for a bucket of CRDT values.
+    pub(super) async fn put_absent(&self, keys: &[PlainKey<'_>], outcomes: &mut [Outcome]) -> Vec<usize> {
+        let (mut pending, mut typed) = (keys.to_vec(), Vec::new());
         for pass in 0..PASSES_MAX {
-            pending = Box::pin(self.try_put_absent(&pending, pass > 0, &mut typed, outcomes)).await;
-            if pending.is_empty() {
-                break;
-            }
+            let conflicts = Box::pin(self.try_put_absent(&pending, pass > 0, &mut typed, outcomes)).await;
+            pending.retain(|key| conflicts.contains(&key.index));
         }
-        typed.sort_unstable();
         typed
     }
 
-    /// Runs one pass of [`put_absent`](Self::put_absent), and returns the records whose write had a conflict.
-    async fn try_put_absent<'a>(
+    /// Runs one pass of [`put_absent`](Self::put_absent), and returns the indexes of the keys with a conflict.
+    async fn try_put_absent(
         &self,
-        puts: &[Put<'a>],
+        keys: &[PlainKey<'_>],
         is_retry: bool,
         typed: &mut Vec<usize>,
         outcomes: &mut [Outcome],
-    ) -> Vec<Put<'a>> {
-        let mut by_key: BTreeMap<&Bytes, Vec<Put>> = BTreeMap::new();
-        for put in puts {
-            by_key.entry(put.key).or_default().push(*put);
-        }
-        let found = self.read(&by_key.keys().copied().collect::<Vec<_>>()).await;
-        let (mut writes, mut continuations, mut conflicts) = (Vec::new(), Vec::new(), Vec::new());
-        for ((key, records), found) in by_key.iter().zip(found) {
-            let found = match found {
-                Ok(found) => found,
+    ) -> Vec<usize> {
+        let names: Vec<&Bytes> = keys.iter().map(|key| &key.desired.key).collect();
+        let (mut writes, mut provisional, mut conflicts) = (Vec::new(), Vec::new(), Vec::new());
+        for (&key, found) in keys.iter().zip(self.read(&names).await) {
+            match found {
+                Ok(found) if found.typed.is_some() => {
+                    outcomes[key.index] = Outcome::Existing;
+                    typed.push(key.index);
+                }
+                Ok(found) => match self.plan_existing(key, found).await {
+                    Ok(write) => writes.push(write),
+                    Err(outcome) => outcomes[key.index] = outcome,
+                },
                 // The application has deleted the key since the first read.
-                Err(Error::NotFound { .. }) if is_retry => continue,
+                Err(Error::NotFound { .. }) if is_retry => {}
                 Err(Error::NotFound { context }) => {
-                    writes.push(FirstWrite::new(records, context, None));
-                    continue;
+                    writes.push(FirstWrite::new(self.puts(key), context, None))
                 }
-                Err(error) => {
-                    set_all(outcomes, records, || unreadable(key, &error));
-                    continue;
-                }
-            };
-            if found.typed.is_some() {
-                set_all(outcomes, records, || Outcome::Existing);
-                typed.extend(records.iter().map(|put| put.index));
-                continue;
-            }
-            set_all(outcomes, records, || Outcome::Stored);
-            match self.plan_existing(key, &found, records) {
-                Plan::Replace => writes.push(FirstWrite::new(records, found.context, None)),
-                Plan::Append => continuations.push(Continuation {
-                    records,
-                    context: found.context,
-                    is_provisional: false,
-                }),
-                Plan::Keep(verdicts) => {
-                    for (put, verdict) in records.iter().zip(&verdicts) {
-                        outcomes[put.index] = match verdict {
-                            RecordVerdict::Stored | RecordVerdict::Renew => Outcome::Stored,
-                            RecordVerdict::Existing => Outcome::Existing,
-                            RecordVerdict::Deferred(deferral) => Outcome::Deferred(*deferral),
-                        };
-                    }
-                    let last = records.len() - 1;
-                    if verdicts[last] == RecordVerdict::Renew {
-                        // A record without an expiry repeats the value's own TTL, because the bucket may have none.
-                        let has_expiry = records[last].plain.expires_at_ms.is_some();
-                        let ttl = original_ttl(&found.versions[0]).filter(|_| !has_expiry);
-                        if has_expiry || ttl.is_some() {
-                            writes.push(FirstWrite::new(&records[last..], found.context, ttl));
-                        }
-                    }
-                }
+                Err(error) => outcomes[key.index] = unreadable(&key.desired.key, &error),
             }
         }
-        for (FirstWrite { records, .. }, result) in self.send_first_writes(writes, outcomes).await {
+        writes.retain(|write| !write.puts.is_empty());
+        for (FirstWrite { puts, .. }, result) in self.send_first_writes(writes, outcomes).await {
             match result {
-                Ok(written) if records.len() > 1 => {
-                    let is_provisional = has_provisional_expiry(records);
-                    continuations.push(Continuation {
-                        records: if is_provisional { records } else { &records[1..] },
-                        context: written.context,
-                        is_provisional,
-                    });
-                }
-                Err(Error::Conflict { .. }) => conflicts.extend(records.iter().map(|put| put.index)),
-                Err(error) if is_invalid(&error) => typed.extend(records.iter().map(|put| put.index)),
+                Ok(written) if puts.len() > 1 => provisional.push((puts, written.context)),
+                Err(Error::Conflict { .. }) => conflicts.push(puts[0].index),
+                Err(error) if is_invalid(&error) => typed.push(puts[0].index),
                 _ => {}
             }
         }
-        Box::pin(self.continue_keys(continuations, outcomes)).await;
-        puts.iter()
-            .filter(|put| conflicts.contains(&put.index))
-            .copied()
-            .collect()
+        Box::pin(self.finish_keys(provisional, outcomes)).await;
+        conflicts
     }
 
-    /// Sends `writes` with retries, and records their failures in `outcomes`.
+    /// Returns the write that an existing key needs, or else its outcome.
+    async fn plan_existing<'a>(&self, key: PlainKey<'a>, found: Found) -> Result<FirstWrite<'a>, Outcome> {
+        let desired = key.desired;
+        let all: Vec<&Plain> = desired.values.iter().filter_map(Content::as_plain).collect();
+        if self.mode == Mode::Keep && all.len() > desired.winners.min(1) {
+            // The result decides which values `puts` returns.
+            self.is_lww()
+                .await
+                .map_err(|error| failed(&desired.key, &error))?;
+        }
+        let puts = self.puts(key);
+        if siblings::is_unfinished(&found.versions, &all) && !puts.is_empty() {
+            return Ok(FirstWrite::new(puts, found.context, None));
+        }
+        let plains: Vec<&Plain> = puts.iter().map(|put| put.plain).collect();
+        match (
+            compare(&found, &plains, &desired.superseded),
+            &*found.versions,
+            &*plains,
+        ) {
+            (Comparison::Outdated, _, [_, ..]) => Ok(FirstWrite::new(puts, found.context, None)),
+            (Comparison::Equal, [stored], [plain])
+                if self.mode == Mode::Keep && extends_expiry(stored.expires_at_ms, plain.expires_at_ms) =>
+            {
+                // A record without an expiry repeats the value's own TTL, because the bucket may have none.
+                let ttl = match plain.expires_at_ms {
+                    Some(_) => None,
+                    None => Some(original_ttl(stored).ok_or(Outcome::Unchanged)?),
+                };
+                Ok(FirstWrite::new(puts, found.context, ttl))
+            }
+            (Comparison::Equal, ..) => Err(Outcome::Unchanged),
+            _ => Err(Outcome::Existing),
+        }
+    }
+
+    /// Sends `writes` with retries, and records their results in `outcomes`.
     async fn send_first_writes<'a>(
         &self,
         writes: Vec<FirstWrite<'a>>,
@@ -186,60 +147,53 @@ impl Loader<'_> {
             concurrently(writes.iter().map(|write| self.put_first(write)).collect()).await
         };
         let results = self.throttle.retry(&writes, self.on_retry, send).await;
-        for (FirstWrite { records, .. }, result) in writes.iter().zip(&results) {
-            match result {
-                Ok(_) => self.on_put(&records[0]),
-                Err(Error::Conflict { .. }) => set_all(outcomes, records, || Outcome::Existing),
-                Err(error) => set_all(outcomes, records, || failed(records[0].key, error)),
-            }
+        for (FirstWrite { puts, .. }, result) in writes.iter().zip(&results) {
+            outcomes[puts[0].index] = match result {
+                Ok(_) => Outcome::Stored,
+                Err(Error::Conflict { .. }) => Outcome::Existing,
+                Err(error) => failed(puts[0].key, error),
+            };
         }
         writes.into_iter().zip(results).collect()
     }
 
-    /// Adds the records as siblings. In an `lww` bucket that would replace a concurrent write, so only each
-    /// key's final write is sent, and conditionally.
-    async fn continue_keys(&self, keys: Vec<Continuation<'_>>, outcomes: &mut [Outcome]) {
-        // A restore passes only one record per key to an `lww` bucket.
-        let is_lww = if self.can_repeat_keys && !keys.is_empty() {
+    /// Adds the other values to keys whose first value has a [provisional expiry](siblings). Each key is given
+    /// with the context of that write. In an `lww` bucket, only the first value is written again, and
+    /// conditionally, so that it cannot replace a concurrent write.
+    async fn finish_keys(&self, keys: Vec<(Vec<Put<'_>>, Context)>, outcomes: &mut [Outcome]) {
+        // A restore passes only one value per key to an `lww` bucket.
+        let is_lww = if self.mode == Mode::Keep && !keys.is_empty() {
             self.is_lww().await
         } else {
             Ok(false)
         };
-        let (mut writes, mut appended, mut provisional) = (Vec::new(), Vec::<Put>::new(), Vec::new());
-        for Continuation {
-            records,
-            context,
-            is_provisional,
-        } in keys
-        {
-            match &is_lww {
-                Ok(true) => {
-                    let winner = if is_provisional { 0 } else { records.len() - 1 };
-                    writes.push(FirstWrite::new(&records[winner..=winner], context, None));
+        match is_lww {
+            Ok(true) => {
+                let write = |(puts, context): (Vec<_>, _)| FirstWrite::new(vec![puts[0]], context, None);
+                self.send_first_writes(keys.into_iter().map(write).collect(), outcomes)
+                    .await;
+            }
+            Ok(false) => {
+                let others: Vec<Put> = keys.iter().flat_map(|(puts, _)| &puts[1..]).copied().collect();
+                self.put(&others, false, outcomes).await;
+                let firsts = keys.into_iter().map(|(puts, context)| (puts[0], context));
+                self.finish_siblings(firsts.collect(), outcomes).await;
+            }
+            Err(error) => {
+                for (puts, _) in keys {
+                    outcomes[puts[0].index] = failed(puts[0].key, &error);
                 }
-                Ok(false) if is_provisional => {
-                    appended.extend(&records[1..]);
-                    provisional.push((records, context));
-                }
-                Ok(false) => appended.extend(records),
-                Err(error) => set_all(outcomes, records, || failed(records[0].key, error)),
             }
         }
-        self.send_first_writes(writes, outcomes).await;
-        // A relative TTL gives each copy of a record another expiry, so the copy must supersede the original.
-        let renew = appended.iter().any(|put| put.plain.relative_ttl);
-        self.put(&appended, renew, outcomes).await;
-        self.finish_siblings(provisional, outcomes).await;
     }
 
     async fn put_first(&self, write: &FirstWrite<'_>) -> Result<Written, Error> {
         let FirstWrite {
-            records,
+            puts,
             context,
             options,
-            ..
         } = write;
-        let Put { key, plain, .. } = records[0];
+        let Put { key, plain, .. } = puts[0];
         mutant!(
             "RestoreOverwrites",
             return self
@@ -247,7 +201,7 @@ impl Loader<'_> {
                 .put_with(key, plain.value.clone(), context, options)
                 .await
         );
-        let expires_at_ms = if has_provisional_expiry(records) {
+        let expires_at_ms = if puts.len() > 1 {
             Some(siblings::provisional_expiry_ms(plain))
         } else {
             plain.expires_at_ms
@@ -255,17 +209,6 @@ impl Loader<'_> {
         self.client
             .put_if_until(key, plain.value.clone(), context, options, expires_at_ms)
             .await
-    }
-}
-
-/// Returns true if the first of a key's `records` gets a [provisional expiry](siblings).
-fn has_provisional_expiry(records: &[Put<'_>]) -> bool {
-    records.len() > 1 && records[0].plain.sibling
-}
-
-fn set_all(outcomes: &mut [Outcome], puts: &[Put<'_>], outcome: impl Fn() -> Outcome) {
-    for put in puts {
-        outcomes[put.index] = outcome();
     }
 }
 

@@ -29,6 +29,11 @@ impl Loader<'_> {
         self.policy.is_lww.get_or_try_init(look_up).await.copied()
     }
 
+    /// Returns true if an earlier call of [`is_lww`](Self::is_lww) has returned true.
+    pub(super) fn is_known_lww(&self) -> bool {
+        self.policy.is_lww.get() == Some(&true)
+    }
+
     /// Returns the expiry in Unix milliseconds that the bucket's TTL would now give to the `stored` value.
     pub(super) async fn bucket_expiry_ms(&self, stored: &Typed) -> Result<Option<u64>, Error> {
         let conflict = match stored {

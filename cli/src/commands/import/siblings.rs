@@ -33,20 +33,12 @@ pub(super) fn is_unfinished(stored: &[Value], records: &[&Plain]) -> bool {
 }
 
 impl Loader<'_> {
-    /// Replaces the provisional sibling of each key whose records were all stored. Each key is given with its
-    /// records and the context of the provisional write.
-    pub(super) async fn finish_siblings(
-        &self,
-        mut keys: Vec<(&[Put<'_>], Context)>,
-        outcomes: &mut [Outcome],
-    ) {
-        keys.retain(|(records, _)| {
-            records
-                .iter()
-                .all(|put| matches!(outcomes[put.index], Outcome::Stored))
-        });
-        let entries = keys.iter().map(|(records, context)| {
-            let Put { key, plain, .. } = records[0];
+    /// Replaces the provisional sibling of each key whose other values were all stored. Each key is given with
+    /// its first value and the context of the provisional write.
+    pub(super) async fn finish_siblings(&self, mut keys: Vec<(Put<'_>, Context)>, outcomes: &mut [Outcome]) {
+        keys.retain(|(first, _)| matches!(outcomes[first.index], Outcome::Stored));
+        let entries = keys.iter().map(|(first, context)| {
+            let Put { key, plain, .. } = *first;
             let entry = PutEntry {
                 key: key.clone(),
                 value: plain.value.clone(),
@@ -58,9 +50,9 @@ impl Loader<'_> {
         let (entries, options): (Vec<_>, _) = (entries.collect(), WriteOptions::default());
         let write = async |entries| self.client.batch_put_until(entries, &options).await;
         let results = self.throttle.retry(&entries, self.on_retry, write).await;
-        for ((records, _), result) in keys.iter().zip(results) {
+        for ((first, _), result) in keys.iter().zip(results) {
             if let Err(error) = result {
-                outcomes[records[0].index] = failed(records[0].key, &error);
+                outcomes[first.index] = failed(first.key, &error);
             }
         }
     }

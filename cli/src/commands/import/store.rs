@@ -1,4 +1,4 @@
-//! Stores batches of records: groups them into requests, and chooses their contexts and op ids so that an
+//! Stores batches of keys: groups them into requests, and chooses their contexts and op ids so that an
 //! import can be repeated without creating siblings.
 
 use std::{collections::HashMap, time::Duration};
@@ -13,10 +13,15 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::OnceCell;
 
 use super::{
-    delete::expired_keys,
+    delete::Deletion,
+    existing::is_same_expiry,
     policy::PolicyFacts,
-    provenance::{Deferral, ExistingValue, InputValue, Provenance, is_same_expiry},
-    typed,
+    prepare::ConversionFailures,
+    reduce::DesiredKey,
+    typed::{
+        self,
+        combine::{DATA_TYPES, combine, declared_type},
+    },
 };
 use crate::{
     cli::Global,
@@ -25,21 +30,20 @@ use crate::{
         throttle::{Throttle, is_transient},
     },
     failure::{Failure, is_awaiting_region_link},
-    formats::{
-        Content, Plain, Record,
-        typed::{from_plain, to_json},
-    },
+    formats::{Content, Plain, typed::to_json},
     values,
 };
 
 /// Maximum number of concurrent single-key requests of one batch.
 const KEY_CONCURRENCY: usize = 25;
 
+const TOO_MANY_VALUES: &str = "it has too many different records for siblings; check --key-column, or pass \
+    --overwrite to store the last";
+
 /// The treatment of keys that already exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::commands) enum Mode {
-    /// Existing keys stay unchanged, and count as existing even if they have the record's value. All records
-    /// of a key must be in one batch.
+    /// Existing keys stay unchanged.
     Create,
     /// Existing keys keep their values. A key that has the record's value can get a later expiry.
     Keep,
@@ -55,22 +59,20 @@ impl Mode {
     }
 }
 
-/// The result of importing one record.
-#[derive(Debug)]
+/// The result of importing one key.
+#[derive(Debug, Clone)]
 pub(in crate::commands) enum Outcome {
-    /// The key has the record's value now, or had it already.
+    /// The key has the desired values now.
     Stored,
+    /// The key had the desired values already.
+    Unchanged,
     /// The key already exists with other values, and keeps them.
     Existing,
-    /// Nothing was written, and the result depends on the rest of the input. Occurs only in [`Mode::Keep`].
-    Deferred(Deferral),
     Deleted,
-    /// The record is a deletion of a key that does not exist.
-    AlreadyAbsent,
-    /// The record is a deletion of an existing key, which is kept.
+    /// The key is deleted in the input, but exists and is kept.
     NotDeleted,
-    /// The record had already expired and was skipped.
-    Expired,
+    /// The key is deleted or has expired in the input, and nothing had to be written.
+    Absent,
     Rejected(Failure),
     /// Transient errors persisted until the retries were exhausted.
     RetriesExhausted(Failure),
@@ -101,36 +103,30 @@ pub(in crate::commands) struct Loader<'a> {
     /// Determined by reading back the first stored record.
     has_default_ttl: OnceCell<bool>,
     pub(super) policy: PolicyFacts,
-    /// Whether later records can supersede earlier ones, so that writes are remembered. False for a restore.
-    pub(super) can_repeat_keys: bool,
-    pub(super) provenance: Provenance,
+    /// Set if plain values are converted to the bucket's data type, which a restore never does.
+    pub(super) conversion_failures: Option<ConversionFailures>,
+    /// The bucket's data type, or `None` for plain values. Probed only once the bucket has rejected a plain value.
+    data_type: OnceCell<Option<DataType>>,
     /// The connection options for the region check before the first CRDT value. `None` skips the check.
     pub(super) region_check: Option<&'a Global>,
     region_check_result: OnceCell<Result<(), Failure>>,
 }
 
-/// The CRDT type of the import's target bucket, or `None` if it holds plain values. Probed only once the
-/// bucket has rejected a plain value.
-pub(in crate::commands) type BucketType = OnceCell<Option<DataType>>;
-
-/// A plain value to write, with the index of its record in the batch.
+/// A plain value to write, with the index of its key in the batch.
 #[derive(Clone, Copy)]
 pub(super) struct Put<'a> {
     pub(super) index: usize,
     pub(super) key: &'a Bytes,
     pub(super) plain: &'a Plain,
+    /// False for the value of a record that a later record replaces in an `lww` bucket.
+    is_winner: bool,
 }
 
-impl From<&Plain> for InputValue {
-    fn from(plain: &Plain) -> Self {
-        Self {
-            equal_digest: None,
-            expires_at_ms: plain.expires_at_ms,
-            relative_ttl: plain.relative_ttl,
-            sibling: plain.sibling,
-            is_update: plain.is_update,
-        }
-    }
+/// A key with plain values, and its index in the batch.
+#[derive(Clone, Copy)]
+pub(super) struct PlainKey<'a> {
+    pub(super) index: usize,
+    pub(super) desired: &'a DesiredKey,
 }
 
 impl<'a> Loader<'a> {
@@ -147,8 +143,8 @@ impl<'a> Loader<'a> {
             on_retry,
             has_default_ttl: OnceCell::new(),
             policy: PolicyFacts::default(),
-            can_repeat_keys: false,
-            provenance: Provenance::default(),
+            conversion_failures: None,
+            data_type: OnceCell::new(),
             region_check: None,
             region_check_result: OnceCell::new(),
         }
@@ -163,86 +159,122 @@ impl<'a> Loader<'a> {
         result.await.clone().err()
     }
 
-    /// Stores a batch, and returns one outcome per record.
-    pub(in crate::commands) async fn store(
-        &self,
-        records: impl ExactSizeIterator<Item = &Record>,
-        bucket_type: &BucketType,
-    ) -> Vec<Outcome> {
-        let records: Vec<&Record> = records.collect();
-        let mut outcomes = Box::pin(self.apply(&records, bucket_type)).await;
-        if self.can_repeat_keys {
-            let keys = expired_keys(&records, &outcomes);
-            Box::pin(self.delete_superseded(&keys, &mut outcomes)).await;
-        }
-        outcomes
-    }
-
-    /// Applies the deletions and the unexpired records of a batch.
-    async fn apply(&self, records: &[&Record], bucket_type: &BucketType) -> Vec<Outcome> {
-        let mut outcomes: Vec<Outcome> = (0..records.len()).map(|_| Outcome::Stored).collect();
-        let (mut puts, mut deletes) = (Vec::new(), Vec::new());
-        let mut updates: HashMap<&Bytes, Vec<_>> = HashMap::new();
-        let now_ms = values::now_ms();
-        for (index, &record) in records.iter().enumerate() {
-            let key = &record.key;
-            let has_expired = record.expires_at_ms().is_some_and(|at_ms| at_ms <= now_ms);
-            match &record.content {
-                Content::Deleted => deletes.push((index, key)),
-                // The key's previous value must not outlive its expired replacement.
-                Content::Plain(plain) if has_expired && plain.is_update => deletes.push((index, key)),
-                _ if has_expired => outcomes[index] = Outcome::Expired,
-                Content::Plain(plain) => puts.push(Put { index, key, plain }),
-                Content::Typed { value, expires_at_ms } => {
-                    updates
-                        .entry(key)
-                        .or_default()
-                        .push((index, value, *expires_at_ms));
-                }
-            }
-        }
-        let updates = updates.into_iter().map(|(key, records)| async move {
-            let mut outcomes = Vec::new();
-            for (index, value, expires_at_ms) in records {
-                let record = InputValue {
-                    expires_at_ms,
-                    ..InputValue::default()
+    /// Stores a batch of distinct keys, and returns one outcome per key.
+    pub(in crate::commands) async fn store(&self, batch: &[DesiredKey]) -> Vec<Outcome> {
+        let mut outcomes = vec![Outcome::Absent; batch.len()];
+        let (mut plain, mut typed, mut deletions) = (Vec::new(), Vec::new(), Vec::new());
+        for (index, desired) in batch.iter().enumerate() {
+            let is_expired = desired.winners == 0 && !desired.values.is_empty();
+            if desired.is_deleted || is_expired && self.mode == Mode::Overwrite {
+                let expected = match self.mode {
+                    Mode::Keep => desired.superseded.as_slice(),
+                    _ => &[],
                 };
-                outcomes.push((index, typed::store(self, key, value, record).await));
+                let key = &desired.key;
+                deletions.push(Deletion { index, key, expected });
+            } else if let Some(data_type) = declared_type(desired) {
+                typed.push((index, data_type));
+            } else if !desired.values.is_empty() {
+                plain.push(PlainKey { index, desired });
+            } else if desired.is_truncated {
+                outcomes[index] = rejected(&desired.key, TOO_MANY_VALUES.to_owned());
             }
-            outcomes
-        });
-        for (index, outcome) in concurrently(updates.collect()).await.into_iter().flatten() {
-            outcomes[index] = outcome;
         }
-        self.delete(&deletes, &mut outcomes).await;
-        if !matches!(bucket_type.get(), Some(Some(_))) {
-            let invalid = self.put_plain(&puts, &mut outcomes).await;
-            puts.retain(|put| invalid.contains(&put.index));
+        if !matches!(self.data_type.get(), Some(Some(_))) {
+            let invalid = Box::pin(self.put_plain(&plain, &mut outcomes)).await;
+            Box::pin(self.apply_last_records(&plain, &mut outcomes)).await;
+            plain.retain(|key| invalid.contains(&key.index));
         }
-        let Some(first) = puts.first() else {
-            return outcomes;
-        };
-        let Some(data_type) = *bucket_type.get_or_init(|| self.bucket_type(first.key)).await else {
-            return outcomes;
-        };
-        for Put { index, key, plain } in puts {
-            outcomes[index] = match from_plain(&plain.value, data_type) {
-                Ok(value) => typed::store(self, key, &value, InputValue::from(plain)).await,
-                Err(reason) => Outcome::Rejected(Failure::new(
-                    format!("cannot put {:?}", values::show(key)),
-                    reason,
-                )),
-            };
+        if let (Some(first), Some(failures)) = (plain.first(), &self.conversion_failures)
+            && let Some(data_type) = *self
+                .data_type
+                .get_or_init(|| self.bucket_type(&first.desired.key))
+                .await
+        {
+            // The bucket has rejected every plain value so far, so the input can still be refused as a whole.
+            if let Some(failure) = failures.get(&data_type) {
+                return vec![Outcome::Aborted(failure.clone()); batch.len()];
+            }
+            typed.extend(plain.iter().map(|key| (key.index, data_type)));
         }
+        let updates = typed
+            .iter()
+            .map(|(index, data_type)| self.store_typed(&batch[*index], *data_type));
+        for ((index, _), outcome) in typed.iter().zip(concurrently(updates.collect()).await) {
+            outcomes[*index] = outcome;
+        }
+        self.delete(&deletions, &mut outcomes).await;
         outcomes
     }
 
-    /// Stores plain values according to the mode. Returns the indexes of the records that may be meant for a
+    async fn store_typed(&self, desired: &DesiredKey, data_type: DataType) -> Outcome {
+        match combine(desired, data_type, self.mode == Mode::Overwrite) {
+            Ok(Some((value, at_ms))) => Box::pin(typed::store(self, desired, &value, at_ms)).await,
+            Ok(None) => Outcome::Absent,
+            Err(reason) => rejected(&desired.key, reason),
+        }
+    }
+
+    /// Returns the values to write to a key, beginning with the winners.
+    pub(super) fn puts<'k>(&self, PlainKey { index, desired }: PlainKey<'k>) -> Vec<Put<'k>> {
+        let count = match self.mode {
+            _ if self.is_known_lww() => desired.winners.min(1),
+            Mode::Overwrite => desired.winners,
+            _ => desired.values.len(),
+        };
+        let put = |(rank, content): (usize, &'k Content)| match content {
+            Content::Plain(plain) => Some(Put {
+                index,
+                key: &desired.key,
+                plain,
+                is_winner: rank < desired.winners,
+            }),
+            _ => None,
+        };
+        desired.values[..count]
+            .iter()
+            .enumerate()
+            .filter_map(put)
+            .collect()
+    }
+
+    /// Finishes the keys whose result depends on the bucket's conflict rule, which can be looked up only after
+    /// a write. In an `lww` bucket, an expired last record deletes the earlier value. In any other bucket, a key
+    /// with too many values fails.
+    async fn apply_last_records(&self, keys: &[PlainKey<'_>], outcomes: &mut [Outcome]) {
+        let mut deletions = Vec::new();
+        for &PlainKey { index, desired } in keys {
+            let is_stored = matches!(outcomes[index], Outcome::Stored);
+            let is_expired = is_stored && desired.winners == 0;
+            let is_truncated = desired.is_truncated && self.mode != Mode::Overwrite;
+            if !(is_expired || is_truncated) || outcomes[index].clone().into_failure().is_some() {
+                continue;
+            }
+            let (key, expected) = (&desired.key, desired.values.as_slice());
+            match self.is_lww().await {
+                Ok(true) if is_expired => deletions.push(Deletion { index, key, expected }),
+                Ok(false) if is_truncated => outcomes[index] = rejected(key, TOO_MANY_VALUES.to_owned()),
+                Ok(_) => {}
+                Err(error) => outcomes[index] = failed(key, &error),
+            }
+        }
+        self.delete(&deletions, outcomes).await;
+        for deletion in deletions {
+            if matches!(outcomes[deletion.index], Outcome::Deleted | Outcome::NotDeleted) {
+                outcomes[deletion.index] = Outcome::Absent;
+            }
+        }
+    }
+
+    /// Stores plain values according to the mode. Returns the indexes of the keys that may be meant for a
     /// bucket of CRDT values.
-    async fn put_plain(&self, puts: &[Put<'_>], outcomes: &mut [Outcome]) -> Vec<usize> {
+    async fn put_plain(&self, keys: &[PlainKey<'_>], outcomes: &mut [Outcome]) -> Vec<usize> {
         if self.mode.keeps_existing_keys() {
-            return self.put_absent(puts, outcomes).await;
+            return self.put_absent(keys, outcomes).await;
+        }
+        let puts: &[Put] = &keys.iter().flat_map(|key| self.puts(*key)).collect::<Vec<_>>();
+        for put in puts {
+            outcomes[put.index] = Outcome::Stored;
         }
         let known = self.has_default_ttl.get().copied();
         let renew = known == Some(true) || puts.iter().any(|put| put.plain.relative_ttl);
@@ -258,13 +290,7 @@ impl<'a> Loader<'a> {
     /// written.
     async fn bucket_type(&self, key: &Bytes) -> Option<DataType> {
         let invalid_context = Context::from_bytes("none");
-        let leaves = [
-            LeafType::Counter,
-            LeafType::Flag,
-            LeafType::Register,
-            LeafType::Set,
-        ];
-        for data_type in leaves.map(DataType::Leaf).into_iter().chain([DataType::Map]) {
+        for data_type in DATA_TYPES {
             let probe = async |_| {
                 let update = self
                     .client
@@ -291,6 +317,7 @@ impl<'a> Loader<'a> {
     async fn probe_default_ttl(&self, puts: &[Put<'_>], outcomes: &[Outcome]) -> bool {
         let stored = puts
             .iter()
+            .filter(|put| put.is_winner)
             .find(|put| put.plain.expires_at_ms.is_none() && matches!(outcomes[put.index], Outcome::Stored));
         let Some(put) = stored else {
             return false;
@@ -303,28 +330,6 @@ impl<'a> Loader<'a> {
                 .any(|version| version.expires_at_ms.is_some())
         });
         *probe.await
-    }
-
-    /// Returns the plain values of a read in their order, followed by its CRDT value.
-    pub(super) fn existing_values(
-        &self,
-        key: &[u8],
-        found: &Found,
-        typed_expiry_ms: Option<u64>,
-    ) -> Vec<ExistingValue> {
-        let existing = |value: &[u8], expires_at_ms| ExistingValue {
-            digest: self.provenance.digest(key, value),
-            expires_at_ms,
-        };
-        let plain = found
-            .versions
-            .iter()
-            .map(|version| existing(&version.value, version.expires_at_ms));
-        let typed = found
-            .typed
-            .iter()
-            .map(|value| existing(&encode_typed(&typed::canonical(value)), typed_expiry_ms));
-        plain.chain(typed).collect()
     }
 
     pub(super) async fn read(&self, keys: &[&Bytes]) -> Vec<Result<Found, Error>> {
@@ -340,16 +345,8 @@ impl<'a> Loader<'a> {
         self.throttle.retry(keys, self.on_retry, read).await
     }
 
-    /// Remembers that this run has given the key the value of `put`.
-    pub(super) fn on_put(&self, put: &Put<'_>) {
-        if self.can_repeat_keys {
-            self.provenance
-                .on_written(put.key, &put.plain.value, put.plain.expires_at_ms.is_some());
-        }
-    }
-
     /// Writes `puts` unconditionally, and records failures in `outcomes`. With `renew`, identical stored
-    /// values are superseded to restart their TTL. Returns the indexes of the records that were rejected as
+    /// values are superseded to restart their TTL. Returns the indexes of the keys that were rejected as
     /// invalid, as happens in a bucket of CRDT values.
     pub(super) async fn put(&self, puts: &[Put<'_>], renew: bool, outcomes: &mut [Outcome]) -> Vec<usize> {
         let overwrite = self.mode == Mode::Overwrite;
@@ -376,7 +373,9 @@ impl<'a> Loader<'a> {
                 contexts.insert(key, context);
             }
         }
-        for (number, round) in rounds(puts, overwrite).into_iter().enumerate() {
+        // The winners are written last, so that they remain in an `lww` bucket.
+        for is_winner in [false, true] {
+            let round: Vec<&Put> = puts.iter().filter(|put| put.is_winner == is_winner).collect();
             let is_blind = |put: &Put| {
                 let context = contexts.get(put.key);
                 !overwrite && context.is_none_or(|context| context.as_ref().is_ok_and(Context::is_none))
@@ -393,14 +392,14 @@ impl<'a> Loader<'a> {
                     .unwrap_or_else(|| Ok(Context::none()))
                     .and_then(|context| {
                         let basis = match current.get(put.key) {
-                            Some(found) => blind_basis(put, &self.provenance, found.clone())?,
+                            Some(found) => blind_basis(put.plain, found.clone())?,
                             None => Some(context.clone()),
                         };
                         Ok(basis.map(|basis| PutEntry {
                             key: put.key.clone(),
                             value: put.plain.value.clone(),
                             context,
-                            op_id: Some(op_id(self.client.bucket(), put.key, put.plain, &basis, number)),
+                            op_id: Some(op_id(self.client.bucket(), put.key, put.plain, &basis)),
                         }))
                     });
                 match entry {
@@ -408,7 +407,7 @@ impl<'a> Loader<'a> {
                         entries.push((entry, put.plain.expires_at_ms));
                         sent.push(put);
                     }
-                    Ok(None) => self.on_put(put),
+                    Ok(None) => {}
                     Err(error) => outcomes[put.index] = failed(put.key, &error),
                 }
             }
@@ -424,8 +423,6 @@ impl<'a> Loader<'a> {
                     if is_invalid(&error) {
                         invalid.push(put.index);
                     }
-                } else {
-                    self.on_put(put);
                 }
             }
         }
@@ -456,6 +453,13 @@ pub(super) fn encode_typed(value: &Typed) -> Vec<u8> {
     serde_json::Value::from(to_json(value)).to_string().into_bytes()
 }
 
+fn rejected(key: &[u8], reason: String) -> Outcome {
+    Outcome::Rejected(Failure::new(
+        format!("cannot put {:?}", values::show(key)),
+        reason,
+    ))
+}
+
 /// Classifies a failed put.
 pub(super) fn failed(key: &[u8], error: &Error) -> Outcome {
     failed_to("put", key, error)
@@ -482,57 +486,12 @@ fn context_of(found: Result<Found, Error>) -> Result<Context, Error> {
     }
 }
 
-/// Splits `puts` into rounds that are sent in sequence. Siblings share a round, but other repeats of a key go
-/// into later rounds, so that its last line is written last. With `overwrite`, only each key's last round is
-/// sent. Of identical records, only the last is sent.
-fn rounds<'a>(puts: &'a [Put<'a>], overwrite: bool) -> Vec<Vec<&'a Put<'a>>> {
-    let mut rounds: Vec<Vec<&Put>> = Vec::new();
-    let mut last: HashMap<&Bytes, (usize, bool)> = HashMap::new();
-    // A relative TTL gives each copy of a record another expiry.
-    let identity = |put: &Put<'a>| {
-        let plain = put.plain;
-        (
-            put.key,
-            &plain.value,
-            (!plain.relative_ttl).then_some(plain.expires_at_ms),
-        )
-    };
-    let last_copies: HashMap<_, _> = puts.iter().map(|put| (identity(put), put.index)).collect();
-    for put in puts {
-        if last_copies[&identity(put)] != put.index {
-            continue;
-        }
-        let round = match last.get(put.key) {
-            Some((round, true)) if put.plain.sibling => *round,
-            Some((round, _)) => round + 1,
-            None => 0,
-        };
-        last.insert(put.key, (round, put.plain.sibling));
-        if rounds.len() <= round {
-            rounds.push(Vec::new());
-        }
-        rounds[round].push(put);
-    }
-    if !overwrite {
-        return rounds;
-    }
-    let rounds = rounds.into_iter().enumerate();
-    let final_puts = rounds.flat_map(|(round, puts)| puts.into_iter().map(move |put| (round, put)));
-    let final_puts = final_puts.filter(|(round, put)| last[put.key].0 == *round);
-    vec![final_puts.map(|(_, put)| put).collect()]
-}
-
 /// Returns the context from which the op id of a put without a context is derived, given a read of its key.
 /// Returns `None` if the record is already stored.
 ///
 /// Nodes skip a write whose op id they have seen in the last minute, even if its value has since been deleted
 /// or replaced. So a record that is imported again after such a change needs a new op id.
-fn blind_basis(
-    put: &Put<'_>,
-    provenance: &Provenance,
-    found: Result<Found, Error>,
-) -> Result<Option<Context>, Error> {
-    let plain = put.plain;
+fn blind_basis(plain: &Plain, found: Result<Found, Error>) -> Result<Option<Context>, Error> {
     let found = match found {
         Ok(found) => found,
         Err(Error::NotFound { context }) => return Ok(Some(context)),
@@ -552,26 +511,18 @@ fn blind_basis(
     if plain.expires_at_ms.is_some() || stored().next().is_none() {
         return Ok(Some(found.context));
     }
-    let digest = provenance.digest(put.key, &plain.value);
-    Ok(match provenance.written_with_expiry(digest) {
-        Some(true) => Some(found.context),
-        // This run has already given the value the bucket's TTL.
-        Some(false) => None,
-        // An earlier import may have stored the value with the bucket's TTL. Its op id prevents a duplicate.
-        None => Some(Context::none()),
-    })
+    // An earlier import may have stored the value with the bucket's TTL. Its op id prevents a duplicate.
+    Ok(Some(Context::none()))
 }
 
 /// Derives the op id from the record, so that a repeated import does not create siblings of values that it
-/// already stored but cannot read yet. `basis` is the context of the read that preceded the write, and
-/// `round` counts the key's earlier writes in the batch. They give each distinct write its own id.
-fn op_id(bucket: &str, key: &[u8], plain: &Plain, basis: &Context, round: usize) -> OpId {
-    let (expires_at_ms, round_bytes) = (plain.expires_at_ms.map(u64::to_be_bytes), round.to_be_bytes());
+/// already stored but cannot read yet. `basis` is the context of the read that preceded the write.
+fn op_id(bucket: &str, key: &[u8], plain: &Plain, basis: &Context) -> OpId {
+    let expires_at_ms = plain.expires_at_ms.map(u64::to_be_bytes);
     let mut parts = vec![bucket.as_bytes(), key, &plain.value];
     parts.extend(expires_at_ms.as_ref().map(<[u8; 8]>::as_slice));
     if !basis.is_none() {
         parts.push(basis.as_bytes());
-        parts.extend((round > 0).then_some(round_bytes.as_slice()));
     }
     derive_op_id(&parts)
 }
@@ -599,7 +550,7 @@ mod tests {
                 expires_at_ms,
                 ..Plain::default()
             };
-            op_id(bucket, key.as_bytes(), &plain, &Context::none(), 0)
+            op_id(bucket, key.as_bytes(), &plain, &Context::none())
         };
         let first = id("b", "k", "v", None);
         assert_eq!(first, id("b", "k", "v", None));
@@ -614,45 +565,5 @@ mod tests {
         ] {
             assert_ne!(first, other);
         }
-    }
-
-    #[test]
-    fn last_line_of_a_duplicate_key_is_stored_last_or_alone_with_overwrite() {
-        let lines = [
-            ("a", "1", false),
-            ("b", "1", true),
-            ("a", "2", false),
-            ("b", "2", true),
-            ("b", "3", false),
-        ];
-        let records: Vec<(Bytes, Plain)> = lines
-            .iter()
-            .map(|(key, value, sibling)| {
-                let plain = Plain {
-                    value: (*value).into(),
-                    sibling: *sibling,
-                    ..Plain::default()
-                };
-                ((*key).into(), plain)
-            })
-            .collect();
-        let puts = |count: usize| -> Vec<Put> {
-            let records = records.iter().take(count).enumerate();
-            records
-                .map(|(index, (key, plain))| Put { index, key, plain })
-                .collect()
-        };
-        let indexes = |count: usize, overwrite: bool| -> Vec<Vec<usize>> {
-            let puts = puts(count);
-            let rounds = rounds(&puts, overwrite);
-            rounds
-                .iter()
-                .map(|round| round.iter().map(|put| put.index).collect())
-                .collect()
-        };
-        assert_eq!(indexes(5, false), [vec![0, 1, 3], vec![2, 4]]);
-        assert_eq!(indexes(5, true), [vec![2, 4]]);
-        // Siblings stay in the same round.
-        assert_eq!(indexes(4, true), [vec![1, 3, 2]]);
     }
 }

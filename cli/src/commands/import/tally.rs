@@ -1,196 +1,116 @@
-//! Counts the outcomes of an import, and reports them.
+//! Counts the input and the outcomes of an import, and reports them.
 
-use std::{collections::HashSet, fmt::Write as _, process::ExitCode, time::Duration};
+use std::{fmt::Write as _, process::ExitCode, time::Duration};
 
-use bytes::Bytes;
-use dynamo_core::types::KeyHash;
-use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
-use super::{input::FileBatch, provenance::Deferral, store::Outcome};
-use crate::{
-    cli::Import,
-    failure::Failure,
-    formats::{Content, Record},
-    output::Output,
-    values,
+use super::{
+    prepare::REFUSED,
+    reduce::{LinePosition, RecordCounts},
+    store::Outcome,
 };
+use crate::{cli::Import, commands::progress::Progress, failure::Failure, output::Output, values};
 
 /// Maximum number of errors printed individually; the rest are only counted.
 const ERRORS_PRINTED_MAX: u64 = 20;
-/// Maximum number of distinct keys to remember for a count, using about 80 MB.
-const KEYS_COUNTED_MAX: usize = 4 << 20;
-
-/// A count of distinct keys. Beyond `KEYS_COUNTED_MAX`, a repeated key can be counted twice.
-#[derive(Debug, Default)]
-struct KeyCount {
-    hashes: HashSet<u64>,
-    count: u64,
-}
-
-impl KeyCount {
-    fn add(&mut self, key: &[u8]) {
-        let hash = KeyHash::of("", key).0;
-        let is_new = if self.is_exact() {
-            self.hashes.insert(hash)
-        } else {
-            !self.hashes.contains(&hash)
-        };
-        self.count += u64::from(is_new);
-    }
-
-    /// Returns true if the key was counted.
-    fn remove(&mut self, key: &[u8]) -> bool {
-        let is_counted = self.count > 0 && self.hashes.remove(&KeyHash::of("", key).0);
-        self.count -= u64::from(is_counted);
-        is_counted
-    }
-
-    fn is_exact(&self) -> bool {
-        self.hashes.len() <= KEYS_COUNTED_MAX
-    }
-}
 
 /// Running totals of an import.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
-    /// The name and format of each file that was read.
+    /// The name and format of each file that was read and is not empty.
     files: Vec<Value>,
-    pub(super) stored: u64,
-    stored_keys: KeyCount,
-    existing_keys: KeyCount,
-    /// Kept keys that have their latest record, but lack an earlier one.
-    partial_keys: KeyCount,
-    pub(super) last_partial_key: Option<Bytes>,
-    deleted: u64,
-    /// Number of deletions that were not applied to an existing key.
-    not_deleted: u64,
-    pub(super) expired: u64,
+    /// The descriptions of the first records.
+    pub(super) preview: Vec<String>,
+    pub(super) input_records: u64,
+    pub(super) input_keys: u64,
+    pub(super) malformed: u64,
+    expired: u64,
     /// The latest expiry time among the expired records. It is shown so that the user can spot a wrong time
     /// unit.
     expired_at_ms: u64,
-    failed: u64,
-    malformed: u64,
+    /// Number of keys that have an outcome.
+    finished_keys: u64,
+    /// Number of unexpired records of the `stored_keys`.
+    stored: u64,
+    stored_keys: u64,
+    existing_keys: u64,
+    deleted: u64,
+    /// Number of deletions that were not applied to an existing key.
+    not_deleted: u64,
+    /// Number of records of the keys that could not be written.
+    pub(super) failed: u64,
     /// The first error for which retries were exhausted.
     exhausted: Option<Failure>,
     /// The error that ends the import, even with `--continue-on-error`.
     pub(super) fatal: Option<Failure>,
-    /// True if no error stopped the import before the end of its input.
-    pub(super) has_input_ended: bool,
+}
+
+/// Returns the name of a record's file, unless the import has only one.
+fn file_name(import: &Import, position: LinePosition) -> Option<String> {
+    (import.files.len() > 1).then(|| import.files[position.file].display().to_string())
+}
+
+pub(super) fn describe_position(import: &Import, position: LinePosition) -> String {
+    crate::output::describe_line(file_name(import, position).as_deref(), position.line)
 }
 
 impl Tally {
-    pub(super) fn has_errors(&self) -> bool {
-        self.failed + self.malformed > 0
+    pub(super) fn add_file(&mut self, path: &str, format: &str) {
+        self.files.push(json!({ "file": path, "format": format }));
     }
 
-    pub(super) fn has_kept_keys(&self) -> bool {
-        self.existing_keys.count + self.not_deleted > 0
+    pub(super) fn has_files(&self) -> bool {
+        !self.files.is_empty()
     }
 
-    /// Counts the keys that lack only earlier records as existing, for a bucket that keeps those as siblings.
-    pub(super) fn count_partial_keys(&mut self) {
-        self.existing_keys.count += self.partial_keys.count;
-    }
-
-    fn count_existing(&mut self, key: &[u8]) {
-        self.partial_keys.remove(key);
-        self.existing_keys.add(key);
-    }
-
-    /// Revises the count of the record's key. Must be called in input order.
-    fn reclassify_key(&mut self, record: &Record, outcome: &Outcome) {
-        let key = &record.key;
-        match outcome {
-            Outcome::Deferred(Deferral::Ambiguous) => self.count_existing(key),
-            Outcome::Stored | Outcome::Deleted | Outcome::Deferred(Deferral::Renewal) => {
-                let was_counted = self.existing_keys.remove(key) || self.partial_keys.remove(key);
-                if was_counted && matches!(&record.content, Content::Plain(plain) if !plain.is_update) {
-                    self.partial_keys.add(key);
-                    self.last_partial_key = Some(key.clone());
-                }
-            }
-            _ => {}
-        }
-    }
-
-    /// Counts the outcomes of a batch, and prints its errors and the format of a new file.
-    pub(super) fn add(
+    pub(super) fn add_malformed(
         &mut self,
         import: &Import,
-        batch: &FileBatch,
-        outcomes: Vec<Outcome>,
-        bar: &ProgressBar,
-        output: Output,
+        position: LinePosition,
+        reason: &str,
+        progress: &Progress,
     ) {
-        let FileBatch { file, format, batch } = batch;
-        let path = import.files[*file].display().to_string();
-        if let Some(format) = format {
-            self.files.push(json!({ "file": path, "format": format }));
-            if !output.is_json() {
-                let name = if path == "-" { "standard input" } else { &path };
-                bar.suspend(|| output.note(&format!("reading {name} as {format}")));
-            }
-        }
-        for ((line, record), outcome) in batch.records.iter().zip(outcomes) {
-            self.reclassify_key(record, &outcome);
-            self.count(import, (*file, *line), record, outcome, bar, output);
-        }
-        for (line, reason) in &batch.malformed {
-            self.malformed += 1;
-            self.print_error(import, (*file, *line), &Failure::plain(reason), bar, output);
-        }
+        self.print_error(import, position, &Failure::plain(reason), progress);
+        self.malformed += 1;
     }
 
-    /// Counts the outcome of a record, unless it is deferred. `position` is its file's index and its line.
+    /// Counts a key of the input.
+    pub(super) fn add_key(&mut self, counts: &RecordCounts) {
+        self.input_keys += 1;
+        self.expired += counts.expired;
+        self.expired_at_ms = self.expired_at_ms.max(counts.expired_at_ms);
+    }
+
+    /// Counts the outcome of a key, and prints its error.
     pub(super) fn count(
         &mut self,
         import: &Import,
-        position: (usize, u64),
-        record: &Record,
+        counts: &RecordCounts,
         outcome: Outcome,
-        bar: &ProgressBar,
-        output: Output,
+        progress: &Progress,
     ) {
+        self.finished_keys += 1;
         match outcome {
-            Outcome::Stored => {
-                self.stored += 1;
-                self.stored_keys.add(&record.key);
+            Outcome::Stored | Outcome::Unchanged => {
+                self.stored += counts.live;
+                self.stored_keys += 1;
+                return;
             }
-            Outcome::Existing => self.count_existing(&record.key),
-            Outcome::Deleted => self.deleted += 1,
-            Outcome::NotDeleted => self.not_deleted += 1,
-            Outcome::AlreadyAbsent | Outcome::Deferred(_) => {}
-            Outcome::Expired => {
-                self.expired += 1;
-                self.expired_at_ms = self.expired_at_ms.max(record.expires_at_ms().unwrap_or(0));
-            }
-            Outcome::Rejected(failure) => {
-                self.failed += 1;
-                self.print_error(import, position, &failure, bar, output);
-            }
-            Outcome::RetriesExhausted(failure) => {
-                self.failed += 1;
-                self.exhausted.get_or_insert(failure);
-            }
-            Outcome::Aborted(failure) => {
-                self.failed += 1;
-                self.fatal.get_or_insert(failure);
-            }
+            Outcome::Existing => return self.existing_keys += 1,
+            Outcome::Deleted => return self.deleted += 1,
+            Outcome::NotDeleted => return self.not_deleted += 1,
+            Outcome::Absent => return,
+            Outcome::Rejected(failure) => self.print_error(import, counts.last, &failure, progress),
+            Outcome::RetriesExhausted(failure) => self.exhausted = self.exhausted.take().or(Some(failure)),
+            Outcome::Aborted(failure) => self.fatal = self.fatal.take().or(Some(failure)),
         }
+        self.failed += counts.live.max(1);
     }
 
-    fn print_error(
-        &self,
-        import: &Import,
-        (file, line): (usize, u64),
-        failure: &Failure,
-        bar: &ProgressBar,
-        output: Output,
-    ) {
-        if self.failed + self.malformed <= ERRORS_PRINTED_MAX {
-            let path = (import.files.len() > 1).then(|| import.files[file].display().to_string());
-            bar.suspend(|| output.failure_in_line(path.as_deref(), line, failure));
+    fn print_error(&self, import: &Import, position: LinePosition, failure: &Failure, progress: &Progress) {
+        if self.failed + self.malformed < ERRORS_PRINTED_MAX {
+            let file = file_name(import, position);
+            progress.suspend(|output| output.failure_in_line(file.as_deref(), position.line, failure));
         }
     }
 
@@ -203,7 +123,7 @@ impl Tally {
         );
         for (count, description) in [
             (
-                self.existing_keys.count,
+                self.existing_keys,
                 "keys already exist with other values and were kept (--overwrite replaces them)",
             ),
             (self.deleted, "keys were deleted"),
@@ -220,6 +140,28 @@ impl Tally {
         text
     }
 
+    fn refusal(&self) -> Failure {
+        Failure::new(REFUSED, format!("{} lines are malformed", self.malformed))
+            .hint("nothing was written; correct the input, or pass --continue-on-error to skip such lines")
+    }
+
+    /// Prints the summary of `--dry-run`. Fails if a line is malformed.
+    pub(super) fn report_dry_run(self, output: Output) -> Result<ExitCode, Failure> {
+        let json = json!({
+            "records": self.input_records, "keys": self.input_keys, "expired": self.expired,
+            "malformed": self.malformed, "files": self.files, "preview": self.preview,
+        });
+        if self.malformed > 0 {
+            output.print(&json, |_| String::new())?;
+            return Err(self.refusal());
+        }
+        output.print(&json, |_| {
+            let (records, keys, rest) = (self.input_records, self.input_keys, self.describe_rest());
+            format!("read {records} records of {keys} keys, and wrote nothing{rest}")
+        })?;
+        Ok(ExitCode::SUCCESS)
+    }
+
     /// Prints the summary. Fails unless all records were imported.
     pub(super) fn report(
         self,
@@ -229,23 +171,26 @@ impl Tally {
     ) -> Result<ExitCode, Failure> {
         let seconds = elapsed.as_secs_f64();
         let per_second = (self.stored as f64 / seconds.max(0.001)).round();
-        let keys = self.stored_keys.is_exact().then_some(self.stored_keys.count);
-        let has_read_all = !self.has_errors() || import.continue_on_error && self.exhausted.is_none();
+        let has_errors = self.failed + self.malformed > 0;
+        let has_tried_all = !has_errors || import.continue_on_error && self.exhausted.is_none();
         let json = json!({
-            "stored": self.stored, "keys": keys, "existing": self.existing_keys.count, "deleted": self.deleted,
-            "not_deleted": self.not_deleted, "expired": self.expired, "failed": self.failed,
-            "malformed": self.malformed, "complete": has_read_all && self.fatal.is_none(), "files": self.files,
+            "stored": self.stored, "keys": self.stored_keys, "existing": self.existing_keys,
+            "deleted": self.deleted, "not_deleted": self.not_deleted, "expired": self.expired,
+            "failed": self.failed, "malformed": self.malformed,
+            "complete": has_tried_all && self.fatal.is_none(), "files": self.files,
             "seconds": (seconds * 1000.0).round() / 1000.0, "per_second": per_second,
         });
         output.print(&json, |_| {
-            let keys = keys.map_or_else(String::new, |keys| format!(" of {keys} keys"));
-            let (stored, rest) = (self.stored, self.describe_rest());
-            format!("stored {stored} records{keys} in {seconds:.1} s ({per_second} a second){rest}")
+            let (stored, keys, rest) = (self.stored, self.stored_keys, self.describe_rest());
+            format!("stored {stored} records of {keys} keys in {seconds:.1} s ({per_second} a second){rest}")
         })?;
+        if self.malformed > 0 && !import.continue_on_error {
+            return Err(self.refusal());
+        }
         if let Some(failure) = self.fatal {
             return Err(failure);
         }
-        if !self.has_errors() {
+        if !has_errors {
             return Ok(ExitCode::SUCCESS);
         }
         let attempted = match import.files.as_slice() {
@@ -259,22 +204,22 @@ impl Tally {
                 reason.line()
             );
             return Err(Failure::new(attempted, cause).hint(
-            "once `dynamoctl status` reports that every key can be read and written, import the same file \
-             again: records that are already stored are not duplicated",
-        ));
+                "once `dynamoctl status` reports that every key can be read and written, import the same file \
+                 again: records that are already stored are not duplicated",
+            ));
         }
         let cause = format!(
             "{} lines are malformed, {} records were not stored",
             self.malformed, self.failed
         );
         let failure = Failure::new(attempted, cause);
-        Err(if import.continue_on_error || self.has_input_ended {
+        Err(if self.finished_keys == self.input_keys {
             failure
         } else {
             failure.hint(
-            "the import stopped at the first error: correct it and import the file again (records that are stored already are \
-             not stored twice), or pass --continue-on-error",
-        )
+                "the import stopped at the first error: correct it and import the file again (records that are \
+                 stored already are not stored twice), or pass --continue-on-error",
+            )
         })
     }
 }

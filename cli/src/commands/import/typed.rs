@@ -1,6 +1,8 @@
 //! Imports a CRDT value by applying the difference between the stored value and the one in the file. An equal
 //! value needs no update, so the import is idempotent.
 
+pub(super) mod combine;
+
 mod progress;
 
 use std::collections::{BTreeSet, HashSet};
@@ -12,7 +14,8 @@ use dynamo_core::types::{KeyHash, digest_u64};
 
 use self::progress::{remaining_updates, without_stored};
 use super::{
-    provenance::{InputValue, Plan, RecordVerdict, extended_expiry_ms, is_same_expiry},
+    existing::{extended_expiry_ms, extends_expiry, has_only, is_same_expiry},
+    reduce::DesiredKey,
     store::{Loader, Mode, Outcome, derive_op_id, encode_typed, failed},
 };
 use crate::{failure::Failure, formats::typed::type_name, values};
@@ -53,17 +56,17 @@ struct ValueWriter<'a> {
     expires_at_ms: Option<u64>,
 }
 
-/// Stores a CRDT value according to the loader's mode.
+/// Stores `desired`, the combined value of `target`, according to the loader's mode.
 pub(super) async fn store(
     loader: &Loader<'_>,
-    key: &Bytes,
+    target: &DesiredKey,
     desired: &Typed,
-    mut record: InputValue,
+    mut expires_at_ms: Option<u64>,
 ) -> Outcome {
     if let Some(failure) = loader.region_failure().await {
         return Outcome::Aborted(failure);
     }
-    let mut expires_at_ms = record.expires_at_ms;
+    let key = &target.key;
     let rejected = |reason: String, hint: &str| {
         let attempted = format!("cannot put {:?}", values::show(key));
         Outcome::Rejected(Failure::new(attempted, reason).hint(hint))
@@ -78,30 +81,19 @@ pub(super) async fn store(
     let mode = match &found {
         Some(Ok((found, expiry_ms))) if loader.mode.keeps_existing_keys() => {
             let current = found.typed.as_ref();
-            let plan = if loader.mode == Mode::Keep {
-                let values = loader.existing_values(key, found, *expiry_ms);
-                if current.is_some_and(|current| canonical(current) == canonical(desired)) {
-                    record.equal_digest = values.last().map(|value| value.digest);
+            if current.is_some_and(|current| canonical(current) == canonical(desired)) {
+                if loader.mode == Mode::Create || !extends_expiry(*expiry_ms, expires_at_ms) {
+                    return Outcome::Unchanged;
                 }
-                loader.provenance.plan(&values, &[record])
+                Mode::Keep
+            } else if has_only(found, &target.superseded) {
+                Mode::Overwrite
             } else {
-                Plan::Keep(vec![RecordVerdict::Existing])
-            };
-            match plan {
-                Plan::Append => Mode::Merge,
-                Plan::Replace => Mode::Overwrite,
-                Plan::Keep(verdicts) => match verdicts[0] {
-                    RecordVerdict::Renew => Mode::Keep,
-                    RecordVerdict::Stored => return Outcome::Stored,
-                    RecordVerdict::Deferred(deferral) => return Outcome::Deferred(deferral),
-                    RecordVerdict::Existing => {
-                        return match current.and_then(|current| remaining_updates(current, desired)) {
-                            Some(Ok(steps)) => writer.create(steps, found.context.clone()).await,
-                            Some(Err(reason)) => writer.reject_unfinished(reason),
-                            None => Outcome::Existing,
-                        };
-                    }
-                },
+                return match current.and_then(|current| remaining_updates(current, desired)) {
+                    Some(Ok(steps)) => writer.create(steps, found.context.clone()).await,
+                    Some(Err(reason)) => writer.reject_unfinished(reason),
+                    None => Outcome::Existing,
+                };
             }
         }
         _ => loader.mode,
@@ -216,7 +208,7 @@ impl ValueWriter<'_> {
                 Err(error) => return failed(self.key, &error),
             }
         }
-        self.finish()
+        Outcome::Stored
     }
 
     /// Changes the value that was read with `context`.
@@ -247,7 +239,7 @@ impl ValueWriter<'_> {
                 Err(error) => return failed(self.key, &error),
             }
         }
-        self.finish()
+        Outcome::Stored
     }
 
     /// Sends one update with retries, and returns the context of the reply.
@@ -289,17 +281,6 @@ impl ValueWriter<'_> {
                 "save any changes that clients have made to the key, delete it, and run the command again",
             ),
         )
-    }
-
-    fn finish(&self) -> Outcome {
-        // A merged value can have entries of the application.
-        if self.loader.can_repeat_keys && self.loader.mode != Mode::Merge {
-            let value = encode_typed(&canonical(self.desired));
-            self.loader
-                .provenance
-                .on_written(self.key, &value, self.expires_at_ms.is_some());
-        }
-        Outcome::Stored
     }
 }
 

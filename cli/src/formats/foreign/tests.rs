@@ -201,7 +201,7 @@ fn dynamodb_export_is_parsed() {
 }
 
 #[test]
-fn older_dynamodb_record_never_follows_a_newer_change() {
+fn dynamodb_changes_have_their_time() {
     let deletion = r#"{"Metadata":{"WriteTimestampMicros":{"N":"10"}},"Keys":{"id":{"S":"k"}}}"#;
     let update =
         r#"{"Metadata":{"WriteTimestampMicros":"9"},"Keys":{"id":{"S":"k"}},"NewImage":{"v":{"S":"a"}}}"#;
@@ -211,13 +211,16 @@ fn older_dynamodb_record_never_follows_a_newer_change() {
         parse_ok(&format!("{update}\n{deletion}"), mapping.clone()),
         (pairs([("k", "a"), ("k", DELETED)]), 0)
     );
-    assert_eq!(
-        parse_ok(&format!("{deletion}\n{update}"), mapping.clone()),
-        (pairs([("k", DELETED)]), 1)
-    );
-    let (all, _) = read_as(RecordFormat::Ndjson, &format!("{deletion}\n{item}"), mapping);
+    let all = lineages(&[deletion, update, item].join("\n"), mapping);
     assert!(
-        all[1].as_ref().unwrap_err().contains("full export first"),
+        matches!(
+            all[..],
+            [
+                Lineage::DynamodbChange(10),
+                Lineage::DynamodbChange(9),
+                Lineage::DynamodbItem(_)
+            ]
+        ),
         "{all:?}"
     );
 }
@@ -320,6 +323,69 @@ fn non_string_json_values_are_imported_verbatim() {
     assert!(all[0].as_ref().unwrap_err().contains("to_entries"), "{all:?}");
 }
 
+fn lineages(text: &str, mapping: Option<ColumnMapping>) -> Vec<Lineage> {
+    let settings = ReadSettings {
+        mapping,
+        ..ReadSettings::new(RecordFormat::Ndjson)
+    };
+    let all = read(settings, Cursor::new(text.to_owned()));
+    all.map(|parsed| parsed.lineage).collect()
+}
+
+#[test]
+fn key_is_a_scalar_or_a_mongodb_id() {
+    for (text, mapping) in [
+        (
+            r#"{"id":{"0":1,"1":2},"name":{"0":"Ann","1":"Bob"}}"#,
+            Some(mapping_of(&["id"], &[])),
+        ),
+        (
+            r#"{"id":[1,2],"name":["Ann","Bob"]}"#,
+            Some(mapping_of(&["id"], &[])),
+        ),
+        (r#"{"key":{"0":"a"},"value":{"0":"1"}}"#, None),
+    ] {
+        assert!(
+            last_error(text, mapping).contains("must be text or a number"),
+            "{text}"
+        );
+    }
+    let document = r#"{"_id":{"day":1,"shop":2},"n":3}"#;
+    assert_eq!(
+        parse_ok(document, None).0,
+        pairs([(r#"{"day":1,"shop":2}"#, r#"{"n":3}"#)])
+    );
+}
+
+#[test]
+fn hint_for_a_redis_dump_of_one_object_unwraps_its_values() {
+    let hint = last_error(r#"{"s":{"type":"string","value":"ann","expireat":1.5}}"#, None);
+    assert!(
+        hint.contains(".expireat") && !hint.contains("to_entries"),
+        "{hint}"
+    );
+}
+
+#[test]
+fn unnamed_index_column_is_named_in_the_advice() {
+    let (all, _) = read_as(RecordFormat::Csv, ",key,value\n0,a,1\n", None);
+    assert!(
+        all[0].as_ref().unwrap_err().starts_with("column 1 has no name"),
+        "{all:?}"
+    );
+    let (_, remarks) = read_as(
+        RecordFormat::Csv,
+        ",id,n\n0,a,1\n",
+        Some(mapping_of(&["id"], &[])),
+    );
+    assert!(
+        remarks
+            .all()
+            .keys()
+            .any(|remark| remark.contains("without a name"))
+    );
+}
+
 #[track_caller]
 fn last_error(text: &str, mapping: Option<ColumnMapping>) -> String {
     read_as(RecordFormat::Ndjson, text, mapping)
@@ -401,7 +467,8 @@ fn redis_databases_must_be_kept_apart_and_keep_their_ttl() {
         format!(r#"{{"db":{db},"key":"{key}","ttl":600,"type":"string","value":"v{db}"}}"#)
     };
     let dump = [line(0, "s"), line(1, "t"), line(1, "s")].join("\n");
-    assert!(last_error(&dump, None).contains("--key-column db"));
+    let databases = lineages(&dump, None);
+    assert!(databases[0] != databases[1] && databases[1] == databases[2]);
     let by_database = || Some(mapping_of(&["db", "key"], &[]));
     assert_eq!(
         parse_ok(&dump, by_database()).0,
@@ -460,7 +527,11 @@ fn column_options_keep_the_encoding_and_expiry_of_an_export() {
 #[test]
 fn dynamodb_sort_key_cannot_be_forgotten_or_reordered() {
     let item = |sort: u8| format!("{{\"Item\":{{\"pk\":{{\"S\":\"t\"}},\"sk\":{{\"N\":\"{sort}\"}}}}}}\n");
-    assert!(last_error(&(item(1) + &item(2)), Some(mapping_of(&["pk"], &[]))).contains("sort key"));
+    let items = lineages(
+        &[item(1), item(2), item(1)].concat(),
+        Some(mapping_of(&["pk"], &[])),
+    );
+    assert!(items[0] != items[1] && items[0] == items[2]);
     let change = r#"{"Metadata":{},"Keys":{"sk":{"N":"2"},"pk":{"S":"t"}}}"#;
     for mapping in [None, Some(mapping_of(&["pk"], &[]))] {
         assert!(last_error(change, mapping).contains("--key-column for each"));

@@ -268,7 +268,8 @@ async fn backups_with_different_recipients_share_no_files() {
         "{unencrypted}"
     );
     assert!(
-        unencrypted.stderr.contains("the new backup is not encrypted"),
+        unencrypted.stderr.contains("the new backup is not encrypted")
+            && unencrypted.stderr.contains("warning: backup 3 is encrypted"),
         "{unencrypted}"
     );
     assert_full(unencrypted);

@@ -139,6 +139,8 @@ impl Help {
                     Some(("Commands", lines)) => help.commands = Entry::parse_all(lines),
                     Some(("Arguments", lines)) => help.arguments = Entry::parse_all(lines),
                     Some(("Options", lines)) => help.options = Entry::parse_all(lines),
+                    // The page lists them once, with the binary's own options.
+                    Some(("Global options", _)) => {}
                     _ => help.epilogue.push(block),
                 }
             }
@@ -163,7 +165,11 @@ impl Entry {
 
     fn parse_all(lines: &str) -> Vec<Self> {
         let mut entries: Vec<Self> = Vec::new();
-        for line in lines.lines().filter(|line| !line.trim().is_empty()) {
+        // The title of a group of commands is indented by only one space.
+        for line in lines
+            .lines()
+            .filter(|line| line.starts_with("  ") && !line.trim().is_empty())
+        {
             let trimmed = line.trim();
             if !line.starts_with(Self::TEXT_INDENT) {
                 let (name, text) = trimmed.split_once("  ").unwrap_or((trimmed, ""));

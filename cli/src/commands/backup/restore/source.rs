@@ -15,7 +15,6 @@ use dynamo_core::{
 };
 use prost::Message as _;
 
-use super::ATTEMPTED;
 use crate::{
     cli::{Global, backup::BackupRestore},
     commands::{
@@ -35,6 +34,7 @@ use crate::{
 /// Opens the requested backup, and returns whether it was requested as `latest`. While a restore of `latest` is
 /// `unfinished`, that name keeps its meaning.
 pub(super) async fn open(
+    global: &Global,
     unfinished: Option<Restore>,
     options: &BackupRestore,
     output: Output,
@@ -57,45 +57,8 @@ pub(super) async fn open(
             selector = Selector::Number(name.number, Some(name.id));
         }
     }
-    let backup = OpenBackup::from_repository(repository, &options.backup, &selector, output).await?;
-    if selector == Selector::Latest
-        && let Err(failure) = check_not_empty_successor(&backup, output).await
-    {
-        backup.close().await;
-        return Err(failure);
-    }
+    let backup = OpenBackup::from_repository(global, repository, &options.backup, &selector, output).await?;
     Ok((backup, is_latest))
-}
-
-/// Fails if the latest backup is empty beside a backup of another cluster, and warns if it is nearly empty. A
-/// schedule has then probably backed up the new cluster before its restore. A small backup is no error, because
-/// clusters of different sizes may share a destination.
-async fn check_not_empty_successor(latest: &OpenBackup, output: Output) -> Result<(), Failure> {
-    let all = latest
-        .repository
-        .load_all()
-        .await
-        .map_err(|error| to_failure(ATTEMPTED, &error))?;
-    let mut backups = all.iter().filter_map(|(_, backup)| backup.as_ref().ok());
-    let Some(full) = backups
-        .rfind(|other| other.cluster != latest.backup.cluster && latest.backup.is_nearly_empty_beside(other))
-    else {
-        return Ok(());
-    };
-    let records = latest.backup.records();
-    let comparison = format!(
-        "the latest backup has {records} records, but backup {} of another cluster has {}",
-        full.number,
-        full.records()
-    );
-    if records == 0 {
-        return Err(Failure::new(
-            ATTEMPTED,
-            format!("{comparison}; select a backup by its number"),
-        ));
-    }
-    output.note(&format!("warning: {comparison}"));
-    Ok(())
 }
 
 fn backup_id(name: &BackupName) -> u64 {
@@ -110,6 +73,8 @@ pub(super) struct BackupSource<'a> {
     /// The number of records that had already expired when this command read them.
     pub(super) expired: Cell<u64>,
     pub(super) progress: SliceProgress,
+    /// The total size of the backup's files.
+    bytes: u64,
     output: Output,
 }
 
@@ -129,6 +94,7 @@ impl<'a> BackupSource<'a> {
             buckets,
             expired: Cell::new(0),
             progress: SliceProgress::new(output, SLICES.into()),
+            bytes: backup.backup.bytes().0,
             output,
         }
     }
@@ -251,7 +217,7 @@ impl Source for BackupSource<'_> {
                 "loading"
             },
             slices,
-            bytes: self.backup.backup.bytes().0 * slices / u64::from(SLICES),
+            bytes: self.bytes * slices / u64::from(SLICES),
         });
     }
 }

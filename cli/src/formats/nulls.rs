@@ -1,0 +1,141 @@
+//! Distinguishes NULL from empty text in the cells of a table.
+//!
+//! PostgreSQL and sqlite3 write NULL as an empty cell, and empty text as `""`. Spreadsheets write an empty cell
+//! for empty text. A file that has both forms therefore has NULLs.
+
+use super::{ReadSettings, Remarks, rows::Row};
+use crate::cli::Origin;
+
+const LATE_EVIDENCE: &str = "this row has the cell \"\", so the empty cells of earlier rows may be NULL; pass \
+    --from sql to store them as null, or --from csv to store them as empty text";
+const UNKNOWN_REMARK: &str = "rows have empty cells, which are read as empty text; if they are NULL, pass --from \
+    sql (with --overwrite after an import); otherwise --from csv omits this note";
+const NULL_VALUE_REMARK: &str = "values are NULL, which is stored as an empty value";
+
+/// The meaning of an empty cell without quotes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EmptyCell {
+    Unknown,
+    /// Like `Unknown`, but such a cell has been read as empty text.
+    AssumedText,
+    Text,
+    Null,
+}
+
+/// Marks the NULL cells of one table.
+pub(super) struct NullMarker {
+    meaning: EmptyCell,
+    /// The positions of the cells that make up a record's value.
+    columns: Vec<usize>,
+    /// True if those cells become a JSON object, which can express null.
+    is_object: bool,
+}
+
+impl NullMarker {
+    pub(super) fn new(settings: &ReadSettings, (columns, is_object): (Vec<usize>, bool)) -> Self {
+        let meaning = match settings.origin {
+            Some(Origin::Sql) => EmptyCell::Null,
+            // With backslash escapes, NULL is `\N`.
+            None if !settings.backslashes => EmptyCell::Unknown,
+            _ => EmptyCell::Text,
+        };
+        Self {
+            meaning,
+            columns,
+            is_object,
+        }
+    }
+
+    /// Marks the NULL cells of `row`. Fails if the row shows that earlier rows may have been misread.
+    pub(super) fn mark(&mut self, row: &mut Row, remarks: &Remarks) -> Result<(), String> {
+        if row.cells.iter().any(|cell| cell.quoted && cell.text.is_empty()) {
+            match self.meaning {
+                EmptyCell::Unknown => self.meaning = EmptyCell::Null,
+                EmptyCell::AssumedText => return Err(LATE_EVIDENCE.to_owned()),
+                EmptyCell::Text | EmptyCell::Null => {}
+            }
+        }
+        let (mut has_empty, mut has_null) = (false, false);
+        for column in &self.columns {
+            if let Some(cell) = row
+                .cells
+                .get_mut(*column)
+                .filter(|cell| !cell.quoted && cell.text.is_empty())
+            {
+                cell.is_null |= self.meaning == EmptyCell::Null;
+                (has_empty, has_null) = (true, has_null || cell.is_null);
+            }
+        }
+        if !self.is_object && has_null {
+            remarks.add(NULL_VALUE_REMARK);
+        }
+        if self.is_object && has_empty && matches!(self.meaning, EmptyCell::Unknown | EmptyCell::AssumedText)
+        {
+            self.meaning = EmptyCell::AssumedText;
+            remarks.add(UNKNOWN_REMARK);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Cursor;
+
+    use proptest::prelude::*;
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::{
+        cli::RecordFormat,
+        formats::{ColumnMapping, read},
+    };
+
+    /// Returns the values of the rows of a table with the columns `id`, `a` and `b`, and the remarks.
+    fn read_rows(rows: &str, origin: Option<Origin>) -> (Result<Vec<Value>, String>, Vec<&'static str>) {
+        let settings = ReadSettings {
+            origin,
+            mapping: Some(ColumnMapping {
+                keys: vec!["id".to_owned()],
+                ..ColumnMapping::default()
+            }),
+            ..ReadSettings::new(RecordFormat::Csv)
+        };
+        let values = read(settings.clone(), Cursor::new(format!("id,a,b\n{rows}")))
+            .map(|parsed| Ok(serde_json::from_slice(&parsed.record?.content.cell().unwrap()).unwrap()));
+        (values.collect(), settings.remarks.all().into_keys().collect())
+    }
+
+    #[test]
+    fn empty_cell_is_null_only_if_the_file_or_the_user_shows_it() {
+        let row = |a: Value, b: &str| Ok(vec![json!({ "a": a, "b": b })]);
+        for (rows, origin, expected, remarks) in [
+            ("1,,\"\"", None, row(Value::Null, ""), vec![]),
+            ("1,,x", None, row(json!(""), "x"), vec![UNKNOWN_REMARK]),
+            ("1,,x", Some(Origin::Sql), row(Value::Null, "x"), vec![]),
+            ("1,,\"\"", Some(Origin::Csv), row(json!(""), ""), vec![]),
+            (
+                "1,,x\n2,\"\",x",
+                None,
+                Err(LATE_EVIDENCE.to_owned()),
+                vec![UNKNOWN_REMARK],
+            ),
+        ] {
+            assert_eq!(read_rows(rows, origin), (expected, remarks), "{rows}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn sql_dump_is_read_exactly_or_refused_or_remarked(
+            table in prop::collection::vec(prop::array::uniform2(prop::option::of("x?")), 1..5),
+        ) {
+            let cell = |cell: &Option<String>| cell.as_deref().map_or("", |text| if text.is_empty() { "\"\"" } else { "x" });
+            let rows: Vec<String> = table.iter().map(|[a, b]| format!("1,{},{}", cell(a), cell(b))).collect();
+            let expected: Vec<Value> = table.iter().map(|[a, b]| json!({ "a": a, "b": b })).collect();
+            prop_assert_eq!(&read_rows(&rows.join("\n"), Some(Origin::Sql)).0, &Ok(expected.clone()));
+            let (values, remarks) = read_rows(&rows.join("\n"), None);
+            prop_assert!(values == Ok(expected) || remarks == [UNKNOWN_REMARK]);
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! One address selects one cluster, whatever the environment names.
+
+use dynamo_local::LocalRing;
+
+use crate::{
+    rings::{client, ctl, ring, values},
+    support::closed_port,
+};
+
+async fn run(ring: &LocalRing, line: &str) -> crate::runner::RunOutput {
+    ctl(ring, &line.split(' ').collect::<Vec<_>>()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_option_overrides_both_addresses_of_the_environment() {
+    let (usual, other) = (ring(1, 1, 1, 8).await, ring(1, 1, 1, 8).await);
+    let addresses = other.nodes()[0].addresses();
+    let (endpoint, admin) = (addresses.client, addresses.admin);
+    for ring in [&usual, &other] {
+        run(ring, "set k v").await.success();
+    }
+    let status = run(&other, "status -o json").await.json();
+    let other_id = status["nodes"][0]["cluster_id"].as_str().unwrap();
+
+    let mixed = format!("--endpoint {} --admin {admin}", usual.endpoints()[0]);
+    let refused = run(&usual, &format!("{mixed} bucket drop default --yes")).await;
+    assert!(
+        refused.code == 1 && refused.stderr.contains(other_id),
+        "{refused}"
+    );
+
+    let dropped = run(&usual, &format!("--admin {admin} bucket drop default --yes")).await;
+    assert!(dropped.success().stderr.contains(other_id));
+    assert_eq!(values(&client(&usual).await, "k").await, ["v"]);
+    assert_eq!(run(&other, "get k").await.code, 2);
+
+    let set = format!("--endpoint {endpoint} bucket set sessions --ttl 1h");
+    run(&usual, &set).await.success();
+    for (ring, has_policy) in [(&usual, false), (&other, true)] {
+        let listed = run(ring, "bucket list").await.success();
+        assert_eq!(listed.text().contains("sessions"), has_policy, "{listed}");
+    }
+
+    let dead = run(&usual, &format!("--endpoint {} status", closed_port())).await;
+    assert!(dead.code == 1 && dead.stdout.is_empty(), "{dead}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wrong_port_is_reported_as_such() {
+    let ring = ring(1, 1, 1, 8).await;
+    let addresses = ring.nodes()[0].addresses();
+    for (option, address, command, port) in [
+        ("--endpoint", addresses.admin, "get k", "client"),
+        ("--endpoint", addresses.http, "keys", "client"),
+        ("--endpoint", addresses.admin, "status", "client"),
+        ("--admin", addresses.client, "status", "admin"),
+        ("--admin", addresses.client, "get k", "admin"),
+    ] {
+        let output = run(&ring, &format!("{option} {address} {command}")).await;
+        let cause = format!("cannot use {address} for {option}: it is not the {port} port");
+        assert!(output.code == 1 && output.stderr.contains(&cause), "{output}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn set_and_delete_need_no_context_and_put_warns_about_siblings() {
+    let ring = ring(1, 1, 1, 8).await;
+    assert_eq!(run(&ring, "put k a").await.success().stderr, "");
+    let second = run(&ring, "put k b").await.success();
+    assert!(second.stderr.contains("2 siblings"), "{second}");
+    assert_eq!(run(&ring, "get k --raw").await.code, 3);
+    assert_eq!(run(&ring, "set k c").await.success().stderr, "");
+    assert_eq!(run(&ring, "get k --raw").await.success().text(), "c");
+    run(&ring, "delete k").await.success();
+    for key in ["k", "never"] {
+        let absent = run(&ring, &format!("get {key}")).await;
+        assert!(
+            absent.code == 2 && absent.stderr.contains("\"default\""),
+            "{absent}"
+        );
+    }
+}

@@ -1,0 +1,131 @@
+//! The backup that `latest` selects, and the exit code of a restore that restores nothing.
+
+use dynamo_local::LocalRing;
+use tempfile::TempDir;
+
+use crate::{
+    rings::{ctl, ring},
+    runner::RunOutput,
+};
+
+/// Runs a command line in which `DIR` stands for the backup destination.
+async fn run(ring: &LocalRing, dir: &TempDir, line: &str) -> RunOutput {
+    let line = line.replace("DIR", dir.path().to_str().unwrap());
+    ctl(ring, &line.split(' ').collect::<Vec<_>>()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn latest_is_the_clusters_own_backup_or_a_choice_for_the_user() {
+    let dir = tempfile::tempdir().unwrap();
+    let (production, staging, new) = (
+        ring(1, 1, 1, 8).await,
+        ring(1, 1, 1, 8).await,
+        ring(1, 1, 1, 8).await,
+    );
+    for (ring, price) in [(&production, "4.50"), (&staging, "0.01")] {
+        run(ring, &dir, &format!("set tea {price}")).await.success();
+        run(ring, &dir, "backup create DIR").await.success();
+    }
+    let restore = "backup restore DIR/latest --only default";
+    let on_production = async |line| run(&production, &dir, line).await;
+    on_production("delete tea").await.success();
+    for _ in 0..2 {
+        on_production(restore).await.success();
+        assert_eq!(on_production("get tea --raw").await.text(), "4.50");
+    }
+    assert_eq!(
+        on_production("backup verify DIR/latest -o json").await.json()["number"],
+        1
+    );
+
+    for line in [restore, "backup restore DIR/latest", "backup verify DIR/latest"] {
+        let refused = run(&new, &dir, line).await;
+        let is_listed = |number| refused.stderr.contains(&format!("backup {number}: cluster"));
+        assert!(refused.code == 1 && is_listed(1) && is_listed(2), "{refused}");
+    }
+
+    // Neither a key with another value nor a backup from after the deletion restores anything.
+    on_production("set tea 5.00").await.success();
+    let kept = on_production(restore).await;
+    assert!(kept.code == 1 && kept.stderr.contains("--replace"), "{kept}");
+    on_production("delete tea").await.success();
+    on_production("backup create DIR").await.success();
+    let empty = on_production(restore).await;
+    assert!(
+        empty.code == 1 && empty.stderr.contains("an earlier one"),
+        "{empty}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_without_one_member_is_complete_unless_a_bucket_has_a_write_quorum_of_one() {
+    let (mut ring, dir) = (ring(3, 3, 3, 8).await, tempfile::tempdir().unwrap());
+    run(&ring, &dir, "backup create DIR").await.success();
+    ring.kill("node-3").await.unwrap();
+    run(&ring, &dir, "set tuesday 2").await.success();
+    let created = run(&ring, &dir, "backup create DIR -o json")
+        .await
+        .success()
+        .json();
+    assert!(
+        created["complete"] == true && created["missing_members"]["node-3"].is_string(),
+        "{created}"
+    );
+    run(
+        &ring,
+        &dir,
+        "backup restore DIR/latest --only default --into copy",
+    )
+    .await
+    .success();
+    assert_eq!(run(&ring, &dir, "get tuesday -b copy --raw").await.text(), "2");
+
+    run(&ring, &dir, "bucket set fast -w 1").await.success();
+    assert_eq!(
+        run(&ring, &dir, "backup create DIR -o json").await.json()["complete"],
+        false
+    );
+    let refused = run(&ring, &dir, "backup verify DIR/latest").await;
+    assert!(
+        refused.code == 1 && refused.stderr.contains("number 3, is incomplete"),
+        "{refused}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repeated_full_restore_succeeds_only_while_the_backups_values_are_in_place() {
+    let (old, new, dir) = (
+        ring(1, 1, 1, 8).await,
+        ring(1, 1, 1, 8).await,
+        tempfile::tempdir().unwrap(),
+    );
+    for line in [
+        "set alice milk",
+        "bucket set n --conflict counter",
+        "update counter k 3 -b n",
+        "backup create DIR",
+    ] {
+        run(&old, &dir, line).await.success();
+    }
+    let restore = "backup restore DIR/latest";
+    run(&new, &dir, restore).await.success();
+    for (change, changed_key) in [
+        ("set bob eggs", None),
+        ("delete alice", Some("\"alice\"")),
+        ("set alice tea", Some("\"alice\"")),
+        ("set alice milk", None),
+        ("update counter k 1 -b n", Some("\"k\" of bucket \"n\"")),
+    ] {
+        run(&new, &dir, change).await.success();
+        let repeated = run(&new, &dir, restore).await;
+        assert_eq!(
+            repeated.code,
+            i32::from(changed_key.is_some()),
+            "{change}: {repeated}"
+        );
+        assert!(
+            changed_key.is_none_or(|key| repeated.stderr.contains(key)),
+            "{repeated}"
+        );
+    }
+}
