@@ -11,6 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from dynamo_kv import AsyncClient, Client, Error, Unavailable, _attempts, _clock
+from dynamo_kv._driver_async import AsyncDriver
+from dynamo_kv._failures import Failure
 from dynamo_kv._nodes import Node, Nodes
 from dynamo_kv.testing import Ring, new_bucket
 
@@ -210,14 +212,19 @@ def test_few_of_many_concurrent_calls_are_rejected(dynamo: Ring) -> None:
     assert sum(accepted) >= 0.9 * len(accepted)
 
 
-def test_a_blocked_event_loop_fails_no_call(dynamo: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The clock jumps past the timeout while the calls wait, as if a callback had blocked the loop."""
+@pytest.mark.parametrize("step", ["_wait", "_attempt"])
+def test_a_blocked_event_loop_fails_no_call(dynamo: Ring, monkeypatch: pytest.MonkeyPatch, step: str) -> None:
+    """The wait for DNS, or the first attempt, times out long after the call's deadline."""
+    original = getattr(AsyncDriver, step)
+
+    async def block(*_: object) -> Failure:
+        monkeypatch.setattr(AsyncDriver, step, original)
+        monkeypatch.setattr(_attempts, "monotonic", lambda: _clock.monotonic() + 100)
+        return Failure("DEADLINE_EXCEEDED", "the event loop was blocked")
 
     async def main() -> None:
         async with AsyncClient(new_bucket(), routing=False) as kv:
-            calls = [asyncio.create_task(kv.create(str(number), "x")) for number in range(5)]
-            await asyncio.sleep(0)
-            monkeypatch.setattr(_attempts, "monotonic", lambda: _clock.monotonic() + 100)
-            assert all(await asyncio.gather(*calls))
+            assert await kv.create("a", "x")
 
+    monkeypatch.setattr(AsyncDriver, step, block)
     asyncio.run(main())

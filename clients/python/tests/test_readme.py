@@ -75,8 +75,8 @@ def test_rate_limiter_window_ends_despite_continuous_requests() -> None:
 
 @pytest.mark.usefixtures("fault_timeouts")
 def test_recipes_survive_faults(own_ring: Ring) -> None:
-    recipes = load_recipes("login", "quantities", "retry_after", "exclusively", "exclusively_async")
-    checks = check_session, check_cart, check_rate_limiter, check_lock
+    recipes = load_recipes("login", "quantities", "retry_after", "exclusively", "exclusively_async", "next_number")
+    checks = check_session, check_cart, check_rate_limiter, check_lock, check_invoices, check_flags
     run_through_faults(own_ring, [functools.partial(check, recipes) for check in checks])
 
 
@@ -107,6 +107,18 @@ def check_rate_limiter(recipes: dict[str, Any], user: str) -> None:
     assert recipes["limits"].counter(user).get() == 3
     # The coordinator may lag behind the other replicas.
     wait_until(lambda: 3000 < request() < 3600)
+
+
+def check_invoices(recipes: dict[str, Any], _: str) -> None:
+    last = recipes["next_number"]()
+    assert sorted(in_parallel(*[recipes["next_number"]] * 2)) == [last + 1, last + 2]
+
+
+def check_flags(_recipes: dict[str, Any], _: str) -> None:
+    """The example ends once its watch has delivered its change."""
+    names: dict[str, Any] = {}
+    exec(next(program for program in PROGRAMS if "watch_prefix" in program), names)
+    names["flags"].close()
 
 
 def check_lock(recipes: dict[str, Any], name: str) -> None:

@@ -48,7 +48,9 @@ test("the README's examples compile and run, also in parallel and during faults"
 
   copyFileSync("build/recipes.mjs", join(project, "recipes.js"));
   const { stdout, stderr } = await run([process.execPath, "recipes.js"], project);
-  assert.equal(stdout + stderr, "open\n{ cents: 119 }\n");
+  // A client warns about a stopped node, and must print nothing else.
+  const unexpected = stderr.replace(/^.*(cannot connect to member|--trace-warnings).*\n/gm, "");
+  assert.equal(stdout + unexpected, "open\n{ cents: 119 }\n");
   assert.match((await run([process.execPath, "--test-reporter=tap", "crash.test.js"], project)).stdout, /^# pass 1$/m);
 });
 

@@ -90,11 +90,23 @@ async function checkInvoices(shop: string): Promise<void> {
   assert.deepEqual((await parallel(3, () => nextNumber(shop))).sort(), [1, 2, 3]);
 }
 
+let isSaleOn: boolean | undefined;
+const stopSale = new AbortController();
+const following = watchSale((isOn: boolean) => {
+  isSaleOn = isOn;
+}, stopSale.signal);
+
+async function checkFlag(): Promise<void> {
+  const next = !(await sale.get());
+  await (next ? sale.enable() : sale.disable());
+  while (isSaleOn !== next) await sleep(10);
+}
+
 let rounds = 0;
 let isDone = false;
 
 async function repeatChecks(): Promise<void> {
-  const checks = [checkSessions, checkCart, checkLimiter, checkLock, checkInvoices];
+  const checks = [checkSessions, checkCart, checkLimiter, checkLock, checkInvoices, checkFlag];
   for (; !isDone; rounds++) await Promise.all(checks.map((check) => check(`round-${rounds}`)));
 }
 
@@ -118,4 +130,6 @@ for (const inject of [
 }
 isDone = true;
 await load;
+stopSale.abort();
+await assert.rejects(following, { name: "AbortError" });
 await ring.stop();

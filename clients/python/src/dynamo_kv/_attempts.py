@@ -16,7 +16,7 @@ from ._failures import DENIED, OUTCOMES_BY_SEVERITY, Failure, is_overloaded, wri
 from ._found import decode_name
 from ._nodes import Node, Nodes
 from ._retries import AttemptHistory, writes_in
-from ._routed import RoutedRequest
+from ._routed import LATE_S, RoutedRequest
 from ._router import Router, Routing
 from ._steps import LIST_KEYS, Attempt, AwaitAdmission, AwaitResolution, Headers, Method, Pause, Q, R, Steps
 from ._streams import Exchange, Stream, encode_duration
@@ -185,11 +185,12 @@ class Operation:
             node = self._shared.nodes().choose(self._attempts_by_node)
             if node is None:
                 yield AwaitResolution(remaining)
+                # Slow DNS ends the wait on time, but a blocked event loop does not.
+                if monotonic() > self._deadline + LATE_S:
+                    self._excuse_stall(now)
                 if self._shared.nodes().choose({}) is None:
                     self._last_failure = (Failure("UNAVAILABLE", self._shared.nodes().last_error), "")
                     yield Pause(min(0.1, remaining))
-                else:
-                    self._excuse_stall(now)
                 continue
             headers = self._headers()
             self._attempts_by_node[node] = self._attempts_by_node.get(node, 0) + 1
