@@ -28,7 +28,10 @@ use self::{
 use super::{
     context::Context,
     jobs::{
-        api::{create_job, delete, ensure_service_account, final_output, force_delete, missing_pod_reason},
+        api::{
+            create_job, delete, ensure_service_account, final_output, force_delete, missing_pod_reason,
+            progress_suffix,
+        },
         credentials::{self, Credentials},
         outcome::is_stuck_terminating,
     },
@@ -260,6 +263,12 @@ async fn run_pass<A: Admin>(
     }
     status.observed_generation = backup.metadata.generation;
     let mut ready = ready_condition(backup, status, &runs, &next);
+    let running = runs
+        .iter()
+        .find(|run| Some(&run.name) == status.job.as_ref() && run.pending_reason.is_none());
+    if let Some(pod) = running.and_then(|run| run.pod.as_deref()) {
+        ready.message += &progress_suffix(client, &namespace, pod).await;
+    }
     if let Some(last) = status
         .last_backup
         .as_ref()

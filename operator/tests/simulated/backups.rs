@@ -135,6 +135,21 @@ pub(crate) async fn finish_job(world: &World, job: &str, output: Result<&str, &s
 }
 
 #[tokio::test(start_paused = true)]
+async fn running_backup_shows_its_progress() {
+    let world = serving().await.world;
+    let operator = world.operator();
+    create(&world, "now", None).await;
+    reconcile_backup(&operator, &world, "now").await;
+    let log = r#"{"progress":"backing up: 60%, 7.0GiB at 9.5MiB/s"}"#;
+    set_job_pod(&world, "now-1", log, "Running", json!({"running": {}})).await;
+    reconcile_backup(&operator, &world, "now").await;
+    assert_eq!(
+        status(&world, "now").await.conditions[0].message,
+        "Job now-1 is creating a backup (backing up: 60%, 7.0GiB at 9.5MiB/s)"
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn unscheduled_backup_runs_once_and_is_reported_in_status() {
     let world = serving().await.world;
     let operator = world.operator();

@@ -95,6 +95,20 @@ pub(crate) async fn restoring_cluster() -> (Simulated, Operator) {
 }
 
 #[tokio::test(start_paused = true)]
+async fn running_restore_shows_its_progress() {
+    let (simulated, operator) = restoring_cluster().await;
+    let (world, log) = (&simulated.world, r#"{"progress":"loading: 60%"}"#);
+    set_job_pod(world, "demo-restore", log, "Running", json!({"running": {}})).await;
+    assert_restored(
+        world,
+        &operator,
+        "Restoring",
+        "s3://acme/demo/latest (loading: 60%)",
+    )
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn new_cluster_admits_clients_after_restore_and_restores_only_once() {
     let (simulated, operator) = restoring_cluster().await;
     let world = &simulated.world;

@@ -1,5 +1,7 @@
 //! Creates and deletes Jobs and their ServiceAccount, and reads their events and logs.
 
+use std::time::Duration;
+
 use k8s_openapi::api::{
     batch::v1::Job,
     core::v1::{Pod, ServiceAccount},
@@ -9,7 +11,7 @@ use kube::{
     api::{DeleteParams, LogParams, PostParams, Preconditions},
 };
 
-use super::{pods, spec};
+use super::{outcome, pods, spec};
 use crate::{
     controller::{
         k8s::{is_permanent_rejection, list_events, name_conflict_message, owner_of, pod_creation_error},
@@ -23,6 +25,9 @@ use crate::{
 const LOG_LINES: i64 = 5;
 
 const LOG_BYTES: i64 = 64 << 10;
+
+/// Time limit for the log of a running pod, which its kubelet serves.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Explains why a Job has no pod, based on the Job's events.
 pub async fn missing_pod_reason(client: &Client, job: &Job) -> String {
@@ -48,16 +53,7 @@ pub async fn final_output(
     let Some(pod) = pod.filter(|_| termination_message.is_empty()) else {
         return Ok(termination_message.to_owned());
     };
-    let params = LogParams {
-        container: Some(pods::CONTAINER.into()),
-        tail_lines: Some(LOG_LINES),
-        limit_bytes: Some(LOG_BYTES),
-        ..LogParams::default()
-    };
-    match Api::<Pod>::namespaced(client.clone(), namespace)
-        .logs(pod, &params)
-        .await
-    {
+    match log_tail(client, namespace, pod).await {
         Err(kube::Error::Api(status)) if status.is_not_found() => Ok(String::new()),
         Err(error) if is_permanent_rejection(&error) => {
             tracing::warn!(pod, namespace, %error, "the API server refused access to the backup pod's log, so the status lacks the backup's details; allow the operator to get pods/log");
@@ -65,6 +61,26 @@ pub async fn final_output(
         }
         log => log,
     }
+}
+
+async fn log_tail(client: &Client, namespace: &str, pod: &str) -> Result<String, kube::Error> {
+    let params = LogParams {
+        container: Some(pods::CONTAINER.into()),
+        tail_lines: Some(LOG_LINES),
+        limit_bytes: Some(LOG_BYTES),
+        ..LogParams::default()
+    };
+    Api::<Pod>::namespaced(client.clone(), namespace)
+        .logs(pod, &params)
+        .await
+}
+
+/// Returns the progress that a running Job's pod has logged, as a suffix for a message. The suffix is empty if
+/// there is none, or if the log is not available promptly.
+pub async fn progress_suffix(client: &Client, namespace: &str, pod: &str) -> String {
+    let log = tokio::time::timeout(PROGRESS_TIMEOUT, log_tail(client, namespace, pod)).await;
+    let progress = log.ok().and_then(|log| outcome::progress(&log.ok()?));
+    progress.map_or_else(String::new, |progress| format!(" ({progress})"))
 }
 
 /// Creates a Job unless it already exists. Returns an error message if the name is taken by a Job with a

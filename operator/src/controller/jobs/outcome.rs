@@ -117,6 +117,13 @@ pub fn failure_message(output: &str, fallback: &str) -> String {
     )
 }
 
+/// Returns the latest progress in the `log` of a running Job, such as "loading: 60%, 7 GiB at 10 MiB/s".
+pub fn progress(log: &str) -> Option<String> {
+    let mut lines = log.lines().rev().map(parse_json_output);
+    let line = lines.find_map(|line| line["progress"].as_str().map(str::to_owned))?;
+    Some(truncate(line, MESSAGE_BYTES_MAX / 4))
+}
+
 /// Returns the ID with which a failed backup can be resumed, if its output has one.
 pub fn resume_id(output: &str) -> Option<String> {
     if let Some(id) = parse_json_output(output)[RESUME_ID].as_str() {
@@ -168,6 +175,18 @@ mod tests {
             assert_eq!(classify(&current), expected, "{current}");
             assert_eq!(classify(&earlier), expected, "{earlier}");
         }
+    }
+
+    #[test]
+    fn progress_is_the_latest_such_line_of_the_log() {
+        let lines = [
+            json!({"progress": "10%"}),
+            json!({"progress": "20%"}),
+            json!({"note": "trying again"}),
+        ];
+        let log = lines.map(|line| line.to_string());
+        assert_eq!(progress(&log.join("\n")).as_deref(), Some("20%"));
+        assert_eq!(progress(&log[2]), None);
     }
 
     #[test]

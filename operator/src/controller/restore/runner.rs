@@ -7,7 +7,9 @@ use super::{identity, job, result::not_restored};
 use crate::{
     controller::{
         jobs::{
-            api::{create_job, delete, ensure_service_account, final_output, missing_pod_reason},
+            api::{
+                create_job, delete, ensure_service_account, final_output, missing_pod_reason, progress_suffix,
+            },
             credentials, outcome,
             pods::CONTAINER,
         },
@@ -172,10 +174,16 @@ impl<'a> Runner<'a> {
             (Some(_), Some(pod)) => outcome::pending_reason(pod),
         };
         let error = outcome::failure_message(&self.last_error(), "");
+        let progress = match self.pod().filter(|_| active.is_some() && self.is_running()) {
+            Some(pod) => progress_suffix(client, &self.namespace, &pod.name_any()).await,
+            None => String::new(),
+        };
         Ok(match (error.as_str(), pending, delay) {
             ("", Some(cause), _) => not_restored(running, format!("Job {name} is not running: {cause}")),
-            ("", None, Some(cause)) => not_restored(running, format!("Job {name} is {activity}; {cause}")),
-            ("", None, None) => not_restored(running, format!("Job {name} is {activity}")),
+            ("", None, Some(cause)) => {
+                not_restored(running, format!("Job {name} is {activity}{progress}; {cause}"))
+            }
+            ("", None, None) => not_restored(running, format!("Job {name} is {activity}{progress}")),
             _ => not_restored(
                 failed,
                 format!("{activity} failed and is being retried: {error}. {hint}"),
