@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 )
 
@@ -135,7 +136,12 @@ func (l *lifecycle) restoreDeletedKeys() {
 	}
 	start := now()
 	for _, bucket := range []string{"default", "lww"} {
-		l.restoreBackup("--only", bucket)
+		// The deleted keys can be absent from the backup too. The checks below then confirm that.
+		flags := []string{"--timeout", "60s", "backup", "restore", l.backup.path, "--only", bucket}
+		_, err := l.nodes[0].ctl(append(flags, l.backup.keyFlags...)...)
+		if err != nil && !strings.Contains(err.Error(), "so nothing was restored") {
+			l.must(err)
+		}
 	}
 	end := now()
 	for _, key := range absentKeys {

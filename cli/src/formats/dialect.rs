@@ -28,7 +28,8 @@ pub(super) fn resolve(row: &mut Row, raw: &[u8], width: usize, style: &mut Style
             if style.escapes == Escapes::All || (is_table_without_quoting && !has_doubled_quote) {
                 return Err(format!(
                     "the quotes in this row may enclose a cell or belong to it; pass --from csv to remove them \
-                     (spreadsheets), or {} to keep them (database dumps, jq, sqlite3)",
+                     (spreadsheets; --from sql for a database's CSV), or {} to keep them (unquoted dumps, jq, \
+                     sqlite3 without -csv)",
                     unquoted_options(style.separator)
                 ));
             }

@@ -255,7 +255,8 @@ async fn concurrent_backup_commands_leave_only_intact_backups() {
 async fn partial_restore_loses_no_concurrent_write() {
     let garage = Garage::start().await;
     let ring = ring(3, 3, 3, 16).await;
-    import(&ring, 0..2_000, "old", &[]).await;
+    // No writer changes the last key, so that every restore finds a value of the backup in place.
+    import(&ring, 0..=2_000, "old", &[]).await;
     garage
         .ctl(&ring, &["backup", "create", "s3://acme/demo"])
         .await

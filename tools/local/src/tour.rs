@@ -130,7 +130,7 @@ impl<'a> Tour<'a> {
              acknowledgements.",
         );
         let key = self.key.clone();
-        self.ctl(&["put", &key, "milk"]).await?;
+        self.ctl(&["set", &key, "milk"]).await?;
         self.ctl(&["get", &key]).await?;
         self.expect_value("milk").await
     }

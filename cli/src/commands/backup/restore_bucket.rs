@@ -121,7 +121,7 @@ impl Tally {
             let failure = |cause: &str| Failure::new(format!("cannot restore bucket {bucket:?}"), cause);
             return match (self.restored + self.unchanged, self.existing) {
                 (0, 0) => Err(failure(&format!(
-                    "none of the requested keys has a value in backup {number}"
+                    "none of the requested keys has a value in backup {number}, so nothing was restored"
                 ))
                 .hint("if they were deleted before that backup, restore an earlier one")),
                 (0, _) => Err(

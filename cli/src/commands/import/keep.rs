@@ -83,7 +83,7 @@ impl Loader<'_> {
                 // The application has deleted the key since the first read.
                 Err(Error::NotFound { .. }) if is_retry => {}
                 Err(Error::NotFound { context }) => {
-                    writes.push(FirstWrite::new(self.puts(key), context, None))
+                    writes.push(FirstWrite::new(self.puts(key), context, None));
                 }
                 Err(error) => outcomes[key.index] = unreadable(&key.desired.key, &error),
             }

@@ -218,6 +218,8 @@ impl<'a> Loader<'a> {
     /// Returns the values to write to a key, beginning with the winners.
     pub(super) fn puts<'k>(&self, PlainKey { index, desired }: PlainKey<'k>) -> Vec<Put<'k>> {
         let count = match self.mode {
+            // The earlier values replace an existing value, and are then deleted.
+            Mode::Merge if desired.winners == 0 => desired.values.len(),
             _ if self.is_known_lww() => desired.winners.min(1),
             Mode::Overwrite => desired.winners,
             _ => desired.values.len(),
