@@ -102,7 +102,7 @@ mod lock {
         let work = async |token| {
             assert!(!is_held.replace(true), "two holders overlap");
             assert!(highest.replace(token) < token);
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            assert_eq!(locks.get_linearizable(name).await.unwrap().versions.len(), 1);
             is_held.set(false);
         };
         for result in super::join_all((0..3).map(|_| exclusively(locks, name, &work))).await {
