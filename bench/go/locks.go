@@ -41,7 +41,8 @@ func handOver(lock locker, name string, waiters int) (time.Duration, error) {
 			results <- err
 		}()
 	}
-	time.Sleep(time.Duration(50+5*waiters) * time.Millisecond)
+	// A new etcd watch can take 100 ms to catch up, which would otherwise count as part of the handover.
+	time.Sleep(time.Duration(250+5*waiters) * time.Millisecond)
 	releasedAt := time.Now()
 	err = unlock()
 	for range waiters {

@@ -17,7 +17,7 @@ from ..report import Report, median_and_range
 from ..servers import MEMBERS
 
 # The operations whose latency is measured, and about how many of each fit into a second.
-HANDOVERS = {"handover": 15, "handover_100": 1}
+HANDOVERS = {"handover": 4, "handover_100": 1}
 OPERATIONS = ("atomic", "cas", "lock", *HANDOVERS)
 
 
