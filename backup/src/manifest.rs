@@ -392,6 +392,7 @@ pub(crate) mod tests {
                 expires_at_ms: None,
                 keeps_expiry: false,
                 wall_ms: 0,
+                renewals: crdt::Renewals::Known,
                 value_bytes_max: 1 << 20,
                 heads: None,
             };

@@ -151,6 +151,7 @@ pub(crate) enum Commands {
     Exchanges(admin::Exchanges),
     Repair(admin::Repair),
     AcceptLoss(admin::AcceptLoss),
+    Forget(admin::Forget),
     Salvage(admin::Salvage),
     Quarantine(quarantine::Quarantine),
     FinishUpgrade(admin::FinishUpgrade),

@@ -45,8 +45,6 @@ pub struct MemberReport {
     /// The partitions in which the member has lost data that cannot be recovered from any other member. A
     /// subset of `unreadable`.
     pub stuck: PartitionSet,
-    /// Like `unreadable`, for single buckets whose writes under a former N or W are unreachable.
-    pub blocked_buckets: BTreeMap<String, PartitionSet>,
     /// The conditions that the member reports.
     pub conditions: Conditions,
     /// The member's disk budget for hints is exhausted, so it stores no more writes on behalf of unreachable
@@ -100,7 +98,7 @@ pub struct UnavailablePartitions {
     pub writes: u32,
 }
 
-/// The quorum requirements shared by a group of buckets. A blocked bucket must have its own group.
+/// The quorum requirements shared by a group of buckets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuorumNeeds {
     /// Names of the buckets. Empty for the group of all buckets that use the cluster's default quorum.
@@ -108,6 +106,8 @@ pub struct QuorumNeeds {
     /// `None` if the buckets' replication settings do not fit the ring, in which case all their requests are
     /// rejected.
     pub quorum: Option<Quorum>,
+    /// The quorum of reads, while it is [widened](Quorum::widened).
+    pub widened: Option<Quorum>,
 }
 
 /// The cluster's current read and write availability.
@@ -198,17 +198,7 @@ pub fn evaluate(
     let rejections = needs.iter().map(RejectedRequests::new);
     let mut findings = Findings::new(partitions, rings.members.len(), rejections.collect());
     let (mut replicas, mut case) = (Vec::new(), Vec::new());
-    let is_reported = |name: &String| {
-        reports
-            .values()
-            .flatten()
-            .any(|report| report.blocked_buckets.contains_key(name))
-    };
-    let blocked: Vec<_> = needs
-        .iter()
-        .filter(|needs| needs.buckets.first().is_some_and(is_reported))
-        .collect();
-    let can_skip_healthy = blocked.is_empty() && needs.iter().all(|needs| needs.quorum.is_some());
+    let can_skip_healthy = needs.iter().all(|needs| needs.quorum.is_some());
     let evaluated = if can_skip_healthy && rings.is_healthy() {
         0
     } else {
@@ -237,12 +227,6 @@ pub fn evaluate(
         for (member_index, replica) in &replicas {
             let first = replicas.iter().position(|(other, _)| other == member_index);
             case.extend([first.unwrap_or_default() as u8, replica.cache_key()]);
-            let member = &rings.members[*member_index].0.id;
-            case.extend(
-                blocked
-                    .iter()
-                    .map(|needs| u8::from(rings.is_blocked(member, needs, partition))),
-            );
         }
         if !cases.contains_key(&case) {
             let evaluated = needs
@@ -335,14 +319,6 @@ impl<'a> WrittenRings<'a> {
         })
     }
 
-    fn is_blocked(&self, member: &MemberId, needs: &QuorumNeeds, partition: PartitionId) -> bool {
-        let entry = self.members.iter().find(|(known, _)| known.id == *member);
-        entry
-            .and_then(|(_, report)| *report)
-            .and_then(|report| report.blocked_buckets.get(needs.buckets.first()?))
-            .is_some_and(|partitions| partitions.contains(partition))
-    }
-
     fn is_stuck(&self, member_index: usize, partition: PartitionId) -> bool {
         self.members[member_index]
             .1
@@ -387,12 +363,9 @@ impl<'a> WrittenRings<'a> {
                 rejects_writes: true,
             };
         };
-        let replica = |member: &MemberId| {
-            let mut replica = self.replica_of(member, partition);
-            replica.can_read &= !self.is_blocked(member, needs, partition);
-            replica
-        };
+        let replica = |member: &MemberId| self.replica_of(member, partition);
         let reads = |record: Option<&KeyState>| {
+            let quorum = needs.widened.unwrap_or(quorum);
             can_read(
                 quorum,
                 self.read_candidates(quorum.n, partition, hash),

@@ -97,6 +97,9 @@ named_enum! {
         CertificateExpiring,
         /// The security directory is invalid, so the node keeps its previous certificates and grants.
         SecurityRejected,
+        /// The node has been isolated for longer than its peers wait for a dead member, so it could lose any
+        /// write.
+        LongIsolation,
     }
 }
 
@@ -201,6 +204,7 @@ impl Condition {
             Self::DiskFull =>           [O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, O, O,   X, O, X],
             Self::DiskUnreadable =>     [O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, O, O,   O, X, X],
             Self::Isolated =>           [O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, O, O,   O, X, O],
+            Self::LongIsolation =>      [O, O, O, X,   O, O, O, O,   O, O, O, O,   O, O, O, O,   O, X, X],
             Self::DnsFailing =>         [O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, O, O,   O, O, X],
             // These only inform administrators. The affected requests fail individually.
             Self::DuplicateId
@@ -228,6 +232,7 @@ impl Condition {
             | Self::ClockWrong
             | Self::NeedsSalvage
             | Self::Isolated
+            | Self::LongIsolation
             | Self::DnsFailing
             | Self::PublicCertificateExpired
             | Self::CertificateExpiring

@@ -1,8 +1,6 @@
 //! Quorum settings: how many replicas must respond to a read or a write. Paper: §4.5; §6.1 for durable
 //! writes.
 
-use std::collections::BTreeSet;
-
 /// A requested number of replicas, either absolute or relative to N.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplicaCount {
@@ -140,10 +138,29 @@ impl Quorum {
         self.n - self.w + 1 + earlier.w > self.n.max(earlier.n)
     }
 
-    /// Returns true if the primaries at `positions` (zero-based preference-list indexes) together hold every
-    /// write acknowledged under this quorum.
-    pub fn is_covered_by(&self, positions: &BTreeSet<usize>) -> bool {
-        positions.range(..self.n as usize).count() as u32 > self.n - self.w
+    /// Returns the quorum with which a read also overlaps the writes that were acknowledged under `former`:
+    /// the larger N, and the smaller W. R and PR grow only if they overlap the current writes. Only reads may
+    /// use the result.
+    #[must_use]
+    pub fn widened(&self, former: &Self) -> Self {
+        if self.overlaps(former) {
+            return *self;
+        }
+        let (n, w) = (self.n.max(former.n), self.w.min(former.w));
+        let widen = |count: u32| {
+            if count + self.w > self.n {
+                n - (self.n - count).min(w - 1)
+            } else {
+                count
+            }
+        };
+        Self {
+            n,
+            w,
+            r: widen(self.r),
+            pr: widen(self.pr),
+            ..*self
+        }
     }
 
     fn validate(self) -> Result<Self, QuorumError> {
@@ -265,50 +282,30 @@ mod tests {
         }
     }
 
-    /// After a bucket's N or W changes, a primary counts towards a read only if the old and new quorums
-    /// overlap, or if it has synchronized with enough other primaries to cover the old quorum. The read then
-    /// finds every earlier write, whichever nodes stored the write and whichever nodes respond.
+    /// Checks all pairs of changes, whichever nodes stored the write and whichever nodes respond.
     #[test]
-    fn read_after_quorum_change_finds_writes_made_under_the_old_quorum() {
-        const PRIMARIES: u32 = 4;
-        let quorums = || {
-            let all = (1..=PRIMARIES).flat_map(|n| (1..=n).map(move |w| (n, w)));
-            all.map(|(n, w)| Quorum::new(n, n - w + 1, w).unwrap())
-        };
+    fn widened_read_finds_the_writes_of_every_policy_and_tolerates_a_failure() {
+        let all = (1..=4).flat_map(|n| (1..=n).map(move |w| (n, w)));
+        let all: Vec<_> = all.map(|(n, w)| Quorum::new(n, n - w + 1, w).unwrap()).collect();
         let sets = |among: u32, size: u32| (0..1_u32 << among).filter(move |set| set.count_ones() == size);
-        let (mut without_sync, mut with_sync) = (0, 0);
-        for (earlier, now) in quorums().flat_map(|earlier| quorums().map(move |now| (earlier, now))) {
-            for written in sets(earlier.n, earlier.w) {
-                for up in 0..1_u32 << PRIMARIES {
-                    let synced = if now.overlaps(&earlier) { 0 } else { up };
-                    let counts = |position: &u32| {
-                        let known =
-                            (0..PRIMARIES).filter(|other| other == position || synced >> other & 1 == 1);
-                        let known = known.map(|position| position as usize).collect();
-                        up >> position & 1 == 1 && (now.overlaps(&earlier) || earlier.is_covered_by(&known))
-                    };
-                    let counting = (0..now.n)
-                        .filter(counts)
-                        .fold(0, |set, position| set | 1 << position);
-                    for read in sets(now.n, now.r).filter(|read| read & !counting == 0) {
-                        assert!(
-                            (read | synced) & written != 0,
-                            "{earlier:?}, then {now:?}: {read:b} misses {written:b}"
-                        );
-                        *if synced == 0 {
-                            &mut without_sync
-                        } else {
-                            &mut with_sync
-                        } += 1;
+        for now in &all {
+            for [first, second] in all
+                .iter()
+                .flat_map(|first| all.iter().map(move |second| [first, second]))
+            {
+                let widened = now.widened(first).widened(second);
+                for policy in [now, first, second] {
+                    for written in sets(policy.n, policy.w) {
+                        let is_found = sets(widened.n, widened.r).all(|read| read & written != 0);
+                        assert!(is_found, "{first:?}, {second:?}, then {now:?}");
                     }
+                }
+                if [now, first, second].iter().all(|policy| policy.w > 1) {
+                    assert!(widened.not_found_quorum() < widened.n, "{widened:?}");
                 }
             }
         }
-        assert!(
-            without_sync > 100 && with_sync > 100,
-            "{without_sync} {with_sync}"
-        );
-        // The most common quorums overlap, so they need no synchronization.
+        // The most common quorums overlap, so they are not widened.
         let [default_quorum, two, one] =
             [(3, 2), (2, 2), (1, 1)].map(|(n, w)| Quorum::new(n, n - w + 1, w).unwrap());
         assert!(

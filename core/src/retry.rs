@@ -2,13 +2,15 @@
 //!
 //! Every replica keeps a [`Receipt`] of each recent write that has an op ID. A coordinator always checks its
 //! own receipts. If it may have missed an earlier attempt, it first [searches](ReceiptSearch) the receipts of
-//! a majority. An attempt that surfaces only after its retry is [superseded](late_attempts) by the replicas.
+//! a majority. An attempt that surfaces only after its retry is [superseded](late_attempts) by the replicas,
+//! and hidden by gets until then. It can stay on an unreachable primary for much longer than a receipt lasts,
+//! so the replicas keep a [`RetriedWrite`] as well.
 
 use std::collections::VecDeque;
 
 use crate::crdt::{OP_IDS_MIN, compacted_ancestors, deleted_attempts};
 use crate::mutant;
-use crate::version::{Dot, KeyState, Receipt, Seen, Sibling, WriteId};
+use crate::version::{Dot, KeyState, Receipt, Seen, Sibling, Stamp, WriteId};
 
 /// How long a replica keeps a receipt, unless the receipts exceed their memory budget.
 pub const RETRY_WINDOW_MS: u64 = 60_000;
@@ -28,6 +30,10 @@ const STALE_REQUESTS_MS: u64 = 2000;
 const PAUSE_MS: u64 = 250;
 /// A write that was delayed by less is never rejected for its age.
 const OVERDUE_MS_MIN: u64 = 1000;
+
+/// How long after a primary's last response a write may be the unreported retry of an attempt at that
+/// primary.
+const FAILOVER_MS_MAX: u64 = 15_000;
 
 /// Returns true if a write was delayed on its way for so long that the receipt of another attempt may be gone.
 /// `evicted_age_ms` returns the local [`ReceiptLookup::evicted_age_ms`]. The limit is half of the receipts'
@@ -66,6 +72,15 @@ impl Attempt {
     }
 }
 
+/// The attempt of a put or delete that was applied while a primary, which may hold another attempt, did not
+/// respond.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RetriedWrite {
+    pub dot: Dot,
+    /// The time at which the attempt was applied, in Unix milliseconds.
+    pub at_ms: u64,
+}
+
 /// A replica's response to a lookup of one write's receipt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ReceiptLookup {
@@ -74,9 +89,22 @@ pub struct ReceiptLookup {
     pub evicted_age_ms: Option<u64>,
     /// True if the write was looked up before, so that another attempt may be in progress.
     pub was_looked_up: bool,
+    pub retried: Option<RetriedWrite>,
 }
 
 impl ReceiptLookup {
+    /// Returns the dot of the attempt that counts for a version of this write with the timestamp `stamp`. A
+    /// much later version is a new write that reuses the op ID.
+    pub fn dot_for(&self, stamp: Stamp) -> Option<Dot> {
+        let retried = self
+            .retried
+            .filter(|retried| stamp.ms() <= retried.at_ms + RETRY_WINDOW_MS / 2);
+        mutant!("RetryIsForgotten", let retried = None::<RetriedWrite>);
+        retried
+            .map(|retried| retried.dot)
+            .or(self.receipt.and_then(|receipt| receipt.dot))
+    }
+
     /// Adds the response of another replica.
     pub fn merge(&mut self, other: &Self) {
         self.receipt = self.receipt.or(other.receipt);
@@ -153,6 +181,18 @@ impl ReceiptSearch {
     pub fn is_complete(&self) -> bool {
         let needs_all = self.may_count_twice && self.is_contested();
         self.found.receipt.is_some() || self.is_exhaustive() || (self.has_majority() && !needs_all)
+    }
+
+    /// Returns true if a complete search benefits from a brief wait for the other primaries. A write that is
+    /// not known to be a retry then needs no [`RetriedWrite`].
+    pub fn awaits_stragglers(&self) -> bool {
+        !self.may_count_twice && !self.is_contested() && self.found.receipt.is_none() && !self.is_exhaustive()
+    }
+
+    /// Returns true if a primary that did not respond may hold another attempt. `absent_ms` is the longest
+    /// time for which a primary has been unreachable.
+    pub fn may_have_missed_attempt(&self, absent_ms: u64) -> bool {
+        !self.is_exhaustive() && (self.is_contested() || absent_ms <= FAILOVER_MS_MAX)
     }
 
     /// Returns true if all primaries have responded.
@@ -285,6 +325,11 @@ impl Outages {
         self.has_ended_within(STALE_REQUESTS_MS, now_ms)
     }
 
+    /// Returns the end of the latest outage.
+    pub fn ended_ms(&self) -> Option<u64> {
+        self.ended_ms
+    }
+
     /// Returns true for one retry window after a restart.
     pub fn has_restarted_recently(&self, now_ms: u64) -> bool {
         self.restarted_ms
@@ -332,19 +377,16 @@ impl Outages {
 }
 
 /// Returns the versions in either state that repeat a write which the other state has superseded, so that a
-/// merge would keep an overwritten value. `dot_of` looks up a write's receipt.
+/// merge would keep an overwritten value. `dot_of` looks up a version's write; see
+/// [`ReceiptLookup::dot_for`].
 pub fn late_attempts(
     stored: &KeyState,
     incoming: &KeyState,
-    dot_of: impl Fn(WriteId) -> Option<Dot>,
+    dot_of: impl Fn(WriteId, Stamp) -> Option<Dot>,
 ) -> Seen {
     mutant!("LateAttemptSurvives", return Seen::new());
     let late = overwritten_attempts(incoming, stored, |sibling| {
-        dot_of(WriteId::of_content(
-            &sibling.op_id?,
-            &sibling.content,
-            sibling.expires_at_ms,
-        ))
+        dot_of(sibling.write_id()?, sibling.stamp)
     });
     if !late.is_empty() || stored.siblings().len() < 2 {
         return late;

@@ -307,6 +307,7 @@ fn typed(data_type: DataType, first: TypedOperation, second: TypedOperation) -> 
             expires_at_ms: None,
             keeps_expiry: false,
             wall_ms: 0,
+            renewals: crdt::Renewals::Known,
             value_bytes_max: 1 << 20,
             heads: None,
         };
@@ -429,6 +430,7 @@ fn compacted_values_match_golden_files() {
             expires_at_ms: None,
             keeps_expiry: false,
             wall_ms: 0,
+            renewals: crdt::Renewals::Known,
             value_bytes_max: 1 << 20,
             heads: None,
         };

@@ -10,6 +10,8 @@
 
 mod expiry;
 
+mod full_access;
+
 mod requester;
 
 mod plaintext;
@@ -38,9 +40,7 @@ use dynamo_proto::admin::SecurityStatus;
 use dynamo_tls::{
     LoadedSecurity,
     files::{self, Files},
-    nodes::{
-        CERTIFICATE, CLIENTS_CA, Grant, PEERS_CA, POLICY, PUBLIC_CERTIFICATE, Policy, TlsStep, revision,
-    },
+    nodes::{CERTIFICATE, Grant, POLICY, PUBLIC_CERTIFICATE, Policy, TlsStep, revision},
     regions::LIST,
     rustls::{self, ClientConfig, ServerConfig, pki_types::UnixTime, time_provider::TimeProvider},
 };
@@ -52,6 +52,7 @@ use x509_parser::{
 
 use crate::telemetry::security::SecurityMetrics;
 use expiry::{chain_not_after_s, not_after_s, public_not_before_s, server_not_after_s};
+use full_access::FullAccess;
 use plaintext::PlaintextClients;
 use token::Tokens;
 
@@ -61,13 +62,6 @@ pub(crate) use requester::{RemoteEnd, Requester};
 /// The polling interval of the security directory. File system notifications can get lost:
 /// <https://github.com/linkerd/linkerd2/issues/15109>.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-
-const SHARED_CA_WARNING: &str = "ca.crt also trusts a CA of clients-ca.crt, whose clients get full access if \
-    that CA is removed from clients-ca.crt; issue the certificates of nodes and administrators from a \
-    dedicated CA, and keep only that CA in ca.crt";
-
-const PARENT_CA_WARNING: &str = "ca.crt contains a CA above the issuer of tls.crt, so certificates of its \
-    other intermediates can get full access; keep only the issuers of nodes and administrators in ca.crt";
 
 /// A node's TLS, authentication and authorization state.
 pub(crate) struct Security {
@@ -89,6 +83,7 @@ struct SecurityRevision {
     number: u64,
     loaded: LoadedSecurity,
     access: Access,
+    full_access: FullAccess,
     tokens: Tokens,
     not_after_s: u64,
     /// The expiries of the node's own chain and of the public chain, in Unix seconds.
@@ -211,6 +206,7 @@ impl Security {
         let regions = loaded.regions.as_ref();
         let regions = regions.map(|list| RegionSettings::new(list, Some(&loaded.region_clients)));
         let tokens = Tokens::of(&loaded.policy).context(POLICY)?;
+        let full_access = FullAccess::load(files, loaded.chain.first().context(CERTIFICATE)?)?;
         let parsed = SecurityRevision {
             number: self.revisions.fetch_add(1, Ordering::Relaxed),
             access: access(&loaded.policy).context(POLICY)?,
@@ -221,8 +217,10 @@ impl Security {
             public_not_before_s: public_not_before_s(files),
             warnings: certificate_warnings(files)
                 .into_iter()
+                .chain(full_access.warning())
                 .chain(tokens.warning())
                 .collect(),
+            full_access,
             tokens,
             loaded,
         };
@@ -329,18 +327,11 @@ impl Security {
     }
 }
 
-/// Returns warnings about certificate files that load, but trust more or less than they appear to, or lock out
-/// a client library.
+/// Returns warnings about certificate files that load, but trust less than they appear to, or lock out a
+/// client library.
 fn certificate_warnings(files: &Files) -> Vec<String> {
     let parse = |name: &str| files::parse_certificates(files, name).unwrap_or_default();
-    let (chain, cas) = (parse(CERTIFICATE), parse(PEERS_CA));
-    let mut intermediates = chain.iter().skip(1).filter(|ca| !has_issuer(ca, ca));
     let mut warnings = Vec::new();
-    if has_shared_ca(files) {
-        warnings.push(SHARED_CA_WARNING.to_owned());
-    } else if intermediates.any(|intermediate| cas.iter().any(|ca| has_issuer(intermediate, ca))) {
-        warnings.push(PARENT_CA_WARNING.to_owned());
-    }
     for name in [CERTIFICATE, PUBLIC_CERTIFICATE] {
         if parse(name).first().is_some_and(|leaf| has_ed25519_key(leaf)) {
             warnings.push(format!(
@@ -368,20 +359,6 @@ fn certificate_warnings(files: &Files) -> Vec<String> {
 fn has_ed25519_key(certificate: &[u8]) -> bool {
     X509Certificate::from_der(certificate)
         .is_ok_and(|(_, certificate)| certificate.public_key().algorithm.algorithm == OID_SIG_ED25519)
-}
-
-/// Returns true if a client CA is in the peers' CA bundle, or names a CA of that bundle as its issuer.
-fn has_shared_ca(files: &Files) -> bool {
-    let [clients, peers] =
-        [CLIENTS_CA, PEERS_CA].map(|name| files::parse_certificates(files, name).unwrap_or_default());
-    let key = |der: &[u8]| Some(X509Certificate::from_der(der).ok()?.1.public_key().raw.to_vec());
-    clients.iter().any(|client| {
-        // Unrelated roots may have the same name.
-        let is_root = has_issuer(client, client);
-        peers
-            .iter()
-            .any(|ca| key(client) == key(ca) || (!is_root && has_issuer(client, ca)))
-    })
 }
 
 /// Returns true if `certificate` names `ca` as its issuer, also by key identifier if both have one. Does not
@@ -489,6 +466,7 @@ pub(crate) fn handshake_outcome(error: &std::io::Error) -> &'static str {
 #[cfg(test)]
 mod tests {
     use dynamo_core::access::{AccessDecision, Action};
+    use dynamo_tls::nodes::PEERS_CA;
 
     use super::*;
 
@@ -552,31 +530,6 @@ mod tests {
         }
     }
 
-    #[test]
-    fn client_ca_is_shared_if_it_is_in_or_below_the_peer_bundle() {
-        let [root, namesake, child] = ["root", "root", "child"].map(|name| {
-            let mut params = rcgen::CertificateParams::default();
-            params.distinguished_name.push(rcgen::DnType::CommonName, name);
-            (params, rcgen::KeyPair::generate().unwrap())
-        });
-        let child = child
-            .0
-            .signed_by(&child.1, &rcgen::Issuer::from_params(&root.0, &root.1))
-            .unwrap();
-        let [root, namesake] = [root, namesake].map(|(params, key)| params.self_signed(&key).unwrap());
-        for (clients, peers, is_shared) in [
-            (&root, &root, true),
-            (&child, &child, true),
-            (&child, &root, true),
-            (&root, &child, false),
-            (&namesake, &root, false),
-        ] {
-            let files = [(CLIENTS_CA, clients), (PEERS_CA, peers)];
-            let files = Files::from(files.map(|(name, ca)| (name.to_owned(), ca.pem().into_bytes())));
-            assert_eq!(has_shared_ca(&files), is_shared);
-        }
-    }
-
     /// Returns a root that expires at the start of `year`, its intermediate, and a leaf, as PEM.
     fn hierarchy(year: i32) -> [String; 3] {
         let mut issuer: Option<rcgen::Issuer<'static, rcgen::KeyPair>> = None;
@@ -620,13 +573,12 @@ mod tests {
     }
 
     #[test]
-    fn skipped_certificates_and_parent_cas_cause_warnings() {
+    fn skipped_certificates_cause_warnings() {
         let [root, issuer, leaf] = hierarchy(2040);
         let chain = format!("{leaf}{issuer}{root}");
         let warnings =
             |cas: &str| certificate_warnings(&directory(&[(CERTIFICATE, &chain), (PEERS_CA, cas)]));
         assert!(warnings(&issuer).is_empty());
-        assert_eq!(warnings(&root), [PARENT_CA_WARNING]);
         for separator in ["", "\n ", "\n\u{feff}"] {
             let bundle = [issuer.trim(), root.as_str()].join(separator);
             assert!(

@@ -99,7 +99,7 @@ impl GarbageTracker {
         let last_ms = values
             .map(|sibling| sibling.expires_at_ms.unwrap_or(u64::MAX))
             .max()?;
-        (last_ms < u64::MAX).then(|| last_ms.saturating_add(self.grace_ms))
+        (last_ms < u64::MAX && !crdt::may_be_typed(state)).then(|| last_ms.saturating_add(self.grace_ms))
     }
 
     /// Adds the record to [`expiries`](Self::expiries), if it has values and all of them expire.

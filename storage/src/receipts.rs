@@ -17,13 +17,16 @@ use std::{
 
 use bytes::Bytes;
 use dynamo_core::{
-    retry::{RETRY_WINDOW_MS, ReceiptLookup},
+    retry::{RETRY_WINDOW_MS, ReceiptLookup, RetriedWrite},
     types::KeyHash,
     version::{Receipt, WriteId},
     wire::{DecodeError, Reader, put_varint},
 };
 
+use self::retried::RetriedWrites;
 use crate::{Batch, KeySpace, ScanLimit, Store, StoreError, format, keys::meta, writer::HashShard};
+
+mod retried;
 
 /// The memory that one receipt needs, including its share of the index and of unused capacity.
 pub const RECEIPT_BYTES: usize = 128;
@@ -66,6 +69,7 @@ pub struct ReceiptLog {
     /// The time of the newest receipt that was dropped before it expired.
     evicted_ms: Option<u64>,
     evictions: u64,
+    retried: RetriedWrites,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -98,6 +102,7 @@ impl ReceiptLog {
         let mut log = Self {
             capacity: bytes_max / RECEIPT_BYTES,
             index: vec![HashMap::new(); INDEX_SHARDS],
+            retried: RetriedWrites::load(store)?,
             ..Self::default()
         };
         let (mut stored, mut has_lost_receipts) = (Vec::new(), false);
@@ -157,7 +162,13 @@ impl ReceiptLog {
             receipt: self.get(hash, id, now_ms),
             evicted_age_ms: self.evicted_age_ms(now_ms),
             was_looked_up: false,
+            retried: self.retried.get(hash, id),
         }
+    }
+
+    /// Remembers a write beyond the retry window. The caller must write the returned batch.
+    pub fn add_retried(&mut self, hash: KeyHash, id: WriteId, write: RetriedWrite) -> Batch {
+        self.retried.add(hash, id, write)
     }
 
     /// Returns the number of receipts that were dropped before they expired, since the log was loaded.

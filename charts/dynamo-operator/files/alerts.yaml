@@ -109,7 +109,7 @@ groups:
       # If most members are down, the others are isolated too, through no fault of their own.
       - alert: MemberIsolated
         expr: |-
-          dynamo_member_condition{condition="Isolated"} == 1
+          max by (namespace, dynamo_cluster, pod) (dynamo_member_condition{condition=~"Isolated|LongIsolation"}) == 1
             unless on (namespace, dynamo_cluster)
           ALERTS{alertname="MemberDown"}
         for: 2m

@@ -1,5 +1,5 @@
 //! Arguments of the repair and maintenance commands: `hints`, `exchanges`, `repair`, `accept-loss`,
-//! `salvage`, `finish-upgrade`, `tasks`, `bucket` and `locate`.
+//! `forget`, `salvage`, `finish-upgrade`, `tasks`, `bucket` and `locate`.
 
 use std::time::Duration;
 
@@ -84,6 +84,20 @@ pub(crate) struct AcceptLoss {
     /// Confirm that acknowledged writes may be lost
     #[arg(long, required = true)]
     pub(crate) yes: bool,
+}
+
+/// Stop waiting for a member that was declared dead, so that tombstones are collected again
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Example:
+  dynamoctl forget n2
+
+The cluster waits seven days for a dead member, because it may only be cut off, and have acknowledged writes. Use this
+command if its disk is destroyed. If the member returns afterwards, those writes are quarantined instead of merged. Exits
+with 1 if a member was not reached: run the command again when it is back.")]
+pub(crate) struct Forget {
+    /// The dead member
+    pub(crate) member: String,
 }
 
 /// Merge the records of a quarantined store back into the cluster

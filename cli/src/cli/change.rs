@@ -98,7 +98,8 @@ pub(crate) struct Differences {
     pub(crate) remove: Vec<String>,
     /// Remove a member that is permanently lost; repeatable
     ///
-    /// The other members do not wait for it. Data that was stored only on this member is lost.
+    /// The other members do not wait for it. Data that was stored only on this member is lost, unless the
+    /// member returns within seven days.
     #[arg(long, value_name = "MEMBER", value_parser = member)]
     pub(crate) dead: Vec<String>,
     /// Replace a member with a new one, which takes over exactly its tokens; repeatable

@@ -23,7 +23,7 @@ const GROUPS: [(&str, &str); 8] = [
     ("Manage background work", "hints exchanges repair tasks"),
     (
         "Recover from failures",
-        "accept-loss salvage quarantine new-cluster confirm-move",
+        "accept-loss forget salvage quarantine new-cluster confirm-move",
     ),
     ("Other", "completion set-aside moved"),
 ];

@@ -13,6 +13,7 @@ pub(crate) fn check(cli: &Cli, matches: &ArgMatches, is_variable_empty: bool) ->
         Commands::Import(import) => import.overwrite,
         Commands::Put(_)
         | Commands::Set(_)
+        | Commands::Lock(_)
         | Commands::Modify(_)
         | Commands::Touch(_)
         | Commands::Update(_)
@@ -64,6 +65,7 @@ mod tests {
     #[test]
     fn empty_target_is_a_usage_error() {
         for line in [
+            "-b '' lock name -- true",
             "bucket drop '' --yes",
             "bucket delete-policy ''",
             "bucket set '' --ttl 1s",

@@ -22,6 +22,7 @@ mod watch;
 mod lock;
 
 mod fan_out;
+mod forget;
 
 mod cluster;
 
@@ -151,7 +152,7 @@ fn destructive_port(command: &Commands) -> Option<Port> {
         Commands::Quarantine(options) | Commands::SetAside(options) => {
             (Port::Admin, options.action.is_some())
         }
-        Commands::AcceptLoss(_) | Commands::FinishUpgrade(_) => (Port::Admin, true),
+        Commands::AcceptLoss(_) | Commands::Forget(_) | Commands::FinishUpgrade(_) => (Port::Admin, true),
         _ => return None,
     };
     is_destructive.then_some(port)
@@ -198,6 +199,7 @@ async fn dispatch(cli: &Cli, output: Output) -> Result<ExitCode, Failure> {
         Commands::Hints(hints) => return maintenance::hints(global, hints, output).await,
         Commands::Exchanges(exchanges) => return maintenance::exchanges(global, exchanges, output).await,
         Commands::Repair(repair) => return maintenance::repair(global, repair, output).await,
+        Commands::Forget(options) => return forget::run(global, options, output).await,
         Commands::AcceptLoss(loss) => return maintenance::accept_loss(global, loss, output).await,
         Commands::Salvage(options) => return salvage::salvage(global, options, output).await,
         Commands::Quarantine(options) | Commands::SetAside(options) => {

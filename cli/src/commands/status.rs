@@ -110,7 +110,8 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
                 .then(|| "KEYS and DATA are estimates".to_owned()),
         );
         let statuses = results.iter().filter_map(|result| result.response.as_ref().ok());
-        lines.extend(upgrade_note(statuses));
+        lines.extend(upgrade_note(statuses.clone()));
+        lines.extend(super::forget::notes(statuses));
         lines.extend(quarantine_notes(&results));
         lines.extend(
             operator_warning

@@ -462,6 +462,19 @@ async fn shell_completions_include_nested_commands() {
 }
 
 #[tokio::test]
+async fn forget_fails_unless_it_reaches_all_members() {
+    let admin = admin::start().await;
+    for (member, code, text) in [
+        ("n2", 0, "no longer waits"),
+        ("typo", 0, "Nothing was changed"),
+        ("n3", 1, "n1: timed out"),
+    ] {
+        let result = run_admin(&admin, &["forget", member]).await;
+        assert!(result.code == code && result.text().contains(text), "{result}");
+    }
+}
+
+#[tokio::test]
 async fn accept_loss_requires_confirmation() {
     let admin = admin::start().await;
     let rejected = run_admin(&admin, &["accept-loss"]).await;

@@ -32,6 +32,7 @@ fn ring(members: usize, partitions: u32, factor: u32) -> Transition {
 
 fn needs(buckets: &[&str], n: u32, r: u32, w: u32) -> QuorumNeeds {
     QuorumNeeds {
+        widened: None,
         buckets: buckets.iter().map(ToString::to_string).collect(),
         quorum: Some(Quorum::new(n, r, w).unwrap()),
     }
@@ -304,6 +305,7 @@ fn availability_summary_matches_each_failure_scenario() {
             "a bucket that no ring has room for",
             (3, 3),
             default_needs_with(QuorumNeeds {
+                widened: None,
                 quorum: None,
                 ..needs(&["wide"], 5, 3, 3)
             }),

@@ -1,16 +1,14 @@
-//! Tracks the previous N and W of buckets. Until anti-entropy has synchronized the primaries, a read with the
-//! current quorum may not overlap a write that was acknowledged under a previous quorum.
+//! Tracks the previous N and W of buckets. Until anti-entropy has synchronized the primaries, reads use a
+//! [widened](crate::quorum::Quorum::widened) quorum. A policy is also listed before it takes effect, so that
+//! the members that still have the previous policy find its writes.
 //!
 //! The list is gossiped with the policies, so a node that skips a policy or joins later has it too. An entry
 //! is *pending* on a member until anti-entropy has compared all of that member's partitions, and is removed
 //! only once it is pending on no member.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 
 use super::BucketPolicy;
-use crate::quorum::Quorum;
 use crate::version::{open_frame, seal_frame};
 use crate::wire::{DecodeError, Reader, put_bytes, put_varint};
 
@@ -127,14 +125,6 @@ impl FormerPolicies {
         reader.finish()?;
         Ok(Self(policies))
     }
-}
-
-/// Returns true if a primary can serve a read with the quorum `current` without hiding a write acknowledged
-/// under `former`. That holds if the two quorums always overlap, or if the primary has synchronized with
-/// enough other primaries. `synced_primaries` holds the preference-list indexes of those primaries and of the
-/// primary itself.
-pub fn can_serve_reads(current: &Quorum, former: &Quorum, synced_primaries: &BTreeSet<usize>) -> bool {
-    current.overlaps(former) || former.is_covered_by(synced_primaries)
 }
 
 #[cfg(test)]

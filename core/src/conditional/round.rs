@@ -69,10 +69,12 @@ pub enum RoundFailure {
 /// One attempt to execute a conditional operation.
 #[derive(Debug)]
 pub struct Round {
-    /// The key's primaries in each ring that receives writes, starting with the base ring.
+    /// The key's primaries in each ring that receives writes, starting with the base ring. While the bucket's
+    /// N changes, they are followed by the primaries under each other N.
     rings: Vec<Vec<Candidate>>,
     phase: RoundPhase,
-    /// The responses that each ring must supply in this phase, if that is more than a majority.
+    /// The responses that the first list must supply in this phase, if that is more than a majority. As many
+    /// may be missing from each other list.
     needed: u32,
     zones_needed: u32,
     accepted: Vec<MemberId>,
@@ -280,9 +282,10 @@ impl Round {
     /// Returns true if the members for which `counts` is true form this phase's quorum in every ring.
     fn is_quorum(&self, counts: impl Fn(&MemberId) -> bool) -> bool {
         self.rings.iter().all(|ring| {
-            let needed = (self.needed as usize).clamp(ring.len() / 2 + 1, ring.len().max(1));
+            let needed = needed_in(&self.rings, ring, self.needed).max(ring.len() / 2 + 1);
             let count = ring.iter().filter(|candidate| counts(&candidate.member)).count();
-            count >= needed && (self.zones_needed == 0 || tally(ring, &counts).1 >= self.zones_needed)
+            let zones_needed = self.zones_needed.min(ring.len() as u32);
+            count >= needed && (zones_needed == 0 || tally(ring, &counts).1 >= zones_needed)
         })
     }
 
@@ -298,6 +301,16 @@ impl Round {
     fn fail(&mut self, failure: RoundFailure) -> RoundEffect {
         self.phase = RoundPhase::Ended;
         RoundEffect::Failed(failure)
+    }
+}
+
+/// Returns the responses that `ring` must supply, if the first of `rings` must supply `needed`.
+pub(super) fn needed_in(rings: &[Vec<Candidate>], ring: &[Candidate], needed: u32) -> usize {
+    let missing_max = rings[0].len().saturating_sub(needed as usize);
+    if needed == 0 {
+        0
+    } else {
+        ring.len().saturating_sub(missing_max)
     }
 }
 

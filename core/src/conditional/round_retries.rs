@@ -89,7 +89,7 @@ impl RoundRetries {
 /// coordinators would only preempt the operations that a majority can still serve.
 pub fn lacks_supermajority(rings: &[Vec<Candidate>], needed: u32) -> bool {
     rings.iter().any(|ring| {
-        let needed = ring.len().min(needed as usize);
+        let needed = super::round::needed_in(rings, ring, needed);
         let reachable = ring.iter().filter(|primary| primary.reachable).count();
         needed > ring.len() / 2 + 1 && reachable < needed
     })

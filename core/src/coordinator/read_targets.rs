@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use super::candidates::{Candidates, FallbackPool};
 use super::{FailedReplica, FailureKind, ReplicaFailure, ReplicaRead};
 use crate::membership::detector::PeerLatency;
+use crate::retry;
 use crate::types::{MemberId, Zone};
-use crate::version::KeyState;
+use crate::version::{KeyState, Seen};
 
 /// The minimum time that a hedged get waits before it reads additional replicas, in microseconds. Shorter
 /// delays are dominated by timer and scheduler jitter.
@@ -388,7 +389,11 @@ impl ReadTargets {
                 self.version += 1;
             }
             (Some(merged), Some(state)) if *merged != state => {
-                self.version += u32::from(merged.merge(&state));
+                if merged.merge(&state) {
+                    // As a replica does when it merges the two records.
+                    retry::supersede_late_attempts(merged, Seen::new());
+                    self.version += 1;
+                }
                 if *merged != state {
                     return None;
                 }

@@ -86,10 +86,17 @@ pub(super) fn inherit_ancestry(deletion: &mut Value, value: &Value) {
 }
 
 /// Copies the trace of the compactions of `record`'s expired values to `successor`, unless it has its own.
-/// `successor` must have [observed](Value::observe) their writes.
-pub(super) fn inherit_expired_ancestry(successor: &mut Value, record: &KeyState, wall_ms: u64) {
+/// `successor` must have [observed](Value::observe) their writes. Skips the `retained` values.
+pub(super) fn inherit_expired_ancestry(
+    successor: &mut Value,
+    record: &KeyState,
+    retained: &Seen,
+    wall_ms: u64,
+) {
     if successor.checkpoints.is_empty() {
-        let expired = (record.siblings().values())
+        let expired = (record.siblings().iter())
+            .filter(|(dot, _)| !retained.contains(dot))
+            .map(|(_, sibling)| sibling)
             .filter(|sibling| Value::looks_compacted(sibling) && !record.is_live(sibling, wall_ms));
         for value in expired.filter_map(Value::header_of) {
             inherit_ancestry(successor, &value);

@@ -64,8 +64,8 @@
 //! that an actor leaves, and garbage collection removes it from a quiet record ([`compacted`]).
 //!
 //! # Expiry, truncation and type changes
-//! * An expired value counts as deleted: the next write starts from an empty value. Concurrent siblings
-//!   expire together (`expiry.rs`).
+//! * An expired value is hidden, and the next write starts from an empty value. A renewal at another replica
+//!   keeps its contents (`expiry.rs`).
 //! * Truncating the record's vector clock does not truncate the value. A reader's context includes the value's
 //!   clock as well as the record's clock, so removals still work after a truncation.
 //! * A record may hold values of other types, written under an earlier bucket policy. They are kept next to
@@ -100,6 +100,7 @@ pub use budget::{OP_IDS_MAX, is_wide, op_id_capacity};
 pub use compact::{
     compacted, has_announced_checkpoint, may_need_compaction, retries_end_ms, without_checkpoints,
 };
+pub use expiry::Renewals;
 pub(crate) use expiry::is_renewed;
 pub use fold::{FOLD_WINDOW, without_folds};
 pub use operation::{

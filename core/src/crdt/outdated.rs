@@ -33,7 +33,7 @@ pub fn check_delete(record: &KeyState, update: &Update) -> Result<(), TypedUpdat
             .and_then(|bytes| Value::decode_header(bytes.clone()).ok());
         let combined = header.map_or_else(Seen::new, |(header, _)| combined_dots(&header, &deletion.seen));
         if !combined.is_empty()
-            && Value::from_sibling(sibling).is_some_and(|value| overlaps(&value.content_dots(), &combined))
+            && Value::from_sibling(sibling).is_some_and(|value| value.content_dots().overlaps(&combined))
         {
             return Err(TypedUpdateError::ContextTooOld);
         }
@@ -70,7 +70,7 @@ pub(super) fn check_removals(
     }
     let defers_too_much = !value.checkpoints.is_empty()
         && targets.count * context.without(&value.seen).actors().len() > DEFERRED_ENTRIES_MAX;
-    if defers_too_much || overlaps(&targets.dots, &combined_dots(value, context)) {
+    if defers_too_much || targets.dots.overlaps(&combined_dots(value, context)) {
         return Err(TypedUpdateError::ContextTooOld);
     }
     Ok(())
@@ -110,8 +110,4 @@ fn combined_dots(value: &Value, context: &Seen) -> Seen {
     let mut dots = value.checkpoints.unseen_by(context);
     dots.union(&partly_covered_folds(context, &value.seen));
     dots
-}
-
-fn overlaps(left: &Seen, right: &Seen) -> bool {
-    left.without(right) != *left
 }

@@ -3,6 +3,7 @@
 use super::ancestry::inherit_expired_ancestry;
 use super::attempts::cover_other_attempts;
 use super::budget::{WriteRetention, check_size};
+use super::expiry::{Renewals, retained_expired};
 use super::fold::without_folds;
 use super::leaf::LeafWriter;
 use super::operation::{DataType, LeafType, OperationError, TypedOperation};
@@ -36,6 +37,8 @@ pub struct TypedUpdate {
     pub keeps_expiry: bool,
     /// The current time in Unix milliseconds. The update ignores siblings that have expired by then.
     pub wall_ms: u64,
+    /// Decides whether the update may supersede those siblings.
+    pub renewals: Renewals,
     /// The maximum size of the resulting value's contents, in bytes. Also the budget for its bookkeeping.
     pub value_bytes_max: usize,
     /// The conditional writes that the update may build on. `None` allows all, as for a conditional update.
@@ -107,9 +110,10 @@ pub enum TypedUpdateError {
 /// Applies a client's operation to a record in a bucket of `data_type`; see [the module](super).
 ///
 /// `entry`, `epochs` and the result are as for [`crate::replica::create_version`]. The delta supersedes all
-/// local siblings, except values of other types. Those are kept, unless the operation removes nothing and its
-/// context covers them. No sibling limit applies, because a typed write leaves a single sibling of its type.
-/// For a retry (`replayed`), the delta is the whole record, because any sibling may hold the first attempt.
+/// local siblings, except [expired values](super::expiry) that may have been renewed, and values of other
+/// types. The latter are kept, unless the operation removes nothing and its context covers them. No sibling
+/// limit applies, because a typed write leaves a single live sibling of its type. For a retry (`replayed`),
+/// the delta is the whole record, because any sibling may hold the first attempt.
 ///
 /// # Errors
 /// If the operation is invalid, a removal has no context or too old a context, a counter would overflow, or
@@ -258,7 +262,10 @@ pub(super) fn apply_update(
         update.expires_at_ms
     };
     let mut context = update.context.take().unwrap_or_default();
-    let mut retained = Seen::new();
+    let (wall_ms, incarnation) = (update.wall_ms, epochs.incarnation().id);
+    let expired = retained_expired(value.data_type(), record, wall_ms, update.renewals, incarnation);
+    let expired = expired.without(value.seen());
+    let mut retained = expired.clone();
     for (dot, content_dots) in other_types {
         // Removing part of a value must not discard a sibling of another type.
         if update.operation.is_removal() || !context.contains(&dot) {
@@ -271,12 +278,13 @@ pub(super) fn apply_update(
     cover_other_attempts(&value, &update.operation, &mut context);
     value.remove_duplicates();
     value.observe(&superseded.without(&in_head));
-    inherit_expired_ancestry(&mut value, record, update.wall_ms);
+    inherit_expired_ancestry(&mut value, record, &expired, wall_ms);
     check_removals(&value, &update.operation, &context)?;
-    // Reuse the actor only if the record still contains its last write, and not only in the excluded head.
+    // Reuse the actor only if the record still contains its last write, and not only in an excluded version.
     let entry = entry.filter(|entry| {
         let last = last_dot(entry);
         record.seen().contains(&last)
+            && !expired.contains(&last)
             && (!in_head.contains(&last) || value.seen().contains(&last))
             && !value.checkpoints.has_retired(entry.actor)
     });
@@ -308,8 +316,8 @@ pub(super) fn apply_update(
     let state = merge(Some(record.clone()), &delta).state;
     Ok(NewVersion {
         entry: Some(entry),
-        // Also send the kept values of other types: a replica may hold an older version of them, which the
-        // delta supersedes.
+        // Also send the retained values: a replica may hold an older version of them, which the delta
+        // supersedes.
         delta: if retained.is_empty() { delta } else { state.clone() },
         state,
         dot,

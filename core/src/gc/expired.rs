@@ -1,6 +1,7 @@
 //! Frees the bytes of expired values while garbage collection waits for an absent member or region. Each
 //! replica decides alone, and all reach the same record.
 
+use crate::crdt;
 use crate::version::{Content, KeyState, Seen, Sibling};
 
 /// The longest time for which a record must be quiet, whatever its TTL.
@@ -8,6 +9,7 @@ const QUIET_MS_MAX: u64 = 24 * 3_600_000;
 
 /// Returns a state whose merge removes the values of `record`, or `None` unless all have been expired for
 /// `grace_ms`. The record keeps its vector clock, so an absent replica cannot bring back an older value.
+/// A CRDT value is kept, because its next update would otherwise remove its contents from a renewed copy.
 ///
 /// The absent replicas cannot veto a wrong `wall_ms`. So the record must also have been quiet for its TTL, or
 /// for a day, by the monotonic clock.
@@ -21,7 +23,7 @@ pub fn drop_expired_values(
     quiet_ms: u64,
     grace_ms: u64,
 ) -> Option<KeyState> {
-    if !record.is_deleted(wall_ms.saturating_sub(grace_ms)) {
+    if !record.is_deleted(wall_ms.saturating_sub(grace_ms)) || crdt::may_be_typed(record) {
         return None;
     }
     let mut change = KeyState::new();

@@ -54,8 +54,8 @@
 //!   `Agree` and accept a hint with v before the hint's holder responds to `Clear`. `Prepare` then finds a
 //!   different digest or a suspect store. This is why S is compared again after `Clear`.
 //! - *A member that is down and has a hint or a stray copy.* It does not respond, so nothing is removed,
-//!   however long it stays down. If it is declared dead, its requests are rejected permanently. An old volume
-//!   is a suspect store.
+//!   however long it stays down. If it is declared dead, the others veto `Clear` for as long as they
+//!   [accept its records](DeadMembers), and reject its requests afterwards. An old volume is a suspect store.
 //! - *A ring transition.* All responses are sent under the round's ring epoch, with no transition in
 //!   progress. A later owner gets its data from the primaries and hints of this epoch, none of which is
 //!   dangerous.
@@ -100,6 +100,7 @@ use crate::wire::{DecodeError, Reader, put_varint};
 
 mod coordinator;
 mod credit;
+mod dead_members;
 mod expired;
 mod quiet;
 mod region;
@@ -107,6 +108,7 @@ mod replica;
 
 pub use coordinator::{GcCoordinator, GcEffect, GcEvent, GcParticipants, GcReport};
 pub use credit::{CreditAccount, credit_for_write};
+pub use dead_members::DeadMembers;
 pub use expired::drop_expired_values;
 pub use quiet::QuietTable;
 pub use region::{combine_commits, combine_votes};

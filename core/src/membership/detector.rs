@@ -236,6 +236,15 @@ impl FailureDetector {
         self.peers.get(member).is_none_or(|peer| peer.error.is_none())
     }
 
+    /// Returns the time since an unreachable peer's last response, or 0 for a reachable peer.
+    pub fn absent_ms(&self, member: &MemberId, now_ms: u64) -> u64 {
+        let peer = self.peers.get(member).filter(|peer| peer.error.is_some());
+        peer.map_or(0, |peer| {
+            peer.last_response_ms
+                .map_or(u64::MAX, |at_ms| now_ms.saturating_sub(at_ms))
+        })
+    }
+
     /// Returns the error that made the peer unreachable, or `None` if it is reachable.
     pub fn last_error(&self, member: &MemberId) -> Option<&str> {
         self.peers.get(member)?.error.as_deref()

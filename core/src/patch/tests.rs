@@ -136,6 +136,7 @@ fn patch_of_a_map_update_is_small_even_if_all_fields_are_equal() {
                 expires_at_ms: None,
                 keeps_expiry: false,
                 wall_ms: 0,
+                renewals: crdt::Renewals::Known,
                 value_bytes_max: usize::MAX,
                 heads: None,
             };

@@ -206,7 +206,7 @@ fn node_searches_for_earlier_attempts_only_after_an_outage() {
 #[test]
 fn late_attempt_does_not_bring_back_an_overwritten_value() {
     let merge = |stored: &KeyState, incoming: &KeyState| {
-        let late = late_attempts(stored, incoming, |_| Some(dot(2)));
+        let late = late_attempts(stored, incoming, |_, _| Some(dot(2)));
         let mut merged = stored.clone();
         merged.merge(incoming);
         supersede_late_attempts(&mut merged, late);
@@ -257,7 +257,7 @@ fn check_of_an_increment_is_repeated_after_a_pause_or_an_old_partial_search() {
 fn overwrite_of_one_stored_attempt_supersedes_the_other() {
     let mut stored = write(&[], dot(1), "x");
     stored.merge(&write(&[], dot(2), "x"));
-    let late = |value| late_attempts(&stored, &write(&[dot(2)], dot(3), value), |_| None);
+    let late = |value| late_attempts(&stored, &write(&[dot(2)], dot(3), value), |_, _| None);
     assert_eq!(late("y"), Seen::from_iter([dot(1)]));
     assert_eq!(late("x"), Seen::new());
 }
@@ -268,7 +268,10 @@ fn retries_that_have_replaced_the_same_attempts_do_not_cancel_each_other() {
     let stored = write(&first_attempts, dot(3), "x");
     for value in ["x", "y"] {
         let incoming = write(&first_attempts, dot(4), value);
-        assert_eq!(late_attempts(&stored, &incoming, |_| Some(dot(1))), Seen::new());
+        assert_eq!(
+            late_attempts(&stored, &incoming, |_, _| Some(dot(1))),
+            Seen::new()
+        );
     }
 }
 

@@ -67,8 +67,8 @@ pub struct RingProposal {
     /// replaces.
     pub base: RingVersion,
     /// Members that an administrator has declared permanently dead. The transition does not wait for them,
-    /// and data that only they held is lost. The set can [grow](Transition::declare_dead) after members have
-    /// started to read from the ring.
+    /// and data that only they held is lost unless they [return](crate::gc::DeadMembers). The set can
+    /// [grow](Transition::declare_dead) after members have started to read from the ring.
     pub dead: BTreeSet<MemberId>,
 }
 

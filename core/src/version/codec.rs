@@ -119,10 +119,10 @@ impl KeyState {
         matches!(bytes.first(), Some(&(HEAD_FORMAT_VERSION | HEADS_FORMAT_VERSION)))
     }
 
-    /// Like [`has_expired_value`](Self::has_expired_value), for the [base](Self::base) of an encoded record.
+    /// Like [`is_expired`](Self::is_expired), for the [base](Self::base) of an encoded record.
     /// Does not verify the checksum.
-    pub fn has_encoded_expired_value(bytes: &Bytes, wall_ms: u64) -> bool {
-        Self::peek_base(bytes).is_some_and(|base| base.has_expired_value(wall_ms))
+    pub fn is_encoded_expired(bytes: &Bytes, wall_ms: u64) -> bool {
+        Self::peek_base(bytes).is_some_and(|base| base.is_expired(wall_ms))
     }
 
     /// Decodes the [base](Self::base) of a record without verifying its checksum. The result must never be

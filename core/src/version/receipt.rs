@@ -4,7 +4,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::codec::{put_actor, read_actor};
 use super::dot::{Actor, COUNTER_MAX, Dot};
-use super::sibling::Content;
+use super::sibling::{Content, Sibling};
 use crate::types::{OpId, first_u64};
 use crate::wire::{DecodeError, Reader, put_varint};
 
@@ -41,6 +41,17 @@ impl WriteId {
     fn hash(op_id: &OpId, kind: u8, checksum: u32) -> Self {
         let hasher = Sha256::new_with_prefix(op_id).chain_update([kind]);
         Self(first_u64(&hasher.chain_update(checksum.to_be_bytes()).finalize()))
+    }
+}
+
+impl Sibling {
+    /// Returns the ID of the put or delete that wrote this sibling, or `None` if it had no op ID.
+    pub fn write_id(&self) -> Option<WriteId> {
+        Some(WriteId::of_content(
+            &self.op_id?,
+            &self.content,
+            self.expires_at_ms,
+        ))
     }
 }
 

@@ -144,6 +144,11 @@ impl Seen {
         Self { actors }
     }
 
+    /// Returns true if the sets have a dot in common.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.without(other) != *self
+    }
+
     /// Returns this set without the dots of the `dropped` actors.
     pub(crate) fn without_actors(&self, dropped: &BTreeSet<Actor>) -> Self {
         let retained = self.actors.iter().filter(|(actor, _)| !dropped.contains(actor));

@@ -168,11 +168,19 @@ impl KeyState {
         sibling.is_live(wall_ms) || (sibling.is_expired(wall_ms) && crdt::is_renewed(self, sibling, wall_ms))
     }
 
-    /// Returns true if a value has expired by `wall_ms` without a renewal, or if only the vector clock is left,
-    /// as after [`drop_expired_values`](crate::gc::drop_expired_values).
-    pub fn has_expired_value(&self, wall_ms: u64) -> bool {
-        let is_expired = |sibling: &Sibling| !sibling.is_tombstone() && !self.is_live(sibling, wall_ms);
-        self.siblings().is_empty() || self.siblings().values().any(is_expired)
+    /// Returns true if the key has expired by `wall_ms`: it has a value, but none is live.
+    pub fn is_expired(&self, wall_ms: u64) -> bool {
+        self.is_deleted(wall_ms) && self.siblings().values().any(|sibling| !sibling.is_tombstone())
+    }
+
+    /// Returns true if the record has seen a write that is not in `seen`, apart from those of `ignored`.
+    pub fn has_writes_beyond(&self, seen: &Seen, ignored: Option<Actor>) -> bool {
+        !seen.descends(self.seen())
+            && self
+                .seen()
+                .without(seen)
+                .actors()
+                .any(|actor| Some(actor) != ignored)
     }
 
     /// Returns the values that are visible at `wall_ms` (Unix milliseconds), in dot order. Omits tombstones,

@@ -150,6 +150,7 @@ pub(crate) fn update(operation: TypedOperation) -> TypedUpdate {
         expires_at_ms: None,
         keeps_expiry: false,
         wall_ms: 0,
+        renewals: crdt::Renewals::Known,
         value_bytes_max: 1 << 20,
         heads: None,
     }

@@ -134,6 +134,7 @@ fn typed(random: &mut XorShift) -> Bytes {
             expires_at_ms: None,
             keeps_expiry: false,
             wall_ms: 0,
+            renewals: crdt::Renewals::Known,
             value_bytes_max: 1 << 20,
             heads: None,
         };

@@ -6,7 +6,7 @@ use dynamo_core::{
     conditional::Preempted,
     mutant,
     types::MemberId,
-    version::{KeyState, WriteId},
+    version::{KeyState, Receipt, WriteId},
 };
 use dynamo_mux::{MuxService, PeerProtocol, StartedRequest, link};
 use dynamo_proto::peer::{
@@ -20,9 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::{
     api::Api,
     cluster::peer_check,
-    deadline::Deadline,
     failure::{Failure, Reason},
-    gossip::policies,
     messages::{
         convert,
         replica::{ballot_from_proto, decode_receipt, encode_receipt, summary_from_proto},
@@ -150,18 +148,6 @@ async fn read(replica: &Arc<LocalReplica>, request: &ReadRequest) -> Result<Read
         );
         return Err(Failure::new(Reason::StaleRing, message));
     }
-    let is_policy_stale = request.bucket_version > 0 && {
-        let deadline = Deadline::after(replica.cluster.peers.call_timeout());
-        // Boxed, so that it does not enlarge the future of every other request.
-        Box::pin(policies::get(
-            replica,
-            key.bucket(),
-            request.bucket_version,
-            deadline,
-        ))
-        .await
-        .is_err()
-    };
     let known = request.known.map(RecordDigest);
     let (ballot, write_id) = (
         request.ballot.map(ballot_from_proto),
@@ -180,6 +166,11 @@ async fn read(replica: &Arc<LocalReplica>, request: &ReadRequest) -> Result<Read
                 response.receipt = encode_receipt(lookup.receipt);
                 response.evicted_age_ms = lookup.evicted_age_ms;
                 response.was_looked_up = lookup.was_looked_up;
+                if let Some((id, retried)) = write_id.zip(lookup.retried) {
+                    let dot = Some(retried.dot);
+                    response.retried_receipt = encode_receipt(Some(Receipt { id, dot }));
+                    response.retried_at_ms = retried.at_ms;
+                }
                 read
             }
             Err(Preempted(round)) => {
@@ -194,7 +185,8 @@ async fn read(replica: &Arc<LocalReplica>, request: &ReadRequest) -> Result<Read
             (response.state, response.suspect) = (read.state.map(|state| state.encode()), read.suspect);
         }
     }
-    response.suspect |= is_policy_stale;
+    // The sender is of an earlier release, and has not widened its quorum.
+    response.suspect |= request.bucket_version > 0;
     Ok(response)
 }
 
@@ -223,7 +215,7 @@ async fn write(
         return Ok(WriteResponse {
             durable: vote.is_ok(),
             promised_round: vote.err().map(|Preempted(round)| round),
-            base_missing: false,
+            ..WriteResponse::default()
         });
     }
     let receipt = decode_receipt(&request.receipt).map_err(|error| {
@@ -241,11 +233,20 @@ async fn write(
         .transpose()
         .map_err(|error| Failure::invalid(error.to_string()))?;
     let replaced = request.replaced.map(summary_from_proto);
+    if let Some(receipt) = receipt.filter(|_| request.may_have_other_attempt) {
+        replica.remember_retry(&key, receipt);
+    }
+    let sent = (request.checks_completeness && hint_for.is_none()).then(|| state.clone());
     let committed = replica
         .apply(&key, state, receipt, replaced, hint_for, request.sync)
         .await?;
+    let is_complete = match sent {
+        Some(sent) if is_primary => Box::pin(replica.is_contained_in(&key, &sent, receipt)).await,
+        _ => false,
+    };
     Ok(WriteResponse {
         durable: committed.durable,
+        is_complete,
         ..WriteResponse::default()
     })
 }

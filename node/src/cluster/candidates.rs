@@ -54,10 +54,15 @@ impl Cluster {
         self.candidates(rings, rings.write_list(key.hash(), replicas))
     }
 
-    /// Returns the replicas that vote on the key's conditional operations: its primaries in each ring that
-    /// receives writes, starting with the base ring.
-    pub(crate) fn voters(&self, rings: &ActiveRings, key: &DataKey) -> Vec<Vec<Candidate>> {
-        let lists = rings.primaries_by_ring(key.hash(), self.bucket(key.bucket()).n);
+    /// Returns the key's first `replicas` primaries in each ring that receives writes, starting with the base
+    /// ring.
+    pub(crate) fn primaries_by_ring(
+        &self,
+        rings: &ActiveRings,
+        key: &DataKey,
+        replicas: u32,
+    ) -> Vec<Vec<Candidate>> {
+        let lists = rings.primaries_by_ring(key.hash(), Some(replicas));
         let candidates = |list: Vec<&Member>| {
             list.into_iter()
                 .map(|member| self.candidate(rings, member))

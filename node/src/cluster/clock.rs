@@ -34,6 +34,37 @@ pub(crate) struct Clock {
     was_wrong: AtomicBool,
 }
 
+/// A reading of the cluster's time, in Unix milliseconds. It is a range until the node has learned that time.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Now {
+    /// The values that expire up to this time have certainly expired.
+    pub(crate) expired_until_ms: u64,
+    latest_ms: u64,
+}
+
+impl Now {
+    pub(crate) fn is_exact(self) -> bool {
+        self.latest_ms <= self.expired_until_ms
+    }
+
+    /// Checks that it is certain which values of `state` have expired.
+    ///
+    /// # Errors
+    /// UNAVAILABLE if the node had not learned the cluster's time, and the answer depends on its own clock.
+    pub(crate) fn check_expiry(self, state: Option<&KeyState>) -> Result<(), Failure> {
+        let mut siblings = state.into_iter().flat_map(|state| state.siblings().values());
+        if siblings
+            .any(|sibling| sibling.is_expired(self.latest_ms) && !sibling.is_expired(self.expired_until_ms))
+        {
+            return Err(not_ready(
+                "it cannot tell whether the value has expired, because too few members have confirmed its clock \
+                 since it started (start the missing members, or check NTP)",
+            ));
+        }
+        Ok(())
+    }
+}
+
 impl Clock {
     /// Returns the time for new timestamps, in Unix milliseconds.
     pub(crate) fn now_ms(&self) -> u64 {
@@ -63,27 +94,20 @@ impl Clock {
         self.read(ClusterClock::expired_until_ms)
     }
 
-    /// Checks that this node can tell which values of `state` have expired.
-    ///
-    /// # Errors
-    /// UNAVAILABLE if the node has not learned the cluster's time, and the answer depends on its own clock.
-    pub(crate) fn check_expiry(&self, state: Option<&KeyState>) -> Result<(), Failure> {
-        let siblings = state.into_iter().flat_map(|state| state.siblings().values());
-        let mut expiring = siblings
-            .filter(|sibling| sibling.expires_at_ms.is_some())
-            .peekable();
-        if expiring.peek().is_none() || self.is_known() {
-            return Ok(());
-        }
-        let latest_ms = self.read(ClusterClock::trusted_now_ms).unwrap_or(u64::MAX);
-        let certain_ms = self.expired_until_ms();
-        if expiring.any(|sibling| sibling.is_expired(latest_ms) && !sibling.is_expired(certain_ms)) {
-            return Err(not_ready(
-                "it cannot tell whether the value has expired, because too few members have confirmed its clock \
-                 since it started (start the missing members, or check NTP)",
-            ));
-        }
-        Ok(())
+    /// Returns the time against which one request judges all expiries.
+    pub(crate) fn now(&self) -> Now {
+        self.read(|state, local| {
+            let expired_until_ms = state.expired_until_ms(local);
+            let latest_ms = if state.is_known() {
+                expired_until_ms
+            } else {
+                state.trusted_now_ms(local).unwrap_or(u64::MAX)
+            };
+            Now {
+                expired_until_ms,
+                latest_ms,
+            }
+        })
     }
 
     pub(crate) fn is_known(&self) -> bool {

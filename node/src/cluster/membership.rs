@@ -490,7 +490,6 @@ impl Membership {
             address: entry.peer_address.as_str().into(),
             generation: entry.incarnation.generation,
             header: Arc::new(state.header(member.as_str())?),
-            bucket_version: 0,
         };
         state
             .view

@@ -161,6 +161,22 @@ impl Cluster {
         2 * unreachable > members.saturating_sub(1)
     }
 
+    /// Returns true if a member or a linked region is unreachable.
+    pub(crate) fn is_any_absent(&self, rings: &ActiveRings) -> bool {
+        let mut others = rings.layouts().members().filter(|member| *member != rings.me());
+        let is_down = |name| {
+            self.regions
+                .link(name)
+                .is_none_or(|link| link.profile_if_up().is_none())
+        };
+        let roster = self.membership.roster.get();
+        others.any(|member| !self.peers.is_reachable(member))
+            || roster
+                .iter()
+                .flat_map(|roster| roster.linked())
+                .any(|(name, _)| is_down(name))
+    }
+
     /// Returns a member's client address, and the IP address of its host, as far as they are known.
     pub(crate) fn client_address(&self, member: &MemberId) -> Option<(String, Option<IpAddr>)> {
         let entry = self.membership.entry(member)?;

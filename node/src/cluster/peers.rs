@@ -291,6 +291,15 @@ impl Peers {
             .await
     }
 
+    pub(crate) async fn hand_off(
+        &self,
+        to: &Destination,
+        request: peer::HandOffRequest,
+    ) -> Result<peer::HandOffResponse, CallError> {
+        self.bulk_call(to, |mut client| async move { client.hand_off(request).await })
+            .await
+    }
+
     pub(crate) async fn gc(
         &self,
         to: &Destination,
@@ -581,8 +590,6 @@ pub(crate) struct Destination {
     pub(crate) generation: u32,
     /// The header of every message to this member.
     pub(crate) header: Arc<Header>,
-    /// The version of the bucket's policy that the member needs to serve a replica read, or 0 for any.
-    pub(crate) bucket_version: u64,
 }
 
 impl Destination {

@@ -24,6 +24,10 @@ pub struct BackgroundConfig {
     /// minute only in tests.
     #[serde(alias = "reapGraceMs", rename(serialize = "reapGraceMs"))]
     pub gc_grace_ms: u64,
+    /// Milliseconds for which garbage collection waits for a member that was declared dead, so that its
+    /// writes are kept if it returns, 1000..=31536000000. A member that has been isolated for this long
+    /// rejects writes.
+    pub dead_member_wait_ms: u64,
     /// Number of entries (actors) in a key's version vector above which the entries of actors that no longer
     /// write are pruned, 4..=10000.
     pub actors_max: usize,
@@ -54,6 +58,7 @@ impl Default for BackgroundConfig {
             exchange_interval_ms: 60_000,
             gc_interval_ms: 300_000,
             gc_grace_ms: 600_000,
+            dead_member_wait_ms: 7 * DAY_MS,
             actors_max: 50,
             recovery_delay_ms: super::REQUEST_TIMEOUT_MS_MAX,
             scrub_interval_ms: 7 * DAY_MS,
@@ -99,6 +104,12 @@ impl BackgroundConfig {
         );
         check_range("background.gcIntervalMs", self.gc_interval_ms, 10, DAY_MS);
         check_range("background.gcGraceMs", self.gc_grace_ms, 100, 30 * DAY_MS);
+        check_range(
+            "background.deadMemberWaitMs",
+            self.dead_member_wait_ms,
+            1000,
+            365 * DAY_MS,
+        );
         check_range("background.actorsMax", self.actors_max as u64, 4, 10_000);
         check_range("background.recoveryDelayMs", self.recovery_delay_ms, 0, 600_000);
         check_range(

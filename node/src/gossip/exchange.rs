@@ -162,8 +162,7 @@ pub(crate) async fn exchange(
             }
             // Covers a policy that lost against a concurrent change, or was relayed by an older release.
             if let Some(encoded) = response.pending_policies.clone() {
-                Box::pin(replica.adopt_former_policies(encoded, |known, policy| !known.contains(policy)))
-                    .await;
+                Box::pin(replica.adopt_pending_policies(encoded)).await;
             }
             Some(response)
         }

@@ -9,6 +9,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use dynamo_core::{
     bucket::{BucketPolicy, PolicyError, former::FormerPolicies, limits::BucketLimits},
     membership::DeltaRequest,
+    mutant,
     regions::Roster,
     types::MemberId,
 };
@@ -50,7 +51,7 @@ pub(crate) async fn set(
 ) -> Result<(BucketPolicy, BTreeSet<MemberId>), Failure> {
     let membership = &replica.cluster.membership;
     if condition != PolicyCondition::IfAbsent {
-        replica.prepare_policy_change(&policy).await;
+        prepare(replica, &policy).await;
     }
     let store = async || {
         let old_policies = replica.cluster.membership.buckets();
@@ -92,6 +93,15 @@ pub(crate) async fn set(
     Ok((set, unreachable))
 }
 
+/// Makes the reads of all reachable members overlap the writes under `new`, before any member writes under
+/// it.
+async fn prepare(replica: &Arc<LocalReplica>, new: &BucketPolicy) {
+    if replica.prepare_policy_change(new).await {
+        mutant!("PolicyTakesEffectAtOnce", return);
+        announce(replica).await;
+    }
+}
+
 /// Deletes a bucket's policy on all members, and purges its tombstone if possible, so that it no longer
 /// counts towards the policy limit. Returns whether the bucket had a policy, and the unreachable members.
 /// The bucket keeps its limits unless `removes_limits` is set.
@@ -103,9 +113,7 @@ pub(crate) async fn delete(
     bucket: &str,
     removes_limits: bool,
 ) -> Result<(bool, BTreeSet<MemberId>), Failure> {
-    replica
-        .prepare_policy_change(&BucketPolicy::default_for(bucket))
-        .await;
+    prepare(replica, &BucketPolicy::default_for(bucket)).await;
     let old_policies = replica.cluster.membership.buckets();
     let existed = replica
         .cluster
@@ -323,6 +331,7 @@ async fn push_to(replica: &Arc<LocalReplica>, member: &MemberId) -> Option<Gossi
         delta: Some(replica.with_former_policies(delta_to_proto(&delta))),
         digest: Some(digest_to_proto(&digest)),
         restore_version: replica.restore.gossip_version(),
+        pending_policies: replica.pending_policies().map(|policies| policies.encode()),
         ..GossipRequest::default()
     };
     let target = GossipTarget::Member(member.clone());

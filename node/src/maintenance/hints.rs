@@ -28,7 +28,11 @@ const PAGE: ScanLimit = ScanLimit {
 pub(crate) async fn deliver(maintenance: &Maintenance) -> bool {
     let Some(rings) = maintenance.cluster.rings.active() else {
         mutant!("RemovedMemberKeepsHints", return true);
-        if !maintenance.replica.records.hints.is_empty() && is_unlisted(&maintenance.cluster.membership) {
+        let replica = &maintenance.replica;
+        if !replica.records.hints.is_empty()
+            && is_unlisted(&replica.cluster.membership)
+            && !replica.dead.is_handing_off()
+        {
             // Tombstone garbage collection does not consult a node outside the ring. If the node rejoined,
             // its hints would resurrect deleted keys.
             tracing::warn!("no ring lists this node; discarding its hints");

@@ -22,6 +22,7 @@
 //!   cloned volumes  compares the data of cloned volumes             once they have formed a new cluster
 //!   gc              removes tombstones, truncates version vectors   each partition once per interval,
 //!                                                                   if all members agree
+//!   dead members    hands off a returned dead member's records      once it learns of its removal
 //!   backup, salvage                                                 on an administrator's request
 //! ```
 //!
@@ -79,6 +80,7 @@ mod corruption;
 mod clock_check;
 mod cloned_volumes;
 
+pub(crate) mod dead_members;
 pub(crate) mod disk_space;
 
 mod gossip;
@@ -162,7 +164,12 @@ pub(crate) fn start(maintenance: &Arc<Maintenance>, coordinator: &Arc<Coordinato
     let concurrent_pulls = coordinator.memory.budget.concurrent_pulls();
     tasks.spawn_loop("recovery", recovery_loop(shared(), concurrent_pulls));
     tasks.spawn_loop("anti-entropy", anti_entropy_loop(shared()));
-    // This task returns after it has requested a restart.
+    // These tasks return after they have requested a restart.
+    let replica = Arc::clone(&maintenance.replica);
+    tasks.spawn_finite(
+        "handoff after removal",
+        dead_members::hand_off_after_removal(replica),
+    );
     tasks.spawn_finite("ring transition", transition::step_loop(shared()));
     for _ in 0..concurrent_pulls {
         tasks.spawn_loop("partition transfer", transition::pull_gained_partitions(shared()));

@@ -118,6 +118,7 @@ async fn repair(coordinator: &Arc<Coordinator>, key: DataKey) {
         quorum,
         read_repair: policy.read_repair,
         fanout: ReadFanout::All,
+        now: coordinator.cluster.clock.now(),
     };
     let deadline = Deadline::after(coordinator.cluster.peers.call_timeout());
     if let Err(failure) = get::read_quorum(coordinator, &rings, query, deadline).await {

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use dynamo_core::{
     bucket::{BucketPolicy, Conflict, NO_EXPIRY_MS},
-    crdt::{self, DataType, OperationError, TypedOperation},
+    crdt::{self, DataType, OperationError, Renewals, TypedOperation},
     quorum::{Quorum, QuorumOverrides},
     retry::Attempt,
     types::OpId,
@@ -43,6 +43,16 @@ pub(crate) struct Command {
     pub(crate) bucket_version: u64,
     /// If true, the reply includes the CRDT value after the write.
     pub(crate) returns_value: bool,
+    /// Set for an unconditional CRDT update, before it is applied.
+    pub(crate) base: UpdateBase,
+}
+
+/// The coordinator's knowledge of the value that a CRDT update starts from.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct UpdateBase {
+    /// The time against which expiries are judged, in Unix milliseconds. `None` stands for the current time.
+    pub(crate) as_of_ms: Option<u64>,
+    pub(crate) renewals: Renewals,
     /// The conditional writes of the key that are known to have taken effect.
     pub(crate) chosen: Seen,
 }
@@ -368,7 +378,7 @@ fn put_command(
         quorum: convert::quorum(&rules.quorum, &overrides)?,
         bucket_version: policy.version,
         returns_value: false,
-        chosen: Seen::new(),
+        base: UpdateBase::default(),
         key,
     })
 }
@@ -408,7 +418,7 @@ fn delete_command(
         quorum: convert::quorum(&rules.quorum, &overrides)?,
         bucket_version: policy.version,
         returns_value: false,
-        chosen: Seen::new(),
+        base: UpdateBase::default(),
         key,
     })
 }
@@ -468,7 +478,7 @@ fn update_command(
         quorum: convert::quorum(&rules.quorum, &overrides)?,
         bucket_version: policy.version,
         returns_value: update.return_value,
-        chosen: Seen::new(),
+        base: UpdateBase::default(),
         key,
     })
 }

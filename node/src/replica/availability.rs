@@ -2,7 +2,7 @@
 //! members' status reports.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     time::{Duration, SystemTime},
 };
 
@@ -50,8 +50,7 @@ impl LocalReplica {
             });
             (member.clone(), report)
         });
-        let mut reports: BTreeMap<_, _> = report.collect();
-        self.add_buckets_blocked_by_recovery(rings, &mut reports);
+        let reports: BTreeMap<_, _> = report.collect();
         let mut availability = self.evaluate_availability(rings, &reports);
         if self.check_region_complete().is_err() {
             // The counts describe only the members, because they decide whether a member may restart.
@@ -122,40 +121,39 @@ impl LocalReplica {
         rings: &ActiveRings,
         reports: &BTreeMap<MemberId, Option<MemberReport>>,
     ) -> Availability {
-        let blocked = reports
-            .values()
-            .flatten()
-            .flat_map(|report| report.blocked_buckets.keys());
-        let needs = self.quorum_needs(rings, &blocked.collect());
-        availability::evaluate(rings.layouts(), &needs, reports, format_time)
+        availability::evaluate(rings.layouts(), &self.quorum_needs(rings), reports, format_time)
     }
 
-    /// Returns the quorum requirements of all buckets. Buckets with the same quorum share one entry,
-    /// except the `blocked` buckets.
-    fn quorum_needs(&self, rings: &ActiveRings, blocked: &BTreeSet<&String>) -> Vec<QuorumNeeds> {
-        let quorum = |policy: &BucketPolicy| rings.quorum_of(policy).ok();
+    /// Returns the quorum requirements of all buckets. Buckets with the same quorums share one entry.
+    fn quorum_needs(&self, rings: &ActiveRings) -> Vec<QuorumNeeds> {
         let mut quorum_needs = vec![QuorumNeeds {
             buckets: Vec::new(),
-            quorum: quorum(&BucketPolicy::default_for("")),
+            quorum: rings.quorum_of(&BucketPolicy::default_for("")).ok(),
+            widened: None,
         }];
-        for policy in self.cluster.membership.buckets() {
-            if blocked.contains(&policy.name) {
-                continue;
-            }
-            let quorum = quorum(&policy);
-            match quorum_needs.iter().position(|existing| existing.quorum == quorum) {
+        let mut names = self.buckets_with_former_policies();
+        names.extend(
+            self.cluster
+                .membership
+                .buckets()
+                .into_iter()
+                .map(|policy| policy.name),
+        );
+        for name in names {
+            let quorum = rings.quorum_of(&self.cluster.bucket(&name)).ok();
+            let widened = quorum.map(|quorum| self.widen(rings, &name, quorum));
+            let widened = widened.filter(|widened| Some(*widened) != quorum);
+            let is_same = |existing: &QuorumNeeds| (existing.quorum, existing.widened) == (quorum, widened);
+            match quorum_needs.iter().position(is_same) {
                 Some(0) => {}
-                Some(existing) => quorum_needs[existing].buckets.push(policy.name),
+                Some(existing) => quorum_needs[existing].buckets.push(name),
                 None => quorum_needs.push(QuorumNeeds {
-                    buckets: vec![policy.name],
+                    buckets: vec![name],
                     quorum,
+                    widened,
                 }),
             }
         }
-        quorum_needs.extend(blocked.iter().copied().map(|name| QuorumNeeds {
-            buckets: vec![name.clone()],
-            quorum: quorum(&self.cluster.bucket(name)),
-        }));
         quorum_needs
     }
 
@@ -216,11 +214,6 @@ fn report_from_status(status: &StatusResponse, hash: u64, partitions: u32) -> Me
             PartitionSet::all(partitions)
         },
         stuck: PartitionSet::from_bytes(&data.stuck),
-        blocked_buckets: data
-            .blocked_buckets
-            .iter()
-            .map(|bucket| (bucket.name.clone(), PartitionSet::from_bytes(&bucket.partitions)))
-            .collect(),
         // A rolled-back member lists itself with its snapshot timestamp.
         rolled_back_to_ms: data
             .last_compared

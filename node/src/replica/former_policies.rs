@@ -1,15 +1,11 @@
-//! Keeps reads consistent after a bucket's replica counts (N, R, W) change. Until anti-entropy has compared a
-//! local partition with the primaries that accepted writes under the former counts, the replica fetches each
-//! requested key from those primaries.
-//!
-//! Coordinators send their policy version with these reads, so that a replica that has not received the
-//! change fetches it first. R + W > N therefore holds from the first read on. The rule is in
-//! [`dynamo_core::bucket::former`].
+//! Keeps reads fresh while a bucket's N or W changes. Until anti-entropy has finished on every member,
+//! coordinators [widen](LocalReplica::widen) their read quorums. [`dynamo_core::bucket::former`] tracks the
+//! policies.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     sync::{
-        Arc, OnceLock,
+        OnceLock,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
 };
@@ -17,27 +13,16 @@ use std::{
 use bytes::Bytes;
 use dynamo_clock as clock;
 use dynamo_core::{
-    availability::{MemberReport, PartitionSet},
-    bucket::{
-        BucketPolicy,
-        former::{FormerPolicies, can_serve_reads},
-    },
+    bucket::{BucketPolicy, former::FormerPolicies},
+    coordinator::Candidate,
     mutant,
     quorum::Quorum,
-    types::{KeyHash, MemberId, PartitionId},
-    version::KeyState,
 };
-use dynamo_proto::peer::{FetchKey, FetchRequest, GossipDelta, fetched::Result as FetchResult};
+use dynamo_proto::peer::GossipDelta;
 use dynamo_storage::{Batch, DataKey, KeySpace, Store, format};
-use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
-use tokio::time::timeout;
 
-use crate::{
-    cluster::{ActiveRings, peers::Destination},
-    failure::Failure,
-    replica::LocalReplica,
-};
+use crate::{cluster::ActiveRings, replica::LocalReplica};
 
 /// Metadata key of the replaced bucket policies whose N, R and W still affect reads. Older releases ignore
 /// it.
@@ -54,16 +39,6 @@ pub(super) struct FormerPolicyState {
     has_any: AtomicBool,
 }
 
-/// Describes the writes that a local replica may have missed before its bucket's N, R or W was changed.
-struct PossibleGap {
-    /// The quorum of each replaced bucket policy, with the preference list positions of the primaries whose
-    /// writes this node already has.
-    former: Vec<(Quorum, BTreeSet<usize>)>,
-    /// The other reachable primaries that may have writes that the local replica missed under a replaced
-    /// bucket policy, with their preference list positions.
-    others: Vec<(usize, MemberId)>,
-}
-
 fn load_policies(store: &dyn Store, ended_ms: u64) -> Result<FormerPolicies, String> {
     let value = store
         .get(KeySpace::Meta, METADATA_KEY)
@@ -76,17 +51,6 @@ fn load_policies(store: &dyn Store, ended_ms: u64) -> Result<FormerPolicies, Str
     });
     let payload = checked.map_err(|error| error.to_string())?.payload;
     FormerPolicies::decode(payload, ended_ms).map_err(|error| error.to_string())
-}
-
-/// Relaxes a former quorum just enough that the primaries that are not declared dead can cover it. Returns
-/// `None` if all its primaries are dead.
-fn quorum_of_survivors(rings: &ActiveRings, partition: PartitionId, quorum: Quorum) -> Option<Quorum> {
-    let primaries = rings.primaries_of(partition).take(quorum.n as usize);
-    let dead_count = primaries
-        .filter(|member| rings.layouts().dead().contains(*member))
-        .count() as u32;
-    let w = quorum.w.max(dead_count + 1);
-    (w <= quorum.n).then_some(Quorum { w, ..quorum })
 }
 
 impl FormerPolicyState {
@@ -116,9 +80,54 @@ impl LocalReplica {
         former.has_any.load(Relaxed).then_some(policies)
     }
 
-    /// Returns true if the replaced policy of any bucket still affects reads.
-    pub(super) fn has_former_policies(&self) -> bool {
-        self.former().is_some()
+    /// Returns the quorums of the bucket's other policies whose writes a read with `current` could miss.
+    fn missed_quorums(&self, rings: &ActiveRings, bucket: &str, current: &Quorum) -> Vec<Quorum> {
+        mutant!("FormerReplicasForgotten", return Vec::new());
+        let Some(policies) = self.former() else {
+            return Vec::new();
+        };
+        let policies = policies.lock();
+        let quorums = policies
+            .for_bucket(bucket)
+            .filter_map(|former| rings.quorum_of(&former.policy).ok());
+        quorums.filter(|former| !current.overlaps(former)).collect()
+    }
+
+    /// Returns the quorum that a read of `bucket` must use instead of `quorum`.
+    pub(crate) fn widen(&self, rings: &ActiveRings, bucket: &str, quorum: Quorum) -> Quorum {
+        let missed = self.missed_quorums(rings, bucket, &quorum);
+        missed
+            .iter()
+            .fold(quorum, |quorum, former| quorum.widened(former))
+    }
+
+    /// Returns true if the bucket's own read quorum can miss writes.
+    pub(crate) fn is_widened(&self, rings: &ActiveRings, bucket: &str) -> bool {
+        let current = self
+            .former()
+            .and_then(|_| rings.quorum_of(&self.cluster.bucket(bucket)).ok());
+        current.is_some_and(|current| !self.missed_quorums(rings, bucket, &current).is_empty())
+    }
+
+    /// Returns the lists of primaries in each of which a conditional operation needs a majority: one for each
+    /// ring that receives writes, starting with the base ring, under `current` and then under each N that it
+    /// could miss.
+    pub(crate) fn voters(&self, rings: &ActiveRings, key: &DataKey, current: &Quorum) -> Vec<Vec<Candidate>> {
+        let missed = self.missed_quorums(rings, key.bucket(), current);
+        let others: BTreeSet<u32> = missed
+            .iter()
+            .map(|former| former.n)
+            .filter(|n| *n != current.n)
+            .collect();
+        let lists = |n| self.cluster.primaries_by_ring(rings, key, n);
+        std::iter::once(current.n).chain(others).flat_map(lists).collect()
+    }
+
+    pub(super) fn buckets_with_former_policies(&self) -> BTreeSet<String> {
+        let names = |policies: &Mutex<FormerPolicies>| {
+            policies.lock().all().map(|policy| policy.name.clone()).collect()
+        };
+        self.former().map(names).unwrap_or_default()
     }
 
     /// Returns true if a current or replaced policy of any bucket has fewer replicas than the ring.
@@ -148,71 +157,11 @@ impl LocalReplica {
         !self.has_lower_n() && write_quorums.all(|w| w >= 2)
     }
 
-    /// Returns true if a replaced policy of `bucket` has fewer than `replicas` replicas.
-    pub(crate) fn has_lower_former_n(&self, bucket: &str, replicas: usize) -> bool {
-        self.former().is_some_and(|policies| {
-            policies
-                .lock()
-                .for_bucket(bucket)
-                .any(|former| former.policy.n.is_some_and(|n| (n as usize) < replicas))
-        })
-    }
-
     /// Returns the lowest W of the replaced policies whose writes may not be on all primaries yet.
     pub(crate) fn lowest_former_w(&self, rings: &ActiveRings) -> Option<u32> {
         let policies = self.pending_policies()?;
         let quorums = policies.all().filter_map(|policy| rings.quorum_of(policy).ok());
         quorums.map(|quorum| quorum.w).min()
-    }
-
-    /// Returns the number of primaries that a listing may scan, and the number that it must scan to overlap
-    /// the writes under `policy` and under the bucket's replaced policies.
-    ///
-    /// # Errors
-    /// If `policy` does not fit the ring.
-    pub(crate) fn listing_quorum(
-        &self,
-        rings: &ActiveRings,
-        policy: &BucketPolicy,
-    ) -> Result<(u32, u32), Failure> {
-        let current = rings.quorum_of(policy)?;
-        let (mut n, mut w) = (current.n, current.w);
-        if let Some(policies) = self.former() {
-            let policies = policies.lock();
-            for former in policies.for_bucket(&policy.name) {
-                if let Ok(former) = rings.quorum_of(&former.policy)
-                    && !current.overlaps(&former)
-                {
-                    (n, w) = (n.max(former.n), w.min(former.w));
-                }
-            }
-        }
-        Ok((n, Quorum { n, w, ..current }.not_found_quorum()))
-    }
-
-    /// Returns the destination for a quorum read of `key` from `member`. If the bucket's quorum does not
-    /// overlap a former quorum, the read requires the current policy, without which `member` would not fetch
-    /// missed writes.
-    pub(crate) fn read_destination(
-        &self,
-        rings: &ActiveRings,
-        member: &MemberId,
-        key: &DataKey,
-    ) -> Option<Destination> {
-        let mut to = rings.stamp_header(self.cluster.membership.destination(member)?);
-        if let Some(policies) = self.former() {
-            let policy = self.cluster.bucket(key.bucket());
-            if let Ok(current) = rings.quorum_of(&policy)
-                && policies
-                    .lock()
-                    .for_bucket(key.bucket())
-                    .filter_map(|former| rings.quorum_of(&former.policy).ok())
-                    .any(|former| !current.overlaps(&former))
-            {
-                to.bucket_version = policy.version;
-            }
-        }
-        Some(to)
     }
 
     /// Returns the monotonic time by which all requests under a policy that is replaced now will have ended.
@@ -223,18 +172,29 @@ impl LocalReplica {
     /// Records the replica counts that `new` is about to replace, so that no read, gossip message or restart
     /// has the new quorum without the former quorum. If the change fails, the entry does not affect reads,
     /// because a quorum overlaps itself.
-    pub(crate) async fn prepare_policy_change(&self, new: &BucketPolicy) {
+    ///
+    /// If reads under the current policy can miss writes under `new`, also records `new`, and returns true.
+    pub(crate) async fn prepare_policy_change(&self, new: &BucketPolicy) -> bool {
         let old = BucketPolicy {
             version: 1,
             ..self.cluster.bucket(&new.name)
         };
         // An invalid bucket name would make the stored list undecodable.
-        if old.check().is_ok() {
-            self.update_former_policies(|policies| {
-                policies.record_replacement(&old, new, self.drain_deadline_ms())
-            })
-            .await;
+        if old.check().is_err() {
+            return false;
         }
+        let is_missed = self.cluster.rings.active().is_some_and(|rings| {
+            let quorums = rings.quorum_of(&old).ok().zip(rings.quorum_of(new).ok());
+            quorums.is_some_and(|(old, new)| !old.overlaps(&new))
+        });
+        let record = |policies: &mut FormerPolicies| {
+            if is_missed {
+                policies.insert(new, self.drain_deadline_ms());
+            }
+            policies.record_replacement(&old, new, self.drain_deadline_ms())
+        };
+        self.update_former_policies(record).await;
+        is_missed
     }
 
     /// Records the replica counts of the policies that were changed or deleted since `old_policies`, a result
@@ -294,6 +254,12 @@ impl LocalReplica {
         self.update_former_policies(adopt).await;
     }
 
+    /// Adopts the policies for which a peer awaits anti-entropy.
+    pub(crate) async fn adopt_pending_policies(&self, encoded: Bytes) {
+        self.adopt_former_policies(encoded, |known, policy| !known.contains(policy))
+            .await;
+    }
+
     /// Applies `change`, and persists the policies if it returns true.
     async fn update_former_policies(&self, change: impl FnOnce(&mut FormerPolicies) -> bool) {
         self.former();
@@ -319,238 +285,6 @@ impl LocalReplica {
         if let Some(error) = error {
             tracing::warn!(%error, "failed to persist the former bucket policies");
         }
-    }
-
-    /// Returns true if the local replica of `key` may lack writes that were made before its bucket's N, R or
-    /// W was changed.
-    pub(super) fn may_lack_writes(&self, key: &DataKey) -> bool {
-        let has_gap = |rings: Arc<ActiveRings>| self.possible_gap(&rings, key).is_some();
-        self.has_former_policies() && self.cluster.rings.active().is_some_and(has_gap)
-    }
-
-    /// Fetches the writes to `key` that the local replica may have missed before its bucket's N, R or W was
-    /// changed. Returns false if too few of the relevant primaries respond.
-    pub(super) async fn fetch_missed_writes(&self, key: &DataKey) -> bool {
-        mutant!("FormerReplicasForgotten", return true);
-        let Some(rings) = self.cluster.rings.active() else {
-            return true;
-        };
-        let Some(PossibleGap { mut former, others }) = self.possible_gap(&rings, key) else {
-            return true;
-        };
-        let fetch = |(position, member): (usize, MemberId)| {
-            let rings = &rings;
-            async move { self.fetch_from(rings, key, &member).await.then_some(position) }
-        };
-        let mut fetches: FuturesUnordered<_> = others.into_iter().map(fetch).collect();
-        while let Some(result) = fetches.next().await {
-            let Some(position) = result else { continue };
-            for (_, synced) in &mut former {
-                synced.insert(position);
-            }
-            if former.iter().all(|(quorum, synced)| quorum.is_covered_by(synced)) {
-                return true;
-            }
-        }
-        false
-    }
-
-    /// Returns the earlier quorums under which the local replica may have missed writes to `key`, and the
-    /// primaries to fetch them from. Returns `None` if no change of the bucket's N, R or W affects the
-    /// replica.
-    fn possible_gap(&self, rings: &ActiveRings, key: &DataKey) -> Option<PossibleGap> {
-        self.partition_gap(rings, key.bucket(), rings.partition_of(key))
-    }
-
-    /// Returns the partitions, by bucket, in which too few primaries are reachable to fetch missed writes.
-    pub(crate) fn blocked_buckets(&self, rings: &ActiveRings) -> Vec<(String, PartitionSet)> {
-        let Some(pending) = self.pending_policies() else {
-            return Vec::new();
-        };
-        let is_down = |member: &MemberId| member != rings.me() && !self.cluster.peers.is_reachable(member);
-        let degraded: Vec<_> = (0..rings.placement().ring().partitions())
-            .map(PartitionId)
-            .filter(|partition| rings.is_primary_in_any_ring(*partition))
-            .filter(|partition| rings.primaries_of(*partition).any(is_down))
-            .collect();
-        let is_blocked = |PossibleGap { former, others }: PossibleGap| {
-            former.into_iter().any(|(quorum, mut synced)| {
-                synced.extend(others.iter().map(|(position, _)| *position));
-                !quorum.is_covered_by(&synced)
-            })
-        };
-        let names: BTreeSet<&str> = pending.all().map(|policy| policy.name.as_str()).collect();
-        let mut blocked = Vec::new();
-        for name in names {
-            let partitions: PartitionSet = degraded
-                .iter()
-                .copied()
-                .filter(|partition| {
-                    self.partition_gap(rings, name, *partition)
-                        .is_some_and(is_blocked)
-                })
-                .collect();
-            if !partitions.is_empty() {
-                blocked.push((name.to_owned(), partitions));
-            }
-        }
-        blocked
-    }
-
-    /// Marks the buckets as blocked whose missed writes must be fetched from a recovering primary, which the
-    /// other members cannot report. Pessimistic: a member may have synchronized before the data was lost.
-    pub(super) fn add_buckets_blocked_by_recovery(
-        &self,
-        rings: &ActiveRings,
-        reports: &mut BTreeMap<MemberId, Option<MemberReport>>,
-    ) {
-        let Some(policies) = self.former().map(|policies| policies.lock().clone()) else {
-            return;
-        };
-        let partitions = (0..rings.placement().ring().partitions()).map(PartitionId);
-        for policy in policies.all() {
-            let current = rings.quorum_of(&self.cluster.bucket(&policy.name));
-            let (Ok(current), Ok(former)) = (current, rings.quorum_of(policy)) else {
-                continue;
-            };
-            if current.overlaps(&former) {
-                continue;
-            }
-            let is_blocked = |partition: &PartitionId| {
-                let (mut sources, mut has_recovering) = (BTreeSet::new(), false);
-                for (position, member) in rings.primaries_of(*partition).take(former.n as usize).enumerate() {
-                    let Some(Some(report)) = reports.get(member) else {
-                        continue;
-                    };
-                    if report.unreadable.contains(*partition)
-                        && !report.is_damaged()
-                        && !report.is_restoring()
-                    {
-                        has_recovering = true;
-                    } else {
-                        sources.insert(position);
-                    }
-                }
-                has_recovering
-                    && quorum_of_survivors(rings, *partition, former)
-                        .is_some_and(|quorum| !quorum.is_covered_by(&sources))
-            };
-            let blocked: PartitionSet = partitions.clone().filter(is_blocked).collect();
-            if blocked.is_empty() {
-                continue;
-            }
-            for report in reports.values_mut().flatten() {
-                let reported = report.blocked_buckets.entry(policy.name.clone()).or_default();
-                *reported = partitions
-                    .clone()
-                    .filter(|partition| reported.contains(*partition) || blocked.contains(*partition))
-                    .collect();
-            }
-        }
-    }
-
-    /// Like [`Self::possible_gap`], for all of a bucket's keys in a base ring partition.
-    fn partition_gap(
-        &self,
-        rings: &ActiveRings,
-        bucket: &str,
-        partition: PartitionId,
-    ) -> Option<PossibleGap> {
-        let policies = self.former()?;
-        policies.lock().for_bucket(bucket).next()?;
-        let current_quorum = rings.quorum_of(&self.cluster.bucket(bucket)).ok()?;
-        let primaries: Vec<&MemberId> = rings.primaries_of(partition).collect();
-        let hash = KeyHash(*rings.placement().ring().range(partition).start());
-        let slots = rings.layouts().slots(hash, current_quorum.n);
-        if !slots.iter().any(|slot| slot.members.contains(rings.me())) {
-            // This node is not among the bucket's first N primaries in any ring, so reads do not rely on it.
-            return None;
-        }
-        let dead = rings.layouts().dead();
-        let gap_for = |policy, ended_ms| {
-            let quorum = rings.quorum_of(policy).ok()?;
-            let is_synced = |member: &MemberId| {
-                let last_ms = self.with_schedule(|schedule| schedule.last_ms(partition, member));
-                member == rings.me() || last_ms >= Some(ended_ms)
-            };
-            let synced = primaries
-                .iter()
-                .enumerate()
-                .filter(|(_, member)| is_synced(member));
-            let mut synced: BTreeSet<usize> = synced.map(|(position, _)| position).collect();
-            if can_serve_reads(&current_quorum, &quorum, &synced) {
-                return None;
-            }
-            synced.retain(|position| !dead.contains(primaries[*position]));
-            let quorum = quorum_of_survivors(rings, partition, quorum)?;
-            (!quorum.is_covered_by(&synced)).then_some((quorum, synced))
-        };
-        let former: Vec<_> = {
-            let policies = policies.lock();
-            let former = policies.for_bucket(bucket);
-            former
-                .filter_map(|former| gap_for(&former.policy, former.ended_ms))
-                .collect()
-        };
-        let n_max = former.iter().map(|(quorum, _)| quorum.n as usize).max()?;
-        let others = primaries.into_iter().enumerate().take(n_max);
-        let others = others.filter(|(_, member)| {
-            *member != rings.me() && !dead.contains(*member) && self.cluster.peers.is_reachable(member)
-        });
-        Some(PossibleGap {
-            former,
-            others: others
-                .map(|(position, member)| (position, member.clone()))
-                .collect(),
-        })
-    }
-
-    /// Fetches another primary's own record of `key` and merges it. Returns false if that fails or the
-    /// primary is suspect.
-    async fn fetch_from(&self, rings: &ActiveRings, key: &DataKey, member: &MemberId) -> bool {
-        let Some(to) = self
-            .cluster
-            .membership
-            .destination(member)
-            .map(|to| rings.stamp_header(to))
-        else {
-            return false;
-        };
-        let request = FetchRequest {
-            header: Some(to.header()),
-            keys: vec![FetchKey {
-                position: key.as_bytes().clone(),
-                ..FetchKey::default()
-            }],
-        };
-        let Ok(Ok(mut response)) = timeout(
-            self.cluster.peers.call_timeout(),
-            self.cluster.peers.fetch(&to, request),
-        )
-        .await
-        else {
-            return false;
-        };
-        let merged = match response.fetched.pop().and_then(|fetched| fetched.result) {
-            Some(FetchResult::State(state)) => self.merge_fetched(key, state).await,
-            Some(FetchResult::Gone(_) | FetchResult::NoNews(_)) => true,
-            None => false,
-        };
-        merged && !response.suspect
-    }
-
-    /// Merges a fetched record into the local record. Returns false if that fails.
-    async fn merge_fetched(&self, key: &DataKey, state: Bytes) -> bool {
-        let (Ok(state), Ok(local)) = (KeyState::decode(state), self.records.load(key).await) else {
-            return false;
-        };
-        // A missing record reads the same as a tombstone. Do not copy the tombstone, which may be about to be
-        // garbage-collected.
-        let is_redundant = local.is_none() && state.is_collectable(self.cluster.clock.expired_until_ms());
-        if is_redundant || local.as_ref() == Some(&state) {
-            return true;
-        }
-        self.records.merge(key.clone(), state, false).await.is_ok()
     }
 
     /// Returns the monotonic time since which anti-entropy has compared every local partition with all its

@@ -9,6 +9,7 @@ mod bucket_sizes;
 pub(crate) mod cloned_volumes;
 mod corrupt_records;
 mod data_gaps;
+mod dead_members;
 mod disk;
 mod failed_reads;
 mod former_policies;
@@ -32,7 +33,7 @@ use dynamo_core::{anti_entropy::ExchangeSchedule, health::Use, regions::RegionSt
 use dynamo_storage::DataKey;
 use parking_lot::Mutex;
 
-use self::former_policies::FormerPolicyState;
+use self::{dead_members::DeadMemberState, former_policies::FormerPolicyState};
 use crate::{
     cluster::{ActiveRings, Cluster},
     config::Config,
@@ -58,6 +59,7 @@ pub(crate) struct LocalReplica {
     pub(crate) records: Records,
     pub(crate) trust: StoreTrust,
     pub(crate) restore: SharedRestore,
+    pub(crate) dead: DeadMemberState,
     security: Arc<Security>,
     /// The name of a quarantined store that may have the only copy of some keys.
     pub(crate) unsalvaged_store: Mutex<Option<String>>,
@@ -80,6 +82,7 @@ impl LocalReplica {
         let replica = Self {
             schedule: Mutex::new(ExchangeSchedule::new(config.background.exchange_interval_ms)),
             former_policies: FormerPolicyState::default(),
+            dead: DeadMemberState::load(&*records.store),
             config,
             metrics,
             cluster,

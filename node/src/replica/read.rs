@@ -8,8 +8,9 @@ use dynamo_core::{
     coordinator::{FailureKind, ReplicaFailure, ReplicaRead},
     gc::{ForeignData, NodeCondition},
     health::Use,
+    mutant,
     types::{MemberId, PartitionId},
-    version::KeyState,
+    version::{KeyState, Receipt},
 };
 use dynamo_storage::{
     CacheLookup, DataKey, KeySpace, StoreError,
@@ -53,9 +54,33 @@ impl LocalReplica {
     /// # Errors
     /// If either store cannot be read.
     pub(crate) async fn read_replica(&self, key: &DataKey) -> Result<ReplicaRead, StoreError> {
-        let suspect = self.is_suspect_for_read(key).await;
+        let suspect = self.is_suspect_for_read(key);
         let copies = self.load_copies(key, suspect).await?;
         self.merge_copies(key, copies)
+    }
+
+    /// Returns true if the local replica counts towards a read quorum, and `written` has all of its writes.
+    /// Ignores those that the writer of `receipt` has made since.
+    pub(crate) async fn is_contained_in(
+        &self,
+        key: &DataKey,
+        written: &KeyState,
+        receipt: Option<Receipt>,
+    ) -> bool {
+        let writer = receipt.and_then(|receipt| receipt.dot).map(|dot| dot.actor);
+        self.read_replica(key).await.is_ok_and(|read| {
+            !read.suspect
+                && read
+                    .state
+                    .is_none_or(|state| !state.has_writes_beyond(written.seen(), writer))
+        })
+    }
+
+    /// Returns true if the data store alone has all that this node would contribute to a read quorum.
+    pub(crate) fn has_complete_record(&self, rings: &ActiveRings, key: &DataKey) -> bool {
+        self.permits_in(Use::Read, rings.partition_of(key))
+            && self.permits(Use::Compare)
+            && !self.is_widened(rings, key.bucket())
     }
 
     /// Reads one member's record of a key. If `fallback` is true, the member need not be a primary, and its
@@ -91,7 +116,7 @@ impl LocalReplica {
         key: &DataKey,
         known: Option<RecordDigest>,
     ) -> Result<ReadIfChanged, StoreError> {
-        let suspect = self.is_suspect_for_read(key).await;
+        let suspect = self.is_suspect_for_read(key);
         let is_cached_match = known.is_some() && self.records.cached_digest(key) == known;
         if is_cached_match && self.permits(Use::Participate) && self.records.hints.is_empty() {
             return Ok(ReadIfChanged::Unchanged { suspect });
@@ -108,11 +133,9 @@ impl LocalReplica {
     /// Returns true if the local replica of `key` must not count towards a read quorum. Call this before
     /// reading the record: otherwise a recovery that finishes in between would make an incomplete read appear
     /// valid.
-    async fn is_suspect_for_read(&self, key: &DataKey) -> bool {
-        // Boxed, so that it does not enlarge the future of every read.
-        let is_complete = !self.has_former_policies() || Box::pin(self.fetch_missed_writes(key)).await;
+    fn is_suspect_for_read(&self, key: &DataKey) -> bool {
         let partition = self.cluster.rings.active().map(|rings| rings.partition_of(key));
-        !is_complete || partition.is_some_and(|partition| !self.permits_in(Use::Read, partition))
+        partition.is_some_and(|partition| !self.permits_in(Use::Read, partition))
     }
 
     async fn load_copies(&self, key: &DataKey, suspect: bool) -> Result<LocalCopies, StoreError> {
@@ -154,7 +177,7 @@ impl LocalReplica {
     }
 
     /// Fast path that returns the local record and its digest without disk I/O. Returns `None` if the record
-    /// is not cached, or if hints, an unconfirmed store or a changed policy require the full read path.
+    /// is not cached, or if hints or an unconfirmed store require the full read path.
     pub(crate) fn read_cached(&self, key: &DataKey) -> Option<(ReplicaRead, Option<RecordDigest>)> {
         let rings = self.cluster.rings.active()?;
         let suspect = !self.permits_in(Use::Read, rings.partition_of(key));
@@ -162,7 +185,7 @@ impl LocalReplica {
         else {
             return None;
         };
-        if !self.permits(Use::Participate) || !self.records.hints.is_empty() || self.may_lack_writes(key) {
+        if !self.permits(Use::Participate) || !self.records.hints.is_empty() {
             return None;
         }
         let digest = stored.as_ref().map(RecordDigest::of);
@@ -239,7 +262,10 @@ impl LocalReplica {
             return Ok(ForeignData::default());
         };
         let hashes = rings.placement().ring().range(partition);
-        let hints = self.records.hints.has_hints_in(&hashes).await?;
+        // A dead member may have hints, and cannot report them itself.
+        let is_waiting = self.dead.blocks_collection();
+        mutant!("GcIgnoresDeadMembers", let is_waiting = false);
+        let hints = is_waiting || self.records.hints.has_hints_in(&hashes).await?;
         let is_primary = rings.is_partition_primary(partition);
         let strays = !is_primary && !self.page(partition, None, 1).await?.entries.is_empty();
         Ok(ForeignData { hints, strays })

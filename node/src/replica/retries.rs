@@ -4,14 +4,14 @@ use std::{collections::HashSet, time::Duration};
 
 use dynamo_clock as clock;
 use dynamo_core::{
-    retry::{Attempt, Outages, RETRY_WINDOW_MS, ReceiptLookup, is_overdue},
+    retry::{Attempt, Outages, RETRY_WINDOW_MS, ReceiptLookup, RetriedWrite, is_overdue},
     version::{KeyState, Receipt, WriteId},
 };
 use dynamo_storage::{DataKey, writer::WriteError};
 use parking_lot::Mutex;
 
 use super::pending_increments::{PendingIncrement, PendingIncrements};
-use crate::{limit::Limit, replica::LocalReplica};
+use crate::{cluster::ActiveRings, limit::Limit, replica::LocalReplica};
 
 /// The number of lookups in one generation of [`RecentLookups`].
 const LOOKUPS_PER_GENERATION: usize = 1 << 15;
@@ -122,6 +122,7 @@ impl LocalReplica {
             .outages
             .lock()
             .on_tick(clock::monotonic_ms(), next_in_ms, is_isolated);
+        self.update_dead_members(is_isolated);
         let evictions = self.records.writer.receipts().evictions();
         if std::mem::replace(&mut *retries.evictions.lock(), evictions) < evictions {
             Limit::Receipts.record();
@@ -144,6 +145,32 @@ impl LocalReplica {
             .writer
             .receipts()
             .get(key.hash(), id, clock::monotonic_ms())
+    }
+
+    /// Remembers the attempt with this receipt beyond the retry window. The next sync makes that durable.
+    pub(crate) fn remember_retry(&self, key: &DataKey, receipt: Receipt) {
+        let Some(dot) = receipt.dot else { return };
+        let (writer, at_ms) = (&self.records.writer, self.cluster.clock.now_ms());
+        let batch = writer
+            .receipts()
+            .add_retried(key.hash(), receipt.id, RetriedWrite { dot, at_ms });
+        // A writer that rejects the batch also rejects the write.
+        drop(writer.submit_meta(batch, false));
+    }
+
+    /// Returns true if this node was down, paused or cut off, and has not compared the key's partition with
+    /// all other primaries since.
+    pub(crate) fn may_have_missed_writes(&self, rings: &ActiveRings, key: &DataKey) -> bool {
+        let Some(ended_ms) = self.records.retries.outages.lock().ended_ms() else {
+            return false;
+        };
+        let partition = rings.partition_of(key);
+        let mut others = rings
+            .primaries_of(partition)
+            .filter(|member| *member != rings.me());
+        self.with_schedule(|schedule| {
+            others.any(|member| schedule.last_ms(partition, member) < Some(ended_ms))
+        })
     }
 
     /// Returns true if the receipt log or the local record shows that an attempt of the write was applied, or

@@ -1,6 +1,6 @@
 //! Applies ring changes to the local replica: activates the rings of the membership view, and updates the
 //! Merkle trees, the anti-entropy schedule and the recovery plan to match. A node that no ring lists any more
-//! restarts with an empty store.
+//! restarts with an empty store, after it has handed off its records.
 
 use std::{ops::Bound, sync::Arc};
 
@@ -44,6 +44,9 @@ impl LocalReplica {
     /// removed from the ring restarts with an empty store instead.
     pub(super) fn activate_rings(&self, is_startup: bool) {
         let _guard = self.cluster.rings.update_lock();
+        if self.dead.is_handing_off() {
+            return;
+        }
         let Some((me, transition)) = self
             .cluster
             .membership
@@ -64,13 +67,13 @@ impl LocalReplica {
             self.cluster.rings.set_active(None);
             let handed_over = previous.is_some_and(|previous| self.has_handed_over(&previous));
             mutant!("LeaverKeepsItsStore", let handed_over = false);
-            // Hinted handoff discards the hints only of a node that no ring lists after the restart.
-            if layouts.lists(&me)
-                && let Err(error) = erase_hints(self.records.hints.store().as_ref())
-            {
-                tracing::error!(%error, "failed to erase the hints of a removed member; deleted keys may return");
+            // A rolled-back store may have values whose tombstones were collected before its member was
+            // declared dead.
+            if handed_over || self.trust.read(|trust| trust.recovery().is_some()) {
+                self.leave(handed_over);
+            } else {
+                self.dead.start_handoff();
             }
-            self.leave(ring, handed_over);
             return;
         }
         if !layouts.lists(&me) {
@@ -90,6 +93,7 @@ impl LocalReplica {
                 self.cluster.rings.schedule_unowned(previous, &layouts);
             }
         }
+        self.await_dead_members(&layouts);
         self.retain_trees(&layouts, &me);
         self.plan_recovery(&layouts, &me);
         let have_sources_changed =
@@ -247,8 +251,22 @@ impl LocalReplica {
     /// Handles this node's removal from the ring. The remaining members may now garbage-collect keys that the
     /// node still holds, so it restarts with an empty store in case it rejoins. The old store is deleted if
     /// its data was handed over. Otherwise it is quarantined, because it may hold the only copy.
-    fn leave(&self, base: &Ring, handed_over: bool) {
-        let epoch = base.epoch();
+    pub(crate) fn leave(&self, handed_over: bool) {
+        let Some((me, transition)) = self
+            .cluster
+            .membership
+            .me()
+            .zip(self.cluster.membership.transition())
+        else {
+            return;
+        };
+        // Hinted handoff discards the hints only of a node that no ring lists after the restart.
+        if transition.lists(&me.member)
+            && let Err(error) = erase_hints(self.records.hints.store().as_ref())
+        {
+            tracing::error!(%error, "failed to erase the hints of a removed member; deleted keys may return");
+        }
+        let epoch = transition.base().epoch();
         let (reason, disposal) = if handed_over {
             (format!("the member was removed in ring {epoch}"), Disposal::Erase)
         } else {

@@ -36,7 +36,8 @@ struct CachedPrincipal {
 }
 
 enum Principal {
-    /// A holder of a certificate from the peer CA: a node, or the operator. Every action is allowed.
+    /// A holder of a certificate with [full access](super::full_access): a node or an administrator. Every
+    /// action is allowed.
     Peer,
     /// A holder of a certificate from the region CA. It may use only the region port.
     Region,
@@ -165,7 +166,7 @@ impl Requester {
                 .map_err(|cause| Failure::new(Reason::InvalidToken, format!("invalid token: {cause}")))?;
             return Ok((Principal::Caller(caller), expires_s));
         }
-        let Some(certificate) = chain.first() else {
+        let Some(leaf) = chain.first() else {
             return Ok((Principal::Anonymous, u64::MAX));
         };
         let stale = || {
@@ -175,10 +176,10 @@ impl Requester {
         };
         let verified_at = now();
         let signer = revision.loaded.signer(chain, verified_at).ok_or_else(stale)?;
-        let (_, certificate) = X509Certificate::from_der(certificate).map_err(|_| stale())?;
+        let (_, certificate) = X509Certificate::from_der(leaf).map_err(|_| stale())?;
         let expires_s = chain_not_after_s(chain, verified_at.as_secs()).map_err(|_| stale())?;
         let principal = match signer {
-            CaKind::Peer => Principal::Peer,
+            CaKind::Peer => revision.full_access.check(leaf).map(|()| Principal::Peer)?,
             CaKind::Region => Principal::Region,
             CaKind::Client => {
                 let name = certificate.subject().iter_common_name().next();

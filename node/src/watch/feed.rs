@@ -129,6 +129,7 @@ impl Feed {
     ) -> Result<ReplicaCoverage, Failure> {
         let rings = replica.rings_for_read()?;
         let quorum = rings.quorum_of(&replica.cluster.bucket(&self.bucket))?;
+        let quorum = replica.widen(&rings, &self.bucket, quorum);
         let placement = rings.read_placement()?;
         let (ring, members) = (placement.ring(), self.members.borrow());
         let is_followed = |id| matches!(members.get(id), Some(JournalProgress::Round(1..)));

@@ -526,6 +526,7 @@ impl TopicUpdater {
             read_repair: policy.read_repair,
             key: key.clone(),
             fanout: ReadFanout::Hedged,
+            now: watches.replica.cluster.clock.now(),
         };
         let deadline = Deadline::from_timeout(None, watches.replica.config.limits.request_timeout_ms);
         match get::read_quorum(&watches.coordinator, &rings, query, deadline)

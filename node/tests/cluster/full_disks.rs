@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use dynamo_history::assert_read;
 use dynamo_proto::{
-    admin::{Bucket, DeleteSetAsideRequest, RingTarget, SetAsideStore, bucket::Conflict},
+    admin::{Bucket, DeleteSetAsideRequest, ForgetRequest, RingTarget, SetAsideStore, bucket::Conflict},
     v1,
 };
 use tokio::sync::Mutex;
@@ -74,7 +74,7 @@ async fn repeated_leave_and_rejoin_does_not_accumulate_disk_usage() {
 /// The member's disk may hold the only copy of writes that it alone acknowledged, so the data is kept for an
 /// administrator to inspect.
 #[tokio::test(flavor = "multi_thread")]
-async fn returning_dead_member_quarantines_its_data_until_an_admin_deletes_it() {
+async fn forgotten_dead_member_quarantines_its_data_until_an_admin_deletes_it() {
     let mut cluster = Cluster::start(ClusterSpec::fast(4, 0)).await;
     let key = cluster.key_with(|primaries, _| primaries.contains(&3)).await;
     cluster.put_ok(0, put(&key, "value", &Bytes::new())).await;
@@ -85,6 +85,12 @@ async fn returning_dead_member_quarantines_its_data_until_an_admin_deletes_it() 
     };
     let epoch = cluster.commit(0, &target).await;
     cluster.wait_for_ring(epoch, &[0, 1, 2]).await;
+    let member_id = Cluster::id(3);
+    cluster
+        .admin(0)
+        .forget(ForgetRequest { member_id })
+        .await
+        .unwrap();
     cluster.start_node(3).await;
     let shared = Mutex::new(&mut cluster);
     until("the node has quarantined its store", || async {

@@ -8,13 +8,13 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, UNIX_EPOCH},
 };
 
 use dynamo_client::{Client, Context, Error, Outcome};
 use dynamo_history::is_exhaustive;
 use dynamo_local::certificates::{
-    CertificateAuthority, CertifiedKey, client_params, node_params, replace_files,
+    CertificateAuthority, CertifiedKey, FULL_ACCESS_URI, client_params, node_params, replace_files,
 };
 use dynamo_proto::{
     admin::{Bucket, ListBucketsRequest, SetBucketRequest, StatusRequest, admin_client::AdminClient},
@@ -23,7 +23,7 @@ use dynamo_proto::{
 };
 use dynamo_tls::{
     Credentials,
-    nodes::{CERTIFICATE, CLIENTS_CA, KEY, PEERS_CA, POLICY, revision},
+    nodes::{CERTIFICATE, CLIENTS_CA, FULL_ACCESS, KEY, PEERS_CA, POLICY, revision},
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -41,9 +41,11 @@ mod issuer;
 
 mod bucket_limits;
 mod expiry;
+mod full_access;
 mod handshakes;
 mod http;
 mod matrix;
+mod returned_values;
 mod top;
 mod watches;
 
@@ -96,6 +98,7 @@ impl Operator {
             (CERTIFICATE, &identity.certificate),
             (KEY, &identity.key),
             (PEERS_CA, &peers),
+            (FULL_ACCESS, FULL_ACCESS_URI),
             (CLIENTS_CA, self.client_ca.pem()),
         ];
         replace_files(&self.dir.path().join("nodes"), &files).unwrap();
@@ -130,8 +133,7 @@ impl Operator {
 
 /// Returns a service account token that expires `seconds` from now.
 fn token(issuer: &Issuer, key: &str, account: &str, seconds: i64) -> String {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-    let now = since_epoch.as_secs().cast_signed();
+    let now = UNIX_EPOCH.elapsed().unwrap().as_secs().cast_signed();
     let claims = json!({
         "iss": "https://issuer", "aud": [AUDIENCE], "exp": now + seconds, "nbf": now - 7200,
         "sub": format!("system:serviceaccount:shop:{account}"),
@@ -447,58 +449,6 @@ async fn ensure_bucket_without_admin_grant_succeeds_only_for_existing_policy() {
             denied
         );
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn update_returns_its_value_only_with_a_read_grant() {
-    let peers = CertificateAuthority::new("peers").unwrap();
-    let operator = Operator::new(
-        &[&peers],
-        &[
-            json!({"serviceAccount": "counter", "write": ["visits"]}),
-            json!({"serviceAccount": "keeper", "read": ["visits"], "write": ["visits"], "admin": ["visits"]}),
-        ],
-    );
-    let cluster = single_tls_node(&operator, &peers).await;
-    let anonymous = operator.credentials("nobody", &[&peers], None, "");
-    let mut kv = KeyValueClient::new(channel(cluster.node(0).client, Some(&anonymous)));
-    let [counter, keeper] = ["counter", "keeper"].map(|account| operator.token(account, 3600));
-    let bucket = v1::EnsureBucketRequest {
-        bucket: "visits".into(),
-        conflict: v1::ensure_bucket_request::Conflict::Counter.into(),
-        ttl_ms: 0,
-    };
-    kv.ensure_bucket(with_token(bucket, &keeper)).await.unwrap();
-    let add = |return_value| v1::UpdateRequest {
-        bucket: "visits".into(),
-        key: "home".into(),
-        operation: Some(v1::update_request::Operation::Increment(1)),
-        return_value,
-        ..v1::UpdateRequest::default()
-    };
-
-    kv.update(with_token(add(false), &counter)).await.unwrap();
-    let status = kv.update(with_token(add(true), &counter)).await.unwrap_err();
-    assert_eq!(
-        reason_of(&status),
-        error_of(Code::PermissionDenied, "NOT_GRANTED")
-    );
-    let requests = vec![v1::Request {
-        request: Some(v1::request::Request::Update(add(true))),
-        ..v1::Request::default()
-    }];
-    let message = v1::Requests { requests };
-    let stream = futures::StreamExt::chain(futures::stream::iter([message]), futures::stream::pending());
-    let mut responses = kv.serve(with_token(stream, &counter)).await.unwrap().into_inner();
-    let response = responses.message().await.unwrap().unwrap().responses.remove(0);
-    assert!(
-        matches!(&response.response, Some(v1::response::Response::Error(error)) if error.reason == "NOT_GRANTED"),
-        "{response:?}"
-    );
-
-    let reply = kv.update(with_token(add(true), &keeper)).await.unwrap();
-    let value = reply.into_inner().typed.unwrap().value;
-    assert_eq!(value, Some(v1::typed_value::Value::Counter(2)));
 }
 
 #[tokio::test(flavor = "multi_thread")]

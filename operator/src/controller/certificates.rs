@@ -28,6 +28,8 @@ const DAY_S: i64 = 86_400;
 /// Validity period of a certificate. With monthly renewal, nodes can authenticate each other for eleven
 /// months without an operator.
 const VALIDITY_S: i64 = 365 * DAY_S;
+/// The start of the URI name that the certificates of nodes and of the operator need for full access.
+const FULL_ACCESS_SCHEME: &str = "dynamo://";
 /// Maximum age of a certificate before it is renewed.
 const RENEW_AFTER_S: i64 = 30 * DAY_S;
 
@@ -69,7 +71,7 @@ pub struct CertificateInfo {
     pub not_before_s: i64,
     /// End of the validity period, in Unix seconds.
     pub not_after_s: i64,
-    /// Subject alternative names: DNS names and IP addresses.
+    /// Subject alternative names: DNS names, IP addresses, and a [full-access URI](FULL_ACCESS_SCHEME).
     pub names: BTreeSet<String>,
     /// True for a CA certificate.
     pub is_ca: bool,
@@ -110,6 +112,7 @@ impl CertificateInfo {
 fn name(name: &GeneralName<'_>) -> Option<String> {
     match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
+        GeneralName::URI(uri) if uri.starts_with(FULL_ACCESS_SCHEME) => Some((*uri).to_owned()),
         GeneralName::IPAddress(bytes) => {
             let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
             let address = v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from));

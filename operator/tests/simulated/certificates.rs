@@ -35,6 +35,7 @@ use serde_json::{Value, json};
 use self::pod::Pod;
 use super::random::Random;
 
+mod full_access;
 mod pod;
 
 const DAY_S: i64 = 86_400;

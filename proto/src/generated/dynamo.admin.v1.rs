@@ -200,7 +200,8 @@ pub struct DataStatus {
     /// has been none, and on members of earlier releases.
     #[prost(message, optional, tag = "9")]
     pub restore: ::core::option::Option<RestoreStatus>,
-    /// The buckets for which the member rejects reads because writes under a former N or W are unreachable.
+    /// The buckets for which the member rejects reads because writes under a former N or W are unreachable. Only
+    /// earlier releases set it.
     #[prost(message, repeated, tag = "10")]
     pub blocked_buckets: ::prost::alloc::vec::Vec<BlockedBucket>,
 }
@@ -728,6 +729,8 @@ pub struct StatusResponse {
     /// The source of `not_ready_reason` and `warning`. Omitted by older releases.
     #[prost(message, optional, tag = "39")]
     pub health: ::core::option::Option<MemberHealth>,
+    #[prost(message, repeated, tag = "41")]
+    pub awaited_dead: ::prost::alloc::vec::Vec<AwaitedMember>,
 }
 /// Nested message and enum types in `StatusResponse`.
 pub mod status_response {
@@ -1541,6 +1544,30 @@ pub struct AcceptLossResponse {
     pub unreached: ::prost::alloc::vec::Vec<UnreachedMember>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForgetRequest {
+    #[prost(string, tag = "1")]
+    pub member_id: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ForgetResponse {
+    /// False if none of the members that responded was waiting for the member.
+    #[prost(bool, tag = "1")]
+    pub was_awaited: bool,
+    /// The members that may still be waiting, with reasons.
+    #[prost(message, repeated, tag = "2")]
+    pub unreached: ::prost::alloc::vec::Vec<UnreachedMember>,
+}
+/// A member that was declared dead, and whose records are merged if it returns. Tombstone garbage collection
+/// is paused until then.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AwaitedMember {
+    #[prost(string, tag = "1")]
+    pub member_id: ::prost::alloc::string::String,
+    /// The end of the wait, in Unix milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub until_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SalvageRequest {
     /// The store's directory within the node's data directory, such as `set-aside-1`. An unknown name fails with
     /// INVALID_ARGUMENT, and the message lists the existing stores.
@@ -2066,6 +2093,29 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("dynamo.admin.v1.Admin", "AcceptLoss"));
             self.inner.unary(req, path, codec).await
         }
+        /// Makes all members stop waiting for a member that was declared dead, so that tombstone garbage collection
+        /// resumes. If that member returns, its records are quarantined instead of merged. Idempotent.
+        pub async fn forget(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ForgetRequest>,
+        ) -> std::result::Result<tonic::Response<super::ForgetResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/dynamo.admin.v1.Admin/Forget",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("dynamo.admin.v1.Admin", "Forget"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Merges a quarantined (set-aside) store of this node into the cluster, by sending every readable record to
         /// all primaries of its key. Deleted keys whose tombstones have since been garbage-collected reappear.
         /// Streams progress; an interrupted call can be repeated from the start. Fails with FAILED_PRECONDITION if
@@ -2547,6 +2597,12 @@ pub mod admin_server {
             tonic::Response<super::AcceptLossResponse>,
             tonic::Status,
         >;
+        /// Makes all members stop waiting for a member that was declared dead, so that tombstone garbage collection
+        /// resumes. If that member returns, its records are quarantined instead of merged. Idempotent.
+        async fn forget(
+            &self,
+            request: tonic::Request<super::ForgetRequest>,
+        ) -> std::result::Result<tonic::Response<super::ForgetResponse>, tonic::Status>;
         /// Server streaming response type for the Salvage method.
         type SalvageStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::SalvageProgress, tonic::Status>,
@@ -3424,6 +3480,49 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AcceptLossSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/dynamo.admin.v1.Admin/Forget" => {
+                    #[allow(non_camel_case_types)]
+                    struct ForgetSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::ForgetRequest>
+                    for ForgetSvc<T> {
+                        type Response = super::ForgetResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ForgetRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::forget(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ForgetSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

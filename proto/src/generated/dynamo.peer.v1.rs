@@ -114,6 +114,9 @@ pub struct GossipRequest {
     /// The encoded version of the sender's restore state. Empty if it has none.
     #[prost(bytes = "bytes", tag = "5")]
     pub restore_version: ::prost::bytes::Bytes,
+    /// Like `GossipResponse.pending_policies`. Set only when the sender pushes its policies.
+    #[prost(bytes = "bytes", optional, tag = "6")]
+    pub pending_policies: ::core::option::Option<::prost::bytes::Bytes>,
 }
 /// Unblocks replicas that are all missing acknowledged writes and waiting to recover from each other. Each
 /// replica resumes once it has the data of all replicas that respond.
@@ -379,8 +382,8 @@ pub struct ReadRequest {
     /// The ID of a write whose receipt the receiver should look up.
     #[prost(fixed64, optional, tag = "6")]
     pub write_id: ::core::option::Option<u64>,
-    /// The lowest version of the bucket's policy under which the response may count towards the sender's quorum.
-    /// A receiver that cannot obtain that version responds as suspect.
+    /// Set by earlier releases, which expect the receiver to fetch the writes of the bucket's former N and W.
+    /// The receiver does not, and responds as suspect.
     #[prost(uint64, tag = "7")]
     pub bucket_version: u64,
 }
@@ -416,6 +419,13 @@ pub struct ReadResponse {
     /// True if `write_id` has been looked up before, so that another attempt may be in progress.
     #[prost(bool, tag = "7")]
     pub was_looked_up: bool,
+    /// The encoded receipt of `write_id` if that write had `may_have_other_attempt`. It outlasts the retry
+    /// window.
+    #[prost(bytes = "bytes", tag = "8")]
+    pub retried_receipt: ::prost::bytes::Bytes,
+    /// The time at which the node received that write, in Unix milliseconds.
+    #[prost(uint64, tag = "9")]
+    pub retried_at_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WriteRequest {
@@ -446,6 +456,12 @@ pub struct WriteRequest {
     /// need not read it.
     #[prost(message, optional, tag = "9")]
     pub replaced: ::core::option::Option<RecordSummary>,
+    /// True if a primary that did not respond to the sender may hold another attempt of this write.
+    #[prost(bool, tag = "10")]
+    pub may_have_other_attempt: bool,
+    /// Requests `is_complete`, because the sender returns the value in `state` to its client.
+    #[prost(bool, tag = "11")]
+    pub checks_completeness: bool,
 }
 /// Nested message and enum types in `WriteRequest`.
 pub mod write_request {
@@ -515,6 +531,10 @@ pub struct WriteResponse {
     /// True if nothing was written because the node lacks the base of the patch. Send the whole state.
     #[prost(bool, tag = "3")]
     pub base_missing: bool,
+    /// True if the node counts towards a read quorum, and has no write that the request's state lacks, except
+    /// for later ones of the same actor.
+    #[prost(bool, tag = "4")]
+    pub is_complete: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InheritRequest {
@@ -888,6 +908,25 @@ pub struct StoredState {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StoreResponse {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HandOffRequest {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The dead member. Only that member sends `states`.
+    #[prost(string, tag = "2")]
+    pub member_id: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "3")]
+    pub states: ::prost::alloc::vec::Vec<StoredState>,
+    /// Ends the wait for the member, after its last states or on an administrator's request.
+    #[prost(bool, tag = "4")]
+    pub is_final: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HandOffResponse {
+    /// False if the receiver did not wait for the member, and has accepted nothing.
+    #[prost(bool, tag = "1")]
+    pub was_awaited: bool,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReapRequest {
     #[prost(message, optional, tag = "1")]
@@ -1716,6 +1755,32 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("dynamo.peer.v1.Peer", "Store"));
             self.inner.unary(req, path, codec).await
         }
+        /// Accepts the records of a member that was declared dead, and sends them to their primaries. Returns once
+        /// all have synced them.
+        pub async fn hand_off(
+            &mut self,
+            request: impl tonic::IntoRequest<super::HandOffRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::HandOffResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/dynamo.peer.v1.Peer/HandOff",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("dynamo.peer.v1.Peer", "HandOff"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Runs one step of tombstone garbage collection ("reaping") on a primary or another member.
         pub async fn reap(
             &mut self,
@@ -1992,6 +2057,12 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::StoreRequest>,
         ) -> std::result::Result<tonic::Response<super::StoreResponse>, tonic::Status>;
+        /// Accepts the records of a member that was declared dead, and sends them to their primaries. Returns once
+        /// all have synced them.
+        async fn hand_off(
+            &self,
+            request: tonic::Request<super::HandOffRequest>,
+        ) -> std::result::Result<tonic::Response<super::HandOffResponse>, tonic::Status>;
         /// Runs one step of tombstone garbage collection ("reaping") on a primary or another member.
         async fn reap(
             &self,
@@ -2622,6 +2693,49 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = StoreSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/dynamo.peer.v1.Peer/HandOff" => {
+                    #[allow(non_camel_case_types)]
+                    struct HandOffSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::HandOffRequest>
+                    for HandOffSvc<T> {
+                        type Response = super::HandOffResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::HandOffRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::hand_off(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = HandOffSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -44,6 +44,12 @@ pub(crate) const CHECKPOINT_HEAD: &[u8] = b"checkpoint-head";
 pub(crate) const CHECKPOINT: &[u8] = b"checkpoint/";
 /// The first key after those with the prefix [`CHECKPOINT`].
 pub(crate) const CHECKPOINT_END: &[u8] = b"checkpoint0";
+/// Metadata key of the [dead members](dynamo_core::gc::DeadMembers) that this member waits for. Older
+/// releases ignore it.
+pub const DEAD_MEMBERS: &[u8] = b"dead-members";
+/// Metadata key of a record that exists once this member has learned of its removal, and hands off its
+/// records.
+pub const HANDING_OFF: &[u8] = b"handing-off";
 /// Prefix of the metadata keys of [promises](crate::promises).
 pub(crate) const PROMISE: &[u8] = b"promise/";
 
@@ -61,6 +67,11 @@ pub(crate) fn promise(hashes: &RangeInclusive<u64>) -> Bytes {
 /// Returns the metadata key of a segment of [receipts](crate::receipts). Older releases ignore it.
 pub(crate) fn receipts(segment: u64) -> Bytes {
     [&b"receipts/"[..], &segment.to_be_bytes()].concat().into()
+}
+
+/// Returns the metadata key of a [retried write](dynamo_core::retry::RetriedWrite). Older releases ignore it.
+pub(crate) fn retried_write(slot: u64) -> Bytes {
+    [&b"retried/"[..], &slot.to_be_bytes()].concat().into()
 }
 
 /// Returns the metadata key of the progress of a [staged](crate::staging) slice.

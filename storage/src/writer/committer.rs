@@ -166,6 +166,9 @@ impl Committer {
     fn prepare(&mut self, operation: WriterOperation, group: &mut Group) -> Result<(), StoreError> {
         let bytes = operation.bytes() as u64;
         match operation {
+            // The request has timed out, and nothing would replicate the write. Its retry may have succeeded
+            // elsewhere.
+            WriterOperation::ClientWrite { prepared, .. } if prepared.is_closed() => {}
             WriterOperation::ClientWrite {
                 storage_key: key,
                 intent,
@@ -181,7 +184,6 @@ impl Committer {
                     .and_then(|()| self.apply_client_write(&key, intent, write_id, stage, group));
                 let sync = sync || matches!(self.options.durability, Durability::OneOfN(_));
                 group.sync |= sync && matches!(preparation, Ok(PrepareOutcome::Applied(..)));
-                // The write proceeds even if the request was cancelled.
                 let _ = prepared.send(preparation);
             }
             WriterOperation::Merge {

@@ -181,6 +181,7 @@ impl Knobs {
         }
         if has(Feature::DeadMembers) {
             knobs.dead = rng.between(1, 2) as usize;
+            knobs.forgets_dead = Rng::new(knobs.seed, "forget").coin();
         }
         if has(Feature::Churn) || knobs.dead > 0 {
             knobs = knobs.with_churn();

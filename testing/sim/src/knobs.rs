@@ -130,6 +130,8 @@ pub struct Knobs {
     pub ring_changes: usize,
     /// Number of members that fail permanently and are declared dead.
     pub dead: usize,
+    /// The administrator ends the wait for a dead member at once, instead of after its return.
+    pub forgets_dead: bool,
     /// Around membership changes, delays gossip to some nodes while their data traffic continues, and delays
     /// some replica writes.
     pub delayed_gossip: bool,
@@ -356,6 +358,7 @@ impl Knobs {
             background_per_s: None,
             ring_changes: 0,
             dead: 0,
+            forgets_dead: false,
             delayed_gossip: false,
             anti_entropy: true,
             maintenance: false,

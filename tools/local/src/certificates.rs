@@ -4,10 +4,13 @@ use std::{fs, io, os::unix::fs::symlink, path::Path};
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose,
+    KeyPair, KeyUsagePurpose, SanType,
 };
 
 use crate::directory::create_private_dir;
+
+/// The URI name that gives a certificate full access to a local ring.
+pub const FULL_ACCESS_URI: &str = "dynamo://local";
 
 /// A certificate authority (CA).
 pub struct CertificateAuthority {
@@ -59,15 +62,20 @@ impl CertificateAuthority {
     }
 }
 
-/// Returns certificate parameters for nodes on localhost, valid for both server and client authentication.
+/// Returns certificate parameters for nodes on localhost, valid for both server and client authentication,
+/// and with [`FULL_ACCESS_URI`].
 ///
 /// # Errors
 /// Never, because the host names are fixed and valid.
 pub fn node_params() -> Result<CertificateParams, rcgen::Error> {
-    host_params(&["localhost", "127.0.0.1", "::1"])
+    let mut params = host_params(&["localhost", "127.0.0.1", "::1"])?;
+    params
+        .subject_alt_names
+        .push(SanType::URI(FULL_ACCESS_URI.try_into()?));
+    Ok(params)
 }
 
-/// Like [`node_params`], for the given DNS names or IP addresses.
+/// Like [`node_params`], for the given DNS names or IP addresses and without a URI.
 ///
 /// # Errors
 /// If a host is neither a valid name nor an address.

@@ -7,13 +7,15 @@ use std::{
 
 use dynamo_tls::{
     Credentials,
-    nodes::{CERTIFICATE, CLIENTS_CA, Grant, KEY, PEERS_CA, POLICY, Policy, TlsStep},
+    nodes::{CERTIFICATE, CLIENTS_CA, FULL_ACCESS, Grant, KEY, PEERS_CA, POLICY, Policy, TlsStep},
     regions::{self, LinkFiles, ListedRegion, RegionList},
 };
 use rcgen::ExtendedKeyUsagePurpose;
 
 use crate::{
-    certificates::{CertificateAuthority, client_params, host_params, node_params, replace_files},
+    certificates::{
+        CertificateAuthority, FULL_ACCESS_URI, client_params, host_params, node_params, replace_files,
+    },
     error::Error,
 };
 
@@ -56,6 +58,7 @@ impl TlsFiles {
             (CERTIFICATE, &node.certificate),
             (KEY, &node.key),
             (PEERS_CA, peers.pem()),
+            (FULL_ACCESS, FULL_ACCESS_URI),
             (CLIENTS_CA, clients.pem()),
         ];
         let files = [

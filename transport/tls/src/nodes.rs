@@ -9,6 +9,7 @@
 //! | [`STEP`] | optional: the name of a [`TlsStep`], which overrides the step in [`POLICY`]. Older releases ignore this file |
 //! | [`CERTIFICATE`], [`KEY`] | the certificate chain (without the root) and key shared by all nodes. Must also be valid for `localhost` ([`PEER_NAME`]) |
 //! | [`PEERS_CA`] | the CA of node and operator certificates; several CAs during a rotation |
+//! | [`FULL_ACCESS`] | recommended: the URI that the certificates of nodes and administrators must have as a subject alternative name. Older releases ignore this file |
 //! | [`CLIENTS_CA`] | optional: the CAs of client certificates |
 //! | [`PUBLIC_CERTIFICATE`], [`PUBLIC_KEY`] | optional: the certificate for clients that request one of its names with SNI |
 
@@ -34,6 +35,9 @@ pub const CERTIFICATE: &str = "tls.crt";
 pub const KEY: &str = "tls.key";
 /// The file that holds the CAs of node and operator certificates.
 pub const PEERS_CA: &str = "ca.crt";
+/// The optional file that holds the full-access URI. Without it, every certificate of [`PEERS_CA`] has full
+/// access.
+pub const FULL_ACCESS: &str = "full-access";
 /// The optional file that holds the CAs of client certificates.
 pub const CLIENTS_CA: &str = "clients-ca.crt";
 /// The optional file that holds a certificate for public host names.
@@ -145,6 +149,25 @@ pub fn policy(files: &Files) -> Result<Policy, SecurityFileError> {
     Ok(policy)
 }
 
+/// Parses the URI in [`FULL_ACCESS`], if that file exists.
+///
+/// # Errors
+/// If the file does not contain exactly one URI.
+pub fn full_access_uri(files: &Files) -> Result<Option<String>, SecurityFileError> {
+    let Some(content) = files.get(FULL_ACCESS) else {
+        return Ok(None);
+    };
+    let text = files::text(FULL_ACCESS, content)?;
+    let uri = text.trim();
+    if !uri.contains(':') || !uri.chars().all(|character| character.is_ascii_graphic()) {
+        return Err(SecurityFileError::new(
+            FULL_ACCESS,
+            "expected one URI, such as dynamo://shop/demo",
+        ));
+    }
+    Ok(Some(uri.to_owned()))
+}
+
 /// Serializes a policy into the files that [`policy`] reads.
 ///
 /// Older releases fail to start on an unknown step, so `guard` is written to [`STEP`], and [`POLICY`] gets
@@ -222,6 +245,19 @@ mod tests {
             (STEP.to_owned(), "gaurd".into()),
         ]);
         assert_eq!(policy(&unknown).unwrap_err().file, STEP);
+    }
+
+    #[test]
+    fn full_access_file_holds_one_uri() {
+        let parse = |text: &str| full_access_uri(&Files::from([(FULL_ACCESS.to_owned(), text.into())]));
+        assert_eq!(full_access_uri(&Files::new()), Ok(None));
+        assert_eq!(
+            parse("\u{feff}dynamo://a/b\r\n"),
+            Ok(Some("dynamo://a/b".to_owned()))
+        );
+        for invalid in ["", "\n", "demo", "dynamo://a/b\ndynamo://a/c"] {
+            assert_eq!(parse(invalid).unwrap_err().file, FULL_ACCESS, "{invalid:?}");
+        }
     }
 
     #[test]

@@ -11,16 +11,16 @@ use dynamo_proto::{
         BootstrapResponse, Bucket, CommitRequest, CommitResponse, CountBucketsRequest, CountBucketsResponse,
         DataStatus, DeleteBucketPolicyRequest, DeleteBucketPolicyResponse, DeleteSetAsideRequest,
         DeleteSetAsideResponse, ExchangeInfo, ExchangesRequest, ExchangesResponse, FinishUpgradeRequest,
-        FinishUpgradeResponse, HintCount, HintsRequest, HintsResponse, InspectRequest, InspectResponse,
-        JoinRequest, JoinResponse, ListBucketsRequest, ListBucketsResponse, LocalGetRequest,
-        LocalGetResponse, LocateRequest, LocateResponse, MemberShare, MembershipLogRequest,
+        FinishUpgradeResponse, ForgetRequest, ForgetResponse, HintCount, HintsRequest, HintsResponse,
+        InspectRequest, InspectResponse, JoinRequest, JoinResponse, ListBucketsRequest, ListBucketsResponse,
+        LocalGetRequest, LocalGetResponse, LocateRequest, LocateResponse, MemberShare, MembershipLogRequest,
         MembershipLogResponse, MerkleRootRequest, MerkleRootResponse, MovedRequest, MovedResponse,
         NewClusterRequest, NewClusterResponse, PauseTaskRequest, PauseTaskResponse, PeerInfo, PeersRequest,
         PeersResponse, PlanRequest, PlanResponse, PreferenceEntry, PreferenceListRequest,
         PreferenceListResponse, RepairRequest, RepairResponse, ReplicaState, RingRequest, RingResponse,
         SalvageProgress, SalvageRequest, SetAsideStore, SetBucketRequest, SetBucketResponse, SiblingInfo,
         SkippedRecord, StatusRequest, StatusResponse, TaskInfo, TasksRequest, TasksResponse,
-        TransitionRequest, TransitionResponse, UnlinkRegionRequest, UnlinkRegionResponse,
+        TransitionRequest, TransitionResponse, UnlinkRegionRequest, UnlinkRegionResponse, UnreachedMember,
         admin_server::{Admin, AdminServer},
         status_response::State,
     },
@@ -308,6 +308,18 @@ impl Admin for FakeAdmin {
 
     async fn moved(&self, _: Request<MovedRequest>) -> Result<Response<MovedResponse>, Status> {
         Ok(Response::new(MovedResponse { moved: true }))
+    }
+
+    async fn forget(&self, request: Request<ForgetRequest>) -> Result<Response<ForgetResponse>, Status> {
+        let member = request.into_inner().member_id;
+        let unreached = (member == "n3").then(|| UnreachedMember {
+            member_id: "n1".into(),
+            error: "timed out".into(),
+        });
+        Ok(Response::new(ForgetResponse {
+            was_awaited: member != "typo",
+            unreached: unreached.into_iter().collect(),
+        }))
     }
 
     async fn accept_loss(

@@ -129,6 +129,7 @@ fn update(operation: TypedOperation) -> TypedUpdate {
         expires_at_ms: None,
         keeps_expiry: false,
         wall_ms: 0,
+        renewals: crate::crdt::Renewals::Known,
         value_bytes_max: 1 << 20,
         heads: None,
     }

@@ -34,6 +34,7 @@ impl AttemptReplica {
             expires_at_ms: None,
             keeps_expiry: false,
             wall_ms: 1,
+            renewals: crdt::Renewals::Known,
             value_bytes_max: 1 << 20,
             heads: None,
         };

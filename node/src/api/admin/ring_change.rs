@@ -400,7 +400,7 @@ fn warnings(cluster: &Cluster, planned: &PlannedChange) -> Vec<String> {
     let mut warnings = Vec::new();
     for dead in &planned.dead {
         warnings.push(format!(
-            "committing this change declares {dead} dead: data stored only on {dead} will be lost"
+            "committing this change declares {dead} dead: data stored only on {dead} will be lost, unless it returns"
         ));
     }
     let (before, after) = planned.plan.zone_violations;

@@ -10,8 +10,8 @@ use dynamo_core::{
     types::MemberId,
 };
 use dynamo_proto::admin::{
-    Availability, BlockedBucket, Comparisons, DataStatus, LastCompared, MemberCondition, MemberHealth, Pulls,
-    QuotaUsage, StatusResponse, UnreachedMember, status_response::State,
+    Availability, Comparisons, DataStatus, LastCompared, MemberCondition, MemberHealth, Pulls, QuotaUsage,
+    StatusResponse, UnreachedMember, status_response::State,
 };
 use futures::future::join_all;
 
@@ -138,6 +138,12 @@ fn local(api: &Api) -> StatusResponse {
         regions: regions::status::local(&api.replica),
         clock_ahead_ms: api.cluster.clock.error_ms().unwrap_or(0),
         upgrade_unfinished: rings.is_some() && !membership.is_upgrade_finished(),
+        awaited_dead: (api.replica.awaited_dead_members().into_iter())
+            .map(|(member, until_ms)| dynamo_proto::admin::AwaitedMember {
+                member_id: member.to_string(),
+                until_ms,
+            })
+            .collect(),
         formats_written: membership.formats().generation(),
         quota_warnings: buckets::quota_usage(api)
             .into_iter()
@@ -184,14 +190,6 @@ fn data_status(replica: &LocalReplica, rings: Option<&ActiveRings>, conditions: 
             .map(|(member, at_ms)| LastCompared {
                 member_id: member.to_string(),
                 at_ms: at_ms.unwrap_or_default(),
-            })
-            .collect(),
-        blocked_buckets: rings
-            .into_iter()
-            .flat_map(|rings| replica.blocked_buckets(rings))
-            .map(|(name, partitions)| BlockedBucket {
-                name,
-                partitions: to_bitmap(&partitions),
             })
             .collect(),
         returned_keys: gaps.resurrected_keys,

@@ -5,22 +5,22 @@ use std::sync::Arc;
 use bytes::Bytes;
 use dynamo_core::{
     ring::{FACTOR_MAX, Ring},
-    types::ClusterId,
+    types::{ClusterId, MemberId},
 };
 use dynamo_proto::admin::{
     AcceptLossRequest, AcceptLossResponse, BootstrapRequest, BootstrapResponse, CommitRequest,
     CommitResponse, CountBucketsRequest, CountBucketsResponse, DeleteBucketPolicyRequest,
     DeleteBucketPolicyResponse, DeleteSetAsideRequest, DeleteSetAsideResponse, ExchangesRequest,
-    ExchangesResponse, FinishUpgradeRequest, FinishUpgradeResponse, HintsRequest, HintsResponse,
-    InspectRequest, InspectResponse, JoinRequest, JoinResponse, ListBucketsRequest, ListBucketsResponse,
-    LocalGetRequest, LocalGetResponse, LocateRequest, LocateResponse, MemberShare, MembershipLogEntry,
-    MembershipLogRequest, MembershipLogResponse, MerkleRootRequest, MerkleRootResponse, MovedRequest,
-    MovedResponse, NewClusterRequest, NewClusterResponse, PauseTaskRequest, PauseTaskResponse, PeerInfo,
-    PeersRequest, PeersResponse, PlanRequest, PlanResponse, PreferenceEntry, PreferenceListRequest,
-    PreferenceListResponse, RepairRequest, RepairResponse, RingRequest, RingResponse, SalvageProgress,
-    SalvageRequest, SetBucketRequest, SetBucketResponse, StatusRequest, StatusResponse, TasksRequest,
-    TasksResponse, TransitionRequest, TransitionResponse, UnlinkRegionRequest, UnlinkRegionResponse,
-    admin_server::Admin,
+    ExchangesResponse, FinishUpgradeRequest, FinishUpgradeResponse, ForgetRequest, ForgetResponse,
+    HintsRequest, HintsResponse, InspectRequest, InspectResponse, JoinRequest, JoinResponse,
+    ListBucketsRequest, ListBucketsResponse, LocalGetRequest, LocalGetResponse, LocateRequest,
+    LocateResponse, MemberShare, MembershipLogEntry, MembershipLogRequest, MembershipLogResponse,
+    MerkleRootRequest, MerkleRootResponse, MovedRequest, MovedResponse, NewClusterRequest,
+    NewClusterResponse, PauseTaskRequest, PauseTaskResponse, PeerInfo, PeersRequest, PeersResponse,
+    PlanRequest, PlanResponse, PreferenceEntry, PreferenceListRequest, PreferenceListResponse, RepairRequest,
+    RepairResponse, RingRequest, RingResponse, SalvageProgress, SalvageRequest, SetBucketRequest,
+    SetBucketResponse, StatusRequest, StatusResponse, TasksRequest, TasksResponse, TransitionRequest,
+    TransitionResponse, UnlinkRegionRequest, UnlinkRegionResponse, admin_server::Admin,
 };
 use dynamo_proto::brief;
 use futures::{future::join_all, stream::BoxStream};
@@ -42,7 +42,7 @@ use crate::{
     failure::{Failure, Reason},
     gossip::copy_check,
     limit::Limit,
-    maintenance::salvage,
+    maintenance::{dead_members, salvage},
     messages::convert,
     replica::cloned_volumes,
     security::Requester,
@@ -355,6 +355,15 @@ impl Admin for AdminService {
         let request = request.into_inner();
         Ok(Response::new(
             maintenance::accept_loss(&self.api.replica, request).await,
+        ))
+    }
+
+    async fn forget(&self, request: Request<ForgetRequest>) -> Result<Response<ForgetResponse>, Status> {
+        self.active_rings()?;
+        let member = MemberId::new(request.into_inner().member_id)
+            .map_err(|error| Failure::invalid(error.to_string()))?;
+        Ok(Response::new(
+            dead_members::forget(&self.api.replica, &member).await,
         ))
     }
 

@@ -11,12 +11,12 @@ use dynamo_core::{
 use dynamo_proto::peer::{
     ChangesRequest, ChangesResponse, CompareRequest, CompareResponse, CoordinateRequest, CoordinateResponse,
     CountRequest, CountResponse, DiagnoseRequest, DiagnoseResponse, FetchRequest, FetchResponse,
-    GossipRequest, GossipResponse, HandshakeRequest, HandshakeResponse, Header, InheritRequest,
-    InheritResponse, LocateRequest, LocateResponse, LossAccepted, PageRequest, PageResponse, ReapRequest,
-    ReapResponse, RegionQueueRequest, RegionQueueResponse, RegionWatermarkRequest, RegionWatermarkResponse,
-    ReportLoadRequest, ReportLoadResponse, ScanRequest, ScanResponse, SeeRequest, SeeResponse, StoreRequest,
-    StoreResponse, TreeHashesRequest, TreeHashesResponse, TreeKeysRequest, TreeKeysResponse,
-    peer_server::Peer,
+    GossipRequest, GossipResponse, HandOffRequest, HandOffResponse, HandshakeRequest, HandshakeResponse,
+    Header, InheritRequest, InheritResponse, LocateRequest, LocateResponse, LossAccepted, PageRequest,
+    PageResponse, ReapRequest, ReapResponse, RegionQueueRequest, RegionQueueResponse, RegionWatermarkRequest,
+    RegionWatermarkResponse, ReportLoadRequest, ReportLoadResponse, ScanRequest, ScanResponse, SeeRequest,
+    SeeResponse, StoreRequest, StoreResponse, TreeHashesRequest, TreeHashesResponse, TreeKeysRequest,
+    TreeKeysResponse, peer_server::Peer,
 };
 use tonic::{Request, Response, Status};
 
@@ -33,7 +33,7 @@ use crate::{
     failure::{Failure, Reason},
     gossip::{self, copy_check},
     maintenance::{
-        anti_entropy,
+        anti_entropy, dead_members,
         gc::{self, unmark},
         recovery,
         regions::{source_report, watermark},
@@ -185,6 +185,9 @@ impl Peer for PeerService {
                 format!("another node is running as {me}, and this gossip is intended for that node");
             return Err(Failure::new(Reason::DuplicateMemberId, message).into());
         }
+        if let Some(encoded) = request.pending_policies {
+            self.api.replica.adopt_pending_policies(encoded).await;
+        }
         response.pending_policies = self
             .api
             .replica
@@ -245,6 +248,16 @@ impl Peer for PeerService {
         let request = request.into_inner();
         let response = async { Ok(self.api.replica.export_promises(&request)) };
         self.serve_data(request.header.as_ref(), response).await
+    }
+
+    async fn hand_off(&self, request: Request<HandOffRequest>) -> Result<Response<HandOffResponse>, Status> {
+        let request = request.into_inner();
+        // No ring lists the sender.
+        peer_check::check_header(&self.api.cluster.membership, request.header.as_ref())?;
+        self.inject_message_loss(request.header.as_ref()).await;
+        Ok(Response::new(
+            dead_members::accept(&self.api.maintenance, request).await?,
+        ))
     }
 
     async fn region_queue(

@@ -204,6 +204,7 @@ impl<'a> Call<'a> {
             quorum: rings.quorum_of(&policy)?,
             read_repair: policy.read_repair,
             fanout: ReadFanout::Hedged,
+            now: self.api.cluster.clock.now(),
         };
         let (outcome, _) = get::read_quorum(&self.api.coordinator, &rings, query, self.deadline()).await?;
         let GetResult::Found(state) = outcome.result else {

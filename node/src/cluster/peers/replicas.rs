@@ -7,7 +7,7 @@ use dynamo_clock as clock;
 use dynamo_core::{
     conditional::{Ballot, Preempted, Promise},
     coordinator::{Ack, FailureKind, ReplicaFailure, ReplicaRead},
-    retry::ReceiptLookup,
+    retry::{ReceiptLookup, RetriedWrite},
     types::MemberId,
     version::{KeyState, Receipt, WriteId},
 };
@@ -33,6 +33,10 @@ pub(crate) struct ReplicaWriteOptions {
     pub(crate) receipt: Option<Receipt>,
     /// The coordinator's previous record, if the write supersedes it completely.
     pub(crate) replaced: Option<RecordSummary>,
+    /// The replica must remember the receipt as a [`RetriedWrite`].
+    pub(crate) may_have_other_attempt: bool,
+    /// The replica must report whether it has writes that the sent state lacks.
+    pub(crate) checks_completeness: bool,
 }
 
 /// A record that the caller already has. A peer with the same digest omits the record from its response.
@@ -68,7 +72,7 @@ impl Peers {
     ) -> Result<ReplicaRead, ReplicaFailure> {
         let request = ReadRequest {
             fallback,
-            ..read_request(to, key, known)
+            ..read_request(key, known)
         };
         let response = self.send_read(to, request, timeout).await?;
         decode_read(to, key, known, response)
@@ -87,13 +91,18 @@ impl Peers {
         let request = ReadRequest {
             ballot: ballot.map(ballot_to_proto),
             write_id: write_id.map(|id| id.0),
-            ..read_request(to, key, known)
+            ..read_request(key, known)
         };
         let response = self.send_read(to, request, timeout).await?;
         if let Some(round) = response.promised_round {
             return Ok(Err(Preempted(round)));
         }
+        let retried = decode_receipt(&response.retried_receipt).map_err(|_| mismatched_response(to))?;
+        let at_ms = response.retried_at_ms;
         let lookup = ReceiptLookup {
+            retried: retried
+                .and_then(|receipt| receipt.dot)
+                .map(|dot| RetriedWrite { dot, at_ms }),
             receipt: decode_receipt(&response.receipt).map_err(|_| mismatched_response(to))?,
             evicted_age_ms: response.evicted_age_ms,
             was_looked_up: response.was_looked_up,
@@ -126,8 +135,11 @@ impl Peers {
         state: Bytes,
         options: ReplicaWriteOptions,
     ) -> Result<Ack, ReplicaFailure> {
-        self.write_within(to, key, state, options, self.call_timeout)
-            .await
+        let durable = self
+            .write_within(to, key, state, options, self.call_timeout)
+            .await?
+            .durable;
+        Ok(Ack { durable })
     }
 
     pub(crate) async fn write_within(
@@ -137,7 +149,7 @@ impl Peers {
         state: Bytes,
         options: ReplicaWriteOptions,
         timeout: Duration,
-    ) -> Result<Ack, ReplicaFailure> {
+    ) -> Result<WriteResponse, ReplicaFailure> {
         let request = WriteRequest {
             sync: options.sync,
             hint_for: options
@@ -146,6 +158,8 @@ impl Peers {
                 .unwrap_or_default(),
             receipt: encode_receipt(options.receipt),
             replaced: options.replaced.map(summary_to_proto),
+            may_have_other_attempt: options.may_have_other_attempt,
+            checks_completeness: options.checks_completeness,
             ..write_request(key, state)
         };
         let response = if dynamo_core::patch::is_patchable(&request.state) {
@@ -154,8 +168,7 @@ impl Peers {
         } else {
             self.send_write(to, request, timeout).await
         };
-        let durable = response?.durable;
-        Ok(Ack { durable })
+        Ok(response?)
     }
 
     /// Requests a primary's vote for the encoded `proposal` of a conditional operation.
@@ -206,12 +219,11 @@ impl Peers {
     }
 }
 
-fn read_request(to: &Destination, key: &DataKey, known: Option<&KnownRecord>) -> ReadRequest {
+fn read_request(key: &DataKey, known: Option<&KnownRecord>) -> ReadRequest {
     ReadRequest {
         bucket: key.bucket().to_owned(),
         key: key.key(),
         known: known.map(|known| known.digest.0),
-        bucket_version: to.bucket_version,
         ..ReadRequest::default()
     }
 }

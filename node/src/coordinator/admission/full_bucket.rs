@@ -35,6 +35,7 @@ pub(super) async fn can_grow(coordinator: &Arc<Coordinator>, demand: &Demand<'_>
         read_repair: policy.read_repair,
         key: key.clone(),
         fanout: ReadFanout::Hedged,
+        now: coordinator.cluster.clock.now(),
     };
     let (outcome, _) = get::read_quorum(coordinator, &rings, query, demand.deadline).await?;
     let state = match outcome.result {

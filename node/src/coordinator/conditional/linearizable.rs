@@ -86,7 +86,7 @@ impl<'a> RunningOperation<'a> {
             .rings
             .begin_operation(&replica.rings_for_read()?);
         rings.read_placement()?;
-        let (read_quorum, write_quorum) = checked.quorums(&rings)?;
+        let (read_quorum, write_quorum) = checked.quorums(&self.coordinator.replica, &rings)?;
         let mut round = self.start_round(&rings, operation, ballot, &read_quorum)?;
         let stamp = conditional::stamp(policy.conflict, replica.stamp());
         let observation = match self.observe(&mut round, partition).await {
@@ -96,6 +96,7 @@ impl<'a> RunningOperation<'a> {
         coordinator
             .cluster
             .clock
+            .now()
             .check_expiry(observation.record.as_ref())?;
 
         let cost = offload::decode_cost(policy, observation.record.as_ref());
@@ -140,8 +141,12 @@ impl<'a> RunningOperation<'a> {
         'a: 'r,
     {
         let (coordinator, key) = (self.coordinator, &self.checked.key);
-        let machine = Round::new(ballot, coordinator.cluster.voters(rings, key), read_quorum.r)
-            .in_region(coordinator.cluster.head_region());
+        let machine = Round::new(
+            ballot,
+            self.checked.voters(&coordinator.replica, rings)?,
+            read_quorum.r,
+        )
+        .in_region(coordinator.cluster.head_region());
         let has_quorum = machine.has_reachable_quorum();
         if !has_quorum && self.origin == Origin::Peer {
             return Err(self.failure(Reason::QuorumNotMet, &[]));

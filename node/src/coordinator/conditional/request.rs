@@ -6,6 +6,7 @@ use dynamo_clock as clock;
 use dynamo_core::{
     bucket::BucketPolicy,
     conditional::{self, ConditionalWrite},
+    coordinator::Candidate,
     crdt::{self, TypedUpdate},
     quorum::Quorum,
     retry::Attempt,
@@ -104,10 +105,24 @@ impl CheckedRequest {
     }
 
     /// Returns the operation's read quorum and write quorum.
-    pub(super) fn quorums(&self, rings: &ActiveRings) -> Result<(Quorum, Quorum), Failure> {
+    pub(super) fn quorums(
+        &self,
+        replica: &LocalReplica,
+        rings: &ActiveRings,
+    ) -> Result<(Quorum, Quorum), Failure> {
         let bucket = rings.quorum_of(&self.policy)?;
         let requested = self.write.as_ref().map_or(bucket, |write| write.command.quorum);
-        Ok(conditional::quorums(&bucket, &requested))
+        // A wider N adds lists of voters instead.
+        let w = replica.widen(rings, self.key.bucket(), bucket).w;
+        Ok(conditional::quorums(&Quorum { w, ..bucket }, &requested))
+    }
+
+    pub(super) fn voters(
+        &self,
+        replica: &LocalReplica,
+        rings: &ActiveRings,
+    ) -> Result<Vec<Vec<Candidate>>, Failure> {
+        Ok(replica.voters(rings, &self.key, &rings.quorum_of(&self.policy)?))
     }
 }
 
@@ -167,6 +182,8 @@ impl CheckedWrite {
         let update = TypedUpdate {
             context: Some(superseded.clone()),
             heads: None,
+            // A conditional write replaces all versions that its majority has.
+            renewals: crdt::Renewals::Known,
             ..self.command.typed_update(operation, &coordinator.replica, stamp)
         };
         let applied = coordinator

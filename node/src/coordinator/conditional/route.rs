@@ -79,11 +79,8 @@ fn next_coordinator(
     checked: &CheckedRequest,
     tried: &[MemberId],
 ) -> MemberId {
-    let mut primaries = coordinator
-        .cluster
-        .voters(rings, &checked.key)
-        .into_iter()
-        .flatten();
+    let voters = checked.voters(&coordinator.replica, rings).unwrap_or_default();
+    let mut primaries = voters.into_iter().flatten();
     let next = primaries.find(|primary| {
         primary.reachable
             && !tried.contains(&primary.member)
@@ -108,12 +105,11 @@ fn needs_unreachable_primary(
     rings: &ActiveRings,
     checked: &CheckedRequest,
 ) -> bool {
-    checked.quorums(rings).is_ok_and(|(read, write)| {
+    let quorums = checked.quorums(&coordinator.replica, rings).ok();
+    let voters = checked.voters(&coordinator.replica, rings).ok();
+    quorums.zip(voters).is_some_and(|((read, write), voters)| {
         let votes = checked.write.as_ref().map_or(0, |_| write.acks_needed());
-        lacks_supermajority(
-            &coordinator.cluster.voters(rings, &checked.key),
-            read.r.max(votes),
-        )
+        lacks_supermajority(&voters, read.r.max(votes))
     })
 }
 

@@ -284,7 +284,10 @@ async fn list_on_ring(
     // A value that lost against a concurrent delete is still stored. A listing with contexts includes its
     // key, so that the caller can delete it.
     let hides_lww_losers = policy.conflict == Conflict::Lww && !pager.listing.with_contexts;
-    let (replicas, needed) = coordinator.replica.listing_quorum(rings, &policy)?;
+    let quorum = coordinator
+        .replica
+        .widen(rings, bucket, rings.quorum_of(&policy)?);
+    let (replicas, needed) = (quorum.n, quorum.not_found_quorum());
     let mut scanner = Scanner::new(coordinator, rings.me(), ring.members().len(), bucket, prefixes);
     let primaries = |scanner: &Scanner, partition| {
         let mut primaries = coordinator

@@ -12,9 +12,11 @@ use dynamo_core::{
 };
 use dynamo_storage::DataKey;
 
+use super::late_attempts::{self, Divergence};
 use crate::{
     cluster::{
         ActiveRings, ServedBy,
+        clock::Now,
         peers::{KnownRecord, ReplicaWriteOptions},
         recheck::recheck,
     },
@@ -31,6 +33,9 @@ pub(crate) struct Query {
     pub(crate) quorum: Quorum,
     pub(crate) read_repair: ReadRepair,
     pub(crate) fanout: ReadFanout,
+    /// The time at which the result holds. A value that was found may have expired since, but that does not
+    /// prove the key's absence, which needs more primaries.
+    pub(crate) now: Now,
 }
 
 /// The primaries that a get queries.
@@ -59,9 +64,10 @@ const FOLLOW_UP_TIMEOUT_FACTOR: u32 = 2;
 pub(crate) async fn read_quorum(
     coordinator: &Arc<Coordinator>,
     rings: &Arc<ActiveRings>,
-    query: Query,
+    mut query: Query,
     deadline: Deadline,
 ) -> Result<(GetOutcome, ServedBy), Failure> {
+    query.quorum = coordinator.replica.widen(rings, query.key.bucket(), query.quorum);
     let (quorum, partition) = (query.quorum, rings.read_partition_of(&query.key)?);
     // Uses the quorum's N, because the bucket's policy may have changed since the query was built.
     let candidates = coordinator
@@ -75,16 +81,12 @@ pub(crate) async fn read_quorum(
             .collect(),
         fastest: None,
         absent: BTreeSet::new(),
-        machine: GetCoordinator::new(
-            quorum,
-            query.read_repair,
-            candidates,
-            coordinator.cluster.clock.expired_until_ms(),
-        ),
+        divergence: Divergence::default(),
+        machine: GetCoordinator::new(quorum, query.read_repair, candidates, query.now.expired_until_ms),
         coordinator: Arc::clone(coordinator),
         me: rings.me().clone(),
         rings: Arc::clone(rings),
-        key: query.key,
+        key: query.key.clone(),
         fanout: query.fanout,
         local_read: None,
         known: None,
@@ -96,7 +98,8 @@ pub(crate) async fn read_quorum(
     if query.fanout != ReadFanout::All {
         read.enable_hedging();
     }
-    let outcome = read.run_until_reply().await;
+    let mut outcome = read.run_until_reply().await;
+    let unconfirmed = read.divergence.unconfirmed_writes(&outcome.result);
     let served_by = ServedBy {
         fastest: read.fastest.clone(),
         fallbacks_counted: outcome.fallbacks_counted,
@@ -108,8 +111,20 @@ pub(crate) async fn read_quorum(
     if !read.machine.is_finished() {
         tokio::spawn(read.follow_up());
     }
+    if !unconfirmed.is_empty() {
+        let result = &mut outcome.result;
+        Box::pin(late_attempts::hide(
+            coordinator,
+            rings,
+            &query,
+            unconfirmed,
+            result,
+            deadline,
+        ))
+        .await;
+    }
     if let GetResult::Found(state) = &outcome.result {
-        coordinator.cluster.clock.check_expiry(Some(state))?;
+        query.now.check_expiry(Some(state))?;
     }
     Ok((outcome, served_by))
 }
@@ -126,6 +141,7 @@ struct RunningGet {
     fastest: Option<MemberId>,
     /// The members that reported no record for the key.
     absent: BTreeSet<MemberId>,
+    divergence: Divergence,
     machine: GetCoordinator,
     /// The result of reading the local replica from memory, until the get's state machine consumes it.
     local_read: Option<ReplicaRead>,
@@ -182,9 +198,12 @@ impl RunningGet {
         else {
             return;
         };
-        if read.state.is_none() {
+        let Some(state) = &read.state else {
             self.absent.insert(member.clone());
-        } else if self.fastest.is_none() && self.primaries.contains(member) {
+            return;
+        };
+        self.divergence.on_response(state);
+        if self.fastest.is_none() && self.primaries.contains(member) {
             self.fastest = Some(member.clone());
         }
     }
@@ -303,8 +322,9 @@ impl RunningGet {
         let mut rings = Arc::clone(&self.rings);
         self.running.push(Box::pin(async move {
             loop {
-                let result = match coordinator.replica.read_destination(&rings, &member, &key) {
+                let result = match coordinator.cluster.membership.destination(&member) {
                     Some(to) => {
+                        let to = rings.stamp_header(to);
                         coordinator
                             .cluster
                             .peers
@@ -322,10 +342,8 @@ impl RunningGet {
     }
 
     fn recheck(&mut self, member: MemberId) {
-        let to = self
-            .coordinator
-            .replica
-            .read_destination(&self.rings, &member, &self.key);
+        let to = self.coordinator.cluster.membership.destination(&member);
+        let to = to.map(|to| self.rings.stamp_header(to));
         let (coordinator, key, remaining) = (
             Arc::clone(&self.coordinator),
             self.key.clone(),

@@ -1,6 +1,7 @@
 //! Serves gets: validates requests, runs the quorum read in `get`, and builds the replies.
 
 pub(crate) mod get;
+mod late_attempts;
 pub(super) mod skipped_reads;
 pub(crate) mod touch;
 
@@ -89,6 +90,11 @@ pub(crate) async fn replica_get(
     let key = convert::record_key(&request.bucket, &request.key)?;
     let deadline = Deadline::from_timeout(None, replica.config.limits.request_timeout_ms);
     let policy = policies::get(replica, key.bucket(), request.bucket_version, deadline).await?;
+    if replica.is_widened(&rings, key.bucket()) {
+        let message = "the bucket's N or W is changing; get the key from a node instead of coordinating the read in \
+                       the client";
+        return Err(Failure::new(Reason::NodesOnly, message));
+    }
     let read = replica.read_replica(&key).await.map_err(|error| {
         let message = format!(
             "failed to read this node's replica of the key with hash {}: {error}",
@@ -128,7 +134,7 @@ fn read_rules(rings: &ActiveRings, policy: &BucketPolicy) -> Result<v1::ReadRule
     })
 }
 
-/// Reads the CRDT value and its expiry after a write whose coordinator does not have the complete value. The
+/// Reads the CRDT value and its expiry after a write whose coordinator may not have the complete value. The
 /// write has already succeeded, so a failed or timed-out read returns `None` instead of an error.
 pub(super) async fn read_value(
     coordinator: &Arc<Coordinator>,
@@ -178,27 +184,20 @@ pub(super) async fn read(
         ..QuorumOverrides::default()
     };
     let quorum = convert::quorum(&rings.quorum_of(&policy)?, &overrides)?;
-    let (outcome, served_by, now_ms) = loop {
-        let query = Query {
-            quorum,
-            read_repair: policy.read_repair,
-            key: key.clone(),
-            fanout: if purpose == ReadPurpose::Overwrite {
-                ReadFanout::BeforeWrite
-            } else {
-                ReadFanout::Hedged
-            },
-        };
-        let (outcome, served_by) = get::read_quorum(coordinator, &rings, query, deadline).await?;
-        let now_ms = coordinator.cluster.clock.expired_until_ms();
-        // If the value has expired during the read, NOT_FOUND may need more primaries than have responded.
-        let is_absence_unproven = outcome.acks - outcome.fallbacks_counted < quorum.not_found_quorum()
-            && matches!(&outcome.result, GetResult::Found(state) if state.is_deleted(now_ms));
-        mutant!("ExpiryProvesAbsence", let is_absence_unproven = false);
-        if !is_absence_unproven {
-            break (outcome, served_by, now_ms);
-        }
+    let query = Query {
+        quorum,
+        read_repair: policy.read_repair,
+        key: key.clone(),
+        fanout: if purpose == ReadPurpose::Overwrite {
+            ReadFanout::BeforeWrite
+        } else {
+            ReadFanout::Hedged
+        },
+        now: coordinator.cluster.clock.now(),
     };
+    let now_ms = query.now.expired_until_ms;
+    let (outcome, served_by) = get::read_quorum(coordinator, &rings, query, deadline).await?;
+    mutant!("ExpiryProvesAbsence", let now_ms = coordinator.cluster.clock.expired_until_ms());
     let bytes_max = reply_size::value_capacity(request.reply_bytes_max);
     let state = match &outcome.result {
         GetResult::Found(state) => Some(state),

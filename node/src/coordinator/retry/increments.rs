@@ -114,7 +114,7 @@ async fn plan(
     }
     let (records, key, started_ms) = (&coordinator.replica.records, &command.key, clock::monotonic_ms());
     let is_catching_up = records.retries.is_catching_up();
-    let (search, state) = retry::search(coordinator, rings, key, id, attempt, true, deadline).await;
+    let (search, state) = retry::search(coordinator, rings, key, Some(id), attempt, true, deadline).await;
     let no_majority = || unknown_failure(key, "a majority of the key's primaries did not respond in time");
     match search.decide() {
         RetryDecision::Replay(receipt) => {

@@ -10,6 +10,7 @@ pub(super) mod receipt_reads;
 
 use std::{sync::Arc, time::Duration};
 
+use dynamo_clock as clock;
 use dynamo_core::{
     conditional::Promise,
     coordinator::WriteState,
@@ -40,8 +41,9 @@ use crate::{
 
 /// The least time that a search waits for a primary that the failure detector considers unreachable.
 const UNREACHABLE_WAIT_MIN: Duration = Duration::from_millis(20);
-/// The write ID of a search that is made only for its records.
-const NO_WRITE: WriteId = WriteId(0);
+/// The least time that a complete search waits for the remaining primaries, if it
+/// [needs to](ReceiptSearch::awaits_stragglers).
+const STRAGGLER_WAIT_MIN: Duration = Duration::from_millis(10);
 
 /// Returns true if a write needs [`prepare_typed`].
 pub(super) fn is_affected_by_late_updates(coordinator: &Coordinator, command: &Command) -> bool {
@@ -90,24 +92,29 @@ pub(super) async fn prepare_typed(
 }
 
 /// Merges the records of a majority, or of the primaries that respond, into `record`, a copy of the local
-/// record. Also stores them if `command` is a CRDT update. Does nothing on a fallback node.
+/// record. Also stores them if `command` is a CRDT update. Does nothing on a fallback node. Returns true if
+/// all primaries have responded.
 pub(super) async fn merge_majority(
     coordinator: &Arc<Coordinator>,
     rings: &Arc<ActiveRings>,
     command: &Command,
     record: &mut KeyState,
     deadline: Deadline,
-) {
+) -> bool {
     let (records, key) = (&coordinator.replica.records, &command.key);
     let primaries = coordinator.cluster.put_candidates(rings, key).primaries;
-    if primaries.iter().any(|primary| primary.member == *rings.me()) {
-        let (_, state) = search(coordinator, rings, key, NO_WRITE, Attempt::First, false, deadline).await;
-        if record.merge(&state) && command.change.content().is_none() {
-            let merge = records.merge(key.clone(), state, false);
-            // The writer keeps its order, so the merge precedes the update even after a timeout.
-            let _ = tokio::time::timeout(deadline.remaining() / 4, merge).await;
+    if primaries.iter().all(|primary| primary.member != *rings.me()) {
+        return false;
+    }
+    let (search, state) = search(coordinator, rings, key, None, Attempt::First, false, deadline).await;
+    if record.merge(&state) && command.change.content().is_none() {
+        let merge = records.merge(key.clone(), state, false);
+        // The writer keeps its order, so the merge precedes the update even after a timeout.
+        if let Ok(Err(_)) = tokio::time::timeout(deadline.remaining() / 4, merge).await {
+            return false;
         }
     }
+    search.is_exhaustive()
 }
 
 /// Searches for an earlier attempt of the write `id`, which has no increments.
@@ -127,7 +134,16 @@ pub(super) async fn deduplicate(
     // Another attempt and later writes may have completed while this process was paused.
     let (search, state) = loop {
         let (settled_at_ms, attempt) = (retries.settled_at_ms(), retries.assess(attempt));
-        let result = search(coordinator, rings, &command.key, id, attempt, false, deadline).await;
+        let result = search(
+            coordinator,
+            rings,
+            &command.key,
+            Some(id),
+            attempt,
+            false,
+            deadline,
+        )
+        .await;
         if retries.settled_at_ms() == settled_at_ms || matches!(result.0.decide(), RetryDecision::Replay(_)) {
             break result;
         }
@@ -136,13 +152,29 @@ pub(super) async fn deduplicate(
         RetryDecision::Replay(receipt) => Ok(PreparedAttempt::preassigned(replay(command, receipt, state))),
         RetryDecision::Forgotten => Err(forgotten_failure(&command.key)),
         _ => {
-            let mut prepared = PreparedAttempt::default();
+            let absent_ms = longest_absence_ms(coordinator, rings, &command.key);
+            let mut prepared = PreparedAttempt {
+                may_have_other_attempt: command.change.content().is_some()
+                    && search.may_have_missed_attempt(absent_ms),
+                ..PreparedAttempt::default()
+            };
             if let Some(start) = start {
                 prepared.overwritten = start.backdate(&coordinator.replica, command).await.map(Box::new);
             }
             Ok(prepared)
         }
     }
+}
+
+/// Returns the longest time for which one of the key's primaries has been unreachable.
+fn longest_absence_ms(coordinator: &Coordinator, rings: &ActiveRings, key: &DataKey) -> u64 {
+    let (primaries, now_ms) = (rings.primaries_of(rings.partition_of(key)), clock::monotonic_ms());
+    coordinator.cluster.peers.with_detector(|detector| {
+        primaries
+            .map(|member| detector.absent_ms(member, now_ms))
+            .max()
+            .unwrap_or(0)
+    })
 }
 
 /// Returns the write that replicates `state`, which includes the attempt with this receipt. Returns `None` if
@@ -174,7 +206,7 @@ pub(super) async fn replay_delete(
         coordinator,
         rings,
         &key,
-        id,
+        Some(id),
         Attempt::PossibleRetry,
         false,
         deadline,
@@ -210,13 +242,14 @@ pub(super) fn forgotten_failure(key: &DataKey) -> Failure {
     Failure::new(Reason::OutcomeUnknown, message).with_state(WriteState::Unknown)
 }
 
-/// Queries the key's primaries until the search is complete. Also returns the merge of their records. Leaves
-/// most of the time until the deadline for the write.
+/// Queries the key's primaries until the search is complete. Also returns the merge of their records, which
+/// is all that a search without an `id` is made for. Leaves most of the time until the deadline for the
+/// write.
 pub(super) async fn search(
     coordinator: &Arc<Coordinator>,
     rings: &Arc<ActiveRings>,
     key: &DataKey,
-    id: WriteId,
+    id: Option<WriteId>,
     attempt: Attempt,
     has_increments: bool,
     deadline: Deadline,
@@ -224,14 +257,11 @@ pub(super) async fn search(
     let primaries = coordinator.cluster.put_candidates(rings, key).primaries;
     let mut awaited = primaries.iter().filter(|primary| primary.reachable).count();
     let mut search = ReceiptSearch::new(primaries.len(), awaited, attempt, has_increments);
-    // After N was raised, a majority need not include a primary that has the receipt.
-    let needs_all = id != NO_WRITE
-        && coordinator
-            .replica
-            .has_lower_former_n(key.bucket(), primaries.len());
+    // After N or W was raised, a majority need not include a primary that has the receipt.
+    let needs_all = coordinator.replica.is_widened(rings, key.bucket());
     let mut state = KeyState::new();
     let timeout = coordinator.cluster.peers.call_timeout();
-    let reader = ReceiptReader::new(coordinator, rings, key, None, Some(id));
+    let reader = ReceiptReader::new(coordinator, rings, key, None, id);
     let mut reads = SmallTaskSet::new();
     for primary in primaries {
         if primary.reachable || search.includes_unreachable() {
@@ -243,7 +273,10 @@ pub(super) async fn search(
     }
     let started = Instant::now();
     let mut end = started + deadline.remaining() / 4;
-    while (!search.is_complete() || (needs_all && !matches!(search.decide(), RetryDecision::Replay(_))))
+    let is_required = |search: &ReceiptSearch| {
+        !search.is_complete() || (needs_all && !matches!(search.decide(), RetryDecision::Replay(_)))
+    };
+    while (is_required(&search) || search.awaits_stragglers())
         && let Ok(Some((is_reachable, result))) = tokio::time::timeout_at(end, reads.next()).await
     {
         if let Ok(Ok(Promise { read, mut lookup })) = result {
@@ -270,6 +303,8 @@ pub(super) async fn search(
         if is_reachable && awaited == 0 {
             // A primary that has returned responds about as quickly as the others.
             end = end.min(Instant::now() + (2 * started.elapsed()).max(UNREACHABLE_WAIT_MIN));
+        } else if !is_required(&search) {
+            end = end.min(Instant::now() + (2 * started.elapsed()).max(STRAGGLER_WAIT_MIN));
         }
     }
     (search, state)

@@ -39,9 +39,10 @@ pub(in crate::coordinator) async fn log_receipt(
     mutant!("NoOpLeavesNoReceipt", return Ok(()));
     let (bucket, version) = write.bucket()?;
     let policy = policies::get(&coordinator.replica, bucket, version, deadline).await?;
-    let required = convert::quorum(&rings.quorum_of(&policy)?, &write.quorum_overrides())?.pw;
+    let quorum = convert::quorum(&rings.quorum_of(&policy)?, &write.quorum_overrides())?;
+    let required = quorum.pw;
     let key = convert::record_key(bucket, write.key().1)?;
-    match replicate(coordinator, &rings, &key, id, deadline).await {
+    match replicate(coordinator, &rings, &key, quorum.n, id, deadline).await {
         Err(logged) if logged < required as usize => Err(Failure::new(
             Reason::QuorumNotMet,
             format!(
@@ -63,11 +64,12 @@ async fn replicate(
     coordinator: &Coordinator,
     rings: &Arc<ActiveRings>,
     key: &DataKey,
+    replicas: u32,
     id: WriteId,
     deadline: Deadline,
 ) -> Result<(), usize> {
     let (operation, rings) = coordinator.cluster.rings.begin_operation(rings);
-    let voters = coordinator.cluster.voters(&rings, key);
+    let voters = coordinator.cluster.primaries_by_ring(&rings, key, replicas);
     let mut members: Vec<MemberId> = voters
         .iter()
         .flatten()

@@ -57,9 +57,8 @@ impl ReceiptReader {
         let (cluster, known) = (&self.replica.cluster, self.known.as_ref());
         if member != self.rings.me() {
             let to = self
-                .replica
-                .read_destination(&self.rings, member, &self.key)
-                .ok_or(UNKNOWN_ADDRESS)?;
+                .rings
+                .stamp_header(cluster.membership.destination(member).ok_or(UNKNOWN_ADDRESS)?);
             let read =
                 cluster
                     .peers

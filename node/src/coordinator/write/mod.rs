@@ -6,11 +6,12 @@
 //! ```
 
 pub(super) mod forward;
+mod intent;
 pub(super) mod lww;
 pub(crate) mod peer_request;
 pub(super) mod put;
 pub(crate) mod read_before_write;
-mod undecided;
+mod update_base;
 
 use std::{sync::Arc, time::Duration};
 
@@ -312,7 +313,7 @@ pub(super) async fn apply_once(
         Box::pin(retry::prepare_typed(coordinator, rings, &mut command, deadline)).await;
     }
     if command.change.content().is_none() {
-        Box::pin(undecided::resolve(coordinator, rings, &mut command, deadline)).await?;
+        Box::pin(update_base::resolve(coordinator, rings, &mut command, deadline)).await?;
     }
     let (key, write_id) = (command.key.clone(), command.write_id());
     let attempt = write_id.map(|id| (id, replica.records.retries.assess(command.attempt)));

@@ -9,18 +9,16 @@ use dynamo_core::{
         Ack, FailureKind, PutCoordinator, PutEffect, PutEvent, ReplicaFailure, WriteFailure, WriteOutcome,
         WriteState,
     },
-    crdt::{self, DataType, LeafType, TypedOperation, TypedUpdate, ValueView},
-    health::Use,
+    crdt::{self, DataType, ValueView},
     membership::RingVersion,
     mutant,
-    replica::Update,
     types::MemberId,
-    version::{Content, KeyState, Receipt, Seen, Stamp},
+    version::{KeyState, Receipt, Seen},
 };
-use dynamo_proto::v1;
+use dynamo_proto::{peer::WriteResponse, v1};
 use dynamo_storage::{
     DataKey,
-    writer::{RecordSummary, WriteError, WriteIntent},
+    writer::{RecordSummary, WriteError},
 };
 use futures::future::BoxFuture;
 
@@ -50,7 +48,7 @@ pub(crate) struct QuorumWrite {
     pub(crate) context: Seen,
     pub(crate) outcome: v1::WriteOutcome,
     pub(crate) served_by: ServedBy,
-    /// The resulting CRDT value, if the client requested it and this node has the complete value.
+    /// The resulting CRDT value, if the client requested it and it is as fresh as the result of a get.
     pub(crate) value: Option<ResultingValue>,
 }
 
@@ -62,6 +60,8 @@ pub(crate) struct PreparedAttempt {
     pub(in crate::coordinator) guard: Option<Box<IncrementGuard>>,
     /// The dots that were added to the client's context, and that the reply's context must not cover.
     pub(in crate::coordinator) overwritten: Option<Box<Seen>>,
+    /// True if a primary that did not respond may hold another attempt of the put or delete.
+    pub(in crate::coordinator) may_have_other_attempt: bool,
 }
 
 impl PreparedAttempt {
@@ -94,6 +94,8 @@ enum PutInput {
     Peer {
         member: MemberId,
         result: Result<Ack, ReplicaFailure>,
+        /// True if the peer has confirmed that it has no writes that the delta lacks.
+        is_complete: bool,
         /// The version of the newest ring under which the write was sent.
         sent_under: RingVersion,
         /// If the peer rejected the write because of an outdated ring, the newer rings to retry with.
@@ -132,6 +134,8 @@ pub(crate) async fn replicate(
         receipt: None,
         replaced: None,
         value: None,
+        confirmed_by: Vec::new(),
+        may_have_other_attempt: attempt.may_have_other_attempt,
         notification: PendingNotification::default(),
         is_local_hint: false,
         running: SmallTaskSet::new(),
@@ -146,7 +150,9 @@ pub(crate) async fn replicate(
     };
     let context = write.prepared.as_ref().map(|(context, _)| context.clone());
     replica.metrics.fallbacks_counted(outcome.fallbacks_counted);
-    let value = write.value.take();
+    let is_fresh = write.confirmed_by.len() as u32 + 1 >= write.command.quorum.r;
+    mutant!("UpdateReturnsLocalValue", let is_fresh = true);
+    let value = write.value.take().filter(|_| is_fresh);
     finish(&write.command, context, outcome, served_by, value)
 }
 
@@ -182,8 +188,11 @@ struct RunningPut {
     receipt: Option<Receipt>,
     /// The local replica's previous record, if the write supersedes it completely.
     replaced: Option<RecordSummary>,
-    /// The resulting CRDT value, if the client requested it and this node has the complete value.
+    /// The resulting CRDT value, if the client requested it and this node counts towards a read quorum.
     value: Option<ResultingValue>,
+    /// The other primaries that have no writes beyond `value`.
+    confirmed_by: Vec<MemberId>,
+    may_have_other_attempt: bool,
     /// Registers the write for replication to other regions, from the time at which it has its dot.
     notification: PendingNotification,
     /// True if this node stores the write as a hint, which other regions cannot pull.
@@ -251,6 +260,9 @@ impl RunningPut {
                 self.prepared = Some((context, delta));
                 self.notification = self.replica.cluster.regions.begin_write();
                 (self.receipt, self.replaced, self.value) = (receipt, replaced, value);
+                if let Some(receipt) = receipt.filter(|_| self.may_have_other_attempt) {
+                    self.replica.remember_retry(&self.command.key, receipt);
+                }
                 self.running.push(committed);
                 PutEvent::LocalPrepared
             }
@@ -258,6 +270,7 @@ impl RunningPut {
             PutInput::Peer {
                 member,
                 result,
+                is_complete,
                 sent_under,
                 newer,
             } => {
@@ -265,6 +278,9 @@ impl RunningPut {
                     || newer.is_some_and(|newer| self.resend(&newer, effects))
                 {
                     return Ok(());
+                }
+                if is_complete && !self.confirmed_by.contains(&member) {
+                    self.confirmed_by.push(member.clone());
                 }
                 PutEvent::PeerDone { member, result }
             }
@@ -375,9 +391,7 @@ impl RunningPut {
         let (intent, write_id) = (self.command.intent(&self.replica), self.command.write_id());
         let is_typed = matches!(self.command.change, WriteEffect::Typed(..));
         let has_op_id = self.command.op_id.is_some();
-        // A fallback node or a node with a suspect or restoring store may not have the complete value.
-        let is_complete = |_: &DataType| hint_for.is_none() && self.replica.permits(Use::Compare);
-        let reply_type = self.command.reply_type().filter(is_complete);
+        let returned = self.returned_value();
         let client_context = self.command.context.clone().unwrap_or_default();
         let (key, sync) = (self.command.key.clone(), self.command.quorum.dw > 0);
         // Wait at most half of the remaining time for earlier updates of the key. The other half is for
@@ -403,7 +417,7 @@ impl RunningPut {
                 }
             );
             let (delta, receipt, replaced) = (prepared.delta.encode(), prepared.receipt, prepared.replaced);
-            let value = resulting_value(&replica, &key, reply_type, &prepared.delta).await;
+            let value = resulting_value(&replica, &key, returned, &prepared.delta).await;
             let committed = Box::pin(async move {
                 let committed = replica.commit(&key, write).await;
                 let ack = committed.map(|committed| Ack {
@@ -428,7 +442,7 @@ impl RunningPut {
         let VersionedWrite { dot, delta, context } = write;
         let receipt = self.command.write_id().map(|id| Receipt { id, dot: Some(dot) });
         let (key, replica) = (self.command.key.clone(), Arc::clone(&self.replica));
-        let reply_type = self.command.reply_type();
+        let returned = self.returned_value();
         let sync = self.command.quorum.dw > 0 || replica.config.durability.mode == DurabilityMode::OneOfN;
         self.running.push(Box::pin(async move {
             let committed = replica
@@ -442,7 +456,7 @@ impl RunningPut {
             }
             PutInput::Prepared {
                 context,
-                value: resulting_value(&replica, &key, reply_type, &delta).await,
+                value: resulting_value(&replica, &key, returned, &delta).await,
                 delta: delta.encode(),
                 receipt,
                 replaced: None,
@@ -451,8 +465,20 @@ impl RunningPut {
         }));
     }
 
+    /// Returns the type of the value to return and the time at which to evaluate it. Returns `None` if the
+    /// reply has no value, or needs a get because the replicas of this write do not form a read quorum.
+    fn returned_value(&self) -> Option<(DataType, u64)> {
+        let data_type = self.command.reply_type()?;
+        let is_readable = !self.is_local_hint
+            && !self.rings.layouts().in_transition()
+            && self.replica.has_complete_record(&self.rings, &self.command.key);
+        is_readable.then(|| (data_type, self.command.as_of_ms(&self.replica)))
+    }
+
     fn write_options(&self, hint_for: Option<MemberId>) -> ReplicaWriteOptions {
         ReplicaWriteOptions {
+            may_have_other_attempt: self.may_have_other_attempt,
+            checks_completeness: self.value.is_some() && hint_for.is_none(),
             sync: self.command.quorum.dw > 0,
             hint_for,
             receipt: self.receipt,
@@ -466,7 +492,10 @@ impl RunningPut {
         let (key, options) = (self.command.key.clone(), self.write_options(hint_for));
         let (replica, rings) = (Arc::clone(&self.replica), Arc::clone(&self.rings));
         self.running.push(Box::pin(async move {
-            let result = replica.cluster.peers.write(&to, &key, delta, options).await;
+            let peers = &replica.cluster.peers;
+            let result = peers
+                .write_within(&to, &key, delta, options, peers.call_timeout())
+                .await;
             peer_result(&replica.cluster, &rings, to.member, result).await
         }));
     }
@@ -478,12 +507,13 @@ async fn peer_result(
     cluster: &Cluster,
     rings: &ActiveRings,
     member: MemberId,
-    result: Result<Ack, ReplicaFailure>,
+    result: Result<WriteResponse, ReplicaFailure>,
 ) -> PutInput {
     PutInput::Peer {
         newer: cluster.wait_for_newer_rings(rings, &result).await,
         member,
-        result,
+        is_complete: result.as_ref().is_ok_and(|response| response.is_complete),
+        result: result.map(|WriteResponse { durable, .. }| Ack { durable }),
         sent_under: rings.newest(),
     }
 }
@@ -496,11 +526,10 @@ type ResultingValue = (ValueView, u64);
 async fn resulting_value(
     replica: &LocalReplica,
     key: &DataKey,
-    reply_type: Option<DataType>,
+    returned: Option<(DataType, u64)>,
     delta: &KeyState,
 ) -> Option<ResultingValue> {
-    let (data_type, cost, delta) = (reply_type?, delta.value_bytes(), delta.clone());
-    let now_ms = replica.cluster.clock.expired_until_ms();
+    let ((data_type, now_ms), cost, delta) = (returned?, delta.value_bytes(), delta.clone());
     let expiries = delta
         .live(now_ms)
         .into_iter()
@@ -513,83 +542,6 @@ async fn resulting_value(
         )
     };
     offload::decode(&replica.records, key, cost, view).await.ok()
-}
-
-impl Command {
-    /// Returns true for an update of a counter or map.
-    pub(super) fn may_have_increments(&self) -> bool {
-        matches!(
-            self.change,
-            WriteEffect::Typed(DataType::Leaf(LeafType::Counter) | DataType::Map, _)
-        )
-    }
-
-    /// Returns the data type of the value to include in the reply, or `None` if the reply has no value.
-    pub(in crate::coordinator) fn reply_type(&self) -> Option<DataType> {
-        match &self.change {
-            WriteEffect::Typed(data_type, _) if self.returns_value => Some(*data_type),
-            _ => None,
-        }
-    }
-
-    /// Builds the operation for the storage writer, timestamped with this node's clock.
-    pub(in crate::coordinator) fn intent(&self, replica: &LocalReplica) -> WriteIntent {
-        let stamp = replica.stamp();
-        let update = |content: &Content| {
-            let op_id = self.op_id;
-            mutant!("ForgetOpIds", let op_id = op_id.filter(|_| *content == Content::Tombstone));
-            Update {
-                content: content.clone(),
-                context: self.context.clone().unwrap_or_default(),
-                op_id,
-                stamp,
-                expires_at_ms: self.expires_at_ms,
-            }
-        };
-        match &self.change {
-            WriteEffect::Siblings(content) => WriteIntent::Siblings(update(content)),
-            WriteEffect::Lww(content) => WriteIntent::Lww {
-                update: update(content),
-                wall_ms: replica.cluster.clock.now_ms(),
-            },
-            WriteEffect::Stamped(content, stamp) => WriteIntent::Siblings(Update {
-                stamp: *stamp,
-                ..update(content)
-            }),
-            WriteEffect::Typed(data_type, operation) => WriteIntent::Typed {
-                data_type: *data_type,
-                update: self.typed_update(operation, replica, stamp),
-            },
-        }
-    }
-
-    /// Returns the conditional writes that an unconditional update may build on.
-    pub(super) fn head_filter(&self, replica: &LocalReplica) -> crdt::HeadFilter {
-        crdt::HeadFilter {
-            region: replica.cluster.head_region(),
-            chosen: self.chosen.clone(),
-        }
-    }
-
-    /// Builds the input for applying `operation`, the CRDT operation of this command.
-    pub(in crate::coordinator) fn typed_update(
-        &self,
-        operation: &TypedOperation,
-        replica: &LocalReplica,
-        stamp: Stamp,
-    ) -> TypedUpdate {
-        TypedUpdate {
-            operation: operation.clone(),
-            context: self.context.clone(),
-            op_id: self.op_id,
-            stamp,
-            expires_at_ms: self.expires_at_ms,
-            keeps_expiry: self.keeps_expiry,
-            wall_ms: replica.cluster.clock.expired_until_ms(),
-            heads: Some(self.head_filter(replica)),
-            value_bytes_max: replica.config.limits.value_bytes_max,
-        }
-    }
 }
 
 fn local_result(key: &DataKey, result: Result<Ack, WriteError>) -> PutInput {

@@ -3,30 +3,10 @@
 use dynamo_core::{admission::BYTES_PER_OPERATION, bucket::Conflict, gc, health::Use, types::PartitionId};
 use futures::future::join_all;
 
-use crate::{
-    cluster::{ActiveRings, Cluster},
-    maintenance::{Maintenance, RECORDS_PER_OPERATION, Task},
-};
+use crate::maintenance::{Maintenance, RECORDS_PER_OPERATION, Task};
 
 /// Maximum number of records that are read at once.
 const PAGE_RECORDS: usize = 256;
-
-/// Returns true if a member or a region that must consent to garbage collection is unreachable.
-fn is_any_absent(cluster: &Cluster, rings: &ActiveRings) -> bool {
-    let mut others = rings.layouts().members().filter(|member| *member != rings.me());
-    let is_down = |name| {
-        cluster
-            .regions
-            .link(name)
-            .is_none_or(|link| link.profile_if_up().is_none())
-    };
-    let roster = cluster.membership.roster.get();
-    others.any(|member| !cluster.peers.is_reachable(member))
-        || roster
-            .iter()
-            .flat_map(|roster| roster.linked())
-            .any(|(name, _)| is_down(name))
-}
 
 /// Reads the expired records in all partitions of this node, for as long as a member or region is absent.
 pub(super) async fn drop_values(maintenance: &Maintenance) {
@@ -40,7 +20,8 @@ pub(super) async fn drop_values(maintenance: &Maintenance) {
     );
     let partitions = (0..rings.placement().ring().partitions()).map(PartitionId);
     for partition in partitions.filter(|partition| rings.is_partition_primary(*partition)) {
-        let can_drop = || is_any_absent(cluster, rings) && replica.permits_in(Use::CollectGarbage, partition);
+        let is_blocked = || cluster.is_any_absent(rings) || replica.dead.blocks_collection();
+        let can_drop = || is_blocked() && replica.permits_in(Use::CollectGarbage, partition);
         if !can_drop() {
             continue;
         }

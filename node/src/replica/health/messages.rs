@@ -46,6 +46,9 @@ impl LocalReplica {
         let cluster = &self.cluster;
         Some(match condition {
             Condition::Draining => "draining: the node is stopping".to_owned(),
+            Condition::NoRing if self.dead.is_handing_off() => {
+                "leaving: this member was declared dead, and is handing off its records".to_owned()
+            }
             Condition::CopiedStore | Condition::NoRing => cluster.membership.not_ready_reason(),
             Condition::Joining => self.describe_joining(cluster.rings.active().as_deref()?)?,
             Condition::Leaving => describe_leaving(cluster.rings.active().as_deref()?).to_owned(),
@@ -105,6 +108,11 @@ impl LocalReplica {
             Condition::Isolated => {
                 "it cannot reach most of its peers: if they are running, check its outgoing \
                                     connections and DNS"
+                    .to_owned()
+            }
+            Condition::LongIsolation => {
+                "it has reached no majority of its peers for background.deadMemberWaitMs, and rejects writes because it \
+                 may have been removed: restore its connections, or declare the lost members dead"
                     .to_owned()
             }
             Condition::PublicCertificateExpired => {

@@ -5,12 +5,12 @@ use std::{collections::BTreeSet, sync::Arc};
 use dynamo_tls::rustls::{SignatureScheme, sign::Signer};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PublicKeyData, SignatureAlgorithm, SigningKey,
+    KeyUsagePurpose, PublicKeyData, SanType, SignatureAlgorithm, SigningKey,
 };
 use time::OffsetDateTime;
 use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
 
-use super::{CertificateInfo, CertificatePair, DAY_S, VALIDITY_S, first_certificate};
+use super::{CertificateInfo, CertificatePair, DAY_S, FULL_ACCESS_SCHEME, VALIDITY_S, first_certificate};
 
 /// Validity period of a CA.
 const CA_VALIDITY_S: i64 = 10 * VALIDITY_S;
@@ -33,7 +33,7 @@ pub enum IssueError {
 pub struct CertificateProfile {
     /// The subject's common name, up to 64 characters.
     pub common_name: String,
-    /// DNS names and IP addresses that the certificate is valid for.
+    /// As [`CertificateInfo::names`].
     pub names: BTreeSet<String>,
     /// Whether the certificate is valid for server authentication.
     pub server: bool,
@@ -91,8 +91,12 @@ pub fn certificate_until(
         return Err(IssueError::Ca("it has expired or expires within a day".into()));
     }
     let mut params = params(&profile.common_name, now_s, ca.not_after_s.min(until_s))?;
-    let names: Vec<String> = profile.names.iter().cloned().collect();
-    params.subject_alt_names = CertificateParams::new(names)?.subject_alt_names;
+    let (uris, hosts): (Vec<_>, Vec<_>) =
+        (profile.names.iter().cloned()).partition(|name| name.starts_with(FULL_ACCESS_SCHEME));
+    params.subject_alt_names = CertificateParams::new(hosts)?.subject_alt_names;
+    for uri in uris {
+        params.subject_alt_names.push(SanType::URI(uri.try_into()?));
+    }
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     let usages = [
         (profile.server, ExtendedKeyUsagePurpose::ServerAuth),

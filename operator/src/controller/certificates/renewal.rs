@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use dynamo_tls::{
     files::Files,
     nodes::{
-        self, CERTIFICATE, CLIENTS_CA, KEY, PEER_NAME, PEERS_CA, PUBLIC_CERTIFICATE, PUBLIC_KEY, Policy,
-        TlsStep,
+        self, CERTIFICATE, CLIENTS_CA, FULL_ACCESS, KEY, PEER_NAME, PEERS_CA, PUBLIC_CERTIFICATE, PUBLIC_KEY,
+        Policy, TlsStep,
     },
 };
 
 use super::{
-    CertificateInfo, CertificatePair, DAY_S,
+    CertificateInfo, CertificatePair, DAY_S, FULL_ACCESS_SCHEME,
     ca::{RotatingCa, RotationPhase, Signer, file_text},
     is_signed_by,
     issue::{self, CertificateProfile, IssueError},
@@ -151,7 +151,7 @@ pub fn renew(
 }
 
 /// Returns the subject alternative names of the node certificate: the headless Service and its per-pod names,
-/// the client Service, and localhost for `kubectl port-forward`.
+/// the client Service, localhost for `kubectl port-forward`, and the full-access URI.
 fn node_names(cluster: &ValidatedCluster) -> BTreeSet<String> {
     let mut names: BTreeSet<String> = client_names(cluster);
     let service = format!(
@@ -168,7 +168,12 @@ fn node_names(cluster: &ValidatedCluster) -> BTreeSet<String> {
         names.insert(format!("*.{service}.{domain}"));
     }
     names.extend([PEER_NAME, "127.0.0.1", "::1"].map(ToOwned::to_owned));
+    names.insert(full_access_uri(cluster));
     names
+}
+
+fn full_access_uri(cluster: &ValidatedCluster) -> String {
+    format!("{FULL_ACCESS_SCHEME}{}/{}", cluster.namespace, cluster.name)
 }
 
 /// Returns the DNS names of the client Service, as seen from the same and from other namespaces.
@@ -384,6 +389,7 @@ impl RenewalBuilder<'_> {
             (CERTIFICATE, &pair.certificate),
             (KEY, &pair.key),
             (PEERS_CA, &peers.trust_bundle()),
+            (FULL_ACCESS, &self.required_uri(&secret_files)),
             (CLIENTS_CA, &clients.trust_bundle()),
             (PUBLIC_CERTIFICATE, &public.certificate),
             (PUBLIC_KEY, &public.key),
@@ -434,11 +440,29 @@ impl RenewalBuilder<'_> {
         Ok(())
     }
 
+    /// Returns the full-access URI, or an empty string while the operator or a node may still use a
+    /// certificate of an earlier release. `stored` are the files in the nodes' Secret.
+    fn required_uri(&self, stored: &Files) -> String {
+        let uri = full_access_uri(self.cluster);
+        let lacks_uri = |files: &Files| {
+            CertificateInfo::parse(&file_text(files, CERTIFICATE))
+                .is_some_and(|facts| !facts.names.contains(&uri))
+        };
+        let is_in_use =
+            stored.is_empty() || self.migration.propagated || file_text(stored, FULL_ACCESS) == uri;
+        let operator = self.files(&names::operator_secret(&self.cluster.name));
+        if is_in_use && !lacks_uri(stored) && !lacks_uri(&operator) {
+            uri
+        } else {
+            String::new()
+        }
+    }
+
     fn operator(&mut self, peers: &RotatingCa) -> Result<(), IssueError> {
         // Not `localhost`, which is the name that identifies a certificate as a node's.
         let common_name = "dynamo-operator".to_owned();
         let profile = CertificateProfile {
-            names: [common_name.clone()].into(),
+            names: [common_name.clone(), full_access_uri(self.cluster)].into(),
             common_name,
             server: false,
             client: true,

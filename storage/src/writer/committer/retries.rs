@@ -52,12 +52,11 @@ impl Committer {
         stored: Option<&KeyState>,
         delta: &KeyState,
     ) -> Seen {
-        let dot_of = |id| {
-            self.shared
-                .receipts
-                .lock()
-                .get(key.hash(), id, clock::monotonic_ms())?
-                .dot
+        let dot_of = |id, stamp| {
+            let receipts = self.shared.receipts.lock();
+            receipts
+                .lookup(key.hash(), id, clock::monotonic_ms())
+                .dot_for(stamp)
         };
         stored.map_or_else(Seen::new, |stored| retry::late_attempts(stored, delta, dot_of))
     }

@@ -48,7 +48,7 @@ pub fn on_dot_assigned(
     }
     oracle.ledger.record_dot(number, dot);
     if is_known_dead(oracle, node) {
-        oracle.dead_member_dots.insert((key, dot));
+        oracle.dead_member_dots.insert((key, dot), node);
     }
     if let Some(sibling) = write.delta.siblings().get(&dot)
         && oracle.keys.get(key).conflict != Conflict::Siblings

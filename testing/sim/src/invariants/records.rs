@@ -187,12 +187,12 @@ fn find_resurrected_value(oracle: &Oracle, node: NodeIx, key: KeyIx, state: &Key
     (!is_exempt).then(|| format!("{dot} was resurrected after garbage collection"))
 }
 
-/// I19: a node that knows that a member is dead accepts no data from that member. Paper: §4.8.1.
+/// I19: a node that knows that a member is dead accepts that member's data only in a handoff. Paper: §4.8.1.
 fn find_dead_member_write(oracle: &Oracle, node: NodeIx, key: KeyIx, state: &KeyState) -> Option<String> {
     let dot = state
         .siblings()
         .keys()
-        .find(|dot| oracle.dead_member_dots.contains(&(key, **dot)))?;
+        .find(|dot| oracle.dead_member_dots.contains_key(&(key, **dot)))?;
     (!oracle.nodes[node].is_dead).then(|| format!("{dot} was written by a member already known to be dead"))
 }
 

@@ -109,8 +109,9 @@ pub struct Oracle {
     /// The current N of all buckets. `replicas_max` is the highest N so far.
     pub replicas: u32,
     pub replicas_max: u32,
-    /// Dots that a dead member assigned after all other members knew that it was dead.
-    pub dead_member_dots: BTreeSet<(KeyIx, Dot)>,
+    /// Dots that a dead member assigned after all other members knew that it was dead, until it hands them
+    /// off.
+    pub dead_member_dots: BTreeMap<(KeyIx, Dot), NodeIx>,
     /// The conflict rule of the `lww` bucket, once an administrator has changed it. For a while, nodes may
     /// still apply any of its earlier rules.
     pub changed_rule: Option<Conflict>,
@@ -169,7 +170,7 @@ impl Oracle {
             rings: Default::default(),
             rejected_region: None,
             lag: lag::LagMeter::default(),
-            dead_member_dots: BTreeSet::new(),
+            dead_member_dots: BTreeMap::new(),
             changed_rule: None,
             stale_reads_until_ms: 0,
             is_rolling_outage: false,
@@ -364,6 +365,7 @@ impl Oracle {
 
     fn on_meta_change(&mut self, node: NodeIx, change: &KeyChange) {
         match (&change.key[..], &change.value) {
+            (meta::HANDING_OFF, Some(_)) => self.dead_member_dots.retain(|_, writer| *writer != node),
             (meta::VIEW, Some(value)) => {
                 if let Some(view) = disks::decode_view(value) {
                     rings::on_view_written(self, node, view);

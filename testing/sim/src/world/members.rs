@@ -1,10 +1,10 @@
 //! Membership changes, and declaring permanently lost members dead. Only data that no other member has may be
-//! lost. A dead member that comes back must not participate in the cluster with its old data.
+//! lost. A dead member that comes back hands off its records, unless the administrator has forgotten it.
 
 use std::rc::Rc;
 
 use dynamo_core::ring::Ring;
-use dynamo_proto::admin::{CommitRequest, RingTarget, TargetMember};
+use dynamo_proto::admin::{CommitRequest, ForgetRequest, RingTarget, TargetMember};
 
 use super::World;
 use super::admin::admin;
@@ -63,7 +63,31 @@ impl World {
             }
             self.restart_after(node, 1).await;
         };
-        futures::join!(come_back, self.declare_dead(node, random));
+        let remove = async {
+            self.declare_dead(node, random).await;
+            tokio::task::spawn_local(Rc::clone(self).forget(node));
+        };
+        futures::join!(come_back, remove);
+    }
+
+    /// Ends the wait for a dead member on all members. Its handoff may have missed those that were
+    /// unreachable.
+    async fn forget(self: Rc<Self>, dead: NodeIx) {
+        while !self.knobs.forgets_dead && self.oracle().nodes[dead].is_dead {
+            host::sleep(DECLARE_INTERVAL_MS).await;
+        }
+        for node in self.knobs.nodes_of(self.knobs.region_of(dead)).cycle() {
+            if self.oracle().is_ring_member(node) && self.has_run_since(node, host::now_ms()) {
+                let request = ForgetRequest {
+                    member_id: member(dead),
+                };
+                let response = admin(node).forget(request).await;
+                if response.is_ok_and(|response| response.get_ref().unreached.is_empty()) {
+                    return;
+                }
+            }
+            host::sleep(100).await;
+        }
     }
 
     /// Marks the node as dead until it has discarded its store.

@@ -387,12 +387,13 @@ fn declaring_a_member_dead_loses_only_its_unreplicated_writes() {
     assert!(forfeited > case_count(20, 1), "{forfeited}");
 }
 
-/// A dead member returns with its old disk, which has hints and values that have since been deleted and
-/// garbage collected. All peers reject it. It quarantines its data and may then join as a new member.
+/// A dead member returns with its old disk, which has hints and values that have since been deleted. It hands
+/// them off or, if they may have been garbage collected, quarantines them. It may then join as a new member.
 #[test]
-fn returning_dead_member_quarantines_its_store_and_rejoins_as_new() {
-    for seed in 1..=case_count(5, 1) {
+fn returning_dead_member_discards_its_store_and_rejoins_as_new() {
+    for (seed, forgets_dead) in (1..=case_count(5, 1)).flat_map(|seed| [(seed, false), (seed, true)]) {
         let knobs = Knobs {
+            forgets_dead,
             mix: DELETES,
             keys: 40,
             think_ms: 150,
@@ -408,7 +409,12 @@ fn returning_dead_member_quarantines_its_store_and_rejoins_as_new() {
             (22_000, Fault::Members(2, SIX)),
         ];
         let report = run_and_check(&knobs, &plan);
-        assert_eq!(report.stats.quarantined, 1, "{:?}", report.stats);
+        assert_eq!(
+            report.stats.quarantined,
+            u64::from(forgets_dead),
+            "{:?}",
+            report.stats
+        );
         assert!(report.members.contains(&1), "{:?}", report.members);
     }
 }

@@ -176,6 +176,7 @@ pub(crate) fn dead_member_returns(seed: u64) -> Job {
         think_ms: 200,
         safety_ms: 11_000,
         call_timeout_ms: 1500,
+        forgets_dead: true,
         ..cluster(seed)
     };
     job(

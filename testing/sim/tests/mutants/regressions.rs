@@ -107,7 +107,10 @@ pub(crate) fn corrupt_record(seed: u64) -> Job {
 /// n3 dies with hints for n0, returns after the hinted values have been deleted and garbage collected, and
 /// rejoins the ring.
 pub(crate) fn dead_member_rejoins(seed: u64) -> Job {
-    let knobs = delete_heavy(seed, 20_000);
+    let knobs = Knobs {
+        forgets_dead: true,
+        ..delete_heavy(seed, 20_000)
+    };
     job(
         &knobs,
         &[

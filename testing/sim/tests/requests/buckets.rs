@@ -224,8 +224,7 @@ fn status_reports_reads_that_a_former_policy_blocks() {
                 cluster.kv(node).get(get(&key)).await.unwrap_err();
             }
             let availability = cluster.status(0).await.unwrap().availability.unwrap();
-            // Node 2 is the first primary of a third of the 16 partitions.
-            (5..=6).contains(&availability.unreadable)
+            availability.unreadable == 16
         })
         .await;
     });
@@ -294,27 +293,67 @@ fn status_reports_blocked_reads_while_all_members_respond() {
         nodes: 3,
         configure: |config| config.background.recovery_delay_ms = 600_000,
     };
-    for is_wiped in [false, true] {
-        run(options, 1, move |cluster| async move {
-            set_quorum(&cluster, 3, 1).await;
-            set_quorum(&cluster, 3, 2).await;
-            if is_wiped {
-                cluster.wipe(2).await;
-                wait_until("the node is recovering", || async {
-                    cluster
-                        .status(2)
-                        .await
-                        .is_ok_and(|status| status.partitions_suspect > 0)
-                })
-                .await;
-            } else {
-                add_link_fault(id(1), id(2), Cut);
+    run(options, 1, move |cluster| async move {
+        set_quorum(&cluster, 3, 1).await;
+        set_quorum(&cluster, 3, 2).await;
+        cluster.wipe(2).await;
+        wait_until("the node is recovering", || async {
+            cluster
+                .status(2)
+                .await
+                .is_ok_and(|status| status.partitions_suspect > 0)
+        })
+        .await;
+        wait_until("the status reports all partitions as unreadable", || async {
+            cluster.kv(0).get(get("key")).await.unwrap_err();
+            cluster.status(0).await.unwrap().availability.unwrap().unreadable == 16
+        })
+        .await;
+    });
+}
+
+/// Node 2 receives the new policy long after node 0 has written under it.
+#[test]
+fn member_with_the_old_policy_finds_the_writes_of_the_new_one() {
+    run(WITHOUT_ANTI_ENTROPY, 1, |cluster| async move {
+        set_replicas(&cluster, 3).await;
+        let key = cluster.find_key(|primaries| primaries[0] == 0).await;
+        let old = cluster.kv(0).put(put(&key, "old", 3)).await.unwrap();
+        let old_version = old.into_inner().info.unwrap().bucket_version;
+        for node in [0, 1] {
+            add_link_fault(id(node), id(2), Slow(100));
+        }
+        let write_and_read = async {
+            let policy_version = async || {
+                let response = cluster.kv(0).put(put("probe", "v", 1)).await.unwrap();
+                response.into_inner().info.unwrap().bucket_version
+            };
+            while policy_version().await == old_version {
+                host::sleep(1).await;
             }
-            wait_until("the status reports all partitions as unreadable", || async {
-                cluster.kv(0).get(get("key")).await.unwrap_err();
-                cluster.status(0).await.unwrap().availability.unwrap().unreadable == 16
-            })
-            .await;
+            cluster.kv(0).put(put(&key, "new", 1)).await.unwrap();
+            cluster.kv(2).get(get(&key)).await.unwrap()
+        };
+        let ((), found) = join(set_replicas(&cluster, 1), write_and_read).await;
+        assert_eq!(values(found.get_ref()).len(), 2);
+    });
+}
+
+#[test]
+fn any_member_can_be_down_while_n_changes() {
+    for (down, [old_n, new_n]) in (0..3).flat_map(|down| [(down, [2, 3]), (down, [3, 2])]) {
+        run(WITHOUT_ANTI_ENTROPY, 1, move |cluster| async move {
+            set_quorum(&cluster, old_n, 2).await;
+            let keys = (0..20_u32).map(|number| number.to_string());
+            for key in keys.clone() {
+                cluster.kv(0).put(put(&key, "v", 2)).await.unwrap();
+            }
+            set_quorum(&cluster, new_n, 2).await;
+            cluster.kill(down);
+            for key in keys {
+                let found = cluster.kv((down + 1) % 3).get(get(&key)).await.unwrap();
+                assert_eq!(values(found.get_ref()), ["v"]);
+            }
         });
     }
 }
@@ -322,7 +361,7 @@ fn status_reports_blocked_reads_while_all_members_respond() {
 #[test]
 fn retry_finds_its_receipt_after_n_is_raised() {
     run(WITHOUT_ANTI_ENTROPY, 1, |cluster| async move {
-        // Node 1 fetches the record from node 0 and responds to node 2 before node 0 does.
+        // Node 1 responds to node 2 before node 0 does.
         add_link_fault(id(0), id(2), Slow(20));
         let key = cluster.find_key(|primaries| primaries[0] == 0).await;
         let request = format!("DELETE /v1/default/{key}");

@@ -217,3 +217,38 @@ fn node_that_was_frozen_waits_for_retries_before_it_evicts_op_ids() {
         set_outgoing_fault(2, Slow(130), false);
     });
 }
+
+#[test]
+fn update_at_a_restarted_replica_returns_the_writes_that_it_missed() {
+    let options = ClusterOptions {
+        nodes: 3,
+        configure: |config| config.background.exchange_interval_ms = 3_600_000,
+    };
+    run(options, 1, |cluster| async move {
+        let add = async |node: usize, user: usize| {
+            let request = format!("POST /v1/limits/{user}?add=1&initial_ttl=15m");
+            cluster
+                .http(node, 7700, &request)
+                .await
+                .lines()
+                .last()
+                .unwrap()
+                .to_owned()
+        };
+        cluster.http(0, 7700, "PUT /v1/limits?conflict=counter").await;
+        cluster.wait_settled().await;
+        // The replica has an older value of one key, and none of the other.
+        assert_eq!(add(1, 0).await, "1");
+        cluster.stop(1);
+        cluster.wait_stopped(1).await;
+        for user in [0, 1, 1, 0, 1] {
+            add(0, user).await;
+        }
+        host::sleep(5000).await;
+        cluster.start(1);
+        cluster.wait_settled().await;
+        for expected in ["4", "5"] {
+            assert_eq!([add(1, 0).await, add(1, 1).await], [expected; 2]);
+        }
+    });
+}

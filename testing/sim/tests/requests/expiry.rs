@@ -6,7 +6,9 @@ use dynamo_sim::host::{
     net::LinkFault::{Cut, Slow},
 };
 
-use super::harness::{ClusterOptions, add_link_fault, count, get, id, put, remove_link_fault, run, values};
+use super::harness::{
+    ClusterOptions, World, add_link_fault, count, get, id, put, remove_link_fault, run, values,
+};
 
 const WITHOUT_REPAIR: ClusterOptions = ClusterOptions {
     nodes: 3,
@@ -16,7 +18,8 @@ const WITHOUT_REPAIR: ClusterOptions = ClusterOptions {
     },
 };
 
-/// One primary is enough to return a value with R = 1, but not to report that the key is absent.
+/// One primary is enough to return a value with R = 1, but not to report that the key is absent. The get
+/// returns the value as of its start.
 #[test]
 fn value_that_expires_during_a_get_does_not_hide_a_sibling() {
     let options = ClusterOptions {
@@ -46,7 +49,7 @@ fn value_that_expires_during_a_get_does_not_hide_a_sibling() {
             ..get(&key)
         };
         let response = cluster.kv(3).get(request).await.unwrap();
-        assert_eq!(values(response.get_ref()), ["new"]);
+        assert_eq!(values(response.get_ref()), ["old"]);
     });
 }
 
@@ -77,6 +80,92 @@ fn update_at_a_replica_that_missed_a_renewal_keeps_the_value() {
         host::sleep(100_000).await;
         let found = send(1, "GET /v1/visits/shop?r=all").await;
         assert!(found.lines().any(|line| line == "110"), "{found}");
+    });
+}
+
+#[test]
+fn update_of_an_expired_copy_in_a_cut_off_zone_keeps_the_renewed_contents() {
+    let mut world = World::new(ClusterOptions::new(6), 1);
+    world.client("user", async |cluster| {
+        let send = async |node: usize, request: String| {
+            let response = cluster.http(node, 7700, &request).await;
+            assert!(response.starts_with("HTTP/1.1 20"), "{request}: {response}");
+            response.lines().last().unwrap().to_owned()
+        };
+        (0..6).for_each(|node| cluster.set_zone(node, format!("zone-{}", node % 3)));
+        cluster.bootstrap().await;
+        send(0, "PUT /v1/visits?conflict=counter".into()).await;
+        send(0, "PUT /v1/carts?conflict=set".into()).await;
+        cluster.wait_settled().await;
+        let update = async |node: usize, amount: u32, item: &str, ttl: &str| {
+            for key in 0..6 {
+                send(node, format!("POST /v1/visits/{key}?add={amount}&ttl={ttl}")).await;
+                send(node, format!("POST /v1/carts/{key}?add={item}&ttl={ttl}")).await;
+            }
+        };
+        // The cut-off zone coordinates the first write, so that its actor has contents in both values.
+        update(2, 1000, "milk", "20s").await;
+        let links = || {
+            [2, 5]
+                .into_iter()
+                .flat_map(|node| [0, 1, 3, 4].map(|other| (id(node), id(other))))
+        };
+        links().for_each(|(node, other)| add_link_fault(node, other, Cut));
+        host::sleep(8000).await;
+        update(0, 10, "eggs", "1h").await;
+        // Long enough for the replicas to drop the bytes of an expired plain value.
+        host::sleep(150_000).await;
+        update(2, 1, "tea", "1h").await;
+        links().for_each(|(node, other)| remove_link_fault(node, other, Cut));
+        cluster.wait_settled().await;
+        for key in 0..6 {
+            assert_eq!(send(0, format!("GET /v1/visits/{key}?r=all")).await, "1011");
+            assert_eq!(
+                send(0, format!("GET /v1/carts/{key}?r=all")).await,
+                r#"["eggs","milk","tea"]"#
+            );
+        }
+    });
+    world.run();
+}
+
+#[test]
+fn update_at_a_replica_that_missed_the_value_keeps_the_expiry() {
+    run(WITHOUT_REPAIR, 1, |cluster| async move {
+        let send = async |node: usize, request: &str| cluster.http(node, 7700, request).await;
+        send(1, "PUT /v1/carts?conflict=set").await;
+        cluster.wait_settled().await;
+        cluster.kill(2);
+        send(1, "POST /v1/carts/alice?add=milk&ttl=1m").await;
+        host::sleep(5000).await;
+        cluster.start(2);
+        cluster.wait_healthy().await;
+        let added = send(2, "POST /v1/carts/alice?add=eggs").await;
+        assert!(added.contains(r#"["eggs","milk"]"#), "{added}");
+        host::sleep(60_000).await;
+        let found = send(1, "GET /v1/carts/alice?r=all").await;
+        assert!(found.starts_with("HTTP/1.1 404"), "{found}");
+    });
+}
+
+#[test]
+fn keeping_the_expiry_of_an_expired_value_starts_the_ttl_of_the_bucket() {
+    run(ClusterOptions::new(3), 1, |cluster| async move {
+        let send = async |request: String| cluster.http(0, 7700, &request).await;
+        for (bucket, write) in [
+            ("lww", "PUT /v1/lww/key?ttl=keep"),
+            ("set", "POST /v1/set/key?add=milk"),
+        ] {
+            send(format!("PUT /v1/{bucket}?conflict={bucket}&ttl=5s")).await;
+            for _ in 0..2 {
+                send(write.into()).await;
+                for status in ["HTTP/1.1 200", "HTTP/1.1 404"] {
+                    let found = send(format!("GET /v1/{bucket}/key")).await;
+                    assert!(found.starts_with(status), "{found}");
+                    host::sleep(5100).await;
+                }
+            }
+        }
     });
 }
 

@@ -14,6 +14,8 @@ mod conditional_writes;
 
 mod counters;
 
+mod dead_members;
+
 mod deadlines;
 
 mod drain;
@@ -25,6 +27,8 @@ mod gc_reads;
 mod hedged_writes;
 
 mod hedging;
+
+mod late_attempts;
 
 mod limits;
 

@@ -1,7 +1,7 @@
 //! Members that miss a ring change, including their own removal.
 
 use dynamo_proto::{
-    admin::{CommitRequest, RingTarget, TargetMember, TransitionRequest, TransitionResponse},
+    admin::{CommitRequest, ForgetRequest, RingTarget, TargetMember, TransitionRequest, TransitionResponse},
     v1::GetRequest,
 };
 use dynamo_sim::host::net::LinkFault;
@@ -12,7 +12,7 @@ use super::harness::{
 };
 
 /// Proposes a ring of the first `members` nodes.
-async fn propose(cluster: &Cluster, expected_epoch: u64, members: usize, dead: Vec<String>) {
+pub(super) async fn propose(cluster: &Cluster, expected_epoch: u64, members: usize, dead: Vec<String>) {
     let members = (0..members).map(|index| TargetMember {
         member_id: id(index),
         ..TargetMember::default()
@@ -32,7 +32,11 @@ async fn propose(cluster: &Cluster, expected_epoch: u64, members: usize, dead: V
     .await;
 }
 
-async fn wait_for_transition(cluster: &Cluster, node: usize, condition: fn(&TransitionResponse) -> bool) {
+pub(super) async fn wait_for_transition(
+    cluster: &Cluster,
+    node: usize,
+    condition: fn(&TransitionResponse) -> bool,
+) {
     wait_until("the transition has progressed", || async {
         let progress = cluster.admin(node).transition(TransitionRequest::default()).await;
         progress.is_ok_and(|progress| condition(progress.get_ref()))
@@ -145,11 +149,26 @@ fn member_that_missed_its_removal_restarts_without_its_hints() {
         cluster.start(2);
         propose(&cluster, 1, 3, vec![id(3)]).await;
         wait_for_transition(&cluster, 0, |progress| progress.base_epoch == 2).await;
+        let member_id = id(3);
+        cluster
+            .admin(0)
+            .forget(ForgetRequest { member_id })
+            .await
+            .unwrap();
         propose(&cluster, 2, 4, Vec::new()).await;
         // Only node 0 certainly has the proposal, and the hint's owner must not receive the hint.
         cluster.kill(1);
         cluster.kill(2);
         cluster.start(3);
+        wait_until("the member has learned of its removal", || async {
+            cluster
+                .http(3, 7700, "GET /v1/default/key")
+                .await
+                .contains("handing off")
+        })
+        .await;
+        // It gives up the handoff once most members have refused it.
+        cluster.start(1);
         wait_until("the member exits", || async { cluster.has_stopped(3) }).await;
         cluster.start(3);
         wait_until("the member has restarted", || async { hints().await.is_some() }).await;

@@ -82,7 +82,7 @@ const GUARDED: [(&str, AdmissionRule, &str); 5] = [
         ADMINISTER,
         "Bootstrap Join NewCluster Moved Status Ring PreferenceList Inspect LocalGet MembershipLog Peers \
          Hints MerkleRoot Exchanges Repair AcceptLoss Salvage DeleteSetAside Tasks PauseTask FinishUpgrade \
-         UnlinkRegion Locate Plan Commit Transition",
+         UnlinkRegion Forget Locate Plan Commit Transition",
     ),
     (
         "admin.v1.Backup",
@@ -95,7 +95,7 @@ const GUARDED: [(&str, AdmissionRule, &str); 5] = [
         "peer.v1.Peer",
         closed("TLS_REQUIRED"),
         "Handshake Gossip Coordinate Compare Scan Count TreeHashes TreeKeys Fetch Page Inherit Store Reap \
-         Locate See Diagnose ReportLoad Changes RegionQueue RegionWatermark",
+         HandOff Locate See Diagnose ReportLoad Changes RegionQueue RegionWatermark",
     ),
     // Served only on the region port, which `regions/security.rs` tests.
     ("peer.v1.Region", closed("UNIMPLEMENTED"), "Call"),

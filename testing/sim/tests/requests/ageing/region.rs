@@ -8,8 +8,8 @@ use dynamo_core::membership::View;
 use dynamo_node::Config;
 use dynamo_proto::{
     admin::{
-        BootstrapRequest, CommitRequest, JoinRequest, Member, PeersRequest, RingTarget, StatusRequest,
-        TargetMember, admin_client::AdminClient, region_link::State,
+        BootstrapRequest, CommitRequest, ForgetRequest, JoinRequest, Member, PeersRequest, RingTarget,
+        StatusRequest, TargetMember, admin_client::AdminClient, region_link::State,
     },
     v1::key_value_client::KeyValueClient,
 };
@@ -283,6 +283,10 @@ impl Region {
             Ok(())
         })
         .await;
+        let request = ForgetRequest {
+            member_id: old.name.clone(),
+        };
+        self.nodes[0].admin().forget(request).await.unwrap();
         self.wait_healthy().await;
     }
 }

@@ -1,15 +1,20 @@
-//! Prepares an unconditional CRDT update of a key that also gets conditional writes, or has expired.
+//! Determines the value that an unconditional CRDT update starts from.
 //!
 //! An update copies the value that it starts from. If that value came from a proposal which later loses, the
 //! copy would keep the effect of a rejected write. The update therefore includes the key's latest conditional
 //! write (its head) only after a linearizable get has shown that this write has taken effect.
 //!
-//! An update removes the contents of an expired value from all replicas. The coordinator therefore reads a
-//! majority first, in case it has missed a renewal of the TTL.
+//! The update also takes the expiry from that value. The coordinator reads the other primaries first if the value has
+//! expired, in case they have renewed it, and if it may have missed the write that set the expiry.
 
 use std::sync::Arc;
 
-use dynamo_core::version::{KeyState, Seen};
+use dynamo_core::{
+    crdt::Renewals,
+    mutant,
+    regions::Roster,
+    version::{KeyState, Seen},
+};
 use dynamo_proto::v1;
 
 use crate::{
@@ -23,8 +28,7 @@ use crate::{
 /// The number of linearizable gets per update. Another one is needed only if a newer proposal has arrived.
 const GETS_MAX: usize = 3;
 
-/// Records in [`Command::chosen`] which conditional writes of the key have taken effect. If no majority responds,
-/// the update excludes the latest conditional write, and becomes concurrent with it.
+/// Sets [`Command::base`]. If no majority responds, the update excludes the latest conditional write, and becomes concurrent with it.
 ///
 /// # Errors
 /// UNAVAILABLE if this node's clock is unconfirmed and the stored value may have expired. Applying the update
@@ -35,23 +39,25 @@ pub(super) async fn resolve(
     command: &mut Command,
     deadline: Deadline,
 ) -> Result<(), Failure> {
-    let (replica, clock) = (&coordinator.replica, &coordinator.cluster.clock);
+    let (replica, now) = (&coordinator.replica, coordinator.cluster.clock.now());
+    let now_ms = now.expired_until_ms;
+    command.base.as_of_ms = Some(now_ms);
+    let may_lose_expiry = command.keeps_expiry
+        && command.expires_at_ms.is_none()
+        && replica.may_have_missed_writes(rings, &command.key);
+    mutant!("RestartLosesExpiry", let may_lose_expiry = false);
     // If the local record is unreadable, the write reports the error.
-    if !clock.is_known() {
-        let record = replica.records.load(&command.key).await.ok().flatten();
-        clock
-            .check_expiry(record.as_ref())
-            .map_err(Failure::not_applied)?;
-    }
-    let now_ms = clock.expired_until_ms();
     let load = replica.records.load_if(&command.key, |stored| {
-        KeyState::has_encoded_head(stored) || KeyState::has_encoded_expired_value(stored, now_ms)
+        may_lose_expiry
+            || !now.is_exact()
+            || KeyState::has_encoded_head(stored)
+            || KeyState::is_encoded_expired(stored, now_ms)
     });
     let mut record = load.await;
-    if let Some(record) = &mut record
-        && record.has_expired_value(now_ms)
-    {
-        Box::pin(retry::merge_majority(
+    now.check_expiry(record.as_ref()).map_err(Failure::not_applied)?;
+    if may_lose_expiry || record.as_ref().is_some_and(|record| record.is_expired(now_ms)) {
+        let record = record.get_or_insert_default();
+        let has_all = Box::pin(retry::merge_majority(
             coordinator,
             rings,
             command,
@@ -59,6 +65,12 @@ pub(super) async fn resolve(
             deadline,
         ))
         .await;
+        now.check_expiry(Some(record)).map_err(Failure::not_applied)?;
+        if has_all && !coordinator.cluster.membership.roster.satisfies(Roster::is_linked) {
+            command.base.renewals = Renewals::Known;
+        } else if coordinator.cluster.is_any_absent(rings) {
+            command.base.renewals = Renewals::Unreachable;
+        }
     }
     let deadline = Deadline::after(deadline.remaining() / 3);
     for _ in 0..GETS_MAX {
@@ -68,7 +80,7 @@ pub(super) async fn resolve(
         let Some(chosen) = Box::pin(read_chosen(coordinator, rings, command, deadline)).await else {
             break;
         };
-        command.chosen.union(&chosen);
+        command.base.chosen.union(&chosen);
         record = replica.records.load_if_conditional(&command.key).await;
     }
     Ok(())

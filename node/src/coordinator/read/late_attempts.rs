@@ -1,0 +1,134 @@
+//! Hides the [late attempts](dynamo_core::retry::late_attempts) in a get's result. A replica that has the
+//! receipt of their retry drops them as soon as it receives them, but a get can merge the two records first.
+
+use std::sync::Arc;
+
+use dynamo_core::{
+    coordinator::GetResult,
+    mutant, retry,
+    version::{KeyState, Seen, WriteId},
+};
+use futures::future::join_all;
+
+use super::get::Query;
+use crate::{
+    cluster::ActiveRings,
+    coordinator::{Coordinator, retry::receipt_reads::ReceiptReader, task_set::SmallTaskSet},
+    deadline::Deadline,
+};
+
+/// The number of a key's values that one get checks. Late attempts are the writes in flight when a fault
+/// began.
+const CHECKED_WRITES_MAX: usize = 16;
+
+/// The differences between the records that a get has received.
+#[derive(Default)]
+pub(super) struct Divergence {
+    first: Option<KeyState>,
+    /// The writes that some of the records lack.
+    unconfirmed: Seen,
+}
+
+impl Divergence {
+    pub(super) fn on_response(&mut self, state: &KeyState) {
+        let first = self.first.get_or_insert_with(|| state.clone());
+        if first.seen() != state.seen() {
+            self.unconfirmed.union(&first.seen().without(state.seen()));
+            self.unconfirmed.union(&state.seen().without(first.seen()));
+        }
+    }
+
+    /// Returns the writes that may be late attempts: a replica lacks their version, which has siblings.
+    pub(super) fn unconfirmed_writes(&self, result: &GetResult) -> Vec<WriteId> {
+        mutant!("GetReturnsLateAttempt", return Vec::new());
+        match result {
+            GetResult::Found(state) if state.siblings().len() > 1 => (state.siblings().iter())
+                .filter(|(dot, _)| self.unconfirmed.contains(dot))
+                .filter_map(|(_, sibling)| sibling.write_id())
+                .take(CHECKED_WRITES_MAX)
+                .collect(),
+            _ => Vec::new(),
+        }
+    }
+}
+
+/// Supersedes those of `writes` in `result` that a primary would drop.
+pub(super) async fn hide(
+    coordinator: &Coordinator,
+    rings: &Arc<ActiveRings>,
+    query: &Query,
+    writes: Vec<WriteId>,
+    result: &mut GetResult,
+    deadline: Deadline,
+) {
+    let GetResult::Found(state) = result else {
+        return;
+    };
+    let deadline = Deadline::after(deadline.remaining() / 2);
+    let check = |id| find_late(coordinator, rings, query, state, id, deadline);
+    let (mut late, mut merged) = (Seen::new(), state.clone());
+    for (dots, records) in join_all(writes.into_iter().map(check))
+        .await
+        .into_iter()
+        .flatten()
+    {
+        late.union(&dots);
+        merged.merge(&records);
+    }
+    if !late.is_empty() {
+        retry::supersede_late_attempts(&mut merged, late);
+        *result = if merged.is_deleted(query.now.expired_until_ms) {
+            GetResult::Absent(Some(merged))
+        } else {
+            GetResult::Found(merged)
+        };
+    }
+}
+
+/// Returns the late attempts of the write `id` in `state`, and the merge of the primaries' records. Returns
+/// `None` unless enough primaries respond to prove that the key has no other value.
+async fn find_late(
+    coordinator: &Coordinator,
+    rings: &Arc<ActiveRings>,
+    query: &Query,
+    state: &KeyState,
+    id: WriteId,
+    deadline: Deadline,
+) -> Option<(Seen, KeyState)> {
+    let reader = ReceiptReader::new(coordinator, rings, &query.key, None, Some(id));
+    let timeout = coordinator.cluster.peers.call_timeout();
+    let mut reads = SmallTaskSet::new();
+    let partition = rings.read_partition_of(&query.key).ok()?;
+    let candidates = coordinator
+        .cluster
+        .read_candidates(rings, partition, Some(query.quorum.n));
+    for primary in candidates.ok()?.primaries {
+        let reader = Arc::clone(&reader);
+        if primary.reachable {
+            reads.push(Box::pin(
+                async move { reader.read(&primary.member, timeout).await },
+            ));
+        }
+    }
+    let (mut late, mut merged, mut responses) = (Seen::new(), KeyState::new(), 0);
+    while responses < query.quorum.not_found_quorum() {
+        let response = tokio::time::timeout(deadline.remaining(), reads.next())
+            .await
+            .ok()??;
+        let Ok(Ok(promise)) = response else { continue };
+        responses += u32::from(!promise.read.suspect);
+        if let Some(stored) = &promise.read.state {
+            let dot_of = |write, stamp| promise.lookup.dot_for(stamp).filter(|_| write == id);
+            late.union(&retry::late_attempts(stored, state, dot_of));
+            // The replica may have dropped the attempt since its first response.
+            let attempts = state.siblings().iter().filter(|(dot, sibling)| {
+                stored.seen().contains(dot)
+                    && !stored.siblings().contains_key(dot)
+                    && sibling.write_id() == Some(id)
+            });
+            late.union(&attempts.map(|(dot, _)| *dot).collect());
+            merged.merge(stored);
+        }
+    }
+    Some((late, merged))
+}

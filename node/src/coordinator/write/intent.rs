@@ -1,0 +1,99 @@
+//! Converts a validated write to the operation that the storage writer applies.
+
+use dynamo_core::{
+    crdt::{self, DataType, LeafType, TypedOperation, TypedUpdate},
+    mutant,
+    replica::Update,
+    version::{Content, Stamp},
+};
+use dynamo_storage::writer::WriteIntent;
+
+use crate::{
+    messages::write::{Command, WriteEffect},
+    replica::LocalReplica,
+};
+
+impl Command {
+    /// Returns true for an update of a counter or map.
+    pub(super) fn may_have_increments(&self) -> bool {
+        matches!(
+            self.change,
+            WriteEffect::Typed(DataType::Leaf(LeafType::Counter) | DataType::Map, _)
+        )
+    }
+
+    /// Returns the data type of the value to include in the reply, or `None` if the reply has no value.
+    pub(in crate::coordinator) fn reply_type(&self) -> Option<DataType> {
+        match &self.change {
+            WriteEffect::Typed(data_type, _) if self.returns_value => Some(*data_type),
+            _ => None,
+        }
+    }
+
+    /// Builds the operation for the storage writer, timestamped with this node's clock.
+    pub(in crate::coordinator) fn intent(&self, replica: &LocalReplica) -> WriteIntent {
+        let stamp = replica.stamp();
+        let update = |content: &Content| {
+            let op_id = self.op_id;
+            mutant!("ForgetOpIds", let op_id = op_id.filter(|_| *content == Content::Tombstone));
+            Update {
+                content: content.clone(),
+                context: self.context.clone().unwrap_or_default(),
+                op_id,
+                stamp,
+                expires_at_ms: self.expires_at_ms,
+            }
+        };
+        match &self.change {
+            WriteEffect::Siblings(content) => WriteIntent::Siblings(update(content)),
+            WriteEffect::Lww(content) => WriteIntent::Lww {
+                update: update(content),
+                wall_ms: replica.cluster.clock.now_ms(),
+            },
+            WriteEffect::Stamped(content, stamp) => WriteIntent::Siblings(Update {
+                stamp: *stamp,
+                ..update(content)
+            }),
+            WriteEffect::Typed(data_type, operation) => WriteIntent::Typed {
+                data_type: *data_type,
+                update: self.typed_update(operation, replica, stamp),
+            },
+        }
+    }
+
+    /// Returns the conditional writes that an unconditional update may build on.
+    pub(super) fn head_filter(&self, replica: &LocalReplica) -> crdt::HeadFilter {
+        crdt::HeadFilter {
+            region: replica.cluster.head_region(),
+            chosen: self.base.chosen.clone(),
+        }
+    }
+
+    /// Returns the time against which a CRDT update judges expiries, in Unix milliseconds.
+    pub(super) fn as_of_ms(&self, replica: &LocalReplica) -> u64 {
+        self.base
+            .as_of_ms
+            .unwrap_or_else(|| replica.cluster.clock.expired_until_ms())
+    }
+
+    /// Builds the input for applying `operation`, the CRDT operation of this command.
+    pub(in crate::coordinator) fn typed_update(
+        &self,
+        operation: &TypedOperation,
+        replica: &LocalReplica,
+        stamp: Stamp,
+    ) -> TypedUpdate {
+        TypedUpdate {
+            operation: operation.clone(),
+            context: self.context.clone(),
+            op_id: self.op_id,
+            stamp,
+            expires_at_ms: self.expires_at_ms,
+            keeps_expiry: self.keeps_expiry,
+            wall_ms: self.as_of_ms(replica),
+            renewals: self.base.renewals,
+            heads: Some(self.head_filter(replica)),
+            value_bytes_max: replica.config.limits.value_bytes_max,
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! A write times out at a member whose fault has just begun, its retry succeeds elsewhere, and the client
+//! deletes the value. No get returns the value again, however long the fault lasts, and also before the
+//! replicas have converged.
+
+use std::time::Duration;
+
+use dynamo_sim::host::{self, net::LinkFault::Cut};
+use futures::future::join_all;
+use tokio::time::timeout;
+
+use super::harness::{Cluster, ClusterOptions, World, add_link_fault, computer, id, remove_link_fault};
+
+/// The members of the faulty zone, and the others.
+const ZONE: [usize; 2] = [1, 4];
+const OTHERS: [usize; 4] = [0, 2, 3, 5];
+const KEYS: usize = 24;
+/// The time after which the client retries at another member.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(400);
+
+#[derive(Clone, Copy)]
+enum Fault {
+    CutOffZone,
+    HungDisk,
+    Frozen,
+}
+
+/// The requests of one kind of bucket, as a method and a query.
+#[derive(Clone, Copy)]
+struct Kind {
+    conflict: &'static str,
+    /// An earlier write of half of the keys.
+    earlier: [&'static str; 2],
+    write: [&'static str; 2],
+    removal: [&'static str; 2],
+    /// A part of the response to a get that shows the write.
+    evidence: &'static str,
+}
+
+const PLAIN: Kind = Kind {
+    conflict: "siblings",
+    earlier: ["PUT", ""],
+    write: ["PUT", ""],
+    removal: ["DELETE", ""],
+    evidence: "HTTP/1.1 ",
+};
+const SET: Kind = Kind {
+    conflict: "set",
+    earlier: ["POST", "add=eggs"],
+    write: ["POST", "add=milk"],
+    removal: ["POST", "remove=milk"],
+    evidence: "milk",
+};
+
+impl Kind {
+    const SIBLINGS: Self = PLAIN;
+    const BLIND: Self = Self {
+        write: ["PUT", "blind"],
+        ..PLAIN
+    };
+    const LWW: Self = Self {
+        conflict: "lww",
+        ..PLAIN
+    };
+    const REGISTER: Self = Self {
+        conflict: "register",
+        ..PLAIN
+    };
+    const SET_MEMBER: Self = SET;
+    const SET: Self = Self {
+        removal: PLAIN.removal,
+        ..SET
+    };
+    const COUNTER: Self = Self {
+        conflict: "counter",
+        earlier: ["POST", "add=1"],
+        write: ["POST", "add=10"],
+        ..PLAIN
+    };
+    const MAP_FIELD: Self = Self {
+        conflict: "map",
+        earlier: ["POST", "field=eggs&add=1"],
+        write: ["POST", "field=milk&add=1"],
+        removal: ["DELETE", "field=milk"],
+        evidence: "milk",
+    };
+
+    fn is_shown_in(self, response: &str) -> bool {
+        ["HTTP/1.1 200", "HTTP/1.1 300"]
+            .iter()
+            .any(|status| response.starts_with(status))
+            && response.contains(self.evidence)
+    }
+}
+
+/// Sends one attempt of a write, and returns true if it succeeds in time.
+async fn attempt(cluster: &Cluster, node: usize, key: usize, [method, query]: [&str; 2], call: &str) -> bool {
+    let (request, header) = (
+        format!("{method} /v1/b/key-{key}?{query}"),
+        format!("idempotency-key: {call}-{key}"),
+    );
+    let headers = [header.as_str()];
+    let response = cluster.http_with_headers(node, 7700, &request, &headers);
+    let limit = if ZONE.contains(&node) {
+        ATTEMPT_TIMEOUT
+    } else {
+        5 * ATTEMPT_TIMEOUT
+    };
+    timeout(limit, response)
+        .await
+        .is_ok_and(|response| response.starts_with("HTTP/1.1 20"))
+}
+
+async fn call(cluster: &Cluster, key: usize, request: [&str; 2], call: &str) {
+    for node in OTHERS.into_iter().cycle().skip(key).take(12) {
+        if attempt(cluster, node, key, request, call).await {
+            return;
+        }
+    }
+    panic!("the {call} of key {key} has failed");
+}
+
+/// Returns the response to a get, unless it counted a fallback.
+async fn strict_get(cluster: &Cluster, node: usize, key: usize) -> String {
+    cluster
+        .http(node, 7700, &format!("GET /v1/b/key-{key}?pr=2"))
+        .await
+}
+
+fn check(fault: Fault, fault_ms: u64, kind: Kind) {
+    let options = ClusterOptions {
+        configure: |config| config.background.exchange_interval_ms = 10_000,
+        ..ClusterOptions::new(6)
+    };
+    let mut world = World::new(options, 1);
+    world.client("user", async move |cluster| {
+        let cluster = &cluster;
+        (0..6).for_each(|node| cluster.set_zone(node, format!("zone-{}", node % 3)));
+        cluster.bootstrap().await;
+        let policy = cluster
+            .http(0, 7700, &format!("PUT /v1/b?conflict={}", kind.conflict))
+            .await;
+        assert!(policy.starts_with("HTTP/1.1 204"), "{policy}");
+        cluster.wait_settled().await;
+        join_all((0..KEYS / 2).map(|key| call(cluster, key, kind.earlier, "earlier"))).await;
+
+        let links = || {
+            ZONE.into_iter()
+                .flat_map(|node| OTHERS.map(|other| (id(node), id(other))))
+        };
+        let end_ms = host::now_ms() + fault_ms;
+        match fault {
+            Fault::CutOffZone => links().for_each(|(node, other)| add_link_fault(node, other, Cut)),
+            Fault::HungDisk => cluster.stall_disk(ZONE[0], fault_ms),
+            Fault::Frozen => host::pause(computer(id(ZONE[0])), fault_ms),
+        }
+        let write_and_remove = async |key: usize| {
+            host::sleep(key as u64 % 6 * 150).await;
+            if !attempt(cluster, ZONE[key / 6 % 2], key, kind.write, "write").await {
+                call(cluster, key, kind.write, "write").await;
+            } else if !matches!(fault, Fault::HungDisk) {
+                // A member with a hung disk retries at another member by itself.
+                return None;
+            }
+            call(cluster, key, kind.removal, "removal").await;
+            Some(key)
+        };
+        let removed: Vec<usize> = join_all((0..KEYS).map(write_and_remove))
+            .await
+            .into_iter()
+            .flatten()
+            .collect();
+        assert!(removed.len() >= KEYS / 4, "only {removed:?} were retried");
+        host::sleep(end_ms - host::now_ms()).await;
+        if matches!(fault, Fault::CutOffZone) {
+            links().for_each(|(node, other)| remove_link_fault(node, other, Cut));
+        }
+
+        for round in 0..24 {
+            let check_key = async |key: &usize| {
+                let response = strict_get(cluster, ZONE[(key + round) % 2], *key).await;
+                assert!(
+                    !kind.is_shown_in(&response),
+                    "key {key} in round {round}: {response}"
+                );
+                response.starts_with("HTTP/1.1 5")
+            };
+            let failures = join_all(removed.iter().map(check_key)).await;
+            assert!(round < 23 || !failures.contains(&true));
+            host::sleep(50 * round as u64).await;
+        }
+    });
+    world.run();
+}
+
+macro_rules! matrix {
+    (@kinds $fault:ident $ms:literal [$($name:ident: $kind:ident,)*]) => {$(
+        #[test]
+        fn $name() {
+            super::check(super::Fault::$fault, $ms, super::Kind::$kind);
+        }
+    )*};
+    ($kinds:tt $($module:ident: $fault:ident $ms:literal,)*) => {
+        $(mod $module { matrix!(@kinds $fault $ms $kinds); })*
+    };
+}
+
+matrix! {
+    [
+        siblings: SIBLINGS, blind: BLIND, lww: LWW, register: REGISTER, set: SET, set_member: SET_MEMBER,
+        counter: COUNTER, map_field: MAP_FIELD,
+    ]
+    cut_off_zone: CutOffZone 20_000,
+    long_cut_off_zone: CutOffZone 100_000,
+    hung_disk: HungDisk 20_000,
+    long_hung_disk: HungDisk 100_000,
+    frozen: Frozen 20_000,
+    long_frozen: Frozen 100_000,
+}
