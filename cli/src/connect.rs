@@ -263,17 +263,18 @@ impl Admin {
 
     /// Connects to the first of `addresses` that accepts a connection, and removes it from the list.
     pub(crate) async fn connect_first(addresses: &mut Vec<String>, global: &Global) -> Result<Self, Failure> {
+        let has_choice = addresses.len() > 1;
         let attempts = addresses
             .clone()
             .into_iter()
             .enumerate()
             .map(|(index, address)| async move {
                 let admin = Self::connect_to(&address, global).await?;
-                match on_kubernetes(global).await? {
-                    // A port-forward succeeds even if no node is listening, so probe the node.
-                    Some(_) => Ok((index, admin.probe().await?)),
-                    None => Ok((index, admin)),
+                // A frozen node accepts connections, and a port-forward does even if no node is listening.
+                if has_choice || on_kubernetes(global).await?.is_some() {
+                    return Ok((index, admin.probe().await?));
                 }
+                Ok((index, admin))
             });
         let (index, admin) = first_success(attempts, NEXT_ADDRESS_DELAY)
             .await

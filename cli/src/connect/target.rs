@@ -12,6 +12,7 @@ use dynamo_proto::{
     v1::{GetRingRequest, key_value_client::KeyValueClient},
 };
 use dynamo_tls::tcp::first_success;
+use futures::future::join_all;
 use tokio::{sync::OnceCell, time::timeout};
 
 use super::{
@@ -363,6 +364,9 @@ pub(crate) async fn cluster_id(global: &Global) -> Option<String> {
 
 /// Names the cluster that a command reaches through `port`. Omits the cluster ID unless a node reports it
 /// promptly. Returns `None` if no cluster can be selected, which fails the command once it needs the port.
+///
+/// # Errors
+/// If the addresses belong to different clusters.
 pub(crate) async fn describe_cluster(global: &Global, port: Port) -> Result<Option<String>, Failure> {
     if let Some(kubernetes) = on_kubernetes(global).await? {
         return Ok(Some(format!("cluster {}", kubernetes.name)));
@@ -370,13 +374,26 @@ pub(crate) async fn describe_cluster(global: &Global, port: Port) -> Result<Opti
     let Ok(addresses) = addresses(global, port).await else {
         return Ok(None);
     };
-    let responder = timeout(OPTIONAL_CHECK_TIMEOUT, identify_any(global, port, &addresses)).await;
-    Ok(Some(match responder {
-        Ok(Ok(responder)) if !responder.cluster_id.is_empty() => {
-            format!("cluster {} at {}", responder.cluster_id, responder.address)
-        }
-        _ => format!("the cluster at {}", addresses.join(",")),
-    }))
+    let probes = addresses
+        .iter()
+        .map(|address| timeout(OPTIONAL_CHECK_TIMEOUT, Box::pin(identify(global, port, address))));
+    let responders = join_all(probes).await.into_iter().flatten().flatten();
+    let mut responders = responders.filter(|responder| !responder.cluster_id.is_empty());
+    let Some(first) = responders.next() else {
+        return Ok(Some(format!("the cluster at {}", addresses.join(","))));
+    };
+    if let Some(other) = responders.find(|other| other.cluster_id != first.cluster_id) {
+        let cause = format!(
+            "{} belongs to cluster {}, but {} to cluster {}",
+            first.address, first.cluster_id, other.address, other.cluster_id
+        );
+        let hint = format!(
+            "a repeated {} adds an address; pass only those of one cluster",
+            port.flag()
+        );
+        return Err(Failure::new("cannot select a cluster", cause).hint(hint));
+    }
+    Ok(Some(format!("cluster {} at {}", first.cluster_id, first.address)))
 }
 
 #[cfg(test)]

@@ -48,6 +48,8 @@ struct Table {
     /// The first line with two consecutive backslashes, which are ambiguous unless `--backslash-escapes` is
     /// set.
     double_backslash_line: Option<u64>,
+    /// The first line with `\n`, `\r` or `\t`, unless `--from` names the dialect.
+    control_escape_line: Option<u64>,
     nulls: NullMarker,
 }
 
@@ -395,6 +397,7 @@ impl Table {
             mapping,
             indents,
             double_backslash_line: None,
+            control_escape_line: None,
             nulls: NullMarker::new(settings, value_columns),
         })
     }
@@ -432,6 +435,18 @@ impl Table {
         };
         if row.has_double_backslash {
             self.double_backslash_line.get_or_insert(line);
+        }
+        if self.style.origin.is_none() && row.has_control_escapes() {
+            self.control_escape_line.get_or_insert(line);
+        }
+        if let Some(line) = self
+            .control_escape_line
+            .filter(|_| self.style.escapes == Escapes::Quotes)
+        {
+            return Err(RowError::Other(format!(
+                "quotes are written as \\\" in this file, and line {line} has \\n, \\r or \\t, which may mean a control \
+                 character; if it does, pass --backslash-escapes, and otherwise --from csv"
+            )));
         }
         match self
             .double_backslash_line

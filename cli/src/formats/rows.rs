@@ -122,6 +122,12 @@ impl Row {
             .any(|cell| !cell.quoted && cell.text.windows(2).any(is_escape))
     }
 
+    /// Returns true if any cell has the escape sequence of a line break or a tab.
+    pub(super) fn has_control_escapes(&self) -> bool {
+        let is_escape = |pair: &[u8]| matches!(pair, [b'\\', b'n' | b'r' | b't']);
+        self.cells.iter().any(|cell| cell.text.windows(2).any(is_escape))
+    }
+
     /// Returns true if the row has no text. Spreadsheets leave such rows between and after records.
     pub(super) fn is_empty(&self) -> bool {
         let blank = |cell: &Cell| !cell.quoted && cell.text.trim_ascii().is_empty();

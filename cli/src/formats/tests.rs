@@ -398,6 +398,11 @@ fn backslash_escapes_are_detected_or_require_a_flag_if_ambiguous() {
         records(read_as(explicit, ambiguous)),
         [record("a", "\\x"), record("b", "\"y\"")]
     );
+    let (line, reason) = fatal_error("key,value\na,\"x\\ny\"\nb,\"\\\"y\\\"\"\n");
+    assert!(
+        line == 3 && reason.contains("line 2") && reason.contains("--from csv"),
+        "{reason}"
+    );
 }
 
 #[test]

@@ -22,12 +22,14 @@ async fn one_option_overrides_both_addresses_of_the_environment() {
     let status = run(&other, "status -o json").await.json();
     let other_id = status["nodes"][0]["cluster_id"].as_str().unwrap();
 
-    let mixed = format!("--endpoint {} --admin {admin}", usual.endpoints()[0]);
-    let refused = run(&usual, &format!("{mixed} bucket drop default --yes")).await;
-    assert!(
-        refused.code == 1 && refused.stderr.contains(other_id),
-        "{refused}"
-    );
+    for second in [format!("--admin {admin}"), format!("--endpoint {endpoint}")] {
+        let mixed = format!("--endpoint {} {second}", usual.endpoints()[0]);
+        let refused = run(&usual, &format!("{mixed} bucket drop default --yes")).await;
+        assert!(
+            refused.code == 1 && refused.stderr.contains(other_id),
+            "{refused}"
+        );
+    }
 
     let dropped = run(&usual, &format!("--admin {admin} bucket drop default --yes")).await;
     assert!(dropped.success().stderr.contains(other_id));
@@ -43,6 +45,16 @@ async fn one_option_overrides_both_addresses_of_the_environment() {
 
     let dead = run(&usual, &format!("--endpoint {} status", closed_port())).await;
     assert!(dead.code == 1 && dead.stdout.is_empty(), "{dead}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn admin_command_skips_a_node_that_only_accepts_connections() {
+    let ring = ring(1, 1, 1, 8).await;
+    let frozen = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let (frozen, admin) = (frozen.local_addr().unwrap(), ring.nodes()[0].addresses().admin);
+    run(&ring, &format!("--admin {frozen} --admin {admin} bucket list"))
+        .await
+        .success();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -255,8 +255,7 @@ async fn concurrent_backup_commands_leave_only_intact_backups() {
 async fn partial_restore_loses_no_concurrent_write() {
     let garage = Garage::start().await;
     let ring = ring(3, 3, 3, 16).await;
-    // No writer changes the last key, so that every restore finds a value of the backup in place.
-    import(&ring, 0..=2_000, "old", &[]).await;
+    import(&ring, 0..2_000, "old", &[]).await;
     garage
         .ctl(&ring, &["backup", "create", "s3://acme/demo"])
         .await
@@ -286,13 +285,13 @@ async fn partial_restore_loses_no_concurrent_write() {
         }));
     }
     for _ in 0..10 {
-        garage
-            .ctl(
-                &ring,
-                &["backup", "restore", "s3://acme/demo/1", "--only", "default"],
-            )
-            .await
-            .success();
+        let arguments = ["backup", "restore", "s3://acme/demo/1", "--only", "default"];
+        let output = garage.ctl(&ring, &arguments).await;
+        // Once no key is missing, the others exist with the writers' values.
+        assert!(
+            output.code == 0 || output.stderr.contains("so nothing was restored"),
+            "{output}"
+        );
     }
     stop.store(true, Ordering::Relaxed);
     let (reader, mut written, mut lost) = (client(&ring).await, 0, Vec::new());

@@ -114,20 +114,20 @@ impl Tally {
     }
 
     /// Fails if keys of `bucket` in backup `number` were not restored, and lists the causes. Also fails
-    /// if no key has its value from the backup now.
+    /// if nothing was restored, unless all values of the backup are in place.
     fn into_result(mut self, number: u64, bucket: &str) -> Result<ExitCode, Failure> {
         let rejected = self.too_large + self.wrong_kind;
         if self.damage.is_empty() && rejected == 0 {
             let failure = |cause: &str| Failure::new(format!("cannot restore bucket {bucket:?}"), cause);
-            return match (self.restored + self.unchanged, self.existing) {
-                (0, 0) => Err(failure(&format!(
+            return match (self.restored, self.existing - self.unchanged) {
+                (0, 0) if self.unchanged == 0 => Err(failure(&format!(
                     "none of the requested keys has a value in backup {number}, so nothing was restored"
                 ))
                 .hint("if they were deleted before that backup, restore an earlier one")),
-                (0, _) => Err(
-                    failure("all keys exist with other values, so nothing was restored")
-                        .hint("pass --replace to replace them, or --into to restore into another bucket"),
-                ),
+                (0, differing @ 1..) => Err(failure(&format!(
+                    "{differing} keys exist with other values, so nothing was restored"
+                ))
+                .hint("pass --replace to replace them, or --into to restore into another bucket")),
                 _ => Ok(ExitCode::SUCCESS),
             };
         }
@@ -256,11 +256,18 @@ pub(super) async fn restore_bucket(
             values::show(key)
         ));
     }
+    if total.restored > 0 && total.existing > total.unchanged {
+        let differing = total.existing - total.unchanged;
+        output.note(&format!(
+            "warning: {differing} existing keys have other values than in the backup"
+        ));
+    }
     let number = source.name.number;
     let json = json!({
         "number": number, "id": source.name.id, "bucket": bucket, "into": into, "restored": total.restored,
         "existing": total.existing, "left_alone": total.existing, "gone": total.gone, "damaged": total.damage,
         "omitted": total.omitted.len(), "too_large": total.too_large,
+        "differing": total.existing - total.unchanged,
     });
     output.print(&json, |_| {
         let existing = match total.existing {

@@ -80,6 +80,15 @@ async fn backup_without_one_member_is_complete_unless_a_bucket_has_a_write_quoru
     .success();
     assert_eq!(run(&ring, &dir, "get tuesday -b copy --raw").await.text(), "2");
 
+    run(&ring, &dir, "set wednesday 3").await.success();
+    run(&ring, &dir, "backup create DIR").await.success();
+    run(&ring, &dir, "set wednesday wrong").await.success();
+    let kept = run(&ring, &dir, "backup restore DIR/latest --only default").await;
+    assert!(
+        kept.code == 1 && kept.stderr.contains("1 keys exist with other values"),
+        "{kept}"
+    );
+
     run(&ring, &dir, "bucket set fast -w 1").await.success();
     assert_eq!(
         run(&ring, &dir, "backup create DIR -o json").await.json()["complete"],
@@ -87,7 +96,7 @@ async fn backup_without_one_member_is_complete_unless_a_bucket_has_a_write_quoru
     );
     let refused = run(&ring, &dir, "backup verify DIR/latest").await;
     assert!(
-        refused.code == 1 && refused.stderr.contains("number 3, is incomplete"),
+        refused.code == 1 && refused.stderr.contains("number 4, is incomplete"),
         "{refused}"
     );
 }
