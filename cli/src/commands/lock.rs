@@ -2,18 +2,16 @@
 
 use std::{
     future::pending,
-    io::{self, IsTerminal as _},
+    io,
     pin::{Pin, pin},
     process::{ExitCode, ExitStatus},
 };
 
 use dynamo_client::{Error, LockGuard};
 use futures::{FutureExt as _, future::FusedFuture};
-use tokio::{
-    process::{Child, Command},
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 
+use self::job::{Job, Stop};
 use super::interrupted;
 use crate::{
     cli::{Global, lock::Lock},
@@ -22,6 +20,8 @@ use crate::{
     output::Output,
     values,
 };
+
+mod job;
 
 pub(super) async fn run(global: &Global, options: &Lock, output: Output) -> Result<ExitCode, Failure> {
     let key = options.key.bytes()?;
@@ -79,71 +79,30 @@ async fn supervise(
     lock: &LockGuard,
     mut signal: Pin<&mut impl FusedFuture>,
 ) -> io::Result<ExitStatus> {
-    let mut job = Job::start(options, lock.token())?;
-    loop {
+    let mut job = Job::start(&options.command, lock.token())?;
+    let is_lost = loop {
         tokio::select! {
-            status = job.child.wait() => return status,
-            _ = &mut signal, if !signal.is_terminated() => job.signal(Stop::Terminate),
-            _ = lock.lost() => break,
+            status = job.child.wait() => {
+                if !signal.is_terminated() {
+                    return status;
+                }
+                // A shell exits at once, while its children still shut down.
+                tokio::select! {
+                    _ = timeout(options.ttl, job.wait_for_all()) => break false,
+                    _ = lock.lost() => break true,
+                }
+            }
+            _ = &mut signal, if !signal.is_terminated() => job.signal(Stop::Terminate).await,
+            _ = lock.lost() => break true,
         }
+    };
+    if is_lost {
+        job.signal(Stop::Terminate).await;
+        // The lease lasts for another third of the TTL.
+        let _ = timeout(options.ttl / 6, job.wait_for_all()).await;
     }
-    job.signal(Stop::Terminate);
-    // The lease lasts for another third of the TTL.
-    let _ = timeout(options.ttl / 6, job.child.wait()).await;
-    job.signal(Stop::Kill);
+    job.signal(Stop::Kill).await;
     job.child.wait().await
-}
-
-#[derive(Clone, Copy)]
-enum Stop {
-    Terminate,
-    Kill,
-}
-
-/// The running command.
-struct Job {
-    child: Child,
-    /// The command's own process group. There is none at a terminal, which only the foreground group can read.
-    #[cfg_attr(not(unix), expect(dead_code, reason = "only Unix has process groups"))]
-    group: Option<u32>,
-}
-
-impl Job {
-    fn start(options: &Lock, token: u64) -> io::Result<Self> {
-        let mut command = Command::new(&options.command[0]);
-        command.args(&options.command[1..]);
-        command.env("DYNAMO_FENCING_TOKEN", token.to_string());
-        let has_group = !io::stdin().is_terminal();
-        #[cfg(unix)]
-        if has_group {
-            command.process_group(0);
-        }
-        let child = command.spawn()?;
-        let group = child.id().filter(|_| has_group);
-        Ok(Self { child, group })
-    }
-
-    #[cfg(unix)]
-    fn signal(&mut self, stop: Stop) {
-        use rustix::process::{Pid, Signal, kill_process, kill_process_group};
-        let signal = match stop {
-            Stop::Terminate => Signal::TERM,
-            Stop::Kill => Signal::KILL,
-        };
-        let pid = |id: Option<u32>| Pid::from_raw(id?.cast_signed());
-        // An error means that the processes have exited.
-        let _ = match (pid(self.group), pid(self.child.id())) {
-            (Some(group), _) => kill_process_group(group, signal),
-            (None, Some(process)) => kill_process(process, signal),
-            (None, None) => Ok(()),
-        };
-    }
-
-    #[cfg(not(unix))]
-    fn signal(&mut self, _: Stop) {
-        // An error means that the process has exited.
-        let _ = self.child.start_kill();
-    }
 }
 
 /// Returns the exit code, or like a shell 128 plus the number of the signal that ended the process.

@@ -86,6 +86,24 @@ async fn interrupted_lock_forwards_the_signal_and_releases() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn interrupted_lock_is_held_until_the_children_of_the_command_have_exited() {
+    let ring = ring(1, 1, 1, 8).await;
+    // The worker outlives the shell, and then looks for the lock.
+    let worker = format!(
+        "trap 'sleep 1; {} get job >/dev/null && echo held; exit' TERM; echo started; while :; do sleep 0.1; done",
+        env!("CARGO_BIN_EXE_dynamoctl")
+    );
+    let (child, output) = hold(&ring, "20s", &format!("({worker}) & wait")).await;
+    kill_process(
+        Pid::from_raw(child.id().unwrap().cast_signed()).unwrap(),
+        Signal::TERM,
+    )
+    .unwrap();
+    let (code, _, rest) = finish(child, output).await;
+    assert_eq!((code, rest.as_str()), (Some(143), "held\n"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn lost_lock_kills_a_command_and_its_children_that_ignore_sigterm() {
     let mut ring = ring(1, 1, 1, 8).await;
     let (child, output) = hold(&ring, "9s", "trap '' TERM; sleep 3600 & echo started; wait").await;

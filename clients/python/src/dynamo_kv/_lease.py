@@ -38,8 +38,8 @@ class Lease:
         self._ttl = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
         if not TTL_MIN_S <= self._ttl <= TTL_MAX_S:
             raise self._error(Invalid, f"ttl is {self._ttl} s; it must be between a second and a day")
-        if not timeout >= 0:
-            raise self._error(Invalid, f"timeout is {timeout} s; it must not be negative")
+        if not (isinstance(timeout, (int, float)) and timeout >= 0):
+            raise self._error(Invalid, f"timeout is {timeout}; pass seconds, or math.inf to wait without a limit")
         self._owner = secrets.token_hex(16).encode()
         self._last = Found(operations.bucket, self.name, (), b"")
         self._is_uncertain = False
