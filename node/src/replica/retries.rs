@@ -5,7 +5,7 @@ use std::{collections::HashSet, time::Duration};
 use dynamo_clock as clock;
 use dynamo_core::{
     retry::{Attempt, Outages, RETRY_WINDOW_MS, ReceiptLookup, RetriedWrite, is_overdue},
-    version::{KeyState, Receipt, WriteId},
+    version::{KeyState, Receipt, Stamp, WriteId},
 };
 use dynamo_storage::{DataKey, writer::WriteError};
 use parking_lot::Mutex;
@@ -147,13 +147,19 @@ impl LocalReplica {
             .get(key.hash(), id, clock::monotonic_ms())
     }
 
-    /// Remembers the attempt with this receipt beyond the retry window. The next sync makes that durable.
+    /// Remembers the first attempt of the write that this replica has received beyond the retry window. The
+    /// next sync makes that durable.
     pub(crate) fn remember_retry(&self, key: &DataKey, receipt: Receipt) {
-        let Some(dot) = receipt.dot else { return };
         let (writer, at_ms) = (&self.records.writer, self.cluster.clock.now_ms());
-        let batch = writer
-            .receipts()
-            .add_retried(key.hash(), receipt.id, RetriedWrite { dot, at_ms });
+        let batch = {
+            let mut receipts = writer.receipts();
+            // A late attempt also takes itself for a retry, and must not replace the attempt that counts.
+            let known = receipts.lookup(key.hash(), receipt.id, clock::monotonic_ms());
+            let Some(dot) = known.dot_for(Stamp::from_ms(at_ms)).or(receipt.dot) else {
+                return;
+            };
+            receipts.add_retried(key.hash(), receipt.id, RetriedWrite { dot, at_ms })
+        };
         // A writer that rejects the batch also rejects the write.
         drop(writer.submit_meta(batch, false));
     }

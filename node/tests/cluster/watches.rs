@@ -346,13 +346,7 @@ async fn watch_retracts_a_write_lost_with_its_only_replica() {
         configure: no_repair,
         ..ClusterSpec::new(3, 0)
     };
-    let mut cluster = Cluster::start(spec).await;
-    let single_replica = Bucket {
-        name: "default".into(),
-        replicas: 1,
-        ..Bucket::default()
-    };
-    cluster.set_bucket(single_replica).await;
+    let mut cluster = Cluster::start(spec.with_factor(1)).await;
     let key = cluster.key_with(|primaries, _| primaries[0] == 1).await;
     let mut watch = Watch::open_at(&cluster, 0, Prefix(Bytes::new())).await;
     cluster.put_ok(0, put(&key, "x", &NO_CONTEXT)).await;

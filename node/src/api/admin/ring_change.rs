@@ -75,7 +75,7 @@ pub(crate) async fn preview(
         zone_violations_before: plan.zone_violations.0,
         zone_violations_after: plan.zone_violations.1,
         unchanged: planned.unchanged,
-        warnings: warnings(&replica.cluster, &planned),
+        warnings: warnings(replica, &planned),
     })
 }
 
@@ -396,8 +396,16 @@ fn bytes_per_partition(records: &Records, rings: &ActiveRings) -> u64 {
     records.store.estimate().unwrap_or_default().bytes / u64::from(partition_count.max(1))
 }
 
-fn warnings(cluster: &Cluster, planned: &PlannedChange) -> Vec<String> {
-    let mut warnings = Vec::new();
+fn warnings(replica: &LocalReplica, planned: &PlannedChange) -> Vec<String> {
+    let (cluster, mut warnings) = (&replica.cluster, Vec::new());
+    for (dead, _) in replica.awaited_dead_members() {
+        if planned.plan.ring.index_of(&dead).is_some() && !planned.dead.contains(&dead) {
+            warnings.push(format!(
+                "{dead} was declared dead, and has not handed off its writes: if the old node still runs, adding \
+                 this ID loses them; give the new node another ID"
+            ));
+        }
+    }
     for dead in &planned.dead {
         warnings.push(format!(
             "committing this change declares {dead} dead: data stored only on {dead} will be lost, unless it returns"
