@@ -108,7 +108,7 @@ fn renewed_counter_survives_any_number_of_expiries_of_another_copy() {
                     assert_eq!(view(&nodes[0], window * 100), ValueView::Counter(count));
                 }
             }
-            let retained = nodes[0].state().siblings().len() as i64 - 1;
+            let retained = i64::try_from(nodes[0].state().siblings().len()).unwrap() - 1;
             heal(&mut nodes);
             let expected = ValueView::Counter(11_000 + 300 * retained);
             assert_eq!(view(&nodes[0], windows * 100), expected);
