@@ -89,7 +89,7 @@ pub(crate) struct AcceptLoss {
 /// Stop waiting for a member that was declared dead, so that tombstones are collected again
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Example:
+Examples:
   dynamoctl forget n2
 
 The cluster waits seven days for a dead member, because it may only be cut off, and have acknowledged writes. Use this

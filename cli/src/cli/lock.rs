@@ -14,7 +14,8 @@ use crate::values;
 /// libraries that have the same name.
 ///
 /// If the lock is lost, the command gets SIGTERM, and SIGKILL after a sixth of the TTL, which is before
-/// another holder can start. The command's child processes get these signals too. If dynamoctl is
+/// another holder can start. The command's child processes get these signals too, at a terminal unless
+/// their parent has exited. If dynamoctl is
 /// interrupted, the command gets SIGTERM, and keeps the lock until it exits. Its remaining child processes
 /// then keep it for up to one TTL, and are killed.
 ///

@@ -122,11 +122,7 @@ pub(super) fn selecting_port(global: &Global) -> Option<Port> {
         Ordering::Less => Port::Admin,
     };
     let defaults = [port.localhost(), format!("localhost:{}", port.default_number())];
-    let is_default = port
-        .given(global)
-        .0
-        .iter()
-        .any(|address| defaults.contains(address));
+    let is_default = matches!(port.given(global).0, [address] if defaults.contains(address));
     (!is_default || port.other().given(global).1.source != AddressSource::Default).then_some(port)
 }
 
@@ -157,6 +153,18 @@ async fn configured_or_default(global: &Global, port: Port) -> Result<Vec<String
 /// Returns the addresses of `port` in the selected cluster, in the order to try them.
 pub(super) async fn addresses(global: &Global, port: Port) -> Result<Vec<String>, Failure> {
     let select = || async {
+        // A repeated option adds an address, although the user may have meant to override the first.
+        let selecting = selecting_port(global).unwrap_or(port);
+        if let (
+            given @ [_, _, ..],
+            Selection {
+                source: AddressSource::CommandLine,
+                ..
+            },
+        ) = selecting.given(global)
+        {
+            identify_all(global, selecting, given).await?;
+        }
         match selecting_port(global) {
             _ if global.cluster.is_some() => {}
             Some(selecting) if selecting != port => return discover(global, port).await,
@@ -374,13 +382,30 @@ pub(crate) async fn describe_cluster(global: &Global, port: Port) -> Result<Opti
     let Ok(addresses) = addresses(global, port).await else {
         return Ok(None);
     };
-    let probes = addresses
-        .iter()
-        .map(|address| timeout(OPTIONAL_CHECK_TIMEOUT, Box::pin(identify(global, port, address))));
-    let responders = join_all(probes).await.into_iter().flatten().flatten();
+    Ok(Some(match identify_all(global, port, &addresses).await? {
+        Some(responder) => format!("cluster {} at {}", responder.cluster_id, responder.address),
+        None => format!("the cluster at {}", addresses.join(",")),
+    }))
+}
+
+/// Returns the first node at `addresses` that promptly reports a cluster ID.
+///
+/// # Errors
+/// If another one reports another ID.
+async fn identify_all(
+    global: &Global,
+    port: Port,
+    addresses: &[String],
+) -> Result<Option<Responder>, Failure> {
+    let probe = |address| timeout(OPTIONAL_CHECK_TIMEOUT, Box::pin(identify(global, port, address)));
+    let responders = join_all(addresses.iter().map(String::as_str).map(probe))
+        .await
+        .into_iter()
+        .flatten()
+        .flatten();
     let mut responders = responders.filter(|responder| !responder.cluster_id.is_empty());
     let Some(first) = responders.next() else {
-        return Ok(Some(format!("the cluster at {}", addresses.join(","))));
+        return Ok(None);
     };
     if let Some(other) = responders.find(|other| other.cluster_id != first.cluster_id) {
         let cause = format!(
@@ -393,7 +418,7 @@ pub(crate) async fn describe_cluster(global: &Global, port: Port) -> Result<Opti
         );
         return Err(Failure::new("cannot select a cluster", cause).hint(hint));
     }
-    Ok(Some(format!("cluster {} at {}", first.cluster_id, first.address)))
+    Ok(Some(first))
 }
 
 #[cfg(test)]
@@ -417,13 +442,21 @@ mod tests {
             (("localhost:7710", CommandLine), ("", Default), Some(Port::Client)),
             (("localhost:7700", CommandLine), ("", Default), None),
             (
+                ("localhost:7700,localhost:7710", Environment),
+                ("", Default),
+                Some(Port::Client),
+            ),
+            (
                 ("localhost:7700", CommandLine),
                 ("b:7702", Environment),
                 Some(Port::Client),
             ),
         ] {
             let mut global = Cli::try_parse_from(["dynamoctl", "status"]).unwrap().global;
-            (global.endpoint, global.admin) = (vec![endpoint.0.to_owned()], vec![admin.0.to_owned()]);
+            (global.endpoint, global.admin) = (
+                endpoint.0.split(',').map(str::to_owned).collect(),
+                vec![admin.0.to_owned()],
+            );
             (global.endpoint_selection.source, global.admin_selection.source) = (endpoint.1, admin.1);
             assert_eq!(selecting_port(&global), expected, "{endpoint:?} {admin:?}");
         }

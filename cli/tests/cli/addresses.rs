@@ -22,9 +22,14 @@ async fn one_option_overrides_both_addresses_of_the_environment() {
     let status = run(&other, "status -o json").await.json();
     let other_id = status["nodes"][0]["cluster_id"].as_str().unwrap();
 
-    for second in [format!("--admin {admin}"), format!("--endpoint {endpoint}")] {
-        let mixed = format!("--endpoint {} {second}", usual.endpoints()[0]);
-        let refused = run(&usual, &format!("{mixed} bucket drop default --yes")).await;
+    let (usual_endpoint, usual_admin) = (&usual.endpoints()[0], usual.nodes()[0].addresses().admin);
+    for mixed in [
+        format!("--endpoint {usual_endpoint} --admin {admin} bucket drop default --yes"),
+        format!("--admin {usual_admin} --admin {admin} bucket drop default --yes"),
+        format!("--endpoint {usual_endpoint} --endpoint {endpoint} bucket drop default --yes"),
+        format!("--endpoint {usual_endpoint} --endpoint {endpoint} delete k"),
+    ] {
+        let refused = run(&usual, &mixed).await;
         assert!(
             refused.code == 1 && refused.stderr.contains(other_id),
             "{refused}"

@@ -76,7 +76,9 @@ pub(crate) async fn ring_with_spare() -> [ManualNode; 3] {
         );
     }
     n1.retry("status").await;
-    n1.retry("change plan --add n3").await;
+    for member in [&n1, &n2] {
+        member.retry("change plan --add n3").await;
+    }
     [n1, n2, n3]
 }
 

@@ -439,12 +439,13 @@ mod tests {
     }
 
     #[test]
-    fn restore_fails_unless_a_key_has_its_value_from_the_backup() {
+    fn restore_of_no_key_fails_unless_all_values_are_in_place() {
         for (outcomes, is_success) in [
             (vec![], false),
             (vec![Outcome::Absent], false),
             (vec![Outcome::Existing], false),
-            (vec![Outcome::Existing, Outcome::Unchanged], true),
+            (vec![Outcome::Existing, Outcome::Unchanged], false),
+            (vec![Outcome::Unchanged], true),
             (vec![Outcome::Existing, Outcome::Stored], true),
         ] {
             let mut tally = Tally::default();
