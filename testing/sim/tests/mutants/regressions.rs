@@ -202,6 +202,8 @@ fn single_replica_knobs(seed: u64) -> Knobs {
     Knobs {
         keys: 40,
         safety_ms: 5000,
+        // A handoff would restore the writes that the mutants lose.
+        forgets_dead: true,
         ..single_replica(seed)
     }
 }
