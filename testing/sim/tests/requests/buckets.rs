@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use dynamo_proto::admin::{
-    Bucket, CommitRequest, HandHintsRequest, PauseTaskRequest, PreferenceListRequest, RingTarget,
-    SetBucketRequest, TargetMember, TasksRequest, TransitionRequest, backup_client::BackupClient,
+    Bucket, CommitRequest, HandHintsRequest, ListBucketsRequest, PauseTaskRequest, PreferenceListRequest,
+    RingTarget, SetBucketRequest, TargetMember, TasksRequest, TransitionRequest, backup_client::BackupClient,
 };
 use dynamo_proto::v1::{EnsureBucketRequest, ListKeysRequest, ensure_bucket_request::Conflict};
 use dynamo_sim::host::{
@@ -318,17 +318,14 @@ fn member_with_the_old_policy_finds_the_writes_of_the_new_one() {
     run(WITHOUT_ANTI_ENTROPY, 1, |cluster| async move {
         set_replicas(&cluster, 3).await;
         let key = cluster.find_key(|primaries| primaries[0] == 0).await;
-        let old = cluster.kv(0).put(put(&key, "old", 3)).await.unwrap();
-        let old_version = old.into_inner().info.unwrap().bucket_version;
-        for node in [0, 1] {
-            add_link_fault(id(node), id(2), Slow(100));
-        }
+        cluster.kv(0).put(put(&key, "old", 3)).await.unwrap();
+        add_link_fault(id(0), id(2), Slow(100));
         let write_and_read = async {
-            let policy_version = async || {
-                let response = cluster.kv(0).put(put("probe", "v", 1)).await.unwrap();
-                response.into_inner().info.unwrap().bucket_version
+            let replicas = async || {
+                let response = cluster.admin(0).list_buckets(ListBucketsRequest::default()).await;
+                response.unwrap().into_inner().buckets[0].replicas
             };
-            while policy_version().await == old_version {
+            while replicas().await != 1 {
                 host::sleep(1).await;
             }
             cluster.kv(0).put(put(&key, "new", 1)).await.unwrap();
