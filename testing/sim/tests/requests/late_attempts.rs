@@ -193,22 +193,54 @@ fn check(fault: Fault, fault_ms: u64, kind: Kind) {
 }
 
 macro_rules! matrix {
-    (@kinds $fault:ident $ms:literal [$($name:ident: $kind:ident,)*]) => {$(
-        #[test]
-        fn $name() {
-            super::check(super::Fault::$fault, $ms, super::Kind::$kind);
+    ($($module:ident: $fault:ident $ms:literal,)*) => {$(
+        mod $module {
+            use super::{Fault, Kind, check};
+
+            #[test]
+            fn siblings() {
+                check(Fault::$fault, $ms, Kind::SIBLINGS);
+            }
+
+            #[test]
+            fn blind() {
+                check(Fault::$fault, $ms, Kind::BLIND);
+            }
+
+            #[test]
+            fn lww() {
+                check(Fault::$fault, $ms, Kind::LWW);
+            }
+
+            #[test]
+            fn register() {
+                check(Fault::$fault, $ms, Kind::REGISTER);
+            }
+
+            #[test]
+            fn set() {
+                check(Fault::$fault, $ms, Kind::SET);
+            }
+
+            #[test]
+            fn set_member() {
+                check(Fault::$fault, $ms, Kind::SET_MEMBER);
+            }
+
+            #[test]
+            fn counter() {
+                check(Fault::$fault, $ms, Kind::COUNTER);
+            }
+
+            #[test]
+            fn map_field() {
+                check(Fault::$fault, $ms, Kind::MAP_FIELD);
+            }
         }
     )*};
-    ($kinds:tt $($module:ident: $fault:ident $ms:literal,)*) => {
-        $(mod $module { matrix!(@kinds $fault $ms $kinds); })*
-    };
 }
 
 matrix! {
-    [
-        siblings: SIBLINGS, blind: BLIND, lww: LWW, register: REGISTER, set: SET, set_member: SET_MEMBER,
-        counter: COUNTER, map_field: MAP_FIELD,
-    ]
     cut_off_zone: CutOffZone 20_000,
     long_cut_off_zone: CutOffZone 100_000,
     hung_disk: HungDisk 20_000,
