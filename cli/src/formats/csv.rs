@@ -109,12 +109,13 @@ impl<R: Read> Iterator for CsvReader<R> {
                     return Some(ParsedLine::failed(line, reason, !can_resume));
                 }
             };
-            let raw = self.source.peeked(row.length);
-            if let Err(reason) = dialect::resolve(&mut row, raw, table.columns.len(), &mut table.style) {
+            if let Err(reason) =
+                dialect::resolve(&mut row, &mut self.source, table.columns.len(), &mut table.style)
+            {
                 self.state = State::Done;
                 return Some(ParsedLine::failed(line, reason, true));
             }
-            if let Some(remark) = table.damage_remark(&row, raw) {
+            if let Some(remark) = table.damage_remark(&row, self.source.peeked(row.length)) {
                 self.settings.remarks.add(remark);
             }
             self.source.consume(row.length);
@@ -150,9 +151,13 @@ impl<R: Read> Iterator for CsvReader<R> {
                 // With all four columns present, a repeated header cannot be a valid record, so skip it.
                 continue;
             }
-            if let Err(reason) = table.nulls.mark(&mut row, &self.settings.remarks) {
-                self.state = State::Done;
-                return Some(ParsedLine::failed(line, reason, true));
+            match table.nulls.mark(&mut row, &self.settings.remarks) {
+                Ok(true) => {}
+                Ok(false) => continue,
+                Err(reason) => {
+                    self.state = State::Done;
+                    return Some(ParsedLine::failed(line, reason.to_owned(), true));
+                }
             }
             let record = if repeats {
                 Err("repeats the header; remove this line".to_owned())
@@ -382,13 +387,17 @@ impl Table {
             }
             None => (columns(header)?, None),
         };
-        let value_columns = match &mapping {
+        let (mut value_columns, is_object) = match &mapping {
             Some((mapping, names)) => mapping.value_columns(names),
             None => (
                 Vec::from_iter(columns.iter().position(|column| *column == Some(1))),
                 false,
             ),
         };
+        // An export leaves the value's cell empty if it fills the base64 column.
+        if !is_object && names(header).iter().any(|name| is_same_name(name, NAMES[3])) {
+            value_columns.clear();
+        }
         let indents = header.cells.iter().map(indent).collect();
         Ok(Self {
             style,
@@ -398,7 +407,7 @@ impl Table {
             indents,
             double_backslash_line: None,
             control_escape_line: None,
-            nulls: NullMarker::new(settings, value_columns),
+            nulls: NullMarker::new(settings, (value_columns, is_object)),
         })
     }
 

@@ -1,6 +1,11 @@
 //! Rejects rows whose values depend on the tool that wrote the file, unless `--from` names that tool.
 
-use super::rows::{Escapes, Row, Style, push_hex};
+use std::io::Read;
+
+use super::{
+    rows::{Escapes, Row, Style, peek_row, push_hex},
+    source::Source,
+};
 use crate::cli::Origin;
 
 const AMBIGUOUS_ESCAPES: &str = "cqlsh may have escaped this row once or twice; pass --from cqlsh-double if \
@@ -9,23 +14,22 @@ const AMBIGUOUS_ESCAPES: &str = "cqlsh may have escaped this row once or twice; 
 const NOT_ESCAPED_TWICE: &str = "this row is not escaped twice; import the file with --from cqlsh-single, \
     and with --overwrite if earlier rows have backslashes";
 
-/// Finishes decoding `row`, which was parsed from `raw` in a table of `width` columns. Updates `style` if the
-/// row shows the file's dialect.
-pub(super) fn resolve(row: &mut Row, raw: &[u8], width: usize, style: &mut Style) -> Result<(), String> {
+/// The separators of the dumps that never quote a cell: tabs from PostgreSQL, MySQL and jq, and bars from sqlite3
+/// and `psql -A`. Tools that write commas or semicolons quote as in RFC 4180.
+const DUMP_SEPARATORS: [u8; 2] = [b'\t', b'|'];
+
+/// Finishes decoding `row`, which is the next row of `source`, in a table of `width` columns. Updates `style` if
+/// the file shows its dialect.
+pub(super) fn resolve<R: Read>(
+    row: &mut Row,
+    source: &mut Source<R>,
+    width: usize,
+    style: &mut Style,
+) -> Result<(), String> {
     match style.origin {
-        // With commas, RFC 4180 defines the meaning of quotes.
-        None if style.separator != b',' && row.cells.iter().any(|cell| cell.quoted) => {
-            let has_doubled_quote = style.escapes == Escapes::None
-                && row
-                    .cells
-                    .iter()
-                    .any(|cell| cell.quoted && cell.text.contains(&b'"'));
-            let is_table_without_quoting = raw.split(|byte| matches!(byte, b'\r' | b'\n')).all(|line| {
-                line.is_empty()
-                    || [width, row.cells.len()].contains(&line.split(|byte| *byte == style.separator).count())
-            });
+        None if DUMP_SEPARATORS.contains(&style.separator) && row.cells.iter().any(|cell| cell.quoted) => {
             // An escaped separator or line break would defeat the count of cells.
-            if style.escapes == Escapes::All || (is_table_without_quoting && !has_doubled_quote) {
+            if style.escapes == Escapes::All || !has_necessary_quotes(source, width, *style) {
                 return Err(format!(
                     "the quotes in this row may enclose a cell or belong to it; pass --from csv to remove them \
                      (spreadsheets; --from sql for a database's CSV), or {} to keep them (unquoted dumps, jq, \
@@ -49,6 +53,29 @@ pub(super) fn resolve(row: &mut Row, raw: &[u8], width: usize, style: &mut Style
         _ => {}
     }
     Ok(())
+}
+
+/// Returns true if one of the rows that `source` can buffer has quotes that only a CSV writer produces: around a
+/// separator, a line break or a doubled quote.
+fn has_necessary_quotes<R: Read>(source: &mut Source<R>, width: usize, style: Style) -> bool {
+    let mut from = 0;
+    while let Ok(Some(row)) = peek_row(source, from, style) {
+        let has_doubled_quote = style.escapes == Escapes::None
+            && row
+                .cells
+                .iter()
+                .any(|cell| cell.quoted && cell.text.contains(&b'"'));
+        let raw = &source.peeked(from + row.length)[from..];
+        let is_table_without_quoting = raw.split(|byte| matches!(byte, b'\r' | b'\n')).all(|line| {
+            line.is_empty()
+                || [width, row.cells.len()].contains(&line.split(|byte| *byte == style.separator).count())
+        });
+        if has_doubled_quote || !is_table_without_quoting {
+            return true;
+        }
+        from += row.length;
+    }
+    false
 }
 
 /// Returns the options for a file with this separator in which all quotes are data.

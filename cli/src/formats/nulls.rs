@@ -1,7 +1,8 @@
 //! Distinguishes NULL from empty text in the cells of a table.
 //!
 //! PostgreSQL and sqlite3 write NULL as an empty cell, and empty text as `""`. Spreadsheets write an empty cell
-//! for empty text. A file that has both forms therefore has NULLs.
+//! for empty text. A file that has both forms therefore has NULLs. A field of a JSON object can be null, but a
+//! whole value cannot.
 
 use super::{ReadSettings, Remarks, rows::Row};
 use crate::cli::Origin;
@@ -10,7 +11,13 @@ const LATE_EVIDENCE: &str = "this row has the cell \"\", so the empty cells of e
     --from sql to store them as null, or --from csv to store them as empty text";
 const UNKNOWN_REMARK: &str = "rows have empty cells, which are read as empty text; if they are NULL, pass --from \
     sql (with --overwrite after an import); otherwise --from csv omits this note";
+const BOTH_FORMS: &str = "this file has both values that are \"\" and values that are an empty cell, which is how a \
+    database writes NULL; pass --from sql to leave out the rows with NULL, or --from csv to store both as empty \
+    values";
+const EMPTY_VALUE_REMARK: &str = "values are empty cells, which are stored as empty values; if they are NULL, \
+    --from sql leaves their rows out; otherwise --from csv omits this note";
 const NULL_VALUE_REMARK: &str = "values are NULL, which is stored as an empty value";
+const OMITTED_REMARK: &str = "rows were left out, because their value is NULL";
 
 /// The meaning of an empty cell without quotes.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -19,6 +26,8 @@ enum EmptyCell {
     /// Like `Unknown`, but such a cell has been read as empty text.
     AssumedText,
     Text,
+    /// NULL, because the file writes empty text as `""`.
+    InferredNull,
     Null,
 }
 
@@ -46,31 +55,53 @@ impl NullMarker {
         }
     }
 
-    /// Marks the NULL cells of `row`. Fails if the row shows that earlier rows may have been misread.
-    pub(super) fn mark(&mut self, row: &mut Row, remarks: &Remarks) -> Result<(), String> {
+    /// Marks the NULL cells of `row`. Returns false if the row is to be left out. Fails if only `--from` can
+    /// decide what to store.
+    pub(super) fn mark(&mut self, row: &mut Row, remarks: &Remarks) -> Result<bool, &'static str> {
+        if self.is_object {
+            return self.mark_fields(row, remarks).map(|()| true);
+        }
+        let value = self.columns.first().and_then(|column| row.cells.get(*column));
+        let Some(value) = value.filter(|value| value.text.is_empty()) else {
+            return Ok(true);
+        };
+        match (self.meaning, value.quoted) {
+            (EmptyCell::Null, false) => {
+                remarks.add(OMITTED_REMARK);
+                return Ok(false);
+            }
+            _ if value.is_null => remarks.add(NULL_VALUE_REMARK),
+            (EmptyCell::AssumedText, true) | (EmptyCell::InferredNull, false) => return Err(BOTH_FORMS),
+            (EmptyCell::Unknown, true) => self.meaning = EmptyCell::InferredNull,
+            (EmptyCell::Unknown | EmptyCell::AssumedText, false) => {
+                self.meaning = EmptyCell::AssumedText;
+                remarks.add(EMPTY_VALUE_REMARK);
+            }
+            _ => {}
+        }
+        Ok(true)
+    }
+
+    fn mark_fields(&mut self, row: &mut Row, remarks: &Remarks) -> Result<(), &'static str> {
         if row.cells.iter().any(|cell| cell.quoted && cell.text.is_empty()) {
             match self.meaning {
-                EmptyCell::Unknown => self.meaning = EmptyCell::Null,
-                EmptyCell::AssumedText => return Err(LATE_EVIDENCE.to_owned()),
-                EmptyCell::Text | EmptyCell::Null => {}
+                EmptyCell::Unknown => self.meaning = EmptyCell::InferredNull,
+                EmptyCell::AssumedText => return Err(LATE_EVIDENCE),
+                _ => {}
             }
         }
-        let (mut has_empty, mut has_null) = (false, false);
+        let mut has_empty = false;
         for column in &self.columns {
             if let Some(cell) = row
                 .cells
                 .get_mut(*column)
                 .filter(|cell| !cell.quoted && cell.text.is_empty())
             {
-                cell.is_null |= self.meaning == EmptyCell::Null;
-                (has_empty, has_null) = (true, has_null || cell.is_null);
+                cell.is_null |= matches!(self.meaning, EmptyCell::InferredNull | EmptyCell::Null);
+                has_empty = true;
             }
         }
-        if !self.is_object && has_null {
-            remarks.add(NULL_VALUE_REMARK);
-        }
-        if self.is_object && has_empty && matches!(self.meaning, EmptyCell::Unknown | EmptyCell::AssumedText)
-        {
+        if has_empty && matches!(self.meaning, EmptyCell::Unknown | EmptyCell::AssumedText) {
             self.meaning = EmptyCell::AssumedText;
             remarks.add(UNKNOWN_REMARK);
         }
@@ -122,6 +153,39 @@ mod tests {
             ),
         ] {
             assert_eq!(read_rows(rows, origin), (expected, remarks), "{rows}");
+        }
+    }
+
+    #[test]
+    fn null_value_is_not_silently_stored_as_empty_text() {
+        let both = "key,value\na,\nb,\"\"";
+        let (sql, csv) = (Some(Origin::Sql), Some(Origin::Csv));
+        for (text, origin, expected, remarks) in [
+            (both, None, Err(BOTH_FORMS), vec![EMPTY_VALUE_REMARK]),
+            ("key,value\na,\"\"\nb,", None, Err(BOTH_FORMS), vec![]),
+            (both, sql, Ok("b="), vec![OMITTED_REMARK]),
+            (both, csv, Ok("a= b="), vec![]),
+            ("key,value\na,\nb,", None, Ok("a= b="), vec![EMPTY_VALUE_REMARK]),
+            ("key,value\na,\"\"\nb,x", None, Ok("a= b=x"), vec![]),
+            ("key,value,value_b64\na,,eA==\nb,\"\",", sql, Ok("a=x b="), vec![]),
+        ] {
+            let settings = ReadSettings {
+                origin,
+                ..ReadSettings::new(RecordFormat::Csv)
+            };
+            let records = read(settings.clone(), Cursor::new(text)).map(|parsed| {
+                let record = parsed.record?;
+                let value = record.content.cell().unwrap();
+                Ok(format!("{}={}", record.key.escape_ascii(), value.escape_ascii()))
+            });
+            let records: Result<Vec<String>, String> = records.collect();
+            let records = records.map(|records| records.join(" "));
+            assert_eq!(records.as_deref().map_err(String::as_str), expected, "{text}");
+            assert_eq!(
+                Vec::from_iter(settings.remarks.all().into_keys()),
+                remarks,
+                "{text}"
+            );
         }
     }
 

@@ -578,13 +578,16 @@ fn ambiguous_quotes_and_escapes_need_an_origin() {
 }
 
 #[test]
-fn needless_quotes_need_an_origin_with_every_separator_but_the_comma() {
-    for separator in ['|', ';', '\t', ','] {
+fn needless_quotes_need_an_origin_only_if_an_unquoted_dump_could_have_them() {
+    for (separator, is_ambiguous) in [('|', true), ('\t', true), (';', false), (',', false)] {
         let text = format!("key{separator}value\nzip{separator}\"01234\"\n");
-        match read_all(RecordFormat::Csv, text).remove(0).record {
-            Ok(parsed) => assert_eq!((separator, parsed), (',', record("zip", "01234"))),
-            Err(reason) => assert!(separator != ',' && reason.contains("--from tsv"), "{reason}"),
+        match read_all(RecordFormat::Csv, text.clone()).remove(0).record {
+            Ok(parsed) => assert_eq!((is_ambiguous, parsed), (false, record("zip", "01234"))),
+            Err(reason) => assert!(is_ambiguous && reason.contains("--from tsv"), "{reason}"),
         }
+        let value = format!("a{separator}b");
+        let records = parse_ok(RecordFormat::Csv, format!("{text}k{separator}\"{value}\"\n"));
+        assert_eq!(records, [record("zip", "01234"), record("k", value)]);
     }
 }
 
@@ -640,7 +643,8 @@ fn columns_are_named_by_an_option_or_by_a_header_in_any_letter_case() {
         ..by_id(&["id", "name"])
     };
     assert_eq!(records(read_as(settings, ambiguous))[0], record("a", "1,5"));
-    for (text, remarks) in [("1,a\n", 0), ("Report,\n1,a\n", 1), ("1, a\n", 1)] {
+    // A title is also an empty value.
+    for (text, remarks) in [("1,a\n", 0), ("Report,\n1,a\n", 2), ("1, a\n", 1)] {
         let settings = by_id(&["id", "name"]);
         read_as(settings.clone(), text);
         assert_eq!(settings.remarks.all().len(), remarks, "{text}");
