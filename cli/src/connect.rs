@@ -21,7 +21,7 @@ use tonic::{
 };
 
 pub(crate) use self::target::{
-    AddressSource, Port, Selection, cluster_id, describe_cluster, explain_wrong_port,
+    AddressSource, Port, Selection, check_addresses, cluster_id, describe_cluster, explain_wrong_port,
 };
 use crate::{
     cli::{BenchLite, Global, ReadCoordination, Route},

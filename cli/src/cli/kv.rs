@@ -130,7 +130,7 @@ pub(crate) struct Touch {
 /// Read all values of a key
 ///
 /// A key can have several values (siblings), for example after two concurrent puts. The command shows all
-/// siblings and one causal context. A put with that context replaces them all.
+/// siblings and one causal context. `set`, or a put with that context, replaces them all.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -162,7 +162,7 @@ pub(crate) async fn touch(global: &Global, touch: &Touch, output: Output) -> Res
         if found.versions.len() > 1 {
             let cause = format!("it has {} siblings", found.versions.len());
             let failure = Failure::new(&attempted, cause).with_code(EXIT_SIBLINGS);
-            return Err(failure.hint("to keep one value, put it with --context and --ttl"));
+            return Err(failure.hint("`dynamoctl set --ttl` replaces them with one value"));
         }
         match client.touch(&key, &found, touch.ttl).await {
             // The key changed concurrently. Retry, to touch its new value.
@@ -250,7 +250,8 @@ fn get_failure(key: &[u8], bucket: &str, error: &Error) -> Failure {
     let failure = key_failure("get", key, error);
     match error {
         Error::NotFound { context } if !context.is_none() => failure.hint(format!(
-            "the key was deleted from bucket {bucket:?}; to put it again, pass --context {}",
+            "the key was deleted from bucket {bucket:?}; to write it again, use `dynamoctl set`, or put with \
+             --context {}",
             values::token(context)
         )),
         Error::NotFound { .. } => failure.hint(format!("the bucket is {bucket:?}; --bucket selects another")),
@@ -326,7 +327,7 @@ fn found_text(found: &Found, output: Output) -> String {
     } else if found.versions.len() > 1 {
         let _ = write!(
             text,
-            "\n{} siblings: to replace them with one value, put it with this context",
+            "\n{} siblings: to replace them with one value, put it with this context, or use `dynamoctl set`",
             found.versions.len()
         );
     }

@@ -5,7 +5,10 @@ use std::process::ExitCode;
 use clap::CommandFactory as _;
 
 use crate::{
-    cli::{self, Cli, Commands, Target, admin::BucketAction, backup::BackupAction, change::ChangeAction},
+    cli::{
+        self, Cli, Commands, Target, admin::BucketAction, backup::BackupAction, change::ChangeAction,
+        region::RegionAction,
+    },
     connect::{self, Port},
     failure::Failure,
     output::{self, Output},
@@ -125,45 +128,54 @@ fn interrupted(attempted: &str) -> impl Future<Output = Failure> {
     }
 }
 
-/// Returns the port through which a command deletes or replaces data in bulk, or changes the cluster permanently.
-fn destructive_port(command: &Commands) -> Option<Port> {
-    let (port, is_destructive) = match command {
+/// Returns the port through which a command writes, and whether it is destructive: whether it deletes or replaces
+/// data in bulk, or changes the cluster permanently.
+fn write_port(command: &Commands) -> Option<(Port, bool)> {
+    Some(match command {
+        Commands::Set(_)
+        | Commands::Put(_)
+        | Commands::Modify(_)
+        | Commands::Touch(_)
+        | Commands::Update(_)
+        | Commands::Lock(_)
+        | Commands::BenchLite(_) => (Port::Client, false),
+        Commands::Get(get) if get.touch.is_some() => (Port::Client, false),
         Commands::Delete(delete) => (Port::Client, delete.key.is_none()),
-        Commands::Import(import) => (Port::Client, import.overwrite && !import.dry_run),
+        Commands::Import(import) if !import.dry_run => (Port::Client, import.overwrite || import.merge),
         Commands::Bucket(bucket) => match bucket.action {
+            BucketAction::Ensure(_) => (Port::Client, false),
             BucketAction::Drop(_) => (Port::Client, true),
-            _ => (
-                Port::Admin,
-                matches!(bucket.action, BucketAction::DeletePolicy(_)),
-            ),
+            BucketAction::Set(_) => (Port::Admin, false),
+            BucketAction::DeletePolicy(_) => (Port::Admin, true),
+            BucketAction::List { .. } => return None,
         },
         Commands::Backup(backup) => match &backup.action {
+            BackupAction::Create(_) => (Port::Admin, false),
             BackupAction::Restore(restore) if restore.only.is_some() => (Port::Client, true),
-            action => (
-                Port::Admin,
-                matches!(action, BackupAction::Restore(_) | BackupAction::CancelRestore(_)),
-            ),
+            BackupAction::Restore(_) | BackupAction::CancelRestore(_) => (Port::Admin, true),
+            _ => return None,
         },
-        Commands::Change(change) => (Port::Admin, matches!(change.action, ChangeAction::Commit(_))),
-        Commands::Region(region) => (
-            Port::Admin,
-            matches!(region.action, cli::region::RegionAction::Unlink(_)),
-        ),
-        Commands::Quarantine(options) | Commands::SetAside(options) => {
-            (Port::Admin, options.action.is_some())
+        Commands::Change(change) if matches!(change.action, ChangeAction::Commit(_)) => (Port::Admin, true),
+        Commands::Region(region) if matches!(region.action, RegionAction::Unlink(_)) => (Port::Admin, true),
+        Commands::Quarantine(options) | Commands::SetAside(options) if options.action.is_some() => {
+            (Port::Admin, true)
         }
+        Commands::Salvage(_) => (Port::Admin, false),
         Commands::AcceptLoss(_) | Commands::Forget(_) | Commands::FinishUpgrade(_) => (Port::Admin, true),
         _ => return None,
-    };
-    is_destructive.then_some(port)
+    })
 }
 
 /// Runs the selected command.
 pub(crate) async fn run(cli: &Cli, output: Output) -> Result<ExitCode, Failure> {
-    if let Some(port) = destructive_port(&cli.command)
-        && let Some(cluster) = Box::pin(connect::describe_cluster(&cli.global, port)).await?
-    {
-        output.note(&format!("using {cluster}"));
+    match write_port(&cli.command) {
+        Some((port, true)) => {
+            if let Some(cluster) = Box::pin(connect::describe_cluster(&cli.global, port)).await? {
+                output.note(&format!("using {cluster}"));
+            }
+        }
+        Some((port, false)) => Box::pin(connect::check_addresses(&cli.global, port)).await?,
+        None => {}
     }
     match Box::pin(dispatch(cli, output)).await {
         Err(failure) => Err(connect::explain_wrong_port(&cli.global, failure).await),

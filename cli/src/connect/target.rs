@@ -47,10 +47,13 @@ pub(crate) enum AddressSource {
 pub(crate) struct Selection {
     pub(crate) source: AddressSource,
     addresses: OnceCell<Result<Vec<String>, Failure>>,
+    /// The result of [`identify_all`].
+    cluster: OnceCell<Result<Option<String>, Failure>>,
 }
 
 /// A node that has responded.
 struct Responder {
+    port: Port,
     address: String,
     /// Empty if the node belongs to no cluster yet.
     cluster_id: String,
@@ -155,14 +158,8 @@ pub(super) async fn addresses(global: &Global, port: Port) -> Result<Vec<String>
     let select = || async {
         // A repeated option adds an address, although the user may have meant to override the first.
         let selecting = selecting_port(global).unwrap_or(port);
-        if let (
-            given @ [_, _, ..],
-            Selection {
-                source: AddressSource::CommandLine,
-                ..
-            },
-        ) = selecting.given(global)
-        {
+        let (given, selection) = selecting.given(global);
+        if given.len() > 1 && selection.source == AddressSource::CommandLine {
             identify_all(global, selecting, given).await?;
         }
         match selecting_port(global) {
@@ -189,18 +186,36 @@ async fn check_pair(global: &Global) -> Result<(), Failure> {
             identify_first(global, Port::Admin)
         )
     };
-    let Ok(Ok((client, admin))) = timeout(OPTIONAL_CHECK_TIMEOUT, Box::pin(both)).await else {
-        return Ok(());
-    };
-    if client.cluster_id == admin.cluster_id || client.cluster_id.is_empty() || admin.cluster_id.is_empty() {
-        return Ok(());
+    match timeout(OPTIONAL_CHECK_TIMEOUT, Box::pin(both)).await {
+        Ok(Ok((client, admin))) => one_cluster([client, admin]).map(drop),
+        _ => Ok(()),
     }
+}
+
+/// Returns the first of `responders` that belongs to a cluster.
+///
+/// # Errors
+/// If another one belongs to another cluster.
+fn one_cluster(responders: impl IntoIterator<Item = Responder>) -> Result<Option<Responder>, Failure> {
+    let mut responders = responders
+        .into_iter()
+        .filter(|responder| !responder.cluster_id.is_empty());
+    let Some(first) = responders.next() else {
+        return Ok(None);
+    };
+    let Some(other) = responders.find(|other| other.cluster_id != first.cluster_id) else {
+        return Ok(Some(first));
+    };
+    let [first_option, other_option] =
+        [&first, &other].map(|node| format!("{} {}", node.port.flag(), node.address));
     let cause = format!(
-        "--endpoint {} belongs to cluster {}, but --admin {} to cluster {}",
-        client.address, client.cluster_id, admin.address, admin.cluster_id
+        "{first_option} belongs to cluster {}, but {other_option} to cluster {}",
+        first.cluster_id, other.cluster_id
     );
-    Err(Failure::new("cannot select a cluster", cause)
-        .hint("pass only one of the two options; it overrides DYNAMO_ENDPOINT and DYNAMO_ADMIN"))
+    Err(Failure::new("cannot select a cluster", cause).hint(
+        "pass either --endpoint or --admin, with addresses of one cluster; a repeated option adds an address, and \
+         either option overrides DYNAMO_ENDPOINT and DYNAMO_ADMIN",
+    ))
 }
 
 /// Finds addresses of `port` in the cluster that the other port's addresses select.
@@ -316,6 +331,7 @@ async fn identify(global: &Global, port: Port, address: &str) -> Result<Responde
         failure
     })?;
     Ok(Responder {
+        port,
         address: address.to_owned(),
         cluster_id: values::show_cluster_id(&cluster_id),
         connection,
@@ -382,43 +398,34 @@ pub(crate) async fn describe_cluster(global: &Global, port: Port) -> Result<Opti
     let Ok(addresses) = addresses(global, port).await else {
         return Ok(None);
     };
-    Ok(Some(match identify_all(global, port, &addresses).await? {
-        Some(responder) => format!("cluster {} at {}", responder.cluster_id, responder.address),
-        None => format!("the cluster at {}", addresses.join(",")),
-    }))
+    let cluster = identify_all(global, port, &addresses).await?;
+    Ok(cluster.or_else(|| Some(format!("the cluster at {}", addresses.join(",")))))
 }
 
-/// Returns the first node at `addresses` that promptly reports a cluster ID.
+/// Fails if a command's addresses for `port` belong to different clusters. A single address costs no request.
+pub(crate) async fn check_addresses(global: &Global, port: Port) -> Result<(), Failure> {
+    if global.cluster.is_none()
+        && let Ok(addresses) = addresses(global, port).await
+        && addresses.len() > 1
+    {
+        identify_all(global, port, &addresses).await?;
+    }
+    Ok(())
+}
+
+/// Names the cluster of the nodes that respond promptly at `addresses`, which must be those in use for `port`.
+/// Only the first call contacts the nodes.
 ///
 /// # Errors
-/// If another one reports another ID.
-async fn identify_all(
-    global: &Global,
-    port: Port,
-    addresses: &[String],
-) -> Result<Option<Responder>, Failure> {
+/// If they belong to different clusters.
+async fn identify_all(global: &Global, port: Port, addresses: &[String]) -> Result<Option<String>, Failure> {
     let probe = |address| timeout(OPTIONAL_CHECK_TIMEOUT, Box::pin(identify(global, port, address)));
-    let responders = join_all(addresses.iter().map(String::as_str).map(probe))
-        .await
-        .into_iter()
-        .flatten()
-        .flatten();
-    let mut responders = responders.filter(|responder| !responder.cluster_id.is_empty());
-    let Some(first) = responders.next() else {
-        return Ok(None);
+    let probe_all = || async {
+        let responses = join_all(addresses.iter().map(String::as_str).map(probe)).await;
+        let first = one_cluster(responses.into_iter().flatten().flatten())?;
+        Ok(first.map(|first| format!("cluster {} at {}", first.cluster_id, first.address)))
     };
-    if let Some(other) = responders.find(|other| other.cluster_id != first.cluster_id) {
-        let cause = format!(
-            "{} belongs to cluster {}, but {} to cluster {}",
-            first.address, first.cluster_id, other.address, other.cluster_id
-        );
-        let hint = format!(
-            "a repeated {} adds an address; pass only those of one cluster",
-            port.flag()
-        );
-        return Err(Failure::new("cannot select a cluster", cause).hint(hint));
-    }
-    Ok(Some(first))
+    port.given(global).1.cluster.get_or_init(probe_all).await.clone()
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use dynamo_local::LocalRing;
 
 use crate::{
     rings::{client, ctl, ring, values},
+    runner::{command, run_with},
     support::closed_port,
 };
 
@@ -53,6 +54,42 @@ async fn one_option_overrides_both_addresses_of_the_environment() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn write_refuses_a_list_of_two_clusters_in_the_environment() {
+    let (first, second) = tokio::join!(ring(1, 1, 1, 8), ring(1, 1, 1, 8));
+    let endpoints = [first.endpoints(), second.endpoints()].concat();
+    let admins = [&first, &second].map(|ring| ring.nodes()[0].addresses().admin.to_string());
+    for line in [
+        "set k v",
+        "delete k",
+        "import - --format csv",
+        "bucket set sessions --ttl 1h",
+    ] {
+        let mut mixed = command(&endpoints);
+        mixed.env("DYNAMO_ADMIN", admins.join(","));
+        let refused = run_with(mixed, &line.split(' ').collect::<Vec<_>>(), b"key,value\nk,v\n").await;
+        assert!(
+            refused.code == 1 && refused.stderr.contains("cannot select a cluster"),
+            "{line}: {refused}"
+        );
+    }
+    for ring in [&first, &second] {
+        assert_eq!(run(ring, "get k").await.code, 2);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn import_names_its_cluster_if_it_can_replace_values() {
+    let ring = ring(1, 1, 1, 8).await;
+    for (option, is_named) in [("--merge", true), ("--overwrite", true), ("--keep-totals", false)] {
+        let input = br#"{"key":"k","value":"v"}"#;
+        let output = run_with(command(&ring.endpoints()), &["import", "-", option], input)
+            .await
+            .success();
+        assert_eq!(output.stderr.contains("using cluster"), is_named, "{output}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn admin_command_skips_a_node_that_only_accepts_connections() {
     let ring = ring(1, 1, 1, 8).await;
     let frozen = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -86,9 +123,18 @@ async fn set_and_delete_need_no_context_and_put_warns_about_siblings() {
     let second = run(&ring, "put k b").await.success();
     assert!(second.stderr.contains("2 siblings"), "{second}");
     assert_eq!(run(&ring, "get k --raw").await.code, 3);
+    for (line, advice) in [
+        ("get k", "`dynamoctl set`"),
+        ("touch k --ttl 1h", "`dynamoctl set --ttl`"),
+    ] {
+        let output = run(&ring, line).await;
+        assert!(output.to_string().contains(advice), "{output}");
+    }
     assert_eq!(run(&ring, "set k c").await.success().stderr, "");
     assert_eq!(run(&ring, "get k --raw").await.success().text(), "c");
     run(&ring, "delete k").await.success();
+    let deleted = run(&ring, "get k").await;
+    assert!(deleted.stderr.contains("`dynamoctl set`"), "{deleted}");
     for key in ["k", "never"] {
         let absent = run(&ring, &format!("get {key}")).await;
         assert!(
