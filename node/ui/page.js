@@ -70,6 +70,8 @@ function render(overview) {
   $('main').hidden = !overview.ring;
   $('navigation').hidden = !overview.ring;
   setText($('footer').firstElementChild, overview.cluster ?? '–');
+  $('backups').hidden = !overview.backups;
+  setText($('backups'), (overview.backups ?? []).map(formatBackup).join(' '));
   if (overview.ring) {
     const maxOf = (field) => Math.max(0, ...overview.answers.map((status) => toNumber(status[field])));
     samples.push({
@@ -96,6 +98,11 @@ function render(overview) {
 }
 
 // --- The headline
+
+function formatBackup({ activity, percent, bytes, bytes_per_s: rate, remaining_ms: ms }) {
+  const pace = ms === undefined ? '' : ` at ${formatBytes(rate)}/s, ${formatDuration(ms)} left`;
+  return `Now ${activity}: ${percent}%, ${formatBytes(bytes)}${pace}.`;
+}
 
 function renderHeadline() {
   const isDisconnected = isOtherCluster || failures > 1;

@@ -125,6 +125,7 @@ pub(crate) struct Maintenance {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) replica: Arc<LocalReplica>,
     pub(crate) throttle: Arc<Throttle>,
+    pub(crate) backup_progress: backup::progress::ProgressReports,
     metrics: Arc<Metrics>,
     /// Each running salvage holds a read lock, and deleting a quarantined store takes the write lock.
     quarantined_stores: Arc<RwLock<()>>,
@@ -140,6 +141,7 @@ impl Maintenance {
             config: Arc::clone(&replica.config),
             metrics: Arc::clone(&replica.metrics),
             cluster: Arc::clone(&replica.cluster),
+            backup_progress: backup::progress::ProgressReports::default(),
             quarantined_stores: Arc::default(),
             has_unreplicated_store: AtomicBool::new(false),
             region_pulls: Semaphore::new(dynamo_core::regions::FETCHES_MAX),

@@ -188,6 +188,26 @@ const tests = {
     }
   },
 
+  'backups and restores show their progress while they run': async () => {
+    const pace = { bytes_per_s: 2 ** 20, remaining_ms: 480_000 };
+    const backups = [
+      { activity: 'loading backup 42', percent: 60, bytes: 7 * 2 ** 30, ...pace },
+      { activity: 'backing up the cluster', percent: 0, bytes: 0 },
+    ];
+    server.overrides.set('healthy', { ...lastOverview('healthy'), backups });
+    await open('healthy');
+    await waitForText('backups', 'Now loading backup 42: 60%, 7 GiB at 1 MiB/s, 8 min left.');
+    await waitForText('backups', 'Now backing up the cluster: 0%, 0 B.');
+    await screenshot('backups');
+    server.overrides.set('healthy', lastOverview('healthy'));
+    await browser.until("document.getElementById('backups').hidden");
+  },
+
+  'the footer names the product and the place of its manual': async () => {
+    await open('healthy');
+    assert.match(await textOf('footer'), /^Dynamo for Kubernetes.*The manual is docs\//s);
+  },
+
   'a small cluster is counted when the page opens': async () => {
     const overview = lastOverview('healthy');
     for (const status of overview.answers) status.keys_estimate = 200;

@@ -295,6 +295,23 @@ pub mod restore_status {
         }
     }
 }
+/// The progress of a backup or restore, according to its command. Only the command knows the total work.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupProgress {
+    /// A description of at most 64 bytes, such as "loading backup 42".
+    #[prost(string, tag = "1")]
+    pub activity: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub percent: u32,
+    /// The size of the finished part of the backup.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+    /// The mean rate, and the estimated time until the activity ends. Absent until they can be measured.
+    #[prost(uint64, optional, tag = "4")]
+    pub bytes_per_s: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "5")]
+    pub remaining_ms: ::core::option::Option<u64>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MissingFile {
     #[prost(string, tag = "1")]
@@ -731,6 +748,12 @@ pub struct StatusResponse {
     pub health: ::core::option::Option<MemberHealth>,
     #[prost(message, repeated, tag = "41")]
     pub awaited_dead: ::prost::alloc::vec::Vec<AwaitedMember>,
+    /// The backups and restores whose commands have reported to the node in the last 15 seconds.
+    #[prost(message, repeated, tag = "42")]
+    pub backup_progress: ::prost::alloc::vec::Vec<BackupProgress>,
+    /// The node's setting `limits.valueBytesMax`. 0 in older releases.
+    #[prost(uint64, tag = "43")]
+    pub value_bytes_max: u64,
 }
 /// Nested message and enum types in `StatusResponse`.
 pub mod status_response {
@@ -5182,6 +5205,17 @@ pub struct RaiseTokensRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RaiseTokensResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportProgressRequest {
+    /// A random number that identifies the command.
+    #[prost(fixed64, tag = "1")]
+    pub command_id: u64,
+    /// Absent once the command has ended.
+    #[prost(message, optional, tag = "2")]
+    pub progress: ::core::option::Option<BackupProgress>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportProgressResponse {}
 /// Generated client implementations.
 pub mod backup_client {
     #![allow(
@@ -5576,6 +5610,31 @@ pub mod backup_client {
                 .insert(GrpcMethod::new("dynamo.admin.v1.Backup", "RaiseTokens"));
             self.inner.unary(req, path, codec).await
         }
+        /// Sets the progress that the node's status shows for a backup or restore command.
+        pub async fn report_progress(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportProgressRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportProgressResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/dynamo.admin.v1.Backup/ReportProgress",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("dynamo.admin.v1.Backup", "ReportProgress"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -5682,6 +5741,14 @@ pub mod backup_server {
             request: tonic::Request<super::RaiseTokensRequest>,
         ) -> std::result::Result<
             tonic::Response<super::RaiseTokensResponse>,
+            tonic::Status,
+        >;
+        /// Sets the progress that the node's status shows for a backup or restore command.
+        async fn report_progress(
+            &self,
+            request: tonic::Request<super::ReportProgressRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportProgressResponse>,
             tonic::Status,
         >;
     }
@@ -6271,6 +6338,51 @@ pub mod backup_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RaiseTokensSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/dynamo.admin.v1.Backup/ReportProgress" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportProgressSvc<T: Backup>(pub Arc<T>);
+                    impl<
+                        T: Backup,
+                    > tonic::server::UnaryService<super::ReportProgressRequest>
+                    for ReportProgressSvc<T> {
+                        type Response = super::ReportProgressResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReportProgressRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Backup>::report_progress(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportProgressSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -144,6 +144,8 @@ fn local(api: &Api) -> StatusResponse {
                 until_ms,
             })
             .collect(),
+        backup_progress: api.maintenance.backup_progress.current(clock::monotonic_ms()),
+        value_bytes_max: api.replica.config.limits.value_bytes_max as u64,
         formats_written: membership.formats().generation(),
         quota_warnings: buckets::quota_usage(api)
             .into_iter()

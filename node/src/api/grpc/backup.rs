@@ -6,9 +6,9 @@ use dynamo_core::health::Use;
 use dynamo_proto::admin::{
     AdvanceRestoreRequest, AdvanceRestoreResponse, CallOffRequest, CallOffResponse, ChangesRequest,
     ChangesResponse, GatherRequest, GatherResponse, HandHintsRequest, HandHintsResponse, HoldersRequest,
-    HoldersResponse, RaiseTokensRequest, RaiseTokensResponse, RestoreRequest, RestoreResponse,
-    RestoredRequest, RestoredResponse, RestoringRequest, RestoringResponse, StageRecordsRequest,
-    StageRecordsResponse, TakeInRequest, TakeInResponse,
+    HoldersResponse, RaiseTokensRequest, RaiseTokensResponse, ReportProgressRequest, ReportProgressResponse,
+    RestoreRequest, RestoreResponse, RestoredRequest, RestoredResponse, RestoringRequest, RestoringResponse,
+    StageRecordsRequest, StageRecordsResponse, TakeInRequest, TakeInResponse,
     backup_server::{Backup, BackupServer},
 };
 use tokio_stream::wrappers::ReceiverStream;
@@ -120,6 +120,15 @@ impl Backup for BackupService {
     ) -> Result<Response<RaiseTokensResponse>, Status> {
         restore::raise_tokens(&self.maintenance.replica, request.into_inner()).await?;
         Ok(Response::new(RaiseTokensResponse {}))
+    }
+
+    async fn report_progress(
+        &self,
+        request: Request<ReportProgressRequest>,
+    ) -> Result<Response<ReportProgressResponse>, Status> {
+        let reports = &self.maintenance.backup_progress;
+        reports.on_report(request.into_inner(), dynamo_clock::monotonic_ms());
+        Ok(Response::new(ReportProgressResponse {}))
     }
 
     async fn restoring(&self, _: Request<RestoringRequest>) -> Result<Response<RestoringResponse>, Status> {

@@ -8,13 +8,13 @@ use dynamo_core::{
     types::{MemberId, PartitionId},
 };
 use dynamo_proto::{
-    admin::{RegionsStatus, StatusResponse, status_response::State},
+    admin::{BackupProgress, RegionsStatus, StatusResponse, status_response::State},
     quota, regions,
 };
 
 use super::json::{
-    AvailabilityJson, ClusterJson, ExchangesJson, MemberJson, MemberStatusJson, Number, RegionLinkJson,
-    RegionsJson, RemovedRegionJson, RequestsJson, RingChange, RingJson, TransitionJson,
+    AvailabilityJson, BackupProgressJson, ClusterJson, ExchangesJson, MemberJson, MemberStatusJson, Number,
+    RegionLinkJson, RegionsJson, RemovedRegionJson, RequestsJson, RingChange, RingJson, TransitionJson,
 };
 use crate::{
     api::{
@@ -74,6 +74,9 @@ pub(super) async fn collect(api: &Api) -> ClusterJson {
     let responses = statuses.values().flatten();
     let quotas = quota::combine(responses.flat_map(|status| &status.quota_warnings));
     let full_buckets = quotas.iter().filter(|usage| usage.is_full()).count();
+    let backups = statuses.values().flatten().map(|status| &status.backup_progress);
+    let backups = backups.max_by_key(|reports| reports.len()).into_iter().flatten();
+    let backups = backups.map(progress_to_json).collect();
     let indexed_statuses = statuses.into_values().enumerate();
     ClusterJson {
         mode: super::mode(api),
@@ -95,6 +98,7 @@ pub(super) async fn collect(api: &Api) -> ClusterJson {
             .and_then(|rings| ring_change(&api.cluster, rings, &indexes)),
         regions: regions.map(regions_to_json),
         full_buckets: (full_buckets > 0).then_some(full_buckets),
+        backups,
         answers: indexed_statuses
             .filter_map(|(index, status)| Some(status_to_json(index, status.ok()?, &indexes)))
             .collect(),
@@ -173,6 +177,16 @@ fn primaries(placement: &Placement, indexes: &MemberIndexes) -> Vec<usize> {
         .flat_map(|partition| placement.primaries(PartitionId(partition)))
         .map(|primary| members[usize::from(*primary)])
         .collect()
+}
+
+fn progress_to_json(progress: &BackupProgress) -> BackupProgressJson {
+    BackupProgressJson {
+        activity: progress.activity.clone(),
+        percent: progress.percent,
+        bytes: Number(progress.bytes),
+        bytes_per_s: progress.bytes_per_s.map(Number),
+        remaining_ms: progress.remaining_ms,
+    }
 }
 
 fn regions_to_json(status: RegionsStatus) -> RegionsJson {

@@ -44,8 +44,21 @@ pub(super) struct ClusterJson {
     /// The number of buckets that have reached their quota on any member. `None` instead of 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) full_buckets: Option<usize>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) backups: Vec<BackupProgressJson>,
     pub(super) members: Vec<MemberJson>,
     pub(super) answers: Vec<MemberStatusJson>,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct BackupProgressJson {
+    pub(super) activity: String,
+    pub(super) percent: u32,
+    pub(super) bytes: Number,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) bytes_per_s: Option<Number>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) remaining_ms: Option<u64>,
 }
 
 #[derive(Debug, Serialize)]

@@ -6,6 +6,7 @@
 //! therefore misses a write only if a member failed to respond for each of these W locations.
 
 pub(crate) mod changes;
+pub(crate) mod progress;
 
 use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 

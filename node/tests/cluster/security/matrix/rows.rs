@@ -88,7 +88,7 @@ const GUARDED: [(&str, AdmissionRule, &str); 5] = [
         "admin.v1.Backup",
         ADMINISTER,
         "Holders HandHints Gather Changes AdvanceRestore StageRecords Restore Restoring TakeIn Restored \
-         CallOff RaiseTokens",
+         CallOff RaiseTokens ReportProgress",
     ),
     ("admin.v1.Diagnostics", ADMINISTER, "Top SlowRequests NodeReport"),
     (
