@@ -171,7 +171,8 @@ pub(crate) struct BackupVerify {
 ///
 /// With --only, one bucket is restored into a running cluster. By default, existing keys are left unchanged.
 ///
-/// A restore that restores nothing fails, unless the backup's values are still in place from an earlier run.
+/// A full restore fails if all keys of the backup have expired, and --only fails if it restores no key.
+/// Repeating a restore succeeds while the backup's values are still in place.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

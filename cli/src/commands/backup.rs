@@ -15,7 +15,7 @@ mod latest;
 
 mod live_records;
 
-mod progress;
+pub(super) mod progress;
 
 mod protection;
 
@@ -51,6 +51,7 @@ use crate::{
         Global,
         backup::{Backup, BackupAction, BackupDelete, BackupList, BackupVerify, Credentials},
     },
+    connect::{self, AddressSource},
     failure::Failure,
     output::{Columns, Output},
     values,
@@ -397,6 +398,7 @@ async fn verify(global: &Global, options: &BackupVerify, output: Output) -> Resu
         source = source.unseal(identities, &attempted, output).await?;
     }
     let is_sealed = source.is_sealed();
+    Box::pin(warn_unless_own_backup(global, &source.backup, output)).await;
     let check = async {
         let damages = find_damage(&source, output).await?;
         source.mark_damaged(&damages).await;
@@ -438,6 +440,24 @@ async fn verify(global: &Global, options: &BackupVerify, output: Output) -> Resu
         "the rest of the backup can be restored. A new backup rewrites the records of the damaged files: \
          dynamoctl backup create {destination}{recipients}"
     )))
+}
+
+/// Warns if the command line names a cluster, and `backup` is not known to be that cluster's. A backup must stay
+/// verifiable while its cluster is down.
+async fn warn_unless_own_backup(global: &Global, backup: &Contents, output: Output) {
+    let sources = [&global.endpoint_selection, &global.admin_selection].map(|selection| selection.source);
+    if !sources.contains(&AddressSource::CommandLine) {
+        return;
+    }
+    let selected = match connect::cluster_id(global).await {
+        Some(id) if id == backup.cluster => return,
+        Some(id) => format!("has the ID {id}"),
+        None => "cannot be reached".to_owned(),
+    };
+    output.note(&format!(
+        "warning: the backup is from cluster {}, but the cluster at the given address {selected}",
+        backup.cluster
+    ));
 }
 
 /// Reads every file of a backup and returns those that are missing or damaged.

@@ -100,6 +100,7 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
             restore::note(result.response.as_ref().ok()?.data.as_ref()?.restore.as_ref()?)
         };
         lines.extend(results.iter().find_map(restore_note));
+        lines.extend(restore::progress_lines(statuses()));
         lines.extend(clock_warnings(&results));
         lines.extend(security_warnings(&results, values::now_ms()));
         lines.extend(usage.iter().map(quotas::warning));
@@ -109,9 +110,8 @@ pub(crate) async fn status(global: &Global, options: &Status, output: Output) ->
                 .is_terminal()
                 .then(|| "KEYS and DATA are estimates".to_owned()),
         );
-        let statuses = results.iter().filter_map(|result| result.response.as_ref().ok());
-        lines.extend(upgrade_note(statuses.clone()));
-        lines.extend(super::forget::notes(statuses));
+        lines.extend(upgrade_note(statuses()));
+        lines.extend(super::forget::notes(statuses()));
         lines.extend(quarantine_notes(&results));
         lines.extend(
             operator_warning
@@ -372,6 +372,7 @@ pub(super) fn status_json(status: &StatusResponse) -> Map<String, Value> {
         "conditions": health::names(status), "confirming": status.confirming, "warning": status.warning,
         "peers_down": status.peers_down, "not_ready_reason": status.not_ready_reason,
         "upgrade_unfinished": status.upgrade_unfinished, "clock_ahead_ms": status.clock_ahead_ms,
+        "backup_progress": status.backup_progress.iter().map(restore::progress_json).collect::<Value>(),
     });
     match object {
         Value::Object(object) => object,

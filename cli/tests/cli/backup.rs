@@ -27,6 +27,8 @@ mod choice;
 
 mod encryption;
 
+mod progress;
+
 const KEYS: u32 = 2000;
 
 #[tokio::test(flavor = "multi_thread")]

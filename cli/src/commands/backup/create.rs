@@ -614,17 +614,22 @@ impl BackupJob<'_> {
         });
         let mut tasks =
             stream::iter(tasks.collect::<Vec<_>>()).buffer_unordered(self.options.concurrency as usize);
-        let mut checkpointed_at = Instant::now();
-        while let Some((number, result)) = tasks.next().await {
-            let slice = result?;
-            progress.add_slice(slice.bytes());
-            backup.slices.insert(number, slice);
-            if checkpointed_at.elapsed() > CHECKPOINT_INTERVAL {
-                checkpointed_at = Instant::now();
-                Self::checkpoint(backup, lease)?;
+        let collect = async {
+            let mut checkpointed_at = Instant::now();
+            while let Some((number, result)) = tasks.next().await {
+                let slice = result?;
+                progress.add_slice(slice.bytes());
+                backup.slices.insert(number, slice);
+                if checkpointed_at.elapsed() > CHECKPOINT_INTERVAL {
+                    checkpointed_at = Instant::now();
+                    Self::checkpoint(backup, lease)?;
+                }
             }
-        }
-        Self::checkpoint(backup, lease)?;
+            Self::checkpoint(backup, lease)
+        };
+        progress
+            .report_during(self.cluster, "the cluster", collect)
+            .await?;
         progress.finish();
         Ok(())
     }

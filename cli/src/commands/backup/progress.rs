@@ -5,9 +5,18 @@ use std::{
     time::{Duration, Instant},
 };
 
+use dynamo_backup::restore::Members as _;
+use dynamo_proto::admin::{BackupProgress, ReportProgressRequest};
+use futures::future::join_all;
 use indicatif::HumanDuration;
+use tokio::time::{sleep, timeout};
 
+use super::cluster::{Cluster, Stub};
 use crate::{commands::progress::Progress, output::Output, values};
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Limits the delay that an unresponsive member causes for the next report. A node shows a report for 15 seconds.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The slices that a phase has finished, and their size.
 #[derive(Clone, Copy)]
@@ -60,26 +69,82 @@ impl SliceProgress {
         let (started_at, first) = first.unwrap_or((now, done));
         self.first.set(Some((started_at, first)));
         self.last.set(Some(done));
-        self.progress
-            .update(done.slices, describe(first, done, self.slices, now - started_at));
+        self.progress.update(
+            done.slices,
+            describe(&measure(first, done, self.slices, now - started_at)),
+        );
     }
 
     pub(super) fn finish(&self) {
         self.progress.finish();
     }
+
+    /// Runs `work`, and meanwhile reports the progress to all members, which show it in their status as the phase
+    /// followed by `object`. A member that fails or is too old for the report is ignored.
+    pub(super) async fn report_during<T>(
+        &self,
+        cluster: &Cluster<'_>,
+        object: &str,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let (command_id, has_reported) = (rand::random(), Cell::new(false));
+        let report = async |progress: Option<BackupProgress>| {
+            let (layout, request) = (cluster.layout(), &ReportProgressRequest { command_id, progress });
+            let send = |mut stub: Stub| async move { stub.report_progress(request.clone()).await };
+            join_all(layout.holders.iter().map(|holder| cluster.call(holder, send))).await;
+        };
+        let report_periodically = async {
+            loop {
+                sleep(REPORT_INTERVAL).await;
+                if let Some(((started_at, first), done)) = self.first.get().zip(self.last.get()) {
+                    let mut progress = measure(first, done, self.slices, started_at.elapsed());
+                    progress.activity = format!("{} {object}", done.phase);
+                    has_reported.set(true);
+                    let _ = timeout(REPORT_TIMEOUT, report(Some(progress))).await;
+                }
+            }
+        };
+        let result = tokio::select! {
+            result = work => result,
+            never = Box::pin(report_periodically) => never,
+        };
+        if has_reported.get() {
+            let _ = timeout(REPORT_INTERVAL, Box::pin(report(None))).await;
+        }
+        result
+    }
 }
 
-fn describe(first: SlicesDone, done: SlicesDone, slices: u64, elapsed: Duration) -> String {
-    let percent = done.slices * 100 / slices.max(1);
-    let line = format!("{}: {percent}%, {}", done.phase, values::size(done.bytes));
-    if done.slices <= first.slices || elapsed.is_zero() {
-        return line;
+fn measure(first: SlicesDone, done: SlicesDone, slices: u64, elapsed: Duration) -> BackupProgress {
+    let mut progress = BackupProgress {
+        activity: done.phase.to_owned(),
+        percent: (done.slices * 100 / slices.max(1)) as u32,
+        bytes: done.bytes,
+        ..BackupProgress::default()
+    };
+    if done.slices > first.slices && !elapsed.is_zero() {
+        let rate = done.bytes.saturating_sub(first.bytes) as f64 / elapsed.as_secs_f64();
+        let remaining = slices.saturating_sub(done.slices) as f64 / (done.slices - first.slices) as f64;
+        progress.bytes_per_s = Some(rate as u64);
+        progress.remaining_ms = Some(elapsed.mul_f64(remaining).as_millis() as u64);
     }
-    let rate = done.bytes.saturating_sub(first.bytes) as f64 / elapsed.as_secs_f64();
-    let remaining = slices.saturating_sub(done.slices) as f64 / (done.slices - first.slices) as f64;
+    progress
+}
+
+/// Formats the progress as one line, for the command itself and for `status`.
+pub(in crate::commands) fn describe(progress: &BackupProgress) -> String {
+    let line = format!(
+        "{}: {}%, {}",
+        progress.activity,
+        progress.percent,
+        values::size(progress.bytes)
+    );
+    let Some((rate, remaining_ms)) = progress.bytes_per_s.zip(progress.remaining_ms) else {
+        return line;
+    };
     let (rate, remaining) = (
-        values::size(rate as u64),
-        HumanDuration(elapsed.mul_f64(remaining)),
+        values::size(rate),
+        HumanDuration(Duration::from_millis(remaining_ms)),
     );
     format!("{line} at {rate}/s, about {remaining} remaining")
 }
@@ -95,7 +160,14 @@ mod tests {
             slices,
             bytes: slices * 60_000_000,
         };
-        let describe = |slices, minutes| describe(done(100), done(slices), 200, Duration::from_mins(minutes));
+        let describe = |slices, minutes| {
+            describe(&measure(
+                done(100),
+                done(slices),
+                200,
+                Duration::from_mins(minutes),
+            ))
+        };
         let size = values::size;
         assert_eq!(describe(100, 0), format!("loading: 50%, {}", size(6_000_000_000)));
         let (bytes, rate) = (size(7_200_000_000), size(10_000_000));

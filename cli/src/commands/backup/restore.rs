@@ -11,7 +11,7 @@ use dynamo_core::restore::{MissingFile, Restore, RestoreGoal, RestoreOutcome, Re
 use dynamo_proto::backup_error::{CONFLICTING_RESTORE, PARTIAL_RESTORE};
 use serde_json::{Value, json};
 
-use self::source::BackupSource;
+use self::{in_place::Keys, source::BackupSource};
 use super::{
     OpenBackup, can_prompt, cluster::Cluster, confirm, decrypt::load_identities, describe_missing,
     format_damage, interrupted, parse_address, protection, restore_bucket, to_failure,
@@ -114,7 +114,14 @@ async fn restore_cluster(
             .hint("select a backup by its number; `dynamoctl backup list` shows all"));
     }
     protection::confirm_open_cluster(manifest, restorer.members.has_tls, output).await?;
-    let result = restorer.run(goal, source, rand::random()).await;
+    let (object, run) = (
+        format!("backup {number}"),
+        Box::pin(restorer.run(goal, source, rand::random())),
+    );
+    let result = source
+        .progress
+        .report_during(restorer.members, &object, run)
+        .await;
     source.progress.finish();
     let mut json = json!({ "number": number, "id": name.id, "records": records });
     let (restore, text) = match result.map(|result| result.outcome) {
@@ -160,8 +167,7 @@ async fn restore_cluster(
         Ok(outcome) => return Err(too_late(ATTEMPTED, &outcome)),
     };
     if restore.missing.is_empty() {
-        output.print(&json, |_| text)?;
-        return Ok(ExitCode::SUCCESS);
+        return report_keys(source.backup, json, text, output).await;
     }
     json["missing"] = restore.missing.iter().map(missing_json).collect();
     output.print(&json, |_| String::new())?;
@@ -178,6 +184,32 @@ async fn restore_cluster(
          {} --only BUCKET (--replace also resets the existing keys)",
         source.address()
     )))
+}
+
+/// Prints the result of a restore without missing files. `text` describes one that has restored keys. Fails if
+/// all keys of the backup have expired.
+async fn report_keys(
+    source: &OpenBackup,
+    mut json: Value,
+    text: String,
+    output: Output,
+) -> Result<ExitCode, Failure> {
+    let (number, keys) = (source.name.number, in_place::classify_keys(source).await?);
+    json["empty"] = json!(keys != Keys::Live);
+    output.print(&json, |_| match keys {
+        Keys::Live => text,
+        Keys::Absent => {
+            format!("backup {number} is of a cluster without keys, so it restores only bucket policies")
+        }
+        Keys::Expired => String::new(),
+    })?;
+    if keys == Keys::Expired {
+        let cause = format!("all keys of backup {number} have expired, so no key was restored");
+        return Err(Failure::new(ATTEMPTED, cause).hint(
+            "the cluster has the backup's bucket policies, and is serving; another full restore needs a new cluster",
+        ));
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 fn missing_json(missing: &MissingFile) -> Value {

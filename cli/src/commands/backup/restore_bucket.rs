@@ -189,9 +189,9 @@ pub(super) async fn restore_bucket(
     let prefix = options.prefix.as_deref().unwrap_or_default();
     let missing = NoMatchHints::new(bucket, prefix);
     missing.check(&source.backup)?;
-    if source.backup.tls
-        && let Ok(cluster) = Cluster::discover(global).await
-    {
+    // Without admin access, the target cannot be identified, and is most likely the cluster that was backed up.
+    let (number, cluster) = (source.name.number, Cluster::discover(global).await.ok());
+    if let Some(cluster) = &cluster {
         protection::confirm_open_cluster(&source.backup, cluster.has_tls, output).await?;
     }
     let into = options.into.as_deref().unwrap_or(bucket);
@@ -199,7 +199,9 @@ pub(super) async fn restore_bucket(
         unreplicated::check(global).await?;
     }
     let target = retry_if_changed(|| Target::prepare(global, &source.backup, bucket, into, output)).await?;
-    if let Err(cause) = raise_tokens(global, source, output).await {
+    if let Some(cluster) = &cluster
+        && let Err(cause) = raise_tokens(cluster, source, output).await
+    {
         output.note(&format!(
             "warning: fencing tokens can be lower than in the cluster that was backed up: {cause}. To raise them, \
              run the command again with access to the admin ports of all members"
@@ -233,19 +235,7 @@ pub(super) async fn restore_bucket(
         missing: &missing,
         target: &target,
     };
-    let progress = SliceProgress::start(output, "restoring", source.backup.slices.len() as u64);
-    let slices = source.backup.slices.values().map(|slice| {
-        let restorer = &restorer;
-        async move { Ok::<_, Failure>((restorer.slice(source, slice).await?, slice.bytes())) }
-    });
-    let mut slices = stream::iter(slices.map(Ok::<_, Failure>).collect::<Vec<_>>())
-        .try_buffer_unordered(SLICE_CONCURRENCY);
-    let mut total = Tally::default();
-    while let Some((tally, bytes)) = slices.try_next().await? {
-        total.add(tally);
-        progress.add_slice(bytes);
-    }
-    progress.finish();
+    let total = Box::pin(restorer.all_slices(source, cluster.as_ref(), output)).await?;
     if total.is_empty() {
         missing.explain(&source.backup)?;
     }
@@ -262,7 +252,6 @@ pub(super) async fn restore_bucket(
             "warning: {differing} existing keys have other values than in the backup"
         ));
     }
-    let number = source.name.number;
     let json = json!({
         "number": number, "id": source.name.id, "bucket": bucket, "into": into, "restored": total.restored,
         "existing": total.existing, "left_alone": total.existing, "gone": total.gone, "damaged": total.damage,
@@ -294,17 +283,13 @@ pub(super) async fn restore_bucket(
 
 /// Makes the fencing tokens of the target cluster greater than those of the cluster that was backed up,
 /// unless that is the same cluster.
-async fn raise_tokens(global: &Global, source: &OpenBackup, output: Output) -> Result<(), String> {
-    // Without admin access, the target cannot be identified, and is most likely the same cluster.
-    let Ok(cluster) = Cluster::discover(global).await else {
-        return Ok(());
-    };
+async fn raise_tokens(cluster: &Cluster<'_>, source: &OpenBackup, output: Output) -> Result<(), String> {
     let (layout, backup) = (cluster.layout(), &source.backup);
     if values::show_cluster_id(&layout.cluster_id) == backup.cluster {
         return Ok(());
     }
     let restorer = Restorer {
-        members: &cluster,
+        members: cluster,
         layout: &layout,
         retry_timeout: Duration::ZERO,
         notify: &|note| output.note(note),
@@ -322,6 +307,35 @@ struct BucketRestorer<'a> {
 }
 
 impl BucketRestorer<'_> {
+    /// Restores the matching keys of every slice, and reports the progress to `cluster` if it is known.
+    async fn all_slices(
+        &self,
+        source: &OpenBackup,
+        cluster: Option<&Cluster<'_>>,
+        output: Output,
+    ) -> Result<Tally, Failure> {
+        let progress = SliceProgress::start(output, "restoring", source.backup.slices.len() as u64);
+        let slices =
+            source.backup.slices.values().map(|slice| async move {
+                Ok::<_, Failure>((self.slice(source, slice).await?, slice.bytes()))
+            });
+        let mut slices = stream::iter(slices.map(Ok::<_, Failure>).collect::<Vec<_>>())
+            .try_buffer_unordered(SLICE_CONCURRENCY);
+        let collect = async {
+            let mut total = Tally::default();
+            while let Some((tally, bytes)) = slices.try_next().await? {
+                total.add(tally);
+                progress.add_slice(bytes);
+            }
+            Ok(total)
+        };
+        let object = format!("a bucket from backup {}", source.name.number);
+        match cluster {
+            Some(cluster) => progress.report_during(cluster, &object, collect).await,
+            None => collect.await,
+        }
+    }
+
     async fn slice(&self, source: &OpenBackup, slice: &Slice) -> Result<Tally, Failure> {
         let mut reader = source.reader(slice);
         let mut seen_keys = HashSet::new();

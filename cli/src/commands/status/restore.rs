@@ -1,9 +1,25 @@
-//! The part of `status` that describes the cluster's most recent full restore.
+//! The parts of `status` that describe running backups and restores, and the cluster's most recent full restore.
 
-use dynamo_proto::admin::{RestoreStatus, restore_status::Phase};
+use dynamo_proto::admin::{BackupProgress, RestoreStatus, StatusResponse, restore_status::Phase};
 use serde_json::{Value, json};
 
-use crate::output::one_line;
+use crate::{commands::backup::progress::describe, output::one_line};
+
+/// Returns a line for each running backup or restore. Their commands report to all members that they reach.
+pub(super) fn progress_lines<'a>(
+    statuses: impl Iterator<Item = &'a StatusResponse>,
+) -> impl Iterator<Item = String> {
+    let reports = statuses.map(|status| &status.backup_progress);
+    let reports = reports.max_by_key(|reports| reports.len()).into_iter().flatten();
+    reports.map(|progress| one_line(&describe(progress)))
+}
+
+pub(super) fn progress_json(progress: &BackupProgress) -> Value {
+    json!({
+        "activity": progress.activity, "percent": progress.percent, "bytes": progress.bytes,
+        "bytes_per_s": progress.bytes_per_s, "remaining_ms": progress.remaining_ms,
+    })
+}
 
 fn phase_name(restore: &RestoreStatus) -> String {
     restore

@@ -1,11 +1,13 @@
 //! The backup that `latest` selects, and the exit code of a restore that restores nothing.
 
 use dynamo_local::LocalRing;
+use dynamo_test_support::until;
 use tempfile::TempDir;
 
 use crate::{
     rings::{ctl, ring},
     runner::RunOutput,
+    support::closed_port,
 };
 
 /// Runs a command line in which `DIR` stands for the backup destination.
@@ -137,4 +139,55 @@ async fn repeated_full_restore_succeeds_only_while_the_backups_values_are_in_pla
             "{repeated}"
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn verify_warns_if_the_given_address_is_dead_or_another_clusters() {
+    let (own, other) = tokio::join!(ring(1, 1, 1, 8), ring(1, 1, 1, 8));
+    let dir = tempfile::tempdir().unwrap();
+    run(&own, &dir, "backup create DIR").await.success();
+    for (endpoint, warning) in [
+        (own.endpoints().remove(0), None),
+        (other.endpoints().remove(0), Some("has the ID")),
+        (closed_port(), Some("cannot be reached")),
+    ] {
+        let line = format!("--endpoint {endpoint} backup verify DIR/latest");
+        let stderr = run(&own, &dir, &line).await.success().stderr;
+        assert_eq!(stderr.contains("warning"), warning.is_some(), "{stderr}");
+        assert!(stderr.contains(warning.unwrap_or_default()), "{stderr}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn full_restore_fails_if_all_keys_have_expired_and_reports_a_backup_without_keys() {
+    let (old, first, second) = tokio::join!(ring(1, 1, 1, 8), ring(1, 1, 1, 8), ring(1, 1, 1, 8));
+    let dir = tempfile::tempdir().unwrap();
+    for line in [
+        "set gone v",
+        "delete gone",
+        "backup create DIR",
+        "set session v --ttl 5s",
+        "backup create DIR",
+    ] {
+        run(&old, &dir, line).await.success();
+    }
+    until("the session has expired", async || {
+        run(&old, &dir, "get session").await.code == 2
+    })
+    .await;
+    for _ in 0..2 {
+        let empty = run(&first, &dir, "backup restore DIR/1").await.success();
+        assert_eq!(
+            empty.text(),
+            "backup 1 is of a cluster without keys, so it restores only bucket policies\n"
+        );
+        let expired = run(&second, &dir, "backup restore DIR/2").await;
+        assert!(
+            expired.code == 1
+                && expired.stdout.is_empty()
+                && expired.stderr.contains("all keys of backup 2 have expired"),
+            "{expired}"
+        );
+    }
+    run(&second, &dir, "set session new").await.success();
 }

@@ -1,4 +1,4 @@
-//! Checks whether a cluster that was restored earlier still has the values of its backup.
+//! Checks the result of a full restore: whether the backup has live keys, and the cluster still has their values.
 
 use std::collections::HashMap;
 
@@ -21,10 +21,50 @@ use crate::{
     values,
 };
 
-const ATTEMPTED: &str = "cannot check that the cluster still has the backup's data";
+const ATTEMPTED: &str = "cannot check that the cluster has the backup's data";
 
 /// The digests of the backup's values that the cluster has not shown yet, by the position of their record.
 type Unconfirmed = HashMap<Bytes, Vec<u64>>;
+
+/// The state of a backup's keys now.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Keys {
+    /// The cluster had no keys when it was backed up. The backup can have tombstones.
+    Absent,
+    /// All keys have expired since the backup began.
+    Expired,
+    Live,
+}
+
+/// Reads the backup up to its first live key.
+pub(super) async fn classify_keys(source: &OpenBackup) -> Result<Keys, Failure> {
+    let mut keys = Keys::Absent;
+    for slice in source.backup.slices.values().filter(|slice| slice.records > 0) {
+        let mut reader = source.reader(slice);
+        while let Some(records) = reader
+            .next()
+            .await
+            .map_err(|error| to_failure(ATTEMPTED, &error))?
+        {
+            let now_ms = values::now_ms();
+            for state in records
+                .into_iter()
+                .flat_map(|record| KeyState::decode(record.state))
+            {
+                if !state.is_deleted(now_ms) {
+                    return Ok(Keys::Live);
+                }
+                if !state.is_deleted(source.backup.began_ms) {
+                    keys = Keys::Expired;
+                }
+            }
+        }
+        if let Some(damage) = reader.damages().first() {
+            return Err(to_failure(ATTEMPTED, &damage.error));
+        }
+    }
+    Ok(keys)
+}
 
 /// Returns a key that lacks an unexpired value that it has in the backup, or `None` if there is none.
 pub(super) async fn find_changed_key(
