@@ -28,7 +28,8 @@ pub(crate) enum Origin {
     Json,
     /// A table with commas, semicolons, tabs or bars between its cells, which may be in quotes
     Csv,
-    /// Like csv, where an empty cell without quotes is NULL, as from PostgreSQL's COPY and sqlite3 -csv
+    /// Like csv, where an empty cell without quotes is NULL, as from PostgreSQL's COPY and sqlite3 -csv; a
+    /// row whose whole value is NULL is left out
     Sql,
     /// Text with tabs, or --delimiter, in which quotes are data; add --backslash-escapes for PostgreSQL, MySQL
     /// and jq
@@ -95,7 +96,7 @@ pub(crate) struct Import {
     /// Files to read, in this order; - is standard input
     #[arg(required = true, value_name = "FILE")]
     pub(crate) files: Vec<PathBuf>,
-    /// Check the input and show its first records, without connecting to the cluster
+    /// Check the input and show its first records, without writing; needs no cluster
     #[arg(long)]
     pub(crate) dry_run: bool,
     /// File format [default: detected from the file extension or the first character]

@@ -47,19 +47,22 @@ pub(crate) use self::input::format_of;
 use self::{
     batches::{Batch, batch_size, batches},
     pace::Pacer,
-    prepare::{Prepared, prepare},
+    prepare::{Prepared, REFUSED, prepare},
     sort::sort_failed,
     store::{Loader, Mode},
-    tally::Tally,
+    tally::{Tally, describe_position},
 };
-use super::{progress::Progress, throttle::Throttle};
+use super::{progress::Progress, status, throttle::Throttle};
 use crate::{
     cli::{Global, Import},
-    connect,
+    connect::{self, Admin},
     failure::Failure,
     output::Output,
     values,
 };
+
+/// The default of the nodes' setting `limits.valueBytesMax`.
+const DEFAULT_VALUE_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) async fn run(global: &Global, import: &Import, output: Output) -> Result<ExitCode, Failure> {
     let started_at = Instant::now();
@@ -73,6 +76,13 @@ pub(crate) async fn run(global: &Global, import: &Import, output: Output) -> Res
     let (prepared, mut tally) = spawn_blocking(move || prepare(&options, output))
         .await
         .map_err(|error| reader_failed(&error))??;
+    // With --continue-on-error, oversized values fail one by one when they are written.
+    if let Some(prepared) = prepared
+        .as_ref()
+        .filter(|_| import.dry_run || !import.continue_on_error)
+    {
+        Box::pin(check_value_size(global, import, prepared, output)).await?;
+    }
     let Some(client) = client else {
         return tally.report_dry_run(output);
     };
@@ -80,6 +90,38 @@ pub(crate) async fn run(global: &Global, import: &Import, output: Output) -> Res
         Box::pin(write(global, import, client, prepared, &mut tally, output)).await;
     }
     tally.report(import, started_at.elapsed(), output)
+}
+
+/// Fails if the input has a value that the cluster would reject as too large. Only a value above the default limit
+/// costs a request for the cluster's limit. Warns if that request fails, as it does without admin access.
+async fn check_value_size(
+    global: &Global,
+    import: &Import,
+    prepared: &Prepared,
+    output: Output,
+) -> Result<(), Failure> {
+    let (bytes, position) = prepared.largest_value;
+    if bytes <= DEFAULT_VALUE_BYTES_MAX {
+        return Ok(());
+    }
+    let status = async { status::request_status(Admin::connect_any(global).await?, true).await };
+    let value = format!(
+        "{}: a value has {bytes} bytes",
+        describe_position(import, position)
+    );
+    match status.await.map_or(0, |status| status.value_bytes_max) {
+        0 => output.note(&format!(
+            "warning: {value}, which the cluster rejects unless its limits.valueBytesMax is above the default of \
+             {DEFAULT_VALUE_BYTES_MAX}"
+        )),
+        limit if bytes as u64 > limit => {
+            return Err(Failure::new(REFUSED, format!("{value}, but the cluster accepts at most {limit}")).hint(
+                "nothing was written; raise limits.valueBytesMax, or pass --continue-on-error to skip such values",
+            ));
+        }
+        _ => {}
+    }
+    Ok(())
 }
 
 fn reader_failed(error: &JoinError) -> Failure {
@@ -99,6 +141,7 @@ async fn write(
         mut sorted,
         now_ms,
         conversion_failures,
+        ..
     } = prepared;
     let (send, receive) = mpsc::channel(1);
     let size = batch_size(import.rate);

@@ -3,8 +3,9 @@
 use tonic::Code;
 
 use crate::{
+    rings::{ctl, ring, ring_command, ring_with},
     runner::{RunOutput, command, run, run_with},
-    support::{Action, Cluster, not_applied, partial},
+    support::{Action, Cluster, closed_port, not_applied, partial},
 };
 
 async fn import_stdin(cluster: &Cluster, text: &[u8], extra_args: &[&str]) -> RunOutput {
@@ -206,7 +207,12 @@ async fn refused_input_and_dry_run_write_nothing() {
         shown.stderr,
         "reading standard input as DynamoDB export\n  \"ann#1\" = {}\n  \"bob#1\" = {}\n  \"google:7#1\" = {}\n"
     );
-    import_stdin(&cluster, b"[]", &[]).await.success();
+    for (text, format) in [("[]", "ndjson"), ("key,value\n", "csv")] {
+        let warned = import_stdin(&cluster, text.as_bytes(), &["--format", format])
+            .await
+            .success();
+        assert!(warned.stderr.contains("nothing is imported"), "{warned}");
+    }
     assert_eq!(cluster.data_requests(), 0);
     let keys_only = br#"{"kvs":[{"key":"YQ==","mod_revision":2}]}"#;
     let warned = import_stdin(&cluster, keys_only, &[]).await.success();
@@ -232,4 +238,35 @@ async fn lack_of_temporary_space_is_reported_before_the_first_write() {
     assert_eq!(cluster.data_requests(), 0);
     // A small input is sorted in memory.
     import(1).await.success();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn oversized_value_is_refused_before_the_first_write_and_by_a_dry_run() {
+    let config = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&config, "limits: {valueBytesMax: 8000000}").unwrap();
+    let option = format!("--config={}", config.path().display());
+    let (usual, raised) = tokio::join!(
+        ring(1, 1, 1, 8),
+        ring_with(1, 1, 1, 8, |settings| settings.options.push(option))
+    );
+    let text = format!("key,value\na,v\nb,{}\n", "x".repeat(2_000_000));
+    let dry_run = ["import", "-", "--format", "csv", "--dry-run"];
+    for arguments in [&dry_run[..], &dry_run[..4]] {
+        let refused = run_with(ring_command(&usual), arguments, text.as_bytes()).await;
+        let cause = "line 3: a value has 2000000 bytes, but the cluster accepts at most 1048576";
+        assert!(refused.code == 1 && refused.stderr.contains(cause), "{refused}");
+        let accepted = run_with(ring_command(&raised), arguments, text.as_bytes())
+            .await
+            .success();
+        assert!(!accepted.stderr.contains("warning"), "{accepted}");
+    }
+    assert_eq!(ctl(&usual, &["get", "a"]).await.code, 2);
+    let offline = command(&[closed_port()]);
+    let warned = run_with(offline, &dry_run, text.as_bytes()).await.success();
+    assert!(
+        warned
+            .stderr
+            .contains("warning: line 3: a value has 2000000 bytes"),
+        "{warned}"
+    );
 }

@@ -37,6 +37,8 @@ pub(super) struct Prepared {
     pub(super) now_ms: u64,
     /// Empty with `--continue-on-error`.
     pub(super) conversion_failures: ConversionFailures,
+    /// The size of the largest plain value that is to be written, and the last line of its key.
+    pub(super) largest_value: (usize, LinePosition),
 }
 
 /// Returns the input and its counts so far. The input is `None` if it is refused because of a malformed line.
@@ -124,7 +126,9 @@ fn read(
     }
     let columns = inputs.survey.check_columns();
     columns.map_err(|cause| Failure::new(REFUSED, cause))?;
-    if !has_values && tally.input_records > 0 {
+    if tally.input_records + tally.malformed == 0 {
+        output.note("warning: the input has no records, so nothing is imported");
+    } else if !has_values && tally.input_records > 0 {
         output.note(
             "warning: all values are empty; the export may have only keys, as with `etcdctl --keys-only`",
         );
@@ -160,7 +164,7 @@ fn check(
 ) -> io::Result<Prepared> {
     let (now_ms, mut conversion_failures) = (values::now_ms(), ConversionFailures::new());
     let progress = Progress::new(output, Some(tally.input_records));
-    let (mut records, mut outdated) = (0, 0);
+    let (mut records, mut outdated, mut largest_value) = (0, 0, (0, LinePosition::default()));
     for reduction in sorted.reduce(now_ms)? {
         let Reduction {
             desired,
@@ -173,6 +177,18 @@ fn check(
         }
         tally.malformed += counts.rejected - rejections.len() as u64;
         tally.add_key(&counts);
+        let winners = desired
+            .values
+            .iter()
+            .take(desired.winners)
+            .filter_map(Content::as_plain);
+        if let Some(bytes) = winners
+            .map(|plain| plain.value.len())
+            .max()
+            .filter(|bytes| *bytes > largest_value.0)
+        {
+            largest_value = (bytes, counts.last);
+        }
         // With --continue-on-error, such keys fail one by one when they are written.
         if !import.continue_on_error {
             let find_error = |data_type| combine(&desired, data_type, import.overwrite).err();
@@ -205,5 +221,6 @@ fn check(
         sorted,
         now_ms,
         conversion_failures,
+        largest_value,
     })
 }
