@@ -21,7 +21,12 @@
       requests:
         - &rejected {is: PutIf, with: *create, reply: &foreign {there: {versions: [{value: rival}], context: c0}}}
         - {is: Watch, optional: true, silent: true}
-      answer: &conflict {error: {kind: conflict, there: {values: [rival]}}}
+      answer: &conflict
+        error:
+          kind: conflict
+          operation: lock
+          message: !contains "the lock is held by another owner; waited "
+          there: {values: [rival]}
 
 - name: a waiter for a held lock only watches, until its timeout
   steps:
@@ -54,13 +59,34 @@
       requests: [*rejected, &watch_free {is: Watch, replies: [{ready: {}}], silent: true}, *rejected, *rejected, *taken, *released]
       answer: *held
 
-- name: a waiter for a lock that keeps losing races backs off
+- name: a waiter for a lock backs off while its lost races are slow
   steps:
     - call: {<<: *lock, wait_ms: 3000}
       requests: [*rejected, *watch_free]
-      always: {reply: *foreign}
-      at_most: 40
+      always: {replies: [{wait_ms: 100}, *foreign]}
+      at_most: 14
       answer: *conflict
+
+# With many waiters, the watch's state is older than a short hold.
+- name: a waiter for a lock that changes owners keeps trying while the watch shows a held lock
+  steps:
+    - call: {<<: *lock, wait_ms: 20000}
+      requests:
+        - *rejected
+        - &watch_stale
+          is: Watch
+          alive: {followed: 1, replicas: 1}
+          replies: [{ready: {}}, {wait_ms: 2000}, *rival]
+        - &overtaken {is: PutIf, replies: [{wait_ms: 4000}, &second {there: {versions: [{value: second}]}}]}
+        - *taken
+        - *released
+      answer: *held
+
+- name: a waiter for a lock only watches again once the owner stays the same
+  steps:
+    - call: {<<: *lock, wait_ms: 9000}
+      requests: [*rejected, *watch_stale, *overtaken, {is: PutIf, reply: *second}]
+      answer: {error: {kind: conflict, there: {values: [second]}}}
 
 - name: a waiter for a lock polls while its watch is silent
   steps:

@@ -5,12 +5,17 @@ import (
 	"context"
 	"encoding/hex"
 	"errors"
+	"fmt"
 	"math/rand/v2"
+	"slices"
 	"time"
 )
 
-// The upper bound of the pause after a lost race. It quadruples from the minimum to the maximum.
-const racePauseMin, racePauseMax = 8 * time.Millisecond, 500 * time.Millisecond
+// The upper bound of the pause after a lost race is the write's duration times a factor, which doubles each time.
+const (
+	raceFactorMin, raceFactorMax = 4, 64
+	racePauseMin, racePauseMax   = 8 * time.Millisecond, 2 * time.Second
+)
 
 // lease is one owner's conditional writes to a lock's key. clients/conformance/locks.md specifies the protocol.
 type lease struct {
@@ -39,16 +44,21 @@ func (l *lease) validUntil() time.Time { return l.writtenAt.Add(l.ttl * 2 / 3) }
 // lock after the cleanup.
 func (l *lease) acquire(waiting context.Context) error {
 	ctx := context.WithoutCancel(waiting)
-	turns, isUncertain := waiter{lease: l, pauseMax: racePauseMin}, false
+	turns, isUncertain, start := waiter{lease: l, raceFactor: raceFactorMin}, false, time.Now()
 	for {
+		rival, triedAt := l.last.Values, time.Now()
 		var failed *Error
 		if err := l.write(ctx); !errors.As(err, &failed) {
 			return err
 		}
 		isConflict := failed.Kind == ErrConflict
 		isUncertain = isUncertain || !isConflict && failed.Outcome != NotApplied
-		if (isConflict || failed.Kind == ErrUnavailable) && turns.wait(waiting) {
+		hasNewRival := len(rival) > 0 && !slices.EqualFunc(rival, l.last.Values, bytes.Equal)
+		if (isConflict || failed.Kind == ErrUnavailable) && turns.wait(waiting, time.Since(triedAt), hasNewRival) {
 			continue
+		}
+		if isConflict {
+			failed.Message = fmt.Sprintf("the lock is held by another owner; waited %.1f s", time.Since(start).Seconds())
 		}
 		if isUncertain {
 			if current, err := l.client.GetLinearizable(ctx, l.name); err == nil {
@@ -105,28 +115,29 @@ func (l *lease) adoptConflict(err error) bool {
 type waiter struct {
 	lease *lease
 	// The latest state that the watch has reported, if it has not been received yet. Nil before the first wait.
-	changes  chan bool
-	isFree   bool
-	pauseMax time.Duration
+	changes    chan bool
+	isFree     bool
+	raceFactor int
 }
 
-// wait blocks until the lock appears to be free, or for a tenth of the TTL in case the watch is stale. It returns
-// false once ctx has ended, which also ends the watch.
-func (w *waiter) wait(ctx context.Context) bool {
+// wait blocks until the next write is due, after a write that has failed within the given duration. It returns false
+// once ctx has ended, which also ends the watch.
+func (w *waiter) wait(ctx context.Context, duration time.Duration, hasNewRival bool) bool {
 	if ctx.Err() != nil {
 		return false
+	}
+	select {
+	case w.isFree = <-w.changes:
+	default:
 	}
 	if w.changes == nil {
 		w.changes = make(chan bool, 1)
 		go w.watch(ctx)
 	}
-	if w.isFree {
-		sleep(ctx, rand.N(w.pauseMax))
-		w.pauseMax = min(4*w.pauseMax, racePauseMax)
-	}
-	select {
-	case w.isFree = <-w.changes:
-	default:
+	if w.isFree || hasNewRival {
+		bound := min(max(time.Duration(w.raceFactor)*duration, racePauseMin), racePauseMax)
+		w.raceFactor = min(2*w.raceFactor, raceFactorMax)
+		return sleep(ctx, rand.N(bound))
 	}
 	for poll := time.After(w.lease.ttl / 10); !w.isFree; {
 		select {

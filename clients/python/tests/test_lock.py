@@ -52,7 +52,7 @@ def test_a_hundred_waiters_take_turns_with_few_writes(dynamo: Ring, monkeypatch:
 
     monkeypatch.setattr(Lease, "try_acquire", count_try)
 
-    async def main() -> float:
+    async def main() -> None:
         async with dynamo.async_client() as kv:
 
             async def hold() -> None:
@@ -61,15 +61,13 @@ def test_a_hundred_waiters_take_turns_with_few_writes(dynamo: Ring, monkeypatch:
                     await asyncio.sleep(0.001)
                     tokens.append(lock.token)
 
-            started = asyncio.get_running_loop().time()
             await asyncio.gather(*(hold() for _ in range(waiters)))
-            return asyncio.get_running_loop().time() - started
 
-    seconds = asyncio.run(main())
+    asyncio.run(main())
     assert tokens == sorted([*set(tokens)] * 2)
     assert len(tokens) == 2 * waiters
-    # After its first tries, a waiter makes at most four per second on average.
-    assert len(tries) < waiters * (6 + 5 * seconds)
+    # If all waiters competed for each handover, each would try 50 times on average.
+    assert len(tries) < 20 * waiters
 
 
 def test_a_cancelled_holder_releases_the_lock(dynamo: Ring) -> None:

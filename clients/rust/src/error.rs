@@ -16,7 +16,7 @@ pub enum Error {
     },
     /// The condition of a conditional write failed. Nothing was written, unless [`Error::outcome`] reports
     /// that an earlier attempt, whose response was lost, may have been applied.
-    #[error("the conditional write conflicts with the current value ({})", found.outcome)]
+    #[error("{} ({})", found.detail.message, found.outcome)]
     Conflict {
         /// The key's current state. If it has no value, the key was deleted after the write's context was
         /// read.
@@ -80,7 +80,7 @@ pub struct CurrentState {
     /// Some siblings did not fit into the response, and the context does not cover them.
     pub(crate) is_truncated: bool,
     outcome: Outcome,
-    detail: Detail,
+    pub(crate) detail: Detail,
 }
 
 /// The released name of [`CurrentState`].

@@ -19,9 +19,12 @@ use crate::{
     watch::Watch,
 };
 
-/// The upper bound of the pause after the first lost race. It quadruples up to the maximum.
+/// The upper bound of the pause after a lost race is the write's duration times a factor, which doubles each
+/// time.
+const RACE_FACTOR_MIN: u32 = 4;
+const RACE_FACTOR_MAX: u32 = 64;
 const RACE_PAUSE_MIN: Duration = Duration::from_millis(8);
-const RACE_PAUSE_MAX: Duration = Duration::from_millis(500);
+const RACE_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The pause after a failed renewal.
 const RENEWAL_PAUSE: Duration = Duration::from_millis(100);
 
@@ -43,7 +46,9 @@ struct Waiter {
     changes: Watch<Found>,
     /// The watch has last reported that the key is absent.
     is_free: bool,
-    pause_max: Duration,
+    /// The owner in the last conflict.
+    rival: Option<Bytes>,
+    race_factor: u32,
 }
 
 impl Lease {
@@ -66,8 +71,9 @@ impl Lease {
     /// Tries to take the lock until `give_up` is cancelled, and returns the fencing token. A write in flight
     /// is never abandoned, because it could take the lock after the cleanup.
     pub(crate) async fn acquire(&mut self, give_up: &CancellationToken) -> Result<u64, Error> {
-        let (mut waiter, mut is_uncertain) = (None, false);
-        let error = loop {
+        let (mut waiter, mut is_uncertain, started) = (None, false, Instant::now());
+        let mut error = loop {
+            let tried_at = Instant::now();
             let error = match self.write().await {
                 Ok(0) => break missing_token(),
                 Ok(token) => return Ok(token),
@@ -79,11 +85,15 @@ impl Lease {
                 break error;
             }
             let waiter = waiter.get_or_insert_with(|| Waiter::new(self.client.watch(&self.key)));
-            let turn = waiter.wait(self.ttl / 10);
+            let turn = waiter.wait(&error, tried_at.elapsed(), self.ttl / 10);
             if give_up.run_until_cancelled(turn).await.is_none() {
                 break error;
             }
         };
+        if let Error::Conflict { found } = &mut error {
+            let seconds = started.elapsed().as_secs_f64();
+            found.detail.message = format!("the lock is held by another owner; waited {seconds:.1} s");
+        }
         if is_uncertain && let Ok(current) = self.client.get_linearizable(&self.key).await {
             self.adopt(&current);
         }
@@ -175,23 +185,36 @@ impl Waiter {
         Self {
             changes,
             is_free: false,
-            pause_max: RACE_PAUSE_MIN,
+            rival: None,
+            race_factor: RACE_FACTOR_MIN,
         }
     }
 
-    /// Waits until the lock appears to be free, or for `poll_interval` in case the watch is stale.
-    async fn wait(&mut self, poll_interval: Duration) {
-        if self.is_free {
-            sleep(self.pause_max.mul_f64(rand::random())).await;
-            self.pause_max = (self.pause_max * 4).min(RACE_PAUSE_MAX);
+    /// Waits until the next write is due, after a write that has failed with `error` within `duration`.
+    async fn wait(&mut self, error: &Error, duration: Duration, poll_interval: Duration) {
+        self.follow(Instant::now()).await;
+        let mut is_race = self.is_free;
+        if let Error::Conflict { found } = error {
+            let previous = std::mem::replace(&mut self.rival, found.single().cloned());
+            is_race |= previous.is_some() && previous != self.rival;
         }
-        let poll_at = Instant::now() + poll_interval;
+        if is_race {
+            let bound = (duration * self.race_factor).clamp(RACE_PAUSE_MIN, RACE_PAUSE_MAX);
+            self.race_factor = (self.race_factor * 2).min(RACE_FACTOR_MAX);
+            sleep(bound.mul_f64(rand::random())).await;
+        } else {
+            self.follow(Instant::now() + poll_interval).await;
+        }
+    }
+
+    /// Applies the watch's events until the lock appears to be free, or until `end`.
+    async fn follow(&mut self, end: Instant) {
         loop {
             tokio::select! {
                 biased;
                 Some(Ok(found)) = self.changes.next() => self.is_free = found.is_absent(),
-                () = ready(()), if self.is_free => return,
-                () = sleep_until(poll_at) => return,
+                () = ready(()), if self.is_free || Instant::now() >= end => return,
+                () = sleep_until(end) => return,
             }
         }
     }

@@ -108,7 +108,7 @@ impl AttemptFailure {
 
     /// Returns the failure of a conditional write whose condition did not hold for `key_state`.
     pub(crate) fn conflict(key_state: v1::GetResponse) -> Self {
-        let message = "the conditional write was rejected: the key has changed or already exists".to_owned();
+        let message = "the conditional write conflicts with the current value".to_owned();
         Self {
             reason: "CONFLICT".to_owned(),
             key_state: Some(Box::new(key_state)),

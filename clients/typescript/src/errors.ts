@@ -52,9 +52,9 @@ export class Conflict extends DynamoError {
   /** The released name of `current`. */
   readonly there: Found;
 
-  constructor(current: Found, details: Details = {}) {
-    const problem = current.exists ? "the key already exists or has changed" : "the key was deleted or has expired";
-    super(problem, { ...details, reason: "CONFLICT" });
+  constructor(current: Found, details: Details = {}, problem?: string) {
+    const usual = current.exists ? "the key already exists or has changed" : "the key was deleted or has expired";
+    super(problem ?? usual, { ...details, reason: "CONFLICT" });
     this.current = current;
     this.there = current;
   }

@@ -8,9 +8,11 @@ import type { Found } from "./found.js";
 import type { Key } from "./types.js";
 import { newOpId } from "./writes.js";
 
-/** The upper bound of the pause after a lost race. It quadruples from the minimum to the maximum. */
+/** The upper bound of the pause after a lost race is the write's duration times a factor, which doubles each time. */
+const RACE_FACTOR_MIN = 4;
+const RACE_FACTOR_MAX = 64;
 const RACE_PAUSE_MIN_MS = 8;
-const RACE_PAUSE_MAX_MS = 500;
+const RACE_PAUSE_MAX_MS = 2000;
 
 /** One owner's conditional writes to a lock's key. */
 export class Lease {
@@ -27,24 +29,32 @@ export class Lease {
   ) {}
 
   /**
-   * Tries to take the lock until `deadline` or the signal, and returns the fencing token. A write in flight is never
+   * Tries to take the lock until the timeout or the signal, and returns the fencing token. A write in flight is never
    * cancelled, because it could take the lock after the cleanup. After a failure, the caller must call `release`.
    */
-  async acquire(deadline: number, signal: AbortSignal | undefined): Promise<number> {
+  async acquire(timeoutMs: number, signal: AbortSignal | undefined): Promise<number> {
+    const startedAt = clock.now();
+    const deadline = startedAt + timeoutMs;
     let waiter: Waiter | undefined;
     let isUncertain = false;
     try {
       for (;;) {
+        const triedAt = clock.now();
         try {
           return await this.write();
         } catch (error) {
           const isConflict = error instanceof Conflict;
           isUncertain ||= !isConflict && error instanceof DynamoError && error.outcome !== "not_applied";
-          if (!(isConflict || error instanceof Unavailable) || clock.now() >= deadline) throw error;
-          waiter ??= new Waiter(this.client, this.name);
-          await waiter.wait(this.ttlMs / 10, deadline, signal);
-          signal?.throwIfAborted();
-          if (waiter.hasTimedOut) throw error;
+          if (!(isConflict || error instanceof Unavailable)) throw error;
+          if (clock.now() < deadline) {
+            waiter ??= new Waiter(this.client, this.name, this.ttlMs / 10, deadline);
+            const isDue = await waiter.wait(isConflict ? error.current : undefined, triedAt, signal);
+            signal?.throwIfAborted();
+            if (isDue) continue;
+          }
+          if (!isConflict) throw error;
+          const problem = `the lock is held by another owner; waited ${((clock.now() - startedAt) / 1000).toFixed(1)} s`;
+          throw new Conflict(error.current, { ...error, operation: "lock" }, problem);
         }
       }
     } catch (error) {
@@ -96,15 +106,19 @@ export class Lease {
 
 /** The state of a caller that waits for a lock. */
 class Waiter {
-  /** Whether the last wait lasted until its deadline. */
-  hasTimedOut = false;
   readonly #closing = new AbortController();
   #isFree = false;
-  #wasFree = false;
   #onFree = () => {};
-  #pauseMaxMs = RACE_PAUSE_MIN_MS;
+  #raceFactor = RACE_FACTOR_MIN;
+  /** The owner in the last conflict. */
+  #rival: string | undefined;
 
-  constructor(client: Client, name: Key) {
+  constructor(
+    client: Client,
+    name: Key,
+    private readonly pollMs: number,
+    private readonly deadline: number,
+  ) {
     const follow = async () => {
       for await (const found of client.watch(name, { signal: this.#closing.signal })) {
         this.#isFree = !found.exists;
@@ -117,22 +131,24 @@ class Waiter {
     });
   }
 
-  /** Waits until the lock appears to be free, or for `pollMs` in case the watch is stale. */
-  async wait(pollMs: number, deadline: number, signal: AbortSignal | undefined): Promise<void> {
-    if (this.#wasFree) {
-      await wait(Math.min(Math.random() * this.#pauseMaxMs, deadline - clock.now()), signal);
-      this.#pauseMaxMs = Math.min(4 * this.#pauseMaxMs, RACE_PAUSE_MAX_MS);
-    }
-    const remainingMs = deadline - clock.now();
-    if (!this.#isFree) {
-      const free = new Promise<void>((resolve) => {
-        this.#onFree = resolve;
-      });
-      await wait(Math.min(pollMs, remainingMs), signal, free);
-    }
-    this.#wasFree = this.#isFree;
-    // A timer can fire slightly early.
-    this.hasTimedOut = clock.now() >= deadline - (this.#isFree ? 0 : 2);
+  /**
+   * Waits until the next write is due, after a write that started at `triedAt` and has failed. `current` is the state
+   * in its conflict. Returns false at the deadline.
+   */
+  async wait(current: Found | undefined, triedAt: number, signal: AbortSignal | undefined): Promise<boolean> {
+    const rival = current ? current.values.join() : this.#rival;
+    const isRace = this.#isFree || (this.#rival !== undefined && rival !== this.#rival);
+    this.#rival = rival;
+    const now = clock.now();
+    const boundMs = Math.min(Math.max(this.#raceFactor * (now - triedAt), RACE_PAUSE_MIN_MS), RACE_PAUSE_MAX_MS);
+    const pauseMs = isRace ? Math.random() * boundMs : this.pollMs;
+    if (isRace) this.#raceFactor = Math.min(2 * this.#raceFactor, RACE_FACTOR_MAX);
+    const free = new Promise<void>((resolve) => {
+      this.#onFree = resolve;
+    });
+    await wait(Math.min(pauseMs, this.deadline - now), signal, isRace ? undefined : free);
+    // A timer can fire slightly early, so the clock alone does not show that it was the deadline's.
+    return clock.now() < this.deadline && (now + pauseMs < this.deadline || (!isRace && this.#isFree));
   }
 
   close(): void {

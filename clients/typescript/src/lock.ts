@@ -31,7 +31,7 @@ export async function withLock<T>(
   signal?.throwIfAborted();
   const lease = new Lease(client, name, ttlMs);
   try {
-    const token = await lease.acquire(clock.now() + timeoutMs, signal);
+    const token = await lease.acquire(timeoutMs, signal);
     signal?.throwIfAborted();
     if (!token) {
       const problem = `${NODE_TOO_OLD}: it returns no fencing token; run \`dynamoctl finish-upgrade\``;

@@ -22,8 +22,9 @@ from ._watch import SILENCE_S, WatchState
 E = TypeVar("E", bound=Error)
 
 TTL_MIN_S, TTL_MAX_S = 1, 24 * 3600
-# The upper bound of the pause after a lost race. It quadruples from the minimum to the maximum.
-RACE_PAUSE_MIN_S, RACE_PAUSE_MAX_S = 0.008, 0.5
+# The upper bound of the pause after a lost race is the write's duration times a factor, which doubles each time.
+RACE_FACTOR_MIN, RACE_FACTOR_MAX = 4, 64
+RACE_PAUSE_MIN_S, RACE_PAUSE_MAX_S = 0.008, 2
 # The pause after a failed renewal.
 RENEWAL_PAUSE_S = 0.1
 
@@ -44,7 +45,9 @@ class Lease:
         self._last = Found(operations.bucket, self.name, (), b"")
         self._is_uncertain = False
         """A write may have taken the lock, although no response has shown that."""
-        self._give_up_at, self._race_pause = monotonic() + timeout, RACE_PAUSE_MIN_S
+        self._started_at, self._timeout, self._race_factor = monotonic(), timeout, RACE_FACTOR_MIN
+        self._tried_at, self._rival = self._started_at, self._last.values
+        """The start of the last try, and the key's known values before it."""
         self._mutex = threading.Lock()
         self._valid_until = math.inf
         self.renew_at = math.inf
@@ -56,6 +59,7 @@ class Lease:
     def try_acquire(self) -> Steps[Error | None]:
         """Makes one try. Returns None if it has taken the lock, or else an error that a later try can overcome."""
         was_uncertain, self._is_uncertain = self._is_uncertain, True
+        self._tried_at, self._rival = monotonic(), self._last.values
         try:
             started = yield from self._write()
         except Error as error:
@@ -74,18 +78,32 @@ class Lease:
         """Returns a new watch of the lock's key."""
         return WatchState(self._ops, self.name, False, SILENCE_S)
 
+    def has_new_rival(self) -> bool:
+        """Returns true if the last try has found another owner than the previous conflict."""
+        return bool(self._rival) and self._rival != self._last.values
+
     def race_pause(self) -> float:
-        """Returns the seconds to pause after a try that failed although the watch showed a free lock."""
-        pause, self._race_pause = random.uniform(0, self._race_pause), min(4 * self._race_pause, RACE_PAUSE_MAX_S)
-        return min(pause, self.poll_interval())
+        """Returns the seconds to pause after a try that has just lost a race."""
+        bound = min(max(self._race_factor * (monotonic() - self._tried_at), RACE_PAUSE_MIN_S), RACE_PAUSE_MAX_S)
+        self._race_factor = min(2 * self._race_factor, RACE_FACTOR_MAX)
+        return min(random.uniform(0, bound), self._time_left())
 
     def poll_interval(self) -> float:
         """Returns how many seconds to wait for the watch, which may be stale. 0 once the timeout has passed."""
-        return max(0, min(self._ttl / 10, self._give_up_at - monotonic()))
+        return min(self._ttl / 10, self._time_left())
 
     def is_overdue(self) -> bool:
         """Returns true once the timeout for taking the lock has passed."""
-        return monotonic() >= self._give_up_at
+        return not self._time_left()
+
+    def timeout_error(self, error: Error) -> Error:
+        """Returns the error of the last try. A conflict gets the message of a timeout."""
+        if isinstance(error, Conflict):
+            error.args = (f"the lock is held by another owner; waited {monotonic() - self._started_at:.1f} s",)
+        return error
+
+    def _time_left(self) -> float:
+        return max(0, self._started_at + self._timeout - monotonic())
 
     def abandon(self) -> Steps[None]:
         """Releases the lock if a failed or cancelled acquisition has taken it."""

@@ -61,17 +61,19 @@ def hold(driver: Driver, new_lease: Callable[[], Lease]) -> Iterator[Lock]:
 
 def acquire(driver: Driver, lease: Lease) -> None:
     """Takes the lock, or raises the error of the last try."""
-    watch, is_free, was_free = None, threading.Event(), False
+    watch, is_free = None, threading.Event()
     try:
         while error := driver.run(lease.try_acquire()):
+            is_race = is_free.is_set() or lease.has_new_rival()
             if watch is None and not lease.is_overdue():
                 watch = lease.watch()
                 threading.Thread(target=follow, args=(driver, watch, is_free), daemon=True).start()
-            if was_free:
+            if is_race:
                 time.sleep(lease.race_pause())
-            was_free = is_free.wait(lease.poll_interval())
+            else:
+                is_free.wait(lease.poll_interval())
             if lease.is_overdue():
-                raise error
+                raise lease.timeout_error(error)
     finally:
         if watch:
             watch.close()

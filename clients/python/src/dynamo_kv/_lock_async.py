@@ -59,7 +59,7 @@ async def hold(driver: AsyncDriver, new_lease: Callable[[], Lease]) -> AsyncIter
 
 async def acquire(driver: AsyncDriver, lease: Lease) -> None:
     """Takes the lock, or raises the error of the last try."""
-    is_free, was_free = asyncio.Event(), False
+    is_free = asyncio.Event()
     with contextlib.ExitStack() as cleanup:
         follower = None
         # A cancelled write could take the lock after the cleanup.
@@ -69,11 +69,12 @@ async def acquire(driver: AsyncDriver, lease: Lease) -> None:
                 follower = asyncio.create_task(follow(driver, watch, is_free))
                 cleanup.callback(watch.close)
                 cleanup.callback(follower.cancel)
-            if was_free:
+            if is_free.is_set() or lease.has_new_rival():
                 await wait(lease.race_pause())
-            was_free = await finishes_within(lease.poll_interval(), is_free.wait())
+            else:
+                await run_at_most(lease.poll_interval(), is_free.wait())
             if lease.is_overdue():
-                raise error
+                raise lease.timeout_error(error)
 
 
 async def follow(driver: AsyncDriver, watch: WatchState, is_free: asyncio.Event) -> None:
@@ -93,16 +94,15 @@ async def cancel_on_loss(driver: AsyncDriver, lease: Lease, holder: asyncio.Task
         if (pause := lease.renew_at - monotonic()) > 0:
             await wait(min(pause, remaining))
         else:
-            await finishes_within(remaining, driver.run(lease.renew()))
+            await run_at_most(remaining, driver.run(lease.renew()))
     holder.cancel()
 
 
-async def finishes_within(seconds: float, work: Coroutine[Any, Any, object]) -> bool:
-    """Runs ``work`` for at most ``seconds``. Returns false if it had to be cancelled."""
+async def run_at_most(seconds: float, work: Coroutine[Any, Any, object]) -> None:
+    """Runs ``work``, and cancels it after ``seconds``."""
     task = asyncio.create_task(work)
     try:
         await wait(seconds, task)
-        return task.done()
     finally:
         task.cancel()
 

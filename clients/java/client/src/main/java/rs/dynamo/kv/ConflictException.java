@@ -7,9 +7,14 @@ public final class ConflictException extends DynamoException {
     private final transient Found current;
 
     ConflictException(Found current, Details details) {
-        super(
+        this(
                 current.isPresent() ? "the key already exists or has changed" : "the key was deleted or has expired",
+                current,
                 details);
+    }
+
+    ConflictException(String problem, Found current, Details details) {
+        super(problem, details);
         this.current = current;
     }
 

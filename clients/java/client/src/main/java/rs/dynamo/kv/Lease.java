@@ -7,6 +7,7 @@ import com.google.protobuf.ByteString;
 import java.time.Duration;
 import java.util.HexFormat;
 import java.util.List;
+import java.util.Locale;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ThreadLocalRandom;
@@ -17,10 +18,12 @@ import rs.dynamo.kv.DynamoException.Details;
  * protocol. Times use {@link System#nanoTime}.
  */
 final class Lease {
-    /** The upper bound of the pause after a lost race. It quadruples from the minimum to the maximum. */
-    private static final long RACE_PAUSE_MIN = MILLISECONDS.toNanos(8);
+    /** The upper bound of the pause after a lost race is the write's duration times a factor, which doubles each time. */
+    private static final long RACE_FACTOR_MIN = 4;
 
-    private static final long RACE_PAUSE_MAX = MILLISECONDS.toNanos(500);
+    private static final long RACE_FACTOR_MAX = 64;
+    private static final long RACE_PAUSE_MIN = MILLISECONDS.toNanos(8);
+    private static final long RACE_PAUSE_MAX = MILLISECONDS.toNanos(2000);
 
     final Duration ttl;
     /** The start of the last successful write. The node has started the TTL no earlier. */
@@ -49,6 +52,7 @@ final class Lease {
         boolean isUncertain = false;
         try (var waiter = new Waiter(NANOSECONDS.convert(timeout))) {
             while (true) {
+                long triedAt = System.nanoTime();
                 try {
                     long token = write(new CompletableFuture<>());
                     throwIfInterrupted();
@@ -60,9 +64,9 @@ final class Lease {
                 } catch (DynamoException error) {
                     boolean isConflict = error instanceof ConflictException;
                     isUncertain |= !isConflict && error.outcome().orElse(Outcome.NOT_APPLIED) != Outcome.NOT_APPLIED;
-                    if (!(isConflict || error instanceof UnavailableException) || !waiter.await()) {
+                    if (!(isConflict || error instanceof UnavailableException) || !waiter.await(error, triedAt)) {
                         throwIfInterrupted();
-                        throw error;
+                        throw error instanceof ConflictException conflict ? waiter.timeoutError(conflict) : error;
                     }
                 }
             }
@@ -137,29 +141,58 @@ final class Lease {
         private final long timeoutNanos;
         private Watch<Found> watch;
         private boolean isFree;
-        private long pauseMax = RACE_PAUSE_MIN;
+        private long raceFactor = RACE_FACTOR_MIN;
+        /** The owner in the last conflict, or null before the first. */
+        private List<String> rival;
 
         Waiter(long timeoutNanos) {
             this.timeoutNanos = Math.max(0, timeoutNanos);
         }
 
         /**
-         * Waits until the lock appears to be free, or for a tenth of the TTL in case the watch is stale. Returns false
+         * Waits until the next write is due, after a write that started at {@code triedAt} and has failed. Returns false
          * after the timeout or an interrupt.
          */
-        boolean await() {
+        boolean await(DynamoException failure, long triedAt) {
             if (!canWait()) {
                 return false;
             }
             if (watch == null) {
                 watch = Watcher.ofKey(bucket, name);
+            } else {
+                follow(0, false);
             }
-            if (isFree) {
-                follow(ThreadLocalRandom.current().nextLong(pauseMax), false);
-                pauseMax = Math.min(4 * pauseMax, RACE_PAUSE_MAX);
+            boolean isRace = isFree;
+            if (failure instanceof ConflictException conflict) {
+                List<String> owners = conflict.current().texts();
+                isRace |= rival != null && !rival.equals(owners);
+                rival = owners;
             }
-            follow(ttl.toNanos() / 10, true);
+            if (isRace) {
+                long bound = Math.max(raceFactor * (System.nanoTime() - triedAt), RACE_PAUSE_MIN);
+                raceFactor = Math.min(2 * raceFactor, RACE_FACTOR_MAX);
+                follow(ThreadLocalRandom.current().nextLong(Math.min(bound, RACE_PAUSE_MAX)), false);
+            } else {
+                follow(ttl.toNanos() / 10, true);
+            }
             return canWait();
+        }
+
+        ConflictException timeoutError(ConflictException last) {
+            double seconds = (System.nanoTime() - startedAt) / 1e9;
+            String problem = String.format(Locale.ROOT, "the lock is held by another owner; waited %.1f s", seconds);
+            Outcome outcome = last.outcome().orElse(null);
+            var details = new Details(
+                    "lock",
+                    bucket.name(),
+                    name,
+                    last.reason(),
+                    last.node(),
+                    last.attempts(),
+                    outcome,
+                    ByteString.EMPTY,
+                    null);
+            return new ConflictException(problem, last.current(), details);
         }
 
         /** Applies the watch's events for the given time, or with {@code untilFree} only until the lock is free. */
