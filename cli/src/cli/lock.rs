@@ -14,9 +14,8 @@ use crate::values;
 /// libraries that have the same name.
 ///
 /// If the lock is lost, the command gets SIGTERM, and SIGKILL after a sixth of the TTL, which is before
-/// another holder can start. The command's child processes get these signals too, at a terminal unless
-/// their parent has exited. If dynamoctl is
-/// interrupted, the command gets SIGTERM, and keeps the lock until it exits. Its remaining child processes
+/// another holder can start. All processes that the command has started get these signals too. If dynamoctl
+/// is interrupted, the command gets SIGTERM, and keeps the lock until it exits. Its remaining child processes
 /// then keep it for up to one TTL, and are killed.
 ///
 /// The exit code is the command's, or 4 if the lock is still held after --wait, or 1 if the lock was lost.

@@ -9,9 +9,12 @@ use std::{
 
 use dynamo_client::{Error, LockGuard};
 use futures::{FutureExt as _, future::FusedFuture};
-use tokio::time::{sleep, timeout};
+use tokio::{
+    process::Command,
+    time::{sleep, timeout},
+};
 
-use self::job::{Job, Stop};
+use self::job::Job;
 use super::interrupted;
 use crate::{
     cli::{Global, lock::Lock},
@@ -21,6 +24,7 @@ use crate::{
     values,
 };
 
+#[cfg_attr(not(unix), path = "lock/single_process.rs")]
 mod job;
 
 pub(super) async fn run(global: &Global, options: &Lock, output: Output) -> Result<ExitCode, Failure> {
@@ -51,8 +55,9 @@ pub(super) async fn run(global: &Global, options: &Lock, output: Output) -> Resu
         }
         (Err(_), Some(failure)) => return Err(failure),
         (Err(error @ Error::Conflict { .. }), None) => {
+            let cause = error.detail().map_or("", |detail| &detail.message);
             let code = Failure::client(&attempted, &error).code();
-            return Err(Failure::new(&attempted, "it is held by another owner").with_code(code));
+            return Err(Failure::new(&attempted, cause).with_code(code));
         }
         (Err(error), None) => return Err(Failure::client(&attempted, &error)),
     };
@@ -79,10 +84,13 @@ async fn supervise(
     lock: &LockGuard,
     mut signal: Pin<&mut impl FusedFuture>,
 ) -> io::Result<ExitStatus> {
-    let mut job = Job::start(&options.command, lock.token())?;
+    let mut command = Command::new(&options.command[0]);
+    command.args(&options.command[1..]);
+    command.env("DYNAMO_FENCING_TOKEN", lock.token().to_string());
+    let mut job = Job::start(command)?;
     let is_lost = loop {
         tokio::select! {
-            status = job.child.wait() => {
+            status = job.wait() => {
                 if !signal.is_terminated() {
                     return status;
                 }
@@ -92,17 +100,17 @@ async fn supervise(
                     _ = lock.lost() => break true,
                 }
             }
-            _ = &mut signal, if !signal.is_terminated() => job.signal(Stop::Terminate).await,
+            _ = &mut signal, if !signal.is_terminated() => job.terminate(),
             _ = lock.lost() => break true,
         }
     };
     if is_lost {
-        job.signal(Stop::Terminate).await;
+        job.terminate();
         // The lease lasts for another third of the TTL.
         let _ = timeout(options.ttl / 6, job.wait_for_all()).await;
     }
-    job.signal(Stop::Kill).await;
-    job.child.wait().await
+    job.kill();
+    job.wait().await
 }
 
 /// Returns the exit code, or like a shell 128 plus the number of the signal that ended the process.

@@ -1,6 +1,6 @@
 //! `dynamoctl lock`.
 
-use std::{process::Stdio, time::Duration};
+use std::{fs::File, process::Stdio, time::Duration};
 
 use dynamo_local::LocalRing;
 use dynamo_test_support::within_deadline;
@@ -14,12 +14,18 @@ use crate::rings::{client, ctl, ring, ring_command};
 
 /// Starts a shell script under the lock `job`, and waits until it runs.
 async fn hold(ring: &LocalRing, ttl: &str, script: &str) -> (Child, BufReader<ChildStdout>) {
+    hold_with_input(ring, ttl, script, Stdio::null()).await
+}
+
+async fn hold_with_input(
+    ring: &LocalRing,
+    ttl: &str,
+    script: &str,
+    input: Stdio,
+) -> (Child, BufReader<ChildStdout>) {
     let mut command = ring_command(ring);
     command.args(["lock", "job", "--ttl", ttl, "--", "sh", "-c", script]);
-    command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
+    command.stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     let mut output = BufReader::new(child.stdout.take().unwrap());
     let mut line = String::new();
@@ -50,6 +56,8 @@ async fn lock_excludes_a_library_and_passes_on_the_token_and_the_exit_code() {
     let arguments = ["lock", "job", "--wait", "0s", "--", "sh", "-c", script];
     let rejected = ctl(&ring, &arguments).await;
     assert_eq!((rejected.code, rejected.text().as_str()), (4, ""));
+    let cause = "the lock is held by another owner; waited ";
+    assert!(rejected.stderr.contains(cause), "{}", rejected.stderr);
 
     let token = held.token();
     held.release().await.unwrap();
@@ -104,11 +112,31 @@ async fn interrupted_lock_is_held_until_the_children_of_the_command_have_exited(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lost_lock_kills_a_command_and_its_children_that_ignore_sigterm() {
+async fn lost_lock_kills_all_descendants_although_they_ignore_sigterm() {
+    assert_lost_lock_kills_all_descendants(Stdio::null()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_lock_kills_all_descendants_at_a_terminal() {
+    assert_lost_lock_kills_all_descendants(File::open("/dev/ptmx").unwrap().into()).await;
+}
+
+/// The command has a child, an orphan, and an orphan in another session.
+async fn assert_lost_lock_kills_all_descendants(input: Stdio) {
     let mut ring = ring(1, 1, 1, 8).await;
-    let (child, output) = hold(&ring, "9s", "trap '' TERM; sleep 3600 & echo started; wait").await;
+    let script = "trap '' TERM; (sleep 3600 & setsid sleep 3600 &); sleep 3600 & echo started; wait";
+    let (child, output) = hold_with_input(&ring, "9s", script, input).await;
     ring.kill("all").await.unwrap();
     let (code, stderr, _) = finish(child, output).await;
     assert_eq!(code, Some(1));
     assert!(stderr.contains("lost the lock \"job\""), "{stderr}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn orphans_of_the_command_do_not_remain_as_zombies() {
+    let ring = ring(1, 1, 1, 8).await;
+    let script = "orphan=$(sleep 3600 >/dev/null & echo $!); kill $orphan; \
+        while [ -e /proc/$orphan ]; do sleep 0.01; done; echo started";
+    let (child, output) = hold(&ring, "1h", script).await;
+    assert_eq!(finish(child, output).await.0, Some(0));
 }
