@@ -104,6 +104,18 @@ for (const [action, query, options] of [
   });
 }
 
+test("a session that has survived a concurrent logout stays ended", async (t) => {
+  const { client, visit, stored } = await serve(t);
+  await visit("/?user=alice");
+  const before = await stored();
+  await client.add(before.key, before.value ?? "", { ttlMs: HOUR_MS / 2 });
+  // This logout's context covers only the first save.
+  await client.delete(before);
+  assert.equal(await visit(), "anonymous");
+  const after = await client.get(before.key);
+  assert.deepEqual([after.exists, after.deleted], [true, true]);
+});
+
 test("the second save of a new session does not revive it", async (t) => {
   const { client, store, events, visit } = await serve(t);
   const held = once(events, "held");
