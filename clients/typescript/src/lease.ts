@@ -53,7 +53,8 @@ export class Lease {
             if (isDue) continue;
           }
           if (!isConflict) throw error;
-          const problem = `the lock is held by another owner; waited ${((clock.now() - startedAt) / 1000).toFixed(1)} s`;
+          const seconds = ((clock.now() - startedAt) / 1000).toFixed(1);
+          const problem = `the lock is held by another owner; waited ${seconds} s`;
           throw new Conflict(error.current, { ...error, operation: "lock" }, problem);
         }
       }

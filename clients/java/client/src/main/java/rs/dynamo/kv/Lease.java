@@ -18,7 +18,7 @@ import rs.dynamo.kv.DynamoException.Details;
  * protocol. Times use {@link System#nanoTime}.
  */
 final class Lease {
-    /** The upper bound of the pause after a lost race is the write's duration times a factor, which doubles each time. */
+    /** The upper bound of the pause after a lost race is the write's duration times a doubling factor. */
     private static final long RACE_FACTOR_MIN = 4;
 
     private static final long RACE_FACTOR_MAX = 64;
@@ -150,8 +150,8 @@ final class Lease {
         }
 
         /**
-         * Waits until the next write is due, after a write that started at {@code triedAt} and has failed. Returns false
-         * after the timeout or an interrupt.
+         * Waits until the next write is due, after a write that started at {@code triedAt} and has failed. Returns
+         * false after the timeout or an interrupt.
          */
         boolean await(DynamoException failure, long triedAt) {
             if (!canWait()) {
