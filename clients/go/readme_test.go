@@ -31,7 +31,7 @@ replace dynamo.rs/kv => %q
 `
 
 // The sections whose examples also run under load, driven by testdata/readme/NAME_test.go.
-var recipes = []string{"session-store", "shopping-cart", "rate-limiter", "lock"}
+var recipes = []string{"session-store", "shopping-cart", "rate-limiter", "lock", "feature-flags"}
 
 func runCommand(t *testing.T, command *exec.Cmd) string {
 	t.Helper()

@@ -12,7 +12,6 @@ from django.conf import settings
 from dynamo_kv import AsyncClient, Client
 from dynamo_kv.testing import Ring
 
-from .faults import HAS_DEFAULT_TIMEOUTS
 from .helpers import LONG_TIMEOUTS
 
 
@@ -33,16 +32,6 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
         assert defaults
         for name, seconds in LONG_TIMEOUTS.items():
             monkeypatch.setitem(defaults, name, seconds)
-
-
-@pytest.fixture
-def fault_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Like `long_timeouts`, but with a quicker failover, and only without KV_TEST_DEFAULT_TIMEOUTS."""
-    for defaults in Client.__init__.__kwdefaults__, AsyncClient.__init__.__kwdefaults__:
-        assert defaults
-        if not HAS_DEFAULT_TIMEOUTS:
-            monkeypatch.setitem(defaults, "timeout", 60.0)
-            monkeypatch.setitem(defaults, "attempt_timeout", 2.0)
 
 
 @pytest.fixture

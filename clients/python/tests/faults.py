@@ -1,18 +1,45 @@
-"""Runs the checks of recipes through a rolling restart, a killed node and a frozen node."""
+"""Runs the checks of recipes through a rolling restart, a killed node, a frozen node and a cancellation."""
 
 from __future__ import annotations
 
-import os
+import signal
 import threading
 import time
 import uuid
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import FrameType
+
+import pytest
 
 from dynamo_kv.testing import Ring
 
-# A busy machine can exceed the default timeouts, so the recipes use them only on request.
-HAS_DEFAULT_TIMEOUTS = bool(os.environ.get("KV_TEST_DEFAULT_TIMEOUTS"))
+CHECKOUT = Path(__file__).resolve().parents[3]
+
+
+def block(page: str, heading: str, language: str) -> str:
+    """Returns the first code block in a language below a heading of the manual."""
+    section = (CHECKOUT / "docs" / page).read_text().split(f"\n## {heading}\n")[1]
+    return section.split(f"```{language}\n")[1].split("```")[0]
+
+
+def interrupt(ring: Ring, call: Callable[[], object]) -> None:
+    """Cancels a blocking call like Ctrl-C, while it waits for a response. Its request can still take effect."""
+
+    def on_alarm(_number: int, _frame: FrameType | None) -> None:
+        raise KeyboardInterrupt
+
+    ring.pause("all")
+    previous = signal.signal(signal.SIGALRM, on_alarm)
+    try:
+        signal.setitimer(signal.ITIMER_REAL, 0.2)
+        with pytest.raises(KeyboardInterrupt):
+            call()
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, previous)
+        ring.resume("all")
 
 
 def run_through_faults(ring: Ring, checks: Sequence[Callable[[str], None]]) -> None:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
+import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,16 +19,8 @@ import pytest
 
 from dynamo_kv.testing import Ring
 
-from .faults import HAS_DEFAULT_TIMEOUTS, run_through_faults
+from .faults import CHECKOUT, block, interrupt, run_through_faults
 from .helpers import wait_until
-
-CHECKOUT = Path(__file__).resolve().parents[3]
-
-
-def block(page: str, heading: str, language: str) -> str:
-    """Returns the first code block in a language below a heading of the manual."""
-    section = (CHECKOUT / "docs" / page).read_text().split(f"\n## {heading}\n")[1]
-    return section.split(f"```{language}\n")[1].split("```")[0]
 
 
 @contextlib.contextmanager
@@ -51,12 +46,43 @@ def nginx(ring: Ring, directory: Path) -> Iterator[Path]:
 
 
 def test_http_recipes_survive_faults_behind_nginx(own_ring: Ring, tmp_path: Path) -> None:
+    def script(heading: str, example_key: str, key: str) -> list[str]:
+        curl = f"curl() {{ command curl -sS -m 45 --unix-socket {socket} -w '<%{{http_code}}>' \"$@\"; }}\n"
+        return ["bash", "-ec", curl + block("http.md", heading, "sh").replace(example_key, key)]
+
     def run(heading: str, example_key: str, key: str) -> list[tuple[str, str]]:
         """Returns the body and the status of each response."""
-        curl = f"curl() {{ command curl -sS -m 45 --unix-socket {socket} -w '<%{{http_code}}>' \"$@\"; }}\n"
-        script = curl + block("http.md", heading, "sh").replace(example_key, key)
-        output = subprocess.run(["bash", "-ec", script], check=True, stdout=subprocess.PIPE, text=True).stdout
+        output = subprocess.check_output(script(heading, example_key, key), text=True)
         return re.findall(r"(.*?)\s*<(\d+)>", output, re.DOTALL)
+
+    @contextlib.contextmanager
+    def started(heading: str, example_key: str, key: str) -> Iterator[Iterable[str]]:
+        """Yields the output of a recipe, and then cancels the recipe."""
+        command = script(heading, example_key, key)
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True) as process:
+            try:
+                yield process.stdout or ()
+            finally:
+                os.killpg(process.pid, signal.SIGKILL)
+
+    def run_until_cancelled(heading: str, example_key: str) -> None:
+        with started(heading, example_key, "cancelled") as lines:
+            list(lines)
+
+    def check_watch(key: str) -> None:
+        put = ["curl", "-fsS", "--unix-socket", str(socket), "-X", "PUT", "-d", "on", f"localhost/v1/flags/{key}/dark"]
+        subprocess.run(put, check=True)
+        events: list[str] = []
+        # The manual tells clients to reconnect when a stream ends.
+        while "event: ready\n" not in events:
+            with started("Watches", "shop", key) as lines:
+                events = []
+                for line in lines:
+                    events.append(line)
+                    if line == "event: ready\n":
+                        break
+            assert events[0] == "event: alive\n"
+        assert f'"key":"{key}/dark","values":["on"]' in "".join(events)
 
     def check_session(key: str) -> None:
         *writes, read, saved, logout, late_save = run("A session", "k3j", key)
@@ -75,7 +101,11 @@ def test_http_recipes_survive_faults_behind_nginx(own_ring: Ring, tmp_path: Path
     with nginx(own_ring, tmp_path) as socket:
         form = ["curl", "-sS", "--unix-socket", str(socket), "-d", "", "localhost/v1/baskets/a?add=spam"]
         assert subprocess.run(form, check=True, stdout=subprocess.PIPE, text=True).stdout.startswith("FOREIGN_SITE")
-        run_through_faults(own_ring, [check_session, check_cart, check_conditional_write])
+        run_through_faults(own_ring, [check_session, check_cart, check_conditional_write, check_watch])
+        for heading, example_key in ("A session", "k3j"), ("Carts and counters", "alice"):
+            interrupt(own_ring, functools.partial(run_until_cancelled, heading, example_key))
+        check_session("next")
+        check_cart("cancelled")
 
 
 def test_grpc_recipes_survive_faults(own_ring: Ring, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,8 +115,6 @@ def test_grpc_recipes_survive_faults(own_ring: Ring, tmp_path: Path, monkeypatch
     program = "".join(block("grpc.md", heading, "python") for heading in ("Python", "A cart", "A session", "A counter"))
     program = program.replace("dns:///demo-nodes.shop.svc:7700", f"ipv4:{own_ring.endpoint}")
     program = program.replace("options = [", 'options = [("grpc.default_authority", "localhost"), ')
-    if not HAS_DEFAULT_TIMEOUTS:
-        program = program.replace("seconds=2.0", "seconds=60.0").replace("timeout=0.5", "timeout=1.5")
     recipes: dict[str, Any] = {}
     exec(program, recipes)
 
@@ -104,4 +132,9 @@ def test_grpc_recipes_survive_faults(own_ring: Ring, tmp_path: Path, monkeypatch
 
     # One check at a time, because concurrent calls would disturb the channel's round robin.
     run_through_faults(own_ring, [check])
+    interrupt(own_ring, lambda: recipes["count"](b"cancelled", 1))
+    assert recipes["count"](b"cancelled", 10) in (10, 11)
+    interrupt(own_ring, lambda: recipes["add"](b"cancelled", b"tea"))
+    interrupt(own_ring, lambda: recipes["user_of"](b"cancelled"))
+    check("next")
     recipes["channel"].close()

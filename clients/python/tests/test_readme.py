@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import os
 import re
@@ -10,17 +11,20 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
+from django.conf import LazySettings
+from django.test import override_settings
 
 from dynamo_kv import AsyncLock, Lock
 from dynamo_kv.testing import Ring
 
-from .faults import HAS_DEFAULT_TIMEOUTS, run_through_faults
+from .faults import block, interrupt, run_through_faults
 from .helpers import LONG_TIMEOUTS, wait_until
 
 README = (Path(__file__).parent.parent / "README.md").read_text()
@@ -73,11 +77,47 @@ def test_rate_limiter_window_ends_despite_continuous_requests() -> None:
     wait_until(lambda: not retry_after("carol", 1, 1))
 
 
-@pytest.mark.usefixtures("fault_timeouts")
-def test_recipes_survive_faults(own_ring: Ring) -> None:
+@pytest.fixture
+def django_example(
+    own_ring: Ring, django_suites: None, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Callable[[str], None]]:
+    """Applies the Django example's settings, and returns a check that runs the rest of the example with a cache key."""
+    setup, body = next(program for program in PROGRAMS if "settings.configure" in program).split("\n)\n")
+    names: dict[str, Any] = {}
+
+    def check(key: str) -> None:
+        printed: list[object] = []
+        exec(body.replace("visits", key), names | {"print": printed.append})
+        assert printed == ["alice", 42]
+
+    with contextlib.ExitStack() as cleanup:
+        # A process can configure Django only once.
+        monkeypatch.setattr(LazySettings, "configure", lambda _, **new: cleanup.enter_context(override_settings(**new)))
+        exec(setup + ")", names)
+        yield check
+
+
+def test_recipes_survive_faults(own_ring: Ring, django_example: Callable[[str], None]) -> None:
     recipes = load_recipes("login", "quantities", "retry_after", "exclusively", "exclusively_async", "next_number")
-    checks = check_session, check_cart, check_rate_limiter, check_lock, check_invoices, check_flags
-    run_through_faults(own_ring, [functools.partial(check, recipes) for check in checks])
+    checks = check_session, check_cart, check_rate_limiter, check_lock, check_invoices, check_flags, check_guide
+    run_through_faults(own_ring, [django_example, *(functools.partial(check, recipes) for check in checks)])
+
+    # A cancelled call takes effect at most once, and leaves its client usable.
+    cancel, token = functools.partial(interrupt, own_ring), recipes["login"]("alice")
+    cancel(lambda: recipes["save"](token, "saved"))
+    recipes["logout"](token)
+    assert recipes["user_of"](token) is None
+    cancel(lambda: recipes["add"]("cancelled", "eggs", 1))
+    recipes["add"]("cancelled", "eggs", 10)
+    assert recipes["quantities"]("cancelled")["eggs"] in (10, 11)
+    cancel(lambda: recipes["retry_after"]("cancelled"))
+    assert recipes["retry_after"]("cancelled", 2) == 0
+    last = recipes["next_number"]()
+    cancel(recipes["next_number"])
+    assert recipes["next_number"]() - last in (1, 2)
+    for check in django_example, functools.partial(check_flags, recipes):
+        cancel(functools.partial(check, "cancelled"))
+        check("next")
 
 
 def in_parallel(*calls: Callable[[], Any]) -> list[Any]:
@@ -121,6 +161,14 @@ def check_flags(_recipes: dict[str, Any], _: str) -> None:
     names["flags"].close()
 
 
+def check_guide(recipes: dict[str, Any], key: str) -> None:
+    """Runs the session and the lock of docs/clients.md."""
+    write_report = mock.Mock()
+    names = recipes | {"token": key, "data": "alice", "write_report": write_report}
+    exec(block("clients.md", "Sessions", "py") + block("clients.md", "Locks", "py"), names)
+    assert (recipes["user_of"](key), write_report.call_count) == (None, 1)
+
+
 def check_lock(recipes: dict[str, Any], name: str) -> None:
     """A thread, a task and dynamoctl compete, and each appends its entry and its exit to one file."""
     with tempfile.TemporaryDirectory() as directory, Path(directory, "journal").open("a", buffering=1) as journal:
@@ -137,9 +185,8 @@ def check_lock(recipes: dict[str, Any], name: str) -> None:
                     await asyncio.wait_for(recipes["exclusively_async"](name, lambda _: asyncio.Future()), delay)
             await recipes["async_locks"].close()
 
-        timeout = [] if HAS_DEFAULT_TIMEOUTS else ["--timeout", "20s"]
         script = f"for _ in enter exit; do echo $DYNAMO_FENCING_TOKEN >>{journal.name}; sleep 0.01; done"
-        command = ["dynamoctl", "lock", name, "--bucket", "locks", *timeout, "--", "sh", "-c", script]
+        command = ["dynamoctl", "lock", name, "--bucket", "locks", "--", "sh", "-c", script]
         in_parallel(
             lambda: recipes["exclusively"](name, work),
             lambda: asyncio.run(contend()),

@@ -10,21 +10,18 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
 import { Client } from "dynamo-kv";
 import { Ring } from "dynamo-kv/testing";
+import type { Express } from "express";
 
 const ring = await Ring.start({ nodes: 3, partitions: 8 });
 process.env.DYNAMO_ENDPOINT = ring.endpoint;
 process.env.SESSION_SECRET = "test";
-
-// The examples use the default timeouts, which a busy machine can exceed. They stay only on request.
-const { DEFAULTS } = await import(new URL("client.js", import.meta.resolve("dynamo-kv")).href);
-if (!process.env.KV_TEST_DEFAULT_TIMEOUTS) Object.assign(DEFAULTS, { timeoutMs: 60_000, attemptTimeoutMs: 1000 });
 
 const example = (name: string) => import(`./${name}.js`);
 const parallel = <T,>(count: number, run: (index: number) => Promise<T>) =>
   Promise.all(Array.from({ length: count }, (_, index) => run(index)));
 
 await example("shop");
-await example("cache");
+const { cache } = await example("cache");
 const { addItem, setQuantity, itemsOf } = await example("cart");
 const { login, logout, save, userOf } = await example("sessions");
 const { retryAfterMs } = await example("limiter");
@@ -39,15 +36,55 @@ await assert.rejects(watching, { name: "AbortError" });
 assert.deepEqual(states, [false, true]);
 
 const locks = new Client({ bucket: "locks" });
-const server: Server = (await example("app")).app.listen(0, "127.0.0.1");
+const app: Express = (await example("app")).app;
+app.get("/user", (request, response) => {
+  const session = request.session as { user?: unknown };
+  session.user = request.query.name ?? session.user;
+  response.send(session.user ?? "");
+});
+app.get("/logout", (request, response, next) =>
+  request.session.destroy((error) => (error ? next(error) : response.end())),
+);
+const server: Server = app.listen(0, "127.0.0.1");
 await once(server, "listening");
-assert.equal((await fetch(`http://127.0.0.1:${(server.address() as AddressInfo).port}/ready`)).status, 200);
-server.close().closeAllConnections();
+
+async function checkExpress(user: string): Promise<void> {
+  let cookie = "";
+  const visit = async (path: string, signal: AbortSignal | null = null) => {
+    const url = `http://127.0.0.1:${(server.address() as AddressInfo).port}${path}`;
+    const response = await fetch(url, { headers: { cookie }, signal });
+    cookie ||= response.headers.get("set-cookie")?.split(";")[0] ?? "";
+    const text = await response.text();
+    assert.equal(response.status, 200, text);
+    return text;
+  };
+  await visit("/ready");
+  await visit("/user?name=anonymous");
+  await visit(`/user?name=${user}`);
+  assert.equal(await visit("/user"), user);
+  await cancel((signal) => visit("/user?name=cancelled", signal));
+  await visit("/logout");
+  assert.equal(await visit("/user"), "");
+}
+
+/** Runs a call three times, and aborts it early. Calls that finish in time succeed. */
+async function cancel(call: (signal: AbortSignal) => Promise<unknown>): Promise<void> {
+  for (const ms of [0, 1, 5])
+    await call(AbortSignal.timeout(ms)).catch((error) => assert.equal(error.name, "TimeoutError"));
+}
+
+async function checkCache(key: string): Promise<void> {
+  assert.equal(await cache.set(key, { cents: 119 }, 600_000), true);
+  assert.deepEqual(await cache.get(key), { cents: 119 });
+  assert.equal(await cache.delete(key), true);
+  assert.equal(await cache.get(key), undefined);
+}
 
 async function checkSessions(user: string): Promise<void> {
   const token = await login(user);
   assert.deepEqual(await parallel(2, () => save(token, "saved")), [true, true]);
   assert.deepEqual(await parallel(4, () => userOf(token)), Array(4).fill("saved"));
+  await cancel((signal) => save(token, user, signal));
   await Promise.all([userOf(token), save(token, user), logout(token), save(token, user)]);
   assert.equal(await save(token, user), false);
   for (const ended of [token, "", "x".repeat(5000)]) assert.equal(await userOf(ended), undefined);
@@ -58,11 +95,16 @@ async function checkCart(user: string): Promise<void> {
   await parallel(2, () => setQuantity(user, "eggs", 3));
   await addItem(user, "eggs", 2);
   assert.deepEqual(Object.fromEntries(await itemsOf(user)), { eggs: 5, tea: 4 });
+  await cancel((signal) => addItem(user, "jam", 1, signal));
+  await addItem(user, "jam", 10);
+  assert([10, 11, 12, 13].includes((await itemsOf(user)).get("jam")));
 }
 
 async function checkLimiter(user: string): Promise<void> {
   const request = (): Promise<number> => retryAfterMs(user, 3, 3_600_000);
   assert.deepEqual(await parallel(3, request), [0, 0, 0]);
+  await cancel((signal) => retryAfterMs(`${user}-cancelled`, 4, 60_000, signal));
+  assert.equal(await retryAfterMs(`${user}-cancelled`, 4), 0);
   // The coordinator may lag behind the other replicas.
   for (let count = 0, ms = 0; !(ms > 3_000_000 && ms < 3_600_000); ms = await request()) assert(count++ < 1000);
 }
@@ -88,6 +130,8 @@ async function checkLock(name: string): Promise<void> {
 
 async function checkInvoices(shop: string): Promise<void> {
   assert.deepEqual((await parallel(3, () => nextNumber(shop))).sort(), [1, 2, 3]);
+  await cancel((signal) => nextNumber(shop, signal));
+  assert([4, 5, 6, 7].includes(await nextNumber(shop)));
 }
 
 let isSaleOn: boolean | undefined;
@@ -106,7 +150,16 @@ let rounds = 0;
 let isDone = false;
 
 async function repeatChecks(): Promise<void> {
-  const checks = [checkSessions, checkCart, checkLimiter, checkLock, checkInvoices, checkFlag];
+  const checks = [
+    checkSessions,
+    checkCart,
+    checkLimiter,
+    checkLock,
+    checkInvoices,
+    checkFlag,
+    checkExpress,
+    checkCache,
+  ];
   for (; !isDone; rounds++) await Promise.all(checks.map((check) => check(`round-${rounds}`)));
 }
 
@@ -132,4 +185,5 @@ isDone = true;
 await load;
 stopSale.abort();
 await assert.rejects(following, { name: "AbortError" });
+server.close().closeAllConnections();
 await ring.stop();

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -17,12 +18,7 @@ var ctx = context.Background()
 
 func openBucket(t *testing.T, bucket string, conflicts kv.Conflicts) *kv.Client {
 	t.Helper()
-	options := []kv.Option{kv.Bucket(bucket), kv.Timeout(2*time.Minute, 2*time.Second)}
-	// A busy machine can exceed the default timeouts.
-	if os.Getenv("KV_TEST_DEFAULT_TIMEOUTS") != "" {
-		options = options[:1]
-	}
-	c, err := kv.Open(options...)
+	c, err := kv.Open(kv.Bucket(bucket))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -44,6 +40,18 @@ func repeat(t *testing.T, round func(key string)) {
 		round(fmt.Sprint("key-", time.Now().UnixNano()))
 		fmt.Println("round")
 		time.Sleep(20 * time.Millisecond) // Limits the load.
+	}
+}
+
+// cancelEarly makes a request three times, with contexts that end before or during it.
+func cancelEarly(t *testing.T, request func(ctx context.Context) error) {
+	t.Helper()
+	for _, delay := range []time.Duration{0, time.Millisecond, 5 * time.Millisecond} {
+		impatient, cancel := context.WithCancel(ctx)
+		time.AfterFunc(delay, cancel)
+		if err := request(impatient); err != nil && !errors.Is(err, context.Canceled) {
+			t.Errorf("a canceled request returned %v", err)
+		}
 	}
 }
 

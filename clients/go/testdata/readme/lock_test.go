@@ -23,7 +23,7 @@ func TestParallelWorkersHoldTheLockOneAtATime(t *testing.T) {
 					return fmt.Errorf("the holder with the token %d overlaps another", token)
 				}
 				if i == 0 {
-					rival := exec.Command("dynamoctl", "lock", name, "-b", "locks", "--timeout", "1m", "--wait", "0s", "--", "true")
+					rival := exec.Command("dynamoctl", "lock", name, "-b", "locks", "--wait", "0s", "--", "true")
 					if output, _ := rival.CombinedOutput(); rival.ProcessState.ExitCode() != 4 {
 						return fmt.Errorf("dynamoctl was not excluded: %v: %s", rival.ProcessState, output)
 					}

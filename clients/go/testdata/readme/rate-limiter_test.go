@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"fmt"
 	"testing"
 	"time"
@@ -20,6 +21,13 @@ func TestParallelRequestsAreCountedAndLimited(t *testing.T) {
 		})
 		if count, err := limits.Counter(user).Get(ctx); err != nil || count != limit {
 			t.Fatalf("got %d, %v; want %d requests", count, err, limit)
+		}
+		cancelEarly(t, func(ctx context.Context) error {
+			_, err := retryAfter(ctx, limits, user+"-canceled", limit)
+			return err
+		})
+		if pause, err := retryAfter(ctx, limits, user+"-canceled", limit); pause != 0 || err != nil {
+			t.Fatalf("got %v, %v after three canceled requests", pause, err)
 		}
 		// Even if replication lags, a coordinator sees its own increments, and its window shrinks.
 		for range 1000 {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"fmt"
 	"strings"
 	"testing"
@@ -33,6 +34,10 @@ func TestParallelRequestsFindTheUserUntilLogout(t *testing.T) {
 			}
 		}
 		inParallel(t, 6, expectUser("alice"))
+		cancelEarly(t, func(ctx context.Context) error {
+			_, err := save(ctx, sessions, id, "alice")
+			return err
+		})
 		inParallel(t, 6, func(i int) error {
 			if i == 3 {
 				return logOut(ctx, sessions, id)

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"fmt"
 	"maps"
 	"testing"
@@ -17,6 +18,10 @@ func TestParallelChangesGiveTheRightQuantity(t *testing.T) {
 		cart, err := quantities(ctx, baskets, user)
 		if want := map[string]int64{"item0": 4, "item1": 6}; err != nil || !maps.Equal(cart, want) {
 			t.Fatalf("got %v, %v; want %v", cart, err, want)
+		}
+		cancelEarly(t, func(ctx context.Context) error { return addToCart(ctx, baskets, user, "item1", 1) })
+		if cart, err := quantities(ctx, baskets, user); err != nil || cart["item1"] < 6 || cart["item1"] > 9 {
+			t.Fatalf("got %v, %v after three canceled additions", cart, err)
 		}
 	})
 }

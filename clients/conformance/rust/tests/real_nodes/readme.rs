@@ -1,6 +1,9 @@
 //! Runs the programs of `clients/rust/README.md`, which `build.rs` extracts.
 
-use std::cell::{Cell, RefCell};
+use std::{
+    cell::{Cell, RefCell},
+    time::Duration,
+};
 
 use dynamo_client::{Client, Conflict, Error};
 use dynamo_test_support::until;
@@ -17,6 +20,15 @@ thread_local! {
 /// Returns the address that replaces the one in the README.
 pub(crate) fn endpoint() -> String {
     ENDPOINT.with_borrow(Clone::clone)
+}
+
+/// Makes a request three times, and drops it early. A request that finishes in time must succeed.
+async fn cancel_early<T>(request: impl AsyncFn() -> Result<T, Error>) {
+    for micros in [0, 1000, 5000] {
+        if let Ok(result) = tokio::time::timeout(Duration::from_micros(micros), request()).await {
+            result.unwrap();
+        }
+    }
 }
 
 mod quick_start {
@@ -41,6 +53,7 @@ mod session_store {
         for user in requests().await {
             assert_eq!(user.unwrap().as_deref(), Some("bob"));
         }
+        super::cancel_early(async || save(sessions, id, "eve").await).await;
         let (users, saved, logout) =
             tokio::join!(requests(), save(sessions, id, "eve"), log_out(sessions, id));
         saved.and(logout).unwrap();
@@ -67,6 +80,8 @@ mod shopping_cart {
         }
         add(carts, user, "eggs", 1).await.unwrap();
         assert_eq!(quantities(carts, user).await.unwrap()["eggs"], 4);
+        super::cancel_early(async || add(carts, user, "eggs", 1).await).await;
+        assert!((4..=7).contains(&quantities(carts, user).await.unwrap()["eggs"]));
     }
 }
 
@@ -81,6 +96,8 @@ mod rate_limiter {
         }
         assert_eq!(limits.counter(user).get().await.unwrap(), 4);
         assert!(crate::expiry(limits, user).await.is_some());
+        super::cancel_early(async || retry_after(limits, user).await).await;
+        assert!((4..=7).contains(&limits.counter(user).get().await.unwrap()));
         let rest = limits.counter(user).initial_ttl(Duration::from_hours(1));
         rest.add(REQUESTS_PER_HOUR).await.unwrap();
         // The coordinator may lag behind the other replicas.
@@ -110,9 +127,7 @@ mod lock {
         }
         // With this TTL, only a release can free the lock in time.
         let patient = || locks.lock_with(name, Duration::from_hours(1), std::future::pending());
-        for micros in [0, 1000, 5000] {
-            let _ = tokio::time::timeout(Duration::from_micros(micros), patient()).await;
-        }
+        super::cancel_early(patient).await;
         let lock = dynamo_test_support::within_deadline("cancelled calls release the lock", patient());
         lock.await.unwrap().release().await.unwrap();
     }
@@ -122,6 +137,17 @@ mod watch {
     include!(concat!(env!("OUT_DIR"), "/watch.rs"));
 
     pub(super) const MAIN: super::Main = main;
+
+    /// Keeps `latest` at the last value that the example's watch has delivered.
+    pub(super) async fn record(flags: &Client, latest: &std::cell::RefCell<Vec<u8>>) -> Result<(), Error> {
+        let apply = |change| {
+            if let Change::Key { found, .. } = change {
+                latest.replace(found.single().unwrap().to_vec());
+            }
+            ControlFlow::Continue(())
+        };
+        follow(flags, apply).await
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -159,20 +185,18 @@ async fn every_example_runs() {
     cluster.stop().await;
 }
 
-/// With `KV_TEST_DEFAULT_TIMEOUTS` set, the client has the default timeouts, which a busy machine can exceed.
 #[tokio::test(flavor = "multi_thread")]
 async fn recipes_survive_a_rolling_restart_and_a_killed_and_a_frozen_node() {
     let mut cluster = Cluster::start().await;
     let sessions = cluster.bucket("sessions", Conflict::LastWriteWins).await;
     let carts = cluster.bucket("baskets", Conflict::Map).await;
     let limits = cluster.bucket("limits", Conflict::Counter).await;
-    let mut builder = Client::builder().endpoints(cluster.ring.endpoints());
-    if std::env::var_os("KV_TEST_DEFAULT_TIMEOUTS").is_none() {
-        builder = builder.deadline(dynamo_test_support::deadline());
-        builder = builder.attempt_timeout(std::time::Duration::from_secs(2));
-    }
+    let flags = cluster.bucket("flags", Conflict::LastWriteWins).await;
+    let builder = Client::builder().endpoints(cluster.ring.endpoints());
     let client = builder.connect().await.unwrap();
-    let [sessions, carts, limits] = [sessions, carts, limits].map(|one| client.with_bucket(one.bucket()));
+    let [sessions, carts, limits, flags] =
+        [sessions, carts, limits, flags].map(|one| client.with_bucket(one.bucket()));
+    let theme = RefCell::new(Vec::new());
     let (rounds, is_done) = (Cell::new(0), Cell::new(false));
     let load = async {
         while !is_done.get() {
@@ -183,6 +207,11 @@ async fn recipes_survive_a_rolling_restart_and_a_killed_and_a_frozen_node() {
                 Box::pin(rate_limiter::check_parallel_requests(&limits, &key)),
                 Box::pin(lock::check_parallel_requests(&client, &key)),
             );
+            flags.put_many([("ui:theme", key.clone())], None).await.unwrap();
+            until("the watch delivers the change", async || {
+                *theme.borrow() == key.as_bytes()
+            })
+            .await;
             rounds.set(rounds.get() + 1);
         }
     };
@@ -208,6 +237,9 @@ async fn recipes_survive_a_rolling_restart_and_a_killed_and_a_frozen_node() {
         full_round().await;
         is_done.set(true);
     };
-    tokio::join!(Box::pin(load), Box::pin(faults));
+    tokio::select! {
+        _ = futures::future::join(Box::pin(load), Box::pin(faults)) => {}
+        result = watch::record(&flags, &theme) => panic!("the watch has ended: {result:?}"),
+    }
     cluster.stop().await;
 }

@@ -3,11 +3,11 @@ package rs.dynamo.kv;
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertInstanceOf;
 import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 import static org.junit.jupiter.api.Assertions.fail;
-import static rs.dynamo.kv.Eventually.TIMEOUT;
 import static rs.dynamo.kv.Eventually.until;
 
 import java.io.ByteArrayOutputStream;
@@ -22,8 +22,11 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.FutureTask;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.locks.LockSupport;
 import java.util.function.Consumer;
 import java.util.function.IntFunction;
 import java.util.stream.IntStream;
@@ -64,21 +67,22 @@ class ReadmeTest {
         });
     }
 
-    /** The client has the default timeouts only with KV_TEST_DEFAULT_TIMEOUTS, because a busy machine can exceed them. */
     @Test
     void recipesSurviveFaults(Client client, LocalRing ring) {
         var setup = Eventually.withLongTimeouts(client);
         String prefix = client.bucket.name();
-        Map.of("-sessions", Policy.LWW, "-baskets", Policy.MAP, "-limits", Policy.COUNTER)
+        Map.of("-sessions", Policy.LWW, "-baskets", Policy.MAP, "-limits", Policy.COUNTER, "-flags", Policy.LWW)
                 .forEach((suffix, policy) -> setup.withBucket(prefix + suffix)
-                        .ensureBucket(policy, policy == Policy.LWW ? Duration.ofMinutes(30) : null));
-        var kv = System.getenv("KV_TEST_DEFAULT_TIMEOUTS") == null
-                ? client.withTimeouts(TIMEOUT.multipliedBy(4), Duration.ofSeconds(2))
-                : client.withTimeouts(Duration.ofSeconds(2), Duration.ofMillis(500));
+                        .ensureBucket(policy, suffix.equals("-sessions") ? Duration.ofMinutes(30) : null));
+        var kv = client.withTimeouts(Duration.ofSeconds(2), Duration.ofMillis(500));
         Object sessions = examples.get("Sessions").newInstance(kv.withBucket(prefix + "-sessions"));
         Object carts = examples.get("Carts").newInstance(kv.withBucket(prefix + "-baskets"));
         Object limiter = examples.get("RateLimiter")
                 .newInstance(kv.withBucket(prefix + "-limits"), REQUESTS, Duration.ofHours(1));
+        var flags = kv.withBucket(prefix + "-flags");
+        var isOpen = new AtomicBoolean();
+        var following = (CompletableFuture<?>)
+                examples.get("FeatureFlag").call(null, "follow", flags, (Consumer<Boolean>) isOpen::set);
         var rounds = new AtomicInteger();
         var isDone = new AtomicBoolean();
         Runnable repeat = () -> {
@@ -88,6 +92,9 @@ class ReadmeTest {
                 checkCarts(examples.get("Carts"), carts, key);
                 checkRateLimiter(examples.get("RateLimiter"), limiter, key);
                 checkLock(examples.get("Jobs"), kv, key, ring);
+                boolean shouldOpen = rounds.get() % 2 == 0;
+                flags.put("shop", shouldOpen ? "open" : "closed");
+                until(() -> isOpen.get() == shouldOpen);
             }
         };
         var load = CompletableFuture.runAsync(repeat, Threads.POOL);
@@ -109,6 +116,26 @@ class ReadmeTest {
         } finally {
             isDone.set(true);
             load.join();
+        }
+        assertTrue(following.cancel(false), "the watch has ended early");
+    }
+
+    /** Makes a request three times, and interrupts it early. A request that finishes in time succeeds. */
+    private static void interruptEarly(Runnable request) {
+        for (long micros : new long[] {0, 1000, 5000}) {
+            var call = new FutureTask<Void>(request, null);
+            var thread = new Thread(call);
+            thread.start();
+            LockSupport.parkNanos(micros * 1000);
+            thread.interrupt();
+            try {
+                call.get();
+            } catch (ExecutionException | InterruptedException error) {
+                assertEquals(
+                        "INTERRUPTED",
+                        assertInstanceOf(UnavailableException.class, error.getCause())
+                                .reason());
+            }
         }
     }
 
@@ -135,7 +162,7 @@ class ReadmeTest {
 
     /** Returns the exit code of one try to take the lock. */
     private static int tryWithDynamoctl(LocalRing ring, String bucket, String name) {
-        String command = "dynamoctl lock %s --bucket %s --endpoint %s --timeout 1m --wait 0s -- true";
+        String command = "dynamoctl lock %s --bucket %s --endpoint %s --wait 0s -- true";
         try {
             var rival = new ProcessBuilder(
                     command.formatted(name, bucket, ring.endpoint()).split(" "));
@@ -149,6 +176,7 @@ class ReadmeTest {
         Object token = example.call(sessions, "login", "alice");
         assertEquals(true, example.call(sessions, "save", token, "bob"));
         assertEquals(Collections.nCopies(REQUESTS, "bob"), inParallel(i -> example.call(sessions, "userOf", token)));
+        interruptEarly(() -> example.call(sessions, "save", token, "eve"));
         inParallel(i -> i % 2 == 0
                 ? example.call(sessions, "save", token, "eve")
                 : example.call(sessions, i == 1 ? "logout" : "userOf", token));
@@ -163,12 +191,17 @@ class ReadmeTest {
         inParallel(i -> example.call(carts, "setQuantity", user, "eggs", 3));
         example.call(carts, "add", user, "eggs", 2);
         assertEquals(Map.of("eggs", 5L, "tea", 4L), example.call(carts, "quantities", user));
+        interruptEarly(() -> example.call(carts, "add", user, "tea", 1));
+        var cart = (Map<?, ?>) example.call(carts, "quantities", user);
+        assertTrue(Set.<Object>of(4L, 5L, 6L, 7L).contains(cart.get("tea")), cart.toString());
     }
 
     private static void checkRateLimiter(ReadmeExample example, Object limiter, String user) {
         assertEquals(
                 Collections.nCopies(REQUESTS, Duration.ZERO),
                 inParallel(i -> example.call(limiter, "retryAfter", user)));
+        interruptEarly(() -> example.call(limiter, "retryAfter", user + "-interrupted"));
+        assertEquals(Duration.ZERO, example.call(limiter, "retryAfter", user + "-interrupted"));
         // The coordinator may lag behind the other replicas.
         until(() -> {
             long minutes = ((Duration) example.call(limiter, "retryAfter", user)).toMinutes();
