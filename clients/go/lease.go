@@ -13,7 +13,7 @@ import (
 
 // The upper bound of the pause after a lost race is the write's duration times a factor, which doubles each time.
 const (
-	raceFactorMin, raceFactorMax = 4, 64
+	raceFactorMin, raceFactorMax = 4, 32
 	racePauseMin, racePauseMax   = 8 * time.Millisecond, 2 * time.Second
 )
 

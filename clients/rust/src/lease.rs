@@ -22,7 +22,7 @@ use crate::{
 /// The upper bound of the pause after a lost race is the write's duration times a factor, which doubles each
 /// time.
 const RACE_FACTOR_MIN: u32 = 4;
-const RACE_FACTOR_MAX: u32 = 64;
+const RACE_FACTOR_MAX: u32 = 32;
 const RACE_PAUSE_MIN: Duration = Duration::from_millis(8);
 const RACE_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The pause after a failed renewal.

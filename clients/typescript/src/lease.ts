@@ -10,7 +10,7 @@ import { newOpId } from "./writes.js";
 
 /** The upper bound of the pause after a lost race is the write's duration times a factor, which doubles each time. */
 const RACE_FACTOR_MIN = 4;
-const RACE_FACTOR_MAX = 64;
+const RACE_FACTOR_MAX = 32;
 const RACE_PAUSE_MIN_MS = 8;
 const RACE_PAUSE_MAX_MS = 2000;
 

@@ -23,7 +23,7 @@ E = TypeVar("E", bound=Error)
 
 TTL_MIN_S, TTL_MAX_S = 1, 24 * 3600
 # The upper bound of the pause after a lost race is the write's duration times a factor, which doubles each time.
-RACE_FACTOR_MIN, RACE_FACTOR_MAX = 4, 64
+RACE_FACTOR_MIN, RACE_FACTOR_MAX = 4, 32
 RACE_PAUSE_MIN_S, RACE_PAUSE_MAX_S = 0.008, 2
 # The pause after a failed renewal.
 RENEWAL_PAUSE_S = 0.1

@@ -21,7 +21,7 @@ final class Lease {
     /** The upper bound of the pause after a lost race is the write's duration times a doubling factor. */
     private static final long RACE_FACTOR_MIN = 4;
 
-    private static final long RACE_FACTOR_MAX = 64;
+    private static final long RACE_FACTOR_MAX = 32;
     private static final long RACE_PAUSE_MIN = MILLISECONDS.toNanos(8);
     private static final long RACE_PAUSE_MAX = MILLISECONDS.toNanos(2000);
 
