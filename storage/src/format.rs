@@ -59,6 +59,22 @@ pub fn seal(version: u8, key: &[u8], payload: &[u8]) -> Bytes {
     bytes.freeze()
 }
 
+impl Batch {
+    /// Adds a [sealed](seal) metadata record.
+    pub fn put_sealed(&mut self, version: u8, key: impl Into<Bytes>, payload: &[u8]) {
+        let key = key.into();
+        let value = seal(version, &key, payload);
+        self.put(KeySpace::Meta, key, value);
+    }
+
+    /// Returns a batch with one [sealed](seal) metadata record.
+    pub fn of_sealed(version: u8, key: impl Into<Bytes>, payload: &[u8]) -> Self {
+        let mut batch = Self::new();
+        batch.put_sealed(version, key, payload);
+        batch
+    }
+}
+
 /// Verifies and unwraps a value that was read from `key`. `known` is the newest version that the caller
 /// supports. `operation` describes the read, for the error message.
 ///

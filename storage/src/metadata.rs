@@ -547,13 +547,11 @@ fn varint(number: u64) -> Vec<u8> {
 }
 
 fn meta_batch(key: &'static [u8], payload: &[u8]) -> Batch {
-    let mut batch = Batch::new();
-    put(&mut batch, key, payload);
-    batch
+    Batch::of_sealed(RECORD_FORMAT, key, payload)
 }
 
 fn put(batch: &mut Batch, key: &'static [u8], payload: &[u8]) {
-    batch.put(KeySpace::Meta, key, format::seal(RECORD_FORMAT, key, payload));
+    batch.put_sealed(RECORD_FORMAT, key, payload);
 }
 
 /// The records that the listing index covers.

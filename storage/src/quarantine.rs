@@ -229,9 +229,12 @@ fn read_carried_records(path: &Path, options: RocksOptions) -> Result<CarriedRec
 }
 
 /// Collects the metadata, such as the node's identity, that is copied from a replaced store to the new, empty
-/// store. `get` reads a metadata record of the old store.
+/// store. `get` reads a metadata record of the old store. A node whose ID another node has taken keeps none.
 fn collect_carried_records(get: impl Fn(&[u8]) -> Option<bytes::Bytes>) -> CarriedRecords {
     let mut carried = CarriedRecords::default();
+    if get(meta::REPLACED).is_some() {
+        return carried;
+    }
     for group in [
         &[("identity", meta::IDENTITY)][..],
         &[("incarnation", meta::INCARNATION), ("starts", meta::STARTS)],

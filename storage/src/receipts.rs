@@ -242,9 +242,7 @@ impl ReceiptLog {
             self.next_number += 1;
             self.next_number
         });
-        let key = meta::receipts(number);
-        let value = format::seal(SEGMENT_FORMAT, &key, &payload);
-        batch.put(KeySpace::Meta, key, value);
+        batch.put_sealed(SEGMENT_FORMAT, meta::receipts(number), &payload);
         self.segments.push_back(Segment {
             number,
             shard: shard.index,

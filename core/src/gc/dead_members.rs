@@ -25,14 +25,21 @@ pub struct DeadMembers {
 }
 
 impl DeadMembers {
-    /// Starts to wait for the members that `layouts` declares dead, and stops for those that serve again.
-    pub fn on_rings(&mut self, layouts: &Layouts, until_ms: u64) {
-        let serves = |member: &MemberId| {
-            layouts.base().ring().index_of(member).is_some() && layouts.has_complete_data(member)
-        };
-        self.until_ms.retain(|member, _| !serves(member));
+    /// Starts to wait for the members that `layouts` declares dead. `before` is `None` at startup.
+    ///
+    /// Stops waiting for a member that is readmitted before it has left the ring, because it keeps its records.
+    /// An ID that is added again later belongs to another store, so that wait continues.
+    pub fn on_rings(&mut self, before: Option<&Layouts>, layouts: &Layouts, until_ms: u64) {
+        for member in before.into_iter().flat_map(Layouts::dead) {
+            if layouts.base().ring().index_of(member).is_some() && layouts.has_complete_data(member) {
+                self.until_ms.remove(member);
+            }
+        }
         for member in layouts.dead() {
-            self.until_ms.entry(member.clone()).or_insert(until_ms);
+            let end_ms = self.until_ms.entry(member.clone()).or_insert(until_ms);
+            if before.is_some_and(|before| !before.dead().contains(member)) {
+                *end_ms = until_ms;
+            }
         }
     }
 

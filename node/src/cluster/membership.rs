@@ -231,18 +231,19 @@ impl Membership {
         Ok(membership)
     }
 
-    /// Returns the known entry of `member` if a sender with `incarnation` may be a second node with that ID.
+    /// Returns the known entry of `member` if a sender with `incarnation` and the base ring `ring_epoch` may be a
+    /// second node with that ID. The flag is true if the sender was removed from the ring.
     pub(crate) fn conflicting_entry(
         &self,
         member: &MemberId,
         incarnation: Incarnation,
-    ) -> Option<MemberEntry> {
-        self.state
-            .lock()
-            .view
-            .as_ref()?
-            .conflicting_entry(member, incarnation)
-            .cloned()
+        ring_epoch: u64,
+    ) -> Option<(MemberEntry, bool)> {
+        let state = self.state.lock();
+        let view = state.view.as_ref()?;
+        let replacing = view.replacing_entry(member, incarnation, ring_epoch);
+        let entry = replacing.or_else(|| view.conflicting_entry(member, incarnation))?;
+        Some((entry.clone(), replacing.is_some()))
     }
 
     /// Returns the address of another node that the sender of `delta` treats as this member, if any.

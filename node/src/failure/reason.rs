@@ -50,7 +50,7 @@ pub(crate) enum Reason {
     ForeignCluster,
     /// FAILED_PRECONDITION: the message is addressed to another member.
     WrongRecipient,
-    /// FAILED_PRECONDITION: the sender of a data request is not a member of the ring.
+    /// FAILED_PRECONDITION: the node that sent a request is not a member of the ring.
     NotAMember,
     /// FAILED_PRECONDITION: two nodes use the same member ID, and the request involves the node that runs on
     /// a copy of the other node's data.

@@ -9,6 +9,7 @@ use std::{sync::Arc, time::Duration};
 use dynamo_clock as clock;
 use dynamo_core::{
     membership::{Delta, ProbeResult, RelocationCheck, RelocationVerdict, copy_check::HOME_DELAY_MS},
+    mutant,
     types::{ClusterId, Incarnation, MemberId},
 };
 use dynamo_proto::peer::Header;
@@ -278,7 +279,7 @@ pub(crate) async fn follow_new_cluster(replica: &LocalReplica, header: Option<&H
 /// known address. Must be called before the sender's message is processed.
 ///
 /// # Errors
-/// FAILED_PRECONDITION if the sender is a copy; UNAVAILABLE if the probe of the known address timed out.
+/// FAILED_PRECONDITION if the sender is a copy or was replaced; UNAVAILABLE if the probe of the known address timed out.
 pub(crate) async fn reject_if_copy(replica: &LocalReplica, header: &Header) -> Result<(), Failure> {
     let (Ok(member), Some(incarnation)) = (MemberId::new(&header.member_id), header.incarnation) else {
         return Ok(());
@@ -288,9 +289,10 @@ pub(crate) async fn reject_if_copy(replica: &LocalReplica, header: &Header) -> R
         id: incarnation.id,
     };
     let membership = &replica.cluster.membership;
-    let Some((cluster_id, entry)) = membership
-        .cluster_id()
-        .zip(membership.conflicting_entry(&member, incarnation))
+    let Some((cluster_id, (entry, was_removed))) =
+        membership
+            .cluster_id()
+            .zip(membership.conflicting_entry(&member, incarnation, header.ring_epoch))
     else {
         return Ok(());
     };
@@ -307,6 +309,12 @@ pub(crate) async fn reject_if_copy(replica: &LocalReplica, header: &Header) -> R
                  {address}, where a probe timed out"
             );
             Err(not_ready(&message))
+        }
+        ProbeResult::SameMemberId(other) if other != incarnation && was_removed => {
+            mutant!("ReplacedMemberDiscardsWrites", return Ok(()));
+            let message =
+                format!("{member} was removed from the ring, and the node at {address} has its ID now");
+            Err(Failure::new(Reason::NotAMember, message))
         }
         ProbeResult::SameMemberId(other) if other != incarnation => {
             if replica.trust.id_conflicts.record_rejection(incarnation) {

@@ -167,8 +167,10 @@ pub(crate) async fn exchange(
             Some(response)
         }
         Err(status) => {
-            if reason_of(&status) == Some(Reason::DuplicateMemberId) {
-                replica.trust.on_id_conflict(status.message());
+            match reason_of(&status) {
+                Some(Reason::DuplicateMemberId) => replica.trust.on_id_conflict(status.message()),
+                Some(Reason::NotAMember) => replica.on_replaced().await,
+                _ => {}
             }
             tracing::debug!(?target, error = status.message(), "gossip failed");
             None

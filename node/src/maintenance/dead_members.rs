@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   returned member ──pages of hints and records──▶ any member that awaits it ──▶ all primaries
-//!                   ──end of the wait─────────────▶ all members
+//!                   ──end of the wait─────────────▶ any member that awaits it ──▶ all members
 //! ```
 //!
 //! The returned member then erases its store. If no member awaits it, it quarantines its store instead.
@@ -15,8 +15,8 @@ use dynamo_proto::{
     admin::{ForgetResponse, UnreachedMember},
     peer::{HandOffRequest, HandOffResponse, StoredState},
 };
-use dynamo_storage::{DataKey, ScanLimit};
-use futures::future::join_all;
+use dynamo_storage::{DataKey, ScanLimit, StoreError};
+use futures::{StreamExt as _, future::join_all, stream};
 
 use super::{Maintenance, RETRY_PAUSE, Task, hints::write_durably};
 use crate::{
@@ -30,6 +30,9 @@ const PAGE: ScanLimit = ScanLimit {
     entries: 128,
     bytes: 1 << 20,
 };
+
+/// The number of hash ranges that are sent concurrently.
+const CONCURRENT_RANGES: usize = 8;
 
 /// Waits until this node learns that it was removed without a handoff, hands off its data, and requests a
 /// restart.
@@ -54,7 +57,8 @@ async fn hand_off(replica: &LocalReplica) -> anyhow::Result<()> {
     while cluster.rings.oldest_operation_ring().is_some() {
         tokio::time::sleep(RETRY_PAUSE).await;
     }
-    replica.persist_handoff().await?;
+    let first = replica.dead.sent_ranges();
+    replica.persist_handoff(first).await?;
     let mut sender = HandoffSender {
         cluster,
         me,
@@ -65,41 +69,41 @@ async fn hand_off(replica: &LocalReplica) -> anyhow::Result<()> {
         let mut after = None;
         loop {
             let page = records.hints.scan(&owner, after.as_ref(), PAGE).await?;
-            sender
-                .send(
-                    page.entries
-                        .into_iter()
-                        .map(|hint| (hint.key, hint.state))
-                        .collect(),
-                )
-                .await?;
+            let hints = page.entries.into_iter().map(|hint| (hint.key, hint.state));
+            sender.send(hints.collect()).await?;
             after = page.next;
             if after.is_none() {
                 break;
             }
         }
     }
-    let mut after = None;
-    loop {
-        let page = records
-            .page(&(0..=u64::MAX), after.as_ref(), PAGE.entries)
-            .await?;
-        after = page.entries.last().map(|(key, _)| key.clone()).or(after);
-        sender.send(page.entries).await?;
-        if page.done {
-            break;
+    let mut ranges = stream::iter(first..=u8::MAX)
+        .map(|range| sender.clone().send_range(replica, range))
+        .buffered(CONCURRENT_RANGES);
+    let (mut sent_ranges, mut read_error) = (first, None);
+    while let Some(result) = ranges.next().await {
+        read_error = read_error.or(result?.err());
+        if read_error.is_none() {
+            sent_ranges = sent_ranges.saturating_add(1);
+            replica.persist_handoff(sent_ranges).await?;
         }
     }
-    for member in release(cluster, &sender.me).await.unreached {
-        tracing::warn!(
-            member.member_id,
-            member.error,
-            "a member still waits for this one; run `dynamoctl forget`"
-        );
+    drop(ranges);
+    if let Some(error) = read_error {
+        // The wait continues, and the quarantined store can be salvaged.
+        return Err(error.into());
     }
+    let end = HandOffRequest {
+        member_id: sender.me.to_string(),
+        is_final: true,
+        ..HandOffRequest::default()
+    };
+    // A refusal means that the wait has ended, possibly by an earlier attempt whose response was lost.
+    let _ = sender.send_request(&end).await;
     Ok(())
 }
 
+#[derive(Clone)]
 struct HandoffSender<'a> {
     cluster: &'a Cluster,
     me: MemberId,
@@ -108,6 +112,29 @@ struct HandoffSender<'a> {
 }
 
 impl HandoffSender<'_> {
+    /// Sends the records whose key hashes start with the byte `range`. The inner error is a failed read.
+    async fn send_range(
+        mut self,
+        replica: &LocalReplica,
+        range: u8,
+    ) -> anyhow::Result<Result<(), StoreError>> {
+        let first = u64::from(range) << 56;
+        let (hashes, mut after) = (first..=first | u64::MAX >> 8, None);
+        loop {
+            let page = match replica.records.page(&hashes, after.as_ref(), PAGE.entries).await {
+                Ok(page) => page,
+                Err(error) => return Ok(Err(error)),
+            };
+            if let Some((last, _)) = page.entries.last() {
+                after = Some(last.clone());
+                self.send(page.entries).await?;
+            }
+            if page.done {
+                return Ok(Ok(()));
+            }
+        }
+    }
+
     /// Sends records to a member that awaits this one, and retries until their primaries have them.
     ///
     /// # Errors
@@ -136,7 +163,12 @@ impl HandoffSender<'_> {
     async fn send_request(&mut self, request: &HandOffRequest) -> anyhow::Result<()> {
         loop {
             let mut members = Vec::from_iter(self.cluster.other_members());
-            members.sort_by_key(|member| Some(member) != self.receiver.as_ref());
+            members.sort_by_key(|member| {
+                (
+                    !self.cluster.peers.is_reachable(member),
+                    Some(member) != self.receiver.as_ref(),
+                )
+            });
             let mut refusals = 0;
             for member in &members {
                 match call(self.cluster, member, request.clone()).await {
@@ -217,6 +249,7 @@ pub(crate) async fn accept(
     request: HandOffRequest,
 ) -> Result<HandOffResponse, Failure> {
     let replica = &maintenance.replica;
+    let is_from_dead = (request.header.as_ref()).is_some_and(|header| header.member_id == request.member_id);
     let dead = MemberId::new(request.member_id).map_err(|error| Failure::invalid(error.to_string()))?;
     let bytes: usize = request.states.iter().map(|record| record.state.len()).sum();
     if bytes > 0 {
@@ -241,7 +274,7 @@ pub(crate) async fn accept(
         let layouts = rings.layouts();
         let slots = layouts.slots(key.hash(), layouts.base().ring().factor());
         let mut targets: Vec<_> = slots.into_iter().flat_map(|slot| slot.members).collect();
-        targets.retain(|member| *member != dead && !layouts.dead().contains(member));
+        targets.retain(|member| !layouts.dead().contains(member));
         let is_stored = write_durably(maintenance, rings, Task::Hints, &targets, &key, &state).await;
         is_stored
             .then_some(())
@@ -255,6 +288,20 @@ pub(crate) async fn accept(
     results.into_iter().collect::<Result<(), _>>()?;
     if request.is_final {
         replica.release_dead_member(&dead);
+    }
+    // The dead member may not know the current members.
+    if request.is_final && is_from_dead {
+        let replica = Arc::clone(replica);
+        tokio::spawn(async move {
+            for member in release(&replica.cluster, &dead).await.unreached {
+                tracing::warn!(
+                    member.member_id,
+                    member.error,
+                    %dead,
+                    "a member still waits for a dead member that has handed off its records; run `dynamoctl forget`"
+                );
+            }
+        });
     }
     Ok(HandOffResponse { was_awaited: true })
 }

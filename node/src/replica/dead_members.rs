@@ -1,6 +1,6 @@
 //! Shares and persists the [wait for dead members](DeadMembers), and whether this node is such a member.
 
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering::SeqCst};
 
 use dynamo_core::{gc::DeadMembers, transition::Layouts, types::MemberId};
 use dynamo_storage::{Batch, KeySpace, Store, format, keys::meta, writer::WriteError};
@@ -18,6 +18,8 @@ pub(crate) struct DeadMemberState {
     /// True once this node has learned of its removal. It then takes part in no ring until it has an empty
     /// store.
     is_handing_off: AtomicBool,
+    /// The number of hash ranges, of 256, that the handoff has finished.
+    sent_ranges: AtomicU8,
     removed: Notify,
 }
 
@@ -25,20 +27,31 @@ impl DeadMemberState {
     /// Loads the state. An unreadable list counts as empty, so that the node accepts no dead member's
     /// records.
     pub(super) fn load(store: &dyn Store) -> Self {
-        let read = |key| store.get(KeySpace::Meta, key).ok().flatten();
-        let decode = |value| {
-            let checked = format::open(RECORD_FORMAT, meta::DEAD_MEMBERS, &value, String::new).ok()?;
-            DeadMembers::decode(checked.payload).ok()
+        let read = |key| {
+            let value = store.get(KeySpace::Meta, key).ok()??;
+            Some(
+                format::open(RECORD_FORMAT, key, &value, String::new)
+                    .ok()?
+                    .payload,
+            )
         };
+        let members = read(meta::DEAD_MEMBERS).and_then(|payload| DeadMembers::decode(payload).ok());
+        let handoff = read(meta::HANDING_OFF);
         Self {
-            members: Mutex::new(read(meta::DEAD_MEMBERS).and_then(decode).unwrap_or_default()),
-            is_handing_off: AtomicBool::new(read(meta::HANDING_OFF).is_some()),
+            members: Mutex::new(members.unwrap_or_default()),
+            is_handing_off: AtomicBool::new(handoff.is_some()),
+            sent_ranges: AtomicU8::new(handoff.and_then(|payload| payload.first().copied()).unwrap_or(0)),
             removed: Notify::new(),
         }
     }
 
     pub(crate) fn is_handing_off(&self) -> bool {
         self.is_handing_off.load(SeqCst)
+    }
+
+    /// Returns the first byte of the lowest key hash that has not been handed off.
+    pub(crate) fn sent_ranges(&self) -> u8 {
+        self.sent_ranges.load(SeqCst)
     }
 
     pub(super) fn start_handoff(&self) {
@@ -80,24 +93,27 @@ impl LocalReplica {
         self.change_dead_members(|members, now_ms| members.release(member, now_ms));
     }
 
-    /// Persists that this node hands off its records. Also waits for all earlier writes.
+    /// Persists that this node hands off its records, and the [progress](DeadMemberState::sent_ranges). Also
+    /// waits for all earlier writes.
     ///
     /// # Errors
     /// If the store fails.
-    pub(crate) async fn persist_handoff(&self) -> Result<(), WriteError> {
-        let mut batch = Batch::new();
-        batch.put(
-            KeySpace::Meta,
-            meta::HANDING_OFF,
-            format::seal(RECORD_FORMAT, meta::HANDING_OFF, &[]),
-        );
+    pub(crate) async fn persist_handoff(&self, sent_ranges: u8) -> Result<(), WriteError> {
+        self.dead.sent_ranges.store(sent_ranges, SeqCst);
+        let batch = Batch::of_sealed(RECORD_FORMAT, meta::HANDING_OFF, &[sent_ranges]);
         self.records.writer.write_meta(batch, true).await?;
         self.records.writer.inspect(|_| ()).await
     }
 
-    pub(super) fn await_dead_members(&self, layouts: &Layouts) {
+    /// Persists that the next empty store must not inherit this member's identity.
+    pub(super) async fn persist_replacement(&self) -> Result<(), WriteError> {
+        let batch = Batch::of_sealed(RECORD_FORMAT, meta::REPLACED, &[]);
+        self.records.writer.write_meta(batch, true).await.map(drop)
+    }
+
+    pub(super) fn await_dead_members(&self, before: Option<&Layouts>, layouts: &Layouts) {
         let wait_ms = self.config.background.dead_member_wait_ms;
-        self.change_dead_members(|members, now_ms| members.on_rings(layouts, now_ms + wait_ms));
+        self.change_dead_members(|members, now_ms| members.on_rings(before, layouts, now_ms + wait_ms));
     }
 
     /// Ends the waits that are over, and tracks the duration of this node's isolation.
@@ -134,12 +150,7 @@ impl LocalReplica {
         if changed == *members {
             return;
         }
-        let mut batch = Batch::new();
-        batch.put(
-            KeySpace::Meta,
-            meta::DEAD_MEMBERS,
-            format::seal(RECORD_FORMAT, meta::DEAD_MEMBERS, &changed.encode()),
-        );
+        let batch = Batch::of_sealed(RECORD_FORMAT, meta::DEAD_MEMBERS, &changed.encode());
         // Submitted under the lock, so that an older list never overwrites a newer one.
         if let Err(error) = self.records.writer.submit_meta(batch, true) {
             tracing::warn!(%error, "failed to persist the list of dead members");

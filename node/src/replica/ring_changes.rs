@@ -64,17 +64,9 @@ impl LocalReplica {
             .rings
             .has_caught_up_with_early_writes(transition.newest());
         if was_removed && (previous.is_some() || has_early_writes || (is_startup && self.records.has_any())) {
-            self.cluster.rings.set_active(None);
             let handed_over = previous.is_some_and(|previous| self.has_handed_over(&previous));
             mutant!("LeaverKeepsItsStore", let handed_over = false);
-            // A rolled-back store may have values whose tombstones were collected before its member was
-            // declared dead.
-            if handed_over || self.trust.read(|trust| trust.recovery().is_some()) {
-                self.leave(handed_over);
-            } else {
-                self.dead.start_handoff();
-            }
-            return;
+            return self.on_removed(handed_over);
         }
         if !layouts.lists(&me) {
             return;
@@ -93,7 +85,7 @@ impl LocalReplica {
                 self.cluster.rings.schedule_unowned(previous, &layouts);
             }
         }
-        self.await_dead_members(&layouts);
+        self.await_dead_members(previous.as_deref().map(ActiveRings::layouts), &layouts);
         self.retain_trees(&layouts, &me);
         self.plan_recovery(&layouts, &me);
         let have_sources_changed =
@@ -110,6 +102,31 @@ impl LocalReplica {
             Arc::clone(&self.cluster.membership.roster),
         )));
         self.cluster.wakeups.trigger_transition();
+    }
+
+    /// Handles a peer's report that this member was removed, and that another node now has its ID. The rings
+    /// cannot show that, because they list the ID again.
+    pub(crate) async fn on_replaced(&self) {
+        if let Err(error) = self.persist_replacement().await {
+            return tracing::warn!(%error, "failed to persist that another node has replaced this member");
+        }
+        let _guard = self.cluster.rings.update_lock();
+        if !self.dead.is_handing_off() {
+            tracing::warn!("this member was removed, and another node has its ID");
+            self.on_removed(false);
+        }
+    }
+
+    /// Stops serving. The caller must hold the rings' update lock.
+    fn on_removed(&self, handed_over: bool) {
+        self.cluster.rings.set_active(None);
+        // A rolled-back store may have values whose tombstones were collected before its member was declared
+        // dead.
+        if handed_over || self.trust.read(|trust| trust.recovery().is_some()) {
+            self.leave(handed_over);
+        } else {
+            self.dead.start_handoff();
+        }
     }
 
     fn on_base_changed(&self, layouts: &Layouts, me: &MemberId, quorum: Quorum) {

@@ -48,8 +48,10 @@ pub(crate) const CHECKPOINT_END: &[u8] = b"checkpoint0";
 /// releases ignore it.
 pub const DEAD_MEMBERS: &[u8] = b"dead-members";
 /// Metadata key of a record that exists once this member has learned of its removal, and hands off its
-/// records.
+/// records. It contains the progress.
 pub const HANDING_OFF: &[u8] = b"handing-off";
+/// Metadata key of a record that exists once this member was removed and another node has taken its ID.
+pub const REPLACED: &[u8] = b"replaced";
 /// Prefix of the metadata keys of [promises](crate::promises).
 pub(crate) const PROMISE: &[u8] = b"promise/";
 

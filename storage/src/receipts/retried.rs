@@ -68,14 +68,8 @@ impl RetriedWrites {
         let dot = Some(write.dot);
         put_entry(&mut payload, &(hash, Receipt { id, dot }));
         let key = meta::retried_write(self.next_sequence % RETRIED_WRITES_MAX);
-        let mut batch = Batch::new();
-        batch.put(
-            KeySpace::Meta,
-            key.clone(),
-            format::seal(RECORD_FORMAT, &key, &payload),
-        );
         self.push((hash.0, id), write);
-        batch
+        Batch::of_sealed(RECORD_FORMAT, key, &payload)
     }
 
     fn push(&mut self, id: KeyedWrite, write: RetriedWrite) {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tracing_subscriber::fmt::format::Writer;
 
 use crate::nemesis::{FaultPlan, plan};
-use crate::{Knobs, Report, host, world};
+use crate::{Knobs, Report, fault_model, host, world};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Job {
@@ -25,7 +25,11 @@ pub struct Job {
 impl Job {
     /// Creates a job whose fault plan is generated from `knobs.seed`.
     pub fn new(knobs: Knobs) -> Self {
-        let plan = plan(&knobs);
+        let plan = if knobs.is_within_fault_model {
+            fault_model::plan(&knobs)
+        } else {
+            plan(&knobs)
+        };
         Self {
             knobs,
             plan,
@@ -65,15 +69,7 @@ impl Job {
     pub fn serve() -> anyhow::Result<()> {
         let job: Self = serde_json::from_reader(std::io::stdin().lock())?;
         if job.trace {
-            let timer: fn(&mut Writer<'_>) -> std::fmt::Result =
-                |line| write!(line, "{:>6} {:<6}", host::now_ms(), host::computer_name());
-            tracing_subscriber::fmt()
-                .with_env_filter("dynamo=debug")
-                .with_timer(timer)
-                .with_target(false)
-                .with_ansi(false)
-                .with_writer(std::io::stderr)
-                .init();
+            enable_tracing();
         }
         dynamo_seeded::seed(job.knobs.seed);
         // A new thread draws fresh hash map keys from the seeded generator, and tokio derives its seeds from
@@ -82,4 +78,18 @@ impl Job {
         let report = thread.join().ok().context("the simulator panicked")?;
         Ok(std::io::stdout().write_all(&serde_json::to_vec(&report)?)?)
     }
+}
+
+/// Logs node, client, disk and fault activity to standard error, with the simulated time and the computer.
+pub fn enable_tracing() {
+    let timer: fn(&mut Writer<'_>) -> std::fmt::Result =
+        |line| write!(line, "{:>6} {:<6}", host::now_ms(), host::computer_name());
+    tracing_subscriber::fmt()
+        .with_env_filter("dynamo=debug")
+        .with_timer(timer)
+        .with_target(false)
+        .with_ansi(false)
+        .with_writer(std::io::stderr)
+        .try_init()
+        .ok();
 }

@@ -26,6 +26,22 @@ impl View {
         is_conflicting_incarnation(known.incarnation, incarnation).then_some(known)
     }
 
+    /// Returns the known entry of `member` if it is of another incarnation, and a ring after `ring_epoch`, the
+    /// sender's base ring, has removed the member. If that incarnation responds, it has replaced the sender.
+    pub fn replacing_entry(
+        &self,
+        member: &MemberId,
+        incarnation: Incarnation,
+        ring_epoch: u64,
+    ) -> Option<&MemberEntry> {
+        let known = self.entries.get(member).filter(|_| *member != self.me)?;
+        let was_removed = || {
+            self.log()
+                .any(|ring| ring.epoch > ring_epoch && ring.members.binary_search(member).is_err())
+        };
+        (known.incarnation.id != incarnation.id && ring_epoch > 0 && was_removed()).then_some(known)
+    }
+
     /// Returns the peer address of a conflicting incarnation of this member in `delta`, if it differs from
     /// this node's address.
     ///

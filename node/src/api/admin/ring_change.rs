@@ -398,14 +398,6 @@ fn bytes_per_partition(records: &Records, rings: &ActiveRings) -> u64 {
 
 fn warnings(replica: &LocalReplica, planned: &PlannedChange) -> Vec<String> {
     let (cluster, mut warnings) = (&replica.cluster, Vec::new());
-    for (dead, _) in replica.awaited_dead_members() {
-        if planned.plan.ring.index_of(&dead).is_some() && !planned.dead.contains(&dead) {
-            warnings.push(format!(
-                "{dead} was declared dead, and has not handed off its writes: if the old node still runs, adding \
-                 this ID loses them; give the new node another ID"
-            ));
-        }
-    }
     for dead in &planned.dead {
         warnings.push(format!(
             "committing this change declares {dead} dead: data stored only on {dead} will be lost, unless it returns"

@@ -111,8 +111,13 @@ impl Peer for PeerService {
         let (local_header, standing) =
             peer_check::check_handshake(&self.api.cluster.membership, request.header.as_ref())?;
         self.inject_message_loss(request.header.as_ref()).await;
+        let mut location = request.location;
         if let Some(header) = &request.header {
-            copy_check::reject_if_copy(&self.api.replica, header).await?;
+            match copy_check::reject_if_copy(&self.api.replica, header).await {
+                // A replaced member needs the connection for its handoff, but is not the node with its ID.
+                Err(failure) if failure.reason == Reason::NotAMember => location = None,
+                result => result?,
+            }
         }
         let (min, max) = PROTOCOL_VERSIONS;
         let version = max.min(request.protocol_version_max);
@@ -129,7 +134,7 @@ impl Peer for PeerService {
         }
         let (time_ms, cluster_time_ms) = self.api.cluster.clock.report();
         let peers = &self.api.cluster.peers;
-        peers.learn_locations(request.location);
+        peers.learn_locations(location);
         Ok(Response::new(HandshakeResponse {
             locations: peers.locations.all(),
             time_ms,

@@ -46,9 +46,10 @@ impl LocalReplica {
         let cluster = &self.cluster;
         Some(match condition {
             Condition::Draining => "draining: the node is stopping".to_owned(),
-            Condition::NoRing if self.dead.is_handing_off() => {
-                "leaving: this member was declared dead, and is handing off its records".to_owned()
-            }
+            Condition::NoRing if self.dead.is_handing_off() => format!(
+                "leaving: this member was declared dead, and is handing off its records ({}% done)",
+                u32::from(self.dead.sent_ranges()) * 100 / 256
+            ),
             Condition::CopiedStore | Condition::NoRing => cluster.membership.not_ready_reason(),
             Condition::Joining => self.describe_joining(cluster.rings.active().as_deref()?)?,
             Condition::Leaving => describe_leaving(cluster.rings.active().as_deref()?).to_owned(),

@@ -1,14 +1,14 @@
 //! Members that are declared dead although they are only cut off, and still acknowledge writes.
 
 use dynamo_proto::{admin::ForgetRequest, v1::PutRequest};
-use dynamo_sim::host::{self, net::LinkFault::Cut};
+use dynamo_sim::host::{
+    self, ComputerIx,
+    net::{self, LinkFault::Cut},
+};
 use dynamo_storage::{DataKey, records};
 
 use super::{
-    harness::{
-        Cluster, ClusterOptions, World, add_link_fault, get, id, put, remove_link_fault, run, values,
-        wait_until,
-    },
+    harness::{Cluster, ClusterOptions, World, computer, get, id, put, run, values, wait_until},
     readmission::{propose, wait_for_transition},
 };
 
@@ -25,11 +25,13 @@ const OPTIONS: ClusterOptions = ClusterOptions {
 const DEAD: [usize; 2] = [4, 5];
 const LIVE: [usize; 4] = [0, 1, 2, 3];
 
-fn set_cut(is_cut: bool) {
-    for (dead, live) in DEAD.into_iter().flat_map(|dead| LIVE.map(|live| (dead, live))) {
-        let change = if is_cut { add_link_fault } else { remove_link_fault };
-        change(id(dead), id(live), Cut);
-    }
+/// Returns the links between the computers that now have the names of the two groups.
+fn links() -> Vec<(ComputerIx, ComputerIx)> {
+    let pairs = DEAD.into_iter().flat_map(|dead| LIVE.map(|live| (dead, live)));
+    let pairs = pairs.map(|(dead, live)| (computer(id(dead)), computer(id(live))));
+    pairs
+        .flat_map(|(dead, live)| [(dead, live), (live, dead)])
+        .collect()
 }
 
 async fn write(cluster: &Cluster, node: usize, request: PutRequest) {
@@ -46,7 +48,9 @@ async fn declare_dead_and_write(cluster: &Cluster) {
     for key in 0..KEYS {
         write(cluster, 0, put(&format!("old-{key}"), "deleted", 3)).await;
     }
-    set_cut(true);
+    for (from, to) in links() {
+        net::add_link_fault(from, to, Cut);
+    }
     propose(cluster, 1, LIVE.len(), DEAD.map(id).into()).await;
     for node in LIVE {
         wait_for_transition(cluster, node, |progress| progress.base_epoch == 2).await;
@@ -73,8 +77,10 @@ fn has_tombstones(cluster: &Cluster) -> bool {
 }
 
 /// Reconnects the dead members, and returns the number of their writes that the cluster has afterwards.
-async fn reconnect(cluster: &Cluster) -> usize {
-    set_cut(false);
+async fn reconnect(cluster: &Cluster, links: Vec<(ComputerIx, ComputerIx)>) -> usize {
+    for (from, to) in links {
+        net::remove_link_fault(from, to, Cut);
+    }
     for node in DEAD {
         wait_until("the dead member exits", || async { cluster.has_stopped(node) }).await;
     }
@@ -115,13 +121,55 @@ fn returning_members_hand_off_their_writes_and_resurrect_nothing() {
         assert!(has_tombstones(&cluster));
         assert_eq!(awaited(&cluster, 1).await, DEAD.map(id));
 
-        assert_eq!(reconnect(&cluster).await, KEYS);
+        assert_eq!(reconnect(&cluster, links()).await, KEYS);
         assert!(awaited(&cluster, 1).await.is_empty());
         wait_until("the tombstones are collected", || async {
             !has_tombstones(&cluster)
         })
         .await;
     });
+}
+
+/// The new nodes have the same host names, as pods do, or other ones.
+#[test]
+fn members_whose_ids_were_reused_hand_off_their_writes() {
+    for prefix in ["", "new-"] {
+        let mut world = World::new(OPTIONS, 1);
+        world.client("user", async move |cluster| {
+            cluster.bootstrap().await;
+            declare_dead_and_write(&cluster).await;
+            let (mut links, old) = (links(), DEAD.map(|node| computer(id(node))));
+            for node in DEAD {
+                let host_name = format!("{prefix}{}", id(node));
+                let new = host::add_computer(&host_name);
+                for (from, to) in old.into_iter().flat_map(|old| [(old, new), (new, old)]) {
+                    net::add_link_fault(from, to, Cut);
+                    links.push((from, to));
+                }
+                cluster.replace_while_running(node, &host_name).await;
+            }
+            propose(&cluster, 2, 6, Vec::new()).await;
+            wait_for_transition(&cluster, 0, |progress| progress.base_epoch == 3).await;
+            host::sleep(10_000).await;
+            assert!(has_tombstones(&cluster));
+
+            assert_eq!(reconnect(&cluster, links).await, KEYS);
+            wait_until("the tombstones are collected", || async {
+                !has_tombstones(&cluster)
+            })
+            .await;
+            if !prefix.is_empty() {
+                let node = DEAD[0];
+                cluster.start(node);
+                wait_until("the old node runs without an identity", || async {
+                    let status = cluster.status(node).await;
+                    status.is_ok_and(|status| status.not_ready_reason.starts_with("unassigned"))
+                })
+                .await;
+            }
+        });
+        world.run();
+    }
 }
 
 #[test]
@@ -143,7 +191,7 @@ fn forgetting_resumes_garbage_collection() {
             !has_tombstones(&cluster)
         })
         .await;
-        assert_eq!(reconnect(&cluster).await, 0);
+        assert_eq!(reconnect(&cluster, links()).await, 0);
     });
 }
 

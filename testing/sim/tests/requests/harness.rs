@@ -112,6 +112,9 @@ impl World {
             seed,
             clients,
         } = self;
+        if std::env::var_os("DYNAMO_TEST_TRACE").is_some() {
+            dynamo_sim::job::enable_tracing();
+        }
         let result = host::run(seed, SWEEP_MS, async move {
             let cluster = Cluster {
                 nodes: Rc::new(
@@ -287,17 +290,24 @@ impl Cluster {
         self.join(index).await;
     }
 
-    /// Gives a node's host name and identity to a new computer with an empty disk. The old process keeps
-    /// running, and methods that control a node's process or volume no longer apply to `index`.
-    pub(crate) async fn replace_while_running(&self, index: usize) {
-        let replacement = host::add_computer(&id(index));
+    /// Gives a node's identity to the computer `host_name`, which was just added. The old process keeps running.
+    /// If the name is the node's own, methods that control a node's process or volume no longer apply to `index`.
+    pub(crate) async fn replace_while_running(&self, index: usize, host_name: &str) {
+        let replacement = computer(host_name);
         let volume = Volume::new(replacement).unwrap();
-        let config = self.nodes[index].config.clone();
+        let config = Config {
+            advertise_host: host_name.to_owned(),
+            ..self.nodes[index].config.clone()
+        };
         host::start(replacement, async move {
             volume.serve(config, &Notify::new()).await.unwrap();
         });
-        wait_until("the node responds", || async { self.status(index).await.is_ok() }).await;
-        self.join(index).await;
+        let join = || async {
+            let endpoint = Endpoint::from_shared(format!("http://{host_name}:7702")).unwrap();
+            let mut admin = AdminClient::new(connect(endpoint));
+            admin.join(self.join_request(index)).await.is_ok()
+        };
+        wait_until("the node has joined", join).await;
     }
 
     /// Waits until all nodes are ready and reach each other.

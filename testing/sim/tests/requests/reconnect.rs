@@ -172,7 +172,8 @@ fn peers_switch_to_a_replacement_while_the_old_process_runs() {
     run(ClusterOptions::new(3), 9, |cluster| async move {
         write_everywhere(&cluster, 0).await.unwrap();
         cluster.wait_settled().await;
-        cluster.replace_while_running(2).await;
+        dynamo_sim::host::add_computer(&id(2));
+        cluster.replace_while_running(2, &id(2)).await;
         cluster.wait_settled().await;
         cluster.wait_healthy().await;
         let before = cluster.status(2).await.unwrap();
