@@ -452,7 +452,9 @@ fn find_original_write(stored: &KeyState, retry: &Update) -> Option<NewVersion> 
     if retry.context.contains(dot) || !stored.seen().descends(&retry.context) {
         return None;
     }
-    let delta = KeyState::from_write(&retry.context, *dot, first.clone());
+    // A retry may have read versions that the original write has not superseded.
+    let live: Seen = stored.siblings().keys().copied().collect();
+    let delta = KeyState::from_write(&retry.context.without(&live), *dot, first.clone());
     Some(NewVersion {
         state: stored.clone(),
         entry: None,

@@ -48,8 +48,6 @@ pub fn is_overdue(delay_ms: u64, evicted_age_ms: impl FnOnce() -> Option<u64>) -
 pub enum Attempt {
     /// No earlier attempt can have been applied.
     First,
-    /// The caller does not report its attempts, and expects the cost of a first attempt.
-    Unreported,
     /// There may have been an earlier attempt.
     PossibleRetry,
     /// An attempt that started `age_ms` ago may have been applied.
@@ -183,16 +181,19 @@ impl ReceiptSearch {
         self.found.receipt.is_some() || self.is_exhaustive() || (self.has_majority() && !needs_all)
     }
 
-    /// Returns true if a complete search benefits from a brief wait for the other primaries. A write that is
-    /// not known to be a retry then needs no [`RetriedWrite`].
+    /// Returns true if a complete search benefits from a brief wait for the other primaries. One of them may have
+    /// the only copy of an earlier attempt, and a write that all have answered needs no [`RetriedWrite`].
     pub fn awaits_stragglers(&self) -> bool {
-        !self.may_count_twice && !self.is_contested() && self.found.receipt.is_none() && !self.is_exhaustive()
+        !self.may_count_twice && self.found.receipt.is_none() && !self.is_exhaustive()
     }
 
-    /// Returns true if a primary that did not respond may hold another attempt. `absent_ms` is the longest
-    /// time for which a primary has been unreachable.
-    pub fn may_have_missed_attempt(&self, absent_ms: u64) -> bool {
-        !self.is_exhaustive() && (self.is_contested() || absent_ms <= FAILOVER_MS_MAX)
+    /// Returns true if a node that did not respond may hold another attempt. `absent_ms` is the longest time for
+    /// which a primary has been unreachable. `dead_absent_ms` is the shortest such time among the dead members,
+    /// which may still serve clients as primaries of an earlier ring.
+    pub fn may_have_missed_attempt(&self, absent_ms: u64, dead_absent_ms: Option<u64>) -> bool {
+        let may_have_failed_over = |absent_ms| self.is_contested() || absent_ms <= FAILOVER_MS_MAX;
+        (!self.is_exhaustive() && may_have_failed_over(absent_ms))
+            || dead_absent_ms.is_some_and(may_have_failed_over)
     }
 
     /// Returns true if all primaries have responded.
@@ -320,9 +321,15 @@ impl Outages {
         }
     }
 
+    /// Records that the store has replaced a lost one, so that this process is not the member's first.
+    pub fn on_data_loss(&mut self, now_ms: u64) {
+        self.ended_ms = Some(now_ms);
+    }
+
     /// Returns true if an outage ended so recently that the local records may lack the latest retries.
     pub fn is_catching_up(&self, now_ms: u64) -> bool {
-        self.has_ended_within(STALE_REQUESTS_MS, now_ms)
+        self.ended_ms
+            .is_some_and(|ended_ms| now_ms < ended_ms + STALE_REQUESTS_MS)
     }
 
     /// Returns the end of the latest outage.
@@ -354,14 +361,8 @@ impl Outages {
         }
         match attempt {
             Attempt::First if self.is_catching_up(now_ms) => Attempt::PossibleRetry,
-            Attempt::Unreported if self.has_ended_within(RETRY_WINDOW_MS, now_ms) => Attempt::PossibleRetry,
             attempt => attempt,
         }
-    }
-
-    fn has_ended_within(&self, period_ms: u64, now_ms: u64) -> bool {
-        self.ended_ms
-            .is_some_and(|ended_ms| now_ms < ended_ms + period_ms)
     }
 
     fn detect_pause(&mut self, now_ms: u64) {
@@ -427,14 +428,28 @@ fn overwritten_attempts(
     };
     let siblings = holder.base().siblings().iter();
     let late = siblings.filter(|(dot, sibling)| !other.seen().contains(dot) && is_late(sibling));
-    let late: Seen = late.map(|(dot, _)| *dot).collect();
-    // If two retried writes have each replaced an attempt of the other, two replicas would drop both writes.
-    let superseded = |state: &KeyState| state.seen().without(&state.siblings().keys().copied().collect());
-    if late.is_empty() || superseded(other).descends(&superseded(holder)) {
-        late
-    } else {
-        Seen::new()
+    let late: Vec<(&Dot, &Sibling)> = late.collect();
+    if late.is_empty() {
+        return Seen::new();
     }
+    // If two retried writes have each replaced an attempt of the other, two replicas would drop both writes.
+    // That cannot be the case if the late attempts have replaced nothing new. Otherwise, only an attempt that
+    // a newer version outlives is dropped.
+    let superseded = |state: &KeyState| state.seen().without(&state.siblings().keys().copied().collect());
+    let replaces_nothing_new = superseded(other).descends(&superseded(holder));
+    let has_newer = |state: &KeyState, attempt: &Sibling| {
+        let mut versions = state.siblings().values();
+        versions.any(|version| version.stamp > attempt.stamp && !is_late(version))
+    };
+    let is_outlived = |attempt: &Sibling| {
+        mutant!("BusyKeyKeepsLateAttempt", return false);
+        // The attempt may itself have replaced the write that superseded its logged attempt.
+        let may_be_successor = logged_dot(attempt).is_some_and(|dot| is_superseded(holder, &dot));
+        has_newer(holder, attempt) || (has_newer(other, attempt) && !may_be_successor)
+    };
+    let dropped = late.into_iter();
+    let dropped = dropped.filter(|(_, attempt)| replaces_nothing_new || is_outlived(attempt));
+    dropped.map(|(dot, _)| *dot).collect()
 }
 
 /// Supersedes the [late attempts](late_attempts) in a merged record, those of deleted CRDT updates, and the

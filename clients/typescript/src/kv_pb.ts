@@ -679,8 +679,8 @@ export const GetAndTouchRequestSchema: GenMessage<GetAndTouchRequest> = /*@__PUR
 
 /**
  * Whether a write repeats an earlier request with the same `op_id`. Send an empty message with the first
- * attempt. Without the message, a node checks only its own record of recent writes, unless it has been down
- * or disconnected in the last minute.
+ * attempt. A write without the message counts as `may_be_retry`, which costs a round trip between
+ * replicas.
  *
  * @generated from message dynamo_kv.Attempt
  */

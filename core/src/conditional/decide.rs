@@ -75,6 +75,14 @@ impl Observation {
         }
     }
 
+    /// Returns true if an unconditional write that some replicas lack may be a
+    /// [late attempt](crate::retry::late_attempts).
+    pub fn may_have_late_attempt(&self) -> bool {
+        let has_siblings =
+            |record: &KeyState| record.siblings().len() > 1 && !record.base().siblings().is_empty();
+        self.is_divergent && self.record.as_ref().is_some_and(has_siblings)
+    }
+
     /// Decides a linearizable get.
     pub fn decide_get(&self) -> Decision {
         self.report(Verdict::Current)

@@ -602,7 +602,18 @@ fn lww_later_tombstone_wins_and_retry_is_deduplicated() {
     let mut other = EpochAllocator::new(Incarnation { generation: 1, id: 3 }, 0);
     let between = create_lww_version(None, None, &mut other, between, 10).unwrap();
     let merged = merge(Some(first.state.clone()), &between.state).state;
-    let retry = create_lww_version(Some(&merged), entry.as_ref(), &mut node.epochs, attempt(9), 10).unwrap();
+    let with_newer_context = Update {
+        context: between.state.seen().clone(),
+        ..attempt(9)
+    };
+    let retry = create_lww_version(
+        Some(&merged),
+        entry.as_ref(),
+        &mut node.epochs,
+        with_newer_context,
+        10,
+    )
+    .unwrap();
     assert!(retry.replayed);
     assert_eq!(
         merge(Some(merged), &retry.delta).state.lww_winner(10).unwrap().0,

@@ -93,6 +93,24 @@ fn retried_increment_waits_for_all_primaries_but_proceeds_with_a_majority() {
 }
 
 #[test]
+fn retried_put_waits_briefly_for_the_primary_that_may_have_the_only_receipt() {
+    let awaits = |responses| {
+        search(RETRY, false, &vec![(ReceiptLookup::default(), false); responses]).awaits_stragglers()
+    };
+    assert_eq!([awaits(2), awaits(3)], [true, false]);
+}
+
+#[test]
+fn dead_member_may_hold_an_attempt_although_all_primaries_respond() {
+    let all = [(ReceiptLookup::default(), false); 3];
+    let may_miss =
+        |attempt, dead_absent_ms| search(attempt, false, &all).may_have_missed_attempt(0, dead_absent_ms);
+    assert!(!may_miss(RETRY, None) && may_miss(RETRY, Some(u64::MAX)));
+    assert!(may_miss(Attempt::PossibleRetry, Some(FAILOVER_MS_MAX)));
+    assert!(!may_miss(Attempt::PossibleRetry, Some(FAILOVER_MS_MAX + 1)));
+}
+
+#[test]
 fn only_known_retries_of_increments_query_unreachable_primaries() {
     assert!(search(RETRY, true, &[]).includes_unreachable());
     assert!(!search(RETRY, false, &[]).includes_unreachable());
@@ -176,19 +194,17 @@ fn retry_that_is_older_than_the_receipts_is_not_applied() {
 
 #[test]
 fn node_searches_for_earlier_attempts_only_after_an_outage() {
-    let assess = |outages: &mut Outages, now_ms| {
-        [Attempt::First, Attempt::Unreported].map(|attempt| outages.assess(attempt, now_ms))
-    };
-    let (trusted, searched) = ([Attempt::First, Attempt::Unreported], [Attempt::PossibleRetry; 2]);
+    let assess = |outages: &mut Outages, now_ms| outages.assess(Attempt::First, now_ms);
+    let (trusted, searched) = (Attempt::First, Attempt::PossibleRetry);
     assert_eq!(assess(&mut Outages::new(0, false), 10), trusted);
 
     let mut restarted = Outages::new(0, true);
     assert_eq!(assess(&mut restarted, 10), searched);
-    assert_eq!(
-        assess(&mut restarted, STALE_REQUESTS_MS),
-        [Attempt::First, Attempt::PossibleRetry]
-    );
-    assert_eq!(assess(&mut restarted, RETRY_WINDOW_MS), trusted);
+    assert_eq!(assess(&mut restarted, STALE_REQUESTS_MS), trusted);
+
+    let mut wiped = Outages::new(0, false);
+    wiped.on_data_loss(100);
+    assert_eq!(assess(&mut wiped, 200), searched);
 
     let mut isolated = Outages::new(0, false);
     isolated.on_tick(100, 250, true);
@@ -224,6 +240,35 @@ fn late_attempt_does_not_bring_back_an_overwritten_value() {
     );
     // An attempt that has itself replaced the later value is the only version left.
     assert_eq!(merge(&overwritten, &write(&[dot(3)], dot(1), "x")), [dot(1)]);
+}
+
+/// On a busy key, the late attempt's replica has also superseded versions that this replica has not received.
+#[test]
+fn late_attempt_of_a_busy_key_is_dropped_if_a_newer_version_outlives_it() {
+    let at = |ms, context: &[Dot], dot, value| {
+        let state = write(context, dot, value);
+        let sibling = Sibling {
+            stamp: Stamp::from_ms(ms),
+            ..state.siblings()[&dot].clone()
+        };
+        KeyState::from_write(&context.iter().copied().collect(), dot, sibling)
+    };
+    let receipt = write(&[], dot(2), "x").siblings()[&dot(2)].write_id();
+    let late = |stored: &KeyState, incoming: &KeyState| {
+        let late = late_attempts(stored, incoming, |id, _| {
+            Some(dot(2)).filter(|_| Some(id) == receipt)
+        });
+        late.contains(&dot(1))
+    };
+    let overwritten = at(20, &[dot(2)], dot(3), "y");
+    assert!(late(&overwritten, &at(10, &[dot(4)], dot(1), "x")));
+    assert!(!late(&overwritten, &at(30, &[dot(4)], dot(1), "x")));
+
+    // The attempt has replaced `dot(4)`, which may be the attempt of `y` that replaced `dot(2)`.
+    let mut successor = at(10, &[dot(2), dot(4)], dot(1), "x");
+    assert!(!late(&overwritten, &successor));
+    successor.merge(&at(40, &[], dot(5), "z"));
+    assert!(late(&overwritten, &successor));
 }
 
 #[test]

@@ -199,7 +199,7 @@ impl ClientWrite {
             Self::Delete(delete) => delete.attempt,
             Self::Update(update) => update.attempt,
         };
-        parse_attempt(attempt.filter(|_| !self.op_id().is_empty()))
+        parse_attempt(attempt, self.op_id())
     }
 
     /// Returns true if the effect of the write under `policy` depends on the current time.
@@ -252,7 +252,7 @@ impl ClientWrite {
             Self::Update(update) => (&mut update.op_id, &mut update.attempt),
         };
         *fields.0 = Bytes::copy_from_slice(&op_id);
-        *fields.1 = (attempt != Attempt::Unreported).then(|| v1::Attempt {
+        *fields.1 = Some(v1::Attempt {
             retry_age_ms: attempt
                 .age_ms()
                 .map_or(0, |age_ms| age_ms.try_into().unwrap_or(u32::MAX)),
@@ -331,9 +331,10 @@ impl ClientWrite {
     }
 }
 
-fn parse_attempt(attempt: Option<v1::Attempt>) -> Attempt {
+fn parse_attempt(attempt: Option<v1::Attempt>, op_id: &[u8]) -> Attempt {
     match attempt {
-        None => Attempt::Unreported,
+        _ if op_id.is_empty() => Attempt::First,
+        None => Attempt::PossibleRetry,
         Some(attempt) if attempt.retry_age_ms > 0 => Attempt::Retry {
             age_ms: attempt.retry_age_ms.into(),
         },
@@ -371,7 +372,7 @@ fn put_command(
         kind: WriteKind::Value,
         change: change(policy, Content::Value(value)),
         op_id: convert::op_id(&put.op_id)?,
-        attempt: parse_attempt(put.attempt),
+        attempt: parse_attempt(put.attempt, &put.op_id),
         reuses_op_id: is_old_import(put),
         expires_at_ms,
         keeps_expiry: false,
@@ -411,7 +412,7 @@ fn delete_command(
         },
         change: change(policy, content),
         op_id: convert::op_id(&delete.op_id)?,
-        attempt: parse_attempt(delete.attempt),
+        attempt: parse_attempt(delete.attempt, &delete.op_id),
         reuses_op_id: false,
         expires_at_ms,
         keeps_expiry: false,
@@ -471,7 +472,7 @@ fn update_command(
         context: context(&update.context, rules.scope, &key)?,
         kind: WriteKind::Value,
         op_id: convert::op_id(&update.op_id)?,
-        attempt: parse_attempt(update.attempt),
+        attempt: parse_attempt(update.attempt, &update.op_id),
         reuses_op_id: false,
         expires_at_ms,
         keeps_expiry,

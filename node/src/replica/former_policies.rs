@@ -96,9 +96,19 @@ impl LocalReplica {
     /// Returns the quorum that a read of `bucket` must use instead of `quorum`.
     pub(crate) fn widen(&self, rings: &ActiveRings, bucket: &str, quorum: Quorum) -> Quorum {
         let missed = self.missed_quorums(rings, bucket, &quorum);
-        missed
-            .iter()
-            .fold(quorum, |quorum, former| quorum.widened(former))
+        let is_member_down =
+            || (self.cluster.peers).with_detector(|detector| detector.unreachable().next().is_some());
+        missed.iter().fold(quorum, |quorum, former| {
+            let widened = quorum.widened(former);
+            // A policy whose own reads could be stale must not make the bucket less available afterwards.
+            if former.r + former.w <= former.n && is_member_down() {
+                return Quorum {
+                    r: quorum.r,
+                    ..widened
+                };
+            }
+            widened
+        })
     }
 
     /// Returns true if the bucket's own read quorum can miss writes.
@@ -121,6 +131,18 @@ impl LocalReplica {
             .collect();
         let lists = |n| self.cluster.primaries_by_ring(rings, key, n);
         std::iter::once(current.n).chain(others).flat_map(lists).collect()
+    }
+
+    /// Returns the key's primaries in the base ring, under the largest N whose writes a read could miss.
+    pub(crate) fn widest_primaries(&self, rings: &ActiveRings, key: &DataKey) -> Vec<Candidate> {
+        let current = self
+            .former()
+            .and_then(|_| rings.quorum_of(&self.cluster.bucket(key.bucket())).ok());
+        let Some(current) = current else {
+            return self.cluster.put_candidates(rings, key).primaries;
+        };
+        let n = self.widen(rings, key.bucket(), current).n;
+        self.cluster.primaries_by_ring(rings, key, n).swap_remove(0)
     }
 
     pub(super) fn buckets_with_former_policies(&self) -> BTreeSet<String> {
@@ -273,9 +295,7 @@ impl LocalReplica {
                 return;
             }
             self.former_policies.has_any.store(!policies.is_empty(), Relaxed);
-            let mut batch = Batch::new();
-            let record = format::seal(RECORD_FORMAT, METADATA_KEY, &policies.encode());
-            batch.put(KeySpace::Meta, METADATA_KEY, record);
+            let batch = Batch::of_sealed(RECORD_FORMAT, METADATA_KEY, &policies.encode());
             self.records.writer.submit_meta(batch, true)
         };
         let error = match pending {

@@ -57,6 +57,11 @@ impl RetryState {
         self.outages.lock().assess(attempt, clock::monotonic_ms())
     }
 
+    /// See [`Outages::on_data_loss`].
+    pub(super) fn on_data_loss(&self) {
+        self.outages.lock().on_data_loss(clock::monotonic_ms());
+    }
+
     /// See [`Outages::is_catching_up`].
     pub(crate) fn is_catching_up(&self) -> bool {
         self.outages.lock().is_catching_up(clock::monotonic_ms())

@@ -110,6 +110,7 @@ pub(crate) async fn on_data_loss(replica: &LocalReplica, peer_known: Incarnation
     // started.
     let (writer, checkpoints) = (&replica.records.writer, &replica.records.checkpoints);
     if is_new {
+        replica.records.retries.on_data_loss();
         // The files may have been restored from different moments.
         if checkpoints.is_loaded() {
             checkpoints.discard(writer);

@@ -1521,8 +1521,8 @@ func (x *GetAndTouchRequest) GetZones() *Replicas {
 }
 
 // Whether a write repeats an earlier request with the same `op_id`. Send an empty message with the first
-// attempt. Without the message, a node checks only its own record of recent writes, unless it has been down
-// or disconnected in the last minute.
+// attempt. A write without the message counts as `may_be_retry`, which costs a round trip between
+// replicas.
 type Attempt struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The milliseconds since the start of the earliest attempt that may have been applied, and at least 1 if

@@ -22,7 +22,8 @@ use super::{
 use crate::{
     cluster::{ActiveRings, OperationGuard},
     coordinator::{
-        Coordinator, format_failed_replicas, key_locks::timeout_failure, offload, task_set::SmallTaskSet,
+        Coordinator, format_failed_replicas, key_locks::timeout_failure, offload, read::late_attempts,
+        task_set::SmallTaskSet,
     },
     deadline::Deadline,
     failure::{Failure, Reason},
@@ -89,10 +90,22 @@ impl<'a> RunningOperation<'a> {
         let (read_quorum, write_quorum) = checked.quorums(&self.coordinator.replica, &rings)?;
         let mut round = self.start_round(&rings, operation, ballot, &read_quorum)?;
         let stamp = conditional::stamp(policy.conflict, replica.stamp());
-        let observation = match self.observe(&mut round, partition).await {
+        let mut observation = match self.observe(&mut round, partition).await {
             Ok(observation) => observation,
             Err(failure) => return self.on_failure(partition, ballot, failure).await.map(|()| None),
         };
+        if observation.may_have_late_attempt() {
+            let quorum = replica.widen(&rings, key.bucket(), rings.quorum_of(policy)?);
+            let hide = late_attempts::hide_observed(
+                coordinator,
+                &rings,
+                key,
+                quorum,
+                &mut observation,
+                self.deadline,
+            );
+            Box::pin(hide).await;
+        }
         coordinator
             .cluster
             .clock

@@ -12,8 +12,9 @@ use bytes::Bytes;
 use dynamo_core::{
     bucket::Conflict,
     listing::{ListingStep, Position, PrefixSet, RangeListing, ScannedKey},
+    mutant,
     types::PartitionId,
-    version::{Context, ContextScope},
+    version::{Context, ContextScope, Sibling},
 };
 use dynamo_proto::v1;
 use futures::{FutureExt as _, Stream, StreamExt as _, stream::once};
@@ -28,7 +29,11 @@ use self::scanner::Scanner;
 use crate::{
     cluster::ActiveRings,
     config::REQUEST_TIMEOUT_MS_MAX,
-    coordinator::{Coordinator, Permit},
+    coordinator::{
+        Coordinator, Permit,
+        read::{self, ReadPurpose},
+    },
+    deadline::Deadline,
     failure::{Failure, Reason},
     limit::Limit,
     net::ConnectionInfo,
@@ -283,7 +288,7 @@ async fn list_on_ring(
     let policy = coordinator.cluster.bucket(bucket);
     // A value that lost against a concurrent delete is still stored. A listing with contexts includes its
     // key, so that the caller can delete it.
-    let hides_lww_losers = policy.conflict == Conflict::Lww && !pager.listing.with_contexts;
+    let hides_lww_losers = !pager.listing.with_contexts;
     let quorum = coordinator
         .replica
         .widen(rings, bucket, rings.quorum_of(&policy)?);
@@ -333,7 +338,12 @@ async fn list_on_ring(
                 return Ok(Some(current));
             }
             while let Some(scanned) = listing.next_key() {
-                let is_hidden = hides_lww_losers && scanned.state.lww_winner(now_ms).is_none();
+                let is_hidden =
+                    if policy.conflict == Conflict::Lww && scanned.state.lww_winner(now_ms).is_none() {
+                        hides_lww_losers
+                    } else {
+                        is_late_attempt(coordinator, &scanned).await
+                    };
                 if !is_hidden && !pager.add(scanned).await {
                     return Ok(None);
                 }
@@ -344,4 +354,21 @@ async fn list_on_ring(
         }
     }
     Ok(None)
+}
+
+/// Returns true if a key that was deleted concurrently has no value according to a get. Its value may be the
+/// late attempt of a deleted write, which only a get can recognize.
+async fn is_late_attempt(coordinator: &Arc<Coordinator>, scanned: &ScannedKey) -> bool {
+    mutant!("ListingReturnsLateAttempt", return false);
+    if !scanned.state.siblings().values().any(Sibling::is_tombstone) {
+        return false;
+    }
+    let get = v1::GetRequest {
+        bucket: scanned.position.bucket().to_owned(),
+        key: scanned.position.key(),
+        ..v1::GetRequest::default()
+    };
+    let deadline = Deadline::after(KEEPALIVE_INTERVAL);
+    let result = Box::pin(read::read(coordinator, get, ReadPurpose::Get, deadline)).await;
+    result.is_err_and(|failure| failure.not_found.is_some())
 }

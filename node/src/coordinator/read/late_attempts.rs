@@ -1,13 +1,17 @@
-//! Hides the [late attempts](dynamo_core::retry::late_attempts) in a get's result. A replica that has the
-//! receipt of their retry drops them as soon as it receives them, but a get can merge the two records first.
+//! Hides the [late attempts](dynamo_core::retry::late_attempts) in the result of a read. A replica that has the
+//! receipt of their retry drops them as soon as it receives them, but a read can merge the two records first.
 
 use std::sync::Arc;
 
 use dynamo_core::{
+    conditional::Observation,
     coordinator::GetResult,
-    mutant, retry,
-    version::{KeyState, Seen, WriteId},
+    mutant,
+    quorum::Quorum,
+    retry,
+    version::{KeyState, Seen, Sibling, WriteId},
 };
+use dynamo_storage::DataKey;
 use futures::future::join_all;
 
 use super::get::Query;
@@ -64,17 +68,14 @@ pub(super) async fn hide(
     let GetResult::Found(state) = result else {
         return;
     };
-    let deadline = Deadline::after(deadline.remaining() / 2);
-    let check = |id| find_late(coordinator, rings, query, state, id, deadline);
-    let (mut late, mut merged) = (Seen::new(), state.clone());
-    for (dots, records) in join_all(writes.into_iter().map(check))
-        .await
-        .into_iter()
-        .flatten()
-    {
-        late.union(&dots);
-        merged.merge(&records);
-    }
+    let search = LateSearch {
+        coordinator,
+        rings,
+        key: &query.key,
+        quorum: query.quorum,
+        state,
+    };
+    let (late, mut merged) = search.run(writes, deadline).await;
     if !late.is_empty() {
         retry::supersede_late_attempts(&mut merged, late);
         *result = if merged.is_deleted(query.now.expired_until_ms) {
@@ -85,50 +86,102 @@ pub(super) async fn hide(
     }
 }
 
-/// Returns the late attempts of the write `id` in `state`, and the merge of the primaries' records. Returns
-/// `None` unless enough primaries respond to prove that the key has no other value.
-async fn find_late(
+/// Like [`hide`], for the read of a conditional operation. Merges no further records, because they were read
+/// without its ballot.
+pub(in crate::coordinator) async fn hide_observed(
     coordinator: &Coordinator,
     rings: &Arc<ActiveRings>,
-    query: &Query,
-    state: &KeyState,
-    id: WriteId,
+    key: &DataKey,
+    quorum: Quorum,
+    observation: &mut Observation,
     deadline: Deadline,
-) -> Option<(Seen, KeyState)> {
-    let reader = ReceiptReader::new(coordinator, rings, &query.key, None, Some(id));
-    let timeout = coordinator.cluster.peers.call_timeout();
-    let mut reads = SmallTaskSet::new();
-    let partition = rings.read_partition_of(&query.key).ok()?;
-    let candidates = coordinator
-        .cluster
-        .read_candidates(rings, partition, Some(query.quorum.n));
-    for primary in candidates.ok()?.primaries {
-        let reader = Arc::clone(&reader);
-        if primary.reachable {
-            reads.push(Box::pin(
-                async move { reader.read(&primary.member, timeout).await },
-            ));
-        }
+) {
+    mutant!("ConditionSeesLateAttempt", return);
+    let Some(state) = &mut observation.record else {
+        return;
+    };
+    let writes = state.base().siblings().values().filter_map(Sibling::write_id);
+    let writes = writes.take(CHECKED_WRITES_MAX).collect();
+    let search = LateSearch {
+        coordinator,
+        rings,
+        key,
+        quorum,
+        state,
+    };
+    let (late, _) = search.run(writes, deadline).await;
+    if !late.is_empty() {
+        retry::supersede_late_attempts(state, late);
     }
-    let (mut late, mut merged, mut responses) = (Seen::new(), KeyState::new(), 0);
-    while responses < query.quorum.not_found_quorum() {
-        let response = tokio::time::timeout(deadline.remaining(), reads.next())
-            .await
-            .ok()??;
-        let Ok(Ok(promise)) = response else { continue };
-        responses += u32::from(!promise.read.suspect);
-        if let Some(stored) = &promise.read.state {
-            let dot_of = |write, stamp| promise.lookup.dot_for(stamp).filter(|_| write == id);
-            late.union(&retry::late_attempts(stored, state, dot_of));
-            // The replica may have dropped the attempt since its first response.
-            let attempts = state.siblings().iter().filter(|(dot, sibling)| {
-                stored.seen().contains(dot)
-                    && !stored.siblings().contains_key(dot)
-                    && sibling.write_id() == Some(id)
-            });
-            late.union(&attempts.map(|(dot, _)| *dot).collect());
-            merged.merge(stored);
+}
+
+/// A search of the primaries' receipts for the late attempts in `state`.
+struct LateSearch<'a> {
+    coordinator: &'a Coordinator,
+    rings: &'a Arc<ActiveRings>,
+    key: &'a DataKey,
+    quorum: Quorum,
+    state: &'a KeyState,
+}
+
+impl LateSearch<'_> {
+    /// Returns the late attempts of `writes`, and the state merged with the primaries' records.
+    async fn run(&self, writes: Vec<WriteId>, deadline: Deadline) -> (Seen, KeyState) {
+        let deadline = Deadline::after(deadline.remaining() / 2);
+        let results = join_all(writes.into_iter().map(|id| self.find(id, deadline))).await;
+        let (mut late, mut merged) = (Seen::new(), self.state.clone());
+        for (dots, records) in results.into_iter().flatten() {
+            late.union(&dots);
+            merged.merge(&records);
         }
+        (late, merged)
     }
-    Some((late, merged))
+
+    /// Returns the late attempts of the write `id`, and the merge of the primaries' records. Returns `None` unless
+    /// enough primaries respond to prove that the key has no other value.
+    async fn find(&self, id: WriteId, deadline: Deadline) -> Option<(Seen, KeyState)> {
+        let Self {
+            coordinator,
+            rings,
+            key,
+            quorum,
+            state,
+        } = *self;
+        let reader = ReceiptReader::new(coordinator, rings, key, None, Some(id));
+        let timeout = coordinator.cluster.peers.call_timeout();
+        let mut reads = SmallTaskSet::new();
+        let partition = rings.read_partition_of(key).ok()?;
+        let candidates = coordinator
+            .cluster
+            .read_candidates(rings, partition, Some(quorum.n));
+        for primary in candidates.ok()?.primaries {
+            let reader = Arc::clone(&reader);
+            if primary.reachable {
+                reads.push(Box::pin(
+                    async move { reader.read(&primary.member, timeout).await },
+                ));
+            }
+        }
+        let (mut late, mut merged, mut responses) = (Seen::new(), KeyState::new(), 0);
+        while responses < quorum.not_found_quorum() {
+            let response = tokio::time::timeout(deadline.remaining(), reads.next())
+                .await
+                .ok()??;
+            let Ok(Ok(promise)) = response else { continue };
+            responses += u32::from(!promise.read.suspect);
+            if let Some(stored) = &promise.read.state {
+                let dot_of = |write, stamp| promise.lookup.dot_for(stamp).filter(|_| write == id);
+                late.union(&retry::late_attempts(stored, state, dot_of));
+                // The replica may have dropped the attempt since its first response.
+                let attempts = state.siblings().iter().filter(|(dot, sibling)| {
+                    stored.seen().contains(dot)
+                        && !stored.siblings().contains_key(dot)
+                        && sibling.write_id() == Some(id)
+                });
+                late.union(&attempts.map(|(dot, _)| *dot).collect());
+                merged.merge(stored);
+            }
+        }
+        Some((late, merged))
+    }
 }

@@ -1,7 +1,7 @@
 //! Serves gets: validates requests, runs the quorum read in `get`, and builds the replies.
 
 pub(crate) mod get;
-mod late_attempts;
+pub(super) mod late_attempts;
 pub(super) mod skipped_reads;
 pub(crate) mod touch;
 

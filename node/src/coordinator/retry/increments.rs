@@ -7,7 +7,7 @@ use std::sync::Arc;
 use dynamo_clock as clock;
 use dynamo_core::{
     coordinator::WriteState,
-    crdt,
+    crdt, mutant,
     replica::NewVersion,
     retry::{Attempt, IncrementCheck, RetryDecision},
     version::{KeyState, WriteId},
@@ -116,6 +116,8 @@ async fn plan(
     let is_catching_up = records.retries.is_catching_up();
     let (search, state) = retry::search(coordinator, rings, key, Some(id), attempt, true, deadline).await;
     let no_majority = || unknown_failure(key, "a majority of the key's primaries did not respond in time");
+    let may_be_cut_off = search.has_missed_reachable_majority();
+    mutant!("CutOffMemberIncrements", let may_be_cut_off = false);
     match search.decide() {
         RetryDecision::Replay(receipt) => {
             Ok(retry::replay(command, receipt, state).map_or(IncrementPlan::Apply, IncrementPlan::Replay))
@@ -126,12 +128,11 @@ async fn plan(
             state,
             verified_ms: search.is_exhaustive().then_some(started_ms),
         }),
+        // A retry at another node could not tell that this node has applied the attempt.
+        RetryDecision::Apply if may_be_cut_off => Err(no_majority()),
         // This node's last increments may have been retried elsewhere. Their op IDs must meet those of the
         // retries before further increments evict them.
         RetryDecision::Apply if is_catching_up => {
-            if search.has_missed_reachable_majority() {
-                return Err(no_majority());
-            }
             let merge = records.merge(key.clone(), state, false);
             // The writer keeps its order, so the merge precedes the increment even after a timeout.
             let _ = tokio::time::timeout(deadline.remaining() / 4, merge).await;

@@ -155,7 +155,7 @@ pub(super) async fn deduplicate(
             let absent_ms = longest_absence_ms(coordinator, rings, &command.key);
             let mut prepared = PreparedAttempt {
                 may_have_other_attempt: command.change.content().is_some()
-                    && search.may_have_missed_attempt(absent_ms),
+                    && search.may_have_missed_attempt(absent_ms, shortest_dead_absence_ms(coordinator)),
                 ..PreparedAttempt::default()
             };
             if let Some(start) = start {
@@ -174,6 +174,15 @@ fn longest_absence_ms(coordinator: &Coordinator, rings: &ActiveRings, key: &Data
             .map(|member| detector.absent_ms(member, now_ms))
             .max()
             .unwrap_or(0)
+    })
+}
+
+/// Returns the shortest time for which a dead member that may return has been unreachable.
+fn shortest_dead_absence_ms(coordinator: &Coordinator) -> Option<u64> {
+    let (dead, now_ms) = (coordinator.replica.awaited_dead_members(), clock::monotonic_ms());
+    coordinator.cluster.peers.with_detector(|detector| {
+        let absences_ms = dead.iter().map(|(member, _)| detector.absent_ms(member, now_ms));
+        absences_ms.min()
     })
 }
 
@@ -254,10 +263,10 @@ pub(super) async fn search(
     has_increments: bool,
     deadline: Deadline,
 ) -> (ReceiptSearch, KeyState) {
-    let primaries = coordinator.cluster.put_candidates(rings, key).primaries;
+    let primaries = coordinator.replica.widest_primaries(rings, key);
     let mut awaited = primaries.iter().filter(|primary| primary.reachable).count();
     let mut search = ReceiptSearch::new(primaries.len(), awaited, attempt, has_increments);
-    // After N or W was raised, a majority need not include a primary that has the receipt.
+    // After a change of N or W, a majority need not include a primary that has the receipt.
     let needs_all = coordinator.replica.is_widened(rings, key.bucket());
     let mut state = KeyState::new();
     let timeout = coordinator.cluster.peers.call_timeout();

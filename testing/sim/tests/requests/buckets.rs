@@ -356,28 +356,56 @@ fn any_member_can_be_down_while_n_changes() {
 }
 
 #[test]
-fn retry_finds_its_receipt_after_n_is_raised() {
+fn member_can_be_down_after_w_is_raised_if_the_former_quorums_allowed_that() {
     run(WITHOUT_ANTI_ENTROPY, 1, |cluster| async move {
-        // Node 1 responds to node 2 before node 0 does.
-        add_link_fault(id(0), id(2), Slow(20));
-        let key = cluster.find_key(|primaries| primaries[0] == 0).await;
-        let request = format!("DELETE /v1/default/{key}");
-        let delete = async |node: usize| {
-            let response = cluster
-                .http_with_headers(node, 7700, &request, &["idempotency-key: a"])
-                .await;
-            assert!(response.starts_with("HTTP/1.1 204"), "{response}");
-        };
-        set_replicas(&cluster, 1).await;
-        cluster.kv(0).put(put(&key, "old", 1)).await.unwrap();
-        delete(0).await;
-        let response = cluster.http(0, 7700, &format!("PUT /v1/default/{key}")).await;
-        assert!(response.starts_with("HTTP/1.1 204"), "{response}");
-        set_replicas(&cluster, 3).await;
-        delete(2).await;
-        let found = cluster.kv(0).get(get(&key)).await.unwrap();
-        assert_eq!(values(found.get_ref()), [""]);
+        let bucket = Some(Bucket {
+            name: "default".into(),
+            read_quorum: 1,
+            write_quorum: 1,
+            ..Bucket::default()
+        });
+        let request = SetBucketRequest { bucket, limits: None };
+        cluster.admin(0).set_bucket(request).await.unwrap();
+        set_quorum(&cluster, 3, 2).await;
+        cluster.kill(2);
+        cluster.kv(0).put(put("key", "v", 2)).await.unwrap();
+        wait_until("the get succeeds", || async {
+            cluster.kv(0).get(get("key")).await.is_ok()
+        })
+        .await;
     });
+}
+
+#[test]
+fn retry_finds_its_receipt_after_n_is_changed() {
+    // Node 0 is the key's only replica with N = 1, and misses the first attempt with N = 3.
+    for (first, second) in [((0, 1, 1), (2, 3)), ((1, 3, 2), (0, 1))] {
+        run(WITHOUT_ANTI_ENTROPY, 1, move |cluster| async move {
+            let ((first_node, old_n, old_w), (second_node, new_n)) = (first, second);
+            // Node 1 responds to node 2 before node 0 does.
+            add_link_fault(id(0), id(2), Slow(20));
+            let key = cluster.find_key(|primaries| primaries[0] == 0).await;
+            let request = format!("DELETE /v1/default/{key}");
+            let delete = async |node: usize| {
+                let response = cluster
+                    .http_with_headers(node, 7700, &request, &["idempotency-key: a"])
+                    .await;
+                assert!(response.starts_with("HTTP/1.1 204"), "{response}");
+            };
+            set_quorum(&cluster, old_n, old_w).await;
+            cluster.kv(0).put(put(&key, "old", old_n)).await.unwrap();
+            add_link_fault(id(0), id(first_node), Cut);
+            delete(first_node).await;
+            remove_link_fault(id(0), id(first_node), Cut);
+            cluster.wait_healthy().await;
+            let response = cluster.http(0, 7700, &format!("PUT /v1/default/{key}")).await;
+            assert!(response.starts_with("HTTP/1.1 204"), "{response}");
+            set_replicas(&cluster, new_n).await;
+            delete(second_node).await;
+            let found = cluster.kv(0).get(get(&key)).await.unwrap();
+            assert_eq!(values(found.get_ref()), [""]);
+        });
+    }
 }
 
 #[test]

@@ -169,6 +169,22 @@ fn first_attempt_that_arrives_after_the_search_of_its_retry_counts_once() {
     });
 }
 
+/// Both attempts look alike, as over HTTP, so only the search of the first can mark the second as a retry.
+#[test]
+fn unmarked_attempt_at_a_member_that_has_just_been_cut_off_counts_once() {
+    check(1 + OTHERS.count(), async |cluster| {
+        let unmarked = v1::UpdateRequest {
+            attempt: None,
+            ..first_attempt(RETRIED)
+        };
+        set_outgoing_fault(1, Cut, true);
+        assert!(!send(cluster, 1, unmarked.clone(), 800).await);
+        assert!(send(cluster, 0, unmarked, 2000).await);
+        send_others(cluster).await;
+        set_outgoing_fault(1, Cut, false);
+    });
+}
+
 #[test]
 fn crash_hides_no_more_increments_than_the_counter_retains_op_ids() {
     check(OTHERS.count(), async |cluster| {

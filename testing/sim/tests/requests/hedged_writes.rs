@@ -152,6 +152,20 @@ fn late_overwrite_keeps_a_later_write() {
 }
 
 #[test]
+fn retry_that_is_not_marked_keeps_a_later_write() {
+    check(Conflict::Siblings, async |cluster| {
+        add_link_fault(id(0), id(1), LinkFault::HoldReplicas);
+        overtake(cluster).await;
+        let unmarked = v1::PutRequest {
+            attempt: None,
+            ..attempt("k", 0)
+        };
+        cluster.kv(0).overwrite(overwrite(unmarked)).await.unwrap();
+        assert_eq!(values(&read(cluster, "k").await), ["later"]);
+    });
+}
+
+#[test]
 fn late_put_keeps_a_later_write_in_an_lww_bucket() {
     check_late_first_attempt(Conflict::Lww, Request::Put(attempt("k", 0)));
 }

@@ -119,10 +119,11 @@ async fn call(cluster: &Cluster, key: usize, request: [&str; 2], call: &str) {
     panic!("the {call} of key {key} has failed");
 }
 
-/// Returns the response to a get, unless it counted a fallback.
+/// Returns the response to a get, unless it counted a fallback. Every other pair of keys is read linearizably.
 async fn strict_get(cluster: &Cluster, node: usize, key: usize) -> String {
+    let query = ["pr=2", "linearizable"][key / 2 % 2];
     cluster
-        .http(node, 7700, &format!("GET /v1/b/key-{key}?pr=2"))
+        .http(node, 7700, &format!("GET /v1/b/key-{key}?{query}"))
         .await
 }
 
@@ -184,7 +185,14 @@ fn check(fault: Fault, fault_ms: u64, kind: Kind) {
                 );
                 response.starts_with("HTTP/1.1 5")
             };
-            let failures = join_all(removed.iter().map(check_key)).await;
+            let listing = cluster.http(ZONE[round % 2], 7700, "GET /v1/b?limit=100");
+            let (failures, listing) = futures::join!(join_all(removed.iter().map(check_key)), listing);
+            let is_listed = |key: &&usize| listing.lines().any(|line| line == format!("key-{key}"));
+            let listed = removed
+                .iter()
+                .find(is_listed)
+                .filter(|_| kind.removal == PLAIN.removal);
+            assert_eq!(listed, None, "round {round}: {listing}");
             assert!(round < 23 || !failures.contains(&true));
             host::sleep(50 * round as u64).await;
         }
