@@ -47,6 +47,8 @@ enum ReadRepairName {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Knobs {
     pub seed: u64,
+    /// The run stays within the [fault model](crate::fault_model), and is checked without exemptions.
+    pub is_within_fault_model: bool,
     /// Number of nodes, 3..=12 without regions. Regions divide the nodes equally.
     pub nodes: usize,
     /// Number of nodes of each cluster, counted from the end, that have joined the cluster but are not in the
@@ -295,6 +297,7 @@ impl Knobs {
         let has_rollbacks = classes.contains(&FaultClass::RollBackDisk) && rng.coin();
         Self {
             seed,
+            is_within_fault_model: false,
             nodes,
             spare_nodes: 0,
             zones: rng.between(1, 3) as usize,

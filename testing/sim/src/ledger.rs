@@ -41,6 +41,8 @@ pub struct LedgerWrite {
     pub operation: Option<TypedOperation>,
     /// The dots that the client had seen when it wrote.
     pub past: Seen,
+    /// The get that `past` comes from counted a fallback.
+    pub has_sloppy_past: bool,
     /// The dots that coordinators assigned to the write's attempts.
     pub dots: Vec<Dot>,
     pub status: WriteStatus,

@@ -12,11 +12,12 @@
 //! ```
 //!
 //! See `docs/simulation.md` for usage. Modules in reading order: [`host`], [`knobs`], [`features`],
-//! [`regions`], [`nemesis`], [`world`], [`clients`], [`ledger`], [`register`], [`mixed_history`], [`oracle`],
-//! [`invariants`].
+//! [`regions`], [`nemesis`], [`fault_model`], [`world`], [`clients`], [`ledger`], [`register`],
+//! [`mixed_history`], [`oracle`], [`invariants`].
 
 pub mod clients;
 pub mod data_types;
+pub mod fault_model;
 pub mod features;
 pub mod host;
 pub mod invariants;

@@ -33,6 +33,9 @@ struct Arguments {
     /// Enables these features in every seed, in addition to its random ones.
     #[arg(long, value_name = "FEATURE", value_delimiter = ',')]
     with: Vec<Feature>,
+    /// Stays within the fault model of the guarantees, and checks them without exemptions.
+    #[arg(long)]
+    fault_model: bool,
     /// The same as `--with churn`.
     #[arg(long)]
     walk: bool,
@@ -92,7 +95,11 @@ fn job(seed: u64, arguments: &Arguments) -> Job {
         .into_iter()
         .filter_map(|(is_set, feature)| is_set.then_some(feature));
     let forced: Vec<Feature> = flagged.chain(arguments.with.iter().copied()).collect();
-    Job::new(Knobs::with_features(seed, &forced))
+    Job::new(if arguments.fault_model {
+        Knobs::within_fault_model(seed, &forced)
+    } else {
+        Knobs::with_features(seed, &forced)
+    })
 }
 
 fn run_seed(seed: u64, binary: &Path, arguments: &Arguments) -> anyhow::Result<bool> {
@@ -179,6 +186,9 @@ fn run_seeds(
         "{seconds:.1} CPU seconds, {:.0} operations per CPU second",
         operations as f64 / seconds
     );
+    if arguments.fault_model {
+        return Ok(failed == 0);
+    }
     let untaken: Vec<RarePath> = RarePath::ALL
         .into_iter()
         .filter(|path| rare[*path as usize] == 0)

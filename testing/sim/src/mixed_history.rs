@@ -46,8 +46,9 @@ pub struct MixedWrite {
     pub change: ItemChange,
     pub precondition: Precondition,
     pub outcome: MixedOutcome,
-    /// An attempt may take effect after the definite response, within the documented limits of retries: the
-    /// attempt failed, or it may have missed the write's receipt.
+    /// An attempt has failed, was hedged, or may have missed the write's receipt.
+    pub has_uncertain_attempt: bool,
+    /// An attempt may take effect after the definite response. Never true within the fault model.
     pub may_act_late: bool,
     /// The write's read counted a fallback.
     pub is_sloppy: bool,
@@ -55,13 +56,15 @@ pub struct MixedWrite {
     pub may_expire_from: Tick,
 }
 
-/// A linearizable get.
+/// A get that counted no fallback.
 #[derive(Clone, Debug)]
 pub struct MixedRead {
     pub began: Tick,
     pub ended: Tick,
     /// The number of times that each item is present.
     pub items: BTreeMap<usize, u64>,
+    /// False for an ordinary get, which can show a conditional write that never takes effect.
+    pub is_linearizable: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -98,6 +101,7 @@ impl MixedWrite {
             change,
             precondition,
             outcome: MixedOutcome::Unknown,
+            has_uncertain_attempt: false,
             may_act_late: false,
             is_sloppy: false,
             may_expire_from: Tick::MAX,

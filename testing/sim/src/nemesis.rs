@@ -51,11 +51,19 @@ pub enum Fault {
     /// node and the kinds of outage. Each node goes down as soon as the previous one reports that it is
     /// ready.
     Rolling(usize, u64),
+    /// The operator restarts each member, starting with this node, whenever all members are healthy.
+    RollingRestart(NodeIx, u64),
     /// A network partition between the nodes in the bit set and the rest. Connections across it do not
     /// survive.
     Netsplit(u32, u64),
     /// A one-way partition that cuts the node's outbound (`true`) or inbound (`false`) peer traffic.
     OneWay(NodeIx, bool, u64),
+    /// The nodes in the bit set cannot open connections to the others (`true`), or accept theirs (`false`).
+    Firewall(u32, bool, u64),
+    /// All name lookups fail.
+    DnsDown(u64),
+    /// The node restarts with a new IP address, and DNS keeps returning the previous one.
+    StaleDns(NodeIx, u64),
     /// The node's outbound traffic is held and delivered afterwards.
     Clog(NodeIx, u64),
     /// Adds this many milliseconds of latency to the node's links.
@@ -103,6 +111,8 @@ pub enum Fault {
     /// The computer fails, and an administrator declares the member dead and picks new members at random,
     /// seeded by the number. After the given time the computer unexpectedly comes back.
     DeclareDead(NodeIx, u64, u64),
+    /// Like `DeclareDead`, but the nodes in the bit set are only cut off, and keep serving clients.
+    CutOffAndDeclareDead(u32, u64, u64),
     /// Two nodes' addresses are swapped.
     SwapAddresses(NodeIx, NodeIx, u64),
     /// The node's address points to a node with the same member id in another cluster, which receives writes

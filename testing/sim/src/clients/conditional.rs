@@ -17,7 +17,8 @@ use dynamo_proto::v1::{
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use super::{ATTEMPTS_MAX, attempt_field, choose_node, hedging, parse_write_number, response_wait_ms};
+use super::failover::{CALL_MS_MAX, Failover};
+use super::{ATTEMPTS_MAX, attempt_field, hedging, parse_write_number, response_wait_ms};
 use crate::NodeIx;
 use crate::host::{self, net};
 use crate::invariants::conditional::{is_guaranteed, lacks_voters};
@@ -66,6 +67,7 @@ pub struct ConditionalClient {
     key: KeyIx,
     /// The phase in which the current operation began, and its start time.
     began: (RunPhase, u64),
+    failover: Failover,
     /// The latest attempt failed with QUORUM_NOT_MET, well before its deadline.
     has_failed_promptly: bool,
 }
@@ -79,6 +81,7 @@ impl ConditionalClient {
             connections: BTreeMap::new(),
             key: 0,
             began: (RunPhase::Safety, 0),
+            failover: Failover::begin(),
             has_failed_promptly: false,
         }
     }
@@ -152,7 +155,7 @@ impl ConditionalClient {
     }
 
     async fn read_linearizable(&mut self) -> Option<Condition> {
-        self.began = (self.world.phase.get(), host::now_ms());
+        self.begin_call();
         for attempt in 1.. {
             let began = self.world.oracle().register(self.key).tick();
             let call = ConditionalCall::GetLinearizable(self.get_request());
@@ -169,7 +172,7 @@ impl ConditionalClient {
 
     /// Replaces, deletes or creates the key. Returns the key's value afterwards, if the client learns it.
     async fn write(&mut self, mut condition: Condition) -> Option<Condition> {
-        self.began = (self.world.phase.get(), host::now_ms());
+        self.begin_call();
         let is_delete = condition.value.is_some() && self.rng.per_mille(300);
         if condition.value.is_none() && self.rng.coin() {
             condition.context.clear();
@@ -203,13 +206,13 @@ impl ConditionalClient {
                     }
                     // Retry as if the response had been lost, after other clients may have changed the key.
                     host::sleep(self.rng.below(500)).await;
-                    self.began = (self.world.phase.get(), host::now_ms());
+                    self.begin_call();
                     unknown_since_ms.get_or_insert(sent_ms);
                     continue;
                 }
                 Ok(ConditionalReply::Current(response)) => {
                     let current = self.record_read(began, response)?;
-                    self.record_rejection(number, &condition, &current, unknown_since_ms.is_some());
+                    self.record_rejection(number, &condition, &current);
                     return Some(current);
                 }
                 Err(status) if is_not_applied(&status) => {}
@@ -250,7 +253,7 @@ impl ConditionalClient {
     }
 
     /// I27: a condition that holds does not fail. I29: the retry of an acknowledged write is not rejected.
-    fn record_rejection(&self, number: u32, condition: &Condition, current: &Condition, is_retry: bool) {
+    fn record_rejection(&self, number: u32, condition: &Condition, current: &Condition) {
         let (key, oracle) = (self.key, &mut self.world.oracle());
         tracing::debug!("k{} key {key}: write {number} is rejected", self.client_index);
         // A create can fail on an absent key: its context may predate the last delete, and a retry repeats
@@ -264,8 +267,7 @@ impl ConditionalClient {
         if *outcome != ConditionalOutcome::Unknown {
             let message = format!("key {key}: write {number} was acknowledged, and its retry was rejected");
             oracle.report_violation("I29", message);
-        } else if self.world.knobs.reports_attempts || !is_retry {
-            // Only a retry that is marked as one stops the earlier attempts from taking effect later.
+        } else {
             *outcome = ConditionalOutcome::Rejected;
         }
     }
@@ -354,8 +356,18 @@ impl ConditionalClient {
         })
     }
 
+    fn begin_call(&mut self) {
+        self.began = (self.world.phase.get(), host::now_ms());
+        self.failover = Failover::begin();
+    }
+
     /// Returns true if the client should retry. Also checks I30.
     async fn should_retry(&mut self, attempt: u32) -> bool {
+        if self.world.knobs.is_within_fault_model {
+            return (self.failover)
+                .should_retry(&self.world, self.key, CALL_MS_MAX)
+                .await;
+        }
         let (phase, began_ms) = self.began;
         let must_succeed = matches!(phase, RunPhase::Liveness | RunPhase::Quiet);
         let has_failed_promptly = std::mem::take(&mut self.has_failed_promptly);
@@ -404,7 +416,7 @@ impl ConditionalClient {
     async fn send(&mut self, call: ConditionalCall) -> Result<ConditionalReply, Status> {
         let (world, key) = (&self.world, self.key);
         let region = world.oracle().home_region(key);
-        let node = choose_node(world, &mut self.rng, region, key);
+        let node = self.failover.choose_node(world, &mut self.rng, region, key);
         let connect = || {
             let endpoint = Endpoint::from_static("http://node:7700");
             KeyValueClient::new(net::channel(computer(node), &endpoint))

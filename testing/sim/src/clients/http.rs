@@ -10,7 +10,7 @@ use crate::host::net;
 use crate::oracle::computer;
 
 /// Longer than the node's own timeouts for a read followed by a write.
-const TIMEOUT: Duration = Duration::from_secs(6);
+pub(super) const TIMEOUT_MS: u64 = 6000;
 
 #[derive(Clone, Debug)]
 pub(super) struct HttpRequest {
@@ -50,7 +50,9 @@ impl HttpRequest {
             stream.read_to_end(&mut bytes).await.ok()?;
             parse_response(&bytes)
         };
-        tokio::time::timeout(TIMEOUT, exchange).await.ok()?
+        tokio::time::timeout(Duration::from_millis(TIMEOUT_MS), exchange)
+            .await
+            .ok()?
     }
 }
 

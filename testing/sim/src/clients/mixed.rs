@@ -21,8 +21,9 @@ use tokio::task::{JoinHandle, spawn_local};
 use tonic::transport::Endpoint;
 
 use super::conditional::timed;
+use super::failover::{CALL_MS_MAX, Failover};
 use super::hedging::{self, AttemptResult};
-use super::http::HttpRequest;
+use super::http::{self, HttpRequest};
 use super::{ATTEMPTS_MAX, choose_node};
 use crate::host::{self, net};
 use crate::invariants::leases::{HELD_MS_MIN, LEASE_TTL_MS};
@@ -84,7 +85,7 @@ impl MixedClient {
         'keys: for key in keys {
             self.key = key;
             for _ in 0..FINAL_READ_ATTEMPTS {
-                if self.read().await.is_some() {
+                if self.read(true).await.is_some() {
                     continue 'keys;
                 }
                 host::sleep(THINK_MS).await;
@@ -152,7 +153,8 @@ impl MixedClient {
         let write_count = self.choose_key()?;
         let conflict = self.world.oracle().keys.get(self.key).conflict;
         let change = match self.rng.index(12) {
-            0 | 1 => return self.read().await.and(None),
+            0 => return self.read(true).await.and(None),
+            1 => return self.read(!self.world.knobs.is_within_fault_model).await.and(None),
             2 if write_count > 0 && self.rng.per_mille(300) => {
                 join_all((0..BURST_WRITES).map(|_| {
                     let mut client = self.fork();
@@ -197,7 +199,7 @@ impl MixedClient {
                 host::sleep(client.rng.below(delay_ms_max)).await;
                 let node = client.choose_node();
                 Box::pin(client.send_attempt(number, &request, node)).await;
-                if can_hold_again {
+                if can_hold_again && !client.world.knobs.is_within_fault_model {
                     client.allow_new_write_after_collection(number);
                 }
             })
@@ -250,15 +252,27 @@ impl MixedClient {
         let number = self.begin_write(change, precondition)?;
         let mut request = self.write_request(number, change);
         request.headers.extend(header);
-        for attempt in 0..ATTEMPTS_MAX {
-            let outcome = if attempt == 0 && self.should_aim_fault(change, precondition) {
+        let (world, mut failover) = (Rc::clone(&self.world), Failover::begin());
+        let region = world.oracle().home_region(self.key);
+        for attempt in 1.. {
+            let outcome = if attempt == 1 && self.should_aim_fault(change, precondition) {
                 Box::pin(self.send_interrupted_attempt(number, &request)).await
             } else {
-                let node = self.choose_node();
+                let node = failover.choose_node(&world, &mut self.rng, region, self.key);
                 self.send_attempt(number, &request, node).await
             };
             match outcome {
-                MixedOutcome::Unknown => host::sleep(self.rng.exponential(THINK_MS)).await,
+                MixedOutcome::Unknown if world.knobs.is_within_fault_model => {
+                    let call_ms_max = CALL_MS_MAX + 2 * http::TIMEOUT_MS;
+                    failover
+                        .should_retry(&world, self.key, call_ms_max)
+                        .await
+                        .then_some(())?;
+                }
+                MixedOutcome::Unknown => {
+                    host::sleep(self.rng.exponential(THINK_MS)).await;
+                    (attempt < ATTEMPTS_MAX).then_some(())?;
+                }
                 MixedOutcome::NotApplied => break,
                 MixedOutcome::Applied(_) | MixedOutcome::Rejected(_) => return Some((number, request)),
             }
@@ -297,6 +311,7 @@ impl MixedClient {
         let region = world.oracle().home_region(key);
         let were_all_intact = are_all_intact(&world);
         let write = hedging::send(&world, &mut self.rng, region, key, request).await;
+        world.oracle().mixed(key).writes[number].has_uncertain_attempt = write.has_hedge();
         if write.finished.last().is_some_and(AttemptResult::is_success) {
             let oracle = &mut *world.oracle();
             let ended = oracle.mixed(key).tick();
@@ -311,7 +326,8 @@ impl MixedClient {
             let may_act_late = attempts.iter().any(|attempt| {
                 !attempt.is_success() || may_have_missed_receipt(&world, attempt.duration_ms, were_all_intact)
             });
-            world.oracle().mixed(key).writes[number].may_act_late = may_act_late;
+            world.oracle().mixed(key).writes[number].may_act_late =
+                may_act_late && !world.knobs.is_within_fault_model;
         }))
     }
 
@@ -433,15 +449,16 @@ impl MixedClient {
         let outcome = match response.as_ref().map(|response| response.status) {
             Some(200 | 204) => MixedOutcome::Applied(ended),
             Some(412) => MixedOutcome::Rejected(ended),
-            Some(400..412) if !write.may_act_late && !may_be_applied => MixedOutcome::NotApplied,
+            Some(400..412) if !write.has_uncertain_attempt && !may_be_applied => MixedOutcome::NotApplied,
             _ => MixedOutcome::Unknown,
         };
         let previous = write.outcome;
         write.is_sloppy |= has_header("dynamo-fallbacks-counted");
-        write.may_act_late |= outcome == MixedOutcome::Unknown
+        write.has_uncertain_attempt |= outcome == MixedOutcome::Unknown
             || (previous != MixedOutcome::Unknown
                 && write.precondition == Precondition::None
                 && may_have_missed_receipt);
+        write.may_act_late |= write.has_uncertain_attempt && !self.world.knobs.is_within_fault_model;
         match (previous, outcome) {
             (MixedOutcome::Unknown, _) => {
                 write.outcome = outcome;
@@ -510,7 +527,7 @@ impl MixedClient {
         request.send(self.choose_node()).await?.headers.remove("etag")
     }
 
-    async fn read(&mut self) -> Option<()> {
+    async fn read(&mut self, is_linearizable: bool) -> Option<()> {
         let (key, began) = (self.key, self.world.oracle().mixed(self.key).tick());
         let storage_key = self.world.oracle().keys.get(key).storage_key.clone();
         let get = GetRequest {
@@ -522,12 +539,29 @@ impl MixedClient {
         let timeout = Duration::from_millis(self.world.knobs.timeout_ms);
         let endpoint = Endpoint::from_static("http://node:7700");
         let mut client = KeyValueClient::new(net::channel(computer(self.choose_node()), &endpoint));
-        let response = tokio::time::timeout(2 * timeout, client.get_linearizable(timed(get, timeout))).await;
-        let items = parse_items(response.ok()?.ok()?.into_inner());
+        let call = async {
+            if is_linearizable {
+                client.get_linearizable(timed(get, timeout)).await
+            } else {
+                client.get(timed(get, timeout)).await
+            }
+        };
+        let response = tokio::time::timeout(2 * timeout, call)
+            .await
+            .ok()?
+            .ok()?
+            .into_inner();
+        (response.info.as_ref()?.fallbacks_counted == 0).then_some(())?;
+        let items = parse_items(response);
         tracing::debug!("key {key}: reads {items:?}");
         let oracle = &mut self.world.oracle();
         let ended = oracle.mixed(key).tick();
-        oracle.mixed(key).reads.push(MixedRead { began, ended, items });
+        oracle.mixed(key).reads.push(MixedRead {
+            began,
+            ended,
+            items,
+            is_linearizable,
+        });
         Some(())
     }
 

@@ -28,6 +28,7 @@ use crate::world::{RunPhase, SWEEP_MS, World};
 use crate::{Knobs, NodeIx, RegionIx, host, operations};
 
 pub mod conditional;
+mod failover;
 mod hedging;
 mod http;
 pub mod leases;
@@ -35,6 +36,7 @@ pub mod mixed;
 pub mod observers;
 pub mod streams;
 
+use failover::{CALL_MS_MAX, Failover};
 use streams::NoResponse;
 
 /// Maximum attempts per request outside the liveness phase.
@@ -118,6 +120,9 @@ pub struct SimulatedClient {
     /// The region of the current get or write, including its retries.
     region: RegionIx,
     must_succeed_by_ms: Option<u64>,
+    failover: Failover,
+    /// The latest get counted a fallback.
+    was_read_sloppy: bool,
 }
 
 impl SimulatedClient {
@@ -131,6 +136,8 @@ impl SimulatedClient {
             key: 0,
             region: 0,
             must_succeed_by_ms: None,
+            failover: Failover::begin(),
+            was_read_sloppy: false,
         }
     }
 
@@ -256,6 +263,7 @@ impl SimulatedClient {
             pr: self.primary_quorum(self.world.knobs.r),
             ..GetRequest::default()
         };
+        self.failover = Failover::begin();
         for attempt in 1.. {
             let guaranteed = self.world.oracle().ledger.keys[key].guaranteed[self.region].clone();
             let response = match self.send(Request::Get(get.clone())).await {
@@ -283,6 +291,7 @@ impl SimulatedClient {
             tracing::debug!("c{} reads key {key}: {get_result:?}", self.client_index);
             let oracle = &mut self.world.oracle();
             oracle.stats.reads += 1;
+            self.was_read_sloppy = get_result.is_sloppy;
             if let Some((own_write, must_not_hide)) = &self.last_write {
                 responses::check_own_write_not_hidden(oracle, key, &get_result, *own_write, must_not_hide);
             }
@@ -299,6 +308,7 @@ impl SimulatedClient {
         let (number, must_not_hide) = self.begin_write(kind, past);
         let mut unknown_since_ms = None;
         let mut status = WriteStatus::Unknown;
+        self.failover = Failover::begin();
         for attempt in 1.. {
             let sent_ms = host::now_ms();
             let request = self.build_request(number, attempt, &context, unknown_since_ms);
@@ -380,10 +390,11 @@ impl SimulatedClient {
             region: self.region,
             value: has_value.then(|| Bytes::copy_from_slice(&number.to_be_bytes())),
             operation,
+            has_sloppy_past: self.was_read_sloppy,
             past,
             dots: Vec::new(),
             status: WriteStatus::InProgress,
-            has_op_id: self.rng.per_mille(800),
+            has_op_id: self.rng.per_mille(800) || self.world.knobs.is_within_fault_model,
             expires: kind == OperationKind::Expiring,
         });
         let dots_that_must_lose = || match kind {
@@ -492,6 +503,11 @@ impl SimulatedClient {
     /// broken, requests to the other nodes succeed.
     async fn should_retry(&mut self, attempt: u32) -> bool {
         let is_at_sibling_limit = self.world.oracle().stats.sibling_limit_keys >> (self.key % 64) & 1 == 1;
+        if self.world.knobs.is_within_fault_model && !is_at_sibling_limit {
+            return (self.failover)
+                .should_retry(&self.world, self.key, CALL_MS_MAX)
+                .await;
+        }
         let deadline_ms = self
             .must_succeed_by_ms
             .filter(|_| self.world.phase.get() == RunPhase::Liveness && !is_at_sibling_limit);
@@ -515,7 +531,7 @@ impl SimulatedClient {
         let (world, key) = (&self.world, self.key);
         // The region's successor has no bucket policies yet.
         (world.oracle().lost_region != Some(self.region)).then_some(())?;
-        let node = choose_node(world, &mut self.rng, self.region, key);
+        let node = self.failover.choose_node(world, &mut self.rng, self.region, key);
         let (timeout_ms, wait_ms) = (world.knobs.timeout_ms, response_wait_ms(&world.knobs));
         // If the node was powered off, the stream may still be waiting for a SYN retransmission.
         let since_ms = host::now_ms().saturating_sub(host::net::SYN_RETRANSMIT_MS);

@@ -44,9 +44,17 @@ impl ExpiringValues {
         let previous = self.0.insert(key, (context.clone(), shown.clone()));
         let previous = previous.filter(|(previous, _)| previous == context && !context.is_empty());
         let values = previous.into_iter().flat_map(|(_, values)| values);
-        let is_duplicated = |value: &Bytes| {
-            oracle.keys.get(key).model == KeyModel::Ledger
-                && parse_write_number(value).is_some_and(|number| oracle.ledger.write(number).dots.len() > 1)
+        let is_duplicated = |value: &Bytes| match oracle.keys.get(key).model {
+            KeyModel::Ledger => {
+                parse_write_number(value).is_some_and(|number| oracle.ledger.write(number).dots.len() > 1)
+            }
+            KeyModel::Mixed => {
+                let number = str::from_utf8(value)
+                    .ok()
+                    .and_then(|text| text.parse::<usize>().ok());
+                number.is_some_and(|number| oracle.mixed[&key].writes[number].has_uncertain_attempt)
+            }
+            KeyModel::Register => false,
         };
         let expired = values.filter(|(value, _)| !shown.contains_key(value) && !is_duplicated(value));
         expired.map(|(_, expires_at_ms)| expires_at_ms).collect()

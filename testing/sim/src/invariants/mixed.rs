@@ -28,7 +28,7 @@ pub fn check(history: &MixedHistory, conditions: Conditions) -> Result<(), Findi
     if conditions.may_expire_early {
         return Ok(());
     }
-    for read in &history.reads {
+    for read in history.reads.iter().filter(|read| read.is_linearizable) {
         (0..history.writes.len()).try_for_each(|number| checker.check_survival(number, read))?;
     }
     (0..history.writes.len()).try_for_each(|number| checker.check_precondition(number))
@@ -48,7 +48,11 @@ impl Checker<'_> {
                 .writes
                 .get(number)
                 .filter(|write| write.change == ItemChange::Add);
-            if count > 1 || !write.is_some_and(|write| write.may_act_between(0, read.ended)) {
+            let may_be_shown = |write: &MixedWrite| {
+                write.may_act_between(0, read.ended)
+                    || (!read.is_linearizable && write.precondition != Precondition::None)
+            };
+            if count > 1 || !write.is_some_and(may_be_shown) {
                 return Err(("I34", format!("{read:?} has write {number}, which is {write:?}")));
             }
             if let Some(remover) =

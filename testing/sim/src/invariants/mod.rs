@@ -1,8 +1,8 @@
-//! The invariants I1 to I43, listed in `docs/simulation.md`. Each submodule has the checks for one kind of
+//! The invariants I1 to I45, listed in `docs/simulation.md`. Each submodule has the checks for one kind of
 //! event, and each check names its invariant.
 //!
 //! Some invariants are checked elsewhere. I14 (determinism) is a test, and the host also aborts a run that
-//! starts a thread. The clients check I11, I30 and the liveness part of I15, which concern time. The
+//! starts a thread. The clients check I11, I30, I44 and the liveness part of I15, which concern time. The
 //! [world](crate::world) checks I12, I20, I22 and I23, because it starts the processes and makes the relevant
 //! requests.
 

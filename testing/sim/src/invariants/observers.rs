@@ -9,7 +9,7 @@ use dynamo_core::version::{KeyState, Seen};
 use dynamo_core::visibility::visible_record;
 use dynamo_proto::v1::GetResponse;
 
-use super::responses::find_missed_write;
+use super::responses::{find_missed_write, has_returned};
 use crate::keys::{KeyIx, KeyModel};
 use crate::oracle::Oracle;
 use crate::{RegionIx, operations};
@@ -92,7 +92,11 @@ pub fn check_snapshot(oracle: &Oracle, live: &LiveKeys, guaranteed: &GuaranteedW
         }
         let ledger = &oracle.ledger;
         let frontier = ledger.frontier(*key, context);
-        let mut writes = frontier.iter().filter_map(|dot| ledger.write_for_dot(*key, dot));
+        let numbers = frontier.iter().map(|dot| ledger.keys[*key].dots[dot]);
+        let numbers = numbers.filter(|number| {
+            ledger.write(*number).operation.is_some() || !has_returned(oracle, *key, *number, guaranteed)
+        });
+        let mut writes = numbers.map(|number| ledger.write(number));
         (!writes.any(|write| write.value.is_some() || write.operation.is_some()))
             .then(|| format!("deleted key {key} was returned"))
     })

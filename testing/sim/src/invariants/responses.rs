@@ -9,6 +9,7 @@ use dynamo_core::version::{Dot, Seen};
 use dynamo_proto::v1::WriteOutcome;
 
 use crate::keys::KeyIx;
+use crate::ledger::{LedgerWrite, WriteStatus};
 use crate::oracle::{Oracle, member};
 use crate::{NodeIx, data_types};
 
@@ -31,6 +32,11 @@ pub fn check_get(oracle: &mut Oracle, key: KeyIx, get_result: &GetResult, guaran
         check_fallback_allowed(oracle, &format!("a get of key {key}"));
     } else {
         check_freshness(oracle, key, &get_result.context, guaranteed);
+        let mut writes = get_result.writes.iter();
+        if let Some(number) = writes.find(|number| has_returned(oracle, key, **number, guaranteed)) {
+            let message = format!("a get of key {key} returned write {number}, which had been superseded");
+            oracle.report_violation("I45", message);
+        }
     }
     let frontier = oracle.ledger.frontier(key, &get_result.context);
     let mut true_past = Seen::new();
@@ -80,6 +86,26 @@ pub fn check_get(oracle: &mut Oracle, key: KeyIx, get_result: &GetResult, guaran
         );
     }
     true_past
+}
+
+/// I45: within the fault model, a superseded value does not return as another attempt of its write. Returns true
+/// if a write in `guaranteed` has superseded the write `number`, and no reply involved reported a sloppy quorum.
+pub fn has_returned(oracle: &Oracle, key: KeyIx, number: u32, guaranteed: &Seen) -> bool {
+    let (ledger, entry) = (&oracle.ledger, &oracle.ledger.keys[key]);
+    let is_superseded = || {
+        let later = entry.dots.iter().filter(|(dot, _)| guaranteed.contains(dot));
+        let mut later = later.map(|(_, later)| ledger.write(*later));
+        later.any(|later| !later.has_sloppy_past && ledger.is_covered_by(number, &later.past))
+    };
+    let is_sloppy = |write: &LedgerWrite| {
+        write.status == WriteStatus::Acked && !ledger.is_covered_by(number, &entry.guaranteed[write.region])
+    };
+    oracle.knobs.is_within_fault_model
+        && ledger
+            .writes
+            .get(number as usize)
+            .is_some_and(|write| !is_sloppy(write))
+        && is_superseded()
 }
 
 /// I24: while at most one node is down at a time, no request counts a fallback, so I15 applies to all of

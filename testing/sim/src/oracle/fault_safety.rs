@@ -24,6 +24,9 @@ use crate::{
 impl Oracle {
     /// Returns true if it is safe to wipe the node's disk.
     pub fn can_wipe(&self, victim: NodeIx) -> bool {
+        if self.knobs.is_within_fault_model {
+            return true;
+        }
         let unrecovered = self.count_unrecovered_except(victim);
         let none_dead = self.cluster_nodes(victim).all(|node| !self.nodes[node].is_dead);
         unrecovered <= self.knobs.w.saturating_sub(2) as usize

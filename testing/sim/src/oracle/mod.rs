@@ -365,7 +365,13 @@ impl Oracle {
 
     fn on_meta_change(&mut self, node: NodeIx, change: &KeyChange) {
         match (&change.key[..], &change.value) {
-            (meta::HANDING_OFF, Some(_)) => self.dead_member_dots.retain(|_, writer| *writer != node),
+            (meta::HANDING_OFF, Some(_)) => {
+                // The node also has hints of the other dead members.
+                let is_stored =
+                    |(key, dot): &(KeyIx, Dot)| self.ledger.keys[*key].holders(dot) >> node & 1 == 1;
+                self.dead_member_dots
+                    .retain(|write, writer| *writer != node && !is_stored(write));
+            }
             (meta::VIEW, Some(value)) => {
                 if let Some(view) = disks::decode_view(value) {
                     rings::on_view_written(self, node, view);
@@ -412,7 +418,7 @@ impl Oracle {
     fn may_serve_stale_reads(&self, node: NodeIx) -> bool {
         /// Three seconds on the fastest simulated clock.
         const CONFIRMATION_TIMEOUT_MS: u64 = 2500;
-        let since_ms = self.nodes[node].undetected_since_ms;
+        let since_ms = (self.nodes[node].undetected_since_ms).filter(|_| !self.knobs.is_within_fault_model);
         since_ms.is_some_and(|since_ms| host::now_ms() >= since_ms.saturating_add(CONFIRMATION_TIMEOUT_MS))
     }
 }

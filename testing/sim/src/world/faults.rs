@@ -7,11 +7,7 @@ use dynamo_proto::v1::{PutRequest, request::Request};
 use dynamo_storage::writer::free_bytes_min;
 use futures::future::join_all;
 
-use super::{
-    RunPhase, World,
-    admin::{is_ready, pause_task},
-    members::TargetMembers,
-};
+use super::{World, admin::pause_task, members::TargetMembers};
 use crate::{
     NodeIx,
     host::{
@@ -41,6 +37,23 @@ impl World {
                 self.pause(node, 0);
             }
             Fault::Rolling(first, ms) => self.run_rolling_outage(first, ms).await,
+            Fault::RollingRestart(first, ms) => self.restart_all_members(first, ms).await,
+            Fault::Firewall(bits, is_outbound, ms) => {
+                let is_inside = |node: NodeIx| bits >> node & 1 == 1;
+                self.apply_link_fault(LinkFault::Refuse, ms, |from, to| {
+                    is_inside(from) == is_outbound && is_inside(to) != is_outbound
+                })
+                .await;
+            }
+            Fault::DnsDown(ms) => {
+                host::dns::set_failing((0..self.knobs.nodes).map(computer));
+                self.wait_unless_healed(ms).await;
+                host::dns::set_failing([]);
+            }
+            Fault::StaleDns(node, ms) => self.restart_at_new_ip(node, ms).await,
+            Fault::CutOffAndDeclareDead(bits, random, ms) => {
+                self.cut_off_and_declare_dead(bits, random, ms).await;
+            }
             Fault::Netsplit(side, ms) => {
                 self.apply_link_fault(LinkFault::Cut, ms, |from, to| {
                     (side >> from ^ side >> to) & 1 == 1
@@ -186,21 +199,6 @@ impl World {
             Fault::LinkStatus(region) => self.record_link_state(region).await,
         }
         tracing::info!("FAULT ENDED {fault:?}");
-    }
-
-    async fn run_rolling_outage(self: &Rc<Self>, first: usize, ms: u64) {
-        for round in first.. {
-            if self.phase.get() != RunPhase::Safety {
-                return;
-            }
-            let node = round % self.knobs.nodes;
-            let outage = [Fault::Kill, Fault::Pause, Fault::Stop, Fault::PowerLoss][(first + round / 2) % 4];
-            Box::pin(self.inject(outage(node, ms))).await;
-            while !self.has_run_since(node, host::now_ms()) || !is_ready(node).await {
-                host::sleep(1).await;
-            }
-            self.oracle().stats.rolling_outages += 1;
-        }
     }
 
     fn step_clock(&self, node: NodeIx, by_ms: i64) {

@@ -5,9 +5,11 @@ use std::rc::Rc;
 
 use dynamo_core::ring::Ring;
 use dynamo_proto::admin::{CommitRequest, ForgetRequest, RingTarget, TargetMember};
+use futures::future::join_all;
 
 use super::World;
 use super::admin::admin;
+use crate::host::net::{self, LinkFault};
 use crate::oracle::{Oracle, computer, member, members_of, parse_node_index};
 use crate::rng::Rng;
 use crate::{NodeIx, RegionIx, host};
@@ -52,7 +54,9 @@ impl World {
         if !is_safe || !self.crash(node, true) {
             return self.skip_fault();
         }
-        self.oracle().forfeit_writes_only_on(node);
+        if !self.knobs.is_within_fault_model {
+            self.oracle().forfeit_writes_only_on(node);
+        }
         self.oracle().stats.dead += 1;
         self.mark_dead(node);
         let come_back = async {
@@ -68,6 +72,36 @@ impl World {
             tokio::task::spawn_local(Rc::clone(self).forget(node));
         };
         futures::join!(come_back, remove);
+    }
+
+    /// Cuts off the nodes in `bits` for at least `ms`, and replaces the members among them.
+    pub(super) async fn cut_off_and_declare_dead(self: &Rc<Self>, bits: u32, random: u64, ms: u64) {
+        let is_cut_off = |node: NodeIx| bits >> node & 1 == 1;
+        let is_dead = |node: &NodeIx| is_cut_off(*node) && self.oracle().is_ring_member(*node);
+        let dead: Vec<NodeIx> = (0..self.knobs.nodes).filter(is_dead).collect();
+        let links = (0..self.knobs.nodes).flat_map(|from| (0..self.knobs.nodes).map(move |to| (from, to)));
+        let links: Vec<_> = links
+            .filter(|(from, to)| is_cut_off(*from) != is_cut_off(*to))
+            .collect();
+        for (from, to) in &links {
+            net::add_link_fault(computer(*from), computer(*to), LinkFault::Cut);
+        }
+        dead.iter().for_each(|node| self.mark_dead(*node));
+        self.oracle().stats.dead += dead.len() as u64;
+        // The administrator adds no spare node of the same zone, because the change would wait for it.
+        let is_spare = |node: &NodeIx| is_cut_off(*node) && !dead.contains(node);
+        let spares: Vec<NodeIx> = (0..self.knobs.nodes).filter(is_spare).collect();
+        spares
+            .iter()
+            .for_each(|node| self.oracle().nodes[*node].is_dead = true);
+        let declare = join_all(dead.iter().map(|node| self.declare_dead(*node, random)));
+        futures::join!(declare, self.wait_unless_healed(ms));
+        for (from, to) in links {
+            net::remove_link_fault(computer(from), computer(to), LinkFault::Cut);
+        }
+        spares
+            .iter()
+            .for_each(|node| self.oracle().nodes[*node].is_dead = false);
     }
 
     /// Ends the wait for a dead member on all members. Its handoff may have missed those that were
@@ -92,7 +126,8 @@ impl World {
 
     /// Marks the node as dead until it has discarded its store.
     pub(super) fn mark_dead(self: &Rc<Self>, node: NodeIx) {
-        self.oracle().ledger.set_lost(node, true);
+        let may_lose_writes = !self.knobs.is_within_fault_model;
+        self.oracle().ledger.set_lost(node, may_lose_writes);
         self.oracle().nodes[node].is_dead = true;
         let (world, disposals) = (Rc::clone(self), self.volume(node).disposals);
         let initial_count = disposals.lock().len();

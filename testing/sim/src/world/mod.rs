@@ -36,6 +36,7 @@ mod quiet;
 mod region_settings;
 mod regions;
 mod releases;
+mod restarts;
 pub mod restores;
 mod status;
 mod volumes;

@@ -41,7 +41,9 @@ impl World {
                 return self.oracle().report_violation(invariant, message);
             }
             self.read_corrupt_records().await;
-            self.accept_losses().await;
+            if !self.knobs.is_within_fault_model {
+                self.accept_losses().await;
+            }
             self.equalize_partitions().await;
             host::sleep(POLL_MS).await;
         }

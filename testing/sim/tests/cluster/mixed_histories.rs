@@ -23,7 +23,12 @@ fn violation(
         history.writes[number].outcome = outcome(history.tick());
     }
     let (began, ended, items) = (history.tick(), history.tick(), items.iter().copied().collect());
-    history.reads.push(MixedRead { began, ended, items });
+    history.reads.push(MixedRead {
+        began,
+        ended,
+        items,
+        is_linearizable: true,
+    });
     let conditions = Conditions {
         conflict,
         has_fresh_reads: true,
@@ -72,7 +77,12 @@ fn item_may_be_missing_only_once_its_ttl_may_have_ended() {
     history.begin_write(Add, Precondition::None);
     history.writes[0].outcome = MixedOutcome::Applied(history.tick());
     let (began, ended, items) = (history.tick(), history.tick(), [].into());
-    history.reads.push(MixedRead { began, ended, items });
+    history.reads.push(MixedRead {
+        began,
+        ended,
+        items,
+        is_linearizable: true,
+    });
     let conditions = Conditions {
         conflict: Conflict::Set,
         has_fresh_reads: true,

@@ -82,6 +82,23 @@ fn invariants_hold_for_every_pair_of_features() {
 }
 
 #[test]
+fn guarantees_hold_without_exemptions_within_the_fault_model() {
+    let count = case_count(1000, 30);
+    let run = |seed| check_job(&Job::new(Knobs::within_fault_model(seed, &[])), "--fault-model");
+    let all_stats: Vec<Stats> = (1..=count).map(run).collect();
+    assert!(
+        sum(&all_stats, |stats| stats.acked) > 100 * count
+            && sum(&all_stats, |stats| stats.hints_stored) > count
+            && sum(&all_stats, |stats| stats.partial) > count
+            && sum(&all_stats, |stats| stats.mixed_applied) > 10 * count
+            && sum(&all_stats, |stats| stats.conditional_applied) > 10 * count
+            && sum(&all_stats, |stats| stats.transitions) > 0
+            && sum(&all_stats, |stats| stats.forfeited + stats.accepted_losses) == 0,
+        "{all_stats:?}"
+    );
+}
+
+#[test]
 fn histories_continue_after_a_restore() {
     let seeds = 1..=case_count(60, 1);
     let run = |seed| {
