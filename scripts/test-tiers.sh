@@ -88,6 +88,7 @@ tier_processes() {
     build dynamo-local dynamo-node dynamoctl || return
     nextest "Rust tests" "$TIMED" --test faults --filterset "$ROOT_TESTS"
     script_test e2e/quickstart local
+    script_test e2e/quickstart guides
     script_test testing/linearizability/test
 }
 

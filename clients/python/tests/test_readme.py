@@ -1,4 +1,4 @@
-"""Extracts the README's examples and runs them against a real cluster."""
+"""Extracts the examples of the README and the manual's guides, and runs them against a real cluster."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import pytest
 from django.conf import LazySettings
@@ -24,12 +23,19 @@ from django.test import override_settings
 from dynamo_kv import AsyncLock, Lock
 from dynamo_kv.testing import Ring
 
-from .faults import block, interrupt, run_through_faults
+from .faults import CHECKOUT, block, interrupt, run_through_faults
 from .helpers import LONG_TIMEOUTS, wait_until
 
 README = (Path(__file__).parent.parent / "README.md").read_text()
 EXAMPLES: list[str] = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 PROGRAMS = [example for example in EXAMPLES if "def test_" not in example]
+GUIDES = ["README.md", *(f"docs/{name}.md" for name in ("keys", "data-types", "locks", "watches", "clients"))]
+# The fixture supplies the endpoint.
+GUIDE_PROGRAMS = [
+    program.replace(', endpoint="localhost:7700"', "")
+    for guide in GUIDES
+    for program in re.findall(r"```python\n(.*?)```", (CHECKOUT / guide).read_text(), re.DOTALL)
+]
 # Prepended to each example, so that a busy machine cannot fail it.
 PRELUDE = "".join(
     f"__import__('dynamo_kv').{client}.__init__.__kwdefaults__.update({LONG_TIMEOUTS})\n"
@@ -37,7 +43,7 @@ PRELUDE = "".join(
 )
 
 
-@pytest.mark.parametrize("program", PROGRAMS, ids=range(len(PROGRAMS)))
+@pytest.mark.parametrize("program", PROGRAMS + GUIDE_PROGRAMS, ids=range(len(PROGRAMS + GUIDE_PROGRAMS)))
 def test_example_prints_the_output_in_its_comments(dynamo: Ring, program: str) -> None:
     command = [sys.executable, "-c", PRELUDE + program]
     output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, timeout=120).stdout
@@ -162,11 +168,9 @@ def check_flags(_recipes: dict[str, Any], _: str) -> None:
 
 
 def check_guide(recipes: dict[str, Any], key: str) -> None:
-    """Runs the session and the lock of docs/clients.md."""
-    write_report = mock.Mock()
-    names = recipes | {"token": key, "data": "alice", "write_report": write_report}
-    exec(block("clients.md", "Sessions", "py") + block("clients.md", "Locks", "py"), names)
-    assert (recipes["user_of"](key), write_report.call_count) == (None, 1)
+    """Runs the session of docs/clients.md."""
+    exec(block("clients.md", "Sessions", "py"), recipes | {"token": key, "data": "alice"})
+    assert recipes["user_of"](key) is None
 
 
 def check_lock(recipes: dict[str, Any], name: str) -> None:
